@@ -1,3 +1,4 @@
-"""The user service: `accounts/`, `authentication/`, `erasure/` and store credit (`credit.py`), with their endpoints in
-`api/`. Begin with `records.py`, which lists the keys, and `service.py`, which connects the parts.
+"""The user service: `accounts/`, `authentication/`, `erasure/` and store credit (`credit.py`), exposed by `api/`.
+
+Start with `records.py`, which lists the keys, and `service.py`, which wires the components together.
 """

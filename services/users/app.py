@@ -1,7 +1,7 @@
-"""The user service over HTTP: accounts, sessions, roles. Its page `/docs` shows every endpoint.
+"""The user service's HTTP application. All endpoints are documented at `/docs`.
 
-Registration tells the caller if an email is taken (409): it sends no email, so the response is the only place to say
-it. Signing in and asking for a new password never tell whether an account exists.
+Registration reveals that an email is taken (409), because it sends no email and has no other way to say so. Sign-in and
+password reset never reveal whether an account exists.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ def create_app(
     app.cleanup_ctx.append(partial(check_keys_on_startup, store, Service.USERS))
     app.cleanup_ctx.append(partial(migration_context, store, MIGRATIONS))
     if service.erased_list is not None:
-        # After a restore, it unlocks the customers' keys, which migrations may need.
+        # Starts immediately, because after a restore it unlocks the customer keys that migrations may need.
         app.cleanup_ctx.append(background_task(service.erased_list.run, start_immediately=True))
     app.cleanup_ctx.append(passwords_of)
     app.cleanup_ctx.append(background_task(service.worker.keep_running, drains_with=app))

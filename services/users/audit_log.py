@@ -1,9 +1,9 @@
-"""The events of accounts in the audit log, and what the owner of an account sees of them.
+"""Audit log actions for accounts, and the view of them that an account's owner gets.
 
-`services/shared/store/audit_log.py` writes the log, and has the rules. `Action` has the events of accounts. The work of
-staff is named after the endpoint, as the API document names it: `list_users`.
+The log itself is in `services/shared/store/audit_log.py`. Staff actions that are not listed in `Action` are named after
+their OpenAPI operation, such as `list_users`.
 
-Attempts that a throttle refused have no entries. Otherwise an attacker could make the service write without limit.
+Throttled attempts are not logged, because an attacker could otherwise cause unlimited writes.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class Action(StrEnum):
 
 
 class ActivityBody(Struct, frozen=True):
-    """One event of your account. If staff did it, their address and user agent are left out."""
+    """An event on your account. The IP address and user agent are omitted for staff actions."""
 
     at: Timestamp
     action: str
@@ -59,7 +59,7 @@ class ActivityBody(Struct, frozen=True):
 
 
 async def read_activity(log: AuditReader, query: PageQuery, user_id: int) -> Page[ActivityBody]:
-    """Return a page of the events of an account, as its owner may see them. Raises `Problem` `invalid_parameter`."""
+    """Return a page of an account's activity, as shown to its owner. Raises `Problem` `invalid_parameter`."""
     page = await log.page(AuditQuery(limit=query.limit, starting_after=query.starting_after, user=user_id))
     return page.with_items(_activity_body(entry, user_id) for entry in page.data)
 

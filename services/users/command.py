@@ -1,4 +1,4 @@
-"""`python -m services.users`: runs the user service, and the commands that do a part of its work."""
+"""`python -m services.users`: the user service and its management commands."""
 
 from __future__ import annotations
 
@@ -42,11 +42,11 @@ from services.users.erasure.retention import Retention
 @email_options(EMAIL_DIRECTORY)
 @click.option(
     "--history-hours", type=click.IntRange(0, 100_000), default=Retention().history_s // 3600, show_default=True,
-    help="How long the nodes keep history: their --history-age.",
+    help="How long the nodes keep history (their --history-age).",
 )  # fmt: skip
 @click.option(
     "--log-hours", type=click.IntRange(0, 100_000), default=Retention().log_s // 3600, show_default=True,
-    help="How old an entry in a node's log can get.",
+    help="Maximum age of an entry in a node's log.",
 )  # fmt: skip
 @click.option(
     "--backup-days", type=click.IntRange(0, 10_000), default=Retention().backups_s // 86_400, show_default=True,
@@ -54,22 +54,22 @@ from services.users.erasure.retention import Retention
 )  # fmt: skip
 @click.option(
     "--order-days", type=click.IntRange(0, 10_000), default=Retention().orders_s // 86_400, show_default=True,
-    help="How long an unfinished order may keep its delivery address after the customer's account was erased.",
+    help="How long an open order may keep its delivery address after the customer's account is erased.",
 )  # fmt: skip
 @click.option(
     "--erased-list", default="data/erased-accounts", show_default=True, type=click.Path(path_type=Path),
-    help="File with the ids of erased accounts. After a restore, the service erases them again.",
+    help="File listing erased accounts, used to erase them again after a restore.",
 )  # fmt: skip
 @click.option(
     "--orders-url", envvar="ORDERS_URL", default=ORDERS_URL, show_default=True,
-    help="Address of the order service, which is notified of revoked sessions and erased accounts.",
+    help="URL of the order service, which is notified of revoked sessions and erased accounts.",
 )  # fmt: skip
 @click.option(
     "--second-factor/--no-second-factor", default=True, show_default=True,
     help="Require two-factor authentication for staff and admins. Turn this off only for tests, or to try the shop.",
 )  # fmt: skip
 @click.option(
-    "--store-credit", is_flag=True, help="Let the order service move store credit. It needs STORE_CREDIT_SECRET."
+    "--store-credit", is_flag=True, help="Enable store credit for the order service. Uses STORE_CREDIT_SECRET."
 )
 @click.option(
     "--credit-per-day", type=click.IntRange(0), default=DAILY_GRANT_LIMIT, show_default=True,
@@ -96,14 +96,14 @@ def main(
 
     \b
     Variables:
-      KVSTORE_URL           the store of this service
+      KVSTORE_URL           this service's store
       KVSTORE_CLUSTER_FILE  a file that records that store's cluster id
       MAIL_URL              the SMTP server and the sender: see docs/shop/emails.md
-      SHOP_LANGUAGE         the default language, such as de, the same for all processes. Default: en
+      SHOP_LANGUAGE         the default language, such as de. Must match across processes. Default: en
       USERS_MASTER_KEY      protects personal data. Default: a new file in data/secrets
-      USERS_KEY_SERVICE     module:function of a key management service, instead
-      USERS_EVENTS_SECRET   signs the events to the order service. Default: a file in data/secrets
-      STORE_CREDIT_SECRET   verifies requests for store credit. Default: a file in data/secrets
+      USERS_KEY_SERVICE     module:function of a key management service to use instead
+      USERS_EVENTS_SECRET   signs events sent to the order service. Default: a file in data/secrets
+      STORE_CREDIT_SECRET   verifies store credit requests. Default: a file in data/secrets
 
     When users erase their account, they are told the date by which all copies will be deleted. It is calculated from
     --history-hours, --log-hours, --backup-days and --order-days.
@@ -116,7 +116,7 @@ def main(
 
     mailer, templates = configure_email(options, EXAMPLES)
     if mailer is None:
-        raise click.UsageError("The user service needs email: set MAIL_URL, or give --email-directory")
+        raise click.UsageError("The user service needs email: set MAIL_URL or pass --email-directory")
     retention = Retention(
         history_s=history_hours * 3600,
         log_s=log_hours * 3600,
@@ -153,14 +153,13 @@ def main(
     "--age", type=click.IntRange(0, 150), default=0, help="The account's age field, which is not used for staff."
 )
 @click.option("--password-stdin", is_flag=True, help="Read the password from the first line of standard input.")
-@click.option("--replace", is_flag=True, help="If the account exists, give it this password and role.")
+@click.option("--replace", is_flag=True, help="If the account exists, overwrite its password and role.")
 def create_staff(
     endpoints: str, email: str, role: str, name: str, age: int, password_stdin: bool, replace: bool
 ) -> None:
     """Create a staff or admin account. This writes directly to the store, so the services need not be running.
 
-    The password comes from standard input (with --password-stdin), or from STAFF_PASSWORD. Otherwise the command asks
-    for it.
+    The password is read from standard input (with --password-stdin) or STAFF_PASSWORD, or else prompted for.
     """
     if password_stdin:
         password = sys.stdin.readline().rstrip("\r\n")
@@ -186,7 +185,7 @@ def create_staff(
 @endpoints_option("users", Service.USERS)
 @click.option("--email", required=True)
 def reset_second_factor(endpoints: str, email: str) -> None:
-    """Remove the second factor of an account, and revoke its sessions.
+    """Remove an account's second factor and revoke its sessions.
 
     Use this if the last admin has lost both their phone and their recovery codes. They can then set up a new second
     factor with just their password.
@@ -199,7 +198,7 @@ def reset_second_factor(endpoints: str, email: str) -> None:
         async with connect_command(endpoints, MIGRATIONS) as store:
             return (await remove(store, email)).id
 
-    print_result(f"Account {uvloop.run(reset())} has no second factor now. Sign in, and enrol a new one.")
+    print_result(f"Account {uvloop.run(reset())} no longer has a second factor. Sign in to enrol a new one.")
 
 
 @main.command("rotate-keys")
@@ -243,7 +242,7 @@ def rotate_master_key(endpoints: str) -> None:
 @endpoints_option("users", Service.USERS)
 @subscription_options
 def subscribe(**options: Any) -> None:
-    """Let the service NAME read this service's events. Repeating the command changes nothing."""
+    """Allow the service NAME to read this service's events. Safe to repeat."""
     from services.contracts.events import USER_TYPES
     from services.shared.subscribe import ensure_subscription
     from services.users.migrations import MIGRATIONS

@@ -1,26 +1,28 @@
-"""The ledger of store credit. Only requests of the order service change it (`api/credit.py`), and an operator after a
-restore (`services/admin/reconcile_credit.py`).
+"""The store credit ledger.
+
+It is changed only by the order service (`api/credit.py`), and by the operator after a restore
+(`services/admin/reconcile_credit.py`).
 
 | key, after `users/` | value |
 |---|---|
 | `credit/{user}` | `CreditAccount`: the balances |
-| `credit-entry/{user}/{number}` | `CreditEntry`: a line of the statement |
-| `credit-hold/{order}:{attempt}` | `Hold`: the credit of one payment |
+| `credit-entry/{user}/{number}` | `CreditEntry`: a statement line |
+| `credit-hold/{order}:{attempt}` | `Hold`: the credit reserved for one payment |
 | `credit-receipt/{key}` | `Receipt`: a request and its result |
-| `credit-granted/{currency}` | `Granted`: the sum of the grants on the last day that had one |
-| `credit-closed` | not empty while the ledger is corrected. Its revision tells whether the store was restored |
+| `credit-granted/{currency}` | `Granted`: the total granted on the latest day with a grant |
+| `credit-closed` | non-empty during reconciliation. Its revision reveals a restore |
 
 Rules
-1. One transaction writes the effect of a request and its receipt. Receipts do not expire. Requests are therefore
-   idempotent, however late a retry comes. A refusal has a receipt too.
-2. If a hold is released before it arrives, its key gets the refusal `released`.
-3. A hold is captured once, which releases the remainder. It never expires: only the order service knows whether it is
-   needed.
-4. An erased account gets no grant and no refund, because nobody could spend them. Its holds still end as usual.
-5. The records are bookkeeping, and name a person only by id. So they outlive an erasure.
-6. Only a grant makes new credit, and the grants of a day have a limit. That bounds what a thief of the secret can make.
-7. A restored ledger may have credit that was spent since. So it is closed until it is corrected: it rejects all
-   requests.
+1. A request's effect and receipt are written in one transaction. Receipts never expire, so requests are idempotent
+   however late they are retried. Rejected requests get receipts too.
+2. If a release arrives before its hold, the hold is rejected with `released`.
+3. A hold is captured once, which releases the remainder. Holds never expire, because only the order service knows
+   whether they are still needed.
+4. An erased account receives no grants or refunds, since nobody could spend them. Its holds can still be captured or
+   released.
+5. These are accounting records that identify people only by id, so they survive erasure.
+6. Only grants create credit, and they have a daily limit, which bounds the damage if the signing secret is stolen.
+7. A restored ledger may contain credit that has since been spent, so it rejects all requests until it is reconciled.
 """
 
 from __future__ import annotations
@@ -57,7 +59,7 @@ HOLDS: Final = b"users/credit-hold/"
 RECEIPTS: Final = b"users/credit-receipt/"
 _GRANTED: Final = b"users/credit-granted/"
 _CLOSED: Final = b"users/credit-closed"
-# That record is written again after this many changes of the store. After ten times as many it would look restored.
+# Rewrite the `_CLOSED` record after this many revisions. A gap ten times as large would be mistaken for a restore.
 _REWRITE_AFTER: Final = 10**9
 _DAY_MS: Final = 24 * 3_600_000
 
@@ -77,14 +79,14 @@ class Balance(Struct, frozen=True):
 
 
 class CreditAccount(Struct, frozen=True, tag_field="v", tag=1):
-    """The balances of a user by currency, and the number of lines in the statement."""
+    """A user's balances by currency, and the number of statement lines."""
 
     balances: dict[str, Balance] = {}
     entries: int = 0
 
 
 class CreditEntry(Struct, frozen=True, tag_field="v", tag=1):
-    """The request with `key` has changed the available credit by `amount`. It was `available` after that."""
+    """A statement line: request `key` changed the available credit by `amount`, leaving `available`."""
 
     number: int
     operation: CreditOperation
@@ -96,27 +98,27 @@ class CreditEntry(Struct, frozen=True, tag_field="v", tag=1):
 
 
 class Receipt(Struct, frozen=True, tag_field="v", tag=1):
-    """A request that has arrived. Without a `refusal` it has taken effect."""
+    """A processed request, which took effect unless `refusal` is set."""
 
     request: CreditRequest
     refusal: CreditRefusal | None = None
 
 
 class Granted(Struct, frozen=True, tag_field="v", tag=1):
-    """`day` counts the days since 1970, in UTC."""
+    """The total credit granted on `day`, which counts UTC days since the Unix epoch."""
 
     day: int
     amount: int
 
 
 class OrderCredit(NamedTuple):
-    """The ledger's records of one order: the holds by `order:attempt`, and the receipts by their keys."""
+    """One order's ledger records: holds by `order:attempt`, and receipts by request key."""
 
     holds: dict[str, Hold]
     receipts: dict[str, Receipt]
 
     def sums(self) -> tuple[Counter[tuple[int, str]], Counter[tuple[int, str]]]:
-        """Return what the records have added to the available credit, and to the held one, by user and currency."""
+        """Return the records' net effect on available and held credit, by user and currency."""
         available: Counter[tuple[int, str]] = Counter()
         held: Counter[tuple[int, str]] = Counter()
         for hold in self.holds.values():
@@ -130,26 +132,25 @@ class OrderCredit(NamedTuple):
 
 
 class LedgerClosed(Exception):
-    """The ledger waits for its correction. The request has had no effect, and may come again."""
+    """The ledger is awaiting reconciliation. The request had no effect and can be retried."""
 
 
 class _Standing(Struct, frozen=True):
-    """The field of an account that the ledger needs. It is not encrypted."""
+    """The only account field that the ledger needs, which is readable without decryption."""
 
     is_blocked: bool = False
 
 
 class CreditLedger:
-    """The store credit of all accounts. Make one per process."""
+    """Manages store credit for all accounts. Use one instance per process."""
 
     def __init__(self, store: kvstore.Client, clock_ms: Callable[[], int], per_day: int = DAILY_GRANT_LIMIT) -> None:
-        """`per_day` is the limit for the grants of a day, in minor units of each currency."""
+        """`daily_limit` caps the total granted per day, in minor units of each currency."""
         self._per_day = per_day
         self._store = store
         self._clock_ms = clock_ms
 
     async def balances(self, user_id: int) -> CreditBody:
-        """Return the credit of a user."""
         record = await self._store.get(_account_key(user_id))
         account = msgspec.json.decode(record.value, type=CreditAccount) if record is not None else CreditAccount()
         return CreditBody(
@@ -157,7 +158,7 @@ class CreditLedger:
         )
 
     async def statement(self, user_id: int, query: PageQuery) -> Page[CreditEntryBody]:
-        """Return a page of a user's statement, the newest line first. Raises `Problem` `invalid_parameter`."""
+        """Return a page of a user's statement, newest first. Raises `Problem` `invalid_parameter`."""
         page = await read_page(self._store, _entries_of(user_id), query, reverse=True)
         entries = (msgspec.json.decode(record.value, type=CreditEntry) for record in page.data)
         return page.with_items(
@@ -165,8 +166,10 @@ class CreditLedger:
         )
 
     async def execute(self, request: CreditRequest) -> CreditResult:
-        """Carry out a request, unless its key has a result already. Return the result. Raises `Problem`
-        `invalid_body`, and `LedgerClosed`."""
+        """Execute a request, or replay the result stored under its key.
+
+        Raises `LedgerClosed` or `Problem` `invalid_body`.
+        """
         _check(request)
         hold_key = HOLDS + _payment_of(request).encode()
 
@@ -190,15 +193,17 @@ class CreditLedger:
         return await self._store.run_transaction(body)
 
     async def set_closed(self, is_closed: bool) -> None:
-        """Close the ledger for requests, or open it."""
+        """Close or reopen the ledger."""
         await self._store.put(_CLOSED, b"closed" if is_closed else b"")
 
     async def correct(
         self, order_id: int, wanted: Callable[[OrderCredit], OrderCredit], *, writes: bool
     ) -> dict[tuple[int, str], int] | None:
-        """Replace the records of an order by what `wanted` makes of them, and change the balances to match. A balance
-        may become negative. Return the changes of the available credit by user and currency, or None if the records
-        are right. Without `writes`, change nothing."""
+        """Replace an order's records with the result of `reconcile`, and adjust balances, even below zero.
+
+        Return the changes in available credit by user and currency, or None if the records were already correct. If
+        `writes` is false, this is a dry run.
+        """
 
         async def body(txn: kvstore.Transaction) -> dict[tuple[int, str], int] | None:
             old = OrderCredit(
@@ -223,7 +228,7 @@ class CreditLedger:
         return await self._store.run_transaction(body)
 
     async def _grant(self, txn: kvstore.Transaction, request: CreditRequest) -> CreditRefusal | None:
-        """Give new credit, and count it for the day. Or return why not."""
+        """Grant credit and count it towards the daily limit, or return the reason for rejecting it."""
         key, today = _GRANTED + request.currency.encode(), self._clock_ms() // _DAY_MS
         granted = await _read(txn, key, Granted)
         if granted is None or granted.day < today:
@@ -238,7 +243,7 @@ class CreditLedger:
     async def _carry_out(
         self, txn: kvstore.Transaction, request: CreditRequest, hold: Hold | None
     ) -> CreditRefusal | Hold | None:
-        """Change the balance within `txn`. Return the refusal, or the hold if it has changed."""
+        """Apply a request within `txn`. Return the reason for rejecting it, or the hold if that changed."""
         operation, amount = request.operation, request.amount
         if operation is CreditOperation.GRANT:
             return await self._grant(txn, request)
@@ -271,7 +276,7 @@ class CreditLedger:
     async def _move(
         self, txn: kvstore.Transaction, request: CreditRequest, user_id: int, currency: str, available: int, held: int
     ) -> CreditRefusal | None:
-        """Add `available` and `held` to a balance, and write the line of the statement. Or return why not."""
+        """Adjust a balance and write its statement line, or return the reason for rejecting the change."""
         operation = request.operation
         assert operation is not None
         if operation in (CreditOperation.HOLD, CreditOperation.REFUND, CreditOperation.GRANT):
@@ -296,17 +301,17 @@ class CreditLedger:
 
 
 def _check(request: CreditRequest) -> None:
-    """Raise `Problem` `invalid_body` if the key or the amount does not fit the operation."""
+    """Raise `Problem` `invalid_body` if the key or amount is invalid for the operation."""
     if request.operation is None:
         return
     word = request.key.rpartition(":")[2].partition("-")[0]
     has_money = request.amount > 0 and bool(request.currency)
     if word != _WORD_IN_KEY.get(request.operation) or has_money is (request.operation is CreditOperation.RELEASE):
-        raise Problem("invalid_body", f"The key or the amount does not fit the operation {request.operation}")
+        raise Problem("invalid_body", f"Invalid key or amount for the operation {request.operation}")
 
 
 async def _check_open(txn: kvstore.Transaction) -> None:
-    """Raise `LedgerClosed` if the store was restored, or the ledger is being corrected."""
+    """Raise `LedgerClosed` after a restore or during reconciliation."""
     found = await txn.range(_CLOSED)
     record = record_of(found)
     if found.is_from_backup(record) or (record is not None and record.value):

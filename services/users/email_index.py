@@ -1,7 +1,6 @@
 """The unique index from email address to account.
 
-The keys of the index have a pseudonym of each email, and not the email itself. It supports exact lookups, but no prefix
-search.
+Keys contain a pseudonym instead of the email, so the index supports exact lookups but not prefix searches.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ EMAILS: Final = b"users/user-email/"
 
 
 async def email_key(store: kvstore.Client, email: str) -> bytes:
-    """Return the key of an email in the index. Its value is the id of the account."""
+    """Return the index key for an email. Its value is the account's id."""
     return EMAILS + (await personal_data(store, Service.USERS).pseudonym(index_name(email))).encode()
 
 
@@ -28,7 +27,7 @@ async def find_account(store: kvstore.Client, email: str) -> int | None:
 
 
 async def owner_of(txn: kvstore.Transaction, key: bytes) -> int | None:
-    """Return the user who has the email with this key, within `txn`."""
+    """Return the user id stored under an index key within `txn`, or None."""
     owner = await txn.get(key)
     return int(owner.value) if owner is not None else None
 

@@ -1,29 +1,27 @@
-"""Emails as durable jobs: a transaction writes the job, and a worker sends the email.
+"""Account emails, queued as durable jobs within a transaction and sent by a worker.
 
-A job only names the kind of email and the user. The worker generates the token, and stores its hash (`mailed/…`) before
-it sends the email. So no record contains a token. If a worker dies or the mailer fails, the email is sent again with a
-new token. The first token stays valid, because the first email may have arrived. A token's lifetime starts when it is
-generated, so a delayed email still has a working link.
+A job contains neither a token nor an address. The worker generates the token and stores its hash (`mailed/…`) before
+sending, so tokens are never stored, and a delayed email still has a fresh link. If the worker dies or the mailer fails,
+the email is resent with a new token. The first token stays valid, in case the first email arrived. No token is sent if
+`Sessions.revoke_all` has run since the request.
 
-A job never names an address. The email goes to the account's email. There are two exceptions, and the account's own
-records have their addresses: the new email that is to be confirmed, and the former one, which gets a notice.
+Emails go to the account's address, except that an email change sends a confirmation to the new address and a notice to
+the old one. Both addresses are read from the account's own records.
 
-If all access to the account was revoked after the request (`Sessions.revoke_all`), no token is emailed.
+To hide whether an account exists, a request for an unknown email queues a job for user 0, which the worker ignores.
 
-Asking for an email does not tell whether an account exists. For an unknown email, the service writes a job for user 0,
-and the worker does nothing.
+Because anyone can register with someone else's address, an attacker can make the shop send unwanted email. These rules
+limit the harm:
+- Emails contain no user-supplied text (see `EmailMessage`).
+- Each mailbox is rate-limited. Excess token requests are rejected (`EMAIL_ACCOUNT`). Excess notices are dropped instead
+  (`EMAIL_NOTICE`), because the change has already happened.
+- Second factor notices are never dropped. Outsiders cannot trigger them, and an intruder must not be able to suppress
+  them by exhausting the limit.
+- Password resets are limited per exact address. Since an attacker could register `ada+1@…`, `ada+2@…` and so on, the
+  worker also applies a shared limit to unverified aliases, including dotted Gmail variants.
 
-Anybody can register with another person's email. So a stranger can make the shop send unwanted emails. Two rules keep
-that harmless:
-- An email has nothing that a user has written: see `EmailMessage`.
-- Each mailbox has a rate limit. Requests for further tokens are refused (`EMAIL_ACCOUNT`). Further notices are dropped
-  (`EMAIL_NOTICE`), because the change that they report has happened already. Notices about the second factor are never
-  dropped: no stranger can cause them, and a thief must not be able to hide them behind others. Password resets are
-  counted for each exact address. An attacker could register `ada+1@…`, `ada+2@…` and so on, so the worker applies one
-  shared limit to all such unverified addresses. That includes the dotted spellings of a Gmail address.
-
-An attacker can still write to many mailboxes. A limit for the whole shop would let them block all password resets, so
-the owner gets an alert instead (`SURGE_EMAILS`).
+An attacker can still target many mailboxes. A shop-wide limit would let them block all password resets, so the shop's
+owner is alerted instead (`SURGE_EMAILS`).
 """
 
 from __future__ import annotations
@@ -63,7 +61,7 @@ from services.users.throttle import EMAIL_ACCOUNT, EMAIL_NOTICE, AttemptCounter,
 
 KIND: Final = "users.mail"
 
-# Purposes of an email.
+# Email purposes.
 RESET: Final = "password-reset"
 CONFIRM_EMAIL: Final = "email-change"
 VERIFY_EMAIL: Final = "email-verification"
@@ -72,20 +70,21 @@ NOTICE_EMAIL: Final = "email-changed"
 NOTICE_FACTOR: Final = "second-factor-changed"
 NOTICE_CODES: Final = "wrong-codes"
 
-# The purposes with a token, and the page to which each one links.
+# The purposes that carry a token, and the page that each links to.
 _PAGES: Final = {RESET: "/recovery", CONFIRM_EMAIL: "/account/email", VERIFY_EMAIL: "/account/email"}
-# The values of each template, to try it.
+# Sample values for test-rendering each template.
 EXAMPLES: Final[dict[str, dict[str, str]]] = {
     **{purpose: {"link": "https://shop.example/"} for purpose in _PAGES},
     **{purpose: {} for purpose in (NOTICE_PASSWORD, NOTICE_EMAIL, NOTICE_FACTOR, NOTICE_CODES)},
 }
 
-TOKEN_TTL_S: Final = 1800  # long enough to find the email, and no longer
-# An address that is not the account's email is kept this long for its email. While the mail server is down, the job is
-# dead-lettered, and staff may need a long weekend to retry it.
+TOKEN_TTL_S: Final = 1800  # just long enough to find the email
+# How long a pending or former address is kept for sending. If the mail server is down, the job is dead-lettered, and
+# staff may not retry it until after a long weekend.
 OTHER_EMAIL_KEPT_S: Final = 7 * 24 * 3600
-TOKEN_CHARS_MAX: Final = 100  # ours have 60 at most
-# Emails in an hour that a stranger could have caused. One IP address can cause some 45 (`EMAIL_FROM_ADDRESS`).
+TOKEN_CHARS_MAX: Final = 100  # real tokens have at most 60
+# Hourly alert threshold for emails that an attacker could trigger. One IP address can trigger about 45
+# (`EMAIL_FROM_ADDRESS`).
 SURGE_EMAILS: Final = 50
 _HOUR_S: Final = 3600
 
@@ -93,20 +92,22 @@ log = structlog.get_logger("services.users")
 
 
 def email_job(purpose: str, user_id: int, secured: int = 0, email_id: str = "") -> kvstore.Put:
-    """Return the write of a job that sends an email. If the email has a token, give the present revision of
-    `secured/{user}`."""
+    """Return the write that queues an email. For token emails, pass the current revision of `secured/{user}`."""
     subject = f"{purpose}/{user_id}/{email_id or secrets.token_hex(8)}"
     return jobs.put(Service.USERS, KIND, subject, purpose=purpose, user=user_id, secured=secured)
 
 
 def ask_for_email(txn: kvstore.Transaction, purpose: str, user_id: int, secured: int = 0) -> None:
-    """Write within `txn` a job that sends an email: see `email_job`."""
+    """Queue an email within `txn`. See `email_job`."""
     write(txn, [email_job(purpose, user_id, secured)])
 
 
 def notice_to_former_email(user_id: int, former: bytes) -> list[kvstore.Put]:
-    """Return the writes that tell an account's former email of the change. `former` is an encoded `EmailChange` with
-    that email. Each notice has its own record. Otherwise a thief could prevent it with a second change."""
+    """Return the writes that notify an account's former address of an email change.
+
+    `former` is an encoded `EmailChange` with that address. Each notice has its own record, so that an attacker cannot
+    suppress it by changing the email again.
+    """
     email_id = secrets.token_hex(8)
     kept = kvstore.Put(former_email_key(user_id, email_id), former, lease=kvstore.lease_for(OTHER_EMAIL_KEPT_S))
     return [kept, email_job(NOTICE_EMAIL, user_id, email_id=email_id)]
@@ -117,13 +118,13 @@ def _former_key(job: Job) -> bytes:
 
 
 def split_token(token: str) -> tuple[str, str]:
-    """Split an emailed token into the user's id and the hash of its secret. Both are empty if it is not a token."""
+    """Split an emailed token into the user id and the hash of its secret. Both are empty if it is malformed."""
     user, _, secret = token.strip().partition(".")
     return (user, secret_hash(secret)) if secret else ("", "")
 
 
 class EmailJobs:
-    """The handler of the email jobs. Make one per process."""
+    """Handles email jobs. Use one instance per process."""
 
     def __init__(
         self,
@@ -134,8 +135,7 @@ class EmailJobs:
         clock_ms: Callable[[], int],
         orders_url: str = "",
     ) -> None:
-        """The order service at `orders_url` knows the shop's name and logo. Emails also leave while it is
-        unavailable."""
+        """The shop's name and logo are fetched from `orders_url`. Emails are still sent if that is unavailable."""
         self._known = ShopCache(partial(fetch_shop, orders_url))
         self._store = store
         self._mailer = mailer
@@ -148,7 +148,7 @@ class EmailJobs:
         purpose, user_id = str(job.arguments["purpose"]), int(job.arguments["user"])
         try:
             message = await self._message(job)
-            # Only the first attempt counts. Otherwise a mail server that is down would use up what a mailbox may get.
+            # Rate-limit only the first attempt, so that a mail server outage does not exhaust the mailbox's quota.
             if message is not None and (job.attempt > 0 or await self._may_send(message)):
                 await self._mailer.send(message)
         except (NotSent, OSError) as error:
@@ -157,23 +157,23 @@ class EmailJobs:
         await run.finish(success=[kvstore.Delete(_former_key(job))] if purpose == NOTICE_EMAIL else [])
 
     async def _may_send(self, message: EmailMessage) -> bool:
-        """Count a notice, and return whether the mailbox may still get it."""
+        """Return whether a message may be sent, counting it if it is a rate-limited notice."""
         if message.kind in (*_PAGES, NOTICE_FACTOR, NOTICE_CODES):
             return True
         return await self._has_room(EMAIL_NOTICE, message.to, message.kind, message.id)
 
     async def _has_room(self, rule: Rule, to: str, kind: str, email_id: str) -> bool:
-        """Count an email by `rule`, and return whether the mailbox of `to` may still get it."""
+        """Count an email under `rule`, and return whether the recipient's mailbox is within the limit."""
         try:
             counter = AttemptCounter(rule, await mailbox_name(self._store, to))
             await self._throttle.count_attempt("mail_throttled", [counter])
         except Problem:
-            log.warning("an email was dropped by the rate limit of its mailbox", kind=kind, email_id=email_id)
+            log.warning("email dropped by the mailbox rate limit", kind=kind, email_id=email_id)
             return False
         return True
 
     async def _message(self, job: Job) -> EmailMessage | None:
-        """Return the email, or None if there is nothing to send. Raises `NotSent`."""
+        """Build the email, or return None if there is nothing to send. Raises `NotSent`."""
         personal, purpose, user_id = (
             personal_data(self._store, Service.USERS),
             job.arguments["purpose"],
@@ -191,8 +191,8 @@ class EmailJobs:
             to = (await personal.decode(EmailChange, other.value)).email
         address = email_or_none(to)
         if address is None:
-            # The last defence: a mailer would send "x<victim@example.com>" to another mailbox.
-            log.error("the account's email is not valid, so no email is sent", kind=purpose, user=user_id)
+            # Defence in depth: a mailer would deliver "x<victim@example.com>" to a different mailbox.
+            log.error("email not sent because the address is invalid", kind=purpose, user=user_id)
             return None
         is_alias = mailbox_key(address) != normalise_email(address)
         is_limited = purpose == RESET and is_alias and not user.is_email_verified and job.attempt == 0
@@ -209,7 +209,7 @@ class EmailJobs:
         return self._templates.write(job.subject, purpose, address, user.language, values, token)
 
     async def _count_for_surge(self) -> None:
-        """Count an email in the version of the hour's key, and publish `email.surge` if it is number `SURGE_EMAILS`."""
+        """Count an email, using an hourly key's version as the counter, and emit `email.surge` at `SURGE_EMAILS`."""
         key = b"users/emails-sent/%d" % (self._clock_ms() // 1000 // _HOUR_S)
         count = kvstore.Put(key, b"", lease=kvstore.lease_for(_HOUR_S))
         is_surge = kvstore.Compare(key, kvstore.Target.VERSION, kvstore.Relation.EQUAL, SURGE_EMAILS - 1)
@@ -217,8 +217,7 @@ class EmailJobs:
         await self._store.txn([is_surge], [count, surge], [count])
 
     async def _new_token(self, purpose: str, user: User, to: str, secured: int) -> str:
-        """Generate a new token, and store its hash. Returns an empty text if the account was erased, or all access
-        revoked, meanwhile."""
+        """Generate a token and store its hash. Return "" if the account has since been erased or its access revoked."""
         secret, now = secrets.token_urlsafe(32), self._clock_ms()
         emailed = EmailedToken(purpose, to, now, now + TOKEN_TTL_S * 1000, secured)
         key = emailed_key(user.id, secret_hash(secret))

@@ -1,4 +1,4 @@
-"""The migrations of the user service's records. `services/shared/store/migrations.py` runs them."""
+"""Data migrations for the user service, run by `services/shared/store/migrations.py`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def _is_blocked(record: kvstore.Record) -> bool:
 
 
 async def _publish_block(store: kvstore.Client, record: kvstore.Record) -> Conversion:
-    """The event `account.blocked` of 1.0.0 named no mailbox, which the order service needs. Write it again."""
+    """Re-emit `account.blocked`, which in 1.0.0 lacked the mailbox that the order service needs."""
     personal = personal_data(store, Service.USERS)
     user = await personal.decode(User, record.value)
     return Conversion([EVENTS.append(block_event(user, await personal.shop_key()))])

@@ -1,8 +1,8 @@
-"""The order service as a receiver of this service's events.
+"""Event delivery to the order service.
 
-The order service is a configured subscriber (`services/shared/events/rounds.py`). It gets revoked sessions, roles,
-blocks and erasures, in the order of the log. Nothing here depends on it: if it is unavailable, the responses say so,
-and it gets the events later.
+The order service is a statically configured subscriber (`services/shared/events/rounds.py`). It receives session
+revocations, role changes, blocks and erasures in log order. If it is unavailable, requests still succeed, their
+responses say so, and the events are delivered later.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ from services.users.public_events import with_mailbox
 from services.users.records import ERASURES, EVENTS, decode_erased, erased_key
 
 ORDERS: Final = Service.ORDERS.value
-# A delivery takes some 50 ms. The pages wait longer than this for a response.
+# A delivery takes about 50 ms. This must be shorter than the storefront's request timeout.
 WAIT_S: Final = 2.0
-# After this time, a session's revocation is not sent any more, so a backlog does not hold up newer events. Tokens live
-# for ten minutes. The rest is for wrong clocks.
+# Older session revocations are skipped, so that a backlog does not delay newer events. Tokens last ten minutes, and the
+# rest allows for clock skew.
 _SESSIONS_MATTER_MS: Final = 3_600_000
 
 
@@ -58,7 +58,7 @@ def _is_outdated(event: Event) -> bool:
 
 
 class OrdersService:
-    """Says what the order service has acknowledged. If it is not a subscriber, it has acknowledged nothing."""
+    """Reports which events the order service has acknowledged: none, if it is not a subscriber."""
 
     def __init__(self, store: kvstore.Client, delivery: Delivery) -> None:
         self._store = store
@@ -66,21 +66,20 @@ class OrdersService:
         self._is_subscriber = delivery.is_configured(ORDERS)
 
     async def catches_up(self) -> bool:
-        """Wait at most `WAIT_S` until it has acknowledged all events so far. Return whether it has."""
+        """Wait up to `WAIT_S` for all events so far to be acknowledged, and return whether they were."""
         return self._is_subscriber and await self._delivery.wait_acknowledged(ORDERS, None, WAIT_S)
 
     async def erasure(self, user_id: int) -> ErasureBody:
-        """Return how far the erasure of an account is. Raises `Problem` `not_found`."""
+        """Return the status of an account's erasure. Raises `Problem` `not_found`."""
         record = await self._store.get(erased_key(Service.USERS, user_id))
         if record is None:
             raise Problem("not_found", "No account with this id was erased")
-        # The record and the event were written by one transaction.
+        # The record and the event share a revision, because one transaction wrote both.
         has_arrived = self._is_subscriber and await self._delivery.acknowledged(ORDERS) >= record.mod_revision
         return body_of(ErasureBody, decode_erased(record.value), orders_acknowledged=has_arrived)
 
     async def waiting_erasures(self, query: PageQuery) -> Page[ErasureBody]:
-        """Return a page of the erasures that it has not acknowledged, the oldest first. Raises `Problem`
-        `invalid_parameter`."""
+        """Return a page of unacknowledged erasures, oldest first. Raises `Problem` `invalid_parameter`."""
         asked = key_after_cursor(query.starting_after)[:-1].decode("ascii", "ignore")
         after = max(asked, await self._delivery.cursor(ORDERS))
         batch = await EVENTS.read_with_archive(self._store, after, query.limit, (events.ACCOUNT_ERASED,))

@@ -1,7 +1,7 @@
-"""The events of accounts for other services (`services/shared/events/log.py`). They have no personal data.
+"""Account events published to other services (see `services/shared/events/log.py`). They contain no personal data.
 
-The order service needs the mailbox of a blocked account. A plain hash of an email could be brute-forced, so the log has
-the hash only in encrypted form, and `with_mailbox` decrypts it for that one subscriber.
+The order service needs a blocked account's mailbox hash. Since an email's hash can be brute-forced, the log stores it
+encrypted, and `with_mailbox` decrypts it for that subscriber only.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from services.shared.store.personal_data import personal_data
 from services.shared.store.sealing import DataKey, Unreadable
 from services.users.records import User
 
-# The names that `account.updated` has for fields, if they are not those of the record. None: it does not tell of them.
+# Fields that `account.updated` reports under a different name, or omits (None).
 _TOLD_AS: Final = {"password_hash": "password", "password_changed_ms": None, "role": None, "is_blocked": None}
 
 
@@ -31,7 +31,7 @@ def account_created(user: User) -> RawEvent:
 
 
 def account_changes(before: User, after: User, shop_key: DataKey) -> list[RawEvent]:
-    """Return the events of a change of an account. All fields are compared, so a new one cannot be forgotten."""
+    """Return the events for an account update. All fields are compared, so new ones are covered automatically."""
     subject, data = events.account(after.id), {"user_id": after.id}
     happened: list[RawEvent] = []
     if before.role is not after.role:
@@ -52,7 +52,7 @@ def block_event(user: User, shop_key: DataKey) -> RawEvent:
 
 
 async def with_mailbox(store: kvstore.Client, event: Event) -> Event:
-    """Return an event as the order service gets it: a block has its `mailbox`, unless it is damaged."""
+    """Add the decrypted `mailbox` to a block or unblock event. Other or damaged events are returned unchanged."""
     if "sealed" in event.data:
         shop_key = await personal_data(store, Service.USERS).shop_key()
         with suppress(Unreadable, ValueError, TypeError):

@@ -1,41 +1,40 @@
-"""The records and keys of the user service. Records are JSON, and `v` is the number of their format.
+"""The user service's records and keys. Records are JSON, with a format version in `v`.
 
 | key, after `users/` | value | deleted |
 |---|---|---|
-| `user/{id}` | `User` | at erasure |
-| `user-email/{pseudonym}` | the user's id. So an email belongs to one account | at erasure, or with a new email |
-| `user-newest/{inverted id}` | empty. All accounts, newest first | at erasure |
-| `user-role/{role}/{inverted id}` | empty. Accounts with a role, newest first | at erasure, or with a new role |
-| `known-address/{user}` | `KnownAddresses`: IP addresses with the right password | at erasure |
-| `address/{user}/{inverted id}` | `Address`: a postal address | by its owner, or at erasure |
-| `session/{user}/{session}` | `Session` | when it ends; 30 days after its last refresh |
-| `mailed/{user}/{hash}` | `EmailedToken`: the purpose of an emailed token | when used; after 30 minutes |
-| `email-change/{user}` | `EmailChange`: a new email that is not confirmed yet | when confirmed; after a week |
-| `former-email/{user}/{mail}` | `EmailChange`: an email that gets a notice | when it is sent; after a week |
-| `throttle/{rule}/{whom}` | `Attempts`: a counter of `throttle.py` | three hours after the last attempt |
-| `secured/{user}` | empty. Its revision says when all access was last revoked: see `sessions.py` | at erasure |
+| `user/{id}` | `User` | on erasure |
+| `user-email/{pseudonym}` | the user's id. Keeps emails unique | on erasure or email change |
+| `user-newest/{inverted id}` | empty. All accounts, newest first | on erasure |
+| `user-role/{role}/{inverted id}` | empty. Accounts by role, newest first | on erasure or role change |
+| `known-address/{user}` | `KnownAddresses`: IP addresses that the user has authenticated from | on erasure |
+| `address/{user}/{inverted id}` | `Address`: a postal address | by its owner, or on erasure |
+| `session/{user}/{session}` | `Session` | when revoked, or 30 days after its last refresh |
+| `mailed/{user}/{hash}` | `EmailedToken` | when used, or after 30 minutes |
+| `email-change/{user}` | `EmailChange`: an unconfirmed new email | when confirmed, or after a week |
+| `former-email/{user}/{mail}` | `EmailChange`: a former email to notify | once notified, or after a week |
+| `throttle/{rule}/{subject}` | `Attempts`: see `throttle.py` | three hours after the last attempt |
+| `secured/{user}` | empty. Its revision marks when all access was last revoked: see `sessions.py` | on erasure |
 | `audit/…`, `activity/{user}/…`, `audit-about/…` | see `services/shared/store/audit_log.py` | after 180 days |
-| `customer-key/{id}` | see `services/shared/store/personal_data.py` | at erasure |
-| `second-factor/{user}` | `SecondFactor`: see `second_factor.py` | at a reset, with the role, or at erasure |
-| `enrolment/{user}` | `SecondFactor` that is not confirmed yet | when all access is revoked |
+| `customer-key/{id}` | see `services/shared/store/personal_data.py` | on erasure |
+| `second-factor/{user}` | `SecondFactor`: see `second_factor.py` | on reset, demotion to customer, or erasure |
+| `enrolment/{user}` | an unconfirmed `SecondFactor` | when all access is revoked |
 | `signing-keys` | `KeyRing`: see `signing_keys.py` | never |
-| `erased-user/{id}` | `ErasedUser`. The id is never used again | never |
-| `erased-order/{id}` | empty. An admin has erased the guest of this order | never |
-| `erased-contact/{id}` | empty. The order service has reported that this order has lost its contact | never |
-| `corrected-contact/{id}/{ms}` | empty. Staff have corrected the email of this order | never |
+| `erased-user/{id}` | `ErasedUser`. Prevents reuse of the id | never |
+| `erased-order/{id}` | empty. An admin erased this order's guest | never |
+| `erased-contact/{id}` | empty. The order service erased this order's contact details | never |
+| `corrected-contact/{id}/{ms}` | empty. Staff corrected this order's email | never |
 | `ended-session/…`, `signed-out…` | see `services/shared/auth/ended_sessions.py` | after eleven minutes |
-| `sessions-ended` | empty. Its revision says when a restore last ended all sessions | never |
+| `sessions-ended` | empty. Its revision marks when sessions were last revoked after a restore | never |
 | `migration/…` | see `services/shared/store/migrations.py` | never |
 | `credit…` | store credit: see `credit.py` | never |
-| `job/…`, `worker/…`, `begun/…` | jobs for this service's workers: see `services.shared.work.jobs` | when done |
+| `job/…`, `worker/…`, `begun/…` | background jobs: see `services.shared.work.jobs` | when done |
 
-The fields that are `Personal` are encrypted with the user's own key. `personal_data` reads and writes such records. So
-a record whose user was erased says nothing about a person, even if a copy of it is left somewhere.
+`Personal` fields are encrypted with the user's own key, so leftover copies reveal nothing after an erasure. Read and
+write such records through `personal_data`.
 
-Records that live for a certain time have a TTL. Keys name a user by id, and an email by a pseudonym
-(`email_index.py`).
-Inverted numbers have 16 digits, so that the newest record comes first. User 0 never exists. Events about unknown
-accounts are stored under it, so that they cost as much as events about real ones.
+Expiry uses TTLs. Keys refer to users by id and to emails by pseudonym (see `email_index.py`). Inverted ids are padded
+to 16 digits and sort newest first. User 0 never exists: events for unknown accounts are stored under it, so that they
+take as long as those for real accounts.
 """
 
 from __future__ import annotations
@@ -71,9 +70,12 @@ MAILED: Final = b"users/mailed/"
 
 
 class User(Struct, frozen=True, tag_field="v", tag=1):
-    """An account. `password_hash` never leaves the service. It is encrypted too, so that nobody can try passwords on a
-    stolen backup. `is_email_confirmed` is true if the password was set by somebody who could read the emails to
-    `email`. Otherwise a stranger may have registered with this address, and may still know the password."""
+    """An account.
+
+    `password_hash` never leaves the service, and is encrypted to prevent offline cracking of a stolen backup.
+    `is_email_confirmed` means that the password was set by someone with access to the mailbox. Without it, the account
+    may have been registered by an attacker who still knows the password.
+    """
 
     id: int
     email: Personal[str]
@@ -86,9 +88,9 @@ class User(Struct, frozen=True, tag_field="v", tag=1):
     blocked_reason: Personal[str] = ""
     password_changed_ms: int = 0
     is_email_confirmed: bool = False
-    second_factor_ms: int = 0  # when the current one was enrolled, or 0
-    is_email_verified: bool = False  # somebody has used a link that was emailed to `email`
-    language: str = "en"  # of the emails
+    second_factor_ms: int = 0  # enrolment time, or 0 if there is no second factor
+    is_email_verified: bool = False  # a link sent to `email` has been used
+    language: str = "en"  # for emails
 
     @property
     def has_second_factor(self) -> bool:
@@ -96,9 +98,11 @@ class User(Struct, frozen=True, tag_field="v", tag=1):
 
 
 class SecondFactor(Struct, frozen=True, tag_field="v", tag=1):
-    """The secret of an authenticator app, and the hashes of unused recovery codes. `session_id` is the session that
-    began the enrolment. `used_step` is the time step of the newest code that was accepted. `wrong_codes` counts the
-    attempts since the last right code."""
+    """A TOTP secret and the hashes of unused recovery codes.
+
+    `session_id` is the session that started the enrolment, and `used_step` the time step of the last accepted code.
+    `wrong_codes` counts consecutive failures.
+    """
 
     secret: Personal[str]
     recovery_hashes: Personal[tuple[str, ...]]
@@ -116,20 +120,20 @@ class StoredUser(Struct, frozen=True):
 
 
 class KnownAddresses(Struct, frozen=True, tag_field="v", tag=1):
-    """IP addresses from which the right password came, the newest first."""
+    """IP addresses that the user has authenticated from, newest first."""
 
     addresses: Personal[tuple[str, ...]] = ()
 
 
 class Address(PostalAddress, frozen=True, kw_only=True, tag_field="v", tag=1):
-    """A postal address in a user's list."""
+    """A saved postal address."""
 
     id: int
     created_ms: int
 
 
 class Session(Struct, frozen=True, tag_field="v", tag=1):
-    """One sign-in and all its refresh tokens: see `sessions.py`. Hashes are SHA-256 in hex."""
+    """A session and the state of its refresh tokens (see `sessions.py`). Hashes are hex-encoded SHA-256."""
 
     id: str
     user_id: int
@@ -144,8 +148,11 @@ class Session(Struct, frozen=True, tag_field="v", tag=1):
 
 
 class EmailedToken(Struct, frozen=True, tag_field="v", tag=1):
-    """The purpose of a token that was emailed to `email`. `secured` is the revision of `secured/{user}` when somebody
-    asked for the email, or 0. The token is good as long as it is the current one."""
+    """Metadata for a token sent to `email`.
+
+    `secured` is the revision of `secured/{user}` when the token was requested, or 0. The token is invalid once that
+    revision changes.
+    """
 
     purpose: str
     email: Personal[str]
@@ -155,15 +162,18 @@ class EmailedToken(Struct, frozen=True, tag_field="v", tag=1):
 
 
 class EmailChange(Struct, frozen=True, tag_field="v", tag=1):
-    """A new email that its owner has not confirmed yet."""
+    """The unconfirmed new address, or the former address, in an email change."""
 
     email: Personal[str]
     created_ms: int
 
 
 class ErasedUser(Struct, frozen=True, tag_field="v", tag=1):
-    """An erased account. By `free_by_ms`, history, log and backups hold nothing of it any more, apart from delivery
-    addresses of unfinished orders. By `orders_free_by_ms` these are gone as well."""
+    """The marker of an erased account.
+
+    Its data is gone from history, logs and backups by `free_by_ms`, except for addresses retained by orders, which are
+    gone by `orders_free_by_ms`.
+    """
 
     id: int
     erased_ms: int
@@ -176,12 +186,12 @@ encode = msgspec.json.Encoder().encode
 
 
 def outline_user(value: bytes) -> User:
-    """Return an account without its personal data, for example to read its role."""
+    """Decode an account without decrypting its personal data."""
     return decode_redacted(User, value)
 
 
 def outline_session(value: bytes) -> Session:
-    """Return a session without the address and the user agent of its client."""
+    """Decode a session without decrypting its IP address and user agent."""
     return decode_redacted(Session, value)
 
 
@@ -255,5 +265,5 @@ def secured_key(user_id: int) -> bytes:
 
 
 def secret_hash(secret: str) -> str:
-    """Return a hash of a secret that has at least 80 random bits. Such a secret needs no salt and no slow hash."""
+    """Hash a secret with at least 80 bits of entropy, which needs neither a salt nor a slow hash."""
     return hashlib.sha256(secret.encode()).hexdigest()

@@ -1,4 +1,4 @@
-"""Assembles the components of the user service, without HTTP, for the application and for commands."""
+"""Wires together the user service's components, for use by both the HTTP application and commands."""
 
 from __future__ import annotations
 
@@ -45,17 +45,21 @@ from services.users.orders_service import OrdersService
 from services.users.records import EVENTS, NOBODY, User
 from services.users.throttle import Throttle
 
-_JOBS_AT_ONCE = 32  # of each kind. A mail server accepts only some dozen connections from one sender
+_JOBS_AT_ONCE = 32  # per job kind; mail servers accept only a few dozen connections per sender
 
 
 class Settings(Struct, frozen=True, kw_only=True):
-    """Settings of a deployment. Without an `allowance`, customers may have any amount stored. `erased_list` is the file
-    of `erased_list.py`. Without it, another process has to keep the list. `subscribers` are the shop's own services
-    that get events. Subscriptions may have internal addresses only in `webhook_networks`. `credit_secrets` returns the
-    secrets that sign requests for store credit. Without any, all are refused. `credit_per_day` limits the grants of
-    a day, in minor units. `clock_ms` is for tests."""
+    """Deployment settings.
 
-    demands_second_factor: bool = True  # of staff and admins
+    - `allowance`: the write quota per customer, or None for no limit.
+    - `erased_list`: the file for `erased_list.py`. If None, another process must maintain the list.
+    - `subscribers`: the shop's own services that receive events.
+    - `webhook_networks`: the internal networks that subscriptions may target.
+    - `credit_secrets`: returns the secrets that sign store credit requests. With none, all requests are rejected.
+    - `credit_per_day`: the daily limit on store credit grants, in minor units.
+    """
+
+    demands_second_factor: bool = True  # for staff and admins
     mailer: Mailer = FileMailer(EMAIL_DIRECTORY)
     templates: Templates = Templates()
     orders_url: str = ""  # for the shop's name and logo in emails
@@ -65,14 +69,14 @@ class Settings(Struct, frozen=True, kw_only=True):
     subscribers: tuple[Subscriber, ...] = ()
     cors_origins: Sequence[str] = ()
     webhook_networks: Networks = ()
-    orders_secrets: Callable[[], Sequence[str]] = tuple  # they sign the order service's reports of erasures
+    orders_secrets: Callable[[], Sequence[str]] = tuple  # verify the order service's erasure reports
     credit_secrets: Callable[[], Sequence[str]] = tuple
     credit_per_day: int = DAILY_GRANT_LIMIT
     clock_ms: Callable[[], int] = now_ms
 
 
 class UserService:
-    """All parts of the user service, one of each."""
+    """A container for the user service's components."""
 
     def __init__(self, store: kvstore.Client, passwords: Passwords, settings: Settings) -> None:
         clock_ms = settings.clock_ms
@@ -106,7 +110,7 @@ class UserService:
 
 
 async def rotate_keys(store: kvstore.Client, *, drop_old: bool) -> str:
-    """Sign access tokens with a new key from now on, and write an entry in the audit log. Returns the key's id."""
+    """Rotate the signing key, record that in the audit log, and return the new key's id."""
     audit = AuditLog(store, Service.USERS)
 
     async def record(txn: kvstore.Transaction, kid: str) -> None:
@@ -117,7 +121,7 @@ async def rotate_keys(store: kvstore.Client, *, drop_old: bool) -> str:
 
 
 async def reset_second_factor(store: kvstore.Client, email: str) -> User:
-    """Remove the second factor of an account, and revoke its sessions. Raises `Problem` `not_found`."""
+    """Remove an account's second factor and revoke its sessions. Raises `Problem` `not_found`."""
     user_id = await find_account(store, email)
     if user_id is None:
         raise Problem("not_found", "No account has this email")
@@ -130,8 +134,7 @@ async def reset_second_factor(store: kvstore.Client, email: str) -> User:
 async def create_staff(
     store: kvstore.Client, email: str, password: str, name: str, age: int, role: Role, *, replace: bool
 ) -> User:
-    """Create an account for staff or an admin. If `replace` is true and it exists, give it this password and role.
-    Raises `Problem`."""
+    """Create a staff or admin account. With `replace`, overwrite an existing one. Raises `Problem`."""
     with closing(Passwords()) as passwords:
         accounts = UserService(store, passwords, Settings()).accounts
         if replace:

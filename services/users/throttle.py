@@ -1,26 +1,23 @@
-"""Rate limits with exponential backoff for sign-ins, registrations and emails. The counters are in the store, so all
-processes count together.
+"""Rate limits with exponential backoff for sign-ins, registrations and emails, shared by all processes via the store.
 
-Each counter is a leaky bucket: an attempt raises its level by one, and the level falls by one every `leak_s`. The first
-`free` attempts need no pause. Each further one doubles the pause, up to `pause_max_s`. Example: after five free
-attempts, the pauses are 1 s, 2 s, 4 s and so on.
+Each counter is a leaky bucket whose level rises by one per attempt and falls by one every `leak_s`. The first `free`
+attempts incur no delay. Each further attempt doubles it (1 s, 2 s, 4 s, for example), up to `delay_max_s`.
 
-An attempt during a pause is refused and not counted, so retrying never increases `Retry-After`. An attempt is counted
-before the password is checked, so a hundred concurrent attempts cannot bypass the pause. If the password is right, the
-count is undone.
+Attempts during a delay are rejected without being counted, so retrying never increases `Retry-After`. An attempt is
+counted before the password is checked, so that concurrent attempts cannot bypass the delay. The increment is undone if
+the password is correct.
 
-A sign-in has three counters:
-- **for the account and the address**: somebody who guesses from one address soon has to wait, and nobody else does.
-- **for the account, from all addresses**: it slows down an attack from many addresses to one guess in `pause_max_s`. It
-  does not apply to addresses from which the right password came before (`known-address/`). So an attack does not lock
-  out the owner at a usual place. From a new place, the owner can reset the password by email.
-- **for the address, over all accounts**: it slows down somebody who tries one password on many accounts (password
-  spraying).
+A sign-in uses three counters:
+- **Per account and IP address.** This slows down guessing from one address without affecting anyone else.
+- **Per account.** This limits a distributed attack to one guess per `delay_max_s`. Addresses that the owner has
+  authenticated from (`known-address/`) are exempt, so an attack cannot lock the owner out there. From a new address,
+  the owner can reset the password by email.
+- **Per IP address.** This slows down password spraying across many accounts.
 
-Attempts with an unknown email count in the same way. Counters name an account and an IP address by pseudonyms.
+Attempts with unknown emails are counted in the same way. Counter keys use pseudonyms for accounts and IP addresses.
 
-Cost of an attempt: one read of all its counters, and one write. Another write lowers the counters again, and may be
-part of another transaction. Counters expire three hours after their last write.
+An attempt costs one read and one write. Undoing it costs another write, which can be part of a larger transaction.
+Counters expire three hours after their last write.
 """
 
 from __future__ import annotations
@@ -41,17 +38,17 @@ from services.shared.store.personal_data import personal_data
 from services.shared.store.records import revision_of
 
 _THROTTLES: Final = b"users/throttle/"
-_KEPT_S: Final = 3 * 3600.0  # longer than any level needs to sink to zero
+_KEPT_S: Final = 3 * 3600.0  # long enough for any bucket to drain
 _TTL: Final = kvstore.lease_for(_KEPT_S)
-# An attack from more addresses cannot try one account: `SIGN_IN_ACCOUNT` lets 30 through, and then one every 30 s, for
-# the three hours that a counter lives.
+# More per-address counters than an attack can create for one account: `SIGN_IN_ACCOUNT` allows 30 attempts and then one
+# every 30 s, and counters last three hours.
 _EXPORTED_MAX: Final = 1000
-# An attempt that loses more races than this has met an attack, because people do not sign in at the same moment.
+# Legitimate users rarely contend for a counter, so this many conflicts indicate an attack.
 _RACES_MAX: Final = 8
 
 
 class Rule(NamedTuple):
-    """The rate limit of one kind of attempt: see above."""
+    """The rate limit for one kind of attempt. See the module docstring."""
 
     name: str
     free: int
@@ -61,24 +58,23 @@ class Rule(NamedTuple):
 
     @property
     def level_max(self) -> float:
-        """The level at which the pause reaches its maximum."""
+        """The level at which the delay reaches its maximum."""
         return self.free + math.ceil(math.log2(self.pause_max_s / self.pause_s)) + 1
 
 
-# Anybody may mistype a password five times. Then pauses grow from 1 s to 15 minutes, which allows some 100 guesses a
-# day.
+# Five free attempts allow for typos. The delay then grows from 1 s to 15 minutes, or about 100 guesses a day.
 SIGN_IN_PAIR: Final = Rule("sign-in-account-address", 5, 600.0, 1.0, 900.0)
-# From all addresses together: 2,880 guesses a day. A new password has to withstand 100 million.
+# 2,880 guesses a day across all addresses. New passwords must withstand 100 million.
 SIGN_IN_ACCOUNT: Final = Rule("sign-in-account", 30, 60.0, 1.0, 30.0)
-# Many people share the address of an office or a mobile carrier, but they do not mistype 100 passwords in an hour.
+# An office or mobile carrier puts many users behind one address, but they do not mistype 100 passwords an hour.
 SIGN_IN_ADDRESS: Final = Rule("sign-in-address", 100, 36.0, 1.0, 60.0)
-# Some 100 guesses a day, each with a chance of three in a million. The owner is warned by email long before that helps.
+# About 100 guesses a day, each with odds of three in a million. The owner is warned long before one is likely to hit.
 SECOND_FACTOR: Final = Rule("second-factor", 5, 900.0, 30.0, 900.0)
 REGISTRATION: Final = Rule("registration", 20, 180.0, 5.0, 600.0)
-# An attacker can send at most some 50 emails a day to a `mailbox_name`. Every email has a token that works for as long
-# as the longest pause. So somebody who keeps asking for emails in the owner's name does not lock the owner out.
+# Limits an attacker to about 50 emails a day per `mailbox_name`. Each email's token stays valid for the maximum delay,
+# so exhausting this limit does not lock the owner out.
 EMAIL_ACCOUNT: Final = Rule("mail-account", 3, 1200.0, 60.0, 1800.0)
-# Notices without a token, such as "your password was changed": five at once, and then one an hour.
+# For notices without a token, such as "your password was changed": a burst of five, then up to an hour apart.
 EMAIL_NOTICE: Final = Rule("mail-notice", 5, 1200.0, 600.0, 3600.0)
 EMAIL_FROM_ADDRESS: Final = Rule("mail-address", 20, 180.0, 5.0, 600.0)
 
@@ -88,7 +84,7 @@ for _rule in (*_OF_SIGN_INS, REGISTRATION, EMAIL_ACCOUNT, EMAIL_NOTICE, EMAIL_FR
 
 
 class Attempts(Struct, frozen=True, tag_field="v", tag=1):
-    """The record of a leaky bucket: its level at `at_ms`, and when the next attempt is allowed."""
+    """A leaky bucket's stored state: its level at `at_ms`, and when the next attempt is allowed."""
 
     level: float
     at_ms: int
@@ -96,7 +92,7 @@ class Attempts(Struct, frozen=True, tag_field="v", tag=1):
 
 
 class AttemptCounter(NamedTuple):
-    """The name of a counter: its rule, and whose attempts it counts."""
+    """Identifies a counter by its rule and the subject whose attempts it counts."""
 
     rule: Rule
     whom: str
@@ -107,7 +103,7 @@ class AttemptCounter(NamedTuple):
 
 
 class RaisedCounter(NamedTuple):
-    """A counter that an attempt has raised, with the record that was written."""
+    """A counter incremented by an attempt, with the state and revision that were written."""
 
     counter: AttemptCounter
     attempts: Attempts
@@ -118,13 +114,13 @@ class RaisedCounter(NamedTuple):
         return kvstore.unchanged(self.counter.key, self.revision)
 
     def again(self, record: kvstore.Record | None) -> RaisedCounter | None:
-        """Return the counter with its present record, or None if the record is gone."""
+        """Return a copy updated from the counter's current record, or None if that no longer exists."""
         if record is None:
             return None
         return RaisedCounter(self.counter, _decode(record.value), record.mod_revision)
 
     def lowered(self, now_ms: int) -> kvstore.Put:
-        """Return the write that undoes the count of the attempt. Compare `unchanged` in the same transaction."""
+        """Return the write that undoes the increment. Guard it with `unchanged` in the same transaction."""
         level = max(0.0, _sunk(self.counter.rule, self.attempts, now_ms) - 1)
         return kvstore.Put(self.counter.key, _encode(Attempts(level, now_ms, now_ms)), lease=_TTL)
 
@@ -134,7 +130,7 @@ _encode = msgspec.json.Encoder().encode
 
 
 class Count(NamedTuple):
-    """A counter for the export of an account's data. `address` is empty if it counts attempts from all addresses."""
+    """A counter in an account's data export. `address` is empty if it covers all IP addresses."""
 
     rule: str
     address: str
@@ -142,8 +138,7 @@ class Count(NamedTuple):
 
 
 async def counts_of(store: kvstore.Client, txn: kvstore.Transaction, email: str, user_id: int) -> list[Count]:
-    """Return all counters of one account. Counters of an address over all accounts belong to nobody, and are left
-    out."""
+    """Return an account's counters. Those keyed only by IP address belong to no account, and are omitted."""
     name, mailbox = await account_name(store, email), await mailbox_name(store, email)
     pairs = AttemptCounter(SIGN_IN_PAIR, f"{name}/").key
     found = await txn.range(prefix=pairs, limit=_EXPORTED_MAX)
@@ -171,33 +166,37 @@ async def counts_of(store: kvstore.Client, txn: kvstore.Transaction, email: str,
 
 
 async def account_name(store: kvstore.Client, email: str) -> str:
-    """Return the pseudonym of an email that names the account in counters. The account need not exist."""
+    """Return the pseudonym that identifies an email's account in counter keys. The account need not exist."""
     return await personal_data(store, Service.USERS).pseudonym(email)
 
 
 async def reset_name(store: kvstore.Client, email: str) -> str:
-    """Return the counter name for password resets. Each exact address has its own, so requests for `ada+x@…` cannot use
-    up the limit of `ada+shop@…`."""
+    """Return the counter name for password resets.
+
+    Each exact address has its own, so requests for `ada+x@…` cannot exhaust the limit for `ada+shop@…`.
+    """
     return f"reset-{await account_name(store, index_name(email))}"
 
 
 async def mailbox_name(store: kvstore.Client, email: str) -> str:
-    """Return the pseudonym under which emails to an address are counted. All `ada+…@` share one limit, and `ada@` has
-    its own. Otherwise an attacker could invent such addresses to use up the limit of `ada@`. Dots that the provider
-    ignores make no difference."""
+    """Return the pseudonym under which emails to an address are counted.
+
+    All `ada+…@` aliases share one limit. `ada@` has its own, so that an attacker cannot exhaust it with invented
+    aliases. Dots are ignored if the provider ignores them.
+    """
     name = index_name(email)
     mailbox = mailbox_key(name)
     return await account_name(store, f"+ {mailbox}" if "+" in name else mailbox)
 
 
 async def address_name(store: kvstore.Client, address: str) -> str | None:
-    """Return the name of an IP address in counters, or None if it is not counted."""
+    """Return the pseudonym for an IP address in counter keys, or None if the address is exempt."""
     counted = address_bucket(address)
     return await personal_data(store, Service.USERS).encrypt_name(counted) if counted is not None else None
 
 
 class Throttle:
-    """Counts attempts, and refuses those that come too soon. Make one per process."""
+    """Counts attempts and rejects those that come too soon. Use one instance per process."""
 
     def __init__(self, store: kvstore.Client, clock_ms: Callable[[], int]) -> None:
         self._store = store
@@ -206,8 +205,10 @@ class Throttle:
     async def count_attempt(
         self, problem: str, counts: Sequence[AttemptCounter], seen: Sequence[kvstore.Record | None] | None = None
     ) -> list[RaisedCounter]:
-        """Raise all these counters by one attempt. `seen` are their records, if the caller has read them already.
-        Raises a `Problem` with the code `problem`, and counts nothing, if a pause has not ended."""
+        """Increment all `counters` atomically. Pass their `records` if they have already been read.
+
+        Raises a `Problem` with the given `code`, without counting, if any counter's delay has not elapsed.
+        """
         if not counts:
             return []
         for race in range(_RACES_MAX):
@@ -215,7 +216,7 @@ class Throttle:
                 seen = await self._store.get_many([count.key for count in counts])
             now = self._clock_ms()
             before = [_decode(record.value) if record is not None else Attempts(0.0, now, now) for record in seen]
-            # No pause is longer than the longest one, even if the clocks of two processes differ.
+            # Cap the wait at the rule's maximum, in case of clock skew between processes.
             wait_ms = max(
                 min(int(count.rule.pause_max_s * 1000), attempts.next_ms - now)
                 for count, attempts in zip(counts, before, strict=True)
@@ -242,8 +243,7 @@ class Throttle:
         raise _refusal(problem, 1000)
 
     async def undo(self, taken: Sequence[RaisedCounter]) -> None:
-        """Lower the counters again, because the password was right. If others count at the same moment, a counter may
-        stay one too high. That is safe."""
+        """Undo increments after a successful attempt. Under contention a counter may stay one too high, which is safe."""
         if not taken:
             return
         now = self._clock_ms()

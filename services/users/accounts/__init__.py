@@ -1,1 +1,1 @@
-"""Accounts: registration, profile, addresses, roles, and recovery by email. Begin with `accounts.py`."""
+"""Accounts: registration, profile, addresses, roles, and recovery by email. Start with `accounts.py`."""

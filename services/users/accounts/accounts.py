@@ -1,9 +1,9 @@
-"""Accounts: registration, sign-in, profile, password and role.
+"""Account registration, sign-in, and profile, password and role changes.
 
-An account has one record and an entry in each of three indexes (`records.py`). One transaction writes all of them, and
-checks that the email is free. So two people cannot register the same email at the same moment, even through different
-processes. Passwords are hashed before a transaction begins. The transaction then checks that the account still has the
-password that was verified.
+An account consists of one record and three index entries (see `records.py`). They are written in one transaction, which
+also checks that the email is unused, so concurrent registrations cannot share an email.
+
+Passwords are hashed outside transactions. The transaction then checks that the verified password is still current.
 """
 
 from __future__ import annotations
@@ -55,15 +55,14 @@ from services.users.records import (
 )
 from services.users.throttle import REGISTRATION, AttemptCounter, Throttle, address_name
 
-# An attempt fails only if two processes generated the same id, or if the account changed meanwhile. Eight in a row
-# never do.
+# An attempt fails only on an id collision or a concurrent change to the account, so eight are plenty.
 _ATTEMPTS_MAX: Final = 8
 
 log = structlog.get_logger("services.users")
 
 
 class Accounts:
-    """Creates accounts, signs their owners in, and changes profiles and passwords. Make one per process."""
+    """Creates accounts, signs users in, and updates profiles and passwords. Use one instance per process."""
 
     def __init__(
         self,
@@ -98,13 +97,16 @@ class Accounts:
         role: Role = Role.CUSTOMER,
         language: str = "",
     ) -> User:
-        """Create an account. Only the operator gives another role than customer, and knows who the owner is. Raises
-        `Problem`: `email_taken`, `common_password`, `invalid_body`, `registration_throttled`."""
+        """Create an account.
+
+        Only the operator registers staff and admins, so their emails count as confirmed. Raises `Problem`:
+        `email_taken`, `common_password`, `invalid_body`, `registration_throttled`.
+        """
         email = clean_email(email)
         address = await address_name(self._store, origin.address)
         counters = [AttemptCounter(REGISTRATION, address)] if address else []
         await self._throttle.count_attempt("registration_throttled", counters)
-        # Hash the password even if the email is taken. So the response time does not tell whether an account exists.
+        # Hash the password even if the email is taken, so that timing does not reveal whether an account exists.
         password_hash = await self._passwords.hash_new(password, email)
         details = {} if role is Role.CUSTOMER else {"role": role.value}
         for _ in range(_ATTEMPTS_MAX):
@@ -135,7 +137,7 @@ class Accounts:
             personal_data(self._store, Service.USERS).forget(user.id)
             if any(record_of(found) is not None for found in result.ranges):
                 raise Problem("email_taken", "Sign in, or register with another email")
-        raise RuntimeError(f"no free user id after {_ATTEMPTS_MAX} draws")
+        raise RuntimeError(f"no unused user id found after {_ATTEMPTS_MAX} attempts")
 
     async def sign_in(
         self,
@@ -145,19 +147,23 @@ class Accounts:
         count_change: Callable[[int, Role], None],
         code: str | None = None,
     ) -> Granted:
-        """Begin a session. `count_change` is called if the password is right, and may raise to refuse: the throttle
-        only limits wrong passwords, but every sign-in leaves entries in the audit log. Raises `Problem`:
-        `wrong_credentials`, `sign_in_throttled`, and if the password is right: `account_blocked`, `code_required`,
-        `wrong_code`."""
+        """Verify the credentials and start a session.
+
+        `charge_write` is called once the password is verified, and may raise to reject the sign-in. It is needed
+        because every sign-in writes to the audit log, while the throttle limits only failed attempts.
+
+        Raises `Problem`: `wrong_credentials` or `sign_in_throttled`, or, if the password is correct, `account_blocked`,
+        `code_required` or `wrong_code`.
+        """
         for _ in range(_ATTEMPTS_MAX):
             checked = await self._credentials.check(email, password, origin)
             try:
                 count_change(checked.user.id, checked.user.role)
                 if checked.user.is_blocked:
                     await self._audit.append(Action.SIGN_IN_BLOCKED, origin, checked.user.id)
-                    raise Problem("account_blocked", "Ask the shop why")
+                    raise Problem("account_blocked", "Contact the shop for details")
                 await self._factors.check(checked.user, code, origin)
-                # A stored hash may have been made with older parameters.
+                # Upgrade hashes that use outdated parameters.
                 is_outdated = self._passwords.outdated(checked.user.password_hash)
                 renewed = await self._passwords.hash(password) if is_outdated else ""
                 granted = await self._open(checked, renewed, origin)
@@ -167,12 +173,14 @@ class Accounts:
             if granted is not None:
                 return granted
             await self._credentials.undo_count(checked)
-        raise Problem("contended", "The account kept changing; try again")
+        raise Problem("contended", "The account was modified concurrently; try again")
 
     async def _open(self, checked: Checked, renewed_hash: str, origin: Origin) -> Granted | None:
-        """Write all changes of a sign-in with one request. It compares everything that was read before the password was
-        checked. If something has changed since, the same request reads it again for the next attempt. Returns None, and
-        changes nothing, if the account was blocked, or has another password or second factor now."""
+        """Commit a sign-in in one request, provided that the records read before the password check are unchanged.
+
+        On a conflict, the same request re-reads them for a retry. Return None, without writing, if the account has
+        since been erased or blocked, or its password or second factor has changed.
+        """
         user_id, seen, raised = checked.user.id, checked.seen, list(checked.raised)
         for attempt in range(1, _ATTEMPTS_MAX + 1):
             stored = seen.stored
@@ -210,12 +218,11 @@ class Accounts:
             again = [one.again(record_of(record)) for one, record in zip(raised, result.ranges[found:], strict=True)]
             raised = [one for one in again if one is not None]
             await self._store.wait_for_others(attempt)
-        raise Problem("contended", "The account kept changing; try again")
+        raise Problem("contended", "The account was modified concurrently; try again")
 
-    # --- the account --------------------------------------------------------------------------------------------------
+    # --- profile and password -----------------------------------------------------------------------------------------
 
     async def read(self, user_id: int) -> StoredUser | None:
-        """Return an account, or None if there is no such account."""
         return await stored_user(self._store, await self._store.get(user_key(user_id)))
 
     async def change_profile(
@@ -227,8 +234,7 @@ class Accounts:
         check: Callable[[int], None],
         language: str | None = None,
     ) -> StoredUser:
-        """Change each field that is not None. `check` gets the revision of the record, and may raise. The change
-        replaces that revision only."""
+        """Update the fields that are not None. `check_revision` receives the revision to be replaced, and may raise."""
         given = {"name": name, "age": age, "language": language}
         changes = {field: value for field, value in given.items() if value is not None}
 
@@ -245,15 +251,18 @@ class Accounts:
         return StoredUser(changed, txn.result.revision)
 
     async def change_password(self, caller: Caller, old: str, new: str, origin: Origin) -> Granted:
-        """Set a new password. Returns the session that replaces all others, also the caller's: somebody may have a copy
-        of its tokens. Raises `Problem`: `wrong_password`, `sign_in_throttled`, `common_password`."""
+        """Set a new password and return a new session.
+
+        All existing sessions are revoked, including the caller's, in case its tokens were copied. Raises `Problem`:
+        `wrong_password`, `sign_in_throttled`, `common_password`.
+        """
         checked = await self._credentials.confirm(caller.user_id, old, origin, "/old_password")
         password_hash = await self._passwords.hash_new(new, checked.user.email, "/new_password")
 
         async def body(txn: kvstore.Transaction) -> tuple[Granted, list[str]]:
             stored = await read_user(self._store, txn, caller.user_id)
             if not self._credentials.still_holds(txn, checked, stored):
-                raise wrong_password("/old_password")  # the password was changed meanwhile
+                raise wrong_password("/old_password")  # the password was changed concurrently
             granted = await self._sessions.successor(txn, stored.user, caller, origin)
             action, keep = Action.PASSWORD_CHANGED, granted.session_id
             return granted, await self.set_password(txn, stored.user, password_hash, action, origin, keep=keep)
@@ -273,8 +282,10 @@ class Accounts:
         actor: int | None = None,
         keep: str = "",
     ) -> list[str]:
-        """Write a new password within `txn`, and revoke all access except the session `keep`. `actor` is the owner,
-        unless it is given. Returns the ids of the revoked sessions."""
+        """Set a password within `txn`, revoke all access except session `keep`, and return the revoked session ids.
+
+        `actor` defaults to the account's owner.
+        """
         changed = msgspec.structs.replace(user, password_hash=password_hash, password_changed_ms=self._clock_ms())
         await write_user(self._store, txn, changed)
         ask_for_email(txn, NOTICE_PASSWORD, user.id)
@@ -284,7 +295,7 @@ class Accounts:
     # --- for operators ------------------------------------------------------------------------------------------------
 
     async def ensure(self, email: str, password: str, name: str, age: int, role: Role) -> User:
-        """Create an account, or give the existing one this name, age, password and role, and unblock it."""
+        """Create an account, or unblock the existing one and overwrite its name, age, password and role."""
         try:
             return await self.register(email, password, name, age, OPERATOR, role)
         except Problem as problem:
@@ -297,7 +308,7 @@ class Accounts:
         async def body(txn: kvstore.Transaction) -> tuple[User, list[str]]:
             owner = await owner_of(txn, index)
             if owner is None:
-                raise Problem("contended", "The account was just erased; run this again")
+                raise Problem("contended", "The account has just been erased; run the command again")
             before = (await read_user(self._store, txn, owner)).user
             user = msgspec.structs.replace(
                 before, name=name, age=age, is_blocked=False, blocked_reason="", is_email_confirmed=True
@@ -316,8 +327,7 @@ class Accounts:
 
 
 def account_absent(user: User, index: bytes) -> list[kvstore.Compare]:
-    """Return compares that hold if the email of `user` is free and the id was never used. `index` is the key of the
-    email."""
+    """Return compares asserting that neither the email's `index_key` nor the user's id is taken."""
     return [
         kvstore.absent(index),
         kvstore.absent(user_key(user.id)),
@@ -326,7 +336,7 @@ def account_absent(user: User, index: bytes) -> list[kvstore.Compare]:
 
 
 async def account_puts(store: kvstore.Client, user: User, index: bytes) -> list[kvstore.Operation]:
-    """Return the writes of a new account: its key, its record, its index entries and its event."""
+    """Return the writes for a new account: its encryption key, record, index entries and event."""
     personal = personal_data(store, Service.USERS)
     return [
         *await personal.new_key(user.id),
@@ -339,9 +349,11 @@ async def account_puts(store: kvstore.Client, user: User, index: bytes) -> list[
 
 
 async def move_role(txn: kvstore.Transaction, user: User, role: Role) -> User:
-    """Move the account to another role in the index of roles, and return it with that role. The caller writes its
-    record. The subscriptions of a former admin are suspended. Raises `Problem` `last_admin`, also if two admins take
-    the role from each other at the same moment."""
+    """Update the role index within `txn` and return the updated user, which the caller must save.
+
+    A demoted admin's subscriptions are suspended. Raises `Problem` `last_admin` if no admin would remain, even if two
+    admins demote each other concurrently.
+    """
     if user.role is role:
         return user
     if user.role is Role.ADMIN:

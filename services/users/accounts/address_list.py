@@ -1,4 +1,4 @@
-"""The postal addresses of a user: a list with a maximum length. Each address has its own ETag."""
+"""A user's saved postal addresses. Each address has its own ETag."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from services.users.authentication.credentials import read_user
 from services.users.public_events import of_address
 from services.users.records import EVENTS, Address, address_key, addresses_of
 
-ADDRESSES_MAX: Final = 20  # homes, offices, relatives
+ADDRESSES_MAX: Final = 20  # enough for homes, offices and relatives
 
 
 class StoredAddress(Struct, frozen=True):
@@ -33,7 +33,7 @@ class StoredAddress(Struct, frozen=True):
 
 
 class PostalAddresses:
-    """Reads and changes users' postal addresses. Make one per process."""
+    """Manages users' postal addresses. Use one instance per process."""
 
     def __init__(self, store: kvstore.Client, audit: AuditLog, clock_ms: Callable[[], int]) -> None:
         self._store = store
@@ -49,7 +49,7 @@ class PostalAddresses:
         return page.with_items(body_of(AddressBody, address) for address in found)
 
     async def read(self, user_id: int, address_id: int) -> StoredAddress:
-        """Raises `Problem` `not_found`."""
+        """Return an address. Raises `Problem` `not_found`."""
         return await self._stored(await self._store.get(address_key(user_id, address_id)))
 
     async def add(self, user_id: int, given: AddressInput, origin: Origin) -> Address:
@@ -57,14 +57,14 @@ class PostalAddresses:
         given = validate_address(given)
 
         async def body(txn: kvstore.Transaction) -> Address:
-            await read_user(self._store, txn, user_id)  # so that no address is added while the account is erased
+            await read_user(self._store, txn, user_id)  # guards against a concurrent erasure
             found = await txn.range(prefix=addresses_of(user_id), keys_only=True)
             if found.count >= ADDRESSES_MAX:
-                raise Problem("too_many_addresses", f"An account has at most {ADDRESSES_MAX} addresses; delete one")
+                raise Problem("too_many_addresses", f"You can save at most {ADDRESSES_MAX} addresses; delete one first")
             address = new_address(self._ids.next(), given, self._clock_ms())
             key = address_key(user_id, address.id)
             if await txn.get(key) is not None:
-                raise Problem("contended", "Try again")  # another process generated the same id in this millisecond
+                raise Problem("contended", "Try again")  # another process generated the same id
             txn.put(key, await personal_data(self._store, Service.USERS).encode(address, user_id))
             EVENTS.emit(txn, *of_address(events.ADDRESS_ADDED, user_id, address.id))
             write(txn, await self._audit.puts(Action.ADDRESS_ADDED, origin, user_id, {"address": str(address.id)}))
@@ -75,8 +75,10 @@ class PostalAddresses:
     async def change(
         self, user_id: int, address_id: int, given: AddressInput, origin: Origin, check: Callable[[int], None]
     ) -> Address:
-        """Replace an address. `check` gets its revision, and may raise. Raises `Problem`: `not_found`,
-        `invalid_body`, `unusable_value`."""
+        """Replace an address. `check_revision` receives its current revision, and may raise.
+
+        Raises `Problem`: `not_found`, `invalid_body`, `unusable_value`.
+        """
         given = validate_address(given)
 
         async def body(txn: kvstore.Transaction) -> Address:
@@ -94,7 +96,7 @@ class PostalAddresses:
         return await self._store.run_transaction(body)
 
     async def delete(self, user_id: int, address_id: int, origin: Origin, check: Callable[[int], None]) -> None:
-        """Delete an address. `check` gets its revision, and may raise. Raises `Problem` `not_found`."""
+        """Delete an address. `check_revision` receives its revision, and may raise. Raises `Problem` `not_found`."""
 
         async def body(txn: kvstore.Transaction) -> None:
             stored = await self._stored(await txn.get(address_key(user_id, address_id)))
@@ -107,7 +109,7 @@ class PostalAddresses:
 
     async def _stored(self, record: kvstore.Record | None) -> StoredAddress:
         if record is None:
-            raise Problem("not_found", "You have no such address")
+            raise Problem("not_found", "Address not found")
         return StoredAddress(
             await personal_data(self._store, Service.USERS).decode(Address, record.value), record.mod_revision
         )

@@ -1,14 +1,13 @@
-"""Administration: staff find other people's accounts; admins change roles and block accounts.
+"""Account administration. Staff can look up accounts, and admins can change roles and block accounts.
 
-An admin's account cannot be blocked or erased. Another admin has to take the role away first, and the last admin keeps
-it. So there is always an admin who can sign in. A new role or a block revokes all sessions of the account. The order
-service learns of that by an event, and the response says whether it has acknowledged it (`orders_service.py`).
+An admin must be demoted before being blocked or erased, and the last admin cannot be demoted, so at least one admin can
+always sign in. Changing a role or blocking an account revokes all its sessions. The order service is notified by an
+event, and the response reports whether that event was acknowledged (see `orders_service.py`).
 
-Each change takes effect only while the session of the admin lasts. So an admin who has lost the role cannot make
-another one with an old token.
+Each change commits only if the admin's session is still valid, so a demoted admin cannot act with an old token.
 
-Anybody can register with any email. A higher role is therefore granted only to an account whose email is confirmed: the
-owner of the mailbox has set the password, and everybody else was signed out at that moment.
+Because anyone can register with any email, only accounts with a confirmed email can be promoted. Confirmation means
+that the mailbox's owner set the password, which signed everyone else out.
 """
 
 from __future__ import annotations
@@ -44,7 +43,7 @@ from services.users.records import (
     user_of_index,
 )
 
-# The roles, from the fewest rights to the most.
+# Least privileged first.
 _BY_RIGHTS: Final = (Role.CUSTOMER, Role.STAFF, Role.ADMIN)
 
 Emails = Annotated[str, Meta(min_length=1, max_length=254, description="Find the account with this email.")]
@@ -53,14 +52,14 @@ log = structlog.get_logger("services.users")
 
 
 class UsersQuery(PageQuery, frozen=True):
-    """Filters of the list of accounts. Only one can be used at a time, because each has its own index."""
+    """Account list filters. They cannot be combined, because each uses its own index."""
 
     email: Emails | None = None
     role: Role | None = None
 
 
 class Administration:
-    """Finds accounts, changes roles, and blocks accounts. Make one per process."""
+    """Finds accounts, changes roles and blocks accounts. Use one instance per process."""
 
     def __init__(
         self,
@@ -87,21 +86,23 @@ class Administration:
         return page.with_items(await self._accounts([user_of_index(record.key) for record in page.data]))
 
     async def _accounts(self, ids: list[int]) -> list[User]:
-        """Return these accounts, without those that were erased meanwhile, and without damaged ones."""
+        """Load accounts by id, skipping erased and damaged ones."""
         values = [record.value for record in await self._store.get_many(map(user_key, ids)) if record is not None]
         try:
             users = await personal_data(self._store, Service.USERS).decode_all(User, values)
         except (msgspec.DecodeError, UnicodeDecodeError, Unreadable):
             if half := len(ids) // 2:
                 return await self._accounts(ids[:half]) + await self._accounts(ids[half:])
-            log.error("a damaged record is left out", record=user_key(ids[0]).decode())
+            log.error("skipping a damaged record", record=user_key(ids[0]).decode())
             return []
         return [user for user in users if user.email]
 
     async def change_role(self, user_id: int, role: Role, password: str, by: StaffRequest) -> User:
-        """Give an account another role, and revoke its sessions. Raises `Problem`: `not_found`, `last_admin`,
-        `email_not_confirmed`, or `account_blocked` if a blocked account would become an admin's. `password` is the
-        admin's own: see `_confirm`."""
+        """Change an account's role and revoke its sessions. `password` is the admin's own.
+
+        Raises `Problem`: `not_found`, `last_admin`, `email_not_confirmed`, `account_blocked` when promoting a blocked
+        account to admin, and those of `_reauthenticate`.
+        """
         checked = await self._confirm(by, password)
 
         async def body(txn: kvstore.Transaction) -> tuple[User, list[str]]:
@@ -110,9 +111,9 @@ class Administration:
             if before.role is role:
                 return before, []
             if before.is_blocked and role is Role.ADMIN:
-                raise Problem("account_blocked", "Unblock it first")
+                raise Problem("account_blocked", "Unblock the account first")
             if _BY_RIGHTS.index(role) > _BY_RIGHTS.index(before.role) and not before.is_email_confirmed:
-                detail = "Ask the owner of the mailbox to set a new password by email. Then give the role"
+                detail = "Ask the user to reset their password by email, then grant the role"
                 raise Problem("email_not_confirmed", detail)
             user = await move_role(txn, before, role)
             await write_user(self._store, txn, user)
@@ -123,8 +124,10 @@ class Administration:
         return self._done(await self._store.run_transaction(body))
 
     async def reset_second_factor(self, user_id: int, password: str, by: StaffRequest) -> User:
-        """Remove the second factor of somebody else's account, and revoke its sessions. Raises `Problem`: `not_found`,
-        `own_account`, and those of `_confirm`."""
+        """Remove another user's second factor and revoke their sessions.
+
+        Raises `Problem`: `not_found`, `own_account`, and those of `_reauthenticate`.
+        """
         if user_id == by.user_id:
             raise Problem("own_account", "Ask another admin, or enrol again with a recovery code")
         checked = await self._confirm(by, password)
@@ -142,7 +145,7 @@ class Administration:
             await check_session(txn, by.user_id, by.session_id)
             before = (await read_user(self._store, txn, user_id)).user
             if before.role is Role.ADMIN:
-                raise Problem("admin_account", "Take the role away first")
+                raise Problem("admin_account", "Revoke the admin role first")
             user = msgspec.structs.replace(before, is_blocked=True, blocked_reason=reason)
             if user == before:
                 return before, []
@@ -167,7 +170,7 @@ class Administration:
         return self._done(await self._store.run_transaction(body))
 
     async def end_sessions(self, user_id: int, by: StaffRequest) -> int:
-        """Revoke all sessions of a user. Returns how many there were. Raises `Problem` `not_found`."""
+        """Revoke all of a user's sessions and return the count. Raises `Problem` `not_found`."""
 
         async def body(txn: kvstore.Transaction) -> tuple[User, list[str]]:
             await check_session(txn, by.user_id, by.session_id)
@@ -181,18 +184,20 @@ class Administration:
         return len(changed[1])
 
     async def confirmed(self, by: StaffRequest, password: str) -> Callable[[kvstore.Transaction], Awaitable[None]]:
-        """Check the admin's password, and return the check for the transaction. Raises what `_confirm` raises."""
+        """Call `_reauthenticate`, and return a guard to run inside the protected transaction."""
         return partial(self._check_confirmed, by=by, checked=await self._confirm(by, password))
 
     async def _confirm(self, by: StaffRequest, password: str) -> Checked:
-        """Check the admin's password. So a stolen session cannot give its thief lasting rights. Raises `Problem`:
-        `wrong_password`, `sign_in_throttled`, `invalid_token`."""
-        async with self._store.transaction() as txn:  # a revoked session must not be able to try passwords
+        """Verify the admin's password, so that a stolen session cannot be used to gain lasting access.
+
+        Raises `Problem`: `wrong_password`, `sign_in_throttled`, `invalid_token`.
+        """
+        async with self._store.transaction() as txn:  # a revoked session must not be able to guess passwords
             await check_session(txn, by.user_id, by.session_id)
         return await self._credentials.confirm(by.user_id, password, by.origin, "/password")
 
     async def _check_confirmed(self, txn: kvstore.Transaction, by: StaffRequest, checked: Checked) -> None:
-        """Let `txn` succeed only while the admin's session is valid. A new password would have revoked it."""
+        """Make `txn` depend on the admin's session, which a password change would also have revoked."""
         await check_session(txn, by.user_id, by.session_id)
         if checked.pair is not None:
             txn.delete(checked.pair.key)
@@ -205,7 +210,7 @@ class Administration:
         user_id: int,
         details: dict[str, str] | None = None,
     ) -> None:
-        """Write an entry in the audit log within `txn`. The owner of the account can read it as well."""
+        """Write an audit entry within `txn`. The account's owner can see it too."""
         write(
             txn,
             await self._audit.puts(action, by.origin, user_id, details, actor=by.user_id, target=by.target),

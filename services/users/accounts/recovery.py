@@ -1,14 +1,14 @@
-"""Password reset and change of email, both confirmed by an emailed token.
+"""Password resets and email changes, both confirmed by an emailed token.
 
-Anybody can ask for a new password, for any email. The response is always 202, after the same reads and writes. Only the
-worker looks up the account, which prevents account enumeration. A token is single-use, and expires after half an hour.
-`Sessions.revoke_all` also revokes it.
+Anyone can request a reset for any email. To prevent account enumeration, the response is always 202 and follows the
+same reads and writes. Only the worker loads the account. Tokens are single-use, expire after half an hour and are
+revoked by `Sessions.revoke_all`.
 
-An attacker may register with a victim's email, and so know the password. When the victim resets the password, the
-attacker loses all access. From then on, its email counts as confirmed.
+An attacker may register with a victim's email. Once the victim resets the password, the attacker loses all access and
+the email counts as confirmed.
 
-To confirm a new email, a user needs both the emailed token and a session. Otherwise a typo in the address would give
-the account to a stranger.
+Confirming a new email requires a session as well as the token. Otherwise a mistyped address would hand the account to
+someone else.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ from services.users.throttle import (
 
 
 class Recovery:
-    """Sends tokens by email, and carries out what they allow. Make one per process."""
+    """Requests and redeems emailed tokens. Use one instance per process."""
 
     def __init__(
         self,
@@ -95,11 +95,10 @@ class Recovery:
         self._audit = audit
         self._clock_ms = clock_ms
 
-    # --- a new password -----------------------------------------------------------------------------------------------
+    # --- password reset -----------------------------------------------------------------------------------------------
 
     async def ask_for_reset(self, email: str, origin: Origin) -> None:
-        """Ask a worker to email a token for a new password. Raises `Problem` `mail_throttled`, also for an unknown
-        email."""
+        """Queue a password reset email. Raises `Problem` `mail_throttled`, whether or not the account exists."""
         await self._throttle_email(origin, await reset_name(self._store, email))
         user_id = await find_account(self._store, email) or NOBODY
         secured = revision_of(await self._store.get(secured_key(user_id)))
@@ -109,7 +108,7 @@ class Recovery:
     async def reset(self, token: str, new: str, origin: Origin) -> None:
         """Set a new password, and revoke all sessions. Raises `Problem`: `invalid_mail_token`, `common_password`."""
         user_id, key = _place_of(token)
-        # Check the token before the password is hashed. Hashing takes 25 ms, and must not be free for invented tokens.
+        # Check the token first, so that forged tokens cannot trigger a 25 ms password hash.
         async with self._store.transaction() as reading:
             await self._check_token(reading, user_id, key, RESET)
             owner = await self._user(reading, user_id)
@@ -129,15 +128,17 @@ class Recovery:
 
         self._sessions.forget(await self._store.run_transaction(body))
 
-    # --- another email ------------------------------------------------------------------------------------------------
+    # --- email change and verification --------------------------------------------------------------------------------
 
     async def ask_for_email(self, user_id: int, password: str, email: str, origin: Origin) -> None:
-        """Ask a worker to email a token to the new address. Replaces an earlier change that is not confirmed. Raises
-        `Problem`: `wrong_password`, `sign_in_throttled`, `mail_throttled`, `invalid_body`."""
+        """Queue a confirmation email to the new address, replacing any unconfirmed change.
+
+        Raises `Problem`: `wrong_password`, `sign_in_throttled`, `mail_throttled`, `invalid_body`.
+        """
         email = clean_email(email)
         checked = await self._credentials.confirm(user_id, password, origin, "/password")
-        # Count emails by sender and by receiver. The counter for the receiver is not the one for password resets,
-        # because the owner of that address cannot use this email to get into an account.
+        # Limit by both requester and recipient. The recipient's counter is separate from the one for password resets,
+        # because this email cannot help them recover an account.
         mailbox = await mailbox_name(self._store, email)
         await self._throttle_email(origin, f"user-{user_id}", f"to-{mailbox}")
 
@@ -153,7 +154,7 @@ class Recovery:
         await self._store.run_transaction(body)
 
     async def ask_for_verification(self, user_id: int, origin: Origin) -> None:
-        """Ask a worker to email a token to the account's email. Raises `Problem`: `mail_throttled`, `not_found`."""
+        """Queue a verification email to the current address. Raises `Problem`: `mail_throttled`, `not_found`."""
         async with self._store.transaction() as reading:
             user = (await read_user(self._store, reading, user_id)).user
             secured = revision_of(await reading.get(secured_key(user_id)))
@@ -162,8 +163,11 @@ class Recovery:
         await self._store.txn(success=[email_job(VERIFY_EMAIL, user_id, secured)])
 
     async def confirm_email(self, caller: Caller, token: str, origin: Origin) -> None:
-        """Change the caller's email to the address that received the token, and revoke all other access. A token that
-        was sent to the current email only verifies it. Raises `Problem`: `invalid_mail_token`, `email_taken`."""
+        """Change the caller's email to the address that received the token, and revoke all other access.
+
+        A verification token only marks the current email as verified. Raises `Problem`: `invalid_mail_token`,
+        `email_taken`.
+        """
         user_id, key = _place_of(token)
         if user_id != caller.user_id:
             raise _invalid()
@@ -198,7 +202,7 @@ class Recovery:
 
         self._sessions.forget(await self._store.run_transaction(body))
 
-    # --- inside -------------------------------------------------------------------------------------------------------
+    # --- helpers ------------------------------------------------------------------------------------------------------
 
     async def _throttle_email(self, origin: Origin, *accounts: str) -> None:
         address = await address_name(self._store, origin.address)
@@ -207,8 +211,10 @@ class Recovery:
         await self._throttle.count_attempt("mail_throttled", counts)
 
     async def _check_token(self, txn: kvstore.Transaction, user_id: int, key: bytes, *purposes: str) -> EmailedToken:
-        """Return the emailed token at `key`. Raises `Problem` `invalid_mail_token`, also if all access was revoked
-        after somebody had asked for the email."""
+        """Return the emailed token stored at `key`.
+
+        Raises `Problem` `invalid_mail_token` if it is unknown, expired, revoked or meant for another purpose.
+        """
         record = await txn.get(key)
         emailed = (
             await personal_data(self._store, Service.USERS).decode(EmailedToken, record.value)
@@ -240,7 +246,6 @@ def _invalid() -> Problem:
     return field_problem(
         "/token",
         "invalid_mail_token",
-        "Ask for a new email. This token was used, is older than half an hour, belongs to another account, or was "
-        "never valid",
+        "This token is invalid, already used, more than 30 minutes old or for another account. Request a new email",
         problem="invalid_mail_token",
     )

@@ -1,1 +1,1 @@
-"""The HTTP endpoints of the user service, and their bodies (`bodies.py`). Begin with `accounts.py`."""
+"""The user service's HTTP endpoints and their bodies (`bodies.py`). Start with `accounts.py`."""

@@ -1,4 +1,4 @@
-"""Endpoints for accounts: registration, and everything that users do with their own account."""
+"""Endpoints for registration and for managing one's own account."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class AccountApi:
     async def register(self, call: Call, body: Registration) -> web.Response:
         """Register an account
 
-        The new account is a customer's. Sign in with `POST /v1/sessions`. The service ignores an Authorization header.
+        Creates a customer account. Sign in afterwards with `POST /v1/sessions`. Any Authorization header is ignored.
         """
         origin = origin_of(call.request)
         user = await self._accounts.register(
@@ -62,11 +62,11 @@ class AccountApi:
     async def read_user(self, call: Call, id: Id) -> web.Response:
         """Read a user
 
-        Users can read themselves, and staff can read everybody. For others the response is 404.
+        Users can read their own record, and staff can read anyone's. Other requests return 404.
         """
         stored = await self._accounts.read(id) if call.caller.user_id == id or call.caller.is_staff else None
         if stored is None:
-            raise Problem("not_found", "There is no such user, or you may not read it")
+            raise Problem("not_found", "The user does not exist, or you do not have access to it")
         user = stored.user
         if call.caller.user_id != id:
             await self._audit.record_view(call.staff, id)
@@ -105,7 +105,7 @@ class MyAccountApi:
         The email and the password have their own endpoints.
         """
         if body.name is None and body.age is None and body.language is None:
-            raise field_problem("", "missing", "There is nothing to change: send name, age or language")
+            raise field_problem("", "missing", "Provide at least one of name, age and language")
         user_id = call.caller.user_id
         check = partial(check_match, call.request)
         stored = await self._accounts.change_profile(
@@ -122,8 +122,8 @@ class MyAccountApi:
     async def change_password(self, call: Call, body: PasswordInput) -> web.Response:
         """Change your password
 
-        All sessions are revoked, also this one, because somebody may have a copy of its tokens. Go on with the new
-        session in the response. If the response is lost, sign in with the new password.
+        All sessions are revoked, including this one, in case its tokens were copied. Continue with the new session in
+        the response. If the response is lost, sign in with the new password.
         """
         origin = origin_of(call.request)
         granted = await self._accounts.change_password(call.caller, body.old_password, body.new_password, origin)
@@ -138,9 +138,8 @@ class MyAccountApi:
     async def change_email(self, call: Call, body: EmailInput) -> web.Response:
         """Change your email
 
-        The service emails a token to the new address. The email changes when you send this token to
-        `POST /v1/email-confirmations`. If you end your sessions or change your password before that, the token is no
-        longer valid.
+        A token is emailed to the new address. Send it to `POST /v1/email-confirmations` to complete the change.
+        Revoking your other sessions or changing your password invalidates the token.
         """
         origin = origin_of(call.request)
         await self._recovery.ask_for_email(call.caller.user_id, body.password, body.email, origin)
@@ -148,16 +147,16 @@ class MyAccountApi:
 
     @get("/v1/users/me/activity", {200: Page[ActivityBody]}, access=Access.SIGNED_IN)
     async def read_activity(self, call: Call, query: PageQuery) -> web.Response:
-        """Read what happened to your account
+        """List your account activity
 
-        Sign-ins, changes, and actions of staff, newest first. Entries are kept for 180 days.
+        Sign-ins, changes and staff actions, newest first. Entries are kept for 180 days.
         """
         return json_response(encode(await read_activity(self._log, query, call.caller.user_id)))
 
     @get("/v1/users/me/export", {200: ExportBody}, access=Access.SIGNED_IN, problems=("not_found",))
     async def export_self(self, call: Call) -> web.Response:
         """Export all data that this service holds about you"""
-        call.charge_write(call.caller.user_id, call.caller.role)  # the audit log has an entry for each export
+        call.charge_write(call.caller.user_id, call.caller.role)  # each export writes an audit entry
         exported = await self._erasure.export(call.caller.user_id, origin_of(call.request))
         headers = {"Content-Disposition": 'attachment; filename="account.json"'}
         return json_response(encode(exported), headers=headers)
@@ -171,11 +170,11 @@ class MyAccountApi:
     async def erase_self(self, call: Call, body: ErasureInput) -> web.Response:
         """Erase your account
 
-        The account is erased at once, and within ten seconds its access tokens are refused. Orders stay, but no longer
-        contain your name. An unfinished order keeps its delivery address until it has arrived or ended. A paid order
-        keeps it hidden for 180 days after the delivery, as a proof against claims.
+        The account is erased immediately, and its access tokens stop working within ten seconds. Orders are kept
+        without your name. An open order keeps its delivery address until it is delivered or closed. A paid order keeps
+        a hidden copy for 180 days after delivery, as evidence in case of a dispute.
 
-        If the order service is unavailable, `orders_acknowledged` is false. It is told as soon as it is back.
+        If the order service is unavailable, `orders_acknowledged` is false, and it is notified when it recovers.
         """
         erased = await self._erasure.erase(call.caller.user_id, body.password, origin_of(call.request))
         if self._list is not None:

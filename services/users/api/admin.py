@@ -1,4 +1,4 @@
-"""Endpoints for administration: staff may read accounts, admins may also change them."""
+"""Administration endpoints. Staff can read accounts, and admins can also change them."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class AdminApi:
     async def list_users(self, call: Call, query: UsersQuery) -> web.Response:
         """List accounts
 
-        Newest first. With `email`, the page has the one account with this email, or none.
+        Newest first. Filtering by `email` returns at most one account.
         """
         page = await self._administration.page(query)
         await self._audit.record_view(call.staff, *(user.id for user in page.data))
@@ -68,13 +68,13 @@ class AdminApi:
         problems=("last_admin", "account_blocked", "email_not_confirmed", "wrong_password", "sign_in_throttled"),
     )
     async def change_role(self, call: Call, id: Id, body: RoleInput) -> web.Response:
-        """Give an account a role
+        """Change an account's role
 
-        All sessions of the account are revoked. Once `orders_acknowledged` is true, the old role can change nothing at
-        the order service either. The last admin cannot lose the role.
+        All of the account's sessions are revoked. Once `orders_acknowledged` is true, the order service also rejects
+        changes made with the old role. The last admin cannot be demoted.
 
-        To give somebody more rights, their email must be confirmed: they have set their password with a token from an
-        email. Otherwise a stranger may have registered with their email, and would get the rights.
+        Before being promoted, a user must confirm their email by resetting their password. Otherwise the account could
+        belong to an attacker who registered with their email.
         """
         return await self._changed(await self._administration.change_role(id, body.role, body.password, call.staff))
 
@@ -85,10 +85,10 @@ class AdminApi:
         problems=("own_account", "wrong_password", "sign_in_throttled"),
     )
     async def reset_second_factor(self, call: Call, id: Id, body: AdminsPassword) -> web.Response:
-        """Reset somebody's second factor
+        """Reset a user's second factor
 
-        This is for staff who have lost their phone and their recovery codes. Make sure first that the owner is asking:
-        whoever knows the password can enrol the next one. All sessions of the account are revoked.
+        For staff who have lost both their phone and their recovery codes. Verify the requester's identity first,
+        because anyone with the password can then enrol a new factor. All of the account's sessions are revoked.
         """
         return await self._changed(await self._administration.reset_second_factor(id, body.password, call.staff))
 
@@ -96,8 +96,8 @@ class AdminApi:
     async def block(self, call: Call, id: Id, body: BlockInput) -> web.Response:
         """Block an account
 
-        All its sessions are revoked, and its owner can no longer sign in. Staff see the reason. The owner sees it in
-        the data export.
+        All its sessions are revoked, and its owner can no longer sign in. The reason is visible to staff and included
+        in the owner's data export.
         """
         return await self._changed(await self._administration.block(id, body.reason, call.staff))
 
@@ -108,15 +108,15 @@ class AdminApi:
 
     @delete("/v1/users/{id}/sessions", {200: EndedBody}, access=Access.ADMIN)
     async def end_sessions_of(self, call: Call, id: Id) -> web.Response:
-        """Revoke all sessions of a user"""
+        """Revoke all of a user's sessions"""
         ended = await self._administration.end_sessions(id, call.staff)
         return json_response(encode(EndedBody(ended, await self._orders.catches_up())))
 
     @get("/v1/users/{id}/export", {200: ExportBody}, access=Access.ADMIN)
     async def export_account(self, call: Call, id: Id) -> web.Response:
-        """Export all data that this service holds about somebody
+        """Export all data that this service holds about a user
 
-        This is for a customer who asks the shop. The owner of the account sees it in their activity.
+        Use this to answer a customer's data access request. The export appears in their account activity.
         """
         return json_response(encode(await self._erasure.export(id, call.staff.origin, call.staff)))
 
@@ -127,9 +127,9 @@ class AdminApi:
         problems=("admin_account", "wrong_password", "sign_in_throttled"),
     )
     async def erase_account(self, call: Call, id: Id, body: AdminsPassword) -> web.Response:
-        """Erase somebody's account
+        """Erase a user's account
 
-        This works like `POST /v1/users/me/erasure`, and cannot be undone. Make sure first that the owner is asking.
+        Works like `POST /v1/users/me/erasure` and cannot be undone. Verify the requester's identity first.
         """
         check = await self._administration.confirmed(call.staff, body.password)
         erased = await self._erasure.erase_for(id, call.staff, check)
@@ -139,10 +139,10 @@ class AdminApi:
 
     @post("/v1/guest-erasures", {204: None}, access=Access.ADMIN, problems=("wrong_password", "sign_in_throttled"))
     async def erase_guest(self, call: Call, body: GuestErasureInput) -> web.Response:
-        """Erase the personal data in the orders of a guest
+        """Erase the personal data in a guest's orders
 
-        This cannot be undone, not even by a restore. The order service does it in the background, as for an erased
-        account. It ignores an id that is not that of a guest's order. The request is idempotent.
+        This cannot be undone, even by restoring a backup. The order service erases the data in the background, and
+        ignores ids that are not guest orders. The request is idempotent.
         """
         check = await self._administration.confirmed(call.staff, body.password)
         await self._erasure.erase_guest(body.order_ids, call.staff, check)
@@ -158,10 +158,10 @@ class AdminApi:
         problems=("invalid_webhook", "invalid_body", "body_timeout", "body_too_large"),
     )
     async def note_erased_contacts(self, call: Call) -> web.Response:
-        """Note orders that have lost their contact in an erasure
+        """Report orders whose contact details were erased
 
-        Only for the order service: the request must have its signature. After a restore, it is told of these orders
-        again. The request is idempotent.
+        For the order service only, which must sign the request. After a restore, it is notified of these orders again.
+        The request is idempotent.
         """
         body = await read_body(call.request)
         try:
@@ -170,7 +170,7 @@ class AdminApi:
         except BadSignature as error:
             raise Problem("invalid_webhook", str(error)) from None
         except (msgspec.DecodeError, UnicodeDecodeError):
-            raise Problem("invalid_body", "This is not a list of orders") from None
+            raise Problem("invalid_body", "The body is not a valid erasure report") from None
         await self._erasure.note_contacts(report.order_ids, report.corrections)
         if self._list is not None:
             await self._list.add(contacts=report.order_ids)
@@ -178,18 +178,17 @@ class AdminApi:
 
     @get("/v1/erasures/{id}", {200: ErasureBody}, access=Access.ADMIN)
     async def read_erasure(self, call: Call, id: Id) -> web.Response:
-        """Read how far the erasure of an account is
+        """Read the status of an account's erasure
 
-        `id` is that of the account.
+        `id` is the account's id.
         """
         return json_response(encode(await self._orders.erasure(id)))
 
     @get("/v1/waiting-erasures", {200: Page[ErasureBody]}, access=Access.ADMIN)
     async def list_waiting_erasures(self, call: Call, query: PageQuery) -> web.Response:
-        """List the erasures that the order service has not acknowledged
+        """List erasures that the order service has not acknowledged
 
-        Oldest first. A page may have fewer erasures than `limit`, or none, though more follow. Continue while there is
-        a `next_cursor`.
+        Oldest first. A page may be short or empty even if more follow, so continue while there is a `next_cursor`.
         """
         return json_response(encode(await self._orders.waiting_erasures(query)))
 

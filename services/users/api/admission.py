@@ -1,4 +1,4 @@
-"""Admission to the user service under overload (`shared/http/admission.py`)."""
+"""Admission control for the user service (see `shared/http/admission.py`)."""
 
 import time
 from typing import Final
@@ -10,11 +10,11 @@ from services.shared.http.admission import GATE, Stage
 from services.shared.http.client_addresses import client_of
 from services.users.authentication.passwords import HASHING_MAX
 
-SLOTS: Final = 3 * HASHING_MAX  # a pool gets a quarter, so direct clients leave room for sign-ins through the pages
+SLOTS: Final = 3 * HASHING_MAX  # each pool gets a quarter, so direct clients leave room for storefront sign-ins
 
 
 class UserAdmission:
-    """Requests that hash a password have their own pool. Calls of the pages were admitted there."""
+    """Gives password-hashing requests their own pool. Requests from the storefront have already been admitted."""
 
     def stage_of(self, declared: Endpoint) -> Stage:
         fields = declared.body.__struct_fields__ if declared.body is not None else ()

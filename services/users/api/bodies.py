@@ -16,27 +16,27 @@ from services.users.authentication.passwords import PASSWORD_CHARS_MAX, PASSWORD
 from services.users.authentication.sessions import REFRESH_TOKEN_CHARS_MAX
 from services.users.email_jobs import TOKEN_CHARS_MAX
 
-# This is an approximation for the API document. `clean_email` decides which emails are valid.
+# An approximation for the OpenAPI document. `checked_email` does the real validation.
 Email = Annotated[str, Meta(min_length=3, max_length=254, examples=["ada@example.com"], extra_json_schema=EMAIL_SCHEMA)]
 NewPassword = Annotated[
     str,
     Meta(
         min_length=PASSWORD_CHARS_MIN,
         max_length=PASSWORD_CHARS_MAX,
-        description="Passwords that are easy to guess are refused, such as `Password1!` or the email itself.",
+        description="Easily guessed passwords, such as `Password1!` or the email itself, are rejected.",
         examples=["correct horse battery staple"],
     ),
 ]
-# The rules for new passwords do not apply here: a password that breaks them is wrong, but not malformed.
+# The rules for new passwords do not apply here. A password that breaks them is incorrect, not malformed.
 GivenPassword = Annotated[str, Meta(max_length=1000, examples=["correct horse battery staple"])]
 Code = Annotated[
-    str, Meta(max_length=40, description="The code of your authenticator app, or a recovery code.", examples=["123456"])
+    str, Meta(max_length=40, description="A code from your authenticator app, or a recovery code.", examples=["123456"])
 ]
 GivenEmail = Annotated[str, Meta(max_length=1000, examples=["ada@example.com"])]
 PersonName = Annotated[Name, Meta(examples=["Ada"])]
-Age = Annotated[int, Meta(ge=0, le=150, description="0 if it is not known. Nothing depends on it.", examples=[36])]
+Age = Annotated[int, Meta(ge=0, le=150, description="Informational only. 0 if unknown.", examples=[36])]
 Language = Annotated[
-    str, Meta(pattern=r"\A[a-z]{2,3}(-[A-Za-z0-9]{2,8}){0,2}\Z", description="For your emails.", examples=["en"])
+    str, Meta(pattern=r"\A[a-z]{2,3}(-[A-Za-z0-9]{2,8}){0,2}\Z", description="Email language.", examples=["en"])
 ]
 EmailToken = Annotated[str, Meta(min_length=1, max_length=TOKEN_CHARS_MAX, description="The token from the email.")]
 
@@ -56,7 +56,7 @@ class Credentials(RequestBody, frozen=True):
 
 
 class EnrolmentInput(RequestBody, frozen=True):
-    """`code` is one of the current second factor, if the account has one."""
+    """If the account already has a second factor, `code` must be a valid code for it."""
 
     password: GivenPassword
     code: Code | None = None
@@ -68,12 +68,12 @@ class CodeInput(RequestBody, frozen=True):
 
 class RefreshInput(RequestBody, frozen=True):
     refresh_token: Annotated[
-        str, Meta(min_length=1, max_length=REFRESH_TOKEN_CHARS_MAX, description="Your newest refresh token.")
+        str, Meta(min_length=1, max_length=REFRESH_TOKEN_CHARS_MAX, description="Your latest refresh token.")
     ]
 
 
 class ProfileInput(RequestBody, frozen=True):
-    """Fields that are null or left out do not change."""
+    """Null or omitted fields are left unchanged."""
 
     schema_extra: ClassVar[dict[str, Any]] = {
         "anyOf": [
@@ -98,7 +98,7 @@ class ResetRequest(RequestBody, frozen=True):
 
 
 class ResetInput(RequestBody, frozen=True):
-    """The token is in the body and not in the path, because paths are logged."""
+    """The token is sent in the body, because paths are logged."""
 
     token: EmailToken
     password: NewPassword
@@ -148,13 +148,13 @@ class UserBody(Struct, frozen=True):
 
 
 class EndedBody(Struct, frozen=True):
-    """While `orders_acknowledged` is false, the order service may still accept the access tokens of the sessions."""
+    """Until `orders_acknowledged` is true, the order service may still accept the revoked sessions' access tokens."""
 
     ended: int
     orders_acknowledged: bool
 
 
 class AcceptedBody(Struct, frozen=True):
-    """The request was accepted. The response does not tell whether an email is sent."""
+    """The request was accepted. The response does not reveal whether an email will be sent."""
 
     status: str = "accepted"

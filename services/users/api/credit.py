@@ -1,4 +1,4 @@
-"""Endpoints of store credit: its owner and staff read it, and only the order service moves it."""
+"""Store credit endpoints. Owners and staff can read balances, and only the order service can change them."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ _CLOSED: Final = "closed"
 
 
 def stopped_metric() -> Counter:
-    """Return the metric of the requests that need a person. The caller registers it."""
-    meaning = "Requests for store credit that need a person: the ledger is closed, or a grant is above the daily_limit."
+    """Create the counter of requests that need operator attention. The caller must register it."""
+    meaning = "Store credit requests rejected because the ledger is closed or a grant exceeds the daily limit."
     stopped = Counter("store_credit_stopped", meaning, ("reason",), registry=None)
-    for reason in (_CLOSED, CreditRefusal.DAILY_LIMIT):  # an alert sees the first one only if there was a 0 before
+    for reason in (_CLOSED, CreditRefusal.DAILY_LIMIT):  # export zeros, so that alerts see the first increase
         stopped.labels(reason)
     return stopped
 
@@ -56,21 +56,21 @@ class CreditApi:
 
     @get("/v1/users/me/credit-entries", {200: Page[CreditEntryBody]}, access=Access.SIGNED_IN)
     async def list_my_credit_entries(self, call: Call, query: PageQuery) -> web.Response:
-        """List the changes of your store credit, the newest first"""
+        """List your store credit transactions, newest first"""
         return json_response(encode(await self._ledger.statement(call.caller.user_id, query)))
 
     @get("/v1/users/{id}/credit", {200: CreditBody}, access=Access.STAFF)
     async def read_credit(self, call: Call, id: Id) -> web.Response:
-        """Read the store credit of an account
+        """Read an account's store credit
 
-        This also works after the account was erased.
+        This also works for erased accounts.
         """
         await self._audit.record_view(call.staff, id)
         return json_response(encode(await self._ledger.balances(id)))
 
     @get("/v1/users/{id}/credit-entries", {200: Page[CreditEntryBody]}, access=Access.ADMIN)
     async def list_credit_entries(self, call: Call, id: Id, query: PageQuery) -> web.Response:
-        """List the changes of an account's store credit, the newest first"""
+        """List an account's store credit transactions, newest first"""
         await self._audit.record_view(call.staff, id)
         return json_response(encode(await self._ledger.statement(id, query)))
 
@@ -84,8 +84,7 @@ class CreditApi:
     async def move_credit(self, call: Call) -> web.Response:
         """Hold, capture, release, refund or grant store credit
 
-        Only for the order service: the request must have its signature, and the response is signed too. If a request
-        comes twice, the second one has no effect.
+        For the order service only. Both the request and the response are signed. The request is idempotent.
         """
         body, secrets = await read_body(call.request), self._secrets()
         try:
@@ -94,7 +93,7 @@ class CreditApi:
         except BadSignature as error:
             raise Problem("invalid_webhook", f"{error} [{error.code}]") from None
         except (msgspec.DecodeError, UnicodeDecodeError):
-            raise Problem("invalid_body", "This is not a request for store credit") from None
+            raise Problem("invalid_body", "The body is not a valid store credit request") from None
         try:
             outcome = await self._ledger.execute(request)
         except LedgerClosed:

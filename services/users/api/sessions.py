@@ -1,4 +1,4 @@
-"""Endpoints for sessions, the second factor, and recovery by email: a new password, or a new email."""
+"""Endpoints for sessions, two-factor authentication, password resets and email confirmation."""
 
 from __future__ import annotations
 
@@ -54,11 +54,11 @@ class SessionsApi:
     async def sign_in(self, call: Call, body: Credentials) -> web.Response:
         """Sign in
 
-        Send the account token to this service, and the access token to all others. Both are valid for ten minutes. The
-        refresh token is valid for thirty days, and can be used once. The response does not tell whether the email or
-        the password was wrong. The service ignores an Authorization header.
+        Use the account token for this service, and the access token for all others. Both are valid for ten minutes. The
+        refresh token is single-use and valid for thirty days. Errors do not reveal whether the email or the password
+        was wrong. Any Authorization header is ignored.
 
-        An account with a second factor also needs `code`. Sessions of staff and admins expire after twelve hours.
+        Accounts with a second factor must also send `code`. Staff and admin sessions expire after twelve hours.
         """
         origin = origin_of(call.request)
         granted = await self._accounts.sign_in(body.email, body.password, origin, call.charge_write, body.code)
@@ -71,17 +71,16 @@ class SessionsApi:
         problems=("invalid_refresh_token", "refresh_token_reused"),
     )
     async def refresh(self, call: Call, body: RefreshInput) -> web.Response:
-        """Get new tokens for a refresh token
+        """Exchange a refresh token for new tokens
 
-        The response has a new refresh token, which replaces the one that you sent. If the response is lost, send the
-        old token again within ten seconds: you get the same new token. Do not send it later, or after you have used the
-        new one. Then the session is revoked, because somebody may have stolen the token. The service ignores an
-        Authorization header.
+        The refresh token in the response replaces the one you sent. If the response is lost, resend the old token
+        within ten seconds to get the same replacement. Reusing it later, or after the new one has been used, is treated
+        as theft and revokes the session. Any Authorization header is ignored.
         """
         try:
             granted = await self._sessions.refresh(body.refresh_token, origin_of(call.request))
         except kvstore.OutcomeUnknown:
-            again = f"Send the same request again within {GRACE_S} s. This is safe in any case"
+            again = f"It is safe to retry this request within {GRACE_S} s"
             raise Problem("outcome_unknown", again, retryable=True) from None
         return await session_response(call, self._keys, granted, 200)
 
@@ -89,7 +88,7 @@ class SessionsApi:
     async def list_sessions(self, call: Call) -> web.Response:
         """List your sessions
 
-        At most twenty; the most recently used one comes first.
+        Returns at most twenty, most recently used first.
         """
         sessions, current = await self._sessions.of(call.caller.user_id), call.caller.session_id
         return json_response(
@@ -98,9 +97,9 @@ class SessionsApi:
 
     @delete("/v1/sessions", {200: EndedBody}, access=Access.SIGNED_IN)
     async def end_other_sessions(self, call: Call) -> web.Response:
-        """Revoke all sessions but this one
+        """Revoke all your other sessions
 
-        Within ten seconds, their access tokens are refused.
+        Their access tokens stop working within ten seconds.
         """
         ended = await self._sessions.end_others(call.caller.user_id, call.caller.session_id, origin_of(call.request))
         return json_response(encode(EndedBody(ended, await self._orders.catches_up())))
@@ -117,24 +116,23 @@ class SessionsApi:
     async def end_session(self, call: Call, id: SessionId) -> web.Response:
         """Revoke one of your sessions
 
-        Within ten seconds, its access tokens are refused.
+        Its access tokens stop working within ten seconds.
         """
         await self._sessions.end(call.caller.user_id, id, origin_of(call.request))
         return web.Response(status=204)
 
     @get(JWKS_PATH, {200: KeySet}, reads_token=False)
     async def read_public_keys(self, call: Call) -> web.Response:
-        """Read the keys that verify tokens
+        """Read the token verification keys
 
-        A JSON Web Key Set. Your own service verifies an access token with the key that its `kid` names: the algorithm
-        is `EdDSA`, the issuer `users`, and the audience `services`. Read the keys every minute, and for an unknown
-        `kid`.
+        Returns a JSON Web Key Set. Verify an access token with the key named by its `kid`, using algorithm `EdDSA`,
+        issuer `users` and audience `services`. Refetch the keys every minute, and whenever a `kid` is unknown.
         """
         return json_response(encode(await self._keys.published()))
 
 
 async def session_response(call: Call, keys: SigningKeys, granted: Granted, status: int) -> web.Response:
-    """Return the response with the tokens of a session."""
+    """Sign a session's tokens and return them as a response."""
     call.request[NOTES].caller_id = granted.user_id
     key = await keys.current()
     sign = partial(key.sign, granted.user_id, granted.role, granted.session_id, signed_in_s=granted.signed_in_s)
@@ -157,9 +155,9 @@ class SecondFactorApi:
 
     @get(_FACTOR, {200: SecondFactorBody}, access=Access.SIGNED_IN, problems=("forbidden", "not_found"))
     async def read_second_factor(self, call: Call) -> web.Response:
-        """Read whether you have a second factor
+        """Read your second factor status
 
-        Only staff and admins can have one.
+        Only staff and admins can have a second factor.
         """
         return json_response(encode(await self._factors.status(call.caller.user_id)))
 
@@ -170,10 +168,10 @@ class SecondFactorApi:
         problems=("forbidden", "not_found", "wrong_password", "sign_in_throttled", "code_required", "wrong_code"),
     )
     async def begin_enrolment(self, call: Call, body: EnrolmentInput) -> web.Response:
-        """Begin to enrol a second factor
+        """Start enrolling a second factor
 
-        Nothing changes until this session confirms it, within half an hour. Then it replaces the current second factor
-        and its recovery codes.
+        Nothing changes until this session confirms the enrolment, which it must do within half an hour. The new factor
+        then replaces any existing one and its recovery codes.
         """
         begun = await self._factors.begin(call.caller, body.password, body.code, origin_of(call.request))
         return json_response(encode(begun))
@@ -185,9 +183,9 @@ class SecondFactorApi:
         problems=("no_enrolment", "wrong_code", "not_found"),
     )
     async def confirm_enrolment(self, call: Call, body: CodeInput) -> web.Response:
-        """Turn a second factor on with its first code
+        """Activate a second factor with its first code
 
-        All sessions are revoked. Go on with the new session in the response, whose tokens have your role.
+        All sessions are revoked. Continue with the new session in the response, whose tokens carry your full role.
         """
         granted = await self._factors.confirm(call.caller, body.code, origin_of(call.request))
         return await session_response(call, self._keys, granted, 200)
@@ -199,10 +197,9 @@ class RecoveryApi:
 
     @post("/v1/password-resets", {202: AcceptedBody}, reads_token=False, problems=("mail_throttled",))
     async def ask_for_reset(self, call: Call, body: ResetRequest) -> web.Response:
-        """Ask for a new password by email
+        """Request a password reset email
 
-        If there is an account with this email, its owner gets a token by email. The response is the same if there is
-        none.
+        If an account has this email, a token is sent to it. The response is the same either way.
         """
         await self._recovery.ask_for_reset(body.email, origin_of(call.request))
         return json_response(encode(AcceptedBody()), 202)
@@ -214,9 +211,9 @@ class RecoveryApi:
         problems=("invalid_mail_token", "common_password"),
     )
     async def reset_password(self, call: Call, body: ResetInput) -> web.Response:
-        """Set a new password with the token from the email
+        """Reset your password with an emailed token
 
-        All sessions are revoked. Within ten seconds, their access tokens are refused. A second factor stays.
+        All sessions are revoked, and their access tokens stop working within ten seconds. Any second factor is kept.
         """
         await self._recovery.reset(body.token, body.password, origin_of(call.request))
         return web.Response(status=204)
@@ -228,9 +225,9 @@ class RecoveryApi:
         problems=("mail_throttled", "not_found"),
     )
     async def ask_for_verification(self, call: Call) -> web.Response:
-        """Ask for an email that verifies your email
+        """Request a verification email
 
-        Send its token to `POST /v1/email-confirmations`. Then your account says `is_email_verified`.
+        Send its token to `POST /v1/email-confirmations` to set `is_email_verified` on your account.
         """
         await self._recovery.ask_for_verification(call.caller.user_id, origin_of(call.request))
         return json_response(encode(AcceptedBody()), 202)
@@ -242,10 +239,10 @@ class RecoveryApi:
         problems=("invalid_mail_token", "email_taken"),
     )
     async def confirm_email(self, call: Call, body: EmailConfirmation) -> web.Response:
-        """Confirm an email with the token from the email
+        """Confirm an email address with an emailed token
 
-        Sign in first. So nobody gets the account because its owner has mistyped the new email. This session continues.
-        If the email changes, all others are revoked, and within ten seconds their access tokens are refused.
+        You must be signed in, so that a mistyped address cannot hand the account to someone else. If the email changes,
+        all other sessions are revoked, and their access tokens stop working within ten seconds.
         """
         await self._recovery.confirm_email(call.caller, body.token, origin_of(call.request))
         return web.Response(status=204)

@@ -1,1 +1,1 @@
-"""Passwords, the second factor, sessions, and the keys that sign access tokens. Begin with `sessions.py`."""
+"""Passwords, two-factor authentication, sessions and token signing keys. Start with `sessions.py`."""

@@ -1,4 +1,4 @@
-"""Password checks. Each one is rate-limited and logged, and takes the same time whether or not the account exists."""
+"""Password checks, which are rate-limited and audited, and take the same time whether or not the account exists."""
 
 from __future__ import annotations
 
@@ -40,11 +40,11 @@ from services.users.throttle import (
     address_name,
 )
 
-_KNOWN_MAX: Final = 20  # homes, offices and carriers of the last months
+_KNOWN_MAX: Final = 20  # a few months of home, office and mobile networks
 
 
 class AccountSnapshot(Struct, frozen=True):
-    """All records that a sign-in depends on, as they were read: the account, its known addresses and its sessions."""
+    """The records that a sign-in depends on: the account, its known IP addresses and its sessions."""
 
     stored: StoredUser | None
     addresses: tuple[str, ...]
@@ -53,7 +53,7 @@ class AccountSnapshot(Struct, frozen=True):
 
     @classmethod
     async def of(cls, store: kvstore.Client, user_id: int, found: Sequence[kvstore.RangeResult]) -> AccountSnapshot:
-        """Make a snapshot from the results of `snapshot_reads`."""
+        """Build a snapshot from the results of `snapshot_reads`."""
         account, known = map(record_of, found[:2])
         personal = personal_data(store, Service.USERS)
         await personal.prime_cache(user_id, found[3:])
@@ -68,16 +68,18 @@ class AccountSnapshot(Struct, frozen=True):
         return [
             kvstore.unchanged(user_key(user_id), self.stored.revision if self.stored else 0),
             kvstore.unchanged(known_key(user_id), self.known_revision),
-            # There are as many sessions as before, and none was written since.
+            # No session was added, removed or modified.
             kvstore.Compare(start, kvstore.Target.COUNT, kvstore.Relation.EQUAL, count, end),
             kvstore.Compare(start, kvstore.Target.MOD_REVISION, kvstore.Relation.LESS, newer, end),
         ]
 
 
 class Checked(StoredUser, frozen=True):
-    """An account whose password was right. `pair` counts the failed attempts from this address: delete it together with
-    the change that the password allows. `raised` are the other counters that `check` raised: they have to be lowered
-    again."""
+    """An account whose password has been verified.
+
+    `pair_counter` counts failed attempts on this account from this IP address. Delete it in the transaction that the
+    password authorises. `increments` are this attempt's increments of the other counters, which must be undone.
+    """
 
     seen: AccountSnapshot
     pair: AttemptCounter | None = None
@@ -85,7 +87,7 @@ class Checked(StoredUser, frozen=True):
 
 
 class Credentials:
-    """Checks passwords. Make one per process."""
+    """Checks passwords. Use one instance per process."""
 
     def __init__(self, store: kvstore.Client, passwords: Passwords, throttle: Throttle, audit: AuditLog) -> None:
         self._store = store
@@ -94,12 +96,11 @@ class Credentials:
         self._audit = audit
 
     async def check(self, email: str, password: str, origin: Origin) -> Checked:
-        """Return the account with this email and password. The caller has to lower the counters in `raised` again.
-        Raises `Problem`: `sign_in_throttled`, or `wrong_credentials`, which does not tell whether the email or the
-        password is wrong.
+        """Authenticate by email and password. The caller must undo the result's `increments`.
 
-        Makes three requests to the store, also for an unknown email: one reads the email and the counts, one reads the
-        account, and one raises the counts."""
+        The same three store requests are made whether or not the account exists: read the email index and counters,
+        read the account, and increment the counters. Raises `Problem`: `sign_in_throttled`, `wrong_credentials`.
+        """
         name = await account_name(self._store, index_name(email))
         index = await email_key(self._store, email)
         possible = await _counts(self._store, name, origin, ())
@@ -118,9 +119,11 @@ class Credentials:
         return _checked(stored, seen, raised)
 
     async def confirm(self, user_id: int, password: str, origin: Origin, pointer: str) -> Checked:
-        """Check the password of a signed-in user, before a change that needs more than an access token. The attempt
-        counts like a sign-in. `pointer` is the JSON pointer to the password in the body. Raises `Problem`:
-        `sign_in_throttled`, `wrong_password`, `not_found`."""
+        """Re-authenticate a signed-in user before a sensitive change. Attempts are throttled like sign-ins.
+
+        `pointer` is the JSON pointer to the password in the request body. Raises `Problem`: `sign_in_throttled`,
+        `wrong_password`, `not_found`.
+        """
         seen = await self._read(user_id)
         stored = seen.stored
         if stored is None:
@@ -136,8 +139,10 @@ class Credentials:
         return checked
 
     def still_holds(self, txn: kvstore.Transaction, checked: Checked, now: StoredUser) -> bool:
-        """Return whether the account still has the password that was checked. If so, also delete the count of failed
-        attempts within `txn`. Call it in the transaction that needs the password."""
+        """Return whether the verified password is still current. If so, clear its failed attempts within `txn`.
+
+        Call this in the transaction that the password authorises.
+        """
         if now.user.password_hash != checked.user.password_hash:
             return False
         if checked.pair is not None:
@@ -145,8 +150,11 @@ class Credentials:
         return True
 
     async def undo_count(self, checked: Checked) -> None:
-        """Lower the counters that `check` raised, if no other transaction does it. The one for this account and address
-        stays. Otherwise, somebody who is refused for another reason could have passwords checked without end."""
+        """Undo the increments made by `check`, for a sign-in that does not commit.
+
+        The counter for the account and IP address is kept. Otherwise a user who is rejected for another reason could
+        trigger unlimited password hashing.
+        """
         await self._throttle.undo(checked.raised)
 
     async def _read(self, user_id: int) -> AccountSnapshot:
@@ -161,7 +169,7 @@ def _checked(stored: StoredUser, seen: AccountSnapshot, raised: list[RaisedCount
 
 
 def snapshot_reads(user_id: int) -> list[kvstore.Range]:
-    """Return the reads whose results `AccountSnapshot.of` takes."""
+    """Return the reads for `AccountSnapshot.from_results`."""
     of_user = sessions_of(user_id)
     return [
         kvstore.Range(user_key(user_id)),
@@ -180,7 +188,7 @@ async def read_user(store: kvstore.Client, txn: kvstore.Transaction, user_id: in
 
 
 async def write_user(store: kvstore.Client, txn: kvstore.Transaction, user: User) -> None:
-    """Change an account within `txn`, and write the events of that change."""
+    """Save an existing account within `txn`, and emit events for what changed."""
     personal = personal_data(store, Service.USERS)
     for event in account_changes((await read_user(store, txn, user.id)).user, user, await personal.shop_key()):
         EVENTS.emit(txn, *event)
@@ -188,7 +196,7 @@ async def write_user(store: kvstore.Client, txn: kvstore.Transaction, user: User
 
 
 async def stored_user(store: kvstore.Client, record: kvstore.Record | None) -> StoredUser | None:
-    """Return the account of a record, or None if there is none, or if it was erased since the record was read."""
+    """Decode an account record. Return None if there is no record, or if the account has since been erased."""
     if record is None:
         return None
     user = await personal_data(store, Service.USERS).decode(User, record.value)
@@ -196,8 +204,10 @@ async def stored_user(store: kvstore.Client, record: kvstore.Record | None) -> S
 
 
 async def learn_address(store: kvstore.Client, txn: kvstore.Transaction, user_id: int, origin: Origin) -> None:
-    """Add the request's IP address to the account's known addresses. Call it if the user has proved to own the account:
-    by the password, or by a token from an email."""
+    """Add the request's IP address to the account's known addresses.
+
+    Call this only after the user has proved ownership, with the password or an emailed token.
+    """
     if address_bucket(origin.address) is None:
         return
     record = await txn.get(known_key(user_id))
@@ -212,7 +222,7 @@ async def learn_address(store: kvstore.Client, txn: kvstore.Transaction, user_id
 async def known_addresses_puts(
     store: kvstore.Client, user_id: int, known: tuple[str, ...], origin: Origin
 ) -> list[kvstore.Put]:
-    """Return the write that adds the request's address to `known`, or none if nothing changes."""
+    """Return the write that puts the request's IP address at the front of `known`, unless it is already there."""
     address = address_bucket(origin.address)
     if address is None or known[:1] == (address,):
         return []
@@ -232,16 +242,16 @@ async def _counts(store: kvstore.Client, name: str, origin: Origin, known: tuple
 
 
 def no_account() -> Problem:
-    return Problem("not_found", "The account is no longer there")
+    return Problem("not_found", "The account no longer exists")
 
 
 def wrong_password(pointer: str) -> Problem:
-    return field_problem(pointer, "wrong_password", "This is not the account's password", problem="wrong_password")
+    return field_problem(pointer, "wrong_password", "The password is incorrect", problem="wrong_password")
 
 
 def _wrong_credentials() -> Problem:
     return Problem(
         "wrong_credentials",
-        "Check both, or register",
+        "Check your email and password, or register",
         headers={"WWW-Authenticate": 'Bearer error="invalid_token"'},
     )

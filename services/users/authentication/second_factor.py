@@ -1,20 +1,19 @@
-"""The second factor of staff and admins: codes from an authenticator app (TOTP, RFC 6238), and recovery codes.
+"""Two-factor authentication for staff and admins, using TOTP (RFC 6238) and recovery codes.
 
 Rules
-1. An account that has a second factor needs a code for each sign-in. A new password by email does not change that.
-2. It is required, unless the operator disables that. Until staff have enrolled, their tokens have the role of a
-   customer (`sessions.py`).
-3. Enrolment needs the password, and a code of the current factor if there is one. It takes effect when the same session
-   sends the first code of the new one. Enrolment and a reset revoke all sessions. So each session of an account with a
-   second factor has begun with a code.
-4. No code is accepted twice, and none that is older than an accepted one.
-5. Guesses are throttled for the account, from all addresses together. Only somebody who knows the password can guess,
-   so a stranger cannot lock the owner out. For every `WARN_EVERY` wrong codes in a row, the owner gets an email,
-   however slowly they come.
-6. Only another admin or the operator can reset it. It is also removed when the account becomes a customer's.
-7. Recovery codes from a backup are refused, because they may have been used since.
+1. An account with a second factor needs a code for every sign-in, even after a password reset.
+2. A second factor is mandatory unless the operator disables the requirement. Until staff enrol, their tokens carry the
+   customer role (see `sessions.py`).
+3. Enrolment requires the password, and a code for the current factor if there is one. It takes effect when the same
+   session submits a code for the new factor. Enrolment and reset revoke all sessions, so every session of an enrolled
+   account was started with a code.
+4. A code is never accepted twice, nor after a newer one.
+5. Guesses are throttled per account, across all IP addresses. An attacker needs the password to guess, and so to lock
+   the owner out. The owner is emailed after every `WARN_EVERY` consecutive wrong codes, however far apart they are.
+6. Only another admin or the operator can reset a second factor. Demotion to customer also removes it.
+7. Recovery codes restored from a backup are rejected, because they may have been used since.
 
-Customers have none. Otherwise a stranger could register with somebody's email, enrol, and lock that person out.
+Customers cannot enrol, because an attacker could register with a victim's email, enrol, and lock the victim out.
 """
 
 from __future__ import annotations
@@ -44,15 +43,15 @@ from services.users.email_jobs import NOTICE_CODES, NOTICE_FACTOR, ask_for_email
 from services.users.records import NOBODY, SecondFactor, User, enrolment_key, second_factor_key, secret_hash
 from services.users.throttle import SECOND_FACTOR, AttemptCounter, Throttle
 
-STEP_S: Final = 30  # authenticator apps show a new code this often
+STEP_S: Final = 30  # the TOTP time step
 RECOVERY_CODES: Final = 10
-ENROLS_WITHIN_S: Final = 1800  # time enough to install an app
-WARN_EVERY: Final = SECOND_FACTOR.free + 1  # more than anybody mistypes
+ENROLS_WITHIN_S: Final = 1800  # long enough to install an authenticator app
+WARN_EVERY: Final = SECOND_FACTOR.free + 1  # more failures than typos would explain
 _RECOVERY_BYTES: Final = 10  # 80 bits, so a fast hash is enough
 
 
 class SecondFactors:
-    """Enrols second factors, checks their codes, and resets them. Make one per process."""
+    """Enrols, verifies and resets second factors. Use one instance per process."""
 
     def __init__(
         self,
@@ -78,18 +77,22 @@ class SecondFactors:
         return SecondFactorBody(factor is not None, len(factor.recovery_hashes) if factor is not None else 0)
 
     async def check(self, user: User, code: str | None, origin: Origin) -> None:
-        """Use up a code of the account's second factor, if it has one. Call it only after the password was right.
-        Raises `Problem`: `code_required`, `wrong_code`, `sign_in_throttled`."""
+        """Verify and consume a code, if the account has a second factor. Verify the password first.
+
+        Raises `Problem`: `code_required`, `wrong_code`, `sign_in_throttled`.
+        """
         if not user.has_second_factor:
             return
         if not code:
-            raise field_problem("/code", "missing", "Send the code of your authenticator app", problem="code_required")
+            raise field_problem(
+                "/code", "missing", "Send the code from your authenticator app", problem="code_required"
+            )
         given = _normalised(code)
         raised = await self._throttle.count_attempt("sign_in_throttled", [AttemptCounter(SECOND_FACTOR, str(user.id))])
 
         async def body(txn: kvstore.Transaction) -> bool:
             factor = await self._read(txn, second_factor_key(user.id))
-            if factor is None:  # it was reset meanwhile
+            if factor is None:  # reset concurrently
                 return False
             left = tuple(one for one in factor.recovery_hashes if not hmac.compare_digest(one, secret_hash(given)))
             if step := self._step_of(factor, given):
@@ -110,8 +113,10 @@ class SecondFactors:
         await self._throttle.undo(raised)
 
     async def begin(self, caller: Caller, password: str, code: str | None, origin: Origin) -> EnrolmentBody:
-        """Make a new secret and recovery codes, which `confirm` turns on. Raises `Problem`: `forbidden`,
-        `wrong_password`, `not_found`, and those of `check`."""
+        """Generate a secret and recovery codes, to be activated by `confirm`.
+
+        Raises `Problem`: `forbidden`, `wrong_password`, `not_found`, and those of `check`.
+        """
         checked = await self._credentials.confirm(caller.user_id, password, origin, "/password")
         user = checked.user
         _check_staff(user)
@@ -130,16 +135,18 @@ class SecondFactors:
         return EnrolmentBody(secret, pyotp.TOTP(secret).provisioning_uri(user.email), codes)
 
     async def confirm(self, caller: Caller, code: str, origin: Origin) -> Granted:
-        """Turn on the second factor that this session has begun to enrol. Returns the session that replaces all others.
-        Raises `Problem`: `no_enrolment`, `wrong_code`, `not_found`."""
+        """Activate this session's pending enrolment, and return a new session that replaces all others.
+
+        Raises `Problem`: `no_enrolment`, `wrong_code`, `not_found`.
+        """
         user_id = caller.user_id
 
         async def body(txn: kvstore.Transaction) -> tuple[Granted, list[str]]:
             factor, now = await self._read(txn, enrolment_key(user_id)), self._clock_ms()
             oldest_ms = now - ENROLS_WITHIN_S * 1000
-            # Guesses need no throttle here: this session was given the secret.
+            # No throttling is needed, because this session already knows the secret.
             if factor is None or factor.session_id != caller.session_id or factor.created_ms < oldest_ms:
-                raise Problem("no_enrolment", "Begin again, with POST /v1/users/me/second-factor")
+                raise Problem("no_enrolment", "Start again with POST /v1/users/me/second-factor")
             step = self._step_of(factor, _normalised(code))
             if not step:
                 raise _wrong_code()
@@ -158,8 +165,10 @@ class SecondFactors:
     async def reset(
         self, txn: kvstore.Transaction, user_id: int, origin: Origin, actor: int, target: str = ""
     ) -> tuple[User, list[str]]:
-        """Remove an account's second factor within `txn`, and revoke all access. Returns it, and the ids of the revoked
-        sessions. Raises `Problem` `not_found`."""
+        """Remove an account's second factor within `txn`, and revoke all access.
+
+        Return the updated user and the revoked session ids. Raises `Problem` `not_found`.
+        """
         user = (await read_user(self._store, txn, user_id)).user
         if not user.has_second_factor:
             return user, []
@@ -170,8 +179,10 @@ class SecondFactors:
         return user, await self._sessions.revoke_all(txn, user_id)
 
     def _step_of(self, factor: SecondFactor, code: str) -> int:
-        """Return the number of the time step that has this code, or 0 if it is wrong or used. The steps before and
-        after the current one also count, because clocks differ and people type slowly."""
+        """Return the time step that `code` matches, or 0 if it is wrong or already used.
+
+        Adjacent steps are accepted, to allow for clock skew and slow typing.
+        """
         app, now = pyotp.TOTP(factor.secret), self._clock_ms() // (STEP_S * 1000)
         steps = range(max(now - 1, factor.used_step + 1), now + 2)
         right = [step for step in steps if hmac.compare_digest(app.generate_otp(step).encode(), code.encode())]
@@ -185,14 +196,14 @@ class SecondFactors:
         factor = await personal_data(self._store, Service.USERS).decode(SecondFactor, record.value)
         if found.is_from_backup(record):
             factor = replace(factor, recovery_hashes=())
-        return factor if factor.secret else None  # it is blank if the account was erased a moment ago
+        return factor if factor.secret else None  # the secret is blank if the account has just been erased
 
     async def _write(self, txn: kvstore.Transaction, key: bytes, factor: SecondFactor, user_id: int) -> None:
         txn.put(key, await personal_data(self._store, Service.USERS).encode(factor, user_id))
 
 
 def without_second_factor(txn: kvstore.Transaction, user: User) -> User:
-    """Delete the second factor within `txn`, and return the account without it. The caller writes its record."""
+    """Delete the second factor within `txn` and return the updated user, which the caller must save."""
     if user.has_second_factor:
         txn.delete(second_factor_key(user.id))
     return replace(user, second_factor_ms=0)
@@ -200,7 +211,7 @@ def without_second_factor(txn: kvstore.Transaction, user: User) -> User:
 
 def _check_staff(user: User) -> None:
     if user.role is Role.CUSTOMER:
-        raise Problem("forbidden", "Only staff and admins have a second factor")
+        raise Problem("forbidden", "Only staff and admins can have a second factor")
 
 
 def _new_recovery_code() -> str:
@@ -209,10 +220,10 @@ def _new_recovery_code() -> str:
 
 
 def _normalised(code: str) -> str:
-    """Return a code without spaces and hyphens, in lower case and ordinary digits."""
+    """Strip separators from a code, and fold case and full-width digits."""
     return "".join(filter(str.isalnum, unicodedata.normalize("NFKC", code))).lower()
 
 
 def _wrong_code() -> Problem:
-    detail = "The code is wrong, or was used before. Wait for the next one, or send a recovery code"
+    detail = "The code is incorrect or already used. Wait for the next one, or use a recovery code"
     return field_problem("/code", "wrong_code", detail, problem="wrong_code")

@@ -1,36 +1,36 @@
-"""Sessions: a sign-in creates one, and rotating refresh tokens keep it alive.
+"""Sessions, which are created at sign-in and kept alive by rotating refresh tokens.
 
-A refresh token is `{user}.{family}.{secret}`. All tokens of a session share the family, 128 random bits. Each has its
-own secret of 256 bits. The store only has hashes of both; the hash of the family is the session's id. So nobody can
-make a refresh token from the store's data or from a session's id.
+A refresh token has the form `{user}.{family}.{secret}`. All of a session's tokens share the 128-bit random family, and
+each has its own 256-bit secret. Only hashes are stored, and the family's hash is the session id, so a token cannot be
+forged from the store's contents or a session id.
 
-Refresh token rotation, with reuse detection:
-1. A refresh replaces the token with its successor, and the session's record gets the hash of the successor's secret.
-   The new secret is the HMAC-SHA256 of the old one with a random nonce, which the record also keeps.
-2. For `GRACE_S` after that, the old token gives **the same successor** again, and changes nothing. This helps a client
-   that has lost the response, or that refreshes in two tabs at the same moment.
-3. Later, or after the successor was used, an older token of the family counts as **reused**: somebody may have stolen
-   it. The session is revoked. Its owner has to sign in again, and the thief cannot.
-4. A token of an unknown family is refused, and changes nothing.
+Rotation and reuse detection:
+1. A refresh replaces the token with a successor, whose secret is the HMAC-SHA256 of the old secret and a random nonce.
+   The session stores the nonce and the new secret's hash.
+2. For the next `GRACE_S`, the old token returns **the same successor** and changes nothing. This covers lost responses
+   and concurrent refreshes from two tabs.
+3. After that, or once the successor has been used, an older token counts as **reused** and possibly stolen. The session
+   is revoked, and its owner must sign in again.
+4. A token from an unknown family is rejected without side effects.
 
-A session expires or is revoked when
+A session ends when:
 - its owner signs out
-- all access to the account is revoked: see below
+- all access to the account is revoked (see below)
 - a refresh token is reused
-- it was not refreshed for `IDLE_S`, or it began `LIFE_S` ago. For staff and admins that is `STAFF_LIFE_S`
+- it is idle for `IDLE_TIMEOUT_S`, or older than `LIFETIME_S` (`STAFF_LIFETIME_S` for staff and admins)
 - the store is restored from a backup
-- its owner has more than `SESSIONS_MAX`, and this one is the least recently refreshed
+- its owner exceeds `SESSIONS_MAX`, and it is the least recently refreshed
 
-Within ten seconds its tokens are refused as well: see `services/shared/auth/ended_sessions.py`. Other services learn of
-it from the event `session.ended`.
+A revoked session's access tokens stop working within ten seconds (see `services/shared/auth/ended_sessions.py`). Other
+services are notified by the `session.ended` event.
 
-**Revoking all access.** `revoke_all` revokes an account's sessions, its emailed tokens, and any unconfirmed change of
-its email. Every transaction calls it that changes the password, email, second factor or role, blocks or erases the
-account, or signs out everywhere.
+**Revoking all access.** `revoke_all` revokes an account's sessions, emailed tokens and any unconfirmed email change. It
+is called by every transaction that changes the password, email, second factor or role, blocks or erases the account, or
+signs out everywhere.
 
-It also writes the record `secured/{user}`, and an emailed token is valid only for the revision of this record at which
-it was requested. Example: an attacker requests a password reset, and the owner changes the password while that email is
-still queued. The revision has changed, so the attacker's request can no longer produce a valid token.
+It also rewrites `secured/{user}`. An emailed token is valid only if that record is unchanged since the token was
+requested. For example, if an attacker requests a password reset and the owner changes the password while the email is
+still queued, the request can no longer produce a valid token.
 """
 
 from __future__ import annotations
@@ -77,16 +77,16 @@ from services.users.records import (
 IDLE_S: Final = 30 * 24 * 3600
 LIFE_S: Final = 365 * 24 * 3600
 STAFF_LIFE_S: Final = 12 * 3600  # a long working day
-GRACE_S: Final = 10  # a client that lost a response asks again within its timeout
+GRACE_S: Final = 10  # long enough for a client to time out and retry
 SESSIONS_MAX: Final = 20  # more devices than one person uses, and few enough to revoke them all in one transaction
-REFRESH_TOKEN_CHARS_MAX: Final = 128  # ours have 83 at most
+REFRESH_TOKEN_CHARS_MAX: Final = 128  # real tokens have at most 83
 
 _ALL_ENDED: Final = b"users/sessions-ended"
-_DELETES_MAX: Final = 1000  # a transaction may have 1,024 operations
+_DELETES_MAX: Final = 1000  # a transaction allows 1,024 operations
 
 
 class Granted(Struct, frozen=True):
-    """The response to the client. `refresh_token` is not stored anywhere. `role` is the one for the tokens."""
+    """The session details issued to a client. `refresh_token` is never stored. `role` is the role for its tokens."""
 
     user_id: int
     role: Role
@@ -100,8 +100,7 @@ class Granted(Struct, frozen=True):
 
 
 class Opening(NamedTuple):
-    """A new session: what the client gets, the ids of older sessions that are revoked to make room, and the writes for
-    both."""
+    """An uncommitted session, the ids of the sessions that it evicts, and the writes for both."""
 
     granted: Granted
     ended: list[str]
@@ -109,7 +108,7 @@ class Opening(NamedTuple):
 
 
 class Sessions:
-    """Creates, refreshes and revokes sessions. Make one per process."""
+    """Creates, refreshes and revokes sessions. Use one instance per process."""
 
     def __init__(
         self,
@@ -126,12 +125,14 @@ class Sessions:
         self._audit = audit
         self._clock_ms = clock_ms
 
-    # --- for the caller's transaction ---------------------------------------------------------------------------------
+    # --- within the caller's transaction ------------------------------------------------------------------------------
 
     async def opening(self, user: User, others: Sequence[kvstore.Record], origin: Origin, began_ms: int = 0) -> Opening:
-        """Prepare a new session, and revoke the oldest ones if the user has too many. `others` must be all present
-        sessions of the user. So the caller's transaction has to check that there are no others. If the session replaces
-        another one, `began_ms` is the beginning of that."""
+        """Prepare a new session, evicting the least recently refreshed ones if the user has too many.
+
+        `existing` must be all of the user's sessions, which the caller's transaction has to verify. When replacing a
+        session, pass its creation time as `started_ms`.
+        """
         now = self._clock_ms()
         family, secret = secrets.token_urlsafe(16), secrets.token_urlsafe(32)
         session = Session(
@@ -156,32 +157,36 @@ class Sessions:
         return Opening(self._granted(user, session, family, secret), stale, operations)
 
     async def successor(self, txn: kvstore.Transaction, user: User, caller: Caller, origin: Origin) -> Granted:
-        """Begin a session within `txn` that has new tokens, but lives no longer than the caller's. Then call
-        `revoke_all`, and keep only the new one. Raises `Problem` `invalid_token` if the caller's session is no longer
-        valid."""
+        """Create a session within `txn` that inherits the caller's start time, and therefore its lifetime limit.
+
+        Follow this with `revoke_all`, keeping only the new session. Raises `Problem` `invalid_token` if the caller's
+        session has ended.
+        """
         record = await _session_in(txn, user.id, caller.session_id)
         present = outline_session(record.value) if record is not None else None
         if present is None or self._clock_ms() >= present.expires_ms:
             raise session_ended()
         opening = await self.opening(user, (), origin, present.created_ms)
-        write(txn, [one for one in opening.operations if isinstance(one, kvstore.Put)])  # it revokes no other session
+        write(txn, [one for one in opening.operations if isinstance(one, kvstore.Put)])  # nothing is evicted
         return opening.granted
 
     async def revoke_all(self, txn: kvstore.Transaction, user_id: int, keep: str = "") -> list[str]:
-        """Revoke an account's sessions, except `keep`, its emailed tokens, and any unconfirmed change of its email.
-        Return the ids of the revoked sessions: pass them to `forget` after the transaction."""
+        """Revoke an account's emailed tokens, unconfirmed email change, and all sessions except `keep`.
+
+        Return the revoked session ids. Pass them to `mark_revoked` after the transaction commits.
+        """
         found = await txn.range(prefix=sessions_of(user_id))
         ended = [one.id for one in (outline_session(record.value) for record in found.records) if one.id != keep]
         await self._end(txn, user_id, ended)
         txn.put(secured_key(user_id), b"")
-        # These are of no use any more, and hold personal data.
+        # These records are now obsolete, and contain personal data.
         txn.delete(email_change_key(user_id))
         txn.delete(enrolment_key(user_id))
         await txn.delete_range(prefix=emailed_of(user_id))
         return ended
 
     def forget(self, ended: list[str]) -> None:
-        """Refuse the access tokens of these sessions from now on, in this process. Call it after their transaction."""
+        """Make this process reject the sessions' access tokens immediately. Call it after the revocation commits."""
         self._tokens.ended.mark_revoked(ended)
 
     def _granted(self, user: User, session: Session, family: str, secret: str) -> Granted:
@@ -200,7 +205,7 @@ class Sessions:
         deletes = [kvstore.Delete(session_key(user_id, session_id)) for session_id in session_ids]
         return [*deletes, *self._tokens.ended.session_revocations(session_ids)]
 
-    # --- with their own transaction -----------------------------------------------------------------------------------
+    # --- in their own transaction -------------------------------------------------------------------------------------
 
     async def refresh(self, token: str, origin: Origin) -> Granted:
         """Exchange a refresh token for its successor. Raises `Problem`: `invalid_refresh_token`,
@@ -237,12 +242,12 @@ class Sessions:
         if granted is None:
             self.forget([session_id])
             raise Problem(
-                "refresh_token_reused", "Sign in again. If you did not use the token twice, somebody may have stolen it"
+                "refresh_token_reused", "Sign in again. If you did not reuse this token, it may have been stolen"
             )
         return granted
 
     async def of(self, user_id: int) -> list[Session]:
-        """Return a user's sessions, the most recently refreshed one first."""
+        """Return a user's active sessions, most recently refreshed first."""
         found = await self._store.range(prefix=sessions_of(user_id))
         now = self._clock_ms()
         sessions = await personal_data(self._store, Service.USERS).decode_all(
@@ -255,7 +260,7 @@ class Sessions:
 
         async def body(txn: kvstore.Transaction) -> None:
             if await txn.get(session_key(user_id, session_id)) is None:
-                raise Problem("not_found", "You have no such session, or it has ended")
+                raise Problem("not_found", "The session does not exist or has already ended")
             await self._end(txn, user_id, [session_id])
             write(txn, await self._audit.puts(Action.SESSION_ENDED, origin, user_id, {"session": session_id}))
 
@@ -263,13 +268,15 @@ class Sessions:
         self.forget([session_id])
 
     async def end_others(self, user_id: int, keep: str, origin: Origin) -> int:
-        """Revoke all sessions of a user but `keep`, which sent the request. Return their number. Raises `Problem`
-        `invalid_token` if `keep` has ended."""
+        """Revoke all of a user's sessions except the calling session `keep`, and return the count.
+
+        Raises `Problem` `invalid_token` if `keep` has ended.
+        """
 
         async def body(txn: kvstore.Transaction) -> list[str]:
             await check_session(txn, user_id, keep)
             ended = await self.revoke_all(txn, user_id, keep)
-            if ended:  # otherwise somebody could write entries without limit
+            if ended:  # otherwise repeated calls could flood the audit log
                 details = {"count": str(len(ended))}
                 write(txn, await self._audit.puts(Action.SESSIONS_ENDED, origin, user_id, details))
             return ended
@@ -279,14 +286,16 @@ class Sessions:
         return len(ended)
 
     async def end_all_after_restore(self) -> None:
-        """Revoke the sessions that a restore has brought back, and delete the emailed tokens: they may have been used.
-        Call it before the keys of customers are unlocked. A second call after the same restore has no effect."""
+        """Revoke sessions and emailed tokens restored from a backup, as they may have been revoked or used since.
+
+        Call this before unlocking the customer keys. It is idempotent for each restore.
+        """
 
         async def body(txn: kvstore.Transaction) -> int:
             found = await txn.range(_ALL_ENDED)
             if not all(map(found.is_from_backup, found.records)):
                 return 0
-            now = now_ms()  # tokens have the real time
+            now = now_ms()  # tokens use the real clock, not the injected one
             write(txn, [kvstore.Put(_ALL_ENDED, b""), *self._tokens.ended.global_revocations(now // 1000)])
             keys = await txn.get(shop_keys_key(Service.USERS))
             known_until_ms = 0 if keys is None else await EVENTS.last_before_restore(self._store, keys)
@@ -304,14 +313,13 @@ class Sessions:
 
 
 async def check_session(txn: kvstore.Transaction, user_id: int, session_id: str) -> None:
-    """Let `txn` succeed only while the session is valid. Raises `Problem` `invalid_token` if it has ended."""
+    """Make `txn` depend on the session being valid. Raises `Problem` `invalid_token` if it has ended."""
     if await _session_in(txn, user_id, session_id) is None:
         raise session_ended()
 
 
 async def _session_in(txn: kvstore.Transaction, user_id: int, session_id: str) -> kvstore.Record | None:
-    """Return the record of a session that is still valid. One from a backup may have ended since, so it does not
-    count."""
+    """Return a session's record. Records restored from a backup are ignored, as they may have been revoked since."""
     found = await txn.range(session_key(user_id, session_id))
     return next((record for record in found.records if not found.is_from_backup(record)), None)
 
@@ -347,10 +355,9 @@ def _rotated(user: User, session: Session, secret: str, origin: Origin, now: int
 
 
 def _end_ms(user: User, began_ms: int, now_ms: int) -> int:
-    """Return when a session expires, unless it is refreshed. A new role revokes all sessions, so none keeps a longer
-    life."""
+    """Return when a session expires unless refreshed. Its role is fixed, since a role change revokes all sessions."""
     return min(now_ms + IDLE_S * 1000, began_ms + (LIFE_S if user.role is Role.CUSTOMER else STAFF_LIFE_S) * 1000)
 
 
 def _invalid() -> Problem:
-    return Problem("invalid_refresh_token", "The session has ended, or this is not a refresh token. Sign in again")
+    return Problem("invalid_refresh_token", "The refresh token is invalid, or its session has ended. Sign in again")

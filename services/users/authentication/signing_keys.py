@@ -1,16 +1,17 @@
-"""The Ed25519 keys that sign access tokens. They are in one record, encrypted, so only this service can make tokens.
-Other services get the public keys (`services/shared/auth/public_keys.py`).
+"""The Ed25519 keys that sign access tokens.
+
+They are stored in one encrypted record, so only this service can issue tokens. Other services fetch the public keys
+(see `services/shared/auth/public_keys.py`).
 
 Rules
-1. There is no default key. The first process that needs one creates it. If several start at the same moment, all get
-   the same key.
-2. A key signs tokens for a day. Then the next process that signs replaces it. The successor has been published
-   throughout that day, so other services know each key before they see a token signed with it.
-3. A key that was replaced is published for as long as a valid token can have its signature.
-4. No process uses keys that come from a backup. After a restore, they are replaced. So no older token is accepted.
-5. A process reads the record each time it signs or publishes. So it never signs with a revoked key, and never leaves
-   out a key that has signed. To verify, it reads the record once in `VERIFIES_S`, and when it meets an unknown key. It
-   has at most one such read in flight.
+1. There is no default key. The first process to need one creates it, and concurrent processes all get the same key.
+2. A key signs for a day, after which the next process to sign rotates it. Its successor is published throughout that
+   day, so other services know each key before they see a token signed with it.
+3. A retired key stays published until all tokens signed with it have expired.
+4. Keys restored from a backup are replaced rather than used, which invalidates all earlier tokens.
+5. A process re-reads the record whenever it signs or publishes, so it never signs with a revoked key or omits a key in
+   use. For verification, it re-reads every `RELOAD_INTERVAL_S` and on seeing an unknown key, with at most one read in
+   flight.
 """
 
 from __future__ import annotations
@@ -39,8 +40,8 @@ from services.shared.store.sealing import Personal
 
 SIGNING_KEYS: Final = b"users/signing-keys"
 SIGNS_S: Final = 24 * 3600
-VERIFIES_S: Final = 30.0  # for this long, tokens of a dropped key may still be accepted
-OLD_KEPT_S: Final = TOKEN_AGE_MAX_S + 60  # a minute for clocks that are wrong
+VERIFIES_S: Final = 30.0  # a dropped key may still be accepted for this long
+OLD_KEPT_S: Final = TOKEN_AGE_MAX_S + 60  # plus a minute for clock skew
 
 Also = Callable[[kvstore.Transaction, str], Awaitable[None]]
 
@@ -73,7 +74,7 @@ class SigningKey(Struct, frozen=True):
         is_email_verified: bool = False,
         signed_in_s: int | None = None,
     ) -> str:
-        """Return a new access token. It has only a hash of the `email`. Without `signed_in_s`, the sign-in is now."""
+        """Return a new access token. `email` is included only as a hash. `signed_in_s` defaults to now."""
         now = int(time.time())
         claims: dict[str, object] = {
             "iss": ISSUER,
@@ -93,7 +94,7 @@ class SigningKey(Struct, frozen=True):
 
 
 class KeyRing(Struct, frozen=True, tag_field="v", tag=1):
-    """The record. `keys` are the next key, the current one, and those that were replaced, in this order."""
+    """The stored keys, in order: the next key, the current key, then any retired keys."""
 
     keys: Personal[tuple[SigningKey, ...]]
     rotated_ms: int
@@ -118,12 +119,12 @@ class KeyRing(Struct, frozen=True, tag_field="v", tag=1):
 
 
 class SigningKeys(PublicKeys):
-    """The store's keys. Make one per process."""
+    """The signing keys in the store. Use one instance per process."""
 
     _ring: KeyRing
 
     async def current(self) -> SigningKey:
-        """Return the key that signs new tokens. If it has signed for a day, replace it first."""
+        """Return the current signing key, rotating first if it is a day old."""
         await self.reload()
         if _is_old(self._ring):
             await _change(self.store, lambda ring: ring.rotated() if _is_old(ring) else ring)
@@ -144,11 +145,13 @@ class SigningKeys(PublicKeys):
 
 
 async def rotate(store: kvstore.Client, *, drop_old: bool = False, also: Also | None = None) -> str:
-    """Sign with the next key from now on, and return its id. `also` gets the transaction and that id, and may add
-    writes, such as an entry in the audit log. Raises `kvstore.Refused` (conflict) if others keep rotating keys.
+    """Switch to the next signing key and return its id.
 
-    With `drop_old`, all keys are replaced at once. That is for keys that may have been stolen. Their tokens are refused
-    within a minute. Users stay signed in: clients get new access tokens with their refresh tokens.
+    `on_rotate` receives the transaction and that id, and may add writes such as an audit entry. Raises
+    `kvstore.Refused` (conflict) under sustained contention.
+
+    If the keys may have been stolen, pass `drop_old` to replace them all. Existing access tokens then stop working
+    within a minute, but users stay signed in because their refresh tokens remain valid.
     """
     return (await _change(store, lambda ring: KeyRing.new() if drop_old else ring.rotated(), also)).current.kid
 
@@ -165,7 +168,7 @@ async def _ring_of(store: kvstore.Client, found: kvstore.RangeResult) -> KeyRing
 
 
 async def _change(store: kvstore.Client, change: Callable[[KeyRing], KeyRing], also: Also | None = None) -> KeyRing:
-    """Change the record, and return it. If there is none, `change` gets new keys."""
+    """Apply `change` to the stored key ring, or to a new one if there is none, and return the result."""
 
     async def body(txn: kvstore.Transaction) -> KeyRing:
         before = await _ring_of(store, await txn.range(SIGNING_KEYS))

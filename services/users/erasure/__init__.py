@@ -1,3 +1,4 @@
-"""Export and erasure of a user's data. Begin with `erasure.py`. `erased_list.py` prevents a restore from reviving an
-erased account.
+"""Export and erasure of user data.
+
+Start with `erasure.py`. `erased_list.py` prevents a restore from reviving erased accounts.
 """

@@ -1,17 +1,16 @@
-"""A list of erased accounts that is kept outside the store, so that restoring an old backup cannot undo an erasure.
+"""A list of erasures kept outside the store, so that restoring an old backup cannot undo them.
 
-The list is a file on each machine with the user service. It has only ids: of users, of the orders of guests whom an
-admin has erased, and of all orders whose contact data was erased (`services/orders/privacy/erasure_reports.py`). A
-process adds its own erasures before it responds, and copies those of other processes from the store every `EVERY_S`.
-It also copies the times at which the email addresses of orders were corrected.
+Each machine that runs the user service keeps the list in a file. It contains the ids of erased users, of erased guests'
+orders, and of orders whose contact details were erased (`services/orders/privacy/erasure_reports.py`), plus the times
+at which order emails were corrected. A process appends its own erasures before responding, and copies the rest from the
+store every `SYNC_INTERVAL_S`.
 
-After a restore, the keys of customers are locked (`services/shared/store/personal_data.py`). The first process of the
-user service with a list revokes all sessions, erases the accounts in the list again, and then unlocks the keys. If the
-file is missing, the keys stay locked, and the log says what to do: the machine may be new, and the list is on another
-one.
+A restore locks the customer keys (`services/shared/store/personal_data.py`). The first process with a list then revokes
+all sessions, repeats the listed erasures and unlocks the keys. If the file is missing, the list may be on another
+machine, so the keys stay locked and the log explains what to do.
 
-A service that was down for long has an old list. So every process compares its list with the store from time to time,
-and erases what is still there.
+That first process's list may be out of date, so every process periodically checks its own list against the store and
+repeats any missing erasures.
 """
 
 from __future__ import annotations
@@ -40,15 +39,18 @@ from services.users.records import CORRECTED_CONTACTS, ERASED_CONTACTS, ERASED_O
 
 ERASED: Final = b"users/erased-user/"
 EVERY_S: Final = 30.0  # reading 100,000 ids takes a node 0.1 s
-_POLL_EVERY_S: Final = 3.0  # customers wait that long after a restore
+_POLL_EVERY_S: Final = 3.0  # bounds the time until a restore is noticed
 _UNLOCK_EVERY_S: Final = 24 * 3600.0
 
 log = structlog.get_logger("services.users")
 
 
 class _Line(Struct, frozen=True, omit_defaults=True):
-    """A line of the file. If the machine fails while a line is written, its rest is not valid JSON, and is ignored.
-    So is a number that is not an id: the order service would refuse its event, and get no later one."""
+    """A line of the file.
+
+    Lines truncated by a crash are ignored. Invalid ids are ignored too, because the order service would reject their
+    events and so block all later ones.
+    """
 
     erased: Id | None = None
     erased_order: Id | None = None
@@ -61,26 +63,28 @@ def _by_id(line: _Line) -> tuple[int, int, int]:
 
 
 class ErasedList:
-    """Keeps the list in a file. Make one per process."""
+    """Maintains the erasure list file. Use one instance per process."""
 
     def __init__(self, store: kvstore.Client, erasure: Erasure, sessions: Sessions, path: Path) -> None:
         self._store = store
         self._erasure = erasure
         self._sessions = sessions
-        self._path = path.absolute()  # the log may be read in another directory
+        self._path = path.absolute()  # so that logged paths are unambiguous
         self._unlock_at_s = time.monotonic() + _UNLOCK_EVERY_S
 
     async def run(self) -> None:
-        """Keep the list up to date, until the task is cancelled."""
+        """Keep the list in sync with the store until cancelled."""
         while True:
             try:
                 await self.compare()
             except (kvstore.KvError, Problem, OSError) as error:
-                log.warning("the list of erased accounts waits", path=str(self._path), error=str(error))
+                log.warning(
+                    "cannot update the list of erased accounts; will retry", path=str(self._path), error=str(error)
+                )
             await self._pause()
 
     async def _pause(self) -> None:
-        """Wait for `EVERY_S`, or until the store was restored."""
+        """Sleep for `SYNC_INTERVAL_S`, waking early if a restore is detected."""
         until_s = time.monotonic() + EVERY_S
         is_news = not personal_data(self._store, Service.USERS).are_locked
         while time.monotonic() < until_s:
@@ -91,8 +95,10 @@ class ErasedList:
                     return
 
     async def compare(self) -> None:
-        """Erase again what a restore has brought back, and add new erasures to the file. Raises `KvError`, `Problem`
-        and OSError."""
+        """Repeat erasures undone by a restore, and append new ones to the file.
+
+        Raises `KvError`, `Problem` or OSError.
+        """
         personal = personal_data(self._store, Service.USERS)
         await personal.poll()
         was_restored = personal.are_locked
@@ -101,8 +107,8 @@ class ErasedList:
         listed = await asyncio.to_thread(self._read)
         if listed is None and was_restored:
             log.error(
-                "the store was restored from a backup, and customers are locked out: copy the list of erased accounts "
-                "from another machine with the user service. If there is none, make an empty file",
+                "the store was restored from a backup and customers are locked out: copy the list of erased accounts "
+                "from another machine that runs the user service, or create an empty file if there is none",
                 path=str(self._path),
             )
             return
@@ -123,7 +129,7 @@ class ErasedList:
             if line.corrected is not None:
                 await self._erasure.note_contacts([], [line.corrected])
         if back:
-            log.warning("customers were erased again, because a restore had brought them back", erasures=len(back))
+            log.warning("repeated erasures that a restore had undone", erasures=len(back))
         if was_restored or (not personal.are_locked and time.monotonic() > self._unlock_at_s):
             await personal.unlock()
             self._unlock_at_s = time.monotonic() + _UNLOCK_EVERY_S
@@ -132,15 +138,17 @@ class ErasedList:
             await asyncio.to_thread(self._add, sorted(new, key=_by_id))
 
     async def add(self, *, users: Sequence[int] = (), orders: Sequence[int] = (), contacts: Sequence[int] = ()) -> None:
-        """Add erasures that are in the store already. If that fails, `compare` adds them later. A missing file stays
-        missing: after a restore, a new one would pass for the whole list."""
+        """Append erasures that are already committed to the store. If this fails, the next sync adds them.
+
+        A missing file is not created, because after a restore it would be mistaken for the complete list.
+        """
         lines = [_Line(erased=one) for one in users] + [_Line(erased_order=one) for one in orders]
         lines += [_Line(erased_contact=one) for one in contacts]
         try:
             if self._path.exists():
                 await asyncio.to_thread(self._add, lines)
         except OSError as error:
-            log.warning("the list of erased accounts waits", path=str(self._path), error=str(error))
+            log.warning("cannot update the list of erased accounts; will retry", path=str(self._path), error=str(error))
 
     async def _ids(self, prefix: bytes) -> list[int]:
         return [int(one.key.removeprefix(prefix)) async for one in self._store.scan(prefix=prefix, keys_only=True)]
@@ -162,7 +170,7 @@ class ErasedList:
     def _add(self, lines: list[_Line]) -> None:
         make_private_directory(self._path.parent)
         with open(self._path, "ab", opener=private_opener) as file:
-            # An interrupted write may have left a line without an end.
+            # Start with a newline, in case an interrupted write left a partial line.
             file.write(b"".join(b"\n" + msgspec.json.encode(line) for line in lines) + b"\n")
             file.flush()
             sync_file(file.fileno())

@@ -1,30 +1,27 @@
-"""Export and erasure of a user's data (the GDPR's rights of access and erasure).
+"""Export and erasure of user data, for the GDPR's rights of access and erasure.
 
-Erasure
-1. One transaction deletes the customer's key (`services/shared/store/personal_data.py`). All data that was encrypted
-   with it becomes unreadable, including any copies (crypto-shredding). The transaction also deletes the account, its
-   index entries, sessions, addresses and emailed tokens. It creates `users/erased-user/{id}`, so that the id is never
-   used again.
-2. A durable job deletes the IP addresses and user agents that are stored with the account's entries in the audit
-   log. The entries stay, because they name the person by id only.
-3. The same transaction writes the event `account.erased`. The erasure is complete when the order service has
-   acknowledged it (`orders_service.py`). Orders stay, and a job of that service removes the person's data from them. An
-   unfinished order keeps its delivery address until it has arrived or ended, but at most for `Retention.orders_s`.
+Erasing an account
+1. One transaction deletes the customer's encryption key (`services/shared/store/personal_data.py`), which makes all
+   data encrypted with it unreadable, including copies (crypto-shredding). It also deletes the account, its index
+   entries, sessions, addresses and emailed tokens, and creates `users/erased-user/{id}` so that the id is never reused.
+2. A durable job deletes the IP addresses and user agents attached to the account's audit entries. The entries remain,
+   because they identify the person only by id. So does the store credit ledger (`credit.py`).
+3. The transaction also emits `account.erased`, and the erasure is complete once the order service acknowledges it
+   (`orders_service.py`). That service keeps the orders but removes their personal data. An open order keeps its
+   delivery address until it is delivered or closed, for at most `Retention.orders_s`.
 
-The ledger of store credit stays, because it is bookkeeping and names the person by id only (`credit.py`).
+Guests have no account, so erasing one only records the order ids and emits `guest.erased` for each. The order service
+also reports every order whose contact details it erases, for any reason. These ids are recorded with a `contact.erased`
+event.
 
-A guest has no account. If an admin erases one, this service notes only the ids of the orders, and writes the event
-`guest.erased` for each. The order service reports each order whose contact data was erased, for whatever reason. That
-id is noted too, with the event `contact.erased`.
+After a restore, erasures made since the backup are repeated (see `erased_list.py`).
 
-After a restore, the accounts and guests that were erased since the backup are erased again: see `erased_list.py`.
+Two kinds of record briefly outlive an erasure. Throttle counters, keyed by a hash of the email, expire within three
+hours. If the mailer fails, a former email remains for up to a week, but can no longer be decrypted.
 
-Two things disappear a little later. Counters of attempts name the account by a hash of its email, and live for up to
-three hours. If the mailer fails, a former email stays for up to a week, but nobody can decrypt it.
-
-Deleted data stays in the store's old MVCC versions and Raft log until these are compacted, and in old backups. The
-deployment says how long that takes (`Retention`). The response to an erasure has the date by which all copies are gone,
-and a second date for the addresses of unfinished orders, and for the hidden proofs of paid ones.
+Deleted data also remains in old backups, and in MVCC history and the Raft log until compaction. `Retention` specifies
+for how long. The erasure response gives the date by which all copies will be gone, and a second date for the addresses
+retained by open and paid orders.
 """
 
 from __future__ import annotations
@@ -88,7 +85,7 @@ from services.users.throttle import Count, counts_of
 
 FORGET_KIND: Final = "users.forget-activity"
 
-# An export has only the newest entries, so that it stays below a few megabytes. /v1/users/me/activity has all.
+# Keeps an export within a few megabytes. Older entries are available from /v1/users/me/activity.
 ACTIVITY_MAX: Final = 5000
 _BATCH: Final = 100
 
@@ -103,8 +100,11 @@ class MailedExport(Struct, frozen=True):
 
 
 class AttemptsExport(Struct, frozen=True):
-    """A counter of attempts to sign in or to get emails. `address` is where they came from; empty means from all
-    addresses. `level` is the count at `last_at`, and sinks with time. The next attempt is allowed at `next_at`."""
+    """A rate limit counter for sign-ins or emails.
+
+    `address` is the source IP address, or empty if the counter covers all addresses. `level` is the count at `last_at`,
+    and decays over time. The next attempt is allowed at `next_at`.
+    """
 
     rule: str
     address: str
@@ -118,9 +118,12 @@ class AccountExport(AccountForStaffBody, frozen=True):
 
 
 class ExportBody(Struct, frozen=True):
-    """All data about you. If `activity_is_complete` is false, `/v1/users/me/activity` has more entries. The password
-    and the tokens are left out, because the service only has hashes of them. So is the secret of a second factor.
-    `/v1/users/me/credit-entries` has the statement of the store credit."""
+    """All data held about you.
+
+    If `activity_is_complete` is false, see `/v1/users/me/activity` for older entries. The store credit statement is at
+    `/v1/users/me/credit-entries`. The export omits any second factor secret, as well as passwords and tokens, which are
+    stored only as hashes.
+    """
 
     exported_at: Timestamp
     account: AccountExport
@@ -136,7 +139,7 @@ class ExportBody(Struct, frozen=True):
 
 
 class Erasure:
-    """Exports and erases accounts. Make one per process."""
+    """Exports and erases accounts. Use one instance per process."""
 
     def __init__(
         self,
@@ -157,8 +160,10 @@ class Erasure:
         self._clock_ms = clock_ms
 
     async def export(self, user_id: int, origin: Origin, by: StaffRequest | None = None) -> ExportBody:
-        """Return all data about a user: activity and credit as they are now, everything else as it was at one
-        revision. `by` is the request of an admin who exports for the user. Raises `Problem` `not_found`."""
+        """Return all data about a user. Everything except activity and credit is read at a single revision.
+
+        Pass `admin` when exporting on the user's behalf. Raises `Problem` `not_found`.
+        """
         async with self._store.transaction() as txn:
             if by is not None:
                 await check_session(txn, by.user_id, by.session_id)
@@ -190,7 +195,7 @@ class Erasure:
         )
 
     async def _entry(self, action: Action, origin: Origin, user_id: int, by: StaffRequest | None) -> list[kvstore.Put]:
-        """Return the writes of an entry in the audit log. `by` is None if the user has acted."""
+        """Return the writes for an audit entry, attributed to `admin` if given and otherwise to the user."""
         if by is None:
             return await self._audit.puts(action, origin, user_id)
         return await self._audit.puts(action, by.origin, user_id, actor=by.user_id, target=by.target)
@@ -216,27 +221,32 @@ class Erasure:
             if not self._credentials.still_holds(txn, checked, stored):
                 raise wrong_password("/password")
             if user.role is Role.ADMIN:
-                raise Problem("admin_account", "Have another admin take the role away first")
+                raise Problem("admin_account", "Ask another admin to revoke your admin role first")
             return await self._erase(txn, user, origin)
 
         return await self._erased(await self._store.run_transaction(body))
 
     async def erase_for(self, user_id: int, by: StaffRequest, check: Check) -> ErasedUser:
-        """Erase an account as an admin. `check` lets the transaction succeed only while the admin may do that. Raises
-        `Problem`: `admin_account`, `not_found`, and those of `check`."""
+        """Erase an account. `guard` runs in the transaction to check that the admin is still authorised.
+
+        Raises `Problem`: `admin_account`, `not_found`, and those of `guard`.
+        """
 
         async def body(txn: kvstore.Transaction) -> tuple[ErasedUser, list[str]]:
             await check(txn)
             user = (await read_user(self._store, txn, user_id)).user
             if user.role is Role.ADMIN:
-                raise Problem("admin_account", "Take the role away first")
+                raise Problem("admin_account", "Revoke the admin role first")
             return await self._erase(txn, user, by.origin, by)
 
         return await self._erased(await self._store.run_transaction(body))
 
     async def erase_again(self, user_id: int, unlocked: PersonalData) -> None:
-        """Repeat an erasure that a restore has undone. `unlocked` can read the account. If the backup is older than the
-        account, the order service may still know the customer. So the event is written in any case."""
+        """Repeat an erasure that a restore has undone, using `unlocked` to decrypt the account.
+
+        The event is emitted even if the backup predates the account, because the order service may still hold the
+        customer's data.
+        """
 
         async def body(txn: kvstore.Transaction) -> tuple[ErasedUser, list[str]]:
             if (mark := await txn.get(erased_key(Service.USERS, user_id))) is not None:
@@ -249,7 +259,7 @@ class Erasure:
         await self._erased(await self._store.run_transaction(body))
 
     async def erase_guest(self, order_ids: Sequence[int], by: StaffRequest, check: Check) -> None:
-        """Erase the guest of these orders as an admin. `check` is that of `erase_for`. Raises what it raises."""
+        """Erase the personal data in a guest's orders. `guard` works as in `erase_as_admin`."""
         ids = sorted(set(order_ids))
 
         async def body(txn: kvstore.Transaction) -> None:
@@ -261,7 +271,7 @@ class Erasure:
         await self._store.run_transaction(body)
 
     async def erase_guest_again(self, order_id: int) -> None:
-        """Repeat the erasure of a guest's order that a restore has undone."""
+        """Repeat a guest order's erasure that a restore has undone."""
         await self._store.run_transaction(lambda txn: self._announce_guest(txn, order_id))
 
     async def note_contacts(self, order_ids: Sequence[int], corrected: Sequence[events.ContactCorrected] = ()) -> None:
@@ -282,7 +292,7 @@ class Erasure:
         await self._store.run_transaction(body)
 
     async def _announce_guest(self, txn: kvstore.Transaction, order_id: int) -> None:
-        """Write the marker and the event for an order of an erased guest within `txn`, unless the marker exists."""
+        """Write the erasure marker and event for a guest's order within `txn`, unless it is already marked."""
         mark = b"%b%d" % (ERASED_ORDERS, order_id)
         if await txn.get(mark) is None:
             txn.put(mark, b"")
@@ -292,7 +302,7 @@ class Erasure:
     async def _erase(
         self, txn: kvstore.Transaction, user: User, origin: Origin, by: StaffRequest | None = None
     ) -> tuple[ErasedUser, list[str]]:
-        """Erase an account within `txn`. Returns also the ids of the revoked sessions."""
+        """Erase an account within `txn`, and return its marker and the revoked session ids."""
         user_id = user.id
         ended = await self._sessions.revoke_all(txn, user_id)
         await remove_email(txn, await email_key(self._store, user.email), user_id)
@@ -313,9 +323,9 @@ class Erasure:
         return self._announce(txn, user_id), ended
 
     def _announce(self, txn: kvstore.Transaction, user_id: int) -> ErasedUser:
-        """Write the marker and the event of an erasure within `txn`."""
+        """Write an account's erasure marker and event within `txn`."""
         now = self._clock_ms()
-        # Until then, an access token from before may still have the order service store a cart or an address.
+        # Until existing access tokens expire, they could still be used to store a cart or address in the order service.
         last_copy_ms = now + int(TOKEN_AGE_MAX_S * 1000)
         orders_by_ms = last_copy_ms + self._retention.orders_s * 1000
         free_by_ms, orders_free_by_ms = map(self._retention.free_by_ms, (last_copy_ms, orders_by_ms + CLAIM_MS))
@@ -332,8 +342,7 @@ class Erasure:
         return erased
 
     async def forget_activity(self, run: JobRun) -> None:
-        """Delete the user's IP addresses and user agents from beside the audit log. This handles the durable job
-        after an erasure, and may run twice."""
+        """Handle the job that deletes an erased user's IP addresses and user agents from the audit log. Idempotent."""
         await self._log.erase_origins(int(run.job.arguments["user"]))
         await run.finish()
 

@@ -1,4 +1,4 @@
-"""How long copies of an erased account remain. `erasure.py` tells the user the date that follows from it."""
+"""Retention periods, from which `erasure.py` computes when all copies of an erased account will be gone."""
 
 from __future__ import annotations
 
@@ -6,14 +6,18 @@ from typing import Final
 
 from msgspec import Struct
 
-# Records with a TTL: counters of attempts live for three hours, idempotency records for a day. Two hours are a margin.
+# Covers records with a TTL (three hours for throttle counters, a day for idempotency records), plus a two-hour margin.
 _TRANSIENT_S: Final = 26 * 3600
 
 
 class Retention(Struct, frozen=True, kw_only=True):
-    """How long a deployment keeps deleted data. `history_s` is the nodes' `--history-age`. `log_s` is the age of the
-    oldest entry in their logs. `backups_s` is how long a backup is kept. `orders_s` is how long an
-    unfinished order may keep its delivery address, from the time when the account's last access token has expired."""
+    """How long a deployment retains deleted data.
+
+    - `history_s`: the nodes' `--history-age`.
+    - `log_s`: the maximum age of a Raft log entry.
+    - `backups_s`: how long backups are kept.
+    - `orders_s`: how long an open order may keep its delivery address after the account's last access token expires.
+    """
 
     history_s: int = 3600
     log_s: int = 24 * 3600
@@ -21,6 +25,5 @@ class Retention(Struct, frozen=True, kw_only=True):
     orders_s: int = 90 * 24 * 3600
 
     def free_by_ms(self, erased_ms: int) -> int:
-        """Return the time by which all copies are gone. These times run in parallel, because later backups no longer
-        contain the account."""
+        """Return when all copies will be gone. The periods overlap, since later backups do not contain the account."""
         return erased_ms + 1000 * max(self.history_s, self.log_s, self.backups_s, _TRANSIENT_S)
