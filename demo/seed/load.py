@@ -55,7 +55,7 @@ from services.users.accounts.address_list import new_address
 from services.users.audit_log import Action
 from services.users.authentication.passwords import Passwords, check_length
 from services.users.email_index import email_key, find_account
-from services.users.public_events import of_address
+from services.users.public_events import address_event
 from services.users.records import EVENTS, NOBODY, User, address_key, user_key
 
 _PLACEHOLDER_NOTICE: Final = "This text is an example. Shop owners can write their own in the back office, under Setup."
@@ -241,7 +241,7 @@ async def load_users(
                 address = new_address(address_ids.next(), validate_address(address_input), now)
                 value = await personal_data(store, Service.USERS).encode(address, account.id)
                 operations.append(kvstore.Put(address_key(account.id, address.id), value))
-                operations.append(EVENTS.append(of_address(events.ADDRESS_ADDED, account.id, address.id)))
+                operations.append(EVENTS.append(address_event(events.ADDRESS_ADDED, account.id, address.id)))
                 details = {"address": str(address.id)}
                 operations += await audit.puts(Action.ADDRESS_ADDED, OPERATOR, account.id, details)
         if missing and not (await store.txn(compares, operations)).succeeded:

@@ -70,7 +70,7 @@ def create_app(
     allow_origins(app, settings.cors_origins)
     app[METRICS].registry.register(credit.stopped)
 
-    async def passwords_of(_: web.Application) -> AsyncIterator[None]:
+    async def passwords_context(_: web.Application) -> AsyncIterator[None]:
         await passwords.start()
         yield
         passwords.close()
@@ -80,7 +80,7 @@ def create_app(
     if service.erased_list is not None:
         # Starts immediately, because after a restore it unlocks the customer keys that migrations may need.
         app.cleanup_ctx.append(background_task(service.erased_list.run, start_immediately=True))
-    app.cleanup_ctx.append(passwords_of)
+    app.cleanup_ctx.append(passwords_context)
     app.cleanup_ctx.append(background_task(service.worker.keep_running, drains_with=app))
     app.cleanup_ctx.append(background_task(partial(service.delivery.run, app[METRICS].registry), drains_with=app))
     return app

@@ -214,14 +214,14 @@ def rotate_keys(endpoints: str, drop_old: bool) -> None:
     Tokens signed with older keys stay valid until they expire, after about ten minutes.
     """
 
-    async def rotated() -> str:
+    async def run_rotation() -> str:
         from services.users.migrations import MIGRATIONS
         from services.users.service import rotate_keys as rotate
 
         async with connect_command(endpoints, MIGRATIONS) as store:
             return await rotate(store, drop_old=drop_old)
 
-    print_result(f"All processes now sign tokens with key {uvloop.run(rotated())}.")
+    print_result(f"All processes now sign tokens with key {uvloop.run(run_rotation())}.")
 
 
 @main.command("rotate-master-key")

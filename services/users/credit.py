@@ -63,7 +63,7 @@ _CLOSED: Final = b"users/credit-closed"
 _REWRITE_AFTER: Final = 10**9
 _DAY_MS: Final = 24 * 3_600_000
 
-_WORD_IN_KEY: Final = {
+_KEY_VERBS: Final = {
     CreditOperation.HOLD: "authorise",
     CreditOperation.CAPTURE: "capture",
     CreditOperation.RELEASE: "void",
@@ -122,12 +122,12 @@ class OrderCredit(NamedTuple):
         available: Counter[tuple[int, str]] = Counter()
         held: Counter[tuple[int, str]] = Counter()
         for hold in self.holds.values():
-            aside = 0 if hold.captured or hold.is_released else hold.amount
-            available[hold.user_id, hold.currency] += hold.refunded - hold.captured - aside
-            held[hold.user_id, hold.currency] += aside
-        for one in self.receipts.values():
-            if one.refusal is None and one.request.operation is CreditOperation.GRANT:
-                available[one.request.user_id, one.request.currency] += one.request.amount
+            reserved = 0 if hold.captured or hold.is_released else hold.amount
+            available[hold.user_id, hold.currency] += hold.refunded - hold.captured - reserved
+            held[hold.user_id, hold.currency] += reserved
+        for receipt in self.receipts.values():
+            if receipt.refusal is None and receipt.request.operation is CreditOperation.GRANT:
+                available[receipt.request.user_id, receipt.request.currency] += receipt.request.amount
         return available, held
 
 
@@ -135,7 +135,7 @@ class LedgerClosed(Exception):
     """The ledger is awaiting reconciliation. The request had no effect and can be retried."""
 
 
-class _Standing(Struct, frozen=True):
+class _AccountStatus(Struct, frozen=True):
     """The only account field that the ledger needs, which is readable without decryption."""
 
     is_blocked: bool = False
@@ -144,9 +144,11 @@ class _Standing(Struct, frozen=True):
 class CreditLedger:
     """Manages store credit for all accounts. Use one instance per process."""
 
-    def __init__(self, store: kvstore.Client, clock_ms: Callable[[], int], per_day: int = DAILY_GRANT_LIMIT) -> None:
+    def __init__(
+        self, store: kvstore.Client, clock_ms: Callable[[], int], daily_limit: int = DAILY_GRANT_LIMIT
+    ) -> None:
         """`daily_limit` caps the total granted per day, in minor units of each currency."""
-        self._per_day = per_day
+        self._daily_limit = daily_limit
         self._store = store
         self._clock_ms = clock_ms
 
@@ -154,15 +156,18 @@ class CreditLedger:
         record = await self._store.get(_account_key(user_id))
         account = msgspec.json.decode(record.value, type=CreditAccount) if record is not None else CreditAccount()
         return CreditBody(
-            [BalanceBody(name, one.available, one.held) for name, one in sorted(account.balances.items())]
+            [
+                BalanceBody(currency, balance.available, balance.held)
+                for currency, balance in sorted(account.balances.items())
+            ]
         )
 
     async def statement(self, user_id: int, query: PageQuery) -> Page[CreditEntryBody]:
         """Return a page of a user's statement, newest first. Raises `Problem` `invalid_parameter`."""
-        page = await read_page(self._store, _entries_of(user_id), query, reverse=True)
+        page = await read_page(self._store, _entries_prefix(user_id), query, reverse=True)
         entries = (msgspec.json.decode(record.value, type=CreditEntry) for record in page.data)
         return page.with_items(
-            body_of(CreditEntryBody, one, order_id=int(one.key.partition(":")[0])) for one in entries
+            body_of(CreditEntryBody, entry, order_id=int(entry.key.partition(":")[0])) for entry in entries
         )
 
     async def execute(self, request: CreditRequest) -> CreditResult:
@@ -170,20 +175,20 @@ class CreditLedger:
 
         Raises `LedgerClosed` or `Problem` `invalid_body`.
         """
-        _check(request)
-        hold_key = HOLDS + _payment_of(request).encode()
+        _validate(request)
+        hold_key = HOLDS + _payment_id(request).encode()
 
         async def body(txn: kvstore.Transaction) -> CreditResult:
             await _check_open(txn)
             receipt = await _read(txn, RECEIPTS + request.key.encode(), Receipt)
             hold = await _read(txn, hold_key, Hold)
             if receipt is not None:
-                is_other = request.operation is not None and request != receipt.request
-                refusal = receipt.refusal or (CreditRefusal.KEY_REUSED if is_other else None)
+                is_key_reused = request.operation is not None and request != receipt.request
+                refusal = receipt.refusal or (CreditRefusal.KEY_REUSED if is_key_reused else None)
                 return CreditResult(refusal is None, refusal, hold, receipt.request.amount)
             if request.operation is None:
                 return CreditResult(False, None, hold)
-            outcome = await self._carry_out(txn, request, hold)
+            outcome = await self._apply(txn, request, hold)
             refusal = outcome if isinstance(outcome, CreditRefusal) else None
             if isinstance(outcome, Hold):
                 txn.put(hold_key, encode(hold := outcome))
@@ -197,7 +202,7 @@ class CreditLedger:
         await self._store.put(_CLOSED, b"closed" if is_closed else b"")
 
     async def correct(
-        self, order_id: int, wanted: Callable[[OrderCredit], OrderCredit], *, writes: bool
+        self, order_id: int, reconcile: Callable[[OrderCredit], OrderCredit], *, writes: bool
     ) -> dict[tuple[int, str], int] | None:
         """Replace an order's records with the result of `reconcile`, and adjust balances, even below zero.
 
@@ -207,9 +212,10 @@ class CreditLedger:
 
         async def body(txn: kvstore.Transaction) -> dict[tuple[int, str], int] | None:
             old = OrderCredit(
-                await _of_order(txn, HOLDS, order_id, Hold), await _of_order(txn, RECEIPTS, order_id, Receipt)
+                await _read_for_order(txn, HOLDS, order_id, Hold),
+                await _read_for_order(txn, RECEIPTS, order_id, Receipt),
             )
-            if (new := wanted(old)) == old:
+            if (new := reconcile(old)) == old:
                 return None
             (available, held), (available_before, held_before) = new.sums(), old.sums()
             available.subtract(available_before)
@@ -221,9 +227,9 @@ class CreditLedger:
                     for name, record in after.items():
                         txn.put(prefix + name.encode(), encode(record))
                 for (user_id, currency), amount in available.items():
-                    line = CreditRequest(str(order_id), CreditOperation.CORRECTION)
-                    await self._move(txn, line, user_id, currency, amount, held[user_id, currency])
-            return {whose: amount for whose, amount in available.items() if amount}
+                    correction = CreditRequest(str(order_id), CreditOperation.CORRECTION)
+                    await self._adjust_balance(txn, correction, user_id, currency, amount, held[user_id, currency])
+            return {balance_key: amount for balance_key, amount in available.items() if amount}
 
         return await self._store.run_transaction(body)
 
@@ -233,14 +239,14 @@ class CreditLedger:
         granted = await _read(txn, key, Granted)
         if granted is None or granted.day < today:
             granted = Granted(today, 0)
-        if granted.amount + request.amount > self._per_day:
+        if granted.amount + request.amount > self._daily_limit:
             return CreditRefusal.DAILY_LIMIT
-        refusal = await self._move(txn, request, request.user_id, request.currency, request.amount, 0)
+        refusal = await self._adjust_balance(txn, request, request.user_id, request.currency, request.amount, 0)
         if refusal is None:
             txn.put(key, encode(Granted(granted.day, granted.amount + request.amount)))
         return refusal
 
-    async def _carry_out(
+    async def _apply(
         self, txn: kvstore.Transaction, request: CreditRequest, hold: Hold | None
     ) -> CreditRefusal | Hold | None:
         """Apply a request within `txn`. Return the reason for rejecting it, or the hold if that changed."""
@@ -248,14 +254,17 @@ class CreditLedger:
         if operation is CreditOperation.GRANT:
             return await self._grant(txn, request)
         if operation is CreditOperation.HOLD:
-            new = Hold(request.user_id, amount, request.currency)
-            return await self._move(txn, request, new.user_id, new.currency, -amount, amount) or new
+            new_hold = Hold(request.user_id, amount, request.currency)
+            return (
+                await self._adjust_balance(txn, request, new_hold.user_id, new_hold.currency, -amount, amount)
+                or new_hold
+            )
         if hold is None:
             if operation is not CreditOperation.RELEASE:
                 return CreditRefusal.NO_HOLD
-            late = CreditRequest(f"{_payment_of(request)}:authorise")
-            if await txn.get(RECEIPTS + late.key.encode()) is None:
-                txn.put(RECEIPTS + late.key.encode(), encode(Receipt(late, CreditRefusal.RELEASED)))
+            late_hold = CreditRequest(f"{_payment_id(request)}:authorise")
+            if await txn.get(RECEIPTS + late_hold.key.encode()) is None:
+                txn.put(RECEIPTS + late_hold.key.encode(), encode(Receipt(late_hold, CreditRefusal.RELEASED)))
             return None
         if hold.is_released:
             return None if operation is CreditOperation.RELEASE else CreditRefusal.RELEASED
@@ -271,66 +280,77 @@ class CreditLedger:
             return CreditRefusal.NOT_ENOUGH
         else:
             changed, available, held = replace(hold, captured=amount), hold.amount - amount, -hold.amount
-        return await self._move(txn, request, hold.user_id, hold.currency, available, held) or changed
+        return await self._adjust_balance(txn, request, hold.user_id, hold.currency, available, held) or changed
 
-    async def _move(
-        self, txn: kvstore.Transaction, request: CreditRequest, user_id: int, currency: str, available: int, held: int
+    async def _adjust_balance(
+        self,
+        txn: kvstore.Transaction,
+        request: CreditRequest,
+        user_id: int,
+        currency: str,
+        available_delta: int,
+        held_delta: int,
     ) -> CreditRefusal | None:
         """Adjust a balance and write its statement line, or return the reason for rejecting the change."""
         operation = request.operation
         assert operation is not None
         if operation in (CreditOperation.HOLD, CreditOperation.REFUND, CreditOperation.GRANT):
-            standing = await _read(txn, user_key(user_id), _Standing)
-            if standing is None:
+            status = await _read(txn, user_key(user_id), _AccountStatus)
+            if status is None:
                 return CreditRefusal.NO_ACCOUNT
-            if standing.is_blocked and operation is CreditOperation.HOLD:
+            if status.is_blocked and operation is CreditOperation.HOLD:
                 return CreditRefusal.ACCOUNT_BLOCKED
         account = await _read(txn, _account_key(user_id), CreditAccount) or CreditAccount()
         before = account.balances.get(currency, Balance())
-        after = Balance(before.available + available, before.held + held)
+        after = Balance(before.available + available_delta, before.held + held_delta)
         if after.available < 0 and operation is CreditOperation.HOLD:
             return CreditRefusal.NOT_ENOUGH
         if after.available + after.held > CREDIT_MAX and operation is not CreditOperation.CORRECTION:
             return CreditRefusal.TOO_MUCH
-        number = account.entries + bool(available)
-        if available:
-            entry = CreditEntry(number, operation, request.key, available, currency, after.available, self._clock_ms())
-            txn.put(b"%b%016d" % (_entries_of(user_id), number), encode(entry))
+        number = account.entries + bool(available_delta)
+        if available_delta:
+            entry = CreditEntry(
+                number, operation, request.key, available_delta, currency, after.available, self._clock_ms()
+            )
+            txn.put(b"%b%016d" % (_entries_prefix(user_id), number), encode(entry))
         txn.put(_account_key(user_id), encode(CreditAccount({**account.balances, currency: after}, number)))
         return None
 
 
-def _check(request: CreditRequest) -> None:
+def _validate(request: CreditRequest) -> None:
     """Raise `Problem` `invalid_body` if the key or amount is invalid for the operation."""
     if request.operation is None:
         return
-    word = request.key.rpartition(":")[2].partition("-")[0]
-    has_money = request.amount > 0 and bool(request.currency)
-    if word != _WORD_IN_KEY.get(request.operation) or has_money is (request.operation is CreditOperation.RELEASE):
+    verb = request.key.rpartition(":")[2].partition("-")[0]
+    has_amount = request.amount > 0 and bool(request.currency)
+    if verb != _KEY_VERBS.get(request.operation) or has_amount is (request.operation is CreditOperation.RELEASE):
         raise Problem("invalid_body", f"Invalid key or amount for the operation {request.operation}")
 
 
 async def _check_open(txn: kvstore.Transaction) -> None:
     """Raise `LedgerClosed` after a restore or during reconciliation."""
-    found = await txn.range(_CLOSED)
-    record = record_of(found)
-    if found.is_from_backup(record) or (record is not None and record.value):
+    result = await txn.range(_CLOSED)
+    record = record_of(result)
+    if result.is_from_backup(record) or (record is not None and record.value):
         raise LedgerClosed
-    if found.revision - revision_of(record) > _REWRITE_AFTER:
+    if result.revision - revision_of(record) > _REWRITE_AFTER:
         txn.put(_CLOSED, b"")
 
 
-async def _of_order(txn: kvstore.Transaction, prefix: bytes, order_id: int, kind: type[T]) -> dict[str, T]:
-    found = await txn.range(prefix=b"%b%d:" % (prefix, order_id))
-    return {one.key[len(prefix) :].decode(): msgspec.json.decode(one.value, type=kind) for one in found.records}
+async def _read_for_order(txn: kvstore.Transaction, prefix: bytes, order_id: int, record_type: type[T]) -> dict[str, T]:
+    result = await txn.range(prefix=b"%b%d:" % (prefix, order_id))
+    return {
+        record.key[len(prefix) :].decode(): msgspec.json.decode(record.value, type=record_type)
+        for record in result.records
+    }
 
 
-async def _read(txn: kvstore.Transaction, key: bytes, kind: type[T]) -> T | None:
+async def _read(txn: kvstore.Transaction, key: bytes, record_type: type[T]) -> T | None:
     record = await txn.get(key)
-    return msgspec.json.decode(record.value, type=kind) if record is not None else None
+    return msgspec.json.decode(record.value, type=record_type) if record is not None else None
 
 
-def _payment_of(request: CreditRequest) -> str:
+def _payment_id(request: CreditRequest) -> str:
     return request.key.rpartition(":")[0]
 
 
@@ -338,5 +358,5 @@ def _account_key(user_id: int) -> bytes:
     return b"%b%d" % (ACCOUNTS, user_id)
 
 
-def _entries_of(user_id: int) -> bytes:
+def _entries_prefix(user_id: int) -> bytes:
     return b"%b%d/" % (ENTRIES, user_id)

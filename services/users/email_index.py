@@ -26,7 +26,7 @@ async def find_account(store: kvstore.Client, email: str) -> int | None:
     return int(owner.value) if owner is not None else None
 
 
-async def owner_of(txn: kvstore.Transaction, key: bytes) -> int | None:
+async def read_email_owner(txn: kvstore.Transaction, key: bytes) -> int | None:
     """Return the user id stored under an index key within `txn`, or None."""
     owner = await txn.get(key)
     return int(owner.value) if owner is not None else None
@@ -34,5 +34,5 @@ async def owner_of(txn: kvstore.Transaction, key: bytes) -> int | None:
 
 async def remove_email(txn: kvstore.Transaction, key: bytes, user_id: int) -> None:
     """Remove an entry within `txn`, if it belongs to this user."""
-    if await owner_of(txn, key) == user_id:
+    if await read_email_owner(txn, key) == user_id:
         txn.delete(key)

@@ -51,7 +51,7 @@ from services.users.records import (
     EmailedToken,
     User,
     email_change_key,
-    emailed_key,
+    emailed_token_key,
     former_email_key,
     secret_hash,
     secured_key,
@@ -71,17 +71,17 @@ NOTICE_FACTOR: Final = "second-factor-changed"
 NOTICE_CODES: Final = "wrong-codes"
 
 # The purposes that carry a token, and the page that each links to.
-_PAGES: Final = {RESET: "/recovery", CONFIRM_EMAIL: "/account/email", VERIFY_EMAIL: "/account/email"}
+_LINK_PATHS: Final = {RESET: "/recovery", CONFIRM_EMAIL: "/account/email", VERIFY_EMAIL: "/account/email"}
 # Sample values for test-rendering each template.
 EXAMPLES: Final[dict[str, dict[str, str]]] = {
-    **{purpose: {"link": "https://shop.example/"} for purpose in _PAGES},
+    **{purpose: {"link": "https://shop.example/"} for purpose in _LINK_PATHS},
     **{purpose: {} for purpose in (NOTICE_PASSWORD, NOTICE_EMAIL, NOTICE_FACTOR, NOTICE_CODES)},
 }
 
 TOKEN_TTL_S: Final = 1800  # just long enough to find the email
 # How long a pending or former address is kept for sending. If the mail server is down, the job is dead-lettered, and
 # staff may not retry it until after a long weekend.
-OTHER_EMAIL_KEPT_S: Final = 7 * 24 * 3600
+EMAIL_CHANGE_TTL_S: Final = 7 * 24 * 3600
 TOKEN_CHARS_MAX: Final = 100  # real tokens have at most 60
 # Hourly alert threshold for emails that an attacker could trigger. One IP address can trigger about 45
 # (`EMAIL_FROM_ADDRESS`).
@@ -97,7 +97,7 @@ def email_job(purpose: str, user_id: int, secured: int = 0, email_id: str = "") 
     return jobs.put(Service.USERS, KIND, subject, purpose=purpose, user=user_id, secured=secured)
 
 
-def ask_for_email(txn: kvstore.Transaction, purpose: str, user_id: int, secured: int = 0) -> None:
+def queue_email(txn: kvstore.Transaction, purpose: str, user_id: int, secured: int = 0) -> None:
     """Queue an email within `txn`. See `email_job`."""
     write(txn, [email_job(purpose, user_id, secured)])
 
@@ -109,8 +109,8 @@ def notice_to_former_email(user_id: int, former: bytes) -> list[kvstore.Put]:
     suppress it by changing the email again.
     """
     email_id = secrets.token_hex(8)
-    kept = kvstore.Put(former_email_key(user_id, email_id), former, lease=kvstore.lease_for(OTHER_EMAIL_KEPT_S))
-    return [kept, email_job(NOTICE_EMAIL, user_id, email_id=email_id)]
+    address_put = kvstore.Put(former_email_key(user_id, email_id), former, lease=kvstore.lease_for(EMAIL_CHANGE_TTL_S))
+    return [address_put, email_job(NOTICE_EMAIL, user_id, email_id=email_id)]
 
 
 def _former_key(job: Job) -> bytes:
@@ -136,7 +136,7 @@ class EmailJobs:
         orders_url: str = "",
     ) -> None:
         """The shop's name and logo are fetched from `orders_url`. Emails are still sent if that is unavailable."""
-        self._known = ShopCache(partial(fetch_shop, orders_url))
+        self._shop = ShopCache(partial(fetch_shop, orders_url))
         self._store = store
         self._mailer = mailer
         self._templates = templates
@@ -158,14 +158,14 @@ class EmailJobs:
 
     async def _may_send(self, message: EmailMessage) -> bool:
         """Return whether a message may be sent, counting it if it is a rate-limited notice."""
-        if message.kind in (*_PAGES, NOTICE_FACTOR, NOTICE_CODES):
+        if message.kind in (*_LINK_PATHS, NOTICE_FACTOR, NOTICE_CODES):
             return True
-        return await self._has_room(EMAIL_NOTICE, message.to, message.kind, message.id)
+        return await self._consume_quota(EMAIL_NOTICE, message.to, message.kind, message.id)
 
-    async def _has_room(self, rule: Rule, to: str, kind: str, email_id: str) -> bool:
+    async def _consume_quota(self, rule: Rule, recipient: str, kind: str, email_id: str) -> bool:
         """Count an email under `rule`, and return whether the recipient's mailbox is within the limit."""
         try:
-            counter = AttemptCounter(rule, await mailbox_name(self._store, to))
+            counter = AttemptCounter(rule, await mailbox_name(self._store, recipient))
             await self._throttle.count_attempt("mail_throttled", [counter])
         except Problem:
             log.warning("email dropped by the mailbox rate limit", kind=kind, email_id=email_id)
@@ -183,27 +183,27 @@ class EmailJobs:
         user = await personal.decode(User, record.value) if record is not None else None
         if user is None or not user.email or (user.is_blocked and purpose == RESET):
             return None
-        token, to = "", user.email
+        token, recipient = "", user.email
         if purpose in (CONFIRM_EMAIL, NOTICE_EMAIL):
-            other = await self._store.get(email_change_key(user_id) if purpose == CONFIRM_EMAIL else _former_key(job))
-            if other is None:
+            change = await self._store.get(email_change_key(user_id) if purpose == CONFIRM_EMAIL else _former_key(job))
+            if change is None:
                 return None
-            to = (await personal.decode(EmailChange, other.value)).email
-        address = email_or_none(to)
+            recipient = (await personal.decode(EmailChange, change.value)).email
+        address = email_or_none(recipient)
         if address is None:
             # Defence in depth: a mailer would deliver "x<victim@example.com>" to a different mailbox.
             log.error("email not sent because the address is invalid", kind=purpose, user=user_id)
             return None
         is_alias = mailbox_key(address) != normalise_email(address)
         is_limited = purpose == RESET and is_alias and not user.is_email_verified and job.attempt == 0
-        if is_limited and not await self._has_room(EMAIL_ACCOUNT, address, RESET, job.subject):
+        if is_limited and not await self._consume_quota(EMAIL_ACCOUNT, address, RESET, job.subject):
             return None
-        values = (await self._known.recent()).email_context(self._templates.shop_url)
-        if purpose in _PAGES:
-            token = await self._new_token(purpose, user, to, job.arguments["secured"])
+        values = (await self._shop.recent()).email_context(self._templates.shop_url)
+        if purpose in _LINK_PATHS:
+            token = await self._new_token(purpose, user, recipient, job.arguments["secured"])
             if not token:
                 return None
-            values["link"] = f"{self._templates.shop_url}{_PAGES[purpose]}?token={token}"
+            values["link"] = f"{self._templates.shop_url}{_LINK_PATHS[purpose]}?token={token}"
         if job.attempt == 0 and (token or not user.is_email_verified):
             await self._count_for_surge()
         return self._templates.write(job.subject, purpose, address, user.language, values, token)
@@ -211,21 +211,21 @@ class EmailJobs:
     async def _count_for_surge(self) -> None:
         """Count an email, using an hourly key's version as the counter, and emit `email.surge` at `SURGE_EMAILS`."""
         key = b"users/emails-sent/%d" % (self._clock_ms() // 1000 // _HOUR_S)
-        count = kvstore.Put(key, b"", lease=kvstore.lease_for(_HOUR_S))
+        increment = kvstore.Put(key, b"", lease=kvstore.lease_for(_HOUR_S))
         is_surge = kvstore.Compare(key, kvstore.Target.VERSION, kvstore.Relation.EQUAL, SURGE_EMAILS - 1)
         surge = EVENTS.append((events.EMAIL_SURGE, events.ALL_ACCOUNTS, {"count": SURGE_EMAILS}))
-        await self._store.txn([is_surge], [count, surge], [count])
+        await self._store.txn([is_surge], [increment, surge], [increment])
 
-    async def _new_token(self, purpose: str, user: User, to: str, secured: int) -> str:
+    async def _new_token(self, purpose: str, user: User, recipient: str, secured_revision: int) -> str:
         """Generate a token and store its hash. Return "" if the account has since been erased or its access revoked."""
         secret, now = secrets.token_urlsafe(32), self._clock_ms()
-        emailed = EmailedToken(purpose, to, now, now + TOKEN_TTL_S * 1000, secured)
-        key = emailed_key(user.id, secret_hash(secret))
-        value = await personal_data(self._store, Service.USERS).encode(emailed, user.id)
+        stored_token = EmailedToken(purpose, recipient, now, now + TOKEN_TTL_S * 1000, secured_revision)
+        key = emailed_token_key(user.id, secret_hash(secret))
+        value = await personal_data(self._store, Service.USERS).encode(stored_token, user.id)
         result = await self._store.txn(
             compare=[
                 kvstore.Compare(user_key(user.id), kvstore.Target.VERSION, kvstore.Relation.GREATER, 0),
-                kvstore.unchanged(secured_key(user.id), secured),
+                kvstore.unchanged(secured_key(user.id), secured_revision),
             ],
             success=[kvstore.Put(key, value, lease=kvstore.lease_for(TOKEN_TTL_S))],
         )

@@ -30,7 +30,7 @@ ORDERS: Final = Service.ORDERS.value
 WAIT_S: Final = 2.0
 # Older session revocations are skipped, so that a backlog does not delay newer events. Tokens last ten minutes, and the
 # rest allows for clock skew.
-_SESSIONS_MATTER_MS: Final = 3_600_000
+_REVOCATION_AGE_MAX_MS: Final = 3_600_000
 
 
 def orders_subscriber(url: str, secrets: Callable[[], Sequence[str]]) -> Subscriber:
@@ -54,7 +54,7 @@ def orders_subscriber(url: str, secrets: Callable[[], Sequence[str]]) -> Subscri
 
 
 def _is_outdated(event: Event) -> bool:
-    return event.type == events.SESSION_ENDED and now_ms() - event_time_ms(event) > _SESSIONS_MATTER_MS
+    return event.type == events.SESSION_ENDED and now_ms() - event_time_ms(event) > _REVOCATION_AGE_MAX_MS
 
 
 class OrdersService:
@@ -65,7 +65,7 @@ class OrdersService:
         self._delivery = delivery
         self._is_subscriber = delivery.is_configured(ORDERS)
 
-    async def catches_up(self) -> bool:
+    async def wait_until_caught_up(self) -> bool:
         """Wait up to `WAIT_S` for all events so far to be acknowledged, and return whether they were."""
         return self._is_subscriber and await self._delivery.wait_acknowledged(ORDERS, None, WAIT_S)
 
@@ -75,15 +75,17 @@ class OrdersService:
         if record is None:
             raise Problem("not_found", "No account with this id was erased")
         # The record and the event share a revision, because one transaction wrote both.
-        has_arrived = self._is_subscriber and await self._delivery.acknowledged(ORDERS) >= record.mod_revision
-        return body_of(ErasureBody, decode_erased(record.value), orders_acknowledged=has_arrived)
+        is_acknowledged = self._is_subscriber and await self._delivery.acknowledged(ORDERS) >= record.mod_revision
+        return body_of(ErasureBody, decode_erased(record.value), orders_acknowledged=is_acknowledged)
 
     async def waiting_erasures(self, query: PageQuery) -> Page[ErasureBody]:
         """Return a page of unacknowledged erasures, oldest first. Raises `Problem` `invalid_parameter`."""
-        asked = key_after_cursor(query.starting_after)[:-1].decode("ascii", "ignore")
-        after = max(asked, await self._delivery.cursor(ORDERS))
+        requested_cursor = key_after_cursor(query.starting_after)[:-1].decode("ascii", "ignore")
+        after = max(requested_cursor, await self._delivery.cursor(ORDERS))
         batch = await EVENTS.read_with_archive(self._store, after, query.limit, (events.ACCOUNT_ERASED,))
         keys = (erased_key(Service.USERS, event.data["user_id"]) for event in batch.events)
-        found = await read_values(self._store, keys, decode_erased)
+        erasures = await read_values(self._store, keys, decode_erased)
         cursor = encode_cursor(batch.last.sequence.encode()) if batch.has_more and batch.last else None
-        return Page([body_of(ErasureBody, one, orders_acknowledged=False) for one in found], bool(cursor), cursor)
+        return Page(
+            [body_of(ErasureBody, erasure, orders_acknowledged=False) for erasure in erasures], bool(cursor), cursor
+        )

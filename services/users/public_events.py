@@ -23,7 +23,7 @@ from services.shared.store.sealing import DataKey, Unreadable
 from services.users.records import User
 
 # Fields that `account.updated` reports under a different name, or omits (None).
-_TOLD_AS: Final = {"password_hash": "password", "password_changed_ms": None, "role": None, "is_blocked": None}
+_EVENT_FIELD_NAMES: Final = {"password_hash": "password", "password_changed_ms": None, "role": None, "is_blocked": None}
 
 
 def account_created(user: User) -> RawEvent:
@@ -33,16 +33,16 @@ def account_created(user: User) -> RawEvent:
 def account_changes(before: User, after: User, shop_key: DataKey) -> list[RawEvent]:
     """Return the events for an account update. All fields are compared, so new ones are covered automatically."""
     subject, data = events.account(after.id), {"user_id": after.id}
-    happened: list[RawEvent] = []
+    raw_events: list[RawEvent] = []
     if before.role is not after.role:
-        happened.append((events.ROLE_CHANGED, subject, {**data, "role": after.role, "previous_role": before.role}))
+        raw_events.append((events.ROLE_CHANGED, subject, {**data, "role": after.role, "previous_role": before.role}))
     changed = [name for name in User.__struct_fields__ if getattr(before, name) != getattr(after, name)]
     if before.is_blocked is not after.is_blocked:
-        happened.append(block_event(after, shop_key))
+        raw_events.append(block_event(after, shop_key))
         changed = [name for name in changed if name != "blocked_reason"]
-    if fields := [told for name in changed if (told := _TOLD_AS.get(name, name))]:
-        happened.append((events.ACCOUNT_UPDATED, subject, {**data, "fields": fields}))
-    return happened
+    if fields := [public_name for name in changed if (public_name := _EVENT_FIELD_NAMES.get(name, name))]:
+        raw_events.append((events.ACCOUNT_UPDATED, subject, {**data, "fields": fields}))
+    return raw_events
 
 
 def block_event(user: User, shop_key: DataKey) -> RawEvent:
@@ -61,5 +61,5 @@ async def with_mailbox(store: kvstore.Client, event: Event) -> Event:
     return event
 
 
-def of_address(type_: str, user_id: int, address_id: int) -> RawEvent:
+def address_event(type_: str, user_id: int, address_id: int) -> RawEvent:
     return type_, events.account(user_id), {"user_id": user_id, "address_id": address_id}

@@ -203,45 +203,45 @@ def newest_key(user_id: int) -> bytes:
     return b"%b%016d" % (NEWEST, ID_MAX - user_id)
 
 
-def roles_of(role: Role) -> bytes:
+def role_prefix(role: Role) -> bytes:
     return b"%b%b/" % (ROLES, role.value.encode())
 
 
 def role_key(role: Role, user_id: int) -> bytes:
-    return b"%b%016d" % (roles_of(role), ID_MAX - user_id)
+    return b"%b%016d" % (role_prefix(role), ID_MAX - user_id)
 
 
-def user_of_index(key: bytes) -> int:
+def user_id_from_index(key: bytes) -> int:
     """Return the user's id from a key under `NEWEST` or `ROLES`."""
     return ID_MAX - int(key[-16:])
 
 
-def known_key(user_id: int) -> bytes:
+def known_addresses_key(user_id: int) -> bytes:
     return b"users/known-address/%d" % user_id
 
 
-def addresses_of(user_id: int) -> bytes:
+def addresses_prefix(user_id: int) -> bytes:
     return b"users/address/%d/" % user_id
 
 
 def address_key(user_id: int, address_id: int) -> bytes:
-    return b"%b%016d" % (addresses_of(user_id), ID_MAX - address_id)
+    return b"%b%016d" % (addresses_prefix(user_id), ID_MAX - address_id)
 
 
-def sessions_of(user_id: int) -> bytes:
+def sessions_prefix(user_id: int) -> bytes:
     return b"%b%d/" % (SESSIONS, user_id)
 
 
 def session_key(user_id: int, session_id: str) -> bytes:
-    return sessions_of(user_id) + session_id.encode()
+    return sessions_prefix(user_id) + session_id.encode()
 
 
-def emailed_of(user_id: int) -> bytes:
+def emailed_tokens_prefix(user_id: int) -> bytes:
     return b"%b%d/" % (MAILED, user_id)
 
 
-def emailed_key(user_id: int, token_hash: str) -> bytes:
-    return emailed_of(user_id) + token_hash.encode()
+def emailed_token_key(user_id: int, token_hash: str) -> bytes:
+    return emailed_tokens_prefix(user_id) + token_hash.encode()
 
 
 def email_change_key(user_id: int) -> bytes:

@@ -45,7 +45,7 @@ from services.users.orders_service import OrdersService
 from services.users.records import EVENTS, NOBODY, User
 from services.users.throttle import Throttle
 
-_JOBS_AT_ONCE = 32  # per job kind; mail servers accept only a few dozen connections per sender
+_JOB_CONCURRENCY = 32  # per job kind; mail servers accept only a few dozen connections per sender
 
 
 class Settings(Struct, frozen=True, kw_only=True):
@@ -99,25 +99,25 @@ class UserService:
             store, passwords, credentials, self.accounts, self.sessions, throttle, self.audit, clock_ms
         )
         self.credit = CreditLedger(store, clock_ms, settings.credit_per_day)
-        self.postal = PostalAddresses(store, self.audit, clock_ms)
+        self.addresses = PostalAddresses(store, self.audit, clock_ms)
         self.administration = Administration(store, credentials, self.factors, self.sessions, self.audit)
         self.erasure = Erasure(store, credentials, self.sessions, self.audit, self.log, settings.retention, clock_ms)
         path = settings.erased_list
         self.erased_list = None if path is None else ErasedList(store, self.erasure, self.sessions, path)
         email_jobs = EmailJobs(store, settings.mailer, settings.templates, throttle, clock_ms, settings.orders_url)
         handlers = {KIND: email_jobs.handle, FORGET_KIND: self.erasure.forget_activity}
-        self.worker = Worker(store, queue_of(Service.USERS), handlers, at_once=_JOBS_AT_ONCE)
+        self.worker = Worker(store, queue_of(Service.USERS), handlers, at_once=_JOB_CONCURRENCY)
 
 
 async def rotate_keys(store: kvstore.Client, *, drop_old: bool) -> str:
     """Rotate the signing key, record that in the audit log, and return the new key's id."""
     audit = AuditLog(store, Service.USERS)
 
-    async def record(txn: kvstore.Transaction, kid: str) -> None:
+    async def write_audit_entry(txn: kvstore.Transaction, kid: str) -> None:
         details = {"key": kid, "old_keys": "deleted" if drop_old else "kept until their tokens have expired"}
         write(txn, await audit.puts(Action.KEYS_ROTATED, OPERATOR, NOBODY, details))
 
-    return await rotate(store, drop_old=drop_old, also=record)
+    return await rotate(store, drop_old=drop_old, on_rotate=write_audit_entry)
 
 
 async def reset_second_factor(store: kvstore.Client, email: str) -> User:

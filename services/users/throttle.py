@@ -38,13 +38,13 @@ from services.shared.store.personal_data import personal_data
 from services.shared.store.records import revision_of
 
 _THROTTLES: Final = b"users/throttle/"
-_KEPT_S: Final = 3 * 3600.0  # long enough for any bucket to drain
-_TTL: Final = kvstore.lease_for(_KEPT_S)
+_COUNTER_TTL_S: Final = 3 * 3600.0  # long enough for any bucket to drain
+_LEASE: Final = kvstore.lease_for(_COUNTER_TTL_S)
 # More per-address counters than an attack can create for one account: `SIGN_IN_ACCOUNT` allows 30 attempts and then one
 # every 30 s, and counters last three hours.
 _EXPORTED_MAX: Final = 1000
 # Legitimate users rarely contend for a counter, so this many conflicts indicate an attack.
-_RACES_MAX: Final = 8
+_CONFLICTS_MAX: Final = 8
 
 
 class Rule(NamedTuple):
@@ -78,9 +78,9 @@ EMAIL_ACCOUNT: Final = Rule("mail-account", 3, 1200.0, 60.0, 1800.0)
 EMAIL_NOTICE: Final = Rule("mail-notice", 5, 1200.0, 600.0, 3600.0)
 EMAIL_FROM_ADDRESS: Final = Rule("mail-address", 20, 180.0, 5.0, 600.0)
 
-_OF_SIGN_INS: Final = SIGN_IN_PAIR, SIGN_IN_ACCOUNT, SIGN_IN_ADDRESS, SECOND_FACTOR
-for _rule in (*_OF_SIGN_INS, REGISTRATION, EMAIL_ACCOUNT, EMAIL_NOTICE, EMAIL_FROM_ADDRESS):
-    assert _rule.level_max * _rule.leak_s <= _KEPT_S, _rule.name
+_SIGN_IN_RULES: Final = SIGN_IN_PAIR, SIGN_IN_ACCOUNT, SIGN_IN_ADDRESS, SECOND_FACTOR
+for _rule in (*_SIGN_IN_RULES, REGISTRATION, EMAIL_ACCOUNT, EMAIL_NOTICE, EMAIL_FROM_ADDRESS):
+    assert _rule.level_max * _rule.leak_s <= _COUNTER_TTL_S, _rule.name
 
 
 class Attempts(Struct, frozen=True, tag_field="v", tag=1):
@@ -102,7 +102,7 @@ class AttemptCounter(NamedTuple):
         return f"users/throttle/{self.rule.name}/{self.whom}".encode()
 
 
-class RaisedCounter(NamedTuple):
+class Increment(NamedTuple):
     """A counter incremented by an attempt, with the state and revision that were written."""
 
     counter: AttemptCounter
@@ -113,23 +113,23 @@ class RaisedCounter(NamedTuple):
     def unchanged(self) -> kvstore.Compare:
         return kvstore.unchanged(self.counter.key, self.revision)
 
-    def again(self, record: kvstore.Record | None) -> RaisedCounter | None:
+    def with_record(self, record: kvstore.Record | None) -> Increment | None:
         """Return a copy updated from the counter's current record, or None if that no longer exists."""
         if record is None:
             return None
-        return RaisedCounter(self.counter, _decode(record.value), record.mod_revision)
+        return Increment(self.counter, _decode(record.value), record.mod_revision)
 
-    def lowered(self, now_ms: int) -> kvstore.Put:
+    def undo_put(self, now_ms: int) -> kvstore.Put:
         """Return the write that undoes the increment. Guard it with `unchanged` in the same transaction."""
-        level = max(0.0, _sunk(self.counter.rule, self.attempts, now_ms) - 1)
-        return kvstore.Put(self.counter.key, _encode(Attempts(level, now_ms, now_ms)), lease=_TTL)
+        level = max(0.0, _current_level(self.counter.rule, self.attempts, now_ms) - 1)
+        return kvstore.Put(self.counter.key, _encode(Attempts(level, now_ms, now_ms)), lease=_LEASE)
 
 
 _decode = msgspec.json.Decoder(Attempts).decode
 _encode = msgspec.json.Encoder().encode
 
 
-class Count(NamedTuple):
+class ExportedCounter(NamedTuple):
     """A counter in an account's data export. `address` is empty if it covers all IP addresses."""
 
     rule: str
@@ -137,18 +137,20 @@ class Count(NamedTuple):
     attempts: Attempts
 
 
-async def counts_of(store: kvstore.Client, txn: kvstore.Transaction, email: str, user_id: int) -> list[Count]:
+async def export_counters(
+    store: kvstore.Client, txn: kvstore.Transaction, email: str, user_id: int
+) -> list[ExportedCounter]:
     """Return an account's counters. Those keyed only by IP address belong to no account, and are omitted."""
     name, mailbox = await account_name(store, email), await mailbox_name(store, email)
-    pairs = AttemptCounter(SIGN_IN_PAIR, f"{name}/").key
-    found = await txn.range(prefix=pairs, limit=_EXPORTED_MAX)
-    counts = [
-        Count(
+    pair_prefix = AttemptCounter(SIGN_IN_PAIR, f"{name}/").key
+    result = await txn.range(prefix=pair_prefix, limit=_EXPORTED_MAX)
+    counters = [
+        ExportedCounter(
             SIGN_IN_PAIR.name,
-            await personal_data(store, Service.USERS).decrypt_name(record.key[len(pairs) :].decode()),
+            await personal_data(store, Service.USERS).decrypt_name(record.key[len(pair_prefix) :].decode()),
             _decode(record.value),
         )
-        for record in found.records
+        for record in result.records
     ]
     for counter in (
         AttemptCounter(SIGN_IN_ACCOUNT, name),
@@ -161,8 +163,8 @@ async def counts_of(store: kvstore.Client, txn: kvstore.Transaction, email: str,
     ):
         record = await txn.get(counter.key)
         if record is not None:
-            counts.append(Count(counter.rule.name, "", _decode(record.value)))
-    return counts
+            counters.append(ExportedCounter(counter.rule.name, "", _decode(record.value)))
+    return counters
 
 
 async def account_name(store: kvstore.Client, email: str) -> str:
@@ -191,8 +193,8 @@ async def mailbox_name(store: kvstore.Client, email: str) -> str:
 
 async def address_name(store: kvstore.Client, address: str) -> str | None:
     """Return the pseudonym for an IP address in counter keys, or None if the address is exempt."""
-    counted = address_bucket(address)
-    return await personal_data(store, Service.USERS).encrypt_name(counted) if counted is not None else None
+    normalised = address_bucket(address)
+    return await personal_data(store, Service.USERS).encrypt_name(normalised) if normalised is not None else None
 
 
 class Throttle:
@@ -203,73 +205,76 @@ class Throttle:
         self._clock_ms = clock_ms
 
     async def count_attempt(
-        self, problem: str, counts: Sequence[AttemptCounter], seen: Sequence[kvstore.Record | None] | None = None
-    ) -> list[RaisedCounter]:
+        self, code: str, counters: Sequence[AttemptCounter], records: Sequence[kvstore.Record | None] | None = None
+    ) -> list[Increment]:
         """Increment all `counters` atomically. Pass their `records` if they have already been read.
 
         Raises a `Problem` with the given `code`, without counting, if any counter's delay has not elapsed.
         """
-        if not counts:
+        if not counters:
             return []
-        for race in range(_RACES_MAX):
-            if seen is None or race > 0:
-                seen = await self._store.get_many([count.key for count in counts])
+        for conflicts in range(_CONFLICTS_MAX):
+            if records is None or conflicts > 0:
+                records = await self._store.get_many([counter.key for counter in counters])
             now = self._clock_ms()
-            before = [_decode(record.value) if record is not None else Attempts(0.0, now, now) for record in seen]
+            before = [_decode(record.value) if record is not None else Attempts(0.0, now, now) for record in records]
             # Cap the wait at the rule's maximum, in case of clock skew between processes.
             wait_ms = max(
-                min(int(count.rule.pause_max_s * 1000), attempts.next_ms - now)
-                for count, attempts in zip(counts, before, strict=True)
+                min(int(counter.rule.pause_max_s * 1000), attempts.next_ms - now)
+                for counter, attempts in zip(counters, before, strict=True)
             )
             if wait_ms > 0:
-                raise _refusal(problem, wait_ms)
-            raised = [_raised(count.rule, attempts, now) for count, attempts in zip(counts, before, strict=True)]
+                raise _throttled(code, wait_ms)
+            after = [
+                _add_attempt(counter.rule, attempts, now) for counter, attempts in zip(counters, before, strict=True)
+            ]
             result = await self._store.txn(
                 compare=[
-                    kvstore.unchanged(count.key, revision_of(record))
-                    for count, record in zip(counts, seen, strict=True)
+                    kvstore.unchanged(counter.key, revision_of(record))
+                    for counter, record in zip(counters, records, strict=True)
                 ],
                 success=[
-                    kvstore.Put(count.key, _encode(attempts), lease=_TTL)
-                    for count, attempts in zip(counts, raised, strict=True)
+                    kvstore.Put(counter.key, _encode(attempts), lease=_LEASE)
+                    for counter, attempts in zip(counters, after, strict=True)
                 ],
             )
             if result.succeeded:
                 return [
-                    RaisedCounter(count, attempts, result.revision)
-                    for count, attempts in zip(counts, raised, strict=True)
+                    Increment(counter, attempts, result.revision)
+                    for counter, attempts in zip(counters, after, strict=True)
                 ]
-            await self._store.wait_for_others(race + 1)
-        raise _refusal(problem, 1000)
+            await self._store.wait_for_others(conflicts + 1)
+        raise _throttled(code, 1000)
 
-    async def undo(self, taken: Sequence[RaisedCounter]) -> None:
+    async def undo(self, increments: Sequence[Increment]) -> None:
         """Undo increments after a successful attempt. Under contention a counter may stay one too high, which is safe."""
-        if not taken:
+        if not increments:
             return
         now = self._clock_ms()
         result = await self._store.txn(
-            compare=[one.unchanged for one in taken], success=[one.lowered(now) for one in taken]
+            compare=[increment.unchanged for increment in increments],
+            success=[increment.undo_put(now) for increment in increments],
         )
         if result.succeeded:
             return
-        records = await self._store.get_many([one.counter.key for one in taken])
-        for one, record in zip(taken, records, strict=True):
-            again = one.again(record)
-            if again is not None:
-                await self._store.txn(compare=[again.unchanged], success=[again.lowered(now)])
+        records = await self._store.get_many([increment.counter.key for increment in increments])
+        for increment, record in zip(increments, records, strict=True):
+            reloaded = increment.with_record(record)
+            if reloaded is not None:
+                await self._store.txn(compare=[reloaded.unchanged], success=[reloaded.undo_put(now)])
 
 
-def _sunk(rule: Rule, attempts: Attempts, now: int) -> float:
+def _current_level(rule: Rule, attempts: Attempts, now: int) -> float:
     return max(0.0, attempts.level - max(0, now - attempts.at_ms) / 1000 / rule.leak_s)
 
 
-def _raised(rule: Rule, before: Attempts, now: int) -> Attempts:
-    level = min(_sunk(rule, before, now) + 1, rule.level_max)
-    above = level - rule.free
-    pause_s = min(rule.pause_max_s, rule.pause_s * 2 ** (above - 1)) if above > 0 else 0.0
+def _add_attempt(rule: Rule, before: Attempts, now: int) -> Attempts:
+    level = min(_current_level(rule, before, now) + 1, rule.level_max)
+    excess = level - rule.free
+    pause_s = min(rule.pause_max_s, rule.pause_s * 2 ** (excess - 1)) if excess > 0 else 0.0
     return Attempts(level, now, now + int(pause_s * 1000))
 
 
-def _refusal(problem: str, wait_ms: int) -> Problem:
+def _throttled(code: str, wait_ms: int) -> Problem:
     wait_s = math.ceil(wait_ms / 1000)
-    return Problem(problem, f"Wait {wait_s} s, then try again", headers={"Retry-After": str(wait_s)})
+    return Problem(code, f"Wait {wait_s} s, then try again", headers={"Retry-After": str(wait_s)})

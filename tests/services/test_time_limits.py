@@ -112,7 +112,7 @@ async def test_the_pauses_of_a_throttle_double_and_shrink(
     assert [await attempt(999), await attempt(1000)] == [{"Retry-After": "2"}, {"Retry-After": "1"}]
     assert [await attempt(1), await attempt(8000), await attempt(60_000)] == [(3.5, 2828), (2.5, 1414), (1, 0)]
     assert await attempt(-60_000) == {"Retry-After": "8"}, "a wrong clock causes at most the longest pause"
-    monkeypatch.setattr(throttle, "_RACES_MAX", 0)
+    monkeypatch.setattr(throttle, "_CONFLICTS_MAX", 0)
     assert await attempt(0) == {"Retry-After": "1"}
 
 

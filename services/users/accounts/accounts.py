@@ -28,7 +28,7 @@ from services.shared.store.records import record_of, write
 from services.users.audit_log import Action
 from services.users.authentication.credentials import (
     AccountSnapshot,
-    Checked,
+    AuthenticatedUser,
     Credentials,
     known_addresses_puts,
     read_user,
@@ -38,10 +38,10 @@ from services.users.authentication.credentials import (
     wrong_password,
 )
 from services.users.authentication.passwords import Passwords
-from services.users.authentication.second_factor import SecondFactors, without_second_factor
-from services.users.authentication.sessions import Granted, Sessions
-from services.users.email_index import email_key, owner_of
-from services.users.email_jobs import NOTICE_PASSWORD, ask_for_email
+from services.users.authentication.second_factor import SecondFactors, remove_second_factor
+from services.users.authentication.sessions import SessionGrant, Sessions
+from services.users.email_index import email_key, read_email_owner
+from services.users.email_jobs import NOTICE_PASSWORD, queue_email
 from services.users.public_events import account_created
 from services.users.records import (
     EVENTS,
@@ -50,7 +50,7 @@ from services.users.records import (
     erased_key,
     newest_key,
     role_key,
-    roles_of,
+    role_prefix,
     user_key,
 )
 from services.users.throttle import REGISTRATION, AttemptCounter, Throttle, address_name
@@ -123,19 +123,19 @@ class Accounts:
                 is_email_confirmed=role is not Role.CUSTOMER,
                 language=language or shop_language(),
             )
-            index = await email_key(self._store, email)
+            index_key = await email_key(self._store, email)
             result = await self._store.txn(
-                compare=account_absent(user, index),
+                compare=account_absent(user, index_key),
                 success=[
-                    *await account_puts(self._store, user, index),
+                    *await account_puts(self._store, user, index_key),
                     *await self._audit.puts(Action.REGISTERED, origin, user.id, details),
                 ],
-                failure=[kvstore.Range(index)],
+                failure=[kvstore.Range(index_key)],
             )
             if result.succeeded:
                 return user
             personal_data(self._store, Service.USERS).forget(user.id)
-            if any(record_of(found) is not None for found in result.ranges):
+            if any(record_of(range_result) is not None for range_result in result.ranges):
                 raise Problem("email_taken", "Sign in, or register with another email")
         raise RuntimeError(f"no unused user id found after {_ATTEMPTS_MAX} attempts")
 
@@ -144,9 +144,9 @@ class Accounts:
         email: str,
         password: str,
         origin: Origin,
-        count_change: Callable[[int, Role], None],
+        charge_write: Callable[[int, Role], None],
         code: str | None = None,
-    ) -> Granted:
+    ) -> SessionGrant:
         """Verify the credentials and start a session.
 
         `charge_write` is called once the password is verified, and may raise to reject the sign-in. It is needed
@@ -156,67 +156,76 @@ class Accounts:
         `code_required` or `wrong_code`.
         """
         for _ in range(_ATTEMPTS_MAX):
-            checked = await self._credentials.check(email, password, origin)
+            authenticated = await self._credentials.check(email, password, origin)
             try:
-                count_change(checked.user.id, checked.user.role)
-                if checked.user.is_blocked:
-                    await self._audit.append(Action.SIGN_IN_BLOCKED, origin, checked.user.id)
+                charge_write(authenticated.user.id, authenticated.user.role)
+                if authenticated.user.is_blocked:
+                    await self._audit.append(Action.SIGN_IN_BLOCKED, origin, authenticated.user.id)
                     raise Problem("account_blocked", "Contact the shop for details")
-                await self._factors.check(checked.user, code, origin)
+                await self._factors.check(authenticated.user, code, origin)
                 # Upgrade hashes that use outdated parameters.
-                is_outdated = self._passwords.outdated(checked.user.password_hash)
-                renewed = await self._passwords.hash(password) if is_outdated else ""
-                granted = await self._open(checked, renewed, origin)
+                is_outdated = self._passwords.needs_rehash(authenticated.user.password_hash)
+                new_hash = await self._passwords.hash(password) if is_outdated else ""
+                granted = await self._commit_sign_in(authenticated, new_hash, origin)
             except Problem:
-                await self._credentials.undo_count(checked)
+                await self._credentials.undo_increments(authenticated)
                 raise
             if granted is not None:
                 return granted
-            await self._credentials.undo_count(checked)
+            await self._credentials.undo_increments(authenticated)
         raise Problem("contended", "The account was modified concurrently; try again")
 
-    async def _open(self, checked: Checked, renewed_hash: str, origin: Origin) -> Granted | None:
+    async def _commit_sign_in(
+        self, authenticated: AuthenticatedUser, new_hash: str, origin: Origin
+    ) -> SessionGrant | None:
         """Commit a sign-in in one request, provided that the records read before the password check are unchanged.
 
         On a conflict, the same request re-reads them for a retry. Return None, without writing, if the account has
         since been erased or blocked, or its password or second factor has changed.
         """
-        user_id, seen, raised = checked.user.id, checked.seen, list(checked.raised)
+        user_id, snapshot, increments = authenticated.user.id, authenticated.seen, list(authenticated.raised)
         for attempt in range(1, _ATTEMPTS_MAX + 1):
-            stored = seen.stored
-            if stored is None or stored.user.is_blocked or stored.user.password_hash != checked.user.password_hash:
+            stored = snapshot.stored
+            if (
+                stored is None
+                or stored.user.is_blocked
+                or stored.user.password_hash != authenticated.user.password_hash
+            ):
                 return None
-            if stored.user.second_factor_ms != checked.user.second_factor_ms:
+            if stored.user.second_factor_ms != authenticated.user.second_factor_ms:
                 return None
-            opening = await self._sessions.opening(stored.user, seen.sessions.records, origin)
-            details = {"session": opening.granted.session_id}
+            prepared = await self._sessions.prepare(stored.user, snapshot.sessions.records, origin)
+            details = {"session": prepared.granted.session_id}
             now = self._clock_ms()
             success: list[kvstore.Operation] = [
-                *opening.operations,
-                *(one.lowered(now) for one in raised),
-                *await known_addresses_puts(self._store, user_id, seen.addresses, origin),
+                *prepared.operations,
+                *(increment.undo_put(now) for increment in increments),
+                *await known_addresses_puts(self._store, user_id, snapshot.addresses, origin),
                 *await self._audit.puts(Action.SIGNED_IN, origin, user_id, details),
             ]
-            if checked.pair is not None:
-                success.append(kvstore.Delete(checked.pair.key))
-            if renewed_hash:
-                renewed = msgspec.structs.replace(stored.user, password_hash=renewed_hash)
-                value = await personal_data(self._store, Service.USERS).encode(renewed, user_id)
+            if authenticated.pair is not None:
+                success.append(kvstore.Delete(authenticated.pair.key))
+            if new_hash:
+                rehashed = msgspec.structs.replace(stored.user, password_hash=new_hash)
+                value = await personal_data(self._store, Service.USERS).encode(rehashed, user_id)
                 success.append(kvstore.Put(user_key(user_id), value))
             result = await self._store.txn(
-                compare=[*seen.unchanged(user_id), *(one.unchanged for one in raised)],
+                compare=[*snapshot.unchanged(user_id), *(increment.unchanged for increment in increments)],
                 success=success,
-                failure=[*snapshot_reads(user_id), *(kvstore.Range(one.counter.key) for one in raised)],
+                failure=[*snapshot_reads(user_id), *(kvstore.Range(increment.counter.key) for increment in increments)],
             )
             if result.succeeded:
-                self._sessions.forget(opening.ended)
-                if renewed_hash:
+                self._sessions.forget(prepared.ended)
+                if new_hash:
                     log.info("rehashed", user=user_id)
-                return opening.granted
-            found = len(snapshot_reads(user_id))
-            seen = await AccountSnapshot.of(self._store, user_id, result.ranges[:found])
-            again = [one.again(record_of(record)) for one, record in zip(raised, result.ranges[found:], strict=True)]
-            raised = [one for one in again if one is not None]
+                return prepared.granted
+            read_count = len(snapshot_reads(user_id))
+            snapshot = await AccountSnapshot.from_results(self._store, user_id, result.ranges[:read_count])
+            reloaded = [
+                increment.with_record(record_of(record))
+                for increment, record in zip(increments, result.ranges[read_count:], strict=True)
+            ]
+            increments = [increment for increment in reloaded if increment is not None]
             await self._store.wait_for_others(attempt)
         raise Problem("contended", "The account was modified concurrently; try again")
 
@@ -231,16 +240,16 @@ class Accounts:
         name: str | None,
         age: int | None,
         origin: Origin,
-        check: Callable[[int], None],
+        check_revision: Callable[[int], None],
         language: str | None = None,
     ) -> StoredUser:
         """Update the fields that are not None. `check_revision` receives the revision to be replaced, and may raise."""
-        given = {"name": name, "age": age, "language": language}
-        changes = {field: value for field, value in given.items() if value is not None}
+        fields = {"name": name, "age": age, "language": language}
+        changes = {field: value for field, value in fields.items() if value is not None}
 
         async def body(txn: kvstore.Transaction) -> tuple[User, kvstore.Transaction]:
             stored = await read_user(self._store, txn, user_id)
-            check(stored.revision)
+            check_revision(stored.revision)
             changed = msgspec.structs.replace(stored.user, **changes)
             await write_user(self._store, txn, changed)
             write(txn, await self._audit.puts(Action.PROFILE_CHANGED, origin, user_id))
@@ -250,20 +259,22 @@ class Accounts:
         assert txn.result is not None
         return StoredUser(changed, txn.result.revision)
 
-    async def change_password(self, caller: Caller, old: str, new: str, origin: Origin) -> Granted:
+    async def change_password(
+        self, caller: Caller, old_password: str, new_password: str, origin: Origin
+    ) -> SessionGrant:
         """Set a new password and return a new session.
 
         All existing sessions are revoked, including the caller's, in case its tokens were copied. Raises `Problem`:
         `wrong_password`, `sign_in_throttled`, `common_password`.
         """
-        checked = await self._credentials.confirm(caller.user_id, old, origin, "/old_password")
-        password_hash = await self._passwords.hash_new(new, checked.user.email, "/new_password")
+        authenticated = await self._credentials.confirm(caller.user_id, old_password, origin, "/old_password")
+        password_hash = await self._passwords.hash_new(new_password, authenticated.user.email, "/new_password")
 
-        async def body(txn: kvstore.Transaction) -> tuple[Granted, list[str]]:
+        async def body(txn: kvstore.Transaction) -> tuple[SessionGrant, list[str]]:
             stored = await read_user(self._store, txn, caller.user_id)
-            if not self._credentials.still_holds(txn, checked, stored):
+            if not self._credentials.revalidate(txn, authenticated, stored):
                 raise wrong_password("/old_password")  # the password was changed concurrently
-            granted = await self._sessions.successor(txn, stored.user, caller, origin)
+            granted = await self._sessions.create_replacement(txn, stored.user, caller, origin)
             action, keep = Action.PASSWORD_CHANGED, granted.session_id
             return granted, await self.set_password(txn, stored.user, password_hash, action, origin, keep=keep)
 
@@ -288,7 +299,7 @@ class Accounts:
         """
         changed = msgspec.structs.replace(user, password_hash=password_hash, password_changed_ms=self._clock_ms())
         await write_user(self._store, txn, changed)
-        ask_for_email(txn, NOTICE_PASSWORD, user.id)
+        queue_email(txn, NOTICE_PASSWORD, user.id)
         write(txn, await self._audit.puts(action, origin, user.id, actor=actor))
         return await self._sessions.revoke_all(txn, user.id, keep)
 
@@ -303,10 +314,10 @@ class Accounts:
                 raise
         password_hash = await self._passwords.hash(password)
 
-        index = await email_key(self._store, email)
+        index_key = await email_key(self._store, email)
 
         async def body(txn: kvstore.Transaction) -> tuple[User, list[str]]:
-            owner = await owner_of(txn, index)
+            owner = await read_email_owner(txn, index_key)
             if owner is None:
                 raise Problem("contended", "The account has just been erased; run the command again")
             before = (await read_user(self._store, txn, owner)).user
@@ -326,22 +337,22 @@ class Accounts:
         return user
 
 
-def account_absent(user: User, index: bytes) -> list[kvstore.Compare]:
+def account_absent(user: User, index_key: bytes) -> list[kvstore.Compare]:
     """Return compares asserting that neither the email's `index_key` nor the user's id is taken."""
     return [
-        kvstore.absent(index),
+        kvstore.absent(index_key),
         kvstore.absent(user_key(user.id)),
         kvstore.absent(erased_key(Service.USERS, user.id)),
     ]
 
 
-async def account_puts(store: kvstore.Client, user: User, index: bytes) -> list[kvstore.Operation]:
+async def account_puts(store: kvstore.Client, user: User, index_key: bytes) -> list[kvstore.Operation]:
     """Return the writes for a new account: its encryption key, record, index entries and event."""
     personal = personal_data(store, Service.USERS)
     return [
         *await personal.new_key(user.id),
         kvstore.Put(user_key(user.id), await personal.encode(user, user.id)),
-        kvstore.Put(index, b"%d" % user.id),
+        kvstore.Put(index_key, b"%d" % user.id),
         kvstore.Put(newest_key(user.id), b""),
         kvstore.Put(role_key(user.role, user.id), b""),
         EVENTS.append(account_created(user)),
@@ -357,12 +368,12 @@ async def move_role(txn: kvstore.Transaction, user: User, role: Role) -> User:
     if user.role is role:
         return user
     if user.role is Role.ADMIN:
-        admins = await txn.range(prefix=roles_of(Role.ADMIN), limit=2, keys_only=True)
+        admins = await txn.range(prefix=role_prefix(Role.ADMIN), limit=2, keys_only=True)
         if admins.count < 2:
             raise Problem("last_admin", "Make someone else an admin first")
         await suspend_subscriptions(txn, Service.USERS, lambda grant: grant.may_belong_to(user.id))
     if role is Role.CUSTOMER:
-        user = without_second_factor(txn, user)
+        user = remove_second_factor(txn, user)
     txn.delete(role_key(user.role, user.id))
     txn.put(role_key(role, user.id), b"")
     return msgspec.structs.replace(user, role=role)

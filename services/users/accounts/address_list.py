@@ -21,8 +21,8 @@ from services.shared.store.personal_data import personal_data
 from services.shared.store.records import body_of, write
 from services.users.audit_log import Action
 from services.users.authentication.credentials import read_user
-from services.users.public_events import of_address
-from services.users.records import EVENTS, Address, address_key, addresses_of
+from services.users.public_events import address_event
+from services.users.records import EVENTS, Address, address_key, addresses_prefix
 
 ADDRESSES_MAX: Final = 20  # enough for homes, offices and relatives
 
@@ -42,72 +42,74 @@ class PostalAddresses:
         self._ids = Ids(clock_ms)
 
     async def page(self, user_id: int, query: PageQuery) -> Page[AddressBody]:
-        page = await read_page(self._store, addresses_of(user_id), query)
-        found = await personal_data(self._store, Service.USERS).decode_all(
+        page = await read_page(self._store, addresses_prefix(user_id), query)
+        addresses = await personal_data(self._store, Service.USERS).decode_all(
             Address, [record.value for record in page.data]
         )
-        return page.with_items(body_of(AddressBody, address) for address in found)
+        return page.with_items(body_of(AddressBody, address) for address in addresses)
 
     async def read(self, user_id: int, address_id: int) -> StoredAddress:
         """Return an address. Raises `Problem` `not_found`."""
-        return await self._stored(await self._store.get(address_key(user_id, address_id)))
+        return await self._decode_or_raise(await self._store.get(address_key(user_id, address_id)))
 
-    async def add(self, user_id: int, given: AddressInput, origin: Origin) -> Address:
+    async def add(self, user_id: int, fields: AddressInput, origin: Origin) -> Address:
         """Add an address to the list. Raises `Problem`: `too_many_addresses`, `invalid_body`, `unusable_value`."""
-        given = validate_address(given)
+        fields = validate_address(fields)
 
         async def body(txn: kvstore.Transaction) -> Address:
             await read_user(self._store, txn, user_id)  # guards against a concurrent erasure
-            found = await txn.range(prefix=addresses_of(user_id), keys_only=True)
-            if found.count >= ADDRESSES_MAX:
+            existing = await txn.range(prefix=addresses_prefix(user_id), keys_only=True)
+            if existing.count >= ADDRESSES_MAX:
                 raise Problem("too_many_addresses", f"You can save at most {ADDRESSES_MAX} addresses; delete one first")
-            address = new_address(self._ids.next(), given, self._clock_ms())
+            address = new_address(self._ids.next(), fields, self._clock_ms())
             key = address_key(user_id, address.id)
             if await txn.get(key) is not None:
                 raise Problem("contended", "Try again")  # another process generated the same id
             txn.put(key, await personal_data(self._store, Service.USERS).encode(address, user_id))
-            EVENTS.emit(txn, *of_address(events.ADDRESS_ADDED, user_id, address.id))
+            EVENTS.emit(txn, *address_event(events.ADDRESS_ADDED, user_id, address.id))
             write(txn, await self._audit.puts(Action.ADDRESS_ADDED, origin, user_id, {"address": str(address.id)}))
             return address
 
         return await self._store.run_transaction(body)
 
     async def change(
-        self, user_id: int, address_id: int, given: AddressInput, origin: Origin, check: Callable[[int], None]
+        self, user_id: int, address_id: int, fields: AddressInput, origin: Origin, check_revision: Callable[[int], None]
     ) -> Address:
         """Replace an address. `check_revision` receives its current revision, and may raise.
 
         Raises `Problem`: `not_found`, `invalid_body`, `unusable_value`.
         """
-        given = validate_address(given)
+        fields = validate_address(fields)
 
         async def body(txn: kvstore.Transaction) -> Address:
-            stored = await self._stored(await txn.get(address_key(user_id, address_id)))
-            check(stored.revision)
-            address = new_address(address_id, given, stored.address.created_ms)
+            stored = await self._decode_or_raise(await txn.get(address_key(user_id, address_id)))
+            check_revision(stored.revision)
+            address = new_address(address_id, fields, stored.address.created_ms)
             txn.put(
                 address_key(user_id, address_id),
                 await personal_data(self._store, Service.USERS).encode(address, user_id),
             )
-            EVENTS.emit(txn, *of_address(events.ADDRESS_CHANGED, user_id, address_id))
+            EVENTS.emit(txn, *address_event(events.ADDRESS_CHANGED, user_id, address_id))
             write(txn, await self._audit.puts(Action.ADDRESS_CHANGED, origin, user_id, {"address": str(address_id)}))
             return address
 
         return await self._store.run_transaction(body)
 
-    async def delete(self, user_id: int, address_id: int, origin: Origin, check: Callable[[int], None]) -> None:
+    async def delete(
+        self, user_id: int, address_id: int, origin: Origin, check_revision: Callable[[int], None]
+    ) -> None:
         """Delete an address. `check_revision` receives its revision, and may raise. Raises `Problem` `not_found`."""
 
         async def body(txn: kvstore.Transaction) -> None:
-            stored = await self._stored(await txn.get(address_key(user_id, address_id)))
-            check(stored.revision)
+            stored = await self._decode_or_raise(await txn.get(address_key(user_id, address_id)))
+            check_revision(stored.revision)
             txn.delete(address_key(user_id, address_id))
-            EVENTS.emit(txn, *of_address(events.ADDRESS_DELETED, user_id, address_id))
+            EVENTS.emit(txn, *address_event(events.ADDRESS_DELETED, user_id, address_id))
             write(txn, await self._audit.puts(Action.ADDRESS_DELETED, origin, user_id, {"address": str(address_id)}))
 
         await self._store.run_transaction(body)
 
-    async def _stored(self, record: kvstore.Record | None) -> StoredAddress:
+    async def _decode_or_raise(self, record: kvstore.Record | None) -> StoredAddress:
         if record is None:
             raise Problem("not_found", "Address not found")
         return StoredAddress(
@@ -115,5 +117,5 @@ class PostalAddresses:
         )
 
 
-def new_address(address_id: int, given: AddressInput, created_ms: int) -> Address:
-    return Address(id=address_id, created_ms=created_ms, **msgspec.structs.asdict(given))
+def new_address(address_id: int, fields: AddressInput, created_ms: int) -> Address:
+    return Address(id=address_id, created_ms=created_ms, **msgspec.structs.asdict(fields))

@@ -30,23 +30,23 @@ from services.users.accounts.accounts import Accounts
 from services.users.audit_log import Action
 from services.users.authentication.credentials import (
     Credentials,
-    learn_address,
     read_user,
+    remember_address,
     stored_user,
     write_user,
     wrong_password,
 )
 from services.users.authentication.passwords import Passwords
 from services.users.authentication.sessions import Sessions, check_session
-from services.users.email_index import email_key, find_account, owner_of, remove_email
+from services.users.email_index import email_key, find_account, read_email_owner, remove_email
 from services.users.email_jobs import (
     CONFIRM_EMAIL,
-    OTHER_EMAIL_KEPT_S,
+    EMAIL_CHANGE_TTL_S,
     RESET,
     VERIFY_EMAIL,
-    ask_for_email,
     email_job,
     notice_to_former_email,
+    queue_email,
     split_token,
 )
 from services.users.records import (
@@ -55,7 +55,7 @@ from services.users.records import (
     EmailedToken,
     User,
     email_change_key,
-    emailed_key,
+    emailed_token_key,
     secured_key,
     user_key,
 )
@@ -101,25 +101,25 @@ class Recovery:
         """Queue a password reset email. Raises `Problem` `mail_throttled`, whether or not the account exists."""
         await self._throttle_email(origin, await reset_name(self._store, email))
         user_id = await find_account(self._store, email) or NOBODY
-        secured = revision_of(await self._store.get(secured_key(user_id)))
+        secured_revision = revision_of(await self._store.get(secured_key(user_id)))
         puts = await self._audit.puts(Action.RESET_REQUESTED, origin, user_id, actor=NOBODY)
-        await self._store.txn(success=[email_job(RESET, user_id, secured=secured), *puts])
+        await self._store.txn(success=[email_job(RESET, user_id, secured=secured_revision), *puts])
 
-    async def reset(self, token: str, new: str, origin: Origin) -> None:
+    async def reset(self, token: str, new_password: str, origin: Origin) -> None:
         """Set a new password, and revoke all sessions. Raises `Problem`: `invalid_mail_token`, `common_password`."""
-        user_id, key = _place_of(token)
+        user_id, key = _parse_token(token)
         # Check the token first, so that forged tokens cannot trigger a 25 ms password hash.
-        async with self._store.transaction() as reading:
-            await self._check_token(reading, user_id, key, RESET)
-            owner = await self._user(reading, user_id)
-        password_hash = await self._passwords.hash_new(new, owner.email)
+        async with self._store.transaction() as read_txn:
+            await self._check_token(read_txn, user_id, key, RESET)
+            owner = await self._token_owner(read_txn, user_id)
+        password_hash = await self._passwords.hash_new(new_password, owner.email)
 
         async def body(txn: kvstore.Transaction) -> list[str]:
             await self._check_token(txn, user_id, key, RESET)
             user = msgspec.structs.replace(
-                await self._user(txn, user_id), is_email_confirmed=True, is_email_verified=True
+                await self._token_owner(txn, user_id), is_email_confirmed=True, is_email_verified=True
             )
-            await learn_address(self._store, txn, user_id, origin)
+            await remember_address(self._store, txn, user_id, origin)
             address = await address_name(self._store, origin.address)
             if address is not None:
                 name = await account_name(self._store, normalise_email(user.email))
@@ -130,37 +130,37 @@ class Recovery:
 
     # --- email change and verification --------------------------------------------------------------------------------
 
-    async def ask_for_email(self, user_id: int, password: str, email: str, origin: Origin) -> None:
+    async def request_email_change(self, user_id: int, password: str, email: str, origin: Origin) -> None:
         """Queue a confirmation email to the new address, replacing any unconfirmed change.
 
         Raises `Problem`: `wrong_password`, `sign_in_throttled`, `mail_throttled`, `invalid_body`.
         """
         email = clean_email(email)
-        checked = await self._credentials.confirm(user_id, password, origin, "/password")
+        authenticated = await self._credentials.confirm(user_id, password, origin, "/password")
         # Limit by both requester and recipient. The recipient's counter is separate from the one for password resets,
         # because this email cannot help them recover an account.
         mailbox = await mailbox_name(self._store, email)
         await self._throttle_email(origin, f"user-{user_id}", f"to-{mailbox}")
 
         async def body(txn: kvstore.Transaction) -> None:
-            if not self._credentials.still_holds(txn, checked, await read_user(self._store, txn, user_id)):
+            if not self._credentials.revalidate(txn, authenticated, await read_user(self._store, txn, user_id)):
                 raise wrong_password("/password")
             change = EmailChange(email, self._clock_ms())
             value = await personal_data(self._store, Service.USERS).encode(change, user_id)
-            txn.put(email_change_key(user_id), value, ttl=OTHER_EMAIL_KEPT_S)
-            ask_for_email(txn, CONFIRM_EMAIL, user_id, secured=revision_of(await txn.get(secured_key(user_id))))
+            txn.put(email_change_key(user_id), value, ttl=EMAIL_CHANGE_TTL_S)
+            queue_email(txn, CONFIRM_EMAIL, user_id, secured=revision_of(await txn.get(secured_key(user_id))))
             write(txn, await self._audit.puts(Action.EMAIL_CHANGE_REQUESTED, origin, user_id))
 
         await self._store.run_transaction(body)
 
     async def ask_for_verification(self, user_id: int, origin: Origin) -> None:
         """Queue a verification email to the current address. Raises `Problem`: `mail_throttled`, `not_found`."""
-        async with self._store.transaction() as reading:
-            user = (await read_user(self._store, reading, user_id)).user
-            secured = revision_of(await reading.get(secured_key(user_id)))
+        async with self._store.transaction() as read_txn:
+            user = (await read_user(self._store, read_txn, user_id)).user
+            secured_revision = revision_of(await read_txn.get(secured_key(user_id)))
         mailbox = await mailbox_name(self._store, user.email)
         await self._throttle_email(origin, f"to-{mailbox}")
-        await self._store.txn(success=[email_job(VERIFY_EMAIL, user_id, secured)])
+        await self._store.txn(success=[email_job(VERIFY_EMAIL, user_id, secured_revision)])
 
     async def confirm_email(self, caller: Caller, token: str, origin: Origin) -> None:
         """Change the caller's email to the address that received the token, and revoke all other access.
@@ -168,32 +168,34 @@ class Recovery:
         A verification token only marks the current email as verified. Raises `Problem`: `invalid_mail_token`,
         `email_taken`.
         """
-        user_id, key = _place_of(token)
+        user_id, key = _parse_token(token)
         if user_id != caller.user_id:
-            raise _invalid()
+            raise _invalid_token()
 
         async def body(txn: kvstore.Transaction) -> list[str]:
             await check_session(txn, user_id, caller.session_id)
-            emailed = await self._check_token(txn, user_id, key, CONFIRM_EMAIL, VERIFY_EMAIL)
-            user = await self._user(txn, user_id)
-            if emailed.purpose == VERIFY_EMAIL:
-                if emailed.email != user.email:
-                    raise _invalid()
+            stored_token = await self._check_token(txn, user_id, key, CONFIRM_EMAIL, VERIFY_EMAIL)
+            user = await self._token_owner(txn, user_id)
+            if stored_token.purpose == VERIFY_EMAIL:
+                if stored_token.email != user.email:
+                    raise _invalid_token()
                 txn.delete(key)
                 await write_user(self._store, txn, msgspec.structs.replace(user, is_email_verified=True))
                 return []
-            personal, waiting = personal_data(self._store, Service.USERS), await txn.get(email_change_key(user_id))
-            if waiting is None or (await personal.decode(EmailChange, waiting.value)).email != emailed.email:
-                raise _invalid()
-            before, after = [await email_key(self._store, one) for one in (user.email, emailed.email)]
-            if await owner_of(txn, after) not in (None, user_id):
+            personal, pending = personal_data(self._store, Service.USERS), await txn.get(email_change_key(user_id))
+            if pending is None or (await personal.decode(EmailChange, pending.value)).email != stored_token.email:
+                raise _invalid_token()
+            old_key, new_key = [await email_key(self._store, email) for email in (user.email, stored_token.email)]
+            if await read_email_owner(txn, new_key) not in (None, user_id):
                 raise Problem("email_taken", "Sign in to that account, or choose another email")
-            await remove_email(txn, before, user_id)
-            txn.put(after, b"%d" % user_id)
+            await remove_email(txn, old_key, user_id)
+            txn.put(new_key, b"%d" % user_id)
             await write_user(
                 self._store,
                 txn,
-                msgspec.structs.replace(user, email=emailed.email, is_email_confirmed=False, is_email_verified=True),
+                msgspec.structs.replace(
+                    user, email=stored_token.email, is_email_confirmed=False, is_email_verified=True
+                ),
             )
             former = await personal.encode(EmailChange(user.email, self._clock_ms()), user_id)
             write(txn, notice_to_former_email(user_id, former))
@@ -204,11 +206,11 @@ class Recovery:
 
     # --- helpers ------------------------------------------------------------------------------------------------------
 
-    async def _throttle_email(self, origin: Origin, *accounts: str) -> None:
+    async def _throttle_email(self, origin: Origin, *subjects: str) -> None:
         address = await address_name(self._store, origin.address)
-        counts = [AttemptCounter(EMAIL_ACCOUNT, whom) for whom in accounts]
-        counts += [AttemptCounter(EMAIL_FROM_ADDRESS, address)] if address else []
-        await self._throttle.count_attempt("mail_throttled", counts)
+        counters = [AttemptCounter(EMAIL_ACCOUNT, subject) for subject in subjects]
+        counters += [AttemptCounter(EMAIL_FROM_ADDRESS, address)] if address else []
+        await self._throttle.count_attempt("mail_throttled", counters)
 
     async def _check_token(self, txn: kvstore.Transaction, user_id: int, key: bytes, *purposes: str) -> EmailedToken:
         """Return the emailed token stored at `key`.
@@ -216,33 +218,33 @@ class Recovery:
         Raises `Problem` `invalid_mail_token` if it is unknown, expired, revoked or meant for another purpose.
         """
         record = await txn.get(key)
-        emailed = (
+        stored_token = (
             await personal_data(self._store, Service.USERS).decode(EmailedToken, record.value)
             if record is not None
             else None
         )
-        if emailed is None or emailed.purpose not in purposes or self._clock_ms() >= emailed.expires_ms:
-            raise _invalid()
-        if emailed.secured != revision_of(await txn.get(secured_key(user_id))):
-            raise _invalid()
-        return emailed
+        if stored_token is None or stored_token.purpose not in purposes or self._clock_ms() >= stored_token.expires_ms:
+            raise _invalid_token()
+        if stored_token.secured != revision_of(await txn.get(secured_key(user_id))):
+            raise _invalid_token()
+        return stored_token
 
-    async def _user(self, txn: kvstore.Transaction, user_id: int) -> User:
+    async def _token_owner(self, txn: kvstore.Transaction, user_id: int) -> User:
         stored = await stored_user(self._store, await txn.get(user_key(user_id)))
         if stored is None:
-            raise _invalid()
+            raise _invalid_token()
         return stored.user
 
 
-def _place_of(token: str) -> tuple[int, bytes]:
+def _parse_token(token: str) -> tuple[int, bytes]:
     user, token_hash = split_token(token)
     user_id = parse_id(user) if user else None
     if user_id is None:
-        raise _invalid()
-    return user_id, emailed_key(user_id, token_hash)
+        raise _invalid_token()
+    return user_id, emailed_token_key(user_id, token_hash)
 
 
-def _invalid() -> Problem:
+def _invalid_token() -> Problem:
     return field_problem(
         "/token",
         "invalid_mail_token",

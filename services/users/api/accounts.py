@@ -27,7 +27,7 @@ from services.users.api.bodies import (
 )
 from services.users.api.sessions import session_response
 from services.users.audit_log import ActivityBody, read_activity
-from services.users.authentication.credentials import no_account
+from services.users.authentication.credentials import account_not_found
 from services.users.erasure.erasure import ExportBody
 from services.users.records import encode
 from services.users.service import UserService
@@ -77,11 +77,11 @@ class MyAccountApi:
     def __init__(self, service: UserService) -> None:
         self._accounts = service.accounts
         self._recovery = service.recovery
-        self._postal = service.postal
+        self._addresses = service.addresses
         self._keys = service.keys
         self._log = service.log
         self._erasure = service.erasure
-        self._list = service.erased_list
+        self._erased_list = service.erased_list
         self._orders = service.orders
 
     @get("/v1/users/me", {200: AccountBody, 304: None}, access=Access.SIGNED_IN, problems=("not_found",))
@@ -89,7 +89,7 @@ class MyAccountApi:
         """Read your account"""
         stored = await self._accounts.read(call.caller.user_id)
         if stored is None:
-            raise no_account()
+            raise account_not_found()
         return etag_response(call.request, encode(body_of(AccountBody, stored.user)), stored.revision)
 
     @patch(
@@ -142,7 +142,7 @@ class MyAccountApi:
         Revoking your other sessions or changing your password invalidates the token.
         """
         origin = origin_of(call.request)
-        await self._recovery.ask_for_email(call.caller.user_id, body.password, body.email, origin)
+        await self._recovery.request_email_change(call.caller.user_id, body.password, body.email, origin)
         return json_response(encode(AcceptedBody()), 202)
 
     @get("/v1/users/me/activity", {200: Page[ActivityBody]}, access=Access.SIGNED_IN)
@@ -177,14 +177,16 @@ class MyAccountApi:
         If the order service is unavailable, `orders_acknowledged` is false, and it is notified when it recovers.
         """
         erased = await self._erasure.erase(call.caller.user_id, body.password, origin_of(call.request))
-        if self._list is not None:
-            await self._list.add(users=[erased.id])
-        return json_response(encode(body_of(ErasureBody, erased, orders_acknowledged=await self._orders.catches_up())))
+        if self._erased_list is not None:
+            await self._erased_list.add(users=[erased.id])
+        return json_response(
+            encode(body_of(ErasureBody, erased, orders_acknowledged=await self._orders.wait_until_caught_up()))
+        )
 
     @get("/v1/users/me/addresses", {200: Page[AddressBody]}, access=Access.SIGNED_IN)
     async def list_addresses(self, call: Call, query: PageQuery) -> web.Response:
         """List your postal addresses"""
-        return json_response(encode(await self._postal.page(call.caller.user_id, query)))
+        return json_response(encode(await self._addresses.page(call.caller.user_id, query)))
 
     @post(
         "/v1/users/me/addresses",
@@ -194,14 +196,14 @@ class MyAccountApi:
     )
     async def add_address(self, call: Call, body: AddressInput) -> web.Response:
         """Add a postal address"""
-        address = await self._postal.add(call.caller.user_id, body, origin_of(call.request))
+        address = await self._addresses.add(call.caller.user_id, body, origin_of(call.request))
         location = f"/v1/users/me/addresses/{address.id}"
         return json_response(encode(body_of(AddressBody, address)), 201, {"Location": location})
 
     @get("/v1/users/me/addresses/{id}", {200: AddressBody, 304: None}, access=Access.SIGNED_IN)
     async def read_address(self, call: Call, id: Id) -> web.Response:
         """Read a postal address"""
-        stored = await self._postal.read(call.caller.user_id, id)
+        stored = await self._addresses.read(call.caller.user_id, id)
         return etag_response(call.request, encode(body_of(AddressBody, stored.address)), stored.revision)
 
     @put(
@@ -215,7 +217,7 @@ class MyAccountApi:
         """Replace a postal address"""
         user_id = call.caller.user_id
         check = partial(check_match, call.request)
-        address = await self._postal.change(user_id, id, body, origin_of(call.request), check)
+        address = await self._addresses.change(user_id, id, body, origin_of(call.request), check)
         return json_response(encode(body_of(AddressBody, address)))
 
     @delete(
@@ -228,5 +230,5 @@ class MyAccountApi:
         """Delete a postal address"""
         user_id = call.caller.user_id
         check = partial(check_match, call.request)
-        await self._postal.delete(user_id, id, origin_of(call.request), check)
+        await self._addresses.delete(user_id, id, origin_of(call.request), check)
         return web.Response(status=204)

@@ -26,7 +26,7 @@ from services.shared.store.ids import Id
 from services.shared.store.records import body_of
 from services.users.accounts.administration import UsersQuery
 from services.users.api.bodies import AdminsPassword, BlockInput, EndedBody, GuestErasureInput, RoleInput
-from services.users.authentication.credentials import no_account
+from services.users.authentication.credentials import account_not_found
 from services.users.erasure.erasure import ExportBody
 from services.users.records import User, encode
 from services.users.service import UserService
@@ -35,7 +35,7 @@ from services.users.service import UserService
 class AdminApi:
     def __init__(self, service: UserService, orders_secrets: Callable[[], Sequence[str]]) -> None:
         self._orders_secrets = orders_secrets
-        self._list = service.erased_list
+        self._erased_list = service.erased_list
         self._accounts = service.accounts
         self._administration = service.administration
         self._audit = service.audit
@@ -57,7 +57,7 @@ class AdminApi:
         """Read an account"""
         stored = await self._accounts.read(id)
         if stored is None:
-            raise no_account()
+            raise account_not_found()
         await self._audit.record_view(call.staff, id)
         return etag_response(call.request, encode(body_of(AccountForStaffBody, stored.user)), stored.revision)
 
@@ -76,7 +76,9 @@ class AdminApi:
         Before being promoted, a user must confirm their email by resetting their password. Otherwise the account could
         belong to an attacker who registered with their email.
         """
-        return await self._changed(await self._administration.change_role(id, body.role, body.password, call.staff))
+        return await self._changed_account_response(
+            await self._administration.change_role(id, body.role, body.password, call.staff)
+        )
 
     @post(
         "/v1/users/{id}/second-factor-reset",
@@ -90,7 +92,9 @@ class AdminApi:
         For staff who have lost both their phone and their recovery codes. Verify the requester's identity first,
         because anyone with the password can then enrol a new factor. All of the account's sessions are revoked.
         """
-        return await self._changed(await self._administration.reset_second_factor(id, body.password, call.staff))
+        return await self._changed_account_response(
+            await self._administration.reset_second_factor(id, body.password, call.staff)
+        )
 
     @put("/v1/users/{id}/block", {200: ChangedAccountBody}, access=Access.ADMIN, problems=("admin_account",))
     async def block(self, call: Call, id: Id, body: BlockInput) -> web.Response:
@@ -99,7 +103,7 @@ class AdminApi:
         All its sessions are revoked, and its owner can no longer sign in. The reason is visible to staff and included
         in the owner's data export.
         """
-        return await self._changed(await self._administration.block(id, body.reason, call.staff))
+        return await self._changed_account_response(await self._administration.block(id, body.reason, call.staff))
 
     @delete("/v1/users/{id}/block", {200: AccountForStaffBody}, access=Access.ADMIN)
     async def unblock(self, call: Call, id: Id) -> web.Response:
@@ -110,7 +114,7 @@ class AdminApi:
     async def end_sessions_of(self, call: Call, id: Id) -> web.Response:
         """Revoke all of a user's sessions"""
         ended = await self._administration.end_sessions(id, call.staff)
-        return json_response(encode(EndedBody(ended, await self._orders.catches_up())))
+        return json_response(encode(EndedBody(ended, await self._orders.wait_until_caught_up())))
 
     @get("/v1/users/{id}/export", {200: ExportBody}, access=Access.ADMIN)
     async def export_account(self, call: Call, id: Id) -> web.Response:
@@ -131,11 +135,13 @@ class AdminApi:
 
         Works like `POST /v1/users/me/erasure` and cannot be undone. Verify the requester's identity first.
         """
-        check = await self._administration.confirmed(call.staff, body.password)
-        erased = await self._erasure.erase_for(id, call.staff, check)
-        if self._list is not None:
-            await self._list.add(users=[id])
-        return json_response(encode(body_of(ErasureBody, erased, orders_acknowledged=await self._orders.catches_up())))
+        guard = await self._administration.authorise(call.staff, body.password)
+        erased = await self._erasure.erase_as_admin(id, call.staff, guard)
+        if self._erased_list is not None:
+            await self._erased_list.add(users=[id])
+        return json_response(
+            encode(body_of(ErasureBody, erased, orders_acknowledged=await self._orders.wait_until_caught_up()))
+        )
 
     @post("/v1/guest-erasures", {204: None}, access=Access.ADMIN, problems=("wrong_password", "sign_in_throttled"))
     async def erase_guest(self, call: Call, body: GuestErasureInput) -> web.Response:
@@ -144,10 +150,10 @@ class AdminApi:
         This cannot be undone, even by restoring a backup. The order service erases the data in the background, and
         ignores ids that are not guest orders. The request is idempotent.
         """
-        check = await self._administration.confirmed(call.staff, body.password)
-        await self._erasure.erase_guest(body.order_ids, call.staff, check)
-        if self._list is not None:
-            await self._list.add(orders=body.order_ids)
+        guard = await self._administration.authorise(call.staff, body.password)
+        await self._erasure.erase_guest(body.order_ids, call.staff, guard)
+        if self._erased_list is not None:
+            await self._erased_list.add(orders=body.order_ids)
         return web.Response(status=204)
 
     @post(
@@ -171,9 +177,9 @@ class AdminApi:
             raise Problem("invalid_webhook", str(error)) from None
         except (msgspec.DecodeError, UnicodeDecodeError):
             raise Problem("invalid_body", "The body is not a valid erasure report") from None
-        await self._erasure.note_contacts(report.order_ids, report.corrections)
-        if self._list is not None:
-            await self._list.add(contacts=report.order_ids)
+        await self._erasure.record_contact_changes(report.order_ids, report.corrections)
+        if self._erased_list is not None:
+            await self._erased_list.add(contacts=report.order_ids)
         return web.Response(status=204)
 
     @get("/v1/erasures/{id}", {200: ErasureBody}, access=Access.ADMIN)
@@ -192,6 +198,6 @@ class AdminApi:
         """
         return json_response(encode(await self._orders.waiting_erasures(query)))
 
-    async def _changed(self, user: User) -> web.Response:
-        body = body_of(ChangedAccountBody, user, orders_acknowledged=await self._orders.catches_up())
+    async def _changed_account_response(self, user: User) -> web.Response:
+        body = body_of(ChangedAccountBody, user, orders_acknowledged=await self._orders.wait_until_caught_up())
         return json_response(encode(body))

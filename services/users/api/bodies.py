@@ -28,11 +28,11 @@ NewPassword = Annotated[
     ),
 ]
 # The rules for new passwords do not apply here. A password that breaks them is incorrect, not malformed.
-GivenPassword = Annotated[str, Meta(max_length=1000, examples=["correct horse battery staple"])]
+SubmittedPassword = Annotated[str, Meta(max_length=1000, examples=["correct horse battery staple"])]
 Code = Annotated[
     str, Meta(max_length=40, description="A code from your authenticator app, or a recovery code.", examples=["123456"])
 ]
-GivenEmail = Annotated[str, Meta(max_length=1000, examples=["ada@example.com"])]
+SubmittedEmail = Annotated[str, Meta(max_length=1000, examples=["ada@example.com"])]
 PersonName = Annotated[Name, Meta(examples=["Ada"])]
 Age = Annotated[int, Meta(ge=0, le=150, description="Informational only. 0 if unknown.", examples=[36])]
 Language = Annotated[
@@ -50,15 +50,15 @@ class Registration(RequestBody, frozen=True):
 
 
 class Credentials(RequestBody, frozen=True):
-    email: GivenEmail
-    password: GivenPassword
+    email: SubmittedEmail
+    password: SubmittedPassword
     code: Code | None = None
 
 
 class EnrolmentInput(RequestBody, frozen=True):
     """If the account already has a second factor, `code` must be a valid code for it."""
 
-    password: GivenPassword
+    password: SubmittedPassword
     code: Code | None = None
 
 
@@ -89,12 +89,12 @@ class ProfileInput(RequestBody, frozen=True):
 
 
 class PasswordInput(RequestBody, frozen=True):
-    old_password: GivenPassword
+    old_password: SubmittedPassword
     new_password: NewPassword
 
 
 class ResetRequest(RequestBody, frozen=True):
-    email: GivenEmail
+    email: SubmittedEmail
 
 
 class ResetInput(RequestBody, frozen=True):
@@ -105,7 +105,7 @@ class ResetInput(RequestBody, frozen=True):
 
 
 class EmailInput(RequestBody, frozen=True):
-    password: GivenPassword
+    password: SubmittedPassword
     email: Email
 
 
@@ -114,27 +114,27 @@ class EmailConfirmation(RequestBody, frozen=True):
 
 
 class ErasureInput(RequestBody, frozen=True):
-    password: GivenPassword
+    password: SubmittedPassword
 
 
 class GuestErasureInput(RequestBody, frozen=True):
     """`password` is your own."""
 
-    password: GivenPassword
+    password: SubmittedPassword
     order_ids: Annotated[list[Id], Meta(min_length=1, max_length=GUEST_ORDERS_MAX)]
 
 
 class AdminsPassword(RequestBody, frozen=True):
     """`password` is your own."""
 
-    password: GivenPassword
+    password: SubmittedPassword
 
 
 class RoleInput(RequestBody, frozen=True):
     """`password` is your own."""
 
     role: Role
-    password: GivenPassword
+    password: SubmittedPassword
 
 
 class BlockInput(RequestBody, frozen=True):

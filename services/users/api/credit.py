@@ -35,11 +35,11 @@ _CLOSED: Final = "closed"
 
 def stopped_metric() -> Counter:
     """Create the counter of requests that need operator attention. The caller must register it."""
-    meaning = "Store credit requests rejected because the ledger is closed or a grant exceeds the daily limit."
-    stopped = Counter("store_credit_stopped", meaning, ("reason",), registry=None)
+    description = "Store credit requests rejected because the ledger is closed or a grant exceeds the daily limit."
+    counter = Counter("store_credit_stopped", description, ("reason",), registry=None)
     for reason in (_CLOSED, CreditRefusal.DAILY_LIMIT):  # export zeros, so that alerts see the first increase
-        stopped.labels(reason)
-    return stopped
+        counter.labels(reason)
+    return counter
 
 
 class CreditApi:

@@ -29,13 +29,13 @@ from services.users.api.bodies import (
     ResetInput,
     ResetRequest,
 )
-from services.users.authentication.sessions import GRACE_S, Granted
+from services.users.authentication.sessions import GRACE_S, SessionGrant
 from services.users.authentication.signing_keys import SigningKeys
 from services.users.records import encode
 from services.users.service import UserService
 
 SessionId = Annotated[str, Meta(pattern=r"\A[0-9a-f]{32}\Z")]
-_FACTOR = "/v1/users/me/second-factor"
+_SECOND_FACTOR_PATH = "/v1/users/me/second-factor"
 
 
 class SessionsApi:
@@ -80,8 +80,8 @@ class SessionsApi:
         try:
             granted = await self._sessions.refresh(body.refresh_token, origin_of(call.request))
         except kvstore.OutcomeUnknown:
-            again = f"It is safe to retry this request within {GRACE_S} s"
-            raise Problem("outcome_unknown", again, retryable=True) from None
+            detail = f"It is safe to retry this request within {GRACE_S} s"
+            raise Problem("outcome_unknown", detail, retryable=True) from None
         return await session_response(call, self._keys, granted, 200)
 
     @get("/v1/sessions", {200: SessionList}, access=Access.SIGNED_IN)
@@ -92,7 +92,9 @@ class SessionsApi:
         """
         sessions, current = await self._sessions.of(call.caller.user_id), call.caller.session_id
         return json_response(
-            encode(SessionList([body_of(SessionItem, one, is_current=one.id == current) for one in sessions]))
+            encode(
+                SessionList([body_of(SessionItem, session, is_current=session.id == current) for session in sessions])
+            )
         )
 
     @delete("/v1/sessions", {200: EndedBody}, access=Access.SIGNED_IN)
@@ -102,7 +104,7 @@ class SessionsApi:
         Their access tokens stop working within ten seconds.
         """
         ended = await self._sessions.end_others(call.caller.user_id, call.caller.session_id, origin_of(call.request))
-        return json_response(encode(EndedBody(ended, await self._orders.catches_up())))
+        return json_response(encode(EndedBody(ended, await self._orders.wait_until_caught_up())))
 
     @delete("/v1/sessions/current", {204: None}, access=Access.SIGNED_IN, problems=("not_found",))
     async def sign_out(self, call: Call) -> web.Response:
@@ -131,7 +133,7 @@ class SessionsApi:
         return json_response(encode(await self._keys.published()))
 
 
-async def session_response(call: Call, keys: SigningKeys, granted: Granted, status: int) -> web.Response:
+async def session_response(call: Call, keys: SigningKeys, granted: SessionGrant, status: int) -> web.Response:
     """Sign a session's tokens and return them as a response."""
     call.request[NOTES].caller_id = granted.user_id
     key = await keys.current()
@@ -153,7 +155,7 @@ class SecondFactorApi:
         self._factors = service.factors
         self._keys = service.keys
 
-    @get(_FACTOR, {200: SecondFactorBody}, access=Access.SIGNED_IN, problems=("forbidden", "not_found"))
+    @get(_SECOND_FACTOR_PATH, {200: SecondFactorBody}, access=Access.SIGNED_IN, problems=("forbidden", "not_found"))
     async def read_second_factor(self, call: Call) -> web.Response:
         """Read your second factor status
 
@@ -162,7 +164,7 @@ class SecondFactorApi:
         return json_response(encode(await self._factors.status(call.caller.user_id)))
 
     @post(
-        _FACTOR,
+        _SECOND_FACTOR_PATH,
         {200: EnrolmentBody},
         access=Access.SIGNED_IN,
         problems=("forbidden", "not_found", "wrong_password", "sign_in_throttled", "code_required", "wrong_code"),
@@ -173,11 +175,11 @@ class SecondFactorApi:
         Nothing changes until this session confirms the enrolment, which it must do within half an hour. The new factor
         then replaces any existing one and its recovery codes.
         """
-        begun = await self._factors.begin(call.caller, body.password, body.code, origin_of(call.request))
-        return json_response(encode(begun))
+        enrolment = await self._factors.begin(call.caller, body.password, body.code, origin_of(call.request))
+        return json_response(encode(enrolment))
 
     @post(
-        f"{_FACTOR}/confirmation",
+        f"{_SECOND_FACTOR_PATH}/confirmation",
         {200: SessionBody},
         access=Access.SIGNED_IN,
         problems=("no_enrolment", "wrong_code", "not_found"),

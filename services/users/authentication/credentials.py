@@ -25,8 +25,8 @@ from services.users.records import (
     KnownAddresses,
     StoredUser,
     User,
-    known_key,
-    sessions_of,
+    known_addresses_key,
+    sessions_prefix,
     user_key,
 )
 from services.users.throttle import (
@@ -34,13 +34,13 @@ from services.users.throttle import (
     SIGN_IN_ADDRESS,
     SIGN_IN_PAIR,
     AttemptCounter,
-    RaisedCounter,
+    Increment,
     Throttle,
     account_name,
     address_name,
 )
 
-_KNOWN_MAX: Final = 20  # a few months of home, office and mobile networks
+_KNOWN_ADDRESSES_MAX: Final = 20  # a few months of home, office and mobile networks
 
 
 class AccountSnapshot(Struct, frozen=True):
@@ -52,29 +52,31 @@ class AccountSnapshot(Struct, frozen=True):
     sessions: kvstore.RangeResult
 
     @classmethod
-    async def of(cls, store: kvstore.Client, user_id: int, found: Sequence[kvstore.RangeResult]) -> AccountSnapshot:
+    async def from_results(
+        cls, store: kvstore.Client, user_id: int, results: Sequence[kvstore.RangeResult]
+    ) -> AccountSnapshot:
         """Build a snapshot from the results of `snapshot_reads`."""
-        account, known = map(record_of, found[:2])
+        account, known = map(record_of, results[:2])
         personal = personal_data(store, Service.USERS)
-        await personal.prime_cache(user_id, found[3:])
+        await personal.prime_cache(user_id, results[3:])
         stored = await stored_user(store, account)
         addresses = (await personal.decode(KnownAddresses, known.value)).addresses if known is not None else ()
-        return cls(stored, addresses, revision_of(known), found[2])
+        return cls(stored, addresses, revision_of(known), results[2])
 
     def unchanged(self, user_id: int) -> list[kvstore.Compare]:
         """Return compares that hold as long as none of these records has changed."""
-        start = sessions_of(user_id)
-        end, count, newer = kvstore.prefix_end(start), len(self.sessions.records), self.sessions.revision + 1
+        start = sessions_prefix(user_id)
+        end, count, next_revision = kvstore.prefix_end(start), len(self.sessions.records), self.sessions.revision + 1
         return [
             kvstore.unchanged(user_key(user_id), self.stored.revision if self.stored else 0),
-            kvstore.unchanged(known_key(user_id), self.known_revision),
+            kvstore.unchanged(known_addresses_key(user_id), self.known_revision),
             # No session was added, removed or modified.
             kvstore.Compare(start, kvstore.Target.COUNT, kvstore.Relation.EQUAL, count, end),
-            kvstore.Compare(start, kvstore.Target.MOD_REVISION, kvstore.Relation.LESS, newer, end),
+            kvstore.Compare(start, kvstore.Target.MOD_REVISION, kvstore.Relation.LESS, next_revision, end),
         ]
 
 
-class Checked(StoredUser, frozen=True):
+class AuthenticatedUser(StoredUser, frozen=True):
     """An account whose password has been verified.
 
     `pair_counter` counts failed attempts on this account from this IP address. Delete it in the transaction that the
@@ -83,7 +85,7 @@ class Checked(StoredUser, frozen=True):
 
     seen: AccountSnapshot
     pair: AttemptCounter | None = None
-    raised: tuple[RaisedCounter, ...] = ()
+    raised: tuple[Increment, ...] = ()
 
 
 class Credentials:
@@ -95,86 +97,90 @@ class Credentials:
         self._throttle = throttle
         self._audit = audit
 
-    async def check(self, email: str, password: str, origin: Origin) -> Checked:
+    async def check(self, email: str, password: str, origin: Origin) -> AuthenticatedUser:
         """Authenticate by email and password. The caller must undo the result's `increments`.
 
         The same three store requests are made whether or not the account exists: read the email index and counters,
         read the account, and increment the counters. Raises `Problem`: `sign_in_throttled`, `wrong_credentials`.
         """
         name = await account_name(self._store, index_name(email))
-        index = await email_key(self._store, email)
-        possible = await _counts(self._store, name, origin, ())
-        owner, *records = await self._store.get_many([index, *(count.key for count in possible)])
-        seen = await self._read(int(owner.value) if owner is not None else NOBODY)
-        stored = seen.stored
-        counts = await _counts(self._store, name, origin, seen.addresses)
-        counted = dict(zip(possible, records, strict=True))
-        raised = await self._throttle.count_attempt("sign_in_throttled", counts, [counted[count] for count in counts])
+        index_key = await email_key(self._store, email)
+        all_counters = await _sign_in_counters(self._store, name, origin, ())
+        owner, *records = await self._store.get_many([index_key, *(counter.key for counter in all_counters)])
+        snapshot = await self._read_snapshot(int(owner.value) if owner is not None else NOBODY)
+        stored = snapshot.stored
+        counters = await _sign_in_counters(self._store, name, origin, snapshot.addresses)
+        records_by_counter = dict(zip(all_counters, records, strict=True))
+        increments = await self._throttle.count_attempt(
+            "sign_in_throttled", counters, [records_by_counter[counter] for counter in counters]
+        )
         if stored is None:
-            await self._passwords.verify_nobody(password)
+            await self._passwords.verify_dummy(password)
         if stored is None or not await self._passwords.verify(stored.user.password_hash, password):
             subject = NOBODY if stored is None else stored.user.id
             await self._audit.append(Action.SIGN_IN_FAILED, origin, subject, actor=NOBODY)
             raise _wrong_credentials()
-        return _checked(stored, seen, raised)
+        return _authenticated_user(stored, snapshot, increments)
 
-    async def confirm(self, user_id: int, password: str, origin: Origin, pointer: str) -> Checked:
+    async def confirm(self, user_id: int, password: str, origin: Origin, pointer: str) -> AuthenticatedUser:
         """Re-authenticate a signed-in user before a sensitive change. Attempts are throttled like sign-ins.
 
         `pointer` is the JSON pointer to the password in the request body. Raises `Problem`: `sign_in_throttled`,
         `wrong_password`, `not_found`.
         """
-        seen = await self._read(user_id)
-        stored = seen.stored
+        snapshot = await self._read_snapshot(user_id)
+        stored = snapshot.stored
         if stored is None:
-            raise no_account()
+            raise account_not_found()
         name = await account_name(self._store, normalise_email(stored.user.email))
-        counts = await _counts(self._store, name, origin, seen.addresses)
-        raised = await self._throttle.count_attempt("sign_in_throttled", counts)
+        counters = await _sign_in_counters(self._store, name, origin, snapshot.addresses)
+        increments = await self._throttle.count_attempt("sign_in_throttled", counters)
         if not await self._passwords.verify(stored.user.password_hash, password):
             await self._audit.append(Action.PASSWORD_WRONG, origin, user_id)
             raise wrong_password(pointer)
-        checked = _checked(stored, seen, raised)
-        await self._throttle.undo(checked.raised)
-        return checked
+        authenticated = _authenticated_user(stored, snapshot, increments)
+        await self._throttle.undo(authenticated.raised)
+        return authenticated
 
-    def still_holds(self, txn: kvstore.Transaction, checked: Checked, now: StoredUser) -> bool:
+    def revalidate(self, txn: kvstore.Transaction, authenticated: AuthenticatedUser, current: StoredUser) -> bool:
         """Return whether the verified password is still current. If so, clear its failed attempts within `txn`.
 
         Call this in the transaction that the password authorises.
         """
-        if now.user.password_hash != checked.user.password_hash:
+        if current.user.password_hash != authenticated.user.password_hash:
             return False
-        if checked.pair is not None:
-            txn.delete(checked.pair.key)
+        if authenticated.pair is not None:
+            txn.delete(authenticated.pair.key)
         return True
 
-    async def undo_count(self, checked: Checked) -> None:
+    async def undo_increments(self, authenticated: AuthenticatedUser) -> None:
         """Undo the increments made by `check`, for a sign-in that does not commit.
 
         The counter for the account and IP address is kept. Otherwise a user who is rejected for another reason could
         trigger unlimited password hashing.
         """
-        await self._throttle.undo(checked.raised)
+        await self._throttle.undo(authenticated.raised)
 
-    async def _read(self, user_id: int) -> AccountSnapshot:
-        found = (await self._store.txn(success=snapshot_reads(user_id))).ranges
-        return await AccountSnapshot.of(self._store, user_id, found)
+    async def _read_snapshot(self, user_id: int) -> AccountSnapshot:
+        results = (await self._store.txn(success=snapshot_reads(user_id))).ranges
+        return await AccountSnapshot.from_results(self._store, user_id, results)
 
 
-def _checked(stored: StoredUser, seen: AccountSnapshot, raised: list[RaisedCounter]) -> Checked:
-    pairs = [one.counter for one in raised if one.counter.rule is SIGN_IN_PAIR]
-    others = tuple(one for one in raised if one.counter.rule is not SIGN_IN_PAIR)
-    return Checked(stored.user, stored.revision, seen, pairs[0] if pairs else None, others)
+def _authenticated_user(
+    stored: StoredUser, snapshot: AccountSnapshot, increments: list[Increment]
+) -> AuthenticatedUser:
+    pairs = [increment.counter for increment in increments if increment.counter.rule is SIGN_IN_PAIR]
+    others = tuple(increment for increment in increments if increment.counter.rule is not SIGN_IN_PAIR)
+    return AuthenticatedUser(stored.user, stored.revision, snapshot, pairs[0] if pairs else None, others)
 
 
 def snapshot_reads(user_id: int) -> list[kvstore.Range]:
     """Return the reads for `AccountSnapshot.from_results`."""
-    of_user = sessions_of(user_id)
+    prefix = sessions_prefix(user_id)
     return [
         kvstore.Range(user_key(user_id)),
-        kvstore.Range(known_key(user_id)),
-        kvstore.Range(of_user, kvstore.prefix_end(of_user)),
+        kvstore.Range(known_addresses_key(user_id)),
+        kvstore.Range(prefix, kvstore.prefix_end(prefix)),
         *key_reads(Service.USERS, user_id),
     ]
 
@@ -183,7 +189,7 @@ async def read_user(store: kvstore.Client, txn: kvstore.Transaction, user_id: in
     """Read an account within `txn`. Raises `Problem` `not_found`."""
     stored = await stored_user(store, await txn.get(user_key(user_id)))
     if stored is None:
-        raise no_account()
+        raise account_not_found()
     return stored
 
 
@@ -203,14 +209,14 @@ async def stored_user(store: kvstore.Client, record: kvstore.Record | None) -> S
     return StoredUser(user, record.mod_revision) if user.email else None
 
 
-async def learn_address(store: kvstore.Client, txn: kvstore.Transaction, user_id: int, origin: Origin) -> None:
+async def remember_address(store: kvstore.Client, txn: kvstore.Transaction, user_id: int, origin: Origin) -> None:
     """Add the request's IP address to the account's known addresses.
 
     Call this only after the user has proved ownership, with the password or an emailed token.
     """
     if address_bucket(origin.address) is None:
         return
-    record = await txn.get(known_key(user_id))
+    record = await txn.get(known_addresses_key(user_id))
     known = (
         (await personal_data(store, Service.USERS).decode(KnownAddresses, record.value)).addresses
         if record is not None
@@ -226,22 +232,26 @@ async def known_addresses_puts(
     address = address_bucket(origin.address)
     if address is None or known[:1] == (address,):
         return []
-    others = [one for one in known if one != address]
-    newest = KnownAddresses((address, *others[: _KNOWN_MAX - 1]))
-    return [kvstore.Put(known_key(user_id), await personal_data(store, Service.USERS).encode(newest, user_id))]
+    others = [other for other in known if other != address]
+    updated = KnownAddresses((address, *others[: _KNOWN_ADDRESSES_MAX - 1]))
+    return [
+        kvstore.Put(known_addresses_key(user_id), await personal_data(store, Service.USERS).encode(updated, user_id))
+    ]
 
 
-async def _counts(store: kvstore.Client, name: str, origin: Origin, known: tuple[str, ...]) -> list[AttemptCounter]:
+async def _sign_in_counters(
+    store: kvstore.Client, name: str, origin: Origin, known: tuple[str, ...]
+) -> list[AttemptCounter]:
     address = await address_name(store, origin.address)
     if address is None:
         return [AttemptCounter(SIGN_IN_ACCOUNT, name)]
-    counts = [AttemptCounter(SIGN_IN_PAIR, f"{name}/{address}"), AttemptCounter(SIGN_IN_ADDRESS, address)]
+    counters = [AttemptCounter(SIGN_IN_PAIR, f"{name}/{address}"), AttemptCounter(SIGN_IN_ADDRESS, address)]
     if address_bucket(origin.address) not in known:
-        counts.append(AttemptCounter(SIGN_IN_ACCOUNT, name))
-    return counts
+        counters.append(AttemptCounter(SIGN_IN_ACCOUNT, name))
+    return counters
 
 
-def no_account() -> Problem:
+def account_not_found() -> Problem:
     return Problem("not_found", "The account no longer exists")
 
 

@@ -47,9 +47,9 @@ matching.L33T_TABLE.clear()
 matching.L33T_TABLE.update(a=["4", "@"], e=["3"], i=["1", "!"], l=["1"], o=["0"], s=["$", "5"], t=["7"])
 # Matches a word padded with digits and symbols, such as `Autumn2026!`. Attackers try these first, but zxcvbn overrates
 # them.
-_DECORATED: Final = re.compile(r"[\W_]?(\w[\w@$]{2,15}?)[\W_]{0,2}\d{0,4}[\W_]{0,2}")
+_PADDED_WORD: Final = re.compile(r"[\W_]?(\w[\w@$]{2,15}?)[\W_]{0,2}\d{0,4}[\W_]{0,2}")
 _COMMON_WORD_GUESSES: Final = 10**5
-_ESTIMATING: Final = threading.Lock()  # zxcvbn stores the user inputs in a global variable
+_ZXCVBN_LOCK: Final = threading.Lock()  # zxcvbn stores the user inputs in a global variable
 
 T = TypeVar("T")
 
@@ -57,8 +57,8 @@ T = TypeVar("T")
 def check_length(password: str) -> None:
     """Validate the length of a password that did not come from an HTTP body. Raises `Problem` `invalid_body`."""
     if not PASSWORD_CHARS_MIN <= len(password) <= PASSWORD_CHARS_MAX:
-        wanted = f"The password must be {PASSWORD_CHARS_MIN} to {PASSWORD_CHARS_MAX} characters long"
-        raise field_problem("/password", "invalid_value", wanted)
+        detail = f"The password must be {PASSWORD_CHARS_MIN} to {PASSWORD_CHARS_MAX} characters long"
+        raise field_problem("/password", "invalid_value", detail)
 
 
 def is_weak(password: str, email: str) -> bool:
@@ -66,13 +66,13 @@ def is_weak(password: str, email: str) -> bool:
     email, password = email.lower(), unicodedata.normalize("NFKC", password)  # zxcvbn does not fold full-width letters
     # Truncate a repeating password after a whole repetition, because a partial one would be scored as a new word.
     period = (password * 2).find(password, 1)
-    beginning = password[: _ESTIMATED_CHARS_MAX // period * period or _ESTIMATED_CHARS_MAX]
-    own = [text[:_ESTIMATED_CHARS_MAX] for text in (email, email.partition("@")[0], *re.findall(r"\w+", email))]
-    decorated = _DECORATED.fullmatch(password)
-    with _ESTIMATING:
-        if decorated and zxcvbn(decorated[1], own)["guesses"] < _COMMON_WORD_GUESSES:
+    prefix = password[: _ESTIMATED_CHARS_MAX // period * period or _ESTIMATED_CHARS_MAX]
+    user_inputs = [text[:_ESTIMATED_CHARS_MAX] for text in (email, email.partition("@")[0], *re.findall(r"\w+", email))]
+    padded = _PADDED_WORD.fullmatch(password)
+    with _ZXCVBN_LOCK:
+        if padded and zxcvbn(padded[1], user_inputs)["guesses"] < _COMMON_WORD_GUESSES:
             return True
-        return bool(zxcvbn(beginning, own)["guesses"] < GUESSES_MIN)
+        return bool(zxcvbn(prefix, user_inputs)["guesses"] < GUESSES_MIN)
 
 
 class Passwords:
@@ -83,11 +83,11 @@ class Passwords:
         self._threads = ThreadPoolExecutor(max_workers=_THREADS, thread_name_prefix="argon2")
         self._waiting = 0
         # Computed by `start` rather than lazily, which would make the first unknown email measurably slower.
-        self._nobody = ""
+        self._dummy_hash = ""
 
     async def start(self) -> None:
         """Compute the dummy hash. Call this before serving requests."""
-        self._nobody = await self.hash(secrets.token_urlsafe(24))
+        self._dummy_hash = await self.hash(secrets.token_urlsafe(24))
 
     async def hash_new(self, password: str, email: str, pointer: str = "/password") -> str:
         """Check a new password's strength, but not its length, and hash it. Raises `Problem` `common_password`."""
@@ -99,23 +99,23 @@ class Passwords:
     async def hash(self, password: str) -> str:
         return await self._run(lambda: self._hasher.hash(password))
 
-    async def verify(self, stored: str, password: str) -> bool:
-        return await self._run(lambda: self._matches(stored, password))
+    async def verify(self, password_hash: str, password: str) -> bool:
+        return await self._run(lambda: self._matches(password_hash, password))
 
-    async def verify_nobody(self, password: str) -> None:
+    async def verify_dummy(self, password: str) -> None:
         """Spend as much time as `verify` would, for an account that does not exist."""
-        await self.verify(self._nobody, password)
+        await self.verify(self._dummy_hash, password)
 
-    def outdated(self, stored: str) -> bool:
+    def needs_rehash(self, password_hash: str) -> bool:
         """Return whether a hash uses outdated parameters."""
-        return self._hasher.check_needs_rehash(stored)
+        return self._hasher.check_needs_rehash(password_hash)
 
     def close(self) -> None:
         self._threads.shutdown(wait=True, cancel_futures=True)
 
-    def _matches(self, stored: str, password: str) -> bool:
+    def _matches(self, password_hash: str, password: str) -> bool:
         try:
-            return self._hasher.verify(stored, password)
+            return self._hasher.verify(password_hash, password)
         except VerifyMismatchError:
             return False
         except (InvalidHashError, VerificationError) as error:

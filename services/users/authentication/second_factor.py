@@ -38,14 +38,14 @@ from services.shared.store.personal_data import personal_data
 from services.shared.store.records import record_of, write
 from services.users.audit_log import Action
 from services.users.authentication.credentials import Credentials, read_user, write_user, wrong_password
-from services.users.authentication.sessions import Granted, Sessions, check_session
-from services.users.email_jobs import NOTICE_CODES, NOTICE_FACTOR, ask_for_email
+from services.users.authentication.sessions import SessionGrant, Sessions, check_session
+from services.users.email_jobs import NOTICE_CODES, NOTICE_FACTOR, queue_email
 from services.users.records import NOBODY, SecondFactor, User, enrolment_key, second_factor_key, secret_hash
 from services.users.throttle import SECOND_FACTOR, AttemptCounter, Throttle
 
 STEP_S: Final = 30  # the TOTP time step
-RECOVERY_CODES: Final = 10
-ENROLS_WITHIN_S: Final = 1800  # long enough to install an authenticator app
+RECOVERY_CODE_COUNT: Final = 10
+ENROLMENT_TTL_S: Final = 1800  # long enough to install an authenticator app
 WARN_EVERY: Final = SECOND_FACTOR.free + 1  # more failures than typos would explain
 _RECOVERY_BYTES: Final = 10  # 80 bits, so a fast hash is enough
 
@@ -72,7 +72,7 @@ class SecondFactors:
     async def status(self, user_id: int) -> SecondFactorBody:
         """Return whether an account has a second factor. Raises `Problem`: `forbidden` for a customer, `not_found`."""
         async with self._store.transaction() as txn:
-            _check_staff((await read_user(self._store, txn, user_id)).user)
+            _require_staff((await read_user(self._store, txn, user_id)).user)
             factor = await self._read(txn, second_factor_key(user_id))
         return SecondFactorBody(factor is not None, len(factor.recovery_hashes) if factor is not None else 0)
 
@@ -87,46 +87,55 @@ class SecondFactors:
             raise field_problem(
                 "/code", "missing", "Send the code from your authenticator app", problem="code_required"
             )
-        given = _normalised(code)
-        raised = await self._throttle.count_attempt("sign_in_throttled", [AttemptCounter(SECOND_FACTOR, str(user.id))])
+        submitted = _normalise_code(code)
+        increments = await self._throttle.count_attempt(
+            "sign_in_throttled", [AttemptCounter(SECOND_FACTOR, str(user.id))]
+        )
 
         async def body(txn: kvstore.Transaction) -> bool:
             factor = await self._read(txn, second_factor_key(user.id))
             if factor is None:  # reset concurrently
                 return False
-            left = tuple(one for one in factor.recovery_hashes if not hmac.compare_digest(one, secret_hash(given)))
-            if step := self._step_of(factor, given):
+            remaining = tuple(
+                code_hash
+                for code_hash in factor.recovery_hashes
+                if not hmac.compare_digest(code_hash, secret_hash(submitted))
+            )
+            if step := self._matching_step(factor, submitted):
                 factor = replace(factor, used_step=step, wrong_codes=0)
-            elif left != factor.recovery_hashes:
-                factor = replace(factor, recovery_hashes=left, wrong_codes=0)
-                write(txn, await self._audit.puts(Action.RECOVERY_CODE_USED, origin, user.id, {"left": str(len(left))}))
+            elif remaining != factor.recovery_hashes:
+                factor = replace(factor, recovery_hashes=remaining, wrong_codes=0)
+                write(
+                    txn,
+                    await self._audit.puts(Action.RECOVERY_CODE_USED, origin, user.id, {"left": str(len(remaining))}),
+                )
             else:
                 factor = replace(factor, wrong_codes=factor.wrong_codes + 1)
                 write(txn, await self._audit.puts(Action.CODE_WRONG, origin, user.id, actor=NOBODY))
                 if factor.wrong_codes % WARN_EVERY == 0:
-                    ask_for_email(txn, NOTICE_CODES, user.id)
+                    queue_email(txn, NOTICE_CODES, user.id)
             await self._write(txn, second_factor_key(user.id), factor, user.id)
             return factor.wrong_codes == 0
 
         if not await self._store.run_transaction(body):
             raise _wrong_code()
-        await self._throttle.undo(raised)
+        await self._throttle.undo(increments)
 
     async def begin(self, caller: Caller, password: str, code: str | None, origin: Origin) -> EnrolmentBody:
         """Generate a secret and recovery codes, to be activated by `confirm`.
 
         Raises `Problem`: `forbidden`, `wrong_password`, `not_found`, and those of `check`.
         """
-        checked = await self._credentials.confirm(caller.user_id, password, origin, "/password")
-        user = checked.user
-        _check_staff(user)
+        authenticated = await self._credentials.confirm(caller.user_id, password, origin, "/password")
+        user = authenticated.user
+        _require_staff(user)
         await self.check(user, code, origin)
-        secret, codes = pyotp.random_base32(), [_new_recovery_code() for _ in range(RECOVERY_CODES)]
-        hashes = tuple(secret_hash(_normalised(one)) for one in codes)
+        secret, codes = pyotp.random_base32(), [_new_recovery_code() for _ in range(RECOVERY_CODE_COUNT)]
+        hashes = tuple(secret_hash(_normalise_code(recovery_code)) for recovery_code in codes)
 
         async def body(txn: kvstore.Transaction) -> None:
             await check_session(txn, user.id, caller.session_id)
-            if not self._credentials.still_holds(txn, checked, await read_user(self._store, txn, user.id)):
+            if not self._credentials.revalidate(txn, authenticated, await read_user(self._store, txn, user.id)):
                 raise wrong_password("/password")
             factor = SecondFactor(secret, hashes, self._clock_ms(), caller.session_id)
             await self._write(txn, enrolment_key(user.id), factor, user.id)
@@ -134,28 +143,28 @@ class SecondFactors:
         await self._store.run_transaction(body)
         return EnrolmentBody(secret, pyotp.TOTP(secret).provisioning_uri(user.email), codes)
 
-    async def confirm(self, caller: Caller, code: str, origin: Origin) -> Granted:
+    async def confirm(self, caller: Caller, code: str, origin: Origin) -> SessionGrant:
         """Activate this session's pending enrolment, and return a new session that replaces all others.
 
         Raises `Problem`: `no_enrolment`, `wrong_code`, `not_found`.
         """
         user_id = caller.user_id
 
-        async def body(txn: kvstore.Transaction) -> tuple[Granted, list[str]]:
+        async def body(txn: kvstore.Transaction) -> tuple[SessionGrant, list[str]]:
             factor, now = await self._read(txn, enrolment_key(user_id)), self._clock_ms()
-            oldest_ms = now - ENROLS_WITHIN_S * 1000
+            cutoff_ms = now - ENROLMENT_TTL_S * 1000
             # No throttling is needed, because this session already knows the secret.
-            if factor is None or factor.session_id != caller.session_id or factor.created_ms < oldest_ms:
+            if factor is None or factor.session_id != caller.session_id or factor.created_ms < cutoff_ms:
                 raise Problem("no_enrolment", "Start again with POST /v1/users/me/second-factor")
-            step = self._step_of(factor, _normalised(code))
+            step = self._matching_step(factor, _normalise_code(code))
             if not step:
                 raise _wrong_code()
             user = replace((await read_user(self._store, txn, user_id)).user, second_factor_ms=now)
             await write_user(self._store, txn, user)
             await self._write(txn, second_factor_key(user_id), replace(factor, used_step=step), user_id)
-            ask_for_email(txn, NOTICE_FACTOR, user_id)
+            queue_email(txn, NOTICE_FACTOR, user_id)
             write(txn, await self._audit.puts(Action.FACTOR_ENROLLED, origin, user_id))
-            granted = await self._sessions.successor(txn, user, caller, origin)
+            granted = await self._sessions.create_replacement(txn, user, caller, origin)
             return granted, await self._sessions.revoke_all(txn, user_id, granted.session_id)
 
         granted, ended = await self._store.run_transaction(body)
@@ -172,29 +181,29 @@ class SecondFactors:
         user = (await read_user(self._store, txn, user_id)).user
         if not user.has_second_factor:
             return user, []
-        user = without_second_factor(txn, user)
+        user = remove_second_factor(txn, user)
         await write_user(self._store, txn, user)
-        ask_for_email(txn, NOTICE_FACTOR, user_id)
+        queue_email(txn, NOTICE_FACTOR, user_id)
         write(txn, await self._audit.puts(Action.FACTOR_RESET, origin, user_id, actor=actor, target=target))
         return user, await self._sessions.revoke_all(txn, user_id)
 
-    def _step_of(self, factor: SecondFactor, code: str) -> int:
+    def _matching_step(self, factor: SecondFactor, code: str) -> int:
         """Return the time step that `code` matches, or 0 if it is wrong or already used.
 
         Adjacent steps are accepted, to allow for clock skew and slow typing.
         """
-        app, now = pyotp.TOTP(factor.secret), self._clock_ms() // (STEP_S * 1000)
-        steps = range(max(now - 1, factor.used_step + 1), now + 2)
-        right = [step for step in steps if hmac.compare_digest(app.generate_otp(step).encode(), code.encode())]
-        return max(right, default=0)
+        totp, current_step = pyotp.TOTP(factor.secret), self._clock_ms() // (STEP_S * 1000)
+        steps = range(max(current_step - 1, factor.used_step + 1), current_step + 2)
+        matches = [step for step in steps if hmac.compare_digest(totp.generate_otp(step).encode(), code.encode())]
+        return max(matches, default=0)
 
     async def _read(self, txn: kvstore.Transaction, key: bytes) -> SecondFactor | None:
-        found = await txn.range(key)
-        record = record_of(found)
+        result = await txn.range(key)
+        record = record_of(result)
         if record is None:
             return None
         factor = await personal_data(self._store, Service.USERS).decode(SecondFactor, record.value)
-        if found.is_from_backup(record):
+        if result.is_from_backup(record):
             factor = replace(factor, recovery_hashes=())
         return factor if factor.secret else None  # the secret is blank if the account has just been erased
 
@@ -202,24 +211,24 @@ class SecondFactors:
         txn.put(key, await personal_data(self._store, Service.USERS).encode(factor, user_id))
 
 
-def without_second_factor(txn: kvstore.Transaction, user: User) -> User:
+def remove_second_factor(txn: kvstore.Transaction, user: User) -> User:
     """Delete the second factor within `txn` and return the updated user, which the caller must save."""
     if user.has_second_factor:
         txn.delete(second_factor_key(user.id))
     return replace(user, second_factor_ms=0)
 
 
-def _check_staff(user: User) -> None:
+def _require_staff(user: User) -> None:
     if user.role is Role.CUSTOMER:
         raise Problem("forbidden", "Only staff and admins can have a second factor")
 
 
 def _new_recovery_code() -> str:
     letters = base64.b32encode(secrets.token_bytes(_RECOVERY_BYTES)).decode().lower()
-    return "-".join(letters[at : at + 4] for at in range(0, len(letters), 4))
+    return "-".join(letters[start : start + 4] for start in range(0, len(letters), 4))
 
 
-def _normalised(code: str) -> str:
+def _normalise_code(code: str) -> str:
     """Strip separators from a code, and fold case and full-width digits."""
     return "".join(filter(str.isalnum, unicodedata.normalize("NFKC", code))).lower()
 

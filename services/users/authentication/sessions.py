@@ -64,28 +64,28 @@ from services.users.records import (
     Session,
     User,
     email_change_key,
-    emailed_of,
+    emailed_tokens_prefix,
     enrolment_key,
     outline_session,
     secret_hash,
     secured_key,
     session_key,
-    sessions_of,
+    sessions_prefix,
     user_key,
 )
 
-IDLE_S: Final = 30 * 24 * 3600
-LIFE_S: Final = 365 * 24 * 3600
-STAFF_LIFE_S: Final = 12 * 3600  # a long working day
+IDLE_TIMEOUT_S: Final = 30 * 24 * 3600
+LIFETIME_S: Final = 365 * 24 * 3600
+STAFF_LIFETIME_S: Final = 12 * 3600  # a long working day
 GRACE_S: Final = 10  # long enough for a client to time out and retry
 SESSIONS_MAX: Final = 20  # more devices than one person uses, and few enough to revoke them all in one transaction
 REFRESH_TOKEN_CHARS_MAX: Final = 128  # real tokens have at most 83
 
-_ALL_ENDED: Final = b"users/sessions-ended"
+_RESTORE_MARKER_KEY: Final = b"users/sessions-ended"
 _DELETES_MAX: Final = 1000  # a transaction allows 1,024 operations
 
 
-class Granted(Struct, frozen=True):
+class SessionGrant(Struct, frozen=True):
     """The session details issued to a client. `refresh_token` is never stored. `role` is the role for its tokens."""
 
     user_id: int
@@ -99,10 +99,10 @@ class Granted(Struct, frozen=True):
     signed_in_s: int
 
 
-class Opening(NamedTuple):
+class PreparedSession(NamedTuple):
     """An uncommitted session, the ids of the sessions that it evicts, and the writes for both."""
 
-    granted: Granted
+    granted: SessionGrant
     ended: list[str]
     operations: list[kvstore.Operation]
 
@@ -119,7 +119,7 @@ class Sessions:
         *,
         demands_second_factor: bool,
     ) -> None:
-        self._demands_second_factor = demands_second_factor
+        self._requires_second_factor = demands_second_factor
         self._store = store
         self._tokens = tokens
         self._audit = audit
@@ -127,7 +127,9 @@ class Sessions:
 
     # --- within the caller's transaction ------------------------------------------------------------------------------
 
-    async def opening(self, user: User, others: Sequence[kvstore.Record], origin: Origin, began_ms: int = 0) -> Opening:
+    async def prepare(
+        self, user: User, existing: Sequence[kvstore.Record], origin: Origin, started_ms: int = 0
+    ) -> PreparedSession:
         """Prepare a new session, evicting the least recently refreshed ones if the user has too many.
 
         `existing` must be all of the user's sessions, which the caller's transaction has to verify. When replacing a
@@ -138,103 +140,117 @@ class Sessions:
         session = Session(
             _session_id(family),
             user.id,
-            began_ms or now,
+            started_ms or now,
             now,
-            _end_ms(user, began_ms or now, now),
+            _expiry_ms(user, started_ms or now, now),
             secret_hash(secret),
             "",
             "",
             origin.address,
             origin.user_agent,
         )
-        by_use = sorted((outline_session(record.value) for record in others), key=lambda one: one.refreshed_ms)
-        stale = [one.id for one in by_use[: max(0, len(by_use) + 1 - SESSIONS_MAX)]]
+        oldest_first = sorted(
+            (outline_session(record.value) for record in existing), key=lambda other: other.refreshed_ms
+        )
+        evicted = [other.id for other in oldest_first[: max(0, len(oldest_first) + 1 - SESSIONS_MAX)]]
         operations: list[kvstore.Operation] = []
-        if stale:
-            operations += [*self._ending(user.id, stale), EVENTS.append(*_events(user.id, stale))]
+        if evicted:
+            operations += [
+                *self._revocation_writes(user.id, evicted),
+                EVENTS.append(*_session_ended_events(user.id, evicted)),
+            ]
         value = await personal_data(self._store, Service.USERS).encode(session, user.id)
-        operations.append(kvstore.Put(session_key(user.id, session.id), value, lease=kvstore.lease_for(IDLE_S)))
-        return Opening(self._granted(user, session, family, secret), stale, operations)
+        operations.append(kvstore.Put(session_key(user.id, session.id), value, lease=kvstore.lease_for(IDLE_TIMEOUT_S)))
+        return PreparedSession(self._build_grant(user, session, family, secret), evicted, operations)
 
-    async def successor(self, txn: kvstore.Transaction, user: User, caller: Caller, origin: Origin) -> Granted:
+    async def create_replacement(
+        self, txn: kvstore.Transaction, user: User, caller: Caller, origin: Origin
+    ) -> SessionGrant:
         """Create a session within `txn` that inherits the caller's start time, and therefore its lifetime limit.
 
         Follow this with `revoke_all`, keeping only the new session. Raises `Problem` `invalid_token` if the caller's
         session has ended.
         """
-        record = await _session_in(txn, user.id, caller.session_id)
-        present = outline_session(record.value) if record is not None else None
-        if present is None or self._clock_ms() >= present.expires_ms:
+        record = await _read_session(txn, user.id, caller.session_id)
+        current = outline_session(record.value) if record is not None else None
+        if current is None or self._clock_ms() >= current.expires_ms:
             raise session_ended()
-        opening = await self.opening(user, (), origin, present.created_ms)
-        write(txn, [one for one in opening.operations if isinstance(one, kvstore.Put)])  # nothing is evicted
-        return opening.granted
+        prepared = await self.prepare(user, (), origin, current.created_ms)
+        write(txn, [op for op in prepared.operations if isinstance(op, kvstore.Put)])  # nothing is evicted
+        return prepared.granted
 
     async def revoke_all(self, txn: kvstore.Transaction, user_id: int, keep: str = "") -> list[str]:
         """Revoke an account's emailed tokens, unconfirmed email change, and all sessions except `keep`.
 
         Return the revoked session ids. Pass them to `mark_revoked` after the transaction commits.
         """
-        found = await txn.range(prefix=sessions_of(user_id))
-        ended = [one.id for one in (outline_session(record.value) for record in found.records) if one.id != keep]
-        await self._end(txn, user_id, ended)
+        result = await txn.range(prefix=sessions_prefix(user_id))
+        ended = [
+            session.id for session in (outline_session(record.value) for record in result.records) if session.id != keep
+        ]
+        await self._revoke(txn, user_id, ended)
         txn.put(secured_key(user_id), b"")
         # These records are now obsolete, and contain personal data.
         txn.delete(email_change_key(user_id))
         txn.delete(enrolment_key(user_id))
-        await txn.delete_range(prefix=emailed_of(user_id))
+        await txn.delete_range(prefix=emailed_tokens_prefix(user_id))
         return ended
 
-    def forget(self, ended: list[str]) -> None:
+    def forget(self, session_ids: list[str]) -> None:
         """Make this process reject the sessions' access tokens immediately. Call it after the revocation commits."""
-        self._tokens.ended.mark_revoked(ended)
+        self._tokens.ended.mark_revoked(session_ids)
 
-    def _granted(self, user: User, session: Session, family: str, secret: str) -> Granted:
-        needs = self._demands_second_factor and user.role is not Role.CUSTOMER and not user.has_second_factor
+    def _build_grant(self, user: User, session: Session, family: str, secret: str) -> SessionGrant:
+        must_enrol = self._requires_second_factor and user.role is not Role.CUSTOMER and not user.has_second_factor
         token = f"{user.id}.{family}.{secret}"
-        role, is_verified = Role.CUSTOMER if needs else user.role, user.is_email_verified or user.is_email_confirmed
-        began_s = session.created_ms // 1000
-        return Granted(user.id, role, session.id, token, session.expires_ms, needs, user.email, is_verified, began_s)
+        role, is_verified = (
+            Role.CUSTOMER if must_enrol else user.role,
+            user.is_email_verified or user.is_email_confirmed,
+        )
+        started_s = session.created_ms // 1000
+        return SessionGrant(
+            user.id, role, session.id, token, session.expires_ms, must_enrol, user.email, is_verified, started_s
+        )
 
-    async def _end(self, txn: kvstore.Transaction, user_id: int, session_ids: list[str]) -> None:
+    async def _revoke(self, txn: kvstore.Transaction, user_id: int, session_ids: list[str]) -> None:
         if session_ids:
-            write(txn, self._ending(user_id, session_ids))
-            txn.append(EVENTS.prefix, EVENTS.append(*_events(user_id, session_ids)).value)
+            write(txn, self._revocation_writes(user_id, session_ids))
+            txn.append(EVENTS.prefix, EVENTS.append(*_session_ended_events(user_id, session_ids)).value)
 
-    def _ending(self, user_id: int, session_ids: list[str]) -> list[kvstore.Put | kvstore.Delete]:
+    def _revocation_writes(self, user_id: int, session_ids: list[str]) -> list[kvstore.Put | kvstore.Delete]:
         deletes = [kvstore.Delete(session_key(user_id, session_id)) for session_id in session_ids]
         return [*deletes, *self._tokens.ended.session_revocations(session_ids)]
 
     # --- in their own transaction -------------------------------------------------------------------------------------
 
-    async def refresh(self, token: str, origin: Origin) -> Granted:
+    async def refresh(self, token: str, origin: Origin) -> SessionGrant:
         """Exchange a refresh token for its successor. Raises `Problem`: `invalid_refresh_token`,
         `refresh_token_reused`."""
         user_text, _, rest = token.partition(".")
         family, _, secret = rest.partition(".")
         user_id = parse_id(user_text)
         if user_id is None or not secret:
-            raise _invalid()
+            raise _invalid_refresh_token()
         session_id = _session_id(family)
 
-        async def body(txn: kvstore.Transaction) -> Granted | None:
-            record = await _session_in(txn, user_id, session_id)
+        async def body(txn: kvstore.Transaction) -> SessionGrant | None:
+            record = await _read_session(txn, user_id, session_id)
             owner = await txn.get(user_key(user_id))
             if record is None or owner is None:
-                raise _invalid()
+                raise _invalid_refresh_token()
             user = await personal_data(self._store, Service.USERS).decode(User, owner.value)
             session, now = outline_session(record.value), self._clock_ms()
             if now >= session.expires_ms:
-                raise _invalid()
+                raise _invalid_refresh_token()
             if hmac.compare_digest(secret_hash(secret), session.token_hash):
-                session, successor = _rotated(user, session, secret, origin, now)
+                session, successor = _rotate(user, session, secret, origin, now)
                 value = await personal_data(self._store, Service.USERS).encode(session, user_id)
-                txn.put(record.key, value, ttl=IDLE_S)
-                return self._granted(user, session, family, successor)
+                txn.put(record.key, value, ttl=IDLE_TIMEOUT_S)
+                return self._build_grant(user, session, family, successor)
             is_previous = hmac.compare_digest(secret_hash(secret), session.previous_hash)
             if is_previous and now <= session.refreshed_ms + GRACE_S * 1000:
-                return self._granted(user, session, family, _successor(secret, session.nonce))
-            await self._end(txn, user_id, [session_id])
+                return self._build_grant(user, session, family, _next_secret(secret, session.nonce))
+            await self._revoke(txn, user_id, [session_id])
             write(txn, await self._audit.puts(Action.REFRESH_REUSED, origin, user_id, {"session": session_id}, actor=0))
             return None
 
@@ -248,12 +264,14 @@ class Sessions:
 
     async def of(self, user_id: int) -> list[Session]:
         """Return a user's active sessions, most recently refreshed first."""
-        found = await self._store.range(prefix=sessions_of(user_id))
+        result = await self._store.range(prefix=sessions_prefix(user_id))
         now = self._clock_ms()
         sessions = await personal_data(self._store, Service.USERS).decode_all(
-            Session, [record.value for record in found.records]
+            Session, [record.value for record in result.records]
         )
-        return sorted((one for one in sessions if now < one.expires_ms), key=lambda one: -one.refreshed_ms)
+        return sorted(
+            (session for session in sessions if now < session.expires_ms), key=lambda session: -session.refreshed_ms
+        )
 
     async def end(self, user_id: int, session_id: str, origin: Origin) -> None:
         """Revoke one session at its owner's request. Raises `Problem` `not_found`."""
@@ -261,7 +279,7 @@ class Sessions:
         async def body(txn: kvstore.Transaction) -> None:
             if await txn.get(session_key(user_id, session_id)) is None:
                 raise Problem("not_found", "The session does not exist or has already ended")
-            await self._end(txn, user_id, [session_id])
+            await self._revoke(txn, user_id, [session_id])
             write(txn, await self._audit.puts(Action.SESSION_ENDED, origin, user_id, {"session": session_id}))
 
         await self._store.run_transaction(body)
@@ -292,11 +310,11 @@ class Sessions:
         """
 
         async def body(txn: kvstore.Transaction) -> int:
-            found = await txn.range(_ALL_ENDED)
-            if not all(map(found.is_from_backup, found.records)):
+            result = await txn.range(_RESTORE_MARKER_KEY)
+            if not all(map(result.is_from_backup, result.records)):
                 return 0
             now = now_ms()  # tokens use the real clock, not the injected one
-            write(txn, [kvstore.Put(_ALL_ENDED, b""), *self._tokens.ended.global_revocations(now // 1000)])
+            write(txn, [kvstore.Put(_RESTORE_MARKER_KEY, b""), *self._tokens.ended.global_revocations(now // 1000)])
             keys = await txn.get(shop_keys_key(Service.USERS))
             known_until_ms = 0 if keys is None else await EVENTS.last_before_restore(self._store, keys)
             data = msgspec.to_builtins(events.AllSessionsEnded(now, known_until_ms))
@@ -306,45 +324,50 @@ class Sessions:
         self._tokens.ended.mark_all_revoked(await self._store.run_transaction(body))
         for prefix in (SESSIONS, MAILED):
             start, end = prefix, kvstore.prefix_end(prefix)
-            while (found := await self._store.range(start, end, limit=_DELETES_MAX, keys_only=True)).records:
-                if old := [kvstore.Delete(record.key) for record in found.records if found.is_from_backup(record)]:
-                    await self._store.txn(success=old)
-                start = kvstore.key_after(found.records[-1].key)
+            while (result := await self._store.range(start, end, limit=_DELETES_MAX, keys_only=True)).records:
+                if deletes := [
+                    kvstore.Delete(record.key) for record in result.records if result.is_from_backup(record)
+                ]:
+                    await self._store.txn(success=deletes)
+                start = kvstore.key_after(result.records[-1].key)
 
 
 async def check_session(txn: kvstore.Transaction, user_id: int, session_id: str) -> None:
     """Make `txn` depend on the session being valid. Raises `Problem` `invalid_token` if it has ended."""
-    if await _session_in(txn, user_id, session_id) is None:
+    if await _read_session(txn, user_id, session_id) is None:
         raise session_ended()
 
 
-async def _session_in(txn: kvstore.Transaction, user_id: int, session_id: str) -> kvstore.Record | None:
+async def _read_session(txn: kvstore.Transaction, user_id: int, session_id: str) -> kvstore.Record | None:
     """Return a session's record. Records restored from a backup are ignored, as they may have been revoked since."""
-    found = await txn.range(session_key(user_id, session_id))
-    return next((record for record in found.records if not found.is_from_backup(record)), None)
+    result = await txn.range(session_key(user_id, session_id))
+    return next((record for record in result.records if not result.is_from_backup(record)), None)
 
 
-def _events(user_id: int, ended: list[str]) -> list[RawEvent]:
+def _session_ended_events(user_id: int, session_ids: list[str]) -> list[RawEvent]:
     subject = events.account(user_id)
-    return [(events.SESSION_ENDED, subject, msgspec.to_builtins(events.SessionEnded(user_id, one))) for one in ended]
+    return [
+        (events.SESSION_ENDED, subject, msgspec.to_builtins(events.SessionEnded(user_id, session_id)))
+        for session_id in session_ids
+    ]
 
 
 def _session_id(family: str) -> str:
     return hashlib.blake2b(family.encode(), digest_size=16).hexdigest()
 
 
-def _successor(secret: str, nonce: str) -> str:
-    made = hmac.digest(bytes.fromhex(nonce), secret.encode(), "sha256")
-    return base64.urlsafe_b64encode(made).decode().rstrip("=")
+def _next_secret(secret: str, nonce: str) -> str:
+    digest = hmac.digest(bytes.fromhex(nonce), secret.encode(), "sha256")
+    return base64.urlsafe_b64encode(digest).decode().rstrip("=")
 
 
-def _rotated(user: User, session: Session, secret: str, origin: Origin, now: int) -> tuple[Session, str]:
+def _rotate(user: User, session: Session, secret: str, origin: Origin, now: int) -> tuple[Session, str]:
     nonce = secrets.token_hex(32)
-    successor = _successor(secret, nonce)
+    successor = _next_secret(secret, nonce)
     rotated = msgspec.structs.replace(
         session,
         refreshed_ms=now,
-        expires_ms=_end_ms(user, session.created_ms, now),
+        expires_ms=_expiry_ms(user, session.created_ms, now),
         token_hash=secret_hash(successor),
         previous_hash=secret_hash(secret),
         nonce=nonce,
@@ -354,10 +377,13 @@ def _rotated(user: User, session: Session, secret: str, origin: Origin, now: int
     return rotated, successor
 
 
-def _end_ms(user: User, began_ms: int, now_ms: int) -> int:
+def _expiry_ms(user: User, started_ms: int, now_ms: int) -> int:
     """Return when a session expires unless refreshed. Its role is fixed, since a role change revokes all sessions."""
-    return min(now_ms + IDLE_S * 1000, began_ms + (LIFE_S if user.role is Role.CUSTOMER else STAFF_LIFE_S) * 1000)
+    return min(
+        now_ms + IDLE_TIMEOUT_S * 1000,
+        started_ms + (LIFETIME_S if user.role is Role.CUSTOMER else STAFF_LIFETIME_S) * 1000,
+    )
 
 
-def _invalid() -> Problem:
+def _invalid_refresh_token() -> Problem:
     return Problem("invalid_refresh_token", "The refresh token is invalid, or its session has ended. Sign in again")

@@ -39,11 +39,11 @@ from services.shared.store.records import record_of
 from services.shared.store.sealing import Personal
 
 SIGNING_KEYS: Final = b"users/signing-keys"
-SIGNS_S: Final = 24 * 3600
-VERIFIES_S: Final = 30.0  # a dropped key may still be accepted for this long
-OLD_KEPT_S: Final = TOKEN_AGE_MAX_S + 60  # plus a minute for clock skew
+ROTATION_INTERVAL_S: Final = 24 * 3600
+RELOAD_INTERVAL_S: Final = 30.0  # a dropped key may still be accepted for this long
+RETIRED_KEY_TTL_S: Final = TOKEN_AGE_MAX_S + 60  # plus a minute for clock skew
 
-Also = Callable[[kvstore.Transaction, str], Awaitable[None]]
+RotationHook = Callable[[kvstore.Transaction, str], Awaitable[None]]
 
 
 class SigningKey(Struct, frozen=True):
@@ -108,14 +108,16 @@ class KeyRing(Struct, frozen=True, tag_field="v", tag=1):
         return self.keys[1]
 
     def rotated(self) -> KeyRing:
-        following, current, *old = self._in_use()
-        return KeyRing((SigningKey.new(), following, replace(current, replaced_ms=now_ms()), *old), now_ms())
+        upcoming, current, *retired = self._in_use()
+        return KeyRing((SigningKey.new(), upcoming, replace(current, replaced_ms=now_ms()), *retired), now_ms())
 
     def public(self) -> KeySet:
         return KeySet(tuple(key.as_jwk() for key in self._in_use()))
 
     def _in_use(self) -> list[SigningKey]:
-        return [key for key in self.keys if not key.replaced_ms or now_ms() - key.replaced_ms < OLD_KEPT_S * 1000]
+        return [
+            key for key in self.keys if not key.replaced_ms or now_ms() - key.replaced_ms < RETIRED_KEY_TTL_S * 1000
+        ]
 
 
 class SigningKeys(PublicKeys):
@@ -126,8 +128,8 @@ class SigningKeys(PublicKeys):
     async def current(self) -> SigningKey:
         """Return the current signing key, rotating first if it is a day old."""
         await self.reload()
-        if _is_old(self._ring):
-            await _change(self.store, lambda ring: ring.rotated() if _is_old(ring) else ring)
+        if _is_rotation_due(self._ring):
+            await _update_ring(self.store, lambda ring: ring.rotated() if _is_rotation_due(ring) else ring)
             await self.reload()
         return self._ring.current
 
@@ -137,14 +139,14 @@ class SigningKeys(PublicKeys):
         return self._ring.public()
 
     async def _load(self) -> bool:
-        ring = await _ring_of(self.store, await self.store.range(SIGNING_KEYS))
-        self._ring = ring or await _change(self.store, lambda ring: ring)
+        ring = await _decode_ring(self.store, await self.store.range(SIGNING_KEYS))
+        self._ring = ring or await _update_ring(self.store, lambda ring: ring)
         self._set_keys(self._ring.public())
-        self._due_s = self._clock_s() + VERIFIES_S
+        self._due_s = self._clock_s() + RELOAD_INTERVAL_S
         return True
 
 
-async def rotate(store: kvstore.Client, *, drop_old: bool = False, also: Also | None = None) -> str:
+async def rotate(store: kvstore.Client, *, drop_old: bool = False, on_rotate: RotationHook | None = None) -> str:
     """Switch to the next signing key and return its id.
 
     `on_rotate` receives the transaction and that id, and may add writes such as an audit entry. Raises
@@ -153,30 +155,34 @@ async def rotate(store: kvstore.Client, *, drop_old: bool = False, also: Also | 
     If the keys may have been stolen, pass `drop_old` to replace them all. Existing access tokens then stop working
     within a minute, but users stay signed in because their refresh tokens remain valid.
     """
-    return (await _change(store, lambda ring: KeyRing.new() if drop_old else ring.rotated(), also)).current.kid
+    return (
+        await _update_ring(store, lambda ring: KeyRing.new() if drop_old else ring.rotated(), on_rotate)
+    ).current.kid
 
 
-def _is_old(ring: KeyRing) -> bool:
-    return now_ms() - ring.rotated_ms >= SIGNS_S * 1000
+def _is_rotation_due(ring: KeyRing) -> bool:
+    return now_ms() - ring.rotated_ms >= ROTATION_INTERVAL_S * 1000
 
 
-async def _ring_of(store: kvstore.Client, found: kvstore.RangeResult) -> KeyRing | None:
-    record = record_of(found)
-    if record is None or found.is_from_backup(record):
+async def _decode_ring(store: kvstore.Client, result: kvstore.RangeResult) -> KeyRing | None:
+    record = record_of(result)
+    if record is None or result.is_from_backup(record):
         return None
     return await personal_data(store, Service.USERS).decode(KeyRing, record.value)
 
 
-async def _change(store: kvstore.Client, change: Callable[[KeyRing], KeyRing], also: Also | None = None) -> KeyRing:
+async def _update_ring(
+    store: kvstore.Client, change: Callable[[KeyRing], KeyRing], on_rotate: RotationHook | None = None
+) -> KeyRing:
     """Apply `change` to the stored key ring, or to a new one if there is none, and return the result."""
 
     async def body(txn: kvstore.Transaction) -> KeyRing:
-        before = await _ring_of(store, await txn.range(SIGNING_KEYS))
+        before = await _decode_ring(store, await txn.range(SIGNING_KEYS))
         after = change(before or KeyRing.new())
         if after != before:
             txn.put(SIGNING_KEYS, await personal_data(store, Service.USERS).encode(after, SHOP))
-        if also is not None:
-            await also(txn, after.current.kid)
+        if on_rotate is not None:
+            await on_rotate(txn, after.current.kid)
         return after
 
     return await store.run_transaction(body)

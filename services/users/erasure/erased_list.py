@@ -38,9 +38,9 @@ from services.users.erasure.erasure import Erasure
 from services.users.records import CORRECTED_CONTACTS, ERASED_CONTACTS, ERASED_ORDERS
 
 ERASED: Final = b"users/erased-user/"
-EVERY_S: Final = 30.0  # reading 100,000 ids takes a node 0.1 s
-_POLL_EVERY_S: Final = 3.0  # bounds the time until a restore is noticed
-_UNLOCK_EVERY_S: Final = 24 * 3600.0
+SYNC_INTERVAL_S: Final = 30.0  # reading 100,000 ids takes a node 0.1 s
+_POLL_INTERVAL_S: Final = 3.0  # bounds the time until a restore is noticed
+_UNLOCK_INTERVAL_S: Final = 24 * 3600.0
 
 log = structlog.get_logger("services.users")
 
@@ -58,7 +58,7 @@ class _Line(Struct, frozen=True, omit_defaults=True):
     corrected: ContactCorrected | None = None
 
 
-def _by_id(line: _Line) -> tuple[int, int, int]:
+def _sort_key(line: _Line) -> tuple[int, int, int]:
     return line.erased_contact or 0, line.erased_order or 0, line.erased or 0
 
 
@@ -70,7 +70,7 @@ class ErasedList:
         self._erasure = erasure
         self._sessions = sessions
         self._path = path.absolute()  # so that logged paths are unambiguous
-        self._unlock_at_s = time.monotonic() + _UNLOCK_EVERY_S
+        self._unlock_at_s = time.monotonic() + _UNLOCK_INTERVAL_S
 
     async def run(self) -> None:
         """Keep the list in sync with the store until cancelled."""
@@ -81,17 +81,17 @@ class ErasedList:
                 log.warning(
                     "cannot update the list of erased accounts; will retry", path=str(self._path), error=str(error)
                 )
-            await self._pause()
+            await self._wait_for_next_sync()
 
-    async def _pause(self) -> None:
+    async def _wait_for_next_sync(self) -> None:
         """Sleep for `SYNC_INTERVAL_S`, waking early if a restore is detected."""
-        until_s = time.monotonic() + EVERY_S
-        is_news = not personal_data(self._store, Service.USERS).are_locked
-        while time.monotonic() < until_s:
-            await asyncio.sleep(_POLL_EVERY_S)
+        deadline_s = time.monotonic() + SYNC_INTERVAL_S
+        was_unlocked = not personal_data(self._store, Service.USERS).are_locked
+        while time.monotonic() < deadline_s:
+            await asyncio.sleep(_POLL_INTERVAL_S)
             with contextlib.suppress(kvstore.KvError):
                 await personal_data(self._store, Service.USERS).poll()
-                if personal_data(self._store, Service.USERS).are_locked and (is_news or self._path.exists()):
+                if personal_data(self._store, Service.USERS).are_locked and (was_unlocked or self._path.exists()):
                     return
 
     async def compare(self) -> None:
@@ -112,46 +112,50 @@ class ErasedList:
                 path=str(self._path),
             )
             return
-        stored = {_Line(erased=one) for one in await self._ids(ERASED)}
-        stored |= {_Line(erased_order=one) for one in await self._ids(ERASED_ORDERS)}
-        stored |= {_Line(erased_contact=one) for one in await self._ids(ERASED_CONTACTS)}
+        stored = {_Line(erased=user_id) for user_id in await self._ids(ERASED)}
+        stored |= {_Line(erased_order=order_id) for order_id in await self._ids(ERASED_ORDERS)}
+        stored |= {_Line(erased_contact=order_id) for order_id in await self._ids(ERASED_CONTACTS)}
         async for record in self._store.scan(prefix=CORRECTED_CONTACTS):
             stored.add(_Line(corrected=ContactCorrected(*map(int, record.key.split(b"/")[-2:]))))
-        back = sorted((listed or set()) - stored, key=_by_id)
+        undone = sorted((listed or set()) - stored, key=_sort_key)
         unlocked = PersonalData(self._store, Service.USERS, ignores_lock=True)
-        for line in back:
+        for line in undone:
             if line.erased is not None:
                 await self._erasure.erase_again(line.erased, unlocked)
             if line.erased_order is not None:
                 await self._erasure.erase_guest_again(line.erased_order)
             if line.erased_contact is not None:
-                await self._erasure.note_contacts([line.erased_contact])
+                await self._erasure.record_contact_changes([line.erased_contact])
             if line.corrected is not None:
-                await self._erasure.note_contacts([], [line.corrected])
-        if back:
-            log.warning("repeated erasures that a restore had undone", erasures=len(back))
+                await self._erasure.record_contact_changes([], [line.corrected])
+        if undone:
+            log.warning("repeated erasures that a restore had undone", erasures=len(undone))
         if was_restored or (not personal.are_locked and time.monotonic() > self._unlock_at_s):
             await personal.unlock()
-            self._unlock_at_s = time.monotonic() + _UNLOCK_EVERY_S
-        new = stored - (listed or set())
-        if new or listed is None:
-            await asyncio.to_thread(self._add, sorted(new, key=_by_id))
+            self._unlock_at_s = time.monotonic() + _UNLOCK_INTERVAL_S
+        unlisted = stored - (listed or set())
+        if unlisted or listed is None:
+            await asyncio.to_thread(self._append, sorted(unlisted, key=_sort_key))
 
     async def add(self, *, users: Sequence[int] = (), orders: Sequence[int] = (), contacts: Sequence[int] = ()) -> None:
         """Append erasures that are already committed to the store. If this fails, the next sync adds them.
 
         A missing file is not created, because after a restore it would be mistaken for the complete list.
         """
-        lines = [_Line(erased=one) for one in users] + [_Line(erased_order=one) for one in orders]
-        lines += [_Line(erased_contact=one) for one in contacts]
+        lines = [_Line(erased=erased_id) for erased_id in users] + [
+            _Line(erased_order=erased_id) for erased_id in orders
+        ]
+        lines += [_Line(erased_contact=erased_id) for erased_id in contacts]
         try:
             if self._path.exists():
-                await asyncio.to_thread(self._add, lines)
+                await asyncio.to_thread(self._append, lines)
         except OSError as error:
             log.warning("cannot update the list of erased accounts; will retry", path=str(self._path), error=str(error))
 
     async def _ids(self, prefix: bytes) -> list[int]:
-        return [int(one.key.removeprefix(prefix)) async for one in self._store.scan(prefix=prefix, keys_only=True)]
+        return [
+            int(record.key.removeprefix(prefix)) async for record in self._store.scan(prefix=prefix, keys_only=True)
+        ]
 
     def _read(self) -> set[_Line] | None:
         """Return the lines of the file, or None if there is no file."""
@@ -159,15 +163,15 @@ class ErasedList:
             lines = self._path.read_bytes().splitlines()
         except FileNotFoundError:
             return None
-        found = set()
+        entries = set()
         for line in lines:
             try:
-                found.add(msgspec.json.decode(line, type=_Line))
+                entries.add(msgspec.json.decode(line, type=_Line))
             except msgspec.DecodeError:
                 continue
-        return found - {_Line()}
+        return entries - {_Line()}
 
-    def _add(self, lines: list[_Line]) -> None:
+    def _append(self, lines: list[_Line]) -> None:
         make_private_directory(self._path.parent)
         with open(self._path, "ab", opener=private_opener) as file:
             # Start with a newline, in case an interrupted write left a partial line.

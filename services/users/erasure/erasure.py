@@ -67,21 +67,21 @@ from services.users.records import (
     KnownAddresses,
     Session,
     User,
-    addresses_of,
+    addresses_prefix,
     decode_erased,
     email_change_key,
-    emailed_of,
+    emailed_tokens_prefix,
     encode,
     erased_key,
-    known_key,
+    known_addresses_key,
     newest_key,
     role_key,
     second_factor_key,
     secured_key,
-    sessions_of,
+    sessions_prefix,
     user_key,
 )
-from services.users.throttle import Count, counts_of
+from services.users.throttle import ExportedCounter, export_counters
 
 FORGET_KIND: Final = "users.forget-activity"
 
@@ -89,7 +89,7 @@ FORGET_KIND: Final = "users.forget-activity"
 ACTIVITY_MAX: Final = 5000
 _BATCH: Final = 100
 
-Check = Callable[[kvstore.Transaction], Awaitable[None]]
+TransactionGuard = Callable[[kvstore.Transaction], Awaitable[None]]
 
 
 class MailedExport(Struct, frozen=True):
@@ -159,46 +159,48 @@ class Erasure:
         self._retention = retention
         self._clock_ms = clock_ms
 
-    async def export(self, user_id: int, origin: Origin, by: StaffRequest | None = None) -> ExportBody:
+    async def export(self, user_id: int, origin: Origin, admin: StaffRequest | None = None) -> ExportBody:
         """Return all data about a user. Everything except activity and credit is read at a single revision.
 
         Pass `admin` when exporting on the user's behalf. Raises `Problem` `not_found`.
         """
         async with self._store.transaction() as txn:
-            if by is not None:
-                await check_session(txn, by.user_id, by.session_id)
+            if admin is not None:
+                await check_session(txn, admin.user_id, admin.session_id)
             user = (await read_user(self._store, txn, user_id)).user
-            addresses = await txn.range(prefix=addresses_of(user_id))
-            sessions = await txn.range(prefix=sessions_of(user_id))
-            mailed = await txn.range(prefix=emailed_of(user_id))
-            known = await txn.get(known_key(user_id))
-            waiting = await txn.get(email_change_key(user_id))
-            counts = await counts_of(self._store, txn, normalise_email(user.email), user_id)
+            addresses = await txn.range(prefix=addresses_prefix(user_id))
+            sessions = await txn.range(prefix=sessions_prefix(user_id))
+            tokens = await txn.range(prefix=emailed_tokens_prefix(user_id))
+            known_ips = await txn.get(known_addresses_key(user_id))
+            email_change = await txn.get(email_change_key(user_id))
+            counters = await export_counters(self._store, txn, normalise_email(user.email), user_id)
         activity, is_complete = await self._activity(user_id)
-        if by is None:
+        if admin is None:
             await self._audit.append(Action.EXPORTED, origin, user_id)
         else:
-            await self._store.txn(success=await self._entry(Action.EXPORTED, origin, user_id, by))
+            await self._store.txn(success=await self._audit_puts(Action.EXPORTED, origin, user_id, admin))
         personal = personal_data(self._store, Service.USERS)
         return ExportBody(
             timestamp(self._clock_ms()),
             body_of(AccountExport, user, password_changed_at=timestamp(user.password_changed_ms or user.created_ms)),
-            [body_of(AddressBody, one) for one in await personal.decode_all(Address, _values(addresses))],
-            [body_of(SessionExport, one) for one in await personal.decode_all(Session, _values(sessions))],
-            list((await personal.decode(KnownAddresses, known.value)).addresses) if known is not None else [],
-            (await personal.decode(EmailChange, waiting.value)).email if waiting is not None else None,
-            [body_of(MailedExport, one) for one in await personal.decode_all(EmailedToken, _values(mailed))],
-            [_attempts_export(count) for count in counts],
+            [body_of(AddressBody, address) for address in await personal.decode_all(Address, _values(addresses))],
+            [body_of(SessionExport, session) for session in await personal.decode_all(Session, _values(sessions))],
+            list((await personal.decode(KnownAddresses, known_ips.value)).addresses) if known_ips is not None else [],
+            (await personal.decode(EmailChange, email_change.value)).email if email_change is not None else None,
+            [body_of(MailedExport, token) for token in await personal.decode_all(EmailedToken, _values(tokens))],
+            [_attempts_export(counter) for counter in counters],
             activity,
             is_complete,
             (await CreditLedger(self._store, self._clock_ms).balances(user_id)).balances,
         )
 
-    async def _entry(self, action: Action, origin: Origin, user_id: int, by: StaffRequest | None) -> list[kvstore.Put]:
+    async def _audit_puts(
+        self, action: Action, origin: Origin, user_id: int, admin: StaffRequest | None
+    ) -> list[kvstore.Put]:
         """Return the writes for an audit entry, attributed to `admin` if given and otherwise to the user."""
-        if by is None:
+        if admin is None:
             return await self._audit.puts(action, origin, user_id)
-        return await self._audit.puts(action, by.origin, user_id, actor=by.user_id, target=by.target)
+        return await self._audit.puts(action, admin.origin, user_id, actor=admin.user_id, target=admin.target)
 
     async def _activity(self, user_id: int) -> tuple[list[ActivityBody], bool]:
         entries: list[ActivityBody] = []
@@ -213,33 +215,33 @@ class Erasure:
 
     async def erase(self, user_id: int, password: str, origin: Origin) -> ErasedUser:
         """Erase an account. Raises `Problem`: `wrong_password`, `sign_in_throttled`, `admin_account`, `not_found`."""
-        checked = await self._credentials.confirm(user_id, password, origin, "/password")
+        authenticated = await self._credentials.confirm(user_id, password, origin, "/password")
 
         async def body(txn: kvstore.Transaction) -> tuple[ErasedUser, list[str]]:
             stored = await read_user(self._store, txn, user_id)
             user = stored.user
-            if not self._credentials.still_holds(txn, checked, stored):
+            if not self._credentials.revalidate(txn, authenticated, stored):
                 raise wrong_password("/password")
             if user.role is Role.ADMIN:
                 raise Problem("admin_account", "Ask another admin to revoke your admin role first")
             return await self._erase(txn, user, origin)
 
-        return await self._erased(await self._store.run_transaction(body))
+        return await self._after_commit(await self._store.run_transaction(body))
 
-    async def erase_for(self, user_id: int, by: StaffRequest, check: Check) -> ErasedUser:
+    async def erase_as_admin(self, user_id: int, admin: StaffRequest, guard: TransactionGuard) -> ErasedUser:
         """Erase an account. `guard` runs in the transaction to check that the admin is still authorised.
 
         Raises `Problem`: `admin_account`, `not_found`, and those of `guard`.
         """
 
         async def body(txn: kvstore.Transaction) -> tuple[ErasedUser, list[str]]:
-            await check(txn)
+            await guard(txn)
             user = (await read_user(self._store, txn, user_id)).user
             if user.role is Role.ADMIN:
                 raise Problem("admin_account", "Revoke the admin role first")
-            return await self._erase(txn, user, by.origin, by)
+            return await self._erase(txn, user, admin.origin, admin)
 
-        return await self._erased(await self._store.run_transaction(body))
+        return await self._after_commit(await self._store.run_transaction(body))
 
     async def erase_again(self, user_id: int, unlocked: PersonalData) -> None:
         """Repeat an erasure that a restore has undone, using `unlocked` to decrypt the account.
@@ -249,58 +251,65 @@ class Erasure:
         """
 
         async def body(txn: kvstore.Transaction) -> tuple[ErasedUser, list[str]]:
-            if (mark := await txn.get(erased_key(Service.USERS, user_id))) is not None:
-                return decode_erased(mark.value), []  # another process won the race
+            if (marker := await txn.get(erased_key(Service.USERS, user_id))) is not None:
+                return decode_erased(marker.value), []  # another process won the race
             record = await txn.get(user_key(user_id))
             if record is None:
-                return self._announce(txn, user_id), []
+                return self._mark_erased(txn, user_id), []
             return await self._erase(txn, await unlocked.decode(User, record.value), OPERATOR)
 
-        await self._erased(await self._store.run_transaction(body))
+        await self._after_commit(await self._store.run_transaction(body))
 
-    async def erase_guest(self, order_ids: Sequence[int], by: StaffRequest, check: Check) -> None:
+    async def erase_guest(self, order_ids: Sequence[int], admin: StaffRequest, guard: TransactionGuard) -> None:
         """Erase the personal data in a guest's orders. `guard` works as in `erase_as_admin`."""
         ids = sorted(set(order_ids))
 
         async def body(txn: kvstore.Transaction) -> None:
-            await check(txn)
-            write(txn, await self._audit.staff_puts(by, Change(after={"order_ids": ids})))
+            await guard(txn)
+            write(txn, await self._audit.staff_puts(admin, Change(after={"order_ids": ids})))
             for order_id in ids:
-                await self._announce_guest(txn, order_id)
+                await self._mark_guest_erased(txn, order_id)
 
         await self._store.run_transaction(body)
 
     async def erase_guest_again(self, order_id: int) -> None:
         """Repeat a guest order's erasure that a restore has undone."""
-        await self._store.run_transaction(lambda txn: self._announce_guest(txn, order_id))
+        await self._store.run_transaction(lambda txn: self._mark_guest_erased(txn, order_id))
 
-    async def note_contacts(self, order_ids: Sequence[int], corrected: Sequence[events.ContactCorrected] = ()) -> None:
+    async def record_contact_changes(
+        self, order_ids: Sequence[int], corrections: Sequence[events.ContactCorrected] = ()
+    ) -> None:
         """Write the marker and the event for each erased or corrected contact that has no marker yet."""
 
         async def body(txn: kvstore.Transaction) -> None:
             for order_id in sorted(set(order_ids)):
-                mark = b"%b%d" % (ERASED_CONTACTS, order_id)
-                if await txn.get(mark) is None:
-                    txn.put(mark, b"")
+                marker = b"%b%d" % (ERASED_CONTACTS, order_id)
+                if await txn.get(marker) is None:
+                    txn.put(marker, b"")
                     EVENTS.emit(txn, events.CONTACT_ERASED, events.order(order_id), {"order_id": order_id})
-            for data in corrected:
-                mark = b"%b%d/%d" % (CORRECTED_CONTACTS, data.order_id, data.corrected_ms)
-                if await txn.get(mark) is None:
-                    txn.put(mark, b"")
-                    EVENTS.emit(txn, events.CONTACT_CORRECTED, events.order(data.order_id), msgspec.to_builtins(data))
+            for correction in corrections:
+                marker = b"%b%d/%d" % (CORRECTED_CONTACTS, correction.order_id, correction.corrected_ms)
+                if await txn.get(marker) is None:
+                    txn.put(marker, b"")
+                    EVENTS.emit(
+                        txn,
+                        events.CONTACT_CORRECTED,
+                        events.order(correction.order_id),
+                        msgspec.to_builtins(correction),
+                    )
 
         await self._store.run_transaction(body)
 
-    async def _announce_guest(self, txn: kvstore.Transaction, order_id: int) -> None:
+    async def _mark_guest_erased(self, txn: kvstore.Transaction, order_id: int) -> None:
         """Write the erasure marker and event for a guest's order within `txn`, unless it is already marked."""
-        mark = b"%b%d" % (ERASED_ORDERS, order_id)
-        if await txn.get(mark) is None:
-            txn.put(mark, b"")
+        marker = b"%b%d" % (ERASED_ORDERS, order_id)
+        if await txn.get(marker) is None:
+            txn.put(marker, b"")
             data = events.GuestErased(order_id, self._clock_ms() + self._retention.orders_s * 1000)
             EVENTS.emit(txn, events.GUEST_ERASED, events.order(order_id), msgspec.to_builtins(data))
 
     async def _erase(
-        self, txn: kvstore.Transaction, user: User, origin: Origin, by: StaffRequest | None = None
+        self, txn: kvstore.Transaction, user: User, origin: Origin, admin: StaffRequest | None = None
     ) -> tuple[ErasedUser, list[str]]:
         """Erase an account within `txn`, and return its marker and the revoked session ids."""
         user_id = user.id
@@ -311,31 +320,31 @@ class Erasure:
             user_key(user_id),
             newest_key(user_id),
             role_key(user.role, user_id),
-            known_key(user_id),
+            known_addresses_key(user_id),
             secured_key(user_id),
             second_factor_key(user_id),
         ):
             txn.delete(key)
-        await txn.delete_range(prefix=addresses_of(user_id))
+        await txn.delete_range(prefix=addresses_prefix(user_id))
         write(txn, [jobs.put(Service.USERS, FORGET_KIND, str(user_id), user=user_id)])
-        nowhere = Origin("", "", origin.request_id)
-        write(txn, await self._entry(Action.ERASED, nowhere, user_id, by))
-        return self._announce(txn, user_id), ended
+        anonymous_origin = Origin("", "", origin.request_id)
+        write(txn, await self._audit_puts(Action.ERASED, anonymous_origin, user_id, admin))
+        return self._mark_erased(txn, user_id), ended
 
-    def _announce(self, txn: kvstore.Transaction, user_id: int) -> ErasedUser:
+    def _mark_erased(self, txn: kvstore.Transaction, user_id: int) -> ErasedUser:
         """Write an account's erasure marker and event within `txn`."""
         now = self._clock_ms()
         # Until existing access tokens expire, they could still be used to store a cart or address in the order service.
         last_copy_ms = now + int(TOKEN_AGE_MAX_S * 1000)
-        orders_by_ms = last_copy_ms + self._retention.orders_s * 1000
-        free_by_ms, orders_free_by_ms = map(self._retention.free_by_ms, (last_copy_ms, orders_by_ms + CLAIM_MS))
+        orders_deadline_ms = last_copy_ms + self._retention.orders_s * 1000
+        free_by_ms, orders_free_by_ms = map(self._retention.free_by_ms, (last_copy_ms, orders_deadline_ms + CLAIM_MS))
         erased = ErasedUser(user_id, now, free_by_ms, orders_free_by_ms)
         txn.put(erased_key(Service.USERS, user_id), encode(erased))
-        data = msgspec.to_builtins(events.AccountErased(user_id, last_copy_ms, orders_by_ms))
+        data = msgspec.to_builtins(events.AccountErased(user_id, last_copy_ms, orders_deadline_ms))
         EVENTS.emit(txn, events.ACCOUNT_ERASED, events.account(user_id), data)
         return erased
 
-    async def _erased(self, result: tuple[ErasedUser, list[str]]) -> ErasedUser:
+    async def _after_commit(self, result: tuple[ErasedUser, list[str]]) -> ErasedUser:
         erased, ended = result
         personal_data(self._store, Service.USERS).forget(erased.id)
         self._sessions.forget(ended)
@@ -347,12 +356,12 @@ class Erasure:
         await run.finish()
 
 
-def _values(found: kvstore.RangeResult) -> list[bytes]:
-    return [record.value for record in found.records]
+def _values(result: kvstore.RangeResult) -> list[bytes]:
+    return [record.value for record in result.records]
 
 
-def _attempts_export(count: Count) -> AttemptsExport:
-    attempts = count.attempts
+def _attempts_export(counter: ExportedCounter) -> AttemptsExport:
+    attempts = counter.attempts
     return AttemptsExport(
-        count.rule, count.address, round(attempts.level, 3), timestamp(attempts.at_ms), timestamp(attempts.next_ms)
+        counter.rule, counter.address, round(attempts.level, 3), timestamp(attempts.at_ms), timestamp(attempts.next_ms)
     )

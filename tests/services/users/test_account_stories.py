@@ -38,8 +38,8 @@ async def story(store: kvstore.Client) -> AsyncIterator[AccountStory]:
 
 async def test_sessions(story: AccountStory, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "SESSIONS_MAX", 2)
-    monkeypatch.setattr(sessions, "LIFE_S", 40 * DAY_MS // 1000)
-    monkeypatch.setattr(credentials, "_KNOWN_MAX", 2)
+    monkeypatch.setattr(sessions, "LIFETIME_S", 40 * DAY_MS // 1000)
+    monkeypatch.setattr(credentials, "_KNOWN_ADDRESSES_MAX", 2)
     do, ada, of_users = story.do, story.ada, story.users.sessions
     await story.sign_in("A stranger tries an unknown email", CAFE, email="nobody@example.com")
     await story.sign_in("Ada mistypes", HOME, "wrong")
@@ -64,9 +64,11 @@ async def test_sessions(story: AccountStory, monkeypatch: pytest.MonkeyPatch) ->
 async def test_recovery(story: AccountStory) -> None:
     do, ada, recovery, messages = story.do, story.ada, story.users.recovery, story.outbox.mails
     caller = Caller(ada, Role.CUSTOMER, (await story.sign_in("Ada signs in", HOME)).session_id)
-    await do("She asks for a new email, and mistypes", recovery.ask_for_email(ada, "wrong", NEW_EMAIL, CAFE))
-    await do("The right password clears the count", recovery.ask_for_email(ada, PASSWORD, "typo@example.com", CAFE))
-    await do("She corrects the email", recovery.ask_for_email(ada, PASSWORD, NEW_EMAIL, HOME))
+    await do("She asks for a new email, and mistypes", recovery.request_email_change(ada, "wrong", NEW_EMAIL, CAFE))
+    await do(
+        "The right password clears the count", recovery.request_email_change(ada, PASSWORD, "typo@example.com", CAFE)
+    )
+    await do("She corrects the email", recovery.request_email_change(ada, PASSWORD, NEW_EMAIL, HOME))
     await do("The first token is of no use", recovery.confirm_email(caller, messages[0].token, HOME))
     await do("The second token sets no password", recovery.reset(messages[1].token, PASSWORD, HOME))
     await do("She confirms the email", recovery.confirm_email(caller, messages[1].token, HOME))
@@ -133,6 +135,6 @@ async def test_a_password_that_changes_during_its_check_is_wrong(
     with pytest.raises(Problem) as erasing:
         await users.erasure.erase(story.ada, PASSWORD, HOME)
     with pytest.raises(Problem) as moving:
-        await users.recovery.ask_for_email(story.ada, PASSWORD, NEW_EMAIL, HOME)
+        await users.recovery.request_email_change(story.ada, PASSWORD, NEW_EMAIL, HOME)
     for refused in (erasing, moving):
         assert [(one.pointer, one.code) for one in refused.value.errors] == [("/password", "wrong_password")]

@@ -19,13 +19,13 @@ from services.shared.store.sealing import sealed_part
 from services.shared.work import jobs
 from services.users.erasure.retention import Retention
 from services.users.records import (
-    addresses_of,
+    addresses_prefix,
     decode_erased,
     email_change_key,
-    emailed_of,
+    emailed_tokens_prefix,
     erased_key,
-    known_key,
-    sessions_of,
+    known_addresses_key,
+    sessions_prefix,
     user_key,
 )
 from tests.services.users.test_recovery import no_jobs
@@ -169,9 +169,14 @@ async def test_erasure_leaves_nothing_of_a_person_in_the_current_state(shop: Sho
     after = await everything_readable(shop)
     assert [trace for trace in traces if trace in after] == []
     assert b"lovelace" not in (await everything(shop)).lower()
-    for key in (user_key(ada.id), known_key(ada.id), email_change_key(ada.id), customer_key(Service.USERS, ada.id)):
+    for key in (
+        user_key(ada.id),
+        known_addresses_key(ada.id),
+        email_change_key(ada.id),
+        customer_key(Service.USERS, ada.id),
+    ):
         assert await shop.store.get(key) is None
-    for prefix in (addresses_of(ada.id), emailed_of(ada.id), sessions_of(ada.id)):
+    for prefix in (addresses_prefix(ada.id), emailed_tokens_prefix(ada.id), sessions_prefix(ada.id)):
         assert (await shop.store.range(prefix=prefix)).records == ()
     # The events stay, but they do not name the person.
     entries = (await AuditReader(shop.store, Service.USERS).page(AuditQuery(limit=100))).data
@@ -231,7 +236,7 @@ async def test_an_address_that_is_added_during_erasure_does_not_stay(shop: Shop)
 
     erased, *_ = await asyncio.gather(erase(shop, ada), *(add() for _ in range(8)))
     assert erased.status == 200
-    assert (await shop.store.range(prefix=addresses_of(ada.id))).records == ()
+    assert (await shop.store.range(prefix=addresses_prefix(ada.id))).records == ()
 
 
 def test_the_date_of_an_erasure_is_that_of_the_last_remaining_data() -> None:

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from services.users.authentication.credentials import Checked, Credentials, read_user, stored_user, write_user
+from services.users.authentication.credentials import AuthenticatedUser, Credentials, read_user, stored_user, write_user
 from services.users.records import email_change_key, user_key
 from tests.support.shop.shop import PASSWORD, Shop, problem
 
@@ -29,7 +29,7 @@ async def test_an_action_with_the_old_password_fails(
     ada = await shop.register()
     confirm = Credentials.confirm
 
-    async def confirm_and_be_late(self: Credentials, *arguments: Any) -> Checked:
+    async def confirm_and_be_late(self: Credentials, *arguments: Any) -> AuthenticatedUser:
         checked = await confirm(self, *arguments)
         async with shop.store.transaction() as txn:
             stored = await read_user(shop.store, txn, ada.id)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from services.users.accounts.address_list import ADDRESSES_MAX
-from services.users.records import addresses_of
+from services.users.records import addresses_prefix
 from tests.support.shop.shop import Person, Shop, problem
 
 ME = "/v1/users/me"
@@ -134,7 +134,7 @@ async def test_the_number_of_addresses_is_bounded_even_for_simultaneous_requests
     responses = await asyncio.gather(*(add(shop, ada) for _ in range(4)))
     assert sorted(response.status for response in responses) == [201, 201, 409, 409]
     await problem(await add(shop, ada), 409, "too_many_addresses")
-    assert len((await shop.store.range(prefix=addresses_of(ada.id))).records) == ADDRESSES_MAX
+    assert len((await shop.store.range(prefix=addresses_prefix(ada.id))).records) == ADDRESSES_MAX
     first = await (await shop.users.get(f"{ME}/addresses?limit=15", headers=ada.at_users)).json()
     rest = f"{ME}/addresses?limit=15&starting_after={first['next_cursor']}"
     second = await (await shop.users.get(rest, headers=ada.at_users)).json()

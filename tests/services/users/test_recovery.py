@@ -17,7 +17,7 @@ from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.users.email_index import find_account
 from services.users.email_jobs import KIND, TOKEN_TTL_S, email_job
-from services.users.records import email_change_key, emailed_of, sessions_of
+from services.users.records import email_change_key, emailed_tokens_prefix, sessions_prefix
 from tests.support.patience import PATIENCE_S
 from tests.support.shop.shop import PASSWORD, Person, Shop, plain_headers, problem
 
@@ -98,7 +98,7 @@ async def test_a_refresh_during_a_password_change_fails(shop: Shop) -> None:
     changed, *_ = await asyncio.gather(change(shop, ada, PASSWORD, NEW), *(refresh() for _ in range(5)))
     assert changed.status == 200
     assert (await refresh()).status == 401
-    assert len((await shop.store.range(prefix=sessions_of(ada.id))).records) == 1
+    assert len((await shop.store.range(prefix=sessions_prefix(ada.id))).records) == 1
 
 
 # --- by email
@@ -169,7 +169,7 @@ async def test_an_emailed_token_expires_and_has_only_one_purpose(shop: Shop) -> 
     for common in ("password1", ada.email):
         found = await problem(await complete(shop, token, common), 422, "common_password")
         assert found["errors"][0]["pointer"] == "/password"
-    (record,) = (await shop.store.range(prefix=emailed_of(ada.id))).records
+    (record,) = (await shop.store.range(prefix=emailed_tokens_prefix(ada.id))).records
     assert (await shop.store.lease_status(record.lease)).ttl_ms <= 3 * TOKEN_TTL_S * 1000
     shop.clock.ahead_s = TOKEN_TTL_S
     await problem(await complete(shop, token), 422, "invalid_mail_token")
@@ -198,7 +198,9 @@ async def test_a_failed_email_is_repeated_with_another_token(shop: Shop) -> None
     ada = await shop.register()
     shop.outbox.failures = 1
     token = await emailed_token(shop, ada.email)
-    assert len((await shop.store.range(prefix=emailed_of(ada.id))).records) == 2  # the first email may have arrived
+    assert (
+        len((await shop.store.range(prefix=emailed_tokens_prefix(ada.id))).records) == 2
+    )  # the first email may have arrived
     assert (await complete(shop, token)).status == 204
 
 

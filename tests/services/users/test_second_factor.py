@@ -18,8 +18,8 @@ from kvstore.cli.main import run
 from services.contracts.email_addresses import mailbox_key
 from services.shared.auth.tokens import Role
 from services.shared.problems import Problem
-from services.users.authentication.second_factor import ENROLS_WITHIN_S, STEP_S
-from services.users.authentication.sessions import STAFF_LIFE_S
+from services.users.authentication.second_factor import ENROLMENT_TTL_S, STEP_S
+from services.users.authentication.sessions import STAFF_LIFETIME_S
 from services.users.service import reset_second_factor
 from services.users.throttle import EMAIL_NOTICE, SECOND_FACTOR, AttemptCounter, Throttle, account_name
 from tests.support.shop.shop import PASSWORD, Person, Shop, compare_erased, problem
@@ -188,7 +188,7 @@ async def test_another_phone_needs_a_code_of_the_old_one(shop: Shop) -> None:
     sam = await enrolled(shop)
     await problem(await begin(shop, sam.person), 403, "code_required")
     late = await ok(await begin(shop, sam.person, code=sam.recovery_codes[0]))
-    shop.clock.ahead_s += ENROLS_WITHIN_S + 1
+    shop.clock.ahead_s += ENROLMENT_TTL_S + 1
     await problem(await confirm(shop, sam.person, code(shop, late["secret"])), 409, "no_enrolment")
     new = await ok(await begin(shop, sam.person, code=code(shop, sam.secret)))
     await ok(await confirm(shop, sam.person, code(shop, new["secret"])))
@@ -239,7 +239,7 @@ async def test_sessions_of_staff_end_after_hours_whatever_they_do(shop: Shop) ->
         body = {"old_password": old, "new_password": new}
         return await shop.users.post("/v1/users/me/password", json=body, headers=holder("", session).at_users)
 
-    shop.clock.ahead_s += STAFF_LIFE_S - 1
+    shop.clock.ahead_s += STAFF_LIFETIME_S - 1
     session = await ok(await refresh())
     session = await ok(await change_password(PASSWORD, NEW_PASSWORD))
     shop.clock.ahead_s += 1

@@ -23,9 +23,9 @@ from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.telemetry import tracing
 from services.users.authentication.passwords import Passwords
-from services.users.authentication.sessions import GRACE_S, IDLE_S, LIFE_S, SESSIONS_MAX
+from services.users.authentication.sessions import GRACE_S, IDLE_TIMEOUT_S, LIFETIME_S, SESSIONS_MAX
 from services.users.authentication.signing_keys import SigningKeys
-from services.users.records import sessions_of
+from services.users.records import sessions_prefix
 from tests.support.shop.shop import PASSWORD, Person, Shop, problem
 
 TRACE = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
@@ -75,7 +75,7 @@ async def test_a_refresh_token_can_be_used_once_and_gives_a_new_one(shop: Shop) 
         "access_token", "account_token", "role", "token_type", "expires_in", "user_id", "refresh_token",
         "refresh_expires_in", "session_id", "needs_second_factor",
     }  # fmt: skip
-    assert first["refresh_expires_in"] in (IDLE_S - 1, IDLE_S)
+    assert first["refresh_expires_in"] in (IDLE_TIMEOUT_S - 1, IDLE_TIMEOUT_S)
     second = await refreshed(shop, first["refresh_token"])
     third = await refreshed(shop, second["refresh_token"])
     assert len({one["refresh_token"] for one in (first, second, third)}) == 3
@@ -141,7 +141,7 @@ async def test_a_simultaneous_refresh_does_not_save_a_session_with_a_reused_toke
     shop.clock.ahead_s = GRACE_S + 1
     await asyncio.gather(refresh(shop, second["refresh_token"]), refresh(shop, first["refresh_token"]))
     # Whichever came first, the reuse was noticed, and no token that was issued can be used.
-    found = await shop.store.range(prefix=sessions_of(ada.id))
+    found = await shop.store.range(prefix=sessions_prefix(ada.id))
     assert first["session_id"] not in [record.key.decode().rpartition("/")[2] for record in found.records]
 
 
@@ -257,16 +257,16 @@ async def test_a_user_can_end_all_other_sessions(shop: Shop) -> None:
 async def test_a_session_ends_by_itself(shop: Shop) -> None:
     ada = await shop.register()
     first = await sign_in(shop, ada.email)
-    (record, _) = (await shop.store.range(prefix=sessions_of(ada.id))).records
+    (record, _) = (await shop.store.range(prefix=sessions_prefix(ada.id))).records
     status = await shop.store.lease_status(record.lease)
-    assert IDLE_S * 1000 <= status.ttl_ms <= (IDLE_S + 2 * 24 * 3600) * 1000
-    shop.clock.ahead_s = IDLE_S - 60
+    assert IDLE_TIMEOUT_S * 1000 <= status.ttl_ms <= (IDLE_TIMEOUT_S + 2 * 24 * 3600) * 1000
+    shop.clock.ahead_s = IDLE_TIMEOUT_S - 60
     second = await refreshed(shop, first["refresh_token"])
     assert len(await listed(shop, ada)) == 2
-    shop.clock.ahead_s = 2 * IDLE_S - 120  # counted from the refresh, not from the sign-in
+    shop.clock.ahead_s = 2 * IDLE_TIMEOUT_S - 120  # counted from the refresh, not from the sign-in
     third = await refreshed(shop, second["refresh_token"])
     assert len(await listed(shop, ada)) == 1
-    shop.clock.ahead_s = 3 * IDLE_S
+    shop.clock.ahead_s = 3 * IDLE_TIMEOUT_S
     await problem(await refresh(shop, third["refresh_token"]), 401, "invalid_refresh_token")
     assert await listed(shop, ada) == []
 
@@ -274,26 +274,26 @@ async def test_a_session_ends_by_itself(shop: Shop) -> None:
 async def test_no_session_lives_for_longer_than_a_year(shop: Shop) -> None:
     ada = await shop.register()
     token = (await sign_in(shop, ada.email))["refresh_token"]
-    while shop.clock.ahead_s < LIFE_S - IDLE_S:
-        shop.clock.ahead_s += IDLE_S - 60
+    while shop.clock.ahead_s < LIFETIME_S - IDLE_TIMEOUT_S:
+        shop.clock.ahead_s += IDLE_TIMEOUT_S - 60
         session = await refreshed(shop, token)
         token = session["refresh_token"]
-    shop.clock.ahead_s = LIFE_S + 60
+    shop.clock.ahead_s = LIFETIME_S + 60
     await problem(await refresh(shop, token), 401, "invalid_refresh_token")
 
 
 async def test_the_number_of_sessions_of_a_user_is_bounded(shop: Shop) -> None:
     ada = await shop.register()
     await asyncio.gather(*(sign_in(shop, ada.email) for _ in range(4)))
-    response = await shop.store.range(prefix=sessions_of(ada.id))
+    response = await shop.store.range(prefix=sessions_prefix(ada.id))
     template = response.records[0]
     for number in range(SESSIONS_MAX - 5):  # written directly, because hashing passwords takes its time
         name = f"{number:032x}"
         old = template.value.replace(template.key.rpartition(b"/")[2], name.encode())
-        await shop.store.put(sessions_of(ada.id) + name.encode(), old)
-    assert len((await shop.store.range(prefix=sessions_of(ada.id))).records) == SESSIONS_MAX
+        await shop.store.put(sessions_prefix(ada.id) + name.encode(), old)
+    assert len((await shop.store.range(prefix=sessions_prefix(ada.id))).records) == SESSIONS_MAX
     await asyncio.gather(*(sign_in(shop, ada.email) for _ in range(3)))
-    left = (await shop.store.range(prefix=sessions_of(ada.id))).records
+    left = (await shop.store.range(prefix=sessions_prefix(ada.id))).records
     assert len(left) == SESSIONS_MAX
     assert len((await shop.store.range(prefix=ended_prefix(Service.USERS))).records) == 3
 
@@ -393,7 +393,7 @@ async def test_signing_in_asks_the_store_four_times_whether_it_succeeds_or_not(s
 async def test_simultaneous_sign_ins_succeed_and_leave_no_count_of_attempts(shop: Shop) -> None:
     ada = await shop.register()
     await asyncio.gather(*(sign_in(shop, ada.email, **{"X-Forwarded-For": "203.0.113.7"}) for _ in range(4)))
-    assert len((await shop.store.range(prefix=sessions_of(ada.id))).records) == 5
+    assert len((await shop.store.range(prefix=sessions_prefix(ada.id))).records) == 5
     for record in (await shop.store.range(prefix=b"users/throttle/sign-in-")).records:
         assert b'"level":0.0' in record.value
 
@@ -415,4 +415,4 @@ async def test_a_sign_in_fails_if_the_password_changes_during_the_check(
     monkeypatch.setattr(Passwords, "verify", slowly)
     body = {"email": ada.email, "password": PASSWORD}
     await problem(await shop.users.post("/v1/sessions", json=body), 401, "wrong_credentials")
-    assert len((await shop.store.range(prefix=sessions_of(ada.id))).records) == 1
+    assert len((await shop.store.range(prefix=sessions_prefix(ada.id))).records) == 1

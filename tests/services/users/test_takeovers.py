@@ -6,7 +6,7 @@ from typing import Any
 
 from services.shared.auth.tokens import Role
 from services.users.email_jobs import split_token
-from services.users.records import emailed_key
+from services.users.records import emailed_token_key
 from tests.services.users.test_administration import block, give, is_signed_in
 from tests.services.users.test_recovery import (
     NEW,
@@ -62,16 +62,16 @@ async def test_emails_from_before_an_account_was_secured_give_nothing(shop: Shop
     assert await no_jobs(shop.store)
     # On a slow machine, an email may be sent again before the account is secured. Then its token must be gone.
     tokens = [split_token(message.token) for message in shop.outbox.mails if message.token]
-    assert [await shop.store.get(emailed_key(int(user_id), secret)) for user_id, secret in tokens] == [None] * len(
-        tokens
-    )
+    assert [await shop.store.get(emailed_token_key(int(user_id), secret)) for user_id, secret in tokens] == [
+        None
+    ] * len(tokens)
 
 
 async def test_a_token_from_before_the_account_was_secured_is_refused(shop: Shop) -> None:
     """That holds even if the record of the token is still there."""
     ada = await shop.register()
     token = await emailed_token(shop, ada.email)
-    key = emailed_key(ada.id, split_token(token)[1])
+    key = emailed_token_key(ada.id, split_token(token)[1])
     mailed = await shop.store.get(key)
     assert mailed is not None
     assert (await change(shop, ada, PASSWORD, NEW)).status == 200

@@ -19,7 +19,14 @@ from services.shared.auth.tokens import TOKEN_TTL_S, Role, Tokens
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
 from services.users.authentication import signing_keys
-from services.users.authentication.signing_keys import OLD_KEPT_S, SIGNS_S, VERIFIES_S, SigningKey, SigningKeys, rotate
+from services.users.authentication.signing_keys import (
+    RELOAD_INTERVAL_S,
+    RETIRED_KEY_TTL_S,
+    ROTATION_INTERVAL_S,
+    SigningKey,
+    SigningKeys,
+    rotate,
+)
 from tests.support.shop.shop import Shop, problem, signed
 from tests.support.stores import embedded_store
 
@@ -106,11 +113,11 @@ async def test_a_key_is_published_before_it_signs_and_signs_for_a_day(
         return kid, [key.kid for key in (await processes[0].published()).keys]
 
     first, (second, _) = await after(0)
-    assert await after(SIGNS_S - 600) == (first, [second, first])
-    current, (third, *others) = await after(SIGNS_S)
+    assert await after(ROTATION_INTERVAL_S - 600) == (first, [second, first])
+    current, (third, *others) = await after(ROTATION_INTERVAL_S)
     assert (current, others) == (second, [second, first])
-    assert await after(SIGNS_S + TOKEN_TTL_S) == (second, [third, second, first])
-    assert await after(SIGNS_S + OLD_KEPT_S) == (second, [third, second])
+    assert await after(ROTATION_INTERVAL_S + TOKEN_TTL_S) == (second, [third, second, first])
+    assert await after(ROTATION_INTERVAL_S + RETIRED_KEY_TTL_S) == (second, [third, second])
 
 
 async def test_a_dropped_key_is_noticed_within_a_minute_also_by_its_known_tokens(store: kvstore.Client) -> None:
@@ -119,7 +126,7 @@ async def test_a_dropped_key_is_noticed_within_a_minute_also_by_its_known_tokens
     await tokens.verify(token)
     await rotate(store, drop_old=True)
     await tokens.verify(token)
-    now_s += VERIFIES_S + 1
+    now_s += RELOAD_INTERVAL_S + 1
     assert tokens.cached_caller(token) is None
     assert await is_refused(tokens, token)
 

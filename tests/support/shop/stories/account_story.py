@@ -24,7 +24,7 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.work import jobs
 from services.users.authentication.passwords import Passwords
-from services.users.authentication.sessions import Granted
+from services.users.authentication.sessions import SessionGrant
 from services.users.email_jobs import EmailJobs
 from services.users.erasure.erasure import FORGET_KIND
 from services.users.service import Settings, UserService
@@ -80,7 +80,7 @@ class AccountStory(Transcript):
             result = await action
         except Problem as problem:
             self.refusal(problem)
-        if isinstance(result, Granted):
+        if isinstance(result, SessionGrant):
             self.names.setdefault(result.session_id, f"session-{len(self.names)}")
             assert re.fullmatch(rf"{result.user_id}\.[\w-]{{22}}\.[\w-]{{43}}", result.refresh_token)
             self.effect("granted:", result.role, result.session_id, f"for {result.expires_ms - self.now_ms} ms")
