@@ -17,7 +17,7 @@ import click
 
 import kvstore
 from demo.sandbox import PROVIDERS
-from services.admin.own_shop.folder import SERVER_DIR
+from services.admin.own_shop.layout import SERVER_DIR
 from services.admin.supervisor import LOGS, process_environment
 from services.shared.local_shop import MAIN_STORE, SEPARATE_USERS_STORE
 from services.shared.private_files import ADMIN, access_key, make_private_directory, private_opener, replace_file

@@ -41,7 +41,7 @@ from demo.seed.drawings import image_for
 from demo.shoppers.accounts import Account
 from demo.shoppers.client import Refused, RetryTimeout, ServiceClient, UnexpectedResponse
 from demo.shoppers.tally import Tally
-from services.admin.rights import EXAMPLES_PREFIX, PROGRAMS
+from services.admin.permissions import EXAMPLES_PREFIX, PROGRAMS
 from services.shared.local_shop import EXAMPLES_KEY, LocalStore
 from services.shared.private_files import ADMIN
 from services.shared.store.owners import Service

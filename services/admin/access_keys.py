@@ -13,7 +13,7 @@ from typing import Final
 
 import kvstore
 from kvstore import unstable
-from services.admin.rights import OPTIONAL_PROGRAMS, PERMISSIONS, Permissions, Prefixes
+from services.admin.permissions import OPTIONAL_PROGRAMS, PERMISSIONS, Permissions, Prefixes
 from services.shared.private_files import access_key
 from services.shared.store.audit_log import RETENTION_S
 

@@ -41,7 +41,8 @@ main.command_class = Command
 )
 @click.option(
     "--declined-cards", type=click.IntRange(0), default=DECLINED_CARDS, show_default=True,
-    help="The order service's limit on declined cards, or 0 for no limit. If the service runs more than three " "processes, multiply the limit by the number of processes.",
+    help="The order service's limit on declined cards, or 0 for no limit. If the service runs more than three "
+    "processes, multiply the limit by the number of processes.",
 )  # fmt: skip
 @click.option("--json", "as_json", is_flag=True, help="Print the result as one JSON object.")
 @click.option("--list-checks", is_flag=True, help="List the checks without running them.")
@@ -156,7 +157,7 @@ def access(
     After the upgrade, run it with --drop-old.
     """
     from services.admin.access_keys import provision_access_keys
-    from services.admin.rights import PERMISSIONS, PROGRAMS
+    from services.admin.permissions import PERMISSIONS, PROGRAMS
 
     programs += PROGRAMS[Service(service)] if service else ()
     unknown = sorted(set(programs) - set(PERMISSIONS))

@@ -99,7 +99,7 @@ def _remarks_to_print(remarks: Sequence[Remark], report: Report) -> list[Remark]
 
 def _print_remarks(remarks: Sequence[Remark], as_json: bool) -> None:
     for remark in remarks:
-        message = f"row {remark.row}: {'refused' if remark.is_refusal else 'warning'}: {REASONS[remark.code]}"
+        message = f"row {remark.row}: {'rejected' if remark.is_refusal else 'warning'}: {REASONS[remark.code]}"
         line = f"{message} {remark.value}".rstrip() + f" [{remark.code}]"
         print(msgspec.json.encode(remark).decode() if as_json else line, flush=True)
 

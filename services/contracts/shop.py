@@ -278,22 +278,22 @@ class ShopCache:
         self._updated_s = float("-inf")
         self._lock = asyncio.Lock()
 
-    def take(self, shop: ShopBody) -> None:
+    def set(self, shop: ShopBody) -> None:
         """Replace the cached value."""
         self.shop, self._updated_s = shop, time.monotonic()
 
-    async def recent(self) -> ShopBody:
+    async def get(self) -> ShopBody:
         """Return the cached value, first trying to refresh it if it is older than `SHOP_CACHE_TTL_S`."""
         async with self._lock:
             if time.monotonic() - self._updated_s >= SHOP_CACHE_TTL_S and not await self.refresh():
-                self.take(self.shop)  # renew the stale value, so that queued emails don't each time out
+                self.set(self.shop)  # renew the stale value, so that queued emails don't each time out
         return self.shop
 
     async def refresh(self) -> bool:
         """Fetch the value again, and return whether that succeeded."""
         before_s, shop = self._updated_s, await self._read()
         if shop is not None and self._updated_s == before_s:  # don't overwrite a concurrent update
-            self.take(shop)
+            self.set(shop)
         return shop is not None
 
 

@@ -112,7 +112,7 @@ ORDER: Final = StateMachine(
         "staff accept a late bank transfer, and the goods and coupon are still available",
         "stock moves from on hand to allocated; the coupon is used again; the same transaction records the money",
     ),
-    Transition(_O.CANCELLED, _OE.REOPEN, _O.CONFIRMED, "as above, and the shop cancelled it", "the same"),
+    Transition(_O.CANCELLED, _OE.REOPEN, _O.CONFIRMED, "as above, and the shop cancelled it", "as above"),
     Transition(
         _O.CONFIRMED, _OE.COMPLETE, _O.COMPLETED,
         "every line is delivered or cancelled, the balance is 0, no refund is pending", "",
@@ -219,12 +219,12 @@ PAYMENT: Final = StateMachine(
         "the order is cancelled or expires, or the customer tries another card",
     ),
     Transition(_P.AUTHORISING, _PE.VOID, _P.VOIDING, "as above, while the provider has no result yet"),
-    Transition(_P.UNKNOWN, _PE.VOID, _P.VOIDING, "the same"),
+    Transition(_P.UNKNOWN, _PE.VOID, _P.VOIDING, "as above"),
     Transition(_P.AUTHORISED, _PE.VOID, _P.VOIDING, "the order or this payment is no longer needed"),
     Transition(
         _P.AUTHORISED, _PE.LAPSE, _P.VOIDED, "the provider no longer holds the amount", "the customer may pay again",
     ),
-    Transition(_P.CAPTURING, _PE.LAPSE, _P.VOIDED, "as above, and nothing was captured", "the same"),
+    Transition(_P.CAPTURING, _PE.LAPSE, _P.VOIDED, "as above, and nothing was captured", "as above"),
     Transition(_P.VOIDING, _PE.FINISH_VOID, _P.VOIDED, "", "a cancelling order may be settled"),
     Transition(
         _P.VOIDING, _PE.CAPTURE_ALL, _P.CAPTURED, "it was captured before the void arrived",
@@ -238,7 +238,7 @@ PAYMENT: Final = StateMachine(
         "the customer's external payment arrives late, and no other payment is live",
         "the same transaction records the capture",
     ),
-    Transition(_P.FAILED, _PE.ARRIVE_LATE, _P.CAPTURING, "the same", "the same"),
+    Transition(_P.FAILED, _PE.ARRIVE_LATE, _P.CAPTURING, "as above", "as above"),
 )  # fmt: skip
 
 # Payments for which the provider may be processing, holding or have captured money. An order has at most one, plus at
@@ -285,8 +285,8 @@ GRANT: Final = StateMachine(
     Transition(_G.OPEN, _GE.APPROVE, _G.APPROVED, "staff retry it, or pay it as store credit", "a refund is requested"),
     Transition(_G.OPEN, _GE.SETTLE, _G.SETTLED, "staff paid it externally, or it was repaid through the provider"),
     Transition(_G.OPEN, _GE.WITHDRAW, _G.WITHDRAWN, "", "its credit note is corrected"),
-    Transition(_G.APPROVED, _GE.WITHDRAW, _G.WITHDRAWN, "it is waiting for a dispute", "the same"),
-    Transition(_G.SETTLED, _GE.WITHDRAW, _G.WITHDRAWN, "it is provisional, and another grant replaces it", "the same"),
+    Transition(_G.APPROVED, _GE.WITHDRAW, _G.WITHDRAWN, "it is waiting for a dispute", "as above"),
+    Transition(_G.SETTLED, _GE.WITHDRAW, _G.WITHDRAWN, "it is provisional, and another grant replaces it", "as above"),
 )  # fmt: skip
 
 

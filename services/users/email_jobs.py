@@ -198,7 +198,7 @@ class EmailJobs:
         is_limited = purpose == RESET and is_alias and not user.is_email_verified and job.attempt == 0
         if is_limited and not await self._consume_quota(EMAIL_ACCOUNT, address, RESET, job.subject):
             return None
-        values = (await self._shop.recent()).email_context(self._templates.shop_url)
+        values = (await self._shop.get()).email_context(self._templates.shop_url)
         if purpose in _LINK_PATHS:
             token = await self._new_token(purpose, user, recipient, job.arguments["secured"])
             if not token:

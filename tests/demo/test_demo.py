@@ -196,7 +196,7 @@ async def test_the_process_that_ends_first_is_named_with_the_end_of_its_log(tmp_
         _, err = await process.communicate()
         assert process.returncode == 3
     said = err.decode()
-    assert "The process users ended by itself" in said
+    assert "The process users exited unexpectedly" in said
     assert "data/logs/users.log" in said
     assert "\n20\nError: 127.0.0.1:8001 is in use\n" in said
     assert "\n10\n" not in said

@@ -397,7 +397,7 @@ async def test_a_restore_does_not_bring_an_erased_guest_back(
             assert (await shop.users.post("/v1/guest-erasures", json=erasure, headers=admin.at_users)).status == 204
             await shop.told_orders()
             await compare_erased(shop.store_of_users, listed)
-            assert (await audit(store, store_of_users=shop.store_of_users)).violations == []
+            assert (await audit(store, users_store=shop.store_of_users)).violations == []
     await EVENTS.sweep(second_store, now_ms() + 2 * log.RETENTION_S * 1000)
 
     async with (

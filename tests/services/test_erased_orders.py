@@ -149,7 +149,7 @@ async def test_a_restore_brings_back_no_contact_that_a_guest_has_erased(
         async with PaidShop(store, tmp_path, store_of_users=of_users, with_users=True) as paid:
             await soon(lambda: is_missing(paid, f"{path}/contact", paid.staff))
             assert (await paid.get(path, paid.staff))["proof_kept_until"]
-            assert (await audit(store, store_of_users=of_users)).violations == []
+            assert (await audit(store, users_store=of_users)).violations == []
 
 
 async def test_an_account_s_orders_are_hidden_at_once_and_added_to_the_list(

@@ -19,7 +19,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 import kvstore
-from services.admin.rights import PERMISSIONS
+from services.admin.permissions import PERMISSIONS
 from services.contracts.events import ACCOUNT_ERASED, INBOX_PATH
 from services.pages.visitor.cookie import Cookies, Memory, UserSession
 from services.shared.auth.public_keys import COPY_KEY, JWKS_PATH, KeySet

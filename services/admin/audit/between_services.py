@@ -82,9 +82,9 @@ class _PendingEvents(NamedTuple):
     sessions: set[str]
 
 
-async def read_delivery_progress(store_of_users: kvstore.Client) -> DeliveryProgress:
+async def read_delivery_progress(users_store: kvstore.Client) -> DeliveryProgress:
     """Return the event delivery progress. Call this before choosing the revisions to audit."""
-    record = await store_of_users.get(b"users/events-progress/orders")
+    record = await users_store.get(b"users/events-progress/orders")
     try:
         return msgspec.json.decode(record.value, type=DeliveryProgress) if record is not None else DeliveryProgress()
     except msgspec.DecodeError:

@@ -44,6 +44,7 @@ REFUND_AMOUNTS: Final = declare(
 )
 
 _REQUEST_KEY: Final = re.compile(r"([0-9]{1,16}):([0-9]{1,6}):(authorise|refund)(?:-([0-9]{1,6}))?")
+# Each order takes three ranges of records of about 500 bytes, and the whole response must fit in 1 MiB.
 _ORDERS_PER_READ: Final = 10
 # Attempts at a consistent read of an order. Real orders do not change fast enough to exhaust them.
 _READ_ATTEMPTS_MAX: Final = 8
@@ -232,7 +233,7 @@ class BooksPass:
             expected = (
                 f"{payment.state}: authorised {_format_range(authorised)}, captured {_format_range(captured)},"
                 f" refunded {succeeded} to {succeeded + pending}, charged back {charged_back} {payment.currency}"
-                f"{f', and {repaid_twice} more in either way' if repaid_twice else ''}"
+                f"{f', and {repaid_twice} more refunded or charged back' if repaid_twice else ''}"
             )
             actual = (
                 f"authorised {charge.authorised}, captured {charge.captured}, refunded {charge.refunded},"

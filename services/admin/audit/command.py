@@ -39,10 +39,10 @@ async def run_audit(
     try:
         async with (
             connect_service(endpoints, Service.ORDERS, is_command=True) as store,
-            kvstore.connect(users_endpoints) if users_endpoints else nullcontext(store) as store_of_users,
+            kvstore.connect(users_endpoints) if users_endpoints else nullcontext(store) as users_store,
             aiohttp.ClientSession(connector=create_connector()) as session,
         ):
-            await require_both_services(store, store_of_users)
+            await require_both_services(store, users_store)
             books = [_require_books(open_provider(session)) for open_provider in providers]
             console = Console(stderr=True)
             columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
@@ -52,7 +52,7 @@ async def run_audit(
                     store,
                     books,
                     lambda done, expected: bar.update(task_id, completed=done, total=expected or None),
-                    store_of_users=store_of_users,
+                    users_store=users_store,
                     declined_cards=declined_cards,
                 )
     except (kvstore.KvError, CannotAudit, ProviderUnknown, ValueError) as error:

@@ -91,7 +91,7 @@ async def audit(
     books: Books | Sequence[Books] = (),
     progress: Progress | None = None,
     *,
-    store_of_users: kvstore.Client | None = None,
+    users_store: kvstore.Client | None = None,
     declined_cards: int = DECLINED_CARDS,
 ) -> Report:
     """Audit both services' records, and compare them with any provider `books`.
@@ -101,12 +101,12 @@ async def audit(
     """
     start_s = time.monotonic()
     await ORDER_MIGRATIONS.check(store)
-    await USER_MIGRATIONS.check(store_of_users or store)
+    await USER_MIGRATIONS.check(users_store or store)
     for attempt in range(1, RUNS_MAX + 1):
         try:
             report = await _run(
                 store,
-                store_of_users or store,
+                users_store or store,
                 books if isinstance(books, Sequence) else [books],
                 progress,
                 declined_cards,
@@ -122,24 +122,22 @@ async def audit(
 
 async def _run(
     store: kvstore.Client,
-    store_of_users: kvstore.Client,
+    users_store: kvstore.Client,
     books: Sequence[Books],
     progress: Progress | None,
     declined_cards: int,
 ) -> Report:
     findings = Findings()
-    delivery = await read_delivery_progress(
-        store_of_users
-    )  # see `between_services.py` for the order of these three reads
+    delivery = await read_delivery_progress(users_store)  # see `between_services.py` for the order of these three reads
     revision = (await store.range(b"orders/order/", limit=1)).revision
     view = View(store, revision, findings, progress)
-    users = View(store_of_users, (await store_of_users.range(b"users/user/", limit=1)).revision, findings)
+    users = View(users_store, (await users_store.range(b"users/user/", limit=1)).revision, findings)
     views = {Service.ORDERS: view, Service.USERS: users}
     if progress is not None:
         await view.count_records(_SCANNED_PREFIXES)
     jobs = await missing_jobs.read_jobs(view)
     await missing_jobs.check_reconciliation_jobs(view, jobs)
-    all_books = [*books, CreditBooks(View(store_of_users, 0, findings))]
+    all_books = [*books, CreditBooks(View(users_store, 0, findings))]
     order_pass = OrderPass(
         view, jobs, [name for provider in all_books for name in provider.method.names_on_books], declined_cards
     )

@@ -20,7 +20,7 @@ import kvstore
 from services.admin.check_overlay import validate_overlay
 from services.admin.own_shop.archive import ERASURES, ensure_keys
 from services.admin.own_shop.backup import require_disk
-from services.admin.own_shop.folder import (
+from services.admin.own_shop.layout import (
     CLIENT_PORT_OFFSET,
     FIRST_ADMIN,
     KEYS,
@@ -34,7 +34,7 @@ from services.admin.own_shop.folder import (
     read_settings,
     replaced_directories,
 )
-from services.admin.rights import SHOP_BACKUP
+from services.admin.permissions import SHOP_BACKUP
 from services.admin.supervisor import supervise
 from services.contracts.email_addresses import email_or_none
 from services.orders.providers.loading import BUILT_IN, load_providers

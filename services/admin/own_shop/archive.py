@@ -30,7 +30,7 @@ import msgspec
 import pyrage
 
 import kvstore
-from services.admin.own_shop.folder import FIRST_ADMIN, KEYS, SETTINGS, TOKEN
+from services.admin.own_shop.layout import FIRST_ADMIN, KEYS, SETTINGS, TOKEN
 from services.shared.overlay import overlay_files
 from services.shared.private_files import SECRETS, replace_file
 from services.shared.store.master_keys import MASTER_KEY

@@ -35,7 +35,7 @@ from services.admin.own_shop.archive import (
     list_archives,
     list_series,
 )
-from services.admin.own_shop.folder import KEYS, KVSTORE, SETTINGS, local_backups
+from services.admin.own_shop.layout import KEYS, KVSTORE, SETTINGS, local_backups
 from services.orders.records.backups import BACKUP_KEY, StoredBackup, is_nearly_full
 from services.shared.command_line import Command
 from services.shared.private_files import SECRETS, make_private_directory, replace_file

@@ -36,7 +36,7 @@ from services.admin.own_shop.archive import (
     list_series,
     read_untrusted,
 )
-from services.admin.own_shop.folder import (
+from services.admin.own_shop.layout import (
     CLIENT_PORT_OFFSET,
     KEYS,
     KVSTORE,

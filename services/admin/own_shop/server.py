@@ -41,7 +41,7 @@ from services.admin.own_shop.__main__ import (
     validate_environment,
 )
 from services.admin.own_shop.archive import ERASURES, MASTER_KEYS, Keys
-from services.admin.own_shop.folder import (
+from services.admin.own_shop.layout import (
     FIRST_ADMIN,
     KEYS,
     MOVED,
@@ -57,7 +57,7 @@ from services.admin.own_shop.folder import (
     set_setting,
 )
 from services.admin.own_shop.sizing import process_count
-from services.admin.rights import SHOP_BACKUP
+from services.admin.permissions import SHOP_BACKUP
 from services.contracts.email_addresses import email_or_none
 from services.orders.records.backups import read_backup
 from services.shared.command_line import Command

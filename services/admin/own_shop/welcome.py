@@ -17,7 +17,7 @@ import aiohttp
 
 import kvstore
 from services.admin.access_keys import DEFAULT_PROGRAMS, provision_access_keys
-from services.admin.rights import SHOP_BACKUP
+from services.admin.permissions import SHOP_BACKUP
 from services.shared.auth.tokens import Role
 from services.shared.language import shop_language
 from services.shared.local_shop import MAIN_STORE, LocalStore

@@ -364,7 +364,7 @@ class ShopApi:
         """Send the test email. Return an error message, or an empty string on success."""
         if self._mailer is None:
             return "the order service has no MAIL_URL"
-        values = (await self._shop_cache.recent()).email_context(self._templates.shop_url)
+        values = (await self._shop_cache.get()).email_context(self._templates.shop_url)
         try:
             message = self._templates.write(f"test/{secrets.token_hex(8)}", TEST_EMAIL, recipient, language, values)
             async with asyncio.timeout(_TEST_EMAIL_TIMEOUT_S):
@@ -384,7 +384,7 @@ class ShopApi:
 
         await self._audit.update(call.staff, IDENTITY_KEY, plan)
         shop = await read_shop(self._store)
-        self._shop_cache.take(shop)
+        self._shop_cache.set(shop)
         return json_response(encode(shop))
 
     async def _change_text(self, call: Call, name: str, language: str, new: StoredText | None) -> int:

@@ -93,7 +93,7 @@ class WithdrawalEndpoints:
         The response is the same whether or not the order exists. The withdrawal is recorded, and acknowledged to the
         order's own email address. It takes effect when the customer or staff apply it.
         """
-        _check_offered(await self._shop_cache.recent())
+        _check_offered(await self._shop_cache.get())
         email = clean_email(body.email)
         if (address := address_bucket(client_address(call.request))) is not None:
             self._limit.take(address)
@@ -123,7 +123,7 @@ class WithdrawalEndpoints:
         Unshipped units are cancelled and refunded, and a return is approved for shipped units. If staff need to review
         the withdrawal, it stays `open`.
         """
-        shop, needs_staff = await self._shop_cache.recent(), await self._needs_staff(call, id)
+        shop, needs_staff = await self._shop_cache.get(), await self._needs_staff(call, id)
 
         def declare(draft: Draft) -> Withdrawal:
             _check_offered(shop)

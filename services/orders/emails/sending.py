@@ -201,7 +201,7 @@ class OrderEmails:
     async def _deliver(
         self, id_: str, kind: str, to: str, language: str, values: dict[str, Any], files: tuple[Attachment, ...] = ()
     ) -> None:
-        shop_values = (await self._shop.recent()).email_context(self._templates.shop_url)
+        shop_values = (await self._shop.get()).email_context(self._templates.shop_url)
         message = self._templates.write(id_, kind, to, language, values | shop_values)
         translate = partial(self._templates.overlay.translated, self._templates.language_of(language))
         files = tuple(Attachment(_file_name(file.name, translate), file.text) for file in files)

@@ -83,7 +83,7 @@ def _eu_steps(eu: EuDuties) -> list[Step]:
 
 
 async def show_setup(visit: Visit) -> View:
-    visit.known_shop.take(await visit.orders.get(_SHOP_PATH, ShopBody))  # the steps depend on the shop's country
+    visit.known_shop.set(await visit.orders.get(_SHOP_PATH, ShopBody))  # the steps depend on the shop's country
     setup, steps = await read_steps(visit)
     owner = await visit.orders.get(f"{_SHOP_PATH}/owner-mails", OwnerMailsBody) if visit.is_admin else None
     budget = await visit.orders.get(f"{_SHOP_PATH}/unpaid-budget", Budget)

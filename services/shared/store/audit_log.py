@@ -11,7 +11,7 @@ else, such as a failed sign-in, get their own transaction. Each service keeps it
 | `audit/about/{resource}/{inverted time}/{id}` | empty; indexes staff actions by resource |
 | `audit-origin/{inverted time}/{id}` | `EntryOrigin`, the entry's personal data |
 
-**Append-only.** Under `audit/`, a service's access keys can only add records (`services/admin/rights.py`). Entries
+**Append-only.** Under `audit/`, a service's access keys can only add records (`services/admin/permissions.py`). Entries
 expire up to three hours after `RETENTION_S`, and the store rejects shorter TTLs.
 
 **Staff actions.** `idempotency.py` audits every command by staff or admins automatically. This includes their own

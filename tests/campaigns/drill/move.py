@@ -18,7 +18,7 @@ from typing import Any, Final
 import aiohttp
 import pyrage
 
-from services.admin.own_shop.folder import read_settings
+from services.admin.own_shop.layout import read_settings
 from services.admin.own_shop.server import build_environments
 from services.shared.private_files import replace_file
 from services.shared.serving.app import OUTAGE_GRACE_S
@@ -88,7 +88,7 @@ class Move:
         first.units["nginx"].start()
 
         async def is_open() -> bool:
-            return shop.has_logged("Your shop runs")
+            return shop.has_logged("Your shop is running")
 
         await until(is_open, PATIENCE_S, "the shop runs on one machine")
         variables = {path.name: path.read_text().strip() for path in folder.glob("data/secrets/[A-Z]*")}

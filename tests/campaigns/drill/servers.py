@@ -16,7 +16,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import Final
 
-from services.admin.own_shop.folder import read_settings
+from services.admin.own_shop.layout import read_settings
 from tests.campaigns.drill.machines import Machine, Program
 from tests.support.environment import work_folder
 from tests.support.imports import ROOT

@@ -79,7 +79,7 @@ def move_in_and_be_killed(machine: Machine) -> None:
     with machine.start(f"echo $$; exec {_MAKE_SHOP}") as shop:
         assert shop.stdout is not None
         pid, said = shop.stdout.readline(), ""
-        while "Your shop runs" not in said:
+        while "Your shop is running" not in said:
             said += (line := shop.stdout.readline())
             assert line, said
         refusal = machine.run(INSTALL, fails=True)
@@ -95,7 +95,7 @@ def move_in_and_be_killed(machine: Machine) -> None:
             machine.cut_power()
         machine.boot()
         assert "deploy/server.sh" in machine.run(f"timeout 120 {_MAKE_SHOP}", fails=True)
-    assert "Warning: the backups are on the shop's own disk" in machine.run(command)
+    assert "Warning: the backups are on the same disk as the shop" in machine.run(command)
     Visitors(machine, re.findall(r"with the password (\S+)", said)[0]).buy()
     say("installed the shop of `make shop` with its data, though the installation was killed three times")
 

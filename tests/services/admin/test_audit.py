@@ -170,7 +170,7 @@ async def test_over_two_stores_an_event_may_be_on_its_way_but_not_lost(
     monkeypatch.setattr("services.shared.events.log.sampled_traceparent", lambda: trace)
 
     async def found() -> tuple[dict[str, int], int]:
-        report = await audit(shop.store, store_of_users=shop.store_of_users)
+        report = await audit(shop.store, users_store=shop.store_of_users)
         return report.counts, report.checked["events on their way"]
 
     sam, ada, bob = await shop.register(Role.STAFF), await shop.register(), await shop.register()

@@ -36,7 +36,7 @@ from services.admin.own_shop.archive import (
     is_restorable,
     list_archives,
 )
-from services.admin.own_shop.folder import (
+from services.admin.own_shop.layout import (
     KEYS,
     SETTINGS,
     TRIAL,
@@ -140,7 +140,7 @@ async def test_a_shop_is_restored_twice_with_the_keys_of_its_first_day(machine: 
     (other := machine.path / "other").mkdir()
     ensure_keys(other)
     assert "has no backups for the keys" in machine.restore("--keys", str(other / KEYS), code=1)
-    assert "is not the file backup-keys" in machine.restore("--keys", str(folder / SETTINGS), code=1)
+    assert "is not a backup-keys file" in machine.restore("--keys", str(folder / SETTINGS), code=1)
     assert "nothing was changed" in machine.restore("--at", "2001-01-01T00:00:00Z", code=1)
     with lock_shop(folder):
         assert "stop it" in machine.restore(code=1)
@@ -249,7 +249,7 @@ async def test_a_mistake_in_the_saved_settings_stops_no_restore(machine: Machine
         await machine.saved()
     machine.restore("--trial", "--directory", str(trial := machine.path / "trial"))
     assert read_settings(trial / SETTINGS) == {}
-    assert "has a mistake" in machine.restore()
+    assert "has a syntax error" in machine.restore()
     machine.write("settings.env", (machine.folder / SETTINGS).read_text().replace("Ada's", "Ada"))
     assert read_settings(machine.folder / SETTINGS)["BACKUP_DIRECTORY"] == str(machine.disk)
 
@@ -301,7 +301,7 @@ def test_a_server_opens_after_a_restore_from_a_place_that_its_unit_cannot_see(
     monkeypatch.setattr(server, "_restore_shop_dir", Mock())
     monkeypatch.setattr(server.install, "callback", Mock())
     result = CliRunner().invoke(server.restore, ["--my-shop", str(machine.folder), "--from", "a", "--keys", "b"])
-    assert "stay on the shop's own disk" in result.output
+    assert "stay on the shop's disk" in result.output
     assert (
         server._prompt_for_settings(read_settings(machine.folder / SETTINGS), None, None, is_first=False)[
             "BACKUP_DIRECTORY"
@@ -347,7 +347,7 @@ async def test_a_damaged_manifest_stops_neither_backups_nor_a_restore(machine: M
         await until(lambda: is_restorable(first.with_suffix(".1")))
     machine.write("overlay/style.css", "the newest")
     assert machine.backup.save_files(first.with_suffix(".2")) == ""  # the machine dies before this one has a base
-    assert machine.restore().count("is skipped") >= 3
+    assert machine.restore().count("skipping a damaged file") >= 3
     assert (machine.folder / "overlay/style.css").read_text() == "the newest"
 
 
@@ -432,7 +432,7 @@ def test_a_shop_that_still_runs_is_not_restored(machine: Machine) -> None:
     write_manifest(generation := machine.backup.generation("cluster"), days_ago=1)
     assert machine.backup.save_files(generation) == ""
     with patch("time.sleep", lambda _: write_manifest(generation, days_ago=0)):
-        assert "the shop still runs" in machine.restore(code=1)
+        assert "the shop is still running" in machine.restore(code=1)
 
 
 @pytest.mark.parametrize("is_in_fstab", [True, False])
@@ -457,7 +457,7 @@ def test_a_wrong_clock_does_not_make_old_backups_the_newest(machine: Machine) ->
     old, new = map(machine.backup.generation, ("old", "new"))
     write_manifest(old, days_ago=-1)
     write_manifest(new, days_ago=0)
-    assert "a clock is or was wrong" in machine.restore(code=1)
+    assert "dated in the future" in machine.restore(code=1)
     (new / "files-2999-01-01.zip.age").write_bytes(machine.keys.pack(machine.folder, []))
     assert machine.backup.save_files(new) == ""
     assert ERASURES in machine.keys.unpack(list_archives(new)[0])
@@ -496,7 +496,7 @@ def test_a_lost_key_replaces_nothing(machine: Machine) -> None:
     assert MASTER_KEYS[0] in machine.keys.unpack(list_archives(machine.disk)[0])
     machine.write("data/backup-cluster-id", "used")
     (machine.folder / KEYS).unlink()
-    with pytest.raises(kvstore.StartupError, match="put your copy back"):
+    with pytest.raises(kvstore.StartupError, match="restore your copy"):
         ensure_keys(machine.folder)
 
 
@@ -548,7 +548,7 @@ def test_a_restore_writes_only_files_that_a_backup_saves(machine: Machine, name:
     (generation / "files-2030-01-01.zip.age").write_bytes(forged)
     said = machine.restore(code=1)
     assert not (machine.path / "outside").exists()
-    assert "no shop saves a file named" in said
+    assert "unexpected file" in said
 
 
 @pytest.mark.parametrize("plant", [os.mkfifo, partial(os.symlink, os.devnull)], ids=["pipe", "link"])

@@ -14,7 +14,7 @@ import pytest
 import kvstore
 from services.admin.own_shop import backup
 from services.admin.own_shop.archive import ERASURES, Generation, list_archives
-from services.admin.own_shop.folder import SETTINGS, replaced_directories
+from services.admin.own_shop.layout import SETTINGS, replaced_directories
 from services.shared.store.ids import now_ms
 from tests.services.admin.test_backups import Machine, machine, write_manifest
 from tests.support.forgery import Forger

@@ -17,7 +17,7 @@ from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
 import kvstore
 from demo.sandbox import PROVIDERS
 from services.admin.own_shop.__main__ import _build_commands, check_payments
-from services.admin.own_shop.folder import read_settings
+from services.admin.own_shop.layout import read_settings
 from services.shared.serving.serve import CannotServe
 from tests.services.pages.journeys import Person
 from tests.services.pages.test_in_chromium import RUN_AXE
@@ -70,7 +70,7 @@ def own_shop(path: Path, port: int, store_port: int) -> Iterator[str]:
     options = ["--email", OWNER, "--port", str(port), "--store-port", str(store_port)]
     process = Process(path / "terminal.txt", python("services.admin.own_shop", *options), directory=path).start()
     try:
-        process.wait_for_log("Your shop runs")
+        process.wait_for_log("Your shop is running")
         yield process.log()
     finally:
         code = process.stop(signal.SIGINT)
@@ -247,7 +247,7 @@ def test_a_mistake_in_the_settings_is_named_without_its_secret(tmp_path: Path) -
 def test_a_shop_with_a_public_address_takes_no_test_cards() -> None:
     public = {"SHOP_URL": "https://lamps.example"}
     for provider in PROVIDERS:
-        with pytest.raises(kvstore.StartupError, match="for nothing"):
+        with pytest.raises(kvstore.StartupError, match="without paying"):
             check_payments({**public, "PAYMENT_PROVIDERS": f"bank_transfer {provider}"})
     with pytest.raises(CannotServe, match="Unknown provider sandbox"):
         check_payments({**public, "PAYMENT_PROVIDERS": "sandbox"})

@@ -13,7 +13,7 @@ from unittest.mock import Mock, patch
 import pytest
 from click.testing import CliRunner
 
-from services.admin.own_shop import folder, server
+from services.admin.own_shop import layout, server
 from services.admin.own_shop.backup import require_disk
 from tests.services.pages.test_overlay import write
 from tests.support.imports import ROOT
@@ -62,7 +62,7 @@ def test_a_link_in_the_overlay_is_neither_installed_nor_moved(shop: Path, plant:
     assert (result.exit_code, f"static/{name}" in result.output) == (1, True)
     with pytest.raises(OSError, match="link or a special file"):
         server.move_shop(shop, shop.parent / "moved")
-    assert not (shop / folder.MOVED).exists()
+    assert not (shop / layout.MOVED).exists()
 
 
 def test_an_overlay_that_is_itself_a_link_is_neither_installed_nor_moved(shop: Path) -> None:
@@ -75,12 +75,12 @@ def test_an_overlay_that_is_itself_a_link_is_neither_installed_nor_moved(shop: P
 
 
 def test_a_move_follows_only_the_owners_links(shop: Path) -> None:
-    folder.local_backups(shop).mkdir()
-    for link in (shop / "own", shop / "overlay/.hidden", folder.local_backups(shop) / "planted"):
+    layout.local_backups(shop).mkdir()
+    for link in (shop / "own", shop / "overlay/.hidden", layout.local_backups(shop) / "planted"):
         link.symlink_to(shop / "data/key")
     server.move_shop(shop, moved := shop.parent / "moved")
     assert (moved / "own").read_text() == "secret"
-    assert [*(moved / "overlay").iterdir(), *folder.local_backups(moved).iterdir()] == [moved / "overlay/static"]
+    assert [*(moved / "overlay").iterdir(), *layout.local_backups(moved).iterdir()] == [moved / "overlay/static"]
 
 
 @pytest.mark.parametrize("plant", [os.symlink, os.link])
@@ -120,7 +120,7 @@ def test_no_file_is_given_away_through_a_link(tmp_path: Path, plant: Plant) -> N
 def test_an_unprivileged_command_cannot_write_roots_files(tmp_path: Path, may_read_all: bool) -> None:
     (file := tmp_path / "private").touch(0o600)
     script = 'id -u; id -G; cat "$0" && echo read; (echo > "$0") && echo written; grep NoNewPrivs /proc/self/status'
-    command = [*folder.as_user("daemon", may_read_all=may_read_all), "sh", "-c", script, str(file)]
+    command = [*layout.as_user("daemon", may_read_all=may_read_all), "sh", "-c", script, str(file)]
     user = pwd.getpwnam("daemon")
     expected = [str(user.pw_uid), str(user.pw_gid), *["read"] * may_read_all, "NoNewPrivs:", "1"]
     assert subprocess.run(command, capture_output=True, text=True).stdout.split() == expected

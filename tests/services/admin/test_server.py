@@ -16,7 +16,7 @@ from click.testing import CliRunner
 
 import kvstore
 from demo import run as demo
-from services.admin.own_shop.folder import exit_if_installed, lock_shop
+from services.admin.own_shop.layout import exit_if_installed, lock_shop
 from services.admin.own_shop.server import _prompt_for_settings, build_environments, move_shop
 from tests.repository.test_deploy import SECRETS
 from tests.support.imports import ROOT
@@ -76,7 +76,7 @@ def test_neither_a_running_shop_nor_a_second_one_is_moved(tmp_path: Path) -> Non
     with lock_shop(source), pytest.raises(kvstore.StartupError, match="stop it"):
         move_shop(source, target)
     target.mkdir()
-    with pytest.raises(kvstore.StartupError, match="is another"):
+    with pytest.raises(kvstore.StartupError, match="is a different shop"):
         move_shop(source, target)
     assert (source / "orders").exists()
 

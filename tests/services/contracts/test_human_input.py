@@ -147,14 +147,14 @@ def test_a_phone_number_can_be_written_as_usual_in_its_country(country: str, typ
 
 @pytest.mark.parametrize("phone", ["call me", "12", "+999 1234567", "555-0100 or 555-0101 or 555-0102"])
 def test_an_invalid_phone_number_is_refused_with_advice(phone: str) -> None:
-    with pytest.raises(Problem, match="For another country, begin with") as refused:
+    with pytest.raises(Problem, match="For another country, start with") as refused:
         validate_address(address(country="US", phone=phone), "/ship_to")
     assert refused.value.errors[0].pointer == "/ship_to/phone"
 
 
 @pytest.mark.parametrize(("country", "phone"), [("US", "555-0100"), ("GB", "7946 0018")])
 def test_a_phone_number_without_its_area_code_is_refused(country: str, phone: str) -> None:
-    with pytest.raises(Problem, match="lacks its area code"):
+    with pytest.raises(Problem, match="is missing its area code"):
         validate_address(address(country=country, phone=phone))
 
 

@@ -12,5 +12,5 @@ async def check_indexes(store: kvstore.Client) -> int:
     """Run the auditor's checks of the catalogue. Return the number of products."""
     findings = Findings()
     count, _ = await check_catalogue(View(store, 0, findings))
-    assert not findings.kept, findings.kept
+    assert not findings.violations, findings.violations
     return count

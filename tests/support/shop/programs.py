@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary
 import kvstore
 from kvstore.client.transport.url import Credentials
 from kvstore.embedded import EmbeddedClient, EmbeddedConnector
-from services.admin.rights import PERMISSIONS
+from services.admin.permissions import PERMISSIONS
 
 _SECRET = "a secret that only these tests have".replace(" ", "-")
 _PROGRAMS = ("users", "orders", "worker", "pages")

@@ -50,7 +50,7 @@ class Case(Struct, frozen=True):
     has_address: bool
     open_returns: frozenset[bytes]
     has_proof: bool = False
-    listed: bytes = b""
+    state_index_value: bytes = b""
     grants: tuple[Grant, ...] = ()
 
     def part_key(self, kind: str, number: int) -> bytes:

@@ -154,7 +154,7 @@ class OrderPass:
                 events=tuple(parts["event"]),
                 jobs=self._jobs,
                 in_state_index=entry is not None,
-                listed=entry.value if entry is not None else b"",
+                state_index_value=entry.value if entry is not None else b"",
                 in_user_index=user_entries[index] is not None,
                 attention=reasons.value.decode(errors="replace") if reasons is not None else None,
                 cart=view.decode(decode_cart, cart) if cart is not None and order.cart_id else None,

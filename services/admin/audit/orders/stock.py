@@ -36,8 +36,8 @@ def stock_in_flight(case: Case) -> Iterator[Difference]:
     """The state index lists an order's units if and only if its immediate payment is still awaiting a result."""
     units = {line.sku: line.quantity for line in case.order.lines if line.is_counted and _is_in_flight(case)}
     expected = msgspec.json.encode(units) if units else b""
-    if case.in_state_index and case.listed != expected:
-        yield Difference(state_index_key(case.order), expected or "no units", case.listed or "no units")
+    if case.in_state_index and case.state_index_value != expected:
+        yield Difference(state_index_key(case.order), expected or "no units", case.state_index_value or "no units")
 
 
 class ExpectedStock:

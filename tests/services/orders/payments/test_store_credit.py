@@ -72,7 +72,7 @@ def grant(amount: int, key: str = "1:1:refund") -> Refund:
 
 
 async def violations(paid: PaidShop) -> dict[str, Any]:
-    return (await audit(paid.shop.store, paid.books, store_of_users=paid.shop.store_of_users)).counts
+    return (await audit(paid.shop.store, paid.books, users_store=paid.shop.store_of_users)).counts
 
 
 async def reconciled(of_orders: kvstore.Client, of_users: kvstore.Client, *, apply: bool = True) -> list[str]:
@@ -212,10 +212,10 @@ async def test_credit_agrees_with_the_orders_again_whichever_store_is_restored(p
     of_orders, of_users, user_id = paid.shop.store, paid.shop.store_of_users, paid.buyer.id
 
     async def after_correction(of_orders: kvstore.Client, of_users: kvstore.Client) -> tuple[int, int]:
-        assert (await audit(of_orders, store_of_users=of_users)).counts
+        assert (await audit(of_orders, users_store=of_users)).counts
         await reconciled(of_orders, of_users)
         assert not await reconciled(of_orders, of_users)
-        assert (await audit(of_orders, store_of_users=of_users)).counts == {}
+        assert (await audit(of_orders, users_store=of_users)).counts == {}
         [one] = (await CreditLedger(of_users, now_ms).balances(user_id)).balances
         return one.available, one.held
 

@@ -662,7 +662,7 @@ class OrderRules(RuleBasedStateMachine):
         ORDER_CHECKS.run(self.case(), findings)
         for stock in self.stocks(self.case()):
             PRODUCT_CHECKS.run(stock, findings)
-        assert not findings.kept, findings.kept[0]
+        assert not findings.violations, findings.violations[0]
 
     @precondition(lambda self: self.shelf.records)
     @invariant()

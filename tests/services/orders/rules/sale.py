@@ -130,4 +130,4 @@ class Sale:
     def audit(self) -> None:
         findings, case = Findings(), self._shop.case()
         ORDER_CHECKS.run(case, findings)
-        assert [*findings.kept, *check_documents(case, self.documents, [])] == []
+        assert [*findings.violations, *check_documents(case, self.documents, [])] == []

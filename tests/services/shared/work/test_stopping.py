@@ -78,7 +78,7 @@ def test_the_launcher_restarts_a_process_only_after_a_successful_start(tmp_path:
     # It leaves a child behind, which holds its output open.
     dies = "until [ -s ready ] && ! kill -0 $(cat ready); do sleep 0.05; done; seq 99; sleep 600 & kill -9 $$"
     with launcher("echo $$ > ready", dies) as running:
-        running.wait_for_log("worker ended by itself, and starts again in 1 s")
+        running.wait_for_log("worker exited unexpectedly, and will restart in 1 s")
         assert running.stop() == 0
     assert (tmp_path / "starts").read_text() == "\n"
     assert sum(log.stat().st_size for log in tmp_path.glob("data/logs/worker*")) <= 24

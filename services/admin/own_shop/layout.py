@@ -120,8 +120,8 @@ def exit_if_store_missing(shop_dir: Path) -> None:
     has_old_keys = (shop_dir / KEYS).exists() and not (shop_dir / MAIN_STORE.directory / "access").exists()
     if (was_used or has_old_keys) and not any((shop_dir / MAIN_STORE.directory).glob("n1/*")):
         sys.exit(
-            f"The shop's data are missing in {shop_dir / MAIN_STORE.directory}. Mount their disk, or restore the shop:"
-            f" see docs/shop/start.md. To begin a new shop, first move {shop_dir} away."
+            f"The shop's data is missing from {shop_dir / MAIN_STORE.directory}. Mount its disk, or restore the shop:"
+            f" see docs/shop/start.md. To start a new shop, first move {shop_dir} away."
         )
 
 
