@@ -107,7 +107,7 @@ class Backend:
             async with self.session.head(url, timeout=timeout, raise_for_status=True, middlewares=()):  # untraced
                 return None
         except (aiohttp.ClientError, TimeoutError) as error:
-            return Problem("store_unavailable", f"{self.name} is not ready: {str(error) or 'it does not respond'}")
+            return Problem("store_unavailable", f"{self.name} is not ready: {str(error) or 'no response'}")
 
     @contextmanager
     def track_call(self, visit: object) -> Iterator[None]:
