@@ -127,7 +127,7 @@ def main(
         mailer=mailer,
         templates=templates,
         orders_url=orders_url,
-        demands_second_factor=second_factor,
+        requires_second_factor=second_factor,
         retention=retention,
         erased_list=erased_list,
         orders_secrets=users_secrets() if orders_url else tuple,

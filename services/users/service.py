@@ -59,7 +59,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     - `credit_per_day`: the daily limit on store credit grants, in minor units.
     """
 
-    demands_second_factor: bool = True  # for staff and admins
+    requires_second_factor: bool = True  # for staff and admins
     mailer: Mailer = FileMailer(EMAIL_DIRECTORY)
     templates: Templates = Templates()
     orders_url: str = ""  # for the shop's name and logo in emails
@@ -88,7 +88,7 @@ class UserService:
         self.orders = OrdersService(store, self.delivery)
         throttle = Throttle(store, clock_ms)
         self.sessions = Sessions(
-            store, tokens, self.audit, clock_ms, demands_second_factor=settings.demands_second_factor
+            store, tokens, self.audit, clock_ms, requires_second_factor=settings.requires_second_factor
         )
         credentials = Credentials(store, passwords, throttle, self.audit)
         self.factors = SecondFactors(store, credentials, self.sessions, throttle, self.audit, clock_ms)

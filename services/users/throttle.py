@@ -53,13 +53,13 @@ class Rule(NamedTuple):
     name: str
     free: int
     leak_s: float
-    pause_s: float
-    pause_max_s: float
+    delay_s: float
+    delay_max_s: float
 
     @property
     def level_max(self) -> float:
         """The level at which the delay reaches its maximum."""
-        return self.free + math.ceil(math.log2(self.pause_max_s / self.pause_s)) + 1
+        return self.free + math.ceil(math.log2(self.delay_max_s / self.delay_s)) + 1
 
 
 # Five free attempts allow for typos. The delay then grows from 1 s to 15 minutes, or about 100 guesses a day.
@@ -95,11 +95,11 @@ class AttemptCounter(NamedTuple):
     """Identifies a counter by its rule and the subject whose attempts it counts."""
 
     rule: Rule
-    whom: str
+    subject: str
 
     @property
     def key(self) -> bytes:
-        return f"users/throttle/{self.rule.name}/{self.whom}".encode()
+        return f"users/throttle/{self.rule.name}/{self.subject}".encode()
 
 
 class Increment(NamedTuple):
@@ -220,7 +220,7 @@ class Throttle:
             before = [_decode(record.value) if record is not None else Attempts(0.0, now, now) for record in records]
             # Cap the wait at the rule's maximum, in case of clock skew between processes.
             wait_ms = max(
-                min(int(counter.rule.pause_max_s * 1000), attempts.next_ms - now)
+                min(int(counter.rule.delay_max_s * 1000), attempts.next_ms - now)
                 for counter, attempts in zip(counters, before, strict=True)
             )
             if wait_ms > 0:
@@ -271,8 +271,8 @@ def _current_level(rule: Rule, attempts: Attempts, now: int) -> float:
 def _add_attempt(rule: Rule, before: Attempts, now: int) -> Attempts:
     level = min(_current_level(rule, before, now) + 1, rule.level_max)
     excess = level - rule.free
-    pause_s = min(rule.pause_max_s, rule.pause_s * 2 ** (excess - 1)) if excess > 0 else 0.0
-    return Attempts(level, now, now + int(pause_s * 1000))
+    delay_s = min(rule.delay_max_s, rule.delay_s * 2 ** (excess - 1)) if excess > 0 else 0.0
+    return Attempts(level, now, now + int(delay_s * 1000))
 
 
 def _throttled(code: str, wait_ms: int) -> Problem:

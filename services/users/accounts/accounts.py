@@ -166,12 +166,12 @@ class Accounts:
                 # Upgrade hashes that use outdated parameters.
                 is_outdated = self._passwords.needs_rehash(authenticated.user.password_hash)
                 new_hash = await self._passwords.hash(password) if is_outdated else ""
-                granted = await self._commit_sign_in(authenticated, new_hash, origin)
+                grant = await self._commit_sign_in(authenticated, new_hash, origin)
             except Problem:
                 await self._credentials.undo_increments(authenticated)
                 raise
-            if granted is not None:
-                return granted
+            if grant is not None:
+                return grant
             await self._credentials.undo_increments(authenticated)
         raise Problem("contended", "The account was modified concurrently; try again")
 
@@ -183,7 +183,7 @@ class Accounts:
         On a conflict, the same request re-reads them for a retry. Return None, without writing, if the account has
         since been erased or blocked, or its password or second factor has changed.
         """
-        user_id, snapshot, increments = authenticated.user.id, authenticated.seen, list(authenticated.raised)
+        user_id, snapshot, increments = authenticated.user.id, authenticated.snapshot, list(authenticated.increments)
         for attempt in range(1, _ATTEMPTS_MAX + 1):
             stored = snapshot.stored
             if (
@@ -195,7 +195,7 @@ class Accounts:
             if stored.user.second_factor_ms != authenticated.user.second_factor_ms:
                 return None
             prepared = await self._sessions.prepare(stored.user, snapshot.sessions.records, origin)
-            details = {"session": prepared.granted.session_id}
+            details = {"session": prepared.grant.session_id}
             now = self._clock_ms()
             success: list[kvstore.Operation] = [
                 *prepared.operations,
@@ -203,8 +203,8 @@ class Accounts:
                 *await known_addresses_puts(self._store, user_id, snapshot.addresses, origin),
                 *await self._audit.puts(Action.SIGNED_IN, origin, user_id, details),
             ]
-            if authenticated.pair is not None:
-                success.append(kvstore.Delete(authenticated.pair.key))
+            if authenticated.pair_counter is not None:
+                success.append(kvstore.Delete(authenticated.pair_counter.key))
             if new_hash:
                 rehashed = msgspec.structs.replace(stored.user, password_hash=new_hash)
                 value = await personal_data(self._store, Service.USERS).encode(rehashed, user_id)
@@ -218,7 +218,7 @@ class Accounts:
                 self._sessions.forget(prepared.ended)
                 if new_hash:
                     log.info("rehashed", user=user_id)
-                return prepared.granted
+                return prepared.grant
             read_count = len(snapshot_reads(user_id))
             snapshot = await AccountSnapshot.from_results(self._store, user_id, result.ranges[:read_count])
             reloaded = [
@@ -274,13 +274,13 @@ class Accounts:
             stored = await read_user(self._store, txn, caller.user_id)
             if not self._credentials.revalidate(txn, authenticated, stored):
                 raise wrong_password("/old_password")  # the password was changed concurrently
-            granted = await self._sessions.create_replacement(txn, stored.user, caller, origin)
-            action, keep = Action.PASSWORD_CHANGED, granted.session_id
-            return granted, await self.set_password(txn, stored.user, password_hash, action, origin, keep=keep)
+            grant = await self._sessions.create_replacement(txn, stored.user, caller, origin)
+            action, keep = Action.PASSWORD_CHANGED, grant.session_id
+            return grant, await self.set_password(txn, stored.user, password_hash, action, origin, keep=keep)
 
-        granted, ended = await self._store.run_transaction(body)
+        grant, ended = await self._store.run_transaction(body)
         self._sessions.forget(ended)
-        return granted
+        return grant
 
     async def set_password(
         self,

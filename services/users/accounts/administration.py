@@ -204,8 +204,8 @@ class Administration:
     ) -> None:
         """Make `txn` depend on the admin's session, which a password change would also have revoked."""
         await check_session(txn, admin.user_id, admin.session_id)
-        if authenticated.pair is not None:
-            txn.delete(authenticated.pair.key)
+        if authenticated.pair_counter is not None:
+            txn.delete(authenticated.pair_counter.key)
 
     async def _write_audit_entry(
         self,

@@ -126,8 +126,8 @@ class MyAccountApi:
         the response. If the response is lost, sign in with the new password.
         """
         origin = origin_of(call.request)
-        granted = await self._accounts.change_password(call.caller, body.old_password, body.new_password, origin)
-        return await session_response(call, self._keys, granted, 200)
+        grant = await self._accounts.change_password(call.caller, body.old_password, body.new_password, origin)
+        return await session_response(call, self._keys, grant, 200)
 
     @post(
         "/v1/users/me/email",

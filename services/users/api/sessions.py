@@ -61,8 +61,8 @@ class SessionsApi:
         Accounts with a second factor must also send `code`. Staff and admin sessions expire after twelve hours.
         """
         origin = origin_of(call.request)
-        granted = await self._accounts.sign_in(body.email, body.password, origin, call.charge_write, body.code)
-        return await session_response(call, self._keys, granted, 201)
+        grant = await self._accounts.sign_in(body.email, body.password, origin, call.charge_write, body.code)
+        return await session_response(call, self._keys, grant, 201)
 
     @post(
         "/v1/sessions/refresh",
@@ -78,11 +78,11 @@ class SessionsApi:
         as theft and revokes the session. Any Authorization header is ignored.
         """
         try:
-            granted = await self._sessions.refresh(body.refresh_token, origin_of(call.request))
+            grant = await self._sessions.refresh(body.refresh_token, origin_of(call.request))
         except kvstore.OutcomeUnknown:
             detail = f"It is safe to retry this request within {GRACE_S} s"
             raise Problem("outcome_unknown", detail, retryable=True) from None
-        return await session_response(call, self._keys, granted, 200)
+        return await session_response(call, self._keys, grant, 200)
 
     @get("/v1/sessions", {200: SessionList}, access=Access.SIGNED_IN)
     async def list_sessions(self, call: Call) -> web.Response:
@@ -133,19 +133,19 @@ class SessionsApi:
         return json_response(encode(await self._keys.published()))
 
 
-async def session_response(call: Call, keys: SigningKeys, granted: SessionGrant, status: int) -> web.Response:
+async def session_response(call: Call, keys: SigningKeys, grant: SessionGrant, status: int) -> web.Response:
     """Sign a session's tokens and return them as a response."""
-    call.request[NOTES].caller_id = granted.user_id
+    call.request[NOTES].caller_id = grant.user_id
     key = await keys.current()
-    sign = partial(key.sign, granted.user_id, granted.role, granted.session_id, signed_in_s=granted.signed_in_s)
+    sign = partial(key.sign, grant.user_id, grant.role, grant.session_id, signed_in_s=grant.signed_in_s)
     body = body_of(
         SessionBody,
-        granted,
-        access_token=sign(Audience.SERVICES, email=granted.email, is_email_verified=granted.is_email_verified),
+        grant,
+        access_token=sign(Audience.SERVICES, email=grant.email, is_email_verified=grant.is_email_verified),
         account_token=sign(Audience.USERS),
         token_type="Bearer",  # noqa: S106
         expires_in=TOKEN_TTL_S,
-        refresh_expires_in=max(0, granted.expires_ms - now_ms()) // 1000,
+        refresh_expires_in=max(0, grant.expires_ms - now_ms()) // 1000,
     )
     return json_response(encode(body), status)
 
@@ -189,8 +189,8 @@ class SecondFactorApi:
 
         All sessions are revoked. Continue with the new session in the response, whose tokens carry your full role.
         """
-        granted = await self._factors.confirm(call.caller, body.code, origin_of(call.request))
-        return await session_response(call, self._keys, granted, 200)
+        grant = await self._factors.confirm(call.caller, body.code, origin_of(call.request))
+        return await session_response(call, self._keys, grant, 200)
 
 
 class RecoveryApi:

@@ -83,9 +83,9 @@ class AuthenticatedUser(StoredUser, frozen=True):
     password authorises. `increments` are this attempt's increments of the other counters, which must be undone.
     """
 
-    seen: AccountSnapshot
-    pair: AttemptCounter | None = None
-    raised: tuple[Increment, ...] = ()
+    snapshot: AccountSnapshot
+    pair_counter: AttemptCounter | None = None
+    increments: tuple[Increment, ...] = ()
 
 
 class Credentials:
@@ -139,7 +139,7 @@ class Credentials:
             await self._audit.append(Action.PASSWORD_WRONG, origin, user_id)
             raise wrong_password(pointer)
         authenticated = _authenticated_user(stored, snapshot, increments)
-        await self._throttle.undo(authenticated.raised)
+        await self._throttle.undo(authenticated.increments)
         return authenticated
 
     def revalidate(self, txn: kvstore.Transaction, authenticated: AuthenticatedUser, current: StoredUser) -> bool:
@@ -149,8 +149,8 @@ class Credentials:
         """
         if current.user.password_hash != authenticated.user.password_hash:
             return False
-        if authenticated.pair is not None:
-            txn.delete(authenticated.pair.key)
+        if authenticated.pair_counter is not None:
+            txn.delete(authenticated.pair_counter.key)
         return True
 
     async def undo_increments(self, authenticated: AuthenticatedUser) -> None:
@@ -159,7 +159,7 @@ class Credentials:
         The counter for the account and IP address is kept. Otherwise a user who is rejected for another reason could
         trigger unlimited password hashing.
         """
-        await self._throttle.undo(authenticated.raised)
+        await self._throttle.undo(authenticated.increments)
 
     async def _read_snapshot(self, user_id: int) -> AccountSnapshot:
         results = (await self._store.txn(success=snapshot_reads(user_id))).ranges

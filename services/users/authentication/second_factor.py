@@ -164,12 +164,12 @@ class SecondFactors:
             await self._write(txn, second_factor_key(user_id), replace(factor, used_step=step), user_id)
             queue_email(txn, NOTICE_FACTOR, user_id)
             write(txn, await self._audit.puts(Action.FACTOR_ENROLLED, origin, user_id))
-            granted = await self._sessions.create_replacement(txn, user, caller, origin)
-            return granted, await self._sessions.revoke_all(txn, user_id, granted.session_id)
+            grant = await self._sessions.create_replacement(txn, user, caller, origin)
+            return grant, await self._sessions.revoke_all(txn, user_id, grant.session_id)
 
-        granted, ended = await self._store.run_transaction(body)
+        grant, ended = await self._store.run_transaction(body)
         self._sessions.forget(ended)
-        return granted
+        return grant
 
     async def reset(
         self, txn: kvstore.Transaction, user_id: int, origin: Origin, actor: int, target: str = ""

@@ -102,7 +102,7 @@ class SessionGrant(Struct, frozen=True):
 class PreparedSession(NamedTuple):
     """An uncommitted session, the ids of the sessions that it evicts, and the writes for both."""
 
-    granted: SessionGrant
+    grant: SessionGrant
     ended: list[str]
     operations: list[kvstore.Operation]
 
@@ -117,9 +117,9 @@ class Sessions:
         audit: AuditLog,
         clock_ms: Callable[[], int],
         *,
-        demands_second_factor: bool,
+        requires_second_factor: bool,
     ) -> None:
-        self._requires_second_factor = demands_second_factor
+        self._requires_second_factor = requires_second_factor
         self._store = store
         self._tokens = tokens
         self._audit = audit
@@ -177,7 +177,7 @@ class Sessions:
             raise session_ended()
         prepared = await self.prepare(user, (), origin, current.created_ms)
         write(txn, [op for op in prepared.operations if isinstance(op, kvstore.Put)])  # nothing is evicted
-        return prepared.granted
+        return prepared.grant
 
     async def revoke_all(self, txn: kvstore.Transaction, user_id: int, keep: str = "") -> list[str]:
         """Revoke an account's emailed tokens, unconfirmed email change, and all sessions except `keep`.
@@ -254,13 +254,13 @@ class Sessions:
             write(txn, await self._audit.puts(Action.REFRESH_REUSED, origin, user_id, {"session": session_id}, actor=0))
             return None
 
-        granted = await self._store.run_transaction(body)
-        if granted is None:
+        grant = await self._store.run_transaction(body)
+        if grant is None:
             self.forget([session_id])
             raise Problem(
                 "refresh_token_reused", "Sign in again. If you did not reuse this token, it may have been stolen"
             )
-        return granted
+        return grant
 
     async def of(self, user_id: int) -> list[Session]:
         """Return a user's active sessions, most recently refreshed first."""

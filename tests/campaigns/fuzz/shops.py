@@ -87,7 +87,7 @@ class FuzzedShop:
             def open_provider(session: aiohttp.ClientSession) -> Provider:
                 return SandboxProvider(session, str(psp.make_url("")), API_KEY, [WEBHOOK_SECRET], timeout_s=2.0)
 
-            users = Settings(demands_second_factor=False, mailer=FileMailer(str(self.path / "mail")))
+            users = Settings(requires_second_factor=False, mailer=FileMailer(str(self.path / "mail")))
             await self._serve(
                 stack,
                 "users",

@@ -31,7 +31,7 @@ NEW_PASSWORD = "five red green bicycles"
 
 @pytest.fixture
 async def shop(store: kvstore.Client) -> AsyncIterator[Shop]:
-    async with Shop(store, demands_second_factor=True) as both:
+    async with Shop(store, requires_second_factor=True) as both:
         both.clock.stop()
         yield both
 
@@ -161,13 +161,13 @@ async def test_a_stranger_cannot_hide_an_enrolment(shop: Shop) -> None:
 
 
 async def test_a_restore_brings_no_used_recovery_code_back(tmp_path: Path) -> None:
-    async with embedded_store(tmp_path / "old") as store, Shop(store, demands_second_factor=True) as shop:
+    async with embedded_store(tmp_path / "old") as store, Shop(store, requires_second_factor=True) as shop:
         sam = await enrolled(shop)
         await store.backup(tmp_path / "backup")
         await ok(await sign_in(shop, sam.person, sam.recovery_codes[0]))
         await compare_erased(store, tmp_path / "erased")
     assert await asyncio.to_thread(run, ["restore", str(tmp_path / "backup"), "--data-dir", str(tmp_path / "new")]) == 0
-    async with embedded_store(tmp_path / "new") as store, Shop(store, demands_second_factor=True) as shop:
+    async with embedded_store(tmp_path / "new") as store, Shop(store, requires_second_factor=True) as shop:
         await compare_erased(store, tmp_path / "erased")
         await problem(await sign_in(shop, sam.person, sam.recovery_codes[0]), 403, "wrong_code")
         session = await ok(await sign_in(shop, sam.person, code(shop, sam.secret, 1)))

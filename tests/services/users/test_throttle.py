@@ -60,7 +60,7 @@ async def test_pauses_double_after_the_free_attempts(store: kvstore.Client) -> N
             setup.now_ms += wait_s * 1000
     assert pauses[:5] == [1, 2, 4, 8, 16]
     assert pauses == sorted(pauses)
-    assert 500 < max(pauses) <= SIGN_IN_PAIR.pause_max_s
+    assert 500 < max(pauses) <= SIGN_IN_PAIR.delay_max_s
     assert await setup.wait_s(AttemptCounter(SIGN_IN_PAIR, "a/203.0.113.8")) == 0
 
 
@@ -72,7 +72,7 @@ async def test_old_attempts_lose_their_weight_slowly(store: kvstore.Client) -> N
     setup.now_ms += int(SIGN_IN_PAIR.leak_s * 1000 * 2)
     assert [await setup.wait_s(count) for _ in range(3)] == [0, 0, 1]
     setup.now_ms -= 3_600_000  # a clock that goes back
-    assert await setup.wait_s(count) <= SIGN_IN_PAIR.pause_max_s
+    assert await setup.wait_s(count) <= SIGN_IN_PAIR.delay_max_s
 
 
 async def test_a_correct_password_does_not_count_as_an_attempt(store: kvstore.Client) -> None:

@@ -147,7 +147,7 @@ class Shop:
         orders_settings: OrdersSettings | None = None,
         orders_socket: socket.socket | None = None,
         allowance: Allowance | None = None,
-        demands_second_factor: bool = False,
+        requires_second_factor: bool = False,
         erased_list: Path | None = None,
     ) -> None:
         """With `store_of_users`, the user service has that store, and `store` is only for orders. `allowance` is that
@@ -168,7 +168,7 @@ class Shop:
         orders_url = f"http://127.0.0.1:{orders_socket.getsockname()[1]}"
         subscriber = orders_subscriber(orders_url, self.secrets.copy)
         settings = Settings(
-            demands_second_factor=demands_second_factor,
+            requires_second_factor=requires_second_factor,
             mailer=self.outbox,
             orders_url=orders_url if tells_orders else "",
             allowance=allowance,

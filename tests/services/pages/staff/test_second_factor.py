@@ -16,7 +16,7 @@ from tests.support.shop.shop import PASSWORD, Shop
 
 @pytest.fixture(autouse=True)
 def demanded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(paid_shop, "Shop", partial(Shop, demands_second_factor=True))
+    monkeypatch.setattr(paid_shop, "Shop", partial(Shop, requires_second_factor=True))
 
 
 async def enrol(staff: Visitor) -> list[str]:

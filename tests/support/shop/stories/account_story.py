@@ -50,7 +50,7 @@ class AccountStory(Transcript):
         self.outbox, self.passwords = Outbox(), Passwords()
         self.passwords._hasher = PasswordHasher(time_cost=1, memory_cost=8, parallelism=1)
         self.names: dict[str, str] = {}  # for random ids
-        settings = Settings(demands_second_factor=False, clock_ms=lambda: self.now_ms)
+        settings = Settings(requires_second_factor=False, clock_ms=lambda: self.now_ms)
         self.users, onlooker = (UserService(store, self.passwords, settings) for _ in "12")
         onlooker.erasure._audit = _NoAuditLog(store, Service.USERS)
         self._export = onlooker.erasure.export
