@@ -317,7 +317,8 @@ class _Scenario:
             Step(
                 "the killed node is back",
                 0.0,
-                f"{restarted.name}, process {restarted.pid}, caught up to entry {applied}; the leader is {statistics.new_leader}",
+                f"{restarted.name}, process {restarted.pid}, caught up to entry {applied}; "
+                f"the leader is {statistics.new_leader}",
             ),
             statistics.kill_to_back_ms,
         )

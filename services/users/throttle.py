@@ -37,7 +37,6 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import revision_of
 
-_THROTTLES: Final = b"users/throttle/"
 _COUNTER_TTL_S: Final = 3 * 3600.0  # long enough for any bucket to drain
 _LEASE: Final = kvstore.lease_for(_COUNTER_TTL_S)
 # More per-address counters than an attack can create for one account: `SIGN_IN_ACCOUNT` allows 30 attempts and then one
@@ -247,7 +246,7 @@ class Throttle:
         raise _throttled(code, 1000)
 
     async def undo(self, increments: Sequence[Increment]) -> None:
-        """Undo increments after a successful attempt. Under contention a counter may stay one too high, which is safe."""
+        """Undo increments after a success. Under contention, a counter may safely remain one too high."""
         if not increments:
             return
         now = self._clock_ms()

@@ -215,7 +215,7 @@ class Accounts:
                 failure=[*snapshot_reads(user_id), *(kvstore.Range(increment.counter.key) for increment in increments)],
             )
             if result.succeeded:
-                self._sessions.forget(prepared.ended)
+                self._sessions.mark_revoked(prepared.ended)
                 if new_hash:
                     log.info("rehashed", user=user_id)
                 return prepared.grant
@@ -279,7 +279,7 @@ class Accounts:
             return grant, await self.set_password(txn, stored.user, password_hash, action, origin, keep=keep)
 
         grant, ended = await self._store.run_transaction(body)
-        self._sessions.forget(ended)
+        self._sessions.mark_revoked(ended)
         return grant
 
     async def set_password(
@@ -333,7 +333,7 @@ class Accounts:
             return user, ended
 
         user, ended = await self._store.run_transaction(body)
-        self._sessions.forget(ended)
+        self._sessions.mark_revoked(ended)
         return user
 
 

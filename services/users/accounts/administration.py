@@ -223,5 +223,5 @@ class Administration:
 
     def _after_commit(self, result: tuple[User, list[str]]) -> User:
         user, ended = result
-        self._sessions.forget(ended)
+        self._sessions.mark_revoked(ended)
         return user

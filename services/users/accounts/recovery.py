@@ -97,7 +97,7 @@ class Recovery:
 
     # --- password reset -----------------------------------------------------------------------------------------------
 
-    async def ask_for_reset(self, email: str, origin: Origin) -> None:
+    async def request_reset(self, email: str, origin: Origin) -> None:
         """Queue a password reset email. Raises `Problem` `mail_throttled`, whether or not the account exists."""
         await self._throttle_email(origin, await reset_name(self._store, email))
         user_id = await find_account(self._store, email) or NOBODY
@@ -126,7 +126,7 @@ class Recovery:
                 txn.delete(AttemptCounter(SIGN_IN_PAIR, f"{name}/{address}").key)
             return await self._accounts.set_password(txn, user, password_hash, Action.PASSWORD_RESET, origin)
 
-        self._sessions.forget(await self._store.run_transaction(body))
+        self._sessions.mark_revoked(await self._store.run_transaction(body))
 
     # --- email change and verification --------------------------------------------------------------------------------
 
@@ -153,7 +153,7 @@ class Recovery:
 
         await self._store.run_transaction(body)
 
-    async def ask_for_verification(self, user_id: int, origin: Origin) -> None:
+    async def request_verification(self, user_id: int, origin: Origin) -> None:
         """Queue a verification email to the current address. Raises `Problem`: `mail_throttled`, `not_found`."""
         async with self._store.transaction() as read_txn:
             user = (await read_user(self._store, read_txn, user_id)).user
@@ -202,7 +202,7 @@ class Recovery:
             write(txn, await self._audit.puts(Action.EMAIL_CHANGED, origin, user_id))
             return await self._sessions.revoke_all(txn, user_id, caller.session_id)
 
-        self._sessions.forget(await self._store.run_transaction(body))
+        self._sessions.mark_revoked(await self._store.run_transaction(body))
 
     # --- helpers ------------------------------------------------------------------------------------------------------
 

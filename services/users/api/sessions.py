@@ -90,7 +90,7 @@ class SessionsApi:
 
         Returns at most twenty, most recently used first.
         """
-        sessions, current = await self._sessions.of(call.caller.user_id), call.caller.session_id
+        sessions, current = await self._sessions.list_active(call.caller.user_id), call.caller.session_id
         return json_response(
             encode(
                 SessionList([body_of(SessionItem, session, is_current=session.id == current) for session in sessions])
@@ -175,7 +175,7 @@ class SecondFactorApi:
         Nothing changes until this session confirms the enrolment, which it must do within half an hour. The new factor
         then replaces any existing one and its recovery codes.
         """
-        enrolment = await self._factors.begin(call.caller, body.password, body.code, origin_of(call.request))
+        enrolment = await self._factors.start_enrolment(call.caller, body.password, body.code, origin_of(call.request))
         return json_response(encode(enrolment))
 
     @post(
@@ -203,7 +203,7 @@ class RecoveryApi:
 
         If an account has this email, a token is sent to it. The response is the same either way.
         """
-        await self._recovery.ask_for_reset(body.email, origin_of(call.request))
+        await self._recovery.request_reset(body.email, origin_of(call.request))
         return json_response(encode(AcceptedBody()), 202)
 
     @post(
@@ -231,7 +231,7 @@ class RecoveryApi:
 
         Send its token to `POST /v1/email-confirmations` to set `is_email_verified` on your account.
         """
-        await self._recovery.ask_for_verification(call.caller.user_id, origin_of(call.request))
+        await self._recovery.request_verification(call.caller.user_id, origin_of(call.request))
         return json_response(encode(AcceptedBody()), 202)
 
     @post(

@@ -121,7 +121,7 @@ class SecondFactors:
             raise _wrong_code()
         await self._throttle.undo(increments)
 
-    async def begin(self, caller: Caller, password: str, code: str | None, origin: Origin) -> EnrolmentBody:
+    async def start_enrolment(self, caller: Caller, password: str, code: str | None, origin: Origin) -> EnrolmentBody:
         """Generate a secret and recovery codes, to be activated by `confirm`.
 
         Raises `Problem`: `forbidden`, `wrong_password`, `not_found`, and those of `check`.
@@ -168,7 +168,7 @@ class SecondFactors:
             return grant, await self._sessions.revoke_all(txn, user_id, grant.session_id)
 
         grant, ended = await self._store.run_transaction(body)
-        self._sessions.forget(ended)
+        self._sessions.mark_revoked(ended)
         return grant
 
     async def reset(

@@ -196,7 +196,7 @@ class Sessions:
         await txn.delete_range(prefix=emailed_tokens_prefix(user_id))
         return ended
 
-    def forget(self, session_ids: list[str]) -> None:
+    def mark_revoked(self, session_ids: list[str]) -> None:
         """Make this process reject the sessions' access tokens immediately. Call it after the revocation commits."""
         self._tokens.ended.mark_revoked(session_ids)
 
@@ -256,13 +256,13 @@ class Sessions:
 
         grant = await self._store.run_transaction(body)
         if grant is None:
-            self.forget([session_id])
+            self.mark_revoked([session_id])
             raise Problem(
                 "refresh_token_reused", "Sign in again. If you did not reuse this token, it may have been stolen"
             )
         return grant
 
-    async def of(self, user_id: int) -> list[Session]:
+    async def list_active(self, user_id: int) -> list[Session]:
         """Return a user's active sessions, most recently refreshed first."""
         result = await self._store.range(prefix=sessions_prefix(user_id))
         now = self._clock_ms()
@@ -283,7 +283,7 @@ class Sessions:
             write(txn, await self._audit.puts(Action.SESSION_ENDED, origin, user_id, {"session": session_id}))
 
         await self._store.run_transaction(body)
-        self.forget([session_id])
+        self.mark_revoked([session_id])
 
     async def end_others(self, user_id: int, keep: str, origin: Origin) -> int:
         """Revoke all of a user's sessions except the calling session `keep`, and return the count.
@@ -300,7 +300,7 @@ class Sessions:
             return ended
 
         ended = await self._store.run_transaction(body)
-        self.forget(ended)
+        self.mark_revoked(ended)
         return len(ended)
 
     async def end_all_after_restore(self) -> None:

@@ -76,7 +76,7 @@ class ErasedList:
         """Keep the list in sync with the store until cancelled."""
         while True:
             try:
-                await self.compare()
+                await self.sync()
             except (kvstore.KvError, Problem, OSError) as error:
                 log.warning(
                     "cannot update the list of erased accounts; will retry", path=str(self._path), error=str(error)
@@ -94,7 +94,7 @@ class ErasedList:
                 if personal_data(self._store, Service.USERS).are_locked and (was_unlocked or self._path.exists()):
                     return
 
-    async def compare(self) -> None:
+    async def sync(self) -> None:
         """Repeat erasures undone by a restore, and append new ones to the file.
 
         Raises `KvError`, `Problem` or OSError.

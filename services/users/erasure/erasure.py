@@ -347,7 +347,7 @@ class Erasure:
     async def _after_commit(self, result: tuple[ErasedUser, list[str]]) -> ErasedUser:
         erased, ended = result
         personal_data(self._store, Service.USERS).forget(erased.id)
-        self._sessions.forget(ended)
+        self._sessions.mark_revoked(ended)
         return erased
 
     async def forget_activity(self, run: JobRun) -> None:

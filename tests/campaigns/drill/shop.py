@@ -442,7 +442,7 @@ class Deployment:
         self._start_node(machine, "r1", "serve", port=USERS_CLIENTS)
         shutil.copy(listed, machine.path)
         users = self._start_users(machine, self.url_of("users", machine, at=Service.USERS), "")
-        await until(lambda: _says(users, "customers were erased again"), PATIENCE_S, "the user is erased again")
+        await until(lambda: _says(users, "repeated erasures"), PATIENCE_S, "the user is erased again")
         return f"https://{machine.address}:{USERS}"
 
     # --- looking ------------------------------------------------------------------------------------------------------

@@ -73,9 +73,9 @@ async def test_recovery(story: AccountStory) -> None:
     await do("The second token sets no password", recovery.reset(messages[1].token, PASSWORD, HOME))
     await do("She confirms the email", recovery.confirm_email(caller, messages[1].token, HOME))
     await story.sign_in("She has forgotten her password", CAFE, "wrong", NEW_EMAIL)
-    await do("She asks for a new one", recovery.ask_for_reset(NEW_EMAIL, CAFE))
+    await do("She asks for a new one", recovery.request_reset(NEW_EMAIL, CAFE))
     await do("She is too late", recovery.reset(messages[-1].token, PASSWORD, CAFE), TOKEN_TTL_S * 1000)
-    await do("She asks again", recovery.ask_for_reset(NEW_EMAIL, CAFE))
+    await do("She asks again", recovery.request_reset(NEW_EMAIL, CAFE))
     for weak in ("Password", "ßßßßßßßß", "Ada.Lovelace"):
         await do(f"She tries {weak}", recovery.reset(messages[-1].token, weak, CAFE))
     await do("She sets a good password", recovery.reset(messages[-1].token, PASSWORD, CAFE))
@@ -91,7 +91,7 @@ async def test_administration_and_erasure(story: AccountStory, store: kvstore.Cl
     await do("An admin combines two filters", admin.page(UsersQuery(email=ADA, role=Role.STAFF)))
     assert await admin.page(UsersQuery(email=NEW_EMAIL)) == Page([], False, None)
     await do("Ada's email is not confirmed, so she gets no role", admin.change_role(ada, Role.STAFF, PASSWORD, by))
-    await do("She asks for a mail", story.users.recovery.ask_for_reset(ADA, HOME))
+    await do("She asks for a mail", story.users.recovery.request_reset(ADA, HOME))
     await do("She sets her password", story.users.recovery.reset(story.outbox.mails[0].token, PASSWORD, HOME))
     await story.sign_in("She signs in", HOME)
     assert await do("The admin ends her sessions", admin.end_sessions(ada, by)) == 1

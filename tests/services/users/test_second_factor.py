@@ -139,7 +139,7 @@ async def test_guesses_of_codes_are_throttled_from_all_addresses(shop: Shop) -> 
         await problem(await guess(number, "ünknown"), 403, "wrong_code")
     await problem(await guess(99, code(shop, sam.secret, 1)), 429, "sign_in_throttled")
     await shop.outbox.next("wrong-codes")
-    shop.clock.ahead_s += SECOND_FACTOR.pause_s
+    shop.clock.ahead_s += SECOND_FACTOR.delay_s
     await ok(await guess(99, code(shop, sam.secret)))
 
 

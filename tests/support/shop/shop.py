@@ -325,7 +325,7 @@ async def compare_erased(store: kvstore.Client, listed: Path) -> None:
     """Compare the store with the list of erased accounts, as the user service does regularly."""
     with closing(Passwords()) as passwords:
         service = UserService(store, passwords, Settings())
-        await ErasedList(store, service.erasure, service.sessions, listed).compare()
+        await ErasedList(store, service.erasure, service.sessions, listed).sync()
 
 
 def plain_headers(answer: ClientResponse) -> dict[str, str]:

@@ -204,7 +204,7 @@ async def test_the_grants_of_a_day_have_a_limit_and_a_refund_above_it_keeps_its_
     assert (
         await tomorrow.execute(CreditRequest("2:1:refund", CreditOperation.GRANT, 1000, "EUR", paid.buyer.id))
     ).is_done
-    with pytest.raises(Problem, match="does not fit"):
+    with pytest.raises(Problem, match="Invalid key or amount"):
         await tomorrow.execute(CreditRequest("3:1:refund", CreditOperation.CORRECTION, 1000, "EUR", paid.buyer.id))
 
 

@@ -326,10 +326,10 @@ async def test_a_second_restore_does_not_bring_an_erased_customer_back(store: kv
             service = UserService(store, passwords, Settings())
             erased = ErasedList(store, service.erasure, service.sessions, listed)
             await store.delete(user_key(ada.id))
-            await erased.compare()
+            await erased.sync()
             await store.put(user_key(ada.id), account.value)
             assert await store.delete(erased_key(Service.USERS, ada.id))
-            await erased.compare()
+            await erased.sync()
         assert await store.get(user_key(ada.id)) is None
 
 
