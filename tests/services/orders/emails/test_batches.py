@@ -81,7 +81,7 @@ async def test_only_a_busy_shop_gathers_emails_for_a_second(store: kvstore.Clien
     for count, pause_s in ((1, 0.1), (30, 1.0), (1, 0.1)):
         await happen(store, 1, range(count))
         await follower.catch_up()
-        assert follower._pause_s == pause_s
+        assert follower._delay_s == pause_s
 
 
 async def test_a_card_that_pays_at_once_gives_one_email_and_no_job_of_its_own(
