@@ -1,4 +1,4 @@
-"""When a node asks for votes, and for whom it votes. The tests set the time."""
+"""Election deadlines, leader stickiness and vote counting."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The log after a power loss or damage: it is cut off or refused, but never wrong.
+"""After a power loss or damage, the log is truncated or rejected, but never returns incorrect data.
 
-The tests use a log with a few small segments and a last batch of several records, so that every byte can be tried.
+The test log has a few small segments and a final batch of several records, so every byte offset can be tested.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ def overwrite(image: dict[str, bytes], path: str, offset: int, content: bytes) -
 
 
 def end_of_records(image: dict[str, bytes], path: str) -> int:
-    """Return where a segment's records end. The mark after them is read only if the next segment is missing."""
+    """Return the end offset of a segment's records. The trailing marker is read only if the next segment is missing."""
     if path == max(image):
         return len(image[path].rstrip(b"\0"))
     header, body_start = decode_segment_header(image[path])
@@ -84,7 +84,7 @@ def end_of_records(image: dict[str, bytes], path: str) -> int:
 
 
 def unsynced_last_batch(segment_bytes: int) -> FaultyFiles:
-    """Return the disk after the last batch was written, but before its sync has returned."""
+    """Return a disk on which the last batch is written but not yet synced."""
     files = FaultyFiles()
     wal = write_log(files, segment_bytes)
     add_last_batch(wal)
@@ -110,7 +110,7 @@ def test_a_batch_torn_at_every_byte_is_cut_to_whole_records() -> None:
         seen[wal.last_index] = seen.get(wal.last_index, 0) + len(log)
         for line in log:
             assert "truncated at offset" in line
-        # New entries replace the lost ones, whatever came after them before.
+        # New entries must replace the lost ones, regardless of any leftover bytes.
         last = wal.last_index
         wal.append(b"after the tear", last + 1, 3)
         wal.sync()
@@ -118,13 +118,12 @@ def test_a_batch_torn_at_every_byte_is_cut_to_whole_records() -> None:
         again = open_wal(files, log, segment_bytes=2048)
         assert again.entries == [*expected(last), (b"after the tear", last + 1, 3)]
     assert sorted(seen) == list(range(SYNCED, LAST + 1))
-    # Each record was torn at each of its bytes. The last bytes may already have been zero.
+    # Each record was torn at every byte. Allow for a few zero bytes, where a tear is undetectable.
     assert all(seen[last] >= RECORD_HEADER_BYTES + 24 - 4 for last in range(SYNCED, LAST))
 
 
 def test_a_new_segment_torn_by_a_power_loss_does_not_count() -> None:
-    """The first batch of a segment is there completely or not at all, because the segment gets
-    its name after the sync."""
+    """The segment is renamed into place only after its first batch is synced."""
     for operations in range(8):
         files = FaultyFiles(random.Random(operations))
         wal = write_log(files)
@@ -139,7 +138,7 @@ def test_a_new_segment_torn_by_a_power_loss_does_not_count() -> None:
 
 @pytest.mark.parametrize("seed", range(150))
 def test_sectors_of_an_unsynced_batch_survive_in_any_order(seed: int) -> None:
-    """Readable records after a gap prove nothing if all are of one batch."""
+    """Valid records after a gap do not indicate damage if they belong to the same batch."""
     files = FaultyFiles(random.Random(seed))
     wal = write_log(files, segment_bytes=1 << 14)
     for index in range(SYNCED + 1, LAST + 1):
@@ -161,8 +160,10 @@ def test_sectors_of_an_unsynced_batch_survive_in_any_order(seed: int) -> None:
 
 
 def test_old_records_after_a_torn_tail_never_come_back() -> None:
-    """A new record in place of a lost one may end exactly where an old record begins that was not lost. At a multiple
-    of 256 KiB, no zeroes are written after it."""
+    """A replacement record may end exactly where a surviving stale record starts.
+
+    If that offset is a multiple of 256 KiB, no zero padding overwrites the stale record.
+    """
     files = FaultyFiles()
     wal = open_wal(files, segment_bytes=1 << 21)
     [head] = files.image().values()
@@ -208,7 +209,7 @@ def test_a_flip_of_any_byte_is_refused_or_lies_in_the_last_batch(flip: int, segm
     last_batch_position = wal.position - (LAST - SYNCED) * (RECORD_HEADER_BYTES + 24)
     refused = cut = harmless = 0
     for path, data in image.items():
-        # After the records of a segment there are zeroes. They are read only in the last segment.
+        # Zero padding follows the records. It is read only in the last segment.
         used_bytes = end_of_records(image, path) + (8 if path == newest else 0)
         for offset in range(min(used_bytes, len(data))):
             damaged = overwrite(image, path, offset, bytes([data[offset] ^ flip]))
@@ -219,8 +220,8 @@ def test_a_flip_of_any_byte_is_refused_or_lies_in_the_last_batch(flip: int, segm
                 assert f"{path} is damaged at offset" in opened.message
                 refused += 1
                 continue
-            # Only the last batch of the newest segment may be cut off, because no later record
-            # proves that it was synced.
+            # Only the last batch of the newest segment may be truncated, because no later record proves that it was
+            # synced.
             assert path == newest, offset
             assert log, offset
             assert opened.position >= last_batch_position
@@ -232,7 +233,7 @@ def test_a_flip_of_any_byte_is_refused_or_lies_in_the_last_batch(flip: int, segm
                 assert opened.last_index >= SYNCED
                 cut += 1
     assert harmless == min(8, len(image[newest]) - len(image[newest].rstrip(b"\0")))
-    # A segment gets its name after the sync of its first batch. So that batch is never cut off.
+    # A segment's first batch is never truncated, because it is synced before the segment is renamed into place.
     last_batch_begins_segment = len(image) > segments_before
     assert last_batch_begins_segment is (segment_bytes == SEGMENT_BYTES)
     assert cut == (0 if last_batch_begins_segment else (LAST - SYNCED) * (RECORD_HEADER_BYTES + 24))
@@ -255,7 +256,7 @@ def test_after_a_clean_close_a_flip_of_any_byte_is_refused(flip: int, segment_by
             opened = try_to_open(damaged)
             if isinstance(opened, StartupError):
                 continue
-            # The record that a clean close adds says only that everything before it was synced.
+            # The exception is the closing record, which only confirms that everything before it was synced.
             assert path == max(image)
             assert offset >= used_bytes - RECORD_HEADER_BYTES
             assert opened.entries == expected(LAST)
@@ -351,7 +352,7 @@ def test_a_crash_during_a_rewrite_loses_neither_entries_nor_the_vote(operations:
 
 
 def test_old_bytes_after_the_end_of_a_log_do_not_count_as_records() -> None:
-    """This includes a whole log as a value: a record counts only at its own position in its own log."""
+    """A record is valid only at its original position in its own log, so even a payload containing a log is safe."""
     files = FaultyFiles()
     write_log(files).close()
     image = files.image()

@@ -1,4 +1,4 @@
-"""Tests the file layers under the log: `FaultyFiles` and `PowerLossFiles` behave as they promise."""
+"""The `FaultyFiles` and `PowerLossFiles` fakes, on which the log's tests rely."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kvstore.system.env import Files, SystemFiles
 from tests.support.fakes.files import FaultyFiles, Stopped, keep_everything, keep_prefix, keep_random
 from tests.support.fakes.power_loss import PowerLossFiles
 
-# --- all three behave the same while nothing fails --------------------------------------------------------------------
+# --- behaviour shared by all implementations --------------------------------------------------------------------------
 
 
 @pytest.fixture(params=["system", "faulty", "power-loss", "power-loss without sync"])
@@ -183,7 +183,7 @@ def test_power_loss_loses_names_that_were_not_synced() -> None:
     files.rename("d/a", "d/b")
     file = files.open("d/c", create=True)
     file.write_at(0, [b"synced"])
-    file.sync()  # its content, but not its name
+    file.sync()  # syncs the contents, but not the directory entry
     files.crash()
     assert files.list_dir("d") == ["a"]
     files.rename("d/a", "d/b")
@@ -237,7 +237,7 @@ def test_a_failed_sync_forgets_the_data_that_it_did_not_write() -> None:
         with pytest.raises(OSError, match="Input/output error"):
             file.sync()
         assert file.read_at(0, 2000) == b"new" * 600  # in the page cache
-        file.sync()  # the kernel also believes that everything is synced
+        file.sync()  # succeeds, because the pages are now marked clean, as on Linux
         if seed % 2:
             file.write_at(0, [b"new" * 600])
             file.sync()
@@ -288,7 +288,7 @@ def test_nothing_is_on_the_disk_before_a_sync(tmp_path: Path) -> None:
     file.allocate(1000)
     file.write_at(0, [b"one"])
     file.sync()
-    assert disk.list_dir(root) == []  # the file has no name yet
+    assert disk.list_dir(root) == []  # the directory entry is not synced yet
     file.write_at(0, [b"two"])
     files.sync_dir(root)
     assert disk.read(f"{root}/a") == b"one" + bytes(997)
@@ -322,7 +322,7 @@ def test_without_sync_nothing_ever_reaches_the_disk(tmp_path: Path) -> None:
     assert disk.list_dir(root) == []
 
 
-# Appends and syncs one entry after the other, and prints which ones are acknowledged.
+# Appends and syncs entries one at a time, printing the index of each once it is durable.
 WRITER = """
 import sys
 from kvstore.raft.log.wal import Wal
@@ -359,7 +359,7 @@ def test_a_killed_process_loses_exactly_its_unsynced_data(tmp_path: Path) -> Non
     for count in (40, 65):
         acknowledged = acknowledged_before_kill(directory, "power-loss", count)
         wal = Wal.open(SystemFiles(), directory, node_id="n", segment_bytes=3000)
-        assert wal.last_index - acknowledged in (0, 1)  # its last output may not have been read
+        assert wal.last_index - acknowledged in (0, 1)  # it may have been killed between the sync and the print
         assert wal.entries[-1][0] == b"%d" % wal.last_index * 20
         wal.close()
 

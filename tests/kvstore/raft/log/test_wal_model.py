@@ -1,10 +1,9 @@
-"""Compares the write-ahead log with a model: random operations, power losses, kills, failing syncs and full disks.
+"""Model-based test of the write-ahead log under random operations, power losses, kills, failed syncs and full disks.
 
-The model keeps the state of the log after each change since the last completed sync. After a crash, the log must be
-exactly in one of these states, and that state must survive the next power loss.
+The model records the log's state after each change since the last completed sync. After a crash, the log must match one
+of these states exactly, and that state must survive the next power loss.
 
-When the log is opened, entries that were dropped from its head may come back, because segments are removed only as a
-whole. They must be the same entries.
+Entries dropped from the head may reappear on opening, because only whole segments are removed. They must be unchanged.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ Entry = tuple[bytes, int, int]
 class State(NamedTuple):
     """The content of the log, according to the model."""
 
-    entries: tuple[Entry, ...]  # also those dropped from the head
+    entries: tuple[Entry, ...]  # includes those dropped from the head
     dropped: int  # number of dropped entries
     term: int
     voted_for: str | None
@@ -60,10 +59,10 @@ class WalMachine(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.wal: Wal
-        # the last durable state, and the states after each change since then
+        # The last durable state, followed by the state after each later change.
         self.states: list[State] = [State((), 0, 0, None)]
-        self.in_flight = 0  # how many of them the running sync covers; 0: no sync is running
-        self.appended = 0  # makes each payload different from the others
+        self.in_flight = 0  # number of states that the running sync covers, or 0 if none is running
+        self.appended = 0  # counter for generating distinct payloads
 
     @initialize(seed=st.integers(0, 2**32), segment_bytes=st.sampled_from([300, 700, 1 << 14]))
     def create(self, seed: int, segment_bytes: int) -> None:
@@ -96,7 +95,7 @@ class WalMachine(RuleBasedStateMachine):
         self.wal.truncate_from(index)
         left = tuple(entry for entry in state.entries if entry[1] < index)
         if len(left) <= state.dropped:
-            state = state._replace(dropped=0)  # nothing is left in memory, so the log begins anew
+            state = state._replace(dropped=0)  # no entries remain in memory, so the log starts over
             left = ()
         self.states.append(state._replace(entries=left))
 
@@ -127,7 +126,7 @@ class WalMachine(RuleBasedStateMachine):
             and sum(len(entry[0]) for entry in in_memory[count + 1 :]) >= keep_bytes
         ):
             count += 1
-        # This is not a change that a crash could undo: afterwards the entries may be back or not.
+        # This adds no new state, because dropped entries may or may not reappear after any crash.
         self.states[-1] = state._replace(dropped=state.dropped + count)
 
     # --- syncs --------------------------------------------------------------------------------------------------------
@@ -157,14 +156,14 @@ class WalMachine(RuleBasedStateMachine):
         del self.states[: self.in_flight - 1]
         self.in_flight = 0
 
-    # --- ends ---------------------------------------------------------------------------------------------------------
+    # --- crashes ------------------------------------------------------------------------------------------------------
 
     def crash(self, keep: Keep) -> None:
         self.files.crash(keep)
         self.recover()
 
     def recover(self) -> None:
-        """Open the log again. It must be in one of the possible states, and stay in it."""
+        """Reopen the log, and check that it is in one of the possible states and that this state is durable."""
         self.open()
         found = State(tuple(self.wal.entries), 0, self.wal.term, self.wal.voted_for)
         assert any(state.agrees(self.wal, dropped_may_be_back=True) for state in self.states), (found, self.states)
@@ -250,7 +249,7 @@ class WalMachine(RuleBasedStateMachine):
         del self.states[:-1]
         self.crash(keep_nothing)
 
-    # --- what is always true ------------------------------------------------------------------------------------------
+    # --- invariants ---------------------------------------------------------------------------------------------------
 
     @invariant()
     def agrees_with_itself(self) -> None:

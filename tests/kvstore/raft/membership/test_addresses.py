@@ -1,4 +1,4 @@
-"""Nodes that come back at other addresses: all at once, one after the other, or with exchanged addresses."""
+"""Nodes that restart at new addresses: all together, one at a time, or with their addresses swapped."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SWAPPED = {"a": "b:1", "b": "c:1", "c": "a:1"}
 
 
 def begun() -> Cluster:
-    """Return nodes a, b and c at their old addresses. The configuration has these, and the node ids."""
+    """Start a, b and c at their old addresses, and wait until their node ids are recorded."""
     cluster = Cluster()
     cluster.start("a", "b", "c")
     cluster.elect()
@@ -26,7 +26,7 @@ def begun() -> Cluster:
 
 
 def told(cluster: Cluster, addresses: Mapping[str, str]) -> Configuration:
-    """Return `--peers` with these addresses."""
+    """Return the configuration that `--peers` would specify for these addresses."""
     return Configuration.of(
         msgspec.structs.replace(member, peer_address=addresses[member.name]) for member in cluster.members.members
     )
@@ -51,7 +51,7 @@ def test_all_nodes_can_move_at_once_and_old_peers_options_do_no_harm(addresses: 
     cluster.elect()
     cluster.until(lambda: recorded(cluster) == [addresses] * 3)
     cluster.commit("moved")
-    restart(cluster, addresses, peers=OLD)  # now the addresses in `--peers` are old
+    restart(cluster, addresses, peers=OLD)  # `--peers` is now out of date
     cluster.elect()
     cluster.commit("again")
     assert [cluster.machine(name).payloads for name in "abc"] == [[b"before", b"moved", b"again"]] * 3

@@ -1,7 +1,7 @@
-"""Only members take part in consensus, a node that was unavailable believes new voters by their proof, and terms never
-end.
+"""Peer admission: only members take part in consensus, a node that was offline accepts new voters on proof of their
+admission, and no message can exhaust the range of terms.
 
-An attacker here is a transport with an identity of its choice. A former member also has its real key and chain.
+An attacker is a transport that claims an arbitrary identity. A former member also has its real key and admission chain.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ OWN_KEY = proofs.NodeKey(bytes(32))
 
 
 class Attacker:
-    """Connects to one node from the host `evil`, signs with `key`, and keeps all that it is sent."""
+    """Connects to `victim` from the host `evil`, signs with `key`, and records everything that it receives."""
 
     def __init__(self, cluster: Cluster, victim: str, identity: Identity, key: proofs.NodeKey) -> None:
         self.cluster, self.victim = cluster, victim
@@ -43,7 +43,7 @@ class Attacker:
         self.transport.set_peers({victim: f"{victim}:1"})
 
     def attack(self, *more: Message) -> None:
-        """Send an append that fits the victim's log, a request for its vote, a probe, and `more`."""
+        """Send an append that matches the victim's log, a vote request, a read probe and `extra_messages`."""
         wal = self.cluster.wal(self.victim)
         term, index, last_term = wal.term + 7, wal.last_index, wal.last_term
         append = AppendEntries(term, index + 1, index, last_term, ((term, data("forged")),))
@@ -93,13 +93,13 @@ def join(cluster: Cluster, leader: RaftNode, name: str, *, votes: bool = True) -
     return node
 
 
-# --- strangers and former members -------------------------------------------------------------------------------------
+# --- outsiders and former members -------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("victim", ["a", "b"])
-@pytest.mark.parametrize("is_alone", [False, True])
+@pytest.mark.parametrize("is_isolated", [False, True])
 def test_a_node_that_was_never_admitted_gets_no_connection(victim: str, is_alone: bool) -> None:
-    """It knows the ids, keys and chains of all members, but none of their private keys."""
+    """The attacker knows every member's id, public key and admission chain, but no private key."""
     cluster, leader = identified()
     real = join(cluster, leader, "d")._roster.own
     if is_alone:
@@ -127,7 +127,7 @@ def test_a_handshake_for_one_node_is_worthless_at_another() -> None:
 
 @pytest.mark.parametrize("has_restarted", [False, True])
 def test_a_removed_member_gets_no_connection(has_restarted: bool) -> None:
-    """It has led, so it has signed real admissions. A restart must not make the victim forget the removal."""
+    """As a former leader it has signed valid admissions. The victim must remember the removal across a restart."""
     cluster, leader = identified()
     identity, key = stolen(join(cluster, leader, "d"))
     join(cluster, cluster.lead("d"), "e")
@@ -177,7 +177,7 @@ def test_a_learner_cannot_lead() -> None:
 
 
 def test_while_a_member_has_no_key_a_node_with_a_leader_listens_to_no_stranger() -> None:
-    """c runs an older program, so no keys are recorded."""
+    """c runs an older version, so no keys are recorded."""
     cluster = Cluster()
     cluster.start("a", "b")
     ScriptedPeer(cluster, "c", "a", "b")
@@ -215,11 +215,11 @@ def test_a_node_catches_up_after_all_others_were_replaced_twice(needs_snapshot: 
 def test_a_node_joins_a_recovered_cluster_whose_log_begins_without_the_survivor(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """On its way through the log, the new node meets the keys of the ancestor. Nothing of today leads back to them."""
+    """While catching up, the new node sees the original cluster's keys, to which no current admission chain leads."""
     monkeypatch.setattr("kvstore.raft.engine.APPEND_BYTES_MAX", 4096)
     monkeypatch.setattr("kvstore.raft.wire.outbox.PEER_ITERATION_BYTES_MAX", 8192)
     cluster, leader = identified()
-    cluster.commit(*["x" * 1000] * 30)  # more than a node gets in one turn
+    cluster.commit(*["x" * 1000] * 30)  # more than is sent in one iteration
     own = join(cluster, leader, "d").members[-1]
     for name in "abcd":
         cluster.crash(name)
@@ -234,7 +234,7 @@ def test_a_node_joins_a_recovered_cluster_whose_log_begins_without_the_survivor(
 
 
 def test_a_node_that_has_missed_a_promotion_follows_the_new_voter() -> None:
-    """Their connection is older than the promotion, so its handshake had no proof."""
+    """Their connection predates the promotion, so its handshake carried no proof of it."""
     cluster, leader = identified()
     new = join(cluster, leader, "d", votes=False)
     cluster.network.cut("a", "c")
@@ -278,7 +278,7 @@ def test_a_node_does_not_start_without_its_key(is_damaged: bool) -> None:
 
 
 def test_no_message_of_a_voter_uses_up_the_terms() -> None:
-    """The nodes elect again after each term that they take, also after a restart. A late node catches up."""
+    """Elections still succeed after each huge term, including after a restart, and a lagging node catches up."""
     cluster, leader = identified()
     join(cluster, leader, "d")
     join(cluster, leader, "e")

@@ -63,7 +63,7 @@ class Bench:
         self.changes.members = members
 
     def take_proposal(self) -> Configuration:
-        """Put the proposed entry into the log, as the node would. Return its configuration."""
+        """Append the proposed entry to the log, as the node would, and return its configuration."""
         ((entry, self.done),) = self.leader.proposed
         self.leader.proposed.clear()
         self.wal.append(entry, self.wal.last_index + 1, self.leader.term)
@@ -172,7 +172,7 @@ def test_a_refused_change_does_not_block_the_next_one(bench: Bench) -> None:
 
 
 def test_a_leader_that_cannot_be_removed_is_refused_before_a_transfer(bench: Bench) -> None:
-    """Otherwise `kvstore leave` would move leadership first, and then be refused."""
+    """Otherwise `kvstore leave` would transfer leadership, only for the removal to be rejected."""
     bench.leader.connected = set("ab")
     bench.changes.step(5.0)
     bench.changes.step(6.0)
@@ -181,7 +181,7 @@ def test_a_leader_that_cannot_be_removed_is_refused_before_a_transfer(bench: Ben
     assert code_of(response) == "would_lose_quorum"
     bench.use(configuration("a"))
     bench.changes.remove("a", alone, True)
-    assert code_of(alone) == "would_lose_quorum", "not even with force"
+    assert code_of(alone) == "would_lose_quorum", "force must not remove the last voter"
 
 
 def test_a_leader_does_not_remove_itself(bench: Bench) -> None:
@@ -203,7 +203,7 @@ def test_a_new_leader_does_not_regard_unheard_members_as_dead(bench: Bench) -> N
     bench.changes.step(7.0)
     again = Answer()
     bench.changes.remove("c", again)
-    assert code_of(again) == "membership_busy", "it leads again"
+    assert code_of(again) == "membership_busy", "the grace period should restart after re-election"
 
 
 def test_a_removal_that_would_lose_the_quorum_is_refused(bench: Bench) -> None:
@@ -215,7 +215,7 @@ def test_a_removal_that_would_lose_the_quorum_is_refused(bench: Bench) -> None:
     assert code_of(response) == "would_lose_quorum"
     refused = Answer()
     bench.changes.remove("a", refused, True)
-    assert code_of(refused) == "cannot_remove_leader", "force does not allow that"
+    assert code_of(refused) == "cannot_remove_leader", "force must not remove the leader"
     bench.changes.remove("c", Answer(), True)
     assert bench.take_proposal().voters == set("ab")
 
@@ -242,12 +242,12 @@ def test_a_learner_that_is_far_behind_is_not_promoted(bench: Bench) -> None:
 
 
 def test_a_learner_that_the_leader_never_heard_is_not_promoted(bench: Bench) -> None:
-    """This error comes before that of a lost quorum, because the connection is the first thing to mend."""
+    """`member_unreachable` takes precedence over `would_lose_quorum`, because the connection must be fixed first."""
     new = Answer()
     bench.use(configuration("abc", "d"))
     bench.changes.step(5.0)
     bench.changes.promote("d", new)
-    assert code_of(new) == "membership_busy", "a new leader has not heard all members yet"
+    assert code_of(new) == "membership_busy", "a new leader should wait to hear from all members"
     bench.changes.step(6.0)
     for connected, matched, code in (
         ("ab", 0, "member_unreachable"),
@@ -265,7 +265,7 @@ def test_a_learner_that_the_leader_never_heard_is_not_promoted(bench: Bench) -> 
 
 
 def test_a_node_with_an_older_version_is_neither_added_nor_promoted(bench: Bench) -> None:
-    """The node would stop at the next entry. A cluster that has just grown would then lose its quorum."""
+    """It would stop at the next entry, which could cost the enlarged cluster its quorum."""
     bench.leader.connected = set("abcd")
     bench.leader.matched["d"] = 2
     added, promoted, early = Answer(), Answer(), Answer()
@@ -278,7 +278,7 @@ def test_a_node_with_an_older_version_is_neither_added_nor_promoted(bench: Bench
     bench.changes.step(5.0)
     bench.changes.step(6.0)
     bench.changes.promote("d", early, 1)
-    assert code_of(early) == "member_unreachable", "nobody knows its version yet"
+    assert code_of(early) == "member_unreachable", "a learner of unknown version must not be promoted"
     assert bench.leader.proposed == []
 
 
@@ -326,7 +326,7 @@ def test_the_target_of_a_transfer_is_told_when_it_has_the_whole_log(bench: Bench
     bench.changes.step(100.15)
     assert bench.leader.told == ["b"]
     assert bench.changes.due == pytest.approx(100.1 + RESEND_INTERVAL_S)
-    bench.changes.step(100.25)  # it may not have known its leader before
+    bench.changes.step(100.25)  # resent, in case the target did not yet know the leader
     assert bench.leader.told == ["b", "b"]
     bench.changes.leadership_lost()
     assert response.is_ok
@@ -365,7 +365,7 @@ def test_without_a_name_the_most_advanced_voter_takes_over(bench: Bench) -> None
     [("a", "transfer_failed"), ("c", "transfer_failed"), ("d", "not_voter"), ("stranger", "member_unknown")],
 )
 def test_only_another_reachable_voter_can_take_over(bench: Bench, target: str, code: str) -> None:
-    """Only for a voter that may be reachable later, it makes sense to try again."""
+    """The error is retryable only if the target is a voter."""
     bench.use(configuration("abc", "d"))
     bench.leader.connected = set("abd")
     response = Answer()

@@ -113,7 +113,7 @@ def test_a_member_without_name_address_or_id_is_refused(field: str) -> None:
         {"peer_address": "h:65536"},
         {"peer_address": f"{'h' * 300}:1"},
         {"client_address": "bogus"},
-        {"client_address": "d:1"},  # its own address for peers
+        {"client_address": "d:1"},  # same as its peer address
         {"peer_address": "a:1"},
         {"client_address": "a:1"},
     ],
@@ -122,7 +122,7 @@ def test_a_member_with_an_unusable_address_is_refused(field: dict[str, str]) -> 
     with pytest.raises(Refused) as caught:
         configuration("abc").add_learner(msgspec.structs.replace(NEW, **field))
     assert code_of(caught) == "invalid_request"
-    assert len(caught.value.message) < 400, "a message as long as the address would not help"
+    assert len(caught.value.message) < 400, "the message should not quote oversized input in full"
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Members that come and go, or take the names of others, while some nodes are unavailable or cut off."""
+"""Adding, removing and replacing members while some nodes are down or partitioned."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.kvstore.raft.fixtures import Answer, configuration
 
 
 def identified() -> tuple[Cluster, RaftNode]:
-    """Return nodes a, b and c, led by a. The configuration has their node ids."""
+    """Start a, b and c with a as the leader, and wait until their node ids are recorded."""
     cluster = Cluster()
     cluster.start("a", "b", "c")
     leader = cluster.lead("a")
@@ -46,7 +46,7 @@ def has_caught_up(node: RaftNode, leader: RaftNode) -> bool:
 
 
 def connected_ids(node: RaftNode) -> set[str]:
-    """Return the ids of the nodes at the other ends of its connections, whichever side opened them."""
+    """Return the node ids of all connected peers, inbound and outbound."""
     return {connection.peer_identity.node_id for connection in node._transport._connections if connection.is_open}
 
 
@@ -54,8 +54,7 @@ def connected_ids(node: RaftNode) -> set[str]:
 
 
 def test_a_replacement_under_the_same_name_inherits_no_acknowledgements() -> None:
-    """Otherwise the leader would count acknowledgements of entries that only the lost disk had, and
-    would not send them again."""
+    """Otherwise the leader would count entries on the lost disk as replicated, and never resend them."""
     cluster, leader = identified()
     term = leader.term
     assert leader.match_index("b") == leader.status().last_index
@@ -77,8 +76,10 @@ def test_a_replacement_under_the_same_name_inherits_no_acknowledgements() -> Non
 
 
 def test_a_replaced_node_cannot_vote_over_its_old_connections() -> None:
-    """The removed b ignores its removal, and is connected with c. If c accepted its vote under the name of its
-    successor, c would be elected while a leads with the successor."""
+    """The old b ignores its removal and stays connected to c.
+
+    If c counted its vote as the successor's, c could be elected while a still has a quorum with the successor.
+    """
     cluster, leader = identified()
     follower, removed = cluster.nodes["c"], cluster.nodes["b"]
     (successor,) = cluster.start("b2", members=configuration("ac"), member_name="b")
@@ -103,7 +104,7 @@ def test_a_replaced_node_cannot_vote_over_its_old_connections() -> None:
 
 
 def test_a_new_leader_counts_only_members_that_have_answered_it() -> None:
-    """b has died, but its connections stay open. Without a, there would be no quorum."""
+    """b is unresponsive but its connections stay open, so removing a would lose the quorum."""
     cluster, leader = identified()
     cluster.isolate("b")
     handed, removed = Answer(), Answer()
@@ -115,7 +116,7 @@ def test_a_new_leader_counts_only_members_that_have_answered_it() -> None:
     successor.remove("a", removed)
     cluster.wait(removed)
     assert removed.error is not None
-    assert removed.error.code == "membership_busy", "the leader is new, and cannot know yet"
+    assert removed.error.code == "membership_busy", "a new leader should wait to hear from all members"
     cluster.time.advance(2.0)
     removed = Answer()
     successor.remove("a", removed)
@@ -143,7 +144,7 @@ def test_a_learner_that_was_removed_while_away_learns_of_it() -> None:
 
 
 def test_a_member_that_was_removed_and_added_again_while_away_stays() -> None:
-    """Its log has its removal and its joining. It must not stop when it applies the removal."""
+    """Its log contains both changes, and it must not stop when it applies the removal."""
     cluster, leader = identified()
     away = cluster.nodes["b"]
     cluster.isolate("b")
@@ -156,7 +157,7 @@ def test_a_member_that_was_removed_and_added_again_while_away_stays() -> None:
 
 
 def test_after_an_install_a_node_also_sends_to_newly_added_members() -> None:
-    """An install creates a new engine. That only gets the connections with members at that time."""
+    """Installing a snapshot creates a new engine, which initially knows only the connections to current members."""
     cluster, leader = identified()
     cluster.make_lag("c")
     (joining,) = cluster.start("d")

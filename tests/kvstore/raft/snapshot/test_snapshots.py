@@ -1,4 +1,4 @@
-"""Snapshots between complete nodes when the receiver cannot accept one."""
+"""Snapshots between complete nodes: rejected and slow transfers, and log retention."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.kvstore.raft.cluster import Cluster
 
 
 def lagging() -> tuple[Cluster, RaftNode, RaftNode]:
-    """Return a cluster led by a. c has just come back, and needs a snapshot."""
+    """Return the cluster, its leader a, and node c, which has just restarted and needs a snapshot."""
     cluster = Cluster()
     cluster.start("a", "b", "c")
     leader = cluster.lead("a")
@@ -43,7 +43,7 @@ def test_a_refused_snapshot_is_not_repeated_with_every_heartbeat(monkeypatch: py
         cluster.time.advance(4 * RETRY_S)
         assert 2 <= len(taken) <= 5
         assert leader.status().alarms == ("snapshot_failed:c",)
-    assert (leader.is_leader, leader.term) == (True, term)  # c receives signs of life, and starts no election
+    assert (leader.is_leader, leader.term) == (True, term)  # c still hears from the leader, so it does not campaign
     assert node.failure is None
     cluster.until(lambda: node.machine.applied_index == leader.machine.applied_index, within_s=2 * RETRY_S)
     cluster.until(lambda: not leader.status().alarms)
@@ -53,8 +53,7 @@ def test_a_refused_snapshot_is_not_repeated_with_every_heartbeat(monkeypatch: py
 def test_a_flush_between_a_snapshot_and_the_entries_after_it(
     monkeypatch: pytest.MonkeyPatch, log_bytes_max: int
 ) -> None:
-    """The log is kept for a peer that will soon receive it. If the log has become too long by then, the peer
-    needs another snapshot."""
+    """The leader retains the entries that follow a snapshot. If they exceed the limit, the peer needs a new snapshot."""
     monkeypatch.setattr("kvstore.raft.flush.LOG_TAIL_BYTES", 0)
     monkeypatch.setattr("kvstore.raft.replicas.LOG_MARGIN_BYTES", log_bytes_max)
     monkeypatch.setattr("kvstore.raft.replicas.LOG_PER_SNAPSHOT_BYTE", 0)
@@ -83,13 +82,14 @@ def test_a_flush_between_a_snapshot_and_the_entries_after_it(
     cluster.time.advance(0.5)
     assert len(snapshots) == (1 if log_bytes_max else 2)
     leader._flush._on_flush_done(leader.machine.flush(), None)
-    assert cluster.wal("a").first_index == leader.machine.applied_index, "the log is not kept for any peer any more"
+    assert cluster.wal("a").first_index == leader.machine.applied_index, "the log should no longer be retained"
 
 
 def slow_snapshots(monkeypatch: pytest.MonkeyPatch, writes_per_link: float) -> tuple[Cluster, list[int]]:
-    """Return a cluster in which c needs a snapshot of 200 kB, and the indexes of the snapshots that were sent.
+    """Return a cluster in which c needs a 200 kB snapshot, and a list that records the index of each snapshot sent.
 
-    The link carries 100 kB a second of snapshots. Meanwhile this share of it is written, and the leader flushes often.
+    Snapshots travel at 100 kB/s. During the first, writes arrive at `write_ratio` times that rate, and the leader
+    flushes often.
     """
     monkeypatch.setattr("kvstore.raft.flush.LOG_TAIL_BYTES", 0)
     monkeypatch.setattr("kvstore.raft.replicas.LOG_MARGIN_BYTES", 10_000)
@@ -114,11 +114,11 @@ def slow_snapshots(monkeypatch: pytest.MonkeyPatch, writes_per_link: float) -> t
 
 
 def test_a_peer_whose_link_is_faster_than_the_writes_needs_one_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The log grows with the size of the snapshot, but only on the disk. Afterwards it is short again."""
+    """The retained log may grow in proportion to the snapshot, but only on disk, and it shrinks afterwards."""
     cluster, snapshots = slow_snapshots(monkeypatch, 0.9)
     leader, wal = cluster.nodes["a"], cluster.wal("a")
     send = leader._snapshots.send
-    # The snapshot is known to be on its way for a heartbeat at least.
+    # Keep the snapshot in flight for at least one heartbeat.
     monkeypatch.setattr(
         leader._snapshots, "send", lambda *asked: (send(*asked), leader._snapshots._limiter.consume(2**24))
     )
@@ -132,7 +132,7 @@ def test_a_peer_whose_link_is_faster_than_the_writes_needs_one_snapshot(monkeypa
 
 
 def test_one_turn_reads_few_entries_from_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise a log of small entries would hold the leader's loop for half a second at a time."""
+    """Otherwise a log of small entries would block the leader's event loop for half a second at a time."""
     monkeypatch.setattr("kvstore.raft.log.wal.MEMORY_BYTES_MAX", 0)
     monkeypatch.setattr("kvstore.raft.log.wal.LOAD_BATCH_MAX", 4, raising=False)
     cluster = Cluster()
@@ -161,12 +161,12 @@ def test_a_peer_whose_link_is_too_slow_raises_an_alarm_and_bounds_the_log(monkey
     cluster.until(lambda: leader.status().alarms == ("follower_too_slow:c",))
     assert cluster.has_logged("a", "peer cannot catch up")
     assert cluster.wal("a").size_bytes < 400_000
-    cluster.until(lambda: not leader.status().alarms, within_s=20.0)  # the writes have ended
+    cluster.until(lambda: not leader.status().alarms, within_s=20.0)  # the writes have stopped
     assert len(snapshots) == 2
 
 
 def test_a_node_that_cannot_open_a_snapshot_stops_with_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise it would go on without a state, and answer no requests."""
+    """Otherwise it would keep running without a state, unable to serve requests."""
     cluster, leader, node = lagging()
     fatal: list[KvError] = []
     node.on_fatal = fatal.append

@@ -1,4 +1,4 @@
-"""The pointer to the current state: it is durable, and never guessed."""
+"""The `CURRENT` pointer to the active state: durability, damage and cleanup of old states."""
 
 from __future__ import annotations
 
@@ -63,8 +63,8 @@ def test_a_switch_survives_a_power_loss_once_it_has_returned() -> None:
 
 
 def test_a_power_loss_does_not_undo_the_state_that_a_start_has_used() -> None:
-    """A process dies between the rename of the pointer and its sync. The next process sees the new name, and lets its
-    log begin there. Then the power fails."""
+    """A process dies between renaming the pointer and syncing it. The next process reads the new pointer and bases its
+    log on that state. Then the power fails."""
     for steps in range(12):
         files, directory = fresh()
         write(files, directory.current(), b"old")

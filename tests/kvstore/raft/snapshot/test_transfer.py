@@ -1,4 +1,4 @@
-"""Snapshots from one node to another: complete, interrupted, damaged, refused, cancelled."""
+"""Snapshot transfers: successful, interrupted, damaged, rejected and cancelled."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def pair(world: World) -> tuple[Node, Node]:
 
 
 class Meter:
-    """Counts the bytes from n1 to n2. Can cut the wire or change the bytes."""
+    """Counts the bytes sent from n1 to n2, and optionally breaks the connection or corrupts a byte."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -81,7 +81,7 @@ def test_a_snapshot_arrives_complete(world: World, pair: tuple[Node, Node]) -> N
     assert sender.results["n2"][1] == checkpoint
     assert receiver.offers == receiver.arrived == [("n1", checkpoint)]
     assert_installed(sender, receiver)
-    receiver.files.crash()  # everything was synced before the pointer named it
+    receiver.files.crash()  # everything was synced before the pointer was switched
     receiver.machine.state = {}
     again = StateDirectory(receiver.files, "data/state")
     again.sweep()
@@ -127,7 +127,7 @@ def test_the_progress_of_a_snapshot_is_reported() -> None:
     arrived = [done for done, size in looks if size]
     size = max(size for _, size in looks)
     assert arrived == sorted(arrived)
-    assert len(set(arrived)) >= 3, "by chunks"
+    assert len(set(arrived)) >= 3, "progress should advance chunk by chunk"
     assert size >= max(arrived) > size / 2
     assert receiver.snapshots.receiving_bytes == (0, 0)
 
@@ -141,7 +141,7 @@ def test_the_rate_is_bounded_for_all_snapshots_together() -> None:
     assert world.run_until_sent("n2") is None
     assert world.run_until_sent("n3") is None
     assert 4.5 <= world.time.now_s - began_s <= 7.0
-    assert sender.machine.checkpoints == 1, "both peers asked while the checkpoint was being written"
+    assert sender.machine.checkpoints == 1, "concurrent transfers should share one checkpoint"
     for name in ("n2", "n3"):
         assert_installed(sender, world.nodes[name])
     world.stop()
@@ -168,7 +168,7 @@ def test_a_snapshot_continues_after_a_lost_connection(world: World, pair: tuple[
     sender.send("n2")
     assert world.run_until_sent("n2") is None
     assert meter.breaks >= 3
-    assert meter.sent_bytes < 1.9 * SIZE_BYTES, "data that had arrived was not sent again"
+    assert meter.sent_bytes < 1.9 * SIZE_BYTES, "received data should not be resent"
     assert len({path for path in receiver.state_names() if path.startswith("state")}) == 1
     assert_installed(sender, receiver)
 
@@ -191,7 +191,7 @@ def test_a_file_that_the_disk_damaged_is_fetched_again(world: World, pair: tuple
     open_file = receiver.files.open
 
     def damage(path: str, create: bool = False) -> object:
-        """When a file is complete, the disk returns one wrong byte the first few times."""
+        """Open a file, corrupting one byte in each of the first two reads of 000002.sst."""
         nonlocal flips
         file = open_file(path, create)
         if path.endswith("000002.sst") and "state-" in path and not create and flips:
@@ -215,14 +215,14 @@ def test_a_file_that_the_disk_damaged_is_fetched_again(world: World, pair: tuple
     sender.send("n2")
     assert world.run_until_sent("n2") is None
     assert flips == 0
-    assert SIZE_BYTES * 1.2 < meter.sent_bytes < SIZE_BYTES * 2, "only that file was sent again"
+    assert SIZE_BYTES * 1.2 < meter.sent_bytes < SIZE_BYTES * 2, "only the damaged file should be resent"
     assert_installed(sender, receiver)
 
 
 def test_a_snapshot_that_is_damaged_at_the_sender_is_given_up(world: World, pair: tuple[Node, Node]) -> None:
     sender, receiver = pair
     sender.send("n2")
-    # The checkpoint is described, and then one of its bytes rots before it is read again.
+    # Corrupt a byte after the checksums have been computed, but before the file is sent.
     (checkpoint,) = [name for name in sender.state_names() if name.startswith("checkpoint")]
     file = sender.files.open(f"data/state/{checkpoint}/000002.sst")
     file.write_at(1000, [bytes([file.read_at(1000, 1)[0] ^ 1])])
@@ -244,7 +244,7 @@ def test_a_full_disk_at_the_receiver(world: World, pair: tuple[Node, Node]) -> N
     assert isinstance(error, Unavailable)
     assert error.code == "storage_failed"
     assert "No space left" in error.message
-    assert meter.sent_bytes < 10_000, "the offer was refused before any data was sent"
+    assert meter.sent_bytes < 10_000, "the offer should be rejected before any data is sent"
     assert_nothing_changed(receiver)
     receiver.files.capacity_bytes = None
     sender.send("n2")
@@ -284,7 +284,7 @@ def test_a_refused_offer_ends_the_snapshot(world: World, pair: tuple[Node, Node]
 
 
 def test_a_snapshot_that_the_node_already_has_counts_as_installed(world: World, pair: tuple[Node, Node]) -> None:
-    """This happens if a node died during an install. After a refusal, the sender would wait for a long time."""
+    """This happens if a node crashed during an install. A rejection would make the sender back off for a long time."""
     sender, receiver = pair
     receiver.refuse_offer = Refused("not now", code="invalid_request")
     receiver.machine.applied_index = sender.machine.applied_index
@@ -315,7 +315,7 @@ def test_a_node_that_is_busy_is_asked_again_and_nothing_is_sent_twice(world: Wor
     assert_installed(sender, receiver)
 
 
-@pytest.mark.parametrize("how", ["raises", "differs"])
+@pytest.mark.parametrize("fault", ["raises", "differs"])
 def test_a_snapshot_that_differs_from_its_offer_is_refused(world: World, pair: tuple[Node, Node], how: str) -> None:
     sender, receiver = pair
     if how == "raises":
@@ -370,7 +370,7 @@ def test_a_newer_snapshot_replaces_a_partial_one() -> None:
     world.time.run_until(lambda: "n2" in second.results)
     assert second.results["n2"][0] is None
     assert receiver.machine.state == {"newer": b"newer"}
-    assert world.run_until_sent("n2") is None  # it returns for the newer state
+    assert world.run_until_sent("n2") is None  # succeeds, because the receiver already has a newer state
     assert receiver.machine.state == {"newer": b"newer"}
     assert len(receiver.state_names()) == 2
     world.stop()
@@ -422,7 +422,7 @@ def test_cancel_at_any_moment(after_s: float) -> None:
     error, _ = sender.results["n2"]
     assert (error is not None and error.code == "closed") is was_sending
     assert sender.state_names() == ["CURRENT", "state-0"]
-    sender.send("n2")  # and the next one can begin at once
+    sender.send("n2")  # a new transfer can start immediately
     assert world.run_until_sent("n2") is None
     world.time.advance(70)
     assert_installed(sender, receiver)

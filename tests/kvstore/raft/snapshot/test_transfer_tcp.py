@@ -105,7 +105,7 @@ async def test_a_snapshot_arrives_complete_though_its_connection_breaks(pair: tu
 
 async def test_finish_waits_for_the_threads(pair: tuple[Node, Node]) -> None:
     sender, receiver = pair
-    sender.snapshots.send("n2", lambda error, checkpoint: pytest.fail("nobody is told after stop"))
+    sender.snapshots.send("n2", lambda error, checkpoint: pytest.fail("callback invoked after stop"))
     await until(lambda: receiver.snapshots.receiver._transfer)
     await asyncio.gather(sender.snapshots.finish(), receiver.snapshots.finish())
     assert sender.state_names() == ["CURRENT", "state-0"]

@@ -22,7 +22,7 @@ MIB = 1024 * 1024
 
 
 def some_files(size_bytes: int, seed: int = 1) -> dict[str, bytes]:
-    """Return files of different sizes, also an empty one and one that is larger than a block."""
+    """Return files of various sizes, including an empty one and one larger than a block."""
     chance = random.Random(seed)
     return {
         "000001.sst": chance.randbytes(size_bytes // 2 + 1),
@@ -46,7 +46,7 @@ class FileMachine:
         self.inspect_error: Exception | None = None
 
     def apply(self, index: int, term: int, kind: EntryKind, payload: bytes | memoryview) -> Any:
-        raise AssertionError("nothing is applied here")
+        raise AssertionError("unexpected call to apply()")
 
     def flush_due(self, share: float = 1.0) -> bool:
         return False
@@ -177,7 +177,7 @@ class World:
         )
 
     def run_until_sent(self, peer: str, within_s: float = 30.0) -> KvError | None:
-        """Wait until n1's snapshot for this peer is done and its remains are removed. Return the error, or None."""
+        """Wait for n1's transfer to `peer` to finish and be cleaned up. Return its error, if any."""
         sender = self.nodes["n1"]
         self.time.run_until(lambda: peer in sender.results, within_s)
         error, checkpoint = sender.results[peer]
