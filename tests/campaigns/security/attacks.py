@@ -118,17 +118,17 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     # a node that is not a voter
     "no-member": (
         "campaigns/security/test_running_nodes.py::test_the_certificate_of_a_node_does_not_make_a_member",
-        "kvstore/raft/membership/test_admission.py::test_a_node_that_was_never_admitted_gets_no_connection",
-        "kvstore/raft/membership/test_admission.py::test_a_handshake_for_one_node_is_worthless_at_another",
+        "kvstore/raft/membership/test_admission.py::test_node_that_was_never_admitted_cannot_connect",
+        "kvstore/raft/membership/test_admission.py::test_handshake_cannot_be_replayed_to_another_node",
     ),
     "removed-member": (
-        "kvstore/raft/membership/test_admission.py::test_a_removed_member_gets_no_connection",
-        "kvstore/raft/membership/test_admission.py::test_the_open_connections_of_a_member_end_with_its_removal",
+        "kvstore/raft/membership/test_admission.py::test_removed_member_cannot_connect",
+        "kvstore/raft/membership/test_admission.py::test_removed_member_cannot_use_existing_connections",
     ),
     "learner-leads": ("kvstore/raft/membership/test_admission.py::test_a_learner_cannot_lead",),
     "last-term": (
-        "kvstore/raft/membership/test_admission.py::test_no_message_of_a_voter_uses_up_the_terms",
-        "kvstore/raft/membership/test_admission.py::test_no_snapshot_uses_up_the_terms_or_the_indexes",
+        "kvstore/raft/membership/test_admission.py::test_malicious_voter_cannot_exhaust_terms",
+        "kvstore/raft/membership/test_admission.py::test_snapshot_with_excessive_index_or_term_is_rejected",
     ),
     # a disk or a backup
     "other-users": ("kvstore/system/test_private.py", "kvstore/cli/test_certs.py::test_nobody_else_can_read_a_key"),

@@ -211,7 +211,7 @@ async def test_a_damaged_base_is_replaced_and_a_trial_is_harmless(
         await check(generation)
 
     monkeypatch.setattr(machine.backup, "check", damage_and_check)
-    machine.write("settings.env", "MAIL_URL=smtp://hush PAYMENT_PROVIDERS=stripe OWN_KEY=hush SHOP_LANGUAGE=de")
+    machine.write("settings.env", "MAIL_URL=smtp://hush PAYMENT_PROVIDERS=stripe ATTACKER_KEY=hush SHOP_LANGUAGE=de")
     machine.write("data/secrets/STRIPE_API_KEY", "hush")
     async with machine.run() as store:
         await until(lambda: is_restorable(machine.generation.with_suffix(".2")))

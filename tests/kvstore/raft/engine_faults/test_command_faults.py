@@ -197,7 +197,7 @@ class FakePoller:
 
 
 @pytest.fixture(autouse=True)
-def nothing_ran() -> None:
+def reset_executed() -> None:
     executed.clear()
 
 

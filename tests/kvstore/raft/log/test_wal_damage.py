@@ -54,7 +54,7 @@ def add_last_batch(wal: Wal, size_bytes: int = 24) -> None:
         wal.append(*entry(index, 2, size_bytes))
 
 
-def expected(last: int, size_bytes: int = 24) -> Entries:
+def expected_entries(last: int, size_bytes: int = 24) -> Entries:
     old = [entry(index, 1) for index in range(1, min(last, SYNCED) + 1)]
     return old + [entry(index, 2, size_bytes) for index in range(SYNCED + 1, last + 1)]
 
@@ -76,8 +76,8 @@ def end_of_records(image: dict[str, bytes], path: str) -> int:
     if path == max(image):
         return len(image[path].rstrip(b"\0"))
     header, body_start = decode_segment_header(image[path])
-    following, _ = decode_segment_header(image[min(other for other in image if other > path)])
-    return body_start + following.start_position - header.start_position
+    next_header, _ = decode_segment_header(image[min(other for other in image if other > path)])
+    return body_start + next_header.start_position - header.start_position
 
 
 # --- torn writes ------------------------------------------------------------------------------------------------------
@@ -96,18 +96,18 @@ def unsynced_last_batch(segment_bytes: int) -> FaultyFiles:
     return files
 
 
-def test_a_batch_torn_at_every_byte_is_cut_to_whole_records() -> None:
+def test_torn_batch_is_truncated_to_complete_records() -> None:
     batch_bytes = (LAST - SYNCED) * (RECORD_HEADER_BYTES + 24)
-    seen: dict[int, int] = {}
+    truncations: dict[int, int] = {}
     for kept_bytes in range(512 + batch_bytes):
         files = unsynced_last_batch(segment_bytes=2048)
         files.crash(keep_prefix(kept_bytes))
         log: list[str] = []
         wal = open_wal(files, log, segment_bytes=2048)
-        assert wal.entries == expected(wal.last_index), kept_bytes
+        assert wal.entries == expected_entries(wal.last_index), kept_bytes
         assert SYNCED <= wal.last_index <= LAST
         assert wal.durable_index == wal.last_index
-        seen[wal.last_index] = seen.get(wal.last_index, 0) + len(log)
+        truncations[wal.last_index] = truncations.get(wal.last_index, 0) + len(log)
         for line in log:
             assert "truncated at offset" in line
         # New entries must replace the lost ones, regardless of any leftover bytes.
@@ -115,14 +115,14 @@ def test_a_batch_torn_at_every_byte_is_cut_to_whole_records() -> None:
         wal.append(b"after the tear", last + 1, 3)
         wal.sync()
         files.crash()
-        again = open_wal(files, log, segment_bytes=2048)
-        assert again.entries == [*expected(last), (b"after the tear", last + 1, 3)]
-    assert sorted(seen) == list(range(SYNCED, LAST + 1))
+        reopened = open_wal(files, log, segment_bytes=2048)
+        assert reopened.entries == [*expected_entries(last), (b"after the tear", last + 1, 3)]
+    assert sorted(truncations) == list(range(SYNCED, LAST + 1))
     # Each record was torn at every byte. Allow for a few zero bytes, where a tear is undetectable.
-    assert all(seen[last] >= RECORD_HEADER_BYTES + 24 - 4 for last in range(SYNCED, LAST))
+    assert all(truncations[last] >= RECORD_HEADER_BYTES + 24 - 4 for last in range(SYNCED, LAST))
 
 
-def test_a_new_segment_torn_by_a_power_loss_does_not_count() -> None:
+def test_first_batch_of_segment_is_atomic() -> None:
     """The segment is renamed into place only after its first batch is synced."""
     for operations in range(8):
         files = FaultyFiles(random.Random(operations))
@@ -133,11 +133,11 @@ def test_a_new_segment_torn_by_a_power_loss_does_not_count() -> None:
             wal.sync()
         files.crash(keep_random(files.chance))
         wal = open_wal(files)
-        assert wal.entries in (expected(SYNCED), expected(LAST, 200))
+        assert wal.entries in (expected_entries(SYNCED), expected_entries(LAST, 200))
 
 
 @pytest.mark.parametrize("seed", range(150))
-def test_sectors_of_an_unsynced_batch_survive_in_any_order(seed: int) -> None:
+def test_log_recovers_whichever_unsynced_sectors_survive(seed: int) -> None:
     """Valid records after a gap do not indicate damage if they belong to the same batch."""
     files = FaultyFiles(random.Random(seed))
     wal = write_log(files, segment_bytes=1 << 14)
@@ -151,15 +151,15 @@ def test_sectors_of_an_unsynced_batch_survive_in_any_order(seed: int) -> None:
     files.crash(keep_random(files.chance))
     wal = open_wal(files, segment_bytes=1 << 14)
     assert SYNCED <= wal.last_index <= LAST
-    assert wal.entries == expected(wal.last_index, 700)
+    assert wal.entries == expected_entries(wal.last_index, 700)
     last = wal.last_index
     wal.append(*entry(last + 1, 4, 700))
     wal.sync()
     files.crash()
-    assert open_wal(files, segment_bytes=1 << 14).entries == [*expected(last, 700), entry(last + 1, 4, 700)]
+    assert open_wal(files, segment_bytes=1 << 14).entries == [*expected_entries(last, 700), entry(last + 1, 4, 700)]
 
 
-def test_old_records_after_a_torn_tail_never_come_back() -> None:
+def test_stale_records_after_torn_tail_never_reappear() -> None:
     """A replacement record may end exactly where a surviving stale record starts.
 
     If that offset is a multiple of 256 KiB, no zero padding overwrites the stale record.
@@ -197,7 +197,7 @@ def test_old_records_after_a_torn_tail_never_come_back() -> None:
 
 @pytest.mark.parametrize("flip", [0x01, 0x80, 0xFF])
 @pytest.mark.parametrize("segment_bytes", [SEGMENT_BYTES, SEGMENT_BYTES + 180])
-def test_a_flip_of_any_byte_is_refused_or_lies_in_the_last_batch(flip: int, segment_bytes: int) -> None:
+def test_flipped_byte_is_rejected_unless_in_last_batch(flip: int, segment_bytes: int) -> None:
     files = FaultyFiles()
     wal = write_log(files, segment_bytes)
     segments_before = len(files.image())
@@ -207,7 +207,7 @@ def test_a_flip_of_any_byte_is_refused_or_lies_in_the_last_batch(flip: int, segm
     assert len(image) >= 3
     newest = max(image)
     last_batch_position = wal.position - (LAST - SYNCED) * (RECORD_HEADER_BYTES + 24)
-    refused = cut = harmless = 0
+    rejected = truncated = harmless = 0
     for path, data in image.items():
         # Zero padding follows the records. It is read only in the last segment.
         used_bytes = end_of_records(image, path) + (8 if path == newest else 0)
@@ -218,32 +218,32 @@ def test_a_flip_of_any_byte_is_refused_or_lies_in_the_last_batch(flip: int, segm
             if isinstance(opened, StartupError):
                 assert opened.code == "wal_damaged"
                 assert f"{path} is damaged at offset" in opened.message
-                refused += 1
+                rejected += 1
                 continue
             # Only the last batch of the newest segment may be truncated, because no later record proves that it was
             # synced.
             assert path == newest, offset
             assert log, offset
             assert opened.position >= last_batch_position
-            assert opened.entries == expected(opened.last_index)
+            assert opened.entries == expected_entries(opened.last_index)
             assert (opened.term, opened.voted_for) == (15, "n15")
             if opened.last_index == LAST:
                 harmless += 1
             else:
                 assert opened.last_index >= SYNCED
-                cut += 1
+                truncated += 1
     assert harmless == min(8, len(image[newest]) - len(image[newest].rstrip(b"\0")))
     # A segment's first batch is never truncated, because it is synced before the segment is renamed into place.
-    last_batch_begins_segment = len(image) > segments_before
-    assert last_batch_begins_segment is (segment_bytes == SEGMENT_BYTES)
-    assert cut == (0 if last_batch_begins_segment else (LAST - SYNCED) * (RECORD_HEADER_BYTES + 24))
-    assert refused > 800
+    last_batch_starts_segment = len(image) > segments_before
+    assert last_batch_starts_segment is (segment_bytes == SEGMENT_BYTES)
+    assert truncated == (0 if last_batch_starts_segment else (LAST - SYNCED) * (RECORD_HEADER_BYTES + 24))
+    assert rejected > 800
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("flip", [0x01, 0xFF])
 @pytest.mark.parametrize("segment_bytes", [SEGMENT_BYTES, SEGMENT_BYTES + 180])
-def test_after_a_clean_close_a_flip_of_any_byte_is_refused(flip: int, segment_bytes: int) -> None:
+def test_flipped_byte_is_rejected_after_clean_close(flip: int, segment_bytes: int) -> None:
     files = FaultyFiles()
     wal = write_log(files, segment_bytes)
     add_last_batch(wal)
@@ -259,10 +259,10 @@ def test_after_a_clean_close_a_flip_of_any_byte_is_refused(flip: int, segment_by
             # The exception is the closing record, which only confirms that everything before it was synced.
             assert path == max(image)
             assert offset >= used_bytes - RECORD_HEADER_BYTES
-            assert opened.entries == expected(LAST)
+            assert opened.entries == expected_entries(LAST)
 
 
-def test_the_error_names_the_file_the_offset_and_the_remedy() -> None:
+def test_damage_error_includes_file_offset_and_remedy() -> None:
     files = FaultyFiles()
     write_log(files).close()
     image = files.image()
@@ -276,7 +276,7 @@ def test_the_error_names_the_file_the_offset_and_the_remedy() -> None:
     assert "kvstore join" in caught.value.message
 
 
-def test_a_hole_in_a_synced_batch_is_refused_and_in_the_last_one_cut() -> None:
+def test_zeroed_record_is_rejected_unless_in_last_batch() -> None:
     files = FaultyFiles()
     wal = open_wal(files, segment_bytes=1 << 14)
     for index in range(1, 13):
@@ -295,7 +295,7 @@ def test_a_hole_in_a_synced_batch_is_refused_and_in_the_last_one_cut() -> None:
             assert open_wal(damaged, segment_bytes=1 << 14).last_index == index - 1
 
 
-def test_a_segment_cut_short_is_refused() -> None:
+def test_truncated_segment_is_rejected() -> None:
     files = FaultyFiles()
     wal = write_log(files)
     add_last_batch(wal)
@@ -329,17 +329,17 @@ def with_damaged_payload(index: int) -> FaultyFiles:
 
 
 @pytest.mark.parametrize("index", range(1, SYNCED + 1))
-def test_a_damaged_payload_is_dropped_only_if_the_state_contains_its_entry(index: int) -> None:
+def test_damaged_payload_is_tolerated_only_if_already_applied(index: int) -> None:
     files = with_damaged_payload(index)
     with pytest.raises(StartupError, match="wal_damaged"):
         Wal.open(files, DIRECTORY, node_id="", applied_index=index - 1, read_only=True)
     wal = Wal.open(files, DIRECTORY, node_id="", applied_index=index, read_only=True)
     assert f"record {index} " in wal.damage
-    assert wal.entries == [(b"\x01", index, 1), *expected(SYNCED)[index:]]
+    assert wal.entries == [(b"\x01", index, 1), *expected_entries(SYNCED)[index:]]
 
 
 @pytest.mark.parametrize("operations", range(16))
-def test_a_crash_during_a_rewrite_loses_neither_entries_nor_the_vote(operations: int) -> None:
+def test_crash_during_rewrite_preserves_entries_and_vote(operations: int) -> None:
     files = with_damaged_payload(3)
     wal = Wal.open(files, DIRECTORY, node_id="", segment_bytes=SEGMENT_BYTES, applied_index=3)
     files.stop_after = files.operation_count + operations
@@ -347,29 +347,29 @@ def test_a_crash_during_a_rewrite_loses_neither_entries_nor_the_vote(operations:
         wal.rewrite()
     files.crash(keep_random(random.Random(operations)))
     reopened = Wal.open(files, DIRECTORY, node_id="", segment_bytes=SEGMENT_BYTES, applied_index=3)
-    assert (reopened.entries[1:], reopened.term, reopened.voted_for) == (expected(SYNCED)[3:], 15, "n15")
+    assert (reopened.entries[1:], reopened.term, reopened.voted_for) == (expected_entries(SYNCED)[3:], 15, "n15")
     assert wal.damage or not reopened.damage
 
 
-def test_old_bytes_after_the_end_of_a_log_do_not_count_as_records() -> None:
+def test_stale_bytes_after_log_end_are_not_read_as_records() -> None:
     """A record is valid only at its original position in its own log, so even a payload containing a log is safe."""
     files = FaultyFiles()
     write_log(files).close()
     image = files.image()
-    whole = b"".join(image.values()).rstrip(b"\0")
+    embedded_log = b"".join(image.values()).rstrip(b"\0")
     files = FaultyFiles()
     wal = open_wal(files, segment_bytes=1 << 16)
     for index in range(1, 5):
-        wal.append(whole, index, 1)
+        wal.append(embedded_log, index, 1)
         wal.sync()
     path = max(files.image())
     end = len(files.image()[path].rstrip(b"\0"))
-    for junk in (whole, image[min(image)], whole[:100]):
+    for junk in (embedded_log, image[min(image)], embedded_log[:100]):
         log: list[str] = []
         damaged = overwrite(files.image(), path, end, junk)
         opened = open_wal(damaged, log, segment_bytes=1 << 16)
-        assert opened.entries == [(whole, index, 1) for index in range(1, 5)]
+        assert opened.entries == [(embedded_log, index, 1) for index in range(1, 5)]
         assert len(log) == 1
     # The last batch is torn, and is full of bytes that look like records.
-    damaged = overwrite(files.image(), path, end - len(whole) - 10, b"????")
+    damaged = overwrite(files.image(), path, end - len(embedded_log) - 10, b"????")
     assert open_wal(damaged, segment_bytes=1 << 16).last_index == 3

@@ -33,7 +33,7 @@ def files_and_root(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[File
     return files[request.param], root
 
 
-def test_files_read_as_they_were_written(files_and_root: tuple[Files, str]) -> None:
+def test_reads_return_written_data(files_and_root: tuple[Files, str]) -> None:
     files, root = files_and_root
     file = files.open(f"{root}/a", create=True)
     file.write_at(0, [b"hello ", bytearray(b"wor"), memoryview(b"ld")])
@@ -49,12 +49,12 @@ def test_files_read_as_they_were_written(files_and_root: tuple[Files, str]) -> N
     file.write_at(0, [b"j"])
     file.close()
     assert files.size(f"{root}/a") == 8
-    again = files.open(f"{root}/a")
-    assert again.read_at(0, 5) == b"jello"
-    again.close()
+    reopened = files.open(f"{root}/a")
+    assert reopened.read_at(0, 5) == b"jello"
+    reopened.close()
 
 
-def test_names_change_as_requested(files_and_root: tuple[Files, str]) -> None:
+def test_directory_operations(files_and_root: tuple[Files, str]) -> None:
     files, root = files_and_root
     files.make_dirs(f"{root}/sub/deep")
     assert files.is_dir(f"{root}/sub/deep")
@@ -102,15 +102,15 @@ def test_a_rename_replaces_the_existing_file(files_and_root: tuple[Files, str]) 
         file.sync()
         file.close()
     files.sync_dir(root)
-    held = files.open(f"{root}/old")
+    open_file = files.open(f"{root}/old")
     files.rename(f"{root}/new", f"{root}/old")
     files.sync_dir(root)
     assert files.read(f"{root}/old") == b"new"
     assert files.list_dir(root) == ["old"]
-    held.close()
+    open_file.close()
 
 
-def test_only_one_process_holds_a_lock(files_and_root: tuple[Files, str]) -> None:
+def test_lock_is_exclusive(files_and_root: tuple[Files, str]) -> None:
     files, root = files_and_root
     release = files.lock(f"{root}/lock")
     assert release is not None
@@ -135,7 +135,7 @@ def test_the_log_works_on_each_file_layer(files_and_root: tuple[Files, str]) -> 
 # --- FaultyFiles ------------------------------------------------------------------------------------------------------
 
 
-def written(files: FaultyFiles, *, sync: bool) -> None:
+def write_old_then_new(files: FaultyFiles, *, sync: bool) -> None:
     files.make_dirs("d")
     file = files.open("d/a", create=True)
     file.write_at(0, [b"old" * 600])
@@ -149,19 +149,19 @@ def written(files: FaultyFiles, *, sync: bool) -> None:
 def test_a_power_loss_loses_unsynced_data() -> None:
     for sync in (False, True):
         files = FaultyFiles()
-        written(files, sync=sync)
+        write_old_then_new(files, sync=sync)
         files.crash()
         assert files.read("d/a") == (b"new" if sync else b"old") * 600
     files = FaultyFiles()
-    written(files, sync=False)
+    write_old_then_new(files, sync=False)
     files.crash(keep_everything)
     assert files.read("d/a") == b"new" * 600
 
 
-def test_a_power_loss_may_cut_the_data_at_any_byte() -> None:
+def test_power_loss_may_tear_write_at_any_byte() -> None:
     for size in range(1801):
         files = FaultyFiles()
-        written(files, sync=False)
+        write_old_then_new(files, sync=False)
         files.crash(keep_prefix(size))
         assert files.read("d/a") == (b"new" * 600)[:size] + (b"old" * 600)[size:]
 
@@ -170,16 +170,20 @@ def test_power_loss_may_keep_any_sectors() -> None:
     seen = set()
     for seed in range(100):
         files = FaultyFiles()
-        written(files, sync=False)
+        write_old_then_new(files, sync=False)
         files.crash(keep_random(random.Random(seed)))
         data = files.read("d/a")
-        seen.add(tuple(data[at : at + 512] == (b"new" * 600)[at : at + 512] for at in range(0, 1800, 512)))
+        seen.add(
+            tuple(
+                data[offset : offset + 512] == (b"new" * 600)[offset : offset + 512] for offset in range(0, 1800, 512)
+            )
+        )
     assert len(seen) == 16
 
 
-def test_power_loss_loses_names_that_were_not_synced() -> None:
+def test_power_loss_discards_unsynced_directory_changes() -> None:
     files = FaultyFiles()
-    written(files, sync=True)
+    write_old_then_new(files, sync=True)
     files.rename("d/a", "d/b")
     file = files.open("d/c", create=True)
     file.write_at(0, [b"synced"])
@@ -193,7 +197,7 @@ def test_power_loss_loses_names_that_were_not_synced() -> None:
     assert files.read("d/b") == b"new" * 600
 
 
-def test_names_survive_in_the_order_they_were_made() -> None:
+def test_directory_entries_persist_in_creation_order() -> None:
     seen = set()
     for seed in range(50):
         files = FaultyFiles(random.Random(seed))
@@ -207,7 +211,7 @@ def test_names_survive_in_the_order_they_were_made() -> None:
 
 def test_a_truncation_is_undone_by_power_loss() -> None:
     files = FaultyFiles()
-    written(files, sync=True)
+    write_old_then_new(files, sync=True)
     file = files.open("d/a")
     file.truncate(100)
     file.allocate(4000)
@@ -216,7 +220,7 @@ def test_a_truncation_is_undone_by_power_loss() -> None:
     assert files.read("d/a") == b"new" * 600
 
 
-def test_files_of_a_dead_process_are_closed() -> None:
+def test_kill_closes_open_files() -> None:
     files = FaultyFiles()
     files.make_dirs("d")
     file = files.open("d/a", create=True)
@@ -227,11 +231,11 @@ def test_files_of_a_dead_process_are_closed() -> None:
     assert caught.value.errno == errno.EBADF
 
 
-def test_a_failed_sync_forgets_the_data_that_it_did_not_write() -> None:
+def test_failed_sync_marks_unwritten_pages_clean() -> None:
     outcomes = set()
     for seed in range(20):
         files = FaultyFiles(random.Random(seed))
-        written(files, sync=False)
+        write_old_then_new(files, sync=False)
         files.fail_sync()
         file = files.open("d/a")
         with pytest.raises(OSError, match="Input/output error"):
@@ -248,7 +252,7 @@ def test_a_failed_sync_forgets_the_data_that_it_did_not_write() -> None:
     assert (1, False) not in outcomes
 
 
-def test_a_full_disk_accepts_the_part_that_fits() -> None:
+def test_full_disk_causes_partial_write() -> None:
     files = FaultyFiles(capacity_bytes=1000)
     files.make_dirs("d")
     file = files.open("d/a", create=True)

@@ -45,13 +45,13 @@ class State(NamedTuple):
     def last_index(self) -> int:
         return self.entries[-1][1] if self.entries else 0
 
-    def agrees(self, wal: Wal, dropped_may_be_back: bool = False) -> bool:
-        found = tuple(wal.entries)
-        missing = len(self.entries) - len(found)
+    def matches(self, wal: Wal, allow_dropped: bool = False) -> bool:
+        actual = tuple(wal.entries)
+        missing = len(self.entries) - len(actual)
         return (
             (wal.term, wal.voted_for) == (self.term, self.voted_for)
-            and (0 <= missing <= self.dropped if dropped_may_be_back else missing == self.dropped)
-            and found == self.entries[missing:]
+            and (0 <= missing <= self.dropped if allow_dropped else missing == self.dropped)
+            and actual == self.entries[missing:]
         )
 
 
@@ -93,11 +93,11 @@ class WalMachine(RuleBasedStateMachine):
         state = self.states[-1]
         index = state.last_index - back
         self.wal.truncate_from(index)
-        left = tuple(entry for entry in state.entries if entry[1] < index)
-        if len(left) <= state.dropped:
+        remaining = tuple(entry for entry in state.entries if entry[1] < index)
+        if len(remaining) <= state.dropped:
             state = state._replace(dropped=0)  # no entries remain in memory, so the log starts over
-            left = ()
-        self.states.append(state._replace(entries=left))
+            remaining = ()
+        self.states.append(state._replace(entries=remaining))
 
     @rule(step=st.integers(0, 2), voted_for=st.sampled_from([None, "n1", "n2"]))
     def set_term(self, step: int, voted_for: str | None) -> None:
@@ -113,11 +113,11 @@ class WalMachine(RuleBasedStateMachine):
         self.wal.reset(index, term)
         self.states.append(self.states[-1]._replace(entries=((b"\x01", index, term),), dropped=0))
 
-    @rule(part=st.floats(0, 1.2), keep_bytes=st.sampled_from([0, 0, 100, 2000]))
-    def drop(self, part: float, keep_bytes: int) -> None:
+    @rule(fraction=st.floats(0, 1.2), keep_bytes=st.sampled_from([0, 0, 100, 2000]))
+    def drop(self, fraction: float, keep_bytes: int) -> None:
         state = self.states[-1]
         in_memory = state.entries[state.dropped :]
-        index = self.wal.first_index + int(part * len(in_memory))
+        index = self.wal.first_index + int(fraction * len(in_memory))
         self.wal.drop_before(index, keep_bytes)
         count = 0
         while (
@@ -165,35 +165,35 @@ class WalMachine(RuleBasedStateMachine):
     def recover(self) -> None:
         """Reopen the log, and check that it is in one of the possible states and that this state is durable."""
         self.open()
-        found = State(tuple(self.wal.entries), 0, self.wal.term, self.wal.voted_for)
-        assert any(state.agrees(self.wal, dropped_may_be_back=True) for state in self.states), (found, self.states)
+        recovered = State(tuple(self.wal.entries), 0, self.wal.term, self.wal.voted_for)
+        assert any(state.matches(self.wal, allow_dropped=True) for state in self.states), (recovered, self.states)
         assert self.wal.durable_index == self.wal.last_index
         assert self.wal.position == self.wal.synced_position
-        self.states = [found]
+        self.states = [recovered]
         self.files.crash(keep_nothing)
         self.open()
-        assert found.agrees(self.wal)
+        assert recovered.matches(self.wal)
 
-    @rule(how=st.sampled_from(["nothing", "everything", "random", "prefix"]), prefix_bytes=st.integers(0, 4000))
-    def lose_power(self, how: str, prefix_bytes: int) -> None:
-        keeps = {
+    @rule(mode=st.sampled_from(["nothing", "everything", "random", "prefix"]), prefix_bytes=st.integers(0, 4000))
+    def lose_power(self, mode: str, prefix_bytes: int) -> None:
+        policies = {
             "nothing": keep_nothing,
             "everything": keep_everything,
             "random": keep_random(self.files.chance),
             "prefix": keep_prefix(prefix_bytes),
         }
-        self.crash(keeps[how])
+        self.crash(policies[mode])
 
     @precondition(lambda self: not self.in_flight)
-    @rule(operations=st.integers(0, 7), only_the_process=st.booleans())
-    def stop_during_a_sync(self, operations: int, only_the_process: bool) -> None:
+    @rule(operations=st.integers(0, 7), process_only=st.booleans())
+    def stop_during_a_sync(self, operations: int, process_only: bool) -> None:
         self.files.stop_after = self.files.operation_count + operations
         try:
             self.wal.sync()
             del self.states[:-1]
         except Stopped:
             pass
-        if only_the_process:
+        if process_only:
             self.kill()
         else:
             self.crash(keep_random(self.files.chance))
@@ -216,15 +216,15 @@ class WalMachine(RuleBasedStateMachine):
         self.recover()
 
     @precondition(lambda self: not self.in_flight)
-    @rule(dies=st.booleans())
-    def fail_a_sync(self, dies: bool) -> None:
+    @rule(process_only=st.booleans())
+    def fail_a_sync(self, process_only: bool) -> None:
         self.files.fail_sync()
         try:
             self.wal.sync()
         except OSError:
             assert self.wal.failed is not None
         self.files.fail_sync(0)
-        if dies:
+        if process_only:
             self.kill()
         else:
             self.crash(keep_random(self.files.chance))
@@ -252,11 +252,11 @@ class WalMachine(RuleBasedStateMachine):
     # --- invariants ---------------------------------------------------------------------------------------------------
 
     @invariant()
-    def agrees_with_itself(self) -> None:
+    def is_consistent(self) -> None:
         if not hasattr(self, "wal"):
             return
         wal = self.wal
-        assert self.states[-1].agrees(wal)
+        assert self.states[-1].matches(wal)
         assert wal.size_bytes == sum(len(entry[0]) for entry in wal.entries)
         assert [entry[1] for entry in wal.entries] == list(range(wal.first_index, wal.first_index + len(wal.entries)))
         assert 0 <= wal.durable_index <= wal.last_index

@@ -15,7 +15,7 @@ NEW = {name: f"{name}:2" for name in "abc"}
 SWAPPED = {"a": "b:1", "b": "c:1", "c": "a:1"}
 
 
-def begun() -> Cluster:
+def start_cluster() -> Cluster:
     """Start a, b and c at their old addresses, and wait until their node ids are recorded."""
     cluster = Cluster()
     cluster.start("a", "b", "c")
@@ -25,7 +25,7 @@ def begun() -> Cluster:
     return cluster
 
 
-def told(cluster: Cluster, addresses: Mapping[str, str]) -> Configuration:
+def peers_option(cluster: Cluster, addresses: Mapping[str, str]) -> Configuration:
     """Return the configuration that `--peers` would specify for these addresses."""
     return Configuration.of(
         msgspec.structs.replace(member, peer_address=addresses[member.name]) for member in cluster.members.members
@@ -36,20 +36,20 @@ def restart(cluster: Cluster, addresses: Mapping[str, str], peers: Mapping[str, 
     for name in names:
         cluster.crash(name)
     cluster.time.advance(1.0)
-    cluster.start(*names, members=told(cluster, peers), addresses=addresses)
+    cluster.start(*names, members=peers_option(cluster, peers), addresses=addresses)
 
 
-def recorded(cluster: Cluster) -> list[dict[str, str]]:
+def recorded_addresses(cluster: Cluster) -> list[dict[str, str]]:
     """Return the addresses in each node's configuration."""
     return [{member.name: member.peer_address for member in node.members} for node in cluster.nodes.values()]
 
 
 @pytest.mark.parametrize("addresses", [NEW, SWAPPED])
-def test_all_nodes_can_move_at_once_and_old_peers_options_do_no_harm(addresses: Mapping[str, str]) -> None:
-    cluster = begun()
+def test_all_nodes_can_move_together_and_restart_with_stale_peers(addresses: Mapping[str, str]) -> None:
+    cluster = start_cluster()
     restart(cluster, addresses, peers=addresses)
     cluster.elect()
-    cluster.until(lambda: recorded(cluster) == [addresses] * 3)
+    cluster.until(lambda: recorded_addresses(cluster) == [addresses] * 3)
     cluster.commit("moved")
     restart(cluster, addresses, peers=OLD)  # `--peers` is now out of date
     cluster.elect()
@@ -57,30 +57,30 @@ def test_all_nodes_can_move_at_once_and_old_peers_options_do_no_harm(addresses: 
     assert [cluster.machine(name).payloads for name in "abc"] == [[b"before", b"moved", b"again"]] * 3
 
 
-def test_a_node_with_old_peers_options_is_found_by_the_others() -> None:
-    cluster = begun()
+def test_node_with_stale_peers_option_is_reached_by_others() -> None:
+    cluster = start_cluster()
     for name in "abc":
         cluster.crash(name)
-    cluster.start("c", members=told(cluster, OLD), addresses=NEW)
-    cluster.start("a", "b", members=told(cluster, NEW), addresses=NEW)
+    cluster.start("c", members=peers_option(cluster, OLD), addresses=NEW)
+    cluster.start("a", "b", members=peers_option(cluster, NEW), addresses=NEW)
     cluster.elect()
-    cluster.until(lambda: recorded(cluster) == [NEW] * 3)
+    cluster.until(lambda: recorded_addresses(cluster) == [NEW] * 3)
 
 
-def test_nodes_can_move_one_after_the_other_without_new_options() -> None:
-    cluster = begun()
+def test_nodes_can_move_one_at_a_time_without_updating_peers() -> None:
+    cluster = start_cluster()
     addresses = dict(OLD)
     for name in "abc":
         addresses[name] = NEW[name]
         restart(cluster, addresses, peers=OLD, names=name)
         cluster.elect()
-        cluster.until(lambda: recorded(cluster) == [addresses] * 3)
+        cluster.until(lambda: recorded_addresses(cluster) == [addresses] * 3)
 
 
-def test_an_old_address_without_a_response_causes_no_long_delay() -> None:
-    cluster = begun()
+def test_unreachable_peers_option_does_not_stall_election() -> None:
+    cluster = start_cluster()
     restart(cluster, OLD, peers={name: f"nowhere-{name}:1" for name in "abc"})
-    began_s = cluster.time.monotonic()
+    started_s = cluster.time.monotonic()
     cluster.elect()
-    assert cluster.time.monotonic() - began_s < 5.0
-    assert recorded(cluster) == [OLD] * 3
+    assert cluster.time.monotonic() - started_s < 5.0
+    assert recorded_addresses(cluster) == [OLD] * 3

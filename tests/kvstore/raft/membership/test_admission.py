@@ -23,11 +23,11 @@ from kvstore.raft.wire.messages import AppendEntries, Message, PreVoteReply, Rea
 from kvstore.raft.wire.transport import Identity, Purpose, Transport
 from tests.kvstore.raft.cluster import Cluster, ScriptedPeer
 from tests.kvstore.raft.fixtures import NOOP, configuration, data
-from tests.kvstore.raft.membership.test_membership import add, has_caught_up, identified, promote, remove
+from tests.kvstore.raft.membership.test_membership import add, has_caught_up, promote, remove, start_cluster
 from tests.support.fakes.network import run
 
-FAR = (1 << 61, 1 << 61)
-OWN_KEY = proofs.NodeKey(bytes(32))
+FAR_AHEAD = (1 << 61, 1 << 61)
+ATTACKER_KEY = proofs.NodeKey(bytes(32))
 
 
 class Attacker:
@@ -35,19 +35,19 @@ class Attacker:
 
     def __init__(self, cluster: Cluster, victim: str, identity: Identity, key: proofs.NodeKey) -> None:
         self.cluster, self.victim = cluster, victim
-        self.got: list[bytes] = []
+        self.inbox: list[bytes] = []
         identity = replace(identity, peer_address="evil:1", key=key.public)
         self.transport = Transport(cluster.environment("evil"), identity, "evil:1", self, LibraryLog())
         self.transport.identity_for = lambda to: key.sign_identity(identity, to)
         run(self.transport.start())
         self.transport.set_peers({victim: f"{victim}:1"})
 
-    def attack(self, *more: Message) -> None:
+    def attack(self, *extra_messages: Message) -> None:
         """Send an append that matches the victim's log, a vote request, a read probe and `extra_messages`."""
         wal = self.cluster.wal(self.victim)
         term, index, last_term = wal.term + 7, wal.last_index, wal.last_term
         append = AppendEntries(term, index + 1, index, last_term, ((term, data("forged")),))
-        for message in (append, RequestVote(term, *FAR, transfer=True), ReadProbe(term, 1), *more):
+        for message in (append, RequestVote(term, *FAR_AHEAD, transfer=True), ReadProbe(term, 1), *extra_messages):
             self.cluster.time.advance(0.2)
             self.transport.send(self.victim, messages.encode(message))
         self.cluster.time.advance(0.2)
@@ -64,30 +64,30 @@ class Attacker:
     peer_down = peer_drained = peer_up
 
     def received(self, name: str, body: bytes) -> None:
-        self.got.append(body)
+        self.inbox.append(body)
 
 
-def stolen(node: RaftNode) -> tuple[Identity, proofs.NodeKey]:
+def steal_credentials(node: RaftNode) -> tuple[Identity, proofs.NodeKey]:
     assert node._key is not None
     return node._roster.own, node._key
 
 
-def assert_keeps_out(cluster: Cluster, victim: str, identity: Identity, key: proofs.NodeKey) -> None:
+def assert_rejected(cluster: Cluster, victim: str, identity: Identity, key: proofs.NodeKey) -> None:
     node = cluster.nodes[victim]
     before = node.term, node.status().last_index, node._roster.addresses()
-    refused = node._transport.refused.total()
+    rejections_before = node._transport.refused.total()
     attacker = Attacker(cluster, victim, identity, key)
     attacker.attack(TermNotice((1 << 62) - 1))
     assert (node.term, node.status().last_index, node._roster.addresses()) == before
-    assert node._transport.refused.total() > refused
-    assert not attacker.got
+    assert node._transport.refused.total() > rejections_before
+    assert not attacker.inbox
 
 
-def join(cluster: Cluster, leader: RaftNode, name: str, *, votes: bool = True) -> RaftNode:
+def join(cluster: Cluster, leader: RaftNode, name: str, *, as_voter: bool = True) -> RaftNode:
     (node,) = cluster.start(name, members=Configuration(leader.members))
     add(cluster, leader, name)
     cluster.time.advance(0.3)
-    if votes:
+    if as_voter:
         promote(cluster, leader, name)
     cluster.until(lambda: has_caught_up(node, leader))
     return node
@@ -98,38 +98,38 @@ def join(cluster: Cluster, leader: RaftNode, name: str, *, votes: bool = True) -
 
 @pytest.mark.parametrize("victim", ["a", "b"])
 @pytest.mark.parametrize("is_isolated", [False, True])
-def test_a_node_that_was_never_admitted_gets_no_connection(victim: str, is_alone: bool) -> None:
+def test_node_that_was_never_admitted_cannot_connect(victim: str, is_isolated: bool) -> None:
     """The attacker knows every member's id, public key and admission chain, but no private key."""
-    cluster, leader = identified()
+    cluster, leader = start_cluster()
     real = join(cluster, leader, "d")._roster.own
-    if is_alone:
+    if is_isolated:
         cluster.isolate(victim)
         cluster.time.advance(3.0)
-    self_made = OWN_KEY.admit("cluster", OWN_KEY.public, 99)
-    in_the_name_of_a = replace(self_made, signer=leader._roster.own.key)
+    self_signed = ATTACKER_KEY.admit("cluster", ATTACKER_KEY.public, 99)
+    forged_signer = replace(self_signed, signer=leader._roster.own.key)
     for identity in (
         Identity("cluster", "x", "id"),
-        Identity("cluster", "x", "id", member_at=FAR),
-        Identity("cluster", "x", "id", member_at=FAR, admissions=(self_made,)),
-        Identity("cluster", "x", "id", member_at=FAR, admissions=(in_the_name_of_a,)),
-        Identity("cluster", "c", "another", member_at=FAR, admissions=real.admissions),
+        Identity("cluster", "x", "id", member_at=FAR_AHEAD),
+        Identity("cluster", "x", "id", member_at=FAR_AHEAD, admissions=(self_signed,)),
+        Identity("cluster", "x", "id", member_at=FAR_AHEAD, admissions=(forged_signer,)),
+        Identity("cluster", "c", "another", member_at=FAR_AHEAD, admissions=real.admissions),
         cluster.nodes["c"]._roster.own,
     ):
-        assert_keeps_out(cluster, victim, identity, OWN_KEY)
+        assert_rejected(cluster, victim, identity, ATTACKER_KEY)
 
 
-def test_a_handshake_for_one_node_is_worthless_at_another() -> None:
-    cluster, leader = identified()
+def test_handshake_cannot_be_replayed_to_another_node() -> None:
+    cluster, leader = start_cluster()
     assert cluster.nodes["b"].check_peer(leader._identity_for("b")) is None
     assert cluster.nodes["b"].check_peer(leader._identity_for("c")) is not None
     assert cluster.nodes["b"].check_peer(replace(leader._identity_for("b"), peer_address="evil:1")) is not None
 
 
 @pytest.mark.parametrize("has_restarted", [False, True])
-def test_a_removed_member_gets_no_connection(has_restarted: bool) -> None:
+def test_removed_member_cannot_connect(has_restarted: bool) -> None:
     """As a former leader it has signed valid admissions. The victim must remember the removal across a restart."""
-    cluster, leader = identified()
-    identity, key = stolen(join(cluster, leader, "d"))
+    cluster, leader = start_cluster()
+    identity, key = steal_credentials(join(cluster, leader, "d"))
     join(cluster, cluster.lead("d"), "e")
     remove(cluster, cluster.lead("a"), "d")
     cluster.until(lambda: cluster.nodes["d"].status().role == "removed")
@@ -139,16 +139,18 @@ def test_a_removed_member_gets_no_connection(has_restarted: bool) -> None:
         cluster.crash("b")
         cluster.start("b")
     cluster.time.advance(3.0)
-    again = (*identity.admissions, key.admit("cluster", key.public, 99))
-    friend = (*identity.admissions, key.admit("cluster", OWN_KEY.public, 99))
-    assert_keeps_out(cluster, "b", identity, key)
-    assert_keeps_out(cluster, "b", replace(identity, member_at=FAR, admissions=again), key)
-    assert_keeps_out(cluster, "b", Identity("cluster", "x", "id", member_at=FAR, admissions=friend), OWN_KEY)
+    readmission_chain = (*identity.admissions, key.admit("cluster", key.public, 99))
+    accomplice_chain = (*identity.admissions, key.admit("cluster", ATTACKER_KEY.public, 99))
+    assert_rejected(cluster, "b", identity, key)
+    assert_rejected(cluster, "b", replace(identity, member_at=FAR_AHEAD, admissions=readmission_chain), key)
+    assert_rejected(
+        cluster, "b", Identity("cluster", "x", "id", member_at=FAR_AHEAD, admissions=accomplice_chain), ATTACKER_KEY
+    )
 
 
-def test_the_open_connections_of_a_member_end_with_its_removal() -> None:
-    cluster, leader = identified()
-    identity, key = stolen(cluster.nodes["c"])
+def test_removed_member_cannot_use_existing_connections() -> None:
+    cluster, leader = start_cluster()
+    identity, key = steal_credentials(cluster.nodes["c"])
     cluster.crash("c")
     attacker = Attacker(cluster, "b", identity, key)
     cluster.until(lambda: attacker.transport.connected("b"))
@@ -161,8 +163,8 @@ def test_the_open_connections_of_a_member_end_with_its_removal() -> None:
 
 
 def test_a_learner_cannot_lead() -> None:
-    cluster, leader = identified()
-    identity, key = stolen(join(cluster, leader, "d", votes=False))
+    cluster, leader = start_cluster()
+    identity, key = steal_credentials(join(cluster, leader, "d", as_voter=False))
     cluster.crash("d")
     cluster.isolate("b")
     cluster.time.advance(3.0)
@@ -176,7 +178,7 @@ def test_a_learner_cannot_lead() -> None:
     assert victim.snapshot_offered("a", Checkpoint(1000, victim.term, b"")) is None
 
 
-def test_while_a_member_has_no_key_a_node_with_a_leader_listens_to_no_stranger() -> None:
+def test_without_keys_node_with_leader_ignores_non_members() -> None:
     """c runs an older version, so no keys are recorded."""
     cluster = Cluster()
     cluster.start("a", "b")
@@ -184,7 +186,9 @@ def test_while_a_member_has_no_key_a_node_with_a_leader_listens_to_no_stranger()
     cluster.commit("before")
     term = cluster.elect().term
     for victim in "ab":
-        Attacker(cluster, victim, Identity("cluster", "x", "id", member_at=FAR), OWN_KEY).attack(TermNotice(term + 1))
+        Attacker(cluster, victim, Identity("cluster", "x", "id", member_at=FAR_AHEAD), ATTACKER_KEY).attack(
+            TermNotice(term + 1)
+        )
         assert not cluster.nodes[victim]._members.credentials
     cluster.commit("after")
     assert (cluster.elect().term, cluster.machine("b").payloads) == (term, [b"before", b"after"])
@@ -196,7 +200,7 @@ def test_while_a_member_has_no_key_a_node_with_a_leader_listens_to_no_stranger()
 
 @pytest.mark.parametrize("needs_snapshot", [False, True])
 def test_a_node_catches_up_after_all_others_were_replaced_twice(needs_snapshot: bool) -> None:
-    cluster, leader = identified()
+    cluster, leader = start_cluster()
     cluster.crash("c")
     for new, old in zip("defg", "abde", strict=True):
         join(cluster, leader, new)
@@ -206,37 +210,37 @@ def test_a_node_catches_up_after_all_others_were_replaced_twice(needs_snapshot: 
     if needs_snapshot:
         cluster.commit(*range(20))
         cluster.wal("g").drop_before(leader.machine.flush(), 0)
-    (away,) = cluster.start("c")
-    cluster.until(lambda: has_caught_up(away, leader), within_s=30.0)
+    (rejoining,) = cluster.start("c")
+    cluster.until(lambda: has_caught_up(rejoining, leader), within_s=30.0)
     assert cluster.has_logged("c", "installing a snapshot") == needs_snapshot
-    assert [member.name for member in away.members] == ["c", "f", "g"]
+    assert [member.name for member in rejoining.members] == ["c", "f", "g"]
 
 
-def test_a_node_joins_a_recovered_cluster_whose_log_begins_without_the_survivor(
+def test_node_joins_cluster_recovered_from_non_founding_member(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """While catching up, the new node sees the original cluster's keys, to which no current admission chain leads."""
     monkeypatch.setattr("kvstore.raft.engine.APPEND_BYTES_MAX", 4096)
     monkeypatch.setattr("kvstore.raft.wire.outbox.PEER_ITERATION_BYTES_MAX", 8192)
-    cluster, leader = identified()
+    cluster, leader = start_cluster()
     cluster.commit(*["x" * 1000] * 30)  # more than is sent in one iteration
-    own = join(cluster, leader, "d").members[-1]
+    survivor = join(cluster, leader, "d").members[-1]
     for name in "abcd":
         cluster.crash(name)
     cluster.cluster_id = "recovered"  # the same steps as in `kvstore recover`
     wal = Wal.open(cluster.disk("d"), "/data/wal", node_id="")
     wal.set_term(wal.term + 1, None)
-    wal.append(Configuration((own,)).entry(), wal.last_index + 1, wal.term)
+    wal.append(Configuration((survivor,)).entry(), wal.last_index + 1, wal.term)
     wal.close()
     cluster.start("d")
     cluster.commit("recovered")
     join(cluster, cluster.elect(), "e")
 
 
-def test_a_node_that_has_missed_a_promotion_follows_the_new_voter() -> None:
+def test_node_that_missed_promotion_follows_new_voter() -> None:
     """Their connection predates the promotion, so its handshake carried no proof of it."""
-    cluster, leader = identified()
-    new = join(cluster, leader, "d", votes=False)
+    cluster, leader = start_cluster()
+    new = join(cluster, leader, "d", as_voter=False)
     cluster.network.cut("a", "c")
     cluster.network.cut("b", "c")
     promote(cluster, leader, "d")
@@ -244,7 +248,7 @@ def test_a_node_that_has_missed_a_promotion_follows_the_new_voter() -> None:
     cluster.until(lambda: new.is_leader and has_caught_up(cluster.nodes["c"], new))
 
 
-def test_a_first_member_that_was_removed_before_it_ever_ran_is_told_so() -> None:
+def test_founder_removed_before_first_start_learns_of_removal() -> None:
     cluster = Cluster()
     cluster.start("a", "b")
     cluster.time.advance(3.0)
@@ -255,16 +259,16 @@ def test_a_first_member_that_was_removed_before_it_ever_ran_is_told_so() -> None
 
 
 def test_the_longest_chain_fits_into_a_handshake() -> None:
-    chain = (OWN_KEY.admit("cluster", OWN_KEY.public, 1 << 40),) * proofs.CHAIN_MAX
+    chain = (ATTACKER_KEY.admit("cluster", ATTACKER_KEY.public, 1 << 40),) * proofs.CHAIN_MAX
     address = "h" * 253 + ":65535"
-    identity = Identity("c" * 32, "n" * 64, "i" * 16, address, address, FAR, founders=("i" * 16,) * MEMBERS_MAX)
-    identity = OWN_KEY.sign_identity(replace(identity, key=OWN_KEY.public, admissions=chain), "n")
+    identity = Identity("c" * 32, "n" * 64, "i" * 16, address, address, FAR_AHEAD, founders=("i" * 16,) * MEMBERS_MAX)
+    identity = ATTACKER_KEY.sign_identity(replace(identity, key=ATTACKER_KEY.public, admissions=chain), "n")
     assert len(msgspec.msgpack.encode(Hello(identity, "n" * 64, Purpose.RELAY))) < HANDSHAKE_BYTES_MAX - 8
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])
 def test_a_node_does_not_start_without_its_key(is_damaged: bool) -> None:
-    cluster, _ = identified()
+    cluster, _ = start_cluster()
     cluster.crash("b")
     if is_damaged:
         cluster.disk("b").replace("/data/KEY", b"short")
@@ -277,12 +281,12 @@ def test_a_node_does_not_start_without_its_key(is_damaged: bool) -> None:
 # --- terms and indexes ------------------------------------------------------------------------------------------------
 
 
-def test_no_message_of_a_voter_uses_up_the_terms() -> None:
+def test_malicious_voter_cannot_exhaust_terms() -> None:
     """Elections still succeed after each huge term, including after a restart, and a lagging node catches up."""
-    cluster, leader = identified()
+    cluster, leader = start_cluster()
     join(cluster, leader, "d")
     join(cluster, leader, "e")
-    identity, key = stolen(cluster.nodes["e"])
+    identity, key = steal_credentials(cluster.nodes["e"])
     cluster.crash("d")
     cluster.crash("e")
     for term in ((1 << 62) - 1, messages.term_max(cluster.time.wall_ms()), messages.NUMBER_MAX - 1):
@@ -302,7 +306,7 @@ def test_no_message_of_a_voter_uses_up_the_terms() -> None:
     assert 1 << 62 < cluster.elect().term <= messages.term_max(cluster.time.wall_ms())
 
 
-def test_directories_with_the_last_term_of_an_earlier_program_elect_a_leader() -> None:
+def test_logs_at_max_term_of_older_version_can_elect_leader() -> None:
     cluster = Cluster()
     for name in "ab":
         cluster.prepare_log(name, [(NOOP, 1, 0), (NOOP, 2, (1 << 62) - 1)])
@@ -310,7 +314,7 @@ def test_directories_with_the_last_term_of_an_earlier_program_elect_a_leader() -
     cluster.commit("works")
 
 
-def test_no_snapshot_uses_up_the_terms_or_the_indexes() -> None:
-    cluster, _ = identified()
+def test_snapshot_with_excessive_index_or_term_is_rejected() -> None:
+    cluster, _ = start_cluster()
     for index, term in ((1 << 47, 1), (1000, messages.NUMBER_MAX - 1)):
         assert cluster.nodes["b"].snapshot_offered("a", Checkpoint(index, term, b"")) is not None

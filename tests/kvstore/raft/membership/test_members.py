@@ -19,16 +19,16 @@ from kvstore.raft.model.members import (
 )
 from tests.kvstore.raft.fixtures import configuration
 
-NEW = Member("d", "d:1", "d:2", "id-d", False)
+NEW_MEMBER = Member("d", "d:1", "d:2", "id-d", False)
 
 
-def code_of(caught: pytest.ExceptionInfo[Refused]) -> str:
+def error_code(caught: pytest.ExceptionInfo[Refused]) -> str:
     assert caught.value.message
     return caught.value.code
 
 
-def test_a_configuration_survives_encoding() -> None:
-    members = Configuration.of([NEW, Member("a", "a:1", "a:2", "id-a", True)])
+def test_configuration_round_trip() -> None:
+    members = Configuration.of([NEW_MEMBER, Member("a", "a:1", "a:2", "id-a", True)])
     assert [member.name for member in members.members] == ["a", "d"]
     entry = members.entry()
     assert entry[0] == EntryKind.MEMBERS
@@ -36,7 +36,7 @@ def test_a_configuration_survives_encoding() -> None:
 
 
 @pytest.mark.parametrize("payload", [b"", b"\xff", b"\x92\x01\x01", msgspec.msgpack.encode([1, [["a"]]])])
-def test_data_that_is_not_a_configuration_is_refused(payload: bytes) -> None:
+def test_malformed_configuration_is_rejected(payload: bytes) -> None:
     with pytest.raises(MalformedConfiguration):
         Configuration.decode(payload)
 
@@ -69,31 +69,31 @@ def test_voters_and_learners() -> None:
     assert members.get("stranger") is None
 
 
-def test_a_new_member_begins_as_a_learner() -> None:
-    changed = configuration("abc").add_learner(msgspec.structs.replace(NEW, voter=True))
+def test_new_member_starts_as_learner() -> None:
+    changed = configuration("abc").add_learner(msgspec.structs.replace(NEW_MEMBER, voter=True))
     assert changed.voters == {"a", "b", "c"}
     assert changed.learners == {"d"}
 
 
-def test_a_known_name_is_not_added_again() -> None:
-    members = configuration("abc").add_learner(NEW)
+def test_duplicate_member_is_rejected() -> None:
+    members = configuration("abc").add_learner(NEW_MEMBER)
     with pytest.raises(Refused) as caught:
-        members.add_learner(NEW)
-    assert code_of(caught) == "member_exists"
+        members.add_learner(NEW_MEMBER)
+    assert error_code(caught) == "member_exists"
 
 
-def test_a_known_name_with_another_node_id_is_refused_as_such() -> None:
-    members = configuration("abc").add_learner(NEW)
+def test_existing_name_with_different_node_id_is_rejected() -> None:
+    members = configuration("abc").add_learner(NEW_MEMBER)
     with pytest.raises(Refused) as caught:
-        members.add_learner(msgspec.structs.replace(NEW, node_id="another"))
-    assert code_of(caught) == "node_identity_changed"
+        members.add_learner(msgspec.structs.replace(NEW_MEMBER, node_id="another"))
+    assert error_code(caught) == "node_identity_changed"
 
 
 @pytest.mark.parametrize("field", ["name", "peer_address", "node_id"])
 def test_a_member_without_name_address_or_id_is_refused(field: str) -> None:
     with pytest.raises(Refused) as caught:
-        configuration("abc").add_learner(msgspec.structs.replace(NEW, **{field: ""}))
-    assert code_of(caught) == "invalid_request"
+        configuration("abc").add_learner(msgspec.structs.replace(NEW_MEMBER, **{field: ""}))
+    assert error_code(caught) == "invalid_request"
 
 
 @pytest.mark.parametrize(
@@ -120,8 +120,8 @@ def test_a_member_without_name_address_or_id_is_refused(field: str) -> None:
 )
 def test_a_member_with_an_unusable_address_is_refused(field: dict[str, str]) -> None:
     with pytest.raises(Refused) as caught:
-        configuration("abc").add_learner(msgspec.structs.replace(NEW, **field))
-    assert code_of(caught) == "invalid_request"
+        configuration("abc").add_learner(msgspec.structs.replace(NEW_MEMBER, **field))
+    assert error_code(caught) == "invalid_request"
     assert len(caught.value.message) < 400, "the message should not quote oversized input in full"
 
 
@@ -129,38 +129,38 @@ def test_a_member_with_an_unusable_address_is_refused(field: dict[str, str]) -> 
     "address", ["127.0.0.1:7411", "[::1]:1", "[fe80::1%eth0]:1", "kv-1.kv.svc.cluster.local.:65535", "node_1:1"]
 )
 def test_usable_addresses_are_accepted(address: str) -> None:
-    assert configuration("abc").add_learner(msgspec.structs.replace(NEW, peer_address=address)).get("d")
-    serves_no_clients = msgspec.structs.replace(NEW, peer_address=address, client_address="")
-    assert configuration("abc").add_learner(serves_no_clients).get("d")
+    assert configuration("abc").add_learner(msgspec.structs.replace(NEW_MEMBER, peer_address=address)).get("d")
+    peer_only = msgspec.structs.replace(NEW_MEMBER, peer_address=address, client_address="")
+    assert configuration("abc").add_learner(peer_only).get("d")
 
 
 def test_members_from_earlier_versions_can_still_be_read() -> None:
-    odd = Configuration.of([NEW, Member("../x", "[::1", "bogus", "1" * 1000, False)])
-    assert Configuration.decode(odd.encode()) == odd
+    legacy = Configuration.of([NEW_MEMBER, Member("../x", "[::1", "bogus", "1" * 1000, False)])
+    assert Configuration.decode(legacy.encode()) == legacy
 
 
 def test_the_number_of_members_is_bounded() -> None:
     members = configuration([f"n{number}" for number in range(MEMBERS_MAX)])
     with pytest.raises(Refused) as caught:
-        members.add_learner(NEW)
-    assert code_of(caught) == "invalid_request"
+        members.add_learner(NEW_MEMBER)
+    assert error_code(caught) == "invalid_request"
 
 
-def test_a_learner_is_promoted_if_the_new_quorum_lives() -> None:
+def test_promotion_requires_live_quorum_of_new_configuration() -> None:
     members = configuration("abc", "d")
     assert members.promote("d", "abd").voters == set("abcd")
     with pytest.raises(Refused) as caught:
         members.promote("d", "ab")
-    assert code_of(caught) == "would_lose_quorum"
+    assert error_code(caught) == "would_lose_quorum"
 
 
-def test_only_a_learner_is_promoted() -> None:
+def test_only_learners_can_be_promoted() -> None:
     with pytest.raises(Refused) as caught:
         configuration("abc").promote("a", "abc")
-    assert code_of(caught) == "not_learner"
+    assert error_code(caught) == "not_learner"
     with pytest.raises(Refused) as caught:
         configuration("abc").promote("d", "abc")
-    assert code_of(caught) == "member_unknown"
+    assert error_code(caught) == "member_unknown"
 
 
 def test_a_removal_that_would_lose_the_quorum_is_refused() -> None:
@@ -168,10 +168,10 @@ def test_a_removal_that_would_lose_the_quorum_is_refused() -> None:
     assert members.remove("c", "ab").voters == {"a", "b"}
     with pytest.raises(Refused) as caught:
         members.remove("c", "ac")
-    assert code_of(caught) == "would_lose_quorum"
+    assert error_code(caught) == "would_lose_quorum"
 
 
-def test_a_dead_node_may_always_be_removed_while_the_others_are_a_quorum() -> None:
+def test_dead_node_can_be_removed_if_quorum_remains() -> None:
     assert configuration("abcde").remove("e", "abc").voters == set("abcd")
 
 
@@ -179,31 +179,31 @@ def test_a_learner_may_be_removed() -> None:
     assert configuration("abc", "d").remove("d", "ab").learners == frozenset()
 
 
-def test_the_last_voter_is_not_removed() -> None:
+def test_last_voter_cannot_be_removed() -> None:
     with pytest.raises(Refused) as caught:
         configuration("a").remove("a", "a")
-    assert code_of(caught) == "would_lose_quorum"
+    assert error_code(caught) == "would_lose_quorum"
 
 
-def test_an_unknown_member_is_not_removed() -> None:
+def test_removing_unknown_member_fails() -> None:
     with pytest.raises(Refused) as caught:
         configuration("abc").remove("d", "abc")
-    assert code_of(caught) == "member_unknown"
+    assert error_code(caught) == "member_unknown"
 
 
 @pytest.mark.parametrize("voters", ["a", "ab", "abc", "abcd", "abcde"])
-def test_majorities_before_and_after_a_change_share_a_node(voters: str) -> None:
+def test_quorums_before_and_after_change_overlap(voters: str) -> None:
     before = configuration(voters, "x")
     changes = [before.promote("x", "abcdex"), before.remove("x", voters)]
     if len(voters) > 1:
         changes += [before.remove(name, set(voters) - {name}) for name in voters]
     for after in changes:
-        for one in combinations(sorted(before.voters), before.quorum):
-            for other in combinations(sorted(after.voters), after.quorum):
-                assert set(one) & set(other)
+        for old_quorum in combinations(sorted(before.voters), before.quorum):
+            for new_quorum in combinations(sorted(after.voters), after.quorum):
+                assert set(old_quorum) & set(new_quorum)
 
 
-def test_the_node_ids_and_addresses_that_members_report_are_recorded() -> None:
+def test_reported_node_ids_and_addresses_are_recorded() -> None:
     members = configuration("ab", "c")
     changed = members.record_identities({"a": Member("a", "new:1", "new:2", "id-a", False)})
     assert changed.get("a") == Member("a", "new:1", "new:2", "id-a", True)
@@ -218,4 +218,4 @@ def test_a_known_node_id_never_changes() -> None:
 
 def test_recording_node_ids_adds_no_member() -> None:
     members = configuration("ab")
-    assert members.record_identities({"stranger": NEW}) == members
+    assert members.record_identities({"stranger": NEW_MEMBER}) == members

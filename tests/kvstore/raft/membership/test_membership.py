@@ -8,7 +8,7 @@ from tests.kvstore.raft.cluster import Cluster
 from tests.kvstore.raft.fixtures import Answer, configuration
 
 
-def identified() -> tuple[Cluster, RaftNode]:
+def start_cluster() -> tuple[Cluster, RaftNode]:
     """Start a, b and c with a as the leader, and wait until their node ids are recorded."""
     cluster = Cluster()
     cluster.start("a", "b", "c")
@@ -53,9 +53,9 @@ def connected_ids(node: RaftNode) -> set[str]:
 # --- replacements -----------------------------------------------------------------------------------------------------
 
 
-def test_a_replacement_under_the_same_name_inherits_no_acknowledgements() -> None:
+def test_replacement_with_same_name_does_not_inherit_match_index() -> None:
     """Otherwise the leader would count entries on the lost disk as replicated, and never resend them."""
-    cluster, leader = identified()
+    cluster, leader = start_cluster()
     term = leader.term
     assert leader.match_index("b") == leader.status().last_index
     cluster.crash("b")
@@ -80,11 +80,11 @@ def test_a_replaced_node_cannot_vote_over_its_old_connections() -> None:
 
     If c counted its vote as the successor's, c could be elected while a still has a quorum with the successor.
     """
-    cluster, leader = identified()
+    cluster, leader = start_cluster()
     follower, removed = cluster.nodes["c"], cluster.nodes["b"]
     (successor,) = cluster.start("b2", members=configuration("ac"), member_name="b")
-    for here, there in (("b2", "b"), ("b2", "c"), ("a", "b")):
-        cluster.network.cut(here, there)
+    for host, other_host in (("b2", "b"), ("b2", "c"), ("a", "b")):
+        cluster.network.cut(host, other_host)
     assert removed.node_id in connected_ids(follower)
     removed._transport.on_refused = lambda _peer, _code: None
     remove(cluster, leader, "b")
@@ -103,33 +103,33 @@ def test_a_replaced_node_cannot_vote_over_its_old_connections() -> None:
     assert response.is_ok
 
 
-def test_a_new_leader_counts_only_members_that_have_answered_it() -> None:
+def test_new_leader_counts_only_responsive_members_as_alive() -> None:
     """b is unresponsive but its connections stay open, so removing a would lose the quorum."""
-    cluster, leader = identified()
+    cluster, leader = start_cluster()
     cluster.isolate("b")
-    handed, removed = Answer(), Answer()
-    leader.transfer("c", handed)
-    cluster.wait(handed)
+    transfer, removal = Answer(), Answer()
+    leader.transfer("c", transfer)
+    cluster.wait(transfer)
     successor = cluster.nodes["c"]
     cluster.until(lambda: successor.accepting and successor.committed == successor.status().last_index)
     assert successor._transport.connected("b")
-    successor.remove("a", removed)
-    cluster.wait(removed)
-    assert removed.error is not None
-    assert removed.error.code == "membership_busy", "a new leader should wait to hear from all members"
+    successor.remove("a", removal)
+    cluster.wait(removal)
+    assert removal.error is not None
+    assert removal.error.code == "membership_busy", "a new leader should wait to hear from all members"
     cluster.time.advance(2.0)
-    removed = Answer()
-    successor.remove("a", removed)
-    cluster.wait(removed)
-    assert removed.error is not None
-    assert removed.error.code == "would_lose_quorum"
+    removal = Answer()
+    successor.remove("a", removal)
+    cluster.wait(removal)
+    assert removal.error is not None
+    assert removal.error.code == "would_lose_quorum"
 
 
 # --- learners ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_learner_that_was_removed_while_away_learns_of_it() -> None:
-    cluster, leader = identified()
+def test_learner_removed_during_partition_learns_of_removal() -> None:
+    cluster, leader = start_cluster()
     (learner,) = cluster.start("d")
     add(cluster, leader, "d")
     cluster.until(lambda: has_caught_up(learner, leader) and learner.status().role == "learner")
@@ -143,22 +143,22 @@ def test_a_learner_that_was_removed_while_away_learns_of_it() -> None:
     assert cluster.leader is leader
 
 
-def test_a_member_that_was_removed_and_added_again_while_away_stays() -> None:
+def test_member_removed_and_readded_during_partition_keeps_running() -> None:
     """Its log contains both changes, and it must not stop when it applies the removal."""
-    cluster, leader = identified()
-    away = cluster.nodes["b"]
+    cluster, leader = start_cluster()
+    isolated = cluster.nodes["b"]
     cluster.isolate("b")
     remove(cluster, leader, "b")
     add(cluster, leader, "b")
     cluster.network.heal()
-    cluster.until(lambda: has_caught_up(away, leader) or away.failure is not None, within_s=30.0)
-    assert away.failure is None
-    assert away.status().role == "learner"
+    cluster.until(lambda: has_caught_up(isolated, leader) or isolated.failure is not None, within_s=30.0)
+    assert isolated.failure is None
+    assert isolated.status().role == "learner"
 
 
-def test_after_an_install_a_node_also_sends_to_newly_added_members() -> None:
+def test_node_replicates_to_members_added_after_snapshot_install() -> None:
     """Installing a snapshot creates a new engine, which initially knows only the connections to current members."""
-    cluster, leader = identified()
+    cluster, leader = start_cluster()
     cluster.make_lag("c")
     (joining,) = cluster.start("d")
     cluster.network.cut("a", "c")
@@ -166,10 +166,10 @@ def test_after_an_install_a_node_also_sends_to_newly_added_members() -> None:
     cluster.network.heal()
     cluster.until(lambda: has_caught_up(installed, leader) and installed.leader == "a", within_s=30.0)
     assert cluster.has_logged("c", "installing a snapshot")
-    handed = Answer()
-    leader.transfer("c", handed)
-    cluster.wait(handed)
-    assert handed.is_ok
+    transfer = Answer()
+    leader.transfer("c", transfer)
+    cluster.wait(transfer)
+    assert transfer.is_ok
     cluster.until(lambda: installed.is_leader and installed.machine.applied_term == installed.term)
     add(cluster, installed, "d")
     cluster.until(lambda: has_caught_up(joining, installed))

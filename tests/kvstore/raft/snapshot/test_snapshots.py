@@ -14,7 +14,7 @@ from kvstore.raft.replicas import LOG_MARGIN_BYTES, RETRY_S
 from tests.kvstore.raft.cluster import Cluster
 
 
-def lagging() -> tuple[Cluster, RaftNode, RaftNode]:
+def cluster_with_lagging_node() -> tuple[Cluster, RaftNode, RaftNode]:
     """Return the cluster, its leader a, and node c, which has just restarted and needs a snapshot."""
     cluster = Cluster()
     cluster.start("a", "b", "c")
@@ -24,24 +24,24 @@ def lagging() -> tuple[Cluster, RaftNode, RaftNode]:
     return cluster, leader, node
 
 
-def test_a_refused_snapshot_is_not_repeated_with_every_heartbeat(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rejected_snapshot_is_not_retried_on_every_heartbeat(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each snapshot costs the leader a flush and a checkpoint."""
-    cluster, leader, node = lagging()
-    term, taken = leader.term, []
+    cluster, leader, node = cluster_with_lagging_node()
+    term, checkpoint_paths = leader.term, []
     checkpoint = leader.machine.checkpoint
 
-    def counted(path: str) -> Checkpoint:
-        taken.append(path)
+    def recording_checkpoint(path: str) -> Checkpoint:
+        checkpoint_paths.append(path)
         return checkpoint(path)
 
     def no_space(*_args: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(leader.machine, "checkpoint", counted)
-    with monkeypatch.context() as full:
-        full.setattr(node._snapshots.receiver, "_prepare", no_space)
+    monkeypatch.setattr(leader.machine, "checkpoint", recording_checkpoint)
+    with monkeypatch.context() as patch:
+        patch.setattr(node._snapshots.receiver, "_prepare", no_space)
         cluster.time.advance(4 * RETRY_S)
-        assert 2 <= len(taken) <= 5
+        assert 2 <= len(checkpoint_paths) <= 5
         assert leader.status().alarms == ("snapshot_failed:c",)
     assert (leader.is_leader, leader.term) == (True, term)  # c still hears from the leader, so it does not campaign
     assert node.failure is None
@@ -50,33 +50,33 @@ def test_a_refused_snapshot_is_not_repeated_with_every_heartbeat(monkeypatch: py
 
 
 @pytest.mark.parametrize("log_bytes_max", [LOG_MARGIN_BYTES, 0])
-def test_a_flush_between_a_snapshot_and_the_entries_after_it(
+def test_flush_after_snapshot_retains_log_for_peer_up_to_limit(
     monkeypatch: pytest.MonkeyPatch, log_bytes_max: int
 ) -> None:
     """The leader retains the entries that follow a snapshot. If they exceed the limit, the peer needs a new snapshot."""
     monkeypatch.setattr("kvstore.raft.flush.LOG_TAIL_BYTES", 0)
     monkeypatch.setattr("kvstore.raft.replicas.LOG_MARGIN_BYTES", log_bytes_max)
     monkeypatch.setattr("kvstore.raft.replicas.LOG_PER_SNAPSHOT_BYTE", 0)
-    cluster, leader, node = lagging()
-    sent = leader._replicas._on_snapshot_sent
+    cluster, leader, node = cluster_with_lagging_node()
+    on_sent = leader._replicas._on_snapshot_sent
     snapshots = []
 
-    def sent_late(peer: str, error: KvError | None, checkpoint: Checkpoint | None) -> None:
+    def delayed_on_sent(peer: str, error: KvError | None, checkpoint: Checkpoint | None) -> None:
         assert error is None
         snapshots.append(checkpoint)
         if len(snapshots) > 1:
-            sent(peer, error, checkpoint)
+            on_sent(peer, error, checkpoint)
             return
 
-        def flushed() -> None:
-            sent(peer, None, checkpoint)
+        def finish_and_flush() -> None:
+            on_sent(peer, None, checkpoint)
             leader._flush._on_flush_done(leader.machine.flush(), None)
 
         for number in range(100, 110):
             cluster.propose(leader, number)
-        leader.propose(b"the last before the flush", lambda _result, _error: cluster.time.call_soon(flushed))
+        leader.propose(b"the last before the flush", lambda _result, _error: cluster.time.call_soon(finish_and_flush))
 
-    monkeypatch.setattr(leader._replicas, "_on_snapshot_sent", sent_late)
+    monkeypatch.setattr(leader._replicas, "_on_snapshot_sent", delayed_on_sent)
     cluster.until(lambda: node.machine.applied_index == leader.machine.applied_index > 30, within_s=4 * RETRY_S)
     assert cluster.machine("c").payloads == cluster.machine("a").payloads
     cluster.time.advance(0.5)
@@ -85,7 +85,7 @@ def test_a_flush_between_a_snapshot_and_the_entries_after_it(
     assert cluster.wal("a").first_index == leader.machine.applied_index, "the log should no longer be retained"
 
 
-def slow_snapshots(monkeypatch: pytest.MonkeyPatch, writes_per_link: float) -> tuple[Cluster, list[int]]:
+def cluster_with_slow_link(monkeypatch: pytest.MonkeyPatch, write_ratio: float) -> tuple[Cluster, list[int]]:
     """Return a cluster in which c needs a 200 kB snapshot, and a list that records the index of each snapshot sent.
 
     Snapshots travel at 100 kB/s. During the first, writes arrive at `write_ratio` times that rate, and the leader
@@ -100,27 +100,27 @@ def slow_snapshots(monkeypatch: pytest.MonkeyPatch, writes_per_link: float) -> t
     cluster.commit("x" * 200_000)
     cluster.make_lag("c")
     cluster.machine("a").flush_every = 2
-    sent, snapshots = leader._replicas._on_snapshot_sent, []
+    on_sent, snapshots = leader._replicas._on_snapshot_sent, []
 
-    def sent_slowly(peer: str, error: KvError | None, checkpoint: Checkpoint | None) -> None:
+    def delayed_on_sent(peer: str, error: KvError | None, checkpoint: Checkpoint | None) -> None:
         assert checkpoint is not None
         snapshots.append(checkpoint.index)
         for step in range(20 if len(snapshots) == 1 else 0):
-            cluster.time.call_later(step / 10, cluster.propose, leader, f"{step:{int(10_000 * writes_per_link)}}")
-        cluster.time.call_later(2.0, sent, peer, error, checkpoint)
+            cluster.time.call_later(step / 10, cluster.propose, leader, f"{step:{int(10_000 * write_ratio)}}")
+        cluster.time.call_later(2.0, on_sent, peer, error, checkpoint)
 
-    monkeypatch.setattr(leader._replicas, "_on_snapshot_sent", sent_slowly)
+    monkeypatch.setattr(leader._replicas, "_on_snapshot_sent", delayed_on_sent)
     return cluster, snapshots
 
 
-def test_a_peer_whose_link_is_faster_than_the_writes_needs_one_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_snapshot_suffices_if_link_is_faster_than_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     """The retained log may grow in proportion to the snapshot, but only on disk, and it shrinks afterwards."""
-    cluster, snapshots = slow_snapshots(monkeypatch, 0.9)
+    cluster, snapshots = cluster_with_slow_link(monkeypatch, 0.9)
     leader, wal = cluster.nodes["a"], cluster.wal("a")
     send = leader._snapshots.send
     # Keep the snapshot in flight for at least one heartbeat.
     monkeypatch.setattr(
-        leader._snapshots, "send", lambda *asked: (send(*asked), leader._snapshots._limiter.consume(2**24))
+        leader._snapshots, "send", lambda *args: (send(*args), leader._snapshots._limiter.consume(2**24))
     )
     cluster.start("c")
     cluster.until(lambda: wal.size_bytes > 150_000)
@@ -131,7 +131,7 @@ def test_a_peer_whose_link_is_faster_than_the_writes_needs_one_snapshot(monkeypa
     assert wal.size_bytes < 50_000
 
 
-def test_one_turn_reads_few_entries_from_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disk_reads_per_iteration_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a log of small entries would block the leader's event loop for half a second at a time."""
     monkeypatch.setattr("kvstore.raft.log.wal.MEMORY_BYTES_MAX", 0)
     monkeypatch.setattr("kvstore.raft.log.wal.LOAD_BATCH_MAX", 4, raising=False)
@@ -141,21 +141,21 @@ def test_one_turn_reads_few_entries_from_the_disk(monkeypatch: pytest.MonkeyPatc
     for number in range(30):
         cluster.commit(str(number))
     wal.unload_before(leader.machine.applied_index)
-    read, end_iteration = [0], leader._outbox.end_iteration
+    read_counts, end_iteration = [0], leader._outbox.end_iteration
 
-    def counted(seed: int, record: bytes, position: int) -> bytes | None:
-        read[-1] += 1
+    def counting_decode(seed: int, record: bytes, position: int) -> bytes | None:
+        read_counts[-1] += 1
         return decode_payload(seed, record, position)
 
-    monkeypatch.setattr("kvstore.raft.log.wal.decode_payload", counted)
-    monkeypatch.setattr(leader._outbox, "end_iteration", lambda: (end_iteration(), read.append(0)))
+    monkeypatch.setattr("kvstore.raft.log.wal.decode_payload", counting_decode)
+    monkeypatch.setattr(leader._outbox, "end_iteration", lambda: (end_iteration(), read_counts.append(0)))
     cluster.start("c")
     cluster.until(lambda: cluster.machine("c").payloads == cluster.machine("a").payloads)
-    assert max(read) == 4
+    assert max(read_counts) == 4
 
 
-def test_a_peer_whose_link_is_too_slow_raises_an_alarm_and_bounds_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster, snapshots = slow_snapshots(monkeypatch, 3.0)
+def test_slow_link_raises_alarm_and_log_stays_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, snapshots = cluster_with_slow_link(monkeypatch, 3.0)
     leader = cluster.nodes["a"]
     cluster.start("c")
     cluster.until(lambda: leader.status().alarms == ("follower_too_slow:c",))
@@ -165,16 +165,16 @@ def test_a_peer_whose_link_is_too_slow_raises_an_alarm_and_bounds_the_log(monkey
     assert len(snapshots) == 2
 
 
-def test_a_node_that_cannot_open_a_snapshot_stops_with_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_stops_if_snapshot_cannot_be_restored(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise it would keep running without a state, unable to serve requests."""
-    cluster, leader, node = lagging()
+    cluster, leader, node = cluster_with_lagging_node()
     fatal: list[KvError] = []
     node.on_fatal = fatal.append
 
-    def damaged(_path: str) -> None:
+    def failing_restore(_path: str) -> None:
         raise StartupError("the state is damaged", code="state_damaged")
 
-    monkeypatch.setattr(node.machine, "restore", damaged)
+    monkeypatch.setattr(node.machine, "restore", failing_restore)
     cluster.until(lambda: node.failure is not None)
     assert [error.code for error in fatal] == ["state_damaged"]
     assert node.status().role == "failed"

@@ -33,7 +33,7 @@ def pair(world: World) -> tuple[Node, Node]:
     return world.nodes["n1"], world.nodes["n2"]
 
 
-class Meter:
+class WireTap:
     """Counts the bytes sent from n1 to n2, and optionally breaks the connection or corrupts a byte."""
 
     def __init__(self, world: World) -> None:
@@ -42,10 +42,10 @@ class Meter:
         self.break_every_bytes = 0
         self.breaks = 0
         self.flip_at = -1
-        world.network.corrupt = self.carry
+        world.network.corrupt = self.intercept
 
-    def carry(self, here: str, there: str, data: bytes) -> bytes:
-        if (here, there) != ("n1", "n2"):
+    def intercept(self, source: str, destination: str, data: bytes) -> bytes:
+        if (source, destination) != ("n1", "n2"):
             return data
         before, self.sent_bytes = self.sent_bytes, self.sent_bytes + len(data)
         if self.break_every_bytes and self.sent_bytes // self.break_every_bytes > before // self.break_every_bytes:
@@ -72,7 +72,7 @@ def assert_nothing_changed(receiver: Node) -> None:
     assert receiver.state_names() == ["CURRENT", "state-0"]
 
 
-def test_a_snapshot_arrives_complete(world: World, pair: tuple[Node, Node]) -> None:
+def test_snapshot_is_installed_durably(world: World, pair: tuple[Node, Node]) -> None:
     sender, receiver = pair
     sender.send("n2")
     assert "n2" in sender.snapshots._recipients
@@ -83,13 +83,13 @@ def test_a_snapshot_arrives_complete(world: World, pair: tuple[Node, Node]) -> N
     assert_installed(sender, receiver)
     receiver.files.crash()  # everything was synced before the pointer was switched
     receiver.machine.state = {}
-    again = StateDirectory(receiver.files, "data/state")
-    again.sweep()
-    receiver.machine.restore(again.current())
+    reopened = StateDirectory(receiver.files, "data/state")
+    reopened.sweep()
+    receiver.machine.restore(reopened.current())
     assert_installed(sender, receiver)
 
 
-def test_the_sender_goes_on_meanwhile(world: World, pair: tuple[Node, Node]) -> None:
+def test_snapshot_excludes_writes_after_checkpoint(world: World, pair: tuple[Node, Node]) -> None:
     sender, receiver = pair
     state = dict(sender.machine.state)
     world.network.break_streams("n1", "n2")
@@ -99,7 +99,7 @@ def test_the_sender_goes_on_meanwhile(world: World, pair: tuple[Node, Node]) -> 
     assert receiver.machine.state == state
 
 
-def test_messages_pass_while_a_snapshot_is_on_its_way() -> None:
+def test_snapshot_transfer_does_not_delay_messages() -> None:
     world = World("n1", "n2", bytes_per_s=MIB)
     sender, receiver = world.nodes["n1"], world.nodes["n2"]
     sender.send("n2")
@@ -109,9 +109,9 @@ def test_messages_pass_while_a_snapshot_is_on_its_way() -> None:
         assert sender.transport.send("n2", b"heartbeat")
         world.time.advance(0.1)
     assert len(sent_at) > 15
-    arrived_at = [at for at, _ in receiver.bodies]
+    arrived_at = [time_s for time_s, _ in receiver.bodies]
     assert len(arrived_at) == len(sent_at)
-    assert max(came - went for came, went in zip(arrived_at, sent_at, strict=True)) < 0.01
+    assert max(arrived_s - sent_s for arrived_s, sent_s in zip(arrived_at, sent_at, strict=True)) < 0.01
     world.stop()
 
 
@@ -120,34 +120,34 @@ def test_the_progress_of_a_snapshot_is_reported() -> None:
     sender, receiver = world.nodes["n1"], world.nodes["n2"]
     assert receiver.snapshots.receiving_bytes == (0, 0)
     sender.send("n2")
-    looks = []
+    samples = []
     while "n2" not in sender.results:
-        looks.append(receiver.snapshots.receiving_bytes)
+        samples.append(receiver.snapshots.receiving_bytes)
         world.time.advance(0.1)
-    arrived = [done for done, size in looks if size]
-    size = max(size for _, size in looks)
+    arrived = [done for done, size in samples if size]
+    size = max(size for _, size in samples)
     assert arrived == sorted(arrived)
     assert len(set(arrived)) >= 3, "progress should advance chunk by chunk"
     assert size >= max(arrived) > size / 2
     assert receiver.snapshots.receiving_bytes == (0, 0)
 
 
-def test_the_rate_is_bounded_for_all_snapshots_together() -> None:
+def test_rate_limit_is_shared_by_concurrent_snapshots() -> None:
     world = World("n1", "n2", "n3", bytes_per_s=MIB)
     sender = world.nodes["n1"]
-    began_s = world.time.now_s
+    started_s = world.time.now_s
     sender.send("n2")
     sender.send("n3")
     assert world.run_until_sent("n2") is None
     assert world.run_until_sent("n3") is None
-    assert 4.5 <= world.time.now_s - began_s <= 7.0
+    assert 4.5 <= world.time.now_s - started_s <= 7.0
     assert sender.machine.checkpoints == 1, "concurrent transfers should share one checkpoint"
     for name in ("n2", "n3"):
         assert_installed(sender, world.nodes[name])
     world.stop()
 
 
-def test_a_peer_that_asks_later_gets_a_newer_checkpoint() -> None:
+def test_later_transfer_uses_newer_checkpoint() -> None:
     world = World("n1", "n2", "n3", bytes_per_s=MIB)
     sender = world.nodes["n1"]
     sender.send("n2")
@@ -161,36 +161,36 @@ def test_a_peer_that_asks_later_gets_a_newer_checkpoint() -> None:
     world.stop()
 
 
-def test_a_snapshot_continues_after_a_lost_connection(world: World, pair: tuple[Node, Node]) -> None:
+def test_transfer_resumes_after_lost_connection(world: World, pair: tuple[Node, Node]) -> None:
     sender, receiver = pair
-    meter = Meter(world)
-    meter.break_every_bytes = SIZE_BYTES // 4
+    tap = WireTap(world)
+    tap.break_every_bytes = SIZE_BYTES // 4
     sender.send("n2")
     assert world.run_until_sent("n2") is None
-    assert meter.breaks >= 3
-    assert meter.sent_bytes < 1.9 * SIZE_BYTES, "received data should not be resent"
+    assert tap.breaks >= 3
+    assert tap.sent_bytes < 1.9 * SIZE_BYTES, "received data should not be resent"
     assert len({path for path in receiver.state_names() if path.startswith("state")}) == 1
     assert_installed(sender, receiver)
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_a_flipped_byte_on_the_way_is_found_and_sent_again(world: World, pair: tuple[Node, Node], seed: int) -> None:
+def test_chunk_corrupted_in_transit_is_resent(world: World, pair: tuple[Node, Node], seed: int) -> None:
     sender, receiver = pair
-    meter = Meter(world)
-    meter.flip_at = random.Random(seed).randrange(SIZE_BYTES)
+    tap = WireTap(world)
+    tap.flip_at = random.Random(seed).randrange(SIZE_BYTES)
     sender.send("n2")
     assert world.run_until_sent("n2") is None
-    assert meter.sent_bytes > meter.flip_at
+    assert tap.sent_bytes > tap.flip_at
     assert_installed(sender, receiver)
 
 
-def test_a_file_that_the_disk_damaged_is_fetched_again(world: World, pair: tuple[Node, Node]) -> None:
+def test_file_corrupted_on_receiver_disk_is_resent(world: World, pair: tuple[Node, Node]) -> None:
     sender, receiver = pair
-    meter = Meter(world)
+    tap = WireTap(world)
     flips = 2
     open_file = receiver.files.open
 
-    def damage(path: str, create: bool = False) -> object:
+    def faulty_open(path: str, create: bool = False) -> object:
         """Open a file, corrupting one byte in each of the first two reads of 000002.sst."""
         nonlocal flips
         file = open_file(path, create)
@@ -211,15 +211,15 @@ def test_a_file_that_the_disk_damaged_is_fetched_again(world: World, pair: tuple
             return wrapped
         return file
 
-    receiver.files.open = damage  # type: ignore[method-assign,assignment]
+    receiver.files.open = faulty_open  # type: ignore[method-assign,assignment]
     sender.send("n2")
     assert world.run_until_sent("n2") is None
     assert flips == 0
-    assert SIZE_BYTES * 1.2 < meter.sent_bytes < SIZE_BYTES * 2, "only the damaged file should be resent"
+    assert SIZE_BYTES * 1.2 < tap.sent_bytes < SIZE_BYTES * 2, "only the damaged file should be resent"
     assert_installed(sender, receiver)
 
 
-def test_a_snapshot_that_is_damaged_at_the_sender_is_given_up(world: World, pair: tuple[Node, Node]) -> None:
+def test_transfer_fails_if_checkpoint_is_damaged_at_sender(world: World, pair: tuple[Node, Node]) -> None:
     sender, receiver = pair
     sender.send("n2")
     # Corrupt a byte after the checksums have been computed, but before the file is sent.
@@ -235,16 +235,16 @@ def test_a_snapshot_that_is_damaged_at_the_sender_is_given_up(world: World, pair
     assert sender.state_names() == ["CURRENT", "state-0"]
 
 
-def test_a_full_disk_at_the_receiver(world: World, pair: tuple[Node, Node]) -> None:
+def test_transfer_fails_early_if_receiver_disk_is_full(world: World, pair: tuple[Node, Node]) -> None:
     sender, receiver = pair
     receiver.files.capacity_bytes = SIZE_BYTES // 2
-    meter = Meter(world)
+    tap = WireTap(world)
     sender.send("n2")
     error = world.run_until_sent("n2")
     assert isinstance(error, Unavailable)
     assert error.code == "storage_failed"
     assert "No space left" in error.message
-    assert meter.sent_bytes < 10_000, "the offer should be rejected before any data is sent"
+    assert tap.sent_bytes < 10_000, "the offer should be rejected before any data is sent"
     assert_nothing_changed(receiver)
     receiver.files.capacity_bytes = None
     sender.send("n2")
@@ -252,7 +252,7 @@ def test_a_full_disk_at_the_receiver(world: World, pair: tuple[Node, Node]) -> N
     assert_installed(sender, receiver)
 
 
-def test_a_disk_that_fails_at_the_receiver(world: World, pair: tuple[Node, Node]) -> None:
+def test_transfer_fails_if_receiver_sync_fails(world: World, pair: tuple[Node, Node]) -> None:
     sender, receiver = pair
     receiver.files.fail_sync()
     sender.send("n2")
@@ -262,7 +262,7 @@ def test_a_disk_that_fails_at_the_receiver(world: World, pair: tuple[Node, Node]
     assert_nothing_changed(receiver)
 
 
-def test_a_full_disk_at_the_sender(world: World, pair: tuple[Node, Node]) -> None:
+def test_transfer_fails_if_sender_disk_is_full(world: World, pair: tuple[Node, Node]) -> None:
     sender, receiver = pair
     sender.files.capacity_bytes = 1000
     sender.send("n2")
@@ -273,9 +273,9 @@ def test_a_full_disk_at_the_sender(world: World, pair: tuple[Node, Node]) -> Non
     assert not receiver.offers
 
 
-def test_a_refused_offer_ends_the_snapshot(world: World, pair: tuple[Node, Node]) -> None:
+def test_rejected_offer_fails_transfer(world: World, pair: tuple[Node, Node]) -> None:
     sender, receiver = pair
-    receiver.refuse_offer = Refused("this node leads", code="invalid_request")
+    receiver.offer_error = Refused("this node leads", code="invalid_request")
     sender.send("n2")
     error = world.run_until_sent("n2")
     assert error is not None
@@ -283,19 +283,19 @@ def test_a_refused_offer_ends_the_snapshot(world: World, pair: tuple[Node, Node]
     assert receiver.state_names() == ["CURRENT", "state-0"]
 
 
-def test_a_snapshot_that_the_node_already_has_counts_as_installed(world: World, pair: tuple[Node, Node]) -> None:
+def test_redundant_snapshot_counts_as_installed(world: World, pair: tuple[Node, Node]) -> None:
     """This happens if a node crashed during an install. A rejection would make the sender back off for a long time."""
     sender, receiver = pair
-    receiver.refuse_offer = Refused("not now", code="invalid_request")
+    receiver.offer_error = Refused("not now", code="invalid_request")
     receiver.machine.applied_index = sender.machine.applied_index
     sender.send("n2")
     assert world.run_until_sent("n2") is None
     assert_nothing_changed(receiver)
 
 
-def test_a_refused_install_ends_the_snapshot(world: World, pair: tuple[Node, Node]) -> None:
+def test_rejected_install_fails_transfer(world: World, pair: tuple[Node, Node]) -> None:
     sender, receiver = pair
-    receiver.refuse_install = Unavailable("not now", code="unavailable")
+    receiver.install_error = Unavailable("not now", code="unavailable")
     sender.send("n2")
     error = world.run_until_sent("n2")
     assert error is not None
@@ -303,31 +303,31 @@ def test_a_refused_install_ends_the_snapshot(world: World, pair: tuple[Node, Nod
     assert_nothing_changed(receiver)
 
 
-def test_a_node_that_is_busy_is_asked_again_and_nothing_is_sent_twice(world: World, pair: tuple[Node, Node]) -> None:
+def test_install_on_busy_node_is_retried_without_resending_data(world: World, pair: tuple[Node, Node]) -> None:
     sender, receiver = pair
-    meter = Meter(world)
-    receiver.refuse_install = Unavailable("flushing", code="unavailable")
+    tap = WireTap(world)
+    receiver.install_error = Unavailable("flushing", code="unavailable")
     sender.send("n2")
     world.time.run_until(lambda: len(receiver.arrived) == 5)
-    receiver.refuse_install = None
+    receiver.install_error = None
     assert world.run_until_sent("n2") is None
-    assert meter.sent_bytes < SIZE_BYTES * 1.1
+    assert tap.sent_bytes < SIZE_BYTES * 1.1
     assert_installed(sender, receiver)
 
 
 @pytest.mark.parametrize("fault", ["raises", "differs"])
-def test_a_snapshot_that_differs_from_its_offer_is_refused(world: World, pair: tuple[Node, Node], how: str) -> None:
+def test_a_snapshot_that_differs_from_its_offer_is_refused(world: World, pair: tuple[Node, Node], fault: str) -> None:
     sender, receiver = pair
-    if how == "raises":
+    if fault == "raises":
         receiver.machine.inspect_error = ValueError("no such state")
     else:
         checkpoint = sender.machine.checkpoint
 
-        def lie(path: str) -> Checkpoint:
+        def checkpoint_with_wrong_index(path: str) -> Checkpoint:
             checkpoint(path)
             return Checkpoint(101, 1, b"members")
 
-        sender.machine.checkpoint = lie  # type: ignore[method-assign]
+        sender.machine.checkpoint = checkpoint_with_wrong_index  # type: ignore[method-assign]
     sender.send("n2")
     error = world.run_until_sent("n2")
     assert error is not None
@@ -336,22 +336,22 @@ def test_a_snapshot_that_differs_from_its_offer_is_refused(world: World, pair: t
     assert_nothing_changed(receiver)
 
 
-def test_a_peer_that_is_gone_is_given_up(world: World, pair: tuple[Node, Node]) -> None:
+def test_transfer_to_stopped_peer_times_out(world: World, pair: tuple[Node, Node]) -> None:
     sender, receiver = pair
     receiver.transport.stop()
-    began_s = world.time.now_s
+    started_s = world.time.now_s
     sender.send("n2")
     error = world.run_until_sent("n2", within_s=60)
     assert isinstance(error, Unavailable)
-    assert 8 < world.time.now_s - began_s < 30
+    assert 8 < world.time.now_s - started_s < 30
     assert sender.state_names() == ["CURRENT", "state-0"]
 
 
-def test_a_partial_that_nobody_comes_back_for_is_removed(world: World, pair: tuple[Node, Node]) -> None:
+def test_abandoned_partial_snapshot_is_removed(world: World, pair: tuple[Node, Node]) -> None:
     sender, receiver = pair
-    meter = Meter(world)
+    tap = WireTap(world)
     sender.send("n2")
-    world.time.run_until(lambda: meter.sent_bytes > SIZE_BYTES // 2)
+    world.time.run_until(lambda: tap.sent_bytes > SIZE_BYTES // 2)
     world.network.cut("n1", "n2")
     error = world.run_until_sent("n2", within_s=120)
     assert error is not None
@@ -380,13 +380,13 @@ def test_another_snapshot_waits_while_one_is_being_installed() -> None:
     world = World("n1", "n2", "n3")
     first, receiver, second = (world.nodes[name] for name in ("n1", "n2", "n3"))
     second.machine.state, second.machine.applied_index = {"newer": b"newer"}, 200
-    receiver.finish_later = []
+    receiver.deferred_installs = []
     first.send("n2")
-    world.time.run_until(lambda: receiver.finish_later)
+    world.time.run_until(lambda: receiver.deferred_installs)
     second.send("n2")
     world.time.advance(1)
     assert not second.results
-    install, receiver.finish_later = receiver.finish_later[0], None
+    install, receiver.deferred_installs = receiver.deferred_installs[0], None
     install()
     assert world.run_until_sent("n2") is None
     world.time.run_until(lambda: "n2" in second.results)
@@ -395,21 +395,21 @@ def test_another_snapshot_waits_while_one_is_being_installed() -> None:
     world.stop()
 
 
-def test_an_install_whose_response_is_lost_is_not_done_twice(world: World, pair: tuple[Node, Node]) -> None:
+def test_install_is_not_repeated_if_response_is_lost(world: World, pair: tuple[Node, Node]) -> None:
     sender, receiver = pair
-    receiver.finish_later = []
+    receiver.deferred_installs = []
     sender.send("n2")
-    world.time.run_until(lambda: receiver.finish_later)
+    world.time.run_until(lambda: receiver.deferred_installs)
     world.network.break_streams("n1", "n2")
     world.time.advance(0.001)
-    receiver.finish_later[0]()
+    receiver.deferred_installs[0]()
     assert world.run_until_sent("n2") is None
     assert len(receiver.arrived) == 1
     assert_installed(sender, receiver)
 
 
 @pytest.mark.parametrize("after_s", [0.0, 0.0001, 0.001, 0.002, 0.003, 0.004, 0.005, 0.01, 0.02])
-def test_cancel_at_any_moment(after_s: float) -> None:
+def test_transfer_can_be_cancelled_at_any_point(after_s: float) -> None:
     world = World("n1", "n2", bytes_per_s=200 * MIB)
     world.time.thread_s = 0.0007
     sender, receiver = world.nodes["n1"], world.nodes["n2"]
@@ -429,11 +429,11 @@ def test_cancel_at_any_moment(after_s: float) -> None:
     world.stop()
 
 
-def test_after_a_stop_no_callback_is_called(world: World, pair: tuple[Node, Node]) -> None:
+def test_no_callbacks_run_after_stop(world: World, pair: tuple[Node, Node]) -> None:
     sender, receiver = pair
-    meter = Meter(world)
+    tap = WireTap(world)
     sender.send("n2")
-    world.time.run_until(lambda: meter.sent_bytes > SIZE_BYTES // 2)
+    world.time.run_until(lambda: tap.sent_bytes > SIZE_BYTES // 2)
     sender.snapshots.stop()
     receiver.snapshots.stop()
     world.time.advance(120)
@@ -443,26 +443,26 @@ def test_after_a_stop_no_callback_is_called(world: World, pair: tuple[Node, Node
     assert_nothing_changed(receiver)
 
 
-def test_waiting_data_is_bounded_when_the_receivers_disk_is_slow(world: World, pair: tuple[Node, Node]) -> None:
+def test_buffered_data_is_bounded_if_receiver_disk_is_slow(world: World, pair: tuple[Node, Node]) -> None:
     sender, receiver = pair
     sender.machine.state["large"] = random.Random(3).randbytes(24 * MIB)
     world.time.thread_s = 0.0
-    most = 0
+    peak_bytes = 0
     run_in_thread = world.time.run_in_thread
 
-    def slowly(work: Callable[[], object], done: Callable[..., None]) -> None:
+    def run_with_slow_writes(work: Callable[[], object], done: Callable[..., None]) -> None:
         world.time.thread_s = 0.5 if "_write" in repr(work) else 0.0
         run_in_thread(work, done)
 
-    world.time.run_in_thread = slowly  # type: ignore[method-assign]
+    world.time.run_in_thread = run_with_slow_writes  # type: ignore[method-assign]
     sender.send("n2")
     while "n2" not in sender.results:
         world.time.advance(0.01)
-        waiting = sum(stream.get_write_buffer_size() + stream._inbox_bytes for stream in world.network.streams)
+        buffered_bytes = sum(stream.get_write_buffer_size() + stream._inbox_bytes for stream in world.network.streams)
         partial = receiver.snapshots.receiver._transfer
-        most = max(most, waiting + (partial.waiting_bytes if partial else 0))
+        peak_bytes = max(peak_bytes, buffered_bytes + (partial.waiting_bytes if partial else 0))
     assert sender.results["n2"][0] is None
-    assert most < 16 * MIB
+    assert peak_bytes < 16 * MIB
 
 
 @pytest.mark.parametrize("file_bytes", [3 * SYNC_BYTES, SYNC_BYTES // 5])
@@ -470,44 +470,44 @@ def test_received_data_is_synced_as_it_arrives(
     world: World, pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch, file_bytes: int
 ) -> None:
     sender, receiver = pair
-    chance = random.Random(3)
+    rng = random.Random(3)
     for number in range(3 * SYNC_BYTES // file_bytes):
-        sender.machine.state[f"{number:06}.sst"] = chance.randbytes(file_bytes)
+        sender.machine.state[f"{number:06}.sst"] = rng.randbytes(file_bytes)
     unsynced: dict[str, int] = {}
-    most = 0
+    peak_bytes = 0
     write_at, sync, verify = FaultyFile.write_at, FaultyFile.sync, SnapshotReceiver._verify
     is_verifying = False
 
-    def writing(file: FaultyFile, offset: int, buffers: list[bytes]) -> None:
-        nonlocal most
+    def tracking_write(file: FaultyFile, offset: int, buffers: list[bytes]) -> None:
+        nonlocal peak_bytes
         write_at(file, offset, buffers)
         if file.path.endswith(".sst") and file._files is receiver.files:
             unsynced[file.path] = unsynced.get(file.path, 0) + sum(map(len, buffers))
-            most = max(most, sum(unsynced.values()))
+            peak_bytes = max(peak_bytes, sum(unsynced.values()))
 
-    def syncing(file: FaultyFile) -> None:
+    def tracking_sync(file: FaultyFile) -> None:
         sync(file)
         if not is_verifying:
             unsynced.pop(file.path, None)
 
-    def verifying(of: SnapshotReceiver, partial: Any) -> list[int]:
+    def tracking_verify(instance: SnapshotReceiver, partial: Any) -> list[int]:
         nonlocal is_verifying
         is_verifying = True
-        return verify(of, partial)
+        return verify(instance, partial)
 
-    monkeypatch.setattr(FaultyFile, "write_at", writing)
-    monkeypatch.setattr(FaultyFile, "sync", syncing)
-    monkeypatch.setattr(SnapshotReceiver, "_verify", verifying)
+    monkeypatch.setattr(FaultyFile, "write_at", tracking_write)
+    monkeypatch.setattr(FaultyFile, "sync", tracking_sync)
+    monkeypatch.setattr(SnapshotReceiver, "_verify", tracking_verify)
     sender.send("n2")
     assert world.run_until_sent("n2") is None
     assert_installed(sender, receiver)
-    assert SYNC_BYTES <= most < SYNC_BYTES + CHUNK_BYTES
+    assert SYNC_BYTES <= peak_bytes < SYNC_BYTES + CHUNK_BYTES
 
 
 def test_wire_round_trip() -> None:
     offer = wire.Offer("id", 5, 2, b"m", (wire.FileInfo("a", 3, 7),))
-    for words in (offer, wire.Want((1, 2)), wire.End(), wire.Done(), wire.Done("code", "message")):
-        assert wire.decode(wire.encode(words)) == words
+    for message in (offer, wire.Want((1, 2)), wire.End(), wire.Done(), wire.Done("code", "message")):
+        assert wire.decode(wire.encode(message)) == message
     chunk = wire.decode(wire.encode_chunk(3, 2**40, b"data"))
     assert isinstance(chunk, wire.Chunk)
     assert (chunk.file, chunk.offset, chunk.data) == (3, 2**40, b"data")
@@ -537,16 +537,16 @@ def test_a_file_name_with_a_path_is_refused(name: str) -> None:
         wire.encode(wire.Offer("id", -5, 2, b"m", (wire.FileInfo("a", 3, 7),))),
     ],
 )
-def test_unreadable_messages_about_snapshots_are_refused(body: bytes) -> None:
+def test_malformed_snapshot_message_is_rejected(body: bytes) -> None:
     with pytest.raises(Refused):
         wire.decode(body)
 
 
-def test_nonsense_from_a_sender_changes_nothing(world: World, pair: tuple[Node, Node]) -> None:
+def test_invalid_message_sequences_leave_receiver_unchanged(world: World, pair: tuple[Node, Node]) -> None:
     sender, receiver = pair
-    chance = random.Random(11)
+    rng = random.Random(11)
     offer = wire.encode(wire.Offer("id", 5, 2, b"m", (wire.FileInfo("a", 3000, 7), wire.FileInfo("b", 10, 7))))
-    said = [
+    bodies = [
         offer,
         wire.encode_chunk(0, 0, b"x" * 3000),
         wire.encode_chunk(0, 5, b"x" * 10),
@@ -558,9 +558,9 @@ def test_nonsense_from_a_sender_changes_nothing(world: World, pair: tuple[Node, 
         b"\xc1junk",
     ]
 
-    class Nonsense:
+    class FuzzingSender:
         def opened(self, stream: object) -> None:
-            for body in [offer] * chance.randrange(2) + chance.choices(said, k=6):
+            for body in [offer] * rng.randrange(2) + rng.choices(bodies, k=6):
                 stream.send(body)  # type: ignore[attr-defined]
 
         def received(self, peer: str, body: bytes) -> None:
@@ -573,7 +573,7 @@ def test_nonsense_from_a_sender_changes_nothing(world: World, pair: tuple[Node, 
             pass
 
     for _ in range(60):
-        sender.transport.open_stream("n2", Purpose.SNAPSHOT, Nonsense())
+        sender.transport.open_stream("n2", Purpose.SNAPSHOT, FuzzingSender())
         world.time.advance(2)
     world.time.advance(70)
     assert not receiver.arrived

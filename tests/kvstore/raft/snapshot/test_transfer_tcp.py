@@ -15,7 +15,7 @@ from kvstore.raft.model.fsm import Checkpoint
 from kvstore.raft.snapshot.snapshots import Snapshots, StateDirectory
 from kvstore.raft.wire.transport import Identity, Transport
 from kvstore.system.env import Environment, LoopScheduler, SystemClock, SystemFiles, TcpNetwork
-from tests.kvstore.raft.snapshot.world import MIB, FileMachine, some_files
+from tests.kvstore.raft.snapshot.world import MIB, FileMachine, sample_files
 from tests.support.patience import until
 
 
@@ -23,7 +23,7 @@ class Node:
     def __init__(self, env: Environment, name: str, data: Path, state: dict[str, bytes]) -> None:
         self.name = name
         self.data = data / name
-        self.ups: set[str] = set()
+        self.connected_peers: set[str] = set()
         self.machine = FileMachine(env.files, state, index=len(state))
         self.directory = StateDirectory(env.files, str(self.data / "state"))
         self.machine.checkpoint(self.directory.current())
@@ -36,7 +36,7 @@ class Node:
     check_peer = accept
 
     def peer_up(self, name: str) -> None:
-        self.ups.add(name)
+        self.connected_peers.add(name)
 
     def peer_down(self, name: str) -> None:
         pass
@@ -69,12 +69,12 @@ async def pair(tmp_path: Path) -> AsyncIterator[tuple[Node, Node]]:
     loop = asyncio.get_running_loop()
     scheduler = LoopScheduler(loop)
     env = Environment(SystemClock(), random.SystemRandom(), scheduler, TcpNetwork(loop), SystemFiles())
-    nodes = Node(env, "n1", tmp_path, some_files(20 * MIB)), Node(env, "n2", tmp_path, {"old": b"old"})
+    nodes = Node(env, "n1", tmp_path, sample_files(20 * MIB)), Node(env, "n2", tmp_path, {"old": b"old"})
     for node in nodes:
         await node.transport.start()
     for node, other in zip(nodes, reversed(nodes), strict=True):
         node.transport.set_peers({other.name: other.transport.address})
-    await until(lambda: all(node.ups for node in nodes))
+    await until(lambda: all(node.connected_peers for node in nodes))
     yield nodes
     for node in nodes:
         await node.snapshots.finish()
@@ -83,17 +83,17 @@ async def pair(tmp_path: Path) -> AsyncIterator[tuple[Node, Node]]:
     scheduler.close()
 
 
-async def test_a_snapshot_arrives_complete_though_its_connection_breaks(pair: tuple[Node, Node]) -> None:
+async def test_snapshot_completes_despite_broken_connections(pair: tuple[Node, Node]) -> None:
     sender, receiver = pair
     results: list[tuple[KvError | None, Checkpoint | None]] = []
     sender.snapshots.send("n2", lambda *result: results.append(result))
-    for part in (0.2, 0.6):
+    for fraction in (0.2, 0.6):
 
-        def is_far_enough(part: float = part) -> bool:
+        def has_received_fraction(fraction: float = fraction) -> bool:
             partial = receiver.snapshots.receiver._transfer
-            return partial is not None and sum(partial.positions) > part * 20 * MIB
+            return partial is not None and sum(partial.positions) > fraction * 20 * MIB
 
-        await until(is_far_enough)
+        await until(has_received_fraction)
         for connection in list(receiver.transport._streams):
             connection.abort(KvError("broken for the test"))
     await until(lambda: results)

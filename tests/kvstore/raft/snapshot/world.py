@@ -21,15 +21,15 @@ META = "META"
 MIB = 1024 * 1024
 
 
-def some_files(size_bytes: int, seed: int = 1) -> dict[str, bytes]:
+def sample_files(size_bytes: int, seed: int = 1) -> dict[str, bytes]:
     """Return files of various sizes, including an empty one and one larger than a block."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     return {
-        "000001.sst": chance.randbytes(size_bytes // 2 + 1),
-        "000002.sst": chance.randbytes(size_bytes // 3),
+        "000001.sst": rng.randbytes(size_bytes // 2 + 1),
+        "000002.sst": rng.randbytes(size_bytes // 3),
         "EMPTY": b"",
-        "MANIFEST": chance.randbytes(17),
-        "000003.sst": chance.randbytes(size_bytes // 6),
+        "MANIFEST": rng.randbytes(17),
+        "000003.sst": rng.randbytes(size_bytes // 6),
     }
 
 
@@ -97,9 +97,9 @@ class Node:
         self.offers: list[tuple[str, Checkpoint]] = []
         self.arrived: list[tuple[str, Checkpoint]] = []
         self.bodies: list[tuple[float, bytes]] = []
-        self.refuse_offer: KvError | None = None
-        self.refuse_install: KvError | None = None
-        self.finish_later: list[Callable[[], None]] | None = None
+        self.offer_error: KvError | None = None
+        self.install_error: KvError | None = None
+        self.deferred_installs: list[Callable[[], None]] | None = None
         self.results: dict[str, tuple[KvError | None, Checkpoint | None]] = {}
         self.transport = Transport(env, Identity("c", name, f"id-{name}"), f"{name}:1", self, LibraryLog())
         self.snapshots = Snapshots(
@@ -130,7 +130,7 @@ class Node:
 
     def snapshot_offered(self, peer: str, checkpoint: Checkpoint) -> KvError | None:
         self.offers.append((peer, checkpoint))
-        return self.refuse_offer
+        return self.offer_error
 
     def is_snapshot_redundant(self, checkpoint: Checkpoint) -> bool:
         return self.machine.applied_index >= checkpoint.index
@@ -141,13 +141,13 @@ class Node:
         self.arrived.append((peer, checkpoint))
 
         def install() -> None:
-            if self.refuse_install is None:
+            if self.install_error is None:
                 self.machine.restore(path)
                 self.directory.switch(path)
-            finish(self.refuse_install)
+            finish(self.install_error)
 
-        if self.finish_later is not None:
-            self.finish_later.append(install)
+        if self.deferred_installs is not None:
+            self.deferred_installs.append(install)
         else:
             install()
 
@@ -167,7 +167,7 @@ class World:
         self.network = FakeNetwork(self.time)
         self.nodes = {name: Node(self, name, {"old": b"old"}, index=7, bytes_per_s=bytes_per_s) for name in names}
         sender = self.nodes["n1"].machine
-        sender.state, sender.applied_index = some_files(size_bytes), 100
+        sender.state, sender.applied_index = sample_files(size_bytes), 100
         for node in self.nodes.values():
             node.transport.set_peers({name: f"{name}:1" for name in names if name != node.name})
         self.time.run_until(
