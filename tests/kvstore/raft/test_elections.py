@@ -14,91 +14,91 @@ def create_elections(draw: float = 0.5, now: float = 100.0) -> Elections:
 
 @pytest.mark.parametrize(("draw", "wait_s"), [(0.0, 0.5), (0.5, 0.75), (0.999, 0.9995)])
 def test_the_deadline_lies_between_the_two_timeouts(draw: float, wait_s: float) -> None:
-    one = create_elections(draw)
-    assert one.deadline == pytest.approx(100.0 + wait_s)
-    one.reset_deadline(200.0)
-    assert one.deadline == pytest.approx(200.0 + wait_s)
+    elections = create_elections(draw)
+    assert elections.deadline == pytest.approx(100.0 + wait_s)
+    elections.reset_deadline(200.0)
+    assert elections.deadline == pytest.approx(200.0 + wait_s)
 
 
 def test_each_deadline_is_random() -> None:
     rng = Draws(0.0)
-    one = Elections(rng, 0.5, 1.0, 100.0)
+    elections = Elections(rng, 0.5, 1.0, 100.0)
     rng.value = 0.8
-    one.reset_deadline(100.0)
-    assert one.deadline == pytest.approx(100.9)
+    elections.reset_deadline(100.0)
+    assert elections.deadline == pytest.approx(100.9)
 
 
 def test_leader_contact_postpones_election() -> None:
-    one = create_elections()
-    one.start_pre_vote(7, "b", 100.0)
-    one.on_leader_contact(100.3)
-    assert one.deadline == pytest.approx(101.05)
-    assert one.pre_vote_term == 0
-    assert one.count_pre_vote(7, "a") == set()
+    elections = create_elections()
+    elections.start_pre_vote(7, "b", 100.0)
+    elections.on_leader_contact(100.3)
+    assert elections.deadline == pytest.approx(101.05)
+    assert elections.pre_vote_term == 0
+    assert elections.count_pre_vote(7, "a") == set()
 
 
 def test_leader_stickiness_lasts_the_minimum_election_timeout() -> None:
-    one = create_elections()
-    one.on_leader_contact(110.0)
-    assert one.sticks_to_leader(110.499)
-    assert not one.sticks_to_leader(110.5)
+    elections = create_elections()
+    elections.on_leader_contact(110.0)
+    assert elections.sticks_to_leader(110.499)
+    assert not elections.sticks_to_leader(110.5)
 
 
 def test_leader_stickiness_applies_after_startup() -> None:
-    one = create_elections()
-    assert one.sticks_to_leader(100.499)
-    assert not one.sticks_to_leader(100.5)
+    elections = create_elections()
+    assert elections.sticks_to_leader(100.499)
+    assert not elections.sticks_to_leader(100.5)
 
 
 def test_leader_stickiness_ends_when_leader_disconnects() -> None:
-    one = create_elections()
-    one.on_leader_contact(110.0)
-    one.on_leader_disconnected(110.1)
-    assert not one.sticks_to_leader(110.1)
-    assert 110.1 < one.deadline <= 110.1 + 0.25
+    elections = create_elections()
+    elections.on_leader_contact(110.0)
+    elections.on_leader_disconnected(110.1)
+    assert not elections.sticks_to_leader(110.1)
+    assert 110.1 < elections.deadline <= 110.1 + 0.25
 
 
 def test_leader_disconnect_never_extends_deadline() -> None:
-    one = create_elections()
-    deadline = one.deadline
-    one.on_leader_disconnected(deadline - 0.01)
-    assert one.deadline == deadline
+    elections = create_elections()
+    deadline = elections.deadline
+    elections.on_leader_disconnected(deadline - 0.01)
+    assert elections.deadline == deadline
 
 
 def test_a_pre_vote_counts_each_voter_once() -> None:
-    one = create_elections()
-    one.start_pre_vote(7, "b", 100.0)
-    assert one.count_pre_vote(7, "a") == {"a", "b"}
-    assert one.count_pre_vote(7, "a") == {"a", "b"}
-    assert one.count_pre_vote(7, "c") == {"a", "b", "c"}
+    elections = create_elections()
+    elections.start_pre_vote(7, "b", 100.0)
+    assert elections.count_pre_vote(7, "a") == {"a", "b"}
+    assert elections.count_pre_vote(7, "a") == {"a", "b"}
+    assert elections.count_pre_vote(7, "c") == {"a", "b", "c"}
 
 
 def test_a_pre_vote_for_another_term_does_not_count() -> None:
-    one = create_elections()
-    assert one.count_pre_vote(0, "a") == set()
-    one.start_pre_vote(7, "b", 100.0)
-    assert one.count_pre_vote(6, "a") == set()
-    one.end_pre_vote()
-    assert one.count_pre_vote(7, "a") == set()
+    elections = create_elections()
+    assert elections.count_pre_vote(0, "a") == set()
+    elections.start_pre_vote(7, "b", 100.0)
+    assert elections.count_pre_vote(6, "a") == set()
+    elections.end_pre_vote()
+    assert elections.count_pre_vote(7, "a") == set()
 
 
 def test_new_pre_vote_discards_earlier_votes() -> None:
-    one = create_elections()
-    one.start_pre_vote(7, "b", 100.0)
-    one.count_pre_vote(7, "a")
-    one.start_pre_vote(7, "b", 101.0)
-    assert one.count_pre_vote(7, "c") == {"b", "c"}
+    elections = create_elections()
+    elections.start_pre_vote(7, "b", 100.0)
+    elections.count_pre_vote(7, "a")
+    elections.start_pre_vote(7, "b", 101.0)
+    assert elections.count_pre_vote(7, "c") == {"b", "c"}
 
 
 def test_starting_pre_vote_resets_deadline() -> None:
-    one = create_elections()
-    one.start_pre_vote(7, "b", 105.0)
-    assert one.deadline == pytest.approx(105.75)
+    elections = create_elections()
+    elections.start_pre_vote(7, "b", 105.0)
+    assert elections.deadline == pytest.approx(105.75)
 
 
 def test_each_vote_counts_once_in_a_term() -> None:
-    one = create_elections()
-    assert one.record_vote(3, "a")
-    assert not one.record_vote(3, "a")
-    assert one.record_vote(3, "c")
-    assert one.record_vote(4, "a")
+    elections = create_elections()
+    assert elections.record_vote(3, "a")
+    assert not elections.record_vote(3, "a")
+    assert elections.record_vote(3, "c")
+    assert elections.record_vote(4, "a")
