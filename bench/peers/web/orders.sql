@@ -49,7 +49,7 @@ CREATE FUNCTION place_order(
     of_scope text, of_fingerprint text, of_location text, of_body text,
     of_id bigint, of_number text, of_user bigint, of_currency text, of_lines json, of_total bigint,
     skus text[], quantities bigint[], versions bigint[], at_ms bigint, expires_ms bigint,
-    of_ship_to bytea, find_by_token text
+    of_ship_to bytea, of_token text
 ) RETURNS TABLE (found_fingerprint text, found_status int, found_location text, found_body text)
 LANGUAGE plpgsql AS $$
 BEGIN
@@ -68,12 +68,12 @@ BEGIN
     END LOOP;
     INSERT INTO orders VALUES (
         of_id, of_number, of_user, 'pending_payment', of_currency, of_lines, of_total, at_ms, expires_ms, of_ship_to,
-        1 + (find_by_token IS NOT NULL)::int
+        1 + (of_token IS NOT NULL)::int
     );
     INSERT INTO order_event VALUES (of_id, 1, 'placed', of_user, at_ms);
     INSERT INTO job VALUES (expires_ms, of_id, 0);
-    IF find_by_token IS NOT NULL THEN
-        INSERT INTO payment VALUES (of_id, 1, 'started', find_by_token, at_ms);
+    IF of_token IS NOT NULL THEN
+        INSERT INTO payment VALUES (of_id, 1, 'started', of_token, at_ms);
         INSERT INTO order_event VALUES (of_id, 2, 'payment.started', of_user, at_ms);
         INSERT INTO job VALUES (at_ms, of_id, 1);
     END IF;
