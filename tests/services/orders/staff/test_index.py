@@ -85,12 +85,12 @@ async def test_a_damaged_record_keeps_no_other_order_from_the_packing_list(store
 async def test_erasure_takes_the_person_out_of_a_damaged_order_and_of_all_others(store: kvstore.Client) -> None:
     await write_orders(store, range(1, 4))
     kept = OrderIndex(store)
-    assert await (await kept.snapshot()).has("name2")
+    assert await (await kept.snapshot()).has_match("name2")
     await store.put(order_key(2), b"damaged")
     job = jobs.put(Service.ORDERS, FORGET_CUSTOMER, "7", by_ms=1)
     with pytest.raises(msgspec.DecodeError):
         await run_job(store, job, partial(forget_customer, store, OrderStore(store)))
-    assert not await (await kept.snapshot()).has("smith")
+    assert not await (await kept.snapshot()).has_match("smith")
     assert await store.get(address_key(2)) is None
 
 
