@@ -28,7 +28,7 @@ from services.shared.events.sending import Networks
 from services.shared.private_files import make_private_directory, private_opener
 from services.shared.store.ids import now_ms
 
-_ROWS_PER_PROGRESS_LINE: Final = 5000  # when the output is not a terminal
+_ROWS_PER_PROGRESS_LINE: Final = 5000  # rows between progress messages when the output is not a terminal
 
 
 async def run_import(

@@ -139,7 +139,7 @@ def validate_address(address: AddressInput, pointer: str = "", *, is_for_invoice
 
 
 def lacks_house_number(country: str, line1: str, line2: str) -> bool:
-    """Guess whether the house number is missing. It may be at the start of `line2` ("12a", but not "2nd" or "2. OG")."""
+    """Guess whether the house number is missing. `line2` may start with it ("12a", but not "2nd" or "2. OG")."""
     return (
         country in _HOUSE_NUMBER_COUNTRIES
         and bool(re.fullmatch(r"\D+", line1))

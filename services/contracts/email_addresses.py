@@ -59,7 +59,7 @@ def mailbox_key(email: str) -> str:
 def base_address(email: str) -> str:
     """Return a stored address in lower case, without its +tag or any dots that the provider ignores.
 
-    The result reaches the same person, so unlike that of `mailbox_key`, it is safe to send secrets to.
+    Unlike a `mailbox_key`, the result always reaches the same person, so secrets can safely be sent to it.
     """
     local, _, domain = email.lower().rpartition("@")
     local = local.partition("+")[0] or local

@@ -49,7 +49,7 @@ class CaptureMode(StrEnum):
 class RefundOrigin(StrEnum):
     """Where a refund was issued: in the shop, or in the provider's dashboard.
 
-    `chargeback` appears only in records from version 1.0.0, which only staff can see.
+    Only version 1.0.0 recorded a `chargeback` as a refund. Such refunds are visible only to staff.
     """
 
     SHOP = "shop"
@@ -480,9 +480,9 @@ class RefundBody(Struct, frozen=True, rename={"attempt": "payment"}):
 class Balance(Struct, frozen=True):
     """An order's balance, in minor units.
 
-    Of the amount `paid`, the shop has `granted` some back, which is the sum of `paid_out` (by any means), `pending` (at
-    the provider) and `owed`. `unassigned` is money that the customer received through a lost dispute or the provider's
-    dashboard, and will be offset against future grants.
+    `paid` is what the customer paid. `granted` is the total of refunds granted, split into `paid_out` (by any means),
+    `pending` (at the provider) and `owed`. `unassigned` is money that the customer received through a lost dispute or
+    the provider's dashboard, and will be offset against future grants.
     """
 
     paid: int

@@ -148,6 +148,6 @@ class Coupon(Struct, frozen=True):
 
 
 class CouponBody(Coupon, frozen=True):
-    """A coupon. `used` counts the orders that use it, excluding cancelled and expired ones."""
+    """A coupon, with the number of times that it has been `used`. Orders that ended unpaid do not count."""
 
     used: int = 0

@@ -243,8 +243,8 @@ class SetupBody(Struct, frozen=True):
     - `test_mail`: the latest test email sent with the current server and sender, or null.
     - `shop_url`: the base URL for links in emails.
     - `texts`: the legal texts that exist in at least one language.
-    - `survey`: which variants cannot be bought, and why. In a large shop this, `has_shipping` and `has_tax` are based
-      on a sample.
+    - `survey`: which variants cannot be bought, and why. Large shops are sampled, which also affects `has_shipping` and
+      `has_tax`.
     - `eu`: unmet consumer law requirements, or null if the shop is not in the EU.
     """
 

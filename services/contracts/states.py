@@ -241,8 +241,8 @@ PAYMENT: Final = StateMachine(
     Transition(_P.FAILED, _PE.ARRIVE_LATE, _P.CAPTURING, "as above", "as above"),
 )  # fmt: skip
 
-# Payments for which the provider may be processing, holding or have captured money. An order has at most one, plus at
-# most one `created` payment, which is queued behind it and not yet known to the provider.
+# Payments that are in progress, authorised or captured. An order has at most one, apart from a `created` payment queued
+# behind it, which the provider does not know about yet.
 LIVE: Final = frozenset(_P) - {_P.VOIDED, _P.FAILED}
 CAPTURED_STATES: Final = frozenset({_P.CAPTURED, _P.PARTIALLY_CAPTURED})
 # The outcome is not yet known.

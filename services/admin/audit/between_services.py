@@ -68,7 +68,7 @@ _decode_events: Final = msgspec.json.Decoder(_EventRecord).decode
 class DeliveryProgress(Struct, frozen=True):
     """How far the user service has got in delivering its events to the order service.
 
-    Nothing remains to be sent up to the sequence `cursor`. `read_delivery_progress` is the id of the last event delivered.
+    Nothing remains to be sent up to the sequence `cursor`. `acknowledged` is the id of the last event delivered.
     """
 
     cursor: str = ""

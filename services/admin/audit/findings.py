@@ -78,7 +78,7 @@ class Checks(Generic[T]):
 
 
 class Findings:
-    """Collects the violations of one run. All are counted, but only the first of each code, up to a limit, are kept."""
+    """Counts the violations of one run, and keeps the details of up to `VIOLATIONS_PER_CODE_MAX` per code."""
 
     def __init__(self) -> None:
         self.violations: list[Violation] = []

@@ -73,7 +73,7 @@ class Backup:
             local_backups(shop_dir),
         )
         self._keys = Keys(shop_dir / KEYS)
-        self._write_key = ""  # the follower's only key, which cannot decrypt
+        self._write_key = ""  # lets the follower encrypt backups, but not decrypt them
         self._archived_state: object = None  # the newest archive's path, and the metadata of its files
         self._saved_ms = 0
         self._has_check_failed = False

@@ -227,7 +227,7 @@ def _require_stopped(backups: Path) -> None:
     before = hash_manifests()
     time.sleep(_WATCH_S)
     if hash_manifests() - before:
-        message = f"the shop is still running and writing to {backups}. A second would duplicate emails and refunds"
+        message = f"the shop is still running and writing to {backups}. A copy would duplicate emails and refunds"
         raise kvstore.StartupError(f"{message}: stop it, or test the restore with `make shop RESTORE=… TRIAL=1`")
 
 

@@ -33,8 +33,7 @@ _CLEANER: Final = nh3.Cleaner(
         "td": {"colspan", "rowspan"},
         "th": {"colspan", "rowspan"},
     },
-    # Drop attributes with unprintable characters: stripping those later would turn `java\x01script:` into a script
-    # link.
+    # Drop values with unprintable characters, whose later removal would turn `java\x01script:` into `javascript:`.
     attribute_filter=lambda tag, name, value: (
         None if len(value) > _LINK_CHARS_MAX or _UNPRINTABLE.search(value) else value
     ),

@@ -1,7 +1,4 @@
-"""Checks that all outstanding background work has a durable job.
-
-A dead-lettered job counts, because staff know about it. So does a running job, whose record remains until it finishes.
-"""
+"""Running jobs count because their records remain until they finish, and dead-lettered ones because staff know of them."""
 
 from __future__ import annotations
 
@@ -40,7 +37,7 @@ JOB_KEY: Final = declare("job_key", "The key of each durable job matches its kin
 
 @ORDER_CHECKS("forgotten_expiry")
 def forgotten_expiry(case: Case) -> Iterator[Difference]:
-    """Every unpaid order has an expiry job, or an undecided payment whose job will expire the order."""
+    """An unpaid order has an expiry job, unless it awaits stock or has an undecided payment whose job will expire it."""
     if case.order.state != "pending_payment" or any(payment.state in UNDECIDED for payment in case.payments):
         return
     if not (case.jobs.has("expire", str(case.order.id)) or case.order.waits_for_stock):
@@ -49,7 +46,7 @@ def forgotten_expiry(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("forgotten_payment")
 def forgotten_payment(case: Case) -> Iterator[Difference]:
-    """Every unfinished payment has a job, or is queued behind a payment that has one."""
+    """Every unfinished payment has a job, unless it is queued behind another payment or is waiting for stock."""
     for payment in case.payments:
         if is_queued(case, payment) or (case.order.waits_for_stock and payment.state == "requires_action"):
             continue

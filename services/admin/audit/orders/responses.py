@@ -22,8 +22,7 @@ RESPONSES: Final = b"orders/idem/"
 CARTS: Final = b"orders/cart/"
 RESPONSE: Final = declare(
     "answered_order",
-    "Every order or child record, such as a payment, that a stored response refers to exists. An order belongs to "
-    "the user who placed it.",
+    "Stored responses refer only to records that exist, and each order belongs to the user who placed it.",
 )
 _LOCATION: Final = re.compile(r"/v1/orders/(\d+)(?:/(payment|grant|refund|shipment|return)s/(\d+))?")
 
