@@ -28,7 +28,7 @@ from services.shared.events.sending import Networks
 from services.shared.private_files import make_private_directory, private_opener
 from services.shared.store.ids import now_ms
 
-_ROWS_PER_PROGRESS_LINE: Final = 5000  # rows between progress messages when the output is not a terminal
+_PROGRESS_ROWS: Final = 5000  # rows between progress messages when the output is not a terminal
 
 
 async def run_import(
@@ -72,10 +72,7 @@ async def run_import(
                         _print_remarks(batch.remarks if as_json else _remarks_to_print(batch.remarks, report), as_json)
                         _print_changes(batch.changes if is_dry_run else (), as_json)
                         bar.update(task_id, completed=done)
-                        if (
-                            not console.is_terminal
-                            and done // _ROWS_PER_PROGRESS_LINE > done_before // _ROWS_PER_PROGRESS_LINE
-                        ):
+                        if not console.is_terminal and done // _PROGRESS_ROWS > done_before // _PROGRESS_ROWS:
                             print(f"Processed {done} of {file.rows} rows", file=sys.stderr)
         finally:  # even after Ctrl-C or a store outage
             _print_summary(report, is_dry_run, as_json)

@@ -64,9 +64,9 @@ class AuditTrail:
         self._new_values: set[object] = set()
         self.unrecorded = 0
 
-    def add(self, before: object, after: object, *, is_old: bool) -> None:
+    def add(self, before: object, after: object, *, is_expired: bool) -> None:
         self._balance[before] -= 1
-        self._balance[after] += not is_old
+        self._balance[after] += not is_expired
         self._new_values.add(after)
 
     def leads_to(self, current: CurrentValue) -> bool:
@@ -101,7 +101,7 @@ async def check_recorded_changes(orders: View, users: View) -> int:
             if after is None or "price" in after:  # the price of a nonexistent variant is None
                 before = entry.before.get("variants", {}).get(sku)
                 old_price, new_price = ((fields or {}).get("price") for fields in (before, after))
-                prices[int(target_id)][sku].add(old_price, new_price, is_old=entry.at_ms < oldest_ms)
+                prices[int(target_id)][sku].add(old_price, new_price, is_expired=entry.at_ms < oldest_ms)
                 count += 1
     async for record in users.scan(entries_prefix(Service.USERS)):
         # Few entries concern roles, so filter before decoding.
@@ -115,7 +115,7 @@ async def check_recorded_changes(orders: View, users: View) -> int:
             continue
         if Role.ADMIN.value in change:
             admin_actions.pop(entry.subject, None)
-        roles[f"users/user/{entry.subject}"].add(*change, is_old=entry.at_ms < oldest_ms)
+        roles[f"users/user/{entry.subject}"].add(*change, is_expired=entry.at_ms < oldest_ms)
         count += 1
     await _compare_prices(orders, prices, unrecorded)
     await _compare_roles(users, roles)

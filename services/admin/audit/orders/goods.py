@@ -55,15 +55,13 @@ def line_bounds(case: Case) -> Iterator[Difference]:
     for line in case.order.lines:
         in_returns = line.returning + line.returned
         quantities = (line.returning, line.returned, line.cancelled, line.unheld)
-        shippable = line.quantity - line.cancelled - line.unheld
+        limit = line.quantity - line.cancelled - line.unheld
         if (
             min(quantities) < 0
             or in_returns > line.shipped
-            or not line.returned <= line.delivered <= line.shipped <= shippable
+            or not line.returned <= line.delivered <= line.shipped <= limit
         ):
-            actual = (
-                f"{line.returned} (+ {line.returning}), {line.delivered}, {line.shipped}, {shippable} of {line.sku}"
-            )
+            actual = f"{line.returned} (+ {line.returning}), {line.delivered}, {line.shipped}, {limit} of {line.sku}"
             yield Difference(case.key, "returned ≤ delivered ≤ shipped ≤ quantity − cancelled − unheld", actual)
 
 

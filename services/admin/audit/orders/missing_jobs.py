@@ -29,14 +29,14 @@ _decode_parked = msgspec.json.Decoder(unstable.ParkedJob).decode
 PARKED_REASON: Final = declare(
     "parked_reason", "Every dead-lettered job has a documented reason other than `internal`."
 )
-FORGOTTEN_RECONCILIATION: Final = declare(
+MISSING_RECONCILIATION: Final = declare(
     "forgotten_reconciliation", "Each periodic reconciliation with the payment provider has a scheduled job."
 )
 JOB_KEY: Final = declare("job_key", "The key of each durable job matches its kind, subject and due time.")
 
 
 @ORDER_CHECKS("forgotten_expiry")
-def forgotten_expiry(case: Case) -> Iterator[Difference]:
+def missing_expiry_job(case: Case) -> Iterator[Difference]:
     """An unpaid order has an expiry job, unless it awaits stock or has an undecided payment whose job will expire it."""
     if case.order.state != "pending_payment" or any(payment.state in UNDECIDED for payment in case.payments):
         return
@@ -45,7 +45,7 @@ def forgotten_expiry(case: Case) -> Iterator[Difference]:
 
 
 @ORDER_CHECKS("forgotten_payment")
-def forgotten_payment(case: Case) -> Iterator[Difference]:
+def missing_payment_job(case: Case) -> Iterator[Difference]:
     """Every unfinished payment has a job, unless it is queued behind another payment or is waiting for stock."""
     for payment in case.payments:
         if is_queued(case, payment) or (case.order.waits_for_stock and payment.state == "requires_action"):
@@ -56,7 +56,7 @@ def forgotten_payment(case: Case) -> Iterator[Difference]:
 
 
 @ORDER_CHECKS("forgotten_refund")
-def forgotten_refund(case: Case) -> Iterator[Difference]:
+def missing_refund_job(case: Case) -> Iterator[Difference]:
     """Every pending refund has a job."""
     for refund in case.refunds:
         subject = f"{case.order.id}-{refund.number}"
@@ -65,7 +65,7 @@ def forgotten_refund(case: Case) -> Iterator[Difference]:
 
 
 @ORDER_CHECKS("forgotten_cancellation")
-def forgotten_cancellation(case: Case) -> Iterator[Difference]:
+def stalled_cancellation(case: Case) -> Iterator[Difference]:
     """An order that is being cancelled has an unfinished payment or refund, or an open grant for staff to pay."""
     order = case.order
     if order.state != "cancelling":
@@ -81,11 +81,11 @@ async def check_reconciliation_jobs(view: View, jobs: DurableJobs) -> None:
     start_marker = await view.get([JOBS_CREATED_KEY], keys_only=True)
     for state in ROUNDS:
         if start_marker != [None] and not jobs.has(RECONCILE_JOB, state):
-            view.findings.add(FORGOTTEN_RECONCILIATION, JOBS_CREATED_KEY, f"a job {RECONCILE_JOB}/{state}", "none")
+            view.findings.add(MISSING_RECONCILIATION, JOBS_CREATED_KEY, f"a job {RECONCILE_JOB}/{state}", "none")
     async for record in view.scan(JOBS_CREATED_KEY + b"/"):
         provider = record.key[len(JOBS_CREATED_KEY) + 1 :].decode(errors="replace")
         if not jobs.has(CHANGES_JOB, provider):
-            view.findings.add(FORGOTTEN_RECONCILIATION, record.key, f"a job {CHANGES_JOB}/{provider}", "none")
+            view.findings.add(MISSING_RECONCILIATION, record.key, f"a job {CHANGES_JOB}/{provider}", "none")
 
 
 async def read_jobs(view: View) -> DurableJobs:

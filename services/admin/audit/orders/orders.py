@@ -127,9 +127,7 @@ class OrderPass:
                 parts.append(part)
         return parts
 
-    async def _check_batch(
-        self, orders: list[tuple[bytes, Order, dict[str, list[Any]]]], ids_with_address: set[int]
-    ) -> None:
+    async def _check_batch(self, orders: list[tuple[bytes, Order, dict[str, list[Any]]]], addressed: set[int]) -> None:
         view = self._view
         state_entries = await view.get([state_index_key(order) for _, order, _ in orders])
         user_entries = await view.get([user_index_key(order) for _, order, _ in orders], keys_only=True)
@@ -158,7 +156,7 @@ class OrderPass:
                 in_user_index=user_entries[index] is not None,
                 attention=reasons.value.decode(errors="replace") if reasons is not None else None,
                 cart=view.decode(decode_cart, cart) if cart is not None and order.cart_id else None,
-                has_address=order.id in ids_with_address,
+                has_address=order.id in addressed,
                 has_proof=proofs[index] is not None,
                 open_returns=open_returns.intersection(return_index_keys(order)),
             )

@@ -82,7 +82,7 @@ def grant_set_off(case: Case) -> Iterator[Difference]:
 
 
 @ORDER_CHECKS("forgotten_grant")
-def forgotten_grant(case: Case) -> Iterator[Difference]:
+def grant_state(case: Case) -> Iterator[Difference]:
     """A grant is settled if and only if the customer has received the full amount. Otherwise it has a pending refund,
     is waiting for an open dispute, or is open and flagged for staff to pay."""
     being_refunded = {refund.grant for refund in case.refunds if refund.state == "pending"}

@@ -219,7 +219,7 @@ def trail_of(*changes: tuple[int | None, int], old: int = 0, unrecorded: int = 0
     trail = AuditTrail()
     trail.unrecorded = unrecorded
     for number, (before, after) in enumerate(changes):
-        trail.add(before, after, is_old=number < old)
+        trail.add(before, after, is_expired=number < old)
     return trail
 
 
