@@ -90,9 +90,6 @@ def _describe_difference(permissions: Permissions, baseline: Permissions) -> str
         ]
         return f"{verb} {' '.join(uncovered)}" if uncovered else ""
 
-    return " and ".join(
-        filter(
-            None,
-            (describe("read", permissions.read, baseline.read), describe("write", permissions.write, baseline.write)),
-        )
-    )
+    reads = describe("read", permissions.read, baseline.read)
+    writes = describe("write", permissions.write, baseline.write)
+    return " and ".join(filter(None, (reads, writes)))

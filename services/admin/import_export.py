@@ -82,8 +82,8 @@ async def run_import(
 async def _default_currency(store: kvstore.Client) -> str:
     """Return the shop's shipping currency, falling back to its oldest product's currency and then to EUR."""
     tables = await store.get(TABLES_KEY)
-    for rate in decode_tables(tables.value).shipping_rates if tables is not None else ():
-        return rate.currency
+    if tables is not None and (rates := decode_tables(tables.value).shipping_rates):
+        return rates[0].currency
     oldest = (await store.range(prefix=PRODUCTS, limit=1)).records
     return decode_product(oldest[0].value).currency if oldest else "EUR"
 
@@ -119,7 +119,7 @@ def _print_summary(report: Report, is_dry_run: bool, as_json: bool) -> None:
         print(f"… and {report.more_remarks[code]} more warnings [{code}]. Use --json to see them all")
     imported = counts.rows_done - counts.rows_refused
     print(
-        f"{imported} of {counts.rows} rows {'would be' if is_dry_run else 'are'} imported. "
+        f"{imported} of {counts.rows} rows {'would be' if is_dry_run else 'were'} imported. "
         f"Rejected: {counts.rows_refused}. Warnings: {counts.warnings}.\n"
         f"Products: {counts.created} new, {counts.updated} changed, {counts.unchanged} unchanged.\n"
         f"Variants available to buy: {survey.buyable} of {survey.variants}."

@@ -104,14 +104,11 @@ def _expected_credit(order: FullOrder | None, current: OrderCredit) -> OrderCred
     if order is None:
         return OrderCredit(holds, receipts)
     for payment in order.payments.values():
-        name, new_hold = (
-            f"{payment.order_id}:{payment.attempt}",
-            Hold(payment.user_id, payment.amount, payment.currency),
-        )
+        name = f"{payment.order_id}:{payment.attempt}"
+        new_hold = Hold(payment.user_id, payment.amount, payment.currency)
         hold = current.holds.get(name)
-        if (
-            hold is None or Hold(hold.user_id, hold.amount, hold.currency) != new_hold
-        ):  # its key was reused after a restore
+        # A hold that does not match belongs to a payment with the same key, which the restore lost.
+        if hold is None or Hold(hold.user_id, hold.amount, hold.currency) != new_hold:
             hold = new_hold if payment.authorised else None
         elif payment.state is PaymentState.CREATED or (payment.state is PaymentState.FAILED and not payment.authorised):
             hold = None
@@ -127,6 +124,12 @@ def _expected_credit(order: FullOrder | None, current: OrderCredit) -> OrderCred
         elif payment.state is PaymentState.VOIDED or payment.failure == HOLD_LOST:
             hold = replace(hold, captured=0, is_released=True)
         holds[name] = replace(hold, refunded=0)
+    _add_refunds(order, current, holds, receipts)
+    return OrderCredit(holds, receipts)
+
+
+def _add_refunds(order: FullOrder, current: OrderCredit, holds: dict[str, Hold], receipts: dict[str, Receipt]) -> None:
+    """Update `holds` and `receipts` with the order's credit refunds that have succeeded or reached the ledger."""
     for refund in order.refunds.values():
         name, key = f"{refund.order_id}:{refund.attempt}", refund.request_key
         request = CreditRequest(key, CreditOperation.REFUND, refund.amount, refund.currency)
@@ -137,4 +140,3 @@ def _expected_credit(order: FullOrder | None, current: OrderCredit) -> OrderCred
             receipts[key] = Receipt(request)
             if not refund.to_credit:
                 holds[name] = replace(holds[name], refunded=holds[name].refunded + refund.amount)
-    return OrderCredit(holds, receipts)

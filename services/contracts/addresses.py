@@ -43,19 +43,9 @@ _CODES_BY_REGION: Final = frozenset({"US", "CA"})
 # district is still optional, because some cities, such as Dongguan, have none.
 PHONE_REQUIRED_COUNTRIES: Final = frozenset({"CN"})
 # Countries where nearly all houses have a number in digits. Many in Ireland and Malta have only a name.
-_HOUSE_NUMBER_COUNTRIES: Final = (EU_COUNTRIES - {"IE", "MT"}) | {
-    "AU",
-    "BR",
-    "CA",
-    "CH",
-    "GB",
-    "IS",
-    "LI",
-    "MX",
-    "NO",
-    "NZ",
-    "US",
-}
+_HOUSE_NUMBER_COUNTRIES: Final = (EU_COUNTRIES - {"IE", "MT"}).union(
+    {"AU", "BR", "CA", "CH", "GB", "IS", "LI", "MX", "NO", "NZ", "US"}
+)
 # Chinese cities that are also province-level regions.
 _MUNICIPALITIES: Final = ("北京", "上海", "天津", "重庆", "香港", "澳门")
 

@@ -58,13 +58,10 @@ class PostalCodeFormat:
     def canonical(self, code: str) -> str | None:
         """Return the official form of a cleaned code, or None if it is not valid in this country."""
         compact = code.replace(" ", "").replace("-", "")
-        for candidate in (
-            *(compact.removeprefix(prefix) for prefix in self._prefixes if compact.startswith(prefix)),
-            compact,
-        ):
-            if formatted := self._insert_separator(
-                self._fixed_letters + candidate if candidate.isdigit() else candidate
-            ):
+        unprefixed = [compact.removeprefix(prefix) for prefix in self._prefixes if compact.startswith(prefix)]
+        for candidate in (*unprefixed, compact):
+            letters = self._fixed_letters if candidate.isdigit() else ""
+            if formatted := self._insert_separator(letters + candidate):
                 return formatted
         return None
 

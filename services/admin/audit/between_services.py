@@ -168,15 +168,13 @@ async def _check_erased(orders: View, users: View, jobs: DurableJobs) -> None:
             index = orders.scan(b"%b%b/" % (order_indexes.USERS, user.encode()), keys_only=True)
             async for entries in batched(index, KEYS_PER_READ):
                 order_ids = [_last_segment(entry).lstrip("0").encode() for entry in entries]
-                for order in filter(
-                    None, await orders.get([b"orders/order/" + order_id for order_id in order_ids], keys_only=True)
-                ):
+                order_keys = [b"orders/order/" + order_id for order_id in order_ids]
+                for order in filter(None, await orders.get(order_keys, keys_only=True)):
                     if order.create_revision > marker.create_revision:
                         orders.findings.add(ERASED_ORDERS, order.key, "no order", f"an order of user {user}")
                 if not jobs.has(FORGET_CUSTOMER, user):
-                    for address in filter(
-                        None, await orders.get([ADDRESSES + order_id for order_id in order_ids], keys_only=True)
-                    ):
+                    address_keys = [ADDRESSES + order_id for order_id in order_ids]
+                    for address in filter(None, await orders.get(address_keys, keys_only=True)):
                         expected = f"no address, or a job {FORGET_CUSTOMER}/{user}"
                         orders.findings.add("erased_address", address.key, expected, "an address")
 

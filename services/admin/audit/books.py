@@ -171,18 +171,18 @@ class BooksPass:
     def _decode_money(
         self,
         order_record: kvstore.Record,
-        payment_records: tuple[kvstore.Record, ...],
-        refund_records: tuple[kvstore.Record, ...],
+        payment_records: Iterable[kvstore.Record],
+        refund_records: Iterable[kvstore.Record],
     ) -> OrderMoney:
-        payments = [
-            payment for record in payment_records if (payment := self._view.decode(decode_payment, record)) is not None
-        ]
-        refunds = [
-            refund for record in refund_records if (refund := self._view.decode(decode_refund, record)) is not None
-        ]
+        payments = [self._view.decode(decode_payment, record) for record in payment_records]
+        refunds = [self._view.decode(decode_refund, record) for record in refund_records]
         order = self._view.decode(decode_order, order_record)
-        parts = {one.attempt: one for one in payments}, {one.number: one for one in refunds}
-        return OrderMoney(order_record.mod_revision, *parts, order.disputes if order else Disputes())
+        return OrderMoney(
+            order_record.mod_revision,
+            {payment.attempt: payment for payment in payments if payment is not None},
+            {refund.number: refund for refund in refunds if refund is not None},
+            order.disputes if order else Disputes(),
+        )
 
     async def _read_revisions(self, ids: list[int]) -> list[int]:
         records = await self._view.get([b"orders/order/%d" % order_id for order_id in ids], keys_only=True)
@@ -211,6 +211,9 @@ class BooksPass:
         if payment.state == "created" or payment.failure == "withdrawn":
             self._findings.add(CHARGE_UNKNOWN, key, f"no charge, because the payment is {payment.state}", charge.id)
             return
+        self._compare_amounts(key, charge, payment, order)
+
+    def _compare_amounts(self, key: bytes, charge: Charge, payment: Payment, order: OrderMoney) -> None:
         refunds = [
             refund for refund in order.refunds.values() if refund.attempt == payment.attempt and not refund.to_credit
         ]

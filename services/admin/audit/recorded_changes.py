@@ -12,7 +12,7 @@ Two kinds of gap are allowed:
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from typing import Final, NamedTuple
 
 from services.admin.audit.findings import declare
@@ -78,9 +78,8 @@ class AuditTrail:
 
 async def check_recorded_changes(orders: View, users: View) -> int:
     """Check all logged price and role changes, and return their count. `users` must not be older than `orders`."""
-    prices: defaultdict[int, defaultdict[str, AuditTrail]] = defaultdict(
-        lambda: defaultdict(AuditTrail)
-    )  # by product and SKU
+    # Keyed by product id and SKU.
+    prices: defaultdict[int, defaultdict[str, AuditTrail]] = defaultdict(lambda: defaultdict(AuditTrail))
     unrecorded: Counter[int] = Counter()
     roles: defaultdict[str, AuditTrail] = defaultdict(AuditTrail)
     staff_actions: dict[int, bytes] = {}  # user id -> the key of an entry that requires staff
@@ -119,10 +118,18 @@ async def check_recorded_changes(orders: View, users: View) -> int:
         count += 1
     await _compare_prices(orders, prices, unrecorded)
     await _compare_roles(users, roles)
+    await _check_actors(users, roles, staff_actions, admin_actions, oldest_ms)
+    return count
+
+
+async def _check_actors(
+    users: View, roles: Container[str], staff_actions: dict[int, bytes], admin_actions: dict[int, bytes], oldest_ms: int
+) -> None:
+    """Report actions that the actor's role does not allow, and new staff accounts that have no trail in `roles`."""
     for user_id, key in admin_actions.items():
         (account,) = await users.get([b"%b%d" % (USERS, user_id)])
         if account and (user := users.decode(outline_user, account)) and user.role is not Role.ADMIN:
-            orders.findings.add(ADMIN_REQUIRED, key, "an action by an admin", f"an action by user {user_id}")
+            users.findings.add(ADMIN_REQUIRED, key, "an action by an admin", f"an action by user {user_id}")
     async for record in users.scan(USERS):
         if record.key.decode(errors="replace") in roles or (user := users.decode(outline_user, record)) is None:
             continue
@@ -130,7 +137,6 @@ async def check_recorded_changes(orders: View, users: View) -> int:
             users.findings.add(ROLE, record.key, "an entry granting the role", f"unlogged role {user.role.value}")
         elif user.role is Role.CUSTOMER and user.id in staff_actions:
             users.findings.add(FORGED, staff_actions[user.id], "an action by staff", f"an action by customer {user.id}")
-    return count
 
 
 async def _needs_admin(orders: View, entry: AuditEntry) -> bool:

@@ -73,12 +73,10 @@ async def _read_flags(view: View) -> dict[int, int]:
 def _expected_flags(order: Order, *, has_address: bool) -> list[str]:
     is_confirmed, has_balance_due = order.state == "confirmed", order.captured < order.owed
     has_unshipped = any(line.quantity > line.cancelled + line.shipped for line in order.lines)
+    may_ship = not order.holds and (order.is_due_on_delivery or not has_balance_due)
     flags = {
         "capture": is_confirmed and has_balance_due,
-        "shipment": is_confirmed
-        and has_unshipped
-        and not order.holds
-        and (order.is_due_on_delivery or not has_balance_due),
+        "shipment": is_confirmed and has_unshipped and may_ship,
         "delivery": any(line.shipped > line.delivered for line in order.lines),
         "personal data": has_address,
     }

@@ -185,9 +185,8 @@ def is_restorable(generation: Path) -> bool:
 def list_series(generation: Path) -> list[Path]:
     """Return all generations with the same cluster and location, newest first."""
     pattern = re.compile(rf"{re.escape(generation.stem)}(\.[0-9]+)?")
-    return sorted(
-        (path for path in generation.parent.glob("*/") if pattern.fullmatch(path.name)), key=generation_number
-    )[::-1]
+    series = (path for path in generation.parent.glob("*/") if pattern.fullmatch(path.name))
+    return sorted(series, key=generation_number)[::-1]
 
 
 def generation_number(generation: Path) -> int:

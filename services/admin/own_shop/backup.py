@@ -66,12 +66,8 @@ class Backup:
     """Backs up `shop_dir` and its store to `target`."""
 
     def __init__(self, endpoints: str, shop_dir: Path, target: Path) -> None:
-        self._endpoints, self._shop_dir, self._target, self._local = (
-            endpoints,
-            shop_dir,
-            target,
-            local_backups(shop_dir),
-        )
+        self._endpoints, self._shop_dir, self._target = endpoints, shop_dir, target
+        self._local = local_backups(shop_dir)
         self._keys = Keys(shop_dir / KEYS)
         self._write_key = ""  # lets the follower encrypt backups, but not decrypt them
         self._archived_state: object = None  # the newest archive's path, and the metadata of its files

@@ -161,7 +161,9 @@ def _restore_to_staging(
         _convert_to_trial(staging, settings)
     elif source != shop_dir / (settings.get("BACKUP_DIRECTORY") or local_backups(shop_dir)):
         set_setting(staging / SETTINGS, "BACKUP_DIRECTORY", str(source))
-    restored = _restore_store(restore_args + ["--allow-unauthenticated"] * allow_unauthenticated, staging, store_port)
+    if allow_unauthenticated:
+        restore_args.append("--allow-unauthenticated")
+    restored = _restore_store(restore_args, staging, store_port)
     if saved_ms < _expected_files_ms(restored) and not allow_older_files:
         raise kvstore.StartupError(
             f"{archives[0]} is not the newest archive that the shop saved. Recover the newest from another copy, or "
@@ -194,11 +196,8 @@ def _reject_special_files(backups: Path) -> None:
 
 def _raise_unless_superseded(generation: Path, error: Exception) -> None:
     """Raise `error`, or only print a warning if a restorable generation has superseded the damaged one."""
-    if not any(
-        is_restorable(other)
-        for other in list_series(generation)
-        if generation_number(other) > generation_number(generation)
-    ):
+    newer = (other for other in list_series(generation) if generation_number(other) > generation_number(generation))
+    if not any(map(is_restorable, newer)):
         raise error
     click.echo(f"warning: skipping a damaged file in {generation}, because newer backups exist", err=True)
 
@@ -288,8 +287,8 @@ def _restore_store(restore_args: list[str], shop_dir: Path, port: int) -> dict[s
     """Run `kvstore restore`, and return its parsed output. Raises `click.ClickException`."""
     peers = f"n1=127.0.0.1:{port}/127.0.0.1:{port + CLIENT_PORT_OFFSET}"
     result = subprocess.run(  # noqa: S603  # trusted command
-        [*KVSTORE, "restore", *restore_args, "--identity", shop_dir / KEYS, "--data-dir", shop_dir / "data/n1", "--name", "n1",
-         "--peers", peers, "--output", "json"],
+        [*KVSTORE, "restore", *restore_args, "--identity", shop_dir / KEYS, "--data-dir", shop_dir / "data/n1",
+         "--name", "n1", "--peers", peers, "--output", "json"],
         env={**os.environ, "KVSTORE_CLUSTER_TOKEN": (shop_dir / TOKEN).read_text().strip()}, stdout=subprocess.PIPE,
     )  # fmt: skip
     if result.returncode:

@@ -191,7 +191,8 @@ def _restore_arguments(options: Mapping[str, Any]) -> Iterator[str]:
     for option in _RESTORE_OPTIONS:
         match value := options[str(option.name)]:
             case bool():
-                yield from option.opts[:value]
+                if value:
+                    yield option.opts[0]
             case Path():
                 yield f"{option.opts[0]}={value.absolute()}"
             case datetime():
@@ -212,15 +213,8 @@ def _stage_and_validate() -> None:
     for module in Path().glob("*.py"):
         shutil.copy(module, _STAGED)
     _run("chmod", "-R", "u=rwX,go=rX", _STAGED)
-    _wait(
-        _spawn(
-            "shop-orders",
-            build_environments(_collect_variables(settings))["orders"],
-            _MODULE,
-            "check-copies",
-            directory=_STAGED,
-        )
-    )
+    environment = build_environments(_collect_variables(settings))["orders"]
+    _wait(_spawn("shop-orders", environment, _MODULE, "check-copies", directory=_STAGED))
 
 
 @main.command("check-copies")
@@ -242,17 +236,17 @@ def back_up() -> None:
 
 
 @main.command("wait-for-backup")
-@click.argument("otherwise")
-def wait_for_backup(otherwise: str) -> None:
+@click.argument("hint")
+def wait_for_backup(hint: str) -> None:
     """Run the unprivileged part of `back-up`."""
-    asyncio.run(_wait_until_backed_up(otherwise))
+    asyncio.run(_wait_until_backed_up(hint))
 
 
 @main.command()
-@click.argument("words", nargs=-1)
-def run(words: tuple[str, ...]) -> None:
+@click.argument("args", nargs=-1)
+def run(args: tuple[str, ...]) -> None:
     """Run a `python -m services` command in the shop directory, with the shop's settings."""
-    _wait(_spawn(_OPERATOR, os.environ | read_settings(SERVER_DIR / SETTINGS), "services", *words))
+    _wait(_spawn(_OPERATOR, os.environ | read_settings(SERVER_DIR / SETTINGS), "services", *args))
 
 
 def _prompt_for_settings(

@@ -43,11 +43,11 @@ def unit_price_data(price: int, currency: str, net_quantity: str) -> dict[str, o
     """Return the schema.org `priceSpecification` for an offer."""
     amount, unit = net_quantity.split()
     base, power = UNITS[unit]
+    quantity = Decimal(amount).scaleb(power).normalize()
     reference = {"@type": "QuantitativeValue", "value": "1", "unitCode": _UNIT_CODES[base]}
     return {
         "@type": "UnitPriceSpecification",
         "price": decimal_text(price, currency),
         "priceCurrency": currency,
-        "referenceQuantity": reference
-        | {"value": f"{Decimal(amount).scaleb(power).normalize():f}", "valueReference": reference},
+        "referenceQuantity": reference | {"value": f"{quantity:f}", "valueReference": reference},
     }

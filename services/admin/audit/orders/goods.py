@@ -43,9 +43,8 @@ def _compare_lines(case: Case, field: str, expected: Counter[str]) -> Iterator[D
 
 def _contents(shipments: list[Shipment]) -> Counter[str]:
     """Return the quantity per SKU in `shipments`, excluding missing units."""
-    return sum_quantities(shipment.lines for shipment in shipments) - sum_quantities(
-        shipment.missing for shipment in shipments
-    )
+    sent = sum_quantities(shipment.lines for shipment in shipments)
+    return sent - sum_quantities(shipment.missing for shipment in shipments)
 
 
 @ORDER_CHECKS("line_bounds")
@@ -112,9 +111,8 @@ def shipment_restocked(case: Case) -> Iterator[Difference]:
 @ORDER_CHECKS("line_delivered")
 def line_delivered(case: Case) -> Iterator[Difference]:
     """A line's delivered quantity is the sum of its delivered shipments, excluding missing units."""
-    yield from _compare_lines(
-        case, "delivered", _contents([shipment for shipment in case.shipments if shipment.state == "delivered"])
-    )
+    delivered = [shipment for shipment in case.shipments if shipment.state == "delivered"]
+    yield from _compare_lines(case, "delivered", _contents(delivered))
 
 
 @ORDER_CHECKS("line_returns")
@@ -125,9 +123,8 @@ def line_returns(case: Case) -> Iterator[Difference]:
     open_returns = [
         return_ for return_ in case.returns if return_.state in ("requested", "approved", "partially_received")
     ]
-    outstanding = sum_quantities(return_.lines for return_ in open_returns) - sum_quantities(
-        return_.received for return_ in open_returns
-    )
+    requested = sum_quantities(return_.lines for return_ in open_returns)
+    outstanding = requested - sum_quantities(return_.received for return_ in open_returns)
     yield from _compare_lines(case, "returning", outstanding)
 
 

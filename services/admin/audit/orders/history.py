@@ -33,12 +33,8 @@ PART_TRANSITIONS: Final[Mapping[str, Transitions]] = {
         "requires_action": ("authorised", "captured", "failed", "voiding"),
         "authorised": ("capturing", "voiding", "voided"),  # "voided" if the authorisation expires
         "partially_captured": ("capturing",),
-        "capturing": (
-            "partially_captured",
-            "captured",
-            "authorised",
-            "voided",
-        ),  # "authorised" or "voided" if the capture is rejected
+        # A rejected capture leads to "authorised" or "voided".
+        "capturing": ("partially_captured", "captured", "authorised", "voided"),
         "voiding": ("voided", "captured", "partially_captured"),  # a capture may have preceded the void
         "voided": ("capturing",),  # if the money arrives late
         "failed": ("capturing",),

@@ -89,12 +89,8 @@ class DocumentPass:
         for difference in check_documents(case, documents, self._pending.pop(order.id, [])):
             view.findings.add(SUMS, *difference)
         was_paid_promptly = order.paid_ms and 0 <= order.paid_ms - order.created_ms < 60_000
-        net = (
-            order.captured
-            - order.refunded
-            + order.refunds_pending
-            - sum(payment.given_twice for payment in case.payments)
-        )
+        net = order.captured - order.refunded + order.refunds_pending
+        net -= sum(payment.given_twice for payment in case.payments)
         net -= order.disputes.open + order.disputes.lost
         self._net_receipts[order.currency] += net - (order.total if was_paid_promptly else 0)
 
@@ -188,9 +184,8 @@ def _compare_totals(case: Case, documents: Sequence[Cause]) -> Iterator[Differen
         actual[name.format(document.refund)] += sign * document.amount
         if document.refund:
             actual[f"credit notes of grant {document.refund}"] += sign
-    if not any(
-        grant.is_migrated for grant in case.grants
-    ):  # up to 2.0.0, the credit note itself recorded how it was paid
+    # Up to 2.0.0, the credit note itself recorded how it was paid.
+    if not any(grant.is_migrated for grant in case.grants):
         manual_attempts = {payment.attempt for payment in case.payments if payment.flow in MANUAL_FLOWS}
         settled_externally = sum(
             refund.amount

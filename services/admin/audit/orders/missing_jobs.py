@@ -1,4 +1,7 @@
-"""Running jobs count because their records remain until they finish, and dead-lettered ones because staff know of them."""
+"""Checks that all outstanding background work has a durable job.
+
+Running jobs count because their records remain until they finish, and dead-lettered ones because staff know of them.
+"""
 
 from __future__ import annotations
 

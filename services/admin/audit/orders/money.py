@@ -167,10 +167,8 @@ def order_disputes(case: Case) -> Iterator[Difference]:
     disputes, event_totals = case.order.disputes, Counter[str]()
     for event in case.events:
         event_totals[event.type] += event.data.get("amount", 0)
-    charged_back, won = (
-        event_totals["order.dispute_opened"] - event_totals["order.dispute_won"],
-        event_totals["order.dispute_won"],
-    )
+    won = event_totals["order.dispute_won"]
+    charged_back = event_totals["order.dispute_opened"] - won
     is_valid = min(disputes.open, disputes.lost) >= 0 and charged_back <= case.order.captured
     if not is_valid or (disputes.open + disputes.lost, disputes.won) != (charged_back, won):
         yield Difference(
@@ -205,9 +203,8 @@ def manual_payment(case: Case) -> Iterator[Difference]:
     Other payments have none. The order correctly records whether cash is due on delivery."""
     for payment in case.payments:
         is_marked_paid = payment.flow in MANUAL_FLOWS and payment.captured > 0
-        if bool(payment.reference) != is_marked_paid and not (
-            payment.flow == "transfer" and case.order.waits_for_stock
-        ):
+        awaits_stock = payment.flow == "transfer" and case.order.waits_for_stock
+        if bool(payment.reference) != is_marked_paid and not awaits_stock:
             expected = "a reference" if is_marked_paid else "no reference"
             yield Difference(case.part_key("payment", payment.attempt), expected, payment.reference or "none")
     if case.order.is_due_on_delivery != _is_due_on_delivery(case):

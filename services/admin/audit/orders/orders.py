@@ -105,7 +105,7 @@ class OrderPass:
                     self._view.findings.add(RECORD_KEY, record.key, f"orders/order/{order.id}", record.key.decode())
                 if address:
                     ids_with_address.add(order.id)
-                parts = {kind: self._decode_parts(kind, order.id, records) for kind, records in part_records.items()}
+                parts = {kind: self._decode_parts(kind, records) for kind, records in part_records.items()}
                 orders.append((record.key, order, parts | {"document": order_documents}))
             await self._check_batch(orders, ids_with_address)
         for group in (*groups.values(), addresses, documents):
@@ -114,7 +114,7 @@ class OrderPass:
     def _report_orphan(self, record: kvstore.Record) -> None:
         self._view.findings.add(ORPHAN, record.key, "an order with this id", "no such order")
 
-    def _decode_parts(self, kind: str, order_id: int, records: list[kvstore.Record]) -> list[Any]:
+    def _decode_parts(self, kind: str, records: list[kvstore.Record]) -> list[Any]:
         prefix, decoder = PARTS[kind]
         parts: list[Any] = []
         for record in records:
@@ -127,7 +127,9 @@ class OrderPass:
                 parts.append(part)
         return parts
 
-    async def _check_batch(self, orders: list[tuple[bytes, Order, dict[str, list[Any]]]], addressed: set[int]) -> None:
+    async def _check_batch(
+        self, orders: list[tuple[bytes, Order, dict[str, list[Any]]]], ids_with_address: set[int]
+    ) -> None:
         view = self._view
         state_entries = await view.get([state_index_key(order) for _, order, _ in orders])
         user_entries = await view.get([user_index_key(order) for _, order, _ in orders], keys_only=True)
@@ -156,7 +158,7 @@ class OrderPass:
                 in_user_index=user_entries[index] is not None,
                 attention=reasons.value.decode(errors="replace") if reasons is not None else None,
                 cart=view.decode(decode_cart, cart) if cart is not None and order.cart_id else None,
-                has_address=order.id in addressed,
+                has_address=order.id in ids_with_address,
                 has_proof=proofs[index] is not None,
                 open_returns=open_returns.intersection(return_index_keys(order)),
             )

@@ -41,7 +41,7 @@ def _apportion(amount: int, weights: Sequence[int]) -> list[int]:
 def order_total(case: Case) -> Iterator[Difference]:
     """An order has exactly one line per product. Its discounts, taxes, shipping costs and totals follow from its unit
     prices and tax rates, as specified in docs/shop/prices.md."""
-    order, quote, lines = case.order, case.order.quote, case.order.lines
+    quote, lines = case.order.quote, case.order.lines
     skus = [line.sku for line in lines]
     if not skus or len(skus) != len(set(skus)):
         yield Difference(case.key, "one line for each product", skus)
@@ -49,17 +49,20 @@ def order_total(case: Case) -> Iterator[Difference]:
     has_invalid_line = any(
         line.quantity < 1 or line.unit_price < 0 or not 0 <= line.rate <= _RATE_SCALE for line in lines
     )
-    if (
-        has_invalid_line
-        or quote.shipping_price < 0
-        or not 0 <= quote.discount <= (sum(subtotals) if quote.coupon else 0)
-    ):
+    discount_max = sum(subtotals) if quote.coupon else 0
+    if has_invalid_line or quote.shipping_price < 0 or not 0 <= quote.discount <= discount_max:
         yield Difference(case.key, "no negative figures, and no discount without a coupon or above the subtotal", quote)
         return
+    yield from _recalculate_totals(case, subtotals)
+
+
+def _recalculate_totals(case: Case, subtotals: list[int]) -> Iterator[Difference]:
+    order, quote, lines = case.order, case.order.quote, case.order.lines
     discounts = _apportion(quote.discount, subtotals)
     discounted = [amount - discount for amount, discount in zip(subtotals, discounts, strict=True)]
     rates = [0] if quote.is_export else sorted({line.rate for line in lines}, reverse=True)
     groups = [[index for index, line in enumerate(lines) if line.rate == rate] for rate in rates]
+    # Weight the shippable lines by discounted price, falling back to list price and then quantity if all are 0.
     bases = (
         [amount * line.needs_shipping for amount, line in zip(amounts, lines, strict=True)]
         for amounts in (discounted, subtotals, [line.quantity for line in lines])
