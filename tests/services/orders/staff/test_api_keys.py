@@ -107,7 +107,7 @@ async def test_a_forged_key_costs_no_read(shop: Shop) -> None:
         assert set(await statuses(shop, *(Person(0, "", one) for one in forged))) == {401}
     # A thief of the shop's keys can make the HMAC, but does not know the random part.
     keys = ApiKeys(shop.store, None)  # type: ignore[arg-type]
-    assert await statuses(shop, Person(0, "", await keys._signed(f"kvapi_{key.id}_00"))) == [401]
+    assert await statuses(shop, Person(0, "", await keys._sign(f"kvapi_{key.id}_00"))) == [401]
 
 
 async def test_a_revocation_stops_what_runs_in_another_process(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -60,7 +60,7 @@ async def test_a_phone_number_of_each_country_is_found_however_it_is_typed() -> 
             lines = f"{line('Ada', '', stored, '', 'AAAA-AAAA-AAAA')}\n".encode()
             index = Snapshot([0], [_CachedBlock(1, [1], b"\0", lines, ())], True)
             for typed in (stored, national, at_home, f"+{digits}", f"00{digits}", digits[-4:]):
-                if not await index.has(typed) and not await index.fallback_queries(typed):
+                if not await index.has_match(typed) and not await index.fallback_queries(typed):
                     missed.append((stored, typed))
     assert missed == []
 
