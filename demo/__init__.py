@@ -1,4 +1,4 @@
-"""The shop demo, run by `make run` and `python -m demo`. It is never deployed or imported by `services/`.
+"""The shop demo, run by `make run` and `python -m demo`. It is not deployed, and `services/` never imports it.
 
 Start with `command.py`, or with `run.py`, which runs the Procfile. `scenario/` is the walkthrough that `make run`
 prints, and `page/` adds a demo page to the storefront. `sandbox/` is a fake payment provider, `seed/` generates test

@@ -36,7 +36,7 @@ _REFRESH_S: Final = 0.5  # frequent enough to show an election, which takes abou
 _PLOT_SPAN_MIN_S: Final = 15.0  # most sales are shorter
 _EMAILS_SHOWN: Final = 30
 _EMAILS_SCANNED: Final = 1000  # files read when filtering by recipient
-_KILL_MARKERS_MAX: Final = 20  # more than one plot needs, since a killed node takes five seconds to restart
+_KILL_MARKERS_MAX: Final = 20  # ample for one plot, since a killed node takes five seconds to restart
 _HERE: Final = Path(__file__).parent
 TEST_CARDS: Final = {
     CARD.name: (

@@ -41,7 +41,7 @@ class Books:
         self.events: dict[str, Event] = {}  # not delivered yet
         self.barred: set[str] = set()  # the keys of payments that were voided before they arrived
         self._expired_keys: set[str] = set()
-        self._superseded: dict[str, Operation] = {}  # the first success under each key reused after expiry
+        self._superseded: dict[str, Operation] = {}  # earlier successful operations whose expired key was reused
         self._charge_id_by_action: dict[str, str] = {}
         self._event_count = 0
         self._journal = Journal(

@@ -1,7 +1,7 @@
 """Runs the sandbox as a process.
 
-A data directory can be used by only one process. It is safe to kill at any time, because every acknowledged change is
-on disk. A second signal skips graceful shutdown.
+Only one process can use a data directory. The process can safely be killed at any time, because every acknowledged
+change is on disk. A second signal skips graceful shutdown.
 """
 
 from __future__ import annotations

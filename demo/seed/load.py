@@ -60,9 +60,8 @@ from services.users.records import EVENTS, NOBODY, User, address_key, user_key
 
 _PLACEHOLDER_NOTICE: Final = "This text is an example. Shop owners can write their own in the back office, under Setup."
 _TEXTS: Final = {
-    TextName.TERMS: "This shop sells nothing. Its products are fictional, no real money is charged, and nothing is "
-    "shipped.",
-    TextName.RETURNS: "To try a return, open an order that is shipped, and press Return goods.",
+    TextName.TERMS: "This is a demo shop. Its products are fictional, and nothing is charged or shipped.",
+    TextName.RETURNS: "To try a return, open a shipped order and request one there.",
     TextName.PRIVACY: "This shop stores what you type into its forms. Do not type real personal data.",
     TextName.IMPRINT: "Example Shop GmbH, Musterstraße 1, 10115 Berlin. This company does not exist.",
 }

@@ -30,7 +30,7 @@ from collections.abc import Iterator
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-_STEPS: Final = 12  # segments per curve or quarter circle, enough to look smooth
+_STEPS: Final = 12  # segments per curve or corner, enough to look smooth
 _STROKE_WIDTH: Final = 1.0  # filled areas are stroked to round their corners
 
 Points = list[complex]  # the real part is x, and the imaginary part is y

@@ -101,7 +101,7 @@ class Customer:
         return isinstance(self._account, Guest)
 
     async def visit(self) -> None:
-        """Run the visit and count its outcome, including failed requests."""
+        """Run the visit and count its outcome. A failed request ends the visit without raising."""
         try:
             outcome = await self._visit()
         except CustomerLeft as reason:
@@ -222,11 +222,9 @@ class Customer:
         account = self._account
         placement = self._ledger.record_request(account, lines, cart_id)
         if "ship_to" in body:
-            # unique, because emails are limited per recipient.
+            # Use a unique address, because emails are rate-limited per recipient.
             email = f"buyer-{self._rng.getrandbits(64):x}@example.com"
-            if (
-                self._preferred_method and self._preferred_method["flow"] == "on_delivery"
-            ):  # requires the account's own email
+            if self._preferred_method and self._preferred_method["flow"] == "on_delivery":
                 email = self._account.email
             body = body | {"contact": {"email": email, "language": self._rng.choice(("en", "zh"))}}
             if self._with_probability(0.2):

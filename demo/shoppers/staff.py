@@ -320,7 +320,7 @@ class Staff:
         return [action for action in (await self._overview(order_id))["actions"] if action["name"] == name]
 
     async def _refund_amount_field(self, order_id: int, name: str) -> dict[str, Any]:
-        """Return a `refund_amount` field if the action requires one, which implies that a cent is refundable."""
+        """Return a `refund_amount` of 0 or 1 if the action requires one. At least a cent is refundable in that case."""
         is_needed = any(action.get("needs_amount") for action in await self._actions(order_id, name))
         return {"refund_amount": self._rng.randint(0, 1)} if is_needed else {}
 

@@ -1,4 +1,4 @@
-"""Audit log actions for accounts, and the view of them that an account's owner gets.
+"""Audit log actions for accounts, and the activity feed shown to an account's owner.
 
 The log itself is in `services/shared/store/audit_log.py`. Staff actions that are not listed in `Action` are named after
 their OpenAPI operation, such as `list_users`.

@@ -79,8 +79,8 @@ EXAMPLES: Final[dict[str, dict[str, str]]] = {
 }
 
 TOKEN_TTL_S: Final = 1800  # just long enough to find the email
-# How long a pending or former address is kept for sending. If the mail server is down, the job is dead-lettered, and
-# staff may not retry it until after a long weekend.
+# How long to keep a pending or former address. If the mail server is down, the job is dead-lettered, and staff might
+# not retry it until after a long weekend.
 EMAIL_CHANGE_TTL_S: Final = 7 * 24 * 3600
 TOKEN_CHARS_MAX: Final = 100  # real tokens have at most 60
 # Hourly alert threshold for emails that an attacker could trigger. One IP address can trigger about 45

@@ -26,7 +26,7 @@ from services.users.public_events import with_mailbox
 from services.users.records import ERASURES, EVENTS, decode_erased, erased_key
 
 ORDERS: Final = Service.ORDERS.value
-# A delivery takes about 50 ms. This must be shorter than the storefront's request timeout.
+# Ample for a delivery (about 50 ms), but shorter than the storefront's request timeout.
 WAIT_S: Final = 2.0
 # Older session revocations are skipped, so that a backlog does not delay newer events. Tokens last ten minutes, and the
 # rest allows for clock skew.

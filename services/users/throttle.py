@@ -1,7 +1,7 @@
 """Rate limits with exponential backoff for sign-ins, registrations and emails, shared by all processes via the store.
 
 Each counter is a leaky bucket whose level rises by one per attempt and falls by one every `leak_s`. The first `free`
-attempts incur no delay. Each further attempt doubles it (1 s, 2 s, 4 s, for example), up to `delay_max_s`.
+attempts incur no delay. After that, the delay starts at `delay_s` and doubles with each attempt, up to `delay_max_s`.
 
 Attempts during a delay are rejected without being counted, so retrying never increases `Retry-After`. An attempt is
 counted before the password is checked, so that concurrent attempts cannot bypass the delay. The increment is undone if
@@ -172,7 +172,7 @@ async def account_name(store: kvstore.Client, email: str) -> str:
 
 
 async def reset_name(store: kvstore.Client, email: str) -> str:
-    """Return the counter name for password resets.
+    """Return the counter subject for password resets.
 
     Each exact address has its own, so requests for `ada+x@…` cannot exhaust the limit for `ada+shop@…`.
     """
@@ -246,7 +246,7 @@ class Throttle:
         raise _throttled(code, 1000)
 
     async def undo(self, increments: Sequence[Increment]) -> None:
-        """Undo increments after a success. Under contention, a counter may safely remain one too high."""
+        """Undo increments after a success. Under contention a counter may stay one too high, which is harmless."""
         if not increments:
             return
         now = self._clock_ms()

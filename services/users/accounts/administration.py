@@ -187,7 +187,7 @@ class Administration:
         return len(result[1])
 
     async def authorise(self, admin: StaffRequest, password: str) -> Callable[[kvstore.Transaction], Awaitable[None]]:
-        """Call `_reauthenticate`, and return a guard to run inside the protected transaction."""
+        """Re-authenticate the admin, and return a session check to run inside the transaction. Raises `Problem`."""
         return partial(self._require_session, admin=admin, authenticated=await self._reauthenticate(admin, password))
 
     async def _reauthenticate(self, admin: StaffRequest, password: str) -> AuthenticatedUser:
@@ -202,7 +202,7 @@ class Administration:
     async def _require_session(
         self, txn: kvstore.Transaction, admin: StaffRequest, authenticated: AuthenticatedUser
     ) -> None:
-        """Make `txn` depend on the admin's session, which a password change would also have revoked."""
+        """Require the admin's session to be valid in `txn`. This also proves that the password is unchanged."""
         await check_session(txn, admin.user_id, admin.session_id)
         if authenticated.pair_counter is not None:
             txn.delete(authenticated.pair_counter.key)

@@ -16,7 +16,7 @@ from services.users.authentication.passwords import PASSWORD_CHARS_MAX, PASSWORD
 from services.users.authentication.sessions import REFRESH_TOKEN_CHARS_MAX
 from services.users.email_jobs import TOKEN_CHARS_MAX
 
-# An approximation for the OpenAPI document. `checked_email` does the real validation.
+# An approximation for the OpenAPI document. `clean_email` does the real validation.
 Email = Annotated[str, Meta(min_length=3, max_length=254, examples=["ada@example.com"], extra_json_schema=EMAIL_SCHEMA)]
 NewPassword = Annotated[
     str,

@@ -228,7 +228,7 @@ async def remember_address(store: kvstore.Client, txn: kvstore.Transaction, user
 async def known_addresses_puts(
     store: kvstore.Client, user_id: int, known: tuple[str, ...], origin: Origin
 ) -> list[kvstore.Put]:
-    """Return the write that puts the request's IP address at the front of `known`, unless it is already there."""
+    """Return the write, if one is needed, that puts the request's IP address at the front of `known`."""
     address = address_bucket(origin.address)
     if address is None or known[:1] == (address,):
         return []

@@ -4,7 +4,7 @@ Following OWASP ASVS 5, chapter 6, a password is 8 to 128 characters of any kind
 is estimated by zxcvbn, which recognises leaked passwords, words, names, dates and keyboard patterns. Hashes use 19 MiB
 and two passes.
 
-A hash takes about 25 ms of CPU time, and a strength estimate no longer. Both run in a small thread pool. Once
+Hashing and strength estimation each take up to about 25 ms of CPU time. Both run in a small thread pool. Once
 `HASHING_MAX` are pending, requests fail with `overloaded`, so that sign-ins cannot exhaust CPU and memory.
 
 Unknown emails are checked against a dummy hash, so that timing does not reveal whether an account exists.

@@ -8,7 +8,7 @@ Rules
    session submits a code for the new factor. Enrolment and reset revoke all sessions, so every session of an enrolled
    account was started with a code.
 4. A code is never accepted twice, nor after a newer one.
-5. Guesses are throttled per account, across all IP addresses. An attacker needs the password to guess, and so to lock
+5. Guesses are throttled per account, across all IP addresses. Guessing requires the password, so outsiders cannot lock
    the owner out. The owner is emailed after every `WARN_EVERY` consecutive wrong codes, however far apart they are.
 6. Only another admin or the operator can reset a second factor. Demotion to customer also removes it.
 7. Recovery codes restored from a backup are rejected, because they may have been used since.
@@ -77,9 +77,10 @@ class SecondFactors:
         return SecondFactorBody(factor is not None, len(factor.recovery_hashes) if factor is not None else 0)
 
     async def check(self, user: User, code: str | None, origin: Origin) -> None:
-        """Verify and consume a code, if the account has a second factor. Verify the password first.
+        """Verify and consume a code, if the account has a second factor.
 
-        Raises `Problem`: `code_required`, `wrong_code`, `sign_in_throttled`.
+        The password must already have been verified. Raises `Problem`: `code_required`, `wrong_code`,
+        `sign_in_throttled`.
         """
         if not user.has_second_factor:
             return

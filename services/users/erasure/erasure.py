@@ -5,7 +5,7 @@ Erasing an account
    data encrypted with it unreadable, including copies (crypto-shredding). It also deletes the account, its index
    entries, sessions, addresses and emailed tokens, and creates `users/erased-user/{id}` so that the id is never reused.
 2. A durable job deletes the IP addresses and user agents attached to the account's audit entries. The entries remain,
-   because they identify the person only by id. So does the store credit ledger (`credit.py`).
+   because they identify the person only by id. The same goes for the store credit ledger (`credit.py`).
 3. The transaction also emits `account.erased`, and the erasure is complete once the order service acknowledges it
    (`orders_service.py`). That service keeps the orders but removes their personal data. An open order keeps its
    delivery address until it is delivered or closed, for at most `Retention.orders_s`.
