@@ -56,7 +56,7 @@ class ChargebackBody(_Body, frozen=True):
     amount: _Amount | None = None
 
 
-class VerdictBody(_Body, frozen=True):
+class ChargebackResultBody(_Body, frozen=True):
     won: bool
 
 

@@ -10,7 +10,7 @@ from aiohttp import web
 from msgspec import Meta, Struct
 
 from demo.sandbox.acquirer import Acquirer
-from demo.sandbox.bodies import ChargebackBody, VerdictBody, json_response, read_body
+from demo.sandbox.bodies import ChargebackBody, ChargebackResultBody, json_response, read_body
 from demo.sandbox.books import CHARGE_PREFIX, REFUND_PREFIX, Books, paginate
 from demo.sandbox.failures import TOKENS, Failures, Settings
 from demo.sandbox.operations import Operations
@@ -121,7 +121,7 @@ class ControlEndpoints:
         return self._charge_response(request, self._acquirer.charge_back(request.match_info["charge"], body.amount))
 
     async def end_chargebacks(self, request: web.Request) -> web.Response:
-        body = await read_body(request, VerdictBody)
+        body = await read_body(request, ChargebackResultBody)
         return self._charge_response(
             request, self._acquirer.end_chargebacks(request.match_info["charge"], is_won=body.won)
         )

@@ -11,7 +11,7 @@ _RATES: Final = {
 }  # fmt: skip
 _EXPORT_COUNTRIES: Final = ["CH", "CN", "GB", "JP", "NO", "US"]
 _OTHER_EU: Final = sorted(_RATES.keys() - {"DE"})
-_PICKUP_DETAILS: Final = "Musterstraße 1, 10115 Berlin, 10:00–18:00"
+_PICKUP: Final = "Musterstraße 1, 10115 Berlin, 10:00–18:00"
 REDUCED: Final = "reduced"
 
 # The bodies of `PUT /v1/price-tables` and of `PUT /v1/coupons/{code}`.
@@ -33,7 +33,7 @@ TABLES: Final[dict[str, Any]] = {
             "price": 0,
             "is_pickup": True,
             "days_max": 1,
-            "details": _PICKUP_DETAILS,
+            "details": _PICKUP,
         },
         {"countries": _OTHER_EU, "currency": "EUR", "price": 990, "weight_max_g": 2000, "days_min": 4, "days_max": 7},
         {"countries": _OTHER_EU, "currency": "EUR", "price": 1690, "days_min": 4, "days_max": 7},

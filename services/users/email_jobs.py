@@ -57,7 +57,7 @@ from services.users.records import (
     secured_key,
     user_key,
 )
-from services.users.throttle import EMAIL_ACCOUNT, EMAIL_NOTICE, AttemptCounter, Rule, Throttle, mailbox_name
+from services.users.throttle import EMAIL_ACCOUNT, EMAIL_NOTICE, AttemptCounter, Rule, Throttle, mailbox_subject
 
 KIND: Final = "users.mail"
 
@@ -165,7 +165,7 @@ class EmailJobs:
     async def _consume_quota(self, rule: Rule, recipient: str, kind: str, email_id: str) -> bool:
         """Count an email under `rule`, and return whether the recipient's mailbox is within the limit."""
         try:
-            counter = AttemptCounter(rule, await mailbox_name(self._store, recipient))
+            counter = AttemptCounter(rule, await mailbox_subject(self._store, recipient))
             await self._throttle.count_attempt("mail_throttled", [counter])
         except Problem:
             log.warning("email dropped by the mailbox rate limit", kind=kind, email_id=email_id)

@@ -27,7 +27,7 @@ from services.users.records import ERASURES, EVENTS, decode_erased, erased_key
 
 ORDERS: Final = Service.ORDERS.value
 # Ample for a delivery (about 50 ms), but shorter than the storefront's request timeout.
-WAIT_S: Final = 2.0
+ACK_TIMEOUT_S: Final = 2.0
 # Older session revocations are skipped, so that a backlog does not delay newer events. Tokens last ten minutes, and the
 # rest allows for clock skew.
 _REVOCATION_AGE_MAX_MS: Final = 3_600_000
@@ -66,8 +66,8 @@ class OrdersService:
         self._is_subscriber = delivery.is_configured(ORDERS)
 
     async def wait_until_caught_up(self) -> bool:
-        """Wait up to `WAIT_S` for all events so far to be acknowledged, and return whether they were."""
-        return self._is_subscriber and await self._delivery.wait_acknowledged(ORDERS, None, WAIT_S)
+        """Wait up to `ACK_TIMEOUT_S` for all events so far to be acknowledged, and return whether they were."""
+        return self._is_subscriber and await self._delivery.wait_acknowledged(ORDERS, None, ACK_TIMEOUT_S)
 
     async def erasure(self, user_id: int) -> ErasureBody:
         """Return the status of an account's erasure. Raises `Problem` `not_found`."""

@@ -185,12 +185,12 @@ decode_erased = msgspec.json.Decoder(ErasedUser).decode
 encode = msgspec.json.Encoder().encode
 
 
-def outline_user(value: bytes) -> User:
+def redacted_user(value: bytes) -> User:
     """Decode an account without decrypting its personal data."""
     return decode_redacted(User, value)
 
 
-def outline_session(value: bytes) -> Session:
+def redacted_session(value: bytes) -> Session:
     """Decode a session without decrypting its IP address and user agent."""
     return decode_redacted(Session, value)
 

@@ -70,7 +70,7 @@ SIGN_IN_ADDRESS: Final = Rule("sign-in-address", 100, 36.0, 1.0, 60.0)
 # About 100 guesses a day, each with odds of three in a million. The owner is warned long before one is likely to hit.
 SECOND_FACTOR: Final = Rule("second-factor", 5, 900.0, 30.0, 900.0)
 REGISTRATION: Final = Rule("registration", 20, 180.0, 5.0, 600.0)
-# Limits an attacker to about 50 emails a day per `mailbox_name`. Each email's token stays valid for the maximum delay,
+# Limits an attacker to about 50 emails a day per `mailbox_subject`. Each email's token stays valid for the maximum delay,
 # so exhausting this limit does not lock the owner out.
 EMAIL_ACCOUNT: Final = Rule("mail-account", 3, 1200.0, 60.0, 1800.0)
 # For notices without a token, such as "your password was changed": a burst of five, then up to an hour apart.
@@ -140,7 +140,7 @@ async def export_counters(
     store: kvstore.Client, txn: kvstore.Transaction, email: str, user_id: int
 ) -> list[ExportedCounter]:
     """Return an account's counters. Those keyed only by IP address belong to no account, and are omitted."""
-    name, mailbox = await account_name(store, email), await mailbox_name(store, email)
+    name, mailbox = await account_subject(store, email), await mailbox_subject(store, email)
     pair_prefix = AttemptCounter(SIGN_IN_PAIR, f"{name}/").key
     result = await txn.range(prefix=pair_prefix, limit=_EXPORTED_MAX)
     counters = [
@@ -154,7 +154,7 @@ async def export_counters(
     for counter in (
         AttemptCounter(SIGN_IN_ACCOUNT, name),
         AttemptCounter(SECOND_FACTOR, str(user_id)),
-        AttemptCounter(EMAIL_ACCOUNT, await reset_name(store, email)),
+        AttemptCounter(EMAIL_ACCOUNT, await reset_subject(store, email)),
         AttemptCounter(EMAIL_ACCOUNT, mailbox),
         AttemptCounter(EMAIL_ACCOUNT, f"to-{mailbox}"),
         AttemptCounter(EMAIL_ACCOUNT, f"user-{user_id}"),
@@ -166,20 +166,20 @@ async def export_counters(
     return counters
 
 
-async def account_name(store: kvstore.Client, email: str) -> str:
+async def account_subject(store: kvstore.Client, email: str) -> str:
     """Return the pseudonym that identifies an email's account in counter keys. The account need not exist."""
     return await personal_data(store, Service.USERS).pseudonym(email)
 
 
-async def reset_name(store: kvstore.Client, email: str) -> str:
+async def reset_subject(store: kvstore.Client, email: str) -> str:
     """Return the counter subject for password resets.
 
     Each exact address has its own, so requests for `ada+x@…` cannot exhaust the limit for `ada+shop@…`.
     """
-    return f"reset-{await account_name(store, index_name(email))}"
+    return f"reset-{await account_subject(store, index_name(email))}"
 
 
-async def mailbox_name(store: kvstore.Client, email: str) -> str:
+async def mailbox_subject(store: kvstore.Client, email: str) -> str:
     """Return the pseudonym under which emails to an address are counted.
 
     All `ada+…@` aliases share one limit. `ada@` has its own, so that an attacker cannot exhaust it with invented
@@ -187,10 +187,10 @@ async def mailbox_name(store: kvstore.Client, email: str) -> str:
     """
     name = index_name(email)
     mailbox = mailbox_key(name)
-    return await account_name(store, f"+ {mailbox}" if "+" in name else mailbox)
+    return await account_subject(store, f"+ {mailbox}" if "+" in name else mailbox)
 
 
-async def address_name(store: kvstore.Client, address: str) -> str | None:
+async def ip_subject(store: kvstore.Client, address: str) -> str | None:
     """Return the pseudonym for an IP address in counter keys, or None if the address is exempt."""
     normalised = address_bucket(address)
     return await personal_data(store, Service.USERS).encrypt_name(normalised) if normalised is not None else None

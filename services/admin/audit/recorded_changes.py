@@ -23,7 +23,7 @@ from services.shared.auth.tokens import Role
 from services.shared.store.audit_log import RETENTION_S, AuditEntry, decode_entry, entries_prefix
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
-from services.users.records import USERS, outline_user
+from services.users.records import USERS, redacted_user
 
 PRICE: Final = declare(
     "unrecorded_price", "The audit log records every price change, except those made by operator commands."
@@ -128,10 +128,10 @@ async def _check_actors(
     """Report actions that the actor's role does not allow, and new staff accounts that have no trail in `roles`."""
     for user_id, key in admin_actions.items():
         (account,) = await users.get([b"%b%d" % (USERS, user_id)])
-        if account and (user := users.decode(outline_user, account)) and user.role is not Role.ADMIN:
+        if account and (user := users.decode(redacted_user, account)) and user.role is not Role.ADMIN:
             users.findings.add(ADMIN_REQUIRED, key, "an action by an admin", f"an action by user {user_id}")
     async for record in users.scan(USERS):
-        if record.key.decode(errors="replace") in roles or (user := users.decode(outline_user, record)) is None:
+        if record.key.decode(errors="replace") in roles or (user := users.decode(redacted_user, record)) is None:
             continue
         if user.role is not Role.CUSTOMER and user.created_ms >= oldest_ms:
             users.findings.add(ROLE, record.key, "an entry granting the role", f"unlogged role {user.role.value}")
@@ -167,6 +167,6 @@ async def _compare_roles(view: View, trails: Mapping[str, AuditTrail]) -> None:
     """Compare the trails, indexed by account key, with the current roles. Erased accounts are skipped."""
     for keys in batches(list(trails), KEYS_PER_READ):
         for record in filter(None, await view.get([key.encode() for key in keys])):
-            user = view.decode(outline_user, record)
+            user = view.decode(redacted_user, record)
             if user is not None and not trails[record.key.decode()].leads_to(CurrentValue(user.role.value, True)):
                 view.findings.add(ROLE, record.key, "an entry for each change", f"unlogged role {user.role.value}")

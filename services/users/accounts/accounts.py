@@ -30,10 +30,10 @@ from services.users.authentication.credentials import (
     AccountSnapshot,
     AuthenticatedUser,
     Credentials,
+    decode_stored_user,
     known_addresses_puts,
     read_user,
     snapshot_reads,
-    stored_user,
     write_user,
     wrong_password,
 )
@@ -53,7 +53,7 @@ from services.users.records import (
     role_prefix,
     user_key,
 )
-from services.users.throttle import REGISTRATION, AttemptCounter, Throttle, address_name
+from services.users.throttle import REGISTRATION, AttemptCounter, Throttle, ip_subject
 
 # An attempt fails only on an id collision or a concurrent change to the account, so eight are plenty.
 _ATTEMPTS_MAX: Final = 8
@@ -103,7 +103,7 @@ class Accounts:
         `email_taken`, `common_password`, `invalid_body`, `registration_throttled`.
         """
         email = clean_email(email)
-        address = await address_name(self._store, origin.address)
+        address = await ip_subject(self._store, origin.address)
         counters = [AttemptCounter(REGISTRATION, address)] if address else []
         await self._throttle.count_attempt("registration_throttled", counters)
         # Hash the password even if the email is taken, so that timing does not reveal whether an account exists.
@@ -232,7 +232,7 @@ class Accounts:
     # --- profile and password -----------------------------------------------------------------------------------------
 
     async def read(self, user_id: int) -> StoredUser | None:
-        return await stored_user(self._store, await self._store.get(user_key(user_id)))
+        return await decode_stored_user(self._store, await self._store.get(user_key(user_id)))
 
     async def change_profile(
         self,

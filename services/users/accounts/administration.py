@@ -44,7 +44,7 @@ from services.users.records import (
 )
 
 # Least privileged first.
-_ROLES_BY_PRIVILEGE: Final = (Role.CUSTOMER, Role.STAFF, Role.ADMIN)
+_ROLE_ORDER: Final = (Role.CUSTOMER, Role.STAFF, Role.ADMIN)
 
 EmailFilter = Annotated[str, Meta(min_length=1, max_length=254, description="Find the account with this email.")]
 
@@ -112,10 +112,7 @@ class Administration:
                 return before, []
             if before.is_blocked and role is Role.ADMIN:
                 raise Problem("account_blocked", "Unblock the account first")
-            if (
-                _ROLES_BY_PRIVILEGE.index(role) > _ROLES_BY_PRIVILEGE.index(before.role)
-                and not before.is_email_confirmed
-            ):
+            if _ROLE_ORDER.index(role) > _ROLE_ORDER.index(before.role) and not before.is_email_confirmed:
                 detail = "Ask the user to reset their password by email, then grant the role"
                 raise Problem("email_not_confirmed", detail)
             user = await move_role(txn, before, role)

@@ -30,9 +30,9 @@ from services.users.accounts.accounts import Accounts
 from services.users.audit_log import Action
 from services.users.authentication.credentials import (
     Credentials,
+    decode_stored_user,
     read_user,
     remember_address,
-    stored_user,
     write_user,
     wrong_password,
 )
@@ -65,10 +65,10 @@ from services.users.throttle import (
     SIGN_IN_PAIR,
     AttemptCounter,
     Throttle,
-    account_name,
-    address_name,
-    mailbox_name,
-    reset_name,
+    account_subject,
+    ip_subject,
+    mailbox_subject,
+    reset_subject,
 )
 
 
@@ -99,7 +99,7 @@ class Recovery:
 
     async def request_reset(self, email: str, origin: Origin) -> None:
         """Queue a password reset email. Raises `Problem` `mail_throttled`, whether or not the account exists."""
-        await self._throttle_email(origin, await reset_name(self._store, email))
+        await self._throttle_email(origin, await reset_subject(self._store, email))
         user_id = await find_account(self._store, email) or NOBODY
         secured_revision = revision_of(await self._store.get(secured_key(user_id)))
         puts = await self._audit.puts(Action.RESET_REQUESTED, origin, user_id, actor=NOBODY)
@@ -120,9 +120,9 @@ class Recovery:
                 await self._token_owner(txn, user_id), is_email_confirmed=True, is_email_verified=True
             )
             await remember_address(self._store, txn, user_id, origin)
-            address = await address_name(self._store, origin.address)
+            address = await ip_subject(self._store, origin.address)
             if address is not None:
-                name = await account_name(self._store, normalise_email(user.email))
+                name = await account_subject(self._store, normalise_email(user.email))
                 txn.delete(AttemptCounter(SIGN_IN_PAIR, f"{name}/{address}").key)
             return await self._accounts.set_password(txn, user, password_hash, Action.PASSWORD_RESET, origin)
 
@@ -139,7 +139,7 @@ class Recovery:
         authenticated = await self._credentials.confirm(user_id, password, origin, "/password")
         # Limit by both requester and recipient. The recipient's counter is separate from the one for password resets,
         # because this email cannot help them recover an account.
-        mailbox = await mailbox_name(self._store, email)
+        mailbox = await mailbox_subject(self._store, email)
         await self._throttle_email(origin, f"user-{user_id}", f"to-{mailbox}")
 
         async def body(txn: kvstore.Transaction) -> None:
@@ -158,7 +158,7 @@ class Recovery:
         async with self._store.transaction() as read_txn:
             user = (await read_user(self._store, read_txn, user_id)).user
             secured_revision = revision_of(await read_txn.get(secured_key(user_id)))
-        mailbox = await mailbox_name(self._store, user.email)
+        mailbox = await mailbox_subject(self._store, user.email)
         await self._throttle_email(origin, f"to-{mailbox}")
         await self._store.txn(success=[email_job(VERIFY_EMAIL, user_id, secured_revision)])
 
@@ -207,7 +207,7 @@ class Recovery:
     # --- helpers ------------------------------------------------------------------------------------------------------
 
     async def _throttle_email(self, origin: Origin, *subjects: str) -> None:
-        address = await address_name(self._store, origin.address)
+        address = await ip_subject(self._store, origin.address)
         counters = [AttemptCounter(EMAIL_ACCOUNT, subject) for subject in subjects]
         counters += [AttemptCounter(EMAIL_FROM_ADDRESS, address)] if address else []
         await self._throttle.count_attempt("mail_throttled", counters)
@@ -230,7 +230,7 @@ class Recovery:
         return stored_token
 
     async def _token_owner(self, txn: kvstore.Transaction, user_id: int) -> User:
-        stored = await stored_user(self._store, await txn.get(user_key(user_id)))
+        stored = await decode_stored_user(self._store, await txn.get(user_key(user_id)))
         if stored is None:
             raise _invalid_token()
         return stored.user

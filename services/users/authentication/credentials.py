@@ -36,8 +36,8 @@ from services.users.throttle import (
     AttemptCounter,
     Increment,
     Throttle,
-    account_name,
-    address_name,
+    account_subject,
+    ip_subject,
 )
 
 _KNOWN_ADDRESSES_MAX: Final = 20  # a few months of home, office and mobile networks
@@ -59,7 +59,7 @@ class AccountSnapshot(Struct, frozen=True):
         account, known = map(record_of, results[:2])
         personal = personal_data(store, Service.USERS)
         await personal.prime_cache(user_id, results[3:])
-        stored = await stored_user(store, account)
+        stored = await decode_stored_user(store, account)
         addresses = (await personal.decode(KnownAddresses, known.value)).addresses if known is not None else ()
         return cls(stored, addresses, revision_of(known), results[2])
 
@@ -103,7 +103,7 @@ class Credentials:
         The same three store requests are made whether or not the account exists: read the email index and counters,
         read the account, and increment the counters. Raises `Problem`: `sign_in_throttled`, `wrong_credentials`.
         """
-        name = await account_name(self._store, index_name(email))
+        name = await account_subject(self._store, index_name(email))
         index_key = await email_key(self._store, email)
         all_counters = await _sign_in_counters(self._store, name, origin, ())
         owner, *records = await self._store.get_many([index_key, *(counter.key for counter in all_counters)])
@@ -132,7 +132,7 @@ class Credentials:
         stored = snapshot.stored
         if stored is None:
             raise account_not_found()
-        name = await account_name(self._store, normalise_email(stored.user.email))
+        name = await account_subject(self._store, normalise_email(stored.user.email))
         counters = await _sign_in_counters(self._store, name, origin, snapshot.addresses)
         increments = await self._throttle.count_attempt("sign_in_throttled", counters)
         if not await self._passwords.verify(stored.user.password_hash, password):
@@ -187,7 +187,7 @@ def snapshot_reads(user_id: int) -> list[kvstore.Range]:
 
 async def read_user(store: kvstore.Client, txn: kvstore.Transaction, user_id: int) -> StoredUser:
     """Read an account within `txn`. Raises `Problem` `not_found`."""
-    stored = await stored_user(store, await txn.get(user_key(user_id)))
+    stored = await decode_stored_user(store, await txn.get(user_key(user_id)))
     if stored is None:
         raise account_not_found()
     return stored
@@ -201,7 +201,7 @@ async def write_user(store: kvstore.Client, txn: kvstore.Transaction, user: User
     txn.put(user_key(user.id), await personal.encode(user, user.id))
 
 
-async def stored_user(store: kvstore.Client, record: kvstore.Record | None) -> StoredUser | None:
+async def decode_stored_user(store: kvstore.Client, record: kvstore.Record | None) -> StoredUser | None:
     """Decode an account record. Return None if there is no record, or if the account has since been erased."""
     if record is None:
         return None
@@ -242,7 +242,7 @@ async def known_addresses_puts(
 async def _sign_in_counters(
     store: kvstore.Client, name: str, origin: Origin, known: tuple[str, ...]
 ) -> list[AttemptCounter]:
-    address = await address_name(store, origin.address)
+    address = await ip_subject(store, origin.address)
     if address is None:
         return [AttemptCounter(SIGN_IN_ACCOUNT, name)]
     counters = [AttemptCounter(SIGN_IN_PAIR, f"{name}/{address}"), AttemptCounter(SIGN_IN_ADDRESS, address)]

@@ -66,7 +66,7 @@ from services.users.records import (
     email_change_key,
     emailed_tokens_prefix,
     enrolment_key,
-    outline_session,
+    redacted_session,
     secret_hash,
     secured_key,
     session_key,
@@ -150,7 +150,7 @@ class Sessions:
             origin.user_agent,
         )
         oldest_first = sorted(
-            (outline_session(record.value) for record in existing), key=lambda other: other.refreshed_ms
+            (redacted_session(record.value) for record in existing), key=lambda other: other.refreshed_ms
         )
         evicted = [other.id for other in oldest_first[: max(0, len(oldest_first) + 1 - SESSIONS_MAX)]]
         operations: list[kvstore.Operation] = []
@@ -172,7 +172,7 @@ class Sessions:
         session has ended.
         """
         record = await _read_session(txn, user.id, caller.session_id)
-        current = outline_session(record.value) if record is not None else None
+        current = redacted_session(record.value) if record is not None else None
         if current is None or self._clock_ms() >= current.expires_ms:
             raise session_ended()
         prepared = await self.prepare(user, (), origin, current.created_ms)
@@ -186,7 +186,9 @@ class Sessions:
         """
         result = await txn.range(prefix=sessions_prefix(user_id))
         ended = [
-            session.id for session in (outline_session(record.value) for record in result.records) if session.id != keep
+            session.id
+            for session in (redacted_session(record.value) for record in result.records)
+            if session.id != keep
         ]
         await self._revoke(txn, user_id, ended)
         txn.put(secured_key(user_id), b"")
@@ -239,7 +241,7 @@ class Sessions:
             if record is None or owner is None:
                 raise _invalid_refresh_token()
             user = await personal_data(self._store, Service.USERS).decode(User, owner.value)
-            session, now = outline_session(record.value), self._clock_ms()
+            session, now = redacted_session(record.value), self._clock_ms()
             if now >= session.expires_ms:
                 raise _invalid_refresh_token()
             if hmac.compare_digest(secret_hash(secret), session.token_hash):

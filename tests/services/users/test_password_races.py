@@ -7,7 +7,13 @@ from typing import Any
 import msgspec
 import pytest
 
-from services.users.authentication.credentials import AuthenticatedUser, Credentials, read_user, stored_user, write_user
+from services.users.authentication.credentials import (
+    AuthenticatedUser,
+    Credentials,
+    decode_stored_user,
+    read_user,
+    write_user,
+)
 from services.users.records import email_change_key, user_key
 from tests.support.shop.shop import PASSWORD, Shop, problem
 
@@ -38,7 +44,7 @@ async def test_an_action_with_the_old_password_fails(
 
     monkeypatch.setattr(Credentials, "confirm", confirm_and_be_late)
     await problem(await shop.users.post(path, json=body, headers=ada.at_users), 403, "wrong_password")
-    stored = await stored_user(shop.store, await shop.store.get(user_key(ada.id)))
+    stored = await decode_stored_user(shop.store, await shop.store.get(user_key(ada.id)))
     assert stored is not None
     assert stored.user.password_hash == "of another one"
     assert await shop.store.get(email_change_key(ada.id)) is None

@@ -21,7 +21,7 @@ from services.shared.problems import Problem
 from services.users.authentication.second_factor import ENROLMENT_TTL_S, STEP_S
 from services.users.authentication.sessions import STAFF_LIFETIME_S
 from services.users.service import reset_second_factor
-from services.users.throttle import EMAIL_NOTICE, SECOND_FACTOR, AttemptCounter, Throttle, account_name
+from services.users.throttle import EMAIL_NOTICE, SECOND_FACTOR, AttemptCounter, Throttle, account_subject
 from tests.support.shop.shop import PASSWORD, Person, Shop, compare_erased, problem
 from tests.support.stores import embedded_store
 
@@ -82,7 +82,7 @@ async def actions(shop: Shop, who: Person) -> list[str]:
 
 async def use_up_notices(shop: Shop, who: Person) -> None:
     """Do what a stranger can do with an account of their own, whose email leads to the same mailbox."""
-    counter = AttemptCounter(EMAIL_NOTICE, await account_name(shop.users_store, mailbox_key(who.email)))
+    counter = AttemptCounter(EMAIL_NOTICE, await account_subject(shop.users_store, mailbox_key(who.email)))
     with suppress(Problem):
         for _ in range(EMAIL_NOTICE.free + 1):
             await Throttle(shop.users_store, shop.clock.now_ms).count_attempt("mail_throttled", [counter])

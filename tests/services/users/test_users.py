@@ -14,7 +14,7 @@ from zxcvbn import matching  # type: ignore[import-untyped]
 
 from services.contracts.email_addresses import normalise_email
 from services.shared.problems import Problem
-from services.users.authentication.credentials import read_user, stored_user, write_user
+from services.users.authentication.credentials import decode_stored_user, read_user, write_user
 from services.users.authentication.passwords import (
     HASHING_MAX,
     PASSWORD_CHARS_MAX,
@@ -70,7 +70,7 @@ async def test_only_the_argon2id_hash_of_a_password_is_stored(shop: Shop) -> Non
     assert record is not None
     assert PASSWORD.encode() not in record.value
     assert b"argon2" not in record.value  # it is also encrypted
-    found = await stored_user(shop.store, record)
+    found = await decode_stored_user(shop.store, record)
     assert found is not None
     stored = found.user.password_hash
     parameters = argon2.extract_parameters(stored)
@@ -185,7 +185,7 @@ async def test_a_hash_of_older_parameters_is_renewed(shop: Shop) -> None:
         user = (await read_user(shop.store, txn, ada.id)).user
         await write_user(shop.store, txn, msgspec.structs.replace(user, password_hash=weak))
     await shop.sign_in(ada.email)
-    stored = await stored_user(shop.store, await shop.store.get(user_key(ada.id)))
+    stored = await decode_stored_user(shop.store, await shop.store.get(user_key(ada.id)))
     assert stored is not None
     assert argon2.extract_parameters(stored.user.password_hash).memory_cost == 19456
     await shop.sign_in(ada.email)

@@ -33,7 +33,7 @@ from services.shared.store.personal_data import (
 )
 from services.shared.store.sealing import Personal, Unreadable, decode_redacted, personal_fields
 from services.users.app import create_app as create_users
-from services.users.authentication.credentials import stored_user
+from services.users.authentication.credentials import decode_stored_user
 from services.users.authentication.passwords import Passwords
 from services.users.email_index import find_account
 from services.users.erasure.erased_list import ErasedList
@@ -288,7 +288,7 @@ async def test_a_restored_backup_does_not_bring_an_erased_customer_back(
         (tmp_path / "list").rename(listed)
         await compare(restored)
         assert await find_account(restored, ada.email) is None
-        assert await stored_user(restored, await restored.get(user_key(ada.id))) is None
+        assert await decode_stored_user(restored, await restored.get(user_key(ada.id))) is None
         assert await restored.get(customer_key(Service.USERS, ada.id)) is None
         assert (await shop.sign_in(bob.email)).id == bob.id
 
