@@ -1,6 +1,6 @@
-"""The types that `mypy --strict` reveals for collections. `make lint` checks this file; nothing runs it.
+"""Static type assertions for collections, checked by `make lint` and never executed.
 
-Each `type: ignore` marks a mistake that mypy must find: it reports a comment that is not needed.
+Each `type: ignore` marks an error that mypy must detect, since `--strict` reports unused ignores.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Clean-ups finish under repeated cancellation, as by the cancel scopes of anyio."""
+"""Cleanup completes under repeated cancellation, such as that of anyio's cancel scopes."""
 
 from __future__ import annotations
 
@@ -167,7 +167,7 @@ async def test_a_worker_releases_its_partitions_and_its_stop_is_no_crash(kv: Cli
     await queue.put(1)
     await cancel(lambda: queue.work(lambda *_: stay_in(kv.lock("a"), begun), lease_s=TTL_S, stop_s=0), begun.wait)
     assert await keys(kv, "_lock/") == await keys(kv, "_queue/jobs/worker/") == 0
-    assert await keys(kv, "_queue/jobs/begun/") <= 1, "only the partition with the job is still in doubt"
+    assert await keys(kv, "_queue/jobs/begun/") <= 1, "only the running job's partition may stay marked"
     assert await queue.counts() == (1, 0, 0)
 
 

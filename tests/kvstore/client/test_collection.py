@@ -1,4 +1,4 @@
-"""Collections: typed views of a prefix, for asyncio and blocking."""
+"""Collections (typed views of a prefix) on the asyncio and blocking clients."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Order:
     total: int
 
     def __post_init__(self) -> None:
-        assert self.buyer, "an order has a buyer"
+        assert self.buyer, "an order must have a buyer"
 
 
 class Line(msgspec.Struct):
@@ -98,7 +98,7 @@ def test_a_value_of_the_type_is_read_back(kind: object, value: object) -> None:
 async def test_a_value_that_would_not_come_back_is_not_sent(
     kind: Any, value: object, error: type[Exception], told: str
 ) -> None:
-    things = kvstore.connect("127.0.0.1:1", timeout_s=0.01).collection("things", kind)  # nobody listens there
+    things = kvstore.connect("127.0.0.1:1", timeout_s=0.01).collection("things", kind)  # a closed port
     with pytest.raises(error, match=r'\("things", 7\)') as refused:
         await things.put(7, value)
     assert told in str(refused.value)
@@ -267,7 +267,7 @@ async def test_an_append_below_an_appended_key_writes_nothing(kv: Client) -> Non
 
 
 def test_get_returns_the_default_only_for_a_missing_record(tmp_path: Path) -> None:
-    """The blocking calls run the asyncio ones, so this covers both."""
+    """The blocking methods delegate to the asyncio ones, so this covers both."""
     with kvstore.open_embedded_sync(tmp_path / "data") as kv:
         notes = kv.collection("notes", str | None)
         notes.put(1, None)

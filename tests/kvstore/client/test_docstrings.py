@@ -1,4 +1,4 @@
-"""The examples in the docstrings of `Client` run as they stand there, on an embedded store."""
+"""Run the examples in the `Client` docstrings against an embedded store."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kvstore import Client, SyncClient
 
 
 def example_of(call: object) -> str:
-    """The indented lines of a docstring, which Markdown shows as code."""
+    """Return the indented code in a method's docstring."""
     lines = (inspect.getdoc(call) or "").splitlines()
     return textwrap.dedent("\n".join(line for line in lines if not line or line.startswith("    "))).strip()
 
@@ -26,7 +26,7 @@ EXAMPLES = {name: example_of(call) for name, call in vars(Client).items() if not
 
 
 class Enough(Exception):
-    """Ends an example that would go on for ever."""
+    """Raised to stop an example that would otherwise run forever."""
 
 
 async def nothing() -> None: ...

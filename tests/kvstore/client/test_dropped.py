@@ -1,4 +1,7 @@
-"""A blocking client that is dropped releases its thread, descriptors and folder. A notebook can run a cell again."""
+"""A garbage-collected blocking client releases its thread, file descriptors and data directory.
+
+This is what allows a notebook cell to be run twice.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +56,7 @@ def test_dropped_clients_release_their_threads_and_descriptors(cluster: FakeClus
         kvstore.open_embedded_sync(tmp_path).put(b"a", b"")
         with pytest.raises(kvstore.Unavailable):
             kvstore.connect_sync("127.0.0.1:1", timeout_s=0.01).get(b"a")
-        gc.collect()  # the traceback has the client
+        gc.collect()  # the traceback references the client
         block_until(lambda: not threads())
 
     before = len(os.listdir("/dev/fd"))
@@ -133,7 +136,7 @@ def test_the_first_lines_of_the_guide_can_run_again(
     notebook: dict[str, Any] = {}
     exec(cell, notebook)
     exec(cell, notebook)
-    users = notebook["kv"].collection("users")  # it keeps the client of the second run
+    users = notebook["kv"].collection("users")  # keeps the second run's client alive
     exec(cell, notebook)
     assert capsys.readouterr().out == "hello\nNone\n" * 3
     notebook["kv"].close()

@@ -1,4 +1,4 @@
-"""Text and tuples in the calls of a client, `get_many`, and pages with a cursor. The store is embedded."""
+"""String and tuple keys, `get_many` and cursor pagination, on an embedded store."""
 
 from __future__ import annotations
 

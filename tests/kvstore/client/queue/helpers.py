@@ -1,4 +1,4 @@
-"""A queue, workers for it, and conditions to wait for."""
+"""Shared helpers for the queue tests."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ Handler = Callable[[JobRun], Awaitable[None]]
 
 @asynccontextmanager
 async def running(*workers: unstable.Worker) -> AsyncIterator[None]:
-    """Run the workers during the block. They must not end by themselves."""
+    """Run the workers for the duration of the block, and assert that none exits early."""
     tasks = [asyncio.create_task(worker.run()) for worker in workers]
     try:
         yield
@@ -36,7 +36,7 @@ def working(store: kvstore.Client, count: int = 1, **handlers: Handler) -> Any:
 
 
 async def counted(run: JobRun) -> None:
-    """A handler whose effect is counted in the store."""
+    """Finish the job and increment a counter for its subject."""
     assert await run.finish(success=[kvstore.Add(DONE + run.job.subject.encode(), 1)])
 
 
@@ -48,7 +48,7 @@ async def count_becomes(store: kvstore.Client, prefix: bytes, count: int) -> Non
     async def is_so() -> bool:
         return await count_of(store, prefix) == count
 
-    await until(is_so, PATIENCE_S, f"{count} records below {prefix!r}", poll_s=0.005)
+    await until(is_so, PATIENCE_S, f"{count} records under {prefix!r}", poll_s=0.005)
 
 
 async def all_done(store: kvstore.Client) -> None:

@@ -1,4 +1,4 @@
-"""How an attempt at a job ends: finished, retried or parked."""
+"""Outcomes of a job attempt: finished, retried or dead-lettered."""
 
 from __future__ import annotations
 
@@ -48,8 +48,7 @@ async def hopeless(run: JobRun) -> None:
 
 
 def parking_that(how: str, marks: list[int]) -> DeadLetterHook:
-    """Return a function that writes something together with a parked job, and fails. `marks` gets the attempt of each
-    try."""
+    """Return a hook whose writes fail, and which appends the job's attempt number to `attempts` on each call."""
 
     async def also(job: Job, code: str) -> tuple[list[kvstore.Compare], list[kvstore.Operation]]:
         marks.append(job.attempt)
@@ -88,9 +87,9 @@ async def test_a_failed_job_is_tried_again(store: kvstore.Client, monkeypatch: p
             case 2:
                 raise RuntimeError("a mistake of ours")
             case 3:
-                raise asyncio.CancelledError  # it has awaited a task that was cancelled
+                raise asyncio.CancelledError  # as if it had awaited a cancelled task
             case 4:
-                return  # it forgets to end the job
+                return  # without finishing the job
         await counted(run)
 
     async with working(store, kind=handler):
@@ -99,7 +98,7 @@ async def test_a_failed_job_is_tried_again(store: kvstore.Client, monkeypatch: p
     assert seen == ["", "timeout", "busy", "internal", "internal", "internal"]
 
 
-@pytest.mark.usefixtures("hurried")
+@pytest.mark.usefixtures("fast_retries")
 async def test_a_job_becomes_a_dead_letter_after_too_many_attempts_or_if_it_cannot_succeed(
     store: kvstore.Client,
 ) -> None:
@@ -132,7 +131,7 @@ async def test_a_job_becomes_a_dead_letter_after_too_many_attempts_or_if_it_cann
     assert await store.get(DONE + b"a") is not None
 
 
-@pytest.mark.usefixtures("hurried")
+@pytest.mark.usefixtures("fast_retries")
 @pytest.mark.parametrize(("how", "tries", "last"), [("refused", 1, 2), ("contended", 8, 10)])
 async def test_a_job_that_cannot_become_a_dead_letter_counts_as_a_failed_attempt(
     store: kvstore.Client, how: str, tries: int, last: int
@@ -161,7 +160,7 @@ async def test_failed_jobs_wait_for_different_times_also_if_they_cannot_become_a
     assert {(job.attempt, job.code) for job in later} == {(21, "hopeless")}
     due = [job.due_ms for job in later]
     assert before + 225_000 <= min(due) <= max(due) <= QUEUE.clock_ms() + 300_000
-    # The chance that twenty draws from 75 s lie within 10 s is 1 in 10^16.
+    # Twenty draws from a 75 s range all fall within 10 s with a probability below 1e-15.
     assert max(due) - min(due) > 10_000
 
 
@@ -192,7 +191,7 @@ async def test_unreadable_jobs_become_dead_letters_and_returned_unchanged(store:
 
 
 async def test_records_that_cannot_be_handled_do_not_stop_the_worker(store: kvstore.Client) -> None:
-    await store.put(QUEUE.key("kind", "large", 1), b"[" * (900 * 1024))  # parked, it is larger than a value may be
+    await store.put(QUEUE.key("kind", "large", 1), b"[" * (900 * 1024))  # its dead letter exceeds the size limit
     await store.put(QUEUE.key("kind", "small", 1), b"nonsense")
     foreign = [prefix + key for prefix in QUEUE.partition_prefixes for key in (b"0000000000000001", b"0/kind/a")]
     await store.txn(success=[kvstore.Put(key, b"") for key in foreign])
@@ -280,7 +279,7 @@ async def test_a_job_that_is_interrupted_again_and_again_waits_longer_each_time(
     async with working(store, kind=refused):
         await store.txn(success=[QUEUE.put("kind", "a")])
         await all_done(store)
-    assert times_s[5] - times_s[4] > 0.1  # the first pause is 0.01 s here
+    assert times_s[5] - times_s[4] > 0.1  # the fixture sets the initial delay to 0.01 s
 
 
 @pytest.mark.parametrize("code", ["unauthenticated", "lease_full"])

@@ -18,7 +18,7 @@ from tests.kvstore.client.queue.helpers import DONE, QUEUE, all_done, count_of, 
 from tests.support.patience import PATIENCE_S
 
 each_error = pytest.mark.parametrize(
-    "make",
+    "error_factory",
     [
         lambda: SystemExit(2),
         GeneratorExit,

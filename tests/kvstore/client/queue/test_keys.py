@@ -1,4 +1,4 @@
-"""The keys of `kv.queue(name)`, and the jobs that version 1.0.0 has left below its old keys."""
+"""The key layout of `kv.queue(name)`, and migration of jobs from the 1.0.0 layout."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.kvstore.client.queue.helpers import count_becomes, count_of
 from tests.kvstore.client.queue.test_typed import counts_become, working
 
 OLD = kvstore.key_bytes(("mails",))
-"""A name in bytes is the prefix itself. So the queue of this name writes what 1.0.0 wrote for the name `mails`."""
+"""The prefix that 1.0.0 used for the queue `mails`. A queue name given as bytes is used verbatim as the prefix."""
 
 
 async def sent(txn: Transaction, job: TypedJob[int]) -> None:

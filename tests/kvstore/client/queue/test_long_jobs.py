@@ -1,4 +1,4 @@
-"""Long jobs meet hand-overs, stops, crashes, conflicts, and workers that cannot work."""
+"""Long-running jobs during rebalancing, shutdown, crashes, conflicts and worker failures."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Broken:
-    """A client whose calls in `failing` raise `error`."""
+    """A client proxy on which the methods named in `failing` raise an error."""
 
     def __init__(self, store: kvstore.Client, code: str = "unavailable") -> None:
         self._store = store
@@ -59,7 +59,7 @@ class Broken:
 
     def _short_watch(self, **options: Any) -> kvstore.Watch:
         watch = self._store.watch(**options)
-        watch.revisions = lambda: self.events  # type: ignore[method-assign]  # it stands, and then fails
+        watch.revisions = lambda: self.events  # type: ignore[method-assign]  # fails once established
         return watch
 
 
@@ -69,14 +69,14 @@ async def stopped(task: asyncio.Task[None]) -> None:
     assert task.cancelled()
 
 
-# --- hand-overs -------------------------------------------------------------------------------------------------------
+# --- rebalancing ------------------------------------------------------------------------------------------------------
 
 
 async def test_a_long_job_keeps_its_partition_and_holds_up_no_other_job(store: kvstore.Client) -> None:
     held = Held()
     async with working(store, long=held, short=counted):
         await put(store, "long", range(100))
-        await becomes(lambda: len(held.begun) == 100, "all jobs have begun")
+        await becomes(lambda: len(held.begun) == 100, "all jobs have started")
         async with working(store, long=held, short=counted):
             await count_becomes(store, MEMBERS, 2)
             for done in (100, 200):
@@ -93,7 +93,7 @@ async def test_idle_partitions_are_handed_over_first(store: kvstore.Client) -> N
     held = Held()
     async with working(store, kind=held):
         await put(store, "kind", range(8))
-        await becomes(lambda: len(held.begun) == 8, "all jobs have begun")
+        await becomes(lambda: len(held.begun) == 8, "all jobs have started")
         async with working(store, kind=held):
             await shares_become(store, 8, 8)
             held.release.set()
@@ -101,14 +101,14 @@ async def test_idle_partitions_are_handed_over_first(store: kvstore.Client) -> N
     assert len(held.begun) == 8
 
 
-# --- stops ------------------------------------------------------------------------------------------------------------
+# --- shutdown ---------------------------------------------------------------------------------------------------------
 
 
 async def test_a_worker_that_stops_ends_its_jobs_and_frees_its_idle_partitions_at_once(store: kvstore.Client) -> None:
     held = Held()
     first = asyncio.create_task(Worker(store, QUEUE, {"kind": held}, stop_s=PATIENCE_S).run())
     await put(store, "kind", "a")
-    await becomes(lambda: held.begun, "the job has begun")
+    await becomes(lambda: held.begun, "the job has started")
     first.cancel()
     async with working(store, kind=held):
         await shares_become(store, 1, 15)
@@ -134,7 +134,7 @@ async def test_a_job_that_a_stop_cuts_off_has_not_failed(store: kvstore.Client, 
     for _ in range(3):
         begun.clear()
         task = asyncio.create_task(queue.work(hangs, stop_s=stop_s))
-        await becomes(lambda: len(begun) == 12, "all jobs have begun")
+        await becomes(lambda: len(begun) == 12, "all jobs have started")
         if stop_s:
             task.cancel()
             await asyncio.sleep(0)
@@ -175,7 +175,7 @@ async def main():
         while not (await kv.range(prefix="_queue/b/worker/")).records:
             await asyncio.sleep(0.01)
         os.kill(os.getpid(), signal.SIGTERM)
-        while (await kv.range(prefix="_queue/b/worker/")).records:  # the other worker ends first
+        while (await kv.range(prefix="_queue/b/worker/")).records:  # the other worker exits first
             await asyncio.sleep(0.01)
         txn.add("effects", 1)
 
@@ -204,7 +204,10 @@ def test_sigterm_ends_the_process_after_its_jobs(tmp_path: Path, style: str) -> 
 
 
 class Crashes:
-    """Workers that are started again after each crash. A job `deadly…` kills its worker, after others have begun."""
+    """Restarts a worker after each simulated crash.
+
+    A job whose subject starts with `deadly` crashes its worker, after giving other jobs time to start.
+    """
 
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
@@ -222,7 +225,7 @@ class Crashes:
         async def handler(run: JobRun) -> None:
             if run.job.subject.startswith("deadly"):
                 await asyncio.sleep(0.03)
-                client.failing = ("txn", "put")  # it writes nothing more, and then its lease ends
+                client.failing = ("txn", "put")  # like a crashed process, it writes nothing more
                 died.set()
                 await asyncio.Event().wait()
             await asyncio.sleep(0.05 if run._mark is None or run._mark.value == b"many" else 0)
@@ -269,12 +272,12 @@ async def test_a_suspect_runs_alone_and_a_stop_does_not_make_it_guilty(store: kv
     queue = store.queue("jobs", int, attempts_max=1)
     await store.txn(success=[queue.put_op(number) for number in range(11)])
     async with working_on(kvstore.TypedQueue(client, queue._layout), hangs):
-        await becomes(lambda: len(begun) == 11, "all jobs have begun")
+        await becomes(lambda: len(begun) == 11, "all jobs have started")
         client.failing = ("txn", "put")
     for _ in range(2):
         begun.clear()
         async with working_on(queue, hangs):
-            await becomes(lambda: begun, "a suspect has begun")
+            await becomes(lambda: begun, "a suspect has started")
         assert len(begun) == 1
     begun.clear()
     async with working_on(queue, works):
@@ -303,7 +306,7 @@ async def test_a_suspect_runs_beside_no_job_of_another_queue_of_its_process(stor
     worker, second = Worker(store, QUEUE, {"long": held, "short": short}), Worker(store, other, {"suspect": suspect})
     async with running(worker, second):
         await put(store, "long", "a")
-        await becomes(lambda: held.begun and second.is_working, "the long job has begun")
+        await becomes(lambda: held.begun and second.is_working, "the long job has started")
         await put_suspect(store, other)
         await becomes(lambda: second.oldest_due_ms is not None, "the suspect is due")
         held.release.set()
@@ -320,12 +323,12 @@ async def test_long_jobs_that_keep_overlapping_do_not_keep_a_suspect_waiting(
     async def long(run: JobRun) -> None:
         begun.append(run)
         await put(store, "long", [len(begun)])
-        await asyncio.sleep(0.1)  # the next one begins meanwhile
+        await asyncio.sleep(0.1)  # overlap with the next job
         await run.finish()
 
     async with working(store, long=long, suspect=counted):
         await put(store, "long", [0])
-        await becomes(lambda: begun, "a long job has begun")
+        await becomes(lambda: begun, "a long job has started")
         await put_suspect(store, QUEUE)
         await count_becomes(store, DONE, 1)
 
@@ -334,12 +337,12 @@ async def test_a_backlog_costs_one_transaction_for_each_job_also_after_a_stop(st
     await put(store, "kind", range(100))
     held = Held()
     async with working(store, kind=held):
-        await becomes(lambda: len(held.begun) == 100, "all jobs have begun")
+        await becomes(lambda: len(held.begun) == 100, "all jobs have started")
     requests = requests_of(store)
     async with working(store, kind=counted):
         await all_done(store)
         sizes = Counter((len(one.compare), len(one.success)) for one in requests if isinstance(one, kvstore.Txn))
-    assert (sizes.pop((2, 3)), sizes.total()) == (100, 1)  # the last one takes the partitions
+    assert (sizes.pop((2, 3)), sizes.total()) == (100, 1)  # the extra transaction claims the partitions
 
 
 # --- conflicts --------------------------------------------------------------------------------------------------------
@@ -383,7 +386,7 @@ async def test_a_handler_cannot_try_to_finish_for_ever(store: kvstore.Client, mo
     assert [parked.code for parked in await parked_in(store)] == ["conflict"]
 
 
-# --- workers that cannot work -----------------------------------------------------------------------------------------
+# --- unhealthy workers ------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -410,7 +413,9 @@ async def test_a_worker_that_cannot_work_gives_its_share_away_until_it_can(
             client.failing = failing
             await put(store, "kind", range(50))
             await all_done(store)
-            await becomes(lambda: worker.oldest_due_ms and not (worker.is_working or worker.share), "it is away")
+            await becomes(
+                lambda: worker.oldest_due_ms and not (worker.is_working or worker.share), "the worker has left"
+            )
             await shares_become(store, 16)
             client.failing = ()
             await shares_become(store, 8, 8)
@@ -426,4 +431,4 @@ async def test_watches_that_fail_as_soon_as_they_stand_do_not_count_as_working(
     async with running(worker):
         await becomes(lambda: "job watch failed" in caplog.text, "a failure")
         now_ms = 9000
-        await becomes(lambda: "worker is unhealthy" in caplog.text, "it has given up")
+        await becomes(lambda: "worker is unhealthy" in caplog.text, "the worker reports that it is unhealthy")

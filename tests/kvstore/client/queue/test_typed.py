@@ -65,7 +65,7 @@ async def test_a_job_exists_with_its_cause_and_ends_with_its_effect(store: kvsto
     await store.run_transaction(lambda txn: cause(txn, fails=False))
     with pytest.raises(KeyError):
         await store.run_transaction(lambda txn: cause(txn, fails=True))
-    await store.txn(success=[bills.put_op(BILL) for _ in range(4)])  # equal jobs of one moment stay apart
+    await store.txn(success=[bills.put_op(BILL) for _ in range(4)])  # identical jobs are not deduplicated
     await bills.put(BILL, delay_s=3600)
     await store.queue(("bills", "other"), int).put(1)
     assert await bills.counts() == (5, 1, 0)

@@ -1,4 +1,4 @@
-"""How workers find their jobs, and share them."""
+"""How workers discover jobs and share partitions."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ async def shares_become(store: kvstore.Client, *shares: int) -> None:
 
 
 def requests_of(store: kvstore.Client) -> list[Any]:
-    """Return a list that gets each request of the client."""
+    """Return a list to which the client's subsequent requests are appended."""
     requests: list[Any] = []
     store.around_request = lambda request: contextlib.nullcontext(requests.append(request))
     return requests
@@ -110,7 +110,7 @@ async def test_a_worker_keeps_more_than_a_thousand_jobs_open(store: kvstore.Clie
     held = Held()
     await put(store, "kind", range(1400))
     async with working(store, kind=held):
-        await becomes(lambda: len(held.begun) > 1024, "the jobs have begun")
+        await becomes(lambda: len(held.begun) > 1024, "the jobs have started")
     assert len(held.begun) <= 1280
 
 
@@ -144,7 +144,7 @@ async def test_jobs_of_one_name_run_one_after_the_other_unless_cancelled(store: 
 
     await store.txn(success=[QUEUE.put("kind", "a", due_ms=due_ms) for due_ms in (1, 2, 3)])
     async with working(store, kind=handler):
-        await becomes(lambda: len(steps) >= 4, "two jobs have ended")
+        await becomes(lambda: len(steps) >= 4, "two jobs have finished")
     assert steps == ["begin 1", "end", "begin 3", "end"]
 
 
@@ -152,7 +152,7 @@ async def test_a_job_that_is_written_again_while_it_runs_is_done_again(store: kv
     held = Held()
     async with working(store, kind=held):
         await put(store, "kind", "a", once=True)
-        await becomes(lambda: held.begun, "the job has begun")
+        await becomes(lambda: held.begun, "the job has started")
         await put(store, "kind", "a", once=True)
         held.release.set()
         await all_done(store)
@@ -164,7 +164,7 @@ async def test_workers_share_evenly_and_hand_over_only_after_their_running_jobs(
     held = Held()
     async with working(store, kind=held):
         await put(store, "kind", range(100))
-        await becomes(lambda: len(held.begun) == 100, "all jobs have begun")
+        await becomes(lambda: len(held.begun) == 100, "all jobs have started")
         async with working(store, 2, kind=held):
             await count_becomes(store, QUEUE.workers_prefix + b"member/", 3)
             await put(store, "kind", range(100, 200))
@@ -185,10 +185,10 @@ async def test_a_worker_that_has_lost_its_lease_changes_nothing_and_joins_again(
 
     async with working(store, kind=hangs):
         await put(store, "kind", "a")
-        await becomes(lambda: runs, "the job has begun")
+        await becomes(lambda: runs, "the job has started")
         [lease] = {record.lease async for record in store.scan(prefix=OWNERS)}
         await store.revoke_lease(lease)
-        await becomes(lambda: len(runs) == 2, "the job has begun again")
+        await becomes(lambda: len(runs) == 2, "the job has started again")
         with pytest.raises(unstable.JobLost):
             await counted(runs[0])
         await counted(runs[1])
@@ -200,7 +200,7 @@ async def test_a_worker_that_waits_for_the_store_can_be_cancelled(
     failure = ExceptionGroup("as from the worker's task group", [kvstore.Unavailable("no leader")])
     monkeypatch.setattr(store, "lease", lease := Mock(side_effect=failure))
     task = asyncio.create_task(Worker(store, QUEUE, {"kind": counted}).run())
-    await becomes(lambda: lease.called, "the worker pauses")
+    await becomes(lambda: lease.called, "the worker backs off")
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
@@ -222,7 +222,7 @@ async def test_a_handler_that_fails_while_it_is_cancelled_does_not_keep_its_work
 
     async with working(store, kind=hangs_once):
         await put(store, "kind", "a")
-        await becomes(lambda: runs, "the job has begun")
+        await becomes(lambda: runs, "the job has started")
         [lease] = {record.lease async for record in store.scan(prefix=OWNERS)}
         await store.revoke_lease(lease)
         await all_done(store)
@@ -241,7 +241,7 @@ async def test_large_results_wait_in_the_worker_and_not_before_its_keep_alives(
 
     async with working(store, kind=keeps):
         await put(store, "kind", range(20))
-        await becomes(lambda: len(runs) == 20, "all jobs have begun")
+        await becomes(lambda: len(runs) == 20, "all jobs have started")
         adds = [kvstore.Add(DONE + b"%d" % number, 1) for number in range(50)]
         requests = requests_of(store)
         ending = [asyncio.create_task(run.finish(success=adds)) for run in runs]
@@ -266,20 +266,20 @@ async def test_jobs_that_were_written_during_a_gap_in_the_watch_are_found(
     monkeypatch.setattr(type(store), "watch", watching)
     async with working(store, kind=held):
         await put(store, "kind", range(50))
-        await becomes(lambda: len(held.begun) == 50, "the first jobs have begun")
+        await becomes(lambda: len(held.begun) == 50, "the first jobs have started")
         is_unavailable = True
         for one in watches:
             one._stream.close(kvstore.Unavailable("no node serves this watch", code="timeout"))
         await put(store, "kind", range(50, 100), due_ms=1)
         is_unavailable = False
-        await becomes(lambda: len(held.begun) >= 100, "all jobs have begun")
+        await becomes(lambda: len(held.begun) >= 100, "all jobs have started")
         held.release.set()
         await all_done(store)
     assert sorted(map(int, held.begun)) == list(range(100))
 
 
 class Unsteady:
-    """A client whose responses are late, or lost. If `loses` is false, they are only late."""
+    """A client proxy that delays requests and responses, and also drops some if `lossy` is set."""
 
     def __init__(self, store: kvstore.Client, chance: random.Random, *, loses: bool) -> None:
         self._store, self._chance, self._loses = store, chance, loses
@@ -313,7 +313,7 @@ class Unsteady:
             raise kvstore.OutcomeUnknown("no answer")
 
 
-@pytest.mark.parametrize("loses", [False, True])
+@pytest.mark.parametrize("lossy", [False, True])
 async def test_each_effect_happens_once_while_workers_join_and_responses_are_late_or_lost(
     store: kvstore.Client, loses: bool
 ) -> None:
