@@ -18,7 +18,7 @@ class Order:
     total: int
 
 
-async def with_asyncio(kv: kvstore.Client, txn: kvstore.Transaction, other: kvstore.SyncTransaction) -> None:
+async def check_async_types(kv: kvstore.Client, txn: kvstore.Transaction, sync_txn: kvstore.SyncTransaction) -> None:
     orders = assert_type(kv.collection("orders", Order), kvstore.Collection[Order])
     assert_type(kv.collection("a", dict[str, list[int]]), kvstore.Collection[dict[str, list[int]]])
     assert_type(kv.collection("a", Order | str), kvstore.Collection[Order | str])
@@ -45,10 +45,10 @@ async def with_asyncio(kv: kvstore.Client, txn: kvstore.Transaction, other: kvst
     await orders.add(1, 1)  # type: ignore[misc]
     orders.put_op(1, "text")  # type: ignore[arg-type]
     orders.within(txn).append("text")  # type: ignore[arg-type]
-    orders.within(other)  # type: ignore[arg-type]
+    orders.within(sync_txn)  # type: ignore[arg-type]
 
 
-def blocking(kv: kvstore.SyncClient, txn: kvstore.SyncTransaction, other: kvstore.Transaction) -> None:
+def check_sync_types(kv: kvstore.SyncClient, txn: kvstore.SyncTransaction, async_txn: kvstore.Transaction) -> None:
     orders = assert_type(kv.collection("orders", Order), kvstore.SyncCollection[Order])
     assert_type(kv.collection("a", Order | str), kvstore.SyncCollection[Order | str])
     assert_type(kv.collection("a"), kvstore.SyncCollection[Any])
@@ -74,4 +74,4 @@ def blocking(kv: kvstore.SyncClient, txn: kvstore.SyncTransaction, other: kvstor
     orders.add(1, 1)  # type: ignore[misc]
     orders.within(txn).put(1, "text")  # type: ignore[arg-type]
     orders.within(txn).add(1, 1)  # type: ignore[misc]
-    orders.within(other)  # type: ignore[arg-type]
+    orders.within(async_txn)  # type: ignore[arg-type]

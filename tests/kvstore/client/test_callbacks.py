@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 import kvstore
-from tests.kvstore.client.queue.helpers import count_becomes
-from tests.kvstore.client.queue.test_typed import working
+from tests.kvstore.client.queue.helpers import wait_for_key_count
+from tests.kvstore.client.queue.test_typed import run_typed_worker
 from tests.support.patience import PATIENCE_S
 
 
@@ -74,8 +74,8 @@ async def test_job_fails_if_an_async_wrapper_never_runs_its_handler(tmp_path: Pa
     async with kvstore.open_embedded(tmp_path) as kv:
         queue = kv.queue(b"q/", int, attempts_max=1)
         await queue.put(1)
-        async with working(queue, lambda txn, job: asyncio.to_thread(callback)):
-            await count_becomes(kv, b"q/job/", 0)
+        async with run_typed_worker(queue, lambda txn, job: asyncio.to_thread(callback)):
+            await wait_for_key_count(kv, b"q/job/", 0)
         assert ["handler returned a" in letter.detail async for letter in queue.dead_letters()] == [True]
 
 

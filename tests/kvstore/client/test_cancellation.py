@@ -25,7 +25,7 @@ GRACE_S = "kvstore.system.cancellation.GRACE_S"
 TTL_S = 10 * PATIENCE_S
 
 
-async def by_a_scope(work: Work, ready: Work) -> None:
+async def cancel_with_scope(work: Work, ready: Work) -> None:
     """Run `work`, and cancel it through anyio when `ready` has returned."""
     async with anyio.create_task_group() as group:
         group.start_soon(work)
@@ -33,7 +33,7 @@ async def by_a_scope(work: Work, ready: Work) -> None:
         group.cancel_scope.cancel()
 
 
-async def by_a_loop(work: Work, ready: Work) -> None:
+async def cancel_repeatedly(work: Work, ready: Work) -> None:
     """Run `work`, and cancel it in each iteration of the event loop after `ready` has returned."""
     task = asyncio.ensure_future(work())
     await ready()
@@ -43,21 +43,21 @@ async def by_a_loop(work: Work, ready: Work) -> None:
         task.result()
 
 
-each_way = pytest.mark.parametrize("cancel", [by_a_scope, by_a_loop])
+each_cancel_style = pytest.mark.parametrize("cancel", [cancel_with_scope, cancel_repeatedly])
 
 
-async def iterations(count: int) -> None:
+async def yield_to_loop(count: int) -> None:
     for _ in range(count):
         await asyncio.sleep(0)
 
 
-async def stay_in(block: Any, entered: asyncio.Event) -> None:
-    async with block:
+async def hold_forever(context: Any, entered: asyncio.Event) -> None:
+    async with context:
         entered.set()
         await asyncio.Event().wait()
 
 
-async def keys(kv: Client, prefix: str) -> int:
+async def count_keys(kv: Client, prefix: str) -> int:
     return (await kv.range(prefix=prefix, count_only=True)).count
 
 
@@ -69,17 +69,17 @@ def is_closed(directory: Path) -> bool:
 
 
 @pytest.fixture(autouse=True)
-def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
+def _long_grace_period(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(GRACE_S, PATIENCE_S)
 
 
 @pytest.fixture
 async def kv(tmp_path: Path) -> AsyncIterator[Client]:
-    async with kvstore.open_embedded(tmp_path) as opened:
-        yield opened
+    async with kvstore.open_embedded(tmp_path) as client:
+        yield client
 
 
-async def test_a_browser_that_disconnects_from_fastapi_releases_its_lock(kv: Client) -> None:
+async def test_fastapi_client_disconnect_releases_lock(kv: Client) -> None:
     from fastapi import FastAPI
     from fastapi.responses import StreamingResponse
 
@@ -87,7 +87,7 @@ async def test_a_browser_that_disconnects_from_fastapi_releases_its_lock(kv: Cli
 
     async def lines() -> AsyncIterator[str]:
         yield "begun"
-        await stay_in(kv.lock("report", ttl_s=TTL_S), entered)
+        await hold_forever(kv.lock("report", ttl_s=TTL_S), entered)
 
     async def receive() -> dict[str, str]:
         await entered.wait()
@@ -100,54 +100,61 @@ async def test_a_browser_that_disconnects_from_fastapi_releases_its_lock(kv: Cli
         pass
 
 
-@each_way
-async def test_a_lock_is_released_whenever_the_cancellation_begins(kv: Client, cancel: Cancel) -> None:
-    ended = asyncio.Event()
+@each_cancel_style
+async def test_cancellation_at_any_point_releases_lock(kv: Client, cancel: Cancel) -> None:
+    finished = asyncio.Event()
 
     async def hold() -> None:
         async with kv.lock("a", ttl_s=TTL_S):
             await asyncio.sleep(0)
-        ended.set()
+        finished.set()
 
     count = 0
-    while not ended.is_set():
-        await cancel(hold, lambda: iterations(count))  # noqa: B023
-        assert await keys(kv, "_lock/") == 0, f"cancelled after {count} iterations"
+    while not finished.is_set():
+        await cancel(hold, lambda: yield_to_loop(count))  # noqa: B023
+        assert await count_keys(kv, "_lock/") == 0, f"cancelled after {count} iterations"
         count += 1 + count // 10
 
 
-@each_way
-async def test_a_waiter_leaves_the_queue_of_an_election(kv: Client, cancel: Cancel) -> None:
+@each_cancel_style
+async def test_cancelled_candidate_leaves_election(kv: Client, cancel: Cancel) -> None:
     election = kv.election("a")
     async with election.campaign("first"), kv.watch(prefix="_lock/") as queue:
-        await cancel(lambda: stay_in(election.campaign("second", ttl_s=TTL_S), asyncio.Event()), lambda: anext(queue))
-        assert await keys(kv, "_lock/") == 1
+        await cancel(
+            lambda: hold_forever(election.campaign("second", ttl_s=TTL_S), asyncio.Event()), lambda: anext(queue)
+        )
+        assert await count_keys(kv, "_lock/") == 1
 
 
-@each_way
-async def test_a_lease_is_revoked(kv: Client, cancel: Cancel) -> None:
+@each_cancel_style
+async def test_cancellation_revokes_lease(kv: Client, cancel: Cancel) -> None:
     lease, entered = kv.lease(TTL_S), asyncio.Event()
-    await cancel(lambda: stay_in(lease, entered), entered.wait)
+    await cancel(lambda: hold_forever(lease, entered), entered.wait)
     with pytest.raises(kvstore.Refused, match="lease_not_found"):
         await kv.lease_status(lease.id)
 
 
-@each_way
-@pytest.mark.parametrize("is_served", [False, True])
-async def test_a_watch_is_closed(kv: Client, cancel: Cancel, is_served: bool) -> None:
+@each_cancel_style
+@pytest.mark.parametrize("is_established", [False, True])
+async def test_cancellation_closes_watch(kv: Client, cancel: Cancel, is_established: bool) -> None:
     watch, entered = kv.watch("a"), asyncio.Event()
-    if is_served:
-        await cancel(lambda: stay_in(watch, entered), entered.wait)
+    if is_established:
+        await cancel(lambda: hold_forever(watch, entered), entered.wait)
     else:
         watch.standing = lambda: entered.wait()  # type: ignore[method-assign,assignment,return-value]
-        await cancel(lambda: stay_in(watch, entered), lambda: iterations(1))
+        await cancel(lambda: hold_forever(watch, entered), lambda: yield_to_loop(1))
     assert not kv._loop_state().streams
 
 
-@each_way
-async def test_a_write_intent_is_released(kv: Client, cancel: Cancel, monkeypatch: pytest.MonkeyPatch) -> None:
-    attempts, has_intent, ended, end = itertools.count(), asyncio.Event(), list[object](), intents._send_release
-    monkeypatch.setattr(intents, "_send_release", lambda *arguments: ended.append(end(*arguments)))
+@each_cancel_style
+async def test_cancellation_releases_write_intent(kv: Client, cancel: Cancel, monkeypatch: pytest.MonkeyPatch) -> None:
+    attempts, has_intent, releases, send_release = (
+        itertools.count(),
+        asyncio.Event(),
+        list[object](),
+        intents._send_release,
+    )
+    monkeypatch.setattr(intents, "_send_release", lambda *arguments: releases.append(send_release(*arguments)))
 
     async def body(txn: Transaction) -> None:
         await txn.get("a")
@@ -158,63 +165,65 @@ async def test_a_write_intent_is_released(kv: Client, cancel: Cancel, monkeypatc
         await kv.txn(success=[kvstore.Put("a", "a conflict")])
 
     await cancel(lambda: kv.run_transaction(body), has_intent.wait)
-    assert len(ended) == 1
+    assert len(releases) == 1
 
 
-@each_way
-async def test_a_worker_releases_its_partitions_and_its_stop_is_no_crash(kv: Client, cancel: Cancel) -> None:
-    queue, begun = kv.queue("jobs", int), asyncio.Event()
+@each_cancel_style
+async def test_cancelled_worker_releases_partitions_cleanly(kv: Client, cancel: Cancel) -> None:
+    queue, started = kv.queue("jobs", int), asyncio.Event()
     await queue.put(1)
-    await cancel(lambda: queue.work(lambda *_: stay_in(kv.lock("a"), begun), lease_s=TTL_S, stop_s=0), begun.wait)
-    assert await keys(kv, "_lock/") == await keys(kv, "_queue/jobs/worker/") == 0
-    assert await keys(kv, "_queue/jobs/begun/") <= 1, "only the running job's partition may stay marked"
+    await cancel(
+        lambda: queue.work(lambda *_: hold_forever(kv.lock("a"), started), lease_s=TTL_S, stop_s=0), started.wait
+    )
+    assert await count_keys(kv, "_lock/") == await count_keys(kv, "_queue/jobs/worker/") == 0
+    assert await count_keys(kv, "_queue/jobs/begun/") <= 1, "only the running job's partition may stay marked"
     assert await queue.counts() == (1, 0, 0)
 
 
-async def test_a_cancel_scope_lets_running_jobs_end(kv: Client) -> None:
-    queue, begun = kv.queue("jobs", int), asyncio.Event()
+async def test_cancel_scope_lets_running_jobs_finish(kv: Client) -> None:
+    queue, started = kv.queue("jobs", int), asyncio.Event()
 
     async def handler(txn: Transaction, job: TypedJob[int]) -> None:
         async with kv.watch(prefix="_queue/jobs/worker/owner/", puts=False) as releases:
-            begun.set()
+            started.set()
             await anext(releases)  # the worker is stopping
 
     await queue.put(1)
-    await by_a_scope(lambda: queue.work(handler, stop_s=PATIENCE_S), begun.wait)
+    await cancel_with_scope(lambda: queue.work(handler, stop_s=PATIENCE_S), started.wait)
     assert await queue.counts() == (0, 0, 0)
 
 
-@each_way
-async def test_a_client_closes_its_session_and_its_connections(cancel: Cancel) -> None:
+@each_cancel_style
+async def test_cancellation_closes_session_and_connections(cancel: Cancel) -> None:
     async with FakeCluster(1) as cluster:
         kv, entered = kvstore.connect(cluster.endpoints), asyncio.Event()
         await kv.put("a", "")
         connector: Any = kv._loop_state().pool.connector
-        await cancel(lambda: stay_in(kv, entered), entered.wait)
+        await cancel(lambda: hold_forever(kv, entered), entered.wait)
         assert not connector._open
         await until(lambda: not cluster.fake.sessions)
 
 
-@each_way
-async def test_an_embedded_store_is_closed_whenever_the_cancellation_begins(tmp_path: Path, cancel: Cancel) -> None:
-    ended = asyncio.Event()
+@each_cancel_style
+async def test_cancellation_at_any_point_closes_embedded_store(tmp_path: Path, cancel: Cancel) -> None:
+    finished = asyncio.Event()
 
     async def use() -> None:
         async with kvstore.open_embedded(tmp_path):
             await asyncio.sleep(0)
-        ended.set()
+        finished.set()
 
     count = 0
-    while not ended.is_set():
-        await cancel(use, lambda: iterations(count))  # noqa: B023
+    while not finished.is_set():
+        await cancel(use, lambda: yield_to_loop(count))  # noqa: B023
         assert is_closed(tmp_path), f"cancelled after {count} iterations"
         count += 1 + 4 * count
 
 
-def test_the_end_of_the_program_does_not_interrupt_a_release(tmp_path: Path) -> None:
+def test_program_exit_does_not_interrupt_lock_release(tmp_path: Path) -> None:
     async def main() -> asyncio.Task[None]:
         kv, entered = await kvstore.open_embedded(tmp_path), asyncio.Event()
-        task = asyncio.create_task(stay_in(kv.lock("a", ttl_s=TTL_S), entered))
+        task = asyncio.create_task(hold_forever(kv.lock("a", ttl_s=TTL_S), entered))
         await entered.wait()
         task.cancel()
         return task  # `asyncio.run` now cancels all tasks
@@ -224,19 +233,19 @@ def test_the_end_of_the_program_does_not_interrupt_a_release(tmp_path: Path) -> 
         assert not kv.range(prefix="_lock/").records
 
 
-async def test_a_clean_up_that_hangs_delays_a_cancellation_only_briefly_and_without_a_busy_loop(
+async def test_hung_cleanup_is_abandoned_after_grace_without_spinning(
     kv: Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     may_fail, spinning = asyncio.Event(), list[bool]()
     scope: Any = anyio.CancelScope()
 
-    async def hangs(lease: int) -> None:
-        await iterations(3)
+    async def hang(lease: int) -> None:
+        await yield_to_loop(3)
         spinning.append(scope._cancel_handle is not None)  # anyio's callback that repeats the cancellation
         await may_fail.wait()
         raise kvstore.Unavailable("the disk hangs")
 
-    monkeypatch.setattr(kv, "revoke_lease", hangs)
+    monkeypatch.setattr(kv, "revoke_lease", hang)
     monkeypatch.setattr(GRACE_S, 0.05)
     with scope:
         async with kv.lease(TTL_S):

@@ -48,8 +48,8 @@ class RushOrder(Order):
 
 
 ADA = Order("ada", 25)
-CIRCLE: list[object] = []
-CIRCLE.append(CIRCLE)
+CYCLIC_LIST: list[object] = []
+CYCLIC_LIST.append(CYCLIC_LIST)
 
 
 @pytest.fixture
@@ -59,7 +59,7 @@ async def kv(tmp_path: Path) -> AsyncIterator[Client]:
 
 
 @pytest.mark.parametrize(
-    ("kind", "value"),
+    ("value_type", "value"),
     [
         (Order, ADA),
         (Parcel, Parcel((Line(Decimal("1.10"), 2.5),))),
@@ -68,14 +68,14 @@ async def kv(tmp_path: Path) -> AsyncIterator[Client]:
         (datetime, datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))),
     ],
 )
-def test_a_value_of_the_type_is_read_back(kind: object, value: object) -> None:
-    values: ValueCodec[object] = ValueCodec(kind)
-    encoded = values.encode(b"k", value)
-    assert values.encode(b"k", values.decode(Record(b"k", encoded, 1, 1, 1))) == encoded
+def test_value_round_trips(value_type: object, value: object) -> None:
+    codec: ValueCodec[object] = ValueCodec(value_type)
+    encoded = codec.encode(b"k", value)
+    assert codec.encode(b"k", codec.decode(Record(b"k", encoded, 1, 1, 1))) == encoded
 
 
 @pytest.mark.parametrize(
-    ("kind", "value", "error", "told"),
+    ("value_type", "value", "error", "message"),
     [
         (Order, Order("ada", "25"), TypeError, "$.total"),  # type: ignore[arg-type]
         (Order, {"buyer": "ada", "total": 25}, TypeError, "would be read back as Order"),
@@ -90,21 +90,21 @@ def test_a_value_of_the_type_is_read_back(kind: object, value: object) -> None:
         (Any, {1: "a"}, ValueError, "{'1': 'a'}"),
         (Any, {"at": {1, 2}}, TypeError, "$['at']"),
         (Any, object(), TypeError, "unsupported"),
-        (Any, CIRCLE, ValueError, "recursion"),
+        (Any, CYCLIC_LIST, ValueError, "recursion"),
         (str, "\ud800", ValueError, "surrogates"),
     ],
     ids=lambda _: "",
 )
-async def test_a_value_that_would_not_come_back_is_not_sent(
-    kind: Any, value: object, error: type[Exception], told: str
+async def test_value_that_would_not_round_trip_is_rejected(
+    value_type: Any, value: object, error: type[Exception], message: str
 ) -> None:
-    things = kvstore.connect("127.0.0.1:1", timeout_s=0.01).collection("things", kind)  # a closed port
-    with pytest.raises(error, match=r'\("things", 7\)') as refused:
+    things = kvstore.connect("127.0.0.1:1", timeout_s=0.01).collection("things", value_type)  # a closed port
+    with pytest.raises(error, match=r'\("things", 7\)') as raised:
         await things.put(7, value)
-    assert told in str(refused.value)
+    assert message in str(raised.value)
 
 
-async def test_keys_stay_in_their_collection_and_in_their_order(kv: Client) -> None:
+async def test_keys_are_ordered_and_confined_to_collection(kv: Client) -> None:
     orders = kv.collection("orders", Order)
     keys: list[kvstore.ItemKey] = [("ada", 9), ("ada", 10), "ada/x", 3]
     for key in keys:
@@ -112,14 +112,14 @@ async def test_keys_stay_in_their_collection_and_in_their_order(kv: Client) -> N
     for neighbour in ("order", "orders2", "orders\0"):
         await kv.collection(neighbour).put(1, "not an order")
 
-    async def found(**bounds: Any) -> list[kvstore.ItemKey]:
+    async def scan_keys(**bounds: Any) -> list[kvstore.ItemKey]:
         return [item.key async for item in orders.scan(**bounds)]
 
-    assert await found() == keys
-    assert await found(prefix="ada", reverse=True) == [("ada", 10), ("ada", 9)]
-    assert await found(start=("ada", 10), end=3) == keys[1:3]
-    assert await found(prefix="ada", after=("ada", 9), end=99) == [("ada", 10)]
-    assert await found(prefix="ada", after=3) == []
+    assert await scan_keys() == keys
+    assert await scan_keys(prefix="ada", reverse=True) == [("ada", 10), ("ada", 9)]
+    assert await scan_keys(start=("ada", 10), end=3) == keys[1:3]
+    assert await scan_keys(prefix="ada", after=("ada", 9), end=99) == [("ada", 10)]
+    assert await scan_keys(prefix="ada", after=3) == []
     first = await orders.page(limit=3)
     last = await orders.page(limit=3, cursor=first.cursor)
     assert ([item.key for item in first.records + last.records], last.cursor) == (keys, None)
@@ -136,7 +136,7 @@ async def test_keys_stay_in_their_collection_and_in_their_order(kv: Client) -> N
 @pytest.mark.parametrize(
     "stored", [b'{"buyer": "ada"}', b'{"buyer": "", "total": 1}', b'{"x":' + b"[" * 100_000], ids=len
 )
-async def test_a_record_that_does_not_fit_names_its_key_and_stops_no_loop(kv: Client, stored: bytes) -> None:
+async def test_mismatched_record_names_its_key_without_stopping_iteration(kv: Client, stored: bytes) -> None:
     orders = kv.collection("orders", Order)
     async with orders.watch() as watch:
         stray = kvstore.Put(kvstore.key_bytes(orders.prefix) + b"\xff", b"")
@@ -160,7 +160,7 @@ async def test_a_record_that_does_not_fit_names_its_key_and_stops_no_loop(kv: Cl
     assert await orders.get(2) == ADA
 
 
-async def test_collections_take_part_in_both_kinds_of_transactions(kv: Client) -> None:
+async def test_collections_work_in_txn_and_run_transaction(kv: Client) -> None:
     orders, stock, log = kv.collection("orders", Order), kv.collection("stock", int), kv.collection("log", str)
     assert await stock.add("cup", 2) == 2
     opened = await log.append("opened", prefix="cup")
@@ -175,7 +175,7 @@ async def test_collections_take_part_in_both_kinds_of_transactions(kv: Client) -
     attempts = []
 
     async def cancel(txn: kvstore.Transaction) -> None:
-        attempts.append([each.value for each in await orders.within(txn).range()])
+        attempts.append([order.value for order in await orders.within(txn).range()])
         if len(attempts) == 1:
             await kv.txn(success=[orders.put_op(1, Order("grace", 1))])
         orders.within(txn).delete(1)
@@ -186,11 +186,11 @@ async def test_collections_take_part_in_both_kinds_of_transactions(kv: Client) -
     await kv.run_transaction(cancel)
     assert attempts == [[ADA], [Order("grace", 1)]]
     assert await stock.get("cup") == 2
-    later = [(each.key, each.value) async for each in log.scan(prefix="cup", after=opened)]
+    later = [(entry.key, entry.value) async for entry in log.scan(prefix="cup", after=opened)]
     assert later == [(("cup", Position(item.revision)), "sold"), (("cup", Position(kv.revision)), "cancelled")]
 
 
-async def test_every_write_passes_on_its_time_to_live(kv: Client) -> None:
+async def test_every_write_method_applies_ttl(kv: Client) -> None:
     notes = kv.collection("notes")
     await notes.put(1, "a", ttl=60)
     await notes.append("a", ttl=60)
@@ -201,7 +201,7 @@ async def test_every_write_passes_on_its_time_to_live(kv: Client) -> None:
     assert [item.record.lease != 0 async for item in notes.scan()] == [True] * 6
 
 
-def test_a_blocking_collection_outlives_the_thread_of_its_client(tmp_path: Path) -> None:
+def test_blocking_collection_survives_reopening_client(tmp_path: Path) -> None:
     kv = kvstore.open_embedded_sync(tmp_path / "data")
     orders = kv.collection("orders", Order)
     with kv:
@@ -211,7 +211,7 @@ def test_a_blocking_collection_outlives_the_thread_of_its_client(tmp_path: Path)
             assert orders.within(txn).get(1) == ADA
             orders.within(txn).delete(1)
             orders.within(txn).put(2, ADA)
-        changes = [(each.key, each.deleted, each.value, each.prev) for each in next(watch.revisions())]
+        changes = [(change.key, change.deleted, change.value, change.prev) for change in next(watch.revisions())]
         assert changes == [(1, True, None, ADA), (2, False, ADA, None)]
         assert watch.next_revision == kv.revision + 1
         assert [item.key for item in orders.scan()] == [2]
@@ -222,13 +222,17 @@ def test_a_blocking_collection_outlives_the_thread_of_its_client(tmp_path: Path)
 @pytest.mark.parametrize(
     "name", ["Collection", "TransactionCollection", "CollectionWatch", "TypedQueue", "QueueInTransaction"]
 )
-def test_the_blocking_forms_have_the_same_calls(name: str) -> None:
-    def calls(kind: type) -> dict[str, list[str]]:
-        found = inspect.getmembers(kind, inspect.isfunction)
-        return {call: list(inspect.signature(made).parameters) for call, made in found if not call.startswith("_")}
+def test_blocking_classes_have_same_methods(name: str) -> None:
+    def signatures(cls: type) -> dict[str, list[str]]:
+        methods = inspect.getmembers(cls, inspect.isfunction)
+        return {
+            method_name: list(inspect.signature(method).parameters)
+            for method_name, method in methods
+            if not method_name.startswith("_")
+        }
 
     classes = vars(kvstore) | vars(unstable)
-    assert calls(classes[f"Sync{name}"]) == calls(classes[name])
+    assert signatures(classes[f"Sync{name}"]) == signatures(classes[name])
 
 
 @pytest.mark.parametrize(
@@ -238,27 +242,27 @@ def test_the_blocking_forms_have_the_same_calls(name: str) -> None:
         ('{"lines":[{"price":"1"},{"price":"2","tax":7}]}', r"lines\[1\].tax"),
     ],
 )
-async def test_a_transaction_does_not_drop_the_fields_of_a_newer_class(kv: Client, stored: str, path: str) -> None:
+async def test_transaction_rejects_put_that_would_drop_unknown_fields(kv: Client, stored: str, path: str) -> None:
     parcels = kv.collection("parcels", Parcel)
     await kv.put(parcels.key(1), stored)
     await kv.put(parcels.key(2), '{"lines":[],"insured":null}')
     async with kv.transaction() as txn:
-        mine = parcels.within(txn)
-        await mine.range()
-        mine.put(2, Parcel())
+        txn_parcels = parcels.within(txn)
+        await txn_parcels.range()
+        txn_parcels.put(2, Parcel())
         with pytest.raises(RecordMismatch, match=rf'"parcels", 1.*{path}'):
-            mine.put(1, Parcel())
-        mine.delete(1)
-        mine.put(1, Parcel())
+            txn_parcels.put(1, Parcel())
+        txn_parcels.delete(1)
+        txn_parcels.put(1, Parcel())
 
 
-async def test_a_key_that_is_written_twice_is_named_readably(kv: Client) -> None:
+async def test_duplicate_key_error_shows_key_as_tuple(kv: Client) -> None:
     balances = kv.collection("balances", int)
     with pytest.raises(kvstore.Refused, match=r'\("balances", "ada"\)'):
         await kv.txn(success=[balances.add_op("ada", -1), balances.add_op("ada", 1)])
 
 
-async def test_an_append_below_an_appended_key_writes_nothing(kv: Client) -> None:
+async def test_append_under_appended_key_is_rejected(kv: Client) -> None:
     posts = kv.collection("posts", str)
     first = await posts.append("a post")
     with pytest.raises(ValueError, match="last part"):
@@ -289,7 +293,7 @@ class Label(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 @pytest.mark.parametrize("step", [1, -1])
-def test_the_check_for_unknown_fields_does_not_depend_on_the_order_of_a_set(step: int) -> None:
+def test_unknown_field_check_ignores_set_order(step: int) -> None:
     def check(*labels: dict[str, str]) -> None:
         ValueCodec(set[Label]).check_all_fields_known(Record(b"k", msgspec.json.encode(labels[::step]), 1, 1, 1))
 

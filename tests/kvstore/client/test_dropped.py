@@ -30,11 +30,11 @@ from tests.support.imports import ROOT
 from tests.support.patience import PATIENCE_S, block_until
 
 
-def threads() -> list[threading.Thread]:
+def client_threads() -> list[threading.Thread]:
     return [thread for thread in threading.enumerate() if thread.name in ("kvstore-client", "kvstore-closing")]
 
 
-def is_free(path: Path) -> bool:
+def is_unlocked(path: Path) -> bool:
     """Return whether another process could open the store."""
     release = SystemFiles().lock(str(path / "LOCK"))
     if release is not None:
@@ -43,10 +43,10 @@ def is_free(path: Path) -> bool:
 
 
 @pytest.fixture(autouse=True)
-def _nothing_stays(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
+def _assert_no_leaks(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
     yield
     gc.collect()
-    block_until(lambda: not threads())
+    block_until(lambda: not client_threads())
     assert [record.message for record in caplog.get_records("call") if record.levelname == "ERROR"] == []
 
 
@@ -57,78 +57,78 @@ def test_dropped_clients_release_their_threads_and_descriptors(cluster: FakeClus
         with pytest.raises(kvstore.Unavailable):
             kvstore.connect_sync("127.0.0.1:1", timeout_s=0.01).get(b"a")
         gc.collect()  # the traceback references the client
-        block_until(lambda: not threads())
+        block_until(lambda: not client_threads())
 
     before = len(os.listdir("/dev/fd"))
     for _ in range(3):
         use()
     block_until(lambda: len(os.listdir("/dev/fd")) <= before)
-    assert is_free(tmp_path)
+    assert is_unlocked(tmp_path)
 
 
-def enter_and_leave(held: Any) -> None:
-    with held:
+def enter_and_exit(context: Any) -> None:
+    with context:
         pass
 
 
 @pytest.mark.parametrize(
-    ("make", "use"),
+    ("create", "use"),
     [
         (lambda kv: kv.collection("users"), lambda users: users.get(1)),
         (lambda kv: kv.queue("mails", str), lambda mails: mails.put("a")),
         (lambda kv: kv.scan(prefix=b""), next),
         (lambda kv: kv.watch(prefix=b"", from_revision=1), next),
-        (lambda kv: kv.lock("a"), enter_and_leave),
-        (lambda kv: kv.election("a").campaign("me"), enter_and_leave),
-        (lambda kv: kv.transaction(), enter_and_leave),
+        (lambda kv: kv.lock("a"), enter_and_exit),
+        (lambda kv: kv.election("a").campaign("me"), enter_and_exit),
+        (lambda kv: kv.transaction(), enter_and_exit),
     ],
 )
-def test_a_part_keeps_its_client_open(
-    tmp_path: Path, make: Callable[[SyncClient], Any], use: Callable[[Any], object]
+def test_derived_object_keeps_its_client_open(
+    tmp_path: Path, create: Callable[[SyncClient], Any], use: Callable[[Any], object]
 ) -> None:
     kv = kvstore.open_embedded_sync(tmp_path)
     kv.put(b"a", b"")
-    part, closes = make(kv), kv._thread()._finalizer
+    derived, finalizer = create(kv), kv._thread()._finalizer
     del kv
-    assert closes.alive
-    use(part)
-    del part
+    assert finalizer.alive
+    use(derived)
+    del derived
     gc.collect()
-    block_until(lambda: is_free(tmp_path))
+    block_until(lambda: is_unlocked(tmp_path))
 
 
-def test_a_client_can_be_collected_on_its_own_thread(tmp_path: Path) -> None:
-    kept = [kvstore.open_embedded_sync(tmp_path)]
-    kept[0]._thread()._loop.call_soon_threadsafe(kept.clear)
-    block_until(lambda: is_free(tmp_path))
+def test_client_can_be_collected_on_its_own_thread(tmp_path: Path) -> None:
+    references = [kvstore.open_embedded_sync(tmp_path)]
+    references[0]._thread()._loop.call_soon_threadsafe(references.clear)
+    block_until(lambda: is_unlocked(tmp_path))
 
 
-def test_a_client_can_be_dropped_while_its_loop_cannot_go_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_can_be_dropped_while_its_loop_is_blocked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(loop_thread, "RELEASE_WAIT_S", 0.01)
     kv = kvstore.open_embedded_sync(tmp_path)
-    with (held := threading.Condition()):
-        kv._thread()._loop.call_soon_threadsafe(held.acquire)
+    with (blocker := threading.Condition()):
+        kv._thread()._loop.call_soon_threadsafe(blocker.acquire)
         del kv
-        assert not is_free(tmp_path)
-    block_until(lambda: is_free(tmp_path))
+        assert not is_unlocked(tmp_path)
+    block_until(lambda: is_unlocked(tmp_path))
 
 
-def test_a_child_that_drops_a_client_leaves_that_of_its_parent_alone(cluster: FakeCluster) -> None:
-    kept = [kvstore.connect_sync(cluster.endpoints)]
-    kept[0].put(b"a", b"")
-    in_a_child(lambda: (kept.clear(), gc.collect()))
-    kept[0].put(b"a", b"")
+def test_dropping_client_in_forked_child_does_not_affect_parent(cluster: FakeCluster) -> None:
+    references = [kvstore.connect_sync(cluster.endpoints)]
+    references[0].put(b"a", b"")
+    in_a_child(lambda: (references.clear(), gc.collect()))
+    references[0].put(b"a", b"")
 
 
-def test_a_program_can_end_right_after_it_has_dropped_its_client(tmp_path: Path) -> None:
+def test_program_exits_cleanly_right_after_dropping_client(tmp_path: Path) -> None:
     script = "import kvstore; kvstore.open_embedded_sync('data').put(b'a', b'')"
-    ran = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-W", "error", "-c", script], cwd=tmp_path, capture_output=True, text=True, timeout=PATIENCE_S
     )
-    assert (ran.returncode, ran.stderr) == (0, "")
+    assert (process.returncode, process.stderr) == (0, "")
 
 
-def test_the_first_lines_of_the_guide_can_run_again(
+def test_first_guide_example_can_be_rerun(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -141,10 +141,10 @@ def test_the_first_lines_of_the_guide_can_run_again(
     assert capsys.readouterr().out == "hello\nNone\n" * 3
     notebook["kv"].close()
     users.put(1, "Ada")
-    assert not is_free(tmp_path / "shop.data")
+    assert not is_unlocked(tmp_path / "shop.data")
 
 
-def test_a_folder_can_be_opened_in_any_way_right_after_its_client_was_dropped(tmp_path: Path) -> None:
+def test_directory_can_be_reopened_right_after_dropping_client(tmp_path: Path) -> None:
     async def add() -> int:
         async with kvstore.open_embedded(tmp_path / "data") as kv:
             return (await kv.add(b"n", 1)).value
@@ -158,7 +158,7 @@ def test_a_folder_can_be_opened_in_any_way_right_after_its_client_was_dropped(tm
     assert kvstore.open_embedded_sync(tmp_path / "data", quota_bytes=0).add(b"n", 1).value == 1
 
 
-def test_threads_can_open_close_and_drop_clients_of_one_folder_at_once(tmp_path: Path) -> None:
+def test_threads_can_open_close_and_drop_clients_concurrently(tmp_path: Path) -> None:
     def add(number: int) -> int:
         kv = kvstore.open_embedded_sync(tmp_path)
         value = kv.add(b"n", 1, timeout=PATIENCE_S).value
@@ -170,11 +170,11 @@ def test_threads_can_open_close_and_drop_clients_of_one_folder_at_once(tmp_path:
         assert sorted(pool.map(add, range(16))) == list(range(1, 17))
 
 
-def test_closing_one_client_of_a_folder_ends_only_its_own_calls(tmp_path: Path) -> None:
-    with kvstore.open_embedded_sync(tmp_path) as stays, stays.watch(b"a") as watch, ThreadPoolExecutor(1) as pool:
-        with kvstore.open_embedded(tmp_path) as goes:
-            other = goes.watch(b"a")
+def test_closing_client_does_not_affect_others_on_same_directory(tmp_path: Path) -> None:
+    with kvstore.open_embedded_sync(tmp_path) as first, first.watch(b"a") as watch, ThreadPoolExecutor(1) as pool:
+        with kvstore.open_embedded(tmp_path) as second:
+            other = second.watch(b"a")
             waiting = pool.submit(next, other)
         assert isinstance(waiting.exception(PATIENCE_S), kvstore.Unavailable)
-        stays.put(b"a", b"")
+        first.put(b"a", b"")
         assert next(watch).key == b"a"

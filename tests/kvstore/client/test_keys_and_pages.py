@@ -20,7 +20,7 @@ async def kv(tmp_path: Path) -> AsyncIterator[Client]:
         yield kv
 
 
-async def test_tuples_do_not_run_into_each_other(kv: Client) -> None:
+async def test_tuple_keys_do_not_collide(kv: Client) -> None:
     async with kv.watch(prefix=("log", "ada")) as watch:
         await kv.put(("log", "ada/x"), "other", ttl=600)
         async with kv.transaction() as txn:
@@ -41,7 +41,7 @@ async def test_tuples_do_not_run_into_each_other(kv: Client) -> None:
         pass
 
 
-async def test_get_many_reads_one_revision_however_large_the_result(kv: Client) -> None:
+async def test_get_many_reads_large_result_at_one_revision(kv: Client) -> None:
     assert await kv.get_many([("k", number) for number in range(300)]) == [None] * 300
     values = {0: "x" * 600_000, 1: "y" * 600_000, 9: "z"}
     for number, value in values.items():
@@ -54,11 +54,11 @@ async def test_get_many_reads_one_revision_however_large_the_result(kv: Client) 
         return response
 
     kv._read = read_and_write  # type: ignore[method-assign,assignment]
-    found = await kv.get_many([("k", number) for number in range(10)])
-    assert [record.text if record else None for record in found] == list(map(values.get, range(10)))
+    records = await kv.get_many([("k", number) for number in range(10)])
+    assert [record.text if record else None for record in records] == list(map(values.get, range(10)))
 
 
-async def test_get_many_in_a_transaction_sees_its_writes_and_is_checked(kv: Client) -> None:
+async def test_get_many_in_transaction_sees_own_writes_and_detects_conflicts(kv: Client) -> None:
     await kv.put("b", "1")
     txn = await kv.transaction().__aenter__()
     txn.put("a", "0")
@@ -68,7 +68,7 @@ async def test_get_many_in_a_transaction_sees_its_writes_and_is_checked(kv: Clie
         await txn.__aexit__(None, None, None)
 
 
-async def test_arguments_that_would_silently_mean_something_else(kv: Client) -> None:
+async def test_ambiguous_arguments_are_rejected(kv: Client) -> None:
     for single in ("abc", ("orders", "ada")):
         with pytest.raises(TypeError, match="must be a list"):
             await kv.get_many(single)

@@ -14,7 +14,16 @@ import pytest
 import kvstore
 from kvstore import Park
 from kvstore.unstable import JobRun, Worker
-from tests.kvstore.client.queue.helpers import DONE, QUEUE, all_done, count_of, counted, parked_in, running, working
+from tests.kvstore.client.queue.helpers import (
+    DONE,
+    QUEUE,
+    count_keys,
+    counting_handler,
+    list_dead_letters,
+    run_workers,
+    wait_until_drained,
+    worker_pool,
+)
 from tests.support.patience import PATIENCE_S
 
 each_error = pytest.mark.parametrize(
@@ -26,7 +35,7 @@ each_error = pytest.mark.parametrize(
         asyncio.CancelledError,
         lambda: BaseExceptionGroup("", [ValueError(), BaseExceptionGroup("", [SystemExit()])]),
     ],
-    ids=lambda make: type(make()).__name__,
+    ids=lambda error_factory: type(error_factory()).__name__,
 )
 
 
@@ -35,7 +44,7 @@ async def throw(error: BaseException) -> NoReturn:
     raise error
 
 
-async def in_a_group(error: BaseException) -> None:
+async def throw_in_task_group(error: BaseException) -> None:
     async with asyncio.TaskGroup() as group:
         group.create_task(throw(error))
         group.create_task(throw(error)).cancel()
@@ -44,23 +53,23 @@ async def in_a_group(error: BaseException) -> None:
 @each_error
 @pytest.mark.parametrize(
     "call",
-    [throw, in_a_group, lambda error: asyncio.wait_for(throw(error), PATIENCE_S)],
+    [throw, throw_in_task_group, lambda error: asyncio.wait_for(throw(error), PATIENCE_S)],
     ids=["directly", "in a group", "in wait_for"],
 )
-async def test_it_counts_as_a_failed_attempt(
-    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, make: Any, call: Any
+async def test_base_exception_counts_as_failed_attempt(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, error_factory: Any, call: Any
 ) -> None:
     monkeypatch.setattr(QUEUE, "pause_max_s", 0.0)
     monkeypatch.setattr(QUEUE, "attempts_max", 2)
-    async with working(store, bad=lambda run: call(make()), good=counted):
+    async with worker_pool(store, bad=lambda run: call(error_factory()), good=counting_handler):
         await store.txn(success=[QUEUE.put("bad", "a"), QUEUE.put("good", "b")])
-        await all_done(store)
-    assert [(one.code, one.job.attempt) for one in await parked_in(store)] == [("internal", 1)]
-    assert await count_of(store, DONE) == 1
+        await wait_until_drained(store)
+    assert [(letter.code, letter.job.attempt) for letter in await list_dead_letters(store)] == [("internal", 1)]
+    assert await count_keys(store, DONE) == 1
 
 
 @each_error
-async def test_the_worker_survives_a_handler_that_fails_during_cancellation(store: kvstore.Client, make: Any) -> None:
+async def test_worker_survives_handler_error_during_cancellation(store: kvstore.Client, error_factory: Any) -> None:
     started = asyncio.Event()
 
     async def handler(run: JobRun) -> None:
@@ -69,19 +78,19 @@ async def test_the_worker_survives_a_handler_that_fails_during_cancellation(stor
             try:
                 await asyncio.Event().wait()
             finally:
-                raise make()
-        await counted(run)
+                raise error_factory()
+        await counting_handler(run)
 
-    async with working(store, kind=handler):
+    async with worker_pool(store, kind=handler):
         await store.txn(success=[QUEUE.put("kind", "a")])
         await asyncio.wait_for(started.wait(), PATIENCE_S)
         [member] = (await store.range(prefix=QUEUE.workers_prefix + b"member/")).records
         await store.revoke_lease(member.lease)
-        await all_done(store)
-    assert await count_of(store, DONE) == 1
+        await wait_until_drained(store)
+    assert await count_keys(store, DONE) == 1
 
 
-async def cancels_itself(run: JobRun) -> None:
+async def cancel_own_task(run: JobRun) -> None:
     task = asyncio.current_task()
     assert task is not None
     task.cancel()
@@ -93,26 +102,28 @@ class UnprintableError(Exception):
         raise AttributeError
 
 
-@pytest.mark.parametrize("handler", [cancels_itself, lambda run: throw(UnprintableError())])
-async def test_an_odd_failure_is_counted_too(
+@pytest.mark.parametrize("handler", [cancel_own_task, lambda run: throw(UnprintableError())])
+async def test_self_cancellation_or_broken_repr_counts_as_attempt(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, handler: Any
 ) -> None:
     monkeypatch.setattr(QUEUE, "attempts_max", 1)
-    async with working(store, bad=handler):
+    async with worker_pool(store, bad=handler):
         await store.txn(success=[QUEUE.put("bad", "a")])
-        await all_done(store)
-    assert [one.code for one in await parked_in(store)] == ["internal"]
+        await wait_until_drained(store)
+    assert [letter.code for letter in await list_dead_letters(store)] == ["internal"]
 
 
 @each_error
-async def test_a_dead_letter_is_written_whatever_also_parked_raises(store: kvstore.Client, make: Any) -> None:
-    async def hopeless(run: JobRun) -> None:
+async def test_job_is_dead_lettered_if_hook_raises_base_exception(store: kvstore.Client, error_factory: Any) -> None:
+    async def fail_permanently(run: JobRun) -> None:
         raise Park("hopeless", "")
 
-    async with running(Worker(store, QUEUE, {"kind": hopeless}, on_dead_letter=lambda *_: throw(make()))):
+    async with run_workers(
+        Worker(store, QUEUE, {"kind": fail_permanently}, on_dead_letter=lambda *_: throw(error_factory()))
+    ):
         await store.txn(success=[QUEUE.put("kind", "a")])
-        await all_done(store)
-    assert [one.code for one in await parked_in(store)] == ["hopeless"]
+        await wait_until_drained(store)
+    assert [letter.code for letter in await list_dead_letters(store)] == ["hopeless"]
 
 
 PROGRAM = """
@@ -148,7 +159,7 @@ asyncio.new_event_loop().run_until_complete(main())  # unlike asyncio.run, this 
 )
 def test_signals_stop_the_worker_but_sys_exit_does_not(tmp_path: Path, code: str, status: int, dead: int) -> None:
     command = [sys.executable, "-c", PROGRAM, str(tmp_path), code]
-    ended = subprocess.run(command, timeout=PATIENCE_S, check=False, capture_output=True, text=True)
-    assert ended.returncode == status, ended.stderr
+    process = subprocess.run(command, timeout=PATIENCE_S, check=False, capture_output=True, text=True)
+    assert process.returncode == status, process.stderr
     with kvstore.open_embedded_sync(tmp_path) as kv:
         assert kv.queue("jobs", int).counts() == (1 - dead, 0, dead)

@@ -11,7 +11,7 @@ import pytest
 
 import kvstore
 from kvstore import Transaction, TypedJob
-from tests.kvstore.client.queue.test_typed import counts_become, working
+from tests.kvstore.client.queue.test_typed import run_typed_worker, wait_for_counts
 from tests.support.patience import PATIENCE_S
 
 
@@ -23,12 +23,12 @@ async def values_under(store: kvstore.Client, prefix: str) -> list[str]:
     return [record.text async for record in store.scan(prefix=prefix)]
 
 
-async def test_concurrent_callers_add_one_job_and_finishing_frees_the_id(store: kvstore.Client) -> None:
+async def test_id_is_deduplicated_until_job_finishes(store: kvstore.Client) -> None:
     queue = store.queue(b"q/", str)
     added = await asyncio.gather(*(queue.put_if_absent("a/é", str(number)) for number in range(5)))
     assert sum(added) == 1
-    async with working(queue, record_value):
-        await counts_become(queue, 0, 0, 0)
+    async with run_typed_worker(queue, record_value):
+        await wait_for_counts(queue, 0, 0, 0)
     assert await values_under(store, "done/") == [f"a/é {added.index(True)} 0"]
     assert await values_under(store, "q/id/") == []
     assert not await queue.cancel("a/é")
@@ -37,30 +37,30 @@ async def test_concurrent_callers_add_one_job_and_finishing_frees_the_id(store: 
 
 @pytest.mark.parametrize("action", ["replace", "cancel"])
 @pytest.mark.parametrize("state", ["waiting", "retrying", "dead", "requeued"])
-async def test_a_job_is_found_in_every_state(store: kvstore.Client, state: str, action: str) -> None:
+async def test_job_can_be_replaced_or_cancelled_in_any_state(store: kvstore.Client, state: str, action: str) -> None:
     async def fail(txn: Transaction, job: TypedJob[str]) -> None:
         raise kvstore.Again("busy", after_s=3600)
 
     queue = store.queue(b"q/", str, attempts_max=2 if state == "retrying" else 1)
     assert not await queue.replace("a", "old")
     if state != "waiting":
-        async with working(queue, fail):
-            await counts_become(queue, *((0, 1, 0) if state == "retrying" else (0, 0, 1)))
+        async with run_typed_worker(queue, fail):
+            await wait_for_counts(queue, *((0, 1, 0) if state == "retrying" else (0, 0, 1)))
         assert bool(await values_under(store, "q/id/")) == (state == "retrying")
     if state == "requeued":
         assert await queue.retry("a")
 
     assert not await queue.put_if_absent("a", "duplicate")
     assert await (queue.replace("a", "new") if action == "replace" else queue.cancel("a"))
-    async with working(queue, record_value):
-        await counts_become(queue, 0, 0, 0)
+    async with run_typed_worker(queue, record_value):
+        await wait_for_counts(queue, 0, 0, 0)
     assert await values_under(store, "done/") == (["a new 0"] if action == "replace" else [])
     assert await values_under(store, "q/id/") == []
 
 
 @pytest.mark.parametrize("action", ["replace", "cancel"])
 @pytest.mark.parametrize("error", [None, kvstore.Again("busy", after_s=0), kvstore.Park("broken", "")])
-async def test_a_superseded_handler_has_no_effect(store: kvstore.Client, error: Exception | None, action: str) -> None:
+async def test_superseded_handler_has_no_effect(store: kvstore.Client, error: Exception | None, action: str) -> None:
     queue, started, resume = store.queue(b"q/", str), asyncio.Event(), asyncio.Event()
     calls = []
 
@@ -73,7 +73,7 @@ async def test_a_superseded_handler_has_no_effect(store: kvstore.Client, error: 
             raise error
 
     await queue.put_if_absent("a", "old")
-    async with working(queue, handler):
+    async with run_typed_worker(queue, handler):
         await asyncio.wait_for(started.wait(), PATIENCE_S)
         assert not await queue.put_if_absent("a", "duplicate")
         if action == "replace":
@@ -83,7 +83,7 @@ async def test_a_superseded_handler_has_no_effect(store: kvstore.Client, error: 
             assert await queue.put_if_absent("a", "new")
         assert await queue.counts() == (1, 0, 0)
         resume.set()
-        await counts_become(queue, 0, 0, 0)
+        await wait_for_counts(queue, 0, 0, 0)
     assert calls == [("old", False), ("new", True)]
     assert await values_under(store, "done/") == ["a new 0"]
 
@@ -92,8 +92,8 @@ async def test_unusual_ids_do_not_collide(store: kvstore.Client) -> None:
     queue, ids = store.queue(b"q/", str), ["/", "a", "a/", "a\n", "\0", " ", "\U0010ffff" * 200]
     for id in ids:
         assert await queue.put_if_absent(id, "value")
-    async with working(queue, record_value):
-        await counts_become(queue, 0, 0, 0)
+    async with run_typed_worker(queue, record_value):
+        await wait_for_counts(queue, 0, 0, 0)
     assert sorted(await values_under(store, "done/")) == sorted(f"{id} value 0" for id in ids)
 
 
@@ -103,23 +103,23 @@ async def test_cancelling_conflicts_with_a_job_that_finishes_first(store: kvstor
     async def cancel_too_late() -> None:
         async with store.transaction() as txn:
             assert await queue.within(txn).cancel("a")
-            async with working(queue, record_value):
-                await counts_become(queue, 0, 0, 0)
+            async with run_typed_worker(queue, record_value):
+                await wait_for_counts(queue, 0, 0, 0)
 
     await queue.put_if_absent("a", "old")
     with pytest.raises(kvstore.Conflict):
         await cancel_too_late()
 
 
-async def test_a_handler_can_reschedule_its_own_id(store: kvstore.Client) -> None:
+async def test_handler_can_reschedule_its_own_id(store: kvstore.Client) -> None:
     queue = store.queue(b"q/", int, attempts_max=1)
 
     async def repeat(txn: Transaction, job: TypedJob[int]) -> None:
         assert not await queue.within(txn).replace(job.id, job.value - 1, delay_s=0 if job.value else 3600)
 
     await queue.put_if_absent("a", 3)
-    async with working(queue, repeat):
-        await counts_become(queue, 0, 1, 0)
+    async with run_typed_worker(queue, repeat):
+        await wait_for_counts(queue, 0, 1, 0)
     assert await queue.cancel("a")
     assert await queue.counts() == (0, 0, 0)
 
@@ -139,7 +139,7 @@ async def test_invalid_arguments_change_nothing(
     assert txn.result is None
 
 
-def test_the_blocking_client_supports_ids(tmp_path: Path) -> None:
+def test_blocking_client_supports_ids(tmp_path: Path) -> None:
     with kvstore.open_embedded_sync(tmp_path) as kv:
         queue = kv.queue("jobs", str)
         assert queue.put_if_absent("a", "old")
@@ -156,19 +156,19 @@ def test_the_blocking_client_supports_ids(tmp_path: Path) -> None:
         assert list(kv.scan(prefix="_queue/")) == []
 
 
-async def test_a_job_queued_by_3_0_0_still_runs(store: kvstore.Client) -> None:
+async def test_job_queued_by_3_0_0_still_runs(store: kvstore.Client) -> None:
     id = "f" * 32
     await store.put(
         f"_queue/jobs/job/{zlib.crc32(id.encode()) % 16:02}/0000000000000001/job/{id}",
         f'{{"v":1,"kind":"job","subject":"{id}","due_ms":1,"created_ms":1,"value":"old"}}',
     )
     queue = store.queue("jobs", str)
-    async with working(queue, record_value):
-        await counts_become(queue, 0, 0, 0)
+    async with run_typed_worker(queue, record_value):
+        await wait_for_counts(queue, 0, 0, 0)
     assert await values_under(store, "done/") == [f"{id} old 0"]
 
 
-async def test_an_index_entry_left_by_a_3_0_0_worker_does_not_block_the_id(store: kvstore.Client) -> None:
+async def test_stale_index_entry_from_3_0_0_worker_does_not_block_id(store: kvstore.Client) -> None:
     queue = store.queue(b"q/", str)
     await queue.put_if_absent("a", "old")
     await store.delete_prefix("q/job/")

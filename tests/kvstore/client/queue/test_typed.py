@@ -31,7 +31,7 @@ BILL = Bill(Decimal("1.10"))
 
 
 @asynccontextmanager
-async def working(queue: TypedQueue[Any], handler: Any) -> AsyncIterator[None]:
+async def run_typed_worker(queue: TypedQueue[Any], handler: Any) -> AsyncIterator[None]:
     task = asyncio.create_task(queue.work(handler, stop_s=0))
     try:
         yield
@@ -41,47 +41,47 @@ async def working(queue: TypedQueue[Any], handler: Any) -> AsyncIterator[None]:
             await task
 
 
-async def counts_become(queue: TypedQueue[Any], *counts: int) -> None:
-    async def is_so() -> bool:
+async def wait_for_counts(queue: TypedQueue[Any], *counts: int) -> None:
+    async def condition() -> bool:
         return await queue.counts() == counts
 
-    await until(is_so, PATIENCE_S, f"the counts {counts}", poll_s=0.005)
+    await until(condition, PATIENCE_S, f"the counts {counts}", poll_s=0.005)
 
 
-async def text_of(store: kvstore.Client, key: str) -> str | None:
+async def get_text(store: kvstore.Client, key: str) -> str | None:
     record = await store.get(key)
     return None if record is None else record.text
 
 
-async def test_a_job_exists_with_its_cause_and_ends_with_its_effect(store: kvstore.Client) -> None:
+async def test_jobs_are_enqueued_and_finished_transactionally(store: kvstore.Client) -> None:
     bills = store.queue("bills", Bill)
     assert await bills.counts() == (0, 0, 0)
 
-    async def cause(txn: Transaction, fails: bool) -> None:
+    async def enqueue(txn: Transaction, fails: bool) -> None:
         bills.within(txn).put(BILL)
         if fails:
             raise KeyError
 
-    await store.run_transaction(lambda txn: cause(txn, fails=False))
+    await store.run_transaction(lambda txn: enqueue(txn, fails=False))
     with pytest.raises(KeyError):
-        await store.run_transaction(lambda txn: cause(txn, fails=True))
+        await store.run_transaction(lambda txn: enqueue(txn, fails=True))
     await store.txn(success=[bills.put_op(BILL) for _ in range(4)])  # identical jobs are not deduplicated
     await bills.put(BILL, delay_s=3600)
     await store.queue(("bills", "other"), int).put(1)
     assert await bills.counts() == (5, 1, 0)
 
-    async def book(txn: Transaction, job: TypedJob[Bill]) -> None:
+    async def add_to_total(txn: Transaction, job: TypedJob[Bill]) -> None:
         assert job.value == BILL
         job.value.amount += Decimal(total.text if (total := await txn.get("total")) else 0)
         txn.put("total", str(job.value.amount))
 
-    async with working(bills, book):
-        await counts_become(bills, 0, 1, 0)
-    assert await text_of(store, "total") == "5.50"
+    async with run_typed_worker(bills, add_to_total):
+        await wait_for_counts(bills, 0, 1, 0)
+    assert await get_text(store, "total") == "5.50"
 
 
 @pytest.mark.parametrize("lost", ["job/", "worker/owner/"])
-async def test_a_handler_that_has_lost_its_job_or_partition_writes_nothing(store: kvstore.Client, lost: str) -> None:
+async def test_handler_writes_nothing_after_losing_job_or_partition(store: kvstore.Client, lost: str) -> None:
     queue, calls = store.queue(b"q/", int), []
 
     async def handler(txn: Transaction, job: TypedJob[int]) -> None:
@@ -95,53 +95,53 @@ async def test_a_handler_that_has_lost_its_job_or_partition_writes_nothing(store
     run = unstable.JobRun(store, unstable.Queue(b"q/"), record, fence)
     with pytest.raises(unstable.JobLost):
         await run._end_in_transaction(store, lambda txn: handler(txn, TypedJob("id", 1, 0)))
-    assert (calls, await text_of(store, "effects")) == ([1], None)
+    assert (calls, await get_text(store, "effects")) == ([1], None)
 
 
 async def test_dead_letters_are_listed_retried_and_dropped(store: kvstore.Client) -> None:
     bills = store.queue("bills", Bill, attempts_max=2, pause_min_s=0)
     largest = Bill(Decimal(1), b"x" * ((VALUE_BYTES_MAX - 17 * 1024) * 3 // 4))
-    failing, unfit = await bills.put(largest), await store.queue("bills", str).put("a bill")
-    attempts, is_mended = [], False
+    failing, mistyped = await bills.put(largest), await store.queue("bills", str).put("a bill")
+    attempts, is_fixed = [], False
 
     async def handler(txn: Transaction, job: TypedJob[Bill]) -> None:
         attempts.append((job.id, job.attempt))
         txn.add("effects", 1)
-        if not is_mended:
+        if not is_fixed:
             raise OSError("no paper" + "!" * 100_000)
 
-    async with working(bills, handler):
-        await counts_become(bills, 0, 0, 2)
+    async with run_typed_worker(bills, handler):
+        await wait_for_counts(bills, 0, 0, 2)
         letters = {letter.id: letter async for letter in bills.dead_letters()}
         assert letters[failing].value == largest
         assert letters[failing].detail.startswith("2 attempts failed: OSError('no paper")
-        assert (letters[unfit].code, letters[unfit].value) == ("record_mismatch", None)
-        assert letters[unfit].json == b'"a bill"'
-        is_mended = True
-        assert [await bills.retry(failing), await bills.drop(unfit)] == [True, True]
-        assert [await bills.retry(unfit), await bills.drop(failing)] == [False, False]
-        await counts_become(bills, 0, 0, 0)
+        assert (letters[mistyped].code, letters[mistyped].value) == ("record_mismatch", None)
+        assert letters[mistyped].json == b'"a bill"'
+        is_fixed = True
+        assert [await bills.retry(failing), await bills.drop(mistyped)] == [True, True]
+        assert [await bills.retry(mistyped), await bills.drop(failing)] == [False, False]
+        await wait_for_counts(bills, 0, 0, 0)
     assert attempts == [(failing, 0), (failing, 1), (failing, 0)]
-    assert await text_of(store, "effects") == "1"
+    assert await get_text(store, "effects") == "1"
 
 
-async def test_bad_input_is_refused_before_anything_is_sent(store: kvstore.Client) -> None:
-    texts: TypedQueue[Any] = store.queue("texts", str)
+async def test_invalid_input_is_rejected_before_sending(store: kvstore.Client) -> None:
+    queue: TypedQueue[Any] = store.queue("texts", str)
     for value in (1, object()):
         with pytest.raises(TypeError):
-            await texts.put(value)
+            await queue.put(value)
     with pytest.raises(ValueError, match="limit"):
-        await texts.put("x" * (VALUE_BYTES_MAX - 1000))
+        await queue.put("x" * (VALUE_BYTES_MAX - 1000))
     for delay_s in (-1, float("nan"), 1.8e12):
         with pytest.raises(ValueError, match="delay_s"):
-            await texts.put("", delay_s=delay_s)
+            await queue.put("", delay_s=delay_s)
     with pytest.raises(ValueError, match="attempts_max"):
         store.queue("texts", str, attempts_max=0)
     assert store.revision == 0
 
 
-def test_blocking_handlers_run_in_threads_until_the_client_is_closed(tmp_path: Path) -> None:
-    together = threading.Barrier(2)
+def test_blocking_handlers_run_in_threads_until_client_closes(tmp_path: Path) -> None:
+    barrier = threading.Barrier(2)
 
     def handler(txn: SyncTransaction, job: TypedJob[str]) -> object:
         txn.add("effects", 1)
@@ -153,7 +153,7 @@ def test_blocking_handlers_run_in_threads_until_the_client_is_closed(tmp_path: P
             raise StopIteration
         if job.value == "forgets to await":
             return asyncio.sleep(0)
-        together.wait(PATIENCE_S)
+        barrier.wait(PATIENCE_S)
         return txn.get("something")
 
     with kvstore.open_embedded_sync(tmp_path) as kv:
@@ -190,28 +190,28 @@ def test_blocking_handlers_run_in_threads_until_the_client_is_closed(tmp_path: P
         lambda: kvstore.Park("x" * VALUE_BYTES_MAX, "the file \udcff"),
     ],
 )
-async def test_every_failure_of_a_handler_ends_in_a_whole_dead_letter(store: kvstore.Client, failure: Any) -> None:
+async def test_dead_letter_keeps_value_for_any_handler_error(store: kvstore.Client, failure: Any) -> None:
     async def handler(txn: Transaction, job: TypedJob[str]) -> None:
         raise failure()
 
     queue = store.queue("jobs", str, attempts_max=2, pause_min_s=0)
     await queue.put("poison")
-    async with working(queue, handler):
-        await counts_become(queue, 0, 0, 1)
+    async with run_typed_worker(queue, handler):
+        await wait_for_counts(queue, 0, 0, 1)
     assert [letter.value async for letter in queue.dead_letters()] == ["poison"]
 
 
-async def test_a_failed_read_of_the_transaction_is_no_failed_attempt(
+async def test_failed_transaction_read_does_not_count_as_attempt(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def away(*_: object) -> None:
+    async def fail_once(*_: object) -> None:
         monkeypatch.setattr(store, "_transaction_read", read)
         raise kvstore.Unavailable("no leader")
 
     read = store._transaction_read
-    monkeypatch.setattr(store, "_transaction_read", away)
+    monkeypatch.setattr(store, "_transaction_read", fail_once)
     monkeypatch.setattr("kvstore.client.queue.dispatch.RETRY_DELAY_S", 0.001)
     queue = store.queue("jobs", str, attempts_max=1)
     await queue.put("")
-    async with working(queue, lambda txn, job: txn.get("a")):
-        await counts_become(queue, 0, 0, 0)
+    async with run_typed_worker(queue, lambda txn, job: txn.get("a")):
+        await wait_for_counts(queue, 0, 0, 0)

@@ -18,13 +18,13 @@ from kvstore.unstable import Job, JobRun, Worker
 from tests.kvstore.client.queue.helpers import (
     DONE,
     QUEUE,
-    all_done,
-    becomes,
-    count_becomes,
-    count_of,
-    counted,
-    running,
-    working,
+    count_keys,
+    counting_handler,
+    run_workers,
+    wait_for_key_count,
+    wait_until,
+    wait_until_drained,
+    worker_pool,
 )
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
@@ -32,108 +32,112 @@ from tests.support.rig.cluster import until
 OWNERS = QUEUE.workers_prefix + b"owner/"
 
 
-class Held:
+class GatedHandler:
     """A handler that finishes its jobs only after `release` is set."""
 
     def __init__(self) -> None:
-        self.begun: list[str] = []
+        self.started: list[str] = []
         self.release = asyncio.Event()
 
     async def __call__(self, run: JobRun) -> None:
-        self.begun.append(run.job.subject)
+        self.started.append(run.job.subject)
         await self.release.wait()
-        await counted(run)
+        await counting_handler(run)
 
 
 async def put(store: kvstore.Client, kind: str, subjects: Iterable[object], **options: Any) -> None:
     puts = [QUEUE.put(kind, str(subject), **options) for subject in subjects]
-    for at in range(0, len(puts), 1000):
-        await store.txn(success=puts[at : at + 1000])
+    for offset in range(0, len(puts), 1000):
+        await store.txn(success=puts[offset : offset + 1000])
 
 
-async def shares_become(store: kvstore.Client, *shares: int) -> None:
-    async def is_so() -> bool:
-        return sorted(Counter([one.lease async for one in store.scan(prefix=OWNERS)]).values()) == sorted(shares)
+async def wait_for_shares(store: kvstore.Client, *shares: int) -> None:
+    async def condition() -> bool:
+        return sorted(Counter([record.lease async for record in store.scan(prefix=OWNERS)]).values()) == sorted(shares)
 
-    await until(is_so, PATIENCE_S, f"workers own {shares} partitions", poll_s=0.005)
+    await until(condition, PATIENCE_S, f"workers own {shares} partitions", poll_s=0.005)
 
 
-def requests_of(store: kvstore.Client) -> list[Any]:
+def record_requests(store: kvstore.Client) -> list[Any]:
     """Return a list to which the client's subsequent requests are appended."""
     requests: list[Any] = []
     store.around_request = lambda request: contextlib.nullcontext(requests.append(request))
     return requests
 
 
-def reads_of_jobs(requests: list[Any]) -> list[kvstore.Range]:
-    return [one for one in requests if isinstance(one, kvstore.Range) and one.start.startswith(QUEUE.jobs_prefix)]
+def job_reads(requests: list[Any]) -> list[kvstore.Range]:
+    return [
+        request
+        for request in requests
+        if isinstance(request, kvstore.Range) and request.start.startswith(QUEUE.jobs_prefix)
+    ]
 
 
-async def test_a_job_costs_one_transaction_and_no_read_also_if_its_writers_clock_is_ahead(
+async def test_job_costs_one_transaction_and_no_read_despite_clock_skew(
     store: kvstore.Client,
 ) -> None:
-    requests = requests_of(store)
-    async with working(store, kind=counted):
-        await becomes(lambda: len(reads_of_jobs(requests)) >= 16, "each partition was read")
+    requests = record_requests(store)
+    async with worker_pool(store, kind=counting_handler):
+        await wait_until(lambda: len(job_reads(requests)) >= 16, "each partition was read")
         requests.clear()
         ahead_ms = QUEUE.clock_ms() + 50_000
         await put(store, "kind", range(100), due_ms=ahead_ms + 3_600_000)
         await store.txn(success=[QUEUE.write(Job("kind", str(n), ahead_ms, ahead_ms)) for n in range(50)])
         await put(store, "kind", range(50, 100), due_ms=1)
-        await count_becomes(store, DONE, 100)
-        assert not reads_of_jobs(requests)
-        assert sum(isinstance(one, kvstore.Txn) for one in requests) == 3 + 100
+        await wait_for_key_count(store, DONE, 100)
+        assert not job_reads(requests)
+        assert sum(isinstance(request, kvstore.Txn) for request in requests) == 3 + 100
 
 
-async def test_a_job_waits_for_its_time_and_can_be_cancelled(store: kvstore.Client) -> None:
+async def test_delayed_job_runs_when_due_unless_cancelled(store: kvstore.Client) -> None:
     done: list[tuple[str, int]] = []
 
     async def handler(run: JobRun) -> None:
         done.append((run.job.subject, now_ms))
-        await counted(run)
+        await counting_handler(run)
 
     now_ms = 1000
     queue = unstable.Queue(b"queue/", partitions=1, clock_ms=lambda: now_ms)
     await store.txn(success=[queue.put("kind", subject, due_ms=1020) for subject in ("never", "second")])
-    async with running(Worker(store, queue, {"kind": handler})):
+    async with run_workers(Worker(store, queue, {"kind": handler})):
         await store.txn(success=[queue.put("kind", "first"), queue.put("kind", "third", due_ms=100_000)])
-        await count_becomes(store, DONE, 1)
+        await wait_for_key_count(store, DONE, 1)
         await store.txn(success=[queue.cancel("kind", "never", 1020)])
         now_ms = 99_990
-        await count_becomes(store, DONE, 2)
+        await wait_for_key_count(store, DONE, 2)
         now_ms = 100_100
-        await all_done(store)
+        await wait_until_drained(store)
     assert done == [("first", 1000), ("second", 99_990), ("third", 100_100)]
 
 
-async def test_a_worker_keeps_more_than_a_thousand_jobs_open(store: kvstore.Client) -> None:
-    held = Held()
+async def test_worker_runs_over_a_thousand_jobs_concurrently(store: kvstore.Client) -> None:
+    gated = GatedHandler()
     await put(store, "kind", range(1400))
-    async with working(store, kind=held):
-        await becomes(lambda: len(held.begun) > 1024, "the jobs have started")
-    assert len(held.begun) <= 1280
+    async with worker_pool(store, kind=gated):
+        await wait_until(lambda: len(gated.started) > 1024, "the jobs have started")
+    assert len(gated.started) <= 1280
 
 
-async def test_a_backlog_is_bounded_is_read_from_a_cursor_and_holds_up_no_other_kind(store: kvstore.Client) -> None:
-    held, queue = Held(), unstable.Queue(b"queue/", partitions=1, clock_ms=lambda: 1000)
+async def test_backlog_is_read_incrementally_without_blocking_other_kinds(store: kvstore.Client) -> None:
+    gated, queue = GatedHandler(), unstable.Queue(b"queue/", partitions=1, clock_ms=lambda: 1000)
     await store.txn(success=[queue.put("slow", f"{number:03d}", once=True) for number in range(100)])
     await store.txn(success=[queue.put("quick", "behind the backlog")])
-    requests = requests_of(store)
-    async with running(Worker(store, queue, {"slow": held, "quick": counted}, at_once=16)):
-        await count_becomes(store, DONE, 1)
+    requests = record_requests(store)
+    async with run_workers(Worker(store, queue, {"slow": gated, "quick": counting_handler}, at_once=16)):
+        await wait_for_key_count(store, DONE, 1)
         await store.txn(success=[queue.put("slow", "new"), queue.put("quick", "from the watch")])
-        await count_becomes(store, DONE, 2)
-        assert len(held.begun) == 16
+        await wait_for_key_count(store, DONE, 2)
+        assert len(gated.started) == 16
         requests.clear()
-        held.release.set()
-        await count_becomes(store, DONE, 103)
-    assert held.begun == [*(f"{number:03d}" for number in range(100)), "new"]
-    starts = [read.start for read in reads_of_jobs(requests)]
+        gated.release.set()
+        await wait_for_key_count(store, DONE, 103)
+    assert gated.started == [*(f"{number:03d}" for number in range(100)), "new"]
+    starts = [read.start for read in job_reads(requests)]
     assert starts == sorted(starts)
     assert starts[0] == queue.key("slow", "016", 0)
 
 
-async def test_jobs_of_one_name_run_one_after_the_other_unless_cancelled(store: kvstore.Client) -> None:
+async def test_jobs_with_same_name_run_sequentially_unless_cancelled(store: kvstore.Client) -> None:
     steps: list[str] = []
 
     async def handler(run: JobRun) -> None:
@@ -143,205 +147,201 @@ async def test_jobs_of_one_name_run_one_after_the_other_unless_cancelled(store: 
         steps.append("end")
 
     await store.txn(success=[QUEUE.put("kind", "a", due_ms=due_ms) for due_ms in (1, 2, 3)])
-    async with working(store, kind=handler):
-        await becomes(lambda: len(steps) >= 4, "two jobs have finished")
+    async with worker_pool(store, kind=handler):
+        await wait_until(lambda: len(steps) >= 4, "two jobs have finished")
     assert steps == ["begin 1", "end", "begin 3", "end"]
 
 
-async def test_a_job_that_is_written_again_while_it_runs_is_done_again(store: kvstore.Client) -> None:
-    held = Held()
-    async with working(store, kind=held):
+async def test_job_rewritten_while_running_runs_again(store: kvstore.Client) -> None:
+    gated = GatedHandler()
+    async with worker_pool(store, kind=gated):
         await put(store, "kind", "a", once=True)
-        await becomes(lambda: held.begun, "the job has started")
+        await wait_until(lambda: gated.started, "the job has started")
         await put(store, "kind", "a", once=True)
-        held.release.set()
-        await all_done(store)
-    assert held.begun == ["a", "a"]
+        gated.release.set()
+        await wait_until_drained(store)
+    assert gated.started == ["a", "a"]
     assert [record.value async for record in store.scan(prefix=DONE)] == [b"1"]
 
 
-async def test_workers_share_evenly_and_hand_over_only_after_their_running_jobs(store: kvstore.Client) -> None:
-    held = Held()
-    async with working(store, kind=held):
+async def test_partitions_are_rebalanced_after_running_jobs_finish(store: kvstore.Client) -> None:
+    gated = GatedHandler()
+    async with worker_pool(store, kind=gated):
         await put(store, "kind", range(100))
-        await becomes(lambda: len(held.begun) == 100, "all jobs have started")
-        async with working(store, 2, kind=held):
-            await count_becomes(store, QUEUE.workers_prefix + b"member/", 3)
+        await wait_until(lambda: len(gated.started) == 100, "all jobs have started")
+        async with worker_pool(store, 2, kind=gated):
+            await wait_for_key_count(store, QUEUE.workers_prefix + b"member/", 3)
             await put(store, "kind", range(100, 200))
-            await shares_become(store, 16)
-            held.release.set()
-            await shares_become(store, 6, 5, 5)
-            await all_done(store)
-        await shares_become(store, 16)
-    assert sorted(map(int, held.begun)) == list(range(200))
+            await wait_for_shares(store, 16)
+            gated.release.set()
+            await wait_for_shares(store, 6, 5, 5)
+            await wait_until_drained(store)
+        await wait_for_shares(store, 16)
+    assert sorted(map(int, gated.started)) == list(range(200))
 
 
-async def test_a_worker_that_has_lost_its_lease_changes_nothing_and_joins_again(store: kvstore.Client) -> None:
+async def test_worker_is_fenced_and_rejoins_after_losing_lease(store: kvstore.Client) -> None:
     runs: list[JobRun] = []
 
-    async def hangs(run: JobRun) -> None:
+    async def hang(run: JobRun) -> None:
         runs.append(run)
         await asyncio.Event().wait()
 
-    async with working(store, kind=hangs):
+    async with worker_pool(store, kind=hang):
         await put(store, "kind", "a")
-        await becomes(lambda: runs, "the job has started")
+        await wait_until(lambda: runs, "the job has started")
         [lease] = {record.lease async for record in store.scan(prefix=OWNERS)}
         await store.revoke_lease(lease)
-        await becomes(lambda: len(runs) == 2, "the job has started again")
+        await wait_until(lambda: len(runs) == 2, "the job has started again")
         with pytest.raises(unstable.JobLost):
-            await counted(runs[0])
-        await counted(runs[1])
+            await counting_handler(runs[0])
+        await counting_handler(runs[1])
 
 
-async def test_a_worker_that_waits_for_the_store_can_be_cancelled(
+async def test_worker_waiting_for_store_can_be_cancelled(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     failure = ExceptionGroup("as from the worker's task group", [kvstore.Unavailable("no leader")])
     monkeypatch.setattr(store, "lease", lease := Mock(side_effect=failure))
-    task = asyncio.create_task(Worker(store, QUEUE, {"kind": counted}).run())
-    await becomes(lambda: lease.called, "the worker backs off")
+    task = asyncio.create_task(Worker(store, QUEUE, {"kind": counting_handler}).run())
+    await wait_until(lambda: lease.called, "the worker backs off")
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
 
 
-async def test_a_handler_that_fails_while_it_is_cancelled_does_not_keep_its_worker_from_joining_again(
+async def test_worker_rejoins_if_handler_fails_during_cancellation(
     store: kvstore.Client,
 ) -> None:
     runs: list[JobRun] = []
 
-    async def hangs_once(run: JobRun) -> None:
+    async def hang_once(run: JobRun) -> None:
         runs.append(run)
         if len(runs) == 1:
             try:
                 await asyncio.Event().wait()
             finally:
                 raise kvstore.Unavailable("the clean-up needs the store")
-        await counted(run)
+        await counting_handler(run)
 
-    async with working(store, kind=hangs_once):
+    async with worker_pool(store, kind=hang_once):
         await put(store, "kind", "a")
-        await becomes(lambda: runs, "the job has started")
+        await wait_until(lambda: runs, "the job has started")
         [lease] = {record.lease async for record in store.scan(prefix=OWNERS)}
         await store.revoke_lease(lease)
-        await all_done(store)
+        await wait_until_drained(store)
     assert len(runs) == 2
 
 
-async def test_large_results_wait_in_the_worker_and_not_before_its_keep_alives(
-    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_worker_limits_operations_in_flight(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.client.queue.attempts._OPERATIONS_MAX", 100)
     runs: list[JobRun] = []
 
-    async def keeps(run: JobRun) -> None:
+    async def capture_run(run: JobRun) -> None:
         runs.append(run)
         await asyncio.Event().wait()
 
-    async with working(store, kind=keeps):
+    async with worker_pool(store, kind=capture_run):
         await put(store, "kind", range(20))
-        await becomes(lambda: len(runs) == 20, "all jobs have started")
+        await wait_until(lambda: len(runs) == 20, "all jobs have started")
         adds = [kvstore.Add(DONE + b"%d" % number, 1) for number in range(50)]
-        requests = requests_of(store)
-        ending = [asyncio.create_task(run.finish(success=adds)) for run in runs]
+        requests = record_requests(store)
+        finish_tasks = [asyncio.create_task(run.finish(success=adds)) for run in runs]
         await asyncio.sleep(0)
-        assert sum(isinstance(one, kvstore.Txn) for one in requests) == 2
-        for task in ending[2:12]:
+        assert sum(isinstance(request, kvstore.Txn) for request in requests) == 2
+        for task in finish_tasks[2:12]:
             task.cancel()
-        assert await asyncio.gather(*ending[:2], *ending[12:]) == [True] * 10
+        assert await asyncio.gather(*finish_tasks[:2], *finish_tasks[12:]) == [True] * 10
 
 
-async def test_jobs_that_were_written_during_a_gap_in_the_watch_are_found(
+async def test_jobs_written_while_watch_is_down_are_found(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    held, watch, watches, is_unavailable = Held(), type(store).watch, list[kvstore.Watch](), False
+    gated, watch, watches, is_unavailable = GatedHandler(), type(store).watch, list[kvstore.Watch](), False
 
-    def watching(client: kvstore.Client, **options: Any) -> kvstore.Watch:
+    def flaky_watch(client: kvstore.Client, **options: Any) -> kvstore.Watch:
         if is_unavailable:
             raise kvstore.Refused("the history is gone", code="revision_compacted")
         watches.append(watch(client, **options))
         return watches[-1]
 
-    monkeypatch.setattr(type(store), "watch", watching)
-    async with working(store, kind=held):
+    monkeypatch.setattr(type(store), "watch", flaky_watch)
+    async with worker_pool(store, kind=gated):
         await put(store, "kind", range(50))
-        await becomes(lambda: len(held.begun) == 50, "the first jobs have started")
+        await wait_until(lambda: len(gated.started) == 50, "the first jobs have started")
         is_unavailable = True
-        for one in watches:
-            one._stream.close(kvstore.Unavailable("no node serves this watch", code="timeout"))
+        for open_watch in watches:
+            open_watch._stream.close(kvstore.Unavailable("no node serves this watch", code="timeout"))
         await put(store, "kind", range(50, 100), due_ms=1)
         is_unavailable = False
-        await becomes(lambda: len(held.begun) >= 100, "all jobs have started")
-        held.release.set()
-        await all_done(store)
-    assert sorted(map(int, held.begun)) == list(range(100))
+        await wait_until(lambda: len(gated.started) >= 100, "all jobs have started")
+        gated.release.set()
+        await wait_until_drained(store)
+    assert sorted(map(int, gated.started)) == list(range(100))
 
 
-class Unsteady:
+class FlakyClient:
     """A client proxy that delays requests and responses, and also drops some if `lossy` is set."""
 
-    def __init__(self, store: kvstore.Client, chance: random.Random, *, loses: bool) -> None:
-        self._store, self._chance, self._loses = store, chance, loses
+    def __init__(self, store: kvstore.Client, rng: random.Random, *, lossy: bool) -> None:
+        self._store, self._rng, self._lossy = store, rng, lossy
 
     def __getattr__(self, name: str) -> Any:
         call = getattr(self._store, name)
 
-        async def unsteady(*arguments: Any, **options: Any) -> Any:
-            await self._disturb()
+        async def flaky_call(*arguments: Any, **options: Any) -> Any:
+            await self._inject_fault()
             result = await call(*arguments, **options)
-            await self._disturb()
+            await self._inject_fault()
             return result
 
-        return unsteady if name in ("txn", "range", "get", "put") else call
+        return flaky_call if name in ("txn", "range", "get", "put") else call
 
     def watch(self, **options: Any) -> kvstore.Watch:
         watch: Any = self._store.watch(**options)
         revisions = watch.revisions
 
-        async def late() -> Any:
+        async def delayed_revisions() -> Any:
             async for events in revisions():
-                await self._disturb()
+                await self._inject_fault()
                 yield events
 
-        watch.revisions = late
+        watch.revisions = delayed_revisions
         return watch  # type: ignore[no-any-return]
 
-    async def _disturb(self) -> None:
-        await asyncio.sleep(self._chance.choice((0, 0, 0.001, 0.005)))
-        if self._loses and self._chance.random() < 0.05:
+    async def _inject_fault(self) -> None:
+        await asyncio.sleep(self._rng.choice((0, 0, 0.001, 0.005)))
+        if self._lossy and self._rng.random() < 0.05:
             raise kvstore.OutcomeUnknown("no answer")
 
 
 @pytest.mark.parametrize("lossy", [False, True])
-async def test_each_effect_happens_once_while_workers_join_and_responses_are_late_or_lost(
-    store: kvstore.Client, loses: bool
-) -> None:
-    chance, queue = random.Random(1), unstable.Queue(b"queue/", partitions=3)
+async def test_effects_apply_once_despite_rebalancing_and_network_faults(store: kvstore.Client, lossy: bool) -> None:
+    rng, queue = random.Random(1), unstable.Queue(b"queue/", partitions=3)
     attempts: Counter[tuple[str, int]] = Counter()
 
     async def handler(run: JobRun) -> None:
         attempts[run.job.subject, run.job.attempt] += 1
-        if not run.job.attempt and chance.random() < 0.2:
-            raise kvstore.Again("busy", chance.random() / 100)
-        await counted(run)
+        if not run.job.attempt and rng.random() < 0.2:
+            raise kvstore.Again("busy", rng.random() / 100)
+        await counting_handler(run)
 
     async with contextlib.AsyncExitStack() as stack:
         for number in range(30):
             if number % 10 == 0:
-                client: Any = Unsteady(store, chance, loses=loses)
+                client: Any = FlakyClient(store, rng, lossy=lossy)
                 worker = Worker(client, queue, {"a": handler, "b": handler}, at_once=12, lease_s=PATIENCE_S)
-                await stack.enter_async_context(running(worker))
-            times = [chance.choice((1, None, queue.clock_ms() + 10)) for _ in range(10)]
-            puts = [queue.put(chance.choice("ab"), f"{number}-{n}", due_ms=due) for n, due in enumerate(times)]
+                await stack.enter_async_context(run_workers(worker))
+            times = [rng.choice((1, None, queue.clock_ms() + 10)) for _ in range(10)]
+            puts = [queue.put(rng.choice("ab"), f"{number}-{n}", due_ms=due) for n, due in enumerate(times)]
             await store.txn(success=puts)
-            await becomes(lambda: len(attempts) >= 5 * number, "the workers keep up")  # noqa: B023
-        await all_done(store)
+            await wait_until(lambda: len(attempts) >= 5 * number, "the workers keep up")  # noqa: B023
+        await wait_until_drained(store)
     assert [record.value async for record in store.scan(prefix=DONE)] == [b"1"] * 300
-    assert loses or set(attempts.values()) == {1}
+    assert lossy or set(attempts.values()) == {1}
 
 
-async def test_pages_have_all_jobs_in_the_order_of_their_times(store: kvstore.Client) -> None:
+async def test_page_returns_jobs_in_due_order(store: kvstore.Client) -> None:
     await store.txn(success=[QUEUE.put("kind", str(n % 2 and n), due_ms=n) for n in range(401)])
     for limit in (50, 1000):
         times, after = list[int](), b""
@@ -350,11 +350,11 @@ async def test_pages_have_all_jobs_in_the_order_of_their_times(store: kvstore.Cl
             assert 0 < len(records) <= limit
             times += [job.due_ms for record in records if (job := QUEUE.read(record))]
         assert times == list(range(400))
-    assert await count_of(store, QUEUE.jobs_prefix) == 401
+    assert await count_keys(store, QUEUE.jobs_prefix) == 401
 
 
 @pytest.mark.parametrize("call", ["watch", "range", "lease"])
-async def test_a_worker_that_cannot_see_its_jobs_is_late_since_then(
+async def test_worker_reports_lag_since_it_became_unable_to_read_jobs(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, call: str
 ) -> None:
     now_ms, failures, real = 1000, 0, getattr(store, call)
@@ -368,11 +368,11 @@ async def test_a_worker_that_cannot_see_its_jobs_is_late_since_then(
         raise kvstore.Unavailable("no node serves it")
 
     monkeypatch.setattr(store, call, failing)
-    worker = Worker(store, queue, {"kind": counted})
-    async with running(worker):
-        await becomes(lambda: failures and (worker.is_working or call == "lease"), "a failure")
+    worker = Worker(store, queue, {"kind": counting_handler})
+    async with run_workers(worker):
+        await wait_until(lambda: failures and (worker.is_working or call == "lease"), "a failure")
         now_ms, before = 9000, failures
-        await becomes(lambda: failures > before, "another failure")
+        await wait_until(lambda: failures > before, "another failure")
         assert worker.oldest_due_ms == 1000
         monkeypatch.setattr(store, call, real)
-        await becomes(lambda: worker.oldest_due_ms is None, "no lag")
+        await wait_until(lambda: worker.oldest_due_ms is None, "no lag")

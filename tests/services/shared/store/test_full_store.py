@@ -19,7 +19,7 @@ from services.shared.serving.app import create_monitoring_app
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.shared.work.worker import Worker
-from tests.kvstore.client.queue.helpers import count_becomes, count_of, counted, running
+from tests.kvstore.client.queue.helpers import count_keys, counting_handler, run_workers, wait_for_key_count
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.job_runs import decode_job
@@ -158,13 +158,13 @@ async def test_jobs_wait_for_room_and_are_not_parked(
         begun.set()
         await is_full.wait()
         await store.put(b"note", b"")
-        await counted(run)
+        await counting_handler(run)
 
     async def interrupted() -> bool:
         return any(line["event"] == "job interrupted" for line in lines)
 
     await store.txn(success=[jobs.put(Service.ORDERS, "noting", "a")])
-    async with running(Worker(store, jobs.queue_of(Service.ORDERS), {"noting": noting})):
+    async with run_workers(Worker(store, jobs.queue_of(Service.ORDERS), {"noting": noting})):
         await begun.wait()
         await fill(store)
         if reserve:
@@ -175,6 +175,6 @@ async def test_jobs_wait_for_room_and_are_not_parked(
         [record] = (await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
         assert decode_job(record.value).attempt == 0
         await make_room(store)
-        await count_becomes(store, jobs.queue_of(Service.ORDERS).jobs_prefix, 0)
+        await wait_for_key_count(store, jobs.queue_of(Service.ORDERS).jobs_prefix, 0)
     assert await store.get(b"done/a") is not None
-    assert await count_of(store, jobs.queue_of(Service.ORDERS).parked_prefix) == 0
+    assert await count_keys(store, jobs.queue_of(Service.ORDERS).parked_prefix) == 0
