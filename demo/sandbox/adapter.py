@@ -322,8 +322,7 @@ async def _read_limited(response: aiohttp.ClientResponse) -> bytes:
     return b"".join(chunks)
 
 
-# --- response parsing
-# ---------------------------------------------------------------------------------------------------
+# --- response parsing -------------------------------------------------------------------------------------------------
 
 
 def _path(charge: str, operation: str) -> str:

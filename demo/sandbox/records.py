@@ -151,8 +151,7 @@ class Change(Struct, frozen=True, omit_defaults=True):
     barred: str = ""
 
 
-# --- response bodies
-# ----------------------------------------------------------------------------------------------------
+# --- response bodies --------------------------------------------------------------------------------------------------
 
 
 class ChargeBody(Struct, frozen=True):

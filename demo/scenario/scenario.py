@@ -334,11 +334,7 @@ class _Scenario:
                 raise DemoFailed(f"{url} is not responding: {error or type(error).__name__}") from None
 
     def _print_next_steps(self, users_url: str, orders_url: str, email: str, password: str, order_id: int) -> None:
-        statistics, print_markup, print_plain = (
-            self._report.statistics,
-            self._report.print_markup,
-            self._report.print_plain,
-        )
+        report, statistics = self._report, self._report.statistics
         statistics.addresses = [f"{users_url}/docs", f"{orders_url}/docs"]
         cwd, bin_dir = Path.cwd(), Path(sys.executable).parent
         if bin_dir.is_relative_to(cwd):
@@ -361,21 +357,21 @@ class _Scenario:
         ]
         if shutil.which("curl") is None:  # Debian does not install it by default
             statistics.commands = [command for command in statistics.commands if "curl" not in command]
-        print_markup()
-        print_markup("[bold]To explore both APIs, open[/]")
+        report.print_markup()
+        report.print_markup("[bold]To explore both APIs, open[/]")
         for address, service in zip(statistics.addresses, ("users", "orders"), strict=True):
-            print_plain(f"  {address}    {service}")
-        print_markup(f"  To sign in, use {escape(email)} with the password {escape(password)}")
-        print_markup()
-        print_markup("[bold]To try the store and the shop from another terminal, paste[/]")
+            report.print_plain(f"  {address}    {service}")
+        report.print_markup(f"  To sign in, use {escape(email)} with the password {escape(password)}")
+        report.print_markup()
+        report.print_markup("[bold]To try the store and the shop from another terminal, paste[/]")
         for command in statistics.commands:
-            print_plain(command)
+            report.print_plain(command)
         if self._orders_store.url(EXAMPLES_KEY) != self._orders_store.endpoints:
-            print_markup()
-            print_markup(
+            report.print_markup()
+            report.print_markup(
                 f"That access key covers only keys that start with {EXAMPLES_PREFIX.decode()}, not the shop's records."
             )
-        print_markup()
+        report.print_markup()
 
 
 async def _wait_for(report: Report, description: str, attempt: Callable[[], Awaitable[T]], timeout_s: float) -> T:

@@ -111,9 +111,8 @@ def _last_match(phrases: Iterable[str], name: str) -> str:
     """Return the phrase that ends last in `name`, or "". Longer phrases win ties, so "egg cup" beats "cup"."""
     text = f" {' '.join(re.findall(r'[a-z]+', name.lower()))} "
     matches = ((text.rfind(f" {phrase.replace('-', ' ')} "), phrase) for phrase in phrases)
-    return max(
-        ((start + len(phrase), len(phrase), phrase) for start, phrase in matches if start >= 0), default=(0, 0, "")
-    )[2]
+    ranked = [(start + len(phrase), len(phrase), phrase) for start, phrase in matches if start >= 0]
+    return max(ranked)[2] if ranked else ""
 
 
 def _inks(colour: Colour) -> dict[str, Rgb]:

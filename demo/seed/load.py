@@ -169,14 +169,8 @@ async def load_images(store: kvstore.Client, seed: int, count: int, on_progress:
         by_product_id = {item.product_id: by_sku[item.sku] for item in items}
         records = filter(None, await store.get_many(map(product_key, by_product_id)))
         products = [StoredProduct(decode_product(record.value), record.mod_revision) for record in records]
-        return await _commit(
-            store,
-            [
-                await build_write(stored, by_product_id[stored.product.id])
-                for stored in products
-                if not stored.product.pictures
-            ],
-        )
+        missing = [stored for stored in products if not stored.product.pictures]
+        return await _commit(store, [await build_write(stored, by_product_id[stored.product.id]) for stored in missing])
 
     # Sort by motif, so that the products in a batch share images and far fewer files are sent to the store.
     motifs = (variant_motifs(seed, number) for number in range(1, count + 1))
@@ -195,13 +189,10 @@ def variant_motifs(seed: int, number: int) -> dict[str, Motif]:
 
     Products without a colour cycle through three per category, so that neighbours differ but few images are needed.
     """
-    product_input, (position, category_index) = (
-        generate_product(seed, number).product,
-        divmod(number - 1, len(CATEGORIES)),
-    )
-    noun = product_input.name.partition(f" {product_input.tags[0]} ")[
-        2
-    ]  # brand and series names may contain colour words
+    product_input = generate_product(seed, number).product
+    position, category_index = divmod(number - 1, len(CATEGORIES))
+    # Drop the brand and series, which may contain colour words.
+    noun = product_input.name.partition(f" {product_input.tags[0]} ")[2]
     return {
         variant.sku: motif_for(", ".join((noun, *variant.options)), category_index + 2 * (position % 3))
         for variant in product_input.variants
@@ -270,10 +261,8 @@ async def _commit(store: kvstore.Client, writes: list[ProductWrite]) -> int:
     # Deduplicate shared image files, because a transaction may write each key only once.
     puts = {op.key: op for op in operations if isinstance(op, kvstore.Put)}
     operations = [*puts.values(), *(op for op in operations if not isinstance(op, kvstore.Put))]
-    if (
-        writes
-        and not (await store.txn([compare for write in writes for compare in write.compare], operations)).succeeded
-    ):
+    compares = [compare for write in writes for compare in write.compare]
+    if writes and not (await store.txn(compares, operations)).succeeded:
         return -1
     return len(writes)
 

@@ -102,9 +102,8 @@ def _variants(rng: random.Random, product_type: ProductType, sku: str) -> list[d
     for indexes in itertools.product(*(range(len(option.values)) for option in options)):
         selection = list(zip(options, indexes, strict=True))
         values = [option.values[index] for option, index in selection]
-        price = base_price + 100 * round(
-            base_price * sum(option.step_percent * index for option, index in selection) / 10_000
-        )
+        surcharge_percent = sum(option.step_percent * index for option, index in selection)
+        price = base_price + 100 * round(base_price * surcharge_percent / 10_000)
         variant_sku = "-".join([sku, *(value.replace(" ", "").upper() for value in values)])
         former_price = price + 100 * math.ceil(price / 400) if is_on_offer else 0
         variants.append({"sku": variant_sku, "options": values, "price": price, "former_price": former_price})

@@ -225,7 +225,7 @@ class Customer:
             # Use a unique address, because emails are rate-limited per recipient.
             email = f"buyer-{self._rng.getrandbits(64):x}@example.com"
             if self._preferred_method and self._preferred_method["flow"] == "on_delivery":
-                email = self._account.email
+                email = self._account.email  # cash on delivery requires the account's own email
             body = body | {"contact": {"email": email, "language": self._rng.choice(("en", "zh"))}}
             if self._with_probability(0.2):
                 body["bill_to"] = self._rng.choice(ADDRESSES)
@@ -393,10 +393,8 @@ class Customer:
                 await self._account.request("GET", "/v1/orders/{}/payments/{}", tracked.id, attempt, query=query)
             ).body
             self._ledger.check_state(tracked, snapshot, ("payment", attempt), payment["state"])
-            if payment["state"] in target_states or (payment["state"], payment["flow"]) == (
-                "authorised",
-                "on_delivery",
-            ):
+            is_due_on_delivery = payment["state"] == "authorised" and payment["flow"] == "on_delivery"
+            if payment["state"] in target_states or is_due_on_delivery:
                 return payment
             if use_stream:
                 await self._next_event(tracked, deadline)

@@ -184,10 +184,8 @@ class Simulation:
 
     def _create_account(self, number: int, email: str, password: str) -> Account:
         rng = Random(f"{self.options.seed} account {number}")
-        users, orders = (
-            self._create_client(self.options.users_urls, rng),
-            self._create_client(self.options.orders_urls, rng),
-        )
+        users = self._create_client(self.options.users_urls, rng)
+        orders = self._create_client(self.options.orders_urls, rng)
         return Account(number, email, password, users, orders, rng)
 
     def _create_client(self, urls: Sequence[str], rng: Random) -> ServiceClient:

@@ -485,10 +485,8 @@ class Staff:
                 return
         action, body = ("close", {"note": "it never came"})
         if self._with_probability(0.5):
-            action, body = (
-                "receive",
-                {"note": "the rest", **await self._refund_amount_field(tracked.id, "receive_return")},
-            )
+            action = "receive"
+            body = {"note": "the rest", **await self._refund_amount_field(tracked.id, "receive_return")}
         await self._update_part("return", path + action, tracked.id, number, body=body)
 
     # --- helpers ------------------------------------------------------------------------------------------------------

@@ -191,7 +191,8 @@ class CreditLedger:
             outcome = await self._apply(txn, request, hold)
             refusal = outcome if isinstance(outcome, CreditRefusal) else None
             if isinstance(outcome, Hold):
-                txn.put(hold_key, encode(hold := outcome))
+                hold = outcome
+                txn.put(hold_key, encode(hold))
             txn.put(RECEIPTS + request.key.encode(), encode(Receipt(request, refusal)))
             return CreditResult(refusal is None, refusal, hold, request.amount)
 
@@ -255,10 +256,8 @@ class CreditLedger:
             return await self._grant(txn, request)
         if operation is CreditOperation.HOLD:
             new_hold = Hold(request.user_id, amount, request.currency)
-            return (
-                await self._adjust_balance(txn, request, new_hold.user_id, new_hold.currency, -amount, amount)
-                or new_hold
-            )
+            refusal = await self._adjust_balance(txn, request, new_hold.user_id, new_hold.currency, -amount, amount)
+            return refusal or new_hold
         if hold is None:
             if operation is not CreditOperation.RELEASE:
                 return CreditRefusal.NO_HOLD
@@ -323,7 +322,8 @@ def _validate(request: CreditRequest) -> None:
         return
     verb = request.key.rpartition(":")[2].partition("-")[0]
     has_amount = request.amount > 0 and bool(request.currency)
-    if verb != _KEY_VERBS.get(request.operation) or has_amount is (request.operation is CreditOperation.RELEASE):
+    needs_amount = request.operation is not CreditOperation.RELEASE
+    if verb != _KEY_VERBS.get(request.operation) or has_amount != needs_amount:
         raise Problem("invalid_body", f"Invalid key or amount for the operation {request.operation}")
 
 

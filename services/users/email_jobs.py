@@ -174,11 +174,8 @@ class EmailJobs:
 
     async def _message(self, job: Job) -> EmailMessage | None:
         """Build the email, or return None if there is nothing to send. Raises `NotSent`."""
-        personal, purpose, user_id = (
-            personal_data(self._store, Service.USERS),
-            job.arguments["purpose"],
-            int(job.arguments["user"]),
-        )
+        personal = personal_data(self._store, Service.USERS)
+        purpose, user_id = job.arguments["purpose"], int(job.arguments["user"])
         record = await self._store.get(user_key(user_id))
         user = await personal.decode(User, record.value) if record is not None else None
         if user is None or not user.email or (user.is_blocked and purpose == RESET):

@@ -185,11 +185,8 @@ class Sessions:
         Return the revoked session ids. Pass them to `mark_revoked` after the transaction commits.
         """
         result = await txn.range(prefix=sessions_prefix(user_id))
-        ended = [
-            session.id
-            for session in (redacted_session(record.value) for record in result.records)
-            if session.id != keep
-        ]
+        sessions = [redacted_session(record.value) for record in result.records]
+        ended = [session.id for session in sessions if session.id != keep]
         await self._revoke(txn, user_id, ended)
         txn.put(secured_key(user_id), b"")
         # These records are now obsolete, and contain personal data.
@@ -205,10 +202,8 @@ class Sessions:
     def _build_grant(self, user: User, session: Session, family: str, secret: str) -> SessionGrant:
         must_enrol = self._requires_second_factor and user.role is not Role.CUSTOMER and not user.has_second_factor
         token = f"{user.id}.{family}.{secret}"
-        role, is_verified = (
-            Role.CUSTOMER if must_enrol else user.role,
-            user.is_email_verified or user.is_email_confirmed,
-        )
+        role = Role.CUSTOMER if must_enrol else user.role
+        is_verified = user.is_email_verified or user.is_email_confirmed
         started_s = session.created_ms // 1000
         return SessionGrant(
             user.id, role, session.id, token, session.expires_ms, must_enrol, user.email, is_verified, started_s
@@ -327,9 +322,8 @@ class Sessions:
         for prefix in (SESSIONS, MAILED):
             start, end = prefix, kvstore.prefix_end(prefix)
             while (result := await self._store.range(start, end, limit=_DELETES_MAX, keys_only=True)).records:
-                if deletes := [
-                    kvstore.Delete(record.key) for record in result.records if result.is_from_backup(record)
-                ]:
+                deletes = [kvstore.Delete(record.key) for record in result.records if result.is_from_backup(record)]
+                if deletes:
                     await self._store.txn(success=deletes)
                 start = kvstore.key_after(result.records[-1].key)
 
@@ -381,10 +375,8 @@ def _rotate(user: User, session: Session, secret: str, origin: Origin, now: int)
 
 def _expiry_ms(user: User, started_ms: int, now_ms: int) -> int:
     """Return when a session expires unless refreshed. Its role is fixed, since a role change revokes all sessions."""
-    return min(
-        now_ms + IDLE_TIMEOUT_S * 1000,
-        started_ms + (LIFETIME_S if user.role is Role.CUSTOMER else STAFF_LIFETIME_S) * 1000,
-    )
+    lifetime_s = LIFETIME_S if user.role is Role.CUSTOMER else STAFF_LIFETIME_S
+    return min(now_ms + IDLE_TIMEOUT_S * 1000, started_ms + lifetime_s * 1000)
 
 
 def _invalid_refresh_token() -> Problem:

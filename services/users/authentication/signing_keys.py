@@ -155,9 +155,8 @@ async def rotate(store: kvstore.Client, *, drop_old: bool = False, on_rotate: Ro
     If the keys may have been stolen, pass `drop_old` to replace them all. Existing access tokens then stop working
     within a minute, but users stay signed in because their refresh tokens remain valid.
     """
-    return (
-        await _update_ring(store, lambda ring: KeyRing.new() if drop_old else ring.rotated(), on_rotate)
-    ).current.kid
+    updated = await _update_ring(store, lambda ring: KeyRing.new() if drop_old else ring.rotated(), on_rotate)
+    return updated.current.kid
 
 
 def _is_rotation_due(ring: KeyRing) -> bool:

@@ -142,10 +142,9 @@ class ErasedList:
 
         A missing file is not created, because after a restore it would be mistaken for the complete list.
         """
-        lines = [_Line(erased=erased_id) for erased_id in users] + [
-            _Line(erased_order=erased_id) for erased_id in orders
-        ]
-        lines += [_Line(erased_contact=erased_id) for erased_id in contacts]
+        lines = [_Line(erased=user_id) for user_id in users]
+        lines += [_Line(erased_order=order_id) for order_id in orders]
+        lines += [_Line(erased_contact=order_id) for order_id in contacts]
         try:
             if self._path.exists():
                 await asyncio.to_thread(self._append, lines)

@@ -46,7 +46,7 @@ async def test_sessions(story: AccountStory, monkeypatch: pytest.MonkeyPatch) ->
     first = await story.sign_in("She signs in at home", HOME)
     second = await story.sign_in("She signs in at a cafe", CAFE)
     await do("She refreshes the first session at the cafe", of_users.refresh(first.refresh_token, CAFE))
-    assert [one.id for one in await of_users.of(ada)] == [first.session_id, second.session_id]
+    assert [one.id for one in await of_users.list_active(ada)] == [first.session_id, second.session_id]
     await do("A copy comes at the last moment", of_users.refresh(first.refresh_token, HOME), sessions.GRACE_S * 1000)
     await do("A copy comes too late", of_users.refresh(first.refresh_token, HOME), 1)
     await do("A token lacks its secret", of_users.refresh(second.refresh_token.rpartition(".")[0], HOME))
@@ -56,7 +56,7 @@ async def test_sessions(story: AccountStory, monkeypatch: pytest.MonkeyPatch) ->
     await do("She ends a session that has ended", of_users.end(ada, third.session_id, HOME))
     last = await do("A session has a longest life", of_users.refresh(last.refresh_token, HOME), 29 * DAY_MS)
     await do("Its life is over", of_users.refresh(last.refresh_token, HOME), 11 * DAY_MS - 2000)
-    assert await of_users.of(ada) == []
+    assert await of_users.list_active(ada) == []
     await do("She signs out", of_users.end(ada, last.session_id, HOME))
     story.check("sessions")
 

@@ -274,4 +274,4 @@ def test_passwords_from_the_command_line_have_the_same_limits() -> None:
         with pytest.raises(Problem) as caught:
             check_length("x" * length)
         [error] = caught.value.errors
-        assert (error.pointer, error.message) == ("/password", "A password has 8 to 128 characters")
+        assert (error.pointer, error.message) == ("/password", "The password must be 8 to 128 characters long")
