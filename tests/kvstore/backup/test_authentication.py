@@ -1,4 +1,4 @@
-"""Somebody who can write to encrypted backups, and knows their public key, cannot change what a restore yields."""
+"""An attacker who can write to encrypted backups and knows their public key cannot change what is restored."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ __all__ = ["quick_followers", "site"]
 
 
 class Owner:
-    """Has a private key, and runs commands with it."""
+    """Runs backup commands as the holder of a private key."""
 
     def __init__(self, site: Site, capsys: pytest.CaptureFixture[str], name: str = "key") -> None:
         self._site, self._capsys, self.identity = site, capsys, site.path / name
         self.key = key(self.identity)
-        self.encrypt = encrypter([WriteKey.parse(self.key)])  # anybody can
+        self.encrypt = encrypter([WriteKey.parse(self.key)])  # needs only the public key
 
     def run(self, *arguments: str | Path, code: int = 0) -> str:
         found, output = run([*map(str, arguments)]), "".join(self._capsys.readouterr())
@@ -126,7 +126,7 @@ async def test_a_base_that_is_swapped_after_its_hash_was_checked_is_refused(
 
 async def test_an_unsigned_file_needs_an_explicit_option(site: Site, owner: Owner) -> None:
     plain, encrypted = await write_file(site, "plain"), site.path / "encrypted"
-    encrypted.write_bytes(owner.encrypt(plain.read_bytes()))  # as 2.0.0 wrote it
+    encrypted.write_bytes(owner.encrypt(plain.read_bytes()))  # as written by 2.0.0
     other_secret = await write_file(site, "other secret", owner.key[:-64] + "0" * 64)
     for path in (plain, encrypted, other_secret):
         owner.refuses(path)
@@ -142,7 +142,7 @@ async def test_an_unsigned_file_needs_an_explicit_option(site: Site, owner: Owne
 async def test_an_unsigned_directory_is_refused_and_never_signed(site: Site, owner: Owner, is_encrypted: bool) -> None:
     await site.catch_up()
     forger = Forger(site.backups)
-    if is_encrypted:  # as 2.0.0 wrote it
+    if is_encrypted:  # as written by 2.0.0
         forger.steps = [*map(owner.encrypt, forger.steps)]
         forger.manifest.update(format=2, recipients=[WriteKey.parse(owner.key).recipient])
         del forger.chain["salt"], forger.chain["bases"][0]["digest"], forger.manifest["label"]
@@ -206,7 +206,7 @@ async def test_a_base_that_is_planted_while_it_is_written_is_not_signed(
 
 @pytest.mark.parametrize("segment", [1, 2])
 async def test_the_follower_writes_through_no_symlink(site: Site, owner: Owner, segment: int) -> None:
-    """The first segment is truncated at the start, and the second one is created with the next base."""
+    """Segment 1 is truncated on startup, whereas segment 2 is created with the next base."""
     await site.catch_up(owner.key)
     (victim := site.path / "victim").write_bytes(content := bytes(10_000))
     link = site.backups / f"{segment:012d}.log"
@@ -251,7 +251,7 @@ async def test_a_link_or_a_named_pipe_is_damage(site: Site, owner: Owner, name: 
     await site.catch_up(owner.key)
     (link := site.path / "link").symlink_to(site.backups)
     os.link(path := site.backups / name, copy := site.path / "copy")
-    owner.check(link)  # the user may name a link, and snapshots made with `cp -al` have hard links
+    owner.check(link)  # the path may be a symlink, and `cp -al` snapshots contain hard links
     for plant in (partial(os.symlink, copy), os.mkfifo, os.mkdir):
         path.unlink()
         plant(path)
@@ -280,7 +280,7 @@ async def test_a_frame_that_is_moved_to_another_segment_fails_the_check(
         await site.catch_up(*keys)
     check = ("backup", "--check", str(site.backups), *(f"--write-key={key}" for key in keys))
     owner.run(*check)
-    paths = sorted(site.backups.glob("*.log"))[:-1]  # the manifest has the size of the last one
+    paths = sorted(site.backups.glob("*.log"))[:-1]  # the manifest records the size of the last segment
     frames = {path: split_frames(path.read_bytes()) for path in paths}
     before, after = next(pair for pair in pairwise(paths) if len(frames[pair[1]]) > 1)
     before.write_bytes(b"".join([*frames[before], frames[after][0]]))

@@ -1,4 +1,4 @@
-"""`kvstore backup --follow` and its restores, poll by poll, with an embedded store."""
+"""Tests for `kvstore backup --follow` and point-in-time restores, driven one poll at a time."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ HOUR_MS = 3_600_000
 
 
 class Site:
-    """A store, and a directory of its backups."""
+    """A store and its backup directory."""
 
     def __init__(self, kv: Client, path: Path) -> None:
         self.kv, self.path, self.backups = kv, path, path / "backups"
@@ -56,7 +56,7 @@ class Site:
             yield Follower(self.kv, writer, Mock(), keep_s=keep_s, base_every_s=base_every_s)
 
     async def catch_up(self, *keys: str, new_base: bool = False, keep_s: float = 3600) -> None:
-        """Start a follower, and end it when it has a base and all changes."""
+        """Run a follower until it has saved a base and all changes."""
         with self.following(*keys, keep_s=keep_s, base_every_s=0 if new_base else 3600) as follower:
 
             async def has_all() -> bool:
@@ -87,10 +87,11 @@ class Site:
 
 @pytest.fixture
 def quick_followers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(backup_follower, "_REPORT_TIMEOUT_S", PATIENCE_S)  # these followers end before they try again
+    # These followers exit before they could retry.
+    monkeypatch.setattr(backup_follower, "_REPORT_TIMEOUT_S", PATIENCE_S)
     for name in ("sync", "sync_data"):
-        monkeypatch.setattr(disk, name, lambda fd: None)  # only for speed
-    monkeypatch.setattr(backup_followers, "ALIVE_S", 0)  # no compaction waits for them
+        monkeypatch.setattr(disk, name, lambda fd: None)  # for speed
+    monkeypatch.setattr(backup_followers, "ALIVE_S", 0)  # keeps compaction from waiting for followers
 
 
 @pytest.fixture
@@ -103,8 +104,8 @@ async def site(tmp_path: Path, quick_followers: None) -> AsyncIterator[Site]:
 async def test_each_revision_is_exact_and_a_half_saved_transaction_does_not_count(site: Site) -> None:
     kv = site.kv
     await site.catch_up()
-    await asyncio.gather(*(kv.add(b"hot", 1) for _ in range(2)))  # in one entry of the log
-    await kv.txn(success=[Put(b"large/%d" % number, bytes(700_000)) for number in range(2)])  # in two pages
+    await asyncio.gather(*(kv.add(b"hot", 1) for _ in range(2)))  # a single log entry
+    await kv.txn(success=[Put(b"large/%d" % number, bytes(700_000)) for number in range(2)])  # spans two pages
     with site.following() as follower:
         assert not await follower.poll()
     restored, replay = site.restore()
@@ -139,7 +140,7 @@ async def test_leases_and_access_keys_are_restored(site: Site, monkeypatch: pyte
     await kv.access_add("ops", admin=True)
     await kv.access_add("removed", read=[b"a"])
     await site.catch_up()
-    await kv.put(b"with a ttl", b"", ttl=10**8)  # the end of its lease is rounded up by hours
+    await kv.put(b"with a ttl", b"", ttl=10**8)  # its lease's expiry is rounded up by hours
     leases = [granted.lease for granted in await asyncio.gather(*(kv.grant_lease(600 + n) for n in range(6)))]
     await kv.access_remove("removed")
     revision = (await kv.txn(success=[Put(b"leased/%d" % n, b"", lease) for n, lease in enumerate(leases)])).revision
@@ -260,7 +261,7 @@ async def test_the_commands_with_an_encrypted_directory(site: Site, capsys: pyte
 
 
 def shifted_clock(site: Site, monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """Return a list with one number: how many milliseconds the clock of the node is ahead."""
+    """Return a one-item list whose value sets how far the node's clock runs ahead, in milliseconds."""
     changes, ahead_ms = site.kv.changes, [0]
 
     async def shifted(request: model.ReadChanges) -> tuple[str, model.ChangesPage]:
@@ -300,7 +301,7 @@ async def test_a_clock_that_was_behind_gives_no_later_state(site: Site, monkeypa
 
 async def test_a_key_from_the_end_of_an_absence_is_not_one_of_its_first_page(site: Site) -> None:
     await site.catch_up()
-    for _ in range(3):  # a page each
+    for _ in range(3):  # one page each
         revision = (await site.kv.put(b"large", bytes(700_000))).revision
     await site.kv.access_add("intruder", admin=True)
     await site.catch_up()
@@ -310,7 +311,7 @@ async def test_a_key_from_the_end_of_an_absence_is_not_one_of_its_first_page(sit
 
 async def test_a_busy_follower_tells_the_cluster_when_it_has_all(site: Site) -> None:
     await site.catch_up()
-    for _ in range(2):  # a page each
+    for _ in range(2):  # one page each
         revision = (await site.kv.put(b"large", bytes(700_000))).revision
     with site.following() as follower:
         assert [await follower.poll() for _ in range(2)] == [False, True]
@@ -346,7 +347,7 @@ async def test_a_redis_key_from_before_the_upgrade_does_not_end_early_after_a_re
         request = model.RunCommands(REDIS_ROOT, (model.Block(0, 3, ((b"TTL", b"key"),)),))
         return int((await kv.run_commands(request, writes=True)).answers[0][1:])
 
-    log_time_ms = SystemClock.wall_ms() - 24 * HOUR_MS  # of a store of version 9 after long outages
+    log_time_ms = SystemClock.wall_ms() - 24 * HOUR_MS  # a version 9 store after long outages
     with (tmp_path / "old").open("wb") as file:
         writer = BackupWriter(file)
         writer.write_header(Header(5, "cluster", 7, log_time_ms, "1.0"))
@@ -355,7 +356,7 @@ async def test_a_redis_key_from_before_the_upgrade_does_not_end_early_after_a_re
         writer.write_leases(())
         writer.finish()
     async with kvstore.open_embedded(restored_file(tmp_path / "old", tmp_path / "store"), timeout_s=PATIENCE_S) as kv:
-        await kv.backup(tmp_path / "idle")  # Redis time has not begun yet
+        await kv.backup(tmp_path / "idle")  # Redis time has not started yet
         assert 3000 < await ttl_s(kv) <= 3600
         await kv.backup(tmp_path / "new")
         site = Site(kv, tmp_path)

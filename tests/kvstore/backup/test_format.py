@@ -1,5 +1,4 @@
-"""The file of a backup is complete, or it is refused whatever byte has changed. Also tests the
-offline work with backups."""
+"""Tests for the backup file format, and for offline restore, inspection and recovery."""
 
 from __future__ import annotations
 
@@ -114,7 +113,7 @@ def test_chunks_that_are_whole_but_out_of_place_are_refused() -> None:
 
 
 def begins(line: bytes, *header: object) -> bytes:
-    """Return the beginning of a file of any format, up to its header."""
+    """Return the first line and header of a backup in any format, followed by junk."""
     body = zlib.compress(msgspec.msgpack.encode([0, *header]))
     length = len(body).to_bytes(4, "big")
     return line + length + google_crc32c.value(length + body).to_bytes(4, "big") + body + b"what comes then"
@@ -174,7 +173,7 @@ async def backed_up(path: Path, file: Path) -> unstable.BackupResult:
 
 
 async def test_a_refused_lease_is_not_saved_as_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its records would be deleted soon after a restore."""
+    """Saving the lease as expired would delete its records soon after a restore."""
 
     async def refuse(self: kvstore.Client, lease: int) -> None:
         raise Refused("the secret has ended", code="unauthenticated")
@@ -211,7 +210,7 @@ async def test_a_restored_store_holds_the_same(tmp_path: Path, monkeypatch: pyte
         assert (after.ttl_ms, after.keys) == (before.ttl_ms, before.keys)
         assert 3_500_000 < after.remaining_ms <= 3_600_000
         assert (await new.status()).ancestors == result.ancestors == ((await old.status()).cluster_id,)
-        # From here on it is a normal store.
+        # The restored store accepts writes and watches as usual.
         async with new.watch(prefix=b"") as watch:
             assert (await new.put(b"more", b"")).revision == made.revision + RESTORED_AHEAD + 1
             assert (await anext(watch)).key == b"more"
@@ -220,11 +219,11 @@ async def test_a_restored_store_holds_the_same(tmp_path: Path, monkeypatch: pyte
             await new.get(b"more", revision=made.revision - 1)
         assert caught.value.code == "revision_compacted"
     async with kvstore.open_embedded(tmp_path / "new") as new:
-        assert await new.get(b"more") is not None, "also after another start"
+        assert await new.get(b"more") is not None, "the write must survive a restart"
 
 
 async def test_a_restored_store_never_reuses_revisions_leases_or_tokens(tmp_path: Path) -> None:
-    """Programs still remember revisions, leases and fencing tokens of the old store."""
+    """Clients may still hold revisions, leases and fencing tokens from the old store."""
     async with kvstore.open_embedded(tmp_path / "old") as old:
         await old.put(b"a", b"1")
     await backed_up(tmp_path / "old", tmp_path / "file")
@@ -240,7 +239,7 @@ async def test_a_restored_store_never_reuses_revisions_leases_or_tokens(tmp_path
         with pytest.raises(Refused) as caught:
             async with new.watch(prefix=b"", from_revision=lost.revision + 1):
                 pass
-        assert caught.value.code == "revision_compacted", "it would miss events"
+        assert caught.value.code == "revision_compacted", "the watch would otherwise miss events"
         unchanged = kvstore.unchanged(b"a", lost.revision)
         assert not (await new.txn(compare=[unchanged])).succeeded
         assert leases.isdisjoint([(await new.grant_lease(60.0)).lease for _ in range(40)])
@@ -278,7 +277,7 @@ async def test_a_page_of_a_digest_is_bounded_by_its_bytes(tmp_path: Path, monkey
             await kv.put(b"%02d" % number, bytes(300))
         for _ in range(2):  # the second time, the store is at a later revision
             first = await kv.digest(revision=20, limit_bytes=1000)
-            assert (first.count, first.last) == (3, b"02"), "of 335 bytes each"
+            assert (first.count, first.last) == (3, b"02"), "each record counts as 335 bytes"
             for number in range(20):
                 await kv.put(b"%02d" % number, b"")
         await kv.put(b"large", bytes(5000))
@@ -289,7 +288,7 @@ async def test_a_page_of_a_digest_is_bounded_by_its_bytes(tmp_path: Path, monkey
             whole.add_page(page.digest, page.count)
             counts.append(page.count)
             start = key_after(page.last) if page.last else b""
-        assert counts == [21, 0], "the last is larger than a page by itself"
+        assert counts == [21, 0], "the last record alone exceeds the page limit"
         for limit_bytes in (0, 4 * 1024 * 1024 + 1):
             with pytest.raises(Refused, match="from 1 to 4194304"):
                 await kv.digest(revision=61, limit_bytes=limit_bytes)
@@ -332,7 +331,7 @@ def test_a_restore_that_is_refused_leaves_nothing(tmp_path: Path) -> None:
         restored(tmp_path / "cut", tmp_path / "new")
     assert refused.value.code == "backup_damaged"
     assert [path.name for path in (tmp_path / "new").iterdir()] == ["LOCK"]
-    (tmp_path / "new" / "lost+found").mkdir()  # as on a file system of its own
+    (tmp_path / "new" / "lost+found").mkdir()  # as on a dedicated file system
     restored(tmp_path / "good", tmp_path / "new")
     for directory in (tmp_path / "new", tmp_path):
         with pytest.raises(StartupError) as not_empty:
@@ -340,11 +339,11 @@ def test_a_restore_that_is_refused_leaves_nothing(tmp_path: Path) -> None:
         assert not_empty.value.code == "data_dir_not_empty"
     with pytest.raises(StartupError, match="not among the members"):
         restored(tmp_path / "good", tmp_path / "other", name="somebody")
-    assert not (tmp_path / "LOCK").exists(), "somebody else's directory has not changed"
+    assert not (tmp_path / "LOCK").exists(), "an unrelated directory must not be modified"
 
 
 class SyncedFiles(SystemFiles):
-    """Remembers what was in each directory when it was last synced."""
+    """Records each directory's listing as of its last sync."""
 
     def __init__(self) -> None:
         self.synced: dict[str, list[str]] = {}
@@ -370,7 +369,7 @@ def test_a_restored_store_is_durable(tmp_path: Path) -> None:
 
 
 class FailingFiles(SystemFiles):
-    """Fails at the chosen call of `replace`: the file is renamed, but then the directory cannot be synced."""
+    """Fails call number `fails_at` of `replace` after the rename, as if the directory sync had failed."""
 
     def __init__(self, fails_at: int, cannot_remove: bool = False) -> None:
         self.replacements_left = fails_at
@@ -434,13 +433,13 @@ def test_after_a_power_loss_in_a_restore_no_node_starts_on_a_part(keep: Keep) ->
         directory = DataDirectory(files, "/data")
         cluster = directory.meta().cluster_id if files.exists("/data/META") else ""
         if not cluster:
-            assert not whole, f"a new node would start on it: {stops}"
+            assert not whole, f"a new cluster would start on the restored state (crash point {stops})"
         elif cluster == UNFINISHED:
             with pytest.raises(StartupError, match="restore again"):
                 directory.check(EMBEDDED_NODE, cluster)
         elif files.list_dir("/data/wal") not in ([], ["next.tmp"]):
             directory.check(EMBEDDED_NODE, cluster)
-            assert whole, f"a node would start without it: {stops}"
+            assert whole, f"a node would start without the restored state (crash point {stops})"
         else:
             with pytest.raises(StartupError, match="the log is missing"):
                 directory.check(EMBEDDED_NODE, cluster)
@@ -488,8 +487,7 @@ def test_only_nodes_restored_from_the_same_backup_form_a_cluster(tmp_path: Path)
 
 
 def test_every_version_restores_the_same_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Members may be restored by programs of different versions. They must have the same state, and the oldest
-    program must understand it."""
+    """Members may be restored by different releases, so the state must be identical and readable by the oldest."""
 
     def state_of(file: bytes, program: int) -> tuple[int, str]:
         monkeypatch.setattr(versions, "VERSION", program)
@@ -505,14 +503,14 @@ def test_every_version_restores_the_same_state(tmp_path: Path, monkeypatch: pyte
 
 
 def contents(path: Path) -> dict[str, bytes]:
-    """Return the content of all files, without the reserved space at the end of the log."""
+    """Return the contents of all files, ignoring the log's preallocated space."""
     return {str(file.relative_to(path)): file.read_bytes().rstrip(b"\0") for file in path.rglob("*") if file.is_file()}
 
 
 LOST = {
     "state": ("state",),
-    "its directory": ("state/state-0",),
-    "its pointer and it": ("state/CURRENT", "state/state-0"),
+    "state directory": ("state/state-0",),
+    "pointer and state directory": ("state/CURRENT", "state/state-0"),
 }
 
 
@@ -520,7 +518,7 @@ LOST = {
 async def test_a_lost_state_is_reported_as_damage(tmp_path: Path, lost: tuple[str, ...]) -> None:
     (tmp_path / "file").write_bytes(written())
     store = tmp_path / "store"
-    restored(tmp_path / "file", store)  # the log of a restored store does not begin at 1
+    restored(tmp_path / "file", store)  # a restored store's log does not start at index 1
     for part in lost:
         subprocess.run(["rm", "-r", store / part], check=True)
     before = contents(store)
@@ -557,7 +555,7 @@ async def test_inspecting_a_data_directory_changes_nothing(tmp_path: Path) -> No
 
 
 async def test_a_recovery_gives_out_no_lease_of_the_lost_entries_again(tmp_path: Path) -> None:
-    """Otherwise a program puts a record under its lease for a day, and that is somebody's lease for ten seconds."""
+    """A client could otherwise attach records to an unrelated lease with a much shorter TTL."""
 
     async def leases_of(name: str) -> set[int]:
         async with embedded_store(tmp_path / name) as kv:
@@ -581,7 +579,7 @@ async def test_a_recovery_keeps_everything_in_the_log(tmp_path: Path) -> None:
     async with kvstore.open_embedded(tmp_path / "store") as kv:
         assert await kv.get(b"empty") is not None
         assert (await kv.status()).cluster_id == recovered.cluster_id
-        # The lost nodes may have given out the next revisions, so these are not used again.
+        # The lost nodes may have issued the next revisions, so those are skipped.
         lost = before["state"]["revision"] + 1000
         assert (await kv.append(b"log/", b"")).key == unstable.append_key(b"log/", lost - 999 + RESTORED_AHEAD)
         with pytest.raises(Refused, match="is compacted"):

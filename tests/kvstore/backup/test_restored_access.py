@@ -1,4 +1,4 @@
-"""A restore undoes changes of records, but gives no right back that was taken away later."""
+"""A restore rolls back records, but never reinstates a permission that was revoked later."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ __all__ = ["quick_followers", "site"]
 
 
 async def break_in(site: Site, *, is_followed: bool) -> int:
-    """Return the revision before the damage. Unless `is_followed`, the follower sees only the end."""
+    """Simulate a break-in and its clean-up, and return the last revision before the damage.
+
+    If `is_followed` is false, the follower catches up only after the last change.
+    """
     kv = site.kv
     await kv.access_add("ops", admin=True)
     for name in ("stolen", "narrowed", "rotated", "widened", "replaced"):
@@ -125,7 +128,7 @@ async def test_removals_count_after_a_gap_and_after_a_damaged_file(site: Site, m
 
 
 def after(*states: AccessKey, log_time_ms: int = 0) -> AccessKey:
-    """Return the key of a restore whose moment has the first state."""
+    """Return the key as restored to the time of `states[0]`, given its later states."""
     access = RestoredAccess()
     for number, key in enumerate(states):
         access.observe(SavedAccess((key,), {}), 1000 * number, lambda name, is_first=not number: is_first)  # type: ignore[misc]

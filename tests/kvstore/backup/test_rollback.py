@@ -1,4 +1,4 @@
-"""The disks of a store are rolled back to an earlier copy, and it uses the lost revisions again. Who notices?"""
+"""Tests for detecting that a store's disks were rolled back to an earlier copy, so that revisions are reused."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Machine(Site):
 
 @pytest.fixture
 async def machine(tmp_path: Path) -> Machine:
-    """Its copy has revision 1."""
+    """Return a machine with a copy taken at revision 1."""
     machine = Machine(tmp_path)
     async with machine.running():
         await machine.transfer("ada")
@@ -66,7 +66,7 @@ async def test_the_follower_begins_a_new_chain_and_keeps_the_old_one(machine: Ma
     async with machine.running() as kv:
         await machine.transfer(*transfers)
         with machine.following() as follower:
-            assert not await follower.poll()  # it is killed before it has told the cluster
+            assert not await follower.poll()  # stops before it can notify the cluster
         await machine.catch_up()
         assert "backup_failed" in (await kv.status()).alarms
         assert "rolled back" in (await kv.report()).backup_problem
@@ -92,7 +92,7 @@ async def test_a_restart_and_a_compaction_are_no_rollback(machine: Machine) -> N
 
 
 async def test_a_base_of_the_lost_history_is_not_used(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The follower's last poll was before the copy's end, and its base after it."""
+    """The follower's last poll survives the rollback, but its base contains a lost write."""
     back_up_to, may_begin = backup_follower.back_up_to_file, asyncio.Event()
 
     async def late(*arguments: object, **options: object) -> object:
@@ -122,7 +122,7 @@ async def test_a_directory_without_a_fingerprint_gets_a_new_chain(machine: Machi
         await machine.transfer("lost")
         await machine.catch_up()
     with closing(DirectoryWriter(str(machine.backups), ())) as writer:
-        writer.manifest.format, writer.chain.fingerprint = 1, None  # as 1.0.0 wrote it
+        writer.manifest.format, writer.chain.fingerprint = 1, None  # as written by 1.0.0
         writer.commit()
     machine.roll_back()
     async with machine.running():
@@ -173,7 +173,7 @@ async def test_a_watch_continues_only_in_its_own_history(machine: Machine) -> No
 
 
 async def test_ids_of_lost_sessions_and_leases_are_not_given_again(machine: Machine) -> None:
-    """Two ids are equal once in 65,536 times. So this asks only that the three are not all equal."""
+    """Two ids collide with probability 1/65,536, so require only that three are not all equal."""
     sessions, leases = set(), set()
     for _ in range(3):
         machine.roll_back()

@@ -1,4 +1,4 @@
-"""`backup` of a running store: with asyncio and blocking, embedded and connected."""
+"""Tests for backing up a running store through the asyncio and blocking clients."""
 
 from __future__ import annotations
 

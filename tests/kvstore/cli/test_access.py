@@ -1,4 +1,4 @@
-"""`kvstore access …` against a real node."""
+"""Tests for `kvstore access` against a real node."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.patience import PATIENCE_S
 
 
 class Shell:
-    """Runs commands, each with the URL of the last key that was created by `use`."""
+    """Runs CLI commands with the URL most recently passed to `use`."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], address: str) -> None:
         self._monkeypatch, self._capsys = monkeypatch, capsys
@@ -24,12 +24,12 @@ class Shell:
         self.use(address)
 
     def use(self, line: str) -> None:
-        """Take a URL as a command has printed it. The node does not know the port that the system has chosen."""
+        """Switch to a URL printed by a command, replacing port 0 with the port that the OS assigned."""
         url = line.strip().removeprefix("KVSTORE_URL=").replace("127.0.0.1:0", self._address)
         self._monkeypatch.setenv("KVSTORE_URL", url)
 
     async def __call__(self, *arguments: str, code: int = 0) -> str:
-        """Return what the command prints. `code` is the exit code that it must have."""
+        """Run a command, assert its exit code, and return stdout on success or stderr on failure."""
         found = await asyncio.to_thread(run, list(arguments))
         out, err = self._capsys.readouterr()
         assert found == code, err
@@ -45,7 +45,7 @@ async def test_from_the_first_key_to_the_last(
         assert "[admin_key_needed]" in await shell("access", "add", "shop", "--read", "a", code=1)
         line = await shell("access", "add", "ops", "--admin")
         assert line.startswith("KVSTORE_URL=kvstore://ops:")
-        assert "KVSTORE_URL" in await shell("get", "a", code=1), "the advice names the variable"
+        assert "KVSTORE_URL" in await shell("get", "a", code=1), "the hint must name the variable"
 
         shell.use(line)
         made = json.loads(
