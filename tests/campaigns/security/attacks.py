@@ -153,18 +153,18 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     # write access to the backups
     "forged-backup": (
-        "kvstore/backup/test_authentication.py::test_a_forged_directory_is_refused",
-        "kvstore/backup/test_authentication.py::test_a_base_that_is_swapped_after_its_hash_was_checked_is_refused",
+        "kvstore/backup/test_authentication.py::test_forged_directory_is_rejected",
+        "kvstore/backup/test_authentication.py::test_base_swapped_after_its_hash_check_is_rejected",
         "services/admin/test_forged_backups.py::test_an_appended_step_is_refused",
     ),
     "unsigned-backup": (
-        "kvstore/backup/test_authentication.py::test_an_unsigned_file_needs_an_explicit_option",
-        "kvstore/backup/test_authentication.py::test_an_unsigned_directory_is_refused_and_never_signed",
+        "kvstore/backup/test_authentication.py::test_unsigned_file_requires_allow_unauthenticated",
+        "kvstore/backup/test_authentication.py::test_unsigned_directory_is_rejected_and_never_signed",
     ),
     "planted-backup": (
-        "kvstore/backup/test_authentication.py::test_a_base_that_is_planted_while_it_is_written_is_not_signed",
-        "kvstore/backup/test_authentication.py::test_the_follower_writes_through_no_symlink",
-        "kvstore/backup/test_authentication.py::test_the_follower_does_not_follow_a_symlink_that_replaces_its_directory",
+        "kvstore/backup/test_authentication.py::test_base_replaced_while_being_written_is_not_signed",
+        "kvstore/backup/test_authentication.py::test_follower_does_not_write_through_symlinks",
+        "kvstore/backup/test_authentication.py::test_follower_detects_directory_replaced_by_symlink",
     ),
     "planted-files": ("services/admin/test_forged_backups.py::test_only_the_newest_archive_is_restored",),
     # the author of a theme
@@ -232,8 +232,8 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "kvstore/server/listeners/test_relay.py::test_a_node_that_does_not_know_of_a_revocation_yet_cannot_pass_its_requests_on",
     ),
     "restored-key": (
-        "kvstore/backup/test_restored_access.py::test_a_restore_to_before_a_break_in_keeps_the_thief_out",
-        "kvstore/backup/test_restored_access.py::test_removals_count_after_a_gap_and_after_a_damaged_file",
+        "kvstore/backup/test_restored_access.py::test_restore_to_before_a_break_in_keeps_the_attacker_out",
+        "kvstore/backup/test_restored_access.py::test_key_removals_apply_across_gaps_and_damaged_files",
     ),
     "old-connection": (
         "kvstore/system/tls/test_trust.py::test_a_connection_ends_when_its_ca_is_taken_out_but_not_when_it_is_renewed",

@@ -38,8 +38,8 @@ class Owner:
         self.encrypt = encrypter([WriteKey.parse(self.key)])  # needs only the public key
 
     def run(self, *arguments: str | Path, code: int = 0) -> str:
-        found, output = run([*map(str, arguments)]), "".join(self._capsys.readouterr())
-        assert found == code, output
+        exit_code, output = run([*map(str, arguments)]), "".join(self._capsys.readouterr())
+        assert exit_code == code, output
         return output
 
     def check(self, path: Path, *options: str, code: int = 0) -> str:
@@ -52,7 +52,7 @@ class Owner:
         shutil.rmtree(target, ignore_errors=True)
         return output
 
-    def refuses(self, path: Path, error: str = "backup_unauthenticated") -> None:
+    def assert_rejects(self, path: Path, error: str = "backup_unauthenticated") -> None:
         assert error in self.check(path, code=1)
         assert error in self.restore(path, code=1)
 
@@ -62,7 +62,7 @@ def owner(site: Site, capsys: pytest.CaptureFixture[str]) -> Owner:
     return Owner(site, capsys)
 
 
-async def write_file(site: Site, name: str, *keys: str) -> Path:
+async def write_backup(site: Site, name: str, *keys: str) -> Path:
     path = site.path / name
     await take.back_up_to_file(
         site.kv, path, overwrite=True, progress=lambda *_: None, keys=[*map(WriteKey.parse, keys)]
@@ -70,7 +70,7 @@ async def write_file(site: Site, name: str, *keys: str) -> Path:
     return path
 
 
-async def test_a_forged_directory_is_refused(site: Site, owner: Owner) -> None:
+async def test_forged_directory_is_rejected(site: Site, owner: Owner) -> None:
     for number in range(4):
         await site.kv.put(b"first", b"%d" % number)
         await site.catch_up(owner.key)
@@ -99,47 +99,47 @@ async def test_a_forged_directory_is_refused(site: Site, owner: Owner) -> None:
     for forged in forgeries:
         shutil.copytree(original, site.backups, dirs_exist_ok=True)
         forger.write_steps(forged)
-        owner.refuses(site.backups, "backup_damaged")
+        owner.assert_rejects(site.backups, "backup_damaged")
         owner.restore(site.backups, "--revision", "3", code=1)  # this does not need the end of the chain
         owner.run("backup", "--check", site.backups, "--write-key", owner.key, code=1)
         forger.write_manifest()
-        owner.refuses(site.backups)
+        owner.assert_rejects(site.backups)
 
     shutil.copytree(original, site.backups, dirs_exist_ok=True)
     forger = Forger(site.backups)
     forger.signatures = b""
     forger.append_admin()
-    owner.refuses(site.backups)
+    owner.assert_rejects(site.backups)
     owner.run("backup", "--check", site.backups, "--write-key", owner.key, code=1)
 
 
-async def test_a_base_that_is_swapped_after_its_hash_was_checked_is_refused(
+async def test_base_swapped_after_its_hash_check_is_rejected(
     site: Site, owner: Owner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    older = await write_file(site, "older", owner.key)
+    older = await write_backup(site, "older", owner.key)
     await site.kv.put(b"first", b"2")
     await site.catch_up(owner.key)
     shutil.copy(older, max(site.backups.glob("*.base")))
     monkeypatch.setattr(DirectoryReader, "_check_hash", lambda *_: None)
-    owner.refuses(site.backups, "was replaced")
+    owner.assert_rejects(site.backups, "was replaced")
 
 
-async def test_an_unsigned_file_needs_an_explicit_option(site: Site, owner: Owner) -> None:
-    plain, encrypted = await write_file(site, "plain"), site.path / "encrypted"
+async def test_unsigned_file_requires_allow_unauthenticated(site: Site, owner: Owner) -> None:
+    plain, encrypted = await write_backup(site, "plain"), site.path / "encrypted"
     encrypted.write_bytes(owner.encrypt(plain.read_bytes()))  # as written by 2.0.0
-    other_secret = await write_file(site, "other secret", owner.key[:-64] + "0" * 64)
+    other_secret = await write_backup(site, "other secret", owner.key[:-64] + "0" * 64)
     for path in (plain, encrypted, other_secret):
-        owner.refuses(path)
+        owner.assert_rejects(path)
         assert "unauthenticated" in owner.check(path, "--allow-unauthenticated")
         assert "warning: the backup is unauthenticated" in owner.restore(path, "--allow-unauthenticated")
     assert "It is unauthenticated" in owner.run("backup", "--check", plain)
-    restored = json.loads(owner.restore(await write_file(site, "signed", owner.key), "-ojson"))
+    restored = json.loads(owner.restore(await write_backup(site, "signed", owner.key), "-ojson"))
     assert restored["authenticated"]
     assert restored["time"] in owner.restore(site.path / "signed")
 
 
 @pytest.mark.parametrize("is_encrypted", [False, True])
-async def test_an_unsigned_directory_is_refused_and_never_signed(site: Site, owner: Owner, is_encrypted: bool) -> None:
+async def test_unsigned_directory_is_rejected_and_never_signed(site: Site, owner: Owner, is_encrypted: bool) -> None:
     await site.catch_up()
     forger = Forger(site.backups)
     if is_encrypted:  # as written by 2.0.0
@@ -147,14 +147,14 @@ async def test_an_unsigned_directory_is_refused_and_never_signed(site: Site, own
         forger.manifest.update(format=2, recipients=[WriteKey.parse(owner.key).recipient])
         del forger.chain["salt"], forger.chain["bases"][0]["digest"], forger.manifest["label"]
     forger.append_admin()
-    owner.refuses(site.backups)
+    owner.assert_rejects(site.backups)
     assert "It is unauthenticated" in owner.run("backup", "--check", site.backups)
 
     await site.catch_up(owner.key)
     assert "backup_failed" in (await site.kv.status()).alarms
     assert "1 records" in owner.restore(site.backups)
     (previous,) = site.backups.glob("previous-*")
-    owner.refuses(previous)
+    owner.assert_rejects(previous)
     assert "2 records" in owner.restore(previous, "--allow-unauthenticated")
     await site.catch_up(owner.key)
     assert previous.exists()
@@ -162,17 +162,19 @@ async def test_an_unsigned_directory_is_refused_and_never_signed(site: Site, own
     assert not previous.exists()
 
 
-async def test_an_interrupted_move_is_completed(site: Site, owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_interrupted_move_of_unsigned_backups_is_resumed(
+    site: Site, owner: Owner, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await site.catch_up()
     rename = os.rename
 
-    def fail_at_the_manifest(source: str, target: str, **options: Any) -> None:
+    def fail_on_manifest(source: str, target: str, **options: Any) -> None:
         if target == directory.MANIFEST:
             raise OSError("the disk has failed")
         rename(source, target, **options)
 
-    with monkeypatch.context() as failing:
-        failing.setattr(os, "rename", fail_at_the_manifest)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "rename", fail_on_manifest)
         with pytest.raises(OSError, match="the disk has failed"):
             await site.catch_up(owner.key)
     await site.catch_up(owner.key)
@@ -180,7 +182,7 @@ async def test_an_interrupted_move_is_completed(site: Site, owner: Owner, monkey
     owner.check(previous, "--allow-unauthenticated")
 
 
-async def test_the_backups_of_another_cluster_are_not_set_aside(site: Site, owner: Owner) -> None:
+async def test_backups_of_another_cluster_are_not_moved_aside(site: Site, owner: Owner) -> None:
     await site.catch_up()
     async with kvstore.open_embedded(site.path / "other", timeout_s=PATIENCE_S) as site.kv:
         with pytest.raises(kvstore.StartupError, match="wrong_cluster"):
@@ -188,10 +190,10 @@ async def test_the_backups_of_another_cluster_are_not_set_aside(site: Site, owne
     assert site.reader().check()
 
 
-async def test_a_base_that_is_planted_while_it_is_written_is_not_signed(
+async def test_base_replaced_while_being_written_is_not_signed(
     site: Site, owner: Owner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    planted = owner.encrypt((await write_file(site, "plain")).read_bytes())
+    planted = owner.encrypt((await write_backup(site, "plain")).read_bytes())
     sync = take.sync_parent_directory
 
     def plant(name: str, dir_fd: int) -> None:
@@ -200,12 +202,12 @@ async def test_a_base_that_is_planted_while_it_is_written_is_not_signed(
 
     monkeypatch.setattr(take, "sync_parent_directory", plant)
     await site.catch_up(owner.key)
-    owner.refuses(site.backups, "base is damaged")
+    owner.assert_rejects(site.backups, "base is damaged")
     owner.run("backup", "--check", site.backups, "--write-key", owner.key, code=1)
 
 
 @pytest.mark.parametrize("segment", [1, 2])
-async def test_the_follower_writes_through_no_symlink(site: Site, owner: Owner, segment: int) -> None:
+async def test_follower_does_not_write_through_symlinks(site: Site, owner: Owner, segment: int) -> None:
     """Segment 1 is truncated on startup, whereas segment 2 is created with the next base."""
     await site.catch_up(owner.key)
     (victim := site.path / "victim").write_bytes(content := bytes(10_000))
@@ -219,10 +221,10 @@ async def test_the_follower_writes_through_no_symlink(site: Site, owner: Owner, 
     assert victim.read_bytes() == content
 
 
-async def test_the_follower_does_not_follow_a_symlink_that_replaces_its_directory(site: Site) -> None:
+async def test_follower_detects_directory_replaced_by_symlink(site: Site) -> None:
     await site.catch_up()
     (victim := site.path / "victim").mkdir()
-    (other := victim / "000000000009.base").touch()
+    (victim_file := victim / "000000000009.base").touch()
     with closing(DirectoryWriter(str(site.backups), ())) as writer:
         site.backups.rename(site.path / "moved")
         site.backups.symlink_to(victim)
@@ -235,10 +237,10 @@ async def test_the_follower_does_not_follow_a_symlink_that_replaces_its_director
     for path in (site.backups, site.backups / "inner"):
         with pytest.raises(kvstore.StartupError, match="symbolic link"):
             DirectoryWriter(str(path), ())
-    assert [*victim.iterdir()] == [other]
+    assert [*victim.iterdir()] == [victim_file]
 
 
-async def test_the_follower_creates_no_lock_through_a_symlink(site: Site) -> None:
+async def test_follower_does_not_create_lock_through_symlink(site: Site) -> None:
     site.backups.mkdir()
     (site.backups / "LOCK").symlink_to(victim := site.path / "victim")
     with pytest.raises(OSError, match="symbolic links"):
@@ -247,7 +249,7 @@ async def test_the_follower_creates_no_lock_through_a_symlink(site: Site) -> Non
 
 
 @pytest.mark.parametrize("name", ["MANIFEST", "000000000001.base", "000000000001.log"])
-async def test_a_link_or_a_named_pipe_is_damage(site: Site, owner: Owner, name: str) -> None:
+async def test_non_regular_file_is_reported_as_damaged(site: Site, owner: Owner, name: str) -> None:
     await site.catch_up(owner.key)
     (link := site.path / "link").symlink_to(site.backups)
     os.link(path := site.backups / name, copy := site.path / "copy")
@@ -255,18 +257,18 @@ async def test_a_link_or_a_named_pipe_is_damage(site: Site, owner: Owner, name: 
     for plant in (partial(os.symlink, copy), os.mkfifo, os.mkdir):
         path.unlink()
         plant(path)
-        owner.refuses(site.backups, "backup_damaged")
+        owner.assert_rejects(site.backups, "backup_damaged")
 
 
 @pytest.mark.parametrize("body", [b'{"a":' + b"[" * 100_000, b'{"format":3,"label":"\xff"}'], ids=["deep", "binary"])
-async def test_a_malformed_manifest_is_damage(site: Site, owner: Owner, body: bytes) -> None:
+async def test_malformed_manifest_is_reported_as_damaged(site: Site, owner: Owner, body: bytes) -> None:
     site.backups.mkdir()
     (site.backups / "MANIFEST").write_bytes(hashlib.sha256(body).hexdigest().encode() + b"\n" + body)
-    owner.refuses(site.backups, "backup_damaged")
+    owner.assert_rejects(site.backups, "backup_damaged")
 
 
 @pytest.mark.parametrize(("is_signed", "is_at_base"), [(True, True), (True, False), (False, True)])
-async def test_a_frame_that_is_moved_to_another_segment_fails_the_check(
+async def test_frame_moved_to_another_segment_fails_the_check(
     site: Site, owner: Owner, monkeypatch: pytest.MonkeyPatch, is_signed: bool, is_at_base: bool
 ) -> None:
     keys = [owner.key] * is_signed
@@ -288,15 +290,15 @@ async def test_a_frame_that_is_moved_to_another_segment_fails_the_check(
     assert "backup_damaged" in owner.run(*check, code=1)
 
 
-async def test_a_key_is_replaced_within_one_chain(site: Site, owner: Owner, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_key_can_be_rotated_within_a_chain(site: Site, owner: Owner, capsys: pytest.CaptureFixture[str]) -> None:
     successor = Owner(site, capsys, "next key")
     assert owner.run("backup", "--print-write-key", owner.identity) == f"{owner.key}\n"
     await site.catch_up(owner.key)
-    successor.refuses(site.backups)
+    successor.assert_rejects(site.backups)
     await site.kv.add(b"count", 1)
     await site.catch_up(owner.key, successor.key)
-    for one in (owner, successor):
-        assert "at revision 2" in one.restore(site.backups)
+    for holder in (owner, successor):
+        assert "at revision 2" in holder.restore(site.backups)
     await site.kv.add(b"count", 1)
     await site.catch_up(successor.key)
     assert "at revision 3" in successor.restore(site.backups)

@@ -36,7 +36,7 @@ from kvstore.state import machine
 from kvstore.state.storage.storage import RocksStorage
 from kvstore.system.env import SystemClock, SystemFiles, SystemRandomSource
 from kvstore.system.files import disk
-from tests.kvstore.backup.test_take import restored as restored_file
+from tests.kvstore.backup.test_take import restore_file as restored_file
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 
@@ -59,30 +59,30 @@ class Site:
         """Run a follower until it has saved a base and all changes."""
         with self.following(*keys, keep_s=keep_s, base_every_s=0 if new_base else 3600) as follower:
 
-            async def has_all() -> bool:
+            async def is_caught_up() -> bool:
                 return await follower.poll() and follower._pending_base is None
 
-            await until(has_all, PATIENCE_S, "the follower has caught up", 0)
+            await until(is_caught_up, PATIENCE_S, "the follower has caught up", 0)
 
     def reader(self) -> DirectoryReader:
         return DirectoryReader(str(self.backups), None, ())
 
-    def restore(self, **moment: Any) -> tuple[offline.Restored, Replay]:
-        replay = self.reader().replay(**moment)
+    def restore(self, **target: Any) -> tuple[offline.Restored, Replay]:
+        replay = self.reader().replay(**target)
         self.restored = self.path / f"restored{next(self._numbers)}"
-        alone = (model.Member(EMBEDDED_NODE, "", "", "", True),)
-        arguments = (replay, str(self.restored), EMBEDDED_NODE, alone, "")
+        members = (model.Member(EMBEDDED_NODE, "", "", "", True),)
+        arguments = (replay, str(self.restored), EMBEDDED_NODE, members, "")
         return offline.restore(SystemFiles(), SystemRandomSource(), RocksStorage, *arguments), replay
 
     async def digest(self, revision: int) -> bytes:
-        page, hashed = await self.kv.digest(b"", b"", revision=revision), PagedHash()
-        hashed.add_page(page.digest, page.count)
-        return hashed.digest()
+        page, hasher = await self.kv.digest(b"", b"", revision=revision), PagedHash()
+        hasher.add_page(page.digest, page.count)
+        return hasher.digest()
 
-    def refusal(self, **moment: int) -> str:
-        with pytest.raises(Refused) as refused:
+    def restore_error(self, **moment: int) -> str:
+        with pytest.raises(Refused) as caught:
             self.restore(**moment)
-        return refused.value.code
+        return caught.value.code
 
 
 @pytest.fixture
@@ -101,7 +101,7 @@ async def site(tmp_path: Path, quick_followers: None) -> AsyncIterator[Site]:
         yield Site(kv, tmp_path)
 
 
-async def test_each_revision_is_exact_and_a_half_saved_transaction_does_not_count(site: Site) -> None:
+async def test_restore_is_exact_and_ignores_partly_saved_transaction(site: Site) -> None:
     kv = site.kv
     await site.catch_up()
     await asyncio.gather(*(kv.add(b"hot", 1) for _ in range(2)))  # a single log entry
@@ -110,7 +110,7 @@ async def test_each_revision_is_exact_and_a_half_saved_transaction_does_not_coun
         assert not await follower.poll()
     restored, replay = site.restore()
     assert (restored.revision, restored.digest) == (3, await site.digest(3))
-    assert site.refusal(revision=4) == site.refusal(at_ms=replay.time_ms + 1) == "backup_incomplete"
+    assert site.restore_error(revision=4) == site.restore_error(at_ms=replay.time_ms + 1) == "backup_incomplete"
     last = (await kv.delete_prefix(b"large/")).revision
     await site.catch_up()
     for revision in (2, 4, last):
@@ -118,20 +118,20 @@ async def test_each_revision_is_exact_and_a_half_saved_transaction_does_not_coun
     assert site.reader().check()
 
 
-async def test_a_time_is_that_of_the_commit_also_if_log_time_lags(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    ahead_ms = shifted_clock(site, monkeypatch)
+async def test_restore_uses_commit_time_even_if_log_time_lags(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    ahead_ms = patch_clock_offset(site, monkeypatch)
     await site.catch_up()
     first_ms = site.reader().spans[0].first_ms
-    assert site.refusal(at_ms=first_ms - 1) == "backup_incomplete"
+    assert site.restore_error(at_ms=first_ms - 1) == "backup_incomplete"
     await site.kv.put(b"before or after the outage", b"")
     ahead_ms[0] = HOUR_MS
     await site.catch_up()
-    assert site.refusal(at_ms=first_ms + HOUR_MS // 2) == "backup_time_unclear"
+    assert site.restore_error(at_ms=first_ms + HOUR_MS // 2) == "backup_time_unclear"
     await site.kv.put(b"after the outage", b"")
     await site.catch_up()
     at_ms = site.restore(revision=3)[1].time_ms
     assert at_ms >= first_ms + HOUR_MS
-    assert [site.restore(at_ms=at)[0].revision for at in (at_ms - 1, at_ms)] == [2, 3]
+    assert [site.restore(at_ms=time_ms)[0].revision for time_ms in (at_ms - 1, at_ms)] == [2, 3]
 
 
 async def test_leases_and_access_keys_are_restored(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -149,28 +149,28 @@ async def test_leases_and_access_keys_are_restored(site: Site, monkeypatch: pyte
     restored, replay = site.restore(revision=revision)
     assert (restored.leases, restored.access_keys) == (7, ("ops",))
     assert any(warning.startswith("1 leases ended") for warning in replay.warnings)
-    async with kvstore.open_embedded(site.restored, timeout_s=PATIENCE_S) as again:
-        (shared,) = (await again.range(b"with a ttl")).records
-        assert (await again.lease_status(shared.lease)).remaining_ms > 10**11 - 300_000
+    async with kvstore.open_embedded(site.restored, timeout_s=PATIENCE_S) as restored_kv:
+        (record,) = (await restored_kv.range(b"with a ttl")).records
+        assert (await restored_kv.lease_status(record.lease)).remaining_ms > 10**11 - 300_000
         for number, lease in enumerate(leases):
-            status = await again.lease_status(lease)
+            status = await restored_kv.lease_status(lease)
             assert (status.ttl_ms, status.key_count) == (1000 * (600 + number), 1)
             assert status.remaining_ms > 300_000
 
 
-async def test_no_loss_in_the_directory_goes_unnoticed(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_any_missing_or_damaged_file_is_detected(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backup_directory, "SEGMENT_BYTES", 1)
     for _ in range(3):
         await site.catch_up()
         await site.kv.add(b"count", 1)
     for file in sorted(set(site.backups.iterdir()) - {site.backups / "LOCK"}):
-        whole = file.read_bytes()
-        for damaged in (None, b"", whole[:-1], whole[:-1] + bytes([whole[-1] ^ 1])):
+        original = file.read_bytes()
+        for damaged in (None, b"", original[:-1], original[:-1] + bytes([original[-1] ^ 1])):
             file.unlink() if damaged is None else file.write_bytes(damaged)
             for read in (lambda: site.reader().check(), lambda: list(site.reader().replay().read())):
                 with pytest.raises(Refused, match="backup_damaged"):
                     read()
-        file.write_bytes(whole)
+        file.write_bytes(original)
     max(site.backups.glob("*.log")).unlink()
     assert site.restore(revision=2)[0].revision == 2
     await site.catch_up()
@@ -178,14 +178,14 @@ async def test_no_loss_in_the_directory_goes_unnoticed(site: Site, monkeypatch: 
     assert "backup_failed" in (await site.kv.status()).alarms
 
 
-async def test_lost_history_is_a_gap_until_it_is_too_old(site: Site) -> None:
+async def test_compacted_history_is_reported_as_gap_until_pruned(site: Site) -> None:
     await site.catch_up()
     for _ in range(2):
         revision = (await site.kv.add(b"count", 1)).revision
     await site.kv.compact(revision)
     await site.catch_up()
     assert "backup_failed" in (await site.kv.status()).alarms
-    assert site.refusal(revision=2) == "backup_incomplete"
+    assert site.restore_error(revision=2) == "backup_incomplete"
     with pytest.raises(Refused, match="does not contain the changes from"):
         site.reader().check()
     await site.kv.add(b"count", 1)
@@ -197,11 +197,11 @@ async def test_lost_history_is_a_gap_until_it_is_too_old(site: Site) -> None:
     assert site.restore()[0].digest == await site.digest(4)
 
 
-async def test_a_full_disk_raises_the_alarm_and_loses_nothing(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_full_disk_raises_alarm_and_loses_nothing(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     await site.catch_up()
     await site.kv.put(b"second", b"2")
-    with monkeypatch.context() as full, site.following() as follower:
-        full.setattr(DirectoryWriter, "commit", Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
+    with monkeypatch.context() as patch, site.following() as follower:
+        patch.setattr(DirectoryWriter, "commit", Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
         with pytest.raises(OSError, match="No space"):
             await follower.run()
     assert "backup_failed" in (await site.kv.status()).alarms
@@ -210,18 +210,16 @@ async def test_a_full_disk_raises_the_alarm_and_loses_nothing(site: Site, monkey
     assert site.restore()[0].digest == await site.digest(2)
 
 
-async def test_a_follower_goes_on_after_it_could_not_write_its_first_manifest(
-    site: Site, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    with monkeypatch.context() as full, site.following() as follower:
-        full.setattr(DirectoryWriter, "commit", Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
+async def test_follower_recovers_from_failed_first_manifest_write(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch, site.following() as follower:
+        patch.setattr(DirectoryWriter, "commit", Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
         with pytest.raises(OSError, match="No space"):
             await follower.run()
     await site.catch_up()
     assert site.restore()[0].digest == await site.digest(1)
 
 
-async def test_a_directory_has_one_follower_and_one_cluster(site: Site) -> None:
+async def test_directory_is_exclusive_to_one_follower_and_cluster(site: Site) -> None:
     await site.catch_up()
     with site.following(), pytest.raises(StartupError, match="data_dir_in_use"):
         DirectoryWriter(str(site.backups), ())
@@ -233,13 +231,13 @@ async def test_a_directory_has_one_follower_and_one_cluster(site: Site) -> None:
             await site.catch_up()
 
 
-async def test_the_commands_with_an_encrypted_directory(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_cli_checks_and_restores_encrypted_directory(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
     from tests.kvstore.cli.test_encrypted_backups import key
 
-    public, identity = key(site.path / "key"), ("--identity", str(site.path / "key"))
-    await site.catch_up(public)
+    write_key, identity = key(site.path / "key"), ("--identity", str(site.path / "key"))
+    await site.catch_up(write_key)
     await site.kv.put(b"second", b"2")
-    await site.catch_up(public)
+    await site.catch_up(write_key)
     with pytest.raises(StartupError, match="are encrypted"):
         await site.catch_up()
     backups, base = str(site.backups), str(max(site.backups.glob("*.base")))
@@ -260,35 +258,35 @@ async def test_the_commands_with_an_encrypted_directory(site: Site, capsys: pyte
         assert text in "".join(capsys.readouterr())
 
 
-def shifted_clock(site: Site, monkeypatch: pytest.MonkeyPatch) -> list[int]:
+def patch_clock_offset(site: Site, monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Return a one-item list whose value sets how far the node's clock runs ahead, in milliseconds."""
     changes, ahead_ms = site.kv.changes, [0]
 
-    async def shifted(request: model.ReadChanges) -> tuple[str, model.ChangesPage]:
+    async def shifted_changes(request: model.ReadChanges) -> tuple[str, model.ChangesPage]:
         cluster_id, page = await changes(request)
         return cluster_id, replace(page, clock_ms=page.clock_ms + ahead_ms[0], lag_ms=page.lag_ms + ahead_ms[0])
 
-    monkeypatch.setattr(site.kv, "changes", shifted)
+    monkeypatch.setattr(site.kv, "changes", shifted_changes)
     return ahead_ms
 
 
-async def test_a_clock_that_was_ahead_gives_no_old_state_and_keeps_nothing(
+async def test_forward_clock_jump_does_not_break_restore_or_pruning(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ahead_ms = shifted_clock(site, monkeypatch)
+    ahead_ms = patch_clock_offset(site, monkeypatch)
     for ahead_ms[0] in (0, 1000 * HOUR_MS, 0):
         await site.catch_up()
         await site.kv.add(b"count", 1)
         await site.catch_up()
     now_ms = site.reader().spans[-1].last_ms
     assert site.restore(at_ms=now_ms)[0].revision == 4
-    assert site.refusal(at_ms=now_ms + HOUR_MS) == "backup_time_unclear"
+    assert site.restore_error(at_ms=now_ms + HOUR_MS) == "backup_time_unclear"
     await site.catch_up(keep_s=-3600)
     assert site.reader().check()
 
 
-async def test_a_clock_that_was_behind_gives_no_later_state(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    ahead_ms = shifted_clock(site, monkeypatch)
+async def test_backward_clock_jump_does_not_restore_later_state(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    ahead_ms = patch_clock_offset(site, monkeypatch)
     await site.catch_up()
     before_ms = site.reader().spans[0].last_ms
     ahead_ms[0] = -HOUR_MS
@@ -299,7 +297,7 @@ async def test_a_clock_that_was_behind_gives_no_later_state(site: Site, monkeypa
     assert site.restore(at_ms=before_ms)[0].revision == 1
 
 
-async def test_a_key_from_the_end_of_an_absence_is_not_one_of_its_first_page(site: Site) -> None:
+async def test_access_key_added_during_follower_downtime_is_not_backdated(site: Site) -> None:
     await site.catch_up()
     for _ in range(3):  # one page each
         revision = (await site.kv.put(b"large", bytes(700_000))).revision
@@ -309,7 +307,7 @@ async def test_a_key_from_the_end_of_an_absence_is_not_one_of_its_first_page(sit
     assert (restored.later_keys, restored.access_keys, restored.lacks_admin) == (("intruder",), ("anybody",), True)
 
 
-async def test_a_busy_follower_tells_the_cluster_when_it_has_all(site: Site) -> None:
+async def test_follower_reports_its_revision_once_caught_up(site: Site) -> None:
     await site.catch_up()
     for _ in range(2):  # one page each
         revision = (await site.kv.put(b"large", bytes(700_000))).revision
@@ -318,7 +316,7 @@ async def test_a_busy_follower_tells_the_cluster_when_it_has_all(site: Site) -> 
     assert (await site.kv.report()).statistics["backup_revision"] == revision
 
 
-async def test_a_lower_keep_makes_room_for_the_base_after_a_gap(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_shorter_retention_frees_space_for_base_after_gap(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     for _ in range(2):
         await site.catch_up(new_base=True)
     for _ in range(2):
@@ -331,7 +329,7 @@ async def test_a_lower_keep_makes_room_for_the_base_after_a_gap(site: Site, monk
     assert len(list(site.backups.glob("*.base"))) == 1
 
 
-async def test_bases_that_fail_again_and_again_raise_the_alarm(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_repeated_base_failures_raise_alarm(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     await site.catch_up()
     monkeypatch.setattr(backup_follower, "back_up_to_file", Mock(side_effect=kvstore.Unavailable("too slow")))
     monkeypatch.setattr(backup_follower, "_BASE_RETRY_S", 0)
@@ -342,7 +340,7 @@ async def test_bases_that_fail_again_and_again_raise_the_alarm(site: Site, monke
     assert "backup_failed" in (await site.kv.status()).alarms
 
 
-async def test_a_redis_key_from_before_the_upgrade_does_not_end_early_after_a_restore(tmp_path: Path) -> None:
+async def test_pre_upgrade_redis_key_keeps_its_ttl_after_restore(tmp_path: Path) -> None:
     async def ttl_s(kv: Client) -> int:
         request = model.RunCommands(REDIS_ROOT, (model.Block(0, 3, ((b"TTL", b"key"),)),))
         return int((await kv.run_commands(request, writes=True)).answers[0][1:])

@@ -34,10 +34,10 @@ from tests.support.fakes.files import FaultyFiles, Keep, Stopped, keep_everythin
 from tests.support.fakes.storage import MemoryDisk
 from tests.support.stores import embedded_store
 
-ALONE = (Member(EMBEDDED_NODE, "", "", "", True),)
+SINGLE_MEMBER = (Member(EMBEDDED_NODE, "", "", "", True),)
 
 
-def written(records: int = 50, leases: int = 3) -> bytes:
+def build_backup(records: int = 50, leases: int = 3) -> bytes:
     file = io.BytesIO()
     writer = BackupWriter(file)
     writer.write_header(Header(FORMAT, "cluster", 77, 1_700_000_000_000, "1.0"))
@@ -49,19 +49,19 @@ def written(records: int = 50, leases: int = 3) -> bytes:
     return file.getvalue()
 
 
-def code_of(data: bytes) -> str:
+def read_error_code(data: bytes) -> str:
     try:
         for _ in read_backup(io.BytesIO(data)):
             pass
-    except Refused as refusal:
-        if not refusal.message:
+    except Refused as error:
+        if not error.message:
             raise
-        return refusal.code
+        return error.code
     return ""
 
 
-def test_a_backup_reads_back_as_it_was_written() -> None:
-    header, records, leases, end = read_backup(io.BytesIO(written()))
+def test_backup_round_trips() -> None:
+    header, records, leases, end = read_backup(io.BytesIO(build_backup()))
     assert header == Header(FORMAT, "cluster", 77, 1_700_000_000_000, "1.0")
     assert isinstance(records, Records)
     assert len(records.records) == 50
@@ -69,10 +69,10 @@ def test_a_backup_reads_back_as_it_was_written() -> None:
     assert leases == Leases((SavedLease(1, 60_000, 0), SavedLease(2, 60_000, 1000), SavedLease(3, 60_000, 2000)))
     assert isinstance(end, End)
     assert (end.records, end.leases) == (50, 3)
-    assert code_of(written(records=0, leases=0)) == ""
+    assert read_error_code(build_backup(records=0, leases=0)) == ""
 
 
-def test_many_tiny_records_make_chunks_that_can_be_read() -> None:
+def test_many_tiny_records_produce_readable_chunks() -> None:
     file = io.BytesIO()
     writer = BackupWriter(file)
     writer.write_header(Header(FORMAT, "c", 1, 1, ""))
@@ -80,27 +80,27 @@ def test_many_tiny_records_make_chunks_that_can_be_read() -> None:
         writer.write_record(Record(b"%08d" % number, b"", 2**40, 2**40, 2**40, 2**40))
     writer.write_leases(())
     assert writer.finish().records == 150_000
-    assert code_of(file.getvalue()) == ""
+    assert read_error_code(file.getvalue()) == ""
 
 
-def test_every_flipped_bit_and_every_cut_is_refused() -> None:
-    whole = written(records=12)
-    assert code_of(whole) == ""
-    for at in range(len(whole)):
+def test_every_bit_flip_and_truncation_is_rejected() -> None:
+    data = build_backup(records=12)
+    assert read_error_code(data) == ""
+    for offset in range(len(data)):
         for bit in range(8):
-            flipped = bytearray(whole)
-            flipped[at] ^= 1 << bit
-            assert code_of(bytes(flipped)) == "backup_damaged", (at, bit)
-        assert code_of(whole[:at]) == "backup_damaged"
-    assert code_of(whole + b"\x00") == "backup_damaged"
-    assert code_of(whole + whole) == "backup_damaged"
-    assert code_of(b"") == "backup_damaged"
+            flipped = bytearray(data)
+            flipped[offset] ^= 1 << bit
+            assert read_error_code(bytes(flipped)) == "backup_damaged", (offset, bit)
+        assert read_error_code(data[:offset]) == "backup_damaged"
+    assert read_error_code(data + b"\x00") == "backup_damaged"
+    assert read_error_code(data + data) == "backup_damaged"
+    assert read_error_code(b"") == "backup_damaged"
 
 
-def test_chunks_that_are_whole_but_out_of_place_are_refused() -> None:
-    other = written(records=13)
-    whole = written(records=12)
-    assert code_of(whole[: len(whole) // 2] + other[len(whole) // 2 :]) == "backup_damaged"
+def test_intact_but_misplaced_chunks_are_rejected() -> None:
+    other = build_backup(records=13)
+    data = build_backup(records=12)
+    assert read_error_code(data[: len(data) // 2] + other[len(data) // 2 :]) == "backup_damaged"
     file = io.BytesIO()
     writer = BackupWriter(file)
     writer.write_header(Header(FORMAT, "c", 1, 1, ""))
@@ -109,56 +109,62 @@ def test_chunks_that_are_whole_but_out_of_place_are_refused() -> None:
     writer.write_leases(())
     writer.write_leases((SavedLease(1, 1, 1),))
     writer.finish()
-    assert code_of(file.getvalue()) == "backup_damaged"
+    assert read_error_code(file.getvalue()) == "backup_damaged"
 
 
-def begins(line: bytes, *header: object) -> bytes:
+def build_file_start(line: bytes, *header: object) -> bytes:
     """Return the first line and header of a backup in any format, followed by junk."""
     body = zlib.compress(msgspec.msgpack.encode([0, *header]))
     length = len(body).to_bytes(4, "big")
     return line + length + google_crc32c.value(length + body).to_bytes(4, "big") + body + b"what comes then"
 
 
-def test_a_newer_format_must_be_named_by_the_line_and_the_header() -> None:
+def test_newer_format_is_reported_only_if_line_and_header_agree() -> None:
     for number in (FORMAT + 1, 10, 1000):
-        assert code_of(begins(b"kvstore backup %d\n" % number, number, "other", ["fields"])) == "backup_format_newer"
-    whole = written()
+        assert (
+            read_error_code(build_file_start(b"kvstore backup %d\n" % number, number, "other", ["fields"]))
+            == "backup_format_newer"
+        )
+    data = build_backup()
     for number in (0, 1, 3, 9):
-        assert code_of(whole.replace(b"backup 6\n", b"backup %d\n" % number, 1)) == "backup_damaged"
-    assert code_of(begins(b"kvstore backup 6\n", 9, "c", 1, 1, "")) == "backup_damaged"
-    assert code_of(begins(b"kvstore backup 03\n", 3)) == "backup_damaged"
-    assert code_of(begins(b"kvstore backup 3\n")) == "backup_damaged"
+        assert read_error_code(data.replace(b"backup 6\n", b"backup %d\n" % number, 1)) == "backup_damaged"
+    assert read_error_code(build_file_start(b"kvstore backup 6\n", 9, "c", 1, 1, "")) == "backup_damaged"
+    assert read_error_code(build_file_start(b"kvstore backup 03\n", 3)) == "backup_damaged"
+    assert read_error_code(build_file_start(b"kvstore backup 3\n")) == "backup_damaged"
 
 
-def test_any_changed_byte_of_the_first_line_is_refused() -> None:
-    whole = written(records=1)
-    for at in range(whole.index(b"\n") + 1):
-        for byte in set(range(256)) - {whole[at]}:
-            assert code_of(whole[:at] + bytes([byte]) + whole[at + 1 :]) == "backup_damaged", (at, byte)
+def test_any_changed_byte_in_first_line_is_rejected() -> None:
+    data = build_backup(records=1)
+    for offset in range(data.index(b"\n") + 1):
+        for byte in set(range(256)) - {data[offset]}:
+            assert read_error_code(data[:offset] + bytes([byte]) + data[offset + 1 :]) == "backup_damaged", (
+                offset,
+                byte,
+            )
 
 
 @pytest.mark.parametrize(("format", "code"), [(4, "backup_format_older"), (5, "")])
-def test_which_earlier_formats_can_be_read(format: int, code: str) -> None:
+def test_oldest_readable_format_is_5(format: int, code: str) -> None:
     file = io.BytesIO()
     writer = BackupWriter(file)
     writer.write_header(Header(format, "c", 1, 1, ""))
     writer.finish()
-    assert code_of(file.getvalue()) == code
+    assert read_error_code(file.getvalue()) == code
 
 
-def test_a_record_is_hashed_as_the_state_keeps_it() -> None:
+def test_record_is_hashed_in_its_storage_encoding() -> None:
     record = Record(b"k", b"value", 3, 9, 4, 77)
     assert unpack_record(b"k", pack(record)) == record
 
 
-async def fill(path: Path, chance: Random, count: int = 300) -> None:
+async def fill(path: Path, rng: Random, count: int = 300) -> None:
     async with kvstore.open_embedded(path) as kv:
         lease = (await kv.grant_lease(3600.0)).lease
         for number in range(0, count, 20):
             await kv.txn(
                 success=[
-                    Put(b"%04d" % (number + part), chance.randbytes(30), lease if part % 5 == 0 else 0)
-                    for part in range(20)
+                    Put(b"%04d" % (number + offset), rng.randbytes(30), lease if offset % 5 == 0 else 0)
+                    for offset in range(20)
                 ]
             )
         await kv.delete_prefix(b"00")
@@ -166,42 +172,42 @@ async def fill(path: Path, chance: Random, count: int = 300) -> None:
         await kv.put(b"empty", b"")
 
 
-async def backed_up(path: Path, file: Path) -> unstable.BackupResult:
+async def back_up_store(path: Path, file: Path) -> unstable.BackupResult:
     async with kvstore.open_embedded(path) as kv:
-        with file.open("wb") as opened:
-            return await back_up(kv, opened, "test")
+        with file.open("wb") as stream:
+            return await back_up(kv, stream, "test")
 
 
-async def test_a_refused_lease_is_not_saved_as_ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_backup_fails_if_lease_status_is_denied(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Saving the lease as expired would delete its records soon after a restore."""
 
-    async def refuse(self: kvstore.Client, lease: int) -> None:
+    async def deny(self: kvstore.Client, lease: int) -> None:
         raise Refused("the secret has ended", code="unauthenticated")
 
     await fill(tmp_path / "old", Random(1), count=20)
-    monkeypatch.setattr(kvstore.Client, "lease_status", refuse)
+    monkeypatch.setattr(kvstore.Client, "lease_status", deny)
     with pytest.raises(Refused):
-        await backed_up(tmp_path / "old", tmp_path / "backup")
+        await back_up_store(tmp_path / "old", tmp_path / "backup")
 
 
-def restored(
-    file: Path, path: Path, members: tuple[Member, ...] = ALONE, name: str = EMBEDDED_NODE
+def restore_file(
+    file: Path, path: Path, members: tuple[Member, ...] = SINGLE_MEMBER, name: str = EMBEDDED_NODE
 ) -> offline.Restored:
-    with file.open("rb") as opened:
+    with file.open("rb") as stream:
         return offline.restore(
-            SystemFiles(), SystemRandomSource(), RocksStorage, opened, str(path), name, members, "token"
+            SystemFiles(), SystemRandomSource(), RocksStorage, stream, str(path), name, members, "token"
         )
 
 
-async def test_a_restored_store_holds_the_same(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_restored_store_matches_the_original(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.backup.format.CHUNK_BYTES", 1000)
     monkeypatch.setattr("kvstore.protocol.digests.DIGEST_RECORDS_MAX", 64)
     monkeypatch.setattr("kvstore.protocol.model.DIGEST_RECORDS_MAX", 64)
     monkeypatch.setattr("kvstore.client.client.model.DIGEST_RECORDS_MAX", 64)
     await fill(tmp_path / "old", Random(1))
-    made = await backed_up(tmp_path / "old", tmp_path / "file")
-    result = restored(tmp_path / "file", tmp_path / "new")
-    assert (result.revision, result.records, result.digest) == (made.revision, made.records, made.digest)
+    backup = await back_up_store(tmp_path / "old", tmp_path / "file")
+    result = restore_file(tmp_path / "file", tmp_path / "new")
+    assert (result.revision, result.records, result.digest) == (backup.revision, backup.records, backup.digest)
     async with kvstore.open_embedded(tmp_path / "old") as old, kvstore.open_embedded(tmp_path / "new") as new:
         assert [record async for record in old.scan(prefix=b"")] == [record async for record in new.scan(prefix=b"")]
         assert [lease async for lease in old.leases()] == [lease async for lease in new.leases()]
@@ -212,27 +218,27 @@ async def test_a_restored_store_holds_the_same(tmp_path: Path, monkeypatch: pyte
         assert (await new.status()).ancestors == result.ancestors == ((await old.status()).cluster_id,)
         # The restored store accepts writes and watches as usual.
         async with new.watch(prefix=b"") as watch:
-            assert (await new.put(b"more", b"")).revision == made.revision + RESTORED_AHEAD + 1
+            assert (await new.put(b"more", b"")).revision == backup.revision + RESTORED_AHEAD + 1
             assert (await anext(watch)).key == b"more"
         assert (await new.revoke_lease(lease)).count == len(before.keys)
         with pytest.raises(Refused) as caught:
-            await new.get(b"more", revision=made.revision - 1)
+            await new.get(b"more", revision=backup.revision - 1)
         assert caught.value.code == "revision_compacted"
     async with kvstore.open_embedded(tmp_path / "new") as new:
         assert await new.get(b"more") is not None, "the write must survive a restart"
 
 
-async def test_a_restored_store_never_reuses_revisions_leases_or_tokens(tmp_path: Path) -> None:
+async def test_restored_store_never_reuses_revisions_leases_or_tokens(tmp_path: Path) -> None:
     """Clients may still hold revisions, leases and fencing tokens from the old store."""
     async with kvstore.open_embedded(tmp_path / "old") as old:
         await old.put(b"a", b"1")
-    await backed_up(tmp_path / "old", tmp_path / "file")
+    await back_up_store(tmp_path / "old", tmp_path / "file")
     async with kvstore.open_embedded(tmp_path / "old") as old:
         lost = await old.put(b"a", b"2")
         leases = {(await old.grant_lease(60.0)).lease for _ in range(20)}
         async with old.lock("job") as lock:
             held, token = lock.held, lock.token
-    restored(tmp_path / "file", tmp_path / "new")
+    restore_file(tmp_path / "file", tmp_path / "new")
     async with kvstore.open_embedded(tmp_path / "new") as new:
         for _ in range(5):
             await new.put(b"a", b"3")  # as many revisions as the old store had
@@ -248,29 +254,29 @@ async def test_a_restored_store_never_reuses_revisions_leases_or_tokens(tmp_path
             assert not (await new.txn(compare=[held])).succeeded
 
 
-async def test_a_backup_under_writes_shows_a_single_revision(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_backup_during_writes_captures_a_single_revision(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.server.reads.exports.PAGE_RECORDS", 100)
     async with kvstore.open_embedded(tmp_path / "store") as kv:
         for first in range(0, 3000, 1000):
             await kv.txn(success=[kvstore.Put(b"%04d" % number, b"before") for number in range(first, first + 1000)])
-        wanted = PagedHash()
+        expected = PagedHash()
         async for record in kv.scan(prefix=b""):
-            wanted.add(record)
+            expected.add(record)
         changes = iter(range(10_000))
 
-        under_way = []
+        writes = []
 
-        def change(_done: int, _all: int) -> None:
-            under_way.append(asyncio.ensure_future(kv.put(b"%04d" % (next(changes) * 97 % 3000), b"after")))
+        def start_write(_done: int, _total: int) -> None:
+            writes.append(asyncio.ensure_future(kv.put(b"%04d" % (next(changes) * 97 % 3000), b"after")))
 
-        with (tmp_path / "file").open("wb") as opened:
-            made = await back_up(kv, opened, "test", change)
+        with (tmp_path / "file").open("wb") as stream:
+            backup = await back_up(kv, stream, "test", start_write)
         assert next(changes) >= 3
-        assert made.digest == wanted.digest()
-        await asyncio.gather(*under_way)
+        assert backup.digest == expected.digest()
+        await asyncio.gather(*writes)
 
 
-async def test_a_page_of_a_digest_is_bounded_by_its_bytes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_digest_page_respects_byte_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.protocol.digests.DIGEST_BYTES_MAX", 1000)
     async with kvstore.open_embedded(tmp_path / "store") as kv:
         for number in range(20):
@@ -281,28 +287,28 @@ async def test_a_page_of_a_digest_is_bounded_by_its_bytes(tmp_path: Path, monkey
             for number in range(20):
                 await kv.put(b"%02d" % number, b"")
         await kv.put(b"large", bytes(5000))
-        whole = PagedHash()
+        hasher = PagedHash()
         start, counts = b"", []
         while not counts or start:
             page = await kv.digest(start, revision=61, limit_bytes=1000)
-            whole.add_page(page.digest, page.count)
+            hasher.add_page(page.digest, page.count)
             counts.append(page.count)
             start = key_after(page.last) if page.last else b""
         assert counts == [21, 0], "the last record alone exceeds the page limit"
         for limit_bytes in (0, 4 * 1024 * 1024 + 1):
             with pytest.raises(Refused, match="from 1 to 4194304"):
                 await kv.digest(revision=61, limit_bytes=limit_bytes)
-    made = await backed_up(tmp_path / "store", tmp_path / "file")
-    assert made.digest == whole.digest()
-    assert code_of((tmp_path / "file").read_bytes()) == ""
+    backup = await back_up_store(tmp_path / "store", tmp_path / "file")
+    assert backup.digest == hasher.digest()
+    assert read_error_code((tmp_path / "file").read_bytes()) == ""
 
 
-async def test_digests_of_pages_and_of_revisions(tmp_path: Path) -> None:
+async def test_digest_respects_range_limit_and_revision(tmp_path: Path) -> None:
     async with kvstore.open_embedded(tmp_path / "store", timeout_s=1.5) as kv:
         for number in range(20):
             await kv.put(b"%02d" % number, b"")
-        whole = await kv.digest(revision=20)
-        assert (whole.count, whole.last) == (20, b"")
+        full = await kv.digest(revision=20)
+        assert (full.count, full.last) == (20, b"")
         first = await kv.digest(revision=20, limit=8)
         assert (first.count, first.last) == (8, b"07")
         await kv.put(b"03", b"changed")
@@ -323,22 +329,22 @@ async def test_digests_of_pages_and_of_revisions(tmp_path: Path) -> None:
             assert caught.value.code == code
 
 
-def test_a_restore_that_is_refused_leaves_nothing(tmp_path: Path) -> None:
-    whole = written()
-    (tmp_path / "cut").write_bytes(whole[:-7])
-    (tmp_path / "good").write_bytes(whole)
-    with pytest.raises(Refused) as refused:
-        restored(tmp_path / "cut", tmp_path / "new")
-    assert refused.value.code == "backup_damaged"
+def test_rejected_restore_leaves_no_data_behind(tmp_path: Path) -> None:
+    data = build_backup()
+    (tmp_path / "cut").write_bytes(data[:-7])
+    (tmp_path / "good").write_bytes(data)
+    with pytest.raises(Refused) as caught:
+        restore_file(tmp_path / "cut", tmp_path / "new")
+    assert caught.value.code == "backup_damaged"
     assert [path.name for path in (tmp_path / "new").iterdir()] == ["LOCK"]
     (tmp_path / "new" / "lost+found").mkdir()  # as on a dedicated file system
-    restored(tmp_path / "good", tmp_path / "new")
+    restore_file(tmp_path / "good", tmp_path / "new")
     for directory in (tmp_path / "new", tmp_path):
         with pytest.raises(StartupError) as not_empty:
-            restored(tmp_path / "good", directory)
+            restore_file(tmp_path / "good", directory)
         assert not_empty.value.code == "data_dir_not_empty"
     with pytest.raises(StartupError, match="not among the members"):
-        restored(tmp_path / "good", tmp_path / "other", name="somebody")
+        restore_file(tmp_path / "good", tmp_path / "other", name="somebody")
     assert not (tmp_path / "LOCK").exists(), "an unrelated directory must not be modified"
 
 
@@ -353,19 +359,26 @@ class SyncedFiles(SystemFiles):
         self.synced[path] = self.list_dir(path)
 
 
-def test_a_restored_store_is_durable(tmp_path: Path) -> None:
+def test_restored_store_is_durable(tmp_path: Path) -> None:
     files = SyncedFiles()
-    made = tmp_path / "made" / "with" / "it"
+    data_dir = tmp_path / "made" / "with" / "it"
     offline.restore(
-        files, SystemRandomSource(), RocksStorage, io.BytesIO(written()), str(made), EMBEDDED_NODE, ALONE, "token"
+        files,
+        SystemRandomSource(),
+        RocksStorage,
+        io.BytesIO(build_backup()),
+        str(data_dir),
+        EMBEDDED_NODE,
+        SINGLE_MEMBER,
+        "token",
     )
-    for path in (made, *made.parents, made / "wal", made / "state"):
+    for path in (data_dir, *data_dir.parents, data_dir / "wal", data_dir / "state"):
         assert files.synced[str(path)] == sorted(child.name for child in path.iterdir()), path
         if path == tmp_path:
             break
     for part in ("wal", "state"):  # RocksDB syncs the files in state-0 itself
-        assert files.synced[f"{made}/{part}"] == files.list_dir(f"{made}/{part}")
-    assert files.list_dir(f"{made}/state") == ["CURRENT", "state-0"]
+        assert files.synced[f"{data_dir}/{part}"] == files.list_dir(f"{data_dir}/{part}")
+    assert files.list_dir(f"{data_dir}/state") == ["CURRENT", "state-0"]
 
 
 class FailingFiles(SystemFiles):
@@ -387,18 +400,25 @@ class FailingFiles(SystemFiles):
         super().remove_tree(path)
 
 
-def test_a_restore_that_fails_can_be_repeated(tmp_path: Path) -> None:
-    data = written()
+def test_failed_restore_can_be_retried(tmp_path: Path) -> None:
+    data = build_backup()
 
     def restore(files: SystemFiles) -> None:
         directory = str(tmp_path / "new")
         offline.restore(
-            files, SystemRandomSource(), RocksStorage, io.BytesIO(data), directory, EMBEDDED_NODE, ALONE, "token"
+            files,
+            SystemRandomSource(),
+            RocksStorage,
+            io.BytesIO(data),
+            directory,
+            EMBEDDED_NODE,
+            SINGLE_MEMBER,
+            "token",
         )
 
-    for at in (1, 2, 3):  # META, the pointer to the state, META again
+    for fails_at in (1, 2, 3):  # META, the pointer to the state, META again
         with pytest.raises((OSError, StartupError), match="cannot be synced"):
-            restore(FailingFiles(at))
+            restore(FailingFiles(fails_at))
         assert [path.name for path in (tmp_path / "new").iterdir()] == ["LOCK"]
     with pytest.raises(StartupError, match=r"cannot be synced.*remove META, state and wal from .*/new"):
         restore(FailingFiles(3, cannot_remove=True))
@@ -410,8 +430,8 @@ def test_a_restore_that_fails_can_be_repeated(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("keep", [keep_nothing, keep_everything])
-def test_after_a_power_loss_in_a_restore_no_node_starts_on_a_part(keep: Keep) -> None:
-    data = written()
+def test_node_never_starts_on_restore_interrupted_by_power_loss(keep: Keep) -> None:
+    data = build_backup()
     finished = False
     stops = 0
     while not finished:
@@ -419,7 +439,7 @@ def test_after_a_power_loss_in_a_restore_no_node_starts_on_a_part(keep: Keep) ->
         files.stop_after = stops
         try:
             offline.restore(
-                files, SystemRandomSource(), disk.open, io.BytesIO(data), "/data", EMBEDDED_NODE, ALONE, "token"
+                files, SystemRandomSource(), disk.open, io.BytesIO(data), "/data", EMBEDDED_NODE, SINGLE_MEMBER, "token"
             )
             finished = True
         except Stopped:
@@ -428,78 +448,92 @@ def test_after_a_power_loss_in_a_restore_no_node_starts_on_a_part(keep: Keep) ->
         disk.crash()
         files.stop_after = None
         machine = open_machine(disk.open, "/data/state/state-0")
-        whole = machine.revision == 77 + RESTORED_AHEAD
+        is_complete = machine.revision == 77 + RESTORED_AHEAD
         machine.close()
         directory = DataDirectory(files, "/data")
         cluster = directory.meta().cluster_id if files.exists("/data/META") else ""
         if not cluster:
-            assert not whole, f"a new cluster would start on the restored state (crash point {stops})"
+            assert not is_complete, f"a new cluster would start on the restored state (crash point {stops})"
         elif cluster == UNFINISHED:
             with pytest.raises(StartupError, match="restore again"):
                 directory.check(EMBEDDED_NODE, cluster)
         elif files.list_dir("/data/wal") not in ([], ["next.tmp"]):
             directory.check(EMBEDDED_NODE, cluster)
-            assert whole, f"a node would start without the restored state (crash point {stops})"
+            assert is_complete, f"a node would start without the restored state (crash point {stops})"
         else:
             with pytest.raises(StartupError, match="the log is missing"):
                 directory.check(EMBEDDED_NODE, cluster)
-        assert finished <= (whole and cluster not in ("", UNFINISHED) and bool(files.list_dir("/data/wal")))
+        assert finished <= (is_complete and cluster not in ("", UNFINISHED) and bool(files.list_dir("/data/wal")))
         directory.close()
         if not finished and cluster:
-            with pytest.raises(StartupError) as refused:
+            with pytest.raises(StartupError) as caught:
                 offline.restore(
-                    files, SystemRandomSource(), disk.open, io.BytesIO(data), "/data", EMBEDDED_NODE, ALONE, "token"
+                    files,
+                    SystemRandomSource(),
+                    disk.open,
+                    io.BytesIO(data),
+                    "/data",
+                    EMBEDDED_NODE,
+                    SINGLE_MEMBER,
+                    "token",
                 )
-            assert refused.value.code == "data_dir_not_empty"
-            assert "remove META" in refused.value.message
+            assert caught.value.code == "data_dir_not_empty"
+            assert "remove META" in caught.value.message
     assert stops > 20
 
 
-async def test_each_restore_is_another_cluster_and_names_all_its_ancestors(tmp_path: Path) -> None:
+async def test_each_restore_gets_new_cluster_id_and_lists_ancestors(tmp_path: Path) -> None:
     await fill(tmp_path / "first", Random(1))
-    await backed_up(tmp_path / "first", tmp_path / "file")
+    await back_up_store(tmp_path / "first", tmp_path / "file")
     statuses = []
     for name in ("one", "two", "grandchild"):
         if name == "grandchild":
-            await backed_up(tmp_path / "one", tmp_path / "later")
-        restored(tmp_path / ("later" if name == "grandchild" else "file"), tmp_path / name)
+            await back_up_store(tmp_path / "one", tmp_path / "later")
+        restore_file(tmp_path / ("later" if name == "grandchild" else "file"), tmp_path / name)
         async with kvstore.open_embedded(tmp_path / name) as kv:
             statuses.append(await kv.status())
-    one, two, grandchild = statuses
-    assert one.cluster_id != two.cluster_id
-    assert one.ancestors == two.ancestors
-    assert grandchild.ancestors == (one.cluster_id, *one.ancestors)
+    first, second, grandchild = statuses
+    assert first.cluster_id != second.cluster_id
+    assert first.ancestors == second.ancestors
+    assert grandchild.ancestors == (first.cluster_id, *first.ancestors)
 
 
 def test_only_nodes_restored_from_the_same_backup_form_a_cluster(tmp_path: Path) -> None:
-    (tmp_path / "one").write_bytes(written())
-    (tmp_path / "two").write_bytes(written(records=51))
+    (tmp_path / "one").write_bytes(build_backup())
+    (tmp_path / "two").write_bytes(build_backup(records=51))
     members = tuple(Member(name, f"{name}:1", "", "", True) for name in ("n1", "n2"))
     ids = set()
     for file, name in (("one", "n1"), ("one", "n2"), ("two", "n1")):
-        restored(tmp_path / file, tmp_path / f"{file}-{name}", members, name)
+        restore_file(tmp_path / file, tmp_path / f"{file}-{name}", members, name)
         ids.add(offline.inspect(SystemFiles(), RocksStorage, str(tmp_path / f"{file}-{name}"))["cluster_id"])
     assert len(ids) == 2
-    found = offline.inspect(SystemFiles(), RocksStorage, str(tmp_path / "one-n1"), digest=True)
-    assert [member["name"] for member in found["members"]] == ["n1", "n2"]
-    assert found["state"]["records"] == 50
-    assert (found["state"]["revision"], found["log"]["last_index"]) == (77 + RESTORED_AHEAD, 77 + RESTORED_AHEAD)
+    report = offline.inspect(SystemFiles(), RocksStorage, str(tmp_path / "one-n1"), digest=True)
+    assert [member["name"] for member in report["members"]] == ["n1", "n2"]
+    assert report["state"]["records"] == 50
+    assert (report["state"]["revision"], report["log"]["last_index"]) == (77 + RESTORED_AHEAD, 77 + RESTORED_AHEAD)
 
 
 def test_every_version_restores_the_same_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Members may be restored by different releases, so the state must be identical and readable by the oldest."""
 
-    def state_of(file: bytes, program: int) -> tuple[int, str]:
-        monkeypatch.setattr(versions, "VERSION", program)
+    def restored_state(file: bytes, version: int) -> tuple[int, str]:
+        monkeypatch.setattr(versions, "VERSION", version)
         disk = MemoryDisk()
         offline.restore(
-            FaultyFiles(), SystemRandomSource(), disk.open, io.BytesIO(file), "/data", EMBEDDED_NODE, ALONE, "token"
+            FaultyFiles(),
+            SystemRandomSource(),
+            disk.open,
+            io.BytesIO(file),
+            "/data",
+            EMBEDDED_NODE,
+            SINGLE_MEMBER,
+            "token",
         )
         machine = open_machine(disk.open, "/data/state/state-0")
         return machine.version, machine.digest()
 
-    assert state_of(written(), versions.OLDEST) == state_of(written(), versions.OLDEST + 1)
-    assert state_of(written(), versions.OLDEST + 1)[0] == versions.OLDEST
+    assert restored_state(build_backup(), versions.OLDEST) == restored_state(build_backup(), versions.OLDEST + 1)
+    assert restored_state(build_backup(), versions.OLDEST + 1)[0] == versions.OLDEST
 
 
 def contents(path: Path) -> dict[str, bytes]:
@@ -507,40 +541,40 @@ def contents(path: Path) -> dict[str, bytes]:
     return {str(file.relative_to(path)): file.read_bytes().rstrip(b"\0") for file in path.rglob("*") if file.is_file()}
 
 
-LOST = {
+LOST_PATHS = {
     "state": ("state",),
     "state directory": ("state/state-0",),
     "pointer and state directory": ("state/CURRENT", "state/state-0"),
 }
 
 
-@pytest.mark.parametrize("lost", LOST.values(), ids=LOST)
-async def test_a_lost_state_is_reported_as_damage(tmp_path: Path, lost: tuple[str, ...]) -> None:
-    (tmp_path / "file").write_bytes(written())
+@pytest.mark.parametrize("lost", LOST_PATHS.values(), ids=LOST_PATHS)
+async def test_lost_state_is_reported_as_damaged(tmp_path: Path, lost: tuple[str, ...]) -> None:
+    (tmp_path / "file").write_bytes(build_backup())
     store = tmp_path / "store"
-    restored(tmp_path / "file", store)  # a restored store's log does not start at index 1
+    restore_file(tmp_path / "file", store)  # a restored store's log does not start at index 1
     for part in lost:
         subprocess.run(["rm", "-r", store / part], check=True)
     before = contents(store)
-    with pytest.raises(StartupError, match="ends at entry 0, but the log starts at 10000000077") as refused:
+    with pytest.raises(StartupError, match="ends at entry 0, but the log starts at 10000000077") as caught:
         offline.recover(SystemFiles(), SystemRandomSource(), RocksStorage, str(store), EMBEDDED_NODE)
-    assert refused.value.code == "state_damaged"
-    with pytest.raises(StartupError, match="ends at entry 0, but the log starts at 10000000077") as refused:
+    assert caught.value.code == "state_damaged"
+    with pytest.raises(StartupError, match="ends at entry 0, but the log starts at 10000000077") as caught:
         offline.inspect(SystemFiles(), RocksStorage, str(store))
-    assert refused.value.code == "state_damaged"
+    assert caught.value.code == "state_damaged"
     assert contents(store) == before
     with pytest.raises(StartupError, match="ends at entry 0, but the log starts at 10000000077"):
         await kvstore.open_embedded(store).__aenter__()
 
 
-async def test_a_state_that_can_be_rebuilt_from_the_log_is_not_damage(tmp_path: Path) -> None:
+async def test_lost_state_is_rebuilt_from_a_complete_log(tmp_path: Path) -> None:
     await fill(tmp_path / "store", Random(2))
-    whole = offline.inspect(SystemFiles(), RocksStorage, str(tmp_path / "store"), digest=True)
-    assert whole["log"]["first_index"] == 1
+    intact_report = offline.inspect(SystemFiles(), RocksStorage, str(tmp_path / "store"), digest=True)
+    assert intact_report["log"]["first_index"] == 1
     subprocess.run(["rm", "-r", tmp_path / "store" / "state"], check=True)
     before = contents(tmp_path / "store")
-    found = offline.inspect(SystemFiles(), RocksStorage, str(tmp_path / "store"), digest=True)
-    assert found == {**whole, "state": {"applied_index": 0}}
+    report = offline.inspect(SystemFiles(), RocksStorage, str(tmp_path / "store"), digest=True)
+    assert report == {**intact_report, "state": {"applied_index": 0}}
     assert contents(tmp_path / "store") == before
     offline.recover(SystemFiles(), SystemRandomSource(), RocksStorage, str(tmp_path / "store"), EMBEDDED_NODE)
     async with kvstore.open_embedded(tmp_path / "store") as kv:
@@ -554,21 +588,21 @@ async def test_inspecting_a_data_directory_changes_nothing(tmp_path: Path) -> No
     assert contents(tmp_path / "store") == before
 
 
-async def test_a_recovery_gives_out_no_lease_of_the_lost_entries_again(tmp_path: Path) -> None:
+async def test_recovery_does_not_reuse_lease_ids_from_lost_entries(tmp_path: Path) -> None:
     """A client could otherwise attach records to an unrelated lease with a much shorter TTL."""
 
-    async def leases_of(name: str) -> set[int]:
+    async def grant_leases(name: str) -> set[int]:
         async with embedded_store(tmp_path / name) as kv:
             return {(await kv.grant_lease(60)).lease for _ in range(10)}
 
-    await leases_of("store")
+    await grant_leases("store")
     shutil.copytree(tmp_path / "store", tmp_path / "survivor")
-    lost = await leases_of("store")
+    lost = await grant_leases("store")
     offline.recover(SystemFiles(), SystemRandomSource(), RocksStorage, str(tmp_path / "survivor"), EMBEDDED_NODE)
-    assert not lost & await leases_of("survivor")
+    assert not lost & await grant_leases("survivor")
 
 
-async def test_a_recovery_keeps_everything_in_the_log(tmp_path: Path) -> None:
+async def test_recovery_keeps_all_log_entries(tmp_path: Path) -> None:
     await fill(tmp_path / "store", Random(2))
     before = offline.inspect(SystemFiles(), RocksStorage, str(tmp_path / "store"))
     recovered = offline.recover(

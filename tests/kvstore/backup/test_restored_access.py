@@ -60,21 +60,23 @@ async def restored_keys(site: Site) -> tuple[dict[str, AccessKey], dict[str, int
 
 
 @pytest.mark.parametrize("is_followed", [True, False])
-async def test_a_restore_to_before_a_break_in_keeps_the_thief_out(site: Site, is_followed: bool) -> None:
+async def test_restore_to_before_a_break_in_keeps_the_attacker_out(site: Site, is_followed: bool) -> None:
     revision = await break_in(site, is_followed=is_followed)
-    now = {key.name: key for key in await site.kv.access_list()}
+    current = {key.name: key for key in await site.kv.access_list()}
     restored, _ = site.restore(revision=revision)
     keys, revoked = await restored_keys(site)
     assert revoked == {"laptop": 1000}
     assert list(keys) == ["narrowed", "new", "ops", "rotated", "widened"]
     assert (keys["narrowed"].read, keys["widened"].admin, keys["widened"].read) == ((b"a/x",), False, (b"a/", b"b/"))
-    assert [secret.sha256 for secret in keys["rotated"].secrets] == [one.sha256 for one in now["rotated"].secrets]
+    assert [secret.sha256 for secret in keys["rotated"].secrets] == [
+        secret.sha256 for secret in current["rotated"].secrets
+    ]
     assert restored.later_keys == ("narrowed", "replaced", "thief", "widened")
     assert list(restored.changed_keys) == ["laptop", "narrowed", "replaced", "rotated", "stolen"]
-    assert (site.restore()[0].access_keys, site.restore()[0].later_keys) == (tuple(now), ())
+    assert (site.restore()[0].access_keys, site.restore()[0].later_keys) == (tuple(current), ())
 
 
-async def test_the_command_lists_later_keys_and_takes_one_on_request(
+async def test_cli_lists_later_keys_and_restores_them_on_request(
     site: Site, capsys: pytest.CaptureFixture[str]
 ) -> None:
     revision = await break_in(site, is_followed=False)
@@ -91,7 +93,7 @@ async def test_the_command_lists_later_keys_and_takes_one_on_request(
     assert (keys["replaced"].read, keys["stolen"].read, revoked) == ((b"",), (b"a/", b"b/"), {})
 
 
-async def test_a_removal_counts_before_the_base_after_a_gap_is_complete(site: Site) -> None:
+async def test_key_removal_applies_while_base_after_gap_is_pending(site: Site) -> None:
     for name in ("ops", "stolen"):
         await site.kv.access_add(name, admin=True)
     revision = (await site.kv.put(b"a", b"")).revision
@@ -107,7 +109,7 @@ async def test_a_removal_counts_before_the_base_after_a_gap_is_complete(site: Si
     assert site.restore(revision=revision)[0].access_keys == ("ops",)
 
 
-async def test_removals_count_after_a_gap_and_after_a_damaged_file(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_key_removals_apply_across_gaps_and_damaged_files(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backup_directory, "SEGMENT_BYTES", 1)
     kv = site.kv
     for name in ("ops", "first", "second"):
@@ -127,7 +129,7 @@ async def test_removals_count_after_a_gap_and_after_a_damaged_file(site: Site, m
     assert "cannot be read" in "".join(replay.warnings)
 
 
-def after(*states: AccessKey, log_time_ms: int = 0) -> AccessKey:
+def restore_key(*states: AccessKey, log_time_ms: int = 0) -> AccessKey:
     """Return the key as restored to the time of `states[0]`, given its later states."""
     access = RestoredAccess()
     for number, key in enumerate(states):
@@ -135,17 +137,21 @@ def after(*states: AccessKey, log_time_ms: int = 0) -> AccessKey:
     return access.keys(log_time_ms)[0]
 
 
-def test_an_old_secret_lasts_only_for_the_rest_of_its_overlap_and_never_comes_back() -> None:
+def test_old_secret_keeps_remaining_overlap_and_is_never_revived() -> None:
     def key(*secrets: AccessSecret) -> AccessKey:
         return AccessKey("app", 2, (), (), False, secrets)
 
     old, new = AccessSecret(3, b"old"), AccessSecret(4, b"new")
     overlapping = key(AccessSecret(3, b"old", 1500), new)
-    assert after(key(old), overlapping, log_time_ms=7).secrets == (AccessSecret(3, b"old", 507), new)
-    assert after(overlapping, log_time_ms=1200).secrets == overlapping.secrets
-    assert after(key(old), overlapping, key(new), key(old)).secrets == after(key(new), key(old)).secrets == (new,)
+    assert restore_key(key(old), overlapping, log_time_ms=7).secrets == (AccessSecret(3, b"old", 507), new)
+    assert restore_key(overlapping, log_time_ms=1200).secrets == overlapping.secrets
+    assert (
+        restore_key(key(old), overlapping, key(new), key(old)).secrets
+        == restore_key(key(new), key(old)).secrets
+        == (new,)
+    )
     newest = AccessSecret(4, b"after the rollback")
-    assert after(key(AccessSecret(9, b"lost")), key(old), key(old, newest)).secrets == (newest,)
+    assert restore_key(key(AccessSecret(9, b"lost")), key(old), key(old, newest)).secrets == (newest,)
 
 
 PREFIXES = st.lists(st.sampled_from([b"", b"a", b"ab", b"b"]), max_size=2, unique=True).map(tuple)
@@ -159,17 +165,17 @@ KEYS = st.one_of(
 
 
 @given(st.lists(KEYS, min_size=1, max_size=3))
-def test_a_key_may_do_exactly_what_it_could_do_all_the_time(states: list[AccessKey]) -> None:
-    def allowed(key: AccessKey) -> set[tuple[object, ...]]:
-        rights, found = Rights(key), {("admin",)} if key.admin else set[tuple[object, ...]]()
+def test_restored_key_has_intersection_of_its_permissions(states: list[AccessKey]) -> None:
+    def allowed_actions(key: AccessKey) -> set[tuple[object, ...]]:
+        permissions, actions = Rights(key), {("admin",)} if key.admin else set[tuple[object, ...]]()
         for record in (b"a", b"ab", b"b", b"c"):
-            found |= {("read", record)} if rights.reads.contains(record, None) else set()
-            found |= {("write", record)} if rights.may_write(record) else set()
-            found |= {("create", record)} if record.startswith(rights.puts) else set()
-        return found
+            actions |= {("read", record)} if permissions.reads.contains(record, None) else set()
+            actions |= {("write", record)} if permissions.may_write(record) else set()
+            actions |= {("create", record)} if record.startswith(permissions.puts) else set()
+        return actions
 
-    restored = after(*states)
-    assert allowed(restored) == set.intersection(*map(allowed, states))
+    restored = restore_key(*states)
+    assert allowed_actions(restored) == set.intersection(*map(allowed_actions, states))
     for key, record in product(states, (b"a", b"ab", b"b")):
         if record.startswith(key.append) and record.startswith(restored.append) and restored.retention_ms:
             assert 0 < key.retention_ms <= restored.retention_ms

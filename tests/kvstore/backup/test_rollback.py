@@ -56,7 +56,7 @@ async def machine(tmp_path: Path) -> Machine:
 
 
 @pytest.mark.parametrize("transfers", ["", "yx", "yxz"], ids=["behind", "same revision and last write", "ahead"])
-async def test_the_follower_begins_a_new_chain_and_keeps_the_old_one(machine: Machine, transfers: str) -> None:
+async def test_follower_starts_new_chain_and_keeps_the_old_one(machine: Machine, transfers: str) -> None:
     async with machine.running():
         await machine.catch_up()
         await machine.transfer(*"wx")
@@ -75,12 +75,12 @@ async def test_the_follower_begins_a_new_chain_and_keeps_the_old_one(machine: Ma
         machine.restore(chain=1)[0].digest == machine.restore(at_ms=machine.reader().spans[0].last_ms)[0].digest == lost
     )
     if len(transfers) < 3:
-        assert machine.refusal(revision=1 + len(transfers)) == "backup_revision_unclear"
+        assert machine.restore_error(revision=1 + len(transfers)) == "backup_revision_unclear"
         assert machine.restore(revision=3, chain=1)[0].digest == lost
     assert run(["backup", "--check", str(machine.backups)]) == 1
 
 
-async def test_a_restart_and_a_compaction_are_no_rollback(machine: Machine) -> None:
+async def test_restart_and_compaction_are_not_mistaken_for_rollback(machine: Machine) -> None:
     for account in "xy":
         async with machine.running() as kv:
             await machine.transfer(account)
@@ -91,21 +91,21 @@ async def test_a_restart_and_a_compaction_are_no_rollback(machine: Machine) -> N
     assert machine.reader().check()
 
 
-async def test_a_base_of_the_lost_history_is_not_used(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_base_taken_from_lost_history_is_discarded(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     """The follower's last poll survives the rollback, but its base contains a lost write."""
-    back_up_to, may_begin = backup_follower.back_up_to_file, asyncio.Event()
+    real_back_up, may_start = backup_follower.back_up_to_file, asyncio.Event()
 
-    async def late(*arguments: object, **options: object) -> object:
-        await may_begin.wait()
-        return await back_up_to(*arguments, **options)  # type: ignore[arg-type]
+    async def delayed_back_up(*arguments: object, **options: object) -> object:
+        await may_start.wait()
+        return await real_back_up(*arguments, **options)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(backup_follower, "back_up_to_file", late)
+    monkeypatch.setattr(backup_follower, "back_up_to_file", delayed_back_up)
     async with machine.running():
         following = machine.following()
         follower = following.__enter__()
         await follower.poll()
         await machine.transfer("lost")
-        may_begin.set()
+        may_start.set()
         assert follower._pending_base is not None
         await follower._pending_base.task
     machine.roll_back()
@@ -117,7 +117,7 @@ async def test_a_base_of_the_lost_history_is_not_used(machine: Machine, monkeypa
         assert machine.restore()[0].digest == await machine.digest(3)
 
 
-async def test_a_directory_without_a_fingerprint_gets_a_new_chain(machine: Machine) -> None:
+async def test_directory_without_fingerprint_gets_new_chain(machine: Machine) -> None:
     async with machine.running():
         await machine.transfer("lost")
         await machine.catch_up()
@@ -135,7 +135,7 @@ async def test_a_directory_without_a_fingerprint_gets_a_new_chain(machine: Machi
 
 
 @pytest.mark.parametrize("later_keys", ["", "ab"])
-async def test_a_rollback_that_only_brings_a_key_back_is_noticed(tmp_path: Path, later_keys: str) -> None:
+async def test_rollback_that_only_revives_an_access_key_is_detected(tmp_path: Path, later_keys: str) -> None:
     machine = Machine(tmp_path)
     async with machine.running() as kv:
         for name in ("ops", "stolen"):
@@ -156,7 +156,7 @@ async def test_a_rollback_that_only_brings_a_key_back_is_noticed(tmp_path: Path,
     assert "reinstated removed access keys" in "".join(machine.restore()[1].warnings)
 
 
-async def test_a_watch_continues_only_in_its_own_history(machine: Machine) -> None:
+async def test_watch_resumes_after_restart_but_not_after_rollback(machine: Machine) -> None:
     async with machine.running() as kv, kv.watch("bank") as watch:
         await machine.transfer("lost")
         await anext(watch)
@@ -172,7 +172,7 @@ async def test_a_watch_continues_only_in_its_own_history(machine: Machine) -> No
             await machine.transfer(account)
 
 
-async def test_ids_of_lost_sessions_and_leases_are_not_given_again(machine: Machine) -> None:
+async def test_session_and_lease_ids_are_not_reused_after_rollback(machine: Machine) -> None:
     """Two ids collide with probability 1/65,536, so require only that three are not all equal."""
     sessions, leases = set(), set()
     for _ in range(3):

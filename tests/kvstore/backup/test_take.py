@@ -17,50 +17,50 @@ from kvstore.system.env import SystemFiles, SystemRandomSource
 from kvstore.unstable import BackupResult
 
 
-def restored(file: Path, directory: Path) -> Path:
-    alone = (Member(EMBEDDED_NODE, "", "", "", True),)
-    with file.open("rb") as opened:
+def restore_file(file: Path, directory: Path) -> Path:
+    members = (Member(EMBEDDED_NODE, "", "", "", True),)
+    with file.open("rb") as stream:
         offline.restore(
-            SystemFiles(), SystemRandomSource(), RocksStorage, opened, str(directory), EMBEDDED_NODE, alone, ""
+            SystemFiles(), SystemRandomSource(), RocksStorage, stream, str(directory), EMBEDDED_NODE, members, ""
         )
     return directory
 
 
-def test_a_blocking_store_is_backed_up_while_it_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_blocking_client_backs_up_a_running_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    told: list[tuple[int, int]] = []
+    reports: list[tuple[int, int]] = []
     with kvstore.open_embedded("data") as kv:
         kv.txn(success=[kvstore.Put(b"%d" % number, b"x") for number in range(10)])
-        made = kv.backup("file", progress=lambda done, total: told.append((done, total)))
-        assert isinstance(made, BackupResult)
-        assert (made.revision, made.records, made.leases) == (1, 10, 0)
-        assert made.size_bytes == (tmp_path / "file").stat().st_size
+        result = kv.backup("file", progress=lambda done, total: reports.append((done, total)))
+        assert isinstance(result, BackupResult)
+        assert (result.revision, result.records, result.leases) == (1, 10, 0)
+        assert result.size_bytes == (tmp_path / "file").stat().st_size
         kv.put(b"later", b"")
-    done, total = told[-1]
+    done, total = reports[-1]
     assert done == total > 0
-    with kvstore.open_embedded(restored(tmp_path / "file", tmp_path / "restored")) as kv:
+    with kvstore.open_embedded(restore_file(tmp_path / "file", tmp_path / "restored")) as kv:
         assert kv.range(prefix=b"", count_only=True).count == 10
 
 
-async def test_a_backup_replaces_a_file_only_if_asked_and_when_complete(tmp_path: Path) -> None:
+async def test_file_is_overwritten_only_on_request_and_once_complete(tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.write_bytes(b"an older one")
     async with kvstore.open_embedded(tmp_path / "data") as kv:
         await kv.put(b"a", b"")
         with pytest.raises(FileExistsError, match="overwrite=True"):
             await kv.backup(file)
-        cut_off = asyncio.ensure_future(kv.backup(file, overwrite=True))
+        task = asyncio.ensure_future(kv.backup(file, overwrite=True))
         await asyncio.sleep(0)
-        cut_off.cancel()
-        await asyncio.wait([cut_off])
+        task.cancel()
+        await asyncio.wait([task])
         assert file.read_bytes() == b"an older one"
         await kv.backup(file, overwrite=True)
-        await _holds(kv, file, tmp_path)
+        await _assert_backup_matches(kv, file, tmp_path)
         with pytest.raises(OSError, match="No such file"):
             await kv.backup(tmp_path / "nowhere" / "file")
     assert sorted(path.name for path in tmp_path.iterdir()) == ["data", "file", "restored"]
 
 
-async def _holds(kv: Client, file: Path, directory: Path) -> None:
-    async with kvstore.open_embedded(restored(file, directory / "restored")) as other:
+async def _assert_backup_matches(kv: Client, file: Path, directory: Path) -> None:
+    async with kvstore.open_embedded(restore_file(file, directory / "restored")) as other:
         assert [record async for record in kv.scan(prefix=b"")] == [record async for record in other.scan(prefix=b"")]

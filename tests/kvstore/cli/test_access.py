@@ -30,13 +30,13 @@ class Shell:
 
     async def __call__(self, *arguments: str, code: int = 0) -> str:
         """Run a command, assert its exit code, and return stdout on success or stderr on failure."""
-        found = await asyncio.to_thread(run, list(arguments))
+        exit_code = await asyncio.to_thread(run, list(arguments))
         out, err = self._capsys.readouterr()
-        assert found == code, err
+        assert exit_code == code, err
         return out if code == 0 else err
 
 
-async def test_from_the_first_key_to_the_last(
+async def test_access_key_lifecycle(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with served(tmp_path) as cluster:
@@ -48,12 +48,12 @@ async def test_from_the_first_key_to_the_last(
         assert "KVSTORE_URL" in await shell("get", "a", code=1), "the hint must name the variable"
 
         shell.use(line)
-        made = json.loads(
+        shop_key = json.loads(
             await shell("access", "add", "shop", "--read-write", "order/", "--read", "user/", "-o", "json")
         )
         table = await shell("access", "list")
         assert table.splitlines()[2].split() == ["shop", "user/", "order/", "order/", "1"]
-        shell.use(made["url"])
+        shell.use(shop_key["url"])
         await shell("put", "order/1", "one")
         assert "may not write b'user/1'" in await shell("put", "user/1", "one", code=1)
         assert (await shell("health")).startswith("healthy")
@@ -63,12 +63,12 @@ async def test_from_the_first_key_to_the_last(
         assert "[access_key_rotating]" in await shell("access", "rotate", "shop", code=1)
         assert "the old one until" in await shell("access", "list")
         await shell("access", "rotate", "shop", "--undo")
-        shell.use(made["url"])
+        shell.use(shop_key["url"])
         await shell("get", "order/1")
         shell.use(line)
         await shell("access", "change", "shop", "--read-write", "order/", "--append", "order/1", "--retention", "60")
         assert "order/ (append only: order/1, kept at least 60 s)" in await shell("access", "list")
-        shell.use(made["url"])
+        shell.use(shop_key["url"])
         assert "[record_exists]" in await shell("put", "order/1", "two", code=1)
         shell.use(line)
         await shell("access", "change", "shop", "--read", "order/")
@@ -77,23 +77,23 @@ async def test_from_the_first_key_to_the_last(
         assert "[admin_key_needed]" in await shell("access", "remove", "ops", code=1)
 
 
-async def test_the_first_key_is_found_although_its_response_was_lost(
+async def test_first_key_is_printed_even_if_the_response_is_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     add = Client.access_add
 
-    async def added(self: Client, name: str, **rights: Any) -> str:
-        await add(self, name, **rights)
+    async def add_and_lose_response(self: Client, name: str, **permissions: Any) -> str:
+        await add(self, name, **permissions)
         raise OutcomeUnknown("the answer was lost")
 
     async with served(tmp_path) as cluster:
         shell = Shell(monkeypatch, capsys, cluster.address)
-        monkeypatch.setattr(Client, "access_add", added)
+        monkeypatch.setattr(Client, "access_add", add_and_lose_response)
         shell.use(await shell("access", "add", "ops", "--admin"))
         assert "ops" in await shell("access", "list")
 
 
-async def test_a_lost_admin_key_is_replaced_by_the_owner_of_the_data(
+async def test_rescue_replaces_a_lost_admin_key(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with served(tmp_path) as cluster:
@@ -110,7 +110,7 @@ async def test_a_lost_admin_key_is_replaced_by_the_owner_of_the_data(
 
 
 @pytest.mark.parametrize("content", ["ops", "ops:short", "a b:" + "s" * 32, ":" + "s" * 32])
-def test_a_malformed_file_with_the_first_key_is_refused_without_its_content(
+def test_malformed_admin_key_file_is_rejected_without_echoing_it(
     content: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = tmp_path / "key"
@@ -118,6 +118,6 @@ def test_a_malformed_file_with_the_first_key_is_refused_without_its_content(
     file.chmod(0o600)
     arguments = ["--name", "n1", "--data-dir", str(tmp_path / "d"), "--peers", "n1=127.0.0.1:1/127.0.0.1:2"]
     assert run(["serve", *arguments, "--cluster-token", "t", "--admin-key", str(file)]) == 2
-    shown = capsys.readouterr().err
-    assert "NAME:SECRET" in shown
-    assert content not in shown.replace("NAME:SECRET", "")
+    stderr = capsys.readouterr().err
+    assert "NAME:SECRET" in stderr
+    assert content not in stderr.replace("NAME:SECRET", "")
