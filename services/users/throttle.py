@@ -70,7 +70,7 @@ SIGN_IN_ADDRESS: Final = Rule("sign-in-address", 100, 36.0, 1.0, 60.0)
 # About 100 guesses a day, each with odds of three in a million. The owner is warned long before one is likely to hit.
 SECOND_FACTOR: Final = Rule("second-factor", 5, 900.0, 30.0, 900.0)
 REGISTRATION: Final = Rule("registration", 20, 180.0, 5.0, 600.0)
-# Limits an attacker to about 50 emails a day per `mailbox_subject`. Each email's token stays valid for the maximum delay,
+# Limits an attacker to about 50 emails a day per mailbox. Each email's token stays valid for the maximum delay,
 # so exhausting this limit does not lock the owner out.
 EMAIL_ACCOUNT: Final = Rule("mail-account", 3, 1200.0, 60.0, 1800.0)
 # For notices without a token, such as "your password was changed": a burst of five, then up to an hour apart.

@@ -301,7 +301,7 @@ async def test_answers_say_whether_orders_knows_and_it_is_told_later(
 
     port = await stop_orders(shop)
     with monkeypatch.context() as patch:
-        patch.setattr(orders_service, "WAIT_S", 0.05)
+        patch.setattr(orders_service, "ACK_TIMEOUT_S", 0.05)
         for response in (
             await give(shop, admin, sam.id, "customer"),
             await give(shop, admin, sam.id, "customer"),  # it changes nothing, and must not say that all is well
@@ -312,7 +312,7 @@ async def test_answers_say_whether_orders_knows_and_it_is_told_later(
     assert [one["id"] for one in (await read("/v1/waiting-erasures"))["data"]] == [ada.id]
     assert (await read(f"/v1/erasures/{ada.id}"))["orders_acknowledged"] is False
 
-    monkeypatch.setattr(orders_service, "WAIT_S", PATIENCE_S)
+    monkeypatch.setattr(orders_service, "ACK_TIMEOUT_S", PATIENCE_S)
     async with orders_again(shop, port, shop.store) as back:
         assert (await (await give(shop, admin, sam.id, "customer")).json())["orders_acknowledged"] is True
         await problem(await back.orders.put("/v1/products/cup", json=CUP, headers=sam.headers), 401, "invalid_token")
@@ -445,7 +445,7 @@ async def test_a_restore_of_users_ends_all_sessions_and_repeats_erasures(
         eve = await shop.register()  # the backup has never heard of her
         await shop.orders.close()
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(orders_service, "WAIT_S", 0.0)
+            patch.setattr(orders_service, "ACK_TIMEOUT_S", 0.0)
             for person in (ada, eve):
                 assert (await erase(shop, person)).status == 200
         await compare_erased(shop.store_of_users, listed)

@@ -180,7 +180,7 @@ async def test_over_two_stores_an_event_may_be_on_its_way_but_not_lost(
     assert await found() == ({}, 0)
 
     await shop.orders.close()
-    monkeypatch.setattr(orders_service, "WAIT_S", 0.0)
+    monkeypatch.setattr(orders_service, "ACK_TIMEOUT_S", 0.0)
     assert (await erase(shop, bob)).status == 200  # it also ends his session
     assert await found() == ({}, 2)
     await shop.store.delete(b"orders/erased-user/%d" % ada.id)

@@ -123,7 +123,7 @@ async def test_without_orders_people_register_and_keep_their_cart(pages: Pages, 
 
 
 async def test_admins_see_what_orders_has_not_confirmed(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("services.users.orders_service.WAIT_S", 0.0)
+    monkeypatch.setattr("services.users.orders_service.ACK_TIMEOUT_S", 0.0)
     shop, admin = pages.paid.shop, await pages.staff(Role.ADMIN)
     ada, bob = await shop.register(), await shop.register()
     await shop.orders.close()
