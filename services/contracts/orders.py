@@ -353,7 +353,7 @@ class PaymentFlow(StrEnum):
         return self is PaymentFlow.TOKEN or self is PaymentFlow.REDIRECT
 
     @property
-    def is_by_hand(self) -> bool:
+    def is_manual(self) -> bool:
         """Whether staff record payments and refunds manually, because no provider reports them."""
         return self in (PaymentFlow.TRANSFER, PaymentFlow.ON_DELIVERY)
 

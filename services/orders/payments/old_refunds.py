@@ -137,7 +137,7 @@ def _chargebacks_to_disputes(draft: Draft) -> None:
 def _migrate_pending(draft: Draft, pending: Refund) -> None:
     """Approve a pending refund's grant. A refund that was only waiting for staff is replaced by an open grant."""
     grant = draft.grants[pending.number]
-    if draft.payments[pending.attempt].flow.is_by_hand and not pending.to_credit:
+    if draft.payments[pending.attempt].flow.is_manual and not pending.to_credit:
         draft.move(pending, RefundEvent.FAIL, failure=MIGRATED_TO_GRANT)
         refund_rules.adjust_refunded(draft, pending.attempt, -pending.amount)
         draft.set(refunds_pending=draft.order.refunds_pending - pending.amount)

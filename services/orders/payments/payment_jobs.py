@@ -185,7 +185,7 @@ class PaymentJobs:
                 await self._record_authorisation(run, full_order, payment, await self._authorise(run, payment))
             case PaymentState.REQUIRES_ACTION:
                 if (
-                    payment.flow.is_by_hand
+                    payment.flow.is_manual
                     and not payment.is_unwanted
                     and await self._postpone_after_restore(run, order_id)
                 ):
@@ -515,7 +515,7 @@ class PaymentJobs:
 
 def _may_change_at_provider(payment: Payment) -> bool:
     """Return whether a payment can change at the provider while the shop has no request in flight."""
-    if payment.flow.is_by_hand:
+    if payment.flow.is_manual:
         return False
     if payment.state in (PaymentState.VOIDED, PaymentState.FAILED):
         return payment.flow.may_arrive_late and bool(payment.charge)

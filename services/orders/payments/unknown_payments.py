@@ -115,7 +115,7 @@ class UnknownPayments:
     def _should_scan(self, name: str) -> bool:
         """Return whether a provider's charges need scanning: it is external, and the first by name on its account."""
         method = self._providers[name].method
-        is_external = not (method.flow.is_by_hand or method.flow.needs_account)
+        is_external = not (method.flow.is_manual or method.flow.needs_account)
         return is_external and name == min(method.names_on_books & self._providers.keys())
 
     async def _compare(self, provider: str, entries: Sequence[ChargeEntry]) -> list[kvstore.Operation]:

@@ -210,7 +210,7 @@ async def _expect_rejection(response: Awaitable[Result], expected: str) -> None:
 def _skip_reason(rig: Rig, *abilities: Ability) -> str | None:
     """Return a reason to skip a check if the method is offline or lacks one of `abilities`, otherwise None."""
     method = rig.provider.method
-    if method.flow.is_by_hand:
+    if method.flow.is_manual:
         return _OFFLINE_REASON
     return next(
         (f"the provider does not declare {ability}" for ability in abilities if ability not in method.abilities), None

@@ -232,7 +232,7 @@ def _adjustments(books: Books) -> defaultdict[tuple[str, str], int]:
             amount = 0 if is_void else refund.amount
             if refund.origin is not RefundOrigin.SHOP:
                 sums[charge] -= amount
-            elif refund.to_credit or (refund.state is RefundState.SETTLED_OUTSIDE and not payment.flow.is_by_hand):
+            elif refund.to_credit or (refund.state is RefundState.SETTLED_OUTSIDE and not payment.flow.is_manual):
                 sums[charge] += amount
                 sums[credit.PROVIDER if refund.to_credit else OUTSIDE, ""] -= amount
     return sums

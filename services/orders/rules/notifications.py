@@ -204,5 +204,5 @@ def _shop_notices(snapshot: OrderWithParts) -> Iterator[tuple[str, int]]:
 def _is_past_checkout(snapshot: OrderWithParts) -> bool:
     """Return whether the order got past checkout. Abandoned checkouts expire silently."""
     return not snapshot.order.total or any(
-        payment.authorised or payment.flow.is_by_hand for payment in snapshot.payments.values()
+        payment.authorised or payment.flow.is_manual for payment in snapshot.payments.values()
     )

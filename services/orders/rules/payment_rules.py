@@ -220,7 +220,7 @@ def capture(draft: Draft, attempt: int) -> Payment:
     state = PAYMENT.next(payment.state, PaymentEvent.CAPTURE)
     if order.state is not OrderState.CONFIRMED:
         raise Problem("order_state", f"Cannot capture a payment for an order that is {order.state}")
-    if payment.flow.is_by_hand:
+    if payment.flow.is_manual:
         raise Problem("order_state", "This payment cannot be captured: mark it as paid once the money arrives")
     amount = min(payment.authorised, order.owed) - payment.captured
     if amount <= 0:
@@ -244,7 +244,7 @@ def mark_paid(
     # The carrier may hand the cash over after the goods were returned and the order was cancelled.
     is_collected = payment.flow is PaymentFlow.ON_DELIVERY and any(line.delivered for line in draft.order.lines)
     is_late = (payment.flow.may_arrive_late or is_collected) and payment.state is PaymentState.VOIDED
-    if not payment.flow.is_by_hand:
+    if not payment.flow.is_manual:
         raise Problem("order_state", "Only a bank transfer or cash on delivery can be marked as paid")
     if HoldReason.UNRESERVED in draft.order.holds:
         raise Problem("order_state", "No stock is reserved for this order: accept it first")
@@ -397,7 +397,7 @@ def wait_for_customer(draft: Draft, attempt: int, polled_ms: int = 0) -> None:
         abandon(draft, payment)
     elif payment.poll_ms <= max(draft.now_ms, polled_ms):
         poll_ms = draft.now_ms + max(ACTION_POLL_MS, (draft.now_ms - payment.created_ms) // 10)
-        if payment.flow.is_by_hand:  # no provider to poll
+        if payment.flow.is_manual:  # no provider to poll
             poll_ms = order.expires_ms
         draft.put(payment, poll_ms=poll_ms)
         draft.schedule(PAYMENT_JOB, payment_subject(order.id, attempt), at_ms=poll_ms)
@@ -434,7 +434,7 @@ def on_authorised(draft: Draft, attempt: int, charge: Charge) -> None:
         on_captured(draft, attempt, charge)
     elif not is_wanted:
         abandon(draft, payment)
-    elif payment.capture is CaptureMode.AUTOMATIC and not payment.flow.is_by_hand:
+    elif payment.capture is CaptureMode.AUTOMATIC and not payment.flow.is_manual:
         capture(draft, attempt)
 
 
@@ -575,7 +575,7 @@ def on_voided(draft: Draft, attempt: int, charge: str = "") -> None:
     """
     payment = draft.find(Payment, attempt)
     draft.move(payment, PaymentEvent.FINISH_VOID, **_NO_ACTION, charge=payment.charge and (charge or payment.charge))
-    if payment.charge and payment.flow.may_arrive_late and not payment.flow.is_by_hand:
+    if payment.charge and payment.flow.may_arrive_late and not payment.flow.is_manual:
         draft.schedule(PAYMENT_JOB, payment_subject(payment.order_id, attempt), at_ms=draft.now_ms + LATE_POLL_MS)
     draft.set(authorised=0)
     settle(draft)

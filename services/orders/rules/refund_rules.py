@@ -235,7 +235,7 @@ def rebalance(draft: Draft) -> None:
     """Apply rules 2 to 4. Call this after any change to grants, refunds or disputes."""
     apply_offsets(draft)
     for grant in [grant for grant in draft.grants.values() if grant.state is GrantState.APPROVED and grant.outstanding]:
-        if draft.payments[draft.order.live_payment].flow.is_by_hand:
+        if draft.payments[draft.order.live_payment].flow.is_manual:
             draft.move(grant, GrantEvent.OPEN)
             draft.flag_for_review(REFUND_BY_HAND)
         elif not draft.order.has_open_dispute:
@@ -312,7 +312,7 @@ def pay_out(draft: Draft, number: int, via: Payout, note: str = "") -> Refund:
         raise Problem("too_many_refunds", f"An order may have at most {REFUNDS_MAX} payouts: withdraw the grant")
     if grant.outstanding > order.refundable:
         raise Problem("order_state", "The customer's bank holds this money: wait until the dispute is decided")
-    if via is Payout.PROVIDER and draft.payments[order.live_payment].flow.is_by_hand:
+    if via is Payout.PROVIDER and draft.payments[order.live_payment].flow.is_manual:
         raise Problem("payment_method_unavailable", "This payment has no provider: send the money yourself")
     if via is Payout.STORE_CREDIT and is_guest(order.user_id):
         raise Problem("payment_method_unavailable", "Guests cannot receive store credit: refund the payment instead")
@@ -380,7 +380,7 @@ def mark_failed(draft: Draft, number: int, note: str) -> Refund:
     """Record that a manual refund bounced. Raises `Problem`: `not_found`, `order_state`."""
     payout = draft.find(Refund, number)
     # Up to 2.0.0, manual refunds were stored in the `succeeded` state.
-    is_manual = draft.payments[payout.attempt].flow.is_by_hand and not payout.to_credit
+    is_manual = draft.payments[payout.attempt].flow.is_manual and not payout.to_credit
     if not (payout.state is RefundState.SETTLED_OUTSIDE or (payout.state is RefundState.SUCCEEDED and is_manual)):
         raise Problem("order_state", "Only a refund that staff have marked as paid can be marked as failed")
     refund_failed(draft, number, DeclineCode.REFUND_FAILED)

@@ -32,7 +32,7 @@ def check(before: FullOrder, draft: Draft, role: Role, *, is_own: bool) -> bool:
         if is_own_decision:
             raise Problem("forbidden", "This is your own order: ask an admin or a colleague to do this")
         for number, refund in draft.refunds.items():
-            if refund.to_credit and number not in before.refunds and draft.payments[refund.attempt].flow.is_by_hand:
+            if refund.to_credit and number not in before.refunds and draft.payments[refund.attempt].flow.is_manual:
                 raise Problem("forbidden", "Only an admin may refund a bank transfer or cash as store credit")
     is_flagged = is_own_decision or (is_own and draft.order.shipments > before.order.shipments)
     # Admins may clear their own flag, because a shop may have no other staff. The audit log retains it.

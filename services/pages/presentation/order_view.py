@@ -82,7 +82,7 @@ class OrderView(OrderPageBody, frozen=True, kw_only=True):
         if kind == "shipment" and self.order.quote.is_pickup and state in ("shipped", "delivered"):
             return f"pickup_{state}"
         is_manual = kind == "payment" and any(
-            payment.flow.is_by_hand for payment in self.payments if payment.attempt == number
+            payment.flow.is_manual for payment in self.payments if payment.attempt == number
         )
         return _MANUAL_PAYMENT_STATES.get(state, state) if is_manual else state
 

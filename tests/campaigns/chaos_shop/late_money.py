@@ -137,7 +137,7 @@ class LateMoney:
             assert found is not None
             payment = found.payments[attempt]
             is_asked = PAID_TWICE in found.order.attention_codes and payment.state not in LIVE
-            if is_asked and not payment.flow.is_by_hand and await self._sandbox.refund_at_desk(payment.charge):
+            if is_asked and not payment.flow.is_manual and await self._sandbox.refund_at_desk(payment.charge):
                 self.refunded_at_desk.add(payment.charge)
 
 

@@ -156,7 +156,7 @@ async def test_a_shop_is_restored_twice_with_the_keys_of_its_first_day(machine: 
 
     for lost in (folder, *replaced_directories(folder)):
         shutil.rmtree(lost)
-    assert machine.restore().partition(" was at ")[2][:19] >= moment[:19]
+    assert machine.restore().partition(" state at ")[2][:19] >= moment[:19]
     assert (folder / ERASURES).read_text() == "first\nlater\nnever saved\n"
     assert (folder / MASTER_KEYS[0]).read_text() == "rotated\nfirst\n"
     assert (folder / "overlay/static/a.css").read_text() == "a colour"

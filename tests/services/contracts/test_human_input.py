@@ -308,4 +308,4 @@ async def test_an_invalid_sku_is_refused_with_the_rule(shop: Shop, sku: str) -> 
     assert refused["errors"][0]["pointer"] == "/sku"
     missing = await problem(await shop.orders.get(f"/v1/products/{sku}"), 404, "not_found")
     for detail in (refused["detail"], missing["detail"]):
-        assert "printable characters and 128 bytes of UTF-8, without a blank at either end" in detail
+        assert "printable characters and 128 bytes of UTF-8, without leading or trailing whitespace" in detail

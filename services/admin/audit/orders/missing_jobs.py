@@ -40,7 +40,7 @@ JOB_KEY: Final = declare("job_key", "The key of each durable job matches its kin
 
 @ORDER_CHECKS("forgotten_expiry")
 def missing_expiry_job(case: Case) -> Iterator[Difference]:
-    """An unpaid order has an expiry job, unless it awaits stock or has an undecided payment whose job will expire it."""
+    """An unpaid order has an expiry job, unless it awaits stock or has an undecided payment whose job expires it."""
     if case.order.state != "pending_payment" or any(payment.state in UNDECIDED for payment in case.payments):
         return
     if not (case.jobs.has("expire", str(case.order.id)) or case.order.waits_for_stock):
