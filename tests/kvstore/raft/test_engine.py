@@ -1,4 +1,4 @@
-"""Our engine: it uses only known private names of pysyncobj, and never reaches pickle."""
+"""The `Engine` wrapper around pysyncobj, including its use of private names and its isolation from pickle."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_the_process_own_pysyncobj_is_not_patched() -> None:
 
 def test_pickle_is_out_of_the_engines_reach(monkeypatch: pytest.MonkeyPatch) -> None:
     engine, _ = make_engine()
-    monkeypatch.setattr(pickle, "loads", lambda *_a, **_k: pytest.fail("pickle.loads was reached"))
+    monkeypatch.setattr(pickle, "loads", lambda *_a, **_k: pytest.fail("pickle.loads was called"))
     transmission = {"type": "append_entries", "term": 1, "commit_index": 1, "prevLogIdx": 1, "prevLogTerm": 0}
     with pytest.raises(PickleDisabled):
         engine.deliver("b", {**transmission, "transmission": "finish", "data": ""})
@@ -115,7 +115,7 @@ def test_an_acknowledgement_does_not_move_the_next_index_back() -> None:
 
 
 def test_a_repeated_acknowledgement_is_not_a_sign_of_life() -> None:
-    """If the leader's own disk is slow, its next sync makes old acknowledgements of the peers count."""
+    """A leader with a slow disk replays old acknowledgements after its next sync."""
     engine, _ = elected()
     engine.queue_proposal(b"\x10x")
     engine.tick()
@@ -159,7 +159,7 @@ def test_a_learner_is_replicated_to_and_not_counted() -> None:
     engine.deliver_ack("d", 4, True)
     engine.tick()
     assert engine.commit_index == 1
-    # A promoted learner is the same node in the other set. The engine is not rebuilt, and no index is lost.
+    # Promotion does not rebuild the engine, so the match index is preserved.
     engine.set_members({"a", "b", "c", "d"}, set())
     assert engine.match_index("d") == 3
 

@@ -1,4 +1,4 @@
-"""The fixed cost of an entry: one client sends each write when the one before is answered. `-s` prints the counts."""
+"""Per-entry overhead when a single client writes sequentially. Run with `-s` to print the counts."""
 
 from __future__ import annotations
 
@@ -47,14 +47,14 @@ def test_an_entry_costs_three_nodes_no_more_than_it_must() -> None:
         sys.setprofile(None)
     each = {name: counts[name] / ENTRIES for name in (*COUNTED.values(), "ticks", "calls")}
     print(each)
-    assert each["messages"] <= 3  # an append and its acknowledgement. The other follower gets several entries together
+    assert each["messages"] <= 3  # an append and its ack; entries for the other follower are batched
     assert each["syncs"] <= 2.5
     assert each["threads"] == 0
     assert each["ticks"] <= 1.1
 
 
 def write_s(cluster: Cluster, leader: RaftNode) -> float:
-    """Return the latency of one write."""
+    """Perform one write and return its latency in seconds."""
     began, response = cluster.time.monotonic(), cluster.propose(leader, "write")
     cluster.wait(response)
     assert response.error is None
@@ -71,7 +71,7 @@ def busy(names: str = "abc") -> tuple[Cluster, RaftNode, list[RaftNode]]:
         if skipped := [cluster.nodes[name] for name in leader._engine._deferred_peers]:
             assert len(skipped) == len(names) // 2
             return cluster, leader, skipped
-    raise AssertionError("each entry goes to all followers at once")
+    raise AssertionError("no follower was ever skipped")
 
 
 @pytest.mark.parametrize("names", ["abc", "abcde"])
@@ -113,7 +113,7 @@ def test_a_busy_follower_applies_late_but_lets_no_read_wait() -> None:
     follower = cluster.followers()[0]
     while follower.machine.applied_index == follower.committed:
         cluster.wait(cluster.propose(leader, "write"))
-        assert leader.committed < 20, "the follower applies each entry by itself"
+        assert leader.committed < 20, "the follower should apply entries in batches"
     committed, read = leader.committed, Answer()
     follower.read_index(read)
     began = cluster.time.monotonic()

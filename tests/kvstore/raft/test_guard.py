@@ -1,4 +1,4 @@
-"""The guard's rules. The simple ones use fakes. If the log matters, the real engine is used."""
+"""The guard's rules, tested with fakes or, where the log matters, with the real engine."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ NOW = 100.0
 
 
 class Pure:
-    """The guard of node `b` with a fake engine and a fake log, long after its start."""
+    """Node b's guard with a fake engine and log, long after startup."""
 
     def __init__(self, terms: tuple[int, ...] = (0, 1, 1, 1, 1), first_index: int = 1) -> None:
         self.engine = FakeEngine()
@@ -70,7 +70,7 @@ def leading(durable: int | None = None) -> Pure:
     return pure
 
 
-# --- stamps -----------------------------------------------------------------------------------------------------------
+# --- terms ------------------------------------------------------------------------------------------------------------
 
 
 def test_an_acknowledgement_from_an_earlier_term_is_dropped() -> None:
@@ -213,7 +213,7 @@ def test_an_append_that_no_leader_makes_is_dropped(message: AppendEntries) -> No
 
 @pytest.mark.parametrize("kind", [0, 2, 3])
 def test_an_entry_of_the_engine_s_own_kinds_is_dropped(kind: int) -> None:
-    """Entries of the kinds 0, 2 and 3 would make the engine unpickle the rest."""
+    """The engine would unpickle the payload of kinds 0, 2 and 3."""
     pure = Pure()
     assert pure.guard.receive("a", append(5, (5, 1), (5, bytes([kind]) + b"x")), NOW) == []
     assert pure.guard.dropped["malformed"] == 1
@@ -229,7 +229,7 @@ def test_a_malformed_append_does_not_make_its_sender_the_leader() -> None:
 
 
 def follower(*terms: int) -> Lone:
-    """Every log begins with entry 1. These follow it."""
+    """Return a follower whose log contains the initial no-op, followed by entries with the given terms."""
     entries = [(NOOP, 1, 0), *((data(index), index, term) for index, term in enumerate(terms, 2))]
     return Lone(entries=entries)
 
@@ -266,7 +266,7 @@ def test_nothing_at_or_below_the_commit_index_is_truncated() -> None:
     lone = follower(1, 1, 1, 2)
     lone.receive("a", append(3, (4, 1), commit=4))
     assert lone.engine.commit_index == 4
-    # The message has other entries from 2 on, beyond the last committed one here.
+    # The message conflicts from index 2 onwards, and extends beyond the commit index.
     with pytest.raises(SafetyViolation):
         lone.receive("a", append(3, (1, 0), *[(2, NOOP)] * 6))
     assert lone.log_terms() == [0, 1, 1, 1, 2]
@@ -366,16 +366,18 @@ def test_a_learners_acknowledgement_is_counted_but_commits_nothing() -> None:
 def test_a_refusal_moves_the_next_index_back_once() -> None:
     pure = leading()
     assert pure.guard.receive("a", AppendReply(5, 3, False), NOW) == [DeliverAck("a", 3, False)]
-    # The peer also refuses the appends that were sent before its first refusal arrived.
+    # The peer also rejects the appends that were already in flight.
     assert pure.guard.receive("a", AppendReply(5, 3, False), NOW) == [DeliverAck("a", 1, True)]
     pure.guard.receive("a", AppendReply(5, 3, True), NOW)
     assert pure.guard.receive("a", AppendReply(5, 3, False), NOW) == [DeliverAck("a", 3, False)]
 
 
 def test_a_refusal_because_of_a_gap_does_not_lead_away_from_the_conflict() -> None:
-    """Several appends are on their way to a peer with a conflicting log. It refuses the first because of the conflict,
-    and the others because of the missing entries before them, with the end of its log as the place to continue. If the
-    leader began there, it would be refused for ever."""
+    """Several appends are in flight to a peer with a conflicting log.
+
+    It rejects the first because of the conflict, and the rest because of the gap, pointing to the end of its log. If
+    the leader resumed from there, it would never resolve the conflict.
+    """
     pure = leading()
     assert pure.guard.receive("a", AppendReply(5, 2, False), NOW) == [DeliverAck("a", 2, False)]
     assert pure.guard.receive("a", AppendReply(5, 4, False), NOW) == [DeliverAck("a", 1, True)]
@@ -397,7 +399,7 @@ def test_in_a_new_term_a_refusal_counts_again() -> None:
 
 
 def test_a_refusal_never_goes_back_before_an_acknowledged_entry() -> None:
-    """This is also true if the leader could not count the acknowledgement yet, because its own disk was behind."""
+    """This holds even if the acknowledgement was capped because the leader's own disk was behind."""
     pure = leading(durable=3)
     pure.guard.receive("a", AppendReply(5, 5, True), NOW)
     assert pure.guard.receive("a", AppendReply(5, 2, False), NOW) == [DeliverAck("a", 5, False)]
@@ -417,7 +419,7 @@ def test_an_acknowledgement_does_not_repeat_entries_in_flight() -> None:
 
 
 def leader_after_a_commit() -> Lone:
-    """Return a leader that has just committed entry 3, and has told nobody."""
+    """Return a leader that has committed entry 3 but not yet announced it."""
     lone = Lone("a")
     lone.lead()
     lone.propose(data("x"))
@@ -441,7 +443,7 @@ def test_peers_hear_of_a_commit_long_before_the_next_heartbeat() -> None:
 
 def test_an_append_with_entries_replaces_the_notice_of_a_commit() -> None:
     lone = leader_after_a_commit()
-    lone.clock.now_s += NOTICE_DELAY_S  # an earlier entry would go only to the fastest peer
+    lone.clock.now_s += NOTICE_DELAY_S  # any sooner, and the entry would go only to the fastest peer
     lone.propose(data("y"))
     assert commits_told(lone, after_s=2 * NOTICE_DELAY_S) == [3]
 
@@ -475,7 +477,7 @@ def test_the_engines_own_snapshot_messages_only_say_that_a_peer_needs_one() -> N
 
 
 def test_the_engine_commits_nothing_by_a_snapshot_message_of_its_own() -> None:
-    """None of our messages is decoded into that form, so it cannot come from the network."""
+    """A peer therefore cannot make the engine commit entries through its snapshot path."""
     assert {"serialized", "transmission", "apply_command"} & set(AppendEntries.__struct_fields__) == set()
 
 
@@ -509,7 +511,7 @@ def test_questions_and_answers_about_reads_are_passed_on() -> None:
         assert pure.guard.receive("a", message, NOW) == [HandleRead("a", message)]
 
 
-# --- living members ---------------------------------------------------------------------------------------------------
+# --- liveness ---------------------------------------------------------------------------------------------------------
 
 
 def test_a_member_that_answered_in_this_term_counts_as_heard() -> None:
@@ -636,7 +638,7 @@ def test_a_leader_grants_no_vote() -> None:
 
 
 def test_a_node_that_has_just_started_grants_no_vote() -> None:
-    """Just before it went down, it may have promised to stick to its leader."""
+    """It may have heard from a leader just before the restart."""
     pure = Pure()
     assert pure.guard.receive("c", RequestVote(9, 99, 5), 0.9 * ELECTION_MIN_S) == []
     assert len(pure.guard.receive("c", RequestVote(9, 99, 5), 1.1 * ELECTION_MIN_S)) == 1
@@ -694,7 +696,7 @@ def test_a_node_that_waits_to_be_added_asks_nobody() -> None:
 
 
 def test_a_node_with_its_own_removal_in_its_log_asks_but_never_campaigns() -> None:
-    """The leader does not send to it any more. So it must ask, to learn that its removal is committed."""
+    """The leader no longer replicates to it, so it has to ask whether the removal was committed."""
     pure = Pure()
     pure.guard.members = configuration("acd")
     assert pure.guard.tick(pure.elections.deadline - 0.001) == []
@@ -732,7 +734,7 @@ def test_a_campaign_needs_the_pre_votes_of_a_quorum() -> None:
     for peer in ("f", "stranger"):
         assert pure.guard.receive(peer, PreVoteReply(5, 6, True), LATER) == []
     assert pure.guard.receive("d", PreVoteReply(5, 6, True), LATER) == [Campaign()]
-    # The other responses come too late to matter.
+    # Later replies have no effect.
     assert pure.guard.receive("e", PreVoteReply(5, 6, True), LATER) == []
 
 
@@ -840,7 +842,7 @@ def test_a_node_that_is_told_of_its_removal_stops() -> None:
 
 @pytest.mark.parametrize("next_term", [5, 7])
 def test_a_response_to_another_question_does_not_count_as_a_removal(next_term: int) -> None:
-    """The question may have come from an earlier node with the same name."""
+    """That pre-vote may have come from an earlier node with the same name."""
     pure = asking()
     assert pure.guard.receive("a", PreVoteReply(5, next_term, False, removed=True), LATER) == []
     assert pure.guard.dropped["stale_removal"] == 1

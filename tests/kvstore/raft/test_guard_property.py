@@ -1,8 +1,8 @@
-"""Tests a follower's guard, engine and log with everything that a legal Raft history, a bad network and a bad disk can
-do. Also tests any node with junk.
+"""Property tests of the guard, engine and log, with valid Raft histories on a faulty network and disk, and with junk
+messages.
 
-`World` makes the history. The other members are plain lists that elect leaders, append, replicate and commit by the
-rules of Raft. Messages from their leaders to the follower are kept, and delivered late, twice, in any order, or never.
+`World` generates the histories. The other members are simple models that elect leaders, append, replicate and commit
+according to Raft. Their messages to the follower under test may be delayed, duplicated, reordered or lost.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class Entry(NamedTuple):
 
 
 class Other:
-    """Another member: its log (`log[0]` is entry 1), its term, and its knowledge as a leader."""
+    """A simulated member. `log[0]` is entry 1."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -67,21 +67,23 @@ class Sent(NamedTuple):
 
 
 class World:
-    """The follower `f` and the members `a` to `d`. Together with the follower, two of them make a quorum of five. Each
-    step gets a number that decides about members, amounts and messages."""
+    """A cluster of five: the real follower `f` and the simulated members `a` to `d`.
+
+    Each step takes a seed that determines its random choices.
+    """
 
     def __init__(self) -> None:
         self.chance = random.Random(0)
         self.files = FaultyFiles(self.chance)
         self.others = [Other(name) for name in "abcd"]
         self.lone = self.open()
-        self.leader_logs: dict[int, list[Entry]] = {}  # term -> the log of its leader, as far as it got
+        self.leader_logs: dict[int, list[Entry]] = {}  # term -> the latest log of that term's leader
         self.committed = [Entry(0, NOOP)]
         self.in_flight: list[Sent] = []
         self.acknowledged: dict[int, tuple[Entry, int]] = {}  # index -> the entry, and the term of the acknowledgement
         self.commit_index = 1
         self.number = 0
-        self.seen: Counter[str] = Counter()  # counts events, to know that they happened
+        self.seen: Counter[str] = Counter()  # to verify that the histories cover each kind of event
 
     def open(self, applied_index: int = 0) -> Lone:
         return Lone("f", voters="abcdf", files=self.files, applied_index=applied_index)
@@ -104,13 +106,13 @@ class World:
                 voter.term, voter.is_leader = term, False
                 votes += voter.position <= candidate.position
         if self.chance.random() < 0.5:
-            self.lone.clock.now_s += 2 * ELECTION_MAX_S  # its leader stickiness is over
+            self.lone.clock.now_s += 2 * ELECTION_MAX_S  # let leader stickiness expire
             last_term, last_index = candidate.position
             replies = self.lone.receive(candidate.name, RequestVote(term, last_index, last_term))
             votes += VoteReply(term) in replies
             self.seen["vote"] += VoteReply(term) in replies
         if votes >= 3:
-            assert term not in self.leader_logs, "the history itself is not Raft's"
+            assert term not in self.leader_logs, "invalid history: two leaders in one term"
             candidate.is_leader = True
             candidate.matched = {}
             candidate.log.append(Entry(term, NOOP))
@@ -131,7 +133,7 @@ class World:
         self.leader_logs[leader.term] = list(leader.log)
 
     def replicate(self) -> None:
-        """Copy entries to some of the plain members, after the common part of their logs."""
+        """Replicate entries from a leader to a random subset of the simulated members."""
         leader = self.any_leader()
         for other in self.others:
             if leader is None or other is leader or other.term > leader.term or self.chance.random() < 0.4:
@@ -157,7 +159,7 @@ class World:
         leader = self.any_leader()
         if leader is None:
             return
-        # Begin anywhere after the follower's last committed entry, or a little before it, where the logs may differ.
+        # Start no earlier than just below the follower's commit index, to cover the range where the logs may differ.
         end = len(leader.log)
         previous = self.chance.randint(min(end, max(1, self.commit_index - 2)), end)
         count = self.chance.randint(0, 12)
@@ -172,7 +174,7 @@ class World:
 
     def deliver(self) -> None:
         if self.in_flight:
-            # Mostly a late message. An old one would only be answered with the new term.
+            # Prefer recent messages, because old ones would only get a term notice.
             at = -min(len(self.in_flight), 1 + int(self.chance.expovariate(0.2)))
             self.receive(self.in_flight[at] if self.chance.random() < 0.5 else self.in_flight.pop(at))
 
@@ -197,13 +199,9 @@ class World:
     def note_acknowledgement(self, reply: AppendReply, message: AppendEntries) -> None:
         index, log = reply.next_index - 1, self.log
         assert reply.term == message.term
-        assert index <= message.prev_index + len(message.entries), (
-            "it acknowledges entries that the message did not prove"
-        )
-        assert index <= self.lone.wal.durable_index, "it acknowledges entries that are not on its disk"
-        assert log[:index] == self.leader_logs[reply.term][:index], (
-            "it acknowledges entries that its leader does not have"
-        )
+        assert index <= message.prev_index + len(message.entries), "acknowledged unverified entries"
+        assert index <= self.lone.wal.durable_index, "acknowledged unsynced entries"
+        assert log[:index] == self.leader_logs[reply.term][:index], "acknowledged entries that differ from the leader's"
         for at in range(1, index + 1):
             self.acknowledged[at] = (log[at - 1], reply.term)
         self.seen["acknowledgement"] += 1
@@ -211,23 +209,23 @@ class World:
     def judge_losses(self, before: list[Entry], message: AppendEntries) -> None:
         same = common(before, self.log)
         for index in range(same + 1, len(before) + 1):
-            assert index > self.commit_index, "it truncated a committed entry"
+            assert index > self.commit_index, "truncated a committed entry"
             entry, term = self.acknowledged.pop(index, (None, 0))
             if entry is None:
                 continue
             self.seen["legal loss"] += 1
-            assert entry not in self.committed, "it lost a committed entry"
-            assert message.term > term, "it lost an acknowledged entry without a later leader"
+            assert entry not in self.committed, "lost a committed entry"
+            assert message.term > term, "lost an acknowledged entry without a later leader"
             rivals = self.leader_logs[message.term]
-            assert len(rivals) < index or rivals[index - 1] != entry, "it lost an entry that its leader holds"
+            assert len(rivals) < index or rivals[index - 1] != entry, "lost an entry that the leader has"
         if same < len(before):
             self.seen["truncation"] += 1
             at = same - message.prev_index
-            assert 0 <= at < len(message.entries), "it truncated where the message shows no conflict"
-            assert message.entries[at][0] != before[same].term, "it truncated an entry that matches"
+            assert 0 <= at < len(message.entries), "truncated without a conflict"
+            assert message.entries[at][0] != before[same].term, "truncated a matching entry"
 
     def hear_a_term(self) -> None:
-        """Receive a term from a member that lost an election elsewhere."""
+        """Deliver a term notice from a member that lost an election."""
         top = max([self.lone.engine.term, *(other.term for other in self.others)])
         self.lone.receive("a", TermNotice(min(top, self.lone.engine.term + self.chance.randint(0, 2))))
 
@@ -236,8 +234,7 @@ class World:
         self.lone.sync()
 
     def crash(self) -> None:
-        """Lose power, sometimes during the work on a message. In that case it has sent no response. Of the unsynced
-        data everything, a part or nothing is kept."""
+        """Simulate a power loss, sometimes after handling a message but before syncing and replying."""
         applied_index = self.chance.choice([0, self.commit_index])
         if self.in_flight and self.chance.random() < 0.7:
             sent, before = self.in_flight[-1], self.log
@@ -251,30 +248,29 @@ class World:
         self.commit_index = self.lone.engine.commit_index
         self.seen["crash"] += 1
 
-    # --- what is always true ------------------------------------------------------------------------------------------
+    # --- invariants ---------------------------------------------------------------------------------------------------
 
     def judge(self) -> None:
         log, commit_index = self.log, self.lone.engine.commit_index
-        assert commit_index >= self.commit_index, "the commit index fell"
+        assert commit_index >= self.commit_index, "the commit index decreased"
         self.seen["commit"] += commit_index > self.commit_index
         self.commit_index = commit_index
-        assert commit_index <= len(self.committed), "it committed entries that nobody has"
-        assert log[:commit_index] == self.committed[:commit_index], "it committed another entry"
+        assert commit_index <= len(self.committed), "committed entries that no leader has committed"
+        assert log[:commit_index] == self.committed[:commit_index], 'committed a different entry"'
         for index, (entry, _) in self.acknowledged.items():
-            assert log[index - 1] == entry, "it lost an acknowledged entry"
+            assert log[index - 1] == entry, "lost an acknowledged entry"
         terms = [entry.term for entry in log]
         assert terms == sorted(terms)
         assert self.lone.wal.term >= terms[-1]
 
 
 def common(one: list[Entry], other: list[Entry]) -> int:
-    """Return the length of the common beginning of two logs."""
     shorter = min(len(one), len(other))
     return next((at for at in range(shorter) if one[at] != other[at]), shorter)
 
 
 WEIGHTS = {
-    "send": 16, "deliver": 6, "replicate": 3, "propose": 3, "campaign": 2, "tick": 1, "crash": 1, "hear_a_term": 1,
+    "send": 16, "deliver": 6, "replicate": 3, "propose": 3, "campaign": 2, "tick": 1, "crash": 1, "notify_term": 1,
 }  # fmt: skip
 # Long histories, because bugs need a rare combination: two leaders, a conflict, a repeated message.
 STEP_NAMES = [name for name, weight in WEIGHTS.items() for _ in range(weight)]
@@ -290,7 +286,6 @@ def test_a_follower_keeps_its_promises_in_every_legal_history(history: list[tupl
 
 
 def test_the_random_histories_contain_all_important_events() -> None:
-    """Everything that the rules are about must happen, and often."""
     seen: Counter[str] = Counter()
     chance = random.Random(7)
     for _ in range(20):
@@ -345,7 +340,7 @@ JUNK: st.SearchStrategy[Message] = st.one_of(
 
 
 def likely_append(chance: random.Random, lone: Lone) -> AppendEntries:
-    """Return junk that is not refused at once: in the node's term or the next, after an existing entry."""
+    """Return junk that is likely to pass the first checks: in the current or next term, after an existing entry."""
     term = lone.engine.term + (chance.random() < 0.1)
     previous = chance.randint(1, lone.wal.last_index)
     entry_term = previous_term = lone.wal.term_at(previous) or 0
@@ -403,7 +398,7 @@ def test_junk_raises_nothing_and_corrupts_nothing(role: str, steps: list[tuple[M
         assert all(is_entry(payload) for payload, _, _ in lone.wal.entries)
         assert lone.log_terms() == sorted(lone.log_terms())
         assert lone.wal.term >= max(term, lone.wal.last_term)
-        assert lone.wal.term > term or voted_for in (None, lone.wal.voted_for), "it voted twice in a term"
+        assert lone.wal.term > term or voted_for in (None, lone.wal.voted_for), "voted twice in one term"
     lone.sync()
     lone.files.crash()
     again = Lone("b", files=lone.files)
@@ -412,7 +407,7 @@ def test_junk_raises_nothing_and_corrupts_nothing(role: str, steps: list[tuple[M
 
 
 def is_entry(payload: bytes) -> bool:
-    """Return whether the payload is of one of our kinds. If it is a configuration, it must be a valid one."""
+    """Return whether the payload is of a known kind. Raise if it is an invalid configuration."""
     if payload[:1] == bytes([EntryKind.MEMBERS]):
         Configuration.decode(payload[1:])
     return payload[:1] in [bytes([kind]) for kind in EntryKind]
@@ -442,7 +437,7 @@ def test_a_message_survives_encoding(message: Message) -> None:
 
 
 def flat(message: Message) -> list[object]:
-    """Return all numbers in a message."""
+    """Return the message's field values, plus the term of each entry."""
     numbers: list[object] = [getattr(message, field) for field in message.__struct_fields__]
     if isinstance(message, AppendEntries):
         numbers += [term for term, _ in message.entries]

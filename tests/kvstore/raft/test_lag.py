@@ -1,4 +1,4 @@
-"""A node that is behind says so, and `kvstore health` and `kvstore status` do not count it."""
+"""A lagging node reports its lag, and `kvstore health` and `kvstore status` do not count it as healthy."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_a_node_that_is_behind_is_not_ready() -> None:
 
 
 class Nodes:
-    """A client whose n3 answers with `third`, and is also the node that answers first."""
+    """A client that returns `third` as the status of n3, which is also its default node."""
 
     def __init__(self, third: NodeStatus, members: tuple[Member, ...] = MEMBERS) -> None:
         self.third, self.members = replace(third, name="n3"), members
@@ -71,7 +71,7 @@ class Nodes:
 
 
 @pytest.mark.parametrize(
-    ("nodes", "said"),
+    ("client", "expected"),
     [
         (Nodes(UP_TO_DATE), "3 of 3 voters responding"),
         (Nodes(AT_SIX), "2 of 3 voters responding and up to date; n3: it is 15001 entries behind"),

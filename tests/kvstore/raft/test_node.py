@@ -1,5 +1,4 @@
-"""Rules that only a complete node can keep: which messages it sends to whom, what it survives,
-and its cost when idle."""
+"""Behaviour of a complete `RaftNode`: reads, snapshots, invalid input, elections and idle cost."""
 
 from __future__ import annotations
 
@@ -27,7 +26,7 @@ from tests.kvstore.raft.fixtures import ELECTION_MAX_S, ELECTION_MIN_S, Answer, 
 
 
 def following() -> tuple[Cluster, ScriptedPeer]:
-    """Return node b, which follows the scripted a in term 1."""
+    """Start b as a follower of the scripted leader a in term 1, and return the cluster and a."""
     cluster = Cluster()
     cluster.start("b")
     leader = ScriptedPeer(cluster, "a", "b")
@@ -57,7 +56,7 @@ def ask_for_read(cluster: Cluster, leader: ScriptedPeer) -> tuple[Answer, ReadRe
 
 
 def test_a_late_response_from_before_a_restart_serves_no_read() -> None:
-    """Its index may be older than a write that was acknowledged before the read began."""
+    """Its index may predate a write that was acknowledged before the new read started."""
     cluster, leader = following()
     _, first = ask_for_read(cluster, leader)
     cluster.crash("b")
@@ -92,7 +91,7 @@ def test_a_late_response_from_before_an_install_serves_no_read() -> None:
 
 
 def install(cluster: Cluster, index: int) -> None:
-    """Give node b a verified snapshot of `index` in term 1."""
+    """Install a verified snapshot at `index` and term 1 on node b."""
     files, ended = cluster.files["b"], Answer()
     path = f"/data/state/state-{index}"
     files.make_dirs(path)
@@ -223,7 +222,7 @@ def test_two_nodes_that_cannot_reach_the_third_go_on_without_it() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
     cluster.lead("a")
-    cluster.network.cut("a", "b")  # c reaches both, and sticks to a
+    cluster.network.cut("a", "b")  # c can reach both, and keeps following a
     cluster.time.advance(10.0)
     assert cluster.leader is cluster.nodes["a"]
     response = cluster.propose(cluster.nodes["a"], "x")
@@ -246,12 +245,12 @@ def test_an_idle_cluster_wakes_only_for_heartbeats(monkeypatch: pytest.MonkeyPat
     cluster.start("a", "b", "c")
     cluster.elect()
     cluster.time.advance(2.0)
-    # A heartbeat every 100 ms with two acknowledgements, and a timer that rings a moment too early.
+    # Each 100 ms heartbeat costs one send, two acknowledgements, and possibly a timer that fires slightly early.
     assert cluster.count_turns("a", monkeypatch, 10.0) <= 100 * 4 + 20
 
 
 def test_a_node_with_its_removal_in_its_log_learns_that_it_was_committed() -> None:
-    """The leader stops sending to a node when it removes it. Often the node has received its removal before that."""
+    """The leader stops replicating to a removed node, which often has the removal entry but not its commit."""
     cluster = Cluster()
     (node,) = cluster.start("b")
     leader = ScriptedPeer(cluster, "a", "b")
@@ -270,7 +269,7 @@ def test_a_node_that_waits_to_be_added_is_not_told_that_it_was_removed() -> None
     cluster = Cluster()
     cluster.start("a", "b", "c")
     cluster.elect()
-    (joining,) = cluster.start("d")  # it gets the list of members, but is not one of them yet
+    (joining,) = cluster.start("d")  # d is not yet in its own member list
     cluster.time.advance(5.0)
     assert joining.failure is None
     assert joining.status().role == "learner"

@@ -1,4 +1,4 @@
-"""Single parts of a node: the roster, the alarm, and the choice of peers that get a snapshot."""
+"""Unit tests of `Roster`, `ResettableTimer` and `Replicas`."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def roster(*members: Member) -> Roster:
 
 
 def commit(known: Roster, at: tuple[int, int], *members: Member) -> None:
-    """Put a configuration without keys in force. `test_admission.py` has those with keys."""
+    """Commit a configuration without node keys. See `test_admission.py` for configurations with keys."""
     known.set_members(Configuration.of(members), at, Configuration.of(members), at)
 
 
@@ -60,20 +60,19 @@ def test_only_a_known_name_with_another_node_id_is_refused() -> None:
 
 
 def test_a_node_that_missed_a_replacement_accepts_the_new_member() -> None:
-    """Otherwise a node that missed the replacement would refuse the leader, which alone can tell it
-    about the replacement."""
+    """Otherwise it could reject the leader, which is the only node that can inform it of the replacement."""
     known = roster(Member("b", "b:1", "", "id-b", True))
     replaced = identity("b", "another", "moved:1")
     for member_at, is_let_in in (((0, 0), False), ((1, 99), False), ((2, 10), False), ((2, 11), True), ((3, 1), True)):
         assert (known.check_peer(msgspec.structs.replace(replaced, member_at=member_at)) is None) == is_let_in
     known.record(msgspec.structs.replace(replaced, member_at=(2, 11)))
-    assert known.addresses() == {"b": "moved:1"}  # the new node must get answers
+    assert known.addresses() == {"b": "moved:1"}  # replies must reach the new node
     commit(known, (3, 12), Member("b", "b:2", "", "id-b", True))
-    assert known.addresses() == {"b": "b:2"}  # the newer configuration does not have that address
+    assert known.addresses() == {"b": "b:2"}  # a newer configuration takes precedence
 
 
 def test_strangers_cannot_fill_the_memory() -> None:
-    """Without TLS, anybody can report any name. The members and the newest strangers are still known."""
+    """Without TLS, a peer can claim any name. Members and the most recent unknown peers are retained."""
     known = roster(Member("b", "b:1", "", "id-b", True))
     known.record(identity("b", "id-b", "moved:1"))
     for number in range(3 * UNKNOWN_MAX):
@@ -88,7 +87,7 @@ def test_a_node_says_where_in_the_log_it_became_a_member() -> None:
     known = roster(Member("a", "a:1", "", "id-a", True))
     assert known.own.member_at == (2, 10)
     commit(known, (2, 11), Member("a", "a:1", "", "", True))
-    assert known.own.member_at == (0, 0)  # its id is not recorded, so this may be the name of another node
+    assert known.own.member_at == (0, 0)  # without a recorded id, the name may belong to another node
     commit(known, (2, 12), Member("a", "a:1", "", "id-before", True))
     assert known.own.member_at == (0, 0)
 
@@ -105,10 +104,10 @@ def test_a_node_is_dialled_at_its_last_reported_address() -> None:
     known = roster(Member("a", "a:1", "", "id-a", True), Member("b", "b:1", "", "id-b", True))
     assert known.addresses() == {"b": "b:1"}
     known.record(identity("b", "id-b", "moved:1"))
-    known.record(identity("d", "id-d"))  # not a member yet, but it gets answers
+    known.record(identity("d", "id-d"))  # not a member yet, but it needs replies
     assert known.addresses() == {"b": "moved:1", "d": "d:1"}
     commit(known, (2, 11), Member("b", "new:1", "", "id-new", False))
-    assert known.addresses()["b"] == "new:1"  # the other address came from another node
+    assert known.addresses()["b"] == "new:1"  # "moved:1" belonged to the previous b
 
 
 def test_a_node_reports_the_address_at_which_others_reach_it() -> None:
@@ -118,11 +117,11 @@ def test_a_node_reports_the_address_at_which_others_reach_it() -> None:
     assert own_identity(reached, "id-a").peer_address == "x:1"
 
 
-# --- alarm ------------------------------------------------------------------------------------------------------------
+# --- timer ------------------------------------------------------------------------------------------------------------
 
 
 def woken_at(set_all: Callable[[ResettableTimer], None]) -> list[float]:
-    """Return the times within 10 s at which an alarm rings that is set at 0."""
+    """Configure a timer at time 0, and return the times at which it fires in the next 10 s."""
     time, rung = VirtualTime(), []
     timer = ResettableTimer(environment(time), lambda: rung.append(time.now_s))
     set_all(timer)
@@ -198,7 +197,7 @@ class FakeTransport:
 
 
 class FakeSnapshots:
-    """Begins snapshots, and ends them when the test says so."""
+    """Records snapshot transfers. The test completes the latest by calling `finish`."""
 
     def __init__(self) -> None:
         self.begun: list[str] = []
@@ -210,17 +209,17 @@ class FakeSnapshots:
         self.finish = done
 
     def offer_to(self, peer: str) -> None:
-        """Says that the snapshot is still being written."""
+        """Return None, which means that the snapshot is still being written."""
 
     def cancel(self, peer: str) -> None:
         self.cancelled.append(peer)
 
     def cancel_all(self) -> None:
-        """Does nothing, because no snapshot is under way in these tests."""
+        """Do nothing, because no transfer is in flight when these tests call it."""
 
 
 class World:
-    """The `Replicas` of a leader, with one peer `b` whose log ends before the leader's begins."""
+    """A leader's `Replicas`, with a single peer b that needs a snapshot."""
 
     def __init__(self) -> None:
         self.time = VirtualTime()
@@ -241,7 +240,7 @@ class World:
         self.replicas.update_connected("b")
 
     def ask(self) -> None:
-        """Do what the engine does while it regards the peer as connected."""
+        """Run one iteration. Like the engine, request a snapshot only if the peer is marked as connected."""
         if "b" in self.engine.connected:
             self.replicas.schedule_snapshot("b")
         self.replicas.step(self.time.now_s)
@@ -259,7 +258,7 @@ def test_a_refused_snapshot_is_begun_again_after_a_pause() -> None:
         assert "b" not in world.engine.connected
         world.time.advance(0.1)
     assert world.snapshots.begun == ["b"]
-    assert len(world.said) >= RETRY_S / 0.1 - 5  # signs of life
+    assert len(world.said) >= RETRY_S / 0.1 - 5  # keep-alive probes
     assert set(world.said) == {("b", ReadProbe(1, 0))}
     world.time.advance(0.2)
     world.ask()
@@ -279,7 +278,7 @@ def test_a_declined_snapshot_raises_no_alarm_and_its_pause_ends_with_the_repair(
 
 
 def test_a_snapshot_that_this_node_cancelled_is_begun_again_at_once() -> None:
-    """Otherwise a leader that is elected again before the end of the pause would let its peer wait for nothing."""
+    """Otherwise a leader that is quickly re-elected would keep its peer waiting needlessly."""
     world = World()
     world.ask()
     world.snapshots.finish(Unavailable("the snapshot was cancelled", code="closed"), None)
@@ -292,7 +291,7 @@ def test_a_peer_that_waits_for_its_pause_to_end_stays_due() -> None:
     world.ask()
     assert world.snapshots.begun == ["b"]
     assert world.replicas.due is not None
-    world.replicas.peer_up("b")  # a new connection does not change that
+    world.replicas.peer_up("b")  # reconnecting does not end the backoff
     assert "b" not in world.engine.connected
 
 
@@ -305,7 +304,7 @@ def test_a_snapshot_that_arrived_ends_the_pauses() -> None:
     assert world.engine.connected == {"b"}
     assert world.replicas.due is None
     world.ask()
-    assert world.snapshots.begun == ["b", "b", "b"]  # the next time at once
+    assert world.snapshots.begun == ["b", "b", "b"]  # no delay this time
 
 
 def test_the_log_is_kept_for_a_peer_that_receives_a_snapshot() -> None:
@@ -314,16 +313,16 @@ def test_the_log_is_kept_for_a_peer_that_receives_a_snapshot() -> None:
     world.ask()
     assert world.replicas.lowest_needed(90) == 0
     world.snapshots.finish(None, Checkpoint(50, 1, b""))
-    assert world.replicas.lowest_needed(90) == 50, "the peer has not said yet what it has"
+    assert world.replicas.lowest_needed(90) == 50, "entries after the snapshot should be retained"
     world.engine.match["b"] = 60
     assert world.replicas.lowest_needed(90) == 60
     world.engine.match["b"] = 110
     assert world.replicas.lowest_needed(110) == 110
-    world.engine.match["b"] = 0  # from now on, it does not matter for that snapshot
+    world.engine.match["b"] = 0  # no longer tracked, because it has caught up
     assert world.replicas.lowest_needed(120) == 120
 
 
-@pytest.mark.parametrize("how", ["away", "removed", "leads no more", "lacks what is gone"])
+@pytest.mark.parametrize("scenario", ["away", "removed", "leadership lost", "needs another snapshot"])
 def test_the_log_is_not_kept_for_a_peer_that_does_not_follow(how: str) -> None:
     world = World()
     world.ask()
@@ -331,13 +330,13 @@ def test_the_log_is_not_kept_for_a_peer_that_does_not_follow(how: str) -> None:
     if how == "away":
         world.transport.gone.add("b")
         world.time.advance(RECONNECT_GRACE_S - 1)
-        assert world.replicas.lowest_needed(90) == 50, "it may only be restarting"
+        assert world.replicas.lowest_needed(90) == 50, "the log should be retained during the grace period"
         world.time.advance(2)
     elif how == "removed":
         world.replicas.set_members({"c"})
-    elif how == "leads no more":
+    elif how == "leadership lost":
         world.replicas.leadership_lost()
-    else:  # and it cannot take the next snapshot
+    else:  # the next snapshot fails
         world.ask()
         world.snapshots.finish(Unavailable("the disk is full", code="unavailable"), None)
     assert world.replicas.lowest_needed(90) == 90

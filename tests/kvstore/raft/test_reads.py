@@ -1,4 +1,4 @@
-"""ReadIndex: which round of questions serves which reads."""
+"""ReadIndex: which round of probes may serve which reads."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.kvstore.raft.fixtures import Answer, configuration
 
 
 class Zero:
-    """Always draws 0, so that the first round has number 1."""
+    """Always returns 0, so that rounds are numbered from 1."""
 
     def random(self) -> float:
         return 0.0
@@ -32,7 +32,7 @@ class View:
 
 
 class Node:
-    """Node `a` of a, b and c with a learner d. It leads, and has committed up to entry 10 in its term."""
+    """Leader a of voters a, b and c and learner d, with entry 10 committed in the current term."""
 
     def __init__(self) -> None:
         self.engine = View()

@@ -20,7 +20,7 @@ HANG_S = 50.0
 
 
 class Threads:
-    """The scheduler of one node. Work in a thread takes `seconds`, and a flush takes `flush_s` more."""
+    """One node's scheduler. Work in a thread takes `seconds`, and a flush takes an additional `flush_s`."""
 
     def __init__(self, time: VirtualTime) -> None:
         self._time = time
@@ -31,7 +31,7 @@ class Threads:
 
     def run_in_thread(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
         result = work()
-        is_sync = isinstance(result, tuple)  # it returns its duration
+        is_sync = isinstance(result, tuple)  # only a sync returns a tuple, of its timings
         took_s = self.seconds + self.jitter_s() + (0 if is_sync else self.flush_s)
         self._time.call_later(took_s, done, (took_s, took_s - self.cpu_wait_s) if is_sync else result, None)
 
@@ -57,7 +57,7 @@ class SickCluster(Cluster):
         return nodes
 
     def write(self, within_s: float) -> float:
-        """Retry a write at each leader until it commits, as a client does. Return how long that took."""
+        """Retry a write on the current leader until it commits, as a client would. Return the elapsed seconds."""
         attempts: list[Answer] = []
 
         def has_committed() -> bool:
@@ -99,7 +99,7 @@ def test_a_leader_with_a_stalled_disk_steps_aside(voters: str, sync_s: float) ->
 
 @pytest.mark.parametrize(("voters", "slow"), [("abc", "a"), ("abc", "ab"), ("abcde", "ab")])
 @pytest.mark.parametrize("sync_s", [0.1, 0.25, 0.4, 0.8])
-@pytest.mark.parametrize(("pause_s", "is_sequential"), [(0.03, False), (0.01, True), (3.0, True)])
+@pytest.mark.parametrize(("interval_s", "is_sequential"), [(0.03, False), (0.01, True), (3.0, True)])
 def test_a_persistently_slow_leader_hands_over_once(
     voters: str, slow: str, sync_s: float, pause_s: float, is_sequential: bool
 ) -> None:

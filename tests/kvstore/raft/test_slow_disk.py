@@ -1,4 +1,4 @@
-"""Slow disks, which are synced in a thread: what must wait for them, and what must not."""
+"""Which operations wait for a slow disk that is synced in a thread, and which must not."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.fakes.network import run
 
 
 def slow(cluster: Cluster, sync_s: float) -> RaftNode:
-    """Let every node's sync take this long from now on, in a thread."""
+    """Make every node sync in a thread, taking `sync_s` each time. Return the leader."""
     leader = cluster.elect()
     cluster.time.advance(2.0)
     for node in cluster.nodes.values():
@@ -34,7 +34,7 @@ def test_nodes_take_turns_to_flush() -> None:
         cluster.machine(name).flush_every = 30
     for number in range(65):
         cluster.commit(number)
-    flushes = [cluster.machine(name).flushed_at for name in "abc"]  # the first comes when the keys are recorded
+    flushes = [cluster.machine(name).flushed_at for name in "abc"]  # recording the node keys causes the first
     assert [[at - first for at in later] for first, *later in flushes] == [[10, 40], [20, 50], [30, 60]]
 
 
@@ -59,7 +59,7 @@ def test_reads_do_not_wait_for_disks(sync_s: float) -> None:
 
 
 def test_syncs_longer_than_an_election_timeout_cost_no_leadership() -> None:
-    """An acknowledgement waits for the disk. The sign of life in answer to a heartbeat does not."""
+    """Acknowledgements wait for the disk, but the liveness reply to a heartbeat does not."""
     cluster = three()
     leader = slow(cluster, 2.5 * ELECTION_MAX_S)
     term, writes = leader.term, []
@@ -73,7 +73,7 @@ def test_syncs_longer_than_an_election_timeout_cost_no_leadership() -> None:
 
 
 def test_a_sole_voter_sleeps_while_its_disk_works(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It does not tick meanwhile, so the engine's next heartbeat stays overdue."""
+    """It does not tick during the sync, so the engine's next heartbeat stays overdue."""
     cluster = Cluster("a")
     cluster.start("a")
     leader = slow(cluster, 0.5)
@@ -87,7 +87,7 @@ def test_a_sole_voter_sleeps_while_its_disk_works(monkeypatch: pytest.MonkeyPatc
 def test_a_disk_that_fails_while_a_node_stops_leaves_nothing_open(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = three()
     follower = next(node for node in cluster.nodes.values() if node is not cluster.elect())
-    cluster.time.advance(1.0)  # the flush that follows the election has ended
+    cluster.time.advance(1.0)  # let the post-election flush finish
     closed: list[str] = []
     monkeypatch.setattr(follower.machine, "close", lambda: closed.append("machine"), raising=False)
     cluster.disk(follower.config.name).fail_sync(times=10)

@@ -53,7 +53,7 @@ def test_rejected_snapshot_is_not_retried_on_every_heartbeat(monkeypatch: pytest
 def test_flush_after_snapshot_retains_log_for_peer_up_to_limit(
     monkeypatch: pytest.MonkeyPatch, log_bytes_max: int
 ) -> None:
-    """The leader retains the entries that follow a snapshot. If they exceed the limit, the peer needs a new snapshot."""
+    """The leader retains the entries that follow a snapshot. If they exceed the limit, the peer needs another."""
     monkeypatch.setattr("kvstore.raft.flush.LOG_TAIL_BYTES", 0)
     monkeypatch.setattr("kvstore.raft.replicas.LOG_MARGIN_BYTES", log_bytes_max)
     monkeypatch.setattr("kvstore.raft.replicas.LOG_PER_SNAPSHOT_BYTE", 0)

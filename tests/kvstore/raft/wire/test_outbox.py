@@ -1,4 +1,4 @@
-"""The outbox: messages that wait for the disk, messages that are merged, and peers that do not accept any more."""
+"""The outbox: holding messages until a sync, merging appends, and backpressure from peers."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Sent:
 
 
 def engine_append(previous: int, *entries: bytes, commit: int = 1, term: int = 3) -> dict[str, Any]:
-    """Return an append in the engine's own form."""
+    """Return an append in pysyncobj's format."""
     return {
         "type": "append_entries",
         "term": term,

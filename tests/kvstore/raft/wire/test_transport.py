@@ -1,4 +1,4 @@
-"""Connections between peers, on a simulated network in virtual time with cuts and silences."""
+"""Peer connections on a simulated network with partitions and unresponsive hosts, in virtual time."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ def test_messages_arrive_in_order_and_leave_in_one_write(world: World, pair: tup
     assert not any(stream.get_write_buffer_size() for stream in outgoing)
     first.transport.flush()
     assert sum(len(stream._outbox) for stream in outgoing) == 1
-    world.time.advance(0.01)  # those of the second node leave separately
+    world.time.advance(0.01)  # the second node's messages are flushed automatically
     assert second.bodies == [("n1", b"%d" % number) for number in range(100)]
     assert first.bodies == [("n2", b"-%d" % number) for number in range(100)]
 
@@ -156,13 +156,13 @@ def test_a_peer_that_comes_later_is_reached_within_the_longest_pause(world: Worl
     world.time.advance(30)
     assert not first.transport.connected("n2")
     refusal_lines = [line for line in first.lines if line[0] == "a peer cannot be reached"]
-    assert 2 <= len(refusal_lines) <= 4, "one line in ten seconds"
+    assert 2 <= len(refusal_lines) <= 4, "expected one warning every ten seconds"
     world.add("n2")
     assert world.time.run_until(lambda: first.transport.connected("n2")) <= 2.1
 
 
 def test_a_healthy_start_logs_no_warnings(world: World) -> None:
-    """The nodes of a new cluster do not start at the same moment."""
+    """The nodes of a new cluster rarely start simultaneously."""
     (first,) = world.add("n1")
     first.transport.set_peers({"n2": "n2:1"})
     world.time.advance(STARTUP_GRACE_S - 1.0)
@@ -196,7 +196,7 @@ def test_a_peer_that_connects_after_a_restart_is_dialled_at_once(world: World, p
 
 
 def test_a_peer_that_starts_during_an_attempt_is_dialled_again(world: World) -> None:
-    """Data for a host without power is lost, and the attempt would last for its whole time limit."""
+    """Packets to a powered-off host are lost, so the first attempt would otherwise run until its timeout."""
     (first,) = world.add("n1")
     world.network.kill("n2", silently=True)
     first.transport.set_peers({"n2": "n2:1"})
@@ -286,7 +286,7 @@ REFUSALS: list[tuple[str, Callable[[World], Node]]] = [
 ]
 
 
-@pytest.mark.parametrize(("code", "make"), REFUSALS)
+@pytest.mark.parametrize(("code", "create_peer"), REFUSALS)
 def test_a_handshake_with_the_wrong_cluster_or_node_is_refused(
     world: World, code: str, make: Callable[[World], Node]
 ) -> None:
@@ -294,7 +294,7 @@ def test_a_handshake_with_the_wrong_cluster_or_node_is_refused(
     second = make(world)
     first.transport.set_peers({"n2": "n2:1"})
     world.time.run_until(lambda: first.transport.refused and second.transport.refused)
-    if code == "node_identity_changed":  # the dialled node first notices that it is called n1, not n2
+    if code == "node_identity_changed":  # the name check fails first, because the dialled node is n1, not n2
         code = "member_unknown"
     assert set(first.transport.refused) == set(second.transport.refused) == {code}
     assert not first.events
@@ -315,7 +315,7 @@ def test_an_identity_that_the_handler_refuses_is_not_connected(world: World) -> 
     assert (refusal["code"], refusal["message"]) == second.refuse["n1"]
     second.refuse.clear()
     world.time.run_until(lambda: first.transport.connected("n2"))
-    # and the other way round: the dialling node refuses the node that it reached
+    # Conversely, the dialling node can reject the node that it reached.
     first.refuse["n2"] = ("node_identity_changed", "n2 came back with another node id")
     world.network.break_streams("n1", "n2")
     world.time.advance(5)
@@ -338,7 +338,7 @@ def test_a_peer_with_another_protocol_version_is_refused(world: World, monkeypat
 
 
 class Stranger(asyncio.Protocol):
-    """Opens a stream to a node and sends any data."""
+    """Connects to a node and sends arbitrary bytes."""
 
     def __init__(self, world: World, to: str, data: bytes) -> None:
         self.data = data
@@ -448,7 +448,7 @@ def test_random_bytes_never_raise(world: World) -> None:
 
 def test_a_newer_connection_of_a_peer_replaces_the_older(world: World, pair: tuple[Node, Node]) -> None:
     first, _ = pair
-    # n2 disappears without a word: its wires are cut, and it comes back while n1 still has the old connection.
+    # n2 restarts during a partition, and reconnects while n1 still holds the old connection.
     world.network.cut("n1", "n2")
     world.time.advance(0.1)
     old = next(s.protocol for s in world.network.streams if s.host == "n1" and not s.protocol.dialled)
@@ -546,7 +546,7 @@ def test_streams(world: World, pair: tuple[Node, Node]) -> None:
     ours.stream.flush()
     theirs.stream.send(b"back")
     theirs.stream.flush()
-    world.time.advance(60)  # longer than any allowed silence, but the reader is paused by choice
+    world.time.advance(60)  # exceeds every timeout, but a deliberately paused reader is exempt
     assert theirs.bodies == [b"a", b"stop"]
     assert ours.bodies == [b"back"]
     theirs.stream.resume_reading()
@@ -558,7 +558,7 @@ def test_streams(world: World, pair: tuple[Node, Node]) -> None:
     assert ours.stream.has_room
     theirs.stream.close()
     world.time.run_until(lambda: ours.error and theirs.error)
-    assert first.events == [("up", "n2")], "a stream does not count as a peer"
+    assert first.events == [("up", "n2")], "streams should not cause peer events"
     gone = StreamEnd()
     first.transport.open_stream("n7", Purpose.SNAPSHOT, gone)
     assert gone.error is None

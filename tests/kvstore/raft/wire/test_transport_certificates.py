@@ -1,4 +1,4 @@
-"""Peers with certificates: who may say that it is n1, and how a cluster gets its certificates without a pause."""
+"""Peer authentication with certificates, and enabling TLS on a cluster without downtime."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.fakes.pki import Pki
 
 
 class Node:
-    """A node that welcomes everybody who can prove a name."""
+    """A transport whose handler accepts every identity."""
 
     def __init__(self, cluster: Cluster, name: str, tls: Tls | None) -> None:
         self.name = name
@@ -74,7 +74,7 @@ class Cluster:
 
 
 def plain_connections(transports: Iterable[Transport]) -> int:
-    """Return the number of connections whose bytes can be read on the wire."""
+    """Return the number of open, unencrypted connections."""
     connections = [connection for transport in transports for connection in transport._connections]
     return sum(connection.is_open and connection.certified_names is None for connection in connections)
 
@@ -100,10 +100,10 @@ def test_nodes_of_one_ca_talk_with_each_other(pki: Pki) -> None:
     ],
 )
 def test_a_node_cannot_pretend_to_be_another(pki: Pki, files: str, ca: str, code: str) -> None:
-    """The false n1 is refused in both directions, and both logs say why."""
+    """The impostor is rejected in both directions, and both nodes log the reason."""
     cluster = Cluster("n1", "n2")
     real = cluster.start("n2", pki.tls("n2"))
-    # `Pki.tls` takes the name from the file, so the false node does not notice its mistake.
+    # `Pki.tls` takes the name from the file, so the impostor's own check passes.
     false = cluster.start("n1", pki.tls("n3") if files == "n3" else pki.shown(files, ca))
     cluster.time.advance(STARTUP_GRACE_S + 5)
     assert real.up == false.up == set()
@@ -138,8 +138,7 @@ class Upgraded(raft_cluster.Cluster):
 
 
 def test_a_cluster_gets_certificates_while_it_serves(pki: Pki) -> None:
-    """These are the steps of docs/operate/operations.md. Each node is restarted twice, and the other two commit
-    meanwhile."""
+    """Follow docs/operate/operations.md: restart each node twice while the other two keep committing."""
     cluster = Upgraded()
     cluster.start("n1", "n2", "n3")
     cluster.commit("plain")

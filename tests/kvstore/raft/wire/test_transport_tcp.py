@@ -1,4 +1,4 @@
-"""Connections between peers on real loopback sockets. They must behave like those of the simulated network."""
+"""Peer connections on real loopback sockets, which must behave as they do on the simulated network."""
 
 from __future__ import annotations
 
@@ -106,8 +106,7 @@ async def test_a_peer_that_stops_and_comes_back_on_its_port(env: Environment, pa
 
 
 async def test_peers_behind_names_that_are_slow_to_look_up(env: Environment) -> None:
-    """Each look-up takes longer than a handshake may, and both end at the same time. One of
-    the names is never found."""
+    """Both lookups outlast the handshake grace period and finish together. A third name never resolves."""
     loop, never = asyncio.get_running_loop(), threading.Event()
     looked_up: list[str] = []
 
