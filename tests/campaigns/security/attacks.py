@@ -28,7 +28,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "campaigns/security/test_running_nodes.py::test_strangers_learn_nothing",
         "kvstore/server/listeners/test_certificate.py::test_all_others_are_told_at_once_what_is_wrong",
     ),
-    "false-node": ("kvstore/raft/wire/test_transport_certificates.py::test_a_node_cannot_pretend_to_be_another",),
+    "false-node": ("kvstore/raft/wire/test_transport_certificates.py::test_node_cannot_impersonate_another",),
     "wrong-purpose": (
         "kvstore/system/tls/test_trust.py::test_only_the_certificate_of_a_client_opens_the_port_for_clients",
         "kvstore/system/tls/test_trust.py::test_a_client_does_not_take_a_server_for_a_node",
@@ -41,10 +41,10 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "campaigns/security/test_running_nodes.py::test_a_flood_of_connections_keeps_nobody_out",
         "kvstore/system/tls/test_tls.py::test_handshakes_that_never_end",
         "kvstore/server/listeners/test_native.py::test_connections_without_a_greeting_make_room_for_clients",
-        "kvstore/raft/wire/test_transport.py::test_the_number_of_connected_strangers_is_bounded",
-        "kvstore/raft/wire/test_transport.py::test_silent_connections_make_room_for_a_member",
+        "kvstore/raft/wire/test_transport.py::test_unauthenticated_connections_are_bounded",
+        "kvstore/raft/wire/test_transport.py::test_silent_connections_are_evicted_for_member",
         "campaigns/security/test_running_nodes.py::test_silent_tls_connections_keep_no_node_out",
-        "kvstore/raft/test_parts.py::test_strangers_cannot_fill_the_memory",
+        "kvstore/raft/test_parts.py::test_number_of_unknown_peers_is_bounded",
     ),
     "used-up-pools": (
         "kvstore/test_shares.py",

@@ -138,7 +138,7 @@ def test_messages_of_nodes(cases: Cases) -> None:
             greeting = damaged(greeting, chance)
         bodies = [messages.encode(value_of(MESSAGES, chance)) for _ in range(5)]
         sent = b"".join(peer_frame(0, damaged(body, chance) if chance.random() < 0.5 else body) for body in bodies)
-        test_transport.Stranger(world, "n1", greeting + sent)
+        test_transport.RawClient(world, "n1", greeting + sent)
         world.time.advance(1.0)
         for _, body in node.bodies:
             with suppress(messages.MalformedMessage):

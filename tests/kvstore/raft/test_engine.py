@@ -39,7 +39,7 @@ def make_engine(name: str = "a", others: tuple[str, ...] = ("b", "c"), applied: 
     return engine, sent
 
 
-def test_the_engine_has_every_private_name_that_we_use() -> None:
+def test_pysyncobj_defines_every_private_name_we_use() -> None:
     source = Path(engine_module.__file__).read_text(encoding="utf-8")
     used = set(re.findall(r"_SyncObj__\w+", source)) | {"_applyCommand"}
     assert len(used) > 10
@@ -47,7 +47,7 @@ def test_the_engine_has_every_private_name_that_we_use() -> None:
     assert [name for name in used if not hasattr(engine._core, name)] == []
 
 
-def test_another_version_of_the_engine_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unsupported_pysyncobj_version_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(engine_module, "VERSION", "0.3.18")
     with pytest.raises(StartupError) as caught:
         make_engine()
@@ -55,13 +55,13 @@ def test_another_version_of_the_engine_is_refused(monkeypatch: pytest.MonkeyPatc
     assert PYSYNCOBJ_VERSION in caught.value.message
 
 
-def test_the_process_own_pysyncobj_is_not_patched() -> None:
+def test_global_pysyncobj_module_is_not_patched() -> None:
     before = dict(vars(pysyncobj.syncobj))
     make_engine()
     assert vars(pysyncobj.syncobj) == before
 
 
-def test_pickle_is_out_of_the_engines_reach(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_engine_cannot_call_pickle(monkeypatch: pytest.MonkeyPatch) -> None:
     engine, _ = make_engine()
     monkeypatch.setattr(pickle, "loads", lambda *_a, **_k: pytest.fail("pickle.loads was called"))
     transmission = {"type": "append_entries", "term": 1, "commit_index": 1, "prevLogIdx": 1, "prevLogTerm": 0}
@@ -69,7 +69,7 @@ def test_pickle_is_out_of_the_engines_reach(monkeypatch: pytest.MonkeyPatch) -> 
         engine.deliver("b", {**transmission, "transmission": "finish", "data": ""})
 
 
-def test_a_tick_raises_no_term_unless_told_to() -> None:
+def test_tick_starts_election_only_on_request() -> None:
     engine, sent = make_engine()
     for _ in range(10):
         engine.tick()
@@ -82,7 +82,7 @@ def test_a_tick_raises_no_term_unless_told_to() -> None:
     assert sorted((peer, message["type"]) for peer, message in sent) == [("b", "request_vote"), ("c", "request_vote")]
 
 
-def elected() -> tuple[Engine, list[Any]]:
+def make_leader() -> tuple[Engine, list[Any]]:
     engine, sent = make_engine()
     engine.tick(campaign=True)
     engine.deliver("b", {"type": "response_vote", "term": 1})
@@ -92,7 +92,7 @@ def elected() -> tuple[Engine, list[Any]]:
 
 
 def test_proposals_are_appended_sent_and_committed() -> None:
-    engine, sent = elected()
+    engine, sent = make_leader()
     engine.queue_proposal(b"\x10one")
     engine.tick()
     assert engine.wal.entries[-1] == (b"\x10one", 3, 1)
@@ -104,7 +104,7 @@ def test_proposals_are_appended_sent_and_committed() -> None:
 
 
 def test_an_acknowledgement_does_not_move_the_next_index_back() -> None:
-    engine, _ = elected()
+    engine, _ = make_leader()
     for number in range(5):
         engine.queue_proposal(b"\x10%d" % number)
     engine.tick()
@@ -114,22 +114,22 @@ def test_an_acknowledgement_does_not_move_the_next_index_back() -> None:
     assert engine.next_index("b") == 8
 
 
-def test_a_repeated_acknowledgement_is_not_a_sign_of_life() -> None:
+def test_replayed_ack_does_not_update_last_response_time() -> None:
     """A leader with a slow disk replays old acknowledgements after its next sync."""
-    engine, _ = elected()
+    engine, _ = make_leader()
     engine.queue_proposal(b"\x10x")
     engine.tick()
-    heard = engine._core._SyncObj__lastResponseTime
-    before = dict(heard)
+    response_times = engine._core._SyncObj__lastResponseTime
+    before = dict(response_times)
     engine.deliver_ack("b", 4, True, is_fresh=False)
     assert engine.match_index("b") == 3
-    assert heard == before
+    assert response_times == before
     engine.deliver_ack("b", 4, True)
-    assert heard[Node("b")] > before[Node("b")]
+    assert response_times[Node("b")] > before[Node("b")]
 
 
-def test_proposals_left_over_at_a_step_down_go_nowhere() -> None:
-    engine, sent = elected()
+def test_queued_proposals_are_dropped_on_step_down() -> None:
+    engine, sent = make_leader()
     engine.queue_proposal(b"\x10late")
     engine.adopt_term(9)
     engine.tick()
@@ -142,15 +142,15 @@ def test_proposals_left_over_at_a_step_down_go_nowhere() -> None:
 
 
 def test_adopting_a_term_grants_no_vote() -> None:
-    engine, sent = elected()
+    engine, sent = make_leader()
     engine.adopt_term(9)
     assert engine.wal.term == 9
     assert engine.wal.voted_for is None
     assert sent == []
 
 
-def test_a_learner_is_replicated_to_and_not_counted() -> None:
-    engine, sent = elected()
+def test_learner_receives_entries_but_does_not_count_towards_quorum() -> None:
+    engine, sent = make_leader()
     engine.set_members({"a", "b", "c"}, {"d"})
     engine.set_connected("d", True)
     engine.queue_proposal(b"\x10x")
@@ -164,8 +164,8 @@ def test_a_learner_is_replicated_to_and_not_counted() -> None:
     assert engine.match_index("d") == 3
 
 
-def test_a_member_that_left_is_forgotten_and_the_rest_go_on() -> None:
-    engine, _ = elected()
+def test_removed_member_is_forgotten_and_commits_continue() -> None:
+    engine, _ = make_leader()
     engine.set_members({"a", "b"}, set())
     engine.queue_proposal(b"\x10x")
     engine.tick()
@@ -175,7 +175,7 @@ def test_a_member_that_left_is_forgotten_and_the_rest_go_on() -> None:
     assert engine.match_index("c") == 0
 
 
-def test_a_restarted_engine_begins_at_the_applied_index() -> None:
+def test_restarted_engine_resumes_at_applied_index() -> None:
     files = FaultyFiles()
     wal = Wal.open(files, "/wal", node_id="1")
     wal.append(b"\x01", 1, 0)
@@ -197,7 +197,7 @@ def test_a_restarted_engine_begins_at_the_applied_index() -> None:
     assert wal.last_index == 30
 
 
-def test_the_stock_engine_shares_nothing_with_ours() -> None:
+def test_engine_uses_private_copy_of_syncobj() -> None:
     engine, _ = make_engine()
     assert not isinstance(engine._core, SyncObj)
     assert isinstance(engine._node("b"), Node)

@@ -26,7 +26,7 @@ COUNTED = {
 }
 
 
-def test_an_entry_costs_three_nodes_no_more_than_it_must() -> None:
+def test_per_entry_overhead_stays_within_budget() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
     cluster.commit("first")
@@ -45,29 +45,29 @@ def test_an_entry_costs_three_nodes_no_more_than_it_must() -> None:
             cluster.wait(cluster.propose(leader, number))
     finally:
         sys.setprofile(None)
-    each = {name: counts[name] / ENTRIES for name in (*COUNTED.values(), "ticks", "calls")}
-    print(each)
-    assert each["messages"] <= 3  # an append and its ack; entries for the other follower are batched
-    assert each["syncs"] <= 2.5
-    assert each["threads"] == 0
-    assert each["ticks"] <= 1.1
+    per_entry = {name: counts[name] / ENTRIES for name in (*COUNTED.values(), "ticks", "calls")}
+    print(per_entry)
+    assert per_entry["messages"] <= 3  # an append and its ack; entries for the other follower are batched
+    assert per_entry["syncs"] <= 2.5
+    assert per_entry["threads"] == 0
+    assert per_entry["ticks"] <= 1.1
 
 
-def write_s(cluster: Cluster, leader: RaftNode) -> float:
+def time_write(cluster: Cluster, leader: RaftNode) -> float:
     """Perform one write and return its latency in seconds."""
-    began, response = cluster.time.monotonic(), cluster.propose(leader, "write")
+    started_s, response = cluster.time.monotonic(), cluster.propose(leader, "write")
     cluster.wait(response)
     assert response.error is None
-    return cluster.time.monotonic() - began
+    return cluster.time.monotonic() - started_s
 
 
-def busy(names: str = "abc") -> tuple[Cluster, RaftNode, list[RaftNode]]:
+def busy_cluster(names: str = "abc") -> tuple[Cluster, RaftNode, list[RaftNode]]:
     """Return a cluster, its leader, and the followers that were not sent the last entry."""
     cluster = Cluster(names)
     cluster.start(*names)
     leader = cluster.elect()
     for _ in range(20):
-        write_s(cluster, leader)
+        time_write(cluster, leader)
         if skipped := [cluster.nodes[name] for name in leader._engine._deferred_peers]:
             assert len(skipped) == len(names) // 2
             return cluster, leader, skipped
@@ -75,38 +75,38 @@ def busy(names: str = "abc") -> tuple[Cluster, RaftNode, list[RaftNode]]:
 
 
 @pytest.mark.parametrize("names", ["abc", "abcde"])
-def test_a_stalled_follower_delays_one_write_a_little(names: str) -> None:
-    cluster, leader, skipped = busy(names)
+def test_stalled_follower_briefly_delays_only_one_write(names: str) -> None:
+    cluster, leader, skipped = busy_cluster(names)
     cluster.isolate(next(node for node in cluster.followers() if node not in skipped).config.name)
-    latencies = sorted(write_s(cluster, leader) for _ in range(50))
+    latencies = sorted(time_write(cluster, leader) for _ in range(50))
     print(latencies[0], latencies[-2:])
     assert NOTICE_DELAY_S < latencies[-1] < 2 * NOTICE_DELAY_S
     assert latencies[-2] < NOTICE_DELAY_S / 2
 
 
-def test_a_follower_that_has_become_slow_is_replaced_by_a_faster_one() -> None:
-    cluster, leader, skipped = busy()
-    usual_s = write_s(cluster, leader)
+def test_leader_switches_from_slow_follower_to_faster_one() -> None:
+    cluster, leader, skipped = busy_cluster()
+    baseline_s = time_write(cluster, leader)
     slow = next(node for node in cluster.followers() if node not in skipped)
     cluster.network.set_link(leader.config.name, slow.config.name, latency_s=NOTICE_DELAY_S / 4)
-    latencies = [write_s(cluster, leader) for _ in range(50)]
-    assert max(latencies[10:]) < 1.5 * usual_s < max(latencies)
+    latencies = [time_write(cluster, leader) for _ in range(50)]
+    assert max(latencies[10:]) < 1.5 * baseline_s < max(latencies)
 
 
-def test_a_skipped_follower_applies_the_last_entry_soon_and_at_once_for_a_read() -> None:
-    cluster, leader, (follower,) = busy()
+def test_skipped_follower_catches_up_after_delay_or_on_read() -> None:
+    cluster, leader, (follower,) = busy_cluster()
     cluster.time.advance(1.5 * NOTICE_DELAY_S)
     assert follower.machine.applied_index == leader.committed
 
-    cluster, leader, (follower,) = busy()
-    began, read = cluster.time.monotonic(), Answer()
+    cluster, leader, (follower,) = busy_cluster()
+    started_s, read = cluster.time.monotonic(), Answer()
     follower.read_index(read)
     cluster.wait(read)
     assert follower.machine.applied_index == leader.committed
-    assert cluster.time.monotonic() - began < NOTICE_DELAY_S / 2
+    assert cluster.time.monotonic() - started_s < NOTICE_DELAY_S / 2
 
 
-def test_a_busy_follower_applies_late_but_lets_no_read_wait() -> None:
+def test_batched_applying_does_not_delay_follower_reads() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
     leader = cluster.elect()
@@ -116,8 +116,8 @@ def test_a_busy_follower_applies_late_but_lets_no_read_wait() -> None:
         assert leader.committed < 20, "the follower should apply entries in batches"
     committed, read = leader.committed, Answer()
     follower.read_index(read)
-    began = cluster.time.monotonic()
+    started_s = cluster.time.monotonic()
     while not read.is_done:
         cluster.wait(cluster.propose(leader, "write"))
     assert follower.machine.applied_index >= committed
-    assert cluster.time.monotonic() - began < APPLY_BATCH_INTERVAL_S
+    assert cluster.time.monotonic() - started_s < APPLY_BATCH_INTERVAL_S

@@ -45,7 +45,7 @@ class Entry(NamedTuple):
     payload: bytes
 
 
-class Other:
+class ModelPeer:
     """A simulated member. `log[0]` is entry 1."""
 
     def __init__(self, name: str) -> None:
@@ -62,7 +62,7 @@ class Other:
 
 
 class Sent(NamedTuple):
-    sender: Other
+    sender: ModelPeer
     message: AppendEntries
 
 
@@ -75,33 +75,33 @@ class World:
     def __init__(self) -> None:
         self.chance = random.Random(0)
         self.files = FaultyFiles(self.chance)
-        self.others = [Other(name) for name in "abcd"]
+        self.others = [ModelPeer(name) for name in "abcd"]
         self.lone = self.open()
         self.leader_logs: dict[int, list[Entry]] = {}  # term -> the latest log of that term's leader
         self.committed = [Entry(0, NOOP)]
         self.in_flight: list[Sent] = []
         self.acknowledged: dict[int, tuple[Entry, int]] = {}  # index -> the entry, and the term of the acknowledgement
         self.commit_index = 1
-        self.number = 0
-        self.seen: Counter[str] = Counter()  # to verify that the histories cover each kind of event
+        self.proposal_count = 0
+        self.event_counts: Counter[str] = Counter()  # to verify that the histories cover each kind of event
 
     def open(self, applied_index: int = 0) -> Lone:
         return Lone("f", voters="abcdf", files=self.files, applied_index=applied_index)
 
-    def step(self, name: str, number: int) -> None:
-        self.chance.seed(number)
+    def step(self, name: str, seed: int) -> None:
+        self.chance.seed(seed)
         getattr(self, name)()
-        self.judge()
+        self.check_invariants()
 
     # --- the other members --------------------------------------------------------------------------------------------
 
     def campaign(self) -> None:
         candidate = self.chance.choice(self.others)
-        asked = [other for other in self.others if other is not candidate and self.chance.random() < 0.8]
-        term = candidate.term = 1 + max([candidate.term, *(other.term for other in asked)])
+        reachable = [other for other in self.others if other is not candidate and self.chance.random() < 0.8]
+        term = candidate.term = 1 + max([candidate.term, *(other.term for other in reachable)])
         candidate.is_leader = False
         votes = 1
-        for voter in asked:
+        for voter in reachable:
             if voter.term < term:
                 voter.term, voter.is_leader = term, False
                 votes += voter.position <= candidate.position
@@ -110,16 +110,16 @@ class World:
             last_term, last_index = candidate.position
             replies = self.lone.receive(candidate.name, RequestVote(term, last_index, last_term))
             votes += VoteReply(term) in replies
-            self.seen["vote"] += VoteReply(term) in replies
+            self.event_counts["vote"] += VoteReply(term) in replies
         if votes >= 3:
             assert term not in self.leader_logs, "invalid history: two leaders in one term"
             candidate.is_leader = True
             candidate.matched = {}
             candidate.log.append(Entry(term, NOOP))
             self.leader_logs[term] = list(candidate.log)
-            self.seen["leader"] += 1
+            self.event_counts["leader"] += 1
 
-    def any_leader(self) -> Other | None:
+    def any_leader(self) -> ModelPeer | None:
         leaders = [other for other in self.others if other.is_leader]
         return self.chance.choice(leaders) if leaders else None
 
@@ -128,8 +128,8 @@ class World:
         if leader is None:
             return
         for _ in range(self.chance.randint(1, 3)):
-            self.number += 1
-            leader.log.append(Entry(leader.term, data(self.number)))
+            self.proposal_count += 1
+            leader.log.append(Entry(leader.term, data(self.proposal_count)))
         self.leader_logs[leader.term] = list(leader.log)
 
     def replicate(self) -> None:
@@ -139,13 +139,13 @@ class World:
             if leader is None or other is leader or other.term > leader.term or self.chance.random() < 0.4:
                 continue
             other.term, other.is_leader = leader.term, False
-            same = common(leader.log, other.log)
-            end = min(len(leader.log), same + self.chance.randint(0, 8))
-            if other.log[same:end] != leader.log[same:end]:
-                other.log[same:] = leader.log[same:end]
-            self.take_acknowledgement(leader, other.name, end)
+            prefix_length = common_prefix_length(leader.log, other.log)
+            end = min(len(leader.log), prefix_length + self.chance.randint(0, 8))
+            if other.log[prefix_length:end] != leader.log[prefix_length:end]:
+                other.log[prefix_length:] = leader.log[prefix_length:end]
+            self.advance_match_index(leader, other.name, end)
 
-    def take_acknowledgement(self, leader: Other, name: str, index: int) -> None:
+    def advance_match_index(self, leader: ModelPeer, name: str, index: int) -> None:
         leader.matched[name] = max(leader.matched.get(name, 0), index)
         reached = sorted(leader.matched.values(), reverse=True)
         if len(reached) >= 2 and reached[1] > leader.commit_index and leader.log[reached[1] - 1].term == leader.term:
@@ -175,59 +175,59 @@ class World:
     def deliver(self) -> None:
         if self.in_flight:
             # Prefer recent messages, because old ones would only get a term notice.
-            at = -min(len(self.in_flight), 1 + int(self.chance.expovariate(0.2)))
-            self.receive(self.in_flight[at] if self.chance.random() < 0.5 else self.in_flight.pop(at))
+            position = -min(len(self.in_flight), 1 + int(self.chance.expovariate(0.2)))
+            self.receive(self.in_flight[position] if self.chance.random() < 0.5 else self.in_flight.pop(position))
 
     def receive(self, sent: Sent) -> None:
         before, message = self.log, sent.message
         replies = self.lone.receive(sent.sender.name, message)
-        self.judge_losses(before, message)
+        self.check_truncation(before, message)
         for reply in replies:
             if not isinstance(reply, AppendReply):
                 continue
             if not reply.success:
-                self.seen["refusal"] += 1
+                self.event_counts["refusal"] += 1
                 continue
-            self.note_acknowledgement(reply, message)
+            self.check_acknowledgement(reply, message)
             if sent.sender.is_leader and sent.sender.term == reply.term:
-                self.take_acknowledgement(sent.sender, "f", reply.next_index - 1)
+                self.advance_match_index(sent.sender, "f", reply.next_index - 1)
 
     @property
     def log(self) -> list[Entry]:
         return [Entry(term, payload) for payload, _, term in self.lone.wal.entries]
 
-    def note_acknowledgement(self, reply: AppendReply, message: AppendEntries) -> None:
+    def check_acknowledgement(self, reply: AppendReply, message: AppendEntries) -> None:
         index, log = reply.next_index - 1, self.log
         assert reply.term == message.term
         assert index <= message.prev_index + len(message.entries), "acknowledged unverified entries"
         assert index <= self.lone.wal.durable_index, "acknowledged unsynced entries"
         assert log[:index] == self.leader_logs[reply.term][:index], "acknowledged entries that differ from the leader's"
-        for at in range(1, index + 1):
-            self.acknowledged[at] = (log[at - 1], reply.term)
-        self.seen["acknowledgement"] += 1
+        for entry_index in range(1, index + 1):
+            self.acknowledged[entry_index] = (log[entry_index - 1], reply.term)
+        self.event_counts["acknowledgement"] += 1
 
-    def judge_losses(self, before: list[Entry], message: AppendEntries) -> None:
-        same = common(before, self.log)
-        for index in range(same + 1, len(before) + 1):
+    def check_truncation(self, before: list[Entry], message: AppendEntries) -> None:
+        prefix_length = common_prefix_length(before, self.log)
+        for index in range(prefix_length + 1, len(before) + 1):
             assert index > self.commit_index, "truncated a committed entry"
             entry, term = self.acknowledged.pop(index, (None, 0))
             if entry is None:
                 continue
-            self.seen["legal loss"] += 1
+            self.event_counts["legal loss"] += 1
             assert entry not in self.committed, "lost a committed entry"
             assert message.term > term, "lost an acknowledged entry without a later leader"
-            rivals = self.leader_logs[message.term]
-            assert len(rivals) < index or rivals[index - 1] != entry, "lost an entry that the leader has"
-        if same < len(before):
-            self.seen["truncation"] += 1
-            at = same - message.prev_index
-            assert 0 <= at < len(message.entries), "truncated without a conflict"
-            assert message.entries[at][0] != before[same].term, "truncated a matching entry"
+            leader_log = self.leader_logs[message.term]
+            assert len(leader_log) < index or leader_log[index - 1] != entry, "lost an entry that the leader has"
+        if prefix_length < len(before):
+            self.event_counts["truncation"] += 1
+            offset = prefix_length - message.prev_index
+            assert 0 <= offset < len(message.entries), "truncated without a conflict"
+            assert message.entries[offset][0] != before[prefix_length].term, "truncated a matching entry"
 
-    def hear_a_term(self) -> None:
+    def notify_term(self) -> None:
         """Deliver a term notice from a member that lost an election."""
-        top = max([self.lone.engine.term, *(other.term for other in self.others)])
-        self.lone.receive("a", TermNotice(min(top, self.lone.engine.term + self.chance.randint(0, 2))))
+        highest_term = max([self.lone.engine.term, *(other.term for other in self.others)])
+        self.lone.receive("a", TermNotice(min(highest_term, self.lone.engine.term + self.chance.randint(0, 2))))
 
     def tick(self) -> None:
         self.lone.engine.tick()
@@ -241,19 +241,19 @@ class World:
             self.lone.receive(sent.sender.name, sent.message, sync=False)
             self.files.crash(keep_random(self.chance))
             self.lone = self.open(applied_index)
-            self.judge_losses(before, sent.message)
+            self.check_truncation(before, sent.message)
         else:
             self.files.crash()
             self.lone = self.open(applied_index)
         self.commit_index = self.lone.engine.commit_index
-        self.seen["crash"] += 1
+        self.event_counts["crash"] += 1
 
     # --- invariants ---------------------------------------------------------------------------------------------------
 
-    def judge(self) -> None:
+    def check_invariants(self) -> None:
         log, commit_index = self.log, self.lone.engine.commit_index
         assert commit_index >= self.commit_index, "the commit index decreased"
-        self.seen["commit"] += commit_index > self.commit_index
+        self.event_counts["commit"] += commit_index > self.commit_index
         self.commit_index = commit_index
         assert commit_index <= len(self.committed), "committed entries that no leader has committed"
         assert log[:commit_index] == self.committed[:commit_index], 'committed a different entry"'
@@ -264,9 +264,9 @@ class World:
         assert self.lone.wal.term >= terms[-1]
 
 
-def common(one: list[Entry], other: list[Entry]) -> int:
-    shorter = min(len(one), len(other))
-    return next((at for at in range(shorter) if one[at] != other[at]), shorter)
+def common_prefix_length(left: list[Entry], right: list[Entry]) -> int:
+    shorter = min(len(left), len(right))
+    return next((offset for offset in range(shorter) if left[offset] != right[offset]), shorter)
 
 
 WEIGHTS = {
@@ -279,21 +279,21 @@ HISTORIES = st.lists(st.tuples(st.sampled_from(STEP_NAMES), st.integers(0, 2**16
 
 @settings(max_examples=length(short=25, long=50), deadline=None, suppress_health_check=list(HealthCheck))
 @given(history=HISTORIES)
-def test_a_follower_keeps_its_promises_in_every_legal_history(history: list[tuple[str, int]]) -> None:
+def test_follower_invariants_hold_in_any_valid_history(history: list[tuple[str, int]]) -> None:
     world = World()
-    for name, number in history:
-        world.step(name, number)
+    for name, seed in history:
+        world.step(name, seed)
 
 
 def test_the_random_histories_contain_all_important_events() -> None:
-    seen: Counter[str] = Counter()
-    chance = random.Random(7)
+    event_counts: Counter[str] = Counter()
+    rng = random.Random(7)
     for _ in range(20):
         world = World()
-        for name in chance.choices(STEP_NAMES, k=150):
-            world.step(name, chance.getrandbits(16))
-        seen += world.seen
-    enough = {
+        for name in rng.choices(STEP_NAMES, k=150):
+            world.step(name, rng.getrandbits(16))
+        event_counts += world.event_counts
+    minimums = {
         "acknowledgement": 200,
         "refusal": 100,
         "leader": 50,
@@ -302,7 +302,11 @@ def test_the_random_histories_contain_all_important_events() -> None:
         "commit": 20,
         "crash": 20,
     }
-    assert {what: seen[what] for what, least in (enough | {"truncation": 10}).items() if seen[what] < least} == {}
+    assert {
+        event: event_counts[event]
+        for event, minimum in (minimums | {"truncation": 10}).items()
+        if event_counts[event] < minimum
+    } == {}
 
 
 # --- junk -------------------------------------------------------------------------------------------------------------
@@ -339,18 +343,18 @@ JUNK: st.SearchStrategy[Message] = st.one_of(
 )
 
 
-def likely_append(chance: random.Random, lone: Lone) -> AppendEntries:
+def plausible_append(rng: random.Random, lone: Lone) -> AppendEntries:
     """Return junk that is likely to pass the first checks: in the current or next term, after an existing entry."""
-    term = lone.engine.term + (chance.random() < 0.1)
-    previous = chance.randint(1, lone.wal.last_index)
+    term = lone.engine.term + (rng.random() < 0.1)
+    previous = rng.randint(1, lone.wal.last_index)
     entry_term = previous_term = lone.wal.term_at(previous) or 0
     entries = []
-    for _ in range(chance.randint(0, 4)):
-        entry_term += chance.choice([0, 0, 0, 1, 1, -1])
-        payload = chance.choice([data("z"), data("z"), NOOP, b"", b"\x00x", b"\x02x", b"\x03x", b"\x11", b"\x99"])
+    for _ in range(rng.randint(0, 4)):
+        entry_term += rng.choice([0, 0, 0, 1, 1, -1])
+        payload = rng.choice([data("z"), data("z"), NOOP, b"", b"\x00x", b"\x02x", b"\x03x", b"\x11", b"\x99"])
         entries.append((max(0, entry_term), payload))
-    previous -= chance.random() < 0.05
-    return AppendEntries(term, chance.randint(0, 20), previous, previous_term, tuple(entries))
+    previous -= rng.random() < 0.05
+    return AppendEntries(term, rng.randint(0, 20), previous, previous_term, tuple(entries))
 
 
 @settings(max_examples=length(short=30, long=60), deadline=None, suppress_health_check=list(HealthCheck))
@@ -366,14 +370,14 @@ def test_junk_raises_nothing_and_corrupts_nothing(role: str, steps: list[tuple[M
         lone.engine.tick(campaign=True)
     elif role == "leader":
         lone.lead()
-    for message, number in steps:
-        chance = random.Random(number)
-        if chance.random() < 0.6:
-            message = likely_append(chance, lone)
-        elif chance.random() < 0.5:
+    for message, seed in steps:
+        rng = random.Random(seed)
+        if rng.random() < 0.6:
+            message = plausible_append(rng, lone)
+        elif rng.random() < 0.5:
             message = msgspec.structs.replace(message, term=lone.engine.term)
-        peer = chance.choice(["a", "a", "a", "a", "c", "d", "stranger"])
-        then = chance.choice(["", "", "", "tick", "propose"] + ["later"] * (chance.random() < 0.2))
+        peer = rng.choice(["a", "a", "a", "a", "c", "d", "stranger"])
+        follow_up = rng.choice(["", "", "", "tick", "propose"] + ["later"] * (rng.random() < 0.2))
         before, commit_index, term = list(lone.wal.entries), lone.engine.commit_index, lone.wal.term
         voted_for = lone.wal.voted_for
         try:
@@ -385,28 +389,28 @@ def test_junk_raises_nothing_and_corrupts_nothing(role: str, steps: list[tuple[M
             assert contradicts(message, before[commit_index - 1])
             assert lone.wal.entries == before
             assert lone.engine.commit_index == commit_index
-        if then == "tick":
+        if follow_up == "tick":
             lone.tick()
-        elif then == "later":
+        elif follow_up == "later":
             lone.clock.now_s += ELECTION_MAX_S
             lone.tick()
-        elif then == "propose" and lone.engine.is_leader:
+        elif follow_up == "propose" and lone.engine.is_leader:
             lone.propose(data("y"))
         assert commit_index <= lone.engine.commit_index <= lone.wal.last_index
         assert lone.wal.entries[:commit_index] == before[:commit_index]
         assert [index for _, index, _ in lone.wal.entries] == list(range(1, len(lone.wal.entries) + 1))
-        assert all(is_entry(payload) for payload, _, _ in lone.wal.entries)
+        assert all(is_valid_entry(payload) for payload, _, _ in lone.wal.entries)
         assert lone.log_terms() == sorted(lone.log_terms())
         assert lone.wal.term >= max(term, lone.wal.last_term)
         assert lone.wal.term > term or voted_for in (None, lone.wal.voted_for), "voted twice in one term"
     lone.sync()
     lone.files.crash()
-    again = Lone("b", files=lone.files)
-    assert again.wal.entries == lone.wal.entries
-    assert (again.wal.term, again.wal.voted_for) == (lone.wal.term, lone.wal.voted_for)
+    restarted = Lone("b", files=lone.files)
+    assert restarted.wal.entries == lone.wal.entries
+    assert (restarted.wal.term, restarted.wal.voted_for) == (lone.wal.term, lone.wal.voted_for)
 
 
-def is_entry(payload: bytes) -> bool:
+def is_valid_entry(payload: bytes) -> bool:
     """Return whether the payload is of a known kind. Raise if it is an invalid configuration."""
     if payload[:1] == bytes([EntryKind.MEMBERS]):
         Configuration.decode(payload[1:])
@@ -420,7 +424,7 @@ def contradicts(message: AppendEntries, committed: tuple[bytes, int, int]) -> bo
 
 
 @given(body=st.binary(max_size=60))
-def test_random_bytes_are_a_message_or_malformed(body: bytes) -> None:
+def test_random_bytes_decode_or_raise_malformed_message(body: bytes) -> None:
     try:
         message = messages.decode(body)
     except MalformedMessage:
@@ -429,14 +433,14 @@ def test_random_bytes_are_a_message_or_malformed(body: bytes) -> None:
 
 
 @given(message=JUNK)
-def test_a_message_survives_encoding(message: Message) -> None:
+def test_message_round_trip(message: Message) -> None:
     try:
         assert messages.decode(messages.encode(message)) == message
     except MalformedMessage:
-        assert any(isinstance(number, int) and number >= 2**63 for number in flat(message))
+        assert any(isinstance(number, int) and number >= 2**63 for number in field_values(message))
 
 
-def flat(message: Message) -> list[object]:
+def field_values(message: Message) -> list[object]:
     """Return the message's field values, plus the term of each entry."""
     numbers: list[object] = [getattr(message, field) for field in message.__struct_fields__]
     if isinstance(message, AppendEntries):

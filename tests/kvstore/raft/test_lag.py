@@ -18,10 +18,10 @@ from tests.kvstore.raft.fixtures import data
 
 MEMBERS = tuple(Member(name, f"{name}:1", f"{name}:2", "", True) for name in ("n1", "n2", "n3"))
 UP_TO_DATE = NodeStatus("n1", "c", "follower", "n1", "n1:2", 1, 15_007, 15_007, 15_007, 15_007, 1, MEMBERS, ())
-AT_SIX = replace(UP_TO_DATE, commit_index=6, applied_index=6, last_index=6)
+LAGGING = replace(UP_TO_DATE, commit_index=6, applied_index=6, last_index=6)
 
 
-def test_a_follower_knows_how_far_its_leader_is() -> None:
+def test_follower_reports_how_far_behind_it_is() -> None:
     cluster = Cluster()
     (node,) = cluster.start("b")
     leader = ScriptedPeer(cluster, "a", "b")
@@ -33,7 +33,7 @@ def test_a_follower_knows_how_far_its_leader_is() -> None:
     cluster.until(lambda: not node.status().behind, within_s=0.1)
 
 
-def test_a_node_is_behind_by_many_entries_or_for_a_long_time() -> None:
+def test_lag_is_reported_only_if_large_or_persistent() -> None:
     lag = Lag()
     lag.on_append(20, applied=10, last_contact_at=100.0)
     assert not lag.describe(10, 10, 101.0)
@@ -52,14 +52,14 @@ def test_a_node_that_is_behind_is_not_ready() -> None:
             return None
 
         def status(self) -> NodeStatus:
-            return replace(AT_SIX, behind="it is 15001 entries behind")
+            return replace(LAGGING, behind="it is 15001 entries behind")
 
     listener = HttpListener.__new__(HttpListener)
     listener._node = cast(Any, Node())
     assert listener.not_ready_reason() == "it is 15001 entries behind"
 
 
-class Nodes:
+class FakeClient:
     """A client that returns `third` as the status of n3, which is also its default node."""
 
     def __init__(self, third: NodeStatus, members: tuple[Member, ...] = MEMBERS) -> None:
@@ -73,20 +73,23 @@ class Nodes:
 @pytest.mark.parametrize(
     ("client", "expected"),
     [
-        (Nodes(UP_TO_DATE), "3 of 3 voters responding"),
-        (Nodes(AT_SIX), "2 of 3 voters responding and up to date; n3: it is 15001 entries behind"),
-        (Nodes(replace(AT_SIX, members=MEMBERS[:1])), "2 of 3 voters responding and up to date; n3: it is 15001"),
-        (Nodes(replace(UP_TO_DATE, storage_error="full")), "2 of 3 voters responding and up to date; n3: full"),
-        (Nodes(replace(UP_TO_DATE, leader="")), "2 of 3 voters responding and up to date; n3: it has no known leader"),
+        (FakeClient(UP_TO_DATE), "3 of 3 voters responding"),
+        (FakeClient(LAGGING), "2 of 3 voters responding and up to date; n3: it is 15001 entries behind"),
+        (FakeClient(replace(LAGGING, members=MEMBERS[:1])), "2 of 3 voters responding and up to date; n3: it is 15001"),
+        (FakeClient(replace(UP_TO_DATE, storage_error="full")), "2 of 3 voters responding and up to date; n3: full"),
         (
-            Nodes(UP_TO_DATE, (*MEMBERS[:2], replace(MEMBERS[2], client_address=""))),
+            FakeClient(replace(UP_TO_DATE, leader="")),
+            "2 of 3 voters responding and up to date; n3: it has no known leader",
+        ),
+        (
+            FakeClient(UP_TO_DATE, (*MEMBERS[:2], replace(MEMBERS[2], client_address=""))),
             "2 of 3 voters responding (not n3)",
         ),
         (
-            Nodes(AT_SIX, (*MEMBERS[:2], replace(MEMBERS[2], voter=False))),
+            FakeClient(LAGGING, (*MEMBERS[:2], replace(MEMBERS[2], voter=False))),
             "2 of 2 voters responding; learner n3: it is",
         ),
     ],
 )
-async def test_health_counts_only_the_voters_that_do_their_part(nodes: Nodes, said: str) -> None:
-    assert commands._summarize_members(await commands._fetch_statuses(cast(Any, nodes), 0.01)).startswith(said)
+async def test_health_counts_only_responsive_up_to_date_voters(client: FakeClient, expected: str) -> None:
+    assert commands._summarize_members(await commands._fetch_statuses(cast(Any, client), 0.01)).startswith(expected)

@@ -25,7 +25,7 @@ from tests.kvstore.raft.cluster import Cluster, ScriptedPeer, encode_image
 from tests.kvstore.raft.fixtures import ELECTION_MAX_S, ELECTION_MIN_S, Answer, append, configuration, data
 
 
-def following() -> tuple[Cluster, ScriptedPeer]:
+def start_follower() -> tuple[Cluster, ScriptedPeer]:
     """Start b as a follower of the scripted leader a in term 1, and return the cluster and a."""
     cluster = Cluster()
     cluster.start("b")
@@ -34,7 +34,7 @@ def following() -> tuple[Cluster, ScriptedPeer]:
     return cluster, leader
 
 
-def test_a_new_leader_knows_the_clocks() -> None:
+def test_new_leader_knows_real_time_immediately() -> None:
     cluster = Cluster()
     cluster.start("a")
     cluster.time.advance(3.0)
@@ -48,22 +48,22 @@ def test_a_new_leader_knows_the_clocks() -> None:
 # --- reads ------------------------------------------------------------------------------------------------------------
 
 
-def ask_for_read(cluster: Cluster, leader: ScriptedPeer) -> tuple[Answer, ReadRequest]:
+def start_read(cluster: Cluster, leader: ScriptedPeer) -> tuple[Answer, ReadRequest]:
     response, before = Answer(), len(leader.heard(ReadRequest))
     cluster.nodes["b"].read_index(response)
     cluster.until(lambda: len(leader.heard(ReadRequest)) > before)
     return response, leader.heard(ReadRequest)[-1]
 
 
-def test_a_late_response_from_before_a_restart_serves_no_read() -> None:
+def test_read_reply_from_before_restart_is_ignored() -> None:
     """Its index may predate a write that was acknowledged before the new read started."""
-    cluster, leader = following()
-    _, first = ask_for_read(cluster, leader)
+    cluster, leader = start_follower()
+    _, first = start_read(cluster, leader)
     cluster.crash("b")
     cluster.start("b")
     cluster.until(lambda: leader._is_connected("b"))
     leader.ask("b", append(1, (1, 0)), AppendReply)
-    response, second = ask_for_read(cluster, leader)
+    response, second = start_read(cluster, leader)
     leader.say("b", ReadReply(1, first.id, 1))
     cluster.time.advance(0.1)
     assert not response.is_done
@@ -72,13 +72,13 @@ def test_a_late_response_from_before_a_restart_serves_no_read() -> None:
     assert response.is_ok
 
 
-def test_a_late_response_from_before_an_install_serves_no_read() -> None:
-    cluster, leader = following()
-    old, first = ask_for_read(cluster, leader)
+def test_read_reply_from_before_snapshot_install_is_ignored() -> None:
+    cluster, leader = start_follower()
+    old, first = start_read(cluster, leader)
     install(cluster, 50)
     assert old.error is not None
     leader.ask("b", append(1, (50, 1)), AppendReply)
-    response, second = ask_for_read(cluster, leader)
+    response, second = start_read(cluster, leader)
     leader.say("b", ReadReply(1, first.id, 40))
     cluster.time.advance(0.1)
     assert not response.is_done
@@ -92,17 +92,17 @@ def test_a_late_response_from_before_an_install_serves_no_read() -> None:
 
 def install(cluster: Cluster, index: int) -> None:
     """Install a verified snapshot at `index` and term 1 on node b."""
-    files, ended = cluster.files["b"], Answer()
+    files, outcome = cluster.files["b"], Answer()
     path = f"/data/state/state-{index}"
     files.make_dirs(path)
     files.replace(f"{path}/image", encode_image(index, 1, configuration("abc"), [(index, b"from the snapshot")]))
-    cluster.nodes["b"].snapshot_received("a", Checkpoint(index, 1, configuration("abc").encode()), path, ended)
-    cluster.wait(ended)
-    assert ended.is_ok
+    cluster.nodes["b"].snapshot_received("a", Checkpoint(index, 1, configuration("abc").encode()), path, outcome)
+    cluster.wait(outcome)
+    assert outcome.is_ok
 
 
 def test_an_installed_snapshot_is_acknowledged_and_survives_a_power_loss() -> None:
-    cluster, leader = following()
+    cluster, leader = start_follower()
     install(cluster, 50)
     cluster.time.advance(0.01)
     assert leader.heard(AppendReply)[-1] == AppendReply(1, 51, True)
@@ -115,19 +115,19 @@ def test_an_installed_snapshot_is_acknowledged_and_survives_a_power_loss() -> No
     assert cluster.machine("b").payloads == [b"from the snapshot", b"x"]
 
 
-def test_a_leader_accepts_no_snapshot() -> None:
+def test_leader_rejects_snapshots() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
     leader = cluster.lead("a")
-    refusal = leader.snapshot_offered("b", Checkpoint(100, 9, b""))
-    assert refusal is not None
-    assert refusal.code == "unavailable"
-    ended: list[Any] = []
-    leader.snapshot_received("b", Checkpoint(100, 9, b""), "/data/state/state-7", ended.append)
-    assert [error.code for error in ended] == ["unavailable"]
+    rejection = leader.snapshot_offered("b", Checkpoint(100, 9, b""))
+    assert rejection is not None
+    assert rejection.code == "unavailable"
+    outcomes: list[Any] = []
+    leader.snapshot_received("b", Checkpoint(100, 9, b""), "/data/state/state-7", outcomes.append)
+    assert [error.code for error in outcomes] == ["unavailable"]
 
 
-def test_a_peer_that_receives_a_snapshot_gets_signs_of_life_but_no_appends() -> None:
+def test_peer_gets_probes_instead_of_appends_during_snapshot() -> None:
     cluster = Cluster()
     cluster.start("a", "b")
     leader = cluster.lead("a")
@@ -150,7 +150,7 @@ def test_a_peer_that_receives_a_snapshot_gets_signs_of_life_but_no_appends() -> 
 
 @pytest.mark.parametrize("payload", [b"", b"\xff\xff", msgspec.msgpack.encode([1, "members"])])
 def test_an_append_with_an_invalid_configuration_is_dropped(payload: bytes) -> None:
-    cluster, leader = following()
+    cluster, leader = start_follower()
     node = cluster.nodes["b"]
     leader.say("b", append(1, (1, 0), (1, bytes([EntryKind.MEMBERS]) + payload)))
     cluster.time.advance(0.01)
@@ -159,8 +159,8 @@ def test_an_append_with_an_invalid_configuration_is_dropped(payload: bytes) -> N
     assert leader.ask("b", append(1, (1, 0), (1, data("x"))), AppendReply) == AppendReply(1, 3, True)
 
 
-def test_a_configuration_of_a_newer_format_stops_the_node_with_a_reason() -> None:
-    cluster, leader = following()
+def test_newer_configuration_format_stops_node() -> None:
+    cluster, leader = start_follower()
     payload = msgspec.msgpack.encode([99, []])
     leader.say("b", append(1, (1, 0), (1, bytes([EntryKind.MEMBERS]) + payload)))
     cluster.time.advance(0.01)
@@ -171,7 +171,7 @@ def test_a_configuration_of_a_newer_format_stops_the_node_with_a_reason() -> Non
 
 @pytest.mark.parametrize("body", [b"", b"\xc1", b"\x92\x07\xff", bytes(300), b"\x92\x07\xcf" + b"\xff" * 8])
 def test_an_unreadable_message_is_dropped_and_counted(body: bytes) -> None:
-    cluster, leader = following()
+    cluster, leader = start_follower()
     leader.transport.send("b", body)
     cluster.time.advance(0.01)
     assert cluster.nodes["b"].status().dropped["malformed"] == 1
@@ -179,7 +179,7 @@ def test_an_unreadable_message_is_dropped_and_counted(body: bytes) -> None:
 
 
 def test_a_message_that_contradicts_committed_entries_stops_the_node() -> None:
-    cluster, leader = following()
+    cluster, leader = start_follower()
     leader.ask("b", append(1, (1, 0), (1, data("x")), commit=2), AppendReply)
     leader.say("b", append(2, (1, 0), (2, data("y"))))
     cluster.time.advance(0.01)
@@ -205,20 +205,20 @@ def test_a_dead_leader_is_replaced_within_an_election_timeout() -> None:
         assert cluster.time.now_s - died_s < ELECTION_MAX_S
 
 
-def test_a_leader_that_hears_of_a_higher_term_is_replaced_without_loss() -> None:
+def test_higher_term_causes_election_without_data_loss() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
     leader = cluster.lead("a")
     cluster.commit("x")
     leader._engine.adopt_term(leader.term + 5)
     leader._wake()
-    new = cluster.elect()
-    assert new.term > 5
+    new_leader = cluster.elect()
+    assert new_leader.term > 5
     cluster.commit("y")
     assert [cluster.machine(name).payloads for name in "abc"] == [[b"x", b"y"]] * 3
 
 
-def test_two_nodes_that_cannot_reach_the_third_go_on_without_it() -> None:
+def test_leader_survives_partition_from_one_follower() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
     cluster.lead("a")
@@ -249,7 +249,7 @@ def test_an_idle_cluster_wakes_only_for_heartbeats(monkeypatch: pytest.MonkeyPat
     assert cluster.count_turns("a", monkeypatch, 10.0) <= 100 * 4 + 20
 
 
-def test_a_node_with_its_removal_in_its_log_learns_that_it_was_committed() -> None:
+def test_node_with_pending_removal_learns_that_it_committed() -> None:
     """The leader stops replicating to a removed node, which often has the removal entry but not its commit."""
     cluster = Cluster()
     (node,) = cluster.start("b")
@@ -265,7 +265,7 @@ def test_a_node_with_its_removal_in_its_log_learns_that_it_was_committed() -> No
     assert node.status().role == "removed"
 
 
-def test_a_node_that_waits_to_be_added_is_not_told_that_it_was_removed() -> None:
+def test_joining_node_is_not_treated_as_removed() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
     cluster.elect()
@@ -275,26 +275,26 @@ def test_a_node_that_waits_to_be_added_is_not_told_that_it_was_removed() -> None
     assert joining.status().role == "learner"
 
 
-def test_a_term_notice_from_a_member_does_not_stop_a_follower_from_following() -> None:
-    cluster, leader = following()
+def test_follower_accepts_newer_leader_after_term_notice() -> None:
+    cluster, leader = start_follower()
     leader.say("b", TermNotice(7))
     cluster.time.advance(0.01)
     assert leader.ask("b", append(3, (1, 0)), TermNotice) == TermNotice(7)
     assert leader.ask("b", append(8, (1, 0)), AppendReply) == AppendReply(8, 2, True)
 
 
-def test_a_proposal_that_a_failing_tick_has_appended_is_in_doubt(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_proposal_outcome_is_unknown_if_tick_fails_after_append(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster()
     for name in "abc":
         cluster.start(name)
     leader = cluster.elect()
     tick = leader._tick
 
-    def failing(now: float) -> None:
+    def failing_tick(now: float) -> None:
         tick(now)
         raise MemoryError
 
-    monkeypatch.setattr(leader, "_tick", failing)
+    monkeypatch.setattr(leader, "_tick", failing_tick)
     response = cluster.propose(leader, "in the log")
     cluster.wait(response)
     assert isinstance(response.error, OutcomeUnknown)

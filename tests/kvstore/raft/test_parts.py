@@ -37,7 +37,7 @@ def identity(name: str, node_id: str, address: str = "") -> Identity:
     return Identity("cluster", name, node_id, address or f"{name}:1")
 
 
-def roster(*members: Member) -> Roster:
+def create_roster(*members: Member) -> Roster:
     made = Roster(identity("a", "id-a"))
     commit(made, (2, 10), *members)
     return made
@@ -48,32 +48,38 @@ def commit(known: Roster, at: tuple[int, int], *members: Member) -> None:
     known.set_members(Configuration.of(members), at, Configuration.of(members), at)
 
 
-def test_only_a_known_name_with_another_node_id_is_refused() -> None:
-    known = roster(Member("b", "b:1", "", "id-b", True), Member("c", "c:1", "", "", True))
+def test_roster_rejects_only_known_name_with_different_node_id() -> None:
+    known = create_roster(Member("b", "b:1", "", "id-b", True), Member("c", "c:1", "", "", True))
     assert known.check_peer(identity("b", "id-b")) is None
     assert known.check_peer(identity("c", "whichever")) is None  # its id is not recorded yet
     assert known.check_peer(identity("d", "id-d")) is None  # may be newer than our log
-    refusal = known.check_peer(identity("b", "another"))
-    assert refusal is not None
-    assert refusal[0] == "node_identity_changed"
-    assert "kvstore leave b" in refusal[1]
+    rejection = known.check_peer(identity("b", "another"))
+    assert rejection is not None
+    assert rejection[0] == "node_identity_changed"
+    assert "kvstore leave b" in rejection[1]
 
 
 def test_a_node_that_missed_a_replacement_accepts_the_new_member() -> None:
     """Otherwise it could reject the leader, which is the only node that can inform it of the replacement."""
-    known = roster(Member("b", "b:1", "", "id-b", True))
-    replaced = identity("b", "another", "moved:1")
-    for member_at, is_let_in in (((0, 0), False), ((1, 99), False), ((2, 10), False), ((2, 11), True), ((3, 1), True)):
-        assert (known.check_peer(msgspec.structs.replace(replaced, member_at=member_at)) is None) == is_let_in
-    known.record(msgspec.structs.replace(replaced, member_at=(2, 11)))
+    known = create_roster(Member("b", "b:1", "", "id-b", True))
+    replacement = identity("b", "another", "moved:1")
+    for member_at, is_accepted in (
+        ((0, 0), False),
+        ((1, 99), False),
+        ((2, 10), False),
+        ((2, 11), True),
+        ((3, 1), True),
+    ):
+        assert (known.check_peer(msgspec.structs.replace(replacement, member_at=member_at)) is None) == is_accepted
+    known.record(msgspec.structs.replace(replacement, member_at=(2, 11)))
     assert known.addresses() == {"b": "moved:1"}  # replies must reach the new node
     commit(known, (3, 12), Member("b", "b:2", "", "id-b", True))
     assert known.addresses() == {"b": "b:2"}  # a newer configuration takes precedence
 
 
-def test_strangers_cannot_fill_the_memory() -> None:
+def test_number_of_unknown_peers_is_bounded() -> None:
     """Without TLS, a peer can claim any name. Members and the most recent unknown peers are retained."""
-    known = roster(Member("b", "b:1", "", "id-b", True))
+    known = create_roster(Member("b", "b:1", "", "id-b", True))
     known.record(identity("b", "id-b", "moved:1"))
     for number in range(3 * UNKNOWN_MAX):
         assert known.record(identity(f"stranger-{number}", "id"))
@@ -83,8 +89,8 @@ def test_strangers_cannot_fill_the_memory() -> None:
     assert f"stranger-{3 * UNKNOWN_MAX - 1}" in addresses
 
 
-def test_a_node_says_where_in_the_log_it_became_a_member() -> None:
-    known = roster(Member("a", "a:1", "", "id-a", True))
+def test_own_identity_includes_log_position_of_membership() -> None:
+    known = create_roster(Member("a", "a:1", "", "id-a", True))
     assert known.own.member_at == (2, 10)
     commit(known, (2, 11), Member("a", "a:1", "", "", True))
     assert known.own.member_at == (0, 0)  # without a recorded id, the name may belong to another node
@@ -92,8 +98,8 @@ def test_a_node_says_where_in_the_log_it_became_a_member() -> None:
     assert known.own.member_at == (0, 0)
 
 
-def test_a_repeated_identity_is_not_news() -> None:
-    known = roster()
+def test_record_returns_false_for_unchanged_identity() -> None:
+    known = create_roster()
     assert known.record(identity("b", "id-b"))
     assert not known.record(identity("b", "id-b"))
     assert known.record(identity("b", "id-b", "moved:1"))
@@ -101,7 +107,7 @@ def test_a_repeated_identity_is_not_news() -> None:
 
 
 def test_a_node_is_dialled_at_its_last_reported_address() -> None:
-    known = roster(Member("a", "a:1", "", "id-a", True), Member("b", "b:1", "", "id-b", True))
+    known = create_roster(Member("a", "a:1", "", "id-a", True), Member("b", "b:1", "", "id-b", True))
     assert known.addresses() == {"b": "b:1"}
     known.record(identity("b", "id-b", "moved:1"))
     known.record(identity("d", "id-d"))  # not a member yet, but it needs replies
@@ -110,53 +116,53 @@ def test_a_node_is_dialled_at_its_last_reported_address() -> None:
     assert known.addresses()["b"] == "new:1"  # "moved:1" belonged to the previous b
 
 
-def test_a_node_reports_the_address_at_which_others_reach_it() -> None:
+def test_own_identity_prefers_advertised_peer_address() -> None:
     config = RaftConfig(name="a", cluster_id="cluster", listen_address="0.0.0.0:1", client_address="x:2", members=())
     assert own_identity(config, "id-a") == Identity("cluster", "a", "id-a", "0.0.0.0:1", "x:2")
-    reached = RaftConfig(name="a", cluster_id="cluster", listen_address="0.0.0.0:1", peer_address="x:1", members=())
-    assert own_identity(reached, "id-a").peer_address == "x:1"
+    advertised = RaftConfig(name="a", cluster_id="cluster", listen_address="0.0.0.0:1", peer_address="x:1", members=())
+    assert own_identity(advertised, "id-a").peer_address == "x:1"
 
 
 # --- timer ------------------------------------------------------------------------------------------------------------
 
 
-def woken_at(set_all: Callable[[ResettableTimer], None]) -> list[float]:
+def firing_times(configure: Callable[[ResettableTimer], None]) -> list[float]:
     """Configure a timer at time 0, and return the times at which it fires in the next 10 s."""
-    time, rung = VirtualTime(), []
-    timer = ResettableTimer(environment(time), lambda: rung.append(time.now_s))
-    set_all(timer)
+    time, fired_at = VirtualTime(), []
+    timer = ResettableTimer(environment(time), lambda: fired_at.append(time.now_s))
+    configure(timer)
     time.advance(10.0)
-    return rung
+    return fired_at
 
 
-def set_to(*dues: float) -> Callable[[ResettableTimer], None]:
-    def set_all(timer: ResettableTimer) -> None:
-        for due in dues:
-            timer.set(due)
+def set_to(*deadlines: float) -> Callable[[ResettableTimer], None]:
+    def configure(timer: ResettableTimer) -> None:
+        for deadline in deadlines:
+            timer.set(deadline)
 
-    return set_all
-
-
-def test_an_alarm_rings_once_at_the_earliest_moment() -> None:
-    assert woken_at(set_to(3.0)) == [3.0]
-    assert woken_at(set_to(3.0, 5.0)) == [3.0]
-    assert woken_at(set_to(3.0, 2.0)) == [2.0]
-    assert woken_at(set_to(3.0, math.inf)) == [3.0]
-    assert woken_at(set_to(math.inf, 3.0)) == [3.0]
+    return configure
 
 
-def test_a_cancelled_or_distant_alarm_does_not_ring() -> None:
-    assert woken_at(set_to()) == woken_at(set_to(math.inf)) == []
+def test_timer_fires_once_at_earliest_deadline() -> None:
+    assert firing_times(set_to(3.0)) == [3.0]
+    assert firing_times(set_to(3.0, 5.0)) == [3.0]
+    assert firing_times(set_to(3.0, 2.0)) == [2.0]
+    assert firing_times(set_to(3.0, math.inf)) == [3.0]
+    assert firing_times(set_to(math.inf, 3.0)) == [3.0]
 
-    def cancelled(timer: ResettableTimer) -> None:
+
+def test_unset_or_cancelled_timer_does_not_fire() -> None:
+    assert firing_times(set_to()) == firing_times(set_to(math.inf)) == []
+
+    def set_and_cancel(timer: ResettableTimer) -> None:
         timer.set(3.0)
         timer.cancel()
 
-    assert woken_at(cancelled) == []
+    assert firing_times(set_and_cancel) == []
 
 
-def test_an_overdue_alarm_does_not_spin() -> None:
-    assert woken_at(set_to(-1.0)) == [DELAY_MIN_S]
+def test_overdue_timer_waits_for_minimum_delay() -> None:
+    assert firing_times(set_to(-1.0)) == [DELAY_MIN_S]
 
 
 # --- replicas ---------------------------------------------------------------------------------------------------------
@@ -190,22 +196,22 @@ class FakeEngine:
 
 class FakeTransport:
     def __init__(self) -> None:
-        self.gone: set[str] = set()
+        self.disconnected: set[str] = set()
 
     def connected(self, peer: str) -> bool:
-        return peer not in self.gone
+        return peer not in self.disconnected
 
 
 class FakeSnapshots:
     """Records snapshot transfers. The test completes the latest by calling `finish`."""
 
     def __init__(self) -> None:
-        self.begun: list[str] = []
+        self.started: list[str] = []
         self.cancelled: list[str] = []
         self.finish: Callable[[KvError | None, Checkpoint | None], None]
 
     def send(self, peer: str, done: Callable[[KvError | None, Checkpoint | None], None]) -> None:
-        self.begun.append(peer)
+        self.started.append(peer)
         self.finish = done
 
     def offer_to(self, peer: str) -> None:
@@ -226,91 +232,91 @@ class World:
         self.engine = FakeEngine()
         self.transport = FakeTransport()
         self.snapshots = FakeSnapshots()
-        self.said: list[tuple[str, Message]] = []
+        self.sent: list[tuple[str, Message]] = []
         self.replicas = Replicas(
             self.engine,
             environment(self.time),
             self.transport,
             self.snapshots,
-            lambda peer, message: self.said.append((peer, message)),
+            lambda peer, message: self.sent.append((peer, message)),
             lambda: None,
             Lines(),
             heartbeat_s=0.1,
         )
         self.replicas.update_connected("b")
 
-    def ask(self) -> None:
+    def step(self) -> None:
         """Run one iteration. Like the engine, request a snapshot only if the peer is marked as connected."""
         if "b" in self.engine.connected:
             self.replicas.schedule_snapshot("b")
         self.replicas.step(self.time.now_s)
 
-    def refused(self) -> World:
-        self.ask()
+    def with_failed_snapshot(self) -> World:
+        self.step()
         self.snapshots.finish(Unavailable("the disk is full", code="unavailable"), None)
         return self
 
 
-def test_a_refused_snapshot_is_begun_again_after_a_pause() -> None:
-    world = World().refused()
+def test_failed_snapshot_is_retried_after_backoff() -> None:
+    world = World().with_failed_snapshot()
     while world.time.now_s < RETRY_S - 0.1:
-        world.ask()
+        world.step()
         assert "b" not in world.engine.connected
         world.time.advance(0.1)
-    assert world.snapshots.begun == ["b"]
-    assert len(world.said) >= RETRY_S / 0.1 - 5  # keep-alive probes
-    assert set(world.said) == {("b", ReadProbe(1, 0))}
+    assert world.snapshots.started == ["b"]
+    assert len(world.sent) >= RETRY_S / 0.1 - 5  # keep-alive probes
+    assert set(world.sent) == {("b", ReadProbe(1, 0))}
     world.time.advance(0.2)
-    world.ask()
-    assert world.snapshots.begun == ["b", "b"]
+    world.step()
+    assert world.snapshots.started == ["b", "b"]
 
 
-def test_a_declined_snapshot_raises_no_alarm_and_its_pause_ends_with_the_repair() -> None:
+def test_declined_snapshot_raises_no_alarm_and_retries_on_reconnect() -> None:
     world = World()
-    world.ask()
+    world.step()
     world.snapshots.finish(Refused("another voter is sending one", code="snapshot_declined"), None)
-    world.ask()
-    assert (world.snapshots.begun, world.replicas.alarms) == (["b"], ())
+    world.step()
+    assert (world.snapshots.started, world.replicas.alarms) == (["b"], ())
     world.replicas.peer_down("b")
     world.replicas.peer_up("b")
-    world.ask()
-    assert world.snapshots.begun == ["b", "b"]
+    world.step()
+    assert world.snapshots.started == ["b", "b"]
 
 
-def test_a_snapshot_that_this_node_cancelled_is_begun_again_at_once() -> None:
+def test_cancelled_snapshot_is_retried_immediately() -> None:
     """Otherwise a leader that is quickly re-elected would keep its peer waiting needlessly."""
     world = World()
-    world.ask()
+    world.step()
     world.snapshots.finish(Unavailable("the snapshot was cancelled", code="closed"), None)
-    world.ask()
-    assert world.snapshots.begun == ["b", "b"]
+    world.step()
+    assert world.snapshots.started == ["b", "b"]
 
 
-def test_a_peer_that_waits_for_its_pause_to_end_stays_due() -> None:
-    world = World().refused()
-    world.ask()
-    assert world.snapshots.begun == ["b"]
+def test_peer_stays_scheduled_during_backoff() -> None:
+    world = World().with_failed_snapshot()
+    world.step()
+    assert world.snapshots.started == ["b"]
     assert world.replicas.due is not None
     world.replicas.peer_up("b")  # reconnecting does not end the backoff
     assert "b" not in world.engine.connected
 
 
-def test_a_snapshot_that_arrived_ends_the_pauses() -> None:
-    world = World().refused()
+def test_successful_snapshot_resets_backoff() -> None:
+    world = World().with_failed_snapshot()
     world.time.advance(RETRY_S)
-    world.ask()
+    world.step()
     world.snapshots.finish(None, Checkpoint(50, 1, b""))
     assert world.engine.next == {"b": 51}
     assert world.engine.connected == {"b"}
     assert world.replicas.due is None
-    world.ask()
-    assert world.snapshots.begun == ["b", "b", "b"]  # no delay this time
+    world.step()
+    assert world.snapshots.started == ["b", "b", "b"]  # no delay this time
 
 
-def test_the_log_is_kept_for_a_peer_that_receives_a_snapshot() -> None:
+def test_log_is_retained_until_snapshot_recipient_catches_up() -> None:
     world = World()
     assert world.replicas.lowest_needed(90) == 90
-    world.ask()
+    world.step()
     assert world.replicas.lowest_needed(90) == 0
     world.snapshots.finish(None, Checkpoint(50, 1, b""))
     assert world.replicas.lowest_needed(90) == 50, "entries after the snapshot should be retained"
@@ -323,38 +329,38 @@ def test_the_log_is_kept_for_a_peer_that_receives_a_snapshot() -> None:
 
 
 @pytest.mark.parametrize("scenario", ["away", "removed", "leadership lost", "needs another snapshot"])
-def test_the_log_is_not_kept_for_a_peer_that_does_not_follow(how: str) -> None:
+def test_log_is_not_retained_for_peer_that_cannot_catch_up(scenario: str) -> None:
     world = World()
-    world.ask()
+    world.step()
     world.snapshots.finish(None, Checkpoint(50, 1, b""))
-    if how == "away":
-        world.transport.gone.add("b")
+    if scenario == "away":
+        world.transport.disconnected.add("b")
         world.time.advance(RECONNECT_GRACE_S - 1)
         assert world.replicas.lowest_needed(90) == 50, "the log should be retained during the grace period"
         world.time.advance(2)
-    elif how == "removed":
+    elif scenario == "removed":
         world.replicas.set_members({"c"})
-    elif how == "leadership lost":
+    elif scenario == "leadership lost":
         world.replicas.leadership_lost()
     else:  # the next snapshot fails
-        world.ask()
+        world.step()
         world.snapshots.finish(Unavailable("the disk is full", code="unavailable"), None)
     assert world.replicas.lowest_needed(90) == 90
 
 
-def test_the_pause_of_a_removed_member_is_forgotten() -> None:
-    world = World().refused()
-    world.ask()
+def test_removing_member_clears_its_backoff() -> None:
+    world = World().with_failed_snapshot()
+    world.step()
     world.replicas.set_members({"c"})
     assert world.replicas.due is None
     world.replicas.set_members({"b", "c"})
     world.replicas.update_connected("b")
-    world.ask()
-    assert world.snapshots.begun == ["b", "b"]
+    world.step()
+    assert world.snapshots.started == ["b", "b"]
 
 
 def test_the_snapshot_for_a_removed_member_is_cancelled() -> None:
     world = World()
-    world.ask()
+    world.step()
     world.replicas.set_members({"c"})
     assert world.snapshots.cancelled == ["b"]

@@ -10,7 +10,7 @@ from kvstore.raft.wire.messages import Message, ReadAck, ReadProbe, ReadReply, R
 from tests.kvstore.raft.fixtures import Answer, configuration
 
 
-class Zero:
+class ZeroRandom:
     """Always returns 0, so that rounds are numbered from 1."""
 
     def random(self) -> float:
@@ -20,25 +20,25 @@ class Zero:
         return 0
 
 
-class View:
+class FakeEngine:
     def __init__(self) -> None:
         self.term = 5
         self.is_leader = True
         self.leader = "a"
-        self.commits_told = 0
+        self.commit_notices = 0
 
     def flush_commit_notice(self) -> None:
-        self.commits_told += 1
+        self.commit_notices += 1
 
 
 class Node:
     """Leader a of voters a, b and c and learner d, with entry 10 committed in the current term."""
 
     def __init__(self) -> None:
-        self.engine = View()
+        self.engine = FakeEngine()
         self.sent: list[tuple[str, Message]] = []
         self.reads = ReadIndex(
-            "a", self.engine, Zero(), lambda peer, message: self.sent.append((peer, message)), 0.1, 1.0
+            "a", self.engine, ZeroRandom(), lambda peer, message: self.sent.append((peer, message)), 0.1, 1.0
         )
         self.reads.members = configuration("abc", "d")
         self.reads.on_applied(10)
@@ -54,7 +54,7 @@ class Node:
         node.engine.leader = leader
         return node
 
-    def ask(self) -> Answer:
+    def read(self) -> Answer:
         response = Answer()
         self.reads.request(response)
         return response
@@ -65,17 +65,17 @@ class Node:
     def ack(self, peer: str, number: int) -> None:
         self.reads.receive(peer, ReadAck(5, number))
 
-    def taken(self) -> list[tuple[str, Message]]:
-        taken, self.sent = sorted(self.sent, key=repr), []
-        return taken
+    def pop_sent(self) -> list[tuple[str, Message]]:
+        sent, self.sent = sorted(self.sent, key=repr), []
+        return sent
 
 
-def test_a_read_is_served_once_a_quorum_has_answered() -> None:
+def test_read_is_served_once_quorum_acknowledges() -> None:
     node = Node()
-    response = node.ask()
+    response = node.read()
     assert node.sent == []
     node.step()
-    assert node.taken() == [("b", ReadProbe(5, 1)), ("c", ReadProbe(5, 1))]
+    assert node.pop_sent() == [("b", ReadProbe(5, 1)), ("c", ReadProbe(5, 1))]
     assert not response.is_done
     node.ack("b", 1)
     assert response.is_ok
@@ -83,7 +83,7 @@ def test_a_read_is_served_once_a_quorum_has_answered() -> None:
 
 def test_only_voters_count() -> None:
     node = Node()
-    response = node.ask()
+    response = node.read()
     node.step()
     node.ack("d", 1)
     node.ack("stranger", 1)
@@ -93,7 +93,7 @@ def test_only_voters_count() -> None:
 def test_one_voter_does_not_count_twice() -> None:
     node = Node()
     node.reads.members = configuration("abcde")
-    response = node.ask()
+    response = node.read()
     node.step()
     node.ack("b", 1)
     node.ack("b", 1)
@@ -102,11 +102,11 @@ def test_one_voter_does_not_count_twice() -> None:
     assert response.is_ok
 
 
-def test_a_round_serves_no_read_that_came_after_it_was_sent() -> None:
+def test_round_does_not_serve_later_reads() -> None:
     node = Node()
-    early = node.ask()
+    early = node.read()
     node.step()
-    late = node.ask()
+    late = node.read()
     node.ack("b", 1)
     assert early.is_ok
     assert not late.is_done
@@ -117,10 +117,10 @@ def test_a_round_serves_no_read_that_came_after_it_was_sent() -> None:
     assert late.is_ok
 
 
-def test_the_index_is_the_commit_index_when_the_round_was_sent() -> None:
+def test_read_index_is_commit_index_at_start_of_round() -> None:
     node = Node()
     node.commit_index = 12
-    response = node.ask()
+    response = node.read()
     node.step()
     node.commit_index = 99
     node.ack("b", 1)
@@ -131,10 +131,10 @@ def test_the_index_is_the_commit_index_when_the_round_was_sent() -> None:
     assert response.is_ok
 
 
-def test_no_round_before_an_entry_of_the_own_term_is_committed() -> None:
+def test_round_requires_committed_entry_in_current_term() -> None:
     node = Node()
     node.commit_term = 4
-    response = node.ask()
+    response = node.read()
     node.step()
     assert node.sent == []
     node.commit_term = 5
@@ -145,9 +145,9 @@ def test_no_round_before_an_entry_of_the_own_term_is_committed() -> None:
 
 def test_a_response_to_a_later_round_serves_the_earlier_ones() -> None:
     node = Node()
-    first = node.ask()
+    first = node.read()
     node.step()
-    second = node.ask()
+    second = node.read()
     node.step()
     node.ack("b", 2)
     assert first.is_ok
@@ -156,7 +156,7 @@ def test_a_response_to_a_later_round_serves_the_earlier_ones() -> None:
 
 def test_a_response_to_a_round_that_was_never_sent_serves_no_read() -> None:
     node = Node()
-    response = node.ask()
+    response = node.read()
     node.ack("b", 9)
     node.step()
     assert not response.is_done
@@ -164,20 +164,20 @@ def test_a_response_to_a_round_that_was_never_sent_serves_no_read() -> None:
 
 def test_a_batch_of_reads_costs_one_round() -> None:
     node = Node()
-    responses = [node.ask() for _ in range(100)]
+    responses = [node.read() for _ in range(100)]
     node.step()
     assert len(node.sent) == 2
     node.ack("b", 1)
     assert all(response.is_ok for response in responses)
 
 
-def test_the_rounds_under_way_are_bounded() -> None:
+def test_rounds_in_flight_are_bounded() -> None:
     node = Node()
     for _ in range(ROUNDS_MAX):
-        node.ask()
+        node.read()
         node.step()
-    node.taken()
-    late = node.ask()
+    node.pop_sent()
+    late = node.read()
     node.step()
     assert node.sent == []
     node.ack("b", 1)
@@ -186,27 +186,27 @@ def test_the_rounds_under_way_are_bounded() -> None:
     assert late.is_ok
 
 
-def test_a_lost_question_is_asked_again() -> None:
+def test_lost_probe_is_resent() -> None:
     node = Node()
-    response = node.ask()
+    response = node.read()
     node.step()
-    node.taken()
+    node.pop_sent()
     node.now_s += 0.05
     node.step()
     assert node.sent == []
     assert node.reads.due == pytest.approx(100.1)
     node.now_s += 0.05
     node.step()
-    assert node.taken() == [("b", ReadProbe(5, 1)), ("c", ReadProbe(5, 1))]
+    assert node.pop_sent() == [("b", ReadProbe(5, 1)), ("c", ReadProbe(5, 1))]
     node.ack("c", 1)
     assert response.is_ok
     assert node.reads.due is None
 
 
-def test_a_sole_voter_asks_nobody() -> None:
+def test_sole_voter_sends_no_probes() -> None:
     node = Node()
     node.reads.members = configuration("a")
-    response = node.ask()
+    response = node.read()
     node.step()
     assert response.is_ok
     assert node.sent == []
@@ -214,9 +214,9 @@ def test_a_sole_voter_asks_nobody() -> None:
 
 def test_waiting_reads_fail_when_leadership_is_lost() -> None:
     node = Node()
-    sent = node.ask()
+    sent = node.read()
     node.step()
-    unsent = node.ask()
+    unsent = node.read()
     node.engine.is_leader = False
     node.reads.leadership_lost()
     for response in (sent, unsent):
@@ -228,7 +228,7 @@ def test_waiting_reads_fail_when_leadership_is_lost() -> None:
 def test_confirmed_reads_are_still_served_after_leadership_is_lost() -> None:
     node = Node()
     node.commit_index = 12
-    response = node.ask()
+    response = node.read()
     node.step()
     node.ack("b", 1)
     node.reads.leadership_lost()
@@ -239,30 +239,30 @@ def test_confirmed_reads_are_still_served_after_leadership_is_lost() -> None:
 # --- through a follower -----------------------------------------------------------------------------------------------
 
 
-def test_a_follower_asks_its_leader_and_waits_until_it_has_applied() -> None:
+def test_follower_waits_until_leader_read_index_is_applied() -> None:
     node = Node.following()
-    responses = [node.ask(), node.ask()]
+    responses = [node.read(), node.read()]
     node.step()
-    assert node.taken() == [("b", ReadRequest(5, 1))]
+    assert node.pop_sent() == [("b", ReadRequest(5, 1))]
     node.reads.receive("b", ReadReply(5, 1, 12))
     assert not responses[0].is_done
     node.reads.on_applied(12)
     assert all(response.is_ok for response in responses)
 
 
-def test_a_question_is_answered_once() -> None:
+def test_duplicate_read_reply_is_ignored() -> None:
     node = Node.following()
-    node.ask()
+    node.read()
     node.step()
     node.reads.receive("b", ReadReply(5, 1, 1))
     node.reads.receive("b", ReadReply(5, 1, 1))
 
 
-def test_a_response_to_an_earlier_question_serves_no_later_read() -> None:
+def test_reply_to_earlier_request_does_not_serve_later_read() -> None:
     node = Node.following()
-    first = node.ask()
+    first = node.read()
     node.step()
-    second = node.ask()
+    second = node.read()
     node.step()
     node.reads.receive("b", ReadReply(5, 1, 1))
     assert first.is_ok
@@ -271,19 +271,19 @@ def test_a_response_to_an_earlier_question_serves_no_later_read() -> None:
     assert second.is_ok
 
 
-def test_only_the_response_of_the_asked_leader_counts() -> None:
+def test_read_reply_from_another_peer_is_ignored() -> None:
     node = Node.following()
-    response = node.ask()
+    response = node.read()
     node.step()
     node.reads.receive("c", ReadReply(5, 1, 1))
     assert not response.is_done
 
 
 @pytest.mark.parametrize(("leader", "reachable"), [("", True), ("b", False)])
-def test_without_a_leader_in_reach_a_read_fails_at_once(leader: str, reachable: bool) -> None:
+def test_read_fails_immediately_without_reachable_leader(leader: str, reachable: bool) -> None:
     node = Node.following(leader)
     node.reachable = reachable
-    response = node.ask()
+    response = node.read()
     node.step()
     assert isinstance(response.error, Unavailable)
     assert node.sent == []
@@ -291,7 +291,7 @@ def test_without_a_leader_in_reach_a_read_fails_at_once(leader: str, reachable: 
 
 def test_a_read_fails_if_the_leader_cannot_confirm_it() -> None:
     node = Node.following()
-    response = node.ask()
+    response = node.read()
     node.step()
     node.reads.receive("b", ReadReply(5, 1, 0))
     assert isinstance(response.error, Unavailable)
@@ -299,7 +299,7 @@ def test_a_read_fails_if_the_leader_cannot_confirm_it() -> None:
 
 def test_a_read_fails_if_the_leader_does_not_answer_in_time() -> None:
     node = Node.following()
-    response = node.ask()
+    response = node.read()
     node.step()
     assert node.reads.due == pytest.approx(101.0)
     node.now_s += 0.9
@@ -313,7 +313,7 @@ def test_a_read_fails_if_the_leader_does_not_answer_in_time() -> None:
 
 def test_reads_at_a_follower_fail_when_its_leader_is_lost() -> None:
     node = Node.following()
-    response = node.ask()
+    response = node.read()
     node.step()
     node.reads.leader_lost("c")
     assert not response.is_done
@@ -321,9 +321,9 @@ def test_reads_at_a_follower_fail_when_its_leader_is_lost() -> None:
     assert isinstance(response.error, Unavailable)
 
 
-def test_a_leader_answers_a_follower_with_an_index_of_a_later_round() -> None:
+def test_follower_request_waits_for_next_round() -> None:
     node = Node()
-    node.ask()
+    node.read()
     node.step()
     node.reads.receive("c", ReadRequest(5, 7))
     node.ack("b", 1)
@@ -332,42 +332,42 @@ def test_a_leader_answers_a_follower_with_an_index_of_a_later_round() -> None:
     node.step()
     node.ack("b", 2)
     assert ("c", ReadReply(5, 7, 11)) in node.sent
-    assert node.engine.commits_told == 1
+    assert node.engine.commit_notices == 1
 
 
-def test_a_follower_that_is_asked_answers_that_it_does_not_lead() -> None:
+def test_follower_rejects_read_request() -> None:
     node = Node.following()
     node.reads.receive("c", ReadRequest(5, 7))
-    assert node.taken() == [("c", ReadReply(5, 7, 0))]
+    assert node.pop_sent() == [("c", ReadReply(5, 7, 0))]
 
 
-def test_a_deposed_leader_tells_the_asking_follower() -> None:
+def test_deposed_leader_rejects_pending_follower_requests() -> None:
     node = Node()
     node.reads.receive("c", ReadRequest(5, 7))
     node.reads.leadership_lost()
-    assert node.taken() == [("c", ReadReply(5, 7, 0))]
+    assert node.pop_sent() == [("c", ReadReply(5, 7, 0))]
 
 
-def test_a_read_that_came_just_before_this_node_was_elected_is_served() -> None:
+def test_read_requested_just_before_election_is_served() -> None:
     node = Node.following("")
-    response = node.ask()
+    response = node.read()
     node.engine.is_leader = True
     node.step()
     node.ack("b", 1)
     assert response.is_ok
 
 
-def test_the_end_of_the_node_ends_every_read() -> None:
+def test_fail_all_fails_reads_at_every_stage() -> None:
     node = Node()
     node.commit_index = 12
-    responses = [node.ask()]
+    responses = [node.read()]
     node.step()
     node.ack("b", 1)
-    responses.append(node.ask())
+    responses.append(node.read())
     node.step()
-    responses.append(node.ask())
+    responses.append(node.read())
     node.engine.is_leader = False
-    responses.append(node.ask())
+    responses.append(node.read())
     node.reads.fail_all()
     assert [response.is_done for response in responses] == [True] * 4
     assert all(isinstance(response.error, Unavailable) for response in responses)

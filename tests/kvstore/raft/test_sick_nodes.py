@@ -19,7 +19,7 @@ from tests.support.fakes.network import VirtualTime
 HANG_S = 50.0
 
 
-class Threads:
+class SlowScheduler:
     """One node's scheduler. Work in a thread takes `seconds`, and a flush takes an additional `flush_s`."""
 
     def __init__(self, time: VirtualTime) -> None:
@@ -32,8 +32,8 @@ class Threads:
     def run_in_thread(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
         result = work()
         is_sync = isinstance(result, tuple)  # only a sync returns a tuple, of its timings
-        took_s = self.seconds + self.jitter_s() + (0 if is_sync else self.flush_s)
-        self._time.call_later(took_s, done, (took_s, took_s - self.cpu_wait_s) if is_sync else result, None)
+        duration_s = self.seconds + self.jitter_s() + (0 if is_sync else self.flush_s)
+        self._time.call_later(duration_s, done, (duration_s, duration_s - self.cpu_wait_s) if is_sync else result, None)
 
 
 class SickCluster(Cluster):
@@ -41,7 +41,7 @@ class SickCluster(Cluster):
 
     def __init__(self, voters: str = "abc", seed: int = 1) -> None:
         super().__init__(voters, seed=seed)
-        self.threads = {name: Threads(self.time) for name in voters}
+        self.threads = {name: SlowScheduler(self.time) for name in voters}
         self.start(*voters)
         self.lead("a")
         self.commit("first")
@@ -69,14 +69,14 @@ class SickCluster(Cluster):
 
         return self.until(has_committed, within_s)
 
-    def keep_writing(self, for_s: float, pause_s: float = 0.0, *, is_sequential: bool = True) -> None:
+    def keep_writing(self, for_s: float, interval_s: float = 0.0, *, is_sequential: bool = True) -> None:
         end = self.time.monotonic() + for_s
         while self.time.monotonic() < end:
             if is_sequential:
                 self.write(within_s=10.0)
             elif self.leader is not None:
                 self.propose(self.leader, "write")
-            self.time.advance(pause_s)
+            self.time.advance(interval_s)
 
     def alarms(self) -> set[str]:
         return {alarm for node in self.nodes.values() for alarm in node.status().alarms}
@@ -84,7 +84,7 @@ class SickCluster(Cluster):
 
 @pytest.mark.parametrize("voters", ["abc", "abcde"])
 @pytest.mark.parametrize("sync_s", [4.0, HANG_S])
-def test_a_leader_with_a_stalled_disk_steps_aside(voters: str, sync_s: float) -> None:
+def test_leader_with_stalled_disk_steps_down(voters: str, sync_s: float) -> None:
     cluster = SickCluster(voters)
     cluster.threads["a"].seconds = sync_s
     cluster.write(within_s=2.0)
@@ -101,26 +101,26 @@ def test_a_leader_with_a_stalled_disk_steps_aside(voters: str, sync_s: float) ->
 @pytest.mark.parametrize("sync_s", [0.1, 0.25, 0.4, 0.8])
 @pytest.mark.parametrize(("interval_s", "is_sequential"), [(0.03, False), (0.01, True), (3.0, True)])
 def test_a_persistently_slow_leader_hands_over_once(
-    voters: str, slow: str, sync_s: float, pause_s: float, is_sequential: bool
+    voters: str, slow: str, sync_s: float, interval_s: float, is_sequential: bool
 ) -> None:
     cluster = SickCluster(voters)
     term = cluster.leader.term
     for name, threads in cluster.threads.items():
         threads.seconds = sync_s if name in slow else 0.003
-    cluster.keep_writing(max(4.0, 12 * (sync_s + pause_s)), pause_s, is_sequential=is_sequential)
+    cluster.keep_writing(max(4.0, 12 * (sync_s + interval_s)), interval_s, is_sequential=is_sequential)
     assert cluster.leader.config.name not in slow
     cluster.keep_writing(10.0, 0.3)
     assert (cluster.leader.term, cluster.alarms()) == (term + 1, {"disk_stalled:a"})
 
 
 @pytest.mark.parametrize("recovers", [True, False])
-def test_the_alarm_lasts_until_the_disk_recovers_or_is_idle_for_long(recovers: bool) -> None:
+def test_alarm_clears_after_recovery_or_long_idle_period(recovers: bool) -> None:
     cluster = SickCluster()
     for name, threads in cluster.threads.items():
         threads.seconds = 0.4 if name == "a" else 0.06
     cluster.keep_writing(6.0)
     for _ in range(4):
-        cluster.keep_writing(1.0, pause_s=90.0)
+        cluster.keep_writing(1.0, interval_s=90.0)
         assert cluster.alarms() == {"disk_stalled:a"}
     if recovers:
         cluster.threads["a"].seconds = 0.06
@@ -132,24 +132,24 @@ def test_the_alarm_lasts_until_the_disk_recovers_or_is_idle_for_long(recovers: b
 
 @pytest.mark.parametrize("voters", ["a", "abc", "abcde"])
 @pytest.mark.parametrize("cause", ["equal disks", "varying disks", "hiccups", "CPU starvation"])
-def test_other_causes_of_slow_syncs_change_nothing(voters: str, cause: str) -> None:
+def test_other_causes_of_slow_syncs_trigger_no_transfer_or_alarm(voters: str, cause: str) -> None:
     cluster = SickCluster(voters)
-    term, own = cluster.leader.term, cluster.threads["a"]
+    term, leader_threads = cluster.leader.term, cluster.threads["a"]
     for threads in cluster.threads.values():
         if cause == "equal disks":
             threads.seconds = 0.4
         elif cause == "varying disks":
             threads.jitter_s = lambda: min(0.45, cluster.chance.expovariate(5))
     if cause == "CPU starvation":
-        own.seconds = own.cpu_wait_s = 0.4
+        leader_threads.seconds = leader_threads.cpu_wait_s = 0.4
     for second in range(100):
         if cause == "hiccups":
-            own.seconds = 0.4 if second % 5 < 2 else 0.0
+            leader_threads.seconds = 0.4 if second % 5 < 2 else 0.0
         cluster.keep_writing(1.0, 0.1, is_sequential=second < 50)
         assert (cluster.leader.term, cluster.alarms()) == (term, set())
 
 
-def test_transfers_become_rare_if_the_slowness_follows_the_leadership() -> None:
+def test_transfers_back_off_if_every_leader_becomes_slow() -> None:
     cluster = SickCluster()
     term = cluster.leader.term
     for _ in range(600):
@@ -159,7 +159,7 @@ def test_transfers_become_rare_if_the_slowness_follows_the_leadership() -> None:
     assert term < cluster.leader.term <= term + 3 * 5  # after 3, 6, 12, 24 and 48 s
 
 
-def test_a_node_whose_sync_hangs_leaves_consensus_and_the_leader_names_it() -> None:
+def test_follower_with_hung_sync_fails_and_leader_raises_alarm() -> None:
     cluster = SickCluster()
     cluster.threads["c"].seconds = HANG_S
     for _ in range(UNSYNCED_ENTRIES_MAX + 1):
@@ -180,7 +180,7 @@ def test_an_operator_can_transfer_leadership_away_from_a_hung_disk() -> None:
     assert transfer.is_ok
 
 
-def test_a_leader_whose_flush_hangs_steps_aside() -> None:
+def test_leader_with_hung_flush_steps_down() -> None:
     cluster = SickCluster()
     cluster.threads["a"].flush_s, cluster.machine("a").flush_every = HANG_S, 1
     cluster.write(within_s=0.1)
@@ -191,7 +191,7 @@ def test_a_leader_whose_flush_hangs_steps_aside() -> None:
     cluster.until(lambda: not cluster.nodes["a"].is_leader, within_s=11.0)
 
 
-def test_leadership_does_not_circulate_while_all_flushes_hang() -> None:
+def test_transfers_back_off_while_all_flushes_hang() -> None:
     cluster = SickCluster()
     term = cluster.nodes["a"].term
     for name, threads in cluster.threads.items():
@@ -248,7 +248,7 @@ def test_no_election_is_held_if_no_other_disk_is_faster(voters: str, sync_s: flo
 
 @pytest.mark.parametrize("voters", ["abc", "abcde"])
 @pytest.mark.parametrize("seed", range(5))
-def test_slow_disks_can_elect_a_leader(voters: str, seed: int) -> None:
+def test_election_succeeds_with_slow_disks(voters: str, seed: int) -> None:
     cluster = SickCluster(voters, seed)
     for threads in cluster.threads.values():
         threads.seconds = 4.0
@@ -260,7 +260,7 @@ def test_slow_disks_can_elect_a_leader(voters: str, seed: int) -> None:
 
 
 @pytest.mark.parametrize("loss", ["corrupt last batch", "rolled back"])
-def test_a_follower_that_has_lost_entries_gets_them_again(loss: str) -> None:
+def test_entries_lost_by_follower_are_resent(loss: str) -> None:
     cluster = SickCluster()
     leader, earlier = cluster.nodes["a"], cluster.disk("c").image()
     cluster.commit("lost and found")

@@ -12,7 +12,7 @@ from tests.kvstore.raft.fixtures import ELECTION_MAX_S, Answer
 from tests.support.fakes.network import run
 
 
-def slow(cluster: Cluster, sync_s: float) -> RaftNode:
+def slow_down_disks(cluster: Cluster, sync_s: float) -> RaftNode:
     """Make every node sync in a thread, taking `sync_s` each time. Return the leader."""
     leader = cluster.elect()
     cluster.time.advance(2.0)
@@ -22,35 +22,35 @@ def slow(cluster: Cluster, sync_s: float) -> RaftNode:
     return leader
 
 
-def three() -> Cluster:
+def start_cluster() -> Cluster:
     cluster = Cluster()
     cluster.start("a", "b", "c")
     return cluster
 
 
-def test_nodes_take_turns_to_flush() -> None:
-    cluster = three()
+def test_flushes_are_staggered_across_nodes() -> None:
+    cluster = start_cluster()
     for name in "abc":
         cluster.machine(name).flush_every = 30
     for number in range(65):
         cluster.commit(number)
     flushes = [cluster.machine(name).flushed_at for name in "abc"]  # recording the node keys causes the first
-    assert [[at - first for at in later] for first, *later in flushes] == [[10, 40], [20, 50], [30, 60]]
+    assert [[index - first for index in later] for first, *later in flushes] == [[10, 40], [20, 50], [30, 60]]
 
 
 @pytest.mark.parametrize("sync_s", [0.2, 1.2 * ELECTION_MAX_S])
 def test_reads_do_not_wait_for_disks(sync_s: float) -> None:
-    cluster = three()
-    leader = slow(cluster, sync_s)
+    cluster = start_cluster()
+    leader = slow_down_disks(cluster, sync_s)
     writes: list[Answer] = []
     longest_s = 0.0
     for number in range(200):
         writes.append(cluster.propose(leader, number))
-        read, began_s = Answer(), cluster.time.now_s
+        read, started_s = Answer(), cluster.time.now_s
         leader.read_index(read)
         cluster.wait(read)
         assert read.is_ok
-        longest_s = max(longest_s, cluster.time.now_s - began_s)
+        longest_s = max(longest_s, cluster.time.now_s - started_s)
         cluster.time.advance(0.02)
     assert longest_s < 0.02
     cluster.wait(*writes)
@@ -58,10 +58,10 @@ def test_reads_do_not_wait_for_disks(sync_s: float) -> None:
     assert cluster.leader is leader
 
 
-def test_syncs_longer_than_an_election_timeout_cost_no_leadership() -> None:
+def test_leader_survives_syncs_longer_than_election_timeout() -> None:
     """Acknowledgements wait for the disk, but the liveness reply to a heartbeat does not."""
-    cluster = three()
-    leader = slow(cluster, 2.5 * ELECTION_MAX_S)
+    cluster = start_cluster()
+    leader = slow_down_disks(cluster, 2.5 * ELECTION_MAX_S)
     term, writes = leader.term, []
     for number in range(200):
         writes.append(cluster.propose(leader, number))
@@ -72,11 +72,11 @@ def test_syncs_longer_than_an_election_timeout_cost_no_leadership() -> None:
     assert leader.term == term
 
 
-def test_a_sole_voter_sleeps_while_its_disk_works(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sole_voter_does_not_spin_during_sync(monkeypatch: pytest.MonkeyPatch) -> None:
     """It does not tick during the sync, so the engine's next heartbeat stays overdue."""
     cluster = Cluster("a")
     cluster.start("a")
-    leader = slow(cluster, 0.5)
+    leader = slow_down_disks(cluster, 0.5)
     response = cluster.propose(leader, "x")
     assert cluster.count_turns("a", monkeypatch, 0.49) <= 5
     assert not response.is_done
@@ -84,8 +84,8 @@ def test_a_sole_voter_sleeps_while_its_disk_works(monkeypatch: pytest.MonkeyPatc
     assert response.is_ok
 
 
-def test_a_disk_that_fails_while_a_node_stops_leaves_nothing_open(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = three()
+def test_state_machine_is_closed_if_disk_fails_during_stop(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = start_cluster()
     follower = next(node for node in cluster.nodes.values() if node is not cluster.elect())
     cluster.time.advance(1.0)  # let the post-election flush finish
     closed: list[str] = []
@@ -97,7 +97,7 @@ def test_a_disk_that_fails_while_a_node_stops_leaves_nothing_open(monkeypatch: p
 
 
 def test_a_node_that_flushes_or_compacts_syncs_in_a_thread(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = three()
+    cluster = start_cluster()
     leader = cluster.elect()
     cluster.time.advance(2.0)
     cluster.time.thread_s = 0.1
@@ -119,10 +119,10 @@ def test_a_node_that_flushes_or_compacts_syncs_in_a_thread(monkeypatch: pytest.M
     assert is_threaded()
 
 
-def test_a_long_log_is_dropped_in_parts_without_another_flush(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_log_is_dropped_in_batches_without_another_flush(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wal, "DROP_BATCH_MAX", 4)
     monkeypatch.setattr(flush, "LOG_TAIL_BYTES", 0)
-    cluster = three()
+    cluster = start_cluster()
     leader = cluster.elect()
     for number in range(20):
         cluster.commit(number)

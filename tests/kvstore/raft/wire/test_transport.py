@@ -31,7 +31,7 @@ class Node:
         self.node_id = node_id or f"id-{name}"
         self.events: list[tuple[str, str]] = []
         self.bodies: list[tuple[str, bytes]] = []
-        self.refuse: dict[str, tuple[str, str]] = {}
+        self.rejections: dict[str, tuple[str, str]] = {}
         self.lines: list[tuple[str, dict[str, object]]] = []
         env = Environment(world.time, random.Random(1), world.time, world.network.host(name), SystemFiles())
         self.transport = Transport(
@@ -51,7 +51,7 @@ class Node:
     info = error = warning
 
     def accept(self, identity: Identity) -> tuple[str, str] | None:
-        return self.refuse.get(identity.name)
+        return self.rejections.get(identity.name)
 
     check_peer = accept
 
@@ -79,12 +79,12 @@ class World:
             self.nodes[name] = Node(self, name)
         return [self.nodes[name] for name in names]
 
-    def join_all(self) -> None:
+    def connect_all(self) -> None:
         for node in self.nodes.values():
             node.transport.set_peers({name: f"{name}:1" for name in self.nodes if name != node.name})
-        self.time.run_until(self.are_joined)
+        self.time.run_until(self.all_connected)
 
-    def are_joined(self) -> bool:
+    def all_connected(self) -> bool:
         return all(
             node.transport.connected(other)
             for node in self.nodes.values()
@@ -106,11 +106,11 @@ def world() -> Iterator[World]:
 @pytest.fixture
 def pair(world: World) -> tuple[Node, Node]:
     first, second = world.add("n1", "n2")
-    world.join_all()
+    world.connect_all()
     return first, second
 
 
-def test_messages_arrive_in_order_and_leave_in_one_write(world: World, pair: tuple[Node, Node]) -> None:
+def test_messages_are_batched_into_one_write_and_arrive_in_order(world: World, pair: tuple[Node, Node]) -> None:
     first, second = pair
     assert first.events == [("up", "n2")]
     assert second.events == [("up", "n1")]
@@ -126,7 +126,7 @@ def test_messages_arrive_in_order_and_leave_in_one_write(world: World, pair: tup
     assert first.bodies == [("n2", b"-%d" % number) for number in range(100)]
 
 
-def test_frames_in_any_pieces(world: World, pair: tuple[Node, Node]) -> None:
+def test_fragmented_frames_are_reassembled(world: World, pair: tuple[Node, Node]) -> None:
     _first, second = pair
     bodies = [b"", b"x", b"y" * 300, b"z" * FRAME_BYTES_MAX]
     receiver = next(
@@ -135,9 +135,9 @@ def test_frames_in_any_pieces(world: World, pair: tuple[Node, Node]) -> None:
     stream = b"".join(struct.pack(">IB", len(body), 0) + body for body in bodies)
     for size in (1, 2, 3, 7, 64, 4096, len(stream)):
         if size == 1:
-            pieces = [stream[at : at + 1] for at in range(1000)] + [stream[1000:]]
+            pieces = [stream[offset : offset + 1] for offset in range(1000)] + [stream[1000:]]
         else:
-            pieces = [stream[at : at + size] for at in range(0, len(stream), size)]
+            pieces = [stream[offset : offset + size] for offset in range(0, len(stream), size)]
         second.bodies.clear()
         for piece in pieces:
             receiver.data_received(piece)
@@ -150,13 +150,13 @@ def test_sending_to_an_unconnected_peer_fails(world: World) -> None:
     assert not node.transport.connected("n2")
 
 
-def test_a_peer_that_comes_later_is_reached_within_the_longest_pause(world: World) -> None:
+def test_late_peer_is_reached_within_max_backoff(world: World) -> None:
     (first,) = world.add("n1")
     first.transport.set_peers({"n2": "n2:1"})
     world.time.advance(30)
     assert not first.transport.connected("n2")
-    refusal_lines = [line for line in first.lines if line[0] == "a peer cannot be reached"]
-    assert 2 <= len(refusal_lines) <= 4, "expected one warning every ten seconds"
+    warnings = [line for line in first.lines if line[0] == "a peer cannot be reached"]
+    assert 2 <= len(warnings) <= 4, "expected one warning every ten seconds"
     world.add("n2")
     assert world.time.run_until(lambda: first.transport.connected("n2")) <= 2.1
 
@@ -168,7 +168,7 @@ def test_a_healthy_start_logs_no_warnings(world: World) -> None:
     world.time.advance(STARTUP_GRACE_S - 1.0)
     (second,) = world.add("n2")
     second.transport.set_peers({"n1": "n1:1"})
-    world.time.run_until(world.are_joined)
+    world.time.run_until(world.all_connected)
     world.time.advance(30)
     assert first.lines + second.lines == []
 
@@ -204,7 +204,7 @@ def test_a_peer_that_starts_during_an_attempt_is_dialled_again(world: World) -> 
     world.network.down.discard("n2")
     (second,) = world.add("n2")
     second.transport.set_peers({"n1": "n1:1"})
-    assert world.time.run_until(world.are_joined) < 0.1
+    assert world.time.run_until(world.all_connected) < 0.1
     world.time.advance(5)
     assert (first.events, second.events) == ([("up", "n2")], [("up", "n1")])
 
@@ -214,7 +214,7 @@ def test_a_lost_connection_is_replaced(world: World, pair: tuple[Node, Node]) ->
     assert world.network.break_streams("n1", "n2") == 2
     world.time.run_until(lambda: ("down", "n2") in first.events)
     assert not first.transport.send("n2", b"lost")
-    assert world.time.run_until(world.are_joined) < 0.1
+    assert world.time.run_until(world.all_connected) < 0.1
     assert first.events == [("up", "n2"), ("down", "n2"), ("up", "n2")]
     first.transport.send("n2", b"again")
     world.time.advance(0.01)
@@ -222,32 +222,32 @@ def test_a_lost_connection_is_replaced(world: World, pair: tuple[Node, Node]) ->
 
 
 @pytest.mark.parametrize("one_way", [False, True])
-def test_a_silent_peer_is_noticed(world: World, pair: tuple[Node, Node], one_way: bool) -> None:
+def test_silent_peer_times_out(world: World, pair: tuple[Node, Node], one_way: bool) -> None:
     first, second = pair
     world.network.cut("n2", "n1", one_way=one_way)
-    took_s = world.time.run_until(lambda: ("down", "n2") in first.events)
-    assert 3.0 <= took_s <= 6.0
+    elapsed_s = world.time.run_until(lambda: ("down", "n2") in first.events)
+    assert 3.0 <= elapsed_s <= 6.0
     assert first.transport.dropped["timeout"] >= 1
     world.network.heal()
-    world.time.run_until(world.are_joined)
+    world.time.run_until(world.all_connected)
     first.transport.send("n2", b"after")
     world.time.advance(0.01)
     assert second.bodies == [("n1", b"after")]
 
 
-def test_idle_connections_stay(world: World, pair: tuple[Node, Node]) -> None:
+def test_idle_connections_stay_open(world: World, pair: tuple[Node, Node]) -> None:
     world.time.advance(3600)
     assert [node.events for node in pair] == [[("up", "n2")], [("up", "n1")]]
 
 
-def test_a_process_that_was_suspended_closes_no_connection(world: World, pair: tuple[Node, Node]) -> None:
+def test_connections_survive_process_suspension(world: World, pair: tuple[Node, Node]) -> None:
     first, _ = pair
     world.time.now_s += 100  # every timer is late by this much, and runs once
     world.time.advance(2)
     assert first.events == [("up", "n2")]
 
 
-def test_a_full_queue_refuses_until_it_is_drained(world: World, pair: tuple[Node, Node]) -> None:
+def test_full_queue_rejects_messages_until_drained(world: World, pair: tuple[Node, Node]) -> None:
     first, second = pair
     world.network.cut("n1", "n2", one_way=True)
     body = b"x" * FRAME_BYTES_MAX
@@ -265,7 +265,7 @@ def test_a_full_queue_refuses_until_it_is_drained(world: World, pair: tuple[Node
     assert [len(body) for _, body in second.bodies] == [FRAME_BYTES_MAX] * 3 + [1]
 
 
-def test_the_connection_of_a_peer_that_reads_nothing_is_closed(world: World, pair: tuple[Node, Node]) -> None:
+def test_peer_that_stops_reading_is_disconnected(world: World, pair: tuple[Node, Node]) -> None:
     first, _second = pair
     for stream in world.network.streams:
         if stream.host == "n2" and not stream.protocol.dialled:
@@ -274,24 +274,24 @@ def test_the_connection_of_a_peer_that_reads_nothing_is_closed(world: World, pai
     world.network.window_bytes = 1
     while first.transport.send("n2", b"x" * FRAME_BYTES_MAX):
         pass
-    took_s = world.time.run_until(lambda: ("down", "n2") in first.events, within_s=20)
-    assert 9 <= took_s <= 12
+    elapsed_s = world.time.run_until(lambda: ("down", "n2") in first.events, within_s=20)
+    assert 9 <= elapsed_s <= 12
     assert first.transport.dropped["overloaded"] == 1
 
 
-REFUSALS: list[tuple[str, Callable[[World], Node]]] = [
+WRONG_PEERS: list[tuple[str, Callable[[World], Node]]] = [
     ("wrong_cluster", lambda world: Node(world, "n2", cluster_id="another")),
     ("member_unknown", lambda world: Node(world, "n3", address="n2:1")),
     ("node_identity_changed", lambda world: Node(world, "n1", address="n2:1")),
 ]
 
 
-@pytest.mark.parametrize(("code", "create_peer"), REFUSALS)
+@pytest.mark.parametrize(("code", "create_peer"), WRONG_PEERS)
 def test_a_handshake_with_the_wrong_cluster_or_node_is_refused(
-    world: World, code: str, make: Callable[[World], Node]
+    world: World, code: str, create_peer: Callable[[World], Node]
 ) -> None:
     (first,) = world.add("n1")
-    second = make(world)
+    second = create_peer(world)
     first.transport.set_peers({"n2": "n2:1"})
     world.time.run_until(lambda: first.transport.refused and second.transport.refused)
     if code == "node_identity_changed":  # the name check fails first, because the dialled node is n1, not n2
@@ -306,17 +306,17 @@ def test_a_handshake_with_the_wrong_cluster_or_node_is_refused(
     second.transport.stop()
 
 
-def test_an_identity_that_the_handler_refuses_is_not_connected(world: World) -> None:
+def test_identity_rejected_by_handler_cannot_connect(world: World) -> None:
     first, second = world.add("n1", "n2")
-    second.refuse["n1"] = ("node_identity_changed", "n1 came back with another node id")
+    second.rejections["n1"] = ("node_identity_changed", "n1 came back with another node id")
     first.transport.set_peers({"n2": "n2:1"})
     world.time.run_until(lambda: first.transport.refused["node_identity_changed"])
-    (refusal,) = [fields for event, fields in first.lines if event == "a peer connection was refused"]
-    assert (refusal["code"], refusal["message"]) == second.refuse["n1"]
-    second.refuse.clear()
+    (rejection,) = [fields for event, fields in first.lines if event == "a peer connection was refused"]
+    assert (rejection["code"], rejection["message"]) == second.rejections["n1"]
+    second.rejections.clear()
     world.time.run_until(lambda: first.transport.connected("n2"))
     # Conversely, the dialling node can reject the node that it reached.
-    first.refuse["n2"] = ("node_identity_changed", "n2 came back with another node id")
+    first.rejections["n2"] = ("node_identity_changed", "n2 came back with another node id")
     world.network.break_streams("n1", "n2")
     world.time.advance(5)
     assert not first.transport.connected("n2")
@@ -337,7 +337,7 @@ def test_a_peer_with_another_protocol_version_is_refused(world: World, monkeypat
     assert any("incompatible peer protocols 3 and 2" in fields["message"] for _, fields in first.lines)
 
 
-class Stranger(asyncio.Protocol):
+class RawClient(asyncio.Protocol):
     """Connects to a node and sends arbitrary bytes."""
 
     def __init__(self, world: World, to: str, data: bytes) -> None:
@@ -380,73 +380,73 @@ JUNK = [
 @pytest.mark.parametrize(("junk", "code"), JUNK)
 def test_junk_closes_only_its_own_connection(world: World, pair: tuple[Node, Node], junk: bytes, code: str) -> None:
     first, second = pair
-    stranger = Stranger(world, "n1", junk)
-    world.time.run_until(lambda: stranger.is_closed)
+    client = RawClient(world, "n1", junk)
+    world.time.run_until(lambda: client.is_closed)
     assert first.transport.refused == Counter({code: 1})
-    assert code.encode() in stranger.answer
+    assert code.encode() in client.answer
     second.transport.send("n1", b"still here")
     world.time.advance(0.01)
     assert first.bodies == [("n2", b"still here")]
 
 
-def test_after_junk_from_a_known_peer_the_connection_is_replaced(world: World, pair: tuple[Node, Node]) -> None:
+def test_junk_from_known_peer_causes_reconnect(world: World, pair: tuple[Node, Node]) -> None:
     first, second = pair
     stream = next(s for s in world.network.streams if s.host == "n1" and s.protocol.dialled)
     stream.write(struct.pack(">IB", FRAME_BYTES_MAX + 1, 0))
     world.time.run_until(lambda: second.transport.refused["frame_too_large"])
     world.time.run_until(lambda: ("down", "n2") in first.events)
-    world.time.run_until(world.are_joined)
+    world.time.run_until(world.all_connected)
 
 
-def test_a_silent_stranger_is_closed(world: World) -> None:
+def test_incomplete_handshake_times_out(world: World) -> None:
     (node,) = world.add("n1")
-    stranger = Stranger(world, "n1", b"\0")
-    took_s = world.time.run_until(lambda: stranger.is_closed)
-    assert 4 <= took_s <= 6
+    client = RawClient(world, "n1", b"\0")
+    elapsed_s = world.time.run_until(lambda: client.is_closed)
+    assert 4 <= elapsed_s <= 6
     assert node.transport.refused == Counter(timeout=1)
 
 
-def test_the_number_of_connected_strangers_is_bounded(world: World, pair: tuple[Node, Node]) -> None:
+def test_unauthenticated_connections_are_bounded(world: World, pair: tuple[Node, Node]) -> None:
     first, _ = pair
-    strangers = [Stranger(world, "n1", b"\0") for _ in range(100)]
+    clients = [RawClient(world, "n1", b"\0") for _ in range(100)]
     world.time.advance(1)
-    assert sum(stranger.is_closed for stranger in strangers) == 100 - 64
+    assert sum(client.is_closed for client in clients) == 100 - 64
     world.time.advance(10)
-    assert all(stranger.is_closed for stranger in strangers)
-    late = Stranger(world, "n1", b"\0")
+    assert all(client.is_closed for client in clients)
+    late = RawClient(world, "n1", b"\0")
     world.time.advance(1)
     assert not late.is_closed
     assert first.transport.connected("n2")
 
 
-def test_silent_connections_make_room_for_a_member(world: World) -> None:
+def test_silent_connections_are_evicted_for_member(world: World) -> None:
     world.add("n1")
     for _ in range(80):
-        Stranger(world, "n1", b"")
+        RawClient(world, "n1", b"")
     world.time.advance(0.5)
     world.add("n2")
-    began_s = world.time.now_s
-    world.join_all()
-    assert world.time.now_s - began_s < 1.0
+    started_s = world.time.now_s
+    world.connect_all()
+    assert world.time.now_s - started_s < 1.0
 
 
-def test_a_host_with_many_connections_pushes_out_only_its_own() -> None:
+def test_eviction_picks_oldest_connection_of_busiest_host() -> None:
     assert oldest_of_busiest_host({"member": "10.0.0.1:1", "first": "::9:1", "second": "::9:2"}) == "first"
 
 
 def test_random_bytes_never_raise(world: World) -> None:
     (node,) = world.add("n1")
-    chance = random.Random(7)
+    rng = random.Random(7)
     for _ in range(300):
         data = bytearray(struct.pack(">IB", 60, 2) + PREFIX + b"\x93\x93\xa1c\xa2n2\xa1i\xa2n1\x00" + bytes(40))
-        for _ in range(chance.randrange(1, 6)):
-            data[chance.randrange(len(data))] = chance.randrange(256)
-        stranger = Stranger(world, "n1", bytes(data))
-        world.time.run_until(lambda stranger=stranger: stranger.is_closed, within_s=20)
+        for _ in range(rng.randrange(1, 6)):
+            data[rng.randrange(len(data))] = rng.randrange(256)
+        client = RawClient(world, "n1", bytes(data))
+        world.time.run_until(lambda client=client: client.is_closed, within_s=20)
     assert not node.bodies
 
 
-def test_a_newer_connection_of_a_peer_replaces_the_older(world: World, pair: tuple[Node, Node]) -> None:
+def test_new_connection_from_peer_replaces_old_one(world: World, pair: tuple[Node, Node]) -> None:
     first, _ = pair
     # n2 restarts during a partition, and reconnects while n1 still holds the old connection.
     world.network.cut("n1", "n2")
@@ -454,21 +454,21 @@ def test_a_newer_connection_of_a_peer_replaces_the_older(world: World, pair: tup
     old = next(s.protocol for s in world.network.streams if s.host == "n1" and not s.protocol.dialled)
     world.network.listeners.pop("n2:1")
     world.network._cuts.clear()
-    again = Node(world, "n2")
-    again.transport.set_peers({"n1": "n1:1"})
-    world.time.run_until(lambda: again.transport.connected("n1"))
+    restarted = Node(world, "n2")
+    restarted.transport.set_peers({"n1": "n1:1"})
+    world.time.run_until(lambda: restarted.transport.connected("n1"))
     assert not old.is_open
-    again.transport.send("n1", b"new")
+    restarted.transport.send("n1", b"new")
     world.time.advance(0.01)
     assert first.bodies == [("n2", b"new")]
-    again.transport.stop()
+    restarted.transport.stop()
 
 
-def test_connections_follow_a_change_of_the_peers(world: World) -> None:
+def test_set_peers_updates_connections(world: World) -> None:
     first, second, third = world.add("n1", "n2", "n3")
-    world.join_all()
+    world.connect_all()
     first.events.clear()
-    second.refuse["n1"] = first.refuse["n2"] = ("member_unknown", "left")
+    second.rejections["n1"] = first.rejections["n2"] = ("member_unknown", "left")
     first.transport.set_peers({"n3": "n3:1"})
     second.transport.set_peers({"n3": "n3:1"})
     assert not first.transport.connected("n2")
@@ -528,7 +528,7 @@ class StreamEnd:
         self.error = error
 
 
-def test_streams(world: World, pair: tuple[Node, Node]) -> None:
+def test_stream_lifecycle_and_flow_control(world: World, pair: tuple[Node, Node]) -> None:
     first, second = pair
     ours, theirs = StreamEnd(), StreamEnd()
     first.transport.open_stream("n2", Purpose.SNAPSHOT, ours)
@@ -559,7 +559,7 @@ def test_streams(world: World, pair: tuple[Node, Node]) -> None:
     theirs.stream.close()
     world.time.run_until(lambda: ours.error and theirs.error)
     assert first.events == [("up", "n2")], "streams should not cause peer events"
-    gone = StreamEnd()
-    first.transport.open_stream("n7", Purpose.SNAPSHOT, gone)
-    assert gone.error is None
-    world.time.run_until(lambda: gone.error)
+    unreachable = StreamEnd()
+    first.transport.open_stream("n7", Purpose.SNAPSHOT, unreachable)
+    assert unreachable.error is None
+    world.time.run_until(lambda: unreachable.error)

@@ -23,7 +23,7 @@ class Node:
     def __init__(self, cluster: Cluster, name: str, tls: Tls | None) -> None:
         self.name = name
         self.up: set[str] = set()
-        self.got: list[tuple[str, bytes]] = []
+        self.inbox: list[tuple[str, bytes]] = []
         self.lines: list[dict[str, Any]] = []
         env = Environment(
             cluster.time, random.Random(1), cluster.time, cluster.network.host(name), SystemFiles(), tls=tls
@@ -46,7 +46,7 @@ class Node:
     def peer_drained(self, name: str) -> None: ...
 
     def received(self, name: str, body: bytes) -> None:
-        self.got.append((name, body))
+        self.inbox.append((name, body))
 
     def warning(self, event: str, /, **fields: Any) -> None:
         self.lines.append(fields)
@@ -79,13 +79,13 @@ def plain_connections(transports: Iterable[Transport]) -> int:
     return sum(connection.is_open and connection.certified_names is None for connection in connections)
 
 
-def test_nodes_of_one_ca_talk_with_each_other(pki: Pki) -> None:
+def test_nodes_with_same_ca_connect_over_tls(pki: Pki) -> None:
     cluster = Cluster("n1", "n2")
     first, second = (cluster.start(name, pki.tls(name)) for name in cluster.names)
     cluster.time.run_until(cluster.all_are_connected)
     assert first.transport.send("n2", b"hello")
     cluster.time.advance(1)
-    assert second.got == [("n1", b"hello")]
+    assert second.inbox == [("n1", b"hello")]
     assert plain_connections([first.transport, second.transport]) == 0
 
 
@@ -99,20 +99,20 @@ def test_nodes_of_one_ca_talk_with_each_other(pki: Pki) -> None:
         ("n1-expired", "ca", "certificate_expired"),
     ],
 )
-def test_a_node_cannot_pretend_to_be_another(pki: Pki, files: str, ca: str, code: str) -> None:
+def test_node_cannot_impersonate_another(pki: Pki, files: str, ca: str, code: str) -> None:
     """The impostor is rejected in both directions, and both nodes log the reason."""
     cluster = Cluster("n1", "n2")
     real = cluster.start("n2", pki.tls("n2"))
     # `Pki.tls` takes the name from the file, so the impostor's own check passes.
-    false = cluster.start("n1", pki.tls("n3") if files == "n3" else pki.shown(files, ca))
+    impostor = cluster.start("n1", pki.tls("n3") if files == "n3" else pki.shown(files, ca))
     cluster.time.advance(STARTUP_GRACE_S + 5)
-    assert real.up == false.up == set()
+    assert real.up == impostor.up == set()
     assert real.transport.refused[code]
     assert code in {line["code"] for line in real.lines}
-    assert false.lines
+    assert impostor.lines
 
 
-def test_a_stopped_reader_is_noticed_although_small_messages_keep_coming(pki: Pki) -> None:
+def test_stalled_reader_is_detected_despite_small_messages(pki: Pki) -> None:
     cluster = Cluster("n1", "n2")
     first, second = (cluster.start(name, pki.tls(name)) for name in cluster.names)
     cluster.time.run_until(cluster.all_are_connected)
@@ -126,7 +126,7 @@ def test_a_stopped_reader_is_noticed_although_small_messages_keep_coming(pki: Pk
     assert first.transport.dropped["overloaded"] == 1
 
 
-class Upgraded(raft_cluster.Cluster):
+class MixedTlsCluster(raft_cluster.Cluster):
     """Real Raft nodes. Those in `tls` have certificates."""
 
     def __init__(self) -> None:
@@ -137,9 +137,9 @@ class Upgraded(raft_cluster.Cluster):
         return msgspec.structs.replace(super().environment(name), tls=self.tls.get(name))
 
 
-def test_a_cluster_gets_certificates_while_it_serves(pki: Pki) -> None:
+def test_tls_can_be_enabled_with_rolling_restarts(pki: Pki) -> None:
     """Follow docs/operate/operations.md: restart each node twice while the other two keep committing."""
-    cluster = Upgraded()
+    cluster = MixedTlsCluster()
     cluster.start("n1", "n2", "n3")
     cluster.commit("plain")
     for accepts_plain in (True, False):
@@ -154,7 +154,7 @@ def test_a_cluster_gets_certificates_while_it_serves(pki: Pki) -> None:
     assert len(cluster.machine("n1").payloads) == 13
 
 
-def test_a_node_without_tls_is_refused_once_all_must_have_it(pki: Pki) -> None:
+def test_plaintext_peer_is_rejected_if_tls_is_required(pki: Pki) -> None:
     cluster = Cluster("n1", "n2")
     plain, strict = cluster.start("n1", None), cluster.start("n2", pki.tls("n2"))
     cluster.time.advance(STARTUP_GRACE_S + 5)
@@ -163,7 +163,7 @@ def test_a_node_without_tls_is_refused_once_all_must_have_it(pki: Pki) -> None:
     assert set(plain.transport.refused) == {"tls_required", "tls_not_offered"}
 
 
-def test_errors_say_what_to_do(pki: Pki) -> None:
+def test_tls_mismatch_error_suggests_certs_option(pki: Pki) -> None:
     cluster = Cluster("n1", "n2")
     cluster.start("n1", None)
     strict = cluster.start("n2", pki.tls("n2"))

@@ -22,8 +22,8 @@ from tests.support.patience import PATIENCE_S, until
 class Node:
     def __init__(self, env: Environment, name: str, address: str = "127.0.0.1:0") -> None:
         self.name = name
-        self.ups: list[str] = []
-        self.downs: list[str] = []
+        self.up_events: list[str] = []
+        self.down_events: list[str] = []
         self.drains = 0
         self.bodies: list[bytes] = []
         self.transport = Transport(env, Identity("c", name, f"id-{name}"), address, self, LibraryLog())
@@ -34,10 +34,10 @@ class Node:
     check_peer = accept
 
     def peer_up(self, name: str) -> None:
-        self.ups.append(name)
+        self.up_events.append(name)
 
     def peer_down(self, name: str) -> None:
-        self.downs.append(name)
+        self.down_events.append(name)
 
     def peer_drained(self, name: str) -> None:
         self.drains += 1
@@ -61,7 +61,7 @@ async def pair(env: Environment) -> AsyncIterator[tuple[Node, Node]]:
     await second.transport.start()
     first.transport.set_peers({"n2": second.transport.address})
     second.transport.set_peers({"n1": first.transport.address})
-    await until(lambda: first.ups and second.ups)
+    await until(lambda: first.up_events and second.up_events)
     yield first, second
     first.transport.stop()
     second.transport.stop()
@@ -79,49 +79,49 @@ async def test_bodies_of_all_sizes_arrive_in_order(pair: tuple[Node, Node]) -> N
     assert second.bodies == sent
 
 
-async def test_a_full_queue_refuses_and_drains(pair: tuple[Node, Node]) -> None:
+async def test_full_queue_rejects_messages_until_drained(pair: tuple[Node, Node]) -> None:
     first, second = pair
-    body, taken = b"x" * 1_000_000, 0
+    body, accepted = b"x" * 1_000_000, 0
     while first.transport.send("n2", body):
-        taken += 1
-        assert taken <= 16
+        accepted += 1
+        assert accepted <= 16
     await until(lambda: first.drains)
     assert first.transport.send("n2", b"more")
-    await until(lambda: len(second.bodies) == taken + 1)
+    await until(lambda: len(second.bodies) == accepted + 1)
 
 
-async def test_a_peer_that_stops_and_comes_back_on_its_port(env: Environment, pair: tuple[Node, Node]) -> None:
+async def test_peer_restarted_on_same_port_is_reconnected(env: Environment, pair: tuple[Node, Node]) -> None:
     first, second = pair
     address = second.transport.address
     second.transport.stop()
-    await until(lambda: first.downs == ["n2"])
+    await until(lambda: first.down_events == ["n2"])
     assert not first.transport.send("n2", b"x")
-    again = Node(env, "n2", address)
-    await again.transport.start()
-    await until(lambda: first.ups == ["n2", "n2"])
+    restarted = Node(env, "n2", address)
+    await restarted.transport.start()
+    await until(lambda: first.up_events == ["n2", "n2"])
     assert first.transport.send("n2", b"back")
-    await until(lambda: again.bodies == [b"back"])
-    again.transport.stop()
-    await until(lambda: not again.transport._connections)
+    await until(lambda: restarted.bodies == [b"back"])
+    restarted.transport.stop()
+    await until(lambda: not restarted.transport._connections)
 
 
-async def test_peers_behind_names_that_are_slow_to_look_up(env: Environment) -> None:
+async def test_peers_connect_despite_slow_dns(env: Environment) -> None:
     """Both lookups outlast the handshake grace period and finish together. A third name never resolves."""
-    loop, never = asyncio.get_running_loop(), threading.Event()
+    loop, unblock = asyncio.get_running_loop(), threading.Event()
     looked_up: list[str] = []
 
     def look_up(host: str, port: int) -> Sequence[AddressInfo]:
         looked_up.append(host)
         if host == "never":
-            never.wait(PATIENCE_S)
+            unblock.wait(PATIENCE_S)
         time.sleep(2 * HANDSHAKE_GRACE_S)
         return socket.getaddrinfo("127.0.0.1", port, type=socket.SOCK_STREAM)
 
     nodes = []
     for name in ("n1", "n2"):
         network = TcpNetwork(loop, Dialler(loop, look_up))
-        own = Environment(env.clock, env.rng, env.scheduler, network, env.files)
-        nodes.append(Node(own, name))
+        node_env = Environment(env.clock, env.rng, env.scheduler, network, env.files)
+        nodes.append(Node(node_env, name))
         await nodes[-1].transport.start()
     first, second = nodes
     ports = [node.transport.address.rpartition(":")[2] for node in nodes]
@@ -129,13 +129,13 @@ async def test_peers_behind_names_that_are_slow_to_look_up(env: Environment) -> 
     second.transport.set_peers({"n3": "never:1", "n1": f"one:{ports[0]}"})
     await until(lambda: first.transport.connected("n2") and second.transport.connected("n1"))
     assert len(looked_up) <= 6, looked_up
-    never.set()
+    unblock.set()
     for node in nodes:
         node.transport.stop()
     await until(lambda: not any(node.transport._connections for node in nodes))
 
 
-async def test_junk_from_a_real_client(pair: tuple[Node, Node]) -> None:
+async def test_http_request_to_peer_port_is_rejected(pair: tuple[Node, Node]) -> None:
     first, _ = pair
     host, port = first.transport.address.split(":")
     reader, writer = await asyncio.open_connection(host, int(port))
@@ -147,7 +147,7 @@ async def test_junk_from_a_real_client(pair: tuple[Node, Node]) -> None:
     assert first.transport.connected("n2")
 
 
-async def test_addresses_that_cannot_be_listened_on_are_errors(env: Environment, pair: tuple[Node, Node]) -> None:
+async def test_unusable_listen_address_raises_startup_error(env: Environment, pair: tuple[Node, Node]) -> None:
     first, _ = pair
     for address, code in (
         (first.transport.address, "address_in_use"),
