@@ -13,7 +13,7 @@ cd "$(dirname "$0")/../.."
 version=/opt/kvstore-$(date -u +%Y%m%d-%H%M%S)
 test $# -gt 0 || set -- store users orders pages
 
-prorate_units() {
+units_for() {
     case $1 in
         store) echo kvstore-node.service kvstore-redis.service kvstore-console.service \
             kvstore-backup.service kvstore-backup-check.service kvstore-backup-check.timer ;;
@@ -22,7 +22,7 @@ prorate_units() {
         *) echo "There is no part $1. Choose from: store users orders pages" >&2 && return 2 ;;
     esac
 }
-units=$(for part; do prorate_units "$part" || exit; done)
+units=$(for part; do units_for "$part" || exit; done)
 groups=--group=shop
 test "$*" != store || groups=
 
