@@ -38,22 +38,22 @@ def identity(name: str, node_id: str, address: str = "") -> Identity:
 
 
 def create_roster(*members: Member) -> Roster:
-    made = Roster(identity("a", "id-a"))
-    commit(made, (2, 10), *members)
-    return made
+    roster = Roster(identity("a", "id-a"))
+    commit(roster, (2, 10), *members)
+    return roster
 
 
-def commit(known: Roster, at: tuple[int, int], *members: Member) -> None:
+def commit(roster: Roster, at: tuple[int, int], *members: Member) -> None:
     """Commit a configuration without node keys. See `test_admission.py` for configurations with keys."""
-    known.set_members(Configuration.of(members), at, Configuration.of(members), at)
+    roster.set_members(Configuration.of(members), at, Configuration.of(members), at)
 
 
 def test_roster_rejects_only_known_name_with_different_node_id() -> None:
-    known = create_roster(Member("b", "b:1", "", "id-b", True), Member("c", "c:1", "", "", True))
-    assert known.check_peer(identity("b", "id-b")) is None
-    assert known.check_peer(identity("c", "whichever")) is None  # its id is not recorded yet
-    assert known.check_peer(identity("d", "id-d")) is None  # may be newer than our log
-    rejection = known.check_peer(identity("b", "another"))
+    roster = create_roster(Member("b", "b:1", "", "id-b", True), Member("c", "c:1", "", "", True))
+    assert roster.check_peer(identity("b", "id-b")) is None
+    assert roster.check_peer(identity("c", "whichever")) is None  # its id is not recorded yet
+    assert roster.check_peer(identity("d", "id-d")) is None  # may be newer than our log
+    rejection = roster.check_peer(identity("b", "another"))
     assert rejection is not None
     assert rejection[0] == "node_identity_changed"
     assert "kvstore leave b" in rejection[1]
@@ -61,7 +61,7 @@ def test_roster_rejects_only_known_name_with_different_node_id() -> None:
 
 def test_a_node_that_missed_a_replacement_accepts_the_new_member() -> None:
     """Otherwise it could reject the leader, which is the only node that can inform it of the replacement."""
-    known = create_roster(Member("b", "b:1", "", "id-b", True))
+    roster = create_roster(Member("b", "b:1", "", "id-b", True))
     replacement = identity("b", "another", "moved:1")
     for member_at, is_accepted in (
         ((0, 0), False),
@@ -70,50 +70,50 @@ def test_a_node_that_missed_a_replacement_accepts_the_new_member() -> None:
         ((2, 11), True),
         ((3, 1), True),
     ):
-        assert (known.check_peer(msgspec.structs.replace(replacement, member_at=member_at)) is None) == is_accepted
-    known.record(msgspec.structs.replace(replacement, member_at=(2, 11)))
-    assert known.addresses() == {"b": "moved:1"}  # replies must reach the new node
-    commit(known, (3, 12), Member("b", "b:2", "", "id-b", True))
-    assert known.addresses() == {"b": "b:2"}  # a newer configuration takes precedence
+        assert (roster.check_peer(msgspec.structs.replace(replacement, member_at=member_at)) is None) == is_accepted
+    roster.record(msgspec.structs.replace(replacement, member_at=(2, 11)))
+    assert roster.addresses() == {"b": "moved:1"}  # replies must reach the new node
+    commit(roster, (3, 12), Member("b", "b:2", "", "id-b", True))
+    assert roster.addresses() == {"b": "b:2"}  # a newer configuration takes precedence
 
 
 def test_number_of_unknown_peers_is_bounded() -> None:
     """Without TLS, a peer can claim any name. Members and the most recent unknown peers are retained."""
-    known = create_roster(Member("b", "b:1", "", "id-b", True))
-    known.record(identity("b", "id-b", "moved:1"))
+    roster = create_roster(Member("b", "b:1", "", "id-b", True))
+    roster.record(identity("b", "id-b", "moved:1"))
     for number in range(3 * UNKNOWN_MAX):
-        assert known.record(identity(f"stranger-{number}", "id"))
-    addresses = known.addresses()
-    assert len(addresses) == len(known.seen) - 1 == UNKNOWN_MAX + 1
+        assert roster.record(identity(f"stranger-{number}", "id"))
+    addresses = roster.addresses()
+    assert len(addresses) == len(roster.seen) - 1 == UNKNOWN_MAX + 1
     assert addresses["b"] == "moved:1"
     assert f"stranger-{3 * UNKNOWN_MAX - 1}" in addresses
 
 
 def test_own_identity_includes_log_position_of_membership() -> None:
-    known = create_roster(Member("a", "a:1", "", "id-a", True))
-    assert known.own.member_at == (2, 10)
-    commit(known, (2, 11), Member("a", "a:1", "", "", True))
-    assert known.own.member_at == (0, 0)  # without a recorded id, the name may belong to another node
-    commit(known, (2, 12), Member("a", "a:1", "", "id-before", True))
-    assert known.own.member_at == (0, 0)
+    roster = create_roster(Member("a", "a:1", "", "id-a", True))
+    assert roster.own.member_at == (2, 10)
+    commit(roster, (2, 11), Member("a", "a:1", "", "", True))
+    assert roster.own.member_at == (0, 0)  # without a recorded id, the name may belong to another node
+    commit(roster, (2, 12), Member("a", "a:1", "", "id-before", True))
+    assert roster.own.member_at == (0, 0)
 
 
 def test_record_returns_false_for_unchanged_identity() -> None:
-    known = create_roster()
-    assert known.record(identity("b", "id-b"))
-    assert not known.record(identity("b", "id-b"))
-    assert known.record(identity("b", "id-b", "moved:1"))
-    assert known.seen["b"] == Member("b", "moved:1", "", "id-b", False)
+    roster = create_roster()
+    assert roster.record(identity("b", "id-b"))
+    assert not roster.record(identity("b", "id-b"))
+    assert roster.record(identity("b", "id-b", "moved:1"))
+    assert roster.seen["b"] == Member("b", "moved:1", "", "id-b", False)
 
 
 def test_a_node_is_dialled_at_its_last_reported_address() -> None:
-    known = create_roster(Member("a", "a:1", "", "id-a", True), Member("b", "b:1", "", "id-b", True))
-    assert known.addresses() == {"b": "b:1"}
-    known.record(identity("b", "id-b", "moved:1"))
-    known.record(identity("d", "id-d"))  # not a member yet, but it needs replies
-    assert known.addresses() == {"b": "moved:1", "d": "d:1"}
-    commit(known, (2, 11), Member("b", "new:1", "", "id-new", False))
-    assert known.addresses()["b"] == "new:1"  # "moved:1" belonged to the previous b
+    roster = create_roster(Member("a", "a:1", "", "id-a", True), Member("b", "b:1", "", "id-b", True))
+    assert roster.addresses() == {"b": "b:1"}
+    roster.record(identity("b", "id-b", "moved:1"))
+    roster.record(identity("d", "id-d"))  # not a member yet, but it needs replies
+    assert roster.addresses() == {"b": "moved:1", "d": "d:1"}
+    commit(roster, (2, 11), Member("b", "new:1", "", "id-new", False))
+    assert roster.addresses()["b"] == "new:1"  # "moved:1" belonged to the previous b
 
 
 def test_own_identity_prefers_advertised_peer_address() -> None:
