@@ -1,5 +1,4 @@
-"""The `kvstore backup` and `kvstore restore` commands: when a file gets its name, and what
-happens if the disk fails."""
+"""Tests for `kvstore backup`, `restore` and `recover`, including atomic writes and disk failures."""
 
 from __future__ import annotations
 
@@ -42,7 +41,7 @@ async def one_made(
 
 @pytest.fixture(autouse=True)
 def notes(monkeypatch: pytest.MonkeyPatch) -> AsyncMock:
-    """Take the notes of backups, because there is no cluster."""
+    """Mock `Client.note_backup`, because these tests have no cluster."""
     taking = AsyncMock()
     monkeypatch.setattr(kvstore.Client, "note_backup", taking)
     return taking
@@ -59,7 +58,6 @@ def names(directory: Path) -> list[str]:
 
 
 def test_a_backup_is_synced_before_and_after_it_gets_its_name(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The file is synced before it gets its name, and the directory after that."""
     steps: list[tuple[str, list[str]]] = []
     replace, fsync, sync_dir = os.replace, os.fsync, SystemFiles.sync_dir
 
@@ -172,7 +170,7 @@ def test_two_backups_with_the_same_name_do_not_mix(directory: Path, monkeypatch:
 
 
 def test_a_backup_with_a_log_time_far_ahead_gives_a_warning(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Log time goes on from the time of the backup, and leases end by log time."""
+    """Log time resumes from the backup's time, and leases expire by log time."""
     for number, ahead_ms in enumerate((-3600_000, 3600_000)):
         with open(tmp_path / "file", "wb") as file:
             writer = BackupWriter(file)

@@ -1,4 +1,4 @@
-"""`kvstore certs`: the files that it makes work together, keys are private, and the same command renews."""
+"""Tests for creating and renewing certificates with `kvstore certs`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvstore.system.tls.certificates import certificate_files, client_context, n
 
 @pytest.fixture
 def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A directory with a CA, a node and a client."""
+    """Return a directory containing CA, node and client certificates."""
     monkeypatch.chdir(tmp_path)
     assert run(["certs", "init"]) == 0
     assert run(["certs", "node", "n1", "--address", "10.0.0.1", "--address", "shop-1.example"]) == 0
@@ -56,7 +56,7 @@ def test_the_same_command_renews(directory: Path, capsys: pytest.CaptureFixture[
         assert str(after[name]["valid_until"]) > str(before[name]["valid_until"])
     assert (directory / "n1.key").read_bytes() != old_files["n1.key"]
     assert (directory / "ca.key").read_bytes() == old_files["ca.key"]
-    for name in ("n1", "shop"):  # one was signed before the CA was renewed, the other even before that
+    for name in ("n1", "shop"):  # both were signed before the CA was renewed
         files = certificate_files(f"{directory}/ca.pem", f"{directory}/{name}.pem")
         assert files is not None
         client_context(files)
@@ -84,7 +84,7 @@ def test_mistakes_change_nothing(
 
 
 def test_a_ca_that_ends_is_reported_when_it_signs(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Otherwise a new certificate would look as if it were valid, and nobody would accept it."""
+    """The new certificate would otherwise look valid although no peer accepts it."""
     assert run(["certs", "init", "--days", "7"]) == 0
     capsys.readouterr()
     assert run(["certs", "node", "n1"]) == 0

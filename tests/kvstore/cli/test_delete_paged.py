@@ -1,4 +1,4 @@
-"""Deletions that are too large for one request: the store's refusal, and `kvstore del --paged`."""
+"""Tests for deletions that are too large for one request, and for `kvstore del --paged`."""
 
 from __future__ import annotations
 
@@ -44,12 +44,11 @@ async def test_a_deletion_too_large_for_one_request_works_in_pages(
 
 
 async def test_a_large_page_of_large_records_may_be_deleted(tmp_path: Path) -> None:
-    """Uses the real limits."""
     async with embedded_store(tmp_path) as store:
         await fill(store, 40, model.VALUE_BYTES_MAX)
         with pytest.raises(Refused, match="smaller ranges"):
             await store.delete(*ALL)
-        # The same amount as many writes of single keys is also refused.
+        # Overwriting the same records individually in one transaction is rejected too.
         with pytest.raises(Refused, match="smaller ranges"):
             await store.txn(success=[Put(b"%03d" % number, b"") for number in range(40)])
         assert (await data.delete_paged(store, *ALL)).deleted == 40

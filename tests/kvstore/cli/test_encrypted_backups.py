@@ -1,4 +1,4 @@
-"""An encrypted backup can only be restored with its private key, and says what is wrong."""
+"""Tests for creating and restoring encrypted backups from the command line."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvstore.backup.encryption import Identity
 from kvstore.cli.main import run
 from tests.kvstore.cli.test_backup import one_made
 
-pyrage = pytest.importorskip("pyrage")  # a client alone works without it
+pyrage = pytest.importorskip("pyrage")  # optional in a client-only installation
 
 
 def key(path: Path) -> str:

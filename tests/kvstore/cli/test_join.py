@@ -1,4 +1,4 @@
-"""The messages of `kvstore join` while it waits."""
+"""Tests for what `kvstore join` logs while it catches up."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from kvstore.protocol.model import Member
 from kvstore.server.node import ServerNode, ServerOptions
 from tests.kvstore.server.fakes import RecordingLog
 
-# This many entries arrive, one for each look at the status. Then no more arrive.
+# One entry arrives per status poll, until this many have arrived.
 ARRIVING = 40
 ITSELF = Member("n4", "h:1", "h:2", "id", False)
 
 
 class Waiting:
-    """A node that joins, and its cluster, whose log ends at entry 9."""
+    """A joining node, and a client for its cluster, whose commit index is 9."""
 
     def __init__(self) -> None:
         self.options = ServerOptions(name="n4", data_dir="d", peer_listen="0.0.0.0:1", peer_advertise="h:1")
@@ -56,7 +56,7 @@ async def test_a_join_that_receives_nothing_prints_its_own_address(monkeypatch: 
     while not log.names():
         await asyncio.sleep(0.001)
     assert log.names() == ["not receiving data"]
-    assert node.last_index == ARRIVING, "it prints nothing while entries arrive"
+    assert node.last_index == ARRIVING, "nothing should be logged while entries arrive"
     assert "at h:1 " in log.events[0][2]["message"]
     node.applied_index = 9
     node.promoted = True

@@ -1,4 +1,4 @@
-"""`kvstore join` with a program that is older than the cluster: it gets an error, and does not wait for its vote."""
+"""`kvstore join` fails instead of waiting for promotion if the node is older than the cluster version."""
 
 from __future__ import annotations
 
@@ -23,7 +23,6 @@ OPTIONS = ServerOptions(name="n2", data_dir="n2", peer_listen="n2:1", client_lis
 
 
 def test_a_cluster_of_a_newer_version_is_not_joined(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is refused before any file is created."""
 
     async def ask(*_: object) -> Any:
         return SimpleNamespace(cluster_version=versions.VERSION + 1, members=(), cluster_id="c")

@@ -1,5 +1,4 @@
-"""The parts of the command that need no cluster: addresses, bytes as text, transactions as JSON,
-errors and exit codes."""
+"""CLI tests that need no cluster: argument parsing, encodings, JSON transactions, errors and exit codes."""
 
 from __future__ import annotations
 
@@ -99,7 +98,7 @@ def test_bytes_as_text() -> None:
             assert found == encoding
             assert to_bytes(text, found) == data
     assert to_text(b"\xff\xfe", "utf8") == ("//4=", "base64")
-    assert to_bytes("\udcff", "utf8") == b"\xff", "bytes from the shell are taken unchanged"
+    assert to_bytes("\udcff", "utf8") == b"\xff", "raw bytes from the shell must be preserved"
     for text, encoding in (("xyz", "hex"), ("?", "base64")):
         with pytest.raises(click.BadParameter):
             to_bytes(text, encoding)
@@ -250,7 +249,7 @@ def arguments(command: click.Command, *args: str) -> tuple[object, object]:
     "value", ["-h", "-o", "-ojson", "-x", "-", "-5", "--", "-_-", "--value", "---", "-hello there"]
 )
 def test_a_value_may_begin_with_a_dash(value: str) -> None:
-    """A script passes "$VALUE". Once, `put x -h` printed the help, exited with 0, and stored nothing."""
+    """Regression test: `put x -h` used to print the help and exit 0 without storing anything."""
     assert arguments(put, "k", value) == ("k", value)
     if value != "--":
         assert arguments(put, "-o", "json", "k", value, "-o", "json", "--timeout=3") == ("k", value)
@@ -279,7 +278,7 @@ def test_a_help_option_that_may_be_data_does_not_exit_with_0(
 def test_a_value_that_is_an_option_without_its_value_says_how_to_store_it(
     value: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The old message was: '--' is not a valid float range."""
+    """Regression test: the message used to be "'--' is not a valid float range"."""
     assert run(["put", "k", value]) == 2
     assert f"Option {value} requires a value; if it is data, write --" in " ".join(capsys.readouterr().err.split())
 
@@ -309,7 +308,7 @@ def test_the_advice_fits_the_error(capsys: pytest.CaptureFixture[str], code: str
     main.show_error(Unavailable("no", code=code))
     told = capsys.readouterr().err
     assert advice in told
-    assert ("--timeout" in told) == (code == "no_leader"), "waiting for a lock does not end with a call's timeout"
+    assert ("--timeout" in told) == (code == "no_leader"), "--timeout does not limit the wait for a lock"
 
 
 def test_the_version_is_printed_even_if_the_package_is_not_installed(
@@ -333,7 +332,7 @@ def test_the_status_marks_a_node_that_answers_at_the_address_of_another() -> Non
 
 
 class Leading:
-    """A client of n1, n2 and n3, led by n1. The constructor gets the responses to removals."""
+    """A client for a cluster of n1 (the leader), n2 and n3, with scripted responses to `member_remove`."""
 
     def __init__(self, *answers: KvError | None) -> None:
         self.answers = list(answers)
@@ -367,7 +366,7 @@ async def test_a_leader_transfers_leadership_only_if_its_removal_is_possible() -
 
 
 async def test_a_removal_that_may_have_happened_is_not_reported_as_unavailable() -> None:
-    """`Unavailable` would say that nothing has changed."""
+    """`Unavailable` would imply that nothing changed."""
 
     class Lost(Leading):
         async def status(self) -> model.NodeStatus:

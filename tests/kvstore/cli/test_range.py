@@ -1,4 +1,4 @@
-"""`kvstore range` with a store in this process: the meaning of KEY and END, and how to get the next page."""
+"""Tests for the bounds, pagination and key syntax of `kvstore range`, using an embedded store."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Command = Callable[..., tuple[str, str]]
 
 @pytest.fixture
 def kv(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> Iterator[Command]:
-    """Runs a command, and returns its standard output and standard error."""
+    """Yield a function that runs a command and returns its stdout and stderr."""
     with asyncio.Runner() as runner:
         store = runner.run(opened(tmp_path))
         monkeypatch.setattr(Connection, "call", lambda _self, use: runner.run(use(store)))
@@ -45,7 +45,7 @@ def test_key_and_end_have_the_same_meaning_as_in_other_commands(kv: Command) -> 
         return kv("range", "--keys-only", *arguments)[0].splitlines()
 
     assert found() == KEYS
-    assert found("a/3") == ["a/3"], "one key, as in Python, and in the commands `del` and `watch`"
+    assert found("a/3") == ["a/3"], "KEY alone selects one key, as in the Python API, `del` and `watch`"
     assert found("a/3", "") == ["a/3", "a/4"]
     assert found("a/1", "a/3") == ["a/1", "a/2 'b' c"]
     assert found("a/", "--prefix", "--reverse") == KEYS[::-1]

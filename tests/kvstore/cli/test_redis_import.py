@@ -1,4 +1,4 @@
-"""`kvstore redis import` copies everything that a real Redis server has."""
+"""Tests for `kvstore redis import` against a real Redis server."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.stores import embedded_store
 
 pytestmark = needs_redis
 
-MANY = 1_200  # members, which take several pages
+MANY = 1_200  # enough members to span several pages
 SHOWN: dict[bytes, list[Any]] = {
     b"string": ["GET"],
     b"hash": ["HGETALL"],
@@ -33,14 +33,14 @@ SHOWN: dict[bytes, list[Any]] = {
 
 @pytest.fixture
 def source(tmp_path: Path) -> Iterator[str]:
-    """The URL of a Redis server."""
+    """Yield the URL of a Redis server."""
     with redis_server(tmp_path):
         yield f"unix://{tmp_path}/redis.sock"
 
 
 @pytest.fixture
 async def target(tmp_path: Path) -> AsyncIterator[str]:
-    """The URL of a gateway."""
+    """Yield the URL of a gateway."""
     async with embedded_store(tmp_path / "data") as kv:
         gateway = OwnGateway(kv, Random(1))
         await gateway.start("127.0.0.1:0")
@@ -49,7 +49,7 @@ async def target(tmp_path: Path) -> AsyncIterator[str]:
 
 
 def fill(server: Server) -> None:
-    """Write keys of all types, small and large, with and without a time to live."""
+    """Write small and large keys of every type, with and without a TTL."""
     numbers = range(MANY)
     commands: list[Command] = [
         ("SET", "string", b"\xff\0"),
@@ -79,7 +79,7 @@ def fill(server: Server) -> None:
 
 
 def content(server: Server) -> dict[bytes, Any]:
-    """Return all keys, with everything that a copy must have as well."""
+    """Return each key's type, its value, and whether it has a TTL."""
     found = {}
     for name in server.execute_one(("KEYS", "*")):
         kind, ttl_ms = server.execute_many(("TYPE", name), ("PTTL", name))
@@ -154,7 +154,7 @@ async def test_a_second_run_keeps_what_is_there(source: str, target: str, capsys
 
 
 class Failing(Server):
-    """Loses its connection at one of the calls. Some of its commands may have run before."""
+    """Loses its connection on call number `calls_left`, after running the first `delivered` commands of that call."""
 
     calls_left = 0
     runs_before = 0

@@ -1,4 +1,4 @@
-"""The printed text: stored bytes cannot control a terminal, addresses are not split, and files are exact."""
+"""Tests for CLI output: escaping of control characters, table layout and raw values."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ from kvstore.protocol import model
 from kvstore.protocol.errors import Refused
 
 RED = "\x1b[31m"
-# Escape sequences (one as a C1 character), a window title, text from right to left, other line
-# ends, DEL, an invalid byte.
+# Escape sequences (one using a C1 character), a window title, bidirectional controls, line separators, DEL and an
+# invalid byte.
 HOSTILE = f"{RED}a\x9b31mb\x1b]0;title\x07\r\n\u202ec\u2028\u2066\x7f\udcff\U000e0041"
 
 
@@ -53,7 +53,7 @@ def test_every_way_to_print_escapes_control_characters(capsys: pytest.CaptureFix
     assert not steers(printed.out)
     assert not steers(printed.err)
     assert "\\x1b[31m" in printed.out
-    assert printed.out.count("\n") == 1 + 2 + 2 + 3, "a stored line end does not begin a new line"
+    assert printed.out.count("\n") == 1 + 2 + 2 + 3, "a stored line break must not start a new line"
 
 
 def test_json_output_reads_back_unchanged(capsys: pytest.CaptureFixture[str]) -> None:
@@ -149,7 +149,7 @@ def test_progress_is_shown_to_people_only(monkeypatch: pytest.MonkeyPatch, capsy
 
 @pytest.mark.parametrize(("to", "code", "said"), [("/dev/full", 7, "No space left"), (None, 0, "")])
 def test_output_that_cannot_be_written_is_not_a_bug(to: str | None, code: int, said: str) -> None:
-    """`kvstore … | head` ends quietly. A full disk is an error."""
+    """A broken pipe, as in `kvstore … | head`, exits quietly, whereas a full disk is an error."""
     command = [sys.executable, "-m", "kvstore.cli.main", "--version"]
     reader, writer = os.pipe()
     os.close(reader)

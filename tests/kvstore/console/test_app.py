@@ -1,4 +1,4 @@
-"""The console holds secrets: who gets in, with which rights, and for how long."""
+"""Tests for the console's authentication, permissions and session limits."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ async def test_a_visitor_has_the_rights_of_the_key_until_it_is_removed(tmp_path:
     async with (
         one_node(tmp_path, admin_key=ALL) as cluster,
         cluster.client("ops") as ops,
-        console(f"kvstore://{ADMIN}@{cluster.address}") as url,  # the console must not lend this key
+        console(f"kvstore://{ADMIN}@{cluster.address}") as url,  # visitors must not inherit this key
         visiting(url) as visitor,
     ):
         await ops.txn(success=[Put("order/1", "mine"), Put("user/1", "hush")])
@@ -92,7 +92,7 @@ async def test_beyond_this_machine_it_needs_tls_and_a_key(tmp_path: Path, pki: P
         console(cluster.address, hosts=["ops.example"], certificate=pki.files("proxy").certificate) as url,
         visiting(url, pki.files().ca) as visitor,
     ):
-        assert not (await visitor.sign_in("")).is_signed_in  # though the cluster would serve anybody
+        assert not (await visitor.sign_in("")).is_signed_in  # even though the cluster allows anonymous access
         await visitor.sign_in(f"ops:{await anybody.access_add('ops', admin=True)}")
         assert [cookie["secure"] for cookie in visitor.session.cookie_jar] == [True]
 

@@ -1,4 +1,4 @@
-"""The console in a real browser: each page, wide and narrow, light and dark."""
+"""Browser test of the console's pages, in wide and narrow viewports and both colour schemes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The monitor tells what the nodes say, also if some or all of them are dead."""
+"""The monitor reports the cluster's state, even when some or all nodes are down."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The pages show any key and any value, and none of them becomes HTML."""
+"""The console displays arbitrary keys and values without interpreting them as HTML."""
 
 from __future__ import annotations
 
@@ -53,6 +53,6 @@ def test_a_value_is_shown_as_what_it_is_and_within_bounds() -> None:
     assert format_value(b'{"a":[1.10]}')[:2] == ("JSON", '{\n  "a": [\n    1.10\n  ]\n}')
     assert format_value("a\n\u202e\x1b".encode())[:2] == ("Text", "a\n\\u202e\\x1b")
     assert format_value(b"\xffa")[:2] == ("Bytes", f"0000  {'ff 61':47}  .a")
-    assert format_value("€".encode() * 100_000).kind == "Text"  # though the cut goes through a character
+    assert format_value("€".encode() * 100_000).kind == "Text"  # even though truncation splits a character
     for value in (b"[" * 500 + b"1," * 30_000 + b"1" + b"]" * 500, b"[" * 2000, b"x" * 2**20, b"\xff" * 2**20):
         assert len(format_value(value).text) <= DISPLAY_BYTES_MAX

@@ -1,4 +1,4 @@
-"""A console in this process, and a visitor who uses it over HTTP."""
+"""Helpers that run the console in-process and browse it over HTTP."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ADMIN = f"{ALL.name}:{SECRET}"
 
 
 def one_node(path: Path, **changed: Any) -> AbstractAsyncContextManager[Served]:
-    """Run a cluster of one node, whose member has its address for clients."""
+    """Run a single-node cluster that advertises its real client address."""
     address = f"127.0.0.1:{free_ports(1)[0]}"
     return served(path, members=(Member("n1", "127.0.0.1:7411", address, "", True),), client_listen=address, **changed)
 
@@ -34,7 +34,7 @@ def console(endpoints: str, **options: Any) -> AbstractAsyncContextManager[str]:
 
 
 class Visitor:
-    """`response` and `page` are the last ones. `folder` is that of the last session."""
+    """A minimal browser that keeps the latest `response` and `page`, and the `base_path` of its session."""
 
     def __init__(self, url: str, session: aiohttp.ClientSession) -> None:
         self.url, self.session, self.folder = url, session, ""

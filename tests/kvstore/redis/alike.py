@@ -1,4 +1,4 @@
-"""Runs the same commands here and on a real Redis server, and compares the replies and what is stored after them."""
+"""Differential testing: run commands on kvstore and on a real Redis server, and compare replies and data."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from random import Random
 from tests.kvstore.redis.fakes import Store
 from tests.kvstore.redis.real import Redis, now_ms, redis_server
 
-# For each type, the command that shows all of a key, and the arguments after the name of the key.
+# For each type, the command that reads a whole value, and the arguments that follow the key.
 SHOWN = {
     b"+string\r\n": (b"GET",),
     b"+hash\r\n": (b"HGETALL",),
@@ -27,9 +27,11 @@ class Both:
         self.theirs = redis
 
     def run(self, *args: bytes, in_any_order: bool = False, may_wait: bool = False) -> bytes:
-        """Return the reply. Raises `AssertionError` if the two differ. `in_any_order` is for sets and hashes: only the
-        lines of the reply are compared. `may_wait` is for commands such as BLPOP: Redis then runs them in MULTI, where
-        they do not wait."""
+        """Run a command on both stores, assert that the replies match, and return the reply.
+
+        `in_any_order` ignores the order of the reply's lines, for sets and hashes. `may_wait` makes Redis run a
+        blocking command such as BLPOP inside MULTI, where it does not block.
+        """
         self.ours.now_ms = now_ms()
         theirs = self._at_once(args) if may_wait else self.theirs.call(*args)
         (ours,) = self.ours.run(args)
@@ -40,13 +42,13 @@ class Both:
         return bytes(ours)
 
     def _at_once(self, args: Sequence[bytes]) -> bytes:
-        """Return what Redis answers to a command in MULTI. The command must have enough arguments."""
+        """Return Redis's reply to a command inside MULTI. The command must have enough arguments."""
         self.theirs.call(b"MULTI")
         self.theirs.call(*args)
         return bytes(self.theirs.call(b"EXEC")).removeprefix(b"*1\r\n")
 
     def compare(self, keys: Sequence[bytes]) -> None:
-        """Raise `AssertionError` unless both have the same in these keys."""
+        """Assert that both stores hold the same values at `keys`."""
         for key in keys:
             kind = self.run(b"TYPE", key)
             if kind in SHOWN:
@@ -61,9 +63,10 @@ def both(directory: Path) -> Iterator[Both]:
 
 
 def random_commands(chance: Random, forms: Sequence[str], words: Mapping[str, str]) -> Iterator[list[bytes]]:
-    """Yield commands without end, such as `GET a` for the form `GET key` and the words `{"key": "a|b"}`.
+    """Yield random commands forever, such as `GET a` for the template `GET key` and the words `{"key": "a|b"}`.
 
-    A choice may have several words, which are replaced in turn, or none. A few commands lack their last argument.
+    An alternative consists of zero or more words, which are expanded recursively. The last argument is occasionally
+    dropped.
     """
 
     def filled(form: str) -> Iterator[bytes]:

@@ -1,4 +1,4 @@
-"""Records in memory, for tests of the commands alone."""
+"""An in-memory store for testing Redis commands without a node."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ ROOT = b"redis/"
 
 
 class FakeView:
-    """Keeps the rules of `View`: it refuses to delete a missing record, and a change of a range that is scanned."""
+    """An in-memory `View` that raises `KeyError` if a record is deleted twice, or ahead of a running scan."""
 
     def __init__(self) -> None:
         self.records: dict[bytes, bytes] = {}
@@ -34,7 +34,7 @@ class FakeView:
         low, high = bisect_left(self._names, start), bisect_left(self._names, end) if end else len(self._names)
         names = self._names[low:high]
         for name in reversed(names) if reverse else names:
-            yield name, self.records[name]  # KeyError: somebody has deleted it during the scan
+            yield name, self.records[name]
 
     def put(self, key: bytes, value: bytes) -> None:
         if key not in self.records:
@@ -56,7 +56,7 @@ class FakeView:
 
 
 class Store:
-    """One database. `now_ms` is the time of the next request."""
+    """A single Redis database. The next request runs at time `now_ms`."""
 
     def __init__(self) -> None:
         self.view = FakeView()
@@ -64,7 +64,7 @@ class Store:
         self.messages: list[tuple[bytes, bytes]] = []
 
     def run(self, *commands: Sequence[bytes]) -> list[bytes]:
-        """Run the commands as one request, and return the bytes of their replies."""
+        """Run the commands as one request and return their encoded replies."""
         self.view.now_revision += 1
         shared = SharedState(self.view, ROOT, self.now_ms, self.now_ms, self.view.now_revision, writes=True)
         replies = [encode(reply) for reply in run_all(shared, commands)]

@@ -1,4 +1,4 @@
-"""The commands for bits give the same answers as a real Redis server."""
+"""Tests for the bitmap commands."""
 
 from __future__ import annotations
 

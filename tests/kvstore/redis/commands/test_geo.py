@@ -1,4 +1,4 @@
-"""The GEO commands give the same answers as a real Redis server, and a search misses no place."""
+"""Tests for the GEO commands."""
 
 from __future__ import annotations
 

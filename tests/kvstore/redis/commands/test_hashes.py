@@ -1,4 +1,4 @@
-"""Hashes: random commands get the same answers as from a real Redis server, and a few things that it cannot show."""
+"""Tests for the hash commands."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ KEYS = (b"key:1", b"key:2", b"key:3", b"key:4")
 FIELDS = (b"f", b"g", b"h", b"7", b"")
 VALUES = (b"", b"1", b"-5", b"10.5", b"hello", b"x" * 700, b"9223372036854775807", b"3e1", b" 1", b"+1", b"inf", b"nan")
 NUMBERS = (b"0", b"1", b"-1", b"2.5", b"x", b"", b"9223372036854775807", b"-9223372036854775808")
-# With these, no sum needs more than the 64 bits to which Redis rounds. This store keeps all digits.
+# Sums of these fit in the 64 bits to which Redis rounds; kvstore keeps all digits.
 DECIMALS = (b"0", b"2", b"-1", b"3.0", b"x", b"", b"inf", b"-inf", b"nan")
 PARTS = (b"MATCH", b"*", b"[f-g]", b"count", b"100000", b"0", b"x", b"NOPE")
-# The kinds of arguments of each command. Those in `OPEN` also get options.
+# Each letter stands for an argument drawn from `KINDS`.
 COMMANDS = {
     "HSET": "kfvfv", "HMSET": "kfvfv", "HSETNX": "kfv", "HGET": "kf", "HMGET": "kfff", "HGETALL": "k", "HDEL": "kff",
     "HLEN": "k", "HSTRLEN": "kf", "HEXISTS": "kf", "HKEYS": "k", "HVALS": "k", "HINCRBY": "kfn", "HINCRBYFLOAT": "kfd",
@@ -45,7 +45,7 @@ def test_random_commands(tmp_path: Path) -> None:
         for _ in range(1_500):
             name = chance.choice(list(COMMANDS))
             args = [chance.choice(KINDS[kind]) for kind in COMMANDS[name]]
-            if name == "HSCAN":  # all in one page, because the pages of a large hash differ
+            if name == "HSCAN":  # use a single page, because page boundaries differ from Redis's
                 args += [*chance.choices(PARTS, k=chance.choice((0, 0, 1, 2, 2, 4))), b"COUNT", b"10000"]
             elif name == "HSET" and chance.random() < 0.2:
                 args = [args[0], *MANY]

@@ -1,4 +1,4 @@
-"""HyperLogLogs count as those of a real Redis server do, and each can read the values of the other."""
+"""HyperLogLogs give the same estimates as Redis and use a compatible encoding."""
 
 from __future__ import annotations
 

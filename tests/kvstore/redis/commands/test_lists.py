@@ -1,4 +1,4 @@
-"""Lists: random commands get the same answers as from a real Redis server, and a few things that it cannot show."""
+"""Tests for the list commands."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ NUMBERS = (
 )  # fmt: skip
 PARTS = (b"COUNT", b"count", b"RANK", b"rank", b"MAXLEN", b"0", b"1", b"2", b"-1", b"-2", b"100", b"x")
 TIMES = (b"0", b"1", b"0.5", b"-1", b"-0.0001", b"x", b"", b" 1", b"inf", b"-inf", b"nan", b"1e400", b"1e17")
-# The kinds of arguments of each command. Those in `OPEN` also get options.
+# Each letter stands for an argument drawn from `KINDS`.
 COMMANDS = {
     "LPUSH": "kee", "RPUSH": "kee", "LPUSHX": "ke", "RPUSHX": "ke", "LPOP": "k", "RPOP": "k", "LLEN": "k",
     "LRANGE": "knn", "LINDEX": "kn", "LSET": "kne", "LINSERT": "kbee", "LREM": "kne", "LTRIM": "knn", "LPOS": "ke",
@@ -72,7 +72,7 @@ def elements(store: Store, key: bytes) -> list[bytes]:
 @pytest.mark.parametrize("side", [b"BEFORE", b"AFTER"])
 @pytest.mark.parametrize("is_newest", [True, False], ids=["newest", "same"])
 def test_many_insertions_at_one_place(side: bytes, is_newest: bool) -> None:
-    """Each element is inserted beside the newest one, or always beside the same one."""
+    """The pivot is either the most recently inserted element or a fixed one."""
     store = Store()
     expected = [b"%d" % number for number in range(200)]
     store.run([b"RPUSH", b"l", *expected])
@@ -108,7 +108,7 @@ def test_a_trimmed_list_keeps_its_time_and_becomes_small_again() -> None:
     store.run([b"LTRIM", b"l", b"500", b"502"])
     assert elements(store, b"l") == [b"500", b"501", b"502"]
     assert store.run([b"PTTL", b"l"]) == [b":5000\r\n"]
-    assert len(store.view.records) == before + 1  # the old members are garbage now, and `expiry.py` deletes them
+    assert len(store.view.records) == before + 1  # the old members are left for `expiry.py` to collect
 
 
 def test_how_long_a_command_may_wait() -> None:

@@ -1,4 +1,4 @@
-"""MEMORY USAGE of keys."""
+"""Tests for MEMORY USAGE."""
 
 from __future__ import annotations
 

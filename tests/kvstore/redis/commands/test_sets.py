@@ -1,4 +1,4 @@
-"""Sets: random commands get the same answers as from a real Redis server, and a few things that it cannot show."""
+"""Tests for the set commands."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ PARTS = {
     "SSCAN": (b"MATCH", b"*", b"[m-n]", b"count", b"100000", b"0", b"x", b"NOPE"),
     "SINTERCARD": (b"LIMIT", b"limit", b"0", b"1", b"-1", b"x", b"a"),
 }
-# The kinds of arguments of each command. Those in `PARTS` also get options.
+# Each letter stands for an argument drawn from `KINDS`.
 COMMANDS = {
     "SADD": "kmmm", "SREM": "kmm", "SMEMBERS": "k", "SISMEMBER": "km", "SMISMEMBER": "kmm", "SCARD": "k", "SPOP": "kc",
     "SRANDMEMBER": "kc", "SMOVE": "kkm", "SINTER": "kk", "SINTERSTORE": "kkk", "SINTERCARD": "ikk", "SUNION": "kkk",
@@ -44,7 +44,7 @@ def test_random_commands(tmp_path: Path) -> None:
             args = [chance.choice(KINDS[kind]) for kind in COMMANDS[name]]
             if name in PARTS:
                 args += chance.choices(PARTS[name], k=chance.choice((0, 0, 1, 2, 2, 4)))
-            if name == "SSCAN":  # all in one page, because the pages of a large set differ
+            if name == "SSCAN":  # use a single page, because page boundaries differ from Redis's
                 args += [b"COUNT", b"10000"]
             elif name in ("SADD", "SREM") and chance.random() < 0.3:
                 args = [args[0], *MANY[chance.randrange(100) :]]

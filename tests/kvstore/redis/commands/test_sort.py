@@ -1,4 +1,4 @@
-"""SORT: random options give the same answers as from a real Redis server, and a few things that it cannot show."""
+"""Tests for SORT and SORT_RO."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ KEYS = (b"numbers", b"texts", b"set", b"scores", b"none", b"w_3", b"h_1")
 TARGETS = (b"target", b"w_1")
 ELEMENTS = (b"1", b"3", b"-2.5", b" 7", b"1e1", b"")
 TEXTS = (b"b", b"a b", b"B", b"3", b"b")
-# All weights differ, because Redis returns elements with the same weight in any order. A STORE may replace the first.
+# The weights are distinct because Redis orders ties arbitrarily. STORE may overwrite the first one.
 WEIGHTS = {
     b"1": b"5", b"3": b"40", b"-2.5": b"inf", b" 7": b"-3", b"1e1": b"6", b"": b" 7", b"9": b"8", b"b": b"0.5",
     b"a b": b"1", b"B": b"",
@@ -48,7 +48,7 @@ def test_random_options(tmp_path: Path) -> None:
             parts = chance.choices(OPTIONS, k=chance.choice((0, 1, 1, 2, 3)))
             parts += [(b"GET", chance.choice(PATTERNS)) for _ in range(chance.choice((0, 0, 1, 2)))]
             if chance.random() < 0.5:
-                # Redis returns a set that is not sorted in any order.
+                # Redis returns an unsorted set in arbitrary order.
                 parts.append((b"BY", chance.choice((b"w_*", b"w_*", b"h_*->f") + (b"nosort", b"#") * (key != b"set"))))
             if chance.random() < 0.2:
                 parts.append((b"STORE", chance.choice(TARGETS)))
@@ -68,7 +68,7 @@ def test_a_list_can_be_sorted_in_its_place() -> None:
 
 
 def test_which_keys_it_uses() -> None:
-    """A pattern can name any key. Then there are no certain ones, and the command needs access to all."""
+    """A pattern can refer to any key, so the command then requires access to all keys."""
     keys = COMMANDS[b"SORT"].keys
     assert keys.extract([b"SORT", b"l"]) == [b"l"]
     assert keys.extract([b"SORT", b"l", b"BY", b"nosort", b"GET", b"#", b"store", b"m"]) == [b"l", b"m"]

@@ -1,4 +1,4 @@
-"""Sorted sets: random commands get the same answers as from a real Redis server, and what it cannot show."""
+"""Tests for the sorted set commands."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from tests.kvstore.redis.fakes import ROOT, FakeView, Store
 from tests.kvstore.redis.real import Redis, needs_redis
 
 KEYS = (b"a", b"b", b"c")
-# All scores of this key are 0, because only then Redis finds ranges of members.
+# All scores in this key are 0, because lexicographic ranges are defined only for equal scores.
 EVEN = b"even"
 MEMBERS = (b"m", b"n", b"7", b"-", b"", b"12", b"70", b"x" * 70, b"x" * 300, b"y" * 300)
-# The kinds of arguments. The second values are wrong, or rare.
+# For each kind of argument: common values, then invalid or unusual ones.
 KINDS = {
     "k": (KEYS, (b"none", b"text")),
     "r": ((*KEYS, EVEN, b"plain"), (b"none", b"text")),
@@ -53,7 +53,7 @@ COMMANDS = {
     "ZDIFF": "2rr", "ZUNIONSTORE": "k3rrr", "ZINTERSTORE": "k3rrr", "ZDIFFSTORE": "k2rr", "ZINTERCARD": "2rr",
     "ZSCAN": "rz", "COPY": "kk",
 }  # fmt: skip
-# Each of these commands also gets some options.
+# Optional arguments.
 LIMIT = (b"LIMIT 0 1", b"limit 1 50", b"LIMIT 2 -1", b"LIMIT -1 2", b"LIMIT 1 x", b"LIMIT 1")
 RANGE = (*LIMIT, b"WITHSCORES", b"withscores", b"WITHSCORES", b"NONE")
 ALGEBRA = (
@@ -100,7 +100,7 @@ def random_command(chance: Random) -> list[bytes]:
         args[-2:] = [one(kind), one(kind), by]
         args[-4] = EVEN if kind == "l" else args[-4]
     args += b" ".join(options).split()
-    if name == "ZSCAN":  # all in one page, because the pages of a large set differ
+    if name == "ZSCAN":  # use a single page, because page boundaries differ from Redis's
         args += [b"COUNT", b"10000"]
     if chance.random() < 0.02 and name[0] != "B":
         args = args[:-1]
@@ -129,7 +129,7 @@ def test_random_commands(tmp_path: Path) -> None:
 
 
 class Deletions(FakeView):
-    """Counts the deleted records that searches pass."""
+    """Counts the deleted records that scans skip over."""
 
     def __init__(self) -> None:
         super().__init__()

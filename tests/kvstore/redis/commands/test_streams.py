@@ -1,4 +1,4 @@
-"""Streams: random commands get the same answers as from a real Redis server, and a few things that it cannot show."""
+"""Tests for the stream commands."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ BAD_IDS = (
     b"*",
     b"1-*",
 )
-# How each command is made: `k` is a key, `s` one with a stream, and so on (see `Chance.argument`). `?` begins options.
+# `k` is any key, `s` a stream key, and so on (see `CommandGenerator.argument`). `?` stands for random options.
 FORMS = (
     "XADD k n f f", "XADD k n f f f f", "XADD s n f f", "XADD s n f f", "XADD k NOMKSTREAM n f f",
     "XADD s MAXLEN m n f f", "XADD s MINID = i n f f", "XADD s ? n f f", "XADD k * f", "XADD s f", "XTRIM s MAXLEN m",
@@ -60,13 +60,13 @@ OPTIONS = (
     "MAXLEN", "minid", "=", "LIMIT", "NOMKSTREAM", "COUNT", "streams", "GROUP", "NOACK", "FORCE", "JUSTID", "IDLE",
     "TIME", "RETRYCOUNT", "LASTID", "MKSTREAM", "ENTRIESREAD", "FULL", "ENTRIESADDED", "m", "m", "i", "i", "g", "C",
 )  # fmt: skip
-# Times differ by some milliseconds, and Redis counts the nodes of a tree that is not here. A time that entries were
-# delivered at, or are idle for, comes before a number.
+# Values that cannot match Redis: times, which differ by a few milliseconds, and radix tree statistics. Delivery and
+# idle times are recognised by the integer that follows them.
 UNLIKE = re.compile(rb"((?:idle|seen-time|radix-tree-keys|radix-tree-nodes)\r\n):\d+|:\d+(?=\r\n:\d)")
 
 
 class Chance(Random):
-    """Makes random commands. `newest` is the time in the newest ids."""
+    """Generates random commands. `newest` is the timestamp of the latest entry id."""
 
     newest = 1
 
@@ -222,7 +222,7 @@ def test_a_full_reply_does_not_say_that_nothing_is_pending() -> None:
 
 
 class Searched(FakeView):
-    """Notes where searches begin."""
+    """Records the start key of each scan."""
 
     def __init__(self) -> None:
         super().__init__()
