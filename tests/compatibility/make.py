@@ -36,7 +36,7 @@ from services.shared.work import jobs
 from services.users.service import create_staff
 from tests.compatibility.archive import RELEASES, Facts, pack
 from tests.kvstore.backup.test_follow import Site
-from tests.kvstore.cli.test_encrypted_backups import key as new_write_key
+from tests.kvstore.cli.test_encrypted_backups import generate_key as new_write_key
 from tests.support.environment import work_folder
 from tests.support.fakes.gateway import OwnGateway
 from tests.support.patience import PATIENCE_S

@@ -131,7 +131,10 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "kvstore/raft/membership/test_admission.py::test_snapshot_with_excessive_index_or_term_is_rejected",
     ),
     # a disk or a backup
-    "other-users": ("kvstore/system/test_private.py", "kvstore/cli/test_certs.py::test_nobody_else_can_read_a_key"),
+    "other-users": (
+        "kvstore/system/test_private.py",
+        "kvstore/cli/test_certs.py::test_private_keys_are_readable_only_by_their_owner",
+    ),
     "forged-token": (
         "services/shared/http/test_tokens.py::test_a_stolen_key_makes_only_tokens_like_ours",
         "services/shared/http/test_tokens.py::test_a_key_is_published_before_it_signs_and_signs_for_a_day",

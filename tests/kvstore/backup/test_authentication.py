@@ -22,7 +22,7 @@ from kvstore.backup.directory import DirectoryReader, DirectoryWriter
 from kvstore.backup.encryption import encrypter
 from kvstore.cli.main import run
 from tests.kvstore.backup.test_follow import Site, quick_followers, site
-from tests.kvstore.cli.test_encrypted_backups import key
+from tests.kvstore.cli.test_encrypted_backups import generate_key
 from tests.support.forgery import Forger, split_frames
 from tests.support.patience import PATIENCE_S
 
@@ -34,7 +34,7 @@ class Owner:
 
     def __init__(self, site: Site, capsys: pytest.CaptureFixture[str], name: str = "key") -> None:
         self._site, self._capsys, self.identity = site, capsys, site.path / name
-        self.key = key(self.identity)
+        self.key = generate_key(self.identity)
         self.encrypt = encrypter([WriteKey.parse(self.key)])  # needs only the public key
 
     def run(self, *arguments: str | Path, code: int = 0) -> str:

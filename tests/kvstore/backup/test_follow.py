@@ -232,9 +232,9 @@ async def test_directory_is_exclusive_to_one_follower_and_cluster(site: Site) ->
 
 
 async def test_cli_checks_and_restores_encrypted_directory(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
-    from tests.kvstore.cli.test_encrypted_backups import key
+    from tests.kvstore.cli.test_encrypted_backups import generate_key
 
-    write_key, identity = key(site.path / "key"), ("--identity", str(site.path / "key"))
+    write_key, identity = generate_key(site.path / "key"), ("--identity", str(site.path / "key"))
     await site.catch_up(write_key)
     await site.kv.put(b"second", b"2")
     await site.catch_up(write_key)

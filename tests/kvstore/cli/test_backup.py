@@ -29,7 +29,7 @@ from kvstore.state.storage.storage import StorageFailed
 from kvstore.system.env import SystemFiles
 
 
-async def one_made(
+async def write_empty_backup(
     _client: object, file: BinaryIO, *_: object, keys: Sequence[WriteKey] = (), **__: object
 ) -> BackupResult:
     writer = BackupWriter(file)
@@ -40,37 +40,37 @@ async def one_made(
 
 
 @pytest.fixture(autouse=True)
-def notes(monkeypatch: pytest.MonkeyPatch) -> AsyncMock:
+def note_backup(monkeypatch: pytest.MonkeyPatch) -> AsyncMock:
     """Mock `Client.note_backup`, because these tests have no cluster."""
-    taking = AsyncMock()
-    monkeypatch.setattr(kvstore.Client, "note_backup", taking)
-    return taking
+    mock = AsyncMock()
+    monkeypatch.setattr(kvstore.Client, "note_backup", mock)
+    return mock
 
 
 @pytest.fixture
 def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr(client_backup, "back_up", one_made)
+    monkeypatch.setattr(client_backup, "back_up", write_empty_backup)
     return tmp_path
 
 
-def names(directory: Path) -> list[str]:
+def file_names(directory: Path) -> list[str]:
     return sorted(path.name for path in directory.iterdir())
 
 
-def test_a_backup_is_synced_before_and_after_it_gets_its_name(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backup_syncs_file_before_rename_and_directory_after(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     steps: list[tuple[str, list[str]]] = []
     replace, fsync, sync_dir = os.replace, os.fsync, SystemFiles.sync_dir
 
-    def recorded(step: str, do: Any) -> Any:
+    def spy(step: str, function: Any) -> Any:
         def call(*arguments: Any, **options: Any) -> None:
-            do(*arguments, **options)
-            steps.append((step, names(directory)))
+            function(*arguments, **options)
+            steps.append((step, file_names(directory)))
 
         return call
 
-    monkeypatch.setattr(os, "replace", recorded("replace", replace))
-    monkeypatch.setattr(os, "fsync", recorded("fsync", fsync))
-    monkeypatch.setattr(SystemFiles, "sync_dir", recorded("sync_dir", sync_dir))
+    monkeypatch.setattr(os, "replace", spy("replace", replace))
+    monkeypatch.setattr(os, "fsync", spy("fsync", fsync))
+    monkeypatch.setattr(SystemFiles, "sync_dir", spy("sync_dir", sync_dir))
     assert run(["backup", str(directory / "file")]) == 0
     (_, before), *rest = [step for step in steps if step[0] != "fsync" or step[1] != ["file"]]
     assert len(before) == 1
@@ -79,24 +79,24 @@ def test_a_backup_is_synced_before_and_after_it_gets_its_name(directory: Path, m
     assert rest == [("replace", ["file"]), ("sync_dir", ["file"])]
 
 
-def test_the_cluster_hears_of_a_backup(directory: Path, notes: AsyncMock) -> None:
+def test_backup_is_reported_to_the_cluster(directory: Path, note_backup: AsyncMock) -> None:
     assert run(["backup", str(directory / "file")]) == 0
-    notes.assert_awaited_once()
+    note_backup.assert_awaited_once()
 
 
-def test_a_backup_without_a_directory_in_its_name(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backup_accepts_a_bare_file_name(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(directory)
     assert run(["backup", "file"]) == 0
-    assert names(directory) == ["file"]
+    assert file_names(directory) == ["file"]
 
 
-def test_a_backup_does_not_replace_a_device_or_a_directory(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_backup_rejects_a_fifo_or_an_empty_path(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
     os.mkfifo(directory / "fifo")
     assert run(["backup", str(directory / "fifo"), "--force"]) == 2
     assert "is not a file" in capsys.readouterr().err
     assert run(["backup", "", "--force"]) == 2
     assert "the path is empty" in capsys.readouterr().err
-    assert names(directory) == ["fifo"]
+    assert file_names(directory) == ["fifo"]
     assert not (directory / "fifo").is_file()
 
 
@@ -105,71 +105,71 @@ def test_a_backup_does_not_replace_a_device_or_a_directory(directory: Path, caps
     ("error", "code"),
     [(Refused("gone", code="revision_compacted"), 1), (OSError(errno.ENOSPC, "full"), 1), (KeyboardInterrupt(), 130)],
 )
-def test_a_backup_that_fails_leaves_the_directory_as_it_was(
+def test_failed_backup_leaves_directory_unchanged(
     directory: Path, monkeypatch: pytest.MonkeyPatch, error: BaseException, code: int, before: bytes | None
 ) -> None:
-    async def fails(_client: object, file: BinaryIO, *_: object, **__: object) -> BackupResult:
+    async def failing_back_up(_client: object, file: BinaryIO, *_: object, **__: object) -> BackupResult:
         file.write(b"something")
         raise error
 
-    monkeypatch.setattr(client_backup, "back_up", fails)
+    monkeypatch.setattr(client_backup, "back_up", failing_back_up)
     if before is not None:
         (directory / "file").write_bytes(before)
     assert run(["backup", str(directory / "file"), "--force"]) == code
     if before is None:
-        assert names(directory) == []
+        assert file_names(directory) == []
     else:
-        assert names(directory) == ["file"]
+        assert file_names(directory) == ["file"]
         assert (directory / "file").read_bytes() == before
 
 
-def test_the_error_names_an_incomplete_file_that_could_not_be_removed(
+def test_error_names_partial_file_that_could_not_be_removed(
     directory: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def broken(*_: object, **_options: object) -> None:
+    def raise_eio(*_: object, **_options: object) -> None:
         raise OSError(errno.EIO, "the disk is broken")
 
-    monkeypatch.setattr(os, "fsync", broken)
-    monkeypatch.setattr(os, "remove", broken)
+    monkeypatch.setattr(os, "fsync", raise_eio)
+    monkeypatch.setattr(os, "remove", raise_eio)
     assert run(["backup", str(directory / "file")]) == 1
-    (part,) = names(directory)
-    said = capsys.readouterr().err
-    assert f"{part} is incomplete and could not be removed" in said
-    assert "cannot write" in said
+    (part,) = file_names(directory)
+    stderr = capsys.readouterr().err
+    assert f"{part} is incomplete and could not be removed" in stderr
+    assert "cannot write" in stderr
 
 
-def test_a_backup_whose_directory_cannot_be_synced_is_reported(
+def test_directory_sync_failure_is_reported_unless_unsupported(
     directory: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def sync(code: int) -> Any:
-        def fails(*_: object) -> None:
+    def failing_sync(code: int) -> Any:
+        def fail(*_: object) -> None:
             raise OSError(code, "no sync of this directory")
 
-        return fails
+        return fail
 
-    monkeypatch.setattr(SystemFiles, "sync_dir", sync(errno.EIO))
+    monkeypatch.setattr(SystemFiles, "sync_dir", failing_sync(errno.EIO))
     assert run(["backup", str(directory / "file")]) == 1
     assert "is complete, but its directory could not be synced" in capsys.readouterr().err
-    monkeypatch.setattr(SystemFiles, "sync_dir", sync(errno.EINVAL))
+    monkeypatch.setattr(SystemFiles, "sync_dir", failing_sync(errno.EINVAL))
     assert run(["backup", str(directory / "other")]) == 0
 
 
-def test_two_backups_with_the_same_name_do_not_mix(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def while_another_runs(client: object, opened: BinaryIO, *_: object, **__: object) -> BackupResult:
+def test_concurrent_backups_to_one_path_do_not_corrupt_it(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def back_up_concurrently(client: object, file: BinaryIO, *_: object, **__: object) -> BackupResult:
         with monkeypatch.context() as inner:
-            inner.setattr(client_backup, "back_up", one_made)
+            inner.setattr(client_backup, "back_up", write_empty_backup)
             await asyncio.to_thread(run, ["backup", str(directory / "file")])
-        whole.append((directory / "file").read_bytes())
-        return await one_made(client, opened)
+        contents.append((directory / "file").read_bytes())
+        return await write_empty_backup(client, file)
 
-    whole: list[bytes] = []
-    monkeypatch.setattr(client_backup, "back_up", while_another_runs)
+    contents: list[bytes] = []
+    monkeypatch.setattr(client_backup, "back_up", back_up_concurrently)
     assert run(["backup", str(directory / "file")]) == 0
-    assert names(directory) == ["file"]
-    assert (directory / "file").read_bytes() == whole[0]
+    assert file_names(directory) == ["file"]
+    assert (directory / "file").read_bytes() == contents[0]
 
 
-def test_a_backup_with_a_log_time_far_ahead_gives_a_warning(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_restore_warns_if_log_time_is_in_the_future(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Log time resumes from the backup's time, and leases expire by log time."""
     for number, ahead_ms in enumerate((-3600_000, 3600_000)):
         with open(tmp_path / "file", "wb") as file:
@@ -182,34 +182,34 @@ def test_a_backup_with_a_log_time_far_ahead_gives_a_warning(tmp_path: Path, caps
 
 
 @pytest.mark.parametrize("arguments", [["restore", "FILE", "--name", "n1", "--data-dir", "NEW"], ["inspect", "DIR"]])
-def test_a_failing_disk_is_not_reported_as_a_bug(
+def test_disk_failure_is_reported_without_traceback(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], arguments: list[str]
 ) -> None:
-    def full(*_: object, **__: object) -> None:
+    def raise_enospc(*_: object, **__: object) -> None:
         raise StorageFailed(errno.ENOSPC, "writing failed: no space left")
 
-    for what in ("restore", "inspect"):
-        monkeypatch.setattr(f"kvstore.server.offline.{what}", full)
+    for name in ("restore", "inspect"):
+        monkeypatch.setattr(f"kvstore.server.offline.{name}", raise_enospc)
     (tmp_path / "file").write_bytes(b"")
     paths = {"FILE": str(tmp_path / "file"), "NEW": str(tmp_path / "new"), "DIR": str(tmp_path)}
     assert run([paths.get(argument, argument) for argument in arguments]) == 1
-    said = capsys.readouterr().err
-    assert "no space left" in said
-    assert "Traceback" not in said
+    stderr = capsys.readouterr().err
+    assert "no space left" in stderr
+    assert "Traceback" not in stderr
 
 
-def test_the_help_explains_the_exit_codes(capsys: pytest.CaptureFixture[str]) -> None:
-    for each in command.COMMANDS:
-        assert run([str(each.name), "--help"]) == 0
-        said = capsys.readouterr().out
-        assert "Exit code 0:" in said, each.name
-        assert any(isinstance(option, click.Option) and "--output" in option.opts for option in each.params)
+def test_help_explains_exit_codes(capsys: pytest.CaptureFixture[str]) -> None:
+    for subcommand in command.COMMANDS:
+        assert run([str(subcommand.name), "--help"]) == 0
+        stdout = capsys.readouterr().out
+        assert "Exit code 0:" in stdout, subcommand.name
+        assert any(isinstance(option, click.Option) and "--output" in option.opts for option in subcommand.params)
 
 
 # --- restore, recover -------------------------------------------------------------------------------------------------
 
 
-def test_a_restore_reads_the_token_where_a_node_does(
+def test_restore_reads_cluster_token_from_option_or_environment(
     directory: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = str(directory / "file")
@@ -223,12 +223,12 @@ def test_a_restore_reads_the_token_where_a_node_does(
         return str(json.loads((directory / data_dir / "META").read_bytes())["cluster_id"])
 
     monkeypatch.delenv("KVSTORE_CLUSTER_TOKEN", raising=False)
-    none, given = cluster_id("a"), cluster_id("b", "--cluster-token", "t")
+    without_token, with_token = cluster_id("a"), cluster_id("b", "--cluster-token", "t")
     monkeypatch.setenv("KVSTORE_CLUSTER_TOKEN", "t")
-    assert cluster_id("c") == given != none
+    assert cluster_id("c") == with_token != without_token
 
 
-def test_a_program_can_open_a_store_restored_without_a_name(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_store_restored_without_a_name_opens_as_embedded(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = str(tmp_path / "file")
     with kvstore.open_embedded(tmp_path / "old") as kv:
         kv.put(b"a", b"b")
@@ -239,24 +239,24 @@ def test_a_program_can_open_a_store_restored_without_a_name(tmp_path: Path, caps
         assert record is not None
         assert record.value == b"b"
     assert run(["restore", file, "--data-dir", str(tmp_path / "node"), "--name", "n1"]) == 0
-    with pytest.raises(StartupError, match="without --name") as refused, kvstore.open_embedded(tmp_path / "node"):
+    with pytest.raises(StartupError, match="without --name") as caught, kvstore.open_embedded(tmp_path / "node"):
         pass
-    assert refused.value.code == "data_dir_mismatch"
+    assert caught.value.code == "data_dir_mismatch"
     assert run(["restore", file, "--data-dir", str(tmp_path / "none"), "--peers", "n1=127.0.0.1:7411"]) == 2
     assert "--name" in capsys.readouterr().err
     assert not (tmp_path / "none").exists()
 
 
-@pytest.mark.parametrize("typed", [b"", b"\n", b"n2\n", b"\xff\n"])
-def test_an_unconfirmed_recovery_changes_nothing(
-    directory: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], typed: bytes
+@pytest.mark.parametrize("user_input", [b"", b"\n", b"n2\n", b"\xff\n"])
+def test_unconfirmed_recovery_changes_nothing(
+    directory: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], user_input: bytes
 ) -> None:
-    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(typed)))
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(user_input)))
     assert run(["recover", str(directory), "--name", "n1"]) == 1
     assert "not confirmed, so nothing was changed" in capsys.readouterr().err
 
 
-def test_a_confirmed_recovery_is_carried_out(
+def test_confirmed_recovery_proceeds(
     directory: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"n1\r\n")))

@@ -24,13 +24,13 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "certs"
 
 
-def listed(capsys: pytest.CaptureFixture[str]) -> dict[str, dict[str, object]]:
+def list_certificates(capsys: pytest.CaptureFixture[str]) -> dict[str, dict[str, object]]:
     capsys.readouterr()
     assert run(["certs", "show", "--output", "json"]) == 0
-    return {found["file"]: found for found in json.loads(capsys.readouterr().out)}
+    return {entry["file"]: entry for entry in json.loads(capsys.readouterr().out)}
 
 
-def test_a_node_and_a_client_can_use_the_files(directory: Path) -> None:
+def test_generated_files_load_into_node_and_client_contexts(directory: Path) -> None:
     files = certificate_files(f"{directory}/ca.pem", f"{directory}/n1.pem")
     assert files is not None
     assert node_contexts(files, "n1").valid_until_s > 0
@@ -39,18 +39,18 @@ def test_a_node_and_a_client_can_use_the_files(directory: Path) -> None:
     client_context(files)
 
 
-def test_nobody_else_can_read_a_key(directory: Path) -> None:
+def test_private_keys_are_readable_only_by_their_owner(directory: Path) -> None:
     modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in directory.iterdir()}
     assert {name for name in modes if name.endswith(".key")} == {"ca.key", "n1.key", "shop.key"}
     assert all(mode == 0o600 for name, mode in modes.items() if name.endswith(".key"))
 
 
-def test_the_same_command_renews(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    before = listed(capsys)
+def test_rerunning_the_command_renews_the_certificate(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    before = list_certificates(capsys)
     old_files = {path.name: path.read_bytes() for path in directory.iterdir()}
     assert run(["certs", "node", "n1", "--days", "500"]) == 0
     assert run(["certs", "init", "--days", "5000"]) == 0
-    after = listed(capsys)
+    after = list_certificates(capsys)
     assert after["n1.pem"]["addresses"] == before["n1.pem"]["addresses"]
     for name in ("n1.pem", "ca.pem"):
         assert str(after[name]["valid_until"]) > str(before[name]["valid_until"])
@@ -74,7 +74,7 @@ def test_the_same_command_renews(directory: Path, capsys: pytest.CaptureFixture[
         (("node", "n2", "--certs", "elsewhere"), 5, "kvstore certs init"),
     ],
 )
-def test_mistakes_change_nothing(
+def test_invalid_arguments_change_no_files(
     directory: Path, capsys: pytest.CaptureFixture[str], arguments: tuple[str, ...], exit_code: int, text: str
 ) -> None:
     before = {path.name: path.read_bytes() for path in directory.iterdir()}
@@ -83,14 +83,16 @@ def test_mistakes_change_nothing(
     assert {path.name: path.read_bytes() for path in directory.iterdir()} == before
 
 
-def test_a_ca_that_ends_is_reported_when_it_signs(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_signing_warns_if_ca_expires_soon_and_fails_if_expired(
+    directory: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     """The new certificate would otherwise look valid although no peer accepts it."""
     assert run(["certs", "init", "--days", "7"]) == 0
     capsys.readouterr()
     assert run(["certs", "node", "n1"]) == 0
-    told = capsys.readouterr()
-    assert f"valid until {datetime.now(UTC) + timedelta(days=7):%Y-%m-%d}" in told.out
-    assert "renew it with `kvstore certs init`" in told.err
+    output = capsys.readouterr()
+    assert f"valid until {datetime.now(UTC) + timedelta(days=7):%Y-%m-%d}" in output.out
+    assert "renew it with `kvstore certs init`" in output.err
     old = new_authority(7, key=(directory / "ca.key").read_bytes(), now=datetime.now(UTC) - timedelta(days=8))
     (directory / "ca.pem").write_bytes(old.certificate)
     before = (directory / "n1.pem").read_bytes()
@@ -99,7 +101,7 @@ def test_a_ca_that_ends_is_reported_when_it_signs(directory: Path, capsys: pytes
     assert (directory / "n1.pem").read_bytes() == before
 
 
-def test_a_ca_without_its_key_is_not_replaced(directory: Path) -> None:
+def test_ca_with_missing_key_is_not_replaced(directory: Path) -> None:
     (directory / "ca.key").unlink()
     before = (directory / "ca.pem").read_bytes()
     assert run(["certs", "init"]) == 5

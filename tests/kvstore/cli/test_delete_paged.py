@@ -23,9 +23,7 @@ async def fill(store: Client, count: int, size_bytes: int) -> None:
         await store.put(b"%03d" % number, bytes(size_bytes))
 
 
-async def test_a_deletion_too_large_for_one_request_works_in_pages(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_oversized_deletion_succeeds_in_pages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with embedded_store(tmp_path) as store:
         await fill(store, 30, 1000)
         monkeypatch.setattr(model, "REPLACED_MAX", 29)
@@ -43,7 +41,7 @@ async def test_a_deletion_too_large_for_one_request_works_in_pages(
         assert await data.delete_paged(store, *ALL) == DeleteResult(35, 0)
 
 
-async def test_a_large_page_of_large_records_may_be_deleted(tmp_path: Path) -> None:
+async def test_paged_deletion_of_largest_records_fits_default_limits(tmp_path: Path) -> None:
     async with embedded_store(tmp_path) as store:
         await fill(store, 40, model.VALUE_BYTES_MAX)
         with pytest.raises(Refused, match="smaller ranges"):
@@ -54,14 +52,14 @@ async def test_a_large_page_of_large_records_may_be_deleted(tmp_path: Path) -> N
         assert (await data.delete_paged(store, *ALL)).deleted == 40
 
 
-def test_the_error_of_the_command_suggests_paged(
+def test_range_too_large_error_suggests_paged_option(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    asked: list[str] = []
+    calls: list[str] = []
 
     def call(_connection: Connection, use: object) -> DeleteResult:
-        asked.append("pieces" if len(asked) else "whole")
-        if asked == ["whole"]:
+        calls.append("pieces" if len(calls) else "whole")
+        if calls == ["whole"]:
             raise Refused("too much; delete smaller ranges, one after the other", code="range_too_large")
         return DeleteResult(9, 3)
 
@@ -75,7 +73,7 @@ def test_the_error_of_the_command_suggests_paged(
     assert capsys.readouterr().out == "deleted 3, revision 9\n"
 
 
-async def test_a_failure_after_the_first_page_does_not_say_that_nothing_has_changed(
+async def test_failure_after_first_page_reports_partial_deletion(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with embedded_store(tmp_path) as store:

@@ -11,30 +11,30 @@ from kvstore import Client
 from kvstore.backup import take as client_backup
 from kvstore.backup.encryption import Identity
 from kvstore.cli.main import run
-from tests.kvstore.cli.test_backup import one_made
+from tests.kvstore.cli.test_backup import write_empty_backup
 
 pyrage = pytest.importorskip("pyrage")  # optional in a client-only installation
 
 
-def key(path: Path) -> str:
+def generate_key(path: Path) -> str:
     """Write a new private key as `age-keygen` does, and return its write key."""
-    made = pyrage.x25519.Identity.generate()
-    path.write_text(f"# created: today\n{made}\n")
+    identity = pyrage.x25519.Identity.generate()
+    path.write_text(f"# created: today\n{identity}\n")
     path.chmod(0o600)
-    (derived,) = Identity(str(path)).write_keys
-    return f"{derived.recipient}:{derived.secret}"
+    (write_key,) = Identity(str(path)).write_keys
+    return f"{write_key.recipient}:{write_key.secret}"
 
 
-def test_only_the_private_key_opens_an_encrypted_backup(
+def test_restoring_encrypted_backup_requires_its_private_key(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(client_backup, "back_up", one_made)
+    monkeypatch.setattr(client_backup, "back_up", write_empty_backup)
     monkeypatch.setattr(Client, "note_backup", AsyncMock())
     monkeypatch.chdir(tmp_path)
-    mine, spare = key(tmp_path / "mine"), key(tmp_path / "spare")
-    key(tmp_path / "other")
+    primary, spare = generate_key(tmp_path / "mine"), generate_key(tmp_path / "spare")
+    generate_key(tmp_path / "other")
     assert run(["backup", "clear"]) == 0
-    assert run(["backup", "file", "--write-key", mine, "--write-key", spare]) == 0
+    assert run(["backup", "file", "--write-key", primary, "--write-key", spare]) == 0
     assert Path("file").read_bytes().startswith(b"age-encryption.org/v1")
     assert Path("clear").read_bytes()[:40] not in Path("file").read_bytes()
     for identity, code, message in (
@@ -64,7 +64,7 @@ def test_only_the_private_key_opens_an_encrypted_backup(
         ("--recipient", "age1x", 2, "--print-write-key"),
     ],
 )
-def test_a_wrong_key_leaves_no_file(
+def test_invalid_write_key_leaves_no_file(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], option: str, value: str, code: int, message: str
 ) -> None:
     assert run(["backup", str(tmp_path / "file"), option, value]) == code

@@ -16,11 +16,11 @@ from kvstore.server.node import ServerNode, ServerOptions
 from tests.kvstore.server.fakes import RecordingLog
 
 # One entry arrives per status poll, until this many have arrived.
-ARRIVING = 40
-ITSELF = Member("n4", "h:1", "h:2", "id", False)
+ENTRY_COUNT = 40
+LEARNER = Member("n4", "h:1", "h:2", "id", False)
 
 
-class Waiting:
+class FakeJoiningNode:
     """A joining node, and a client for its cluster, whose commit index is 9."""
 
     def __init__(self) -> None:
@@ -31,7 +31,7 @@ class Waiting:
         self.promoted = False
 
     def status(self) -> Any:
-        self.last_index += self.last_index < ARRIVING
+        self.last_index += self.last_index < ENTRY_COUNT
         return self
 
     def as_client(self) -> Client:
@@ -46,18 +46,18 @@ class Waiting:
         return cast(Client, SimpleNamespace(status=status, member_promote=member_promote))
 
 
-async def test_a_join_that_receives_nothing_prints_its_own_address(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stalled_join_logs_its_advertised_address(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(join, "_STALL_WARNING_S", 0.0)
     monkeypatch.setattr(join, "_POLL_S", 0.001)
-    node, log = Waiting(), RecordingLog()
-    catching_up = asyncio.ensure_future(
-        join._catch_up(node.as_client(), cast(ServerNode, node), ITSELF, log, lambda *_: None, False)
+    node, log = FakeJoiningNode(), RecordingLog()
+    task = asyncio.ensure_future(
+        join._catch_up(node.as_client(), cast(ServerNode, node), LEARNER, log, lambda *_: None, False)
     )
     while not log.names():
         await asyncio.sleep(0.001)
     assert log.names() == ["not receiving data"]
-    assert node.last_index == ARRIVING, "nothing should be logged while entries arrive"
+    assert node.last_index == ENTRY_COUNT, "nothing should be logged while entries arrive"
     assert "at h:1 " in log.events[0][2]["message"]
     node.applied_index = 9
     node.promoted = True
-    await catching_up
+    await task

@@ -22,20 +22,20 @@ LEARNER = Member("n2", "n2:1", "n2:2", "id", False)
 OPTIONS = ServerOptions(name="n2", data_dir="n2", peer_listen="n2:1", client_listen="n2:2")
 
 
-def test_a_cluster_of_a_newer_version_is_not_joined(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_joining_a_newer_cluster_fails_before_creating_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
-    async def ask(*_: object) -> Any:
+    async def fetch_status(*_: object) -> Any:
         return SimpleNamespace(cluster_version=versions.VERSION + 1, members=(), cluster_id="c")
 
-    monkeypatch.setattr(join, "_fetch_status", ask)
+    monkeypatch.setattr(join, "_fetch_status", fetch_status)
     monkeypatch.chdir(tmp_path)
-    with pytest.raises(StartupError, match=rf"is at version {versions.VERSION + 1}.*nothing was changed") as refused:
+    with pytest.raises(StartupError, match=rf"is at version {versions.VERSION + 1}.*nothing was changed") as caught:
         join.join(OPTIONS, "127.0.0.1:1", 1.0, RecordingLog())
-    assert refused.value.code == "data_format_newer"
+    assert caught.value.code == "data_format_newer"
     assert list(tmp_path.iterdir()) == []
 
 
-async def test_a_node_that_is_too_old_for_a_vote_does_not_ask_again() -> None:
+async def test_promotion_is_not_retried_if_the_node_is_too_old() -> None:
     async def status() -> Any:
         return SimpleNamespace(commit_index=1, members=(LEARNER,))
 
@@ -43,11 +43,11 @@ async def test_a_node_that_is_too_old_for_a_vote_does_not_ask_again() -> None:
         raise StartupError("n2 knows versions up to 1", code="data_format_newer")
 
     client = SimpleNamespace(status=status, member_promote=member_promote)
-    own = SimpleNamespace(applied_index=1, last_index=1, receiving_bytes=(0, 0))
-    node = SimpleNamespace(options=OPTIONS, status=lambda: own, raft=SimpleNamespace(status=lambda: own))
-    with pytest.raises(StartupError) as refused:
+    progress = SimpleNamespace(applied_index=1, last_index=1, receiving_bytes=(0, 0))
+    node = SimpleNamespace(options=OPTIONS, status=lambda: progress, raft=SimpleNamespace(status=lambda: progress))
+    with pytest.raises(StartupError) as caught:
         async with asyncio.timeout(PATIENCE_S):
             await join._catch_up(
                 cast(Client, client), cast(ServerNode, node), LEARNER, RecordingLog(), lambda *_: None, False
             )
-    assert refused.value.code == "data_format_newer"
+    assert caught.value.code == "data_format_newer"

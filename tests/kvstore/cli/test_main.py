@@ -37,7 +37,7 @@ from kvstore.server.node import ServerOptions
 from tests.support.patience import PATIENCE_S
 
 
-def test_peers_are_names_with_one_address_or_two() -> None:
+def test_peers_parse_with_optional_client_address() -> None:
     assert parse_peers("n1=127.0.0.1:1/127.0.0.1:2, n2=[::1]:3") == (
         model.Member("n1", "127.0.0.1:1", "127.0.0.1:2", "", True),
         model.Member("n2", "[::1]:3", "", "", True),
@@ -51,7 +51,7 @@ def test_peers_are_names_with_one_address_or_two() -> None:
         "n1=0.0.0.0:1", "n1=h:1/[::]:2", "n1=::1:1", "n1=h:1/h:1", "n1=h:1/h:2,n2=h:2/h:3",
     ],
 )  # fmt: skip
-def test_the_error_names_an_invalid_peer(text: str) -> None:
+def test_invalid_peers_are_rejected(text: str) -> None:
     with pytest.raises(click.BadParameter):
         parse_peers(text)
 
@@ -70,7 +70,7 @@ def test_the_error_names_an_invalid_peer(text: str) -> None:
     ],
 )
 @pytest.mark.parametrize("command", ["serve", "join"])
-def test_a_node_with_an_unreachable_address_does_not_start(
+def test_node_with_unreachable_address_does_not_start(
     command: str, options: tuple[str, ...], text: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run([command, "--name", "n4", "--data-dir", str(tmp_path / "d"), "--insecure", *options]) == 2
@@ -78,7 +78,7 @@ def test_a_node_with_an_unreachable_address_does_not_start(
     assert not (tmp_path / "d").exists()
 
 
-def test_the_advertised_address_can_differ_from_the_listening_one() -> None:
+def test_advertised_address_may_differ_from_listen_address() -> None:
     check_addresses(
         ServerOptions(
             name="n4",
@@ -91,12 +91,12 @@ def test_the_advertised_address_can_differ_from_the_listening_one() -> None:
     )
 
 
-def test_bytes_as_text() -> None:
+def test_bytes_round_trip_through_each_encoding() -> None:
     for encoding in ("utf8", "hex", "base64"):
         for data in (b"", b"plain", "grüße".encode()):
-            text, found = to_text(data, encoding)
-            assert found == encoding
-            assert to_bytes(text, found) == data
+            text, actual_encoding = to_text(data, encoding)
+            assert actual_encoding == encoding
+            assert to_bytes(text, actual_encoding) == data
     assert to_text(b"\xff\xfe", "utf8") == ("//4=", "base64")
     assert to_bytes("\udcff", "utf8") == b"\xff", "raw bytes from the shell must be preserved"
     for text, encoding in (("xyz", "hex"), ("?", "base64")):
@@ -104,13 +104,13 @@ def test_bytes_as_text() -> None:
             to_bytes(text, encoding)
 
 
-def test_a_record_as_json_says_how_its_bytes_are_written() -> None:
+def test_record_json_includes_key_and_value_encodings() -> None:
     document = as_json(model.Record(b"k", b"\xff", 1, 2, 3))
     assert (document["key"], document["key_encoding"]) == ("k", "utf8")
     assert (document["value"], document["value_encoding"]) == ("/w==", "base64")
 
 
-def test_a_transaction_as_json() -> None:
+def test_transaction_is_parsed_from_json() -> None:
     txn = txn_text.parse(
         b"""{
           "compare": [{"key": "a", "target": "version", "relation": "==", "operand": 0},
@@ -140,7 +140,7 @@ def test_a_transaction_as_json() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "part"),
+    ("text", "expected"),
     [
         (b"", "not a valid transaction"),
         (b"[]", "object"),
@@ -155,13 +155,13 @@ def test_a_transaction_as_json() -> None:
         (b'{"success": [' + b'{"txn": {"success": [' * 5000 + b"]}}" * 5000 + b"]}", "not a valid transaction"),
     ],
 )
-def test_the_error_about_an_invalid_transaction_says_where_it_is(text: bytes, part: str) -> None:
-    with pytest.raises(click.UsageError) as wrong:
+def test_invalid_transaction_error_locates_the_problem(text: bytes, expected: str) -> None:
+    with pytest.raises(click.UsageError) as caught:
         txn_text.parse(text)
-    assert part in wrong.value.message
+    assert expected in caught.value.message
 
 
-def test_results_of_a_transaction_as_text() -> None:
+def test_transaction_result_is_formatted_as_text_and_json() -> None:
     record = model.Record(b"k", b"v", 1, 1, 1)
     result = model.TxnResult(
         7,
@@ -187,60 +187,62 @@ def test_results_of_a_transaction_as_text() -> None:
     assert document["results"][0]["put"]["prev"]["value"] == "v"
 
 
-def test_every_code_has_its_family_s_exit_code() -> None:
-    families = {Refused: 1, Unavailable: 3, OutcomeUnknown: 4, StartupError: 5, InternalError: 70}
+def test_exit_code_follows_the_error_class() -> None:
+    exit_codes = {Refused: 1, Unavailable: 3, OutcomeUnknown: 4, StartupError: 5, InternalError: 70}
     for code in CODES:
         error = error_for(code, "message")
-        assert [exit_code(error)] == [wanted for family, wanted in families.items() if isinstance(error, family)]
+        assert [exit_code(error)] == [
+            expected for error_class, expected in exit_codes.items() if isinstance(error, error_class)
+        ]
 
 
-def test_an_error_is_shown_with_its_code_and_what_to_do(capsys: pytest.CaptureFixture[str]) -> None:
+def test_error_is_printed_with_its_code_and_a_hint(capsys: pytest.CaptureFixture[str]) -> None:
     main.show_error(Refused("stock/1 would be -1", code="out_of_range", operation=(2, 0)))
     main.show_error(OutcomeUnknown("no answer"))
-    said = capsys.readouterr().err.splitlines()
-    assert said[0] == "error [out_of_range] (operation 2.0): stock/1 would be -1"
-    assert said[1:] == [
+    lines = capsys.readouterr().err.splitlines()
+    assert lines[0] == "error [out_of_range] (operation 2.0): stock/1 would be -1"
+    assert lines[1:] == [
         "error [outcome_unknown]: no answer",
         "The change may have taken effect. Check before you retry.",
     ]
 
 
-def test_a_bug_is_exit_code_70_with_its_traceback(
+def test_unexpected_exception_exits_70_with_traceback(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def broken(**_: object) -> None:
+    def crash(**_: object) -> None:
         raise ZeroDivisionError
 
-    monkeypatch.setattr(main.cli, "main", broken)
+    monkeypatch.setattr(main.cli, "main", crash)
     assert run([]) == 70
     assert "ZeroDivisionError" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt(), click.Abort()])
-def test_an_interrupt_is_exit_code_130(monkeypatch: pytest.MonkeyPatch, error: BaseException) -> None:
-    def interrupted(**_: object) -> None:
+def test_interrupt_exits_130(monkeypatch: pytest.MonkeyPatch, error: BaseException) -> None:
+    def interrupt(**_: object) -> None:
         raise error
 
-    monkeypatch.setattr(main.cli, "main", interrupted)
+    monkeypatch.setattr(main.cli, "main", interrupt)
     assert run([]) == 130
 
 
-def test_every_command_explains_itself(capsys: pytest.CaptureFixture[str]) -> None:
-    def explain(command: click.Command, path: tuple[str, ...]) -> None:
+def test_every_command_has_help(capsys: pytest.CaptureFixture[str]) -> None:
+    def check_help(command: click.Command, path: tuple[str, ...]) -> None:
         assert run([*path, "--help"]) == 0
         assert command.help, path
         if isinstance(command, click.Group):
             context = click.Context(command)
             for name in command.list_commands(context):
-                sub = command.get_command(context, name)
-                assert sub is not None
-                explain(sub, (*path, name))
+                subcommand = command.get_command(context, name)
+                assert subcommand is not None
+                check_help(subcommand, (*path, name))
 
-    explain(main.cli, ())
+    check_help(main.cli, ())
     assert "Exit codes" in capsys.readouterr().out
 
 
-def arguments(command: click.Command, *args: str) -> tuple[object, object]:
+def parse_key_value(command: click.Command, *args: str) -> tuple[object, object]:
     context = command.make_context("x", list(args))
     return context.params["key"], context.params["value"]
 
@@ -248,17 +250,17 @@ def arguments(command: click.Command, *args: str) -> tuple[object, object]:
 @pytest.mark.parametrize(
     "value", ["-h", "-o", "-ojson", "-x", "-", "-5", "--", "-_-", "--value", "---", "-hello there"]
 )
-def test_a_value_may_begin_with_a_dash(value: str) -> None:
+def test_value_may_start_with_a_dash(value: str) -> None:
     """Regression test: `put x -h` used to print the help and exit 0 without storing anything."""
-    assert arguments(put, "k", value) == ("k", value)
+    assert parse_key_value(put, "k", value) == ("k", value)
     if value != "--":
-        assert arguments(put, "-o", "json", "k", value, "-o", "json", "--timeout=3") == ("k", value)
-    assert arguments(put, "--timeout", "3", "--", "-key", value) == ("-key", value)
+        assert parse_key_value(put, "-o", "json", "k", value, "-o", "json", "--timeout=3") == ("k", value)
+    assert parse_key_value(put, "--timeout", "3", "--", "-key", value) == ("-key", value)
 
 
-def test_a_mistyped_option_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
-    for wrong in (["--ouput", "-5", "v"], ["-x", "k", "v"], ["k", "v", "--encodng=hex"], ["k", "v", "-x"], ["-h"]):
-        assert run(["put", *wrong]) == 2, wrong
+def test_mistyped_option_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:
+    for args in (["--ouput", "-5", "v"], ["-x", "k", "v"], ["k", "v", "--encodng=hex"], ["k", "v", "-x"], ["-h"]):
+        assert run(["put", *args]) == 2, args
         assert "No such option" in capsys.readouterr().err
     for command in ("get", "del", "range", "watch"):
         assert run([command, "-5", "--endpoints", "127.0.0.1:1", "--timeout", "0.1"]) == 3
@@ -267,23 +269,19 @@ def test_a_mistyped_option_is_refused(capsys: pytest.CaptureFixture[str]) -> Non
 
 
 @pytest.mark.parametrize("command", [["put", "k"], ["get", "k"], ["del", "k"], ["add", "k", "1"], ["lock", "job"]])
-def test_a_help_option_that_may_be_data_does_not_exit_with_0(
-    command: list[str], capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_help_flag_that_could_be_data_is_a_usage_error(command: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert run([*command, "--help"]) == 2
     assert "nothing was done" in " ".join(capsys.readouterr().err.split())
 
 
 @pytest.mark.parametrize("value", ["--timeout", "--output", "--lease"])
-def test_a_value_that_is_an_option_without_its_value_says_how_to_store_it(
-    value: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_value_that_looks_like_an_option_suggests_double_dash(value: str, capsys: pytest.CaptureFixture[str]) -> None:
     """Regression test: the message used to be "'--' is not a valid float range"."""
     assert run(["put", "k", value]) == 2
     assert f"Option {value} requires a value; if it is data, write --" in " ".join(capsys.readouterr().err.split())
 
 
-def test_kvstore_lock_says_that_it_needs_unix(
+def test_lock_reports_that_it_requires_unix(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.delattr(signal, "SIGHUP")
@@ -291,94 +289,94 @@ def test_kvstore_lock_says_that_it_needs_unix(
     assert "Linux or macOS" in capsys.readouterr().err
 
 
-def test_options_after_the_command_of_kvstore_lock_belong_to_that_command() -> None:
-    for before in ([], ["--"]):
+def test_lock_passes_trailing_options_to_its_command() -> None:
+    for separator in ([], ["--"]):
         context = locks.lock.make_context(
-            "lock", ["--ttl", "5", "job", "--wait", "0", *before, "run", "--wait", "9", "-h"]
+            "lock", ["--ttl", "5", "job", "--wait", "0", *separator, "run", "--wait", "9", "-h"]
         )
         assert context.params["command"] == ("run", "--wait", "9", "-h")
         assert (context.params["ttl"], context.params["wait"]) == (5.0, 0.0)
 
 
 @pytest.mark.parametrize(
-    ("code", "advice"),
+    ("code", "hint"),
     [("lock_held", "--wait SECONDS"), ("lock_lost", "Check what it did"), ("no_leader", "increase --timeout")],
 )
-def test_the_advice_fits_the_error(capsys: pytest.CaptureFixture[str], code: str, advice: str) -> None:
+def test_hint_matches_the_error_code(capsys: pytest.CaptureFixture[str], code: str, hint: str) -> None:
     main.show_error(Unavailable("no", code=code))
-    told = capsys.readouterr().err
-    assert advice in told
-    assert ("--timeout" in told) == (code == "no_leader"), "--timeout does not limit the wait for a lock"
+    stderr = capsys.readouterr().err
+    assert hint in stderr
+    assert ("--timeout" in stderr) == (code == "no_leader"), "--timeout does not limit the wait for a lock"
 
 
-def test_the_version_is_printed_even_if_the_package_is_not_installed(
+def test_version_is_printed_even_if_package_is_not_installed(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def missing(name: str) -> str:
+    def raise_not_found(name: str) -> str:
         raise metadata.PackageNotFoundError(name)
 
     monkeypatch.setattr(metadata, "version", {"kvstore-raft": "1.2.3"}.get)
     assert run(["--version"]) == 0
-    monkeypatch.setattr(metadata, "version", missing)
+    monkeypatch.setattr(metadata, "version", raise_not_found)
     assert run(["--version"]) == 0
     assert capsys.readouterr() == ("kvstore 1.2.3\nkvstore (running from source, not installed)\n", "")
 
 
-def test_the_status_marks_a_node_that_answers_at_the_address_of_another() -> None:
+def test_status_flags_wrong_node_at_a_member_address() -> None:
     node = model.Member("p4", "h:1", "h:2", "1", True)
     row = cluster._status_row(node, Refused("another node, n1, answers at h:2", code="wrong_node"), {})
     assert row == ("p4", "h:2", "another node", "", "", "", "", "", "", "another node, n1, answers at h:2")
     assert cluster._status_row(node, Unavailable("gone", code="timeout"), {})[2::7] == ("unreachable", "timeout")
 
 
-class Leading:
+class FakeClusterClient:
     """A client for a cluster of n1 (the leader), n2 and n3, with scripted responses to `member_remove`."""
 
-    def __init__(self, *answers: KvError | None) -> None:
-        self.answers = list(answers)
+    def __init__(self, *responses: KvError | None) -> None:
+        self.responses = list(responses)
         self.members = tuple(model.Member(name, f"{name}:1", "", "", True) for name in ("n1", "n2", "n3"))
         self.leader = "n1"
-        self.asked: list[str] = []
+        self.calls: list[str] = []
 
     async def status(self) -> model.NodeStatus:
         return model.NodeStatus("n2", "c", "follower", self.leader, "", 1, 1, 1, 1, 1, 1, self.members, ())
 
     async def member_remove(self, name: str, *, force: bool) -> tuple[model.Member, ...]:
-        self.asked.append(f"remove {name}")
-        response = self.answers.pop(0)
+        self.calls.append(f"remove {name}")
+        response = self.responses.pop(0)
         if response is not None:
             raise response
         return tuple(member for member in self.members if member.name != name)
 
     async def transfer_leader(self) -> None:
-        self.asked.append("transfer")
+        self.calls.append("transfer")
         self.leader = "n2"
 
 
-async def test_a_leader_transfers_leadership_only_if_its_removal_is_possible() -> None:
-    refused = Leading(Refused("two would be left", code="would_lose_quorum"))
+async def test_leadership_is_transferred_only_if_removal_can_succeed() -> None:
+    rejecting_client = FakeClusterClient(Refused("two would be left", code="would_lose_quorum"))
     with pytest.raises(Refused):
-        await cluster.remove_member(cast(Client, refused), "n1", 5.0)
-    assert refused.asked == ["remove n1"]
-    leading = Leading(Refused("it leads", code="cannot_remove_leader"), None)
-    assert len(await cluster.remove_member(cast(Client, leading), "n1", 5.0)) == 2
-    assert leading.asked == ["remove n1", "transfer", "remove n1"]
+        await cluster.remove_member(cast(Client, rejecting_client), "n1", 5.0)
+    assert rejecting_client.calls == ["remove n1"]
+    client = FakeClusterClient(Refused("it leads", code="cannot_remove_leader"), None)
+    assert len(await cluster.remove_member(cast(Client, client), "n1", 5.0)) == 2
+    assert client.calls == ["remove n1", "transfer", "remove n1"]
 
 
-async def test_a_removal_that_may_have_happened_is_not_reported_as_unavailable() -> None:
+async def test_removal_with_unknown_outcome_is_not_reported_unavailable() -> None:
     """`Unavailable` would imply that nothing changed."""
 
-    class Lost(Leading):
+    class DisconnectingClient(FakeClusterClient):
         async def status(self) -> model.NodeStatus:
-            if self.asked:
+            if self.calls:
                 raise Unavailable("no node answers")
             return await super().status()
 
     with pytest.raises(OutcomeUnknown):
-        await cluster.remove_member(cast(Client, Lost(OutcomeUnknown("no answer"))), "n1", 5.0)
+        await cluster.remove_member(cast(Client, DisconnectingClient(OutcomeUnknown("no answer"))), "n1", 5.0)
 
 
-def test_the_status_as_json_has_every_field_of_a_node(
+def test_status_json_contains_every_node_field(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     nodes = tuple(model.Member(name, f"{name}:1", f"{name}:2", name, True) for name in ("n1", "n2"))
@@ -387,8 +385,8 @@ def test_the_status_as_json_has_every_field_of_a_node(
         "n1", "c", "leader", "n1", "n1:2", 1, 2, 3, 4, 5, 6, nodes, (peer,),
         storage_error="its disk", version="1.0", digest="ab", alarms=("quota", "b"), size_bytes=9, cluster_version=2,
     )  # fmt: skip
-    looks = [(nodes[0], status), (nodes[1], Unavailable("no answer", code="timeout"))]
-    monkeypatch.setattr(Connection, "call", lambda _self, _use: (looks, ""))
+    statuses = [(nodes[0], status), (nodes[1], Unavailable("no answer", code="timeout"))]
+    monkeypatch.setattr(Connection, "call", lambda _self, _use: (statuses, ""))
     assert run(["status", "-o", "json"]) == 0
     first, second = json.loads(capsys.readouterr().out)
     assert first["status"] == {
@@ -404,26 +402,26 @@ def test_the_status_as_json_has_every_field_of_a_node(
     assert "its disk" in capsys.readouterr().out
 
 
-class Reading:
+class ReadableClient:
     """A client whose reads succeed."""
 
     async def get(self, _key: bytes, timeout: float | None) -> None:
         return None
 
 
-async def test_a_cluster_that_cannot_write_is_reported_as_unusable() -> None:
-    def node(name: str, **more: object) -> tuple[model.Member, model.NodeStatus]:
+async def test_cluster_that_cannot_write_is_reported_as_unavailable() -> None:
+    def node(name: str, **overrides: object) -> tuple[model.Member, model.NodeStatus]:
         status = model.NodeStatus(name, "c", "follower", "n1", "", 1, 1, 1, 1, 1, 1, (), ())
-        return model.Member(name, "h:1", "h:2", "", True), msgspec.structs.replace(status, **more)
+        return model.Member(name, "h:1", "h:2", "", True), msgspec.structs.replace(status, **overrides)
 
-    async def why_not(*nodes: tuple[model.Member, model.NodeStatus]) -> str:
-        return await cluster._unavailable_reason(cast(Client, Reading()), list(nodes))
+    async def reason(*nodes: tuple[model.Member, model.NodeStatus]) -> str:
+        return await cluster._unavailable_reason(cast(Client, ReadableClient()), list(nodes))
 
     full = {"storage_error": "no space left on device"}
-    assert await why_not(node("n1"), node("n2"), node("n3", **full)) == ""
-    assert "the disk has failed on n2, n3" in await why_not(node("n1"), node("n2", **full), node("n3", **full))
-    assert await why_not(node("n1", alarms=("backup_late", "backup_failed")), node("n2"), node("n3")) == ""
-    assert "alarm: quota" in await why_not(node("n1", alarms=("quota",)), node("n2"), node("n3"))
+    assert await reason(node("n1"), node("n2"), node("n3", **full)) == ""
+    assert "the disk has failed on n2, n3" in await reason(node("n1"), node("n2", **full), node("n3", **full))
+    assert await reason(node("n1", alarms=("backup_late", "backup_failed")), node("n2"), node("n3")) == ""
+    assert "alarm: quota" in await reason(node("n1", alarms=("quota",)), node("n2"), node("n3"))
 
 
 NOT_UTF_8 = "\udcff"
@@ -447,48 +445,46 @@ NOT_UTF_8 = "\udcff"
         ["dev", "--data-dir", "d", "--restart-after", "nan"],
     ],
 )
-def test_invalid_arguments_are_reported_as_wrong_usage(
-    arguments: list[str], capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_invalid_arguments_are_usage_errors(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert run(arguments) == 2
     assert "Usage:" in capsys.readouterr().err
 
 
-async def test_a_command_that_does_not_end_in_time_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_lock_kills_command_after_grace_period(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(locks, "_GRACE_PERIOD_S", 0.2)
     command = ("sh", "-c", f"trap '' TERM; echo $$ > {tmp_path}/pid; exec sleep 30")
     for is_lost in (True, False):
-        lost, ending = asyncio.Event(), locks._SignalForwarder()
-        ending.cancels = None
-        running = asyncio.ensure_future(locks._run(command, dict(os.environ), lost, ending))
+        lost, forwarder = asyncio.Event(), locks._SignalForwarder()
+        forwarder.cancels = None
+        task = asyncio.ensure_future(locks._run(command, dict(os.environ), lost, forwarder))
         async with asyncio.timeout(PATIENCE_S):
             while not (tmp_path / "pid").exists() or not (tmp_path / "pid").read_text().endswith("\n"):
                 await asyncio.sleep(0.01)
             if is_lost:
                 lost.set()
                 with pytest.raises(Unavailable, match="the lock was lost"):
-                    await running
+                    await task
             else:
                 os.kill(os.getpid(), signal.SIGTERM)
-                assert await running == 128 + signal.SIGKILL
+                assert await task == 128 + signal.SIGKILL
         with pytest.raises(ProcessLookupError):
             os.kill(int((tmp_path / "pid").read_text()), 0)
         (tmp_path / "pid").unlink()
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        asyncio.get_running_loop().remove_signal_handler(number)
+    for signum in (signal.SIGTERM, signal.SIGHUP):
+        asyncio.get_running_loop().remove_signal_handler(signum)
 
 
-def test_an_unreachable_cluster_is_exit_code_3(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unreachable_cluster_exits_3(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["get", "k", "--endpoints", "127.0.0.1:1", "--timeout", "0.2"]) == 3
-    said = capsys.readouterr().err
-    assert "[timeout]" in said
-    assert "kvstore status" in said
+    stderr = capsys.readouterr().err
+    assert "[timeout]" in stderr
+    assert "kvstore status" in stderr
 
 
-def test_a_bare_kverror_has_the_exit_code_of_a_bug() -> None:
+def test_bare_kverror_exits_70() -> None:
     assert exit_code(KvError("x")) == 70
 
 
-def test_a_second_compare_does_not_replace_the_first() -> None:
+def test_duplicate_compare_field_is_rejected() -> None:
     with pytest.raises(click.UsageError, match="duplicate field"):
         txn_text.parse(b'{"compare": [], "success": [], "compare": []}')

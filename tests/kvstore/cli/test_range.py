@@ -23,59 +23,59 @@ Command = Callable[..., tuple[str, str]]
 def kv(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> Iterator[Command]:
     """Yield a function that runs a command and returns its stdout and stderr."""
     with asyncio.Runner() as runner:
-        store = runner.run(opened(tmp_path))
+        store = runner.run(open_store(tmp_path))
         monkeypatch.setattr(Connection, "call", lambda _self, use: runner.run(use(store)))
 
-        def run_it(*arguments: str) -> tuple[str, str]:
+        def run_command(*arguments: str) -> tuple[str, str]:
             assert run(list(arguments)) == 0
             return capfd.readouterr()
 
         for key in KEYS:
-            run_it("put", key, "-h")
-        yield run_it
+            run_command("put", key, "-h")
+        yield run_command
         runner.run(store.close())
 
 
-async def opened(path: Path) -> Client:
+async def open_store(path: Path) -> Client:
     return await kvstore.open_embedded(path / "data", timeout_s=30.0)
 
 
 def test_key_and_end_have_the_same_meaning_as_in_other_commands(kv: Command) -> None:
-    def found(*arguments: str) -> list[str]:
+    def list_keys(*arguments: str) -> list[str]:
         return kv("range", "--keys-only", *arguments)[0].splitlines()
 
-    assert found() == KEYS
-    assert found("a/3") == ["a/3"], "KEY alone selects one key, as in the Python API, `del` and `watch`"
-    assert found("a/3", "") == ["a/3", "a/4"]
-    assert found("a/1", "a/3") == ["a/1", "a/2 'b' c"]
-    assert found("a/", "--prefix", "--reverse") == KEYS[::-1]
+    assert list_keys() == KEYS
+    assert list_keys("a/3") == ["a/3"], "KEY alone selects one key, as in the Python API, `del` and `watch`"
+    assert list_keys("a/3", "") == ["a/3", "a/4"]
+    assert list_keys("a/1", "a/3") == ["a/1", "a/2 'b' c"]
+    assert list_keys("a/", "--prefix", "--reverse") == KEYS[::-1]
     assert kv("range", "--count-only") == ("4\n", "")
     assert json.loads(kv("range", "a/1", "-o", "json")[0])["records"][0]["value"] == "-h"
 
 
 @pytest.mark.parametrize("order", [(), ("--reverse",)])
-def test_a_page_names_the_options_for_the_next_one(kv: Command, order: tuple[str, ...]) -> None:
+def test_each_page_prints_the_options_for_the_next(kv: Command, order: tuple[str, ...]) -> None:
     expected = KEYS[::-1] if order else KEYS
     for bounds in (("a/", "--prefix"), ("a/1", "a/5"), ()):
-        shown: list[str] = []
-        following = ""
-        while len(shown) < len(KEYS):
-            out, err = kv("range", "--keys-only", "--limit", "2", *order, *bounds, *shlex.split(following))
-            shown += out.splitlines()
-            following = err.partition("For the next page, add: ")[2]
-            assert bool(following) == (len(shown) < len(KEYS))
-            kv("put", f"a/0{len(shown)}", "a key that was not there when the first page was read")
-        assert shown == expected
+        keys: list[str] = []
+        next_options = ""
+        while len(keys) < len(KEYS):
+            out, err = kv("range", "--keys-only", "--limit", "2", *order, *bounds, *shlex.split(next_options))
+            keys += out.splitlines()
+            next_options = err.partition("For the next page, add: ")[2]
+            assert bool(next_options) == (len(keys) < len(KEYS))
+            kv("put", f"a/0{len(keys)}", "a key that was not there when the first page was read")
+        assert keys == expected
         kv("del", "a/0", "--prefix")
         assert kv("range", "--keys-only", *order, *bounds, "--after", expected[-1])[0] == ""
 
 
-def test_one_key_has_no_next_page(capsys: pytest.CaptureFixture[str]) -> None:
+def test_after_option_requires_a_range(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["range", "a", "--after", "a"]) == 2
     assert "pass END or --prefix" in " ".join(capsys.readouterr().err.split())
 
 
-def test_tuples_are_typed_and_shown_as_in_python(kv: Command, tmp_path: Path) -> None:
+def test_tuple_keys_use_python_syntax(kv: Command, tmp_path: Path) -> None:
     kv("put", "('order',10)", "b", "--ttl", "600")
     (tmp_path / "txn").write_text('{"success": [{"put": {"key": ["order", 9], "value": "a", "ttl": 600}}]}')
     kv("txn", str(tmp_path / "txn"))
@@ -89,7 +89,7 @@ def test_tuples_are_typed_and_shown_as_in_python(kv: Command, tmp_path: Path) ->
     assert run(["get", "(order, 9)"]) == 2
 
 
-def test_a_uuid_is_typed_and_shown_as_in_python(kv: Command, tmp_path: Path) -> None:
+def test_uuid_keys_use_python_syntax(kv: Command, tmp_path: Path) -> None:
     id = "f81d4fae-7dec-11d0-a765-00a0c91e6bf6"
     put = {"key": [{"uuid": id}, {"base64": "eA=="}], "value": "a"}
     (tmp_path / "txn").write_text(json.dumps({"success": [{"put": put}]}))

@@ -21,8 +21,8 @@ from tests.support.stores import embedded_store
 
 pytestmark = needs_redis
 
-MANY = 1_200  # enough members to span several pages
-SHOWN: dict[bytes, list[Any]] = {
+LARGE_SIZE = 1_200  # enough members to span several pages
+READ_COMMANDS: dict[bytes, list[Any]] = {
     b"string": ["GET"],
     b"hash": ["HGETALL"],
     b"list": ["LRANGE", 0, -1],
@@ -50,7 +50,7 @@ async def target(tmp_path: Path) -> AsyncIterator[str]:
 
 def fill(server: Server) -> None:
     """Write small and large keys of every type, with and without a TTL."""
-    numbers = range(MANY)
+    numbers = range(LARGE_SIZE)
     commands: list[Command] = [
         ("SET", "string", b"\xff\0"),
         ("SET", "passing", "x", "PX", 1_000_000),
@@ -64,7 +64,7 @@ def fill(server: Server) -> None:
         ("SADD", "long set", *numbers),
         ("ZADD", "zset", "0.1", "a", "-inf", "b", "1e300", "c"),
         ("ZADD", "long zset", *[part for number in numbers for part in (str(number / 7), number)]),
-        *[("XADD", "stream", f"{number}-{number}", "a", number, "a", "again") for number in range(1, MANY)],
+        *[("XADD", "stream", f"{number}-{number}", "a", number, "a", "again") for number in range(1, LARGE_SIZE)],
         ("XDEL", "stream", "3-3"),
         ("XGROUP", "CREATE", "stream", "all", 0),
         ("XGROUP", "CREATE", "stream", "none", "$"),
@@ -78,62 +78,64 @@ def fill(server: Server) -> None:
     assert errors == []
 
 
-def content(server: Server) -> dict[bytes, Any]:
+def dump_keys(server: Server) -> dict[bytes, Any]:
     """Return each key's type, its value, and whether it has a TTL."""
-    found = {}
+    dump = {}
     for name in server.execute_one(("KEYS", "*")):
         kind, ttl_ms = server.execute_many(("TYPE", name), ("PTTL", name))
         if kind == b"stream":
-            value: Any = stream_content(server, name)
+            value: Any = dump_stream(server, name)
         else:
-            command, *rest = SHOWN[kind]
+            command, *rest = READ_COMMANDS[kind]
             value = server.execute_one((command, name, *rest))
             if kind == b"hash":
                 value = dict(zip(value[::2], value[1::2], strict=True))
             elif kind == b"set":
                 value = set(value)
-        found[name] = (kind, value, ttl_ms > 0)
-    return found
+        dump[name] = (kind, value, ttl_ms > 0)
+    return dump
 
 
-def stream_content(server: Server, name: bytes) -> list[Any]:
-    about = server.execute_one(("XINFO", "STREAM", name))
-    found = [server.execute_one(("XRANGE", name, "-", "+"))]
+def dump_stream(server: Server, name: bytes) -> list[Any]:
+    info = server.execute_one(("XINFO", "STREAM", name))
+    dump = [server.execute_one(("XRANGE", name, "-", "+"))]
     for field in (b"last-generated-id", b"max-deleted-entry-id", b"entries-added"):
-        found.append(about[about.index(field) + 1])
+        dump.append(info[info.index(field) + 1])
     for group in server.execute_one(("XINFO", "GROUPS", name)):
         consumers = server.execute_one(("XINFO", "CONSUMERS", name, group[1]))
-        pending = server.execute_one(("XPENDING", name, group[1], "-", "+", 10 * MANY))
+        pending = server.execute_one(("XPENDING", name, group[1], "-", "+", 10 * LARGE_SIZE))
         without_idle_times = [(entry_id, consumer, count) for entry_id, consumer, _, count in pending]
-        found.append((group, [consumer[:4] for consumer in consumers], without_idle_times))
-    return found
+        dump.append((group, [consumer[:4] for consumer in consumers], without_idle_times))
+    return dump
 
 
-async def command(*words: str) -> int:
+async def run_import(*args: str) -> int:
     """Run `kvstore redis import`, and return its exit code."""
-    return await asyncio.to_thread(run, ["redis", "import", *words])
+    return await asyncio.to_thread(run, ["redis", "import", *args])
 
 
-async def test_everything_arrives_and_can_go_back(source: str, target: str, tmp_path: Path) -> None:
+async def test_all_types_round_trip_through_the_gateway(source: str, target: str, tmp_path: Path) -> None:
     server, gateway = Server(source), Server(target)
     await asyncio.to_thread(fill, server)
     await asyncio.to_thread(Server(source, 3).execute_one, ("SET", "another", "database"))
-    assert await command(source, "--to", target) == 0
-    before = await asyncio.to_thread(content, server)
-    assert await asyncio.to_thread(content, gateway) == before
+    assert await run_import(source, "--to", target) == 0
+    before = await asyncio.to_thread(dump_keys, server)
+    assert await asyncio.to_thread(dump_keys, gateway) == before
     assert await asyncio.to_thread(Server(target, 3).execute_one, ("GET", "another")) == b"database"
     await asyncio.to_thread(server.execute_one, ("FLUSHALL",))
-    assert await command(f"{target}/0", "--to", source) == 0
-    assert await asyncio.to_thread(content, server) == before
+    assert await run_import(f"{target}/0", "--to", source) == 0
+    assert await asyncio.to_thread(dump_keys, server) == before
 
 
-async def test_a_second_run_keeps_what_is_there(source: str, target: str, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_existing_keys_are_kept_unless_replace_is_given(
+    source: str, target: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     server, gateway = Server(source), Server(target)
     await asyncio.to_thread(
         server.execute_many, ("SET", "a", 1), ("RPUSH", "b", 1), ("SET", "c", 1), ("SET", "d", "x" * 2**21)
     )
     await asyncio.to_thread(gateway.execute_many, ("SET", "a", 2), ("RPUSH", "b", 2))
-    assert await command(source, "--to", target, "--output", "json") == 1
+    assert await run_import(source, "--to", target, "--output", "json") == 1
     assert json.loads(capsys.readouterr().out) == {
         "copied": {"string": 1},
         "kept": {"string": 1, "list": 1},
@@ -147,63 +149,65 @@ async def test_a_second_run_keeps_what_is_there(source: str, target: str, capsys
             }
         ],
     }
-    shown = ("GET", "a"), ("LRANGE", "b", 0, -1)
-    assert await asyncio.to_thread(gateway.execute_many, *shown) == [b"2", [b"2"]]
-    assert await command(source, "--to", target, "--match", "[ab]", "--replace") == 0
-    assert await asyncio.to_thread(gateway.execute_many, *shown) == [b"1", [b"1"]]
+    reads = ("GET", "a"), ("LRANGE", "b", 0, -1)
+    assert await asyncio.to_thread(gateway.execute_many, *reads) == [b"2", [b"2"]]
+    assert await run_import(source, "--to", target, "--match", "[ab]", "--replace") == 0
+    assert await asyncio.to_thread(gateway.execute_many, *reads) == [b"1", [b"1"]]
 
 
-class Failing(Server):
+class FlakyServer(Server):
     """Loses its connection on call number `calls_left`, after running the first `delivered` commands of that call."""
 
     calls_left = 0
-    runs_before = 0
+    delivered = 0
 
     def execute_many(self, *commands: Command) -> list[Any]:
         self.calls_left -= 1
         if self.calls_left == 0:
-            super().execute_many(*commands[: self.runs_before])
+            super().execute_many(*commands[: self.delivered])
             raise redis.ConnectionError
         return super().execute_many(*commands)
 
 
-async def test_a_lost_connection_loses_nothing(source: str, target: str) -> None:
-    server, gateway = Server(source), Failing(target)
+async def test_import_survives_connection_loss_at_any_point(source: str, target: str) -> None:
+    server, gateway = Server(source), FlakyServer(target)
     small = [
         ("SET", "a", 1, "PX", 10**6),
         ("RPUSH", "b", *range(3)),
         ("PEXPIRE", "b", 10**6),
         ("XADD", "c", "1-1", "a", 1),
     ]
-    await asyncio.to_thread(server.execute_many, *small, ("RPUSH", "d", *range(MANY // 2)))
-    before = await asyncio.to_thread(content, server)
-    for runs_before in (2, 1000):
+    await asyncio.to_thread(server.execute_many, *small, ("RPUSH", "d", *range(LARGE_SIZE // 2)))
+    before = await asyncio.to_thread(dump_keys, server)
+    for delivered in (2, 1000):
         for call in range(1, 100):
             await asyncio.to_thread(gateway.execute_one, ("FLUSHDB",))
-            gateway.calls_left, gateway.runs_before = call, runs_before
+            gateway.calls_left, gateway.delivered = call, delivered
             transfer = Transfer(server, gateway, 0, overwrite=False)
             await asyncio.to_thread(list, transfer.run("*"))
-            is_over = gateway.calls_left > 0
+            is_finished = gateway.calls_left > 0
             gateway.calls_left = 0
-            assert await asyncio.to_thread(content, gateway) == before, f"call {call}, after {runs_before} commands"
+            assert await asyncio.to_thread(dump_keys, gateway) == before, f"call {call}, after {delivered} commands"
             assert (transfer.copied.total(), transfer.skipped.total(), transfer.failures) == (4, 0, {})
-            if is_over:
+            if is_finished:
                 break
 
 
-async def test_a_wrong_address_is_an_error(source: str, target: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert await command(source, "--to", "127.0.0.1:1") == 3
-    assert await command(target, "--to", target) == 2
-    assert await command("http://127.0.0.1", "--to", target) == 2
+async def test_invalid_address_is_an_error(source: str, target: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert await run_import(source, "--to", "127.0.0.1:1") == 3
+    assert await run_import(target, "--to", target) == 2
+    assert await run_import("http://127.0.0.1", "--to", target) == 2
     assert await asyncio.to_thread(run, ["redis", "--listen", "127.0.0.1:0", "import", source]) == 2
     url = target.replace("redis://", "redis://:a-password@")
     monkeypatch.setattr("sys.argv", ["kvstore", "redis", "import", url])
-    assert await command(url, "--to", target) == 2
+    assert await run_import(url, "--to", target) == 2
 
 
-async def test_a_missing_password_is_explained(source: str, target: str, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_missing_password_error_suggests_redis_url(
+    source: str, target: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     await asyncio.to_thread(Server(source).execute_one, ("CONFIG", "SET", "requirepass", "a-password"))
-    assert await command(source, "--to", target) == 1
+    assert await run_import(source, "--to", target) == 1
     assert "Set REDIS_URL" in capsys.readouterr().err
 
 
@@ -211,16 +215,16 @@ async def test_libraries_are_copied_like_keys(source: str, target: str) -> None:
     for number, options, expected in ((1, (), 1), (2, (), 1), (3, ("--replace",), 3)):
         code = f"#!lua name=lib\nredis.register_function('f', function() return {number} end)"
         await asyncio.to_thread(Server(source).execute_one, ("FUNCTION", "LOAD", "REPLACE", code))
-        assert await command(source, "--to", target, *options) == 0
+        assert await run_import(source, "--to", target, *options) == 0
         assert await asyncio.to_thread(Server(target).execute_one, ("FCALL", "f", 0)) == expected
 
 
 @pytest.mark.parametrize("url", ["redis://[::1", "redis://127.0.0.1:1/²", "redis://127.0.0.1:1/db1"])
-async def test_a_malformed_url_is_wrong_usage(url: str) -> None:
-    assert await command(url, "--to", "127.0.0.1:1") == 2
+async def test_malformed_url_is_a_usage_error(url: str) -> None:
+    assert await run_import(url, "--to", "127.0.0.1:1") == 2
 
 
-async def test_a_database_that_is_named_by_a_parameter_is_copied_once(source: str, target: str) -> None:
+async def test_database_given_as_url_parameter_is_copied_once(source: str, target: str) -> None:
     await asyncio.to_thread(Server(source, 3).execute_one, ("SET", "a", "1"))
-    assert await command(f"{source}?db=3", "--to", target) == 0
+    assert await run_import(f"{source}?db=3", "--to", target) == 0
     assert [await asyncio.to_thread(Server(target, number).execute_one, ("DBSIZE",)) for number in (0, 3)] == [0, 1]

@@ -30,16 +30,16 @@ RED = "\x1b[31m"
 HOSTILE = f"{RED}a\x9b31mb\x1b]0;title\x07\r\n\u202ec\u2028\u2066\x7f\udcff\U000e0041"
 
 
-def steers(text: str) -> bool:
+def has_control_characters(text: str) -> bool:
     return any(not character.isprintable() and character != "\n" for character in text)
 
 
-def terminal(monkeypatch: pytest.MonkeyPatch, columns: int = 80) -> None:
+def fake_terminal(monkeypatch: pytest.MonkeyPatch, columns: int = 80) -> None:
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     monkeypatch.setattr(shutil, "get_terminal_size", lambda **_: os.terminal_size((columns, 24)))
 
 
-def test_every_way_to_print_escapes_control_characters(capsys: pytest.CaptureFixture[str]) -> None:
+def test_all_output_functions_escape_control_characters(capsys: pytest.CaptureFixture[str]) -> None:
     raw = HOSTILE.encode("utf-8", "surrogateescape")
     echo(HOSTILE)
     echo(HOSTILE, err=True)
@@ -49,14 +49,14 @@ def test_every_way_to_print_escapes_control_characters(capsys: pytest.CaptureFix
     assert run(["put", "--" + HOSTILE, "v"]) == 2
     assert run(["get", "k", "--endpoints", HOSTILE]) == 2
     print_json({HOSTILE: HOSTILE})
-    printed = capsys.readouterr()
-    assert not steers(printed.out)
-    assert not steers(printed.err)
-    assert "\\x1b[31m" in printed.out
-    assert printed.out.count("\n") == 1 + 2 + 2 + 3, "a stored line break must not start a new line"
+    output = capsys.readouterr()
+    assert not has_control_characters(output.out)
+    assert not has_control_characters(output.err)
+    assert "\\x1b[31m" in output.out
+    assert output.out.count("\n") == 1 + 2 + 2 + 3, "a stored line break must not start a new line"
 
 
-def test_json_output_reads_back_unchanged(capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_output_round_trips(capsys: pytest.CaptureFixture[str]) -> None:
     for text in (HOSTILE, "grün", "a\udcff", "\U0001f468\u200d\U0001f469", 'back\\slash "quoted"'):
         print_json({"file": text})
         out = capsys.readouterr().out
@@ -79,7 +79,7 @@ class _Store:
         return self._record
 
 
-def test_a_value_is_exact_in_a_file_and_escaped_on_a_terminal(
+def test_value_is_raw_when_redirected_and_escaped_on_a_terminal(
     monkeypatch: pytest.MonkeyPatch, capfdbinary: pytest.CaptureFixture[bytes]
 ) -> None:
     value = f"{RED}one\n\ttwo".encode() + b"\xff\0\r"
@@ -88,32 +88,34 @@ def test_a_value_is_exact_in_a_file_and_escaped_on_a_terminal(
     assert capfdbinary.readouterr().out == value
     assert run(["get", "6b", "--encoding", "hex"]) == 0
     assert capfdbinary.readouterr().out == value.hex().encode() + b"\n"
-    terminal(monkeypatch)
+    fake_terminal(monkeypatch)
     assert run(["get", "k"]) == 0
     assert capfdbinary.readouterr().out == b"\\x1b[31mone\n\ttwo\\xff\\x00\\r\n"
     assert run(["get", "k", "--value-only"]) == 0
     assert capfdbinary.readouterr().out == value
 
 
-def test_an_address_is_never_broken_in_two(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_table_never_wraps_an_address(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     status = model.NodeStatus("n1", "c", "follower", "n2", "", 12, 123456, 123456, 4, 5, 123456, (), ())
-    trouble = "the log's disk failed (28, no space left on device)"
+    error = "the log's disk failed (28, no space left on device)"
     members = [model.Member(name, "h:1", f"{host}:7421", "a", True) for name, host in (("n1", "127.0.0.1"), ("n2", ""))]
     long = [msgspec.structs.replace(members[0], client_address="kv-1.shop.internal.example.org:7421")]
-    terminal(monkeypatch, 80)
+    fake_terminal(monkeypatch, 80)
     for nodes in (members, long):
-        responses = (status, msgspec.structs.replace(status, storage_error=trouble))
+        responses = (status, msgspec.structs.replace(status, storage_error=error))
         rows = [cluster._status_row(node, response, {}) for node, response in zip(nodes, responses, strict=False)]
         print_table(cluster.STATUS_COLUMNS, rows)
         out = capsys.readouterr().out
         assert all(node.client_address in out for node in nodes)
-        assert max(len(line) for line in out.splitlines() if trouble not in line) <= 80
+        assert max(len(line) for line in out.splitlines() if error not in line) <= 80
     assert "address   kv-1.shop.internal.example.org:7421\n" in out, "one line per cell if a row is too long"
 
 
-def test_a_healthy_cluster_fits_80_columns(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_of_healthy_cluster_fits_80_columns(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     row = ("n1", "127.0.0.1:7421", "follower", "n2", "2", "99", "99", "52", "off", "")
-    terminal(monkeypatch, 80)
+    fake_terminal(monkeypatch, 80)
     print_table(cluster.STATUS_COLUMNS, [row])
     assert capsys.readouterr().out.splitlines() == [
         "node  address         role      leader  term  commit  applied  revision  tls",
@@ -121,12 +123,12 @@ def test_a_healthy_cluster_fits_80_columns(monkeypatch: pytest.MonkeyPatch, caps
     ]
 
 
-def test_columns_stand_below_each_other_in_every_script(capsys: pytest.CaptureFixture[str]) -> None:
+def test_columns_align_with_wide_and_combining_characters(capsys: pytest.CaptureFixture[str]) -> None:
     print_table(("key", "value"), [("店", "x"), ("e\u0301", "x"), ("four", "x")])
     assert capsys.readouterr().out == "key   value\n店    x\ne\u0301     x\nfour  x\n"
 
 
-def test_no_color(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_no_color_variable_disables_colour(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     monkeypatch.delenv("NO_COLOR", raising=False)
     show_error(Refused("no"))
@@ -136,41 +138,43 @@ def test_no_color(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture
     assert capsys.readouterr().err == "error [invalid_request]: no\n"
 
 
-def test_progress_is_shown_to_people_only(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    def work() -> str:
+def test_progress_is_shown_only_on_a_terminal(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def capture_progress() -> str:
         with progress("records") as report:
             report(1000, 2000)
         return capsys.readouterr().err
 
-    assert work() == ""
+    assert capture_progress() == ""
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
-    assert "records: 1,000 of 2,000" in work()
+    assert "records: 1,000 of 2,000" in capture_progress()
 
 
-@pytest.mark.parametrize(("to", "code", "said"), [("/dev/full", 7, "No space left"), (None, 0, "")])
-def test_output_that_cannot_be_written_is_not_a_bug(to: str | None, code: int, said: str) -> None:
+@pytest.mark.parametrize(("target", "code", "message"), [("/dev/full", 7, "No space left"), (None, 0, "")])
+def test_unwritable_stdout_exits_without_traceback(target: str | None, code: int, message: str) -> None:
     """A broken pipe, as in `kvstore … | head`, exits quietly, whereas a full disk is an error."""
     command = [sys.executable, "-m", "kvstore.cli.main", "--version"]
     reader, writer = os.pipe()
     os.close(reader)
-    with open(to or os.devnull, "wb") as file:
-        ran = subprocess.run(command, stdout=file if to else writer, stderr=subprocess.PIPE, text=True)
+    with open(target or os.devnull, "wb") as file:
+        result = subprocess.run(command, stdout=file if target else writer, stderr=subprocess.PIPE, text=True)
     os.close(writer)
-    assert ran.returncode == code
-    assert said in ran.stderr
-    assert "Traceback" not in ran.stderr
-    assert "Exception" not in ran.stderr
+    assert result.returncode == code
+    assert message in result.stderr
+    assert "Traceback" not in result.stderr
+    assert "Exception" not in result.stderr
 
 
-def test_every_line_goes_through_say() -> None:
+def test_only_the_text_module_prints_directly() -> None:
     for path in Path(cluster.__file__).parent.rglob("*.py"):
         if path.name != "text.py":
             assert not re.search(r"click\.echo|\bprint\(|stdout\.(write|buffer)", path.read_text()), path.name
 
 
-def test_the_listed_modules_contain_the_commands() -> None:
+def test_module_table_matches_the_commands_of_each_module() -> None:
     context: Any = click.Context(cli)
-    listed = [cli.get_command(context, name) for name in cli.list_commands(context)]
-    assert None not in listed
+    commands = [cli.get_command(context, name) for name in cli.list_commands(context)]
+    assert None not in commands
     for module, names in MODULES.items():
         assert tuple(command.name for command in importlib.import_module(f"kvstore.cli.{module}").COMMANDS) == names

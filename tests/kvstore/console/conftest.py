@@ -7,6 +7,6 @@ from kvstore.server.access import authentication as admission
 
 
 @pytest.fixture(autouse=True)
-def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
+def _short_delays(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(monitor, "SAMPLE_INTERVAL_S", 0.02)
     monkeypatch.setattr(admission, "REJECTION_DELAY_S", 0.0)

@@ -14,25 +14,25 @@ from kvstore.console import app, sessions
 from kvstore.console.app import serve_console
 from kvstore.console.pages import PAGES
 from kvstore.console.sessions import Sessions
-from tests.kvstore.console.visitor import ADMIN, console, one_node, visiting
+from tests.kvstore.console.visitor import ADMIN, console, one_node, open_visitor
 from tests.kvstore.server.access.test_access import ALL
 from tests.support.fakes.pki import Pki
 from tests.support.patience import PATIENCE_S
 
 
-async def test_a_visitor_has_the_rights_of_the_key_until_it_is_removed(tmp_path: Path) -> None:
+async def test_session_has_the_key_permissions_until_key_is_removed(tmp_path: Path) -> None:
     async with (
         one_node(tmp_path, admin_key=ALL) as cluster,
         cluster.client("ops") as ops,
         console(f"kvstore://{ADMIN}@{cluster.address}") as url,  # visitors must not inherit this key
-        visiting(url) as visitor,
+        open_visitor(url) as visitor,
     ):
         await ops.txn(success=[Put("order/1", "mine"), Put("user/1", "hush")])
         secret = await ops.access_add("shop", read=["order/"])
         for path in PAGES:
             assert (await visitor.open(path)).response.url.path == "/sign-in"
-        for wrong in ("", f"ops:{secret}", secret):
-            assert (await visitor.sign_in(wrong)).response.status == 403
+        for invalid_key in ("", f"ops:{secret}", secret):
+            assert (await visitor.sign_in(invalid_key)).response.status == 403
             assert secret not in str(visitor.page)
 
         await visitor.sign_in(f"shop:{secret}")
@@ -41,33 +41,37 @@ async def test_a_visitor_has_the_rights_of_the_key_until_it_is_removed(tmp_path:
         assert "mine" in (await visitor.open("/keys?prefix=order/")).text()
         for path in ("/keys", "/keys?prefix=user/", "/record?key=user/1", "/download?key=user/1", "/sizes"):
             assert ((await visitor.open(path)).response.status, b"hush" in visitor.body) == (403, False)
-        await visitor.waits_for("Choose one of its prefixes. order/", "/keys")
-        await visitor.waits_for("Only an admin key", "/events")
+        await visitor.wait_for("Choose one of its prefixes. order/", "/keys")
+        await visitor.wait_for("Only an admin key", "/events")
 
         await ops.access_change("shop", read=["user/"])
         assert (await visitor.open("/keys?prefix=order/")).response.status == 403
         await ops.access_remove("shop")
         assert b"hush" not in (await visitor.open("/record?key=user/1")).body
-        await visitor.waits_for("Your session has ended")
+        await visitor.wait_for("Your session has ended")
 
         await visitor.sign_in(ADMIN)
-        (cookie,) = (one for one in visitor.session.cookie_jar if one["path"].startswith(visitor.folder))
+        (cookie,) = (morsel for morsel in visitor.session.cookie_jar if morsel["path"].startswith(visitor.base_path))
         await visitor.open("/sign-out", {})
         assert not (await visitor.open("/", Cookie=f"{cookie.key}={cookie.value}")).is_signed_in
 
 
-async def test_a_server_on_another_port_gets_nothing_of_a_session(tmp_path: Path) -> None:
-    async with one_node(tmp_path) as cluster, console(cluster.address) as url, visiting(url) as visitor:
+async def test_session_does_not_leak_to_servers_on_other_ports(tmp_path: Path) -> None:
+    async with one_node(tmp_path) as cluster, console(cluster.address) as url, open_visitor(url) as visitor:
         await visitor.sign_in("")
         assert not visitor.session.cookie_jar.filter_cookies(visitor.response.url.with_port(8000).with_path("/"))
         (cookie,) = visitor.session.cookie_jar
-        async with visiting(url) as thief:
-            for thief.folder, stolen in ((visitor.folder, ""), ("", cookie.value), ("/" + "a" * 16, cookie.value)):
-                assert not (await thief.open("/", Cookie=f"{cookie.key}={stolen}")).is_signed_in
+        async with open_visitor(url) as attacker:
+            for attacker.base_path, stolen in (
+                (visitor.base_path, ""),
+                ("", cookie.value),
+                ("/" + "a" * 16, cookie.value),
+            ):
+                assert not (await attacker.open("/", Cookie=f"{cookie.key}={stolen}")).is_signed_in
 
 
-async def test_other_sites_can_neither_read_nor_send(tmp_path: Path) -> None:
-    async with one_node(tmp_path) as cluster, console(cluster.address) as url, visiting(url) as visitor:
+async def test_cross_site_requests_are_rejected(tmp_path: Path) -> None:
+    async with one_node(tmp_path) as cluster, console(cluster.address) as url, open_visitor(url) as visitor:
         assert (await visitor.sign_in("")).is_signed_in
         assert "default-src 'none'" in visitor.response.headers["Content-Security-Policy"]
         for host in ("rebound.example", "localhost.example:7400", "127.0.0.1.example", "a@localhost", "[::1"):
@@ -82,41 +86,41 @@ async def test_other_sites_can_neither_read_nor_send(tmp_path: Path) -> None:
         assert (await visitor.open("/")).is_signed_in
 
 
-async def test_beyond_this_machine_it_needs_tls_and_a_key(tmp_path: Path, pki: Pki) -> None:
+async def test_remote_access_requires_tls_and_an_access_key(tmp_path: Path, pki: Pki) -> None:
     with pytest.raises(StartupError, match="address_not_loopback"):
         async with serve_console(Sessions(parse_cluster("127.0.0.1:1")), "0.0.0.0:0"):
             pass
     async with (
         one_node(tmp_path) as cluster,
-        cluster.client() as anybody,
+        cluster.client() as anonymous,
         console(cluster.address, hosts=["ops.example"], certificate=pki.files("proxy").certificate) as url,
-        visiting(url, pki.files().ca) as visitor,
+        open_visitor(url, pki.files().ca) as visitor,
     ):
         assert not (await visitor.sign_in("")).is_signed_in  # even though the cluster allows anonymous access
-        await visitor.sign_in(f"ops:{await anybody.access_add('ops', admin=True)}")
+        await visitor.sign_in(f"ops:{await anonymous.access_add('ops', admin=True)}")
         assert [cookie["secure"] for cookie in visitor.session.cookie_jar] == [True]
 
 
-async def test_the_certificate_of_the_console_is_shared_only_on_request(tmp_path: Path, pki: Pki) -> None:
-    own = pki.files("shop")
+async def test_console_certificate_is_shared_only_on_request(tmp_path: Path, pki: Pki) -> None:
+    files = pki.files("shop")
     async with one_node(tmp_path, certificates=pki.files("n1")) as cluster:
-        endpoints = parse_cluster(cluster.address, ca=own.ca, certificate=own.certificate)
+        endpoints = parse_cluster(cluster.address, ca=files.ca, certificate=files.certificate)
         for is_shared in (False, True):
             async with (
                 serve_console(Sessions(endpoints, share_certificate=is_shared), "127.0.0.1:0") as url,
-                visiting(url) as visitor,
+                open_visitor(url) as visitor,
             ):
                 assert (await visitor.sign_in("")).is_signed_in == is_shared
                 assert ("certificate_missing" in visitor.text()) != is_shared
 
 
-async def test_a_secret_does_not_travel_to_another_machine_without_tls() -> None:
-    async with console("192.0.2.1:7421") as url, visiting(url) as visitor:
+async def test_secret_is_not_sent_to_remote_host_without_tls() -> None:
+    async with console("192.0.2.1:7421") as url, open_visitor(url) as visitor:
         assert "tls_required" in (await visitor.sign_in(ADMIN)).text()
 
 
 @pytest.mark.parametrize("options", [["--share-certificate"], ["--allow-host", "https://a"], ["--listen", "7400"]])
-def test_wrong_options_are_refused(options: list[str]) -> None:
+def test_invalid_options_are_rejected(options: list[str]) -> None:
     assert run(["console", *options]) == 2
 
 
@@ -128,21 +132,21 @@ async def test_sessions_attempts_and_connections_are_bounded(tmp_path: Path, mon
         one_node(tmp_path, admin_key=ALL) as cluster,
         cluster.client("ops") as ops,
         console(cluster.address) as url,
-        visiting(url) as admin,
-        visiting(url) as first,
-        visiting(url) as second,
+        open_visitor(url) as admin,
+        open_visitor(url) as first,
+        open_visitor(url) as second,
     ):
         shop, third = [f"{name}:{await ops.access_add(name)}" for name in ("shop", "third")]
         for visitor, key in ((admin, ADMIN), (first, shop), (second, shop)):
             assert (await visitor.sign_in(key)).is_signed_in
-        assert [(await one.open("/")).is_signed_in for one in (admin, first, second)] == [True, False, True]
+        assert [(await user.open("/")).is_signed_in for user in (admin, first, second)] == [True, False, True]
         assert "2 visitors are signed in" in (await first.sign_in(third)).text()
         assert [(await first.sign_in(f"ops:{'x' * 32}")).response.status for _ in range(2)] == [403, 429]
 
         monkeypatch.setattr(app, "CONNECTIONS_MAX", 4)
-        silent = [await asyncio.open_connection("127.0.0.1", admin.response.url.port) for _ in range(12)]
-        assert await asyncio.wait_for(silent[0][0].read(), PATIENCE_S) == b""
-        for _, writer in silent:
+        idle_connections = [await asyncio.open_connection("127.0.0.1", admin.response.url.port) for _ in range(12)]
+        assert await asyncio.wait_for(idle_connections[0][0].read(), PATIENCE_S) == b""
+        for _, writer in idle_connections:
             writer.close()
         assert (await admin.open("/")).is_signed_in
         monkeypatch.setattr(sessions, "LIFETIME_S", 0.0)

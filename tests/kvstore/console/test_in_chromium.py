@@ -18,7 +18,7 @@ from tests.support.patience import PATIENCE_S
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(chromium() is None, reason=NO_CHROMIUM)]
 
 
-async def test_from_the_sign_in_to_the_end_of_the_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_console_works_from_sign_in_until_key_is_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(monitor, "SAMPLE_INTERVAL_S", 0.2)  # leaves the CPU to the browser
     expect.set_options(timeout=PATIENCE_S * 1000)
     async with (
@@ -31,16 +31,16 @@ async def test_from_the_sign_in_to_the_end_of_the_key(tmp_path: Path, monkeypatc
         await ops.txn(success=[Put(("orders", 7), '{"note":"<img src=x onerror=alert(1)>"}'), Put("x" * 300, b"\xff")])
         page = await browser.new_page(viewport=NARROW, color_scheme="dark")
         page.set_default_timeout(PATIENCE_S * 1000)
-        faults: list[str] = []
-        page.on("pageerror", lambda error: faults.append(str(error)))
-        page.on("console", lambda said: faults.append(said.text) if said.type == "error" else None)
+        errors: list[str] = []
+        page.on("pageerror", lambda error: errors.append(str(error)))
+        page.on("console", lambda message: errors.append(message.text) if message.type == "error" else None)
 
         async def check(*, with_axe: bool = False) -> None:
             await page.wait_for_load_state()
             assert await page.evaluate("document.documentElement.scrollWidth <= innerWidth"), page.url
             if with_axe:
-                found = await Axe().run(page, options={"resultTypes": ["violations"], "preload": False})
-                assert [(one["id"], one["nodes"][0]["html"]) for one in found.response["violations"]] == []
+                results = await Axe().run(page, options={"resultTypes": ["violations"], "preload": False})
+                assert [(rule["id"], rule["nodes"][0]["html"]) for rule in results.response["violations"]] == []
 
         await page.goto(url)
         await page.get_by_label("Access key").fill(f"ada:{await ops.access_add('ada', admin=True)}")
@@ -66,4 +66,4 @@ async def test_from_the_sign_in_to_the_end_of_the_key(tmp_path: Path, monkeypatc
         await expect(page.locator("#backup")).to_have_text("3 h ago")
         await ops.access_remove("ada")
         await expect(page.locator("#ended")).to_be_visible()
-        assert faults == []
+        assert errors == []

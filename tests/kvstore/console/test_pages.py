@@ -9,7 +9,7 @@ import pytest
 from kvstore import Put, key_bytes, show_key
 from kvstore.console import pages
 from kvstore.console.display import DISPLAY_BYTES_MAX, format_value, link
-from tests.kvstore.console.visitor import console, one_node, visiting
+from tests.kvstore.console.visitor import console, one_node, open_visitor
 
 SCRIPT = "</pre>\"'><script>alert(1)</script>"
 KEYS = sorted(
@@ -17,20 +17,20 @@ KEYS = sorted(
 )
 
 
-async def test_each_key_is_reached_once_in_both_directions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_paging_visits_each_key_once_in_both_directions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pages, "PAGE_RECORDS", 1)
     async with (
         one_node(tmp_path) as cluster,
         cluster.client() as kv,
         console(cluster.address) as url,
-        visiting(url) as visitor,
+        open_visitor(url) as visitor,
     ):
         await kv.txn(success=[Put(key, SCRIPT) for key in KEYS])
         await visitor.sign_in("")
-        for first, keys in (("/keys", KEYS), ("/keys?reverse=1", KEYS[::-1])):
-            await visitor.open(first)
+        for first_page, keys in (("/keys", KEYS), ("/keys?reverse=1", KEYS[::-1])):
+            await visitor.open(first_page)
             for key in keys:
-                assert [one["href"] for one in visitor.page.select("tbody a")] == [link("record", key=key)]
+                assert [anchor["href"] for anchor in visitor.page.select("tbody a")] == [link("record", key=key)]
                 assert not visitor.page.select("script")
                 if key != keys[-1]:
                     await visitor.follow("[rel=next]")
@@ -49,7 +49,7 @@ async def test_each_key_is_reached_once_in_both_directions(tmp_path: Path, monke
                 assert (visitor.response.status in (200, 400), visitor.page.select("script")) == (True, [])
 
 
-def test_a_value_is_shown_as_what_it_is_and_within_bounds() -> None:
+def test_value_is_formatted_by_type_and_truncated() -> None:
     assert format_value(b'{"a":[1.10]}')[:2] == ("JSON", '{\n  "a": [\n    1.10\n  ]\n}')
     assert format_value("a\n\u202e\x1b".encode())[:2] == ("Text", "a\n\\u202e\\x1b")
     assert format_value(b"\xffa")[:2] == ("Bytes", f"0000  {'ff 61':47}  .a")

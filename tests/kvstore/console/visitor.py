@@ -23,10 +23,12 @@ from tests.support.rig.cluster import free_ports
 ADMIN = f"{ALL.name}:{SECRET}"
 
 
-def one_node(path: Path, **changed: Any) -> AbstractAsyncContextManager[Served]:
+def one_node(path: Path, **overrides: Any) -> AbstractAsyncContextManager[Served]:
     """Run a single-node cluster that advertises its real client address."""
     address = f"127.0.0.1:{free_ports(1)[0]}"
-    return served(path, members=(Member("n1", "127.0.0.1:7411", address, "", True),), client_listen=address, **changed)
+    return served(
+        path, members=(Member("n1", "127.0.0.1:7411", address, "", True),), client_listen=address, **overrides
+    )
 
 
 def console(endpoints: str, **options: Any) -> AbstractAsyncContextManager[str]:
@@ -37,11 +39,11 @@ class Visitor:
     """A minimal browser that keeps the latest `response` and `page`, and the `base_path` of its session."""
 
     def __init__(self, url: str, session: aiohttp.ClientSession) -> None:
-        self.url, self.session, self.folder = url, session, ""
+        self.url, self.session, self.base_path = url, session, ""
 
     async def open(self, path: str, form: dict[str, str] | None = None, **headers: str) -> Visitor:
         method, headers = ("GET", headers) if form is None else ("POST", {"Origin": self.url, **headers})
-        address = self.url + (path if path == "/sign-in" else self.folder + path)
+        address = self.url + (path if path == "/sign-in" else self.base_path + path)
         async with self.session.request(method, address, data=form, headers=headers) as self.response:
             self.body = await self.response.read()
         self.page = BeautifulSoup(self.body if self.response.content_type == "text/html" else "", "html.parser")
@@ -50,20 +52,20 @@ class Visitor:
     async def sign_in(self, key: str) -> Visitor:
         await self.open("/sign-in", {"key": key} if key else {"guest": "yes"})
         if self.is_signed_in:
-            self.folder = self.response.url.path.rstrip("/")
+            self.base_path = self.response.url.path.rstrip("/")
         return self
 
     async def follow(self, selector: str) -> Visitor:
         return await self.open(f"/{self.page.select(selector)[0]['href']}")
 
-    async def waits_for(self, text: str, path: str = "/") -> Visitor:
+    async def wait_for(self, text: str, path: str = "/") -> Visitor:
         async with asyncio.timeout(PATIENCE_S):
             while text not in (await self.open(path)).text():
                 await asyncio.sleep(0.02)
         return self
 
     def texts(self, selector: str) -> list[str]:
-        return [one.get_text().strip() for one in self.page.select(selector)]
+        return [element.get_text().strip() for element in self.page.select(selector)]
 
     def text(self) -> str:
         return " ".join(self.page.get_text().split())
@@ -74,7 +76,7 @@ class Visitor:
 
 
 @asynccontextmanager
-async def visiting(url: str, ca: str = "") -> AsyncIterator[Visitor]:
+async def open_visitor(url: str, ca: str = "") -> AsyncIterator[Visitor]:
     connector = aiohttp.TCPConnector(ssl=ssl.create_default_context(cafile=ca) if ca else False)
     async with aiohttp.ClientSession(connector=connector, cookie_jar=aiohttp.CookieJar(unsafe=True)) as session:
         yield Visitor(url, session)

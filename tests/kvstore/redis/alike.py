@@ -11,7 +11,7 @@ from tests.kvstore.redis.fakes import Store
 from tests.kvstore.redis.real import Redis, now_ms, redis_server
 
 # For each type, the command that reads a whole value, and the arguments that follow the key.
-SHOWN = {
+READ_COMMANDS = {
     b"+string\r\n": (b"GET",),
     b"+hash\r\n": (b"HGETALL",),
     b"+list\r\n": (b"LRANGE", b"0", b"-1"),
@@ -21,7 +21,7 @@ SHOWN = {
 }
 
 
-class Both:
+class StorePair:
     def __init__(self, redis: Redis) -> None:
         self.ours = Store()
         self.theirs = redis
@@ -33,7 +33,7 @@ class Both:
         blocking command such as BLPOP inside MULTI, where it does not block.
         """
         self.ours.now_ms = now_ms()
-        theirs = self._at_once(args) if may_wait else self.theirs.call(*args)
+        theirs = self._call_in_multi(args) if may_wait else self.theirs.call(*args)
         (ours,) = self.ours.run(args)
         if in_any_order:
             assert sorted(ours.split(b"\r\n")) == sorted(theirs.split(b"\r\n")), args
@@ -41,7 +41,7 @@ class Both:
             assert ours == theirs, args
         return bytes(ours)
 
-    def _at_once(self, args: Sequence[bytes]) -> bytes:
+    def _call_in_multi(self, args: Sequence[bytes]) -> bytes:
         """Return Redis's reply to a command inside MULTI. The command must have enough arguments."""
         self.theirs.call(b"MULTI")
         self.theirs.call(*args)
@@ -51,28 +51,28 @@ class Both:
         """Assert that both stores hold the same values at `keys`."""
         for key in keys:
             kind = self.run(b"TYPE", key)
-            if kind in SHOWN:
-                command, *rest = SHOWN[kind]
+            if kind in READ_COMMANDS:
+                command, *rest = READ_COMMANDS[kind]
                 self.run(command, key, *rest, in_any_order=kind in (b"+set\r\n", b"+hash\r\n"))
 
 
 @contextmanager
-def both(directory: Path) -> Iterator[Both]:
+def store_pair(directory: Path) -> Iterator[StorePair]:
     with redis_server(directory) as redis:
-        yield Both(redis)
+        yield StorePair(redis)
 
 
-def random_commands(chance: Random, forms: Sequence[str], words: Mapping[str, str]) -> Iterator[list[bytes]]:
+def random_commands(rng: Random, templates: Sequence[str], words: Mapping[str, str]) -> Iterator[list[bytes]]:
     """Yield random commands forever, such as `GET a` for the template `GET key` and the words `{"key": "a|b"}`.
 
     An alternative consists of zero or more words, which are expanded recursively. The last argument is occasionally
     dropped.
     """
 
-    def filled(form: str) -> Iterator[bytes]:
-        for word in form.split():
-            yield from filled(chance.choice(words[word].split("|"))) if word in words else [word.encode()]
+    def expand(template: str) -> Iterator[bytes]:
+        for word in template.split():
+            yield from expand(rng.choice(words[word].split("|"))) if word in words else [word.encode()]
 
     while True:
-        args = list(filled(chance.choice(forms)))
-        yield args[:-1] if chance.random() < 0.03 else args
+        args = list(expand(rng.choice(templates)))
+        yield args[:-1] if rng.random() < 0.03 else args

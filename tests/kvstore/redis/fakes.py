@@ -19,7 +19,7 @@ class FakeView:
     def __init__(self) -> None:
         self.records: dict[bytes, bytes] = {}
         self.revisions: dict[bytes, int] = {}
-        self.now_revision = 0
+        self.current_revision = 0
         self._names: list[bytes] = []
         self._ids = 0
         self.work = Work()
@@ -40,7 +40,7 @@ class FakeView:
         if key not in self.records:
             insort(self._names, key)
         self.records[key] = value
-        self.revisions[key] = self.now_revision
+        self.revisions[key] = self.current_revision
 
     def delete(self, key: bytes) -> None:
         del self.records[key]
@@ -65,8 +65,8 @@ class Store:
 
     def run(self, *commands: Sequence[bytes]) -> list[bytes]:
         """Run the commands as one request and return their encoded replies."""
-        self.view.now_revision += 1
-        shared = SharedState(self.view, ROOT, self.now_ms, self.now_ms, self.view.now_revision, writes=True)
+        self.view.current_revision += 1
+        shared = SharedState(self.view, ROOT, self.now_ms, self.now_ms, self.view.current_revision, writes=True)
         replies = [encode(reply) for reply in run_all(shared, commands)]
         self.messages += shared.messages
         return replies

@@ -57,16 +57,16 @@ def small_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(table, "SMALL_MEMBERS_MAX", 4)
 
 
-def questions(chance: Random, model: dict[bytes, int]) -> list[tuple[list[bytes], bytes]]:
+def questions(rng: Random, model: dict[bytes, int]) -> list[tuple[list[bytes], bytes]]:
     """Return commands that need ranks, each with its reply."""
     order = sorted(model, key=lambda member: (model[member], member))
     if not order:
         return [(words("ZCARD", "z"), encode(0))]
-    at, other, size = chance.randrange(len(order)), chance.choice(order), chance.randint(1, 9)
-    low, high = model[other] - chance.randint(0, 300), model[other] + chance.randint(-2, 300)
+    at, other, size = rng.randrange(len(order)), rng.choice(order), rng.randint(1, 9)
+    low, high = model[other] - rng.randint(0, 300), model[other] + rng.randint(-2, 300)
     scored = [member for member in order if low <= model[member] <= high]
     named = sorted(member for member in order if member > other)
-    skipped = chance.randrange(30)
+    skipped = rng.randrange(30)
     page = slice(skipped, skipped + size)
     asked = [
         (words("ZRANK", "z", order[at]), at),
@@ -83,16 +83,16 @@ def questions(chance: Random, model: dict[bytes, int]) -> list[tuple[list[bytes]
     return [(command, encode(reply)) for command, reply in asked]
 
 
-def change(chance: Random, model: dict[bytes, int], start: bytes, highest: int) -> list[bytes]:
+def change(rng: Random, model: dict[bytes, int], start: bytes, highest: int) -> list[bytes]:
     """Change the model, and return the command that does the same."""
     order = sorted(model, key=lambda member: (model[member], member))
-    size, kind = chance.choice([1, 1, 3, 40]), chance.randrange(8) if model else 0
+    size, kind = rng.choice([1, 1, 3, 40]), rng.randrange(8) if model else 0
     if kind < 4:
-        added = {start + b"%d" % chance.randrange(500): chance.randint(0, highest) for _ in range(size)}
+        added = {start + b"%d" % rng.randrange(500): rng.randint(0, highest) for _ in range(size)}
         model.update(added)
         return zadd(added)
-    at = chance.randrange(len(order))
-    some = chance.sample(order, min(size, len(order)))
+    at = rng.randrange(len(order))
+    some = rng.sample(order, min(size, len(order)))
     command, gone = [
         (words("ZREM", "z", *some), some),
         (words("ZPOPMIN", "z", size), order[:size]),
@@ -107,17 +107,17 @@ def change(chance: Random, model: dict[bytes, int], start: bytes, highest: int) 
 @pytest.mark.usefixtures("small_nodes")
 @pytest.mark.parametrize(("start", "highest"), [(b"", 1000), (b"", 0), (b"x" * 600, 3), (b"x" * 40, 0)], ids=range(4))
 def test_ranks_are_those_of_a_sorted_list(start: bytes, highest: int) -> None:
-    chance, store = Random(len(start) + highest), Store()
-    model = {start + b"%d" % number: chance.randint(0, highest) for number in range(200)}
+    rng, store = Random(len(start) + highest), Store()
+    model = {start + b"%d" % number: rng.randint(0, highest) for number in range(200)}
     run_without_index(store, zadd(model))
     assert top_of(store) is None
     for _ in range(60):
-        commands = [change(chance, model, start, highest) for _ in range(chance.randint(1, 3))]
-        if chance.random() < 0.05:
+        commands = [change(rng, model, start, highest) for _ in range(rng.randint(1, 3))]
+        if rng.random() < 0.05:
             commands += [words("COPY", "z", "other"), words("RENAME", "other", "z")]
-        asked = questions(chance, model)
+        asked = questions(rng, model)
         # Within the request, the changes have not reached the nodes yet.
-        within = asked if chance.random() < 0.3 else []
+        within = asked if rng.random() < 0.3 else []
         replies = store.run(*commands, *[command for command, _ in within])
         assert replies[len(commands) :] == [reply for _, reply in within]
         assert store.run(*[command for command, _ in asked]) == [reply for _, reply in asked]
@@ -189,12 +189,12 @@ def test_an_uneven_list_has_the_indexes_of_a_python_list(first_size: int, monkey
     monkeypatch.setattr(elements, "UNINDEXED_LENGTH_MAX", 10)
     monkeypatch.setattr(elements, "_COMPUTED_NAMES_MAX", 100)
     monkeypatch.setattr(table, "EAGER_DELETE_MAX", 8)
-    chance, store, fresh = Random(first_size), Store(), (b"%d" % number for number in range(10_000))
+    rng, store, fresh = Random(first_size), Store(), (b"%d" % number for number in range(10_000))
     model = list(islice(fresh, first_size))
     store.run(words("RPUSH", "z", *model))
     for turn in range(150):
-        at, new = chance.randrange(1, len(model) - 1), list(islice(fresh, chance.choice([1, 30])))
-        left, right = (chance.choice([0, 1, len(model) // 4]) for _ in range(2))
+        at, new = rng.randrange(1, len(model) - 1), list(islice(fresh, rng.choice([1, 30])))
+        left, right = (rng.choice([0, 1, len(model) // 4]) for _ in range(2))
         command, model = [
             (words("LINSERT", "z", "BEFORE", model[at], new[0]), [*model[:at], new[0], *model[at:]]),
             (words("RPUSH", "z", *new), model + new),
@@ -203,8 +203,8 @@ def test_an_uneven_list_has_the_indexes_of_a_python_list(first_size: int, monkey
             (words("LREM", "z", 1, model[at]), model[:at] + model[at + 1 :]),
             (words("LTRIM", "z", left, -1 - right), model[left : len(model) - right]),
             (words("LPOP", "z"), model[1:]),
-        ][chance.randrange(7 if len(model) > 20 else 4) if turn else 0]
-        at = chance.randrange(len(model))
+        ][rng.randrange(7 if len(model) > 20 else 4) if turn else 0]
+        at = rng.randrange(len(model))
         asked = [words("LINDEX", "z", at), words("LRANGE", "z", at, at + 5)]
         assert store.run(command, *asked)[1:] == store.run(*asked) == [encode(model[at]), encode(model[at : at + 6])]
         sweep_and_check(store)

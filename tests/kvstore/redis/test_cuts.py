@@ -16,7 +16,7 @@ from kvstore.redis.internal import expiry
 from kvstore.redis.storage import counts, cuts, elements, stream_blocks, table
 from kvstore.redis.storage.database import decode_record
 from kvstore.redis.storage.table import LargeTable
-from tests.kvstore.redis.alike import both, random_commands
+from tests.kvstore.redis.alike import random_commands, store_pair
 from tests.kvstore.redis.fakes import ROOT, Store
 from tests.kvstore.redis.real import needs_redis
 from tests.kvstore.redis.test_counts import run_without_index
@@ -112,13 +112,13 @@ FORMS = {
 @pytest.mark.usefixtures("small")
 @pytest.mark.parametrize("kind", FORMS)
 def test_random_commands_reply_like_redis_and_leave_no_records(kind: str, tmp_path: Path) -> None:
-    chance, last_id, most_parts = Random(kind), 40, 0
-    with both(tmp_path) as two:
-        for args in islice(random_commands(chance, FORMS[kind], WORDS), STEPS):
+    rng, last_id, most_parts = Random(kind), 40, 0
+    with store_pair(tmp_path) as two:
+        for args in islice(random_commands(rng, FORMS[kind], WORDS), STEPS):
             last_id += b"next" in args
-            ids = {b"next": lambda at=last_id: at, b"id": lambda at=last_id: at - chance.randrange(40)}
+            ids = {b"next": lambda at=last_id: at, b"id": lambda at=last_id: at - rng.randrange(40)}
             two.run(*[b"%d-0" % ids[word]() if word in ids else word for word in args])
-            if chance.random() < 0.2:
+            if rng.random() < 0.2:
                 two.ours.run([b"_SWEEP"])
                 two.compare([b"k"])
             if ROOT + b"0/k" in two.ours.view.records:

@@ -42,7 +42,7 @@ def test_members_get_records_of_their_own_if_there_are_many() -> None:
 def test_each_change_of_a_member_changes_the_record_of_its_key() -> None:
     view = FakeView()
     for turn in range(2):
-        view.now_revision = turn + 1
+        view.current_revision = turn + 1
         db = database(view)
         for number in range(SMALL_MEMBERS_MAX + 1):
             db.get_or_create(b"h", Kind.HASH).table.put(b"%d" % number, b"%d" % turn)

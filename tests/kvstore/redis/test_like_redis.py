@@ -28,14 +28,14 @@ KINDS = {"k": KEYS, "v": VALUES, "i": NUMBERS, "t": TIMES, "p": PATTERNS}
 
 @needs_redis
 def test_strings_and_keys(tmp_path: Path) -> None:
-    chance, ours = Random(1), Store()
+    rng, ours = Random(1), Store()
     with redis_server(tmp_path) as redis:
         for _ in range(2_000):
-            name = chance.choice(list(COMMANDS))
-            args = [name.encode(), *(chance.choice(KINDS[kind]) for kind in COMMANDS[name])]
+            name = rng.choice(list(COMMANDS))
+            args = [name.encode(), *(rng.choice(KINDS[kind]) for kind in COMMANDS[name])]
             if name in OPEN:
-                args += chance.choices(OPTIONS, k=chance.choice((0, 0, 1, 2, 3)))
-            if chance.random() < 0.02:
+                args += rng.choices(OPTIONS, k=rng.choice((0, 0, 1, 2, 3)))
+            if rng.random() < 0.02:
                 args = args[:-1] or args
             ours.now_ms = now_ms()
             theirs = redis.call(*args)

@@ -7,11 +7,11 @@ from pathlib import Path
 from random import Random
 
 from kvstore.redis.storage.database import STRING_BYTES_MAX
-from tests.kvstore.redis.alike import both, random_commands
+from tests.kvstore.redis.alike import random_commands, store_pair
 from tests.kvstore.redis.fakes import Store
 from tests.kvstore.redis.real import needs_redis
 
-FORMS = (
+TEMPLATES = (
     "SETBIT key offset flag", "GETBIT key offset", "BITCOUNT key range", "BITPOS key flag range", "DEL key",
     "BITOP operator key key", "BITOP operator key key key", "BITFIELD key field field field", "BITFIELD_RO key field",
     "BITFIELD key OVERFLOW overflow field", "SET key shop", "SADD key 1",
@@ -31,17 +31,17 @@ WORDS = {
 
 
 @needs_redis
-def test_random_commands(tmp_path: Path) -> None:
-    with both(tmp_path) as stores:
-        for args in islice(random_commands(Random(1), FORMS, WORDS), 3_000):
+def test_random_commands_match_redis(tmp_path: Path) -> None:
+    with store_pair(tmp_path) as stores:
+        for args in islice(random_commands(Random(1), TEMPLATES, WORDS), 3_000):
             stores.run(*args)
             stores.compare(args[1:3])
 
 
-def test_a_bit_beyond_the_largest_string_can_be_read_but_not_set() -> None:
+def test_bit_beyond_maximum_string_size_can_be_read_but_not_set() -> None:
     store, end = Store(), 8 * STRING_BYTES_MAX
-    (refusal,) = store.run((b"BITFIELD a SET u1 0 1 SET u1 %d 1" % end).split())
-    assert refusal.startswith(b"-ERR string exceeds maximum allowed size")
+    (reply,) = store.run((b"BITFIELD a SET u1 0 1 SET u1 %d 1" % end).split())
+    assert reply.startswith(b"-ERR string exceeds maximum allowed size")
     assert not store.view.records
     assert store.run([b"SETBIT", b"a", b"%d" % (end - 1), b"1"], [b"GETBIT", b"a", b"%d" % end]) == [b":0\r\n"] * 2
     assert store.run([b"BITPOS", b"a", b"1"]) == [b":%d\r\n" % (end - 1)]

@@ -10,10 +10,10 @@ from random import Random
 import pytest
 
 from kvstore.redis.commands.geo import Point, distance_m, geohash, ranges_around
-from tests.kvstore.redis.alike import both, random_commands
+from tests.kvstore.redis.alike import random_commands, store_pair
 from tests.kvstore.redis.real import needs_redis
 
-FORMS = (
+TEMPLATES = (
     "GEOADD key flag flag point member", "GEOPOS key member member", "GEOHASH key member", "DEL b", "SETNX b 1",
     "GEODIST key member member", "GEODIST key member member unit", "GEORADIUS key point size unit option option",
     "GEORADIUS_RO key point size unit option", "GEORADIUSBYMEMBER key member size unit option option",
@@ -33,40 +33,40 @@ WORDS = {
 }
 
 
-def random_point(chance: Random) -> Point:
-    return Point(chance.uniform(-180, 180), chance.uniform(-85.05, 85.05))
+def random_point(rng: Random) -> Point:
+    return Point(rng.uniform(-180, 180), rng.uniform(-85.05, 85.05))
 
 
 @needs_redis
-def test_random_commands(tmp_path: Path) -> None:
-    chance = Random(1)
-    with both(tmp_path) as stores:
+def test_random_commands_match_redis(tmp_path: Path) -> None:
+    rng = Random(1)
+    with store_pair(tmp_path) as stores:
         for number in range(150):
-            stores.run(*(b"GEOADD a %r %r p%d" % (*random_point(chance), number)).split())
+            stores.run(*(b"GEOADD a %r %r p%d" % (*random_point(rng), number)).split())
         for order in (b"", b"ASC", b"DESC"):
             stores.run(*(b"GEOSEARCH a FROMMEMBER p1 BYRADIUS 9000 km COUNT 9 WITHDIST " + order).split())
-        for args in islice(random_commands(chance, FORMS, WORDS), 2_000):
+        for args in islice(random_commands(rng, TEMPLATES, WORDS), 2_000):
             stores.run(*args, in_any_order=True)
             stores.compare([b"b"])
 
 
-def test_the_ranges_around_a_point_hold_every_point_that_is_near_enough() -> None:
-    chance = Random(1)
+def test_search_ranges_cover_every_point_within_the_radius() -> None:
+    rng = Random(1)
     for _ in range(3_000):
-        centre, step, scale = random_point(chance), random_point(chance), chance.choice((1, 0.1, 0.001, 1e-7))
+        centre, step, scale = random_point(rng), random_point(rng), rng.choice((1, 0.1, 0.001, 1e-7))
         latitude = max(-85.05, min(85.05, centre.latitude + step.latitude * scale))
         point = Point((centre.longitude + step.longitude * scale + 180) % 360 - 180, latitude)
-        away_m = distance_m(centre, point)
-        assert any(start <= geohash(point) < end for start, end in ranges_around(centre, away_m, away_m))
+        radius_m = distance_m(centre, point)
+        assert any(start <= geohash(point) < end for start, end in ranges_around(centre, radius_m, radius_m))
 
 
-def test_our_own_series_are_as_exact_as_the_functions_of_the_machine() -> None:
-    def in_space(point: Point) -> tuple[float, ...]:
+def test_distance_agrees_with_the_math_module() -> None:
+    def to_unit_vector(point: Point) -> tuple[float, ...]:
         east, north = map(math.radians, point)
         return math.cos(north) * math.cos(east), math.cos(north) * math.sin(east), math.sin(north)
 
-    chance = Random(1)
+    rng = Random(1)
     for _ in range(1_000):
-        one, other = random_point(chance), random_point(chance)
-        expected_m = 2 * 6372797.560856 * math.asin(math.dist(in_space(one), in_space(other)) / 2)
-        assert distance_m(one, other) == pytest.approx(expected_m, abs=1e-6)
+        start, end = random_point(rng), random_point(rng)
+        expected_m = 2 * 6372797.560856 * math.asin(math.dist(to_unit_vector(start), to_unit_vector(end)) / 2)
+        assert distance_m(start, end) == pytest.approx(expected_m, abs=1e-6)

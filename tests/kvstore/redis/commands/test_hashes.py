@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from tests.kvstore.redis.alike import both
+from tests.kvstore.redis.alike import store_pair
 from tests.kvstore.redis.fakes import Store
 from tests.kvstore.redis.real import needs_redis
 
@@ -17,7 +17,7 @@ VALUES = (b"", b"1", b"-5", b"10.5", b"hello", b"x" * 700, b"9223372036854775807
 NUMBERS = (b"0", b"1", b"-1", b"2.5", b"x", b"", b"9223372036854775807", b"-9223372036854775808")
 # Sums of these fit in the 64 bits to which Redis rounds; kvstore keeps all digits.
 DECIMALS = (b"0", b"2", b"-1", b"3.0", b"x", b"", b"inf", b"-inf", b"nan")
-PARTS = (b"MATCH", b"*", b"[f-g]", b"count", b"100000", b"0", b"x", b"NOPE")
+OPTIONS = (b"MATCH", b"*", b"[f-g]", b"count", b"100000", b"0", b"x", b"NOPE")
 # Each letter stands for an argument drawn from `KINDS`.
 COMMANDS = {
     "HSET": "kfvfv", "HMSET": "kfvfv", "HSETNX": "kfv", "HGET": "kf", "HMGET": "kfff", "HGETALL": "k", "HDEL": "kff",
@@ -35,41 +35,41 @@ KINDS = {
     "z": (b"0", b"0", b"x"),
 }
 IN_ANY_ORDER = ("HGETALL", "HKEYS", "HVALS", "HRANDFIELD", "HSCAN")
-MANY = [part for number in range(150) for part in (b"%d" % number, b"v%d" % number)]
+MANY_FIELDS = [part for number in range(150) for part in (b"%d" % number, b"v%d" % number)]
 
 
 @needs_redis
-def test_random_commands(tmp_path: Path) -> None:
-    chance = Random(1)
-    with both(tmp_path) as stores:
+def test_random_commands_match_redis(tmp_path: Path) -> None:
+    rng = Random(1)
+    with store_pair(tmp_path) as stores:
         for _ in range(1_500):
-            name = chance.choice(list(COMMANDS))
-            args = [chance.choice(KINDS[kind]) for kind in COMMANDS[name]]
+            name = rng.choice(list(COMMANDS))
+            args = [rng.choice(KINDS[kind]) for kind in COMMANDS[name]]
             if name == "HSCAN":  # use a single page, because page boundaries differ from Redis's
-                args += [*chance.choices(PARTS, k=chance.choice((0, 0, 1, 2, 2, 4))), b"COUNT", b"10000"]
-            elif name == "HSET" and chance.random() < 0.2:
-                args = [args[0], *MANY]
-            elif chance.random() < 0.05:
+                args += [*rng.choices(OPTIONS, k=rng.choice((0, 0, 1, 2, 2, 4))), b"COUNT", b"10000"]
+            elif name == "HSET" and rng.random() < 0.2:
+                args = [args[0], *MANY_FIELDS]
+            elif rng.random() < 0.05:
                 args = args[:-1]
             stores.run(name.encode(), *args, in_any_order=name in IN_ANY_ORDER)
             stores.compare([key for key in KEYS if key in args])
 
 
-def test_a_scan_returns_each_field_of_a_large_hash_once() -> None:
+def test_hscan_returns_each_field_of_a_large_hash_once() -> None:
     store = Store()
-    store.run([b"HSET", b"h", *MANY])
-    found: list[bytes] = []
+    store.run([b"HSET", b"h", *MANY_FIELDS])
+    items: list[bytes] = []
     cursor, pages = b"0", 0
     while cursor != b"0" or not pages:
         (reply,) = store.run([b"HSCAN", b"h", cursor, b"COUNT", b"40"])
         _, _, cursor, _, *parts = reply.split(b"\r\n")
-        found += parts[1:-1:2]
+        items += parts[1:-1:2]
         pages += 1
     assert pages == 4
-    assert sorted(found) == sorted(MANY)
+    assert sorted(items) == sorted(MANY_FIELDS)
 
 
-def test_a_scan_returns_a_small_hash_at_once() -> None:
+def test_hscan_returns_a_small_hash_in_one_page() -> None:
     store = Store()
     store.run([b"HSET", b"h", b"f", b"v", b"g", b"w"])
     reply = b"*2\r\n$1\r\n0\r\n*2\r\n$1\r\ng\r\n$1\r\nw\r\n"
@@ -78,7 +78,7 @@ def test_a_scan_returns_a_small_hash_at_once() -> None:
 
 
 @pytest.mark.parametrize("size", [3, 150, 1500])
-def test_random_fields(size: int) -> None:
+def test_hrandfield_returns_the_requested_number_of_fields(size: int) -> None:
     store = Store()
     store.run([b"HSET", b"h", *[part for number in range(size) for part in (b"f%d" % number, b"v%d" % number)]])
     for count in (1, 2, size // 3, size - 1, size):
@@ -92,7 +92,7 @@ def test_random_fields(size: int) -> None:
     assert len(seen) >= 3
 
 
-def test_more_random_fields_than_fit_into_a_reply_are_refused() -> None:
+def test_hrandfield_rejects_count_above_reply_limit() -> None:
     store = Store()
     store.run([b"HSET", b"h", b"f", b"v"])
     (reply,) = store.run([b"HRANDFIELD", b"h", b"-9223372036854775807"])

@@ -8,20 +8,20 @@ from random import Random
 
 import pytest
 
-from tests.kvstore.redis.alike import both, random_commands
+from tests.kvstore.redis.alike import random_commands, store_pair
 from tests.kvstore.redis.fakes import Store
 from tests.kvstore.redis.real import needs_redis
 
-FORMS = ("PFADD key", "PFADD key", "PFCOUNT key", "PFCOUNT key key", "PFMERGE key key", "DEL key", "SETNX c HYLL")
+TEMPLATES = ("PFADD key", "PFADD key", "PFCOUNT key", "PFCOUNT key key", "PFMERGE key key", "DEL key", "SETNX c HYLL")
 
 
 @needs_redis
-def test_random_commands_with_values_that_change_sides(tmp_path: Path) -> None:
-    chance = Random(1)
-    with both(tmp_path) as stores:
-        for args in islice(random_commands(chance, FORMS, {"key": "a|b|c"}), 500):
+def test_random_commands_match_redis_when_values_are_exchanged(tmp_path: Path) -> None:
+    rng = Random(1)
+    with store_pair(tmp_path) as stores:
+        for args in islice(random_commands(rng, TEMPLATES, {"key": "a|b|c"}), 500):
             if args[0] == b"PFADD":
-                args += [chance.randbytes(chance.randrange(20)) for _ in range(chance.choice((0, 1, 1, 30, 200, 3000)))]
+                args += [rng.randbytes(rng.randrange(20)) for _ in range(rng.choice((0, 1, 1, 30, 200, 3000)))]
             stores.run(*args)
             if stores.run(b"EXISTS", b"a") == b":1\r\n":
                 replies = (*stores.ours.run([b"GET", b"a"]), stores.theirs.call(b"GET", b"a"))
@@ -31,12 +31,12 @@ def test_random_commands_with_values_that_change_sides(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("count", [1, 100, 5_000, 100_000])
-def test_the_estimate_is_near_the_truth(count: int) -> None:
+def test_estimate_is_close_to_the_true_count(count: int) -> None:
     _, reply = Store().run([b"PFADD", b"a", *[b"%d" % number for number in range(count)]], [b"PFCOUNT", b"a"])
     assert int(reply[1:]) == pytest.approx(count, rel=0.025)
 
 
 @pytest.mark.parametrize("runs", [b"", b"\x7f", b"\x7f\xfe", b"\x7f\xff" * 1000], ids=len)
-def test_a_damaged_value_is_refused(runs: bytes) -> None:
+def test_damaged_value_is_rejected(runs: bytes) -> None:
     _, reply = Store().run([b"SET", b"a", b"HYLL\1" + bytes(11) + runs], [b"PFADD", b"a", b"1"])
     assert reply.startswith(b"-INVALIDOBJ")

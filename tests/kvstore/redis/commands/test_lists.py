@@ -11,7 +11,7 @@ import pytest
 from kvstore.redis.protocol.errors import CommandError
 from kvstore.redis.run import find_command
 from kvstore.redis.storage.database import SETTINGS
-from tests.kvstore.redis.alike import both
+from tests.kvstore.redis.alike import store_pair
 from tests.kvstore.redis.fakes import ROOT, Store
 from tests.kvstore.redis.real import Redis, needs_redis
 
@@ -21,8 +21,8 @@ NUMBERS = (
     b"0", b"1", b"-1", b"2", b"-2", b"3", b"-4", b"60", b"-70", b"200", b"-200", b"x", b"9223372036854775807",
     b"-9223372036854775808",
 )  # fmt: skip
-PARTS = (b"COUNT", b"count", b"RANK", b"rank", b"MAXLEN", b"0", b"1", b"2", b"-1", b"-2", b"100", b"x")
-TIMES = (b"0", b"1", b"0.5", b"-1", b"-0.0001", b"x", b"", b" 1", b"inf", b"-inf", b"nan", b"1e400", b"1e17")
+OPTIONS = (b"COUNT", b"count", b"RANK", b"rank", b"MAXLEN", b"0", b"1", b"2", b"-1", b"-2", b"100", b"x")
+TIMEOUTS = (b"0", b"1", b"0.5", b"-1", b"-0.0001", b"x", b"", b" 1", b"inf", b"-inf", b"nan", b"1e400", b"1e17")
 # Each letter stands for an argument drawn from `KINDS`.
 COMMANDS = {
     "LPUSH": "kee", "RPUSH": "kee", "LPUSHX": "ke", "RPUSHX": "ke", "LPOP": "k", "RPOP": "k", "LLEN": "k",
@@ -30,30 +30,30 @@ COMMANDS = {
     "LMOVE": "kkss", "RPOPLPUSH": "kk", "LMPOP": "mkks", "BLPOP": "kkt", "BRPOP": "kkt", "BLMOVE": "kksst",
     "BRPOPLPUSH": "kkt", "BLMPOP": "tmkks", "DEL": "k", "RENAME": "kk", "COPY": "kk", "EXPIRE": "ku", "PERSIST": "k",
 }  # fmt: skip
-OPEN = ("LPOP", "RPOP", "LPOS", "LMPOP", "BLMPOP")
+COMMANDS_WITH_OPTIONS = ("LPOP", "RPOP", "LPOS", "LMPOP", "BLMPOP")
 KINDS = {
-    "k": KEYS, "e": ELEMENTS, "n": NUMBERS, "t": TIMES, "m": (b"2", b"2", b"2", b"1", b"3", b"0", b"x"),
+    "k": KEYS, "e": ELEMENTS, "n": NUMBERS, "t": TIMEOUTS, "m": (b"2", b"2", b"2", b"1", b"3", b"0", b"x"),
     "b": (b"BEFORE", b"after", b"x"), "s": (b"LEFT", b"left", b"RIGHT", b"right", b"x"), "u": (b"1000", b"-1"),
 }  # fmt: skip
 
 
 @needs_redis
-def test_random_commands(tmp_path: Path) -> None:
-    chance = Random(1)
-    with both(tmp_path) as stores:
+def test_random_commands_match_redis(tmp_path: Path) -> None:
+    rng = Random(1)
+    with store_pair(tmp_path) as stores:
         stores.theirs.call(b"CONFIG", b"SET", b"notify-keyspace-events", b"EAn")
         stores.ours.view.put(ROOT + SETTINGS, msgspec.msgpack.encode({"notify-keyspace-events": "EAn"}))
         events = Redis(tmp_path / "redis.sock")
         events.call(b"HELLO", b"2")
         events.call(b"PSUBSCRIBE", b"*")
         for _ in range(1_500):
-            name = chance.choice(list(COMMANDS))
-            args = [chance.choice(KINDS[kind]) for kind in COMMANDS[name]]
-            if name in OPEN:
-                args += chance.choices(PARTS, k=chance.choice((0, 0, 1, 2, 2, 4)))
-            elif name in ("LPUSH", "RPUSH") and chance.random() < 0.2:
-                args += chance.choices(ELEMENTS, k=150)
-            if chance.random() < 0.03 and name[0] != "B":
+            name = rng.choice(list(COMMANDS))
+            args = [rng.choice(KINDS[kind]) for kind in COMMANDS[name]]
+            if name in COMMANDS_WITH_OPTIONS:
+                args += rng.choices(OPTIONS, k=rng.choice((0, 0, 1, 2, 2, 4)))
+            elif name in ("LPUSH", "RPUSH") and rng.random() < 0.2:
+                args += rng.choices(ELEMENTS, k=150)
+            if rng.random() < 0.03 and name[0] != "B":
                 args = args[:-1]
             stores.run(b"SET", b"text", b"v")
             stores.run(name.encode(), *args, may_wait=name[0] == "B")
@@ -71,7 +71,7 @@ def elements(store: Store, key: bytes) -> list[bytes]:
 
 @pytest.mark.parametrize("side", [b"BEFORE", b"AFTER"])
 @pytest.mark.parametrize("is_newest", [True, False], ids=["newest", "same"])
-def test_many_insertions_at_one_place(side: bytes, is_newest: bool) -> None:
+def test_repeated_insertion_at_one_position_keeps_order(side: bytes, is_newest: bool) -> None:
     """The pivot is either the most recently inserted element or a fixed one."""
     store = Store()
     expected = [b"%d" % number for number in range(200)]
@@ -85,12 +85,12 @@ def test_many_insertions_at_one_place(side: bytes, is_newest: bool) -> None:
     assert elements(store, b"l") == expected
     for index in (0, 99, 150, 299, 350, -1, -100, -250):
         assert store.run([b"LINDEX", b"l", b"%d" % index])[0].split(b"\r\n")[1] == expected[index]
-    for turn in range(200):
-        assert store.run([b"RPOP" if turn % 2 else b"LPOP", b"l"])[0].split(b"\r\n")[1] == expected.pop(-(turn % 2))
+    for step in range(200):
+        assert store.run([b"RPOP" if step % 2 else b"LPOP", b"l"])[0].split(b"\r\n")[1] == expected.pop(-(step % 2))
     assert elements(store, b"l") == expected
 
 
-def test_a_queue_is_never_searched(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_queue_operations_never_scan(monkeypatch: pytest.MonkeyPatch) -> None:
     store = Store()
     store.run([b"RPUSH", b"l", *[b"%d" % number for number in range(200)]])
     monkeypatch.setattr(store.view, "scan", None)
@@ -101,7 +101,7 @@ def test_a_queue_is_never_searched(monkeypatch: pytest.MonkeyPatch) -> None:
     assert store.run([b"LINDEX", b"l", b"1"], [b"LINDEX", b"l", b"-1"]) == [b"$3\r\n101\r\n", b"$1\r\nx\r\n"]
 
 
-def test_a_trimmed_list_keeps_its_time_and_becomes_small_again() -> None:
+def test_trimmed_list_keeps_its_ttl_and_becomes_small_again() -> None:
     store = Store()
     store.run([b"RPUSH", b"l", *[b"%d" % number for number in range(1000)]], [b"PEXPIRE", b"l", b"5000"])
     before = len(store.view.records)
@@ -111,14 +111,14 @@ def test_a_trimmed_list_keeps_its_time_and_becomes_small_again() -> None:
     assert len(store.view.records) == before + 1  # the old members are left for `expiry.py` to collect
 
 
-def test_how_long_a_command_may_wait() -> None:
+def test_blocking_commands_parse_their_timeout() -> None:
     for text, seconds in ((b"0", 0), (b"1.5", 1.5), (b"0.0001", 0.001), (b"-0.0001", 0)):
         for args in (
             [b"BLPOP", b"a", b"b", text], [b"BRPOP", b"a", text], [b"BRPOPLPUSH", b"a", b"b", text],
             [b"BLMOVE", b"a", b"b", b"LEFT", b"LEFT", text], [b"BLMPOP", text, b"1", b"a", b"LEFT"],
         ):  # fmt: skip
-            waits = find_command(args).waits
-            assert waits is not None
-            assert waits(args) == seconds
+            parse_timeout = find_command(args).waits
+            assert parse_timeout is not None
+            assert parse_timeout(args) == seconds
             with pytest.raises(CommandError, match="ERR timeout is negative"):
-                waits([b"-1" if argument == text else argument for argument in args])
+                parse_timeout([b"-1" if argument == text else argument for argument in args])

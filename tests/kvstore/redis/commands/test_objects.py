@@ -9,7 +9,7 @@ from tests.kvstore.redis.fakes import Store
 
 @pytest.mark.parametrize("options", [[], [b"SAMPLES", b"0"], [b"samples", b"10000"]])
 @pytest.mark.parametrize("members", [0, 20, 500])
-def test_memory_usage_follows_the_size_of_a_key(members: int, options: list[bytes]) -> None:
+def test_memory_usage_is_proportional_to_value_size(members: int, options: list[bytes]) -> None:
     store = Store()
     for number in range(members):
         store.run([b"HSET", b"key", b"%03d" % number, b"x" * 97])

@@ -9,13 +9,13 @@ import msgspec
 import pytest
 
 from kvstore.redis.storage.database import SETTINGS
-from tests.kvstore.redis.alike import both
+from tests.kvstore.redis.alike import store_pair
 from tests.kvstore.redis.fakes import ROOT, Store
 from tests.kvstore.redis.real import needs_redis
 
 KEYS = (b"key:1", b"key:2", b"key:3", b"key:4")
 MEMBERS = (b"m", b"n", b"7", b"149", b"", b"x" * 700, b"y" * 1400)
-PARTS = {
+OPTIONS = {
     "SSCAN": (b"MATCH", b"*", b"[m-n]", b"count", b"100000", b"0", b"x", b"NOPE"),
     "SINTERCARD": (b"LIMIT", b"limit", b"0", b"1", b"-1", b"x", b"a"),
 }
@@ -32,30 +32,30 @@ KINDS = {
     "i": (b"0", b"1", b"2", b"2", b"5", b"x"),
     "z": (b"0", b"0", b"x"),
 }
-MANY = [b"%d" % number for number in range(150)]
+MANY_MEMBERS = [b"%d" % number for number in range(150)]
 
 
 @needs_redis
-def test_random_commands(tmp_path: Path) -> None:
-    chance = Random(1)
-    with both(tmp_path) as stores:
+def test_random_commands_match_redis(tmp_path: Path) -> None:
+    rng = Random(1)
+    with store_pair(tmp_path) as stores:
         for _ in range(1_500):
-            name = chance.choice(list(COMMANDS))
-            args = [chance.choice(KINDS[kind]) for kind in COMMANDS[name]]
-            if name in PARTS:
-                args += chance.choices(PARTS[name], k=chance.choice((0, 0, 1, 2, 2, 4)))
+            name = rng.choice(list(COMMANDS))
+            args = [rng.choice(KINDS[kind]) for kind in COMMANDS[name]]
+            if name in OPTIONS:
+                args += rng.choices(OPTIONS[name], k=rng.choice((0, 0, 1, 2, 2, 4)))
             if name == "SSCAN":  # use a single page, because page boundaries differ from Redis's
                 args += [b"COUNT", b"10000"]
-            elif name in ("SADD", "SREM") and chance.random() < 0.3:
-                args = [args[0], *MANY[chance.randrange(100) :]]
-            elif chance.random() < 0.05 and name not in ("SPOP", "SRANDMEMBER"):
+            elif name in ("SADD", "SREM") and rng.random() < 0.3:
+                args = [args[0], *MANY_MEMBERS[rng.randrange(100) :]]
+            elif rng.random() < 0.05 and name not in ("SPOP", "SRANDMEMBER"):
                 args = args[:-1]
             stores.run(name.encode(), *args, in_any_order=name != "SMISMEMBER")
             stores.compare([key for key in KEYS if key in args])
 
 
 @pytest.mark.parametrize("size", [3, 150, 1500])
-def test_random_members(size: int) -> None:
+def test_srandmember_returns_distinct_members(size: int) -> None:
     store = Store()
     store.run([b"SADD", b"s", *[b"%d" % number for number in range(size)]])
     for count in (1, 2, size // 3, size - 1, size):
@@ -77,14 +77,14 @@ def test_each_member_is_popped_once(size: int) -> None:
     assert ROOT + b"0/s" not in store.view.records
 
 
-def test_members_close_together_are_chosen_as_well() -> None:
+def test_srandmember_handles_unevenly_distributed_members() -> None:
     store = Store()
     store.run([b"SADD", b"s", *[b"a%d" % number for number in range(2000)], b"z"])
     (reply,) = store.run([b"SRANDMEMBER", b"s", b"100"])
     assert len(set(reply.split(b"\r\n")[2::2])) == 100
 
 
-def test_adding_what_is_there_changes_nothing() -> None:
+def test_adding_an_existing_member_writes_nothing() -> None:
     store = Store()
     store.run([b"SADD", b"s", b"m"])
     revision = store.view.revision(ROOT + b"0/s")
@@ -92,7 +92,7 @@ def test_adding_what_is_there_changes_nothing() -> None:
     assert store.view.revision(ROOT + b"0/s") == revision
 
 
-def test_moving_the_last_member_tells_of_each_change_in_order() -> None:
+def test_moving_the_last_member_publishes_events_in_order() -> None:
     store = Store()
     store.view.put(ROOT + SETTINGS, msgspec.msgpack.encode({"notify-keyspace-events": "EA"}))
     store.run([b"SADD", b"s", b"m"], [b"SMOVE", b"s", b"t", b"m"])

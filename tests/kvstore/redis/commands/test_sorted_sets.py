@@ -11,19 +11,19 @@ import pytest
 
 from kvstore.redis.arguments import registry
 from kvstore.redis.storage.database import SETTINGS
-from tests.kvstore.redis.alike import both
+from tests.kvstore.redis.alike import store_pair
 from tests.kvstore.redis.fakes import ROOT, FakeView, Store
 from tests.kvstore.redis.real import Redis, needs_redis
 
 KEYS = (b"a", b"b", b"c")
 # All scores in this key are 0, because lexicographic ranges are defined only for equal scores.
-EVEN = b"even"
+LEX_KEY = b"even"
 MEMBERS = (b"m", b"n", b"7", b"-", b"", b"12", b"70", b"x" * 70, b"x" * 300, b"y" * 300)
 # For each kind of argument: common values, then invalid or unusual ones.
 KINDS = {
     "k": (KEYS, (b"none", b"text")),
-    "r": ((*KEYS, EVEN, b"plain"), (b"none", b"text")),
-    "=": ((EVEN,), (b"text",)),
+    "r": ((*KEYS, LEX_KEY, b"plain"), (b"none", b"text")),
+    "=": ((LEX_KEY,), (b"text",)),
     "m": (MEMBERS, (b"none",)),
     "v": (
         (b"0", b"1", b"1.0", b"-1", b"2", b"0.1", b"0.2", b"0.7", b"-5e3", b"1e-7", b"1e16", b"12345678.12345678"),
@@ -80,37 +80,37 @@ OPTIONS = {
 }
 
 
-def random_command(chance: Random) -> list[bytes]:
-    def one(kind: str) -> bytes:
-        return chance.choice(KINDS[kind][chance.random() < 0.04])
+def random_command(rng: Random) -> list[bytes]:
+    def argument(kind: str) -> bytes:
+        return rng.choice(KINDS[kind][rng.random() < 0.04])
 
-    name = chance.choice([*COMMANDS, *["ZADD"] * 5])
-    args = [one(kind) for kind in COMMANDS[name]]
-    options = chance.choices(OPTIONS.get(name, (b"",)), k=chance.choice((0, 0, 1, 1, 2)))
+    name = rng.choice([*COMMANDS, *["ZADD"] * 5])
+    args = [argument(kind) for kind in COMMANDS[name]]
+    options = rng.choices(OPTIONS.get(name, (b"",)), k=rng.choice((0, 0, 1, 1, 2)))
     if name == "ZADD":
-        if chance.random() < 0.5:
-            many = [b"%d" % number for number in range(chance.randrange(150))]
-            args[1:] = [part for number in many for part in (number[-1:], number)]
+        if rng.random() < 0.5:
+            members = [b"%d" % number for number in range(rng.randrange(150))]
+            args[1:] = [part for number in members for part in (number[-1:], number)]
         elif b"INCR" in options:
             args = args[:3]
         args[1:1] = options
         options = []
-    elif name in ("ZRANGE", "ZRANGESTORE") and chance.random() < 0.7:
-        kind, by = chance.choice((("s", b"BYSCORE"), ("l", b"bylex")))
-        args[-2:] = [one(kind), one(kind), by]
-        args[-4] = EVEN if kind == "l" else args[-4]
+    elif name in ("ZRANGE", "ZRANGESTORE") and rng.random() < 0.7:
+        kind, by = rng.choice((("s", b"BYSCORE"), ("l", b"bylex")))
+        args[-2:] = [argument(kind), argument(kind), by]
+        args[-4] = LEX_KEY if kind == "l" else args[-4]
     args += b" ".join(options).split()
     if name == "ZSCAN":  # use a single page, because page boundaries differ from Redis's
         args += [b"COUNT", b"10000"]
-    if chance.random() < 0.02 and name[0] != "B":
+    if rng.random() < 0.02 and name[0] != "B":
         args = args[:-1]
     return [name.encode(), *args]
 
 
 @needs_redis
-def test_random_commands(tmp_path: Path) -> None:
-    chance = Random(1)
-    with both(tmp_path) as stores:
+def test_random_commands_match_redis(tmp_path: Path) -> None:
+    rng = Random(1)
+    with store_pair(tmp_path) as stores:
         stores.theirs.call(b"CONFIG", b"SET", b"notify-keyspace-events", b"EAn")
         stores.ours.view.put(ROOT + SETTINGS, msgspec.msgpack.encode({"notify-keyspace-events": "EAn"}))
         events = Redis(tmp_path / "redis.sock")
@@ -118,40 +118,40 @@ def test_random_commands(tmp_path: Path) -> None:
         events.call(b"PSUBSCRIBE", b"*")
         for _ in range(1_500):
             stores.run(b"SET", b"text", b"v")
-            stores.run(b"SADD", b"plain", chance.choice(MEMBERS), b"%d" % chance.randrange(100))
-            stores.run(b"ZADD", EVEN, b"0", chance.choice(MEMBERS), b"0", b"%d" % chance.randrange(100))
-            args = random_command(chance)
+            stores.run(b"SADD", b"plain", rng.choice(MEMBERS), b"%d" % rng.randrange(100))
+            stores.run(b"ZADD", LEX_KEY, b"0", rng.choice(MEMBERS), b"0", b"%d" % rng.randrange(100))
+            args = random_command(rng)
             stores.run(*args, may_wait=args[0][:1] == b"B", in_any_order=args[0] == b"ZSCAN")
-            stores.compare([key for key in (*KEYS, EVEN) if key in args])
+            stores.compare([key for key in (*KEYS, LEX_KEY) if key in args])
         for channel, payload in stores.ours.messages:
             assert events.call(b"PING").split(b"\r\n")[6:9:2] == [channel, payload]
         events.close()
 
 
-class Deletions(FakeView):
+class TombstoneCountingView(FakeView):
     """Counts the deleted records that scans skip over."""
 
     def __init__(self) -> None:
         super().__init__()
         self.deleted: list[bytes] = []
-        self.passed = 0
+        self.skipped = 0
 
     def delete(self, key: bytes) -> None:
         super().delete(key)
         self.deleted.append(key)
 
     def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        at = end if reverse else start
+        position = end if reverse else start
         for key, value in super().scan(start, end, reverse):
-            self.passed += sum(min(at, key) < other < max(at, key) for other in self.deleted)
-            at = key
+            self.skipped += sum(min(position, key) < other < max(position, key) for other in self.deleted)
+            position = key
             yield key, value
 
 
 @pytest.mark.parametrize("command", [b"ZPOPMIN", b"ZPOPMAX", b"ZREM"])
-def test_a_queue_does_not_meet_its_deleted_records(command: bytes) -> None:
+def test_queue_workload_scans_few_tombstones(command: bytes) -> None:
     store = Store()
-    store.view = view = Deletions()
+    store.view = view = TombstoneCountingView()
     store.run([b"ZADD", b"z", *[part for number in range(300) for part in (b"%d" % (number % 7), b"%d" % number)]])
     for number in range(200):
         if command == b"ZREM":
@@ -162,10 +162,10 @@ def test_a_queue_does_not_meet_its_deleted_records(command: bytes) -> None:
         if number % 3 == 0:
             store.run([b"ZADD", b"z", b"-9" if command == b"ZPOPMAX" else b"9", b"later%d" % number])
     assert store.run([b"ZCARD", b"z"]) == [b":167\r\n"]
-    assert view.passed < 20
+    assert view.skipped < 20
 
 
-def test_long_members_that_begin_alike() -> None:
+def test_long_members_with_a_common_prefix_stay_distinct() -> None:
     store = Store()
     members = [b"x" * 4000 + b"%d" % number for number in range(100)]
     store.run([b"ZADD", b"z", *[part for member in members for part in (b"1", member)]])
@@ -176,7 +176,7 @@ def test_long_members_that_begin_alike() -> None:
 
 
 @pytest.mark.parametrize("size", [3, 100, 1500])
-def test_random_members_and_pages(size: int) -> None:
+def test_zrandmember_and_zscan_return_distinct_members(size: int) -> None:
     store = Store()
     store.run([b"ZADD", b"z", *[part for number in range(size) for part in (b"%d" % -number, b"%d" % number)]])
     for count in (1, 2, size // 3, size):
@@ -193,7 +193,7 @@ def test_random_members_and_pages(size: int) -> None:
     assert sorted(members) == sorted(b"%d" % number for number in range(size))
 
 
-def test_the_same_score_changes_nothing() -> None:
+def test_setting_the_same_score_writes_nothing() -> None:
     store = Store()
     store.run([b"ZADD", b"z", b"0", b"m"])
     revision = store.view.revision(ROOT + b"0/z")
@@ -201,8 +201,8 @@ def test_the_same_score_changes_nothing() -> None:
     assert store.view.revision(ROOT + b"0/z") == revision
 
 
-def test_how_long_a_command_may_wait() -> None:
+def test_blocking_commands_parse_their_timeout() -> None:
     for args in ([b"BZPOPMIN", b"z", b"1.5"], [b"BZPOPMAX", b"z", b"1.5"], [b"BZMPOP", b"1.5", b"1", b"z", b"MIN"]):
-        waits = registry.COMMANDS[args[0]].waits
-        assert waits is not None
-        assert waits(args) == 1.5
+        parse_timeout = registry.COMMANDS[args[0]].waits
+        assert parse_timeout is not None
+        assert parse_timeout(args) == 1.5

@@ -11,7 +11,7 @@ import msgspec
 
 from kvstore.redis.arguments.registry import COMMANDS
 from kvstore.redis.storage.database import SETTINGS
-from tests.kvstore.redis.alike import Both, both
+from tests.kvstore.redis.alike import StorePair, store_pair
 from tests.kvstore.redis.fakes import ROOT, FakeView, Store
 from tests.kvstore.redis.real import Redis, needs_redis, now_ms
 
@@ -37,7 +37,7 @@ BAD_IDS = (
     b"1-*",
 )
 # `k` is any key, `s` a stream key, and so on (see `CommandGenerator.argument`). `?` stands for random options.
-FORMS = (
+TEMPLATES = (
     "XADD k n f f", "XADD k n f f f f", "XADD s n f f", "XADD s n f f", "XADD k NOMKSTREAM n f f",
     "XADD s MAXLEN m n f f", "XADD s MINID = i n f f", "XADD s ? n f f", "XADD k * f", "XADD s f", "XTRIM s MAXLEN m",
     "XTRIM s MINID i", "XTRIM k ?", "XTRIM s maxlen ~ 10000 limit m", "XDEL s i", "XDEL s i i i", "XDEL k i", "XLEN k",
@@ -62,22 +62,22 @@ OPTIONS = (
 )  # fmt: skip
 # Values that cannot match Redis: times, which differ by a few milliseconds, and radix tree statistics. Delivery and
 # idle times are recognised by the integer that follows them.
-UNLIKE = re.compile(rb"((?:idle|seen-time|radix-tree-keys|radix-tree-nodes)\r\n):\d+|:\d+(?=\r\n:\d)")
+IGNORED_VALUES = re.compile(rb"((?:idle|seen-time|radix-tree-keys|radix-tree-nodes)\r\n):\d+|:\d+(?=\r\n:\d)")
 
 
-class Chance(Random):
+class CommandGenerator(Random):
     """Generates random commands. `newest` is the timestamp of the latest entry id."""
 
     newest = 1
 
-    def arguments(self, form: str) -> list[bytes]:
-        found = []
-        for part in form.split():
+    def arguments(self, template: str) -> list[bytes]:
+        args = []
+        for part in template.split():
             if part == "?":
-                found += [self.argument(option) for option in self.choices(OPTIONS, k=self.choice((0, 1, 2, 2, 4)))]
+                args += [self.argument(option) for option in self.choices(OPTIONS, k=self.choice((0, 1, 2, 2, 4)))]
             else:
-                found.append(self.argument(part))
-        return found
+                args.append(self.argument(part))
+        return args
 
     def argument(self, part: str) -> bytes:
         if part == "n":
@@ -85,25 +85,25 @@ class Chance(Random):
             return b"%d-%b" % (self.newest, self.choice((b"*", b"*", b"%d" % self.randrange(5))))
         if part in ("i", "r"):
             entry_id = b"%d-%d" % (self.newest - int(self.expovariate(0.1)) % self.newest, self.choice((0, 0, 0, 1, 2)))
-            odd = self.random()
-            if part == "r" and odd < 0.7:
+            roll = self.random()
+            if part == "r" and roll < 0.7:
                 return self.choice((b"-", b"+", b"0", b"(" + entry_id, entry_id.split(b"-")[0]))
-            return entry_id if odd < 0.97 else self.choice(BAD_IDS)
+            return entry_id if roll < 0.97 else self.choice(BAD_IDS)
         kinds = {"k": KEYS, "s": KEYS[:2], "G": GROUPS, "C": CONSUMERS, "f": FIELDS, "m": NUMBERS, "t": IDLE_MS}
         return self.choice(kinds[part]) if part in kinds else part.encode()
 
 
-def run(stores: Both, *args: bytes) -> None:
+def run(stores: StorePair, *args: bytes) -> None:
     stores.ours.now_ms = now_ms()
     theirs = stores.theirs.call(*args)
     (ours,) = stores.ours.run(args)
-    assert UNLIKE.sub(rb"\1", ours) == UNLIKE.sub(rb"\1", theirs), args
+    assert IGNORED_VALUES.sub(rb"\1", ours) == IGNORED_VALUES.sub(rb"\1", theirs), args
 
 
 @needs_redis
-def test_random_commands(tmp_path: Path) -> None:
-    chance = Chance(1)
-    with both(tmp_path) as stores:
+def test_random_commands_match_redis(tmp_path: Path) -> None:
+    rng = CommandGenerator(1)
+    with store_pair(tmp_path) as stores:
         stores.theirs.call(b"CONFIG", b"SET", b"notify-keyspace-events", b"EAn")
         stores.ours.view.put(ROOT + SETTINGS, msgspec.msgpack.encode({"notify-keyspace-events": "EAn"}))
         events = Redis(tmp_path / "redis.sock")
@@ -114,16 +114,16 @@ def test_random_commands(tmp_path: Path) -> None:
                 run(stores, b"SET", b"text", b"v")
                 run(stores, b"XGROUP", b"CREATE", b"a", b"g", b"0", b"MKSTREAM")
                 for _ in range(150):
-                    run(stores, *chance.arguments("XADD a n f f"))
-            run(stores, *chance.arguments(chance.choice(FORMS)))
-            run(stores, b"XINFO", b"STREAM", chance.choice(KEYS), b"FULL", b"COUNT", b"0" if step % 20 == 0 else b"4")
+                    run(stores, *rng.arguments("XADD a n f f"))
+            run(stores, *rng.arguments(rng.choice(TEMPLATES)))
+            run(stores, b"XINFO", b"STREAM", rng.choice(KEYS), b"FULL", b"COUNT", b"0" if step % 20 == 0 else b"4")
         for channel, payload in stores.ours.messages:
             assert events.call(b"PING").split(b"\r\n")[6:9:2] == [channel, payload]
         assert b"pong" in events.call(b"PING")
         events.close()
 
 
-EDGES = """
+EDGE_CASES = """
 XADD s LIMIT 1 1 f v | XADD s LIMIT 0 1 f v | XADD s MAXLEN 1 LIMIT 0 1 f v | XADD s MAXLEN 1 MINID 1 2 f v
 XADD s LIMIT 1 x f v | XADD s MAXLEN -1 1 f v | XADD s MAXLEN ~ x 1 f v | XADD s MAXLEN ~ 1 LIMIT -1 1 f v
 XADD s 0-0 f v | XADD s 0-* f v | XADD s 1-18446744073709551615 f v | XADD s 2 f v | XADD s MAXLEN ~ 1 f
@@ -151,10 +151,10 @@ XINFO STREAM s FULL COUNT x | XINFO x y
 
 
 @needs_redis
-def test_edges(tmp_path: Path) -> None:
-    with both(tmp_path) as stores:
+def test_edge_cases_match_redis(tmp_path: Path) -> None:
+    with store_pair(tmp_path) as stores:
         run(stores, b"SET", b"text", b"v")
-        for line in EDGES.replace("|", "\n").split("\n"):
+        for line in EDGE_CASES.replace("|", "\n").split("\n"):
             args = line.encode().split()
             if b"BLOCK" in args:
                 stores.run(*args, may_wait=True)
@@ -163,8 +163,8 @@ def test_edges(tmp_path: Path) -> None:
 
 
 @needs_redis
-def test_rough_trimming_removes_whole_blocks(tmp_path: Path) -> None:
-    with both(tmp_path) as stores:
+def test_approximate_trimming_removes_whole_blocks(tmp_path: Path) -> None:
+    with store_pair(tmp_path) as stores:
         for number in range(1, 751):
             run(stores, b"XADD", b"s", b"MAXLEN", b"~", b"250", b"%d" % number, b"f", b"v")
         for trim in ("MAXLEN ~ 249", "MAXLEN ~ 50 LIMIT 99", "MINID ~ 600", "MINID ~ 601", "MAXLEN ~ 0 LIMIT 149",
@@ -173,14 +173,14 @@ def test_rough_trimming_removes_whole_blocks(tmp_path: Path) -> None:
             run(stores, b"XLEN", b"s")
 
 
-def test_old_ids_are_looked_for_when_a_block_is_full() -> None:
+def test_approximate_minid_trims_when_a_block_fills() -> None:
     store = Store()
     for number in range(1, 200):
         store.run([b"XADD", b"s", b"MINID", b"~", b"150", b"%d" % number, b"f", b"v"])
     assert store.run([b"XLEN", b"s"]) == [b":99\r\n"]
 
 
-def test_a_new_id_has_the_time_of_the_request_but_never_goes_back() -> None:
+def test_generated_id_uses_request_time_but_never_decreases() -> None:
     store = Store()
     store.now_ms = 5000
     add = [b"XADD", b"s", b"*", b"f", b"v"]
@@ -189,17 +189,17 @@ def test_a_new_id_has_the_time_of_the_request_but_never_goes_back() -> None:
     assert store.run(add) == [b"$6\r\n5000-2\r\n"]
 
 
-def test_the_gateway_learns_keys_and_waiting_times() -> None:
+def test_read_commands_declare_their_keys_and_timeout() -> None:
     args = [b"xreadgroup", b"GROUP", b"streams", b"c", b"BLOCK", b"1500", b"STREAMS", b"a", b"b", b">", b">"]
-    found = COMMANDS[b"XREADGROUP"]
-    assert found.keys.extract(args) == [b"a", b"b"]
-    assert found.waits is not None
-    assert found.waits(args) == 1.5
-    assert found.waits([b"XREADGROUP", b"GROUP", b"g", b"c", b"STREAMS", b"a", b">"]) is None
+    command = COMMANDS[b"XREADGROUP"]
+    assert command.keys.extract(args) == [b"a", b"b"]
+    assert command.waits is not None
+    assert command.waits(args) == 1.5
+    assert command.waits([b"XREADGROUP", b"GROUP", b"g", b"c", b"STREAMS", b"a", b">"]) is None
     assert COMMANDS[b"XREAD"].keys.extract([b"XREAD", b"STREAMS", b"a", b"b", b"0"]) == []
 
 
-def test_a_reply_has_only_as_many_entries_as_fit() -> None:
+def test_reply_is_limited_to_the_entries_that_fit() -> None:
     store = Store()
     for _ in range(5):
         store.run([b"XADD", b"s", b"*", b"f", b"v" * 400_000])
@@ -212,7 +212,7 @@ def test_a_reply_has_only_as_many_entries_as_fit() -> None:
     assert reply.startswith(b"*3\r\n$9\r\n1000000-2\r\n*2\r\n")
 
 
-def test_a_full_reply_does_not_say_that_nothing_is_pending() -> None:
+def test_stream_that_does_not_fit_in_reply_is_omitted_not_empty() -> None:
     store = Store()
     for name in (b"s", b"t"):
         store.run([b"XADD", name, b"1", b"f", b"v" * 600_000], [b"XGROUP", b"CREATE", name, b"g", b"0"])
@@ -221,7 +221,7 @@ def test_a_full_reply_does_not_say_that_nothing_is_pending() -> None:
     assert reply.startswith(b"%1\r\n$1\r\ns\r\n*1\r\n")
 
 
-class Searched(FakeView):
+class ScanRecordingView(FakeView):
     """Records the start key of each scan."""
 
     def __init__(self) -> None:
@@ -233,18 +233,18 @@ class Searched(FakeView):
         return super().scan(start, end, reverse)
 
 
-def test_searches_begin_after_what_a_queue_has_deleted() -> None:
+def test_scans_start_past_the_deleted_entries_of_a_queue() -> None:
     store = Store()
-    store.view = view = Searched()
+    store.view = view = ScanRecordingView()
     store.run([b"XGROUP", b"CREATE", b"q", b"g", b"0", b"MKSTREAM"])
     for number in range(1, 1001):
         store.run([b"XADD", b"q", b"%d" % number, b"f", b"v"])
         store.run([b"XREADGROUP", b"GROUP", b"g", b"c", b"STREAMS", b"q", b">"])
         if number > 200:
-            done = b"%d" % (number - 200)
-            store.run([b"XACK", b"q", b"g", done], [b"XDEL", b"q", done])
-    for search in ([b"XRANGE", b"q", b"-", b"+"], [b"XPENDING", b"q", b"g", b"-", b"+", b"1"],
+            entry_id = b"%d" % (number - 200)
+            store.run([b"XACK", b"q", b"g", entry_id], [b"XDEL", b"q", entry_id])
+    for command in ([b"XRANGE", b"q", b"-", b"+"], [b"XPENDING", b"q", b"g", b"-", b"+", b"1"],
                    [b"XREADGROUP", b"GROUP", b"g", b"c", b"COUNT", b"1", b"STREAMS", b"q", b"0"]):  # fmt: skip
         view.starts.clear()
-        store.run(search)
+        store.run(command)
         assert int.from_bytes(view.starts[0][-16:-8], "big") > 800 - 100

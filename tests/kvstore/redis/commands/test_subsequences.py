@@ -6,7 +6,7 @@ from itertools import islice
 from pathlib import Path
 from random import Random
 
-from tests.kvstore.redis.alike import both, random_commands
+from tests.kvstore.redis.alike import random_commands, store_pair
 from tests.kvstore.redis.fakes import Store
 from tests.kvstore.redis.real import needs_redis
 
@@ -14,16 +14,16 @@ WORDS = {"key": "a|b|a|b|missing|list", "option": "||IDX|idx|LEN|WITHMATCHLEN|MI
 
 
 @needs_redis
-def test_random_strings(tmp_path: Path) -> None:
-    chance = Random(1)
-    with both(tmp_path) as stores:
+def test_lcs_of_random_strings_matches_redis(tmp_path: Path) -> None:
+    rng = Random(1)
+    with store_pair(tmp_path) as stores:
         stores.run(b"LPUSH", b"list", b"1")
-        for args in islice(random_commands(chance, ["LCS key key option option option"], WORDS), 1_000):
-            stores.run(b"SET", chance.choice((b"a", b"b")), bytes(chance.choices(b"\0ab\xff", k=chance.randrange(40))))
+        for args in islice(random_commands(rng, ["LCS key key option option option"], WORDS), 1_000):
+            stores.run(b"SET", rng.choice((b"a", b"b")), bytes(rng.choices(b"\0ab\xff", k=rng.randrange(40))))
             stores.run(*args)
 
 
-def test_long_strings_are_refused() -> None:
+def test_lcs_rejects_long_strings() -> None:
     replies = Store().run(
         [b"MSET", b"a", b"kettle", b"b", b"bottles", b"c", bytes(12_000)], b"LCS a b".split(), b"LCS c c".split()
     )

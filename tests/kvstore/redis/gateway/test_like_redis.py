@@ -198,13 +198,13 @@ def answered(commands: Sequence[Command], replies: Sequence[bytes]) -> Iterator[
 @pytest.mark.parametrize("protocol", [2, 3])
 async def test_random_commands(tmp_path: Path, protocol: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(keys, "FLUSH_BATCH_MAX", 5)  # so that FLUSHDB takes several requests
-    chance = Chance(protocol)
+    rng = Chance(protocol)
     async with both(tmp_path) as connect:
         connections = await connect()
         for connection in connections:
             await run(connection, [[b"HELLO", b"%d" % protocol]])
         for _ in range(60):
-            commands = chance.commands()
+            commands = rng.commands()
             replies = [await run(connection, commands) for connection in connections]
             for (args, ours), (_, theirs) in zip(*[answered(commands, found) for found in replies], strict=True):
                 assert ours == theirs, args

@@ -15,13 +15,13 @@ def _array(*args: bytes) -> bytes:
 
 
 def test_commands_are_the_same_however_the_bytes_arrive() -> None:
-    chance = Random(1)
-    commands: list[Command] = [[b"SET", b"a", chance.randbytes(size)] for size in (0, 1, 2, 70, 5000) for _ in range(3)]
+    rng = Random(1)
+    commands: list[Command] = [[b"SET", b"a", rng.randbytes(size)] for size in (0, 1, 2, 70, 5000) for _ in range(3)]
     data = b"\r\n*0\r\n*-10\r\n" + b"".join(_array(*args) for args in commands) + b"GET 'a b'\r\n" + _array(b"PING")
     for most in (1, 7, 100, 4000, len(data)):
         requests, found, at = RequestParser(), list[Command](), 0
         while at < len(data):
-            size = chance.randint(1, most)
+            size = rng.randint(1, most)
             found += requests.feed(data[at : at + size])
             at += size
         assert found == [*commands, [b"GET", b"a b"], [b"PING"]]

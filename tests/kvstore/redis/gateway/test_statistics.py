@@ -49,12 +49,12 @@ def counted_slowly(node: Node) -> Any:
 
 
 def test_the_counts_are_those_of_the_records_after_any_commands() -> None:
-    node, chance = Node(), Random(1)
+    node, rng = Node(), Random(1)
     node.do(Put(b"shop/0/k", b"not a key of Redis"))
     for _ in range(150):
-        node.now_ms += chance.randrange(10)
+        node.now_ms += rng.randrange(10)
         blocks = [
-            block(*[one.replace(" k", f" {chance.choice('kjihg')}") for one in chance.choices(_COMMANDS, k=3)])
+            block(*[one.replace(" k", f" {rng.choice('kjihg')}") for one in rng.choices(_COMMANDS, k=3)])
             for _ in range(2)
         ]
         sizes = node.run(*blocks, block("SET new 1", "DEL g", "DBSIZE"))[-1]

@@ -185,10 +185,10 @@ def test_a_script_wins_although_it_reads_other_keys_each_time(world: World) -> N
 
 
 def test_a_script_wins_although_it_reads_more_keys_than_an_intent_names(world: World) -> None:
-    own, other, chance = world.gateway(), world.gateway(), Random(1)
+    own, other, rng = world.gateway(), world.gateway(), Random(1)
     names = [b"%d" % number for number in range(600)]
     for _ in range(3):
-        world.repeat("write", lambda: world.ask(other, (b"INCR", chance.choice(names))))
+        world.repeat("write", lambda: world.ask(other, (b"INCR", rng.choice(names))))
     world.seconds_for("write", 3)
     script = b"return redis.call('DEL', unpack(KEYS))"
     assert world.timed(world.ask(own, (b"EVAL", script, b"600", *names))) < 0.5

@@ -202,15 +202,15 @@ def test_keys_that_a_script_has_listed_may_not_change_once_it_uses_them() -> Non
 def test_random_commands_get_the_same_replies_on_a_copy(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.redis.gateway.scripts.copy._PAGE_MIN", 2)
     monkeypatch.setattr("kvstore.redis.gateway.scripts.copy._PAGES_BEFORE_GUESSING", 1)
-    chance, box = Chance(seed), Sandbox("PING")
+    rng, box = Chance(seed), Sandbox("PING")
 
     def is_compared(command: Sequence[bytes]) -> bool:
         """A table that becomes large has its members in another order from then on."""
         return command[0].upper() not in {*IN_ANY_ORDER, b"FLUSHDB", b"FLUSHALL", b"SELECT"}
 
     for _ in range(40):
-        commands = [list(command) for _ in range(25) if is_compared(command := chance.command())]
-        done = box.done(Part(0, 3, commands, chance.sample([b"list", b"list:2", b"zset", b"hash", b"stream"], 3)))
+        commands = [list(command) for _ in range(25) if is_compared(command := rng.command())]
+        done = box.done(Part(0, 3, commands, rng.sample([b"list", b"list:2", b"zset", b"hash", b"stream"], 3)))
         direct = box.node.run(Block(0, 3, tuple(map(tuple, commands)), done.watched))
         assert done.replies == direct, commands
 

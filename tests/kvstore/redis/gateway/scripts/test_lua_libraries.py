@@ -33,9 +33,9 @@ SETTINGS = (
 class Calls:
     """Makes random calls."""
 
-    def __init__(self, chance: Random) -> None:
-        self._chance = chance
-        self._choice = chance.choice
+    def __init__(self, rng: Random) -> None:
+        self._chance = rng
+        self._choice = rng.choice
 
     def settings(self) -> str:
         choice = self._choice

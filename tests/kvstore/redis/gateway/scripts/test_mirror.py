@@ -218,25 +218,25 @@ class Twins:
 
     def __init__(self, kind: str, seed: int) -> None:
         self.ours, self.plain = Store(), Store()
-        self.chance = Chance(f"{kind} {seed}")
+        self.rng = Chance(f"{kind} {seed}")
         self.keys = list(ALL_KEYS) if kind == "all" else [b"k", b"copy"]
         self.commands = self._commands(kind)
         self.seen: Counter[str] = Counter()
 
     def _commands(self, kind: str) -> Iterator[Command]:
-        chance, last_id = self.chance, 40
-        for args in iter(chance.command, None) if kind == "all" else random_commands(chance, FORMS[kind], WORDS):
+        rng, last_id = self.rng, 40
+        for args in iter(rng.command, None) if kind == "all" else random_commands(rng, FORMS[kind], WORDS):
             last_id += b"next" in args
-            ids = {b"next": last_id, b"id": last_id - chance.randrange(40)}
-            if args[0].upper() not in LEFT_OUT and (args[0].upper() not in LISTING or chance.random() < 0.2):
+            ids = {b"next": last_id, b"id": last_id - rng.randrange(40)}
+            if args[0].upper() not in LEFT_OUT and (args[0].upper() not in LISTING or rng.random() < 0.2):
                 yield [b"%d-0" % ids[word] if word in ids else word for word in args]
-            if chance.random() < (0.1 if kind == "all" else 0.02):
-                key, life_ms = chance.choice(self.keys).decode(), chance.choice((100, 5000, 6000))
-                soon_ms = self.ours.now_ms + chance.randrange(600)
-                yield chance.choice(WITH_TIME).format(key=key, life=life_ms, soon=soon_ms).encode().split()
+            if rng.random() < (0.1 if kind == "all" else 0.02):
+                key, life_ms = rng.choice(self.keys).decode(), rng.choice((100, 5000, 6000))
+                soon_ms = self.ours.now_ms + rng.randrange(600)
+                yield rng.choice(WITH_TIME).format(key=key, life=life_ms, soon=soon_ms).encode().split()
 
     def some(self, most: int) -> list[Command]:
-        return [next(self.commands) for _ in range(self.chance.randint(1, most))]
+        return [next(self.commands) for _ in range(self.rng.randint(1, most))]
 
     def both(self, request: Any) -> None:
         assert self.ours.do(request) == self.plain.do(request)
@@ -246,13 +246,13 @@ class Twins:
 
     def disturb(self) -> None:
         """Let another client, the cleanup or an operator do something."""
-        way = self.chance.random()
+        way = self.rng.random()
         if way < 0.4:
             self.both(RunCommands(ROOT, tuple(Block(0, 3, (tuple(args),)) for args in self.some(3))))
         elif way < 0.93:
-            self.both(RunCommands(ROOT, (block(self.chance.choice(("_SWEEP", "_SWEEP", "_EXPIRE"))),)))
+            self.both(RunCommands(ROOT, (block(self.rng.choice(("_SWEEP", "_SWEEP", "_EXPIRE"))),)))
         elif way < 0.96:
-            self.both(RunCommands(ROOT, (block(f"_SET_EVENTS {self.chance.choice(('', 'KEA', 'En'))}"),)))
+            self.both(RunCommands(ROOT, (block(f"_SET_EVENTS {self.rng.choice(('', 'KEA', 'En'))}"),)))
         elif way < 0.98:
             self.both(Compact(self.ours.machine.revision))
         else:  # the node forgets the last changes
@@ -260,14 +260,14 @@ class Twins:
                 self.both(Put(b"other", b""))
 
     def step(self) -> None:
-        chance, ours, plain = self.chance, self.ours, self.plain
-        while chance.random() < 0.4:
+        rng, ours, plain = self.rng, self.ours, self.plain
+        while rng.random() < 0.4:
             self.disturb()
-        self.wait(chance.choice((0, 0, 0, 1, 50, 200, 2000)))
-        commands, database = self.some(6), int(chance.random() < 0.05)
-        part = Part(database, 3, commands, chance.sample(self.keys, chance.randrange(3)))
+        self.wait(rng.choice((0, 0, 0, 1, 50, 200, 2000)))
+        commands, database = self.some(6), int(rng.random() < 0.05)
+        part = Part(database, 3, commands, rng.sample(self.keys, rng.randrange(3)))
         share = 0 if any(args[0].upper() in LISTING for args in commands) else 0.2
-        ours.between = lambda: chance.random() < share and self.disturb()  # type: ignore[func-returns-value]
+        ours.between = lambda: rng.random() < share and self.disturb()  # type: ignore[func-returns-value]
         done = ours.batch(part)
         assert isinstance(done, (Done, Stale)), (done, commands)
         if isinstance(done, Stale):
@@ -275,7 +275,7 @@ class Twins:
             return
         if done.writes or not done.is_confirmed:
             ours.between()
-        ours.now_ms += chance.choice((0, 0, 0, 30, 300)) if done.effects else 0
+        ours.now_ms += rng.choice((0, 0, 0, 30, 300)) if done.effects else 0
         if not ours.commit(done):
             self.seen["lost"] += 1
         elif done.effects:
