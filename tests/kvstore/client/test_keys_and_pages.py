@@ -100,5 +100,5 @@ async def test_pages_stay_inside_their_prefix(kv: Client) -> None:
         for cursor in (*others, first.cursor[:-1], "é", "A" * 100_000):
             with pytest.raises(ValueError, match="invalid cursor"):
                 await kv.page(("b",), reverse=reverse, cursor=cursor)
-    with pytest.raises(ValueError, match="invalid cursor"):  # no key comes after this one
+    with pytest.raises(ValueError, match="invalid cursor"):  # the largest possible key
         await kv.page(b"\xff", cursor=cursor_after(b"\xff", b"\xff" * KEY_BYTES_MAX, False))

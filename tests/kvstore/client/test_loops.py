@@ -1,4 +1,4 @@
-"""One client on many event loops, in several threads, and in forked processes."""
+"""Sharing a client across event loops, threads and forked processes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.patience import PATIENCE_S, block_until
 
 @pytest.fixture
 def cluster() -> Iterator[FakeCluster]:
-    """Runs on a loop in its own thread, like another process."""
+    """Run a fake cluster in a separate thread, so that it outlives the test's event loops."""
     loop, cluster = asyncio.new_event_loop(), FakeCluster(1)
     thread = threading.Thread(target=loop.run_forever)
     thread.start()
@@ -42,9 +42,9 @@ def test_a_client_in_a_module_works_on_a_loop_for_each_request(
     kv = kvstore.connect(cluster.endpoints)
     for number in range(1, 4):
         assert run(kv.put(b"a", b"%d" % number)) == kvstore.PutResult(number, None)
-        assert kv.revision == number, "a local read in the next request sees the write of this one"
+        assert kv.revision == number, "the revision must carry over to the next loop"
         run(kv.get(b"a", level="local"))
-        assert not cluster.fake.sessions, "the end of a loop closes its connections"
+        assert not cluster.fake.sessions, "the session must be closed with its loop"
     block_until(lambda: not cluster.nodes[0].connections)
     run(kv.close())
     with pytest.raises(Unavailable) as caught:
@@ -58,7 +58,7 @@ def test_threads_with_loops_of_their_own_share_a_client(cluster: FakeCluster) ->
 
     async def add() -> None:
         await kv.add(b"n", 1)
-        at_once.wait(PATIENCE_S)  # every loop runs and has its connection
+        at_once.wait(PATIENCE_S)  # until every loop is connected
         for _ in range(50):
             await kv.add(b"n", 1)
 
@@ -70,7 +70,6 @@ def test_threads_with_loops_of_their_own_share_a_client(cluster: FakeCluster) ->
 
 
 async def until_lost(kv: Client) -> None:
-    """Wait until the client has noticed that its connections have ended."""
     while kv._loop_state().pool.leader_ready:
         await asyncio.sleep(0.001)
 
@@ -91,7 +90,7 @@ def test_each_loop_begins_a_new_session_when_the_cluster_was_replaced(cluster: F
             runner.run(kv.put(b"a", b""))
         writes = [frame for frame in node.frames if isinstance(frame, codec.Write)]
         assert sum(not write.session for write in writes) == 2
-        assert len(node.writes) == 2, "the session of the previous cluster was not used"
+        assert len(node.writes) == 2, "the old cluster's session must not be reused"
         runner.run(kv.close())
 
 
@@ -124,7 +123,7 @@ async def test_an_embedded_store_is_used_on_its_own_loop_only(tmp_path: Path) ->
                 await asyncio.sleep(0.001)
         with pytest.raises(RuntimeError, match="open_embedded_sync"):
             writing.result()
-        assert await kv.get(b"a") is None, "nothing was sent"
+        assert await kv.get(b"a") is None, "the write must not be sent"
 
 
 def test_an_embedded_store_is_closed_with_its_loop_and_can_be_opened_again(tmp_path: Path) -> None:
@@ -178,7 +177,7 @@ async def test_a_store_that_is_being_closed_cannot_be_opened_yet(tmp_path: Path)
 
 
 def in_a_child(work: Callable[[], object]) -> None:
-    """Do `work` in a fork of this process. It must succeed, and in time."""
+    """Run `work` in a forked process, and assert that it succeeds in time."""
     child = os.fork()
     if child == 0:
         code = 1
@@ -190,7 +189,7 @@ def in_a_child(work: Callable[[], object]) -> None:
             code = 0
         os._exit(code)
     _, status = os.waitpid(child, 0)
-    assert os.waitstatus_to_exitcode(status) == 0, "1: it failed; 2: it did not end"
+    assert os.waitstatus_to_exitcode(status) == 0, "the child failed (exit code 1) or timed out (2)"
 
 
 def test_a_child_has_a_session_of_its_own(cluster: FakeCluster) -> None:
@@ -210,7 +209,7 @@ def test_a_child_has_a_session_of_its_own(cluster: FakeCluster) -> None:
     assert cluster.fake.records[b"n"].value == b"14"
     assert max(cluster.fake.applied.values()) == 1
     opened = [write for write in cluster.nodes[0].frames if isinstance(write, codec.Write) and not write.session]
-    assert len(opened) == 8, "one for each client, and one for each forked process"
+    assert len(opened) == 8, 'expected one session per client and per child"'
 
 
 def test_a_child_that_is_forked_while_another_thread_makes_the_first_call(cluster: FakeCluster) -> None:
@@ -255,7 +254,7 @@ def test_a_child_leaves_an_embedded_store_to_its_parent(tmp_path: Path) -> None:
 
 
 def test_a_store_can_be_opened_again_while_a_child_lives_on(tmp_path: Path) -> None:
-    """The child has a copy of the lock, and would hold it for its whole life."""
+    """The child inherits the lock's file descriptor and must not keep the store locked."""
     kv = kvstore.open_embedded_sync(tmp_path)
     kv.put(b"a", b"")
     ours, theirs = os.pipe()
@@ -273,7 +272,7 @@ def test_a_store_can_be_opened_again_while_a_child_lives_on(tmp_path: Path) -> N
 
 
 def test_a_store_can_be_opened_again_before_a_new_child_runs(tmp_path: Path) -> None:
-    """A child closes its copy of the lock, but on a busy machine its parent may open the store before that."""
+    """On a busy machine, the parent may reopen the store before the child has closed its copy of the lock."""
     kv = kvstore.open_embedded_sync(tmp_path)
     kv.put(b"a", b"")
     copies = [os.dup(lock) for lock in env._locks]

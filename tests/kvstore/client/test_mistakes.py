@@ -1,4 +1,4 @@
-"""Mistakes that a program can easily make. Each has to raise, or to do what its author meant."""
+"""Common API mistakes must either raise or do what the caller intended."""
 
 from __future__ import annotations
 

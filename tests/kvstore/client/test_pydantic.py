@@ -41,7 +41,7 @@ class Login(BaseModel):
 
 
 class Entity(BaseModel):
-    """Compares only its id, as domain models often do."""
+    """A model that is compared by id only, as domain entities often are."""
 
     id: int
     draft: str = Field("", exclude=True)
@@ -83,7 +83,7 @@ async def kv(tmp_path: Path) -> AsyncIterator[Client]:
         (Order, ORDER),
         (Renamed, Renamed(city=None)),  # without a DeprecationWarning
         (set[Entity], {Entity(id=1, draft="")}),
-        (Literal["a", 1], 1),  # msgspec 0.21 cannot inspect this type, which we do once Pydantic is imported
+        (Literal["a", 1], 1),  # msgspec 0.21 cannot inspect this type, and we inspect types once Pydantic is loaded
         (dict[str, list[Line | None]], {"a": [LINE, None]}),
         (RootModel[Order | Line], RootModel[Order | Line](LINE)),
     ],

@@ -1,5 +1,4 @@
-"""Runs the client suite with the fake server: once with a simple dict behind it, and once with
-the real state machine."""
+"""Run the client suite against the fake server, backed by either a dict or the real state machine."""
 
 from __future__ import annotations
 
@@ -20,7 +19,7 @@ from tests.support.fakes.storage import MemoryDisk
 
 
 class MachineStore:
-    """The real state machine as the store of a fake cluster. Each request is an entry of its own."""
+    """Adapts the real state machine to a fake cluster, applying each request as a separate log entry."""
 
     def __init__(self) -> None:
         self.machine = open_machine(MemoryDisk().open, "state")

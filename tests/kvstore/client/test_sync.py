@@ -1,5 +1,4 @@
-"""The thread of the blocking client: how it starts and ends, and that no caller waits for ever.
-The store is embedded."""
+"""Startup, shutdown and interruption of the blocking client's background thread."""
 
 from __future__ import annotations
 
@@ -27,7 +26,6 @@ from kvstore.client.sync import SyncElection, SyncTransaction, SyncWatch
 from kvstore.client.transactions.transaction import Transaction
 from tests.support.patience import PATIENCE_S, block_until
 
-# Nothing listens at this address.
 NOWHERE = ("127.0.0.1:1",)
 
 
@@ -69,7 +67,7 @@ def test_a_start_that_fails_leaves_no_thread(make_client: Callable[[], Client], 
         with pytest.raises(error):
             kv.get(b"a")
         assert threads() == []
-    assert FailingClient.closed == (3 if error is Unavailable else 0), "connections that had been opened are closed"
+    assert FailingClient.closed == (3 if error is Unavailable else 0), "each failed start must close its client"
     with pytest.raises(error), kv:
         pass
     kv.close()
@@ -126,7 +124,7 @@ def test_leaving_a_block_after_its_client_was_closed_raises_nothing(kv: SyncClie
 
 def test_an_error_in_a_block_is_raised_even_if_the_client_was_closed_there(kv: SyncClient) -> None:
     error = ZeroDivisionError("mine")
-    with (  # noqa: PT012  # the block is what is tested
+    with (  # noqa: PT012  # the whole block is under test
         pytest.raises(ZeroDivisionError) as caught,
         kv.lock("a"),
         kv.lease(5.0),
@@ -139,7 +137,7 @@ def test_an_error_in_a_block_is_raised_even_if_the_client_was_closed_there(kv: S
 
 
 def test_a_transaction_that_cannot_commit_raises(kv: SyncClient) -> None:
-    with pytest.raises(Unavailable) as caught, kv.transaction() as txn:  # noqa: PT012  # its end raises
+    with pytest.raises(Unavailable) as caught, kv.transaction() as txn:  # noqa: PT012  # raises on exit
         txn.put(b"a", b"")
         kv.close()
     assert caught.value.code == "closed"
@@ -173,7 +171,7 @@ def test_a_callback_cannot_close_its_own_client_and_breaks_nothing(kv: SyncClien
 
 
 def test_a_callback_that_exits_does_not_end_the_client(kv: SyncClient, caplog: pytest.LogCaptureFixture) -> None:
-    """The callback wants to end the process. But it would end the thread that makes all calls."""
+    """`sys.exit` would terminate only the client's thread, not the process."""
     with kv.lease(1.0, on_lost=sys.exit) as lease:
         kv.revoke_lease(lease.id)
         block_until(lambda: "cannot exit the process" in caplog.text)
@@ -196,8 +194,7 @@ def test_a_generator_that_is_collected_on_the_client_s_thread(kv: SyncClient) ->
 
 @pytest.fixture
 def ctrl_c() -> Iterator[None]:
-    """Restore Python's handler for Ctrl-C, because a shell that runs the tests in the
-    background makes them ignore it."""
+    """Install Python's default SIGINT handler, because shells start background jobs with SIGINT ignored."""
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     yield
     signal.signal(signal.SIGINT, before)
@@ -209,10 +206,10 @@ def test_ctrl_c_while_it_waits_for_a_lock(kv: SyncClient) -> None:
     with kv.lock("a"):
         for delay_s in (0.0, 0.002, 0.01, 0.1):
             interrupt = threading.Timer(delay_s, signal.pthread_kill, (threading.get_ident(), signal.SIGINT))
-            with pytest.raises(KeyboardInterrupt):  # noqa: PT012  # it may come at any moment
+            with pytest.raises(KeyboardInterrupt):  # noqa: PT012  # the signal can arrive on any line
                 interrupt.start()
                 with kv.lock("a"):
-                    raise AssertionError("it is held")
+                    raise AssertionError("acquired a lock that is already held")
             interrupt.join()
             block_until(lambda: kv.range(prefix=queue, count_only=True).count == 1)
     assert kv.range(prefix=queue, count_only=True).count == 0
@@ -220,14 +217,14 @@ def test_ctrl_c_while_it_waits_for_a_lock(kv: SyncClient) -> None:
 
 @pytest.mark.usefixtures("ctrl_c")
 def test_ctrl_c_ends_a_call_although_another_thread_takes_the_signal(kv: SyncClient) -> None:
-    """Nothing wakes the main thread then. The same happens if the signal comes right before the thread waits."""
+    """The signal does not wake the main thread, just as when it arrives right before the thread blocks."""
     ends = threading.Event()
     other = threading.Thread(target=ends.wait)
     other.start()
     assert other.ident is not None
     with kv.watch(prefix=b"k") as watch:
         interrupt = threading.Timer(0.01, signal.pthread_kill, (other.ident, signal.SIGINT))
-        with pytest.raises(KeyboardInterrupt):  # noqa: PT012  # it may come at any moment
+        with pytest.raises(KeyboardInterrupt):  # noqa: PT012  # the signal can arrive on any line
             interrupt.start()
             next(watch)
         interrupt.join()
@@ -248,22 +245,22 @@ def test_ctrl_c_while_it_reads(kv: SyncClient) -> None:
     for number in range(30):
         for read in (lambda: next(watch), lambda: next(watch.revisions()), scan):
             interrupt = threading.Timer(number / 3000, signal.pthread_kill, (threading.get_ident(), signal.SIGINT))
-            with pytest.raises(KeyboardInterrupt):  # noqa: PT012  # it may come at any moment
+            with pytest.raises(KeyboardInterrupt):  # noqa: PT012  # the signal can arrive on any line
                 interrupt.start()
                 read()
             interrupt.join()
         kv.put(b"k", b"%d" % number)
         record = next(watch).record
         assert record is not None
-        assert record.value == b"%d" % number, "Ctrl-C loses no event"
+        assert record.value == b"%d" % number, "an event was lost"
 
 
 @pytest.fixture
 def alarm() -> Iterator[Callable[[], object]]:
-    """`alarm()` raises an exception in the main thread soon, like Celery's soft time limit."""
+    """Provide a function that schedules an exception in the main thread, like Celery's soft time limit."""
 
     def raising(*_: object) -> NoReturn:
-        raise TimeoutError("the task has had its time")
+        raise TimeoutError("soft time limit exceeded")
 
     before = signal.signal(signal.SIGALRM, raising)
     yield lambda: signal.setitimer(signal.ITIMER_REAL, 0.1)
@@ -273,15 +270,15 @@ def alarm() -> Iterator[Callable[[], object]]:
 
 def test_a_signal_whose_handler_raises_ends_the_call(kv: SyncClient, alarm: Callable[[], object]) -> None:
     with kv.watch(prefix=b"k") as watch:
-        with pytest.raises(TimeoutError):  # noqa: PT012  # it may come at any moment
+        with pytest.raises(TimeoutError):  # noqa: PT012  # the signal can arrive on any line
             alarm()
             next(watch)
         kv.put(b"k", b"")
-        assert next(watch).key == b"k", "no old call waits there"
+        assert next(watch).key == b"k", "the interrupted call must not consume the event"
     with kv.lock("a"), pytest.raises(TimeoutError):  # noqa: PT012
         alarm()
         with kv.lock("a"):
-            raise AssertionError("it is held")
+            raise AssertionError("acquired a lock that is already held")
     with kv.lock("a", wait_s=PATIENCE_S):
         pass
 
@@ -289,8 +286,7 @@ def test_a_signal_whose_handler_raises_ends_the_call(kv: SyncClient, alarm: Call
 def test_iterators_can_be_dropped_on_the_loop_and_elsewhere_at_once(
     kv: SyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A thread that hands work over may have to wait for the loop, because of the garbage collector. Then the loop must
-    not wait for the thread."""
+    """Garbage collection can make a submitting thread wait for the loop, so the loop must never wait for that thread."""
     kv.txn(success=[Put(b"%d" % number, b"") for number in range(3)])
     here, there = ([kv.scan(prefix=b"", page_records=1)] for _ in range(2))
     next(here[0]), next(there[0])
@@ -339,7 +335,7 @@ def test_ctrl_c_while_a_call_is_handed_over(kv: SyncClient, monkeypatch: pytest.
     with pytest.raises(KeyboardInterrupt):
         next(watch.revisions())
     kv.put(b"k", b"")
-    assert next(watch).key == b"k", "no old call waits there"
+    assert next(watch).key == b"k", "the interrupted call must not consume the event"
 
 
 def test_one_watch_is_read_by_one_thread_at_a_time(kv: SyncClient) -> None:
@@ -385,8 +381,8 @@ print("done")
 @pytest.mark.parametrize(
     ("of", "sync", "left_out"),
     [
-        # These have no blocking form. `with` and the first call start the client. In blocking code `run_transaction`
-        # does the backoff, and `backup` reads exports and changes. Only `kvstore redis` calls `run_commands`.
+        # Blocking code needs none of these: the client starts on first use, `run_transaction` handles backoff, `backup`
+        # reads exports and changes, and only `kvstore redis` calls `run_commands`.
         (Client, SyncClient, {"changes", "export", "run_commands", "start", "wait_for_others"}),
         (Election, SyncElection, set()),
         (Watch, SyncWatch, {"standing"}),  # `with` waits for it
@@ -411,7 +407,7 @@ def test_the_blocking_client_has_every_call_with_the_same_arguments(of: type, sy
 
 
 def test_help_names_the_types_that_blocking_calls_return() -> None:
-    """Once, `help(kvstore.SyncClient)` named an asynchronous iterator."""
+    """Regression test: `help(kvstore.SyncClient)` used to show `AsyncIterator`."""
     told = {
         name: inspect.signature(getattr(SyncClient, name)).return_annotation for name in ("scan", "leases", "watch")
     }

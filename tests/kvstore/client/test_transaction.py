@@ -1,4 +1,4 @@
-"""Optimistic transactions without a server: what they compare at the commit, and how they combine additions."""
+"""Unit tests for optimistic transactions: commit conditions and the merging of writes."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ async def test_a_key_that_was_read_is_compared_by_its_revision(store: _Store) ->
     )
     assert commit.success == (Put(b"b", b""),)
     assert commit.failure == ()
-    assert [read.revision for read in store.reads] == [0, 2], "the second read of a key sends no request"
+    assert [read.revision for read in store.reads] == [0, 2], "a repeated read must be served from the cache"
 
 
 async def test_a_range_is_compared_by_its_newest_revision_and_its_count(store: _Store) -> None:
@@ -95,7 +95,7 @@ async def test_a_range_is_compared_by_its_newest_revision_and_its_count(store: _
     async with store.transaction() as txn:
         await txn.range(prefix=b"a")
         await txn.range(prefix=b"a")
-        assert (await txn.get(b"a2")) is not None, "known from the range, so it needs no read and no compare"
+        assert (await txn.get(b"a2")) is not None, "the key must be served from the cached range"
         txn.put(b"x", b"")
     assert store.commits[0].compare == (
         Compare(b"a", Target.MOD_REVISION, Relation.LESS, 5, b"b"),
@@ -140,7 +140,7 @@ async def test_a_transaction_s_own_deletions_do_not_use_up_a_limit(store: _Store
 
 
 async def test_an_empty_store_stays_empty_for_a_transaction_that_saw_it_so(store: _Store) -> None:
-    """In a request, revision 0 would mean the newest revision."""
+    """The snapshot is at revision 0, which in a request would mean the latest revision."""
     async with refused("conflict"), store.transaction() as txn:
         assert await txn.get(b"a") is None
         store.put(b"b")
@@ -227,7 +227,7 @@ LEASED = Put(b"n", b"1", 9)
 async def test_several_writes_of_one_key_leave_it_under_the_lease_of_the_last_put(
     store: _Store, writes: list[Put | Add | Delete], committed: Put | Delete
 ) -> None:
-    """They become one write. An addition does not set a lease, so it keeps the present one."""
+    """Writes to one key are merged, and `add` preserves the current lease."""
     async with store.transaction() as txn:
         for write in writes:
             if isinstance(write, Put):
@@ -312,7 +312,7 @@ bounds = st.one_of(st.none(), numbers)
 def test_two_additions_joined_into_one_are_refused_when_one_of_them_is(
     value: int, one: tuple[int, int | None, int | None], two: tuple[int, int | None, int | None]
 ) -> None:
-    """The exception is two deltas whose sum does not fit into one Add."""
+    """The only exception is that deltas whose sum overflows 64 bits cannot be combined."""
     first, second = Add(b"n", *one), Add(b"n", *two)
     if not INT64_MIN <= first.delta + second.delta <= INT64_MAX:
         with pytest.raises(Refused):

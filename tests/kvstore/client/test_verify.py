@@ -1,5 +1,4 @@
-"""`kvstore verify`: compares replicas page by page, finds which one differs and since when, and reports
-nodes that cannot be asked."""
+"""`kvstore verify` finds diverged replicas and the first bad revision, and reports unreachable nodes."""
 
 from __future__ import annotations
 
@@ -38,7 +37,7 @@ class Replica:
     def __init__(self) -> None:
         self.revisions: list[dict[bytes, Record]] = [{}]
         self.compacted_revision = 0
-        self.responses_left = 1_000_000  # after this many responses it is gone
+        self.responses_left = 1_000_000  # the node becomes unreachable at zero
 
     @property
     def revision(self) -> int:
@@ -62,15 +61,15 @@ class Replica:
 
 
 class Replicas:
-    """A client of the nodes `n1`, `n2`, … with these replicas. A node's address is its name."""
+    """A client for replicas named `n1`, `n2` and so on. Each name doubles as the node's address."""
 
     def __init__(self, *replicas: Replica, without_address: tuple[str, ...] = ()) -> None:
         self.replicas = {f"n{number}": replica for number, replica in enumerate(replicas, 1)}
         self.members = tuple(
             Member(name, "", "" if name in without_address else name, "", True) for name in self.replicas
         )
-        self.counts: list[int] = []  # number of records in each page
-        self.others: dict[str, tuple[str, str]] = {}  # address -> (name, node id) of another node that answers there
+        self.counts: list[int] = []  # in records
+        self.others: dict[str, tuple[str, str]] = {}  # address -> (name, node id) of the node that responds
 
     async def range(self, **_: object) -> RangeResult:
         revision = max(replica.revision for replica in self.replicas.values())
@@ -125,11 +124,11 @@ async def test_a_page_also_ends_because_of_its_size() -> None:
     cluster = Replicas(filled(), filled(), filled())
     found = await cluster.verify()
     assert found.agree
-    assert set(cluster.counts) == {5, 0}, "4 records of 237 bytes are less than a page; the last one is empty"
+    assert set(cluster.counts) == {5, 0}, "five 237-byte records fill a page, and the last page is empty"
     whole = PagedHash()
     for record in cluster.replicas["n1"].revisions[-1].values():
         whole.add(record)
-    assert {replica.digest for replica in found.replicas} == {whole.digest()}, "as in a backup"
+    assert {replica.digest for replica in found.replicas} == {whole.digest()}, "the digest must match a backup's"
 
 
 @pytest.mark.parametrize("value", [b"x" * 200, b"", b"x" * 3000])
@@ -224,7 +223,7 @@ async def test_the_response_of_another_node_at_a_members_address_does_not_count(
 async def test_the_response_of_a_new_node_with_a_members_name_does_not_count() -> None:
     cluster = Replicas(filled(), filled())
     cluster.members = tuple(Member(name, "", name, f"id-{name}", True) for name in cluster.replicas)
-    cluster.others["n1"] = ("n1", "")  # a version that did not report its node id
+    cluster.others["n1"] = ("n1", "")  # older versions do not report a node id
     cluster.others["n2"] = ("n2", "id-anew")
     assert statuses(await cluster.verify()) == {"n1": "same", "n2": "another node"}
     cluster.others["n2"] = ("n2", "id-n2")

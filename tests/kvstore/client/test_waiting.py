@@ -1,4 +1,4 @@
-"""How leases, locks and elections survive a time without a majority, in virtual time."""
+"""Leases, locks and elections during a loss of quorum, in virtual time."""
 
 from __future__ import annotations
 
@@ -22,8 +22,7 @@ FIRST = lock_prefix("a") + b"%016x" % 1
 
 
 class Store:
-    """The part of a client that leases, locks and elections need. While the store is down,
-    calls end at their timeout."""
+    """A minimal fake client for leases, locks and elections. Calls time out while `is_down` is set."""
 
     def __init__(self) -> None:
         self.time = VirtualTime()
@@ -35,7 +34,7 @@ class Store:
         self.kept_at: list[float] = []
         self.watches: list[FakeWatch] = []
         self.queue = [FIRST]
-        """The keys of the clients that want the lock, in order. The first belongs to another client."""
+        """The lock's queue of keys. The first belongs to another client."""
 
     @staticmethod
     def _failed(context: dict[str, Any]) -> None:
@@ -77,7 +76,7 @@ class Store:
 
     async def txn(self, *, success: list[Any], timeout: float | None = None) -> TxnResult:
         await self._answer(timeout)
-        if len(success) == 2 and len(self.queue) == 1:  # this transaction asks for a place in the queue
+        if len(success) == 2 and len(self.queue) == 1:  # a request to join the queue
             self.queue.append(success[1].key)
             return TxnResult(2, True, (_records(FIRST), PutResult(2)))
         mine = [key for key in self.queue if key == success[0].start]
@@ -178,7 +177,7 @@ def test_a_lease_survives_an_outage_and_is_renewed_at_once(store: Store) -> None
     store.is_down = False
     store.time.advance(5.0)
     assert not lease.lost
-    assert len(store.kept_at) == 3, "the late answer counts from the time of its request, so the next one is due"
+    assert len(store.kept_at) == 3, "a renewal counts from when it was sent, so another must follow immediately"
     assert lease.valid_for_s > 50.0
 
 
@@ -206,11 +205,11 @@ def test_blocking_code_is_named_as_the_cause_of_a_lost_lease(
     store: Store, caplog: pytest.LogCaptureFixture, before_s: float, blocked_s: float, lines: int
 ) -> None:
     async def work() -> None:
-        await asyncio.sleep(1.0)  # `store.run` begins the work, and only then lets time pass
+        await asyncio.sleep(1.0)  # let `store.run` start advancing the clock
         async with Lease(store, 60.0, None) as lease:
             if before_s:
                 await asyncio.sleep(before_s)
-            store.time.now_s += blocked_s  # no callback runs meanwhile
+            store.time.now_s += blocked_s  # advance the clock without running callbacks
             assert lease.lost == (lines == 1)
             await asyncio.sleep(1.0)
 
@@ -250,7 +249,7 @@ def test_keeping_a_lease_that_does_not_exist_is_refused(store: Store) -> None:
     assert error_of(store, kept(store, [])).code == "lease_not_found"
     store.is_down = True
     assert error_of(store, kept(store, [])).code == "no_leader", (
-        "nothing is known about this lease, so it is a single call like any other"
+        "the first renewal must not be retried, because the TTL is still unknown"
     )
 
 
@@ -265,7 +264,7 @@ def test_a_waiting_client_keeps_its_place_through_an_outage(store: Store) -> Non
     assert not waiting.done()
     store.is_down = False
     store.time.advance(2.0)
-    assert not waiting.done(), "the other client still holds it"
+    assert not waiting.done(), "the other client still holds the lock"
     del store.queue[0]
     store.time.advance(1.0)
     assert waiting.result().key == store.queue[0]
@@ -276,7 +275,7 @@ def test_a_client_that_gives_up_waiting_is_told_the_reason(store: Store) -> None
     waiting = store.begin(held(lock_of(store, wait_s=20.0)))
     store.time.advance(1.0)
     store.is_down = True
-    store.time.run_until(waiting.done, 21.0 + CALL_S)  # it also tries to leave the queue
+    store.time.run_until(waiting.done, 21.0 + CALL_S)  # allow for the attempt to leave the queue
     error = waiting.exception()
     assert isinstance(error, Unavailable)
     assert error.code == "lock_held"
@@ -337,7 +336,7 @@ def test_an_observer_survives_an_outage(store: Store) -> None:
     assert seen == [FIRST, None]
 
 
-# --- coroutines that do not run to their end --------------------------------------------------------------------------
+# --- abandoned coroutines ---------------------------------------------------------------------------------------------
 
 
 async def in_line(store: Store, made: list[Coroutine[Any, Any, object]]) -> None:
@@ -346,7 +345,7 @@ async def in_line(store: Store, made: list[Coroutine[Any, Any, object]]) -> None
 
 
 def test_a_coroutine_closed_in_the_middle_ends_quietly() -> None:
-    """The garbage collector does that, during the life of the loop or after it."""
+    """The garbage collector may close a coroutine either before or after its loop has stopped."""
     made: list[Coroutine[Any, Any, object]] = []
     asyncio.run(in_line(Store(), made))
     made[0].close()
@@ -374,6 +373,6 @@ def test_a_coroutine_closed_in_the_middle_ends_quietly() -> None:
         made[0].close()
         await asyncio.sleep(0)
         await asyncio.sleep(0)
-        assert asyncio.all_tasks() < before, "its lease is not kept alive any more"
+        assert asyncio.all_tasks() < before, "the keep-alive task must stop"
 
     asyncio.run(closed_while_it_runs(Store()))

@@ -1,4 +1,4 @@
-"""How the stream of a watch handles the frames of its nodes, in virtual time."""
+"""How a watch stream handles server frames, in virtual time."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def event(revision: int, key: bytes = b"k") -> Event:
 
 
 class FakeLink:
-    """A node that receives and sends what the test wants."""
+    """A link to a node that records the frames sent on it."""
 
     def __init__(self, address: str) -> None:
         self.address = address
@@ -75,7 +75,6 @@ class Setup:
 
     @property
     def asked(self) -> codec.Watch:
-        """The newest request for a watch."""
         assert self.way is not None
         return next(frame for frame in reversed(self.way.heard) if isinstance(frame, codec.Watch))
 
@@ -86,7 +85,7 @@ class Setup:
         self.stream.on_frame(codec.WatchEvents(self.asked.id, revision, events, size_bytes, more))
 
     def take(self) -> None:
-        """Let the reader take the first events that are ready."""
+        """Consume the oldest batch of events, as a reader would."""
         _, _, size_bytes = self.stream.ready.popleft()
         self.stream.mark_consumed(size_bytes)
 
@@ -96,7 +95,7 @@ class Setup:
         return [frame.size_bytes for frame in self.way.heard if isinstance(frame, codec.WatchCredit)]
 
     def lose(self) -> None:
-        """Break the connection. Another node is available."""
+        """Drop the connection and make the other node available."""
         self.way = self.links[1] if self.way is self.links[0] else self.links[0]
         self.stream.on_lost()
         self.time.advance(1.0)
@@ -121,7 +120,7 @@ def test_a_watch_resumes_after_the_events_that_it_has() -> None:
 def test_a_watch_without_events_resumes_where_it_began() -> None:
     setup = Setup()
     setup.lose()
-    assert setup.asked.from_revision == 0, "nobody has named the newest revision yet"
+    assert setup.asked.from_revision == 0, "the start revision is not known yet"
     setup.stand(7)
     setup.lose()
     assert setup.asked.from_revision == 7
@@ -169,15 +168,15 @@ def test_an_incomplete_revision_gets_room_when_earlier_events_are_read() -> None
     half = WINDOW_BYTES // 2
     setup.tell(1, event(1), size_bytes=half)
     setup.tell(2, event(2), size_bytes=half, more=True)
-    assert setup.credits == [], "its reader has the first part"
+    assert setup.credits == [], "the first revision is still unread"
     setup.take()
-    assert setup.credits == [half, half], "for the events that were read, and for the rest"
+    assert setup.credits == [half, half], "expected credit for both the consumed and the incomplete revision"
     setup.tell(2, event(2), size_bytes=half, more=True)
     assert setup.credits == [half, half, half]
 
 
 def test_after_a_large_revision_the_window_is_back_to_its_size() -> None:
-    """It does not matter how much more the node was allowed to send while nothing was read."""
+    """Credit granted to complete a large revision must not enlarge the window permanently."""
     setup = Setup()
     setup.stand(1)
     part = WINDOW_BYTES // 2
@@ -186,14 +185,14 @@ def test_after_a_large_revision_the_window_is_back_to_its_size() -> None:
     setup.tell(1, event(1), size_bytes=part)
     assert [len(events) for events, _ in setup.ready] == [10]
     assert sum(setup.credits) == 9 * part
-    # The node may send what it was allowed before, and the window. The reader has taken nothing.
+    # The node uses its remaining credit, while the reader still consumes nothing.
     setup.tell(2, event(2), size_bytes=part)
     setup.tell(3, event(3), size_bytes=part, more=True)
-    assert sum(setup.credits) == 9 * part, "nothing more for later revisions"
+    assert sum(setup.credits) == 9 * part, "later revisions must not get extra credit"
     setup.take()
     assert sum(setup.credits) == 10 * part, "the whole first revision has been read"
     setup.take()
-    assert sum(setup.credits) == 12 * part, "also the second, and the third may continue"
+    assert sum(setup.credits) == 12 * part, "the second revision has been read, and the third may continue"
     setup.lose()
     assert setup.asked.window_bytes == WINDOW_BYTES
     assert setup.asked.from_revision == 3
@@ -217,7 +216,7 @@ async def test_a_revision_beyond_its_limit_ends_the_watch(monkeypatch: pytest.Mo
     setup.stand(1)
     setup.tell(1, event(1), size_bytes=600, more=True)
     setup.tell(1, event(1), size_bytes=600)
-    assert setup.ready == [((event(1), event(1)), 1)], "its last part fitted into the window anyway"
+    assert setup.ready == [((event(1), event(1)), 1)], "the final part does not count towards the limit"
     setup.tell(2, event(2), size_bytes=600, more=True)
     setup.tell(2, event(2), size_bytes=600, more=True)
     assert isinstance(setup.links[0].heard[-1], codec.WatchCancel)
@@ -237,7 +236,7 @@ def test_progress_from_before_the_watch_stood_is_ignored() -> None:
     setup.stand(7)
     assert setup.stream.next_revision == 7
     setup.stream.on_frame(codec.WatchProgress(0, 60, (setup.asked.id,)))
-    assert setup.stream.next_revision == 7, "the node says that it is behind"
+    assert setup.stream.next_revision == 7, "the node reported this watch as lagging"
     setup.stream.on_frame(codec.WatchProgress(0, 60, ()))
     assert setup.stream.next_revision == 61
 
@@ -267,7 +266,7 @@ def test_a_watch_gives_up_after_its_time_without_a_node(stood: bool) -> None:
     if stood:
         setup.stand(7)
         setup.time.advance(10 * TIMEOUT_S)
-        assert setup.stream.error is None, "a watch without events is fine"
+        assert setup.stream.error is None, "an idle watch must not time out"
     setup.way = None
     setup.stream.on_lost()
     setup.time.advance(TIMEOUT_S - 0.1)
@@ -330,7 +329,7 @@ def test_only_a_first_request_may_wait_for_the_future() -> None:
     assert setup.asked.future
     setup.stand(100)
     setup.lose()
-    assert setup.asked.future, "it has received nothing yet"
+    assert setup.asked.future, "the watch has received nothing yet"
     setup.stand(100)
     setup.tell(100, event(100))
     setup.lose()
@@ -362,7 +361,7 @@ async def test_events_that_were_read_are_credited_in_portions() -> None:
 
 
 def test_closing_a_watch_after_its_loop_does_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The garbage collector may do that. Nothing can be sent any more, and nobody reads the watch."""
+    """The garbage collector may close a watch at that point."""
     setup = Setup()
     setup.stand(1)
     heard = list(setup.links[0].heard)
@@ -378,20 +377,20 @@ def test_an_ended_watch_asks_no_node() -> None:
         setup.tell(revision, event(revision), size_bytes=WINDOW_BYTES // 10)
     setup.lose()
     setup.time.advance(10 * TIMEOUT_S)
-    assert setup.stream.error is None, "only its reader is slow; no node was asked in vain"
+    assert setup.stream.error is None, "a slow reader must not cause a timeout"
     setup.stream.close(KvError("enough"))
     setup.stream.mark_consumed(WINDOW_BYTES)
     assert not setup.links[1].heard
 
 
 def test_a_watch_on_a_replaced_cluster_asks_the_program_to_read_again() -> None:
-    """The other cluster has its own revisions. The next one may have other events there, or be far ahead."""
+    """The new cluster's revisions are unrelated to the old ones, so the watch cannot resume."""
     setup = Setup()
     setup.stream.on_new_cluster()
-    assert setup.stream.error is None, "it has received nothing yet"
+    assert setup.stream.error is None, "the watch has received nothing yet"
     setup.stand(5)
     setup.tell(5, event(5))
     setup.stream.on_new_cluster()
     assert isinstance(setup.stream.error, Refused)
     assert setup.stream.error.code == "revision_compacted"
-    assert setup.stream.ready, "events that have arrived are delivered first"
+    assert setup.stream.ready, "events already received must still be delivered"

@@ -1,8 +1,7 @@
-"""Many troubles at once, from a seed: lost responses, closed connections, refusals, elections, expired
-sessions, cancellations.
+"""Seeded fault injection: lost responses, disconnects, rejections, elections, expired sessions and cancellations.
 
-An acknowledged addition must have been applied once, a refused or unsent one never, and one of
-unknown outcome at most once.
+An increment must be applied exactly once if acknowledged, never if rejected or unsent, and at most once if its outcome
+is unknown.
 """
 
 from __future__ import annotations
@@ -73,7 +72,7 @@ async def test_additions_under_adversity(seed: int) -> None:
             await asyncio.gather(*(worker(kv) for _ in range(12)))
             done.set()
             await trouble
-            # The client may not know yet that its connection and its session have ended. One write finds that out.
+            # This write makes the client notice a lost connection or an expired session.
             with contextlib.suppress(OutcomeUnknown):
                 await kv.add(b"n", 0, timeout=20)
             final = (await kv.add(b"n", 0, timeout=20)).value
@@ -85,7 +84,7 @@ async def test_additions_under_adversity(seed: int) -> None:
     doubtful = [outcome for outcome in outcomes if isinstance(outcome, (OutcomeUnknown, asyncio.CancelledError))]
     unsent = [outcome for outcome in outcomes if isinstance(outcome, Unavailable)]
     assert len(acknowledged) + len(doubtful) + len(unsent) == len(outcomes) == 300
-    assert len(set(acknowledged)) == len(acknowledged), "each acknowledged addition has its own sum"
+    assert len(set(acknowledged)) == len(acknowledged), "two increments returned the same value"
     assert len(acknowledged) <= final <= len(acknowledged) + len(doubtful)
     assert max(cluster.fake.applied.values()) == 1
-    assert len(acknowledged) > 100, "most additions succeeded"
+    assert len(acknowledged) > 100, "too few increments succeeded"

@@ -1,4 +1,4 @@
-"""How a client connects to a node: slow names, dead addresses, and unexpected failures."""
+"""Connecting to a node despite slow DNS, dead addresses and unexpected errors."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ Names = dict[str, Callable[[], list[str]]]
 
 @pytest.fixture
 def names(monkeypatch: pytest.MonkeyPatch) -> Names:
-    """Replaces the system's resolver: one function per name, which may be slow."""
+    """Patch `getaddrinfo`, and return a dict in which tests register a resolver function per host name."""
     names: Names = {}
     system = socket.getaddrinfo
 
@@ -57,7 +57,7 @@ def port_of(cluster: FakeCluster) -> str:
     ["http://127.0.0.1:7421", "localhost", "127.0.0.1:7421/", "a b:7421", "[::1:7421", ":7421", "a:0", "a:x"],
 )
 def test_an_invalid_endpoint_is_refused_at_once(endpoint: str) -> None:
-    """In the past, a URL was looked up as a name until the call timed out."""
+    """Regression test: a URL used to be resolved as a host name until the call timed out."""
     with pytest.raises(ValueError, match=r"host:port"):
         kvstore.connect(f"127.0.0.1:7421,{endpoint}")
     kvstore.connect("shop-1.example:7421, [::1]:7421,localhost:7421,0.0.0.0:7421,[fe80::1%eth0]:7421")
@@ -96,9 +96,9 @@ async def test_a_dead_address_before_a_living_one_is_skipped(cluster: FakeCluste
 
 
 async def test_an_address_that_never_responds_is_skipped(cluster: FakeCluster, names: Names) -> None:
-    """A stopped process behaves like this."""
+    """A suspended process accepts connections but never responds."""
     names["node"] = lambda: ["127.0.0.2", "127.0.0.1"]
-    with socket.create_server(("127.0.0.2", int(port_of(cluster)))):  # the system accepts connections for it
+    with socket.create_server(("127.0.0.2", int(port_of(cluster)))):  # the kernel completes the handshake
         async with kvstore.connect(f"node:{port_of(cluster)}", timeout_s=PATIENCE_S) as kv:
             await kv.put(b"a", b"1")
 
@@ -109,7 +109,7 @@ async def test_an_error_does_not_name_a_node_that_works_again() -> None:
         messages = []
         for node in (back, gone):
             await node.stop()
-            for _ in range(2):  # the first call may still find the connection
+            for _ in range(2):  # the first call may still use the old connection
                 with pytest.raises(Unavailable) as caught:
                     await kv.status(node.address, timeout=0.2)
             messages.append(caught.value.message)
@@ -149,7 +149,7 @@ async def test_an_unexpected_failure_is_reported_and_the_client_recovers(
 
 
 async def test_a_program_that_cancels_all_tasks_does_not_end_the_client(cluster: FakeCluster, names: Names) -> None:
-    """Many programs do that before they go on to something else."""
+    """Applications commonly cancel every task on the loop."""
     response = threading.Event()
     names["node"] = lambda: ["127.0.0.1"] if response.wait(PATIENCE_S) else []
     async with kvstore.connect(f"node:{port_of(cluster)}", timeout_s=PATIENCE_S) as kv:
@@ -182,20 +182,20 @@ def test_a_missing_thread_at_the_first_call_is_reported_and_the_client_recovers(
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
 async def test_the_first_call_while_the_interpreter_ends(cluster: FakeCluster, host: str) -> None:
-    """At that time, the threads of an event loop accept no more work."""
+    """During shutdown, the event loop's default executor no longer accepts work."""
     script = f"""
         import asyncio, atexit, kvstore
 
-        def last_words():
+        def on_exit():
             with kvstore.connect("{host}:{port_of(cluster)}", timeout_s={PATIENCE_S}) as kv:
                 kv.put(b"blocking", b"")
             asyncio.run(kvstore.connect("{host}:{port_of(cluster)}", timeout_s={PATIENCE_S}).put(b"asyncio", b""))
 
-        atexit.register(last_words)
+        atexit.register(on_exit)
     """
     ending = await asyncio.create_subprocess_exec(sys.executable, "-c", textwrap.dedent(script), stderr=subprocess.PIPE)
     _, told = await ending.communicate()
     if b"can't create new thread at interpreter shutdown" in told:
-        return  # some Pythons (3.12.1) refuse that, and the client reports it
+        return  # some versions of Python, such as 3.12.1, forbid new threads at this point
     assert told == b""
     assert set(cluster.fake.records) == {b"blocking", b"asyncio"}

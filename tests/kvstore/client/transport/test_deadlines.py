@@ -1,4 +1,4 @@
-"""The timer wheel, on a loop whose clock is moved by the test."""
+"""The timer wheel, on a fake loop with a manual clock."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ def test_empty_slots_do_not_wake_the_loop() -> None:
         deadlines.remove(item)
     loop.advance(loop.now + 0.15)
     assert loop.armed == 0
-    deadlines.remove(items[0])  # removing an expired item does no harm
+    deadlines.remove(items[0])  # removing an expired item is a no-op
 
 
 def test_closing_returns_the_remaining_items() -> None:

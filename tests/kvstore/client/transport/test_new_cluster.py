@@ -1,4 +1,4 @@
-"""A running client meets a restored or new cluster at the addresses of its own one."""
+"""Client behaviour when a restored or unrelated cluster appears at the same addresses."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def start_another(cluster: FakeCluster, cluster_id: str = "restored") -> F
 async def test_a_client_goes_on_with_the_new_cluster_and_says_so_once(
     cluster: FakeCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    cluster.term = 7  # a new cluster begins with term 1
+    cluster.term = 7  # higher than the new cluster's term
     async with kvstore.connect(cluster.endpoints) as kv:
         for _ in range(5):
             await kv.put(b"a", b"1")
@@ -51,7 +51,7 @@ async def test_a_client_goes_on_with_the_new_cluster_and_says_so_once(
         assert await kv.get(b"b", level="local") is not None
         assert kv.revision == 1
         newest = max(read.min_revision for node in cluster.nodes for read in node.reads)
-        assert newest <= 1, "no read waits for a revision of the previous cluster"
+        assert newest <= 1, "reads must not wait for a revision of the old cluster"
         cluster.elect(cluster.nodes[2])
         await kv.put(b"c", b"3")
     told = [record.message for record in caplog.records if "has replaced cluster" in record.message]
@@ -140,14 +140,14 @@ async def test_a_foreign_cluster_at_an_unused_endpoint_is_ignored(cluster: FakeC
             await until(lambda: links(kv)[0].state is not LinkState.READY)
             writing = asyncio.ensure_future(kv.put(b"a", b"2", timeout=PATIENCE_S))
             await until(lambda: links(kv)[1].rejection)
-            assert not writing.done(), "its own cluster may come back"
+            assert not writing.done(), "the client must wait for its own cluster"
             await cluster.nodes[0].start()
             await writing
         assert not stranger.writes
 
 
 async def test_a_new_cluster_at_the_address_of_a_silent_member_is_used(cluster: FakeCluster) -> None:
-    """A member that was down during the client's whole life is still a member."""
+    """An address counts as a member's even if the client has never reached it."""
     own, silent = cluster.nodes[:2]
     await silent.stop()
     async with kvstore.connect(f"{own.address},{silent.address}", timeout_s=PATIENCE_S) as kv:
@@ -163,7 +163,7 @@ async def test_a_new_cluster_at_the_address_of_a_silent_member_is_used(cluster: 
 
 
 async def test_a_foreign_cluster_at_a_learned_address_is_ignored(cluster: FakeCluster) -> None:
-    """All nodes have moved, and a foreign cluster has got one of the old addresses."""
+    """This happens when the nodes move and an unrelated cluster takes over one of their addresses."""
     given, learned = cluster.nodes[:2]
     async with kvstore.connect(given.address) as kv:
         await kv.put(b"a", b"1")
@@ -181,7 +181,7 @@ async def test_a_foreign_cluster_at_a_learned_address_is_ignored(cluster: FakeCl
 
 
 async def response_or_refusal(kv: kvstore.Client) -> str:
-    """Return the id of the cluster that answers at new connections, or the message of `wrong_cluster`."""
+    """Reconnect, and return the cluster's id or the message of the `wrong_cluster` error."""
     await until(lambda: all(link.state is LinkState.IDLE for link in links(kv)))
     await until(lambda: all(link.retry_at < asyncio.get_running_loop().time() for link in links(kv)))
     try:
@@ -207,10 +207,10 @@ async def test_a_cluster_file_follows_descendants_and_refuses_others_until_a_per
         await kv.put(b"a", b"1")
         assert await meets("grandchild", "child", "fake-cluster") == "grandchild"
         assert file.read_text() == "grandchild\n"
-        assert "echo fake-cluster >" in await meets("fake-cluster"), "the way back loses writes"
+        assert "echo fake-cluster >" in await meets("fake-cluster"), "returning to an ancestor would lose writes"
         assert "echo sibling >" in await meets("sibling", "child", "fake-cluster")
         file.unlink()
-        assert "echo empty >" in await meets("empty"), "a file that is gone is not an agreement"
+        assert "echo empty >" in await meets("empty"), "deleting the file must not count as approval"
         file.write_text("empty\n")
         assert await response_or_refusal(kv) == "empty"
     await stop(cluster)

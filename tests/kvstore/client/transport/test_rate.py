@@ -1,5 +1,4 @@
-"""The client at a listener with a rate limit, in virtual time. It keeps to the rate, and keeps its
-connection and its leases."""
+"""A rate-limited client stays within its limit without losing its connection or leases. Runs in virtual time."""
 
 from __future__ import annotations
 
@@ -29,7 +28,7 @@ T = TypeVar("T")
 
 
 class Leader:
-    """Answers every request at once, and records the times."""
+    """Responds to every request immediately, and records when it arrived."""
 
     def __init__(self, world: World) -> None:
         self.world, self.time = world, time_shares(world)
@@ -78,7 +77,7 @@ class Leader:
 
 
 class Setup:
-    """One node with a rate limit, and one client that has opened its session and has been idle since."""
+    """A rate-limited node and an idle client with an open session."""
 
     def __init__(self, rate: int, timeout_s: float = 5.0) -> None:
         self.world = World()
@@ -132,7 +131,7 @@ class Setup:
 
 
 def check_rate(times_s: list[float], rate: int) -> None:
-    """Check that no period has more than its share, plus that of one second."""
+    """Assert that no interval exceeds the rate by more than a one-second burst."""
     for first, last in itertools.combinations(range(len(times_s)), 2):
         assert last - first + 1 <= rate * (times_s[last] - times_s[first] + 1.0) + 1e-6
 
@@ -159,9 +158,9 @@ def test_bursts_of_a_client_stay_within_the_rate_and_one_connection() -> None:
     assert succeeded(calls) == 600
     check_rate(setup.leader.served_s, 20)
     assert len(setup.leader.writes_s) == 603
-    assert setup.passed_s < 603 / 20 + 2.0, "the client can use its whole rate"
+    assert setup.passed_s < 603 / 20 + 2.0, "the client must reach its full rate"
     assert len(setup.leader.signs_s) <= 10 * setup.passed_s
-    assert setup.listener.stats().accepted == 1, "the client never believed that its node was dead"
+    assert setup.listener.stats().accepted == 1, "the client must not reconnect"
     setup.end()
 
 
@@ -198,7 +197,7 @@ def test_a_throttled_client_keeps_its_leases(what: str, count: int) -> None:
 
 
 def test_a_client_that_asks_for_more_than_its_rate_gets_its_rate() -> None:
-    """It also does not get less: calls that were given up do not use up the rate of others."""
+    """Calls that time out must not use up the allowance of other calls."""
     setup = Setup(20)
     ends: list[str] = []
 

@@ -1,4 +1,4 @@
-"""Which requests the client sends again, which it does not, and which error it raises when the time is up."""
+"""Which requests the client retries, and which error it raises at the deadline."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def node(cluster: FakeCluster) -> FakeNode:
 @pytest.fixture
 async def kv(cluster: FakeCluster) -> AsyncIterator[Client]:
     async with kvstore.connect(cluster.endpoints) as kv:
-        await kv.put(b"first", b"")  # the client is connected, and has a session
+        await kv.put(b"first", b"")  # connect and open a session
         for node in cluster.nodes:
             node.frames.clear()
         yield kv
@@ -97,7 +97,7 @@ async def test_a_write_that_may_have_run_is_of_unknown_outcome_at_its_deadline(
 
 
 async def test_a_write_keeps_its_unknown_outcome_after_one_lost_response(kv: Client, node: FakeNode) -> None:
-    """A clear refusal of a later attempt says nothing about the earlier one."""
+    """The rejection of a retry says nothing about the first attempt."""
     node.script.append(apply_and_close)
     node.always = fail("overloaded")
     with pytest.raises(OutcomeUnknown):
@@ -107,11 +107,11 @@ async def test_a_write_keeps_its_unknown_outcome_after_one_lost_response(kv: Cli
 async def test_a_write_that_was_never_accepted_is_unavailable(
     kv: Client, cluster: FakeCluster, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # No second attempt: if that were still on its way at the deadline, the outcome would be unknown.
+    # Prevent retries, because one that is in flight at the deadline would make the outcome unknown.
     monkeypatch.setattr(client_call, "BACKOFF_MIN_S", 1e9)
     monkeypatch.setattr(client_call, "BACKOFF_MAX_S", 1e9)
     node.always = fail("overloaded")
-    for timeout_s in (0.2, 0.8, 3.2, 12.8):  # on a slow machine the refusal comes after the first deadlines
+    for timeout_s in (0.2, 0.8, 3.2, 12.8):  # a slow machine may miss the shorter deadlines
         with pytest.raises((Unavailable, OutcomeUnknown)) as caught:
             await kv.put(b"a", b"1", timeout=timeout_s)
         if caught.value.code == "overloaded":
