@@ -24,7 +24,7 @@ import kvstore
 from kvstore import SyncClient
 from kvstore.client import loop_thread
 from kvstore.system.env import SystemFiles
-from tests.kvstore.client.test_loops import FakeCluster, in_a_child
+from tests.kvstore.client.test_loops import FakeCluster, run_in_child
 from tests.kvstore.client.test_loops import cluster as cluster
 from tests.support.imports import ROOT
 from tests.support.patience import PATIENCE_S, block_until
@@ -116,7 +116,7 @@ def test_client_can_be_dropped_while_its_loop_is_blocked(tmp_path: Path, monkeyp
 def test_dropping_client_in_forked_child_does_not_affect_parent(cluster: FakeCluster) -> None:
     references = [kvstore.connect_sync(cluster.endpoints)]
     references[0].put(b"a", b"")
-    in_a_child(lambda: (references.clear(), gc.collect()))
+    run_in_child(lambda: (references.clear(), gc.collect()))
     references[0].put(b"a", b"")
 
 

@@ -90,14 +90,14 @@ async def test_pages_stay_inside_their_prefix(kv: Client) -> None:
         assert second.cursor is None
         numbers = sorted(range(4), reverse=reverse)
         assert [record.parts for record in first.records + second.records] == [("b", number) for number in numbers]
-        for rest in (b"", b"\0", b"\xff" * (KEY_BYTES_MAX - len(prefix)), key_bytes(("c", 1))):
-            forged = await kv.page(("b",), reverse=reverse, cursor=cursor_after(prefix, prefix + rest, reverse))
+        for suffix in (b"", b"\0", b"\xff" * (KEY_BYTES_MAX - len(prefix)), key_bytes(("c", 1))):
+            forged = await kv.page(("b",), reverse=reverse, cursor=cursor_after(prefix, prefix + suffix, reverse))
             assert all(record.key.startswith(prefix) for record in forged.records)
-        others = [
+        foreign_cursors = [
             cursor_after(key_bytes(("a",)), key_bytes(("a", 1)), reverse),
             cursor_after(prefix, prefix, not reverse),
         ]
-        for cursor in (*others, first.cursor[:-1], "é", "A" * 100_000):
+        for cursor in (*foreign_cursors, first.cursor[:-1], "é", "A" * 100_000):
             with pytest.raises(ValueError, match="invalid cursor"):
                 await kv.page(("b",), reverse=reverse, cursor=cursor)
     with pytest.raises(ValueError, match="invalid cursor"):  # the largest possible key

@@ -36,7 +36,7 @@ def cluster() -> Iterator[FakeCluster]:
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
-def test_a_client_in_a_module_works_on_a_loop_for_each_request(
+def test_global_client_works_with_one_loop_per_request(
     cluster: FakeCluster, run: Callable[[Awaitable[object]], object]
 ) -> None:
     kv = kvstore.connect(cluster.endpoints)
@@ -52,41 +52,41 @@ def test_a_client_in_a_module_works_on_a_loop_for_each_request(
     assert caught.value.code == "closed"
 
 
-def test_threads_with_loops_of_their_own_share_a_client(cluster: FakeCluster) -> None:
+def test_threads_with_separate_loops_share_client(cluster: FakeCluster) -> None:
     kv = kvstore.connect(cluster.endpoints)
-    at_once = threading.Barrier(4)
+    barrier = threading.Barrier(4)
 
     async def add() -> None:
         await kv.add(b"n", 1)
-        at_once.wait(PATIENCE_S)  # until every loop is connected
+        barrier.wait(PATIENCE_S)  # until every loop is connected
         for _ in range(50):
             await kv.add(b"n", 1)
 
     with ThreadPoolExecutor(4) as pool:
-        for done in [pool.submit(asyncio.run, add()) for _ in range(4)]:
-            done.result(PATIENCE_S)
+        for future in [pool.submit(asyncio.run, add()) for _ in range(4)]:
+            future.result(PATIENCE_S)
     assert cluster.fake.records[b"n"].value == b"204"
     assert max(cluster.fake.applied.values()) == 1
 
 
-async def until_lost(kv: Client) -> None:
+async def wait_for_disconnect(kv: Client) -> None:
     while kv._loop_state().pool.leader_ready:
         await asyncio.sleep(0.001)
 
 
-def test_each_loop_begins_a_new_session_when_the_cluster_was_replaced(cluster: FakeCluster) -> None:
+def test_each_loop_opens_new_session_after_cluster_is_replaced(cluster: FakeCluster) -> None:
     kv = kvstore.connect(cluster.endpoints, timeout_s=PATIENCE_S)
     [node] = cluster.nodes
-    with asyncio.Runner() as one, asyncio.Runner() as other:
-        for runner in (one, other):
+    with asyncio.Runner() as first, asyncio.Runner() as second:
+        for runner in (first, second):
             runner.run(kv.put(b"a", b""))
         loop = node.loop
         asyncio.run_coroutine_threadsafe(node.stop(), loop).result(PATIENCE_S)
         cluster.cluster_id, cluster.store = "restored", FakeStore()
         node.frames.clear()
         asyncio.run_coroutine_threadsafe(node.start(), loop).result(PATIENCE_S)
-        for runner in (one, other):
-            runner.run(until_lost(kv))
+        for runner in (first, second):
+            runner.run(wait_for_disconnect(kv))
             runner.run(kv.put(b"a", b""))
         writes = [frame for frame in node.frames if isinstance(frame, codec.Write)]
         assert sum(not write.session for write in writes) == 2
@@ -94,7 +94,7 @@ def test_each_loop_begins_a_new_session_when_the_cluster_was_replaced(cluster: F
         runner.run(kv.close())
 
 
-def test_closing_a_client_closes_its_connections_on_other_loops(cluster: FakeCluster) -> None:
+def test_close_disconnects_on_all_loops(cluster: FakeCluster) -> None:
     kv = kvstore.connect(cluster.endpoints)
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever)
@@ -115,18 +115,18 @@ def test_closing_a_client_closes_its_connections_on_other_loops(cluster: FakeClu
     loop.close()
 
 
-async def test_an_embedded_store_is_used_on_its_own_loop_only(tmp_path: Path) -> None:
+async def test_embedded_store_rejects_calls_from_another_loop(tmp_path: Path) -> None:
     async with kvstore.open_embedded(tmp_path) as kv:
         with ThreadPoolExecutor(1) as pool:
-            writing = pool.submit(asyncio.run, kv.put(b"a", b""))
-            while not writing.done():
+            future = pool.submit(asyncio.run, kv.put(b"a", b""))
+            while not future.done():
                 await asyncio.sleep(0.001)
         with pytest.raises(RuntimeError, match="open_embedded_sync"):
-            writing.result()
+            future.result()
         assert await kv.get(b"a") is None, "the write must not be sent"
 
 
-def test_an_embedded_store_is_closed_with_its_loop_and_can_be_opened_again(tmp_path: Path) -> None:
+def test_embedded_store_closes_with_its_loop_and_can_be_reopened(tmp_path: Path) -> None:
     kv = kvstore.open_embedded(tmp_path)
 
     async def add() -> int:
@@ -138,7 +138,7 @@ def test_an_embedded_store_is_closed_with_its_loop_and_can_be_opened_again(tmp_p
         assert other.add(b"n", 1).value == 4
 
 
-def test_a_client_in_a_module_is_opened_again_by_the_next_test(cluster: FakeCluster, tmp_path: Path) -> None:
+def test_closed_client_can_be_reopened(cluster: FakeCluster, tmp_path: Path) -> None:
     """FastAPI's `lifespan` opens and closes the client, and each `with TestClient(app)` runs the lifespan once."""
 
     async def lifespan(kv: kvstore.Client) -> None:
@@ -160,7 +160,7 @@ def test_a_client_in_a_module_is_opened_again_by_the_next_test(cluster: FakeClus
                 sync.put(b"a", b"")
 
 
-async def test_a_store_that_is_being_closed_cannot_be_opened_yet(tmp_path: Path) -> None:
+async def test_store_cannot_be_reopened_while_closing(tmp_path: Path) -> None:
     kv = kvstore.open_embedded(tmp_path)
     async with kv:
         await kv.put(b"a", b"b")
@@ -176,7 +176,7 @@ async def test_a_store_that_is_being_closed_cannot_be_opened_yet(tmp_path: Path)
 # --- processes --------------------------------------------------------------------------------------------------------
 
 
-def in_a_child(work: Callable[[], object]) -> None:
+def run_in_child(work: Callable[[], object]) -> None:
     """Run `work` in a forked process, and assert that it succeeds in time."""
     child = os.fork()
     if child == 0:
@@ -192,7 +192,7 @@ def in_a_child(work: Callable[[], object]) -> None:
     assert os.waitstatus_to_exitcode(status) == 0, "the child failed (exit code 1) or timed out (2)"
 
 
-def test_a_child_has_a_session_of_its_own(cluster: FakeCluster) -> None:
+def test_forked_child_opens_its_own_session(cluster: FakeCluster) -> None:
     async def use(kv: Client) -> None:
         await kv.add(b"n", 1)
 
@@ -202,22 +202,22 @@ def test_a_child_has_a_session_of_its_own(cluster: FakeCluster) -> None:
             for _ in range(3):
                 runner.run(use(kv))
                 blocking.add(b"n", 1)
-                in_a_child(lambda: blocking.add(b"n", 1))
-                in_a_child(lambda: asyncio.run(use(kv)))
+                run_in_child(lambda: blocking.add(b"n", 1))
+                run_in_child(lambda: asyncio.run(use(kv)))
             runner.run(use(kv))
             blocking.add(b"n", 1)
     assert cluster.fake.records[b"n"].value == b"14"
     assert max(cluster.fake.applied.values()) == 1
-    opened = [write for write in cluster.nodes[0].frames if isinstance(write, codec.Write) and not write.session]
-    assert len(opened) == 8, 'expected one session per client and per child"'
+    session_opens = [write for write in cluster.nodes[0].frames if isinstance(write, codec.Write) and not write.session]
+    assert len(session_opens) == 8, 'expected one session per client and per child"'
 
 
-def test_a_child_that_is_forked_while_another_thread_makes_the_first_call(cluster: FakeCluster) -> None:
-    started, may_go_on = threading.Event(), threading.Event()
+def test_fork_during_first_call_in_another_thread_does_not_deadlock(cluster: FakeCluster) -> None:
+    started, resume = threading.Event(), threading.Event()
 
     def make_client() -> Client:
         started.set()
-        assert may_go_on.wait(PATIENCE_S)
+        assert resume.wait(PATIENCE_S)
         return kvstore.connect(cluster.endpoints)
 
     kv = SyncClient(make_client)
@@ -226,17 +226,17 @@ def test_a_child_that_is_forked_while_another_thread_makes_the_first_call(cluste
         assert started.wait(PATIENCE_S)
 
         def work() -> None:
-            may_go_on.set()
+            resume.set()
             kv.put(b"b", b"2")
 
-        in_a_child(work)
-        may_go_on.set()
+        run_in_child(work)
+        resume.set()
         first.result(PATIENCE_S)
     kv.close()
     assert set(cluster.fake.records) == {b"a", b"b"}
 
 
-def test_a_child_leaves_an_embedded_store_to_its_parent(tmp_path: Path) -> None:
+def test_forked_child_cannot_use_embedded_store(tmp_path: Path) -> None:
     def use() -> None:
         with pytest.raises(kvstore.StartupError, match="forked from one that had opened"):
             kv.get(b"a")
@@ -245,7 +245,7 @@ def test_a_child_leaves_an_embedded_store_to_its_parent(tmp_path: Path) -> None:
 
     with kvstore.open_embedded(tmp_path / "data") as kv:
         kv.put(b"a", b"1")
-        in_a_child(use)
+        run_in_child(use)
         kv.put(b"a", b"2")
     with kvstore.open_embedded(tmp_path / "data") as kv:
         record = kv.get(b"a")
@@ -253,25 +253,25 @@ def test_a_child_leaves_an_embedded_store_to_its_parent(tmp_path: Path) -> None:
         assert record.value == b"2"
 
 
-def test_a_store_can_be_opened_again_while_a_child_lives_on(tmp_path: Path) -> None:
+def test_store_can_be_reopened_while_forked_child_is_alive(tmp_path: Path) -> None:
     """The child inherits the lock's file descriptor and must not keep the store locked."""
     kv = kvstore.open_embedded_sync(tmp_path)
     kv.put(b"a", b"")
-    ours, theirs = os.pipe()
+    read_fd, write_fd = os.pipe()
     child = os.fork()
     if child == 0:
-        os.close(theirs)
-        os.read(ours, 1)  # until the parent closes its end, or dies
+        os.close(write_fd)
+        os.read(read_fd, 1)  # until the parent closes its end, or dies
         os._exit(0)
     kv.close()
     with kvstore.open_embedded(tmp_path) as kv:
         assert kv.get(b"a") is not None
-    os.close(theirs)
-    os.close(ours)
+    os.close(write_fd)
+    os.close(read_fd)
     os.waitpid(child, 0)
 
 
-def test_a_store_can_be_opened_again_before_a_new_child_runs(tmp_path: Path) -> None:
+def test_store_can_be_reopened_before_forked_child_is_scheduled(tmp_path: Path) -> None:
     """On a busy machine, the parent may reopen the store before the child has closed its copy of the lock."""
     kv = kvstore.open_embedded_sync(tmp_path)
     kv.put(b"a", b"")

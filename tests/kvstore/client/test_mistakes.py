@@ -22,7 +22,7 @@ async def kv(tmp_path: Path) -> AsyncIterator[Client]:
         yield kv
 
 
-async def test_results_are_true_only_if_something_was_there(kv: Client) -> None:
+async def test_empty_or_failed_results_are_falsy(kv: Client) -> None:
     assert [bool(await kv.txn([kvstore.absent("a")], [Put("a", "1")])) for _ in range(2)] == [True, False]
     assert await kv.range(prefix="a", count_only=True)
     assert [bool(await kv.delete("a")) for _ in range(2)] == [True, False]
@@ -31,7 +31,7 @@ async def test_results_are_true_only_if_something_was_there(kv: Client) -> None:
         bool(kvstore.absent("a"))
 
 
-async def test_no_arguments_read_all_keys_and_never_delete_them(kv: Client) -> None:
+async def test_unbounded_range_can_be_read_but_not_deleted(kv: Client) -> None:
     async with kv.watch() as watch:
         await kv.put("a", "1")
         assert (await anext(watch)).key == b"a"
@@ -47,12 +47,12 @@ async def test_no_arguments_read_all_keys_and_never_delete_them(kv: Client) -> N
     assert (await kv.range()).count == 1
 
 
-async def test_a_range_without_a_limit_is_whole_or_refused(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_range_without_limit_is_never_truncated(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     for key in "abc":
         await kv.put(key, b"x" * 600_000)
     for reverse, keys in ((False, b"abc"), (True, b"cba")):
-        found = await kv.range(reverse=reverse)
-        assert (b"".join(record.key for record in found.records), found.count, found.more) == (keys, 3, False)
+        result = await kv.range(reverse=reverse)
+        assert (b"".join(record.key for record in result.records), result.count, result.more) == (keys, 3, False)
     assert (await kv.range(limit=3)).more
     with pytest.raises(Refused, match="result_too_large"):
         await kv.range(sort=kvstore.SortBy.VERSION)
@@ -61,7 +61,7 @@ async def test_a_range_without_a_limit_is_whole_or_refused(kv: Client, monkeypat
         await kv.range()
 
 
-async def test_refusals_have_a_class_and_name_their_key(kv: Client) -> None:
+async def test_errors_have_specific_class_and_name_their_key(kv: Client) -> None:
     with pytest.raises(kvstore.OutOfRange, match=r'\(key: \("stock", 7\)\) \[out_of_range\]') as caught:
         await kv.txn(success=[Put("a", "x"), Txn((), (Add(("stock", 7), -1, min=0),))], failure=[Put("b", "")])
     copy = pickle.loads(pickle.dumps(caught.value))
@@ -69,7 +69,7 @@ async def test_refusals_have_a_class_and_name_their_key(kv: Client) -> None:
     with pytest.raises(kvstore.LeaseNotFound, match="key: a"):
         await kv.put("a", "x", lease=77)
 
-    async def loses() -> None:
+    async def cause_conflict() -> None:
         async with kv.transaction() as txn:
             await txn.get("a")
             await txn.get("b")
@@ -77,22 +77,22 @@ async def test_refusals_have_a_class_and_name_their_key(kv: Client) -> None:
             await kv.put("b", "x")
 
     with pytest.raises(kvstore.Conflict, match="key: b"):
-        await loses()
+        await cause_conflict()
     with pytest.raises(kvstore.NotANumber, match="key: b"):
         await kv.add("b", 1)
 
 
-async def test_closing_a_watch_ends_the_loop_of_its_reader(kv: Client) -> None:
+async def test_closing_watch_stops_iteration(kv: Client) -> None:
     async def read(events: AsyncIterator[object]) -> list[object]:
         return [event async for event in events]
 
-    async with kv.watch("a") as one, kv.watch("a") as other:
-        readers = asyncio.gather(read(one), read(other.revisions()))
+    async with kv.watch("a") as first, kv.watch("a") as second:
+        readers = asyncio.gather(read(first), read(second.revisions()))
         await kv.put("b", "")
     assert list(await readers) == [[], []]
 
 
-async def test_a_lease_or_a_callback_that_would_do_nothing_is_refused(kv: Client) -> None:
+async def test_unentered_lease_and_async_callback_are_rejected(kv: Client) -> None:
     async def never_awaited() -> None: ...
 
     with pytest.raises(RuntimeError, match="async with"):
@@ -101,7 +101,7 @@ async def test_a_lease_or_a_callback_that_would_do_nothing_is_refused(kv: Client
         kv.lock("a", on_lost=never_awaited)
 
 
-def test_200_threads_transfer_between_two_accounts_and_a_closed_watch_ends(tmp_path: Path) -> None:
+def test_200_threads_transfer_atomically_and_closed_watch_stops(tmp_path: Path) -> None:
     def transfer(txn: SyncTransaction) -> None:
         for key, amount in (("a", -1), ("b", 1)):
             record = txn.get(key)
@@ -115,15 +115,15 @@ def test_200_threads_transfer_between_two_accounts_and_a_closed_watch_ends(tmp_p
         assert [record.value for record in kv.scan()] == [b"-200", b"200"]
 
 
-async def test_a_write_beside_the_transaction_raises_in_its_function(kv: Client) -> None:
-    has_ended = asyncio.Event()
+async def test_write_that_bypasses_transaction_raises(kv: Client) -> None:
+    committed = asyncio.Event()
 
-    async def later() -> None:
-        await has_ended.wait()
+    async def write_after_commit() -> None:
+        await committed.wait()
         await kv.put("later", "")
 
     async def body(txn: kvstore.Transaction) -> asyncio.Task[None]:
-        for stray in (
+        for direct_write in (
             kv.collection("orders", int).put(1, 1),
             kv.queue("jobs", int).put(1),
             kv.add("a", 1),
@@ -133,18 +133,18 @@ async def test_a_write_beside_the_transaction_raises_in_its_function(kv: Client)
             kv.run_transaction(body),
         ):
             with pytest.raises(RuntimeError, match="bypass the enclosing transaction"):
-                await asyncio.ensure_future(stray)
+                await asyncio.ensure_future(direct_write)
         async with kv.lock("lock"):
             await kv.txn(success=[Put("meant", "")])
-        return asyncio.create_task(later())
+        return asyncio.create_task(write_after_commit())
 
     task = await kv.run_transaction(body)
-    has_ended.set()
+    committed.set()
     await task
     assert [record.key async for record in kv.scan()] == [b"later", b"meant"]
 
 
-def test_a_write_beside_the_transaction_raises_only_in_its_thread(tmp_path: Path) -> None:
+def test_other_threads_may_write_during_transaction(tmp_path: Path) -> None:
     def body(txn: SyncTransaction) -> None:
         pool.submit(kv.put, "other", "").result()
         with pytest.raises(RuntimeError, match="bypass the enclosing transaction"):

@@ -78,7 +78,7 @@ async def kv(tmp_path: Path) -> AsyncIterator[Client]:
 
 
 @pytest.mark.parametrize(
-    ("kind", "value"),
+    ("value_type", "value"),
     [
         (Order, ORDER),
         (Renamed, Renamed(city=None)),  # without a DeprecationWarning
@@ -88,13 +88,13 @@ async def kv(tmp_path: Path) -> AsyncIterator[Client]:
         (RootModel[Order | Line], RootModel[Order | Line](LINE)),
     ],
 )
-def test_a_model_is_read_back(kind: object, value: object) -> None:
-    values: ValueCodec[object] = ValueCodec(kind)
-    assert values.decode(Record(b"k", values.encode(b"k", value), 1, 1, 1)) == value
+def test_model_round_trips(value_type: object, value: object) -> None:
+    codec: ValueCodec[object] = ValueCodec(value_type)
+    assert codec.decode(Record(b"k", codec.encode(b"k", value), 1, 1, 1)) == value
 
 
 @pytest.mark.parametrize(
-    ("kind", "value", "error", "reason"),
+    ("value_type", "value", "error", "reason"),
     [
         (Line, {"price": "1"}, TypeError, "would be read back as Line"),
         (Line, HeavyLine(price=Decimal(1), pallets=2), TypeError, "would be read back as Line"),
@@ -107,18 +107,20 @@ def test_a_model_is_read_back(kind: object, value: object) -> None:
         (Any, LINE, TypeError, "would be read back as {"),
     ],
 )
-def test_a_model_that_would_change_is_refused(kind: object, value: object, error: type[Exception], reason: str) -> None:
+def test_model_that_would_not_round_trip_is_rejected(
+    value_type: object, value: object, error: type[Exception], reason: str
+) -> None:
     with pytest.raises(error, match=reason):
-        ValueCodec[object](kind).encode(b"k", value)
+        ValueCodec[object](value_type).encode(b"k", value)
 
 
-def test_a_field_object_is_never_read_as_a_value() -> None:
+def test_pydantic_field_in_plain_dataclass_is_rejected() -> None:
     with pytest.raises(TypeError, match=r"tags uses pydantic\.Field"):
         ValueCodec[object](dict[str, Tree | None])
     assert ValueCodec[RootModel[Tree]](RootModel[Tree]).decode(Record(b"k", b"{}", 1, 1, 1)).root.tags == []
 
 
-async def test_a_collection_validates_models_and_loses_no_field(kv: Client) -> None:
+async def test_collection_validates_models_and_protects_unknown_fields(kv: Client) -> None:
     lines, id = kv.collection("lines", Line), UUID(int=7)
     await lines.put(id, LINE)
     assert [(item.key, item.value) async for item in lines.scan()] == [(id, LINE)]
@@ -134,7 +136,7 @@ async def test_a_collection_validates_models_and_loses_no_field(kv: Client) -> N
             lines.within(txn).put(id, LINE)
 
 
-async def test_a_handler_gets_a_model(kv: Client) -> None:
+async def test_handler_receives_model_instance(kv: Client) -> None:
     orders, handled = kv.queue("orders", Order), asyncio.Queue[Order]()
 
     async def handle(_txn: Transaction, job: TypedJob[Order]) -> None:

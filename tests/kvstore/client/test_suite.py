@@ -40,7 +40,7 @@ class MachineStore:
         return codec.decode_result(self.machine.read(request))
 
 
-class TestOnTheFakeServer(ClientSuite):
+class TestFakeServer(ClientSuite):
     @pytest.fixture(params=[FakeStore, MachineStore])
     async def store(self, request: pytest.FixtureRequest) -> Store:
         store: Store = request.param()

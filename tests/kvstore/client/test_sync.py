@@ -26,10 +26,10 @@ from kvstore.client.sync import SyncElection, SyncTransaction, SyncWatch
 from kvstore.client.transactions.transaction import Transaction
 from tests.support.patience import PATIENCE_S, block_until
 
-NOWHERE = ("127.0.0.1:1",)
+DEAD_ENDPOINTS = ("127.0.0.1:1",)
 
 
-def threads() -> list[str]:
+def client_threads() -> list[str]:
     return [thread.name for thread in threading.enumerate() if thread.name == "kvstore-client"]
 
 
@@ -37,7 +37,7 @@ def threads() -> list[str]:
 def kv(tmp_path: Path) -> Iterator[SyncClient]:
     with SyncClient(lambda: kvstore.open_embedded(tmp_path / "data")) as kv:
         yield kv
-    assert threads() == []
+    assert client_threads() == []
 
 
 class FailingClient(Client):
@@ -55,39 +55,39 @@ class FailingClient(Client):
 @pytest.mark.parametrize(
     ("make_client", "error"),
     [
-        (lambda: Client(NOWHERE, timeout_s=-1.0), ValueError),
-        (lambda: FailingClient(NOWHERE), Unavailable),
+        (lambda: Client(DEAD_ENDPOINTS, timeout_s=-1.0), ValueError),
+        (lambda: FailingClient(DEAD_ENDPOINTS), Unavailable),
         (lambda: kvstore.open_embedded("/proc/nowhere"), StartupError),
     ],
 )
-def test_a_start_that_fails_leaves_no_thread(make_client: Callable[[], Client], error: type[Exception]) -> None:
+def test_failed_start_leaks_no_thread(make_client: Callable[[], Client], error: type[Exception]) -> None:
     kv = SyncClient(make_client)
     FailingClient.closed = 0
     for _ in range(3):
         with pytest.raises(error):
             kv.get(b"a")
-        assert threads() == []
+        assert client_threads() == []
     assert FailingClient.closed == (3 if error is Unavailable else 0), "each failed start must close its client"
     with pytest.raises(error), kv:
         pass
     kv.close()
 
 
-def test_a_close_that_fails_ends_the_thread() -> None:
-    class Stubborn(Client):
+def test_failed_close_still_stops_thread() -> None:
+    class UnclosableClient(Client):
         async def close(self) -> None:
             await super().close()
             raise OSError("cannot")
 
-    kv = SyncClient(lambda: Stubborn(NOWHERE))
+    kv = SyncClient(lambda: UnclosableClient(DEAD_ENDPOINTS))
     with pytest.raises(OSError, match="cannot"), kv:
-        assert threads() == ["kvstore-client"]
-    assert threads() == []
+        assert client_threads() == ["kvstore-client"]
+    assert client_threads() == []
 
 
-def test_no_thread_waits_for_ever_while_another_closes() -> None:
+def test_calls_racing_with_close_do_not_hang() -> None:
     for number in range(40):
-        kv = SyncClient(lambda: Client(NOWHERE))
+        kv = SyncClient(lambda: Client(DEAD_ENDPOINTS))
         kv._thread()
 
         def call(kv: SyncClient = kv) -> str:
@@ -102,10 +102,10 @@ def test_no_thread_waits_for_ever_while_another_closes() -> None:
             time.sleep(number / 40_000)
             kv.close()
             assert [call.result(PATIENCE_S) for call in calls] == ["closed"] * 4
-    assert threads() == []
+    assert client_threads() == []
 
 
-def test_leaving_a_block_after_its_client_was_closed_raises_nothing(kv: SyncClient) -> None:
+def test_exiting_contexts_after_close_does_not_raise(kv: SyncClient) -> None:
     for number in range(3):
         kv.put(b"%d" % number, b"")
     scan = kv.scan(prefix=b"", page_records=1)
@@ -122,7 +122,7 @@ def test_leaving_a_block_after_its_client_was_closed_raises_nothing(kv: SyncClie
     watch.close()
 
 
-def test_an_error_in_a_block_is_raised_even_if_the_client_was_closed_there(kv: SyncClient) -> None:
+def test_error_in_block_propagates_after_close(kv: SyncClient) -> None:
     error = ZeroDivisionError("mine")
     with (  # noqa: PT012  # the whole block is under test
         pytest.raises(ZeroDivisionError) as caught,
@@ -136,14 +136,14 @@ def test_an_error_in_a_block_is_raised_even_if_the_client_was_closed_there(kv: S
     assert caught.value is error
 
 
-def test_a_transaction_that_cannot_commit_raises(kv: SyncClient) -> None:
+def test_commit_after_close_raises(kv: SyncClient) -> None:
     with pytest.raises(Unavailable) as caught, kv.transaction() as txn:  # noqa: PT012  # raises on exit
         txn.put(b"a", b"")
         kv.close()
     assert caught.value.code == "closed"
 
 
-def test_a_blocking_client_refuses_an_async_function(kv: SyncClient) -> None:
+def test_run_transaction_rejects_async_function(kv: SyncClient) -> None:
     async def body(txn: SyncTransaction) -> None:
         txn.put(b"a", b"1")
 
@@ -152,25 +152,25 @@ def test_a_blocking_client_refuses_an_async_function(kv: SyncClient) -> None:
     assert kv.get(b"a") is None
 
 
-def test_a_callback_cannot_close_its_own_client_and_breaks_nothing(kv: SyncClient) -> None:
-    told: list[RuntimeError] = []
-    heard = threading.Event()
+def test_close_from_callback_raises_and_leaves_client_usable(kv: SyncClient) -> None:
+    errors: list[RuntimeError] = []
+    called = threading.Event()
 
-    def lost() -> None:
+    def on_lost() -> None:
         try:
             kv.close()
         except RuntimeError as error:
-            told.append(error)
-        heard.set()
+            errors.append(error)
+        called.set()
 
-    with kv.lease(1.0, on_lost=lost) as lease:
+    with kv.lease(1.0, on_lost=on_lost) as lease:
         kv.revoke_lease(lease.id)
-        assert heard.wait(PATIENCE_S)
-    assert "must not make blocking calls" in str(told[0])
+        assert called.wait(PATIENCE_S)
+    assert "must not make blocking calls" in str(errors[0])
     kv.put(b"a", b"")
 
 
-def test_a_callback_that_exits_does_not_end_the_client(kv: SyncClient, caplog: pytest.LogCaptureFixture) -> None:
+def test_sys_exit_in_callback_does_not_stop_client(kv: SyncClient, caplog: pytest.LogCaptureFixture) -> None:
     """`sys.exit` would terminate only the client's thread, not the process."""
     with kv.lease(1.0, on_lost=sys.exit) as lease:
         kv.revoke_lease(lease.id)
@@ -178,14 +178,14 @@ def test_a_callback_that_exits_does_not_end_the_client(kv: SyncClient, caplog: p
         kv.put(b"a", b"")
 
 
-def test_a_generator_that_is_collected_on_the_client_s_thread(kv: SyncClient) -> None:
+def test_generator_can_be_collected_on_client_thread(kv: SyncClient) -> None:
     for number in range(3):
         kv.put(b"%d" % number, b"")
-    kept = [kv.scan(prefix=b"", page_records=1)]
-    next(kept[0])
+    references = [kv.scan(prefix=b"", page_records=1)]
+    next(references[0])
 
     async def drop() -> None:
-        kept.clear()
+        references.clear()
         gc.collect()
 
     kv._thread().run(drop)
@@ -195,13 +195,13 @@ def test_a_generator_that_is_collected_on_the_client_s_thread(kv: SyncClient) ->
 @pytest.fixture
 def ctrl_c() -> Iterator[None]:
     """Install Python's default SIGINT handler, because shells start background jobs with SIGINT ignored."""
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
     yield
-    signal.signal(signal.SIGINT, before)
+    signal.signal(signal.SIGINT, previous)
 
 
 @pytest.mark.usefixtures("ctrl_c")
-def test_ctrl_c_while_it_waits_for_a_lock(kv: SyncClient) -> None:
+def test_ctrl_c_while_waiting_for_lock_leaves_queue(kv: SyncClient) -> None:
     queue = lock_prefix("a")
     with kv.lock("a"):
         for delay_s in (0.0, 0.002, 0.01, 0.1):
@@ -216,10 +216,10 @@ def test_ctrl_c_while_it_waits_for_a_lock(kv: SyncClient) -> None:
 
 
 @pytest.mark.usefixtures("ctrl_c")
-def test_ctrl_c_ends_a_call_although_another_thread_takes_the_signal(kv: SyncClient) -> None:
+def test_ctrl_c_delivered_to_another_thread_interrupts_call(kv: SyncClient) -> None:
     """The signal does not wake the main thread, just as when it arrives right before the thread blocks."""
-    ends = threading.Event()
-    other = threading.Thread(target=ends.wait)
+    stop = threading.Event()
+    other = threading.Thread(target=stop.wait)
     other.start()
     assert other.ident is not None
     with kv.watch(prefix=b"k") as watch:
@@ -228,12 +228,12 @@ def test_ctrl_c_ends_a_call_although_another_thread_takes_the_signal(kv: SyncCli
             interrupt.start()
             next(watch)
         interrupt.join()
-    ends.set()
+    stop.set()
     other.join()
 
 
 @pytest.mark.usefixtures("ctrl_c")
-def test_ctrl_c_while_it_reads(kv: SyncClient) -> None:
+def test_ctrl_c_while_reading_loses_no_event(kv: SyncClient) -> None:
     kv.txn(success=[Put(b"%d" % number, b"") for number in range(200)])
     watch = kv.watch(prefix=b"k")
 
@@ -259,16 +259,16 @@ def test_ctrl_c_while_it_reads(kv: SyncClient) -> None:
 def alarm() -> Iterator[Callable[[], object]]:
     """Provide a function that schedules an exception in the main thread, like Celery's soft time limit."""
 
-    def raising(*_: object) -> NoReturn:
+    def raise_timeout(*_: object) -> NoReturn:
         raise TimeoutError("soft time limit exceeded")
 
-    before = signal.signal(signal.SIGALRM, raising)
+    previous = signal.signal(signal.SIGALRM, raise_timeout)
     yield lambda: signal.setitimer(signal.ITIMER_REAL, 0.1)
     signal.setitimer(signal.ITIMER_REAL, 0)
-    signal.signal(signal.SIGALRM, before)
+    signal.signal(signal.SIGALRM, previous)
 
 
-def test_a_signal_whose_handler_raises_ends_the_call(kv: SyncClient, alarm: Callable[[], object]) -> None:
+def test_exception_from_signal_handler_cancels_call(kv: SyncClient, alarm: Callable[[], object]) -> None:
     with kv.watch(prefix=b"k") as watch:
         with pytest.raises(TimeoutError):  # noqa: PT012  # the signal can arrive on any line
             alarm()
@@ -283,81 +283,79 @@ def test_a_signal_whose_handler_raises_ends_the_call(kv: SyncClient, alarm: Call
         pass
 
 
-def test_iterators_can_be_dropped_on_the_loop_and_elsewhere_at_once(
-    kv: SyncClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_dropping_iterators_on_two_threads_does_not_deadlock(kv: SyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
     """Garbage collection can make a submitting thread wait for the loop, so the loop must never wait for that thread."""
     kv.txn(success=[Put(b"%d" % number, b"") for number in range(3)])
-    here, there = ([kv.scan(prefix=b"", page_records=1)] for _ in range(2))
-    next(here[0]), next(there[0])
-    hand_over = asyncio.run_coroutine_threadsafe
+    caller_refs, loop_refs = ([kv.scan(prefix=b"", page_records=1)] for _ in range(2))
+    next(caller_refs[0]), next(loop_refs[0])
+    submit = asyncio.run_coroutine_threadsafe
 
-    def collecting(work: Coroutine[Any, Any, object], loop: asyncio.AbstractEventLoop) -> object:
+    def drop_and_submit(work: Coroutine[Any, Any, object], loop: asyncio.AbstractEventLoop) -> object:
         monkeypatch.undo()
-        loop.call_soon_threadsafe(there.clear)
-        here.clear()
-        return hand_over(work, loop)
+        loop.call_soon_threadsafe(loop_refs.clear)
+        caller_refs.clear()
+        return submit(work, loop)
 
-    monkeypatch.setattr(asyncio, "run_coroutine_threadsafe", collecting)
+    monkeypatch.setattr(asyncio, "run_coroutine_threadsafe", drop_and_submit)
     assert kv.get(b"1") is not None
 
 
-def test_ctrl_c_at_the_moment_when_the_lock_is_acquired(kv: SyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    held = kv.lock("a")
-    run = held._thread.run
+def test_ctrl_c_just_after_acquiring_lock_releases_it(kv: SyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    lock = kv.lock("a")
+    run = lock._thread.run
 
-    def interrupted(work: Callable[[], object]) -> None:
+    def run_and_interrupt(work: Callable[[], object]) -> None:
         run(work)  # type: ignore[arg-type]
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(held._thread, "run", interrupted)
-    with pytest.raises(KeyboardInterrupt), held:
+    monkeypatch.setattr(lock._thread, "run", run_and_interrupt)
+    with pytest.raises(KeyboardInterrupt), lock:
         pass
     monkeypatch.undo()
     with kv.lock("a", wait_s=PATIENCE_S):
         pass
 
 
-@pytest.mark.parametrize("begun", [True, False])
-def test_ctrl_c_while_a_call_is_handed_over(kv: SyncClient, monkeypatch: pytest.MonkeyPatch, begun: bool) -> None:
+@pytest.mark.parametrize("started", [True, False])
+def test_ctrl_c_during_submission_cancels_call(kv: SyncClient, monkeypatch: pytest.MonkeyPatch, started: bool) -> None:
     watch = kv.watch(prefix=b"k")
     loop = kv._thread()._loop
-    hand_over = loop.call_soon_threadsafe
+    submit = loop.call_soon_threadsafe
 
-    def interrupted(begin: Callable[[], object]) -> NoReturn:
+    def submit_and_interrupt(callback: Callable[[], object]) -> NoReturn:
         monkeypatch.undo()
-        hand_over(begin)
-        if begun:
+        submit(callback)
+        if started:
             block_until(lambda: watch._wrapped._stream._waiter)
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(loop, "call_soon_threadsafe", interrupted)
+    monkeypatch.setattr(loop, "call_soon_threadsafe", submit_and_interrupt)
     with pytest.raises(KeyboardInterrupt):
         next(watch.revisions())
     kv.put(b"k", b"")
     assert next(watch).key == b"k", "the interrupted call must not consume the event"
 
 
-def test_one_watch_is_read_by_one_thread_at_a_time(kv: SyncClient) -> None:
+def test_watch_rejects_concurrent_readers(kv: SyncClient) -> None:
     with kv.watch(prefix=b"") as watch, ThreadPoolExecutor(1) as pool:
-        reading = pool.submit(next, watch)
+        reader = pool.submit(next, watch)
         block_until(lambda: watch._wrapped._stream._waiter)
         with pytest.raises(RuntimeError, match="one task at a time"):
             next(watch)
         kv.put(b"a", b"")
-        assert reading.result(PATIENCE_S).key == b"a"
+        assert reader.result(PATIENCE_S).key == b"a"
         revisions = watch.revisions()
         kv.put(b"b", b"")
         assert next(revisions)[0].key == b"b"
-        reading = pool.submit(next, watch)
+        reader = pool.submit(next, watch)
         block_until(lambda: watch._wrapped._stream._waiter)
         watch.close()
         with pytest.raises(StopIteration):
-            reading.result(PATIENCE_S)
+            reader.result(PATIENCE_S)
     assert list(revisions) == list(watch) == []
 
 
-def test_a_script_can_end_while_iterators_watches_and_locks_are_open(tmp_path: Path) -> None:
+def test_script_exits_with_open_iterators_watches_and_locks(tmp_path: Path) -> None:
     script = f"""
 import kvstore
 from kvstore import SyncClient
@@ -372,14 +370,14 @@ lock = kv.lock("a")
 lock.__enter__()
 print("done")
 """
-    run = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-c", script], capture_output=True, text=True, timeout=PATIENCE_S * 2, cwd=os.getcwd()
     )
-    assert (run.stdout, run.stderr, run.returncode) == ("done\n", "", 0)
+    assert (process.stdout, process.stderr, process.returncode) == ("done\n", "", 0)
 
 
 @pytest.mark.parametrize(
-    ("of", "sync", "left_out"),
+    ("async_class", "sync_class", "async_only"),
     [
         # Blocking code needs none of these: the client starts on first use, `run_transaction` handles backoff, `backup`
         # reads exports and changes, and only `kvstore redis` calls `run_commands`.
@@ -389,35 +387,35 @@ print("done")
         (Transaction, SyncTransaction, set()),
     ],
 )
-def test_the_blocking_client_has_every_call_with_the_same_arguments(of: type, sync: type, left_out: set[str]) -> None:
-    def public(kind: type) -> dict[str, object]:
-        return {name: inspect.getattr_static(kind, name) for name in dir(kind) if not name.startswith("_")}
+def test_blocking_api_mirrors_async_api(async_class: type, sync_class: type, async_only: set[str]) -> None:
+    def public_members(cls: type) -> dict[str, object]:
+        return {name: inspect.getattr_static(cls, name) for name in dir(cls) if not name.startswith("_")}
 
     def arguments(call: object) -> list[tuple[str, object, object]]:
         assert callable(call)
         parameters = inspect.signature(call).parameters.values()
-        return [(each.name, each.kind, each.default) for each in parameters if each.name != "self"]
+        return [(param.name, param.kind, param.default) for param in parameters if param.name != "self"]
 
-    theirs, ours = public(of), public(sync)
-    assert set(theirs) - set(ours) == left_out
-    assert set(ours) <= set(theirs)
-    for name, call in theirs.items():
-        if name not in left_out and inspect.isfunction(call):
-            assert arguments(ours[name]) == arguments(call), name
+    async_members, sync_members = public_members(async_class), public_members(sync_class)
+    assert set(async_members) - set(sync_members) == async_only
+    assert set(sync_members) <= set(async_members)
+    for name, member in async_members.items():
+        if name not in async_only and inspect.isfunction(member):
+            assert arguments(sync_members[name]) == arguments(member), name
 
 
-def test_help_names_the_types_that_blocking_calls_return() -> None:
+def test_blocking_methods_have_blocking_return_annotations() -> None:
     """Regression test: `help(kvstore.SyncClient)` used to show `AsyncIterator`."""
-    told = {
+    return_types = {
         name: inspect.signature(getattr(SyncClient, name)).return_annotation for name in ("scan", "leases", "watch")
     }
-    assert told == {"scan": "Iterator[Record]", "leases": "Iterator[int]", "watch": "SyncWatch"}
+    assert return_types == {"scan": "Iterator[Record]", "leases": "Iterator[int]", "watch": "SyncWatch"}
 
 
-def test_digests_and_leaders_in_the_blocking_client(kv: SyncClient) -> None:
+def test_blocking_client_supports_digests_and_elections(kv: SyncClient) -> None:
     revision = kv.put(b"a", b"1").revision
-    whole = kv.digest(revision=revision)
-    assert whole.count == 1
+    digest = kv.digest(revision=revision)
+    assert digest.count == 1
     assert kv.digest(b"b", revision=revision).count == 0
     leaders = kv.election("e").observe()
     assert next(leaders) is None

@@ -20,7 +20,7 @@ from opentelemetry.trace import SpanKind, StatusCode
 import kvstore
 from tests.support.patience import PATIENCE_S
 
-JOB = "process _queue/emails/"
+JOB_SPAN = "process _queue/emails/"
 
 
 class Traces:
@@ -45,7 +45,7 @@ def traces() -> Traces:
 
 
 @pytest.fixture
-def blocking(tmp_path: Path) -> Iterator[kvstore.SyncClient]:
+def sync_kv(tmp_path: Path) -> Iterator[kvstore.SyncClient]:
     with kvstore.open_embedded_sync(tmp_path / "store") as kv:
         yield kv
 
@@ -70,37 +70,37 @@ async def test_spans_follow_the_conventions_and_contain_no_data(traces: Traces, 
     assert "secret" not in put.to_json() + add.to_json()
 
 
-def test_each_thread_has_its_own_parent_after_reopening(traces: Traces, blocking: kvstore.SyncClient) -> None:
+def test_each_thread_has_its_own_parent_after_reopening(traces: Traces, sync_kv: kvstore.SyncClient) -> None:
     barrier = threading.Barrier(2, timeout=PATIENCE_S)
 
     def read(name: str) -> None:
         with traces.span(name):
             barrier.wait()
-            blocking.get(name)
+            sync_kv.get(name)
 
-    kvstore.instrument(blocking, traces.provider)
-    blocking.close()
-    with blocking, ThreadPoolExecutor(2) as pool:
+    kvstore.instrument(sync_kv, traces.provider)
+    sync_kv.close()
+    with sync_kv, ThreadPoolExecutor(2) as pool:
         list(pool.map(read, "ab"))
     assert traces.paths() == ["a", "a > Range", "b", "b > Range"]
 
 
-def test_a_client_can_be_instrumented_before_its_with_block(traces: Traces, tmp_path: Path) -> None:
+def test_client_can_be_instrumented_before_it_is_opened(traces: Traces, tmp_path: Path) -> None:
     kvstore.instrument(client := kvstore.open_embedded(tmp_path / "store"), traces.provider)
     with client as kv:
         kv.put("a", "1")
     assert traces.paths() == ["Put"]
 
 
-def test_around_request_works_on_a_blocking_client(blocking: kvstore.SyncClient) -> None:
+def test_around_request_works_on_a_blocking_client(sync_kv: kvstore.SyncClient) -> None:
     requests: list[object] = []
 
     def record(request: object) -> nullcontext[None]:
         requests.append(request)
         return nullcontext()
 
-    blocking.around_request = record
-    blocking.put("a", "1")
+    sync_kv.around_request = record
+    sync_kv.put("a", "1")
     assert requests == [kvstore.Put("a", "1")]
 
 
@@ -123,16 +123,16 @@ async def test_each_attempt_continues_the_trace(traces: Traces, tmp_path: Path, 
         worker.cancel()
         await asyncio.wait([worker])
         assert await other.queue("emails", str).counts() == (0, 0, 0)
-    errors = [(span.attributes or {}).get("error.type") for span in traces.finished() if span.name == JOB]
+    errors = [(span.attributes or {}).get("error.type") for span in traces.finished() if span.name == JOB_SPAN]
     assert errors == (["internal", None] if is_worker_traced else [])
-    assert traces.paths().count(f"request > {JOB} > Range") == len(errors)
+    assert traces.paths().count(f"request > {JOB_SPAN} > Range") == len(errors)
     roots = {span.name for span in traces.finished() if span.parent is None}
     assert roots <= {"request", "Delete", "Range"}, "only the worker's startup checks are traced, not its lease"
     assert not any("secret" in span.to_json() for span in traces.finished())
 
 
-def test_a_blocking_handler_continues_the_trace(traces: Traces, blocking: kvstore.SyncClient) -> None:
-    emails, handled = blocking.queue("emails", str), threading.Semaphore(0)
+def test_blocking_handler_continues_the_trace(traces: Traces, sync_kv: kvstore.SyncClient) -> None:
+    emails, handled = sync_kv.queue("emails", str), threading.Semaphore(0)
 
     def send(txn: kvstore.SyncTransaction, job: kvstore.TypedJob[str]) -> None:
         with traces.span(job.value):
@@ -140,17 +140,17 @@ def test_a_blocking_handler_continues_the_trace(traces: Traces, blocking: kvstor
         handled.release()
 
     emails.put("untraced")
-    kvstore.instrument(blocking, traces.provider)
-    with traces.span("request"), blocking.transaction() as txn:
+    kvstore.instrument(sync_kv, traces.provider)
+    with traces.span("request"), sync_kv.transaction() as txn:
         emails.within(txn).put("traced")
-    with ThreadPoolExecutor(1) as pool, blocking:
+    with ThreadPoolExecutor(1) as pool, sync_kv:
         worker = pool.submit(emails.work, send)
         assert all(handled.acquire(timeout=PATIENCE_S) for _ in range(2))
     worker.result()
-    assert {f"request > {JOB} > traced > Range", f"{JOB} > untraced > Range"} <= set(traces.paths())
+    assert {f"request > {JOB_SPAN} > traced > Range", f"{JOB_SPAN} > untraced > Range"} <= set(traces.paths())
 
 
-FORK = """
+FORK_SCRIPT = """
 import os, sys, kvstore, pytest
 kv = kvstore.connect_sync("127.0.0.1:1", timeout_s=0.01)
 pytest.raises(kvstore.Unavailable, kv.get, "a")
@@ -168,12 +168,12 @@ os.wait()
 """
 
 
-def test_the_global_provider_is_loaded_on_demand_and_survives_a_fork() -> None:
-    result = subprocess.run([sys.executable, "-c", FORK], capture_output=True, text=True, timeout=PATIENCE_S)
+def test_global_provider_is_loaded_lazily_and_survives_fork() -> None:
+    result = subprocess.run([sys.executable, "-c", FORK_SCRIPT], capture_output=True, text=True, timeout=PATIENCE_S)
     assert result.stdout == "Range\n", result.stderr
 
 
-def test_the_error_names_the_missing_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_import_error_names_missing_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(sys.modules, "kvstore.client.spans", raising=False)
     monkeypatch.setitem(sys.modules, "opentelemetry", None)
     with pytest.raises(ModuleNotFoundError, match=r"kvstore-raft\[otel\]"):

@@ -71,8 +71,8 @@ def store() -> _Store:
     return _Store()
 
 
-async def test_a_key_that_was_read_is_compared_by_its_revision(store: _Store) -> None:
-    seen = store.put(b"a", b"1")
+async def test_read_key_is_compared_by_revision(store: _Store) -> None:
+    revision = store.put(b"a", b"1")
     store.put(b"other")
     async with store.transaction() as txn:
         await txn.get(b"a")
@@ -81,7 +81,7 @@ async def test_a_key_that_was_read_is_compared_by_its_revision(store: _Store) ->
         txn.put(b"b", b"")
     (commit,) = store.commits
     assert commit.compare == (
-        Compare(b"a", Target.MOD_REVISION, Relation.EQUAL, seen),
+        Compare(b"a", Target.MOD_REVISION, Relation.EQUAL, revision),
         Compare(b"absent", Target.MOD_REVISION, Relation.EQUAL, 0),
     )
     assert commit.success == (Put(b"b", b""),)
@@ -89,7 +89,7 @@ async def test_a_key_that_was_read_is_compared_by_its_revision(store: _Store) ->
     assert [read.revision for read in store.reads] == [0, 2], "a repeated read must be served from the cache"
 
 
-async def test_a_range_is_compared_by_its_newest_revision_and_its_count(store: _Store) -> None:
+async def test_range_is_compared_by_revision_and_count(store: _Store) -> None:
     for key in (b"a1", b"a2", b"a3", b"b"):
         store.put(key)
     async with store.transaction() as txn:
@@ -104,14 +104,14 @@ async def test_a_range_is_compared_by_its_newest_revision_and_its_count(store: _
 
 
 @pytest.mark.parametrize(("reverse", "start", "end"), [(False, b"a", b"a2\0"), (True, b"a3", b"b")])
-async def test_a_limited_range_is_compared_only_as_far_as_it_was_read(
+async def test_limited_range_is_compared_only_as_far_as_it_was_read(
     store: _Store, reverse: bool, start: bytes, end: bytes
 ) -> None:
     for key in (b"a1", b"a2", b"a3", b"a4"):
         store.put(key)
     async with store.transaction() as txn:
-        found = await txn.range(prefix=b"a", limit=2, reverse=reverse)
-        assert (found.count, found.more) == (2, True)
+        result = await txn.range(prefix=b"a", limit=2, reverse=reverse)
+        assert (result.count, result.more) == (2, True)
         txn.put(b"x", b"")
     assert store.commits[0].compare == (
         Compare(start, Target.MOD_REVISION, Relation.LESS, 5, end),
@@ -119,27 +119,27 @@ async def test_a_limited_range_is_compared_only_as_far_as_it_was_read(
     )
 
 
-async def test_a_limit_beyond_the_end_compares_the_whole_range(store: _Store) -> None:
+async def test_whole_range_is_compared_if_limit_is_not_reached(store: _Store) -> None:
     store.put(b"a1")
     async with store.transaction() as txn:
-        found = await txn.range(prefix=b"a", limit=2)
-        assert not found.more
+        result = await txn.range(prefix=b"a", limit=2)
+        assert not result.more
         txn.put(b"x", b"")
     assert store.commits[0].compare[0].end == b"b"
 
 
-async def test_a_transaction_s_own_deletions_do_not_use_up_a_limit(store: _Store) -> None:
+async def test_own_deletions_do_not_count_towards_limit(store: _Store) -> None:
     for key in (b"a1", b"a2", b"a3", b"a4"):
         store.put(key)
     async with store.transaction() as txn:
         txn.delete(b"a1")
         txn.delete(b"a2")
-        found = await txn.range(prefix=b"a", limit=1)
-        assert [record.key for record in found.records] == [b"a3"]
-        assert found.more
+        result = await txn.range(prefix=b"a", limit=1)
+        assert [record.key for record in result.records] == [b"a3"]
+        assert result.more
 
 
-async def test_an_empty_store_stays_empty_for_a_transaction_that_saw_it_so(store: _Store) -> None:
+async def test_snapshot_of_empty_store_stays_empty(store: _Store) -> None:
     """The snapshot is at revision 0, which in a request would mean the latest revision."""
     async with refused("conflict"), store.transaction() as txn:
         assert await txn.get(b"a") is None
@@ -150,7 +150,7 @@ async def test_an_empty_store_stays_empty_for_a_transaction_that_saw_it_so(store
     assert len(store.reads) == 1
 
 
-async def test_a_transaction_without_writes_sends_no_commit(store: _Store) -> None:
+async def test_read_only_transaction_sends_no_commit(store: _Store) -> None:
     store.put(b"a")
     async with store.transaction() as txn:
         await txn.get(b"a")
@@ -169,7 +169,7 @@ async def test_blind_writes_compare_nothing(store: _Store) -> None:
     assert store.reads == []
 
 
-async def test_an_addition_to_a_known_value_is_checked_at_once(store: _Store) -> None:
+async def test_add_to_known_value_is_validated_immediately(store: _Store) -> None:
     store.put(b"n", b"5")
     async with store.transaction() as txn:
         await txn.get(b"n")
@@ -187,7 +187,7 @@ async def test_an_addition_to_a_known_value_is_checked_at_once(store: _Store) ->
     assert store.commits[0].success == (Add(b"n", -5, 0), Put(b"p", b"2"), Put(b"q", b"1"))
 
 
-async def test_reading_a_blind_add_makes_it_a_checked_one(store: _Store) -> None:
+async def test_reading_key_after_blind_add_adds_compare(store: _Store) -> None:
     store.put(b"n", b"5")
     async with store.transaction() as txn:
         txn.add(b"n", 1)
@@ -197,7 +197,7 @@ async def test_reading_a_blind_add_makes_it_a_checked_one(store: _Store) -> None
     assert store.commits[0].compare == (Compare(b"n", Target.MOD_REVISION, Relation.EQUAL, 1),)
 
 
-async def test_a_transaction_reads_its_own_writes_as_records(store: _Store) -> None:
+async def test_transaction_reads_its_own_writes(store: _Store) -> None:
     store.put(b"a", b"1")
     async with store.transaction() as txn:
         await txn.get(b"a")
@@ -209,22 +209,22 @@ async def test_a_transaction_reads_its_own_writes_as_records(store: _Store) -> N
         assert [(record.key, record.value) for record in keys.records] == [(b"a", b""), (b"new", b"")]
 
 
-LEASED = Put(b"n", b"1", 9)
+LEASED_PUT = Put(b"n", b"1", 9)
 
 
 @pytest.mark.parametrize(
     ("writes", "committed"),
     [
-        ([LEASED, Add(b"n", 1)], Put(b"n", b"2", 9)),
-        ([LEASED, Add(b"n", 1), Add(b"n", 1)], Put(b"n", b"3", 9)),
-        ([Add(b"n", 1), LEASED], LEASED),
-        ([LEASED, Put(b"n", b"5")], Put(b"n", b"5")),
-        ([LEASED, Delete(b"n")], Delete(b"n")),
-        ([LEASED, Delete(b"n"), Add(b"n", 4)], Put(b"n", b"4")),
-        ([LEASED, Delete(b"n"), Put(b"n", b"5", 8), Add(b"n", 1)], Put(b"n", b"6", 8)),
+        ([LEASED_PUT, Add(b"n", 1)], Put(b"n", b"2", 9)),
+        ([LEASED_PUT, Add(b"n", 1), Add(b"n", 1)], Put(b"n", b"3", 9)),
+        ([Add(b"n", 1), LEASED_PUT], LEASED_PUT),
+        ([LEASED_PUT, Put(b"n", b"5")], Put(b"n", b"5")),
+        ([LEASED_PUT, Delete(b"n")], Delete(b"n")),
+        ([LEASED_PUT, Delete(b"n"), Add(b"n", 4)], Put(b"n", b"4")),
+        ([LEASED_PUT, Delete(b"n"), Put(b"n", b"5", 8), Add(b"n", 1)], Put(b"n", b"6", 8)),
     ],
 )
-async def test_several_writes_of_one_key_leave_it_under_the_lease_of_the_last_put(
+async def test_merged_writes_keep_lease_of_last_put(
     store: _Store, writes: list[Put | Add | Delete], committed: Put | Delete
 ) -> None:
     """Writes to one key are merged, and `add` preserves the current lease."""
@@ -236,12 +236,12 @@ async def test_several_writes_of_one_key_leave_it_under_the_lease_of_the_last_pu
                 txn.add(write.key, write.delta)
             else:
                 txn.delete(write.start)
-        seen = await txn.get(b"n")
-        assert (seen.lease if seen is not None else 0) == (committed.lease if isinstance(committed, Put) else 0)
+        record = await txn.get(b"n")
+        assert (record.lease if record is not None else 0) == (committed.lease if isinstance(committed, Put) else 0)
     assert store.commits[0].success == (committed,)
 
 
-async def test_a_transaction_whose_snapshot_was_compacted_conflicts(store: _Store) -> None:
+async def test_compacted_snapshot_counts_as_conflict(store: _Store) -> None:
     store.put(b"a")
     txn = store.transaction()
     async with refused("revision_compacted"), txn:
@@ -252,7 +252,7 @@ async def test_a_transaction_whose_snapshot_was_compacted_conflicts(store: _Stor
     assert txn.conflicted
 
 
-async def test_too_many_checks_are_refused_before_they_are_sent(store: _Store) -> None:
+async def test_too_many_compares_are_rejected_before_sending(store: _Store) -> None:
     store.put(b"a")
     async with refused("too_many_operations"), store.transaction() as txn:
         for number in range(1024):
@@ -270,7 +270,7 @@ async def test_too_many_checks_are_refused_before_they_are_sent(store: _Store) -
         lambda txn: txn.__aenter__(),
     ],
 )
-async def test_a_transaction_works_only_once_and_within_its_block(
+async def test_transaction_cannot_be_used_outside_its_block(
     store: _Store, use: Callable[[Transaction], Awaitable[object]]
 ) -> None:
     async with store.transaction() as txn:
@@ -286,7 +286,7 @@ async def test_a_transaction_works_only_once_and_within_its_block(
         fresh.add(b"a", 1)
 
 
-async def test_wrong_types(store: _Store) -> None:
+async def test_invalid_arguments_raise(store: _Store) -> None:
     async with store.transaction() as txn:
         with pytest.raises(TypeError):
             txn.put(1, b"")  # type: ignore[arg-type]
@@ -308,44 +308,44 @@ numbers = st.one_of(st.integers(-20, 20), st.sampled_from([INT64_MIN, INT64_MIN 
 bounds = st.one_of(st.none(), numbers)
 
 
-@given(value=numbers, one=st.tuples(numbers, bounds, bounds), two=st.tuples(numbers, bounds, bounds))
-def test_two_additions_joined_into_one_are_refused_when_one_of_them_is(
-    value: int, one: tuple[int, int | None, int | None], two: tuple[int, int | None, int | None]
+@given(value=numbers, first_args=st.tuples(numbers, bounds, bounds), second_args=st.tuples(numbers, bounds, bounds))
+def test_combined_add_is_equivalent_to_separate_adds(
+    value: int, first_args: tuple[int, int | None, int | None], second_args: tuple[int, int | None, int | None]
 ) -> None:
     """The only exception is that deltas whose sum overflows 64 bits cannot be combined."""
-    first, second = Add(b"n", *one), Add(b"n", *two)
+    first, second = Add(b"n", *first_args), Add(b"n", *second_args)
     if not INT64_MIN <= first.delta + second.delta <= INT64_MAX:
         with pytest.raises(Refused):
             combine(first, second)
         return
     text = b"%d" % value
     try:
-        apart: int | None = apply_add(second, b"%d" % apply_add(first, text))
+        separate: int | None = apply_add(second, b"%d" % apply_add(first, text))
     except Refused:
-        apart = None
+        separate = None
     try:
-        together: int | None = apply_add(combine(first, second), text)
+        combined: int | None = apply_add(combine(first, second), text)
     except Refused:
-        together = None
-    assert together == apart
+        combined = None
+    assert combined == separate
 
 
 @pytest.mark.parametrize(
     "text", [b"", b"-", b"+1", b"01", b"1.0", b" 1", b"x", "١".encode(), b"9223372036854775808", b"1" * 5000]
 )
-def test_an_addition_to_something_that_is_not_a_number(text: bytes) -> None:
+def test_add_to_non_numeric_value_is_rejected(text: bytes) -> None:
     with pytest.raises(Refused) as caught:
         apply_add(Add(b"n", 0), text)
     assert caught.value.code == "not_a_number"
 
 
 @given(st.binary(min_size=1, max_size=6), st.binary(max_size=6))
-def test_the_key_after(key: bytes, other: bytes) -> None:
+def test_key_after_returns_immediate_successor(key: bytes, other: bytes) -> None:
     assert key < key_after(key)
     assert not key < other < key_after(key)
 
 
-def test_the_key_after_the_longest() -> None:
+def test_key_after_respects_maximum_key_length() -> None:
     longest = b"k" * KEY_BYTES_MAX
     assert key_after(longest) == b"k" * (KEY_BYTES_MAX - 1) + b"l"
     assert key_after(b"a" + b"\xff" * (KEY_BYTES_MAX - 1)) == b"b"

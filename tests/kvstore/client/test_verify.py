@@ -60,7 +60,7 @@ class Replica:
                 yield key, pack(record)
 
 
-class Replicas:
+class FakeClient:
     """A client for replicas named `n1`, `n2` and so on. Each name doubles as the node's address."""
 
     def __init__(self, *replicas: Replica, without_address: tuple[str, ...] = ()) -> None:
@@ -68,8 +68,8 @@ class Replicas:
         self.members = tuple(
             Member(name, "", "" if name in without_address else name, "", True) for name in self.replicas
         )
-        self.counts: list[int] = []  # in records
-        self.others: dict[str, tuple[str, str]] = {}  # address -> (name, node id) of the node that responds
+        self.page_sizes: list[int] = []  # in records
+        self.impostors: dict[str, tuple[str, str]] = {}  # address -> (name, node id) of the node that responds
 
     async def range(self, **_: object) -> RangeResult:
         revision = max(replica.revision for replica in self.replicas.values())
@@ -78,24 +78,24 @@ class Replicas:
     async def status(self, address: str = "", *, digest: bool = False, timeout: float | None = None) -> NodeStatus:
         if address:
             self._check_alive(address)
-        name, node_id = self.others.get(address, (address or "n1", ""))
+        name, node_id = self.impostors.get(address, (address or "n1", ""))
         return NodeStatus(name, "c", "leader", "n1", "n1", 1, 1, 1, 1, 1, 1, self.members, (), node_id=node_id)
 
     async def digest(self, start: bytes = b"", end: bytes = b"", *, revision: int, address: str) -> DigestResult:
-        replica = self._answer(address)
+        replica = self._consume_response(address)
         request = Digest(start, end, revision, model.DIGEST_RECORDS_MAX, PAGE_BYTES)
         result = codec.decode_result(txn.read_digest(cast(Overlay, replica), request))
         if isinstance(result, ErrorResult):
             raise error_for(result.code, result.message)
         assert isinstance(result, DigestResult)
-        self.counts.append(result.count)
+        self.page_sizes.append(result.count)
         return result
 
     def _check_alive(self, address: str) -> None:
         if not self.replicas[address].responses_left:
             raise Unavailable(f"{address} is gone", code="timeout")
 
-    def _answer(self, address: str) -> Replica:
+    def _consume_response(self, address: str) -> Replica:
         self._check_alive(address)
         replica = self.replicas[address]
         replica.responses_left -= 1
@@ -105,172 +105,174 @@ class Replicas:
         return await verify(cast(Client, self))
 
 
-def filled(count: int = 40, value_bytes: int = 200) -> Replica:
+def new_replica(count: int = 40, value_bytes: int = 200) -> Replica:
     replica = Replica()
     for number in range(count):
         replica.put(b"%04d" % number, b"v" * value_bytes)
     return replica
 
 
-def statuses(found: VerifyResult) -> dict[str, str]:
-    return {replica.member.name: replica.status for replica in found.replicas}
+def statuses(result: VerifyResult) -> dict[str, str]:
+    return {replica.member.name: replica.status for replica in result.replicas}
 
 
-def since(found: VerifyResult) -> dict[str, int]:
-    return {replica.member.name: replica.differs_since for replica in found.replicas if replica.differs}
+def diverged_at(result: VerifyResult) -> dict[str, int]:
+    return {replica.member.name: replica.differs_since for replica in result.replicas if replica.differs}
 
 
-async def test_a_page_also_ends_because_of_its_size() -> None:
-    cluster = Replicas(filled(), filled(), filled())
-    found = await cluster.verify()
-    assert found.agree
-    assert set(cluster.counts) == {5, 0}, "five 237-byte records fill a page, and the last page is empty"
-    whole = PagedHash()
+async def test_pages_are_limited_by_size() -> None:
+    cluster = FakeClient(new_replica(), new_replica(), new_replica())
+    result = await cluster.verify()
+    assert result.agree
+    assert set(cluster.page_sizes) == {5, 0}, "five 237-byte records fill a page, and the last page is empty"
+    expected = PagedHash()
     for record in cluster.replicas["n1"].revisions[-1].values():
-        whole.add(record)
-    assert {replica.digest for replica in found.replicas} == {whole.digest()}, "the digest must match a backup's"
+        expected.add(record)
+    assert {replica.digest for replica in result.replicas} == {expected.digest()}, "the digest must match a backup's"
 
 
 @pytest.mark.parametrize("value", [b"x" * 200, b"", b"x" * 3000])
 @pytest.mark.parametrize("key", [b"", b"0000", b"0017", b"0039", b"9"])
-async def test_a_differing_replica_is_found_even_if_its_pages_end_elsewhere(key: bytes, value: bytes) -> None:
-    cluster = Replicas(filled(), filled(), filled())
+async def test_divergence_is_detected_when_page_boundaries_differ(key: bytes, value: bytes) -> None:
+    cluster = FakeClient(new_replica(), new_replica(), new_replica())
     cluster.replicas["n2"].damage(key, value, since=29)
-    found = await cluster.verify()
-    assert statuses(found) == {"n1": "same", "n2": "differs", "n3": "same"}
-    assert since(found) == {"n2": 29}
-    assert not found.undecided
+    result = await cluster.verify()
+    assert statuses(result) == {"n1": "same", "n2": "differs", "n3": "same"}
+    assert diverged_at(result) == {"n2": 29}
+    assert not result.undecided
 
 
-async def test_a_replica_that_lacks_the_last_records_is_found() -> None:
-    cluster = Replicas(filled(), filled(), filled())
+async def test_missing_trailing_records_are_detected() -> None:
+    cluster = FakeClient(new_replica(), new_replica(), new_replica())
     for key in [b"%04d" % number for number in range(30, 40)]:
         del cluster.replicas["n3"].revisions[-1][key]
-    assert since(await cluster.verify()) == {"n3": 40}
+    assert diverged_at(await cluster.verify()) == {"n3": 40}
 
 
-async def test_the_largest_key_of_all_ends_its_page() -> None:
-    cluster = Replicas(filled(), filled(), filled())
+async def test_largest_possible_key_is_compared() -> None:
+    cluster = FakeClient(new_replica(), new_replica(), new_replica())
     for replica in cluster.replicas.values():
         replica.put(b"\xff" * KEY_BYTES_MAX, b"")
     assert (await cluster.verify()).agree
     cluster.replicas["n2"].damage(b"\xff" * KEY_BYTES_MAX, b"x", since=41)
-    assert since(await cluster.verify()) == {"n2": 41}
+    assert diverged_at(await cluster.verify()) == {"n2": 41}
 
 
-async def test_the_first_wrong_revision_is_found_if_there_were_more_pages_then() -> None:
-    cluster = Replicas(filled(), filled(), filled())
+async def test_first_bad_revision_is_found_after_data_has_shrunk() -> None:
+    cluster = FakeClient(new_replica(), new_replica(), new_replica())
     for replica in cluster.replicas.values():
         for number in range(40):
             replica.put(b"%04d" % number, b"small")
     cluster.replicas["n1"].damage(b"0013", b"damaged", since=45)
-    assert since(await cluster.verify()) == {"n1": 45}
+    assert diverged_at(await cluster.verify()) == {"n1": 45}
 
 
-async def test_the_first_wrong_revision_is_searched_as_far_as_history_goes() -> None:
-    cluster = Replicas(filled(), filled(), filled())
+async def test_search_for_first_bad_revision_stops_at_compaction() -> None:
+    cluster = FakeClient(new_replica(), new_replica(), new_replica())
     cluster.replicas["n1"].damage(b"0000", b"", since=1)
     for replica in cluster.replicas.values():
         replica.compacted_revision = 33
-    assert since(await cluster.verify()) == {"n1": 33}
+    assert diverged_at(await cluster.verify()) == {"n1": 33}
 
 
-async def test_a_node_that_disappears_during_the_search_does_not_end_it() -> None:
-    cluster = Replicas(*(filled() for _ in range(5)))
+async def test_search_continues_after_node_failure() -> None:
+    cluster = FakeClient(*(new_replica() for _ in range(5)))
     for name in ("n2", "n4"):
         cluster.replicas[name].damage(b"0000", b"", since=7)
     cluster.replicas["n4"].responses_left = 9 + 1  # all of its pages, and one more
-    found = await cluster.verify()
-    assert statuses(found) == {"n1": "same", "n2": "differs", "n3": "same", "n4": "differs", "n5": "same"}
-    assert since(found) == {"n2": 7, "n4": 0}
-    assert [replica.error and replica.error.code for replica in found.replicas] == [None, None, None, "timeout", None]
+    result = await cluster.verify()
+    assert statuses(result) == {"n1": "same", "n2": "differs", "n3": "same", "n4": "differs", "n5": "same"}
+    assert diverged_at(result) == {"n2": 7, "n4": 0}
+    assert [replica.error and replica.error.code for replica in result.replicas] == [None, None, None, "timeout", None]
 
 
-async def test_another_good_replica_takes_the_place_of_a_lost_one() -> None:
-    cluster = Replicas(filled(), filled(), filled())
+async def test_search_fails_over_to_another_good_replica() -> None:
+    cluster = FakeClient(new_replica(), new_replica(), new_replica())
     cluster.replicas["n3"].damage(b"0000", b"", since=7)
     cluster.replicas["n1"].responses_left = 9 + 1
-    assert since(await cluster.verify()) == {"n3": 7}
+    assert diverged_at(await cluster.verify()) == {"n3": 7}
     cluster.replicas["n1"].responses_left = cluster.replicas["n2"].responses_left = 9 + 1
-    found = await cluster.verify()
-    assert statuses(found) == {"n1": "same", "n2": "same", "n3": "differs"}
-    assert since(found) == {"n3": 0}
-    assert [replica.error for replica in found.replicas] == [None, None, None]
+    result = await cluster.verify()
+    assert statuses(result) == {"n1": "same", "n2": "same", "n3": "differs"}
+    assert diverged_at(result) == {"n3": 0}
+    assert [replica.error for replica in result.replicas] == [None, None, None]
 
 
-async def test_members_that_cannot_be_asked_are_reported() -> None:
-    cluster = Replicas(filled(), filled(), filled(), without_address=("n3",))
+async def test_unreachable_members_are_reported() -> None:
+    cluster = FakeClient(new_replica(), new_replica(), new_replica(), without_address=("n3",))
     assert statuses(await cluster.verify()) == {"n1": "same", "n2": "same", "n3": "no client address"}
     cluster.replicas["n2"].responses_left = 0
-    found = await cluster.verify()
-    assert statuses(found) == {"n1": "same", "n2": "unreachable", "n3": "no client address"}
-    assert not found.agree
+    result = await cluster.verify()
+    assert statuses(result) == {"n1": "same", "n2": "unreachable", "n3": "no client address"}
+    assert not result.agree
 
 
-@pytest.mark.parametrize("replica", [filled(), Replica()])
-async def test_the_response_of_another_node_at_a_members_address_does_not_count(replica: Replica) -> None:
-    cluster = Replicas(replica, replica, replica)
-    cluster.others["n3"] = ("n1", "id-1")
-    found = await cluster.verify()
-    assert statuses(found) == {"n1": "same", "n2": "same", "n3": "another node"}
-    error = found.replicas[2].error
+@pytest.mark.parametrize("replica", [new_replica(), Replica()])
+async def test_different_node_at_member_address_is_reported(replica: Replica) -> None:
+    cluster = FakeClient(replica, replica, replica)
+    cluster.impostors["n3"] = ("n1", "id-1")
+    result = await cluster.verify()
+    assert statuses(result) == {"n1": "same", "n2": "same", "n3": "another node"}
+    error = result.replicas[2].error
     assert error is not None
     assert error.code == "wrong_node"
     assert "another node, n1, responds at n3" in error.message
-    assert not found.agree
+    assert not result.agree
 
 
-async def test_the_response_of_a_new_node_with_a_members_name_does_not_count() -> None:
-    cluster = Replicas(filled(), filled())
+async def test_node_with_member_name_but_different_id_is_reported() -> None:
+    cluster = FakeClient(new_replica(), new_replica())
     cluster.members = tuple(Member(name, "", name, f"id-{name}", True) for name in cluster.replicas)
-    cluster.others["n1"] = ("n1", "")  # older versions do not report a node id
-    cluster.others["n2"] = ("n2", "id-anew")
+    cluster.impostors["n1"] = ("n1", "")  # older versions do not report a node id
+    cluster.impostors["n2"] = ("n2", "id-anew")
     assert statuses(await cluster.verify()) == {"n1": "same", "n2": "another node"}
-    cluster.others["n2"] = ("n2", "id-n2")
+    cluster.impostors["n2"] = ("n2", "id-n2")
     assert (await cluster.verify()).agree
 
 
-async def test_a_member_with_an_invalid_address_is_named() -> None:
+async def test_invalid_address_error_names_member() -> None:
     async with kvstore.connect("127.0.0.1:1") as client:
         for address in ("nonsense", "127.0.0.1:0"):
             with pytest.raises(Refused, match=f"cannot query n1: '{address}' is not host:port"):
                 await member_status(client, Member("n1", "", address, "", True))
 
 
-async def test_an_empty_store_is_compared_only_if_a_node_responds() -> None:
-    cluster = Replicas(Replica(), Replica(), Replica())
+async def test_unreachable_node_is_reported_for_empty_store() -> None:
+    cluster = FakeClient(Replica(), Replica(), Replica())
     assert (await cluster.verify()).agree
     cluster.replicas["n2"].responses_left = 0
-    found = await cluster.verify()
-    assert statuses(found) == {"n1": "same", "n2": "unreachable", "n3": "same"}
-    assert not found.agree
+    result = await cluster.verify()
+    assert statuses(result) == {"n1": "same", "n2": "unreachable", "n3": "same"}
+    assert not result.agree
 
 
-async def test_without_a_majority_no_replica_counts_as_the_good_one() -> None:
-    cluster = Replicas(filled(), filled(), filled())
+async def test_result_is_undecided_without_majority() -> None:
+    cluster = FakeClient(new_replica(), new_replica(), new_replica())
     cluster.replicas["n1"].responses_left = 0
     cluster.replicas["n3"].damage(b"0000", b"", since=7)
-    found = await cluster.verify()
-    assert found.undecided
-    assert statuses(found) == {"n1": "unreachable", "n2": "differs", "n3": "differs"}
-    assert since(found) == {"n2": 7, "n3": 7}
+    result = await cluster.verify()
+    assert result.undecided
+    assert statuses(result) == {"n1": "unreachable", "n2": "differs", "n3": "differs"}
+    assert diverged_at(result) == {"n2": 7, "n3": 7}
 
 
-async def test_without_any_response_there_is_no_verdict() -> None:
-    cluster = Replicas(filled(), filled(), filled())
+async def test_result_is_not_undecided_if_no_replica_responds() -> None:
+    cluster = FakeClient(new_replica(), new_replica(), new_replica())
     for replica in cluster.replicas.values():
         replica.compacted_revision = 41
-    found = await cluster.verify()
-    assert set(statuses(found).values()) == {"unreachable"}
-    assert not found.undecided
+    result = await cluster.verify()
+    assert set(statuses(result).values()) == {"unreachable"}
+    assert not result.undecided
 
 
 SAME = ReplicaDigest(Member("n1", "", "h:1", "", True), b"d", 5)
 NO_ADDRESS = ReplicaDigest(Member("n2", "", "", "", True))
-GONE = ReplicaDigest(Member("n3", "", "h:3", "", True), error=Unavailable("gone", code="timeout"))
-OTHER = ReplicaDigest(Member("n6", "", "h:6", "", True), error=Refused("n1 answers there", code="wrong_node"))
+UNREACHABLE = ReplicaDigest(Member("n3", "", "h:3", "", True), error=Unavailable("gone", code="timeout"))
+WRONG_NODE = ReplicaDigest(Member("n6", "", "h:6", "", True), error=Refused("n1 answers there", code="wrong_node"))
 DIFFERS = ReplicaDigest(Member("n4", "", "h:4", "", True), b"e", 6, True, 77)
-UNKNOWN = ReplicaDigest(Member("n5", "", "h:5", "", True), b"e", 6, True, 0, Refused("x", code="too_many_sessions"))
+DIFFERS_SINCE_UNKNOWN = ReplicaDigest(
+    Member("n5", "", "h:5", "", True), b"e", 6, True, 0, Refused("x", code="too_many_sessions")
+)
 
 
 @pytest.mark.parametrize(
@@ -278,23 +280,23 @@ UNKNOWN = ReplicaDigest(Member("n5", "", "h:5", "", True), b"e", 6, True, 0, Ref
     [
         ((SAME, SAME), 0),
         ((SAME, NO_ADDRESS), 3),
-        ((SAME, GONE), 3),
-        ((SAME, OTHER), 3),
+        ((SAME, UNREACHABLE), 3),
+        ((SAME, WRONG_NODE), 3),
         ((SAME, DIFFERS), 1),
-        ((SAME, GONE, UNKNOWN), 1),
+        ((SAME, UNREACHABLE, DIFFERS_SINCE_UNKNOWN), 1),
     ],
 )
-def test_the_output_of_the_command(
+def test_command_reports_each_status_and_sets_exit_code(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], replicas: tuple[ReplicaDigest, ...], code: int
 ) -> None:
-    async def found(*_: object) -> VerifyResult:
+    async def fake_compare(*_: object) -> VerifyResult:
         return VerifyResult(99, replicas)
 
-    monkeypatch.setattr(command, "compare", found)
+    monkeypatch.setattr(command, "compare", fake_compare)
     assert run(["verify", "-o", "json"]) == code
-    said: dict[str, Any] = json.loads(capsys.readouterr().out)
-    assert said["agree"] is (code == 0)
-    assert [replica["status"] for replica in said["replicas"]] == [replica.status for replica in replicas]
+    report: dict[str, Any] = json.loads(capsys.readouterr().out)
+    assert report["agree"] is (code == 0)
+    assert [replica["status"] for replica in report["replicas"]] == [replica.status for replica in replicas]
     assert run(["verify"]) == code
     table = capsys.readouterr().out
     notes = {
@@ -308,12 +310,10 @@ def test_the_output_of_the_command(
         assert notes.get(replica.member.name, "the same") in table
 
 
-def test_the_output_of_the_command_without_a_majority(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    async def found(*_: object) -> VerifyResult:
+def test_command_reports_missing_majority(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    async def fake_compare(*_: object) -> VerifyResult:
         return VerifyResult(99, (DIFFERS, DIFFERS), undecided=True)
 
-    monkeypatch.setattr(command, "compare", found)
+    monkeypatch.setattr(command, "compare", fake_compare)
     assert run(["verify"]) == 1
     assert "the damaged ones cannot be identified" in capsys.readouterr().out

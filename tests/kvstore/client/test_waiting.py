@@ -17,8 +17,8 @@ from tests.campaigns.simulation.cluster.loop import VirtualLoop
 from tests.support.fakes.virtual_time import VirtualTime
 
 T = TypeVar("T")
-CALL_S, WATCH_S = 5.0, 5.0
-FIRST = lock_prefix("a") + b"%016x" % 1
+CALL_TIMEOUT_S, WATCH_TIMEOUT_S = 5.0, 5.0
+HOLDER_KEY = lock_prefix("a") + b"%016x" % 1
 
 
 class Store:
@@ -26,18 +26,18 @@ class Store:
 
     def __init__(self) -> None:
         self.time = VirtualTime()
-        self.loop: Any = VirtualLoop(self.time.call_later, self.time.monotonic, self._failed)
+        self.loop: Any = VirtualLoop(self.time.call_later, self.time.monotonic, self._on_loop_error)
         self.down_at: float | None = None
         self.is_closed = False
         self.ttl_s = 60.0
         self.revoked = False
-        self.kept_at: list[float] = []
+        self.renewed_at: list[float] = []
         self.watches: list[FakeWatch] = []
-        self.queue = [FIRST]
+        self.queue = [HOLDER_KEY]
         """The lock's queue of keys. The first belongs to another client."""
 
     @staticmethod
-    def _failed(context: dict[str, Any]) -> None:
+    def _on_loop_error(context: dict[str, Any]) -> None:
         raise AssertionError(context)
 
     @property
@@ -48,51 +48,51 @@ class Store:
     def is_down(self, is_down: bool) -> None:
         self.down_at = self.time.now_s if is_down else None
 
-    def begin(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         task: asyncio.Task[T] = self.loop.create_task(work)
         self.time.advance(0.0)
         return task
 
     def run(self, work: Coroutine[Any, Any, T], within_s: float = 1000.0) -> T:
-        task = self.begin(work)
+        task = self.spawn(work)
         self.time.run_until(task.done, within_s)
         return task.result()
 
     async def grant_lease(self, ttl_s: float, *, lease: int = 0, timeout: float | None = None) -> LeaseResult:
         self.ttl_s = ttl_s
-        await self._answer(timeout)
+        await self._wait_until_up(timeout)
         return LeaseResult(1, 7, round(ttl_s * 1000))
 
     async def keep_lease(self, lease: int, *, timeout: float | None = None) -> LeaseResult:
-        await self._answer(timeout)
+        await self._wait_until_up(timeout)
         if self.revoked:
             raise Refused("there is no such lease", code="lease_not_found")
-        self.kept_at.append(self.time.now_s)
+        self.renewed_at.append(self.time.now_s)
         return LeaseResult(1, lease, round(self.ttl_s * 1000))
 
     async def revoke_lease(self, lease: int, *, timeout: float | None = None) -> DoneResult:
-        await self._answer(timeout)
+        await self._wait_until_up(timeout)
         return DoneResult(1, 1)
 
     async def txn(self, *, success: list[Any], timeout: float | None = None) -> TxnResult:
-        await self._answer(timeout)
+        await self._wait_until_up(timeout)
         if len(success) == 2 and len(self.queue) == 1:  # a request to join the queue
             self.queue.append(success[1].key)
-            return TxnResult(2, True, (_records(FIRST), PutResult(2)))
-        mine = [key for key in self.queue if key == success[0].start]
-        others = [_records(*(key for key in self.queue if key == look.start)) for look in success[2:]]
-        return TxnResult(3, True, (_records(*mine), _records(*self.queue[:1]), *others))
+            return TxnResult(2, True, (_records(HOLDER_KEY), PutResult(2)))
+        own_keys = [key for key in self.queue if key == success[0].start]
+        others = [_records(*(key for key in self.queue if key == read.start)) for read in success[2:]]
+        return TxnResult(3, True, (_records(*own_keys), _records(*self.queue[:1]), *others))
 
     async def range(self, *, timeout: float | None = None, **_: object) -> RangeResult:
-        await self._answer(timeout)
+        await self._wait_until_up(timeout)
         return _records(*self.queue[:1])
 
     def watch(self, *_: object, **__: object) -> FakeWatch:
         self.watches.append(FakeWatch(self))
         return self.watches[-1]
 
-    async def _answer(self, timeout: float | None) -> None:
-        timeout_s = validate_timeout(CALL_S if timeout is None else timeout)
+    async def _wait_until_up(self, timeout: float | None) -> None:
+        timeout_s = validate_timeout(CALL_TIMEOUT_S if timeout is None else timeout)
         try:
             async with asyncio.timeout(timeout_s):
                 await self.until(lambda: not self.is_down)
@@ -109,22 +109,22 @@ class Store:
 class FakeWatch:
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._before = list(store.queue)
+        self._initial_queue = list(store.queue)
         self.is_closed = False
 
     async def __anext__(self) -> None:
-        await self._store.until(lambda: self._changed or self._given_up)
+        await self._store.until(lambda: self._changed or self._timed_out)
         if not self._changed:
             raise Unavailable("no node has served this watch for 5 s", code="timeout")
 
     @property
     def _changed(self) -> bool:
-        return not self._store.is_down and self._store.queue != self._before
+        return not self._store.is_down and self._store.queue != self._initial_queue
 
     @property
-    def _given_up(self) -> bool:
+    def _timed_out(self) -> bool:
         down_at = self._store.down_at
-        return down_at is not None and self._store.time.now_s >= down_at + WATCH_S
+        return down_at is not None and self._store.time.now_s >= down_at + WATCH_TIMEOUT_S
 
     async def close(self) -> None:
         self.is_closed = True
@@ -146,16 +146,16 @@ def store() -> Iterator[Store]:
     asyncio._set_running_loop(outer)
 
 
-def lock_of(store: Store, ttl_s: float = 60.0, wait_s: float | None = None) -> Lock:
+def new_lock(store: Store, ttl_s: float = 60.0, wait_s: float | None = None) -> Lock:
     return Lock(cast(Client, store), "a", b"", ttl_s, wait_s, None)
 
 
-async def held(lock: Lock) -> Lock:
+async def acquire_and_release(lock: Lock) -> Lock:
     async with lock:
         return lock
 
 
-def error_of(store: Store, work: Coroutine[Any, Any, object]) -> KvError:
+def capture_error(store: Store, work: Coroutine[Any, Any, object]) -> KvError:
     with pytest.raises(KvError) as caught:
         store.run(work)
     return caught.value
@@ -164,33 +164,33 @@ def error_of(store: Store, work: Coroutine[Any, Any, object]) -> KvError:
 # --- leases -----------------------------------------------------------------------------------------------------------
 
 
-async def begun(ways: Awaitable[Lease]) -> Lease:
-    return await ways
+async def await_lease(pending: Awaitable[Lease]) -> Lease:
+    return await pending
 
 
-def test_a_lease_survives_an_outage_and_is_renewed_at_once(store: Store) -> None:
-    lease = store.run(begun(Lease(store, 60.0, None).__aenter__()))
+def test_lease_is_renewed_immediately_after_outage(store: Store) -> None:
+    lease = store.run(await_lease(Lease(store, 60.0, None).__aenter__()))
     store.time.advance(25.0)
     store.is_down = True
     store.time.advance(50.0)
-    assert store.kept_at == [pytest.approx(20.0)]
+    assert store.renewed_at == [pytest.approx(20.0)]
     store.is_down = False
     store.time.advance(5.0)
     assert not lease.lost
-    assert len(store.kept_at) == 3, "a renewal counts from when it was sent, so another must follow immediately"
+    assert len(store.renewed_at) == 3, "a renewal counts from when it was sent, so another must follow immediately"
     assert lease.valid_for_s > 50.0
 
 
-def test_a_lease_that_lives_for_longer_than_a_call_may_last_is_kept(store: Store) -> None:
-    lease = store.run(begun(Lease(store, 30_000.0, None).__aenter__()))
+def test_lease_with_ttl_above_maximum_timeout_is_renewed(store: Store) -> None:
+    lease = store.run(await_lease(Lease(store, 30_000.0, None).__aenter__()))
     store.time.advance(59_000.0)
     assert not lease.lost
-    assert len(store.kept_at) == 5
+    assert len(store.renewed_at) == 5
 
 
-def test_a_lease_is_lost_when_its_time_is_over(store: Store) -> None:
+def test_lease_is_lost_if_outage_outlasts_ttl(store: Store) -> None:
     lost: list[float] = []
-    lease = store.run(begun(Lease(store, 60.0, lambda: lost.append(store.time.now_s)).__aenter__()))
+    lease = store.run(await_lease(Lease(store, 60.0, lambda: lost.append(store.time.now_s)).__aenter__()))
     store.is_down = True
     store.time.advance(58.0)
     assert not lease.lost
@@ -201,7 +201,7 @@ def test_a_lease_is_lost_when_its_time_is_over(store: Store) -> None:
 
 @pytest.mark.parametrize("before_s", [0.0, 5.0])
 @pytest.mark.parametrize(("blocked_s", "lines"), [(50.0, 0), (90.0, 1)])
-def test_blocking_code_is_named_as_the_cause_of_a_lost_lease(
+def test_blocked_event_loop_is_logged_as_cause_of_lost_lease(
     store: Store, caplog: pytest.LogCaptureFixture, before_s: float, blocked_s: float, lines: int
 ) -> None:
     async def work() -> None:
@@ -214,41 +214,41 @@ def test_blocking_code_is_named_as_the_cause_of_a_lost_lease(
             await asyncio.sleep(1.0)
 
     store.run(work())
-    told = [record.getMessage() for record in caplog.records]
-    assert len(told) == lines
-    assert all("the event loop was blocked" in line and "asyncio.to_thread" in line for line in told)
+    messages = [record.getMessage() for record in caplog.records]
+    assert len(messages) == lines
+    assert all("the event loop was blocked" in line and "asyncio.to_thread" in line for line in messages)
 
 
-async def kept(store: Store, lives: list[int]) -> None:
+async def run_keep_alive(store: Store, ttls_ms: list[int]) -> None:
     async for response in keep_alive(store, 7):
-        lives.append(response.ttl_ms)
+        ttls_ms.append(response.ttl_ms)
 
 
-def test_a_granted_lease_is_kept_through_an_outage_until_it_may_have_ended(store: Store) -> None:
-    lives: list[int] = []
-    keeping = store.begin(kept(store, lives))
+def test_keep_alive_retries_until_ttl_has_elapsed(store: Store) -> None:
+    ttls_ms: list[int] = []
+    task = store.spawn(run_keep_alive(store, ttls_ms))
     store.time.advance(30.0)
     store.is_down = True
     store.time.advance(27.0)
     store.is_down = False
     store.time.advance(1.0)
-    assert lives == [60_000] * 3
-    assert not keeping.done()
+    assert ttls_ms == [60_000] * 3
+    assert not task.done()
     store.is_down = True
     store.time.advance(90.0)
     with pytest.raises(Unavailable, match=r"lease 7 succeeded within its TTL of 60 s.*no node knows a leader"):
-        keeping.result()
+        task.result()
 
 
-def test_keeping_a_lease_that_does_not_exist_is_refused(store: Store) -> None:
-    keeping = store.begin(kept(store, []))
+def test_keep_alive_fails_for_unknown_lease(store: Store) -> None:
+    task = store.spawn(run_keep_alive(store, []))
     store.revoked = True
     store.time.advance(30.0)
     with pytest.raises(Refused, match="no such lease"):
-        keeping.result()
-    assert error_of(store, kept(store, [])).code == "lease_not_found"
+        task.result()
+    assert capture_error(store, run_keep_alive(store, [])).code == "lease_not_found"
     store.is_down = True
-    assert error_of(store, kept(store, [])).code == "no_leader", (
+    assert capture_error(store, run_keep_alive(store, [])).code == "no_leader", (
         "the first renewal must not be retried, because the TTL is still unknown"
     )
 
@@ -256,27 +256,27 @@ def test_keeping_a_lease_that_does_not_exist_is_refused(store: Store) -> None:
 # --- locks ------------------------------------------------------------------------------------------------------------
 
 
-def test_a_waiting_client_keeps_its_place_through_an_outage(store: Store) -> None:
-    waiting = store.begin(held(lock_of(store)))
+def test_waiter_keeps_its_place_through_outage(store: Store) -> None:
+    waiter = store.spawn(acquire_and_release(new_lock(store)))
     store.time.advance(10.0)
     store.is_down = True
     store.time.advance(35.0)
-    assert not waiting.done()
+    assert not waiter.done()
     store.is_down = False
     store.time.advance(2.0)
-    assert not waiting.done(), "the other client still holds the lock"
+    assert not waiter.done(), "the other client still holds the lock"
     del store.queue[0]
     store.time.advance(1.0)
-    assert waiting.result().key == store.queue[0]
+    assert waiter.result().key == store.queue[0]
     assert all(watch.is_closed for watch in store.watches)
 
 
-def test_a_client_that_gives_up_waiting_is_told_the_reason(store: Store) -> None:
-    waiting = store.begin(held(lock_of(store, wait_s=20.0)))
+def test_lock_timeout_error_mentions_outage(store: Store) -> None:
+    waiter = store.spawn(acquire_and_release(new_lock(store, wait_s=20.0)))
     store.time.advance(1.0)
     store.is_down = True
-    store.time.run_until(waiting.done, 21.0 + CALL_S)  # allow for the attempt to leave the queue
-    error = waiting.exception()
+    store.time.run_until(waiter.done, 21.0 + CALL_TIMEOUT_S)  # allow for the attempt to leave the queue
+    error = waiter.exception()
     assert isinstance(error, Unavailable)
     assert error.code == "lock_held"
     assert "gave up after 20 s" in error.message
@@ -284,95 +284,95 @@ def test_a_client_that_gives_up_waiting_is_told_the_reason(store: Store) -> None
     assert "watch" not in error.message
 
 
-def test_a_waiting_client_loses_its_place_when_its_lease_ends(store: Store) -> None:
-    waiting = store.begin(held(lock_of(store, ttl_s=30.0)))
+def test_waiter_loses_its_place_when_lease_expires(store: Store) -> None:
+    waiter = store.spawn(acquire_and_release(new_lock(store, ttl_s=30.0)))
     store.time.advance(1.0)
     store.is_down = True
     store.time.advance(25.0)
-    assert not waiting.done()
+    assert not waiter.done()
     store.time.advance(35.0)
-    error = waiting.exception()
+    error = waiter.exception()
     assert isinstance(error, Unavailable)
     assert error.code == "lock_lost"
     assert "no node knows a leader" in error.message
 
 
-def test_without_a_place_in_the_queue_an_outage_ends_the_attempt(store: Store) -> None:
+def test_lock_fails_if_outage_prevents_joining_queue(store: Store) -> None:
     store.is_down = True
-    assert error_of(store, held(lock_of(store))).code == "no_leader"
-    assert store.time.now_s == pytest.approx(CALL_S, abs=0.2)
+    assert capture_error(store, acquire_and_release(new_lock(store))).code == "no_leader"
+    assert store.time.now_s == pytest.approx(CALL_TIMEOUT_S, abs=0.2)
 
 
 @pytest.mark.parametrize("is_down", [False, True])
-def test_a_closed_client_ends_every_wait(store: Store, is_down: bool) -> None:
-    waiting, seen = store.begin(held(lock_of(store))), []
-    observing = store.begin(observed(store, seen))
+def test_closing_client_aborts_waiters_and_observers(store: Store, is_down: bool) -> None:
+    waiter, seen = store.spawn(acquire_and_release(new_lock(store))), []
+    observer = store.spawn(record_leaders(store, seen))
     store.time.advance(1.0)
     store.is_down = is_down
     store.time.advance(7.0)
     store.is_closed = True
     store.time.advance(1.0)
-    for task in (waiting, observing):
+    for task in (waiter, observer):
         error = task.exception()
         assert isinstance(error, Unavailable)
         assert error.code == "closed"
 
 
-async def observed(store: Store, seen: list[bytes | None]) -> None:
+async def record_leaders(store: Store, seen: list[bytes | None]) -> None:
     async for leader in Election(cast(Client, store), "a").observe():
         seen.append(None if leader is None else leader.key)
 
 
-def test_an_observer_survives_an_outage(store: Store) -> None:
+def test_observer_survives_outage(store: Store) -> None:
     seen: list[bytes | None] = []
-    observing = store.begin(observed(store, seen))
+    observer = store.spawn(record_leaders(store, seen))
     store.time.advance(1.0)
     store.is_down = True
     store.time.advance(10_000.0)
-    assert not observing.done()
+    assert not observer.done()
     del store.queue[0]
     store.is_down = False
     store.time.advance(5.0)
-    assert seen == [FIRST, None]
+    assert seen == [HOLDER_KEY, None]
 
 
 # --- abandoned coroutines ---------------------------------------------------------------------------------------------
 
 
-async def in_line(store: Store, made: list[Coroutine[Any, Any, object]]) -> None:
-    made.append(lock_of(store).__aenter__())
-    made[0].send(None)
+async def start_waiting(store: Store, coroutines: list[Coroutine[Any, Any, object]]) -> None:
+    coroutines.append(new_lock(store).__aenter__())
+    coroutines[0].send(None)
 
 
-def test_a_coroutine_closed_in_the_middle_ends_quietly() -> None:
+def test_closing_suspended_lock_coroutine_does_not_raise() -> None:
     """The garbage collector may close a coroutine either before or after its loop has stopped."""
-    made: list[Coroutine[Any, Any, object]] = []
-    asyncio.run(in_line(Store(), made))
-    made[0].close()
+    coroutines: list[Coroutine[Any, Any, object]] = []
+    asyncio.run(start_waiting(Store(), coroutines))
+    coroutines[0].close()
 
-    async def holding(store: Store, lock: Lock) -> None:
+    async def hold(store: Store, lock: Lock) -> None:
         async with lock:
             await asyncio.sleep(1000.0)
 
-    async def begin(store: Store, lock: Lock) -> Coroutine[Any, Any, object]:
+    async def start_holding(store: Store, lock: Lock) -> Coroutine[Any, Any, object]:
         store.queue.clear()
-        coroutine = holding(store, lock)
+        coroutine = hold(store, lock)
         coroutine.send(None)
         return coroutine
 
     store = Store()
-    lock = lock_of(store)
-    coroutine = asyncio.run(begin(store, lock))
+    lock = new_lock(store)
+    coroutine = asyncio.run(start_holding(store, lock))
     coroutine.close()
     assert lock.lost
 
-    async def closed_while_it_runs(store: Store) -> None:
-        made.clear()
-        await in_line(store, made)
+    async def close_while_loop_runs(store: Store) -> None:
+        coroutines.clear()
+        await start_waiting(store, coroutines)
         before = asyncio.all_tasks()
-        made[0].close()
+        coroutines[0].close()
         await asyncio.sleep(0)
         await asyncio.sleep(0)
         assert asyncio.all_tasks() < before, "the keep-alive task must stop"
 
-    asyncio.run(closed_while_it_runs(Store()))
+    asyncio.run(close_while_loop_runs(Store()))

@@ -99,7 +99,7 @@ async def test_failed_job_is_retried(store: kvstore.Client, monkeypatch: pytest.
 
 
 @pytest.mark.usefixtures("fast_retries")
-async def test_a_job_becomes_a_dead_letter_after_too_many_attempts_or_if_it_cannot_succeed(
+async def test_job_is_dead_lettered_on_last_attempt_or_permanent_failure(
     store: kvstore.Client,
 ) -> None:
     may_succeed = False
@@ -133,7 +133,7 @@ async def test_a_job_becomes_a_dead_letter_after_too_many_attempts_or_if_it_cann
 
 @pytest.mark.usefixtures("fast_retries")
 @pytest.mark.parametrize(("failure", "calls_per_attempt", "last_attempt"), [("refused", 1, 2), ("contended", 8, 10)])
-async def test_a_job_that_cannot_become_a_dead_letter_counts_as_a_failed_attempt(
+async def test_failure_to_dead_letter_counts_as_failed_attempt(
     store: kvstore.Client, failure: str, calls_per_attempt: int, last_attempt: int
 ) -> None:
     attempts: list[int] = []

@@ -32,14 +32,14 @@ ACTIONS = (
 
 
 @pytest.mark.parametrize("seed", range(12))
-async def test_additions_under_adversity(seed: int) -> None:
-    chance = random.Random(seed)
+async def test_increments_apply_at_most_once_under_random_faults(seed: int) -> None:
+    rng = random.Random(seed)
     outcomes: list[object] = []
 
     async def worker(kv: Client) -> None:
         for _ in range(25):
-            call = asyncio.ensure_future(kv.add(b"n", 1, timeout=chance.choice((0.05, 5.0, 5.0, 5.0))))
-            if chance.random() < 0.03:
+            call = asyncio.ensure_future(kv.add(b"n", 1, timeout=rng.choice((0.05, 5.0, 5.0, 5.0))))
+            if rng.random() < 0.03:
                 asyncio.get_running_loop().call_later(0.002, call.cancel)
             await asyncio.wait((call,))
             outcomes.append(asyncio.CancelledError() if call.cancelled() else call.exception() or call.result())
@@ -47,18 +47,18 @@ async def test_additions_under_adversity(seed: int) -> None:
     async def adversary(cluster: FakeCluster, done: asyncio.Event) -> None:
         while not done.is_set():
             await asyncio.sleep(0.005)
-            node = chance.choice(cluster.nodes)
-            act = chance.random()
-            if act < 0.5:
-                node.script.extend(chance.choices(ACTIONS, k=8))
-            elif act < 0.7:
-                cluster.elect(chance.choice([*cluster.nodes, None]))
-            elif act < 0.8:
+            node = rng.choice(cluster.nodes)
+            roll = rng.random()
+            if roll < 0.5:
+                node.script.extend(rng.choices(ACTIONS, k=8))
+            elif roll < 0.7:
+                cluster.elect(rng.choice([*cluster.nodes, None]))
+            elif roll < 0.8:
                 for connection in tuple(node.connections):
                     connection.close()
-            elif act < 0.85:
+            elif roll < 0.85:
                 cluster.fake.sessions.clear()
-            elif act < 0.9:
+            elif roll < 0.9:
                 await node.stop()
                 await node.start()
         cluster.elect(cluster.nodes[0])
@@ -68,10 +68,10 @@ async def test_additions_under_adversity(seed: int) -> None:
     async with FakeCluster(3) as cluster:
         done = asyncio.Event()
         async with kvstore.connect(cluster.endpoints) as kv:
-            trouble = asyncio.ensure_future(adversary(cluster, done))
+            adversary_task = asyncio.ensure_future(adversary(cluster, done))
             await asyncio.gather(*(worker(kv) for _ in range(12)))
             done.set()
-            await trouble
+            await adversary_task
             # This write makes the client notice a lost connection or an expired session.
             with contextlib.suppress(OutcomeUnknown):
                 await kv.add(b"n", 0, timeout=20)
@@ -81,10 +81,10 @@ async def test_additions_under_adversity(seed: int) -> None:
             assert kv._loop_state().dispatcher._reads == 0
 
     acknowledged = [outcome.value for outcome in outcomes if isinstance(outcome, AddResult)]
-    doubtful = [outcome for outcome in outcomes if isinstance(outcome, (OutcomeUnknown, asyncio.CancelledError))]
+    in_doubt = [outcome for outcome in outcomes if isinstance(outcome, (OutcomeUnknown, asyncio.CancelledError))]
     unsent = [outcome for outcome in outcomes if isinstance(outcome, Unavailable)]
-    assert len(acknowledged) + len(doubtful) + len(unsent) == len(outcomes) == 300
+    assert len(acknowledged) + len(in_doubt) + len(unsent) == len(outcomes) == 300
     assert len(set(acknowledged)) == len(acknowledged), "two increments returned the same value"
-    assert len(acknowledged) <= final <= len(acknowledged) + len(doubtful)
+    assert len(acknowledged) <= final <= len(acknowledged) + len(in_doubt)
     assert max(cluster.fake.applied.values()) == 1
     assert len(acknowledged) > 100, "too few increments succeeded"

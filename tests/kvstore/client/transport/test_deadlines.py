@@ -60,18 +60,18 @@ class _Item:
         self.on_expire()
 
 
-def make() -> tuple[_Loop, Deadlines]:
+def create_deadlines() -> tuple[_Loop, Deadlines]:
     loop = _Loop()
     return loop, Deadlines(cast("object", loop))  # type: ignore[arg-type]
 
 
-def test_each_deadline_expires_once_never_early_and_at_most_a_slot_late() -> None:
-    loop, deadlines = make()
-    chance = random.Random(3)
-    items = [_Item(loop, loop.now + chance.random() * 10) for _ in range(2000)]
+def test_deadline_fires_once_never_early_and_at_most_one_slot_late() -> None:
+    loop, deadlines = create_deadlines()
+    rng = random.Random(3)
+    items = [_Item(loop, loop.now + rng.random() * 10) for _ in range(2000)]
     for item in items:
         deadlines.add(item)
-    removed = set(chance.sample(range(2000), 700))
+    removed = set(rng.sample(range(2000), 700))
     for number in removed:
         deadlines.remove(items[number])
     loop.advance(loop.now + 11)
@@ -84,8 +84,8 @@ def test_each_deadline_expires_once_never_early_and_at_most_a_slot_late() -> Non
     assert loop.armed == 0
 
 
-def test_the_deadlines_share_one_timer() -> None:
-    loop, deadlines = make()
+def test_deadlines_share_one_timer() -> None:
+    loop, deadlines = create_deadlines()
     for delay in (5.0, 1.0, 3.0, 0.5, 0.7):
         deadlines.add(_Item(loop, loop.now + delay))
         assert loop.armed == 1
@@ -93,8 +93,8 @@ def test_the_deadlines_share_one_timer() -> None:
     assert loop.armed == 1
 
 
-def test_a_deadline_that_adds_another() -> None:
-    loop, deadlines = make()
+def test_expiry_callback_can_add_deadline() -> None:
+    loop, deadlines = create_deadlines()
     second = _Item(loop, loop.now + 0.2)
     first = _Item(loop, loop.now + 0.1)
     first.on_expire = lambda: deadlines.add(second)
@@ -108,7 +108,7 @@ def test_a_deadline_that_adds_another() -> None:
 
 
 def test_empty_slots_do_not_wake_the_loop() -> None:
-    loop, deadlines = make()
+    loop, deadlines = create_deadlines()
     items = [_Item(loop, loop.now + number / 10) for number in range(1, 50)]
     for item in items:
         deadlines.add(item)
@@ -120,7 +120,7 @@ def test_empty_slots_do_not_wake_the_loop() -> None:
 
 
 def test_closing_returns_the_remaining_items() -> None:
-    loop, deadlines = make()
+    loop, deadlines = create_deadlines()
     items = [_Item(loop, loop.now + delay) for delay in (0.1, 0.2, 0.3)]
     for item in items:
         deadlines.add(item)

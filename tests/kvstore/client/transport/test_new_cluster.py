@@ -27,7 +27,7 @@ async def stop(cluster: FakeCluster) -> None:
         await node.stop()
 
 
-async def start_another(cluster: FakeCluster, cluster_id: str = "restored") -> FakeStore:
+async def start_replacement(cluster: FakeCluster, cluster_id: str = "restored") -> FakeStore:
     """Start a cluster with an empty store at the same addresses."""
     cluster.cluster_id, cluster.store, cluster.term = cluster_id, FakeStore(), 1
     for node in cluster.nodes:
@@ -36,7 +36,7 @@ async def start_another(cluster: FakeCluster, cluster_id: str = "restored") -> F
     return cluster.fake
 
 
-async def test_a_client_goes_on_with_the_new_cluster_and_says_so_once(
+async def test_client_switches_to_new_cluster_and_logs_it_once(
     cluster: FakeCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     cluster.term = 7  # higher than the new cluster's term
@@ -45,7 +45,7 @@ async def test_a_client_goes_on_with_the_new_cluster_and_says_so_once(
             await kv.put(b"a", b"1")
         assert kv.revision == 5
         await stop(cluster)
-        await start_another(cluster)
+        await start_replacement(cluster)
         assert (await kv.put(b"b", b"2")).revision == 1
         assert await kv.get(b"a") is None
         assert await kv.get(b"b", level="local") is not None
@@ -54,47 +54,47 @@ async def test_a_client_goes_on_with_the_new_cluster_and_says_so_once(
         assert newest <= 1, "reads must not wait for a revision of the old cluster"
         cluster.elect(cluster.nodes[2])
         await kv.put(b"c", b"3")
-    told = [record.message for record in caplog.records if "has replaced cluster" in record.message]
-    assert len(told) == 1
-    assert "restored" in told[0]
+    messages = [record.message for record in caplog.records if "has replaced cluster" in record.message]
+    assert len(messages) == 1
+    assert "restored" in messages[0]
 
 
-async def test_after_a_change_of_clusters_only_writes_that_may_have_run_end_as_unknown(cluster: FakeCluster) -> None:
+async def test_only_in_flight_writes_have_unknown_outcome_after_switch(cluster: FakeCluster) -> None:
     async with kvstore.connect(cluster.endpoints, timeout_s=PATIENCE_S) as kv:
         await kv.put(b"a", b"1")
         cluster.nodes[0].always = apply_and_lose
-        doubtful = asyncio.ensure_future(kv.put(b"doubtful", b""))
+        in_flight = asyncio.ensure_future(kv.put(b"doubtful", b""))
         await until(lambda: len(cluster.nodes[0].writes) == 2)
         await stop(cluster)
         cluster.nodes[0].always = None
         await until(lambda: all(link.state is not LinkState.READY for link in links(kv)))
-        waiting = [asyncio.ensure_future(kv.add(b"n", 1)) for _ in range(10)]
-        reading = asyncio.ensure_future(kv.get(b"a", level="local"))
+        queued = [asyncio.ensure_future(kv.add(b"n", 1)) for _ in range(10)]
+        pending_read = asyncio.ensure_future(kv.get(b"a", level="local"))
         await asyncio.sleep(0)
-        store = await start_another(cluster)
+        store = await start_replacement(cluster)
         with pytest.raises(OutcomeUnknown, match="was replaced by another cluster"):
-            await doubtful
-        assert sorted([(await one).value for one in waiting]) == list(range(1, 11))
-        assert await reading is None
+            await in_flight
+        assert sorted([(await write).value for write in queued]) == list(range(1, 11))
+        assert await pending_read is None
         assert b"doubtful" not in store.records
         assert max(store.applied.values()) == 1
 
 
-async def test_a_client_with_a_cluster_id_waits_for_its_own_cluster(
+async def test_client_with_cluster_id_rejects_other_clusters(
     cluster: FakeCluster,
 ) -> None:
-    own = cluster.fake
+    original_store = cluster.fake
     async with kvstore.connect(cluster.endpoints, cluster_id=cluster.cluster_id) as kv:
         await kv.put(b"a", b"1")
         await stop(cluster)
-        await start_another(cluster)
+        await start_replacement(cluster)
         with pytest.raises(Refused) as caught:
             await kv.put(b"a", b"2")
         assert caught.value.code == "wrong_cluster"
         assert not any(node.writes for node in cluster.nodes)
         await stop(cluster)
-        await start_another(cluster, "fake-cluster")
-        cluster.store = own
+        await start_replacement(cluster, "fake-cluster")
+        cluster.store = original_store
         await until(lambda: all(link.retry_at < asyncio.get_running_loop().time() for link in links(kv)))
         await kv.put(b"a", b"3")
 
@@ -103,7 +103,7 @@ def links(kv: kvstore.Client) -> list[Link]:
     return list(kv._loop_state().pool._links.values())
 
 
-async def test_a_client_does_not_switch_back_and_forth_during_a_restore(cluster: FakeCluster) -> None:
+async def test_client_does_not_flap_between_clusters_during_restore(cluster: FakeCluster) -> None:
     """One node already belongs to the new cluster, and the others still serve the old one."""
     async with FakeCluster(1, cluster_id="restored") as restored, kvstore.connect(cluster.endpoints) as kv:
         await until(lambda: all(link.state is LinkState.READY for link in links(kv)))
@@ -115,11 +115,11 @@ async def test_a_client_does_not_switch_back_and_forth_during_a_restore(cluster:
         await new.start()
         await kv.put(b"a", b"1")
 
-        def is_refused() -> bool:
+        def is_rejected() -> bool:
             links(kv)[0].open(asyncio.get_running_loop().time())
             return links(kv)[0].rejection is not None
 
-        await until(is_refused)
+        await until(is_rejected)
         await kv.put(b"a", b"2")
         assert not new.writes
         await stop(cluster)
@@ -128,59 +128,59 @@ async def test_a_client_does_not_switch_back_and_forth_during_a_restore(cluster:
         assert len(new.writes) == 1
 
 
-async def test_a_foreign_cluster_at_an_unused_endpoint_is_ignored(cluster: FakeCluster) -> None:
+async def test_foreign_cluster_at_unused_endpoint_is_ignored(cluster: FakeCluster) -> None:
     async with FakeCluster(1, cluster_id="another") as foreign:
-        own = cluster.nodes[0]
-        [stranger] = foreign.nodes
-        await stranger.stop()
-        async with kvstore.connect(f"{own.address},{stranger.address}") as kv:
+        own_node = cluster.nodes[0]
+        [foreign_node] = foreign.nodes
+        await foreign_node.stop()
+        async with kvstore.connect(f"{own_node.address},{foreign_node.address}") as kv:
             await kv.put(b"a", b"1")
-            await stranger.start()
+            await foreign_node.start()
             await stop(cluster)
             await until(lambda: links(kv)[0].state is not LinkState.READY)
-            writing = asyncio.ensure_future(kv.put(b"a", b"2", timeout=PATIENCE_S))
+            pending_write = asyncio.ensure_future(kv.put(b"a", b"2", timeout=PATIENCE_S))
             await until(lambda: links(kv)[1].rejection)
-            assert not writing.done(), "the client must wait for its own cluster"
+            assert not pending_write.done(), "the client must wait for its own cluster"
             await cluster.nodes[0].start()
-            await writing
-        assert not stranger.writes
+            await pending_write
+        assert not foreign_node.writes
 
 
-async def test_a_new_cluster_at_the_address_of_a_silent_member_is_used(cluster: FakeCluster) -> None:
+async def test_new_cluster_at_address_of_offline_member_is_accepted(cluster: FakeCluster) -> None:
     """An address counts as a member's even if the client has never reached it."""
-    own, silent = cluster.nodes[:2]
-    await silent.stop()
-    async with kvstore.connect(f"{own.address},{silent.address}", timeout_s=PATIENCE_S) as kv:
+    online, offline = cluster.nodes[:2]
+    await offline.stop()
+    async with kvstore.connect(f"{online.address},{offline.address}", timeout_s=PATIENCE_S) as kv:
         await kv.put(b"a", b"1")
         await until(lambda: links(kv)[1].seen_in_cluster)
         await stop(cluster)
         await until(lambda: links(kv)[0].state is not LinkState.READY)
         cluster.cluster_id = "restored"
-        cluster.elect(silent)
-        await silent.start()
+        cluster.elect(offline)
+        await offline.start()
         await kv.put(b"a", b"2")
-        assert len(silent.writes) == 1
+        assert len(offline.writes) == 1
 
 
-async def test_a_foreign_cluster_at_a_learned_address_is_ignored(cluster: FakeCluster) -> None:
+async def test_foreign_cluster_at_discovered_address_is_ignored(cluster: FakeCluster) -> None:
     """This happens when the nodes move and an unrelated cluster takes over one of their addresses."""
-    given, learned = cluster.nodes[:2]
-    async with kvstore.connect(given.address) as kv:
+    configured, discovered = cluster.nodes[:2]
+    async with kvstore.connect(configured.address) as kv:
         await kv.put(b"a", b"1")
         await until(lambda: [link.address for link in links(kv) if link.seen_in_cluster and not link.is_configured])
         await stop(cluster)
         await until(lambda: all(link.state is not LinkState.READY for link in links(kv)))
         cluster.cluster_id = "another"
-        await learned.start()
-        writing = asyncio.ensure_future(kv.put(b"a", b"2", timeout=PATIENCE_S))
+        await discovered.start()
+        pending_write = asyncio.ensure_future(kv.put(b"a", b"2", timeout=PATIENCE_S))
         await until(lambda: any(link.rejection for link in links(kv)))
         cluster.cluster_id = "fake-cluster"
-        await given.start()
-        await writing
-    assert not learned.writes
+        await configured.start()
+        await pending_write
+    assert not discovered.writes
 
 
-async def response_or_refusal(kv: kvstore.Client) -> str:
+async def cluster_id_or_error(kv: kvstore.Client) -> str:
     """Reconnect, and return the cluster's id or the message of the `wrong_cluster` error."""
     await until(lambda: all(link.state is LinkState.IDLE for link in links(kv)))
     await until(lambda: all(link.retry_at < asyncio.get_running_loop().time() for link in links(kv)))
@@ -192,36 +192,34 @@ async def response_or_refusal(kv: kvstore.Client) -> str:
         return error.message
 
 
-async def test_a_cluster_file_follows_descendants_and_refuses_others_until_a_person_agrees(
-    cluster: FakeCluster, tmp_path: Path
-) -> None:
+async def test_cluster_file_accepts_only_descendants_until_edited(cluster: FakeCluster, tmp_path: Path) -> None:
     file = tmp_path / "new folder" / "cluster-id"
 
-    async def meets(cluster_id: str, *ancestors: str) -> str:
+    async def switch_to(cluster_id: str, *ancestors: str) -> str:
         await stop(cluster)
         cluster.ancestors = ancestors
-        await start_another(cluster, cluster_id)
-        return await response_or_refusal(kv)
+        await start_replacement(cluster, cluster_id)
+        return await cluster_id_or_error(kv)
 
     async with kvstore.connect(cluster.endpoints, cluster_file=str(file)) as kv:
         await kv.put(b"a", b"1")
-        assert await meets("grandchild", "child", "fake-cluster") == "grandchild"
+        assert await switch_to("grandchild", "child", "fake-cluster") == "grandchild"
         assert file.read_text() == "grandchild\n"
-        assert "echo fake-cluster >" in await meets("fake-cluster"), "returning to an ancestor would lose writes"
-        assert "echo sibling >" in await meets("sibling", "child", "fake-cluster")
+        assert "echo fake-cluster >" in await switch_to("fake-cluster"), "returning to an ancestor would lose writes"
+        assert "echo sibling >" in await switch_to("sibling", "child", "fake-cluster")
         file.unlink()
-        assert "echo empty >" in await meets("empty"), "deleting the file must not count as approval"
+        assert "echo empty >" in await switch_to("empty"), "deleting the file must not count as approval"
         file.write_text("empty\n")
-        assert await response_or_refusal(kv) == "empty"
+        assert await cluster_id_or_error(kv) == "empty"
     await stop(cluster)
-    await start_another(cluster, "after a restart")
+    await start_replacement(cluster, "after a restart")
     async with kvstore.connect(f"kvstore://{cluster.endpoints}?cluster_file={quote(str(file))}") as kv:
         with pytest.raises(Refused, match="echo 'after a restart' >"):
             await kv.put(b"a", b"2")
     assert not any(node.writes for node in cluster.nodes)
 
 
-async def test_a_cluster_file_that_cannot_be_used_is_not_ignored(
+async def test_unreadable_or_unwritable_cluster_file_is_reported(
     cluster: FakeCluster, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with kvstore.connect(cluster.endpoints, cluster_file=str(tmp_path)) as kv:
@@ -231,5 +229,5 @@ async def test_a_cluster_file_that_cannot_be_used_is_not_ignored(
         await kv.get(b"a")
         assert "cannot write /proc/cluster-id" in caplog.text
         await stop(cluster)
-        await start_another(cluster, "empty")
-        assert "echo empty >" in await response_or_refusal(kv)
+        await start_replacement(cluster, "empty")
+        assert "echo empty >" in await cluster_id_or_error(kv)

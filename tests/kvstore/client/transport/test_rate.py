@@ -27,14 +27,14 @@ ADDRESS = "n1:7421"
 T = TypeVar("T")
 
 
-class Leader:
+class FakeLeader:
     """Responds to every request immediately, and records when it arrived."""
 
     def __init__(self, world: World) -> None:
         self.world, self.time = world, time_shares(world)
         self.writes_s: list[float] = []
         self.reads_s: list[float] = []
-        self.signs_s: list[float] = []
+        self.keep_alives_s: list[float] = []
 
     @property
     def served_s(self) -> list[float]:
@@ -52,7 +52,7 @@ class Leader:
         if isinstance(frame, codec.Hello):
             reply(codec.Welcome(frame.id, 1, "ours", "n1", ADDRESS))
         elif isinstance(frame, codec.StatusRequest):
-            self.signs_s.append(now_s)
+            self.keep_alives_s.append(now_s)
             status = model.NodeStatus("n1", "ours", "leader", "n1", ADDRESS, 1, 1, 1, 1, 1, 1, (), ())
             reply(codec.StatusAnswer(frame.id, status))
         elif isinstance(frame, codec.Read):
@@ -61,8 +61,8 @@ class Leader:
         else:
             assert isinstance(frame, codec.Write)
             mutation = codec.decode_mutation(frame.request)
-            is_sign = isinstance(mutation, (model.KeepLease, model.KeepSession))
-            (self.signs_s if is_sign else self.writes_s).append(now_s)
+            is_keep_alive = isinstance(mutation, (model.KeepLease, model.KeepSession))
+            (self.keep_alives_s if is_keep_alive else self.writes_s).append(now_s)
             reply(codec.Answer(frame.id, Raw(codec.encode_result(self._apply(mutation)))))
 
     @staticmethod
@@ -76,26 +76,26 @@ class Leader:
         return model.DoneResult(1) if isinstance(mutation, model.RevokeLease) else model.PutResult(1)
 
 
-class Setup:
+class Harness:
     """A rate-limited node and an idle client with an open session."""
 
     def __init__(self, rate: int, timeout_s: float = 5.0) -> None:
         self.world = World()
         self.network = FakeNetwork(self.world)
-        self.leader = Leader(self.world)
+        self.leader = FakeLeader(self.world)
         environment = virtual_environment(self.world, self.network.host("n1"))
         self.listener = NativeListener(environment, self.leader, RecordingLog(), rate)
         run(self.listener.start(ADDRESS))
         self.failures: list[dict[str, Any]] = []
         self.loop: Any = VirtualLoop(self.world.call_later, self.world.monotonic, self.failures.append)
-        around: Any = SimpleNamespace(network=self.network, loop=self.loop)
-        connector = SimulatedConnector(around, "client")
+        simulation: Any = SimpleNamespace(network=self.network, loop=self.loop)
+        connector = SimulatedConnector(simulation, "client")
         self.client = Client([ADDRESS], timeout_s=timeout_s, connector=connector, chance=Random(1))
         self.wait(self.client.put(b"first", b"", timeout=60.0))
         self.advance(3.0)
-        self.began_s = self.world.now_s
+        self.started_s = self.world.now_s
         self.leader.writes_s.clear()
-        self.leader.signs_s.clear()
+        self.leader.keep_alives_s.clear()
 
     @contextmanager
     def _running(self) -> Iterator[None]:
@@ -122,10 +122,10 @@ class Setup:
         return task.result()
 
     @property
-    def passed_s(self) -> float:
-        return self.world.now_s - self.began_s
+    def elapsed_s(self) -> float:
+        return self.world.now_s - self.started_s
 
-    def end(self) -> None:
+    def close(self) -> None:
         self.wait(self.client.close())
         assert self.failures == []
 
@@ -136,112 +136,112 @@ def check_rate(times_s: list[float], rate: int) -> None:
         assert last - first + 1 <= rate * (times_s[last] - times_s[first] + 1.0) + 1e-6
 
 
-def succeeded(calls: list[asyncio.Task[Any]]) -> int:
+def count_successes(calls: list[asyncio.Task[Any]]) -> int:
     return sum(call.done() and call.exception() is None for call in calls)
 
 
-def test_bursts_of_a_client_stay_within_the_rate_and_one_connection() -> None:
-    setup = Setup(20)
+def test_bursts_are_throttled_without_reconnecting() -> None:
+    harness = Harness(20)
 
     async def put(number: int) -> None:
-        await setup.client.put(b"%d" % number, b"", timeout=60.0)
+        await harness.client.put(b"%d" % number, b"", timeout=60.0)
 
-    async def one_by_one() -> None:
+    async def put_sequentially() -> None:
         for number in range(3):
             await put(1000 + number)
 
-    calls = [setup.start(put(number)) for number in range(300)]
-    setup.wait(one_by_one())
-    calls += [setup.start(put(2000 + number)) for number in range(300)]
-    with setup._running():
-        setup.world.run_until(lambda: all(call.done() for call in calls), 60.0)
-    assert succeeded(calls) == 600
-    check_rate(setup.leader.served_s, 20)
-    assert len(setup.leader.writes_s) == 603
-    assert setup.passed_s < 603 / 20 + 2.0, "the client must reach its full rate"
-    assert len(setup.leader.signs_s) <= 10 * setup.passed_s
-    assert setup.listener.stats().accepted == 1, "the client must not reconnect"
-    setup.end()
+    calls = [harness.start(put(number)) for number in range(300)]
+    harness.wait(put_sequentially())
+    calls += [harness.start(put(2000 + number)) for number in range(300)]
+    with harness._running():
+        harness.world.run_until(lambda: all(call.done() for call in calls), 60.0)
+    assert count_successes(calls) == 600
+    check_rate(harness.leader.served_s, 20)
+    assert len(harness.leader.writes_s) == 603
+    assert harness.elapsed_s < 603 / 20 + 2.0, "the client must reach its full rate"
+    assert len(harness.leader.keep_alives_s) <= 10 * harness.elapsed_s
+    assert harness.listener.stats().accepted == 1, "the client must not reconnect"
+    harness.close()
 
 
-@pytest.mark.parametrize(("what", "count"), [("gets", 2_000), ("gets", 10_000), ("puts", 2_000)])
-def test_a_throttled_client_keeps_its_leases(what: str, count: int) -> None:
-    setup = Setup(20)
+@pytest.mark.parametrize(("workload", "count"), [("gets", 2_000), ("gets", 10_000), ("puts", 2_000)])
+def test_throttled_client_keeps_its_leases(workload: str, count: int) -> None:
+    harness = Harness(20)
     lost: list[float] = []
     valid_s: list[float] = []
 
     async def hold() -> None:
-        async with setup.client.lease(3.0, on_lost=lambda: lost.append(setup.passed_s)) as lease:
+        async with harness.client.lease(3.0, on_lost=lambda: lost.append(harness.elapsed_s)) as lease:
             for _ in range(100):
                 await asyncio.sleep(0.1)
                 valid_s.append(lease.valid_for_s)
 
     async def flood() -> None:
-        kv = setup.client
-        await (kv.get(b"k", level="linearizable") if what == "gets" else kv.put(b"k", b""))
+        kv = harness.client
+        await (kv.get(b"k", level="linearizable") if workload == "gets" else kv.put(b"k", b""))
 
-    holder = setup.start(hold())
-    setup.advance(0.5)
-    calls = [setup.start(flood()) for _ in range(count)]
-    setup.advance(9.0)
+    holder = harness.start(hold())
+    harness.advance(0.5)
+    calls = [harness.start(flood()) for _ in range(count)]
+    harness.advance(9.0)
     assert not lost
     assert min(valid_s) > 1.0
-    assert setup.listener.stats().accepted == 1
-    assert succeeded(calls) < count
-    check_rate(setup.leader.served_s, 20)
-    setup.advance(20.0)
+    assert harness.listener.stats().accepted == 1
+    assert count_successes(calls) < count
+    check_rate(harness.leader.served_s, 20)
+    harness.advance(20.0)
     assert holder.done()
     for call in calls:
         call.exception()
-    setup.end()
+    harness.close()
 
 
-def test_a_client_that_asks_for_more_than_its_rate_gets_its_rate() -> None:
+def test_client_exceeding_limit_still_gets_its_rate() -> None:
     """Calls that time out must not use up the allowance of other calls."""
-    setup = Setup(20)
-    ends: list[str] = []
+    harness = Harness(20)
+    outcomes: list[str] = []
 
     async def put() -> None:
         try:
-            await setup.client.put(b"k", b"")
-            ends.append("ok")
+            await harness.client.put(b"k", b"")
+            outcomes.append("ok")
         except KvError as error:
-            ends.append(error.code)
+            outcomes.append(error.code)
 
     tasks = []
     for _ in range(1000):
-        tasks.append(setup.start(put()))
-        setup.advance(1 / 40)
-    assert setup.passed_s == pytest.approx(25.0)
-    assert ends.count("ok") > 0.75 * 20 * setup.passed_s
-    check_rate(setup.leader.served_s, 20)
-    setup.advance(6.0)
-    assert len(ends) == len(tasks) == 1000
-    setup.end()
+        tasks.append(harness.start(put()))
+        harness.advance(1 / 40)
+    assert harness.elapsed_s == pytest.approx(25.0)
+    assert outcomes.count("ok") > 0.75 * 20 * harness.elapsed_s
+    check_rate(harness.leader.served_s, 20)
+    harness.advance(6.0)
+    assert len(outcomes) == len(tasks) == 1000
+    harness.close()
 
 
 @pytest.mark.parametrize("rate", [1, 2, 3])
-def test_even_the_smallest_rate_leaves_room_for_requests(rate: int) -> None:
-    setup = Setup(rate)
+def test_keep_alives_do_not_starve_requests_at_lowest_rates(rate: int) -> None:
+    harness = Harness(rate)
     lost: list[float] = []
 
     async def hold() -> None:
-        async with setup.client.lease(3.0, on_lost=lambda: lost.append(setup.passed_s)):
+        async with harness.client.lease(3.0, on_lost=lambda: lost.append(harness.elapsed_s)):
             await asyncio.sleep(40.0)
 
     async def put() -> None:
-        await setup.client.put(b"k", b"", timeout=20.0)
+        await harness.client.put(b"k", b"", timeout=20.0)
 
-    holder = setup.start(hold())
-    setup.advance(3.0)
-    setup.leader.writes_s.clear()
-    calls = [setup.start(put()) for _ in range(200)]
-    setup.advance(21.0)
+    holder = harness.start(hold())
+    harness.advance(3.0)
+    harness.leader.writes_s.clear()
+    calls = [harness.start(put()) for _ in range(200)]
+    harness.advance(21.0)
     assert not lost
-    assert len(setup.leader.served_s) >= 0.9 * rate * 20.0
-    check_rate(setup.leader.served_s, rate)
-    assert setup.listener.stats().accepted == 1
-    setup.advance(30.0)
+    assert len(harness.leader.served_s) >= 0.9 * rate * 20.0
+    check_rate(harness.leader.served_s, rate)
+    assert harness.listener.stats().accepted == 1
+    harness.advance(30.0)
     assert holder.done()
-    assert succeeded(calls) >= 0.8 * rate * 20.0
-    setup.end()
+    assert count_successes(calls) >= 0.8 * rate * 20.0
+    harness.close()

@@ -30,7 +30,7 @@ from tests.support.patience import until
 
 pytestmark = pytest.mark.idle_clock
 
-NEGATIVE_CODES = sorted(UNAVAILABLE_CODES - {"timeout", "closed", "transfer_failed"})
+RETRYABLE_CODES = sorted(UNAVAILABLE_CODES - {"timeout", "closed", "transfer_failed"})
 
 
 @pytest.fixture
@@ -53,8 +53,8 @@ async def kv(cluster: FakeCluster) -> AsyncIterator[Client]:
         yield kv
 
 
-@pytest.mark.parametrize("code", NEGATIVE_CODES)
-async def test_a_request_that_was_not_accepted_is_retried(kv: Client, node: FakeNode, code: str) -> None:
+@pytest.mark.parametrize("code", RETRYABLE_CODES)
+async def test_request_is_retried_on_transient_error(kv: Client, node: FakeNode, code: str) -> None:
     node.script.extend((fail(code), fail(code)))
     assert (await kv.add(b"n", 1)).value == 1
     assert len(node.writes) == 3
@@ -64,7 +64,7 @@ async def test_a_request_that_was_not_accepted_is_retried(kv: Client, node: Fake
 
 
 @pytest.mark.parametrize("action", [apply_and_close, close, apply_and_fail("outcome_unknown"), fail("outcome_unknown")])
-async def test_a_write_that_may_have_run_is_retried_and_applied_once(
+async def test_in_doubt_write_is_retried_and_applied_once(
     kv: Client, cluster: FakeCluster, node: FakeNode, action: Action
 ) -> None:
     node.script.append(action)
@@ -75,7 +75,7 @@ async def test_a_write_that_may_have_run_is_retried_and_applied_once(
     assert cluster.fake.records[b"n"].value == b"1"
 
 
-async def test_many_writes_that_may_have_run_are_each_applied_once(
+async def test_concurrent_in_doubt_writes_are_each_applied_once(
     kv: Client, cluster: FakeCluster, node: FakeNode
 ) -> None:
     node.script.extend([apply_and_lose] * 50 + [apply_and_close])
@@ -85,9 +85,7 @@ async def test_many_writes_that_may_have_run_are_each_applied_once(
 
 
 @pytest.mark.parametrize("action", [swallow, apply_and_lose, apply_and_fail("outcome_unknown")])
-async def test_a_write_that_may_have_run_is_of_unknown_outcome_at_its_deadline(
-    kv: Client, node: FakeNode, action: Action
-) -> None:
+async def test_in_doubt_write_raises_outcome_unknown_at_deadline(kv: Client, node: FakeNode, action: Action) -> None:
     node.always = action
     with pytest.raises(OutcomeUnknown) as caught:
         await kv.put(b"a", b"1", timeout=0.1)
@@ -96,7 +94,7 @@ async def test_a_write_that_may_have_run_is_of_unknown_outcome_at_its_deadline(
     await kv.put(b"a", b"2")  # the client still works
 
 
-async def test_a_write_keeps_its_unknown_outcome_after_one_lost_response(kv: Client, node: FakeNode) -> None:
+async def test_outcome_stays_unknown_after_lost_response(kv: Client, node: FakeNode) -> None:
     """The rejection of a retry says nothing about the first attempt."""
     node.script.append(apply_and_close)
     node.always = fail("overloaded")
@@ -104,7 +102,7 @@ async def test_a_write_keeps_its_unknown_outcome_after_one_lost_response(kv: Cli
         await kv.put(b"a", b"1", timeout=0.2)
 
 
-async def test_a_write_that_was_never_accepted_is_unavailable(
+async def test_write_that_was_never_accepted_raises_unavailable(
     kv: Client, cluster: FakeCluster, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Prevent retries, because one that is in flight at the deadline would make the outcome unknown.
