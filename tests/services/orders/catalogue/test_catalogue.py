@@ -1,4 +1,4 @@
-"""Products without options: their fields, archiving, adjustments of stock."""
+"""Products without options: fields, archiving and stock adjustments."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def put(shop: Shop, staff: Person, sku: str, **fields: Any) -> dict[str, A
     return product
 
 
-# --- words ------------------------------------------------------------------------------------------------------------
+# --- tokenising -------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -46,7 +46,7 @@ def test_words(text: str, words: tuple[str, ...]) -> None:
     assert tuple(tokenise(text)) == words
 
 
-# --- putting ----------------------------------------------------------------------------------------------------------
+# --- creating and replacing -------------------------------------------------------------------------------------------
 
 
 async def test_a_product_with_all_its_fields(shop: Shop) -> None:

@@ -1,4 +1,4 @@
-"""The stock of several products at once."""
+"""Bulk stock lookups."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""All that staff and customers see when stock changes or an order is refused. `transcripts/` has the expected text."""
+"""Responses to stock changes and rejected orders, compared with the expected output in `transcripts/`."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def test_refusals_name_their_field_and_change_no_stock(
 
         async def send(method: str, path: str, **body: Any) -> Any:
             story.action(method, path, body or "")
-            headers = staff.headers if method == "PUT" else staff.once()  # `If-Match: *` would refuse a new product
+            headers = staff.headers if method == "PUT" else staff.once()  # `If-Match: *` fails for a new product
             response = await shop.orders.request(method, f"/v1/{path}", json=body or None, headers=headers)
             found = await response.json(content_type=None)
             names = ("code", "detail", "sku", "delta", "reason", "state", "total", "on_hand", "reserved", "allocated")

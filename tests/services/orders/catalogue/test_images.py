@@ -1,4 +1,4 @@
-"""Images of products: which uploads are taken, how the images are kept, and how they are served."""
+"""Validation, storage and serving of product images."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def png_that_claims(width: int, height: int) -> bytes:
 
 
 async def path_of(shop: Shop, sku: str) -> str:
-    """Return the path of the product with this SKU, or one of no product."""
+    """Return the URL path of the product with this SKU, or of a nonexistent product if there is none."""
     stored = await Catalogue(shop.store).by_sku(sku)
     return f"/v1/catalogue/products/{stored.product.id if stored else 1}"
 
@@ -89,18 +89,16 @@ async def give(shop: Shop, by: Person, colour: tuple[int, ...], sku: str = "cup"
 
 
 async def show(shop: Shop, by: Person, hashes: list[str], sku: str = "cup", **of_variant: str) -> ClientResponse:
-    """Replace a product by one with these images."""
     variants, images = [{"sku": sku, "price": 1250, **of_variant}], [{"hash": one} for one in hashes]
     body = {"name": f"A {sku}", "currency": "EUR", "variants": variants, "pictures": images}
     return await shop.orders.put(await path_of(shop, sku), json=body, headers=by.headers)
 
 
 async def kept(store: kvstore.Client) -> set[str]:
-    """Return the hashes of the images that have records."""
     return {one.key.split(b"/")[2].decode() async for one in store.scan(prefix=PICTURES, keys_only=True)}
 
 
-# --- from an upload to two files --------------------------------------------------------------------------------------
+# --- resizing ---------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -131,7 +129,7 @@ def test_each_kind_of_image_keeps_its_colour() -> None:
     }.items():
         large = resize_upload(file).files["large"]
         assert has_colour(opened(large), colour), name
-        assert large[12:16] == b"VP8 ", name  # the simple form of WebP, which has no frames and no metadata
+        assert large[12:16] == b"VP8 ", name  # the simple WebP format, which cannot contain animation or metadata
 
 
 @pytest.mark.parametrize("kind", ["JPEG", "PNG", "WEBP"])
@@ -189,7 +187,7 @@ async def test_images_are_added_served_sorted_and_removed(shop: Shop, staff: Per
     await show(shop, staff, [red, blue], picture=blue)
     assert await first() == blue
     await problem(await show(shop, staff, [red, "0" * 16]), 422, "invalid_body")
-    await show(shop, staff, [red])  # the variant loses its image with the product
+    await show(shop, staff, [red])  # removing an image from the product also removes it from the variant
     assert await first() == red
     await problem(await shop.orders.get(f"/v1/pictures/{blue}/small"), 404, "not_found")
     entries = [decode_entry(record.value) async for record in shop.store.scan(prefix=entries_prefix(Service.ORDERS))]
@@ -236,7 +234,7 @@ async def test_slow_uploads_are_bounded(shop: Shop, staff: Person, monkeypatch: 
         yield b"slow"
         await go_on.wait()
 
-    await problem(await upload(shop, await shop.customer(), slow()), 403, "forbidden")  # its body was not awaited
+    await problem(await upload(shop, await shop.customer(), slow()), 403, "forbidden")  # without waiting for the body
     sent = [asyncio.create_task(upload(shop, staff, slow())) for _ in range(uploads.UPLOADS_MAX + 1)]
     await problem(await next(asyncio.as_completed(sent)), 503, "overloaded")
     go_on.set()

@@ -1,4 +1,4 @@
-"""The prior price is the lowest one of the 30 days before a reduction."""
+"""The prior price is the lowest price in the 30 days before a reduction."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ def saved(before: Product | None, day: int, price: int, former: int = 0, is_acti
         ([(0, 100), (1, 80, 100)], 100, 0),
         ([(0, 100), (40, 150), (47, 80, 150)], 100, 0),  # raised just before the sale
         ([(0, 100), (40, 150), (71, 80, 150)], 150, 0),
-        ([(0, 100), (40, 80, 100), (80, 60, 80)], 100, 0),  # progressive
-        ([(0, 100), (40, 80, 100), (45, 80), (50, 60, 100)], 80, 0),  # with a break
+        ([(0, 100), (40, 80, 100), (80, 60, 80)], 100, 0),  # progressive reduction
+        ([(0, 100), (40, 80, 100), (45, 80), (50, 60, 100)], 80, 0),  # two separate sales
         ([(0, 100), (40, 80, 100), (45, 90, 100)], 0, 0),
         ([(0, 100), (40, 80, 100), (45, 100), (50, 90, 100)], 0, 0),
         ([(0, 100), (40, 80), (40, 80, 100)], 100, 0),  # saved in two steps

@@ -1,4 +1,4 @@
-"""Lists of products: every filter, their pages, and that they follow the store."""
+"""Product lists: filtering, pagination, and keeping the index in sync with the store."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.shop.shop import Shop, problem
 
 
 async def add(catalogue: Catalogue, name: str, *variants: VariantInput, stock: int = 0, **fields: Any) -> None:
-    """Write a product. Its last variant gets the stock."""
+    """Create a product, and assign `stock` to its last variant."""
     options = ("Size",) if variants[0].options else ()
     given = ProductInput(name=name, variants=variants, options=options, **{"currency": "EUR", **fields})
     await catalogue.save(given, None, None, stock={variants[-1].sku: stock} if stock else {}, reason="delivery")
@@ -34,7 +34,7 @@ def size(name: str, price: int, **fields: Any) -> VariantInput:
 
 
 async def fill(store: kvstore.Client) -> dict[str, int]:
-    """Write some products. Return the ids of their categories."""
+    """Create sample products, and return the category ids by name."""
     catalogue = Catalogue(store)
     paths = ("Home",), ("Home", "Kitchen"), ("Home", "Garden"), ("Clothing",), ("Empty",)
     ids = {path[-1]: await catalogue.categories.ensure(path, None) for path in paths}
@@ -59,7 +59,7 @@ async def running(store: kvstore.Client) -> AsyncIterator[ProductSearch]:
 
 
 async def initials(searching: ProductSearch, *, is_staff: bool = False, **conditions: Any) -> str:
-    """Return the first letters of the products on all pages."""
+    """Page through all results, and return the first letter of each product's name."""
     found, cursor = "", None
     while True:
         page = await searching.page(ProductsQuery(limit=2, starting_after=cursor, **conditions), is_staff=is_staff)
@@ -140,7 +140,7 @@ async def test_the_index_catches_up_after_its_watch_has_failed(
             assert await initials(searching) == "C"
             await add(catalogue, "Pan", VariantInput(sku="p", price=500))
             patch.setattr(search, "WAIT_S", 0.01)
-            with pytest.raises(Problem) as refused:  # and not a stale list
+            with pytest.raises(Problem) as refused:  # instead of returning a stale list
                 await initials(searching)
         assert refused.value.code == "search_not_ready"
         is_written.set()
@@ -184,7 +184,7 @@ async def test_lists_work_and_stay_fresh_before_the_texts_are_analysed(
         assert (await searching.sitemap(1)).handles[:2] == ["cup", "spade"]
         page = await searching.page(ProductsQuery(q="RECIPE eclair", allow_partial=True), is_staff=False)
         assert ([one.sku for one in page.data], page.count) == (["e"], None)
-        with pytest.raises(Problem, match="still loading"):  # and not an empty list
+        with pytest.raises(Problem, match="still loading"):  # instead of returning an empty list
             await initials(searching, q="kitchen", allow_partial=True)
         with monkeypatch.context() as patch:
             patch.setattr(search, "WAIT_S", 0)
@@ -209,7 +209,7 @@ async def test_categories_that_a_restore_has_taken_away_are_gone(store: kvstore.
     categories = Catalogue(store).categories
     kept = await categories.ensure(("Kept",), None)
     now = await categories.tree()
-    categories._tree = Tree({}, now.version + 1)  # what the process knew before the restore
+    categories._tree = Tree({}, now.version + 1)  # the tree cached before the restore
     assert list((await categories.tree()).by_id) == [kept]
 
 
@@ -229,7 +229,7 @@ async def test_lists_over_http(store: kvstore.Client) -> None:
             ("sort", "best"),
             ("min_price", "-1"),
             ("starting_after", "!"),
-            ("starting_after", "kgGTAQEB"),  # a place with a number instead of a text
+            ("starting_after", "kgGTAQEB"),  # a cursor that contains a number instead of a string
         ):
             response = await shop.orders.get("/v1/products", params={parameter: value})
             found = await problem(response, 400, "invalid_parameter")

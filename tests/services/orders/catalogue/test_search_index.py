@@ -1,4 +1,4 @@
-"""The index in memory: what people type, relevance, order, and changes."""
+"""The in-memory search index: matching, relevance, sorting and updates."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ CATALOGUES = {
 
 
 @pytest.mark.parametrize(
-    ("language", "text", "expected"),  # all results in order, with "~" before those that are only similar
+    ("language", "text", "expected"),  # all results in order; "~" marks an approximate match
     [
         ("en", "knives", "~Bread Knife"),
         ("en", "shelves", "Shelving Unit|~Oak Shelf"),
@@ -127,7 +127,7 @@ def test_a_lookup_finds_all_similar_terms_by_comparing_few(monkeypatch: pytest.M
         assert vocabulary.similar(word) == {term for term in terms if OSA.distance(word, term) <= 1}
     compared: list[str] = []
     monkeypatch.setattr(process, "extract", lambda _, terms, **__: compared.extend(terms) or [])
-    vocabulary.similar("kaffeemaschinn")  # 729 terms have its length, and its first and last letter
+    vocabulary.similar("kaffeemaschinn")  # 729 terms share its length and its first and last letters
     assert len(compared) < 300
 
 
@@ -140,7 +140,7 @@ NAMES = (
 
 
 @pytest.mark.parametrize(
-    ("typed", "name"),
+    ("query", "name"),
     [
         ("lozko", "Łóżko dębowe"),
         ("łóżko DEB", "Łóżko dębowe"),
@@ -222,7 +222,7 @@ def test_many_skus_do_not_hide_a_word(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("sorted_max", [0, 1000])
 def test_a_changed_index_is_like_a_new_one(monkeypatch: pytest.MonkeyPatch, sorted_max: int) -> None:
-    """It also goes on from each place of each list, with both ways to sort."""
+    """Pagination must also resume from every position, under both sorting strategies."""
     monkeypatch.setattr(search_index, "_SORTED_MAX", sorted_max)
     chance, words = random.Random(1), ("cup", "cups", "cupboard", "blue", "茶杯", "t-shirt")
     index, products = index_of(), dict[int, Product]()

@@ -1,4 +1,4 @@
-"""Anonymous reads of the catalogue, and quotes, need a quorum only once a second."""
+"""Anonymous catalogue reads and quotes need a quorum only once a second."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def test_without_a_quorum_only_anonymous_reads_go_on_and_only_for_a_second
             assert await statuses() == {200}
             assert await statuses(staff.headers) == await statuses(customer.headers) == {503}
             assert await quote_status(5) == 200
-            assert await quote_status(6) == 503, "a replica alone must not report a shortage"
+            assert await quote_status(6) == 503, "a shortage must be confirmed by a quorum"
             assert (await get("/v1/products/cup/stock")).status == 503
             clock.monotonic = lambda: 100.0 + records.STALE_MAX_S
             assert await statuses() == {await quote_status(1)} == {503}

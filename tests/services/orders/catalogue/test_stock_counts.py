@@ -1,4 +1,4 @@
-"""Stock that a program keeps in sync: conditional adjustments, and counts of the shelf."""
+"""Synchronising stock from an external system with conditional adjustments and shelf counts."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ async def sell(paid: PaidShop, cups: int) -> str:
 
 
 async def racing(request: Awaitable[ClientResponse], other: Callable[[], Awaitable[object]]) -> ClientResponse:
-    """Return the response to a command of staff, and run `other` between its first read and its write."""
+    """Await a staff request, running `rival` between its first read and its write."""
     puts_by, others = AuditLog.staff_puts, [other]
 
     async def late(*arguments: Any) -> Any:
@@ -113,7 +113,7 @@ async def test_missing_units_are_not_sold_again_after_a_cancellation(paid: PaidS
     await problem(await paid.shop.order(paid.buyer, {"cup": 1}), 409, "insufficient_stock")
     assert (await paid.get("/v1/products/cup/stock"))["available"] == 0
     assert [one["available"] for one in (await paid.get("/v1/products?q=cup"))["data"]] == [0]
-    await paid.did(paid.staff, f"{order}/shipments", {})  # the count was too low, which must not stop the parcel
+    await paid.did(paid.staff, f"{order}/shipments", {})  # a count that was too low must not block shipping
     assert (await audit(paid.shop.store, paid.books)).violations == []
     assert (await count(paid, {"sku": "cup", "on_shelf": 3})).status == 200
     assert await paid.stock_of("cup") == (3, 0, 0)

@@ -1,4 +1,4 @@
-"""Products with variants, SKUs with any signs, goods without counted stock, descriptions and categories."""
+"""Variants, special characters in SKUs, untracked stock, descriptions and categories."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ async def test_skus_with_signs_and_other_capitals_are_sold_apart(store: kvstore.
             assert (await client.put(path, json={"quantity": units}, headers=buyer.headers)).status == 200
         await problem(
             await client.get(f"/v1/products/{quote_segment(ODD.capitalize())}"), 404, "not_found"
-        )  # which one?
+        )  # ambiguous
         order = await paid.did(buyer, "/v1/orders", {"cart_id": cart["id"], "ship_to": ADDRESS})
         assert {(one["sku"], one["name"], one["unit_price"]) for one in order["lines"]} == {
             (sku, f"Men's Hoodie ({at})", 1000 + at) for at, sku in enumerate(skus)

@@ -1,4 +1,4 @@
-"""Small product files in the forms that real exports have, and a way to import them."""
+"""Small product files modelled on real exports, and helpers for importing them."""
 
 # ruff: noqa: E501
 
@@ -48,7 +48,7 @@ async def imported(
     allowed: Networks = (),
     is_dry_run: bool = False,
 ) -> Report:
-    """Import a file as the command does."""
+    """Import a file the way the CLI does."""
     report, began_ms = Report(), now_ms()
     file = await open_file(io.BytesIO(content.encode() if isinstance(content, str) else content), "EUR", began_ms)
     async with image_sources(folder, allowed) as sources:
@@ -60,7 +60,7 @@ async def imported(
 
 
 def said(report: Report) -> set[tuple[int, str]]:
-    """Return the row and the code of each remark."""
+    """Return the row number and code of each remark."""
     return {(one.row, one.code) for one in report.remarks}
 
 

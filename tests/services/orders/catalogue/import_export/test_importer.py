@@ -1,4 +1,4 @@
-"""Imports into a store, and exports from it."""
+"""Catalogue import and export against a running store."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ async def test_a_file_of_shopify(store: kvstore.Client) -> None:
     assert (await imported(store, SHOPIFY)).counts.unchanged == 3
     assert await products(store) == found
 
-    # A file with fewer columns and rows changes only what it has. Another product cannot take a SKU.
+    # A partial file changes only the fields it contains, and a new product cannot take over an existing SKU.
     report = await imported(store, "Handle,Title,Variant SKU,Variant Price\ntee,,0012,5\nnew,New,card-10,1\n")
     assert said(report) == {(3, "repeated_sku")}
     after = (await products(store))["tee"]
@@ -112,7 +112,7 @@ async def test_another_import_between_a_large_product_and_its_stock(
     commit = Catalogue.commit
 
     async def interrupted(self: Catalogue, write: ProductWrite, by: None) -> StoredProduct:
-        if write.revision:  # the product is written, and its stock is not
+        if write.revision:  # the product has been written, but not its stock
             monkeypatch.undo()
             if is_killed:
                 raise InterruptedError
@@ -241,7 +241,7 @@ async def test_a_variation_for_any_size_is_never_sold_without_one(store: kvstore
     levels = await Catalogue(store).stocks([one.sku for one in found["hat"].variants], for_staff=False)
     assert {one.item.name: one.on_hand for one in levels.values()} == {"hat (S)": 3, "hat (M)": 2}
     assert [one.is_active for one in found["ring"].variants] == [False]
-    assert "茶" * 60 in found  # the SKU that is made from this name is short enough
+    assert "茶" * 60 in found  # the SKU generated from this name is within the length limit
 
 
 async def test_no_product_is_overwritten_by_another(store: kvstore.Client) -> None:
@@ -249,14 +249,14 @@ async def test_no_product_is_overwritten_by_another(store: kvstore.Client) -> No
         await imported(store, "Title,Price\nC Book,1\nC++ Book,2\n")
         assert sorted(one.name for one in (await products(store)).values()) == ["C Book", "C++ Book"]
 
-    # A copy has the name and the SKU of its original, and comes first in the next export.
+    # A duplicated product shares the original's name and SKU, and precedes it in the next export.
     header = "Handle,Title,Variant SKU,Variant Price\n"
     await imported(store, header + "vase,Vase,v,1\n")
     await imported(store, header + "vase-copy,Vase,v,2\nvase,Vase,v,1\n")
     found = await products(store)
     assert (found["vase"].variants[0].sku, found["vase-copy"].variants[0].price) == ("v", 200)
 
-    # A price list names single variants.
+    # The rows of a price list refer to individual variants.
     await imported(store, SHOPIFY)
     await imported(store, "SKU,Name,Regular price\n0012,Tee - S,7\n")
     tee = (await products(store))["tee"]

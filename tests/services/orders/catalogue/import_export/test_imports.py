@@ -1,4 +1,4 @@
-"""The import of the back office: its endpoints, and its job."""
+"""The endpoints and the background job behind imports from the back office."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def latest(shop: Shop, who: Person) -> Any:
 
 
 async def work(store: kvstore.Client) -> None:
-    """Do the jobs of imports, as a new worker."""
+    """Run the queued import jobs in a new worker."""
     worker = as_program(store, "worker")
     for record in (await store.range(prefix=queue_of(Service.ORDERS).jobs_prefix)).records:
         if decode_job(record.value).kind == IMPORT_JOB:
@@ -116,7 +116,7 @@ async def test_an_import_ends_with_the_session_that_started_it(
     assert (await latest(shop, other))["state"] == "stopped"
     assert not {"p3", "p4"} & set(await products(store))
 
-    # After a long outage, the mark of an ended session would be gone.
+    # The job must also stop after a long outage, when a session's revocation record may have expired.
     await shop.orders.post(f"{path}/start", headers=other.headers)
     with monkeypatch.context() as patch:
         patch.setattr(imports, "now_ms", lambda: now_ms() + HEARTBEAT_TIMEOUT_MS)

@@ -1,4 +1,4 @@
-"""The reading of product files, without a store."""
+"""Parsing of product files. These tests need no store."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_chinese_headers_in_each_encoding(text: str, encodings: str) -> None:
         [entry] = read(text.encode(encoding))
         [one] = entry.variants
         assert entry.fields["name"][:3] == "紫砂茶", encoding
-        assert [one.value for one in entry.remarks] == ["茶"] * (text == SIMPLIFIED)  # the SKU of the parent
+        assert [one.value for one in entry.remarks] == ["茶"] * (text == SIMPLIFIED)  # the parent's SKU
         assert (one.sku, one.stock, one.fields["price"], (one.defaults | one.fields)["weight_g"]) == (
             "茶 大",
             5,
@@ -94,7 +94,7 @@ def test_each_remark_has_a_reason() -> None:
 
 
 @pytest.mark.parametrize(
-    ("other", "cell", "cents", "codes"),
+    ("other_price", "cell", "cents", "codes"),
     [
         ("9,90", "8,403", 840, ["price_rounded"]), ("9,90", "1.299", 129_900, []), ("9.90", "1,299", 129_900, []),
         ("9", "1,299", 129_900, ["price_unclear"]), ("9", "Rs.500", 50_000, []), ("9", "S/.25", 2500, []),
@@ -108,7 +108,7 @@ def test_a_price_is_never_guessed_silently(other: str, cell: str, cents: int | N
 
 
 @pytest.mark.parametrize(
-    ("ends", "regular", "cents"),
+    ("end_date", "regular", "cents"),
     [("2020年1月5日", "9", 900), ("43831", "9", 900), ("2020-01-05", "", None), ("2030年1月5日", "9", 500)],
 )
 def test_a_sale_counts_only_if_it_is_known_to_last(ends: str, regular: str, cents: int | None) -> None:

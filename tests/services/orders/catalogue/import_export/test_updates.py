@@ -1,4 +1,4 @@
-"""In an update, what a file does not say stays as it is."""
+"""An import that updates existing products leaves everything that the file omits unchanged."""
 
 # ruff: noqa: E501
 
@@ -92,7 +92,7 @@ async def test_any_subset_of_the_rows_columns_and_cells_of_an_export_changes_not
         assert (told(report), report.counts.created) == (set(), 0), file
         assert await catalogue(full) == before, file
 
-        # With one more cell in each row, each row that is not refused changes just that.
+        # After adding a barcode column, each accepted row changes its barcode and nothing else.
         column, refused = (
             "Barcode" if key == "SKU" else "Variant Barcode",
             {one.row for one in report.remarks if one.is_refusal},
@@ -179,13 +179,13 @@ async def test_a_count_includes_unshipped_units_and_applies_once(store: kvstore.
         await paid.did(paid.buyer, f"{path}/payments", {"token": "tok_ok"})
         await paid.get(f"{path}/payments/1?wait=15")
         assert await count("10") == await count("10") == []
-        assert await count("") == ["stock_kept"]  # a colleague's copy of the export still has the old quantity
+        assert await count("") == ["stock_kept"]  # a colleague's copy of the export still contains the old quantity
         assert await paid.shop.on_hand("cup") == 8
 
         (row,) = csv.DictReader(io.StringIO((await exported(store)).lstrip("\ufeff")))
         assert await count("11") == []
         await paid.did(paid.staff, f"{path}/shipments", {"lines": [{"sku": "cup", "quantity": 1}]})
-        assert await count("11") == ["stock_kept"]  # although the shelf is back at the expected 10
+        assert await count("11") == ["stock_kept"]  # even though the expected 10 are on the shelf again
         assert await paid.shop.on_hand("cup") == 9
 
         row = {"SKU": "cup"}
