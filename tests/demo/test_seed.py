@@ -25,7 +25,7 @@ from services.orders.records.products import decode_adjustment, decode_product
 from services.shared.problems import Problem
 from services.users.email_index import EMAILS
 from services.users.records import NEWEST, ROLES
-from tests.services.orders.catalogue.test_images import RED, give
+from tests.services.orders.catalogue.test_images import RED, add_image
 from tests.support.rig.cluster import Cluster
 from tests.support.rig.shop import command
 from tests.support.shop.indexes import check_indexes
@@ -152,7 +152,7 @@ async def test_only_products_without_an_image_get_one(store: kvstore.Client) -> 
     await load_products(store, 1, 4, ignore)
     async with Shop(store, with_users=False) as shop:
         staff = await shop.staff()
-        own = await give(shop, staff, RED, generate_product(1, 2).sku)
+        own = await add_image(shop, staff, RED, generate_product(1, 2).sku)
         loadings = await asyncio.gather(*(load_images(store, 1, 5, ignore) for _ in range(2)))
         assert sum(loading.created for loading in loadings) == 3
         products = [decode_product(one.value) async for one in store.scan(prefix=b"orders/product/")]

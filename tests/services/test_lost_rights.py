@@ -15,7 +15,7 @@ from services.shared.api.endpoints import Access, Api, Endpoint, EventStream
 from services.shared.api.uploads import Media
 from services.shared.auth.tokens import Role
 from services.users import app as users
-from tests.services.orders.catalogue.test_images import RED, plain, saved
+from tests.services.orders.catalogue.test_images import RED, encode, solid_image
 from tests.services.users.test_administration import block, give
 from tests.support.shop.shop import Person, Shop, problem
 
@@ -108,7 +108,7 @@ async def test_a_former_admin_can_do_nothing_more(shop: Shop, other: Shop) -> No
         await users.get(f"/user/{ada.id}", headers=mallory.at_users),
         await users.get("/v1/audit", headers=mallory.at_users),
         await orders.put("/v1/products/cup", json=CUP, headers=mine),
-        await orders.post(f"{of_cup}/pictures", data=saved(plain(RED)), headers=mine),
+        await orders.post(f"{of_cup}/pictures", data=encode(solid_image(RED)), headers=mine),
         await orders.post("/v1/imports?currency=EUR", data=b"Handle\ncup", headers=mine),
         await orders.post(f"{of_import}/start", headers=mine),
         await orders.put("/v1/price-tables", json={}, headers=mine),
@@ -116,15 +116,15 @@ async def test_a_former_admin_can_do_nothing_more(shop: Shop, other: Shop) -> No
         await orders.put("/v1/invoicing", json=INVOICING, headers=mine),
         await orders.put("/v1/shop", json={"name": "Mine"}, headers=mine),
         await orders.put("/v1/shop/owner-mails", json={"email": "ada@example.com"}, headers=mine),
-        await orders.put("/v1/shop/logo", data=saved(plain(RED)), headers=mine),
+        await orders.put("/v1/shop/logo", data=encode(solid_image(RED)), headers=mine),
         await orders.delete("/v1/shop/logo", headers=mine),
         await orders.put("/v1/shop/home", json={"headline": "Mine"}, headers=mine),
-        await orders.put("/v1/shop/banner", data=saved(plain(RED)), headers=mine),
+        await orders.put("/v1/shop/banner", data=encode(solid_image(RED)), headers=mine),
         await orders.delete("/v1/shop/banner", headers=mine),
         await orders.put("/v1/catalogue/manufacturer", json=MAKER, headers=mine),
         await orders.delete("/v1/catalogue/manufacturer", headers=mine),
         await orders.post("/v1/catalogue/prior-prices", json={"revision": before}, headers=mine),
-        await orders.put("/v1/shop/guarantee-notices/de", data=saved(plain(RED)), headers=mine),
+        await orders.put("/v1/shop/guarantee-notices/de", data=encode(solid_image(RED)), headers=mine),
         await orders.delete("/v1/shop/guarantee-notices/de", headers=mine),
         await orders.put("/v1/shop/texts/terms/en", json={"text": "Mine"}, headers=mine),
         await orders.delete("/v1/shop/texts/terms/en", headers=mine),

@@ -367,8 +367,8 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/shared/events/test_delivery.py::test_a_receiver_that_never_answers_holds_up_nobody_and_its_lag_is_measured",
     ),
     "hostile-file": (
-        "services/orders/catalogue/import_export/test_importer.py::test_images_come_from_public_addresses_and_from_the_folder_only",
-        "services/orders/catalogue/import_export/test_imports.py::test_an_import_ends_with_the_session_that_started_it",
+        "services/orders/catalogue/import_export/test_importer.py::test_images_load_only_from_allowed_hosts_and_the_directory",
+        "services/orders/catalogue/import_export/test_imports.py::test_import_stops_when_its_uploader_signs_out",
     ),
     "foreign-events": (
         "services/shared/events/test_reading.py::test_only_admins_and_present_tokens_read_and_a_token_does_nothing_else",

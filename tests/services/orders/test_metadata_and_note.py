@@ -14,7 +14,7 @@ from services.orders.records.orders import Order, Payment, order_key
 from services.orders.records.texts import with_metadata
 from services.orders.rules.draft import new_order_writes
 from services.shared.store.sealing import DataKey
-from tests.services.orders.catalogue.import_export.files import imported
+from tests.services.orders.catalogue.import_export.files import run_import
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import Person, problem
 
@@ -118,5 +118,5 @@ async def test_the_metadata_of_a_product_survives_writers_that_do_not_know_it(pa
     ):
         response = await paid.shop.orders.put(path, json=body, headers=paid.staff.headers)
         assert (await response.json())["metadata"] == metadata
-    await imported(paid.shop.store, "Handle,Variant SKU,Variant Price\na-cup,cup,3.00\n")
+    await run_import(paid.shop.store, "Handle,Variant SKU,Variant Price\na-cup,cup,3.00\n")
     assert await events_of(paid, subject) == [("product.created", None), *[("product.updated", metadata)] * 4]

@@ -26,7 +26,7 @@ from services.shared.auth.tokens import Role
 from services.shared.http import admission
 from services.shared.http.in_flight import STATE
 from services.shared.serving.app import METRICS
-from tests.services.orders.catalogue.test_images import RED, give, plain, saved, show
+from tests.services.orders.catalogue.test_images import RED, add_image, encode, set_images, solid_image
 from tests.services.pages.conftest import Pages
 from tests.services.pages.test_waiting_room import overloaded
 from tests.services.pages.visitor import ADDRESS, Visitor
@@ -81,17 +81,17 @@ def cached_addresses(values: dict[str, str]) -> Iterator[tuple[str, bool]]:
 
 async def test_nothing_of_one_visitor_reaches_another_at_any_cached_address(pages: Pages, cached: Cached) -> None:
     shop, admin = pages.paid.shop, await pages.staff(Role.ADMIN)
-    image = await give(shop, pages.paid.staff, RED)
+    image = await add_image(shop, pages.paid.staff, RED)
     form = aiohttp.FormData((await admin.open("/staff/setup")).fields("name", {"name": "Tea", "logo": None}))
-    form.add_field("logo", saved(plain(RED)), filename="logo.png")
+    form.add_field("logo", encode(solid_image(RED)), filename="logo.png")
     await admin.request("POST", admin.url, data=form)
     form = aiohttp.FormData((await admin.open("/staff/home")).fields("save", {"banner": None}))
-    form.add_field("banner", saved(plain(RED)), filename="banner.png")
+    form.add_field("banner", encode(solid_image(RED)), filename="banner.png")
     banner = str((await admin.request("POST", admin.url, data=form)).page.select("main img")[0]["src"])
     category = await pages.paid.did(pages.paid.staff, "/v1/categories", {"name": "Kitchen"})
     headers = (await shop.admin()).headers
     assert (await shop.orders.put("/v1/price-tables", json=TABLES, headers=headers)).ok  # a shop in the EU
-    assert (await shop.orders.put("/v1/shop/guarantee-notices/de", data=saved(plain(RED)), headers=headers)).ok
+    assert (await shop.orders.put("/v1/shop/guarantee-notices/de", data=encode(solid_image(RED)), headers=headers)).ok
     await (await admin.open("/staff/setup/about/en")).submit("save", {"title": "About us", "text": "We sell tea."})
     values = {
         "name": "about",
@@ -176,10 +176,10 @@ async def test_a_forged_request_line_does_not_poison_a_page(pages: Pages, cached
 
 async def test_only_browsing_is_stale_and_only_for_a_while(pages: Pages, cached: Cached) -> None:
     shop, owner = pages.paid.shop, pages.paid.staff
-    image = f"/pictures/{await give(shop, owner, RED)}/small"
+    image = f"/pictures/{await add_image(shop, owner, RED)}/small"
     guest, staff = await (await pages.guest()).open("/products/a-cup"), await pages.staff()
     assert (await fetched(guest, image))[0] == 200
-    await show(shop, owner, [])
+    await set_images(shop, owner, [])
     await shop.stock(owner, "cup", 0, price=1300)
     assert [(await one.open("/products/a-cup")).text(".price") for one in (guest, staff)] == ["€12.50", "€13.00"]
     assert (await guest.submit("add")).text(".total") == "Total €13.00"
@@ -226,7 +226,7 @@ async def test_concurrent_misses_make_a_page_once_and_errors_are_not_cached(page
     guest, cached.calls[:] = await pages.guest(), []
     assert [(await fetched(guest, "/terms"))[2]["Cache-Control"] for _ in range(2)] == ["no-store"] * 2
     assert (len(cached.calls), list(guest.session.cookie_jar)) == (2, [])
-    image = f"/pictures/{await give(pages.paid.shop, pages.paid.staff, RED)}/small"
+    image = f"/pictures/{await add_image(pages.paid.shop, pages.paid.staff, RED)}/small"
     assert ([(await fetched(guest, image))[0] for _ in range(2)], len(cached.calls)) == ([200, 200], 3)
 
 
@@ -280,7 +280,12 @@ async def test_invented_addresses_neither_evict_the_catalogue_nor_fill_the_memor
     monkeypatch.setattr(page_cache, "_PAGE_REGION_BYTES", 400_000)
     await pages.serve(has_cache=True)
     guest = await pages.guest()
-    useful = ["/", "/products/a-cup", "/terms", f"/pictures/{await give(pages.paid.shop, pages.paid.staff, RED)}/small"]
+    useful = [
+        "/",
+        "/products/a-cup",
+        "/terms",
+        f"/pictures/{await add_image(pages.paid.shop, pages.paid.staff, RED)}/small",
+    ]
     for address in useful:
         await fetched(guest, address)
     invented = ("/?q=x{}", "/products/a-cup?sku={}", "/?category={}", "/products/{}", "/pictures/{}/small", "/x{}")

@@ -13,8 +13,8 @@ from services.orders.api import compliance
 from services.orders.catalogue.import_export.export import export
 from services.orders.records.products import item_key
 from services.shared.auth.tokens import Role
-from tests.services.orders.catalogue.import_export.files import imported, products, said
-from tests.services.orders.catalogue.test_images import RED, plain, saved
+from tests.services.orders.catalogue.import_export.files import read_products, remark_codes, run_import
+from tests.services.orders.catalogue.test_images import RED, encode, solid_image
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import Visitor
 
@@ -34,9 +34,9 @@ async def admin_of(pages: Pages, tables: dict[str, object]) -> Visitor:
 
 @pytest.mark.slow
 async def test_the_unit_price_is_imported_edited_shown_and_exported(pages: Pages) -> None:
-    assert said(await imported(pages.store, SHOPIFY)) == {(3, "value_left_out")}
+    assert remark_codes(await run_import(pages.store, SHOPIFY)) == {(3, "value_left_out")}
     woocommerce = 'SKU,Name,Regular price,Meta: _unit,Meta: _unit_product\nmat,Mat,5,m²,"2,5"\nnut,Nut,5,g,"1,000"\n'
-    assert said(await imported(pages.store, woocommerce)) == {(3, "value_left_out")}
+    assert remark_codes(await run_import(pages.store, woocommerce)) == {(3, "value_left_out")}
     guest = await (await pages.guest(**{"Accept-Language": "de"})).put_into_cart("oil")
     for address in ("/cart", "/checkout", "/?q=oil", "/products/oil"):
         assert (await guest.open(address)).text(".unit-price").split() == ["750", "ml", "(8,00", "€/l)"]
@@ -58,9 +58,9 @@ async def test_the_unit_price_is_imported_edited_shown_and_exported(pages: Pages
     file = b"".join([part async for part in export(pages.store, str)])
     assert b"1.5,l,1,l" in file
     assert b"2.5,m2,1,m2" in file
-    before = await products(pages.store)
-    await imported(pages.store, file)
-    assert await products(pages.store) == before
+    before = await read_products(pages.store)
+    await run_import(pages.store, file)
+    assert await read_products(pages.store) == before
     item = await pages.store.get(item_key("oil"))
     await pages.store.put(item.key, item.value.replace(b"1.5 l", b"15 l"))
     assert not (await audit(pages.store)).is_clean
@@ -68,7 +68,7 @@ async def test_the_unit_price_is_imported_edited_shown_and_exported(pages: Pages
 
 async def test_setup_lists_the_open_duties_until_they_are_done(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compliance, "_CONFIRM_BATCH_SIZE", 1)
-    await imported(pages.store, SHOPIFY)
+    await run_import(pages.store, SHOPIFY)
     swiss = {**TABLES, "home": "CH", "export_countries": [], "shipping_rates": []}
     admin, guest = await admin_of(pages, swiss), await pages.guest()
     assert "fapiao" in admin.text("#limits")
@@ -78,15 +78,15 @@ async def test_setup_lists_the_open_duties_until_they_are_done(pages: Pages, mon
     assert not (await guest.open("/products/oil")).page.select("s") + (await guest.open("/?q=oil")).page.select("s")
 
     await admin.open("/staff/eu-law")
-    await imported(pages.store, "Variant SKU,Variant Compare At Price\nrope,30\n")  # the owner has not seen this one
+    await run_import(pages.store, "Variant SKU,Variant Compare At Price\nrope,30\n")  # the owner has not seen this one
     assert "confirmed: 2" in (await admin.submit("confirm")).text("#notice")
     assert [one.text for one in admin.page.select("#prior-prices s")] == ["€30.00"]
     await admin.submit("confirm")
-    await imported(pages.store, "Variant SKU,Variant Price,Variant Compare At Price\noil,5,20\n")
+    await run_import(pages.store, "Variant SKU,Variant Price,Variant Compare At Price\noil,5,20\n")
     assert (await guest.open("/products/oil")).text("s") == "€9.00"
 
     form = aiohttp.FormData(admin.fields("upload", {"language": "de", "file": None}))
-    form.add_field("file", saved(plain(RED)), filename="notice.png")
+    form.add_field("file", encode(solid_image(RED)), filename="notice.png")
     await admin.request("POST", admin.url, data=form)
     maker = {"name": SCRIPT, "address": "1 Road, Ningbo", "country": "CN", "electronic_address": "a@b.example"}
     person = {f"eu_{name}": value for name, value in maker.items()} | {"eu_country": "DE"}

@@ -24,7 +24,7 @@ from yarl import URL
 from bench.common import proxy
 from services.pages.serving import page_cache, proxy_files
 from services.pages.serving.proxy_files import PERIOD_S
-from tests.services.orders.catalogue.test_images import RED, give
+from tests.services.orders.catalogue.test_images import RED, add_image
 from tests.services.pages.conftest import Pages
 from tests.services.pages.test_overlay import write
 from tests.support.imports import ROOT
@@ -54,7 +54,7 @@ async def get(port: int | None, path: str, method: str = "GET", **headers: str) 
 
 
 async def public_paths(pages: Pages) -> tuple[str, str]:
-    image = f"/pictures/{await give(pages.paid.shop, pages.paid.staff, RED)}/small"
+    image = f"/pictures/{await add_image(pages.paid.shop, pages.paid.staff, RED)}/small"
     return image, re.findall(r"/style-\w+\.css", (await get(pages.server.port, "/"))[1].decode())[0]
 
 

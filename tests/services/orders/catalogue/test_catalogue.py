@@ -21,7 +21,7 @@ async def shop(store: kvstore.Client) -> AsyncIterator[Shop]:
 CUP = {"name": "A cup", "price": 1250, "currency": "EUR"}
 
 
-async def put(shop: Shop, staff: Person, sku: str, **fields: Any) -> dict[str, Any]:
+async def put_product(shop: Shop, staff: Person, sku: str, **fields: Any) -> dict[str, Any]:
     response = await shop.orders.put(f"/v1/products/{sku}", json={**CUP, **fields}, headers=staff.headers)
     assert response.status in (200, 201), await response.text()
     product: dict[str, Any] = await response.json()
@@ -42,22 +42,22 @@ async def put(shop: Shop, staff: Person, sku: str, **fields: Any) -> dict[str, A
         ("—…!", ()),
     ],
 )
-def test_words(text: str, words: tuple[str, ...]) -> None:
+def test_tokenise(text: str, words: tuple[str, ...]) -> None:
     assert tuple(tokenise(text)) == words
 
 
 # --- creating and replacing -------------------------------------------------------------------------------------------
 
 
-async def test_a_product_with_all_its_fields(shop: Shop) -> None:
+async def test_put_stores_and_replaces_all_product_fields(shop: Shop) -> None:
     staff = await shop.staff()
     fields = {"description": "Holds tea.\nAlso coffee.", "category": "kitchen", "is_active": True}
-    product = await put(shop, staff, "cup", **fields)
+    product = await put_product(shop, staff, "cup", **fields)
     assert {name: product[name] for name in fields} == fields
-    later = await put(shop, staff, "cup", name="A mug")
-    assert (later["name"], later["description"], later["category"]) == ("A mug", "", "")  # replaced, not merged
-    assert later["created_at"] == product["created_at"]
-    assert later["updated_at"] >= product["updated_at"]
+    updated = await put_product(shop, staff, "cup", name="A mug")
+    assert (updated["name"], updated["description"], updated["category"]) == ("A mug", "", "")  # replaced, not merged
+    assert updated["created_at"] == product["created_at"]
+    assert updated["updated_at"] >= product["updated_at"]
 
 
 @pytest.mark.parametrize(
@@ -73,11 +73,11 @@ async def test_a_product_with_all_its_fields(shop: Shop) -> None:
         ({"price": -1}, "/price"),
     ],
 )
-async def test_bad_products(shop: Shop, change: dict[str, Any], pointer: str) -> None:
+async def test_invalid_product_is_rejected(shop: Shop, change: dict[str, Any], pointer: str) -> None:
     staff = await shop.staff()
     response = await shop.orders.put("/v1/products/cup", json={**CUP, **change}, headers=staff.headers)
-    found = await problem(response, 422, "invalid_body")
-    assert [error["pointer"] for error in found["errors"]] == [pointer]
+    body = await problem(response, 422, "invalid_body")
+    assert [error["pointer"] for error in body["errors"]] == [pointer]
     assert (await shop.store.range(prefix=b"orders/product")).records == ()
 
 
@@ -87,15 +87,15 @@ async def test_bad_products(shop: Shop, change: dict[str, Any], pointer: str) ->
 async def test_only_staff_can_see_an_archived_product(shop: Shop) -> None:
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 5)
-    await put(shop, staff, "cup", is_active=False)
+    await put_product(shop, staff, "cup", is_active=False)
     for path in ("/v1/products/cup", "/v1/products/cup/stock"):
         for headers in ({}, ada.headers):
             await problem(await shop.orders.get(path, headers=headers), 404, "not_found")
         assert (await shop.orders.get(path, headers=staff.headers)).status == 200
     assert (await (await shop.orders.get("/v1/products", headers=ada.headers)).json())["data"] == []
     listed = (await (await shop.orders.get("/v1/products", headers=staff.headers)).json())["data"]
-    assert [(one["sku"], one["is_active"]) for one in listed] == [("cup", False)]
-    await put(shop, staff, "cup", is_active=True)
+    assert [(product["sku"], product["is_active"]) for product in listed] == [("cup", False)]
+    await put_product(shop, staff, "cup", is_active=True)
     assert (await shop.orders.get("/v1/products/cup")).status == 200
 
 
@@ -104,20 +104,20 @@ async def test_only_staff_can_see_an_archived_product(shop: Shop) -> None:
 
 async def test_adjustments_are_listed_newest_first(shop: Shop) -> None:
     staff, ada = await shop.staff(), await shop.customer()
-    await put(shop, staff, "cup")
+    await put_product(shop, staff, "cup")
     path = "/v1/products/cup/stock/adjustments"
     empty = await (await shop.orders.get(path, headers=staff.headers)).json()
     assert empty == {"data": [], "has_more": False, "next_cursor": None}
-    made = []
+    adjustments = []
     for delta, reason in ((10, "delivery"), (-2, "broken"), (3, "found again")):
         body = {"delta": delta, "reason": reason}
         response = await shop.orders.post("/v1/products/cup/stock", json=body, headers=staff.once())
-        made.append(await response.json())
+        adjustments.append(await response.json())
     first = await (await shop.orders.get(path, params={"limit": 2}, headers=staff.headers)).json()
-    assert first["data"] == made[:0:-1]
-    rest = {"limit": 2, "starting_after": first["next_cursor"]}
-    second = await (await shop.orders.get(path, params=rest, headers=staff.headers)).json()
-    assert second == {"data": made[:1], "has_more": False, "next_cursor": None}
+    assert first["data"] == adjustments[:0:-1]
+    params = {"limit": 2, "starting_after": first["next_cursor"]}
+    second = await (await shop.orders.get(path, params=params, headers=staff.headers)).json()
+    assert second == {"data": adjustments[:1], "has_more": False, "next_cursor": None}
 
     await problem(await shop.orders.get(path, headers=ada.headers), 403, "forbidden")
     await problem(await shop.orders.get(path), 401, "authentication_required")

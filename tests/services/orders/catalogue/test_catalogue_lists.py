@@ -18,13 +18,13 @@ async def shop(store: kvstore.Client) -> AsyncIterator[Shop]:
         yield orders_only
 
 
-async def read(shop: Shop, path: str, person: Person | None = None) -> Any:
+async def get_json(shop: Shop, path: str, person: Person | None = None) -> Any:
     response = await shop.orders.get(path, headers=person.headers if person is not None else {})
     assert response.status == 200, await response.text()
     return await response.json()
 
 
-async def test_the_stock_of_several_products(shop: Shop) -> None:
+async def test_stock_of_several_skus_is_read_in_one_request(shop: Shop) -> None:
     staff, customer = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 5)
     await shop.stock(staff, "pot", 0)
@@ -33,12 +33,12 @@ async def test_the_stock_of_several_products(shop: Shop) -> None:
     assert (await shop.order(customer, {"cup": 2})).status == 201
     path = "/v1/stock?skus=pot,nothing,old,cup,pot"
     for person in (None, customer):
-        assert await read(shop, path, person) == [{"sku": "pot", "available": 0}, {"sku": "cup", "available": 3}]
-    for_staff = await read(shop, path, staff)
-    assert [one["sku"] for one in for_staff] == ["pot", "old", "cup"]
-    assert for_staff[2] == {"sku": "cup", "on_hand": 3, "reserved": 2, "allocated": 0}
+        assert await get_json(shop, path, person) == [{"sku": "pot", "available": 0}, {"sku": "cup", "available": 3}]
+    staff_view = await get_json(shop, path, staff)
+    assert [level["sku"] for level in staff_view] == ["pot", "old", "cup"]
+    assert staff_view[2] == {"sku": "cup", "on_hand": 3, "reserved": 2, "allocated": 0}
     longest = [f"{number:064}" for number in range(SKUS_MAX)]
     for skus in ("", "%2C".join(longest)):
-        assert await read(shop, f"/v1/stock?skus={skus}") == []
+        assert await get_json(shop, f"/v1/stock?skus={skus}") == []
     for query in ("", "?skus=a,,b", "?skus=" + ",".join("a" * (SKUS_MAX + 1))):
         await problem(await shop.orders.get(f"/v1/stock{query}"), 400, "invalid_parameter")

@@ -17,33 +17,33 @@ from tests.support.shop.shop import Shop
 from tests.support.shop.stories.transcript import Transcript
 
 
-async def test_refusals_name_their_field_and_change_no_stock(
+async def test_rejections_identify_the_field_and_leave_stock_unchanged(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(catalogue, "STOCK_MAX", 9)
     monkeypatch.setattr(writes, "STOCK_MAX", 9)
     monkeypatch.setattr(catalogue, "_CACHED_MAX", 3)
     monkeypatch.setattr(placement, "TOTAL_MAX", 30)
-    story = Transcript()
+    transcript = Transcript()
     async with Shop(store, with_users=False) as shop:
         staff = await shop.staff()
 
         async def send(method: str, path: str, **body: Any) -> Any:
-            story.action(method, path, body or "")
+            transcript.action(method, path, body or "")
             headers = staff.headers if method == "PUT" else staff.once()  # `If-Match: *` fails for a new product
             response = await shop.orders.request(method, f"/v1/{path}", json=body or None, headers=headers)
-            found = await response.json(content_type=None)
+            result = await response.json(content_type=None)
             names = ("code", "detail", "sku", "delta", "reason", "state", "total", "on_hand", "reserved", "allocated")
-            story.effect(response.status, {name: found[name] for name in names if name in found})
-            for error in found.get("errors", ()):
-                story.effect(repr(error["pointer"]), error["code"], repr(error["message"]))
-            return found
+            transcript.effect(response.status, {name: result[name] for name in names if name in result})
+            for error in result.get("errors", ()):
+                transcript.effect(repr(error["pointer"]), error["code"], repr(error["message"]))
+            return result
 
-        async def order(lines: dict[str, int], **more: Any) -> Any:
+        async def order(lines: dict[str, int], **fields: Any) -> Any:
             items = [{"sku": sku, "quantity": quantity} for sku, quantity in lines.items()]
-            return await send("POST", "orders", lines=items, **more)
+            return await send("POST", "orders", lines=items, **fields)
 
-        story.title("Products and their stock")
+        transcript.title("Products and their stock")
         await send("PUT", "products/cup", name="A cup", price=10, currency="ABC")
         await send("PUT", "products/cup", name="A cup", price=10, currency="EUR")
         await send("PUT", "products/tea", name="A sample", price=0, currency="EUR")
@@ -53,7 +53,7 @@ async def test_refusals_name_their_field_and_change_no_stock(
         for sku, delta in (("cup", 9), ("CUP", 1), ("Cup", -10), ("TEA", 2), ("Hat", -1), ("pot", 1)):
             await send("POST", f"products/{sku}/stock", delta=delta, reason="counted")
 
-        story.title("Orders that are refused")
+        transcript.title("Orders that are refused")
         await send("POST", "orders", expected_total=1)
         await order({"cup": 1}, cart_version=1)
         await order({"cup": 1}, ship_to={"name": "Ada", "line1": "1 Yard", "city": "London", "country": "QQ"})
@@ -65,8 +65,8 @@ async def test_refusals_name_their_field_and_change_no_stock(
         await order({"hat": 3})
         await order({"tea": 3})
 
-        story.title("The last free samples, and the largest total")
-        placed = [await order({"tea": 2}), await order({"cup": 3})]
+        transcript.title("The last free samples, and the largest total")
+        orders = [await order({"tea": 2}), await order({"cup": 3})]
         for sku in ("tea", "cup"):
             await send("GET", f"products/{sku}/stock")
         targets = {
@@ -74,11 +74,11 @@ async def test_refusals_name_their_field_and_change_no_stock(
         }
         products = {f"products/{int(record.value)}" async for record in store.scan(prefix=HANDLES)}
         assert len(products) == 4
-        assert targets == products | {f"orders/{one['id']}" for one in placed}
+        assert targets == products | {f"orders/{placed['id']}" for placed in orders}
 
-        story.title("Other requests win every race")
+        transcript.title("Other requests win every race")
         monkeypatch.setattr(idempotency, "_ATTEMPTS_MAX", 0)
         monkeypatch.setattr(catalogue, "PUT_ATTEMPTS", 0)
         await order({"cup": 1})
         await send("PUT", "products/cup", name="A cup", price=11, currency="EUR")
-    story.check("catalogue")
+    transcript.check("catalogue")

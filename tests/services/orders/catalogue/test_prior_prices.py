@@ -14,9 +14,9 @@ from services.orders.records.products import Product
 DAY_MS = 24 * 3600 * 1000
 
 
-def saved(before: Product | None, day: int, price: int, former: int = 0, is_active: bool = True) -> Product:
-    given = ProductInput("Tea", "EUR", (VariantInput("tea", price, former_price=former),), is_active=is_active)
-    return build_product(given, before, 1, (1000 + day) * DAY_MS, 0)
+def set_price(before: Product | None, day: int, price: int, former: int = 0, is_active: bool = True) -> Product:
+    product_input = ProductInput("Tea", "EUR", (VariantInput("tea", price, former_price=former),), is_active=is_active)
+    return build_product(product_input, before, 1, (1000 + day) * DAY_MS, 0)
 
 
 @pytest.mark.parametrize(
@@ -37,30 +37,30 @@ def saved(before: Product | None, day: int, price: int, former: int = 0, is_acti
         ([(0, 70), (40, 70, 0, False), (41, 80, 200)], 0, 0),
     ],
 )
-def test_the_prior_price(steps: list[tuple[int, ...]], prior: int, to_confirm: int) -> None:
+def test_prior_price_is_derived_from_price_history(steps: list[tuple[int, ...]], prior: int, to_confirm: int) -> None:
     product = None
     for step in steps:
-        product = saved(product, *step)
+        product = set_price(product, *step)
     assert (product.variants[0].prior_price, product.variants[0].price_to_confirm) == (prior, to_confirm)
     assert build_product(to_input(product), product, 0, 2000 * DAY_MS, 0) is product
 
 
-def test_a_product_of_an_earlier_release_needs_a_confirmation_until_30_days_are_known() -> None:
-    new = saved(None, 0, 100)
+def test_legacy_product_needs_confirmation_without_30_days_of_history() -> None:
+    new = set_price(None, 0, 100)
     old = replace(new, variants=(replace(new.variants[0], history=None),))
-    assert saved(old, 31, 80, 100).variants[0].prior_price == 100
-    reduced = saved(old, 5, 80, 150)
+    assert set_price(old, 31, 80, 100).variants[0].prior_price == 100
+    reduced = set_price(old, 5, 80, 150)
     assert reduced.variants[0].prior_price == 0
     confirmed = with_confirmed_prices(reduced)
-    assert [one.variants[0].prior_price for one in (confirmed, saved(confirmed, 6, 70, 150))] == [100, 100]
-    assert saved(confirmed, 6, 80, 90).variants[0].prior_price == 0
+    assert [product.variants[0].prior_price for product in (confirmed, set_price(confirmed, 6, 70, 150))] == [100, 100]
+    assert set_price(confirmed, 6, 80, 90).variants[0].prior_price == 0
 
 
-def test_the_bounded_history_never_overstates_the_prior_price() -> None:
-    chance, product, prices = Random(1), saved(None, 0, 500), {0: 500}
+def test_bounded_history_never_overstates_the_prior_price() -> None:
+    rng, product, prices = Random(1), set_price(None, 0, 500), {0: 500}
     for day in range(1, 400):
-        prices[day] = prices[day - 1] + chance.choice((0, 3, 5, 9, -20))
-        product = saved(product, day, prices[day])
+        prices[day] = prices[day - 1] + rng.choice((0, 3, 5, 9, -20))
+        product = set_price(product, day, prices[day])
         assert len(product.variants[0].history.past) <= PAST_PRICES_MAX
-        lowest = min(prices[one] for one in range(max(0, day - 29), day + 1))
-        assert 0 < saved(product, day + 1, 1, 9999).variants[0].prior_price <= lowest
+        lowest = min(prices[past_day] for past_day in range(max(0, day - 29), day + 1))
+        assert 0 < set_price(product, day + 1, 1, 9999).variants[0].prior_price <= lowest

@@ -18,21 +18,21 @@ from services.orders.catalogue.search.words import Analyser
 from services.orders.records.products import Product, Variant
 
 
-def product(number: int, name: str, *variants: Variant, **fields: Any) -> Product:
+def build_product(number: int, name: str, *variants: Variant, **fields: Any) -> Product:
     variants = variants or (Variant(sku=f"q{number}", price=100),)
     return Product(
         id=number, handle="h", name=name, currency="EUR", variants=variants, created_ms=1, updated_ms=1, **fields
     )
 
 
-def index_of(*products: Product, language: str = "en") -> SearchIndex:
+def build_index(*products: Product, language: str = "en") -> SearchIndex:
     index = SearchIndex(Analyser(language))
-    for one in products:
-        index.change(None, one)
+    for product in products:
+        index.change(None, product)
     return index
 
 
-def ids(index: SearchIndex, text: str, sort: Sort = Sort.RELEVANCE) -> list[int]:
+def search_ids(index: SearchIndex, text: str, sort: Sort = Sort.RELEVANCE) -> list[int]:
     return [entry.id for _, entry in index.iter_sorted(index.find(text, index.all), sort, None)]
 
 
@@ -57,15 +57,15 @@ def ids(index: SearchIndex, text: str, sort: Sort = Sort.RELEVANCE) -> list[int]
         ("ja", "コーヒーカップ", "こーひー|カップ", "カー"),
     ],
 )
-def test_what_people_type(language: str, name: str, finds: str, misses: str) -> None:
-    index = index_of(product(1, name), language=language)
+def test_common_spellings_match_and_unrelated_queries_do_not(language: str, name: str, finds: str, misses: str) -> None:
+    index = build_index(build_product(1, name), language=language)
 
-    def is_found_as_typed(text: str) -> bool:
-        found = index.find(text, index.all)
-        return bool(found.slots) and not found.demoted
+    def matches_exactly(text: str) -> bool:
+        results = index.find(text, index.all)
+        return bool(results.slots) and not results.demoted
 
-    assert [text for text in finds.split("|") if not is_found_as_typed(text)] == []
-    assert [text for text in misses.split("|") if is_found_as_typed(text)] == []
+    assert [text for text in finds.split("|") if not matches_exactly(text)] == []
+    assert [text for text in misses.split("|") if matches_exactly(text)] == []
 
 
 CATALOGUES = {
@@ -107,18 +107,20 @@ CATALOGUES = {
         ("zh", "桌子", ""),
     ],
 )
-def test_exact_matches_are_followed_by_the_closest(language: str, text: str, expected: str) -> None:
-    index = index_of(*itertools.starmap(product, enumerate(CATALOGUES[language].split("|"))), language=language)
-    found = index.find(text, index.all, include_similar=True)
-    listed = index.iter_sorted(found, Sort.RELEVANCE, None)
-    assert "|".join("~" * (place.relevance < 0) + entry.name for place, entry in listed) == expected
-    exact = found.slots - found.demoted  # the slots equal the ids
+def test_exact_matches_rank_before_approximate_matches(language: str, text: str, expected: str) -> None:
+    index = build_index(
+        *itertools.starmap(build_product, enumerate(CATALOGUES[language].split("|"))), language=language
+    )
+    results = index.find(text, index.all, include_similar=True)
+    hits = index.iter_sorted(results, Sort.RELEVANCE, None)
+    assert "|".join("~" * (place.relevance < 0) + entry.name for place, entry in hits) == expected
+    exact = results.slots - results.demoted  # the slots equal the ids
     for sort in Sort:
-        assert {entry.id for _, entry in list(index.iter_sorted(found, sort, None))[: len(exact)]} == set(exact)
+        assert {entry.id for _, entry in list(index.iter_sorted(results, sort, None))[: len(exact)]} == set(exact)
     assert not exact or index.find(text, index.all).slots == exact
 
 
-def test_a_lookup_finds_all_similar_terms_by_comparing_few(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fuzzy_lookup_finds_all_similar_terms_with_few_comparisons(monkeypatch: pytest.MonkeyPatch) -> None:
     terms = ["".join(letters) for length in (3, 4, 5, 6) for letters in itertools.product("abc", repeat=length)]
     vocabulary = Vocabulary()
     for term in (*terms, *(f"k{term}{term}n" for term in terms)):
@@ -188,68 +190,72 @@ NAMES = (
         ("gold", "Kaffee™Gold"),
     ],
 )
-def test_names_in_all_scripts(typed: str, name: str) -> None:
-    index = index_of(*(product(number, each) for number, each in enumerate(NAMES)))
-    assert ids(index, typed) == [NAMES.index(name)]
+def test_names_are_found_in_every_script(typed: str, name: str) -> None:
+    index = build_index(*(build_product(number, title) for number, title in enumerate(NAMES)))
+    assert search_ids(index, typed) == [NAMES.index(name)]
 
 
-def test_each_place_is_searched_and_the_better_one_comes_first() -> None:
-    index = index_of(
-        product(1, "A", description="<p>Soft &amp; <b>olive</b></p><p>reduced</p>"),
-        product(2, "B", brand="Olive"),
-        product(3, "C", tags=("olives",)),
-        product(4, "D", Variant(sku="d", price=1, options=("Olive",))),
-        product(5, "E", category_ids=(77,)),
-        product(6, "Olivewood"),
-        product(7, "The Olives"),
-        product(8, "Z", Variant(sku="Olive", price=1), Variant(sku="TS 01/红", price=1, barcode="4006381333931")),
-        product(9, "TS 01 红"),
+def test_matches_are_ranked_by_the_field_they_occur_in() -> None:
+    index = build_index(
+        build_product(1, "A", description="<p>Soft &amp; <b>olive</b></p><p>reduced</p>"),
+        build_product(2, "B", brand="Olive"),
+        build_product(3, "C", tags=("olives",)),
+        build_product(4, "D", Variant(sku="d", price=1, options=("Olive",))),
+        build_product(5, "E", category_ids=(77,)),
+        build_product(6, "Olivewood"),
+        build_product(7, "The Olives"),
+        build_product(8, "Z", Variant(sku="Olive", price=1), Variant(sku="TS 01/红", price=1, barcode="4006381333931")),
+        build_product(9, "TS 01 红"),
     )
     index.set_category_names({77: "Food Olives"})
-    assert ids(index, "olive") == [8, 7, 6, 2, 3, 4, 5, 1]
-    assert ids(index, "ts 01/红") == [8, 9]
-    assert ids(index, "4006381333931") == ids(index, "400638") == [8]
-    assert ids(index, "reduc") == [1]
-    assert ids(index, "red") == ids(index, "amp") == []
+    assert search_ids(index, "olive") == [8, 7, 6, 2, 3, 4, 5, 1]
+    assert search_ids(index, "ts 01/红") == [8, 9]
+    assert search_ids(index, "4006381333931") == search_ids(index, "400638") == [8]
+    assert search_ids(index, "reduc") == [1]
+    assert search_ids(index, "red") == search_ids(index, "amp") == []
 
 
-def test_many_skus_do_not_hide_a_word(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sku_prefix_matches_do_not_crowd_out_words(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(search_index, "EXPANSIONS_MAX", 3)
-    numbered = [product(number, "A", Variant(sku=f"ts{number}", price=1)) for number in range(1, 9)]
-    index = index_of(*numbered, product(9, "A", brand="Tshirt"))
-    assert ids(index, "ts") == [1, 2, 3, 9]
+    numbered = [build_product(number, "A", Variant(sku=f"ts{number}", price=1)) for number in range(1, 9)]
+    index = build_index(*numbered, build_product(9, "A", brand="Tshirt"))
+    assert search_ids(index, "ts") == [1, 2, 3, 9]
 
 
 @pytest.mark.parametrize("sorted_max", [0, 1000])
-def test_a_changed_index_is_like_a_new_one(monkeypatch: pytest.MonkeyPatch, sorted_max: int) -> None:
+def test_updated_index_matches_a_rebuilt_index(monkeypatch: pytest.MonkeyPatch, sorted_max: int) -> None:
     """Pagination must also resume from every position, under both sorting strategies."""
     monkeypatch.setattr(search_index, "_SORTED_MAX", sorted_max)
-    chance, words = random.Random(1), ("cup", "cups", "cupboard", "blue", "茶杯", "t-shirt")
-    index, products = index_of(), dict[int, Product]()
+    rng, words = random.Random(1), ("cup", "cups", "cupboard", "blue", "茶杯", "t-shirt")
+    index, products = build_index(), dict[int, Product]()
     for _ in range(200):
-        number = chance.randint(1, 20)
-        name, description = (" ".join(chance.sample(words, 2)) for _ in range(2))
-        after = product(number, name, Variant(sku=f"s{number}", price=chance.randint(1, 4)), description=description)
-        is_removed = chance.random() < 0.2
+        number = rng.randint(1, 20)
+        name, description = (" ".join(rng.sample(words, 2)) for _ in range(2))
+        after = build_product(number, name, Variant(sku=f"s{number}", price=rng.randint(1, 4)), description=description)
+        is_removed = rng.random() < 0.2
         index.change(products.pop(number, None), None if is_removed else after)
         if not is_removed:
             products[number] = after
-    new = index_of(*products.values())
+    rebuilt = build_index(*products.values())
     for sort in Sort:
         for text in words:
-            assert ids(index, text, sort) == ids(new, text, sort) != []
-            found = index.find(text, index.all)
-            listed = list(index.iter_sorted(found, sort, None))
-            assert len(listed) == len(found.slots)
-            for at, (place, _) in enumerate(listed):
-                assert list(index.iter_sorted(found, sort, place)) == listed[at + 1 :]
+            assert search_ids(index, text, sort) == search_ids(rebuilt, text, sort) != []
+            results = index.find(text, index.all)
+            hits = list(index.iter_sorted(results, sort, None))
+            assert len(hits) == len(results.slots)
+            for offset, (place, _) in enumerate(hits):
+                assert list(index.iter_sorted(results, sort, place)) == hits[offset + 1 :]
     cheap = index.prices.lookup(index.prices.between(None, 2))
     prices = [entry.price for _, entry in index.iter_sorted(Results(cheap, {}), Sort.PRICE, None)]
-    assert prices == sorted(one.variants[0].price for one in products.values() if one.variants[0].price <= 2)
+    assert prices == sorted(
+        product.variants[0].price for product in products.values() if product.variants[0].price <= 2
+    )
 
 
 @pytest.mark.parametrize(("query", "first"), [("öl", "Rapsöl"), ("reise", "Reisetasche")])
-def test_short_and_stemmed_endings(query: str, first: str) -> None:
-    index = index_of(product(1, "Basmatireis"), product(2, "Rapsöl"), product(3, "Reisetasche"), language="de")
+def test_compound_words_rank_correctly_for_short_and_stemmed_queries(query: str, first: str) -> None:
+    index = build_index(
+        build_product(1, "Basmatireis"), build_product(2, "Rapsöl"), build_product(3, "Reisetasche"), language="de"
+    )
     _, entry = next(index.iter_sorted(index.find(query, index.all), Sort.RELEVANCE, None))
     assert entry.name == first

@@ -13,7 +13,7 @@ from services.shared.store import records
 from tests.support.shop.shop import Shop
 
 
-async def test_without_a_quorum_only_anonymous_reads_go_on_and_only_for_a_second(
+async def test_only_anonymous_reads_survive_quorum_loss_for_one_second(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = SimpleNamespace(monotonic=lambda: 100.0)
@@ -34,13 +34,13 @@ async def test_without_a_quorum_only_anonymous_reads_go_on_and_only_for_a_second
         assert await statuses() == await statuses(staff.headers) == await statuses(customer.headers) == {200}
         read = shop.orders_store._read
 
-        async def without_quorum(request: Any, level: int, *more: Any) -> object:
+        async def read_without_quorum(request: Any, level: int, *args: Any) -> object:
             if level == ReadLevel.LINEARIZABLE:
                 raise kvstore.Unavailable("there is no quorum", code="no_leader")
-            return await read(request, level, *more)
+            return await read(request, level, *args)
 
         with monkeypatch.context() as partition:
-            partition.setattr(shop.orders_store, "_read", without_quorum)
+            partition.setattr(shop.orders_store, "_read", read_without_quorum)
             assert await statuses() == {200}
             assert await statuses(staff.headers) == await statuses(customer.headers) == {503}
             assert await quote_status(5) == 200
@@ -51,16 +51,16 @@ async def test_without_a_quorum_only_anonymous_reads_go_on_and_only_for_a_second
         assert await statuses() == {200}
 
 
-async def test_a_read_of_no_keys_does_not_extend_the_bound(
+async def test_empty_read_does_not_extend_the_staleness_window(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reads, levels, get_many = records.StaleReads(store), list[str](), store.get_many
     await reads.get_many([], may_be_stale=True)
 
-    async def noted(keys: list[bytes], level: Any = "linearizable") -> list[kvstore.Record | None]:
+    async def recording_get_many(keys: list[bytes], level: Any = "linearizable") -> list[kvstore.Record | None]:
         levels.append(level)
         return await get_many(keys, level=level)
 
-    monkeypatch.setattr(store, "get_many", noted)
+    monkeypatch.setattr(store, "get_many", recording_get_many)
     await reads.get_many([b"key"], may_be_stale=True)
     assert levels == ["linearizable"]

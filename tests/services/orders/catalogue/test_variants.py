@@ -28,24 +28,24 @@ from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import Shop, problem
 
 PRODUCTS = "/v1/catalogue/products"
-ODD = "a/b {0} 100%2F,茶?#+"
-BY = StaffRequest(Service.ORDERS, 7, "s", 0, "replace_product", "", Origin("", "", ""))
+ODD_SKU = "a/b {0} 100%2F,茶?#+"
+ACTOR = StaffRequest(Service.ORDERS, 7, "s", 0, "replace_product", "", Origin("", "", ""))
 
 
 def hoodie(*skus: str, **fields: Any) -> dict[str, Any]:
-    variants = [{"sku": sku, "price": 1000 + at, "options": [f"{at}", ""]} for at, sku in enumerate(skus)]
+    variants = [{"sku": sku, "price": 1000 + index, "options": [f"{index}", ""]} for index, sku in enumerate(skus)]
     return {"name": "Men's Hoodie", "currency": "EUR", "options": ["Size", "Logo"], "variants": variants} | fields
 
 
-async def test_an_item_says_what_its_yes_or_no_means(store: kvstore.Client, tmp_path: Path) -> None:
+async def test_item_name_labels_yes_or_no_options(store: kvstore.Client, tmp_path: Path) -> None:
     async with PaidShop(store, tmp_path) as paid:
         await paid.did(paid.staff, PRODUCTS, hoodie(variants=[{"sku": "a", "price": 1000, "options": ["M", "No"]}]))
         assert (await (await paid.shop.orders.get("/v1/products/a")).json())["name"] == "Men's Hoodie (M, Logo: No)"
 
 
-async def test_skus_with_signs_and_other_capitals_are_sold_apart(store: kvstore.Client, tmp_path: Path) -> None:
+async def test_special_character_skus_differing_in_case_are_distinct(store: kvstore.Client, tmp_path: Path) -> None:
     async with PaidShop(store, tmp_path) as paid:
-        client, staff, buyer, skus = paid.shop.orders, paid.staff, paid.buyer, (ODD, ODD.upper(), "a")
+        client, staff, buyer, skus = paid.shop.orders, paid.staff, paid.buyer, (ODD_SKU, ODD_SKU.upper(), "a")
         product = await paid.did(staff, PRODUCTS, hoodie(*skus))
         cart = await paid.did(buyer, "/v1/carts")
         for units, sku in enumerate(skus, 1):
@@ -53,27 +53,27 @@ async def test_skus_with_signs_and_other_capitals_are_sold_apart(store: kvstore.
             path = f"/v1/carts/{cart['id']}/lines/{quote_segment(sku)}"
             assert (await client.put(path, json={"quantity": units}, headers=buyer.headers)).status == 200
         await problem(
-            await client.get(f"/v1/products/{quote_segment(ODD.capitalize())}"), 404, "not_found"
+            await client.get(f"/v1/products/{quote_segment(ODD_SKU.capitalize())}"), 404, "not_found"
         )  # ambiguous
         order = await paid.did(buyer, "/v1/orders", {"cart_id": cart["id"], "ship_to": ADDRESS})
-        assert {(one["sku"], one["name"], one["unit_price"]) for one in order["lines"]} == {
-            (sku, f"Men's Hoodie ({at})", 1000 + at) for at, sku in enumerate(skus)
+        assert {(line["sku"], line["name"], line["unit_price"]) for line in order["lines"]} == {
+            (sku, f"Men's Hoodie ({index})", 1000 + index) for index, sku in enumerate(skus)
         }
         await paid.paid(order)
         await paid.becomes(order, state="confirmed")
-        gone = [{"sku": ODD.upper(), "quantity": 2}]
+        cancelled = [{"sku": ODD_SKU.upper(), "quantity": 2}]
         await paid.did(
-            staff, f"/v1/orders/{order['id']}/cancel-lines", {"lines": gone, "restocked": gone, "reason": "x"}
+            staff, f"/v1/orders/{order['id']}/cancel-lines", {"lines": cancelled, "restocked": cancelled, "reason": "x"}
         )
-        shown = await (await client.get("/v1/catalogue/handles/mens-hoodie")).json()
-        assert (shown["id"], [one["available"] for one in shown["variants"]]) == (product["id"], [9, 10, 7])
+        fetched = await (await client.get("/v1/catalogue/handles/mens-hoodie")).json()
+        assert (fetched["id"], [variant["available"] for variant in fetched["variants"]]) == (product["id"], [9, 10, 7])
         levels = await (await client.get("/v1/stock", params={"skus": ",".join(map(quote_segment, skus))})).json()
-        assert [one["sku"] for one in levels] == list(skus)
+        assert [level["sku"] for level in levels] == list(skus)
         await paid.becomes(order, payment_status="partially_refunded")
         assert (await audit(store, paid.books)).violations == []
 
 
-async def test_an_order_keeps_whether_its_stock_was_counted(store: kvstore.Client, tmp_path: Path) -> None:
+async def test_order_remembers_whether_its_stock_was_tracked(store: kvstore.Client, tmp_path: Path) -> None:
     async with PaidShop(store, tmp_path) as paid:
         shop, staff, buyer = paid.shop, paid.staff, paid.buyer
 
@@ -84,8 +84,8 @@ async def test_an_order_keeps_whether_its_stock_was_counted(store: kvstore.Clien
         await shop.stock(staff, "cup", 9)
         await put(is_counted=False)
         assert await paid.get("/v1/products/book/stock") == {"sku": "book", "available": None}
-        refused = await problem(await shop.order(buyer, {"book": 1, "cup": 10**5}), 409, "insufficient_stock")
-        assert refused["errors"][0]["pointer"] == "/lines/1/quantity"
+        error = await problem(await shop.order(buyer, {"book": 1, "cup": 10**5}), 409, "insufficient_stock")
+        assert error["errors"][0]["pointer"] == "/lines/1/quantity"
         order, dropped = [await (await shop.order(buyer, {"book": 50, "cup": 1}, ship_to=ADDRESS)).json() for _ in "12"]
         await put(is_counted=False, customer_limit=100)
         await problem(await shop.order(buyer, {"book": 1}), 409, "unpaid_limit")
@@ -94,17 +94,19 @@ async def test_an_order_keeps_whether_its_stock_was_counted(store: kvstore.Clien
         await paid.did(buyer, f"/v1/orders/{dropped['id']}/cancel", {"reason": "twice"})
         await paid.paid(order)
         await paid.becomes(order, state="confirmed")
-        path, one = f"/v1/orders/{order['id']}", [{"sku": "book", "quantity": 1}]
-        await paid.did(staff, f"{path}/shipments", {"lines": one})
-        await paid.did(staff, f"{path}/shipments/1/take-back", {"restocked": one, "reason": "moved"})
-        await paid.did(staff, f"{path}/shipments", {"lines": one})
+        path, one_book = f"/v1/orders/{order['id']}", [{"sku": "book", "quantity": 1}]
+        await paid.did(staff, f"{path}/shipments", {"lines": one_book})
+        await paid.did(staff, f"{path}/shipments/1/take-back", {"restocked": one_book, "reason": "moved"})
+        await paid.did(staff, f"{path}/shipments", {"lines": one_book})
         assert (await store.range(prefix=b"orders/units/book/")).records == ()
         assert (await audit(store, paid.books)).violations == []
-        events = [event async for one in store.scan(prefix=EVENT_LOG.prefix) for event in EVENT_LOG.events_of(one)]
+        events = [
+            event async for record in store.scan(prefix=EVENT_LOG.prefix) for event in EVENT_LOG.events_of(record)
+        ]
         assert {event.subject for event in events if event.type == "stock.changed"} == {"stock/cup"}
 
 
-async def test_a_sku_and_a_handle_belong_to_one_product(store: kvstore.Client) -> None:
+async def test_skus_and_handles_are_unique_across_products(store: kvstore.Client) -> None:
     async with Shop(store, with_users=False) as shop:
         staff, buyer = await shop.staff(), await shop.customer()
 
@@ -117,17 +119,17 @@ async def test_a_sku_and_a_handle_belong_to_one_product(store: kvstore.Client) -
             "/variants/1/sku"
         )
         await problem(await create(hoodie("l", handle="mens-hoodie")), 409, "handle_taken")
-        for wrong in (hoodie("l", "l"), hoodie("l", options=["Size"]), hoodie(".."), hoodie("l "), hoodie()):
-            await problem(await create(wrong), 422, "invalid_body")
+        for invalid in (hoodie("l", "l"), hoodie("l", options=["Size"]), hoodie(".."), hoodie("l "), hoodie()):
+            await problem(await create(invalid), 422, "invalid_body")
         simple = {"name": "A", "price": 1, "currency": "EUR"}
         response = await shop.orders.put("/v1/products/s", json=simple, headers=staff.headers)
         await problem(response, 409, "product_has_options")
 
         assert (await shop.order(buyer, {"m": 1})).status == 201
         path = first.headers["Location"]
-        seen = {**staff.headers, "If-Match": (await shop.orders.get(path)).headers["ETag"]}
-        assert (await shop.orders.put(path, json=hoodie("s", is_active=False), headers=seen)).status == 200
-        await problem(await shop.orders.put(path, json=hoodie("s"), headers=seen), 412, "precondition_failed")
+        if_match = {**staff.headers, "If-Match": (await shop.orders.get(path)).headers["ETag"]}
+        assert (await shop.orders.put(path, json=hoodie("s", is_active=False), headers=if_match)).status == 200
+        await problem(await shop.orders.put(path, json=hoodie("s"), headers=if_match), 412, "precondition_failed")
         await problem(await shop.orders.get(path), 404, "not_found")
         await problem(await shop.order(buyer, {"m": 1}), 409, "product_unavailable")
         second = await (await create(hoodie("m"))).json()
@@ -138,51 +140,54 @@ async def test_a_sku_and_a_handle_belong_to_one_product(store: kvstore.Client) -
 async def test_the_largest_product_can_be_written(store: kvstore.Client) -> None:
     catalogue, skus = Catalogue(store), SKUS[:VARIANTS_MAX]
     with pytest.raises(Problem, match=f"{SKU_BYTES_MAX} bytes"):
-        await catalogue.save(msgspec.convert(hoodie(skus[0] + "x"), ProductInput), None, BY)
-    given = msgspec.convert(hoodie(*skus, name="茶" * 255, description="茶" * 100_000), ProductInput)
-    stored = await catalogue.save(given, None, BY)
-    stock = {f"hoodie-{at}": 1 for at in range(VARIANTS_MAX)}
-    await catalogue.save(msgspec.convert(hoodie(*stock), ProductInput), None, BY, stock=stock, reason="opening stock")
-    assert await catalogue.save(given, stored, BY) == stored
-    files = [ResizedImage(f"{at:016x}", {"small": b"s", "large": b"l"}) for at in range(IMAGES_MAX)]
-    given = msgspec.structs.replace(given, pictures=tuple(PictureInput(one.hash) for one in files))
+        await catalogue.save(msgspec.convert(hoodie(skus[0] + "x"), ProductInput), None, ACTOR)
+    largest = msgspec.convert(hoodie(*skus, name="茶" * 255, description="茶" * 100_000), ProductInput)
+    stored = await catalogue.save(largest, None, ACTOR)
+    stock = {f"hoodie-{index}": 1 for index in range(VARIANTS_MAX)}
+    await catalogue.save(
+        msgspec.convert(hoodie(*stock), ProductInput), None, ACTOR, stock=stock, reason="opening stock"
+    )
+    assert await catalogue.save(largest, stored, ACTOR) == stored
+    files = [ResizedImage(f"{index:016x}", {"small": b"s", "large": b"l"}) for index in range(IMAGES_MAX)]
+    largest = msgspec.structs.replace(largest, pictures=tuple(PictureInput(file.hash) for file in files))
     for count in (IMAGES_MAX // 2, IMAGES_MAX):
-        part = msgspec.structs.replace(given, pictures=(given.pictures or ())[:count])
-        stored = await catalogue.commit(await catalogue.prepare(part, stored, BY, files=files), BY)
+        part = msgspec.structs.replace(largest, pictures=(largest.pictures or ())[:count])
+        stored = await catalogue.commit(await catalogue.prepare(part, stored, ACTOR, files=files), ACTOR)
     with pytest.raises(Problem, match="two steps"):
-        await catalogue.save(msgspec.structs.replace(given, pictures=()), stored, BY)
+        await catalogue.save(msgspec.structs.replace(largest, pictures=()), stored, ACTOR)
     for count in (IMAGES_MAX // 2, 0):
         stored = await catalogue.save(
-            msgspec.structs.replace(given, pictures=(given.pictures or ())[:count]), stored, BY
+            msgspec.structs.replace(largest, pictures=(largest.pictures or ())[:count]), stored, ACTOR
         )
     assert (await store.range(prefix=PICTURES)).records == ()
     assert await check_indexes(store) == 2
 
 
-async def test_writers_at_the_same_time_keep_the_catalogue_whole(store: kvstore.Client) -> None:
+async def test_concurrent_writers_keep_the_catalogue_consistent(store: kvstore.Client) -> None:
     async def create(number: int) -> None:
         catalogue = Catalogue(store)
-        given = ProductInput("A cup", "EUR", (VariantInput(f"cup-{number % 3}", 1),))
+        product_input = ProductInput("A cup", "EUR", (VariantInput(f"cup-{number % 3}", 1),))
         await catalogue.categories.ensure(("Kitchen", "茶具"), None)
-        await catalogue.change(lambda: catalogue.prepare(given, None, None), None)
+        await catalogue.change(lambda: catalogue.prepare(product_input, None, None), None)
 
     results = await asyncio.gather(*map(create, range(6)), return_exceptions=True)
-    assert sorted(one.code if isinstance(one, Problem) else repr(one) for one in results) == (
+    assert sorted(result.code if isinstance(result, Problem) else repr(result) for result in results) == (
         ["None"] * 3 + ["sku_taken"] * 3
     )
     assert await check_indexes(store) == 3
     assert len((await Categories(store).tree()).by_id) == 2
 
 
-async def test_categories_are_a_tree_with_any_names(store: kvstore.Client) -> None:
+async def test_categories_form_a_tree_and_allow_arbitrary_names(store: kvstore.Client) -> None:
     async with Shop(store, with_users=False) as shop:
         staff, categories = await shop.staff(), Categories(store)
         top, dvds = [await categories.ensure(("Home & Garden", "DVDs / 茶具")[:depth], None) for depth in (1, 2)]
-        made = await shop.orders.post(PRODUCTS, json=hoodie("s", category_ids=[dvds]), headers=staff.once())
+        created = await shop.orders.post(PRODUCTS, json=hoodie("s", category_ids=[dvds]), headers=staff.once())
 
         async def paths() -> list[list[str]]:
             return [
-                one["path"] for one in (await (await shop.orders.get(made.headers["Location"])).json())["categories"]
+                category["path"]
+                for category in (await (await shop.orders.get(created.headers["Location"])).json())["categories"]
             ]
 
         async def put(category_id: int, **body: Any) -> Any:
@@ -201,7 +206,7 @@ async def test_categories_are_a_tree_with_any_names(store: kvstore.Client) -> No
         assert await paths() == []
 
 
-def test_descriptions_keep_simple_html_and_nothing_that_runs() -> None:
+def test_descriptions_keep_simple_html_and_lose_active_content() -> None:
     dirty = (
         '<p style="x" onclick="x">T<b>ea</b> & <a href="javascript:x">cake</a></p><script>x</script><img src=x><li>2'
     )
@@ -211,7 +216,7 @@ def test_descriptions_keep_simple_html_and_nothing_that_runs() -> None:
     for hidden in ("\x01", "&#1;", "\u202a"):
         assert "href" not in clean_html(f'<a href="java{hidden}script:x">cake</a>')
     assert clean_html('<B class="x">a</b>b') == "<b>a</b>b"
-    assert len(clean_html("<p>" + "".join(f"<b id={at}>" for at in range(300)) + "<p>x" * 300)) < 20_000
+    assert len(clean_html("<p>" + "".join(f"<b id={index}>" for index in range(300)) + "<p>x" * 300)) < 20_000
     with pytest.raises(Problem, match="tags"):
         clean_html("<b>" * 30_000)
     assert [slugify(name) for name in ("Men's T-Shirt", "茶具 2", "हिंदी", "?")] == [

@@ -11,7 +11,7 @@ from services.orders.catalogue.inputs import VariantInput
 from services.orders.catalogue.search import search
 from services.orders.catalogue.search.index import SearchIndex
 from services.pages.presentation import product_list
-from tests.services.orders.catalogue.test_product_search import add, fill
+from tests.services.orders.catalogue.test_product_search import add, seed_catalogue
 from tests.services.pages.conftest import Pages
 from tests.services.pages.staff.test_products import follow
 
@@ -19,7 +19,7 @@ from tests.services.pages.staff.test_products import follow
 async def test_search_count_order_and_prices(
     pages: Pages, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ids = await fill(store)
+    ids = await seed_catalogue(store)
     guest = await (await pages.guest()).open("/?q=hoodies")
     assert guest.text("#count, .products") == "1 product Hoodie from €40.00 Regular price €50.00 −20%"
     assert (await follow(guest, ".products a")).text("h1") == "Hoodie"

@@ -15,8 +15,8 @@ from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.inputs import to_input
 from services.orders.catalogue.search import search
 from services.shared.auth.tokens import Role
-from tests.services.orders.catalogue.import_export.files import imported
-from tests.services.orders.catalogue.test_product_search import fill
+from tests.services.orders.catalogue.import_export.files import run_import
+from tests.services.orders.catalogue.test_product_search import seed_catalogue
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import Visitor
 
@@ -53,7 +53,7 @@ def read_head(visitor: Visitor) -> tuple[dict[Any, Any], Any]:
 
 
 async def test_tags_have_price_and_stock_and_neither_a_text_nor_a_host_breaks_in(pages: Pages) -> None:
-    ids = await fill(pages.store)
+    ids = await seed_catalogue(pages.store)
     await change(
         pages, "s", name=HOSTILE, brand=HOSTILE, currency="KRW", description='<p>"A"</p><p>&lt;/script&gt;</p>'
     )
@@ -85,7 +85,7 @@ async def test_the_sitemap_has_each_product_for_sale_once(pages: Pages, monkeypa
         return re.findall(f"<loc>{ORIGIN}(.*)</loc>", (await guest.open(path)).html)
 
     monkeypatch.setattr(search, "_SITEMAP_PART_SIZE", 3)
-    ids = await fill(pages.store)
+    ids = await seed_catalogue(pages.store)
     await change(pages, "pot", handle="<&>")
     await pages.serve(public_url=ORIGIN)
     guest = await pages.guest()
@@ -120,7 +120,7 @@ async def test_former_addresses_lead_to_the_product_in_one_step(pages: Pages) ->
 
 
 async def test_the_addresses_of_shopify_and_woocommerce_lead_to_ours(pages: Pages) -> None:
-    await imported(pages.store, WOOCOMMERCE)
+    await run_import(pages.store, WOOCOMMERCE)
     await change(pages, "a", name="Oats", handle="oats")
     tree = (await pages.paid.get("/v1/categories"))["data"]
     category = {"/".join(one["path"]): f"301 /?category={one['id']}" for one in tree}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from services.admin.audit.run import audit
-from tests.services.orders.catalogue.import_export.files import imported
+from tests.services.orders.catalogue.import_export.files import run_import
 from tests.services.orders.emails.test_order_emails import ordered
 from tests.services.pages.conftest import Pages
 
@@ -42,7 +42,7 @@ async def test_from_a_transfer_to_a_replacement(pages: Pages) -> None:
 
 async def test_setup_and_the_import_list_untaxed_goods(pages: Pages) -> None:
     file = "Handle,Title,Variant SKU,Variant Price,Variant Taxable\na,A,a,9,false\nb,B,b,9,true\nc,C,c,9,false\n"
-    obstacles = (await imported(pages.store, file)).survey.obstacles
+    obstacles = (await run_import(pages.store, file)).survey.obstacles
     assert [sorted(obstacle.skus) for obstacle in obstacles if obstacle.code == "untaxed"] == [["a", "c"]]
     staff = await (await pages.staff()).open("/staff/setup")
     assert [link.text for link in staff.page.select("#survey small a")] == ["a", "c"]

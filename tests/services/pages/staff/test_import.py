@@ -14,7 +14,7 @@ import pytest
 import kvstore
 from services.orders.api import import_export
 from services.pages.staff import imports
-from tests.services.orders.catalogue.import_export.files import WOOCOMMERCE, imported
+from tests.services.orders.catalogue.import_export.files import WOOCOMMERCE, run_import
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import Visitor
 
@@ -60,7 +60,7 @@ async def test_a_file_is_checked_imported_and_exported(pages: Pages) -> None:
 
 async def test_a_large_export_is_compressed_and_can_be_imported(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(imports, "_CSV_PRODUCTS_MAX", 1)
-    await imported(pages.store, WOOCOMMERCE)
+    await run_import(pages.store, WOOCOMMERCE)
     staff = await (await pages.staff()).open("/staff/import")
     async with staff.session.get(staff.url.with_path("/staff/export")) as response:
         assert "products.zip" in response.headers["Content-Disposition"]

@@ -14,8 +14,8 @@ from services.orders.records.alerts import raise_alert
 from services.shared.auth.tokens import Role
 from services.shared.emails.smtp import SmtpMailer
 from services.users.email_jobs import RESET
-from tests.services.orders.catalogue.import_export.files import imported
-from tests.services.orders.catalogue.test_images import RED, plain, saved
+from tests.services.orders.catalogue.import_export.files import run_import
+from tests.services.orders.catalogue.test_images import RED, encode, solid_image
 from tests.services.pages.conftest import Pages
 from tests.support.fakes.mail_server import TAKEN, EmailServer
 from tests.support.shop.shop import Shop, problem
@@ -26,7 +26,7 @@ async def test_an_admin_names_the_shop_and_writes_its_legal_pages(pages: Pages) 
     assert "Name and logo" in (await admin.open("/staff")).text("#next-steps")
     assert "in test mode" in (await admin.open("/staff/setup")).text("#step-payment")
     form = aiohttp.FormData(admin.fields("name", {"name": "Tea & <Co>", "shows_name": "on", "logo": None}))
-    form.add_field("logo", saved(plain(RED)), filename="logo.png")
+    form.add_field("logo", encode(solid_image(RED)), filename="logo.png")
     await admin.request("POST", admin.url, data=form)
     assert admin.text("#step-name .badge") == "Done"
     assert (await guest.open("/privacy")).text(".brand") == "Tea & <Co>"
@@ -70,7 +70,7 @@ async def test_a_test_email_counts_only_for_the_server_that_took_it(store: kvsto
             return (await (await at.orders.get("/v1/shop/setup", headers=admin)).json())["test_mail"]
 
         await shop.orders.put("/v1/shop", json={"name": "Tea"}, headers=admin)
-        await shop.orders.put("/v1/shop/logo", data=saved(plain(RED)), headers=admin)
+        await shop.orders.put("/v1/shop/logo", data=encode(solid_image(RED)), headers=admin)
         for response, failure in (("550 no", "the server rejected the recipient with 550"), (TAKEN, "")):
             server.answer = response.__str__
             await shop.orders.post("/v1/shop/test-mail", json={"email": "ada@example.com"}, headers=admin)
@@ -98,7 +98,7 @@ async def test_tax_is_not_done_while_a_country_cannot_order(pages: Pages) -> Non
 
 
 async def test_imported_variants_can_be_bought_or_setup_says_why_not(pages: Pages) -> None:
-    await imported(
+    await run_import(
         pages.store,
         "Handle,Title,Variant SKU,Variant Price,Variant Taxable,Variant Tax Class,Variant Requires Shipping,"
         "Variant Grams,Currency,Variant Inventory Qty,Variant Inventory Policy\n"
@@ -140,7 +140,7 @@ async def test_imported_variants_can_be_bought_or_setup_says_why_not(pages: Page
 
 async def test_a_large_shop_is_sampled_with_its_extreme_variants(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(unsellable, "_PAGE_ITEMS", 1)
-    await imported(
+    await run_import(
         pages.store,
         "Handle,Title,Variant SKU,Variant Price,Variant Tax Class,Variant Grams,Currency\n"
         + "".join(f"a{at},A,a{at},10,,100,\n" for at in range(10, 30))

@@ -40,31 +40,31 @@ SIMPLIFIED = "ID,类型,SKU,名称,已发布,库存,重量(公斤),常规售价,
 TRADITIONAL = "代碼,類型,貨號,名稱,已發佈,庫存,重量 (公克),原價,分類\n1,simple,茶 大,紫砂茶壺,1,5,400,88,茶具\n"
 
 
-async def imported(
+async def run_import(
     store: kvstore.Client,
     content: str | bytes,
     *,
-    folder: Path | None = None,
+    directory: Path | None = None,
     allowed: Networks = (),
     is_dry_run: bool = False,
 ) -> Report:
     """Import a file the way the CLI does."""
-    report, began_ms = Report(), now_ms()
-    file = await open_file(io.BytesIO(content.encode() if isinstance(content, str) else content), "EUR", began_ms)
-    async with image_sources(folder, allowed) as sources:
+    report, started_ms = Report(), now_ms()
+    file = await open_file(io.BytesIO(content.encode() if isinstance(content, str) else content), "EUR", started_ms)
+    async with image_sources(directory, allowed) as sources:
         with closing(file):
-            importer = Importer(as_program(store, "orders"), sources, None, began_ms, is_dry_run=is_dry_run)
+            importer = Importer(as_program(store, "orders"), sources, None, started_ms, is_dry_run=is_dry_run)
             async for batch in importer.batches(file):
                 report = report.with_batch(batch)
     return report
 
 
-def said(report: Report) -> set[tuple[int, str]]:
+def remark_codes(report: Report) -> set[tuple[int, str]]:
     """Return the row number and code of each remark."""
-    return {(one.row, one.code) for one in report.remarks}
+    return {(remark.row, remark.code) for remark in report.remarks}
 
 
-async def products(store: kvstore.Client) -> dict[str, Product]:
+async def read_products(store: kvstore.Client) -> dict[str, Product]:
     """Return all products, by handle."""
-    found = [decode_product(record.value) async for record in store.scan(PRODUCTS, kvstore.prefix_end(PRODUCTS))]
-    return {one.handle: one for one in found}
+    decoded = [decode_product(record.value) async for record in store.scan(PRODUCTS, kvstore.prefix_end(PRODUCTS))]
+    return {product.handle: product for product in decoded}

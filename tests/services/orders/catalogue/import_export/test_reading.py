@@ -27,13 +27,18 @@ def read(content: bytes) -> list[Entry]:
     ("text", "encodings"),
     [(SIMPLIFIED, "utf-8 utf-8-sig utf-16 utf-16-be gbk gb18030"), (TRADITIONAL, "utf-8 big5")],
 )
-def test_chinese_headers_in_each_encoding(text: str, encodings: str) -> None:
+def test_chinese_headers_are_recognised_in_every_encoding(text: str, encodings: str) -> None:
     for encoding in encodings.split():
         [entry] = read(text.encode(encoding))
-        [one] = entry.variants
+        [variant] = entry.variants
         assert entry.fields["name"][:3] == "紫砂茶", encoding
-        assert [one.value for one in entry.remarks] == ["茶"] * (text == SIMPLIFIED)  # the parent's SKU
-        assert (one.sku, one.stock, one.fields["price"], (one.defaults | one.fields)["weight_g"]) == (
+        assert [remark.value for remark in entry.remarks] == ["茶"] * (text == SIMPLIFIED)  # the parent's SKU
+        assert (
+            variant.sku,
+            variant.stock,
+            variant.fields["price"],
+            (variant.defaults | variant.fields)["weight_g"],
+        ) == (
             "茶 大",
             5,
             8800,
@@ -45,13 +50,13 @@ def test_chinese_headers_in_each_encoding(text: str, encodings: str) -> None:
     ("name", "encoding"),
     [("Äpfel, Größe Ü", "cp1252"), ("Café crème 5 €", "cp1252"), ("绿茶礼盒", "gbk"), ("綠茶禮盒", "big5")],
 )
-def test_an_english_header_does_not_tell_the_encoding(name: str, encoding: str) -> None:
+def test_encoding_is_detected_from_rows_when_header_is_ascii(name: str, encoding: str) -> None:
     [entry] = read(f'sep=\t\r\nTitle\tURL handle\tPrice\r\n"{name}"\tx\t1\r\n'.encode(encoding))
     assert entry.fields["name"] == name
 
 
-def test_a_complete_export_in_an_unknown_language_is_read_by_the_order_of_its_columns() -> None:
-    header = [f"{'x' * at} (kg)" for at in range(len(woocommerce.COLUMN_ORDER))] + ["a 1", "b 1", "c 1", "d 1"]
+def test_full_export_in_unknown_language_is_read_by_column_order() -> None:
+    header = [f"{'x' * index} (kg)" for index in range(len(woocommerce.COLUMN_ORDER))] + ["a 1", "b 1", "c 1", "d 1"]
     rows = [{"type": "variable", "sku": "a", "name": "Hat"}, {"type": "variation", "parent": "a", "price": "3"}]
     lines = [
         header,
@@ -69,7 +74,7 @@ def test_a_complete_export_in_an_unknown_language_is_read_by_the_order_of_its_co
         ("-1", None), ("1e9", None), ("NaN", None), ("1.2.3", None), ("10-20", None), ("9" * 99, None),
     ],
 )  # fmt: skip
-def test_prices(cell: str, cents: int | None) -> None:
+def test_parse_price(cell: str, cents: int | None) -> None:
     try:
         assert entries.parse_price(Entry([2]), Row(2, {"price": cell}), "price", "EUR") == cents
     except Refused:
@@ -77,12 +82,12 @@ def test_prices(cell: str, cents: int | None) -> None:
 
 
 @pytest.mark.parametrize("cell", ["=1+1", " @x", "-5", "+", "'", "'=1", "'12", "'Tis", "\tx"])
-def test_a_defused_cell_comes_back(cell: str) -> None:
+def test_formula_escaping_round_trips(cell: str) -> None:
     assert escape_formula(cell)[0] == "'"
     assert unescape_formula(escape_formula(cell)) == cell
 
 
-def test_what_is_no_product_file() -> None:
+def test_non_product_files_are_rejected() -> None:
     for content in (b"", b"PK\3\4\0\0", b"First Name,Email\nAda,a@b.c", b'Handle\n"' + b"x" * 2**23):
         with pytest.raises(Problem) as raised:
             read(content)
@@ -101,61 +106,61 @@ def test_each_remark_has_a_reason() -> None:
         ("9", "1.2万", None, ["invalid_number"]), ("9", "99¢", None, ["invalid_number"]),
     ],
 )  # fmt: skip
-def test_a_price_is_never_guessed_silently(other: str, cell: str, cents: int | None, codes: list[str]) -> None:
+def test_ambiguous_price_is_never_guessed_silently(other: str, cell: str, cents: int | None, codes: list[str]) -> None:
     entry, _ = read(f"SKU;Name;Regular price\na;A;{cell}\nb;B;{other}\n".encode())
-    assert [one.fields["price"] for one in entry.variants] == ([cents] if cents else [])
-    assert [one.code for one in entry.remarks] == codes
+    assert [variant.fields["price"] for variant in entry.variants] == ([cents] if cents else [])
+    assert [remark.code for remark in entry.remarks] == codes
 
 
 @pytest.mark.parametrize(
     ("end_date", "regular", "cents"),
     [("2020年1月5日", "9", 900), ("43831", "9", 900), ("2020-01-05", "", None), ("2030年1月5日", "9", 500)],
 )
-def test_a_sale_counts_only_if_it_is_known_to_last(ends: str, regular: str, cents: int | None) -> None:
+def test_sale_price_applies_only_if_end_date_is_clearly_in_future(ends: str, regular: str, cents: int | None) -> None:
     [entry] = read(f"SKU,Sale price,Regular price,Date sale price ends\na,5,{regular},{ends}\n".encode())
     assert entry.variants[0].fields.get("price") == cents
 
 
-def test_an_older_export_with_another_wording_keeps_its_sale_prices() -> None:
-    order = [name for at, name in enumerate(woocommerce.COLUMN_ORDER) if at != woocommerce.LOW_STOCK_INDEX]
-    header = [{"name": "名稱", "price": "原價", "weight": "重量 (kg)"}.get(name, "某") for name in order]
-    row = [{"name": "茶", "sale_price": "5", "price": "9"}.get(name, "") for name in order]
+def test_older_export_with_unknown_headers_keeps_its_sale_prices() -> None:
+    columns = [name for index, name in enumerate(woocommerce.COLUMN_ORDER) if index != woocommerce.LOW_STOCK_INDEX]
+    header = [{"name": "名稱", "price": "原價", "weight": "重量 (kg)"}.get(name, "某") for name in columns]
+    row = [{"name": "茶", "sale_price": "5", "price": "9"}.get(name, "") for name in columns]
     [entry] = read(f"{','.join(header)}\n{','.join(row)}\n".encode())
     assert entry.variants[0].fields["price"] == 500
 
 
-def test_what_has_no_place_is_reported() -> None:
+def test_values_without_a_matching_field_are_reported() -> None:
     [entry] = read(
         b"Type,SKU,Name,Description,Regular price,Parent,Attribute 1 name,Attribute 1 value(s),Attribute 2 name,"
         b"Attribute 2 value(s)\nvariable,hat,Hat,,,,Size,S,Cloth,Wool\nvariation,hat-s,,Tight,3,hat,Size,S,,\n"
     )
-    assert [(one.row, one.value) for one in entry.remarks] == [(2, "hat"), (2, "Cloth: Wool"), (3, "Tight")]
+    assert [(remark.row, remark.value) for remark in entry.remarks] == [(2, "hat"), (2, "Cloth: Wool"), (3, "Tight")]
 
 
-def zipped(*names: str, rows: int = 1, method: int = ZIP_DEFLATED) -> bytes:
-    with ZipFile(packed := io.BytesIO(), "w", method) as archive:
+def build_zip(*names: str, rows: int = 1, method: int = ZIP_DEFLATED) -> bytes:
+    with ZipFile(buffer := io.BytesIO(), "w", method) as archive:
         for name in names:
             archive.writestr(name, "SKU,Stock\n" + "a,1\n" * rows)
-    return packed.getvalue()
+    return buffer.getvalue()
 
 
-def test_an_archive_needs_one_csv_file_of_a_bounded_size(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_archive_must_contain_one_csv_file_within_the_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sheet, "_UNPACKED_BYTES_MAX", 1000)
-    check_header(io.BytesIO(good := zipped("shop/Products.CSV", "__MACOSX/shop/._Products.CSV", "notes.txt")))
+    check_header(io.BytesIO(good := build_zip("shop/Products.CSV", "__MACOSX/shop/._Products.CSV", "notes.txt")))
     for bad in (
-        zipped("xl/workbook.xml"),
-        zipped("a.csv", "b.csv"),
-        zipped("a.csv", rows=1000),
-        zipped("a.csv", method=ZIP_BZIP2),
+        build_zip("xl/workbook.xml"),
+        build_zip("a.csv", "b.csv"),
+        build_zip("a.csv", rows=1000),
+        build_zip("a.csv", method=ZIP_BZIP2),
         good[:-30],
         good[:50] + b"damage" + good[56:],
     ):
-        with pytest.raises(Problem) as refused:
+        with pytest.raises(Problem) as raised:
             check_header(io.BytesIO(bad))
-        assert refused.value.code == "invalid_file"
+        assert raised.value.code == "invalid_file"
 
 
-def test_a_row_cannot_grow_without_bound_over_many_lines(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_row_length_limit_applies_to_multiline_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sheet, "_ROW_CHARS_MAX", 100)
     assert len([*sheet.read_rows(io.BytesIO(b"a,b\n" * 100), "utf-8")]) == 100
     with pytest.raises(Problem, match="Row 2 is too long"):

@@ -15,8 +15,8 @@ import pytest
 import kvstore
 from services.orders.catalogue.import_export.importer import Report
 from services.orders.records.products import STOCK
-from tests.services.orders.catalogue.import_export.files import imported, products, said
-from tests.services.orders.catalogue.import_export.test_importer import exported, png
+from tests.services.orders.catalogue.import_export.files import read_products, remark_codes, run_import
+from tests.services.orders.catalogue.import_export.test_importer import export_csv, png
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Shop, problem
 
@@ -40,7 +40,7 @@ ID,Type,SKU,Name,Published,Short description,Description,Tax class,Stock,Weight 
 6,variation,sock-s,Sock - S,1,,,,,,,4,,,,sock,Size,S,,
 7,variation,sock-m,Sock - M,1,,,,,,,4,,,,sock,Size,M,,
 """
-OURS = """\
+NATIVE = """\
 Handle,Title,Vendor,Currency,Option1 Name,Option1 Value,Variant SKU,Variant Price,Variant Compare At Price,Variant Customer Limit,Variant For Sale
 tea,茶,'[clear],JPY,Tin,Small,tea-s,1200,1500,2,true
 tea,,,,,Large,tea-l,,,,false
@@ -48,89 +48,93 @@ tea,,,,,Large,tea-l,,,,false
 
 
 @pytest.fixture
-async def full(store: kvstore.Client, tmp_path: Path) -> kvstore.Client:
+async def seeded_store(store: kvstore.Client, tmp_path: Path) -> kvstore.Client:
     for colour in ("red", "blue", "green", "white"):
         (tmp_path / f"{colour}.png").write_bytes(png(colour))
-    for content in (SHOPIFY, WOOCOMMERCE, OURS):
-        assert not (await imported(store, content, folder=tmp_path)).counts.rows_refused
+    for content in (SHOPIFY, WOOCOMMERCE, NATIVE):
+        assert not (await run_import(store, content, directory=tmp_path)).counts.rows_refused
     return store
 
 
-async def catalogue(store: kvstore.Client) -> tuple[object, ...]:
-    return await products(store), [(one.key, one.value) async for one in store.scan(STOCK, kvstore.prefix_end(STOCK))]
+async def snapshot(store: kvstore.Client) -> tuple[object, ...]:
+    return await read_products(store), [
+        (record.key, record.value) async for record in store.scan(STOCK, kvstore.prefix_end(STOCK))
+    ]
 
 
-def as_file(rows: list[dict[str, str]]) -> str:
+def to_csv(rows: list[dict[str, str]]) -> str:
     writer = csv.DictWriter(file := io.StringIO(), list(rows[0]))
     writer.writeheader()
     writer.writerows(rows)
     return file.getvalue()
 
 
-def told(report: Report) -> set[tuple[str, str, str, str]]:
-    return {(one.sku or one.product, one.field, one.old, one.new) for one in report.changes}
+def reported_changes(report: Report) -> set[tuple[str, str, str, str]]:
+    return {(change.sku or change.product, change.field, change.old, change.new) for change in report.changes}
 
 
 @pytest.mark.parametrize("source", ["ours", "shopify", "woocommerce"])
-async def test_any_subset_of_the_rows_columns_and_cells_of_an_export_changes_nothing(
-    full: kvstore.Client, source: str
-) -> None:
-    content = {"ours": (await exported(full)).lstrip("\ufeff"), "shopify": SHOPIFY, "woocommerce": WOOCOMMERCE}[source]
-    rows, before = list(csv.DictReader(io.StringIO(content))), await catalogue(full)
+async def test_importing_any_subset_of_an_export_changes_nothing(seeded_store: kvstore.Client, source: str) -> None:
+    content = {
+        "ours": (await export_csv(seeded_store)).lstrip("\ufeff"),
+        "shopify": SHOPIFY,
+        "woocommerce": WOOCOMMERCE,
+    }[source]
+    rows, before = list(csv.DictReader(io.StringIO(content))), await snapshot(seeded_store)
     for seed in range(SUBSETS):
-        random = Random(seed)
-        key = "SKU" if source == "woocommerce" else random.choice(("Handle", "Variant SKU"))
-        kept, blank = random.choice((0.2, 0.6, 1)), random.choice((0, 0, 0.3))
-        other = random.choice([name for name in rows[0] if "Price" in name.title()])
-        columns = [name for name in rows[0] if name in (key, other) or random.random() < kept]
-        some = [rows[at] for at in sorted(random.sample(range(len(rows)), random.randint(1, len(rows))))]
-        cut = [
-            {name: row[name] * (name in (key, "Handle") or random.random() >= blank) for name in columns}
-            for row in some
+        rng = Random(seed)
+        key = "SKU" if source == "woocommerce" else rng.choice(("Handle", "Variant SKU"))
+        keep_rate, blank_rate = rng.choice((0.2, 0.6, 1)), rng.choice((0, 0, 0.3))
+        price_column = rng.choice([name for name in rows[0] if "Price" in name.title()])
+        columns = [name for name in rows[0] if name in (key, price_column) or rng.random() < keep_rate]
+        sampled_rows = [rows[index] for index in sorted(rng.sample(range(len(rows)), rng.randint(1, len(rows))))]
+        subset = [
+            {name: row[name] * (name in (key, "Handle") or rng.random() >= blank_rate) for name in columns}
+            for row in sampled_rows
         ]
-        report = await imported(full, file := as_file(cut))
-        assert (told(report), report.counts.created) == (set(), 0), file
-        assert await catalogue(full) == before, file
+        report = await run_import(seeded_store, file := to_csv(subset))
+        assert (reported_changes(report), report.counts.created) == (set(), 0), file
+        assert await snapshot(seeded_store) == before, file
 
         # After adding a barcode column, each accepted row changes its barcode and nothing else.
-        column, refused = (
+        column, rejected_rows = (
             "Barcode" if key == "SKU" else "Variant Barcode",
-            {one.row for one in report.remarks if one.is_refusal},
+            {remark.row for remark in report.remarks if remark.is_refusal},
         )
-        named = {
-            at: sku
-            for at, row in enumerate(cut, 2)
+        sku_by_row = {
+            number: sku
+            for number, row in enumerate(subset, 2)
             if (sku := row.get("SKU") or row.get("Variant SKU")) and sku not in ("cap", "sock")
         }
-        file = as_file([row | {column: "7" * (at in named)} for at, row in enumerate(cut, 2)])
-        tried = await imported(full, file, is_dry_run=True)
-        assert {(one.sku, one.field, one.new) for one in tried.changes} == {
-            (sku, "barcode", "7") for at, sku in named.items() if at not in refused
+        file = to_csv([row | {column: "7" * (number in sku_by_row)} for number, row in enumerate(subset, 2)])
+        dry_run = await run_import(seeded_store, file, is_dry_run=True)
+        assert {(change.sku, change.field, change.new) for change in dry_run.changes} == {
+            (sku, "barcode", "7") for number, sku in sku_by_row.items() if number not in rejected_rows
         }, file
 
 
-async def test_the_sold_out_rows_of_an_export_get_their_stock_and_nothing_else(full: kvstore.Client) -> None:
-    before, rows = await products(full), csv.DictReader(io.StringIO(await exported(full)))
-    wanted = ("tee-rm", "cap-bm")  # neither is the first row of its product
-    file = as_file([row | {"Variant Inventory Qty": "7"} for row in rows if row["Variant SKU"] in wanted])
-    tried, report = await imported(full, file, is_dry_run=True), await imported(full, file)
-    assert await products(full) == before
-    assert told(tried) == told(report) == {(sku, "stock", "0", "7") for sku in wanted}
+async def test_restocking_selected_export_rows_changes_only_stock(seeded_store: kvstore.Client) -> None:
+    before, rows = await read_products(seeded_store), csv.DictReader(io.StringIO(await export_csv(seeded_store)))
+    skus = ("tee-rm", "cap-bm")  # neither is the first row of its product
+    file = to_csv([row | {"Variant Inventory Qty": "7"} for row in rows if row["Variant SKU"] in skus])
+    dry_run, report = await run_import(seeded_store, file, is_dry_run=True), await run_import(seeded_store, file)
+    assert await read_products(seeded_store) == before
+    assert reported_changes(dry_run) == reported_changes(report) == {(sku, "stock", "0", "7") for sku in skus}
 
 
-async def test_the_status_in_an_export_puts_a_draft_on_sale(store: kvstore.Client) -> None:
-    await imported(store, "Handle,Title,Variant Price,Status\ncup,Cup,1,draft\n")
-    report = await imported(store, (await exported(store)).replace("draft", "active"))
-    assert told(report) == {("Cup", "is_active", "false", "true")}
+async def test_changing_status_in_an_export_publishes_a_draft(store: kvstore.Client) -> None:
+    await run_import(store, "Handle,Title,Variant Price,Status\ncup,Cup,1,draft\n")
+    report = await run_import(store, (await export_csv(store)).replace("draft", "active"))
+    assert reported_changes(report) == {("Cup", "is_active", "false", "true")}
 
 
-async def test_a_blank_cell_does_not_stop_the_counting(store: kvstore.Client, shop: Shop) -> None:
-    await imported(store, "SKU,Name,Regular price,Stock\ncup,Cup,1,3\n")
-    await imported(store, "SKU,Stock\ncup,\n")
+async def test_blank_stock_cell_does_not_disable_tracking(store: kvstore.Client, shop: Shop) -> None:
+    await run_import(store, "SKU,Name,Regular price,Stock\ncup,Cup,1,3\n")
+    await run_import(store, "SKU,Stock\ncup,\n")
     await problem(await shop.order(await shop.customer(), {"cup": 50}), 409, "insufficient_stock")
 
 
-async def test_a_file_changes_what_it_says_and_the_dry_run_tells_each_field(full: kvstore.Client) -> None:
+async def test_dry_run_reports_exactly_the_fields_that_an_import_changes(seeded_store: kvstore.Client) -> None:
     cases: list[tuple[str, set[tuple[str, str, str, str]], str]] = [
         ("Variant SKU,Variant Inventory Qty\ntee-bs,6", {("tee-bs", "stock", "4", "6"), ("tee-bs", "is_counted", "false", "true")}, ""),
         ("Handle,Vendor,Tags,Type\ntee,[clear],c,[Clear]", {("Tee", "brand", "Acme", ""), ("Tee", "tags", "a, b", "c"), ("Tee", "categories", "Shirts", "")}, ""),
@@ -151,43 +155,47 @@ async def test_a_file_changes_what_it_says_and_the_dry_run_tells_each_field(full
         ("SKU,Price,Currency\ncourse,9,USD", {("Course", "currency", "EUR", "USD"), ("course", "price", "99.00 EUR", "9.00 USD")}, ""),
     ]  # fmt: skip
     for file, changes, code in cases:
-        before = await catalogue(full)
-        tried = await imported(full, file, is_dry_run=True)
-        assert await catalogue(full) == before
-        assert (told(tried), said(tried)) == (changes, {(2, code)} if code else set()), file
-        assert await imported(full, file) == tried
-        assert (await catalogue(full) != before) is bool(changes)
-        assert not told(await imported(full, file))
+        before = await snapshot(seeded_store)
+        dry_run = await run_import(seeded_store, file, is_dry_run=True)
+        assert await snapshot(seeded_store) == before
+        assert (reported_changes(dry_run), remark_codes(dry_run)) == (changes, {(2, code)} if code else set()), file
+        assert await run_import(seeded_store, file) == dry_run
+        assert (await snapshot(seeded_store) != before) is bool(changes)
+        assert not reported_changes(await run_import(seeded_store, file))
 
 
-async def test_a_long_text_is_shown_where_it_differs(store: kvstore.Client) -> None:
+async def test_change_to_a_long_value_shows_the_part_that_differs(store: kvstore.Client) -> None:
     file = f"Handle,Title,Variant Price,Body (HTML)\ncup,Cup,1,{'a' * 500}".__add__
-    await imported(store, file("old"))
-    [change] = (await imported(store, file("new"), is_dry_run=True)).changes
+    await run_import(store, file("old"))
+    [change] = (await run_import(store, file("new"), is_dry_run=True)).changes
     assert (change.old[-4:], change.new[-4:]) == ("aold", "anew")
 
 
-async def test_a_count_includes_unshipped_units_and_applies_once(store: kvstore.Client, tmp_path: Path) -> None:
-    async def count(units: str) -> list[str]:
-        return [code for _, code in said(await imported(store, as_file([row | {"Counted on the shelf": units}])))]
+async def test_shelf_count_includes_unshipped_units_and_applies_once(store: kvstore.Client, tmp_path: Path) -> None:
+    async def import_count(units: str) -> list[str]:
+        return [
+            code for _, code in remark_codes(await run_import(store, to_csv([row | {"Counted on the shelf": units}])))
+        ]
 
     async with PaidShop(store, tmp_path) as paid:
         await paid.shop.stock(paid.staff, "cup", 7)
-        (row,) = csv.DictReader(io.StringIO((await exported(store)).lstrip("\ufeff")))
+        (row,) = csv.DictReader(io.StringIO((await export_csv(store)).lstrip("\ufeff")))
         order = await paid.placed({"cup": 2})
         path = f"/v1/orders/{order['id']}"
         await paid.did(paid.buyer, f"{path}/payments", {"token": "tok_ok"})
         await paid.get(f"{path}/payments/1?wait=15")
-        assert await count("10") == await count("10") == []
-        assert await count("") == ["stock_kept"]  # a colleague's copy of the export still contains the old quantity
+        assert await import_count("10") == await import_count("10") == []
+        assert await import_count("") == [
+            "stock_kept"
+        ]  # a colleague's copy of the export still contains the old quantity
         assert await paid.shop.on_hand("cup") == 8
 
-        (row,) = csv.DictReader(io.StringIO((await exported(store)).lstrip("\ufeff")))
-        assert await count("11") == []
+        (row,) = csv.DictReader(io.StringIO((await export_csv(store)).lstrip("\ufeff")))
+        assert await import_count("11") == []
         await paid.did(paid.staff, f"{path}/shipments", {"lines": [{"sku": "cup", "quantity": 1}]})
-        assert await count("11") == ["stock_kept"]  # even though the expected 10 are on the shelf again
+        assert await import_count("11") == ["stock_kept"]  # even though the expected 10 are on the shelf again
         assert await paid.shop.on_hand("cup") == 9
 
         row = {"SKU": "cup"}
-        assert await count("0") == ["count_too_low"]
+        assert await import_count("0") == ["count_too_low"]
         assert await paid.shop.on_hand("cup") == 0
