@@ -256,7 +256,7 @@ class World:
         self.event_counts["commit"] += commit_index > self.commit_index
         self.commit_index = commit_index
         assert commit_index <= len(self.committed), "committed entries that no leader has committed"
-        assert log[:commit_index] == self.committed[:commit_index], 'committed a different entry"'
+        assert log[:commit_index] == self.committed[:commit_index], "committed a different entry"
         for index, (entry, _) in self.acknowledged.items():
             assert log[index - 1] == entry, "lost an acknowledged entry"
         terms = [entry.term for entry in log]

@@ -328,12 +328,12 @@ def test_log_is_retained_until_snapshot_recipient_catches_up() -> None:
     assert world.replicas.lowest_needed(120) == 120
 
 
-@pytest.mark.parametrize("scenario", ["away", "removed", "leadership lost", "needs another snapshot"])
+@pytest.mark.parametrize("scenario", ["disconnected", "removed", "leadership lost", "needs another snapshot"])
 def test_log_is_not_retained_for_peer_that_cannot_catch_up(scenario: str) -> None:
     world = World()
     world.step()
     world.snapshots.finish(None, Checkpoint(50, 1, b""))
-    if scenario == "away":
+    if scenario == "disconnected":
         world.transport.disconnected.add("b")
         world.time.advance(RECONNECT_GRACE_S - 1)
         assert world.replicas.lowest_needed(90) == 50, "the log should be retained during the grace period"

@@ -1,6 +1,6 @@
-"""Fakes around a server in virtual time: a Raft that commits when the test says so, and a state machine that remembers.
+"""Fakes for testing the server, including a manually driven Raft node and a recording state machine.
 
-No real time passes and there are no threads, so a test decides exactly what happens and in which order.
+Time is virtual and there are no threads, so a test fully controls the order of events.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tests.support.fakes.network import VirtualTime
 
 
 class World(VirtualTime):
-    """Virtual time. The wall clock can be set separately."""
+    """Virtual time with a wall clock that can be offset by `jumped_ms`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -38,7 +38,7 @@ class World(VirtualTime):
 
 
 def virtual_environment(world: World, network: Network | None = None, files: Files | None = None) -> Environment:
-    missing = cast(Any, None)  # using a missing part fails at once
+    missing = cast(Any, None)  # fails fast if an omitted component is used
     return Environment(world, random.Random(7), world, network or missing, files or missing)
 
 
@@ -47,7 +47,7 @@ def time_shares(world: World) -> TimeShares:
 
 
 class FakeMachine:
-    """Applies and answers Put requests, and keeps every batch."""
+    """A state machine that applies `Put` requests and records every batch."""
 
     damage = ""
 
@@ -145,7 +145,7 @@ class FakeStatus:
 
 
 class FakeTransport:
-    """The connections of a node that reaches no other node."""
+    """A transport with no reachable peers."""
 
     def accept_streams(self, purpose: object, acceptor: object) -> None: ...
 
@@ -154,7 +154,10 @@ class FakeTransport:
 
 
 class FakeRaft:
-    """Commits and confirms when the test says so, or at once with `prompt`. `calls` lists the administrative calls."""
+    """A Raft node that commits and confirms reads on demand, or immediately if `prompt` is set.
+
+    `calls` records the administrative calls.
+    """
 
     def __init__(self, prompt: bool = False) -> None:
         self.machine = FakeMachine()
@@ -184,7 +187,7 @@ class FakeRaft:
         self.data_dir = ""
 
     async def start(self) -> None:
-        """Start. If there is a data directory without a log, create one."""
+        """Mark the node as running, and create a log if its data directory has none."""
         self.running = self.started = True
         if self.data_dir:
             Wal.open(SystemFiles(), f"{self.data_dir}/wal", node_id=self.node_id).release()
@@ -222,7 +225,7 @@ class FakeRaft:
             self.confirm()
 
     def confirm(self, error: KvError | None = None) -> None:
-        """Let the oldest barrier pass, or fail with an error."""
+        """Complete the oldest read barrier, with `error` if given."""
         self.barriers.pop(0)(error)
 
     def snapshot_statistics(self) -> dict[str, int]:
@@ -251,7 +254,7 @@ class FakeRaft:
 
 
 class Answers:
-    """A `Reply` that keeps all responses."""
+    """A `Reply` that records every response."""
 
     def __init__(self) -> None:
         self.frames: list[codec.ServerFrame] = []
@@ -275,7 +278,7 @@ class Answers:
 
 
 class RecordingLog:
-    """A log whose lines a test can read."""
+    """A `Log` that records its lines as (level, event, fields)."""
 
     def __init__(self) -> None:
         self.events: list[tuple[str, str, dict[str, Any]]] = []

@@ -1,5 +1,4 @@
-"""The limits of the http listener: the number of connections, and how long each may take. Uses loopback, and a fake
-node that only says whether it is alive."""
+"""The HTTP listener's connection limit and timeouts, over loopback and without a node."""
 
 from __future__ import annotations
 
@@ -24,7 +23,7 @@ Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 class Listener(HttpListener):
-    """A listener with clients, whose connections are closed after the test."""
+    """A listener that tracks the test's client connections, so that they can be closed afterwards."""
 
     def __init__(self) -> None:
         super().__init__(system_environment(asyncio.get_running_loop()), cast(MetricsSource, None), RecordingLog())
@@ -56,7 +55,7 @@ def no_metrics(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def livez(stream: Stream) -> bool:
-    """Return True if the request is answered, False if the connection is closed."""
+    """Request /livez. Return True on a 200 response, and False if the connection is closed."""
     reader, writer = stream
     writer.write(LIVEZ)
     try:
@@ -67,7 +66,6 @@ async def livez(stream: Stream) -> bool:
 
 
 async def closed(stream: Stream) -> None:
-    """Wait until the listener has closed it."""
     async with asyncio.timeout(PATIENCE_S):
         try:
             while await stream[0].read(1024 * 1024):
@@ -92,7 +90,7 @@ async def test_a_connection_that_sends_no_request_in_time_is_closed(
     dripping = asyncio.ensure_future(drip())
     await asyncio.gather(closed(silent), closed(slow))
     dripping.cancel()
-    assert await livez(good), "after an answer, a client may wait before it asks again"
+    assert await livez(good), "the header timeout should not apply between requests"
 
 
 async def test_a_connection_with_a_slow_next_request_is_closed(
@@ -120,7 +118,7 @@ async def test_beyond_the_limit_the_quietest_connection_is_closed(
     assert len(listener._connections) == 3
     for stream in (streams[0], streams[2], newest):
         assert await livez(stream)
-    # A flood of connections is also limited, so health checks still get through.
+    # Health checks still get through during a connection flood.
     for _ in range(50):
         await listener.call()
     assert await livez(await listener.call())

@@ -1,4 +1,4 @@
-"""`ServerNode`: the entry point of all listeners, reads, identity, start and stop, with a fake consensus."""
+"""`ServerNode` with a fake Raft node: request handling, reads, identity, startup and shutdown."""
 
 from __future__ import annotations
 
@@ -187,7 +187,7 @@ async def test_a_new_member_must_understand_the_version_of_the_log(
         await ask(node, frame)
         assert raft.asked_version == node.machine.version
     raft.calls.clear()
-    raft.term = 2  # entries of the previous leader may raise the version, and have not been applied here yet
+    raft.term = 2  # unapplied entries from the previous leader could raise the version
     for frame in (add, codec.MemberPromote(9, "n4")):
         response = await ask(node, frame)
         assert isinstance(response, codec.Failure)
@@ -258,7 +258,7 @@ async def test_a_node_that_stops_is_not_ready_while_its_listener_refuses(tmp_pat
     node.handle(write(model.Put(b"k", b"v")), Answers())
     await until(lambda: raft.proposed)
     stopping = asyncio.create_task(node.stop())
-    await until(lambda: raft.calls)  # and the node waits for that write
+    await until(lambda: raft.calls)  # the node is now waiting for that write
     response = await ask(node, read(b"k"))
     assert isinstance(response, codec.Failure)
     assert response.code == "shutting_down"
@@ -315,7 +315,7 @@ async def test_a_node_refuses_to_start_and_leaves_nothing_open(tmp_path: Path) -
         pass
     with pytest.raises(StartupError, match="restore a backup with --name n1"):
         await node_of(tmp_path / "embedded", FakeRaft()).start()
-    again = node_of(tmp_path, FakeRaft(), cluster_id="")  # the directory has the cluster id
+    again = node_of(tmp_path, FakeRaft(), cluster_id="")  # the id is read from the data directory
     await again.start()
     assert again.status().cluster_id == OURS
     await again.stop()
@@ -332,7 +332,7 @@ async def test_a_first_start_that_failed_leaves_a_directory_that_a_corrected_one
     assert not first.running
     assert not (tmp_path / "n1" / "META").exists()
     votes = [(path, path.read_bytes()) for path in (tmp_path / "n1" / "wal").iterdir()]
-    assert votes, "it got as far as its log"
+    assert votes, "the first start should have created the log"
     corrected = node_of(tmp_path, FakeRaft(), cluster_id=bootstrap_hash(["n1", "n2"], "the right token"))
     await corrected.start()
     assert (tmp_path / "n1" / "META").exists()
@@ -367,12 +367,12 @@ async def test_a_directory_that_cannot_be_claimed_leaves_nothing_open(
     response = await ask(node, read(b"k"))
     assert isinstance(response, codec.Failure)
     assert response.code == "unavailable"
-    again = node_of(tmp_path, FakeRaft(), client_listen=address)  # directory and address can be used again
+    again = node_of(tmp_path, FakeRaft(), client_listen=address)  # the directory and address were released
     await again.start()
     await again.stop()
 
 
-@pytest.mark.parametrize("what", ["important.txt", "wal/notes", "state/notes", "wal/notes.wal", ".hidden"])
+@pytest.mark.parametrize("filename", ["important.txt", "wal/notes", "state/notes", "wal/notes.wal", ".hidden"])
 async def test_a_directory_with_foreign_files_is_left_unchanged(tmp_path: Path, what: str) -> None:
     path = tmp_path / "n1" / what
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -382,7 +382,7 @@ async def test_a_directory_with_foreign_files_is_left_unchanged(tmp_path: Path, 
         await node_of(tmp_path, raft).start()
     assert refused.value.code == "data_dir_not_empty"
     assert not raft.started
-    assert sorted(path.parent.iterdir()) == [path], "not even a lock file was created"
+    assert sorted(path.parent.iterdir()) == [path], "not even a lock file should be created"
 
 
 async def test_leftovers_of_a_first_start_and_lost_found_do_not_prevent_a_start(tmp_path: Path) -> None:
@@ -398,7 +398,7 @@ async def test_leftovers_of_a_first_start_and_lost_found_do_not_prevent_a_start(
         assert (await store.get(b"k")) is not None
 
 
-@pytest.mark.parametrize("left", [(), ("segment.tmp", "notes.wal")])
+@pytest.mark.parametrize("leftovers", [(), ("segment.tmp", "notes.wal")])
 async def test_a_claimed_directory_without_its_log_is_refused(tmp_path: Path, left: tuple[str, ...]) -> None:
     node = node_of(tmp_path, FakeRaft())
     await node.start()
@@ -585,7 +585,7 @@ def test_reads_of_a_turn_are_prefetched_together(monkeypatch: pytest.MonkeyPatch
 
     def prefetch(requests: Iterable[model.Read]) -> None:
         prefetched.append(len(list(requests)))
-        raise OSError("the disk is gone")  # whoever needs the data will get the error itself, or has the data already
+        raise OSError("the disk is gone")  # ignored, because any affected read will hit the error itself
 
     monkeypatch.setattr(setup.raft.machine, "prefetch", prefetch)
     for request_id in (1, 2, 3):
@@ -614,7 +614,7 @@ def test_a_burst_of_reads_is_served_in_slices() -> None:
 
 
 def test_slow_reads_are_served_one_per_slice(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A count returns little, but looks at many records."""
+    """For example, a count has a small response but scans many records."""
     setup = ReadSetup()
     read = setup.raft.machine.read
 

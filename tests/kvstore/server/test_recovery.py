@@ -1,4 +1,4 @@
-"""Failures that pass by themselves, and how a node recovers: `shortage`, `raft.storage_failure`, `server.recovery`."""
+"""Detecting transient resource exhaustion, and recovering from it automatically."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.kvstore.server.fakes import World, virtual_environment
 from tests.support.fakes.files import FaultyFiles
 from tests.support.fakes.network import run
 
-# --- failures that pass -----------------------------------------------------------------------------------------------
+# --- transient failures -----------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -59,7 +59,7 @@ def test_the_error_number_is_found_in_the_text_of_a_library() -> None:
 
 
 async def test_a_node_that_cannot_start_its_threads_fails_at_its_start(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node starts all its threads first, so that it does not fail later in the middle of its work."""
+    """Threads are started up front, so that a running node cannot hit the thread limit."""
     start, left = threading.Thread.start, [2]
 
     def starting(thread: threading.Thread) -> None:
@@ -74,11 +74,11 @@ async def test_a_node_that_cannot_start_its_threads_fails_at_its_start(monkeypat
     assert left == [-1]
 
 
-# --- is there enough again? -------------------------------------------------------------------------------------------
+# --- headroom checks --------------------------------------------------------------------------------------------------
 
 
 class CountingFiles(FaultyFiles):
-    """Files of which only a limited number can be open at once."""
+    """A fake file system with a limit on open descriptors."""
 
     descriptors_max = 1000
     opened = 0
@@ -118,7 +118,7 @@ def test_the_check_for_free_resources_needs_a_reserve_and_cleans_up() -> None:
 
 
 def test_only_a_node_that_lacked_disk_space_waits_for_space() -> None:
-    """A node that stopped for another reason had worked with the present free space, and can go on with it."""
+    """A node that failed for another reason was already working with the current free space."""
     files = CountingFiles(capacity_bytes=1)
     files.make_dirs("/data/state")
     check_headroom(files, "/data", StorageFailure(OSError(errno.EMFILE, "")).required_bytes)
@@ -183,11 +183,11 @@ def test_a_turn_that_ran_out_of_memory_leaves_a_log_that_can_be_read(
     assert (payloads[0], payloads[-1]) == (b"before", b"after")
 
 
-# --- coming back ------------------------------------------------------------------------------------------------------
+# --- recovery ---------------------------------------------------------------------------------------------------------
 
 
 class Setup:
-    """A recovery. `missing_resource` and `refuses` decide how its `look` and `reopen` end."""
+    """A `Recovery` whose callbacks raise `probe_error` and `reopen_error`, if set."""
 
     def __init__(self) -> None:
         self.world = World()
@@ -210,7 +210,7 @@ class Setup:
 
     async def advance(self, seconds: float) -> None:
         self.world.advance(seconds)
-        for _ in range(3):  # for the task that reopens the data
+        for _ in range(3):  # let the reopen task run
             await asyncio.sleep(0)
 
 
@@ -267,7 +267,7 @@ async def test_a_new_shortage_while_the_data_is_opened_is_also_waited_for(error:
 
 
 @pytest.mark.parametrize(
-    ("error", "told"),
+    ("error", "expected_type"),
     [
         (StartupError("the log is damaged", code="wal_damaged"), StartupError),
         (OSError(errno.EACCES, "Permission denied"), StartupError),

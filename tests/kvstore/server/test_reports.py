@@ -1,4 +1,4 @@
-"""The reports of nodes: statistics, events, slow requests, sizes by prefix, and the age of the last backup."""
+"""Node reports: statistics, events, slow requests, sizes by prefix, and backup age."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ HOUR_MS = 3600 * 1000
 
 @asynccontextmanager
 async def running(path: Path) -> AsyncIterator[tuple[ServerNode, str]]:
-    """Run a cluster of one real node. Yields it, and its address."""
+    """Run a single-node cluster, and yield the node and its client address."""
     members = (model.Member("n1", "", "", "", True),)
     founding = bootstrap_hash(["n1"], "token")
     options = ServerOptions(
@@ -68,7 +68,7 @@ async def test_the_age_of_a_backup_outlasts_a_restart_and_takes_no_revision(tmp_
         assert report.backup_problem == "it has a gap"
         assert 0 < report.statistics["disk_free_bytes"] <= report.statistics["disk_total_bytes"]
         assert report.statistics["rocksdb_files_bytes"] > 0
-        assert set(STATISTICS) - set(report.statistics) <= {"memory_bytes"}  # only Linux tells it
+        assert set(STATISTICS) - set(report.statistics) <= {"memory_bytes"}  # available only on Linux
         text = generate_latest(create_registry(node, LoopPauses(VirtualTime(), VirtualTime()))).decode()
         assert 'kvstore_alarm{alarm="backup_late"} 1.0' in text
         assert "\nkvstore_snapshots_sent_total 0.0" in text
@@ -81,7 +81,7 @@ def test_the_alarms_of_backups_begin_and_end() -> None:
     now = 1000 * HOUR_MS
     assert BackupNotes().alarms(now) == ()
     notes = BackupNotes().with_note(note(now))
-    assert notes.with_note(note(now + 1, HOUR_MS, following=False)) == notes  # a file with an older state
+    assert notes.with_note(note(now + 1, HOUR_MS, following=False)) == notes  # a backup of an older state
     assert notes.with_note(note(now + HOUR_MS, following=False)).alarms(now + HOUR_MS) == ("backup_late",)
     assert notes.alarms(2 * now) == ()
     failed = notes.with_note(note(now + 1, problem="gap"))

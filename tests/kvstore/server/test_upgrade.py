@@ -1,4 +1,4 @@
-"""The upgrade of a directory, tried on that of release 1.0.0. `tests/cluster/test_earlier_release.py` has a cluster."""
+"""Upgrading a data directory from release 1.0.0. For clusters, see `tests/cluster/test_earlier_release.py`."""
 
 from __future__ import annotations
 

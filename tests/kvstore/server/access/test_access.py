@@ -1,4 +1,4 @@
-"""Access keys from end to end: a real node on a TCP port of this machine, and the real client."""
+"""End-to-end tests of access keys, with a real node and client over local TCP."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ ALL = model.SetAccess("ops", True, admin=True, secret=hash_secret(SECRET))
 
 
 class Served:
-    """A cluster of one node."""
+    """A running single-node cluster."""
 
     def __init__(self, node: ServerNode, log: RecordingLog) -> None:
         self.node = node
@@ -76,7 +76,7 @@ async def test_from_the_first_key_on_every_client_needs_one(tmp_path: Path) -> N
     async with served(tmp_path) as cluster, cluster.client() as anybody, cluster.client() as other:
         await other.put(b"a", b"1")
         assert await code_of(anybody.access_add("shop")) == "admin_key_needed"
-        secret = await anybody.access_add("ops", admin=True)  # its response comes before the connection ends
+        secret = await anybody.access_add("ops", admin=True)  # the response arrives before the disconnect
         for client in (anybody, other):
             assert await code_of(client.get(b"a")) == "unauthenticated"
         async with cluster.client("ops", secret) as ops:
@@ -211,6 +211,6 @@ async def test_a_client_takes_up_the_new_secret_in_its_file(tmp_path: Path, monk
             before = listener.accepted
             file.write_text(secret)
             await until(lambda: not listener.stats().connections or listener.accepted > before)
-            file.write_text("half writ")  # the last good one stays
+            file.write_text("half writ")  # the client keeps the last valid secret
             await kv.access_end_secret("ops", (await kv.access_list())[0].secrets[0].number)
             await kv.put(b"a", b"1")

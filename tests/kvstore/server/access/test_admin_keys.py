@@ -1,4 +1,4 @@
-"""The file with which an operator gets a new admin key."""
+"""The initial admin key, and the rescue file with which an operator creates a new one."""
 
 from __future__ import annotations
 
@@ -53,9 +53,11 @@ def test_the_file_is_removed_when_its_key_exists() -> None:
     assert not setup.files.exists(FILE)
 
 
-@pytest.mark.parametrize("wrong", [{"name": ANYBODY}, {"name": "a/b"}, {"sha256": "00"}, {"sha256": "?"}, {"name": 1}])
+@pytest.mark.parametrize(
+    "overrides", [{"name": ANYBODY}, {"name": "a/b"}, {"sha256": "00"}, {"sha256": "?"}, {"name": 1}]
+)
 def test_a_file_that_cannot_be_used_is_reported_once(wrong: dict[str, Any]) -> None:
-    """Above all, it gives nothing to clients without a key."""
+    """In particular, it must not grant admin access to anonymous clients."""
     setup = Setup()
     content = {"name": "rescue", "sha256": HASH.hex(), "made_ms": setup.world.wall_ms(), **wrong}
     setup.files.replace(FILE, json.dumps(content).encode())

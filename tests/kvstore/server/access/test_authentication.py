@@ -1,4 +1,4 @@
-"""How a node finds out who a client is, while it may lag behind the others."""
+"""Client authentication on a node that may be lagging."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def test_a_node_that_lags_learns_of_a_key_before_it_refuses_it() -> None:
 
 
 @pytest.mark.parametrize(
-    ("access", "name", "secret", "why"),
+    ("access", "name", "secret", "reason"),
     [
         (CLOSED, "", "", "requires an access key"),
         (CLOSED, "ops", "t" * 32, "its secret is wrong"),

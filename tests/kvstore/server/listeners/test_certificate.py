@@ -1,4 +1,4 @@
-"""A node with certificates, and its clients, on loopback: who is served, and what the others are told."""
+"""TLS on the client and HTTP listeners: which clients are accepted, and which errors the others get."""
 
 from __future__ import annotations
 
@@ -56,7 +56,6 @@ def client(node: ServerNode, files: CertificateFiles | None = None, server_name:
 
 
 def refused(node: ServerNode) -> set[str]:
-    """Return the codes with which the node has refused connections."""
     stats = node.listener_stats()
     assert stats is not None
     return set(dict(stats.invalid_input))
@@ -158,10 +157,10 @@ async def test_a_renewed_certificate_is_shown_without_a_restart(
         assert caught.value.code == "certificate_expired"
         renew("n1")
         async with asyncio.timeout(PATIENCE_S):
-            while not await is_served(kv):  # for a moment, the client still believes the refusal
+            while not await is_served(kv):  # the client caches the rejection briefly
                 await asyncio.sleep(0.01)
         renew("n1-expired")
-        await kv.get(b"a")  # the connection is open
+        await kv.get(b"a")  # the existing connection is unaffected
 
 
 async def test_a_node_does_not_start_with_wrong_files(pki: Pki, tmp_path: Path) -> None:

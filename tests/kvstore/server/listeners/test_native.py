@@ -1,4 +1,4 @@
-"""The native listener on a simulated network in virtual time: greeting, junk, order, flow control, limits, closing."""
+"""The native listener on a simulated network: handshake, invalid input, ordering, flow control and shutdown."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ DONE = Raw(codec.encode_result(model.DoneResult(1)))
 
 
 class Node:
-    """Answers the greeting like a node, and keeps all other requests until the test answers them."""
+    """A fake node that replies to `Hello`, and queues other requests until the test responds."""
 
     def __init__(self, world: World) -> None:
         self.time = time_shares(world)
@@ -59,7 +59,7 @@ class Node:
 
 
 class Caller(asyncio.Protocol):
-    """The client's end of a connection. Counts how often data arrived."""
+    """The client end of a connection. `arrivals` counts the calls to `data_received`."""
 
     def __init__(self) -> None:
         self.reader = codec.FrameReader()
@@ -129,7 +129,7 @@ def test_many_requests_are_in_flight_and_responses_come_in_any_order() -> None:
     setup.node.answer(0)
     setup.world.advance(0.1)
     assert [frame.id for frame in caller.frames] == [3, 1, 2]
-    assert caller.arrivals == 1, "all answers of a turn are sent in one write"
+    assert caller.arrivals == 1, "responses from one iteration should share a write"
 
 
 def test_frames_may_arrive_byte_by_byte() -> None:
@@ -144,11 +144,11 @@ def test_frames_may_arrive_byte_by_byte() -> None:
 @pytest.mark.parametrize(
     ("data", "code"),
     [
-        (codec.encode_frame(write(1)), "malformed_frame"),  # before the greeting
+        (codec.encode_frame(write(1)), "malformed_frame"),  # before the handshake
         (b"\x7f\xff\xff\xff", "frame_too_large"),
-        (b"\x00\x00\x10\x01", "frame_too_large"),  # a stranger gets no room for more than a greeting
+        (b"\x00\x00\x10\x01", "frame_too_large"),  # over the size limit before authentication
         (b"\x00\x00\x00\x03\x92\x63\x01", "unknown_request"),
-        (b"\x00\x00\x00\x05\x94\x01\x01\x01\xa0", "version_mismatch"),  # the hello of protocol 1
+        (b"\x00\x00\x00\x05\x94\x01\x01\x01\xa0", "version_mismatch"),  # a Hello in protocol version 1
         (b"\x00\x00\x00\x02\xc1\xc1", "malformed_frame"),
         (b"\x00\x00\x00\x00", "malformed_frame"),
         (b"GET / HTTP/1.1\r\nHost: x\r\n\r\n", "frame_too_large"),
@@ -213,7 +213,7 @@ def test_thousands_of_junk_connections_are_counted_and_logged_once_in_a_while() 
     lines = [fields for _, event, fields in setup.log.events if event == "connection_refused"]
     assert len(lines) <= 1 + 300 * 0.11 / LOG_EVERY_S
     last = lines[-1]["suppressed"]
-    assert last > 50, "the line says how many it stands for"
+    assert last > 50, "the line should report the number of suppressed lines"
     assert lines[0]["code"] == "frame_too_large"
 
 
@@ -257,7 +257,7 @@ def test_with_too_many_requests_in_flight_the_socket_is_not_read() -> None:
 
 
 class Throttled(Setup):
-    """Answers requests at once. `ids` and `times_s` record them."""
+    """A rate-limited listener. `serve` responds to requests as they arrive, and records their ids and times."""
 
     def __init__(self, rate: int) -> None:
         super().__init__()
@@ -282,17 +282,17 @@ class Throttled(Setup):
 def test_a_connection_never_exceeds_its_rate_even_in_bursts() -> None:
     setup = Throttled(20)
     caller, other = setup.connect(), setup.connect()
-    setup.serve(3.0)  # longer than the second that it can save up
+    setup.serve(3.0)  # the bucket holds only one second of tokens
     caller.send(*(write(request_id) for request_id in range(1, 56)))
     setup.serve(1.9)
     assert setup.ids == list(range(1, len(setup.ids) + 1))
     assert 20 + 36 <= len(setup.ids) + 2 <= 20 + 39
     assert sum(at_s < setup.times_s[0] + 0.02 for at_s in setup.times_s) == 20
-    assert max(b - a for a, b in itertools.pairwise(setup.times_s)) < 0.07, "the client gets answers all the time"
+    assert max(b - a for a, b in itertools.pairwise(setup.times_s)) < 0.07, "requests should be evenly paced"
     assert setup.listener.stats().throttled == 1
     other.send(write(1))
     setup.serve(0.1)
-    assert setup.ids.count(1) == 2, "each connection has its own rate"
+    assert setup.ids.count(1) == 2, "each connection should have its own limit"
     setup.serve(1.0)
     assert len(setup.ids) == 56
     assert [frame.id for frame in caller.frames] == list(range(1, 56))
@@ -332,7 +332,7 @@ def test_keep_alives_overtake_throttled_requests() -> None:
     assert {5001, 5002} <= set(setup.ids[:4])
     caller.send(codec.StatusRequest(5003, digest=True), codec.StatusRequest(5004))
     setup.serve(0.3)
-    assert 5003 not in setup.ids, "a digest costs a node too much to go first"
+    assert 5003 not in setup.ids, "a digest is too expensive to be prioritised"
     assert 5004 in setup.ids
     assert len(setup.ids) <= 3 + 1 + 20 * 0.9
 
@@ -365,7 +365,7 @@ def test_a_watch_loses_no_credit_to_the_rate_and_its_end_does_not_overtake_it() 
     caller.send(write(1), watch, codec.WatchCancel(2), codec.WatchCredit(3, 10))
     setup.serve(HOLD_S + 0.2)
     assert setup.ids == [1, 2, 2, 3]
-    # Neither frame has a response that could refuse it. So both are handled even when others are refused.
+    # Credit and cancel frames have no response to carry an error, so they are handled even when others are rejected.
     caller.frames.clear()
     caller.send(*(write(request_id) for request_id in range(10, 20)), watch, codec.WatchCancel(2))
     caller.send(codec.WatchCredit(3, 10))
@@ -388,7 +388,7 @@ def test_the_size_of_throttled_requests_is_bounded() -> None:
     setup.serve(20 * HOLD_S)
     assert caller.transport.get_write_buffer_size() == 0
     assert {frame.id for frame in caller.frames} == set(range(1, 61))
-    assert 10 <= len(setup.ids) <= 20, "meanwhile it had its rate"
+    assert 10 <= len(setup.ids) <= 20, "requests should still be served at the configured rate"
 
 
 def test_throttled_requests_also_wait_while_the_node_is_under_pressure(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -399,7 +399,7 @@ def test_throttled_requests_also_wait_while_the_node_is_under_pressure(monkeypat
     caller.send(*(write(request_id) for request_id in range(1, 21)))
     setup.world.advance(0.5)
     assert len(setup.node.asked) == 5
-    assert setup.listener.stats().throttled == 0, "the rate is not what delays it"
+    assert setup.listener.stats().throttled == 0, "the in-flight limit should not count as throttling"
     setup.listener.set_backpressure(True)
     for _ in range(5):
         setup.node.answer()
@@ -407,7 +407,7 @@ def test_throttled_requests_also_wait_while_the_node_is_under_pressure(monkeypat
     assert setup.node.asked == []
     setup.listener.set_backpressure(False)
     setup.world.advance(0.001)
-    assert len(setup.node.asked) == 5, "at once"
+    assert len(setup.node.asked) == 5, "handling should resume immediately"
     setup.node.answer()
     setup.world.advance(0.001)
     assert [frame.id for frame, _, _ in setup.node.asked] == list(range(7, 12))
@@ -491,7 +491,7 @@ def test_a_congested_connection_holds_back_its_reads_until_there_is_room() -> No
     assert not connection.congested
     setup.node.answer(result=LARGE)
     setup.node.answer(result=LARGE)
-    assert connection.congested, "also within a turn, before anything is written"
+    assert connection.congested, "unflushed responses should count towards congestion"
     ran: list[int] = []
     connection.postpone(lambda: ran.append(1))
     setup.world.advance(1.0)
@@ -514,7 +514,7 @@ def test_a_watch_is_sent_more_than_one_frame_and_its_credits_are_not_waited_for(
     connection.push(codec.RawWatchEvents(1, 5, [Raw(codec.encode_event(event))], 10))
     setup.world.advance(0.1)
     assert caller.frames == [codec.Watching(1, 5), codec.WatchEvents(1, 5, (event,), 10)]
-    # There may be more of them than requests in flight. They have no answers, so they do not block the next request.
+    # Credits have no responses, so even more than IN_FLIGHT_MAX of them do not block the next request.
     caller.send(*(codec.WatchCredit(1, 10) for _ in range(2 * native.IN_FLIGHT_MAX)), codec.WatchCancel(1), write(2))
     setup.world.advance(0.1)
     assert setup.node.asked[-1][0].id == 2
@@ -579,7 +579,7 @@ def test_connections_beyond_the_limit_get_an_error_and_are_closed(monkeypatch: p
 
 
 def test_connections_without_a_greeting_make_room_for_clients(monkeypatch: pytest.MonkeyPatch) -> None:
-    """So a thousand idle connections cannot keep clients out."""
+    """Otherwise idle connections could lock out real clients."""
     monkeypatch.setattr(native, "CONNECTIONS_MAX", 3)
     setup = Setup()
     first = setup.connect()
@@ -601,7 +601,7 @@ def test_closing_sends_all_responses_and_then_ends_every_connection() -> None:
     setup.listener.stop_accepting()
     caller.send(write(2))
     setup.world.advance(0.1)
-    assert len(setup.node.asked) == 1, "nothing more is read"
+    assert len(setup.node.asked) == 1, "no further requests should be read"
     setup.node.answer()
     empty: list[bool] = []
     setup.listener.close(lambda: empty.append(True))

@@ -1,4 +1,4 @@
-"""Clients that reach only some of the nodes: real nodes and real clients, on a simulated network in virtual time."""
+"""Relaying for clients that can reach only some nodes, with real nodes and clients on a simulated network."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ SECRET = "s" * 32
 
 
 class Cluster:
-    """Three nodes. n1 leads. With certificates, the nodes use TLS among themselves, and clients need not."""
+    """Three nodes, with n1 as the leader. With `pki`, peers use TLS, which is optional for clients."""
 
     def __init__(self, pki: Pki | None = None) -> None:
         self.time = VirtualTime()
@@ -91,7 +91,7 @@ class Cluster:
         return {name: SimpleNamespace(client_address=node.options.client_listen) for name, node in self.nodes.items()}
 
     def client(self, *reachable: str, name: str = "", timeout_s: float = 5.0) -> Client:
-        """Return a client that knows the first of these nodes, and reaches no others."""
+        """Return a client that can reach only the `reachable` nodes, and connects to the first of them."""
         self._clients += 1
         host = f"c{self._clients}"
         for other in set(NAMES) - set(reachable):
@@ -107,7 +107,7 @@ class Cluster:
         return task.result()
 
     def writes_at(self, name: str) -> int:
-        """Return how many writes this node has answered to its own clients."""
+        """Return the number of non-relayed writes that the node has responded to."""
         listener = self.nodes[name].listener
         assert listener is not None
         return sum(count for (kind, _), count in listener.responses.items() if kind == "write")
@@ -143,7 +143,7 @@ def test_one_follower_is_enough_for_everything(cluster: Cluster) -> None:
         assert await kv.get(b"c") is None
         async with kv.lock("l"):
             assert (await kv.get(b"b", level="local")) is not None
-        for name in NAMES:  # also those that only another node reaches
+        for name in NAMES:  # including nodes reachable only through the relay
             address = cluster.nodes[name].options.client_listen
             assert (await kv.status(address)).name == name
         await kv.access_add("ops", admin=True, secret=SECRET)
@@ -189,7 +189,7 @@ def test_a_write_whose_response_is_lost_between_the_nodes_takes_effect_once(clus
         assert call.result().value == number
 
 
-@pytest.mark.parametrize("how", ["hand over", "cut off"])
+@pytest.mark.parametrize("cause", ["transfer", "partition"])
 def test_a_new_leader_is_found_through_the_same_node(cluster: Cluster, how: str) -> None:
     kv = cluster.client("n2")
 
@@ -200,7 +200,7 @@ def test_a_new_leader_is_found_through_the_same_node(cluster: Cluster, how: str)
 
     counting = cluster.loop.create_task(count())
     cluster.time.advance(1.0)
-    if how == "hand over":
+    if how == "transfer":
         cluster.lead("n3")
     else:
         cluster.network.cut("n1", "n2")
@@ -222,7 +222,7 @@ def test_without_a_leader_requests_wait_and_are_not_passed_on(cluster: Cluster) 
     with pytest.raises(Unavailable) as caught:
         cluster.do(kv.put(b"a", b"2", timeout=3.0))
     assert caught.value.code == "no_leader"
-    assert listener.requests - before < 50, "about ten questions a second, and no copies of the write"
+    assert listener.requests - before < 50, "expected about ten polls per second and no resent writes"
     cluster.network.heal()
     for other in ("n1", "n3"):
         cluster.network.cut("c1", other)
@@ -247,7 +247,7 @@ def test_rights_hold_through_a_relay(cluster: Cluster) -> None:
 
 
 class Stranger:
-    """Somebody who can reach the port for nodes of a cluster without TLS, and pretends to be n2."""
+    """Impersonates n2 on the peer port of a cluster without TLS."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.answers: list[Any] = []
@@ -267,7 +267,7 @@ class Stranger:
         self.answers.append(error)
 
     def ask(self, cluster: Cluster, actor: int, secret: bytes) -> str:
-        """Return the code of the response, or "" if the write was taken."""
+        """Send a write as `actor`, and return its error code, or "" on success."""
         write = codec.Write(1, 0, 0, 0, Raw(codec.encode_request(model.Put(b"a", b"1"))))
         assert self.stream is not None
         self.stream.send(msgspec.msgpack.encode((1, actor, secret, write)))
@@ -286,12 +286,12 @@ def test_nobody_gets_around_the_access_keys_at_the_port_for_nodes(cluster: Clust
     for claimed, shown in ((actor, b""), (actor, b"x" * 32), (NODE, b""), (access.by_name["ops"].number, b"")):
         assert stranger.ask(cluster, claimed, shown) == "unavailable"
     assert cluster.nodes["n1"].machine.revision == 0
-    assert stranger.ask(cluster, actor, access.secret_hash(actor)) == ""  # as a node does it
+    assert stranger.ask(cluster, actor, access.secret_hash(actor)) == ""  # as a real node would
     assert cluster.nodes["n1"].machine.revision == 1
 
 
 def test_between_nodes_with_certificates_no_secret_is_shown(pki: Pki, monkeypatch: pytest.MonkeyPatch) -> None:
-    """So clients that prove their access key by a certificate can use a relay as well: they have no secret."""
+    """This lets clients that authenticate by certificate, and so have no secret, use a relay."""
     with running(Cluster(pki)) as cluster:
         cluster.do(cluster.client("n1").access_add("ops", admin=True, secret=SECRET))
         monkeypatch.setattr(Access, "secret_hash", lambda _access, _actor: b"")
@@ -333,7 +333,7 @@ def test_a_revocation_that_comes_in_a_snapshot_holds_at_once(pki: Pki) -> None:
 
 
 def test_the_address_of_the_leader_may_lead_to_another_node(cluster: Cluster) -> None:
-    """As through a tunnel whose end on this machine has the address that the leader has on its own."""
+    """This happens when the local end of a tunnel has the same address that the leader advertises."""
     entry = cluster.network.listeners["127.0.0.2:7420"]
     cluster.network.listeners["127.0.0.1:7420"] = entry
     kv = cluster.client("n1", "n2")
@@ -354,7 +354,7 @@ def test_behind_a_load_balancer_a_client_leaves_a_node_that_is_cut_off(cluster: 
 
 
 def test_a_leader_of_an_older_version_is_asked_seldom(cluster: Cluster) -> None:
-    """It refuses the stream. The client goes on trying, as it did before there were relays."""
+    """An older leader rejects the relay stream, and the client keeps retrying."""
     leader = cluster.nodes["n1"].raft.transport
     accept = leader._stream_acceptors.pop(Purpose.RELAY)
     kv, node = cluster.client("n2"), cluster.nodes["n2"]
@@ -396,7 +396,7 @@ def test_unanswered_requests_are_bounded_and_idle_streams_close(
     assert node.listener is not None
     assert node.listener.responses["relayed", "overloaded"] > 0
     assert node._relay._upstreams
-    cluster.do(kv.close())  # otherwise it renews its session now and then
+    cluster.do(kv.close())  # or session keep-alives would hold the stream open
     cluster.until(lambda: not node._relay._upstreams, 2 * relay_module.IDLE_CHECKS * relay_module.CHECK_S)
 
 

@@ -1,4 +1,4 @@
-"""The order of requests on a throttled connection, and requests that waited too long."""
+"""Per-connection rate limiting: tokens, keep-alive priority and expiry of queued requests."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_keep_alives_go_first_but_other_requests_also_get_turns() -> None:
     throttle.add(b"second", False, 0.0)
     throttle.add(b"sign", True, 0.0)
     assert all_now(throttle, 0.0) == [b"sign", b"first"]
-    # Four signs of life a second, for ever. A client sends that many to a node that seems slow.
+    # Send four keep-alives per second, as a client does when a node seems slow.
     had: list[bytes] = []
     for quarter in range(1, 41):
         throttle.add(b"sign", True, quarter / 4)
@@ -73,7 +73,7 @@ def test_keep_alives_go_first_but_other_requests_also_get_turns() -> None:
         throttle.add(b"next", False, quarter / 4)
     assert had.count(b"sign") == 40
     assert len(had) - 40 == 10
-    # Beyond their own tokens, they use those of the other requests.
+    # Keep-alives that exceed their own allowance use regular tokens.
     for _ in range(100):
         throttle.add(b"sign", True, 20.0)
     assert all_now(throttle, 20.0) == [b"sign"] * (KEEP_ALIVES_PER_S + 1)
@@ -105,7 +105,7 @@ def test_waiting_requests_are_counted_in_bytes() -> None:
     while not throttle.full:
         throttle.add(b"", True, 0.0)
         count += 1
-    # The limit allows everything that our client may have under way (reads and writes).
+    # The limit fits all the reads and writes that our client can have in flight.
     assert 17_500 < count <= HELD_BYTES_MAX // 200
     while throttle.pop_expired(HOLD_S) is not None:
         count -= 1
@@ -114,7 +114,7 @@ def test_waiting_requests_are_counted_in_bytes() -> None:
 
 
 def test_the_time_until_the_next_turn_is_bounded() -> None:
-    assert Throttle(1_000_000, 0.0).poll_in_s(0.0) == POLL_MAX_S, "it has a turn, but something else delays it"
+    assert Throttle(1_000_000, 0.0).poll_in_s(0.0) == POLL_MAX_S, "a spare token should not cause busy polling"
     for rate, turn_s in ((1, POLL_MAX_S), (40, 0.025), (1_000_000, POLL_MIN_S)):
         throttle = Throttle(rate, 0.0)
         throttle.add(b"", False, 0.0)
@@ -138,8 +138,8 @@ def test_the_requests_that_count_as_keep_alives() -> None:
 
 
 def test_the_limits_fit_those_of_our_client() -> None:
-    """The listener reads everything that our client may send, so it also reads the signs of life. The client hears of a
-    refusal before it gives up."""
+    """The queue must fit everything that our client can send, so that its keep-alives are still read. Rejections must
+    arrive before the client times out."""
     from kvstore import Client
     from kvstore.client.transport.call import READS_MAX
     from kvstore.client.transport.frames import SILENCE_S
@@ -148,4 +148,4 @@ def test_the_limits_fit_those_of_our_client() -> None:
     overhead = throttle_module._HELD_OVERHEAD_BYTES
     assert (READS_MAX + WINDOW + KEEP_ALIVE_SLOTS) * (overhead + 200) < HELD_BYTES_MAX
     assert Client(["127.0.0.1:1"])._timeout_s > 2 * HOLD_S
-    assert 1.0 + POLL_MAX_S < SILENCE_S, "even at one request a second it answers in time"
+    assert 1.0 + POLL_MAX_S < SILENCE_S, "one response per second must not look like a dead node"

@@ -1,4 +1,4 @@
-"""How long a compaction waits for the followers of backups."""
+"""How long compaction waits for continuous backups to catch up."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Leader:
 def test_a_compaction_waits_for_the_slowest_follower_but_not_for_ever() -> None:
     leader, polls = Leader(), (ReadChanges(50, follower=1), ReadChanges(follower=1), ReadChanges(101, follower=2))
     assert leader.waited_s(49, *polls) == leader.waited_s(101, *polls) == 0
-    for revision in (50, 100):  # each has its own wait
+    for revision in (50, 100):  # the limit applies to each compaction separately
         assert leader.waited_s(revision, *polls) == COMPACTION_WAIT_S
         leader.machine.compacted_revision = revision
 

@@ -1,5 +1,4 @@
-"""Exports contain all records of one moment, page by page, whatever happens meanwhile. Also tests
-backups made from them."""
+"""Paginated point-in-time exports, and the backups built on them."""
 
 from __future__ import annotations
 
@@ -105,7 +104,7 @@ def test_the_number_of_open_exports_is_bounded(bench: Bench) -> None:
 
 
 def test_an_installed_snapshot_ends_exports(bench: Bench, tmp_path: Path) -> None:
-    """The storage below them has been closed, so nothing may refer to it any more."""
+    """Their underlying storage is closed, and must no longer be accessed."""
     first = bench.read()
     checkpoint = str(tmp_path / "checkpoint")
     bench.machine.checkpoint(checkpoint)
@@ -135,7 +134,7 @@ def test_a_failing_disk_ends_an_export_with_an_error(bench: Bench, monkeypatch: 
 
 
 async def test_a_backup_succeeds_while_history_is_compacted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Like a store that is written faster than it can be read."""
+    """Simulate a store that is written faster than it can be read."""
     monkeypatch.setattr("kvstore.server.reads.exports.PAGE_RECORDS", 100)
     async with kvstore.open_embedded(tmp_path / "store") as kv:
         for start in range(0, 3000, 1000):
@@ -161,8 +160,11 @@ def values_in(file: io.BytesIO) -> set[bytes]:
 
 
 class Nodes:
-    """A client of n1 (the leader), n2, n3, and n4, which is down. Each node has two pages, with its own address as the
-    value. `fails` decides what happens when a page is requested."""
+    """A client of the leader n1 and the followers n2, n3 and n4, of which n4 is down.
+
+    Each node exports two pages, with its own address as the value. `page_error` returns the error to raise for a page,
+    if any.
+    """
 
     def __init__(self, fails: Callable[[str, int], kvstore.KvError | None]) -> None:
         self.fails = fails
@@ -211,7 +213,7 @@ class Nodes:
 )
 async def test_a_backup_that_loses_its_node_starts_again_on_another(error: kvstore.KvError) -> None:
     nodes = Nodes(lambda address, page: error if (address, page) == ("n2:2", 1) else None)
-    assert values_in(await nodes.back_up()) == {b"n3:2"}, "nothing of the first attempt is left"
+    assert values_in(await nodes.back_up()) == {b"n3:2"}, "the first attempt should be discarded"
     assert nodes.asked == [("n2:2", 0), ("n2:2", 1), ("n3:2", 0), ("n3:2", 1)]
 
 

@@ -1,5 +1,4 @@
-"""The watch hub with a real state machine in virtual time: positions, windows, history, and all ways
-in which a watch ends."""
+"""The watch hub on a real state machine: start revisions, flow control, catching up from history, and termination."""
 
 from __future__ import annotations
 
@@ -61,7 +60,7 @@ def test_new_watches_share_one_barrier(setup: Setup) -> None:
     assert setup.asker.sent == []
     setup.raft.barriers.pop(0)(None)
     assert setup.asker.sent == [codec.Watching(1, 2, setup.machine.fingerprint)], (
-        "the first barrier had been requested before the others came"
+        "watches opened after the first barrier should wait for the next"
     )
     setup.pass_barriers()
     assert setup.asker.sent[1:] == [
@@ -149,7 +148,7 @@ def test_a_used_up_window_parks_a_watch_and_history_serves_it_later(setup: Setup
     setup.watch(2, b"k", None, window=model.WATCH_WINDOW_BYTES_MAX)
     for _ in range(10):
         setup.apply(Put(b"k", big))
-    assert [revision for revision, _ in setup.asker.seen(1)] == [1, 2], "the event that fills the window is still sent"
+    assert [revision for revision, _ in setup.asker.seen(1)] == [1, 2], "the event that fills the window is sent"
     assert len(setup.asker.seen(2)) == 10
     assert setup.hub.lagging == 1
     for _ in range(10):
@@ -169,7 +168,7 @@ def test_a_congested_connection_parks_its_watches(setup: Setup) -> None:
     setup.asker.congested = True
     setup.put(b"k", b"k")
     assert setup.asker.seen(1) == setup.asker.seen(2) == []
-    assert other.seen(1) == [(1, b"k"), (2, b"k")], "nobody else notices"
+    assert other.seen(1) == [(1, b"k"), (2, b"k")], "other connections should be unaffected"
     assert len(setup.asker.postponed) == 1
     setup.asker.relieve()
     setup.world.turn()
@@ -182,7 +181,7 @@ def test_a_paused_watch_of_one_record_goes_on_without_history(setup: Setup, monk
     setup.watch(1, b"k", None)
     setup.asker.congested = True
     setup.put(b"other", b"k", b"other")
-    monkeypatch.setattr(WatchHub, "_catch_up", lambda _: pytest.fail("it reads the changes of all keys"))
+    monkeypatch.setattr(WatchHub, "_catch_up", lambda _: pytest.fail("unexpected scan of the history"))
     setup.asker.relieve()
     setup.world.turn()
     setup.put(b"k")
@@ -198,9 +197,9 @@ def test_many_watches_of_one_connection_take_turns_with_large_events(setup: Setu
     setup.watch(1, b"k", None, asker=other, window=model.WATCH_WINDOW_BYTES_MAX)
     for _ in range(2):
         setup.apply(Put(b"k", bytes(512 * 1024)))
-    assert [revision for revision, _ in other.seen(1)] == [1, 2], "nobody else notices"
+    assert [revision for revision, _ in other.seen(1)] == [1, 2], "other connections should be unaffected"
     assert setup.hub.lagging > 90
-    # A quiet connection costs nothing, because nobody checks whether it has room.
+    # A stalled connection costs nothing, because the hub does not poll it.
     setup.world.advance(10 * PROGRESS_S)
     assert sum(len(slow.seen(number)) for number in numbers) <= 4
     rounds = 0
@@ -208,7 +207,7 @@ def test_many_watches_of_one_connection_take_turns_with_large_events(setup: Setu
         slow.read_all()
         setup.world.turn()
         rounds += 1
-        assert rounds < 200, "it goes on while the connection drains"
+        assert rounds < 200, "the watches should catch up as the connection drains"
         setup.put(b"k")
     for number in numbers:
         assert [revision for revision, _ in slow.seen(number)] == list(range(1, setup.machine.revision + 1))
@@ -217,7 +216,7 @@ def test_many_watches_of_one_connection_take_turns_with_large_events(setup: Setu
 
 
 def test_only_a_few_waiting_watches_look_for_room_at_once(setup: Setup) -> None:
-    """Otherwise the cost for a connection with thousands of watches would be the square of their number."""
+    """Otherwise the cost would be quadratic in the number of watches on a connection."""
     slow = SlowAsker()
     for number in range(1, 1001):
         setup.watch(number, b"k", None, asker=slow, window=model.WATCH_WINDOW_BYTES_MAX)
@@ -229,7 +228,7 @@ def test_only_a_few_waiting_watches_look_for_room_at_once(setup: Setup) -> None:
         looked += len(setup.hub._behind)
         setup.world.turn()
     assert looked <= 100 / 2 * hub_module.INITIAL_RESUME_BATCH
-    # A watch that ends while it waits is not served.
+    # A watch that is cancelled while paused is not resumed.
     for number in range(1, 1001):
         setup.hub.cancel(codec.WatchCancel(number), slow)
     setup.watch(1, b"k", None, asker=slow, window=model.WATCH_WINDOW_BYTES_MAX)
@@ -260,7 +259,7 @@ def test_many_waiting_watches_are_served_by_few_reads(setup: Setup, monkeypatch:
     assert setup.hub.lagging == 0
     assert reads < 12
     frames = [frame for frame in setup.asker.sent if isinstance(frame, codec.WatchEvents)]
-    assert [frame.id for frame in frames] == list(range(1, 5001)), "first come, first served"
+    assert [frame.id for frame in frames] == list(range(1, 5001)), "watches should resume in FIFO order"
 
 
 def test_a_watch_can_be_paused_in_the_middle_of_a_transaction(setup: Setup) -> None:
@@ -277,14 +276,14 @@ def test_a_watch_can_be_paused_in_the_middle_of_a_transaction(setup: Setup) -> N
         setup.world.turn()
     assert setup.asker.seen(1) == [(1, b"k"), *((2, key) for key in keys), (3, b"k99")]
     frames = [frame for frame in setup.asker.sent if isinstance(frame, codec.WatchEvents)]
-    # The last frame with events of a revision is the first one that completes it.
+    # A revision is marked complete in the last frame that contains its events.
     completes = [frame for frame in frames if not frame.more and frame.revision >= 2]
     assert completes[0].events[0].key in (keys[-1], *keys)
     assert all(frame.revision == 2 for frame in frames if frame.more)
 
 
 def test_compaction_does_not_cut_off_a_watch_without_missed_events(setup: Setup) -> None:
-    """Its first event after a long time finds no room. It needs only the history from that event on."""
+    """A paused watch needs history only from its first undelivered event."""
     setup.watch(1, b"k", None)
     setup.put(*(b"other" for _ in range(20)))
     setup.asker.congested = True
@@ -327,7 +326,7 @@ def test_changes_that_are_not_in_memory_are_read_from_history(setup: Setup) -> N
 
 
 def test_a_watch_that_begins_within_a_turn_misses_nothing(setup: Setup) -> None:
-    """A barrier may pass in the middle of a turn that applies entries. Then the state machine is ahead of the hub."""
+    """A barrier may complete while entries are being applied, when the state machine is ahead of the hub."""
     setup.watch(9, b"other", None)
     setup.put(b"k")
     for _ in range(20):
@@ -347,10 +346,10 @@ def test_progress_names_the_watches_that_are_behind(setup: Setup) -> None:
     setup.watch(1, b"quiet", None)
     setup.watch(2, b"k", None)
     setup.world.advance(PROGRESS_S)
-    assert setup.asker.sent[-1] == codec.WatchProgress(0, 0, (), setup.machine.fingerprint), "a first sign of life"
+    assert setup.asker.sent[-1] == codec.WatchProgress(0, 0, (), setup.machine.fingerprint), "expected initial progress"
     told = len(setup.asker.sent)
     setup.world.advance(3 * PROGRESS_S)
-    assert len(setup.asker.sent) == told, "nothing is said twice"
+    assert len(setup.asker.sent) == told, "unchanged progress should not be resent"
     setup.apply(Put(b"k", bytes(2 * WINDOW)))
     setup.put(b"k")
     setup.world.advance(PROGRESS_S)
@@ -414,8 +413,7 @@ def test_a_stop_ends_all_watches(setup: Setup) -> None:
 def test_watches_of_any_speed_see_the_same_events(
     setup: Setup, monkeypatch: pytest.MonkeyPatch, slice_changes: int
 ) -> None:
-    """Twenty watches with different windows, congestion, breaks and starting points, compared with
-    the plain list of events."""
+    """Compare twenty watches with random ranges, credits and congestion against a plain list of events."""
     monkeypatch.setattr(hub_module, "SLICE_CHANGES", slice_changes)
     monkeypatch.setattr(hub_module, "FRAME_BYTES", 300)
     monkeypatch.setattr(feed, "_LARGE_BATCH_CHANGES", 5)
@@ -468,7 +466,7 @@ def test_one_change_for_thousands_of_watches_takes_several_turns(setup: Setup) -
     for number in range(1, 2001):
         setup.watch(number, b"k", None)
     setup.put(b"k")
-    assert not setup.asker.seen(2000), "the loop gets its turn first"
+    assert not setup.asker.seen(2000), "the hub should yield before serving every watch"
     setup.put(b"k")
     setup.hub.cancel(codec.WatchCancel(1), setup.asker)
     setup.world.turn()
@@ -479,7 +477,7 @@ def test_one_change_for_thousands_of_watches_takes_several_turns(setup: Setup) -
 def test_a_watch_gets_nothing_new_after_its_right_has_ended_during_a_pause(setup: Setup) -> None:
     for number in range(1, 2001):
         setup.watch(number, b"k", None)
-    setup.put(b"k", b"other")  # the hub pauses in the first one, and the second one waits
+    setup.put(b"k", b"other")  # the hub yields during the first change, and the second is queued
     setup.apply(model.SetAccess("root", is_new=True, admin=True, secret=bytes(32)), told=False)
     setup.hub.access_changed()
     setup.apply(Call(Put(b"k", b"secret"), actor=NODE))
@@ -492,7 +490,7 @@ def test_a_watch_gets_nothing_new_after_its_right_has_ended_during_a_pause(setup
 
 
 class Work:
-    """Records the work that the state machine does for watches that are behind."""
+    """Counts the history reads that the state machine performs for lagging watches."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.slices: list[int] = []  # number of changes in each slice
@@ -517,10 +515,9 @@ def many_keys(count: int, prefix: bytes = b"k") -> list[bytes]:
     return [prefix + b"%05d" % number for number in range(count)]
 
 
-@pytest.mark.parametrize("begins", ["before", "after"])
+@pytest.mark.parametrize("starts", ["before", "after"])
 def test_a_large_revision_costs_each_change_once(setup: Setup, monkeypatch: pytest.MonkeyPatch, begins: str) -> None:
-    """This does not depend on how small the parts are that a watch accepts. No turn of the loop
-    does more than one slice."""
+    """This holds however little credit the watch grants at a time."""
     keys = many_keys(5000)
     for key in keys:
         setup.apply(Put(key, bytes(500)))
@@ -531,7 +528,7 @@ def test_a_large_revision_costs_each_change_once(setup: Setup, monkeypatch: pyte
     setup.apply(Delete(b"k", b"l"))
     if begins == "after":
         setup.watch(1, b"k", b"l", first=revision, prev=True)
-    assert setup.asker.seen(1) == [], "first it is the turn of the others"
+    assert setup.asker.seen(1) == [], "a large revision should be deferred"
     credits = 0
     while not credits or setup.hub.lagging:
         setup.world.turn()
@@ -543,7 +540,7 @@ def test_a_large_revision_costs_each_change_once(setup: Setup, monkeypatch: pyte
     assert credits > 100
     assert work.decodings == 1
     assert max(work.slices) <= hub_module.SLICE_CHANGES
-    # When a watch is parked, the change for which there was no room is read again.
+    # After a pause, the change that did not fit is read again.
     assert sum(work.slices) <= len(keys) + len(work.slices)
 
 
@@ -581,14 +578,14 @@ def test_watches_that_a_large_revision_does_not_match_stay_live(setup: Setup) ->
     for number in ranges:
         assert setup.asker.seen(number) == wanted(number) != []
         setup.asker.check_parts(number)
-    # The next event of a key in this batch shows the state after the large revision as the previous record.
+    # A later event in the same batch gets its previous record from the state after the large revision.
     before = {event.revision: event.prev for event in setup.asker.events(1)}
     assert before[gone + 1] is not None
     assert before[gone + 3] is None
 
 
 def test_a_slice_ends_after_its_time(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The changes take long, because each must be looked up."""
+    """Changes can be slow to process, because each needs a lookup."""
     keys = many_keys(600)
     for key in keys:
         setup.apply(Put(key, b""))
@@ -629,7 +626,7 @@ def test_a_part_is_completed_even_if_no_more_of_it_matches(
 
 
 def test_a_revision_that_is_new_to_the_hub_is_not_read_in_part(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise nobody would complete it if the rest of it did not match."""
+    """Otherwise it would never be completed if its remaining changes did not match."""
     monkeypatch.setattr(hub_module, "SLICE_CHANGES", 4)
     setup.apply(Txn((), tuple(Put(key, b"") for key in (b"a", b"b", b"k"))))
     setup.watch(1, b"k", prefix_end(b"k"), first=1)

@@ -1,5 +1,4 @@
-"""Shared by the tests of the watch hub: a hub with a real state machine in virtual time, and
-connections with watches."""
+"""Test helpers: a watch hub on a real state machine in virtual time, and fake connections."""
 
 from __future__ import annotations
 
@@ -22,7 +21,7 @@ WINDOW = model.WATCH_WINDOW_BYTES_MIN
 
 
 class Asker:
-    """A connection with watches: its `ClientConnection`, and everything that it was sent."""
+    """A fake `ClientConnection` that records the frames sent to it."""
 
     def __init__(self) -> None:
         self.actor = NOBODY
@@ -50,14 +49,14 @@ class Asker:
         return [(event.revision, event.key) for event in self.events(watch_id)]
 
     def check_parts(self, watch_id: int) -> None:
-        """Check that each frame completes the revisions that it names, and that no revision stays incomplete."""
+        """Check that the frames deliver revisions in order and leave none incomplete."""
         complete, more = 0, False
         for frame in self.sent:
             if isinstance(frame, codec.WatchEvents) and frame.id == watch_id:
                 revisions = [event.revision for event in frame.events]
                 assert revisions == sorted(revisions)
                 assert all(complete < revision <= frame.revision for revision in revisions)
-                assert revisions or more, "an empty frame completes something"
+                assert revisions or more, "an empty frame must complete a partial revision"
                 assert not frame.more or revisions[-1] == frame.revision
                 complete, more = frame.revision - frame.more, frame.more
         assert not more
@@ -73,8 +72,7 @@ class Asker:
 
 
 class SlowAsker(Asker):
-    """A connection with a listener in front of it. It is congested beyond 1 MiB, and closed beyond
-    `native.UNREAD_BYTES_MAX`."""
+    """A connection that, like a real one, is congested while more than `native.CONGESTED_BYTES` are unread."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -130,7 +128,7 @@ class Setup:
         prev: bool = False,
         future: bool = False,
     ) -> None:
-        """Start a watch, and let the barrier pass if it needs one."""
+        """Open a watch and complete its read barrier, if any."""
         asker = asker or self.asker
         frame = codec.Watch(watch_id, start, end, first, prev, True, True, future, window)
         self.hub.open(frame, asker.sent.append, asker)

@@ -1,4 +1,4 @@
-"""Writes without the right do not reach the log, and no refusal hides that a write has taken effect."""
+"""Unauthorised writes do not reach the log, and a rejection never masks a write that has taken effect."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ LARGE = bytes(500_000)
 
 
 def send(cluster: Served, name: str, request: Any, session: int = 0, seq: int = 0) -> asyncio.Future[Any]:
-    """Hand a write to the node, in the name of an access key. The future gets the result, or the `Failure`."""
+    """Submit a write as the access key `name`. Return a future for its result or `Failure`."""
     asker, answered = Asker(), asyncio.get_running_loop().create_future()
     asker.actor = cluster.node.machine.access.by_name[name].number
 
@@ -54,7 +54,7 @@ async def test_refused_writes_do_not_reach_the_log(tmp_path: Path) -> None:
 async def test_a_key_that_may_write_nothing_gets_little_of_the_log(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(admission_control, "_READER_BYTES_PER_S", 1.5)  # its burst is one small request
+    monkeypatch.setattr(admission_control, "_READER_BYTES_PER_S", 1.5)  # allows a burst of one small request
     async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
         await ops.access_add("reader", read=[b""])
         responses = [await send(cluster, "reader", model.OpenSession()) for _ in range(3)]
@@ -100,11 +100,11 @@ async def test_a_right_that_ends_after_admission_ends_on_the_leader_as_on_a_foll
     async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
         await ops.access_add("shop", read=[b"a"], write=[b"a"])
         await send(cluster, "shop", Add(b"a", 1))
-        await send(cluster, "ops", model.NoteBackup(1, 0, False))  # the leader writes its clock into this request
+        await send(cluster, "ops", model.NoteBackup(1, 0, False))  # the leader timestamps this request
         changed = send(cluster, "ops", change)
-        await asyncio.sleep(0)  # the change is proposed now, and not applied
+        await asyncio.sleep(0)  # the change is now proposed, but not yet applied
         added = send(cluster, "shop", Add(b"a", 1))
-        assert cluster.node.queues()["writes"] == 1, "it has passed admission control"
+        assert cluster.node.queues()["writes"] == 1, "the write should have passed admission control"
         assert isinstance(await changed, model.DoneResult)
         assert code_in(await added) == code
         leader, follower = cluster.node.machine, StateNode().machine

@@ -1,5 +1,4 @@
-"""The batcher: requests share an entry, answers go to the right request, and everything is bounded. Also log time, and
-the leader's regular work."""
+"""Batching writes into log entries, log time, and the leader's periodic maintenance."""
 
 from __future__ import annotations
 
@@ -76,7 +75,7 @@ class Setup:
             self.batcher.submit(*put(request_id, b"key%d" % request_id), self.answers)
 
     def sizes(self) -> list[int]:
-        """The number of requests in each proposed entry."""
+        """Return the number of requests in each proposed entry."""
         return [len(codec.decode_batch(payload).items) for payload, _ in self.raft.proposed]
 
 
@@ -122,7 +121,7 @@ def test_an_entry_is_bounded_in_size_and_a_larger_request_travels_alone() -> Non
 
 
 def test_the_writes_of_one_key_do_not_keep_others_from_the_front_of_an_entry() -> None:
-    """Behind the costly requests of one key, all others were sent back for ever, even the removal of that key."""
+    """Regression test: one key's expensive requests deferred all others indefinitely, even the key's removal."""
     setup, large = Setup(), b"x" * (batcher_module.ENTRY_BYTES_MAX // 2)
     for request_id in range(1, 10):
         setup.batcher.submit(*put(request_id, value=large), setup.answers, account=7)
@@ -202,7 +201,7 @@ def test_an_entry_of_another_leader_is_not_taken_for_the_proposed_one() -> None:
 
 def test_pressure_begins_at_the_high_mark_and_ends_at_the_low_one() -> None:
     setup = Setup()
-    for request_id in range(1, 5):  # fill all entries that may be in flight
+    for request_id in range(1, 5):  # reach the limit of entries in flight
         setup.submit(request_id)
         setup.world.turn()
     large = b"x" * (batcher_module.ENTRY_BYTES_MAX - 1000)
@@ -231,7 +230,7 @@ def test_requests_beyond_the_hard_limit_are_refused_as_overloaded() -> None:
     while setup.raft.proposed:
         setup.raft.commit()
         setup.world.turn()
-    assert sorted(setup.answers.ids) == list(range(1, 70)), "each request has exactly one answer"
+    assert sorted(setup.answers.ids) == list(range(1, 70)), "each request should get exactly one response"
 
 
 def test_losing_leadership_refuses_only_waiting_requests() -> None:
@@ -323,7 +322,7 @@ def test_a_wall_clock_that_jumps_ahead_moves_log_time_by_one_percent_at_most() -
 
 
 def test_writes_wait_until_log_time_is_known() -> None:
-    """Otherwise a leader's first entry would have a stamp that is too early, and its session would expire at once."""
+    """Otherwise the leader's first entry would be stamped too early, and its session would expire immediately."""
     setup = Setup()
     setup.log_clock.discard_own_stamps()
     setup.submit(1)
@@ -357,27 +356,26 @@ def test_a_successor_with_a_clock_ahead_counts_from_the_applied_log_time() -> No
     world.advance(2.0)
     clock.discard_own_stamps()
     world.advance(1.0)
-    # This includes the time before it led. So a change of leaders makes no lease last longer.
+    # This includes the time before the election, so a leader change does not extend leases.
     assert clock.stamp() == 9_030
 
 
 def test_log_time_does_not_jump_after_a_pause() -> None:
-    """Otherwise a lease that was granted at the end of the pause would lose the time of the whole pause."""
+    """Otherwise a lease granted at the end of the pause would be shortened by the length of the pause."""
     world = World()
     clock = LogClock(world, 5_000)
     clock.observe(6_000, 1)
     world.advance(10.0)
     clock.observe(6_000, 2)  # the leader's wall clock is behind
     world.advance(1.0)
-    clock.observe(6_000, 2)  # the entries applied since then say nothing about time
+    clock.observe(6_000, 2)  # no newly stamped entry has been applied
     assert clock.now_ms() == 7_010
     clock.discard_own_stamps()
     assert clock.now_ms() == 7_010
 
 
 def test_log_time_moves_on_when_a_slow_clock_has_been_set_right() -> None:
-    """The leader's own stamps were below log time. If it counted from them, log time would not
-    move for as long again."""
+    """The leader's own stamps were behind log time. Counting from them would keep log time stalled."""
     world = World()
     clock = LogClock(world, world.wall_ms())
     start_ms = world.wall_ms()
@@ -412,7 +410,7 @@ def test_stamps_of_an_earlier_leadership_do_not_count() -> None:
     assert clock.stamp() == 1_000 + 102_010
 
 
-# --- regular work of the leader ---------------------------------------------------------------------------------------
+# --- periodic maintenance ---------------------------------------------------------------------------------------------
 
 
 def maintenance_of(setup: Setup, followers: BackupFollowers | None = None) -> tuple[Maintenance, RecordingLog]:
@@ -481,7 +479,7 @@ def test_a_follower_does_no_maintenance_and_a_failed_task_is_logged() -> None:
     done(None, OutcomeUnknown("lost"))
     assert log.names() == ["maintenance_failed"]
     setup.world.advance(1.0)
-    assert setup.sizes() == [1], "the leader tries again"
+    assert setup.sizes() == [1], "the leader should retry"
     maintenance.stop()
 
 
@@ -492,18 +490,18 @@ def test_the_leader_raises_the_version_when_all_members_understand_it(monkeypatc
     monkeypatch.setattr(FakeStatus, "common_version", 0)
     maintenance, _ = maintenance_of(setup)
     setup.world.advance(2.0)
-    assert setup.raft.proposed == [], "not all members were heard, or one of them does not know the version"
+    assert setup.raft.proposed == [], "the version must not be raised until all members support it"
     assert not maintenance.is_raising_version
     monkeypatch.setattr(FakeStatus, "common_version", 4)
     setup.raft.is_leader = setup.raft.accepting = False
     setup.world.advance(2.0)
-    assert setup.raft.proposed == [], "this node does not lead"
+    assert setup.raft.proposed == [], "only the leader may raise the version"
     setup.raft.is_leader = setup.raft.accepting = True
     setup.world.advance(1.0)
     ((payload, done),) = setup.raft.proposed
     assert [item.request for item in codec.decode_batch(payload).items] == [model.RaiseVersion(3)]
     setup.world.advance(1.0)
-    assert len(setup.raft.proposed) == 1, "one proposal at a time"
+    assert len(setup.raft.proposed) == 1, "only one proposal should be in flight"
     assert maintenance.is_raising_version
     monkeypatch.setattr(FakeMachine, "version", 3)
     done([codec.encode_result(model.DoneResult(0))], None)

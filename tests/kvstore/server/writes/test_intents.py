@@ -40,7 +40,7 @@ async def number(txn: Transaction, key: bytes) -> int:
 
 
 async def transfer(kv: Client, pause: Callable[[int], Awaitable[object]] | None = None, timeout: float = 5.0) -> int:
-    """Move 1 from A to B. Returns the number of attempts. `pause(attempt)` runs between the reads and the commit."""
+    """Move 1 from A to B, and return the number of attempts. `before_commit` receives the attempt number."""
     attempts = 0
 
     async def body(txn: Transaction) -> None:
@@ -191,7 +191,7 @@ def test_a_key_that_hoards_intents_delays_no_transaction_outside_its_rights(clus
         assert cluster.time.monotonic() - began < 1
         await asyncio.gather(*hoarded[:-1])
         await asyncio.sleep(3)
-        await ask(admin, 2, A)  # passes as well, and still has its intent when those of eve are over
+        await ask(admin, 2, A)  # overtakes too, and outlasts eve's intents
         await asyncio.sleep(1.5)
         assert not with_eve.done()
         await asyncio.gather(with_eve, *hoarded)
@@ -218,7 +218,7 @@ def test_the_reads_of_a_gateway_that_is_told_early_see_the_writes_before_its_int
     cluster.do(use(cluster.client(*NAMES)))
 
 
-@pytest.mark.parametrize(("room_bytes", "answer"), [(100, DEFERRED + b"redis/0/n"), (0, b":1\r\n")])
+@pytest.mark.parametrize(("room_bytes", "expected"), [(100, DEFERRED + b"redis/0/n"), (0, b":1\r\n")])
 def test_a_request_without_room_for_its_markers_ignores_the_intent(
     cluster: Cluster, room_bytes: int, answer: bytes
 ) -> None:

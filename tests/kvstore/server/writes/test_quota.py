@@ -1,4 +1,4 @@
-"""The quota of a store: which requests it refuses, which it allows, and when it ends."""
+"""The storage quota: when its alarm is raised and cleared, and which requests it rejects."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_the_alarm_begins_at_the_quota_and_ends_below_it() -> None:
     setup = Setup()
     assert not setup.at(999)
     assert setup.at(1000)
-    assert setup.at(960), "the alarm does not switch on and off around the limit"
+    assert setup.at(960), "the alarm should not flap around the limit"
     assert not setup.at(940)
     assert setup.log.names() == ["quota_alarm", "quota_alarm_over"]
 
@@ -53,7 +53,7 @@ ONLY_ADDING = [
     model.Add(b"n", -1),
     model.Txn(success=(model.Range(b"old"), PUT)),
     model.Txn(failure=(model.Txn(success=(ADD,)),)),
-    model.Txn((model.unchanged(b"k", 5),), (model.Range(b"k"),), (PUT,)),  # it puts `k` if there is no such record
+    model.Txn((model.unchanged(b"k", 5),), (model.Range(b"k"),), (PUT,)),  # creates `k` if it is missing
     model.Txn((model.absent(b"k"),), (PUT,)),
     model.Txn((model.unchanged(b"other", 5),), (PUT,)),
     model.Txn(success=(DELETE,), failure=(PUT,)),
@@ -79,7 +79,7 @@ ONLY_ENDING = [
 
 
 def refused(setup: Setup, mutations: list[model.Mutation]) -> list[model.Mutation]:
-    """Return those mutations that the quota refuses."""
+    """Return the mutations that the quota rejects."""
 
     def is_refused(mutation: model.Mutation) -> bool:
         try:
@@ -102,7 +102,7 @@ def test_during_the_alarm_requests_that_only_add_lasting_records_are_refused() -
 
 
 def test_above_the_reserve_only_deletes_and_reads_pass() -> None:
-    """Otherwise programs that delete one record for each two that they put could fill the disk."""
+    """Otherwise a client that adds two records for each one it deletes could fill the disk."""
     setup = Setup(1600)
     setup.at(1699)
     assert refused(setup, [*ALSO_ENDING, *ONLY_ENDING]) == []
@@ -111,13 +111,13 @@ def test_above_the_reserve_only_deletes_and_reads_pass() -> None:
 
 
 @pytest.mark.parametrize(
-    ("blocks", "is_taken"),
+    ("blocks", "is_allowed"),
     [
         ([["GET a"]], True),
         ([["SET a 1"]], False),
         ([["DEL a", "LPOP l"], ["_EXPIRE"]], True),
         ([["LPOP l", "HSET done job 1"]], True),  # a worker moves a job
-        ([["DEL a"], ["SET a 1"]], False),  # of two clients; their gateway sends each again by itself
+        ([["DEL a"], ["SET a 1"]], False),  # two clients, whose blocks the gateway then retries separately
     ],
 )
 def test_redis_commands_may_only_make_room(blocks: list[list[str]], is_taken: bool) -> None:
