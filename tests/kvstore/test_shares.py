@@ -24,7 +24,7 @@ from kvstore.work import SLICE_US, pace
 from tests.kvstore.server.access.test_access import ALL, served
 from tests.kvstore.server.fakes import World, time_shares, virtual_environment
 from tests.kvstore.server.listeners import test_native
-from tests.kvstore.server.reads.watch_hub_setup import Asker
+from tests.kvstore.server.reads.watch_hub_setup import FakeConnection
 from tests.kvstore.state.access.test_access import Setup
 from tests.kvstore.state.model import Call, code_of
 from tests.support.patience import until
@@ -183,16 +183,16 @@ async def test_the_queues_of_a_node_have_shares(
                 cluster.node.connection_closed(asker)  # type: ignore[arg-type]
 
 
-def ask(cluster: Any, name: str, frame: Any, times: int) -> Asker:
+def ask(cluster: Any, name: str, frame: Any, times: int) -> FakeConnection:
     """Hand frames to a node in one turn of its loop, in the name of an access key."""
-    asker = Asker()
+    asker = FakeConnection()
     asker.actor = cluster.node.machine.access.by_name[name].number
     for number in range(1, times + 1):
         cluster.node.handle(frame(number), asker.sent.append, asker)
     return asker
 
 
-def failures(asker: Asker) -> int:
+def failures(asker: FakeConnection) -> int:
     return sum(isinstance(response, codec.Failure) for response in asker.sent)
 
 

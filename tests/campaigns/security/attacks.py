@@ -26,7 +26,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "tamper": ("kvstore/system/tls/test_tls.py::test_bytes_that_were_changed_on_their_way_end_the_connection",),
     "stranger": (
         "campaigns/security/test_running_nodes.py::test_strangers_learn_nothing",
-        "kvstore/server/listeners/test_certificate.py::test_all_others_are_told_at_once_what_is_wrong",
+        "kvstore/server/listeners/test_certificate.py::test_tls_failures_raise_specific_error_codes",
     ),
     "false-node": ("kvstore/raft/wire/test_transport_certificates.py::test_node_cannot_impersonate_another",),
     "wrong-purpose": (
@@ -34,13 +34,11 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "kvstore/system/tls/test_trust.py::test_a_client_does_not_take_a_server_for_a_node",
         "kvstore/system/tls/test_trust.py::test_an_address_in_the_certificate_of_a_node_is_not_the_name_of_a_node",
     ),
-    "false-sender": (
-        "kvstore/server/listeners/test_relay.py::test_nobody_gets_around_the_access_keys_at_the_port_for_nodes",
-    ),
+    "false-sender": ("kvstore/server/listeners/test_relay.py::test_peer_port_cannot_be_used_to_bypass_access_keys",),
     "flood": (
         "campaigns/security/test_running_nodes.py::test_a_flood_of_connections_keeps_nobody_out",
         "kvstore/system/tls/test_tls.py::test_handshakes_that_never_end",
-        "kvstore/server/listeners/test_native.py::test_connections_without_a_greeting_make_room_for_clients",
+        "kvstore/server/listeners/test_native.py::test_connections_without_hello_are_evicted_at_limit",
         "kvstore/raft/wire/test_transport.py::test_unauthenticated_connections_are_bounded",
         "kvstore/raft/wire/test_transport.py::test_silent_connections_are_evicted_for_member",
         "campaigns/security/test_running_nodes.py::test_silent_tls_connections_keep_no_node_out",
@@ -48,7 +46,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "used-up-pools": (
         "kvstore/test_shares.py",
-        "kvstore/server/listeners/test_relay.py::test_an_access_key_has_a_share_of_the_stream",
+        "kvstore/server/listeners/test_relay.py::test_access_key_is_limited_to_its_share_of_stream",
     ),
     "costly-key": ("kvstore/test_time_shares.py",),
     "endless-script": ("kvstore/redis/gateway/scripts/test_sandbox.py",),
@@ -224,15 +222,15 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "known-secret": ("services/shared/test_secrets.py",),
     "ended-secret": (
-        "kvstore/server/access/test_access.py::test_watches_and_connections_end_with_their_right",
-        "kvstore/server/access/test_access.py::test_a_secret_is_replaced_while_its_programs_go_on",
+        "kvstore/server/access/test_access.py::test_revoking_permissions_ends_watches_and_connections",
+        "kvstore/server/access/test_access.py::test_secret_can_be_rotated_without_downtime",
         "kvstore/state/access/test_access.py::test_a_removed_key_is_unknown_and_its_number_never_comes_back",
     ),
     "revoked-certificate": (
         "kvstore/system/tls/test_trust.py::test_revoked_certificates_end_at_once_and_stay_revoked",
         "kvstore/system/tls/test_trust.py::test_older_certificates_are_revoked_and_nobody_locks_themselves_out",
         "kvstore/system/tls/test_trust.py::test_a_revoked_node_is_cut_off_in_both_directions",
-        "kvstore/server/listeners/test_relay.py::test_a_node_that_does_not_know_of_a_revocation_yet_cannot_pass_its_requests_on",
+        "kvstore/server/listeners/test_relay.py::test_leader_rejects_relayed_write_with_revoked_certificate",
     ),
     "restored-key": (
         "kvstore/backup/test_restored_access.py::test_restore_to_before_a_break_in_keeps_the_attacker_out",
@@ -262,7 +260,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "replaced-file": (
         "services/shared/test_renewed_secrets.py",
-        "kvstore/server/access/test_access.py::test_a_client_takes_up_the_new_secret_in_its_file",
+        "kvstore/server/access/test_access.py::test_client_reloads_secret_file",
     ),
     "shown-secret": (
         "kvstore/client/transport/test_url.py::test_an_error_does_not_repeat_a_secret",
@@ -376,7 +374,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     # a program
     "foreign-records": (
         "kvstore/state/access/test_rights.py",
-        "kvstore/server/access/test_access.py::test_without_an_admin_key_a_client_cannot_act_on_the_cluster",
+        "kvstore/server/access/test_access.py::test_cluster_operations_require_admin_key",
         "kvstore/state/access/test_access.py::test_a_refusal_names_the_missing_right_and_changes_nothing",
     ),
     "taken-over": (

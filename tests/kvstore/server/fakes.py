@@ -174,7 +174,7 @@ class FakeRaft:
         self.proposed: list[tuple[bytes, Callable[[Any, KvError | None], None]]] = []
         self.barriers: list[Callable[[KvError | None], None]] = []
         self.calls: list[tuple[object, ...]] = []
-        self.asked_version = 0
+        self.required_version = 0
         self.admin_error: KvError | None = None
         self.on_leadership: Callable[[bool], None] = lambda leading: None
         self.on_applied: Callable[[], None] = lambda: None
@@ -235,25 +235,25 @@ class FakeRaft:
         return FakeStatus()
 
     def add_learner(self, member: model.Member, done: Callable[[KvError | None], None], *, version: int = 0) -> None:
-        self.asked_version = version
-        self._execute_other(done, "add_learner", member)
+        self.required_version = version
+        self._record_admin_call(done, "add_learner", member)
 
     def promote(self, name: str, done: Callable[[KvError | None], None], *, version: int = 0) -> None:
-        self.asked_version = version
-        self._execute_other(done, "promote", name)
+        self.required_version = version
+        self._record_admin_call(done, "promote", name)
 
     def remove(self, name: str, done: Callable[[KvError | None], None], *, force: bool = False) -> None:
-        self._execute_other(done, "remove", name, *(["force"] if force else []))
+        self._record_admin_call(done, "remove", name, *(["force"] if force else []))
 
     def transfer(self, name: str, done: Callable[[KvError | None], None]) -> None:
-        self._execute_other(done, "transfer", name)
+        self._record_admin_call(done, "transfer", name)
 
-    def _execute_other(self, done: Callable[[KvError | None], None], *call: object) -> None:
+    def _record_admin_call(self, done: Callable[[KvError | None], None], *call: object) -> None:
         self.calls.append(call)
         done(self.admin_error)
 
 
-class Answers:
+class RecordingReply:
     """A `Reply` that records every response."""
 
     def __init__(self) -> None:

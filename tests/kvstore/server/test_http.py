@@ -27,12 +27,12 @@ class Listener(HttpListener):
 
     def __init__(self) -> None:
         super().__init__(system_environment(asyncio.get_running_loop()), cast(MetricsSource, None), RecordingLog())
-        self.callers: list[asyncio.StreamWriter] = []
+        self.client_writers: list[asyncio.StreamWriter] = []
 
-    async def call(self) -> Stream:
+    async def connect(self) -> Stream:
         host, _, port = self.address.rpartition(":")
         stream = await asyncio.open_connection(host, int(port))
-        self.callers.append(stream[1])
+        self.client_writers.append(stream[1])
         return stream
 
 
@@ -43,7 +43,7 @@ async def listener() -> AsyncIterator[Listener]:
     yield listener
     await listener.stop()
     assert not listener._connections
-    for writer in listener.callers:
+    for writer in listener.client_writers:
         writer.transport.abort()
     await asyncio.sleep(0)
 
@@ -65,7 +65,7 @@ async def livez(stream: Stream) -> bool:
         return False
 
 
-async def closed(stream: Stream) -> None:
+async def wait_closed(stream: Stream) -> None:
     async with asyncio.timeout(PATIENCE_S):
         try:
             while await stream[0].read(1024 * 1024):
@@ -74,11 +74,9 @@ async def closed(stream: Stream) -> None:
             return
 
 
-async def test_a_connection_that_sends_no_request_in_time_is_closed(
-    listener: Listener, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_slow_first_request_times_out(listener: Listener, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_module, "HEADERS_S", 0.3)
-    silent, slow, good = await listener.call(), await listener.call(), await listener.call()
+    silent, slow, good = await listener.connect(), await listener.connect(), await listener.connect()
     assert await livez(good)
 
     async def drip() -> None:
@@ -88,40 +86,38 @@ async def test_a_connection_that_sends_no_request_in_time_is_closed(
             await asyncio.sleep(0.02)
 
     dripping = asyncio.ensure_future(drip())
-    await asyncio.gather(closed(silent), closed(slow))
+    await asyncio.gather(wait_closed(silent), wait_closed(slow))
     dripping.cancel()
     assert await livez(good), "the header timeout should not apply between requests"
 
 
-async def test_a_connection_with_a_slow_next_request_is_closed(
-    listener: Listener, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_keep_alive_connection_times_out(listener: Listener, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_module, "KEEP_ALIVE_S", 0.3)
-    idle, slow = await listener.call(), await listener.call()
+    idle, slow = await listener.connect(), await listener.connect()
     assert await livez(idle)
     assert await livez(slow)
     slow[1].write(b"GET /livez HTTP/1.1\r\n")
-    await asyncio.gather(closed(idle), closed(slow))
+    await asyncio.gather(wait_closed(idle), wait_closed(slow))
 
 
-async def test_beyond_the_limit_the_quietest_connection_is_closed(
+async def test_least_recently_active_connection_is_evicted_at_limit(
     listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(http_module, "CONNECTIONS_MAX", 3)
-    streams = [await listener.call() for _ in range(3)]
+    streams = [await listener.connect() for _ in range(3)]
     for stream in streams:
         assert await livez(stream)
     assert await livez(streams[0])
-    newest = await listener.call()
+    newest = await listener.connect()
     assert await livez(newest)
-    await closed(streams[1])
+    await wait_closed(streams[1])
     assert len(listener._connections) == 3
     for stream in (streams[0], streams[2], newest):
         assert await livez(stream)
     # Health checks still get through during a connection flood.
     for _ in range(50):
-        await listener.call()
-    assert await livez(await listener.call())
+        await listener.connect()
+    assert await livez(await listener.connect())
     assert len(listener._connections) == 3
 
 
@@ -129,7 +125,7 @@ async def test_a_connection_that_reads_no_responses_is_closed(
     listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(http_module, "STUCK_S", 0.3)
-    greedy, good = await listener.call(), await listener.call()
+    greedy, good = await listener.connect(), await listener.connect()
     greedy[1].transport.pause_reading()  # type: ignore[attr-defined]
     greedy[1].write(LIVEZ.replace(b"livez", b"metrics") * 500)
     async with asyncio.timeout(PATIENCE_S):
@@ -140,7 +136,7 @@ async def test_a_connection_that_reads_no_responses_is_closed(
 
 
 async def test_a_stop_ends_all_connections(listener: Listener) -> None:
-    silent, idle, greedy = await listener.call(), await listener.call(), await listener.call()
+    silent, idle, greedy = await listener.connect(), await listener.connect(), await listener.connect()
     assert await livez(idle)
     greedy[1].transport.pause_reading()  # type: ignore[attr-defined]
     greedy[1].write(LIVEZ.replace(b"livez", b"metrics") * 500)
@@ -151,4 +147,4 @@ async def test_a_stop_ends_all_connections(listener: Listener) -> None:
     assert not listener._connections
     greedy[1].transport.resume_reading()  # type: ignore[attr-defined]
     for stream in (silent, idle, greedy):
-        await closed(stream)
+        await wait_closed(stream)

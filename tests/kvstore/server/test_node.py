@@ -28,15 +28,15 @@ from kvstore.server.reads import reads as reads_module
 from kvstore.server.reads.reads import PendingRead, Reads
 from kvstore.server.writes.maintenance import Maintenance
 from kvstore.system.env import Environment, Log, SystemFiles, system_environment
-from tests.kvstore.server.fakes import Answers, FakeRaft, RecordingLog, World, time_shares, virtual_environment
+from tests.kvstore.server.fakes import FakeRaft, RecordingLog, RecordingReply, World, time_shares, virtual_environment
 from tests.support.patience import PATIENCE_S, until
 
-OURS = bootstrap_hash(["n1", "n2"], "token")
+CLUSTER_ID = bootstrap_hash(["n1", "n2"], "token")
 
 
-def node_of(path: Path, raft: FakeRaft, log: RecordingLog | None = None, **changed: object) -> ServerNode:
+def create_node(path: Path, raft: FakeRaft, log: RecordingLog | None = None, **overrides: object) -> ServerNode:
     options = ServerOptions(
-        name="n1", data_dir=str(path / "n1"), cluster_id=OURS, members=raft.members, client_listen="127.0.0.1:0"
+        name="n1", data_dir=str(path / "n1"), cluster_id=CLUSTER_ID, members=raft.members, client_listen="127.0.0.1:0"
     )
     env = system_environment(asyncio.get_running_loop())
 
@@ -44,22 +44,22 @@ def node_of(path: Path, raft: FakeRaft, log: RecordingLog | None = None, **chang
         raft.data_dir = data_dir
         return cast(RaftNode, raft)
 
-    return ServerNode(msgspec.structs.replace(options, **changed), env, log or RecordingLog(), open_raft)
+    return ServerNode(msgspec.structs.replace(options, **overrides), env, log or RecordingLog(), open_raft)
 
 
 @pytest_asyncio.fixture
 async def served(tmp_path: Path) -> AsyncIterator[tuple[ServerNode, FakeRaft]]:
     raft = FakeRaft(prompt=True)
-    node = node_of(tmp_path, raft)
+    node = create_node(tmp_path, raft)
     await node.start()
     yield node, raft
     await node.stop()
 
 
-async def ask(node: ServerNode, frame: codec.ClientFrame) -> codec.ServerFrame:
-    answered: asyncio.Future[codec.ServerFrame] = asyncio.get_running_loop().create_future()
-    node.handle(frame, answered.set_result)
-    return await asyncio.wait_for(answered, PATIENCE_S)
+async def send(node: ServerNode, frame: codec.ClientFrame) -> codec.ServerFrame:
+    response: asyncio.Future[codec.ServerFrame] = asyncio.get_running_loop().create_future()
+    node.handle(frame, response.set_result)
+    return await asyncio.wait_for(response, PATIENCE_S)
 
 
 def write(request: model.Mutation, session: int = 1, seq: int = 1) -> codec.Write:
@@ -78,11 +78,11 @@ def result_of(frame: codec.ServerFrame) -> model.Result:
 # --- requests ---------------------------------------------------------------------------------------------------------
 
 
-async def test_a_write_and_then_a_read_of_it(served: tuple[ServerNode, FakeRaft]) -> None:
+async def test_read_returns_written_value(served: tuple[ServerNode, FakeRaft]) -> None:
     node, _ = served
-    assert result_of(await ask(node, write(model.Put(b"k", b"v")))) == model.PutResult(1)
+    assert result_of(await send(node, write(model.Put(b"k", b"v")))) == model.PutResult(1)
     for level in (codec.ReadLevel.LINEARIZABLE, codec.ReadLevel.LOCAL):
-        result = result_of(await ask(node, read(b"k", level)))
+        result = result_of(await send(node, read(b"k", level)))
         assert result == model.RangeResult(1, (model.Record(b"k", b"v", 1, 1, 1),), 1)
 
 
@@ -112,102 +112,102 @@ async def test_a_bad_request_is_refused_and_not_written_to_the_log(
     served: tuple[ServerNode, FakeRaft], frame: codec.ClientFrame, code: str
 ) -> None:
     node, raft = served
-    result = result_of(await ask(node, frame))
+    result = result_of(await send(node, frame))
     assert isinstance(result, model.ErrorResult)
     assert result.code == code
     assert raft.machine.batches == []
 
 
-async def test_a_follower_sends_writes_and_membership_to_the_leader(served: tuple[ServerNode, FakeRaft]) -> None:
+async def test_follower_redirects_writes_and_admin_requests_to_leader(served: tuple[ServerNode, FakeRaft]) -> None:
     node, raft = served
     raft.lose_leadership(to="n2")
     frames = [write(model.Put(b"k", b"v")), codec.MemberRemove(9, "n2"), codec.TransferLeader(9)]
     for frame in frames:
-        response = await ask(node, frame)
+        response = await send(node, frame)
         assert isinstance(response, codec.Failure)
         assert (response.code, response.leader) == ("not_leader", "127.0.0.1:12")
     raft.leader = ""
-    response = await ask(node, write(model.Put(b"k", b"v")))
+    response = await send(node, write(model.Put(b"k", b"v")))
     assert isinstance(response, codec.Failure)
     assert (response.code, response.leader) == ("no_leader", "")
     assert raft.calls == []
 
 
-async def test_a_node_whose_disk_failed_refuses_writes_and_serves_local_reads(
+async def test_node_with_failed_disk_rejects_writes_but_serves_local_reads(
     served: tuple[ServerNode, FakeRaft],
 ) -> None:
     node, raft = served
-    await ask(node, write(model.Put(b"k", b"v")))
+    await send(node, write(model.Put(b"k", b"v")))
     raft.lose_leadership(to="")
     raft.failure = Unavailable("this node's disk is full", code="storage_failed")
-    response = await ask(node, write(model.Put(b"k", b"w")))
+    response = await send(node, write(model.Put(b"k", b"w")))
     assert isinstance(response, codec.Failure)
     assert (response.code, response.message) == ("storage_failed", "this node's disk is full")
-    assert isinstance(result_of(await ask(node, read(b"k", codec.ReadLevel.LOCAL))), model.RangeResult)
+    assert isinstance(result_of(await send(node, read(b"k", codec.ReadLevel.LOCAL))), model.RangeResult)
 
 
-async def test_status_and_its_digest(served: tuple[ServerNode, FakeRaft]) -> None:
+async def test_status_includes_digest_only_on_request(served: tuple[ServerNode, FakeRaft]) -> None:
     node, raft = served
-    response = await ask(node, codec.StatusRequest(3))
+    response = await send(node, codec.StatusRequest(3))
     assert isinstance(response, codec.StatusAnswer)
     status = response.status
-    assert (status.name, status.cluster_id, status.role, status.leader) == ("n1", OURS, "leader", "n1")
+    assert (status.name, status.cluster_id, status.role, status.leader) == ("n1", CLUSTER_ID, "leader", "n1")
     assert (status.leader_client_address, status.members, status.digest) == ("127.0.0.1:11", raft.members, "")
-    response = await ask(node, codec.StatusRequest(3, digest=True))
+    response = await send(node, codec.StatusRequest(3, digest=True))
     assert isinstance(response, codec.StatusAnswer)
     assert response.status.digest == "digest-0"
 
 
-async def test_membership_requests_reach_consensus_and_return_its_refusals(served: tuple[ServerNode, FakeRaft]) -> None:
+async def test_membership_requests_and_errors_pass_through(served: tuple[ServerNode, FakeRaft]) -> None:
     node, raft = served
-    add = codec.MemberAdd(9, OURS, "n4", "127.0.0.1:4", "127.0.0.1:14", "d")
-    assert await ask(node, add) == codec.AdminAnswer(9, raft.members)
-    await ask(node, codec.MemberPromote(9, "n4"))
-    await ask(node, codec.MemberRemove(9, "n4"))
-    await ask(node, codec.TransferLeader(9, "n2"))
+    add = codec.MemberAdd(9, CLUSTER_ID, "n4", "127.0.0.1:4", "127.0.0.1:14", "d")
+    assert await send(node, add) == codec.AdminAnswer(9, raft.members)
+    await send(node, codec.MemberPromote(9, "n4"))
+    await send(node, codec.MemberRemove(9, "n4"))
+    await send(node, codec.TransferLeader(9, "n2"))
     learner = model.Member("n4", "127.0.0.1:4", "127.0.0.1:14", "d", voter=False)
     assert raft.calls == [("add_learner", learner), ("promote", "n4"), ("remove", "n4"), ("transfer", "n2")]
-    await ask(node, codec.MemberRemove(9, "n4", force=True))
+    await send(node, codec.MemberRemove(9, "n4", force=True))
     assert raft.calls[-1] == ("remove", "n4", "force")
     raft.admin_error = Refused("two of three are down", code="would_lose_quorum")
-    response = await ask(node, codec.MemberRemove(9, "n2"))
+    response = await send(node, codec.MemberRemove(9, "n2"))
     assert response == codec.Failure(9, "would_lose_quorum", "two of three are down")
-    response = await ask(node, msgspec.structs.replace(add, cluster_id="other"))
+    response = await send(node, msgspec.structs.replace(add, cluster_id="other"))
     assert isinstance(response, codec.Failure)
     assert response.code == "wrong_cluster"
 
 
-async def test_a_new_member_must_understand_the_version_of_the_log(
+async def test_new_member_must_support_cluster_version(
     served: tuple[ServerNode, FakeRaft], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node, raft = served
-    add = codec.MemberAdd(9, OURS, "n4", "127.0.0.1:4", "127.0.0.1:14", "d")
+    add = codec.MemberAdd(9, CLUSTER_ID, "n4", "127.0.0.1:4", "127.0.0.1:14", "d")
     for frame in (add, codec.MemberPromote(9, "n4")):
-        raft.asked_version = 0
-        await ask(node, frame)
-        assert raft.asked_version == node.machine.version
+        raft.required_version = 0
+        await send(node, frame)
+        assert raft.required_version == node.machine.version
     raft.calls.clear()
     raft.term = 2  # unapplied entries from the previous leader could raise the version
     for frame in (add, codec.MemberPromote(9, "n4")):
-        response = await ask(node, frame)
+        response = await send(node, frame)
         assert isinstance(response, codec.Failure)
         assert response.code == "membership_busy"
     raft.term = 1
     monkeypatch.setattr(Maintenance, "is_raising_version", True)
     for frame in (add, codec.MemberPromote(9, "n4")):
-        response = await ask(node, frame)
+        response = await send(node, frame)
         assert isinstance(response, codec.Failure)
         assert response.code == "membership_busy"
     assert raft.calls == []
-    await ask(node, codec.MemberRemove(9, "n4"))
+    await send(node, codec.MemberRemove(9, "n4"))
     assert raft.calls == [("remove", "n4")]
 
 
-async def test_the_greeting_checks_protocol_and_cluster(served: tuple[ServerNode, FakeRaft]) -> None:
+async def test_hello_checks_protocol_version_and_cluster_id(served: tuple[ServerNode, FakeRaft]) -> None:
     node, _ = served
-    assert await ask(node, codec.Hello(1, 2, OURS)) == codec.Welcome(1, 2, OURS, "n1", "127.0.0.1:11")
+    assert await send(node, codec.Hello(1, 2, CLUSTER_ID)) == codec.Welcome(1, 2, CLUSTER_ID, "n1", "127.0.0.1:11")
     for hello, code in ((codec.Hello(1, 9), "version_mismatch"), (codec.Hello(1, 2, "other"), "wrong_cluster")):
-        response = await ask(node, hello)
+        response = await send(node, hello)
         assert isinstance(response, codec.Failure)
         assert (response.id, response.code) == (0, code)
 
@@ -215,9 +215,9 @@ async def test_the_greeting_checks_protocol_and_cluster(served: tuple[ServerNode
 # --- start and stop ---------------------------------------------------------------------------------------------------
 
 
-async def test_a_stopping_leader_hands_over_and_responses_pending_requests(tmp_path: Path) -> None:
+async def test_stopping_leader_transfers_leadership_and_finishes_requests(tmp_path: Path) -> None:
     raft = FakeRaft()
-    node = node_of(tmp_path, raft)
+    node = create_node(tmp_path, raft)
     await node.start()
     assert node.listener is not None
     host, port = node.listener.address.rsplit(":", 1)
@@ -234,14 +234,14 @@ async def test_a_stopping_leader_hands_over_and_responses_pending_requests(tmp_p
     writer.close()
     await writer.wait_closed()
     assert not raft.running
-    second = node_of(tmp_path, FakeRaft())
+    second = create_node(tmp_path, FakeRaft())
     await second.start()  # the directory can be used again
     await second.stop()
 
 
-async def test_a_node_that_stops_is_not_ready_while_its_listener_refuses(tmp_path: Path) -> None:
+async def test_stopping_node_is_live_but_not_ready(tmp_path: Path) -> None:
     raft = FakeRaft()
-    node = node_of(tmp_path, raft, http_listen="127.0.0.1:0")
+    node = create_node(tmp_path, raft, http_listen="127.0.0.1:0")
     await node.start()
     assert node.http is not None
     host, port = node.http.address.rsplit(":", 1)
@@ -255,11 +255,11 @@ async def test_a_node_that_stops_is_not_ready_while_its_listener_refuses(tmp_pat
         return response
 
     assert b" 200 " in await get("/readyz")
-    node.handle(write(model.Put(b"k", b"v")), Answers())
+    node.handle(write(model.Put(b"k", b"v")), RecordingReply())
     await until(lambda: raft.proposed)
     stopping = asyncio.create_task(node.stop())
     await until(lambda: raft.calls)  # the node is now waiting for that write
-    response = await ask(node, read(b"k"))
+    response = await send(node, read(b"k"))
     assert isinstance(response, codec.Failure)
     assert response.code == "shutting_down"
     for path in ("/readyz", "/health"):
@@ -271,121 +271,119 @@ async def test_a_node_that_stops_is_not_ready_while_its_listener_refuses(tmp_pat
     await asyncio.wait_for(stopping, PATIENCE_S)
 
 
-async def test_a_stopped_node_responses_that_it_stopped(tmp_path: Path) -> None:
-    node = node_of(tmp_path, FakeRaft())
+async def test_stopped_node_rejects_requests(tmp_path: Path) -> None:
+    node = create_node(tmp_path, FakeRaft())
     await node.start()
     await node.stop()
     await node.stop()
-    response = await ask(node, read(b"k"))
+    response = await send(node, read(b"k"))
     assert isinstance(response, codec.Failure)
     assert response.code == "shutting_down"
 
 
-async def test_a_node_refuses_to_start_and_leaves_nothing_open(tmp_path: Path) -> None:
+async def test_invalid_options_fail_startup_and_release_resources(tmp_path: Path) -> None:
     raft = FakeRaft()
-    node = node_of(tmp_path, raft)
+    node = create_node(tmp_path, raft)
     await node.start()
     assert node.listener is not None
-    taken = node.listener.address
+    used_address = node.listener.address
     cases: list[tuple[dict[str, object], str]] = [
         ({}, "data_dir_in_use"),
-        ({"data_dir": str(tmp_path / "other"), "client_listen": taken}, "address_in_use"),
+        ({"data_dir": str(tmp_path / "other"), "client_listen": used_address}, "address_in_use"),
         ({"data_dir": str(tmp_path / "other"), "client_listen": "0.0.0.0:0"}, "address_not_loopback"),
         ({"data_dir": str(tmp_path / "other"), "peer_listen": "10.0.0.1:7411"}, "address_not_loopback"),
         ({"data_dir": str(tmp_path / "other"), "client_listen": "nonsense"}, "startup_failed"),
         ({"data_dir": str(tmp_path / "other"), "name": "a/b"}, "startup_failed"),
         ({"data_dir": str(tmp_path / "new"), "cluster_id": ""}, "startup_failed"),
     ]
-    for changed, code in cases:
+    for overrides, code in cases:
         other = FakeRaft()
-        with pytest.raises(StartupError) as refused:
-            await node_of(tmp_path, other, **changed).start()
-        assert refused.value.code == code
+        with pytest.raises(StartupError) as caught:
+            await create_node(tmp_path, other, **overrides).start()
+        assert caught.value.code == code
         assert not other.running
     await node.stop()
-    for changed in (
+    for overrides in (
         {"name": "n2"},
         {"cluster_id": "another"},
         {"founding_id": bootstrap_hash(["n1", "n2"], "another token")},
     ):
-        with pytest.raises(StartupError) as refused:
-            await node_of(tmp_path, FakeRaft(), **changed).start()
-        assert refused.value.code == "data_dir_mismatch"
+        with pytest.raises(StartupError) as caught:
+            await create_node(tmp_path, FakeRaft(), **overrides).start()
+        assert caught.value.code == "data_dir_mismatch"
     async with kvstore.open_embedded(tmp_path / "embedded" / "n1"):
         pass
     with pytest.raises(StartupError, match="restore a backup with --name n1"):
-        await node_of(tmp_path / "embedded", FakeRaft()).start()
-    again = node_of(tmp_path, FakeRaft(), cluster_id="")  # the id is read from the data directory
-    await again.start()
-    assert again.status().cluster_id == OURS
-    await again.stop()
+        await create_node(tmp_path / "embedded", FakeRaft()).start()
+    restarted = create_node(tmp_path, FakeRaft(), cluster_id="")  # the id is read from the data directory
+    await restarted.start()
+    assert restarted.status().cluster_id == CLUSTER_ID
+    await restarted.stop()
 
 
-async def test_a_first_start_that_failed_leaves_a_directory_that_a_corrected_one_accepts(tmp_path: Path) -> None:
-    holder = node_of(tmp_path, FakeRaft(), data_dir=str(tmp_path / "holder"))
+async def test_failed_first_start_can_be_retried_with_different_options(tmp_path: Path) -> None:
+    holder = create_node(tmp_path, FakeRaft(), data_dir=str(tmp_path / "holder"))
     await holder.start()
     assert holder.listener is not None
     first = FakeRaft()
-    with pytest.raises(StartupError) as refused:
-        await node_of(tmp_path, first, client_listen=holder.listener.address).start()
-    assert refused.value.code == "address_in_use"
+    with pytest.raises(StartupError) as caught:
+        await create_node(tmp_path, first, client_listen=holder.listener.address).start()
+    assert caught.value.code == "address_in_use"
     assert not first.running
     assert not (tmp_path / "n1" / "META").exists()
-    votes = [(path, path.read_bytes()) for path in (tmp_path / "n1" / "wal").iterdir()]
-    assert votes, "the first start should have created the log"
-    corrected = node_of(tmp_path, FakeRaft(), cluster_id=bootstrap_hash(["n1", "n2"], "the right token"))
+    wal_files = [(path, path.read_bytes()) for path in (tmp_path / "n1" / "wal").iterdir()]
+    assert wal_files, "the first start should have created the log"
+    corrected = create_node(tmp_path, FakeRaft(), cluster_id=bootstrap_hash(["n1", "n2"], "the right token"))
     await corrected.start()
     assert (tmp_path / "n1" / "META").exists()
-    assert [(path, path.read_bytes()) for path in (tmp_path / "n1" / "wal").iterdir()] == votes
+    assert [(path, path.read_bytes()) for path in (tmp_path / "n1" / "wal").iterdir()] == wal_files
     await corrected.stop()
     await holder.stop()
 
 
-async def test_a_directory_that_cannot_be_claimed_leaves_nothing_open(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def full(_self: SystemFiles, path: str, _data: bytes) -> None:
+async def test_failure_to_write_meta_releases_resources(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def no_space(_self: SystemFiles, path: str, _data: bytes) -> None:
         raise OSError(errno.ENOSPC, "no space left", path)
 
     raft, address = FakeRaft(), ""
-    node = node_of(tmp_path, raft)
+    node = create_node(tmp_path, raft)
     start = NativeListener.start
 
-    async def start_and_tell(listener: NativeListener, wanted: str) -> None:
+    async def recording_start(listener: NativeListener, listen_address: str) -> None:
         nonlocal address
-        await start(listener, wanted)
+        await start(listener, listen_address)
         address = listener.address
 
     with monkeypatch.context() as patched:
-        patched.setattr(SystemFiles, "replace", full)
-        patched.setattr(NativeListener, "start", start_and_tell)
-        with pytest.raises(StartupError) as refused:
+        patched.setattr(SystemFiles, "replace", no_space)
+        patched.setattr(NativeListener, "start", recording_start)
+        with pytest.raises(StartupError) as caught:
             await node.start()
-    assert "META" in refused.value.message
+    assert "META" in caught.value.message
     assert not raft.running
     assert node.listener is None
-    response = await ask(node, read(b"k"))
+    response = await send(node, read(b"k"))
     assert isinstance(response, codec.Failure)
     assert response.code == "unavailable"
-    again = node_of(tmp_path, FakeRaft(), client_listen=address)  # the directory and address were released
-    await again.start()
-    await again.stop()
+    restarted = create_node(tmp_path, FakeRaft(), client_listen=address)  # the directory and address were released
+    await restarted.start()
+    await restarted.stop()
 
 
 @pytest.mark.parametrize("filename", ["important.txt", "wal/notes", "state/notes", "wal/notes.wal", ".hidden"])
-async def test_a_directory_with_foreign_files_is_left_unchanged(tmp_path: Path, what: str) -> None:
-    path = tmp_path / "n1" / what
+async def test_a_directory_with_foreign_files_is_left_unchanged(tmp_path: Path, filename: str) -> None:
+    path = tmp_path / "n1" / filename
     path.parent.mkdir(parents=True, exist_ok=True)
     path.touch()
     raft = FakeRaft()
-    with pytest.raises(StartupError, match=f"is not empty.*{what}") as refused:
-        await node_of(tmp_path, raft).start()
-    assert refused.value.code == "data_dir_not_empty"
+    with pytest.raises(StartupError, match=f"is not empty.*{filename}") as caught:
+        await create_node(tmp_path, raft).start()
+    assert caught.value.code == "data_dir_not_empty"
     assert not raft.started
     assert sorted(path.parent.iterdir()) == [path], "not even a lock file should be created"
 
 
-async def test_leftovers_of_a_first_start_and_lost_found_do_not_prevent_a_start(tmp_path: Path) -> None:
+async def test_startup_tolerates_leftover_files_and_lost_found(tmp_path: Path) -> None:
     async with kvstore.open_embedded(tmp_path) as store:
         await store.put(b"k", b"v")
     for name in ("META", "META.tmp", "wal/next.tmp", "state/CURRENT.tmp"):
@@ -399,50 +397,50 @@ async def test_leftovers_of_a_first_start_and_lost_found_do_not_prevent_a_start(
 
 
 @pytest.mark.parametrize("leftovers", [(), ("segment.tmp", "notes.wal")])
-async def test_a_claimed_directory_without_its_log_is_refused(tmp_path: Path, left: tuple[str, ...]) -> None:
-    node = node_of(tmp_path, FakeRaft())
+async def test_a_claimed_directory_without_its_log_is_refused(tmp_path: Path, leftovers: tuple[str, ...]) -> None:
+    node = create_node(tmp_path, FakeRaft())
     await node.start()
     await node.stop()
     wal = tmp_path / "n1" / "wal"
     for path in wal.iterdir():
         path.unlink()
-    for name in left:
+    for name in leftovers:
         (wal / name).touch()
-    if not left:
+    if not leftovers:
         wal.rmdir()
     raft = FakeRaft()
-    with pytest.raises(StartupError) as refused:
-        await node_of(tmp_path, raft).start()
-    assert refused.value.code == "wal_damaged"
-    assert str(wal) in refused.value.message
+    with pytest.raises(StartupError) as caught:
+        await create_node(tmp_path, raft).start()
+    assert caught.value.code == "wal_damaged"
+    assert str(wal) in caught.value.message
     assert not raft.started
 
 
-async def test_one_flipped_bit_in_meta_is_damage(tmp_path: Path) -> None:
+async def test_any_flipped_bit_in_meta_is_detected(tmp_path: Path) -> None:
     path = tmp_path / "n1"
     directory = DataDirectory(SystemFiles(), str(path))
     directory.claim(Meta.of("n1", "x", ("parent",), ("a", "b")))
-    whole = (path / "META").read_bytes()
+    original = (path / "META").read_bytes()
     assert directory.meta().ancestors == ("parent",)
-    for bit in range(8 * len(whole)):
-        flipped = bytearray(whole)
+    for bit in range(8 * len(original)):
+        flipped = bytearray(original)
         flipped[bit // 8] ^= 1 << bit % 8
         (path / "META").write_bytes(flipped)
-        with pytest.raises(StartupError) as refused:
+        with pytest.raises(StartupError) as caught:
             directory.meta()
-        assert refused.value.code in ("state_damaged", "data_format_newer"), flipped
+        assert caught.value.code in ("state_damaged", "data_format_newer"), flipped
     directory.close()
 
 
 async def test_insecure_allows_any_address_with_a_warning(tmp_path: Path) -> None:
     log = RecordingLog()
-    node = node_of(tmp_path, FakeRaft(), log, client_listen="0.0.0.0:0", insecure=True)
+    node = create_node(tmp_path, FakeRaft(), log, client_listen="0.0.0.0:0", insecure=True)
     await node.start()
     await node.stop()
     assert log.names() == ["insecure_listener"]
 
 
-def test_a_directory_of_another_format_or_with_a_damaged_meta_is_refused(tmp_path: Path) -> None:
+def test_newer_or_damaged_meta_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "n1"
     for content, code in (
         (b'{"format":5,"name":"n1","cluster_id":"x","more":1}', "data_format_newer"),
@@ -453,9 +451,9 @@ def test_a_directory_of_another_format_or_with_a_damaged_meta_is_refused(tmp_pat
     ):
         directory = DataDirectory(SystemFiles(), str(path))
         (path / "META").write_bytes(content)
-        with pytest.raises(StartupError) as refused:
+        with pytest.raises(StartupError) as caught:
             directory.check("n1", "x")
-        assert refused.value.code == code
+        assert caught.value.code == code
         assert (path / "META").read_bytes() == content
         directory.close()
 
@@ -466,33 +464,33 @@ def test_the_founding_id_depends_on_names_and_token() -> None:
     assert len(ids) == 4
 
 
-def test_the_id_of_an_older_cluster_is_still_that_of_its_settings() -> None:
+def test_cluster_id_derivation_is_stable() -> None:
     assert bootstrap_hash(["n1", "n2", "n3"], "t") == "fafa398cdd6c4cf3dc38bf58bf5c21b1"
     assert (
-        derive_cluster_id(OURS, ["a", "b"])
-        == derive_cluster_id(OURS, ["b", "a"])
-        != derive_cluster_id(OURS, ["a", "c"])
+        derive_cluster_id(CLUSTER_ID, ["a", "b"])
+        == derive_cluster_id(CLUSTER_ID, ["b", "a"])
+        != derive_cluster_id(CLUSTER_ID, ["a", "c"])
     )
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1:1", "127.9.9.9:1", "localhost:1", "[::1]:1"])
-def test_loopback_addresses(address: str) -> None:
+def test_loopback_address_is_recognised(address: str) -> None:
     assert is_loopback_address(address)
 
 
 @pytest.mark.parametrize("address", ["0.0.0.0:1", "[::]:1", "10.1.1.1:1", "example.org:1", "127.evil.example:1"])
-def test_addresses_that_others_can_reach(address: str) -> None:
+def test_external_address_is_not_loopback(address: str) -> None:
     assert not is_loopback_address(address)
 
 
 @pytest.mark.parametrize("address", ["[::1", "[::1:1", "::1]:1", "[]:1", "h:65536", "h:"])
-def test_invalid_addresses(address: str) -> None:
-    with pytest.raises(StartupError, match="specify the address as host:port") as refused:
+def test_malformed_address_is_rejected(address: str) -> None:
+    with pytest.raises(StartupError, match="specify the address as host:port") as caught:
         is_loopback_address(address)
-    assert refused.value.code == "startup_failed"
+    assert caught.value.code == "startup_failed"
 
 
-def test_names() -> None:
+def test_invalid_node_names_are_rejected() -> None:
     assert check_name("node-1.a_B") == "node-1.a_B"
     for name in ("", "a b", "ä", "a/b", "x" * 65):
         with pytest.raises(StartupError):
@@ -506,7 +504,7 @@ class ReadSetup:
     def __init__(self) -> None:
         self.world = World()
         self.raft = FakeRaft()
-        self.answers = Answers()
+        self.responses = RecordingReply()
         self.env: Environment = virtual_environment(self.world)
         time = time_shares(self.world)
         self.reads = Reads(
@@ -519,10 +517,10 @@ class ReadSetup:
         return codec.Failure(request_id, error.code, error.message)
 
     def waiting(self, request_id: int, connection: object = None) -> PendingRead:
-        return PendingRead(request_id, model.Range(b"k"), self.answers, connection)  # type: ignore[arg-type]
+        return PendingRead(request_id, model.Range(b"k"), self.responses, connection)  # type: ignore[arg-type]
 
 
-def test_reads_of_a_turn_share_a_barrier_and_later_ones_wait_for_the_next() -> None:
+def test_reads_in_one_iteration_share_barrier() -> None:
     setup = ReadSetup()
     for request_id in (1, 2, 3):
         setup.reads.linearizable(setup.waiting(request_id))
@@ -535,52 +533,52 @@ def test_reads_of_a_turn_share_a_barrier_and_later_ones_wait_for_the_next() -> N
         setup.world.turn()
     assert len(setup.raft.barriers) == reads_module.ROUNDS_MAX
     setup.raft.confirm()
-    assert setup.answers.ids == [1, 2, 3]
+    assert setup.responses.ids == [1, 2, 3]
     setup.world.turn()
     setup.raft.confirm()
-    assert setup.answers.ids == [1, 2, 3, 4]
+    assert setup.responses.ids == [1, 2, 3, 4]
     setup.raft.confirm()
-    assert setup.answers.ids == list(range(1, 50))
+    assert setup.responses.ids == list(range(1, 50))
     assert setup.reads.waiting == 0
 
 
-def test_a_failed_barrier_responses_its_reads() -> None:
+def test_failed_barrier_fails_its_reads() -> None:
     setup = ReadSetup()
     setup.reads.linearizable(setup.waiting(1))
     setup.world.turn()
     setup.raft.confirm(Unavailable("no quorum", code="no_leader"))
-    assert setup.answers.failure().code == "no_leader"
+    assert setup.responses.failure().code == "no_leader"
 
 
-def test_a_local_read_waits_for_its_minimum_revision_for_a_limited_time() -> None:
+def test_local_read_waits_for_min_revision_until_timeout() -> None:
     setup = ReadSetup()
     setup.raft.is_leader = False
     setup.reads.local(setup.waiting(1), 0)
     setup.world.turn()
-    assert setup.answers.ids == [1]
+    assert setup.responses.ids == [1]
     setup.reads.local(setup.waiting(2), 1)
     setup.reads.local(setup.waiting(3), 2)
     setup.world.advance(reads_module.CATCH_UP_S / 2)
-    assert setup.answers.ids == [1]
+    assert setup.responses.ids == [1]
     setup.raft.machine.revision = 1
     setup.reads.applied()
-    assert setup.answers.ids == [1, 2]
+    assert setup.responses.ids == [1, 2]
     setup.world.advance(reads_module.CATCH_UP_S)
-    assert setup.answers.ids == [1, 2, 3]
-    assert setup.answers.failure().code == "unavailable"
+    assert setup.responses.ids == [1, 2, 3]
+    assert setup.responses.failure().code == "unavailable"
     assert setup.reads.waiting == 0
 
 
-def test_a_leader_that_lacks_the_minimum_revision_responses_only_after_a_barrier() -> None:
+def test_leader_below_min_revision_responds_after_barrier() -> None:
     setup = ReadSetup()
     setup.reads.local(setup.waiting(1), 2)
     setup.world.advance(2 * reads_module.CATCH_UP_S)
-    assert setup.answers.ids == []
+    assert setup.responses.ids == []
     setup.raft.confirm()
-    assert (setup.answers.ids, setup.reads.waiting) == ([1], 0)
+    assert (setup.responses.ids, setup.reads.waiting) == ([1], 0)
 
 
-def test_reads_of_a_turn_are_prefetched_together(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reads_in_one_iteration_are_prefetched_together(monkeypatch: pytest.MonkeyPatch) -> None:
     setup, prefetched = ReadSetup(), []
 
     def prefetch(requests: Iterable[model.Read]) -> None:
@@ -598,7 +596,7 @@ def test_reads_of_a_turn_are_prefetched_together(monkeypatch: pytest.MonkeyPatch
     setup.reads.local(setup.waiting(6), 0)
     setup.world.turn()
     assert prefetched == [3, 2]
-    assert setup.answers.ids == [1, 2, 3, 4, 5, 6]
+    assert setup.responses.ids == [1, 2, 3, 4, 5, 6]
 
 
 def test_a_burst_of_reads_is_served_in_slices() -> None:
@@ -608,9 +606,9 @@ def test_a_burst_of_reads_is_served_in_slices() -> None:
         setup.reads.linearizable(setup.waiting(request_id))
     setup.world.turn()
     setup.raft.confirm()
-    assert len(setup.answers.frames) == reads_module.SLICE_READS
+    assert len(setup.responses.frames) == reads_module.SLICE_READS
     setup.world.turn()
-    assert setup.answers.ids == list(range(1, count + 1))
+    assert setup.responses.ids == list(range(1, count + 1))
 
 
 def test_slow_reads_are_served_one_per_slice(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -627,15 +625,15 @@ def test_slow_reads_are_served_one_per_slice(monkeypatch: pytest.MonkeyPatch) ->
         setup.reads.linearizable(setup.waiting(request_id))
     setup.world.turn()
     setup.raft.confirm()
-    assert setup.answers.ids == [1]
+    assert setup.responses.ids == [1]
     setup.world.turn()
-    assert setup.answers.ids == [1, 2]
+    assert setup.responses.ids == [1, 2]
     setup.world.turn()
-    assert setup.answers.ids == [1, 2, 3]
+    assert setup.responses.ids == [1, 2, 3]
 
 
 def test_reads_of_a_congested_connection_are_postponed() -> None:
-    class Closed:
+    class CongestedConnection:
         actor = 0
         congested = True
         postponed: list[Callable[[], object]] = []  # noqa: RUF012
@@ -643,14 +641,14 @@ def test_reads_of_a_congested_connection_are_postponed() -> None:
         def postpone(self, work: Callable[[], object]) -> None:
             self.postponed.append(work)
 
-    setup, connection = ReadSetup(), Closed()
+    setup, connection = ReadSetup(), CongestedConnection()
     setup.reads.linearizable(setup.waiting(1, connection))
     setup.reads.linearizable(setup.waiting(2))
     setup.world.turn()
     setup.raft.confirm()
-    assert setup.answers.ids == [2]
+    assert setup.responses.ids == [2]
     connection.postponed[0]()
-    assert setup.answers.ids == [2, 1]
+    assert setup.responses.ids == [2, 1]
 
 
 def test_a_postponed_read_is_not_served_from_a_reopened_state() -> None:
@@ -661,9 +659,9 @@ def test_a_postponed_read_is_not_served_from_a_reopened_state() -> None:
     setup.world.turn()
     setup.raft.confirm()
     setup.reads.stop()
-    [response] = postponed
-    response()
-    assert setup.answers.failure().code == "shutting_down"
+    [resume] = postponed
+    resume()
+    assert setup.responses.failure().code == "shutting_down"
 
 
 def test_too_many_waiting_reads_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -671,17 +669,17 @@ def test_too_many_waiting_reads_are_refused(monkeypatch: pytest.MonkeyPatch) -> 
     setup = ReadSetup()
     for request_id in range(1, 5):
         setup.reads.linearizable(setup.waiting(request_id))
-    assert setup.answers.ids == [4]
-    assert setup.answers.failure().code == "overloaded"
+    assert setup.responses.ids == [4]
+    assert setup.responses.failure().code == "overloaded"
 
 
-def test_stopping_responses_every_read_that_waits() -> None:
+def test_stop_responds_to_every_pending_read() -> None:
     setup = ReadSetup()
     setup.reads.linearizable(setup.waiting(1))
     setup.world.turn()
     setup.reads.linearizable(setup.waiting(2))
     setup.reads.local(setup.waiting(3), 9)
     setup.reads.stop()
-    assert setup.answers.ids == [2, 3]
+    assert setup.responses.ids == [2, 3]
     setup.raft.confirm(Unavailable("stopping", code="shutting_down"))
-    assert setup.answers.ids == [2, 3, 1]
+    assert setup.responses.ids == [2, 3, 1]

@@ -36,7 +36,7 @@ from tests.support.fakes.network import run
         RuntimeError("can't start new thread"),
     ],
 )
-def test_a_passing_shortage_does_not_count_as_a_broken_disk(error: Exception) -> None:
+def test_resource_exhaustion_is_transient(error: Exception) -> None:
     assert exhausted_resource(error)
     failure = StorageFailure(error)
     assert failure.missing_resource
@@ -45,33 +45,33 @@ def test_a_passing_shortage_does_not_count_as_a_broken_disk(error: Exception) ->
 
 
 @pytest.mark.parametrize("error", [OSError(errno.EIO, ""), OSError(errno.EROFS, ""), RuntimeError("a bug"), OSError()])
-def test_other_failures_are_not_shortages(error: Exception) -> None:
+def test_other_failures_require_restart(error: Exception) -> None:
     assert not exhausted_resource(error)
     assert not StorageFailure(error).missing_resource
     assert "restart the node" in StorageFailure(error).message
 
 
-def test_the_error_number_is_found_in_the_text_of_a_library() -> None:
-    told = "IO error: While open a file for appending: /data/state/state-0/000012.sst"
-    assert errno_from_message(f"{told}: Too many open files") == errno.EMFILE
-    assert errno_from_message(f"{told}: No space left on device") == errno.ENOSPC
-    assert errno_from_message(f"{told}: Input/output error") == errno.EIO
+def test_errno_is_parsed_from_rocksdb_message() -> None:
+    prefix = "IO error: While open a file for appending: /data/state/state-0/000012.sst"
+    assert errno_from_message(f"{prefix}: Too many open files") == errno.EMFILE
+    assert errno_from_message(f"{prefix}: No space left on device") == errno.ENOSPC
+    assert errno_from_message(f"{prefix}: Input/output error") == errno.EIO
 
 
-async def test_a_node_that_cannot_start_its_threads_fails_at_its_start(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_startup_fails_if_threads_cannot_be_started(monkeypatch: pytest.MonkeyPatch) -> None:
     """Threads are started up front, so that a running node cannot hit the thread limit."""
-    start, left = threading.Thread.start, [2]
+    start, remaining = threading.Thread.start, [2]
 
-    def starting(thread: threading.Thread) -> None:
-        left[0] -= 1
-        if left[0] < 0:
+    def limited_start(thread: threading.Thread) -> None:
+        remaining[0] -= 1
+        if remaining[0] < 0:
             raise RuntimeError("can't start new thread")
         start(thread)
 
-    monkeypatch.setattr(threading.Thread, "start", starting)
+    monkeypatch.setattr(threading.Thread, "start", limited_start)
     with pytest.raises(StartupError, match="cannot start the 4 threads"):
         LoopScheduler(asyncio.get_running_loop())
-    assert left == [-1]
+    assert remaining == [-1]
 
 
 # --- headroom checks --------------------------------------------------------------------------------------------------
@@ -90,7 +90,7 @@ class CountingFiles(FaultyFiles):
         self.opened += 1
         close = file.close
 
-        class Counted:
+        class CountedFile:
             def __getattr__(self, name: str) -> Any:
                 return getattr(file, name)
 
@@ -98,26 +98,26 @@ class CountingFiles(FaultyFiles):
                 self.opened -= 1
                 close()
 
-        return Counted()
+        return CountedFile()
 
 
-def test_the_check_for_free_resources_needs_a_reserve_and_cleans_up() -> None:
+def test_check_headroom_requires_spare_resources_and_cleans_up() -> None:
     files = CountingFiles()
     files.make_dirs("/data/state")
     check_headroom(files, "/data")
-    for capacity_bytes, descriptors_max, number in (
+    for capacity_bytes, descriptors_max, expected_errno in (
         (HEADROOM_BYTES - 1, 1000, errno.ENOSPC),
         (None, SPARE_DESCRIPTORS, errno.EMFILE),
     ):
         files.capacity_bytes, files.descriptors_max = capacity_bytes, descriptors_max
         with pytest.raises(OSError) as caught:
             check_headroom(files, "/data")
-        assert caught.value.errno == number
+        assert caught.value.errno == expected_errno
         assert files.opened == 0
         assert files.list_dir("/data/state") == []
 
 
-def test_only_a_node_that_lacked_disk_space_waits_for_space() -> None:
+def test_free_space_is_required_only_after_full_disk() -> None:
     """A node that failed for another reason was already working with the current free space."""
     files = CountingFiles(capacity_bytes=1)
     files.make_dirs("/data/state")
@@ -127,52 +127,48 @@ def test_only_a_node_that_lacked_disk_space_waits_for_space() -> None:
 
 
 @pytest.mark.parametrize("error", [OSError(errno.EMFILE, "Too many open files"), MemoryError()])
-def test_a_log_that_cannot_be_read_because_of_a_shortage_is_not_damaged(
-    error: Exception, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_resource_exhaustion_is_not_reported_as_log_damage(error: Exception, monkeypatch: pytest.MonkeyPatch) -> None:
     files = CountingFiles()
     Wal.open(files, "/data/wal", node_id="a").close()
 
-    def lacking(*_: object) -> None:
+    def fail(*_: object) -> None:
         raise error
 
     for name in ("read", "sync_dir"):
         with monkeypatch.context() as patched:
-            patched.setattr(files, name, lacking)
+            patched.setattr(files, name, fail)
             with pytest.raises(type(error)):
                 Wal.open(files, "/data/wal", node_id="a")
         assert files.opened == 0
     Wal.open(files, "/data/wal", node_id="a").close()
 
 
-def test_meta_that_cannot_be_read_because_of_a_shortage_is_not_damaged(monkeypatch: pytest.MonkeyPatch) -> None:
-    def lacking(*_: object) -> None:
+def test_resource_exhaustion_is_not_reported_as_meta_damage(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*_: object) -> None:
         raise OSError(errno.EMFILE, "Too many open files")
 
     files = CountingFiles()
-    monkeypatch.setattr(files, "read", lacking)
+    monkeypatch.setattr(files, "read", fail)
     with pytest.raises(StartupError, match="free some file descriptors") as caught:
         read_meta(files, "/data")
     assert caught.value.code == "startup_failed"
 
 
 @pytest.mark.parametrize("record", range(1, 4))
-def test_a_turn_that_ran_out_of_memory_leaves_a_log_that_can_be_read(
-    record: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_log_is_readable_after_memory_error_during_append(record: int, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster("a")
     [node] = cluster.start("a")
     cluster.commit("before")
-    encode, left = wal.encode_record_header, [record]
+    encode, remaining = wal.encode_record_header, [record]
 
-    def encode_until_memory_ends(*arguments: Any) -> bytes:
-        left[0] -= 1
-        if left[0] == 0:
+    def failing_encode(*arguments: Any) -> bytes:
+        remaining[0] -= 1
+        if remaining[0] == 0:
             raise MemoryError
         return encode(*arguments)
 
     with monkeypatch.context() as patched:
-        patched.setattr(wal, "encode_record_header", encode_until_memory_ends)
+        patched.setattr(wal, "encode_record_header", failing_encode)
         for number in range(record):
             cluster.propose(node, number)
         cluster.until(lambda: node.failure is not None)
@@ -192,20 +188,20 @@ class Setup:
     def __init__(self) -> None:
         self.world = World()
         self.missing_resource: Exception | None = None
-        self.refuses: Exception | None = None
-        self.looks = self.reopened = 0
-        self.given_up: list[KvError] = []
+        self.reopen_error: Exception | None = None
+        self.probes = self.reopened = 0
+        self.fatal_errors: list[KvError] = []
         env = virtual_environment(self.world)
-        self.recovery = Recovery(env, Lines(), self._look, self._reopen, self.given_up.append)
+        self.recovery = Recovery(env, Lines(), self._probe, self._reopen, self.fatal_errors.append)
 
-    def _look(self) -> None:
-        self.looks += 1
+    def _probe(self) -> None:
+        self.probes += 1
         if self.missing_resource is not None:
             raise self.missing_resource
 
     async def _reopen(self) -> None:
-        if self.refuses is not None:
-            raise self.refuses
+        if self.reopen_error is not None:
+            raise self.reopen_error
         self.reopened += 1
 
     async def advance(self, seconds: float) -> None:
@@ -214,31 +210,31 @@ class Setup:
             await asyncio.sleep(0)
 
 
-FULL = OSError(errno.ENOSPC, "No space left on device")
+DISK_FULL = OSError(errno.ENOSPC, "No space left on device")
 
 
-async def test_a_recovery_waits_for_resources_and_then_opens_the_data_once() -> None:
+async def test_recovery_waits_for_resources_then_reopens_once() -> None:
     setup = Setup()
-    setup.missing_resource = FULL
+    setup.missing_resource = DISK_FULL
     setup.recovery.start()
     for _ in range(10):
         await setup.advance(PROBE_S)
-    assert (setup.looks, setup.reopened) == (10, 0)
+    assert (setup.probes, setup.reopened) == (10, 0)
     setup.missing_resource = None
     await setup.advance(PROBE_S)
     await setup.advance(100 * PROBE_S)
-    assert (setup.looks, setup.reopened) == (11, 1)
+    assert (setup.probes, setup.reopened) == (11, 1)
 
 
-async def test_a_node_that_keeps_stopping_waits_longer_each_time() -> None:
+async def test_repeated_failures_back_off() -> None:
     setup = Setup()
     waits = []
     for _ in range(5):
         setup.recovery.start()
-        before, began_s = setup.reopened, setup.world.now_s
+        before, started_s = setup.reopened, setup.world.now_s
         while setup.reopened == before:
             await setup.advance(0.5)
-        waits.append(setup.world.now_s - began_s)
+        waits.append(setup.world.now_s - started_s)
     assert waits == [PROBE_S, 2 * PROBE_S, PROBE_MAX_S, PROBE_MAX_S, PROBE_MAX_S]
     await setup.advance(RECENT_S)
     setup.recovery.start()
@@ -249,21 +245,21 @@ async def test_a_node_that_keeps_stopping_waits_longer_each_time() -> None:
 @pytest.mark.parametrize(
     "error",
     [
-        FULL,
+        DISK_FULL,
         OSError(errno.EIO, "Input/output error"),
         StartupError("taken", code="address_in_use"),
         StartupError("cannot listen for peers on n1:1: no such name"),
     ],
 )
-async def test_a_new_shortage_while_the_data_is_opened_is_also_waited_for(error: Exception) -> None:
+async def test_transient_error_during_reopen_is_retried(error: Exception) -> None:
     setup = Setup()
-    setup.refuses = error
+    setup.reopen_error = error
     setup.recovery.start()
     await setup.advance(PROBE_S)
-    assert (setup.looks, setup.reopened, setup.given_up) == (1, 0, [])
-    setup.refuses = None
+    assert (setup.probes, setup.reopened, setup.fatal_errors) == (1, 0, [])
+    setup.reopen_error = None
     await setup.advance(PROBE_S)
-    assert (setup.looks, setup.reopened, setup.given_up) == (2, 1, [])
+    assert (setup.probes, setup.reopened, setup.fatal_errors) == (2, 1, [])
 
 
 @pytest.mark.parametrize(
@@ -274,20 +270,20 @@ async def test_a_new_shortage_while_the_data_is_opened_is_also_waited_for(error:
         (ValueError("a bug"), InternalError),
     ],
 )
-async def test_a_lasting_failure_is_reported_and_not_retried(error: Exception, told: type[KvError]) -> None:
+async def test_permanent_failure_is_reported_and_not_retried(error: Exception, expected_type: type[KvError]) -> None:
     setup = Setup()
-    setup.refuses = error
+    setup.reopen_error = error
     setup.recovery.start()
     await setup.advance(PROBE_S)
     await setup.advance(100 * PROBE_S)
-    assert setup.looks == 1
-    assert [type(one) for one in setup.given_up] == [told]
+    assert setup.probes == 1
+    assert [type(fatal) for fatal in setup.fatal_errors] == [expected_type]
 
 
 @pytest.mark.parametrize("steps", [[], [PROBE_S]])
-async def test_a_node_that_is_stopped_does_not_come_back(steps: list[float]) -> None:
+async def test_stop_cancels_recovery(steps: list[float]) -> None:
     setup = Setup()
-    setup.missing_resource = FULL
+    setup.missing_resource = DISK_FULL
     setup.recovery.start()
     for step in steps:
         await setup.advance(step)
@@ -297,17 +293,17 @@ async def test_a_node_that_is_stopped_does_not_come_back(steps: list[float]) -> 
     assert setup.reopened == 0
 
 
-async def test_a_stop_waits_for_the_data_that_is_being_opened() -> None:
+async def test_stop_waits_for_reopen_in_progress() -> None:
     setup = Setup()
     release: Callable[[], None]
     opened = asyncio.Event()
     release = opened.set
 
-    async def slowly() -> None:
+    async def slow_reopen() -> None:
         await opened.wait()
         setup.reopened += 1
 
-    setup.recovery._reopen = slowly
+    setup.recovery._reopen = slow_reopen
     setup.recovery.start()
     await setup.advance(PROBE_S)
     stopping = asyncio.ensure_future(setup.recovery.stop())

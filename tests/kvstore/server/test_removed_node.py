@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.kvstore.server.listeners.test_relay import NAMES, Cluster, running
 
 
-def test_an_idle_client_leaves_its_former_leader() -> None:
+def test_idle_client_switches_away_from_removed_leader() -> None:
     with running(Cluster()) as cluster:
         client = cluster.client(*NAMES)
         cluster.do(client.put(b"before", b""))

@@ -34,12 +34,12 @@ HOUR_MS = 3600 * 1000
 
 
 @asynccontextmanager
-async def running(path: Path) -> AsyncIterator[tuple[ServerNode, str]]:
+async def running_node(path: Path) -> AsyncIterator[tuple[ServerNode, str]]:
     """Run a single-node cluster, and yield the node and its client address."""
     members = (model.Member("n1", "", "", "", True),)
-    founding = bootstrap_hash(["n1"], "token")
+    founding_id = bootstrap_hash(["n1"], "token")
     options = ServerOptions(
-        name="n1", data_dir=str(path / "n1"), founding_id=founding, members=members, client_listen="127.0.0.1:0"
+        name="n1", data_dir=str(path / "n1"), founding_id=founding_id, members=members, client_listen="127.0.0.1:0"
     )
     node = build_node(options, system_environment(asyncio.get_running_loop()), RecordingLog())
     await node.start()
@@ -50,8 +50,8 @@ async def running(path: Path) -> AsyncIterator[tuple[ServerNode, str]]:
         await node.stop()
 
 
-async def test_the_age_of_a_backup_outlasts_a_restart_and_takes_no_revision(tmp_path: Path) -> None:
-    async with running(tmp_path) as (node, address), kvstore.connect(address) as kv:
+async def test_backup_notes_survive_restart_and_do_not_advance_revision(tmp_path: Path) -> None:
+    async with running_node(tmp_path) as (node, address), kvstore.connect(address) as kv:
         revision = (await kv.put("a", "1")).revision
         assert "backup_age_seconds" not in (await kv.report()).statistics
         with pytest.raises(kvstore.Refused, match="another cluster"):
@@ -61,7 +61,7 @@ async def test_the_age_of_a_backup_outlasts_a_restart_and_takes_no_revision(tmp_
         digest = node.machine.digest()
         await kv.note_backup_failure("it has a gap")
         assert node.machine.digest() != digest
-    async with running(tmp_path) as (node, address), kvstore.connect(address) as kv:
+    async with running_node(tmp_path) as (node, address), kvstore.connect(address) as kv:
         status, report = await kv.status(), await kv.report()
         assert (status.revision, status.alarms) == (revision, ("backup_failed", "backup_late"))
         assert 600 <= report.statistics["backup_age_seconds"] < 900
@@ -74,7 +74,7 @@ async def test_the_age_of_a_backup_outlasts_a_restart_and_takes_no_revision(tmp_
         assert "\nkvstore_snapshots_sent_total 0.0" in text
 
 
-def test_the_alarms_of_backups_begin_and_end() -> None:
+def test_backup_alarms_are_raised_and_cleared() -> None:
     def note(at_ms: int, age_ms: int = 0, following: bool = True, problem: str = "") -> model.NoteBackup:
         return model.NoteBackup(at_ms - age_ms, age_ms, following, problem, at_ms)
 
@@ -92,10 +92,10 @@ def test_the_alarms_of_backups_begin_and_end() -> None:
     assert wrong_clock.with_note(note(now)) == notes
 
 
-async def test_a_client_is_told_only_what_its_key_may_see(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_report_is_filtered_by_permissions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batcher, "SLOW_S", 0)
     monkeypatch.setattr(reads, "SLOW_S", 0)
-    async with running(tmp_path) as (_, address):
+    async with running_node(tmp_path) as (_, address):
         async with kvstore.connect(address) as kv:
             secret = await kv.access_add("root", admin=True)
         async with kvstore.connect(f"kvstore://root:{secret}@{address}") as root:
@@ -111,11 +111,15 @@ async def test_a_client_is_told_only_what_its_key_may_see(tmp_path: Path, monkey
                         await denied()
             assert (report.is_admin, report.events, report.backup_problem) == (False, (), "")
             assert report.readable == (b"app/",)
-            seen = {(one.access_key, one.kind, one.key) for one in report.slowest if one.kind != "OpenSession"}
+            seen = {
+                (request.access_key, request.kind, request.key)
+                for request in report.slowest
+                if request.kind != "OpenSession"
+            }
             assert seen == {("app", "Put", b""), ("app", "CountSizes", b"app/")}
             report = await root.report()
-            assert {b"inbox/1", b"app/of-root"} <= {one.key for one in report.slowest}
-            assert "became leader" in {one.event for one in report.events}
+            assert {b"inbox/1", b"app/of-root"} <= {request.key for request in report.slowest}
+            assert "became leader" in {line.event for line in report.events}
             assert b"value" not in codec.encode_result(report)
 
 
@@ -125,30 +129,32 @@ def test_slow_requests_are_bounded_and_forgotten_after_an_hour() -> None:
     puts = [Raw(codec.encode_request(model.Put(key, b""))) for key in (b"small", b"k" * 4000)]
     for seconds in range(100):
         slow.record_write(seconds, [codec.RawBatchItem(0, 0, 0, put) for put in puts])
-    seen = [(one.seconds, one.key, one.together) for one in slow.visible_to(NOBODY)]
+    seen = [(request.seconds, request.key, request.together) for request in slow.visible_to(NOBODY)]
     assert seen == [(seconds, b"k" * 256, 2) for seconds in range(99, 83, -1)]
     time.now_s += 3660
     assert slow.visible_to(NOBODY) == ()
 
 
-async def test_sizes_are_exact_and_a_huge_group_hides_no_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_sizes_are_exact_and_large_group_does_not_hide_others(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(model, "DIGEST_RECORDS_MAX", 10)
     monkeypatch.setattr(sizes, "DIGEST_RECORDS_MAX", 10)
     groups = {b"a/": 200, b"b:": 13, key_bytes(("t/x",)): 21, key_bytes((-47,)): 2, key_bytes((255,)): 11}
     keys = [group + key_bytes((number,)) for group, count in groups.items() for number in range(count)]
     keys += [b"a/", b"alone", b"\xfb", b"\xff"]
-    async with running(tmp_path) as (_, address), kvstore.connect(address) as kv:
+    async with running_node(tmp_path) as (_, address), kvstore.connect(address) as kv:
         assert await kv.sizes() == (PrefixSize(b"", 0, 0, True),)
         await kv.txn(success=[model.Put(key, b"12") for key in keys])
-        found = await kv.sizes()
-        assert {one.prefix: one.records for one in found} == groups | {b"": 4}
-        assert all(one.complete for one in found)
-        assert sum(one.size_bytes for one in found) == sum(len(key) + 2 for key in keys)
+        prefix_sizes = await kv.sizes()
+        assert {size.prefix: size.records for size in prefix_sizes} == groups | {b"": 4}
+        assert all(size.complete for size in prefix_sizes)
+        assert sum(size.size_bytes for size in prefix_sizes) == sum(len(key) + 2 for key in keys)
 
         huge, *others = await kv.sizes(records_max=150)
-        assert (huge.prefix, huge.complete, others) == (b"a/", False, list(found[1:]))
+        assert (huge.prefix, huge.complete, others) == (b"a/", False, list(prefix_sizes[1:]))
         assert not (await kv.sizes(records_max=1))[-1].complete
-        assert [(one.prefix, one.records) for one in await kv.sizes(("t/x",))] == [(key_bytes(("t/x",)), 21)]
+        assert [(size.prefix, size.records) for size in await kv.sizes(("t/x",))] == [(key_bytes(("t/x",)), 21)]
 
         monkeypatch.setattr(sizes, "_GROUPS_MAX", 1)
-        assert [one.records for one in await kv.sizes()] == [200, len(keys) - 200]
+        assert [size.records for size in await kv.sizes()] == [200, len(keys) - 200]

@@ -35,7 +35,9 @@ def run_upgrade(store: Path) -> None:
 
 
 @pytest.mark.parametrize("step", [(SystemFiles, "rename"), (RocksStorage, "write"), (DataDirectory, "claim")])
-async def test_an_interrupted_upgrade_is_repeated_and_keeps_a_no_op(tmp_path: Path, step: tuple[type, str]) -> None:
+async def test_interrupted_upgrade_can_be_rerun_and_keeps_unapplied_noop(
+    tmp_path: Path, step: tuple[type, str]
+) -> None:
     store = store_with_unapplied(EntryKind.NOOP, tmp_path)
     with patch.object(*step, Mock(side_effect=OSError("killed"))), pytest.raises(OSError, match="killed"):
         run_upgrade(store)
@@ -46,7 +48,7 @@ async def test_an_interrupted_upgrade_is_repeated_and_keeps_a_no_op(tmp_path: Pa
         assert (await kv.put("new", "")).revision > REVISION
 
 
-def test_an_unapplied_request_is_refused_and_not_even_a_torn_tail_is_cut(tmp_path: Path) -> None:
+def test_unapplied_write_fails_upgrade_without_modifying_files(tmp_path: Path) -> None:
     store = store_with_unapplied(EntryKind.DATA, tmp_path)
     (segment,) = (store / "wal").iterdir()
     with segment.open("ab") as file:

@@ -45,14 +45,14 @@ class Served:
 
 
 @asynccontextmanager
-async def served(path: Path, **changed: Any) -> AsyncIterator[Served]:
+async def served(path: Path, **overrides: Any) -> AsyncIterator[Served]:
     env = system_environment(asyncio.get_running_loop())
     log = RecordingLog()
     members = (model.Member("n1", "127.0.0.1:7411", "", "", True),)
-    usual = {"cluster_id": "c", "members": members, "client_listen": "127.0.0.1:0"}
+    defaults = {"cluster_id": "c", "members": members, "client_listen": "127.0.0.1:0"}
     options = ServerOptions(
         name="n1", data_dir=str(path / "n1"), peer_listen="127.0.0.1:0", heartbeat_ms=20,
-        election_min_ms=70, election_max_ms=80, **{**usual, **changed},
+        election_min_ms=70, election_max_ms=80, **{**defaults, **overrides},
     )  # fmt: skip
     node = build_node(options, env, log)
     await node.start()
@@ -67,17 +67,17 @@ async def served(path: Path, **changed: Any) -> AsyncIterator[Served]:
 async def code_of(call: Any) -> str:
     try:
         await call
-    except Refused as refused:
-        return refused.code
+    except Refused as error:
+        return error.code
     return ""
 
 
-async def test_from_the_first_key_on_every_client_needs_one(tmp_path: Path) -> None:
-    async with served(tmp_path) as cluster, cluster.client() as anybody, cluster.client() as other:
+async def test_first_key_makes_authentication_mandatory(tmp_path: Path) -> None:
+    async with served(tmp_path) as cluster, cluster.client() as anonymous, cluster.client() as other:
         await other.put(b"a", b"1")
-        assert await code_of(anybody.access_add("shop")) == "admin_key_needed"
-        secret = await anybody.access_add("ops", admin=True)  # the response arrives before the disconnect
-        for client in (anybody, other):
+        assert await code_of(anonymous.access_add("shop")) == "admin_key_needed"
+        secret = await anonymous.access_add("ops", admin=True)  # the response arrives before the disconnect
+        for client in (anonymous, other):
             assert await code_of(client.get(b"a")) == "unauthenticated"
         async with cluster.client("ops", secret) as ops:
             assert (await ops.get(b"a")) is not None
@@ -102,7 +102,7 @@ async def test_a_wrong_secret_is_refused_counted_and_not_logged(tmp_path: Path) 
         assert "hush" not in repr(cluster.log.events)
 
 
-async def test_watches_and_connections_end_with_their_right(tmp_path: Path) -> None:
+async def test_revoking_permissions_ends_watches_and_connections(tmp_path: Path) -> None:
     async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
         secret = await ops.access_add("shop", read=[b"order/", b"user/"], write=[b"order/"])
         async with cluster.client("shop", secret) as shop:
@@ -125,20 +125,20 @@ async def test_watches_and_connections_end_with_their_right(tmp_path: Path) -> N
             assert await code_of(shop.get(b"order/1")) == "unauthenticated"
 
 
-async def test_a_secret_is_replaced_while_its_programs_go_on(tmp_path: Path) -> None:
+async def test_secret_can_be_rotated_without_downtime(tmp_path: Path) -> None:
     async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
         old = await ops.access_add("shop", read=[b""], write=[b""])
         new = await ops.access_rotate("shop", overlap_s=3600)
-        async with cluster.client("shop", old) as before, cluster.client("shop", new) as after:
-            for client in (before, after):
+        async with cluster.client("shop", old) as old_client, cluster.client("shop", new) as new_client:
+            for client in (old_client, new_client):
                 await client.put(b"a", b"")
             [_, key] = await ops.access_list()
             await ops.access_end_secret("shop", key.secrets[0].number)
-            assert await code_of(before.get(b"a")) == "unauthenticated"
-            await after.put(b"a", b"")
+            assert await code_of(old_client.get(b"a")) == "unauthenticated"
+            await new_client.put(b"a", b"")
 
 
-async def test_without_an_admin_key_a_client_cannot_act_on_the_cluster(tmp_path: Path) -> None:
+async def test_cluster_operations_require_admin_key(tmp_path: Path) -> None:
     async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
         secret = await ops.access_add("shop", read=[b"a"], write=[b""])
         async with cluster.client("shop", secret) as shop:
@@ -150,19 +150,19 @@ async def test_without_an_admin_key_a_client_cannot_act_on_the_cluster(tmp_path:
             assert await code_of(shop.export()) == "access_denied"
 
 
-async def test_a_backup_needs_only_the_right_to_read_everything(tmp_path: Path) -> None:
+async def test_backup_requires_only_full_read_access(tmp_path: Path) -> None:
     async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
         await ops.put(b"a", b"1", lease=(await ops.grant_lease(60)).lease)
         secret = await ops.access_add("backup", read=[b""])
         async with cluster.client("backup", secret) as client:
-            made = await client.backup(tmp_path / "file")
-            assert (made.records, made.leases) == (1, 1)
+            summary = await client.backup(tmp_path / "file")
+            assert (summary.records, summary.leases) == (1, 1)
 
 
-async def test_a_new_cluster_can_begin_closed_and_ignores_the_file_later(tmp_path: Path) -> None:
+async def test_initial_admin_key_applies_only_to_new_cluster(tmp_path: Path) -> None:
     async with served(tmp_path, admin_key=ALL) as cluster:
-        async with cluster.client() as anybody:
-            assert await code_of(anybody.put(b"a", b"")) == "unauthenticated"
+        async with cluster.client() as anonymous:
+            assert await code_of(anonymous.put(b"a", b"")) == "unauthenticated"
         async with cluster.client("ops") as ops:
             await ops.access_add("boss", admin=True, secret=SECRET)
             await ops.access_remove("ops")
@@ -170,7 +170,7 @@ async def test_a_new_cluster_can_begin_closed_and_ignores_the_file_later(tmp_pat
         assert [key.name for key in await boss.access_list()] == ["boss"]
 
 
-async def test_a_file_in_the_data_directory_brings_a_new_admin_key(tmp_path: Path) -> None:
+async def test_rescue_file_creates_admin_key(tmp_path: Path) -> None:
     path = str(tmp_path / "n1")
     async with served(tmp_path, admin_key=ALL) as cluster:
         await until(lambda: cluster.node.machine.access.by_name)
@@ -185,19 +185,19 @@ async def test_a_file_in_the_data_directory_brings_a_new_admin_key(tmp_path: Pat
             assert [key.name for key in await client.access_list()] == ["ops", "rescue"]
 
 
-async def test_a_write_stays_in_doubt_if_every_node_refuses_its_client_afterwards() -> None:
-    def apply_and_refuse(node: FakeNode, connection: Any, frame: codec.Write | codec.Read) -> None:
+async def test_write_outcome_is_unknown_if_reconnect_is_rejected() -> None:
+    def apply_and_lock_out(node: FakeNode, connection: Any, frame: codec.Write | codec.Read) -> None:
         node.execute(frame)
         node.cluster.cluster_id = "another"
         connection.close()
 
     async with FakeCluster(1) as cluster, kvstore.connect(cluster.endpoints, cluster_id=CLUSTER_ID) as kv:
-        cluster.nodes[0].script.append(apply_and_refuse)
+        cluster.nodes[0].script.append(apply_and_lock_out)
         with pytest.raises(OutcomeUnknown, match="may have taken effect"):
             await kv.put(b"a", b"")
 
 
-async def test_a_client_takes_up_the_new_secret_in_its_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_client_reloads_secret_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in ("system.tls.certificates", "client.transport.pool"):
         monkeypatch.setattr(f"kvstore.{module}.POLL_S", 0.02)
     file = tmp_path / "key"

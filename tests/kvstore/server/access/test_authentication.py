@@ -19,8 +19,8 @@ from tests.kvstore.server.fakes import FakeRaft, World, virtual_environment
 
 SECRET = "s" * 32
 KEY = model.SetAccess("ops", True, admin=True, secret=hash_secret(SECRET))
-OPEN = Access({}, NODE)
-CLOSED = OPEN.after(KEY, 0, 0)
+NO_KEYS = Access({}, NODE)
+WITH_KEY = NO_KEYS.after(KEY, 0, 0)
 
 
 class Setup:
@@ -31,41 +31,41 @@ class Setup:
             return cast(Machine, SimpleNamespace(access=self.access))
 
         env, raft = virtual_environment(self.world), cast(RaftNode, self.raft)
-        self.admission = Authenticator(env, raft, machine, needs_key=needs_key)
+        self.authenticator = Authenticator(env, raft, machine, needs_key=needs_key)
         self.connection = SimpleNamespace(actor=NOBODY, certificate=None)
-        self.answers: list[KvError | None] = []
+        self.responses: list[KvError | None] = []
 
     def admit(self, name: str = "", secret: str = SECRET) -> None:
         hello = codec.Hello(1, codec.PROTOCOL_VERSION, "", name, secret if name else "")
-        self.admission.admit(hello, cast(ClientConnection, self.connection), self.answers.append)
+        self.authenticator.admit(hello, cast(ClientConnection, self.connection), self.responses.append)
 
     def codes(self) -> list[str]:
-        return ["" if response is None else response.code for response in self.answers]
+        return ["" if response is None else response.code for response in self.responses]
 
 
-def test_a_known_key_is_admitted_at_once_also_without_a_leader() -> None:
-    setup = Setup(CLOSED)
+def test_known_key_is_admitted_without_read_barrier() -> None:
+    setup = Setup(WITH_KEY)
     setup.admit("ops")
     assert (setup.codes(), setup.raft.barriers) == ([""], [])
-    assert setup.connection.actor == CLOSED.authenticate("ops", SECRET)
+    assert setup.connection.actor == WITH_KEY.authenticate("ops", SECRET)
 
 
-def test_a_certificate_with_the_name_of_a_key_also_proves_it() -> None:
-    setup = Setup(CLOSED)
+def test_certificate_authenticates_key_of_same_name() -> None:
+    setup = Setup(WITH_KEY)
     setup.connection.certificate = SimpleNamespace(name="ops")
     setup.admit()
     assert setup.codes() == [""]
-    assert setup.connection.actor == CLOSED.by_name["ops"].number
-    rights = CLOSED.rights(setup.connection.actor)
-    assert rights is not None
-    assert rights.is_admin
+    assert setup.connection.actor == WITH_KEY.by_name["ops"].number
+    permissions = WITH_KEY.rights(setup.connection.actor)
+    assert permissions is not None
+    assert permissions.is_admin
 
 
-def test_a_node_that_lags_learns_of_a_key_before_it_refuses_it() -> None:
-    setup = Setup(OPEN)
+def test_lagging_node_catches_up_before_rejecting_key() -> None:
+    setup = Setup(NO_KEYS)
     setup.admit("ops")
-    assert setup.answers == []
-    setup.access = CLOSED
+    assert setup.responses == []
+    setup.access = WITH_KEY
     setup.raft.confirm()
     assert setup.codes() == [""]
 
@@ -73,48 +73,48 @@ def test_a_node_that_lags_learns_of_a_key_before_it_refuses_it() -> None:
 @pytest.mark.parametrize(
     ("access", "name", "secret", "reason"),
     [
-        (CLOSED, "", "", "requires an access key"),
-        (CLOSED, "ops", "t" * 32, "its secret is wrong"),
-        (CLOSED, "nobody", SECRET, "does not exist"),
-        (OPEN, "ops", SECRET, "has no access keys"),
+        (WITH_KEY, "", "", "requires an access key"),
+        (WITH_KEY, "ops", "t" * 32, "its secret is wrong"),
+        (WITH_KEY, "nobody", SECRET, "does not exist"),
+        (NO_KEYS, "ops", SECRET, "has no access keys"),
     ],
 )
-def test_a_refusal_comes_late_and_says_why(access: Access, name: str, secret: str, why: str) -> None:
+def test_rejection_is_delayed_and_includes_reason(access: Access, name: str, secret: str, reason: str) -> None:
     setup = Setup(access)
     setup.admit(name, secret)
     setup.raft.confirm()
     setup.world.advance(REJECTION_DELAY_S / 2)
-    assert setup.answers == []
+    assert setup.responses == []
     setup.world.advance(REJECTION_DELAY_S)
-    [refused] = setup.answers
-    assert refused is not None
-    assert refused.code == "unauthenticated"
-    assert why in refused.message
-    assert SECRET not in refused.message
+    [error] = setup.responses
+    assert error is not None
+    assert error.code == "unauthenticated"
+    assert reason in error.message
+    assert SECRET not in error.message
 
 
-def test_a_refusal_names_the_certificate_that_has_no_access_key() -> None:
-    setup = Setup(CLOSED)
+def test_certificate_without_key_is_rejected_with_hint() -> None:
+    setup = Setup(WITH_KEY)
     setup.connection.certificate = SimpleNamespace(name="shop")
     setup.admit()
     setup.raft.confirm()
     setup.world.advance(REJECTION_DELAY_S)
-    [refused] = setup.answers
-    assert refused is not None
-    assert "`kvstore access add shop --certificate`" in refused.message
+    [error] = setup.responses
+    assert error is not None
+    assert "`kvstore access add shop --certificate`" in error.message
 
 
-def test_without_a_leader_nobody_is_refused_for_good() -> None:
-    setup = Setup(CLOSED)
+def test_unknown_key_gets_retryable_error_without_leader() -> None:
+    setup = Setup(WITH_KEY)
     setup.admit("new")
     setup.raft.confirm(Unavailable("no leader", code="no_leader"))
     assert setup.codes() == ["no_leader"]
 
 
-def test_nobody_is_served_before_the_first_key_exists() -> None:
-    setup = Setup(OPEN, needs_key=True)
+def test_node_is_unavailable_until_initial_key_exists() -> None:
+    setup = Setup(NO_KEYS, needs_key=True)
     setup.admit()
     assert setup.codes() == ["unavailable"]
-    setup.access = CLOSED
+    setup.access = WITH_KEY
     setup.admit("ops")
     assert setup.codes() == ["unavailable", ""]

@@ -19,7 +19,7 @@ from kvstore.server.node import ServerNode
 from kvstore.system.tls import certificates
 from kvstore.system.tls.certificates import CertificateFiles
 from tests.kvstore.server.fakes import FakeRaft, RecordingLog, World, virtual_environment
-from tests.kvstore.server.test_node import node_of
+from tests.kvstore.server.test_node import create_node
 from tests.support.fakes.pki import Pki
 from tests.support.patience import PATIENCE_S, until
 
@@ -29,9 +29,9 @@ Serve = Callable[..., AbstractAsyncContextManager[ServerNode]]
 @pytest.fixture
 def serve(tmp_path: Path) -> Serve:
     @asynccontextmanager
-    async def served(files: CertificateFiles | None, **options: object) -> AsyncIterator[ServerNode]:
+    async def run_node(files: CertificateFiles | None, **options: object) -> AsyncIterator[ServerNode]:
         raft = FakeRaft(prompt=True)
-        node = node_of(tmp_path, raft, certificates=files, **options)
+        node = create_node(tmp_path, raft, certificates=files, **options)
         await node.start()
         assert node.listener is not None
         raft.members = (model.Member("n1", "127.0.0.1:1", node.listener.address, "a", True),)
@@ -40,7 +40,7 @@ def serve(tmp_path: Path) -> Serve:
         finally:
             await node.stop()
 
-    return served
+    return run_node
 
 
 def client(node: ServerNode, files: CertificateFiles | None = None, server_name: str = "") -> kvstore.Client:
@@ -55,7 +55,7 @@ def client(node: ServerNode, files: CertificateFiles | None = None, server_name:
     return kvstore.connect(url, timeout_s=PATIENCE_S)
 
 
-def refused(node: ServerNode) -> set[str]:
+def rejection_codes(node: ServerNode) -> set[str]:
     stats = node.listener_stats()
     assert stats is not None
     return set(dict(stats.invalid_input))
@@ -76,7 +76,7 @@ async def test_a_client_with_a_certificate_is_served(pki: Pki, serve: Serve) -> 
                 assert (await kv.status()).tls == "required"
 
 
-async def test_all_others_are_told_at_once_what_is_wrong(pki: Pki, serve: Serve) -> None:
+async def test_tls_failures_raise_specific_error_codes(pki: Pki, serve: Serve) -> None:
     async with serve(pki.files("n1")) as node:
         for files, server_name, code in (
             (None, "", "tls_required"),
@@ -93,7 +93,7 @@ async def test_all_others_are_told_at_once_what_is_wrong(pki: Pki, serve: Serve)
                 assert caught.value.code == code
         await until(
             lambda: (
-                refused(node)
+                rejection_codes(node)
                 == {
                     "tls_required",
                     "certificate_missing",
@@ -106,15 +106,15 @@ async def test_all_others_are_told_at_once_what_is_wrong(pki: Pki, serve: Serve)
         )
 
 
-async def test_a_client_with_tls_is_told_that_the_node_has_none(pki: Pki, serve: Serve) -> None:
+async def test_tls_client_gets_error_from_plaintext_node(pki: Pki, serve: Serve) -> None:
     async with serve(None) as node, client(node, pki.files("shop")) as kv:
         with pytest.raises(Refused, match="kvstore serve --certs") as caught:
             await kv.get(b"a")
         assert caught.value.code == "tls_not_offered"
-        await until(lambda: refused(node) == {"tls_not_offered"})
+        await until(lambda: rejection_codes(node) == {"tls_not_offered"})
 
 
-async def test_while_certificates_are_introduced_everybody_is_served(pki: Pki, serve: Serve) -> None:
+async def test_insecure_option_makes_tls_optional(pki: Pki, serve: Serve) -> None:
     async with serve(pki.files("n1"), insecure=True) as node:
         for files in (None, pki.files(), pki.files("shop")):
             async with client(node, files) as kv:
@@ -125,7 +125,7 @@ async def test_while_certificates_are_introduced_everybody_is_served(pki: Pki, s
                 assert stats.plain == (files is None)
 
 
-async def test_health_and_metrics_come_by_https_and_on_loopback_also_by_http(pki: Pki, serve: Serve) -> None:
+async def test_metrics_are_served_over_https_and_loopback_http(pki: Pki, serve: Serve) -> None:
     async with serve(pki.files("n1"), http_listen="127.0.0.1:0") as node:
         assert node.http is not None
         host, _, port = node.http.address.rpartition(":")
@@ -137,20 +137,20 @@ async def test_health_and_metrics_come_by_https_and_on_loopback_also_by_http(pki
             assert "\nkvstore_certificate_expiry_seconds 3.15" in response  # a year
 
 
-async def test_a_renewed_certificate_is_shown_without_a_restart(
+async def test_renewed_certificate_is_used_without_restart(
     pki: Pki, serve: Serve, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(certificates, "POLL_S", 0.0)
-    own = tmp_path / "own"
-    own.mkdir()
-    shutil.copy2(pki.path / "ca.pem", own / "ca.pem")
+    cert_dir = tmp_path / "own"
+    cert_dir.mkdir()
+    shutil.copy2(pki.path / "ca.pem", cert_dir / "ca.pem")
 
     def renew(name: str) -> None:
-        for ending in ("key", "pem"):
-            shutil.copy2(pki.path / f"{name}.{ending}", own / f"n1.{ending}")
+        for extension in ("key", "pem"):
+            shutil.copy2(pki.path / f"{name}.{extension}", cert_dir / f"n1.{extension}")
 
     renew("n1-expired")
-    files = CertificateFiles(*(f"{own}/{name}" for name in ("ca.pem", "n1.pem", "n1.key")))
+    files = CertificateFiles(*(f"{cert_dir}/{name}" for name in ("ca.pem", "n1.pem", "n1.key")))
     async with serve(files) as node, client(node, pki.files("shop")) as kv:
         with pytest.raises(Refused) as caught:
             await kv.get(b"a")
@@ -163,14 +163,14 @@ async def test_a_renewed_certificate_is_shown_without_a_restart(
         await kv.get(b"a")  # the existing connection is unaffected
 
 
-async def test_a_node_does_not_start_with_wrong_files(pki: Pki, tmp_path: Path) -> None:
+async def test_wrong_certificate_prevents_startup(pki: Pki, tmp_path: Path) -> None:
     for files, code in ((pki.files("n2"), "certificate_mismatch"), (pki.files("n1-stranger"), "certificate_untrusted")):
         with pytest.raises(StartupError) as caught:
-            await node_of(tmp_path, FakeRaft(), certificates=files).start()
+            await create_node(tmp_path, FakeRaft(), certificates=files).start()
         assert caught.value.code == code
 
 
-async def test_with_a_certificate_a_node_may_be_reached_by_others(pki: Pki, serve: Serve) -> None:
+async def test_certificate_allows_non_loopback_address(pki: Pki, serve: Serve) -> None:
     async with serve(pki.files("n1"), client_listen="0.0.0.0:0"):
         pass
 
@@ -190,13 +190,13 @@ def test_a_node_warns_once_a_day_before_its_certificate_expires(pki: Pki) -> Non
     certificate.stop()
 
 
-def test_a_node_with_a_wrong_clock_says_so(pki: Pki) -> None:
+def test_node_warns_if_certificate_is_not_yet_valid(pki: Pki) -> None:
     world, log = World(), RecordingLog()  # its clock is years behind
     NodeCertificate("n1", pki.files("n1"), virtual_environment(world), log, accepts_plain=False).start("")
     assert log.names() == ["certificate_not_valid_yet"]
 
 
-def test_a_node_says_if_clients_will_not_find_its_address_in_the_certificate(pki: Pki) -> None:
+def test_node_warns_if_certificate_lacks_its_address(pki: Pki) -> None:
     for address, lines in (
         ("127.0.0.1:1", []),
         ("[::1]:1", []),

@@ -30,7 +30,7 @@ class Node:
     def __init__(self, world: World) -> None:
         self.time = time_shares(world)
         self.asked: list[tuple[codec.ClientFrame, Reply, ClientConnection | None]] = []
-        self.left: list[ClientConnection] = []
+        self.closed_connections: list[ClientConnection] = []
         self.is_starting = False
         self.next_caller = ADMINS
 
@@ -40,7 +40,7 @@ class Node:
     account = caller
 
     def connection_closed(self, connection: ClientConnection) -> None:
-        self.left.append(connection)
+        self.closed_connections.append(connection)
 
     def handle(self, frame: codec.ClientFrame, reply: Reply, connection: ClientConnection | None = None) -> None:
         if isinstance(frame, codec.Hello):
@@ -110,7 +110,7 @@ class Setup:
     def _failed(error: OSError) -> None:
         raise error
 
-    def junk(self) -> dict[str, int]:
+    def invalid_input(self) -> dict[str, int]:
         return dict(self.listener.stats().invalid_input)
 
 
@@ -118,7 +118,7 @@ def write(request_id: int, value: bytes = b"v") -> codec.Write:
     return codec.Write(request_id, 1, request_id, 1, Raw(codec.encode_request(model.Put(b"k", value))))
 
 
-def test_many_requests_are_in_flight_and_responses_come_in_any_order() -> None:
+def test_pipelined_requests_may_complete_out_of_order() -> None:
     setup = Setup()
     caller = setup.connect()
     caller.send(write(1), write(2), write(3))
@@ -162,7 +162,7 @@ def test_junk_closes_its_connection_and_no_other(data: bytes, code: str) -> None
     setup.world.advance(0.1)
     assert (bad.failure().id, bad.failure().code) == (0, code)
     assert bad.lost
-    assert setup.junk() == {code: 1}
+    assert setup.invalid_input() == {code: 1}
     assert setup.node.asked == []
     good.send(write(1))
     setup.world.advance(0.1)
@@ -172,7 +172,7 @@ def test_junk_closes_its_connection_and_no_other(data: bytes, code: str) -> None
     assert setup.listener.stats().connections == 1
 
 
-def test_a_client_that_comes_before_the_node_is_ready_has_sent_no_junk() -> None:
+def test_hello_during_startup_is_not_counted_as_invalid() -> None:
     setup = Setup()
     setup.node.is_starting = True
     early = setup.connect(greet=False)
@@ -180,11 +180,11 @@ def test_a_client_that_comes_before_the_node_is_ready_has_sent_no_junk() -> None
     setup.world.advance(0.1)
     assert early.failure().code == "unavailable"
     assert early.lost
-    assert (setup.junk(), setup.log.events) == ({}, [])
+    assert (setup.invalid_input(), setup.log.events) == ({}, [])
 
 
 @pytest.mark.parametrize("frame", [codec.Hello(2, 2), write(0), write(-3)])
-def test_a_second_hello_and_an_id_that_is_not_positive_are_junk(frame: codec.ClientFrame) -> None:
+def test_duplicate_hello_or_non_positive_id_is_malformed(frame: codec.ClientFrame) -> None:
     setup = Setup()
     caller = setup.connect()
     caller.send(frame)
@@ -204,37 +204,37 @@ def test_only_requests_before_the_junk_are_handled() -> None:
     assert caller.lost
 
 
-def test_thousands_of_junk_connections_are_counted_and_logged_once_in_a_while() -> None:
+def test_junk_connections_are_counted_and_logging_is_rate_limited() -> None:
     setup = Setup()
     for _ in range(300):
         setup.connect(greet=False).transport.write(b"\x7f\xff\xff\xff")
         setup.world.advance(0.01)
-    assert setup.junk() == {"frame_too_large": 300}
+    assert setup.invalid_input() == {"frame_too_large": 300}
     lines = [fields for _, event, fields in setup.log.events if event == "connection_refused"]
     assert len(lines) <= 1 + 300 * 0.11 / LOG_EVERY_S
-    last = lines[-1]["suppressed"]
-    assert last > 50, "the line should report the number of suppressed lines"
+    suppressed = lines[-1]["suppressed"]
+    assert suppressed > 50, "the line should report the number of suppressed lines"
     assert lines[0]["code"] == "frame_too_large"
 
 
-def test_a_connection_without_a_greeting_is_closed() -> None:
+def test_connection_without_hello_times_out() -> None:
     setup = Setup()
     caller = setup.connect(greet=False)
     setup.world.advance(native.HELLO_S - 1)
     assert not caller.lost
     setup.world.advance(3)
     assert caller.lost
-    assert setup.junk() == {"malformed_frame": 1}
+    assert setup.invalid_input() == {"malformed_frame": 1}
 
 
-def test_an_idle_connection_is_left_alone() -> None:
+def test_idle_connection_stays_open() -> None:
     setup = Setup()
     caller = setup.connect()
     setup.world.advance(3600)
     assert not caller.lost
 
 
-def test_with_too_many_requests_in_flight_the_socket_is_not_read() -> None:
+def test_reading_pauses_at_in_flight_request_limit() -> None:
     setup = Setup()
     caller = setup.connect()
     total = 3 * native.IN_FLIGHT_MAX
@@ -243,8 +243,8 @@ def test_with_too_many_requests_in_flight_the_socket_is_not_read() -> None:
         if request_id % 64 == 0:
             setup.world.advance(0.01)
     setup.world.advance(1.0)
-    asked = len(setup.node.asked)
-    assert native.IN_FLIGHT_MAX <= asked < total
+    in_flight = len(setup.node.asked)
+    assert native.IN_FLIGHT_MAX <= in_flight < total
     responses = 0
     while setup.node.asked:
         setup.node.answer()
@@ -256,7 +256,7 @@ def test_with_too_many_requests_in_flight_the_socket_is_not_read() -> None:
     assert [frame.id for frame in caller.frames] == list(range(1, total + 1))
 
 
-class Throttled(Setup):
+class ThrottledSetup(Setup):
     """A rate-limited listener. `serve` responds to requests as they arrive, and records their ids and times."""
 
     def __init__(self, rate: int) -> None:
@@ -280,7 +280,7 @@ class Throttled(Setup):
 
 
 def test_a_connection_never_exceeds_its_rate_even_in_bursts() -> None:
-    setup = Throttled(20)
+    setup = ThrottledSetup(20)
     caller, other = setup.connect(), setup.connect()
     setup.serve(3.0)  # the bucket holds only one second of tokens
     caller.send(*(write(request_id) for request_id in range(1, 56)))
@@ -299,8 +299,8 @@ def test_a_connection_never_exceeds_its_rate_even_in_bursts() -> None:
     assert all(isinstance(frame, codec.Answer) for frame in caller.frames)
 
 
-def test_within_its_rate_nothing_waits() -> None:
-    setup = Throttled(20)
+def test_requests_within_rate_are_not_delayed() -> None:
+    setup = ThrottledSetup(20)
     caller = setup.connect()
     for request_id in range(1, 100):
         setup.world.advance(0.051)
@@ -311,23 +311,23 @@ def test_within_its_rate_nothing_waits() -> None:
     assert setup.listener.stats().throttled == 0
 
 
-def test_a_new_connection_does_not_get_around_the_rate() -> None:
-    setup = Throttled(20)
-    began_s, connections = setup.world.now_s, 20
+def test_reconnecting_does_not_bypass_rate_limit() -> None:
+    setup = ThrottledSetup(20)
+    started_s, connections = setup.world.now_s, 20
     for _ in range(connections):
         caller = setup.connect()
         caller.send(*(write(request_id) for request_id in range(1, 301)))
         setup.serve(0.5)
         caller.transport.abort()
-    passed_s = setup.world.now_s - began_s
-    assert 0.7 * 20 * passed_s < len(setup.ids) <= 20 * passed_s + connections
+    elapsed_s = setup.world.now_s - started_s
+    assert 0.7 * 20 * elapsed_s < len(setup.ids) <= 20 * elapsed_s + connections
 
 
 def test_keep_alives_overtake_throttled_requests() -> None:
-    setup = Throttled(20)
+    setup = ThrottledSetup(20)
     caller = setup.connect()
-    keep = codec.Write(5002, 1, 9, 1, Raw(codec.encode_request(model.KeepLease(7))))
-    caller.send(*(write(request_id) for request_id in range(1, 2001)), codec.StatusRequest(5001), keep)
+    keep_alive = codec.Write(5002, 1, 9, 1, Raw(codec.encode_request(model.KeepLease(7))))
+    caller.send(*(write(request_id) for request_id in range(1, 2001)), codec.StatusRequest(5001), keep_alive)
     setup.serve(0.3)
     assert {5001, 5002} <= set(setup.ids[:4])
     caller.send(codec.StatusRequest(5003, digest=True), codec.StatusRequest(5004))
@@ -337,8 +337,8 @@ def test_keep_alives_overtake_throttled_requests() -> None:
     assert len(setup.ids) <= 3 + 1 + 20 * 0.9
 
 
-def test_a_request_that_waited_too_long_is_refused_and_uses_no_turn() -> None:
-    setup = Throttled(20)
+def test_expired_request_is_rejected_without_using_token() -> None:
+    setup = ThrottledSetup(20)
     caller = setup.connect()
     read = codec.Read(201, 0, 0, Raw(codec.encode_request(model.Range(b"k"))))
     caller.send(*(write(request_id) for request_id in range(1, 201)), read)
@@ -358,8 +358,8 @@ def test_a_request_that_waited_too_long_is_refused_and_uses_no_turn() -> None:
     assert setup.ids[-1] == 999
 
 
-def test_a_watch_loses_no_credit_to_the_rate_and_its_end_does_not_overtake_it() -> None:
-    setup = Throttled(1)
+def test_throttled_watch_credit_and_cancel_are_delivered_in_order() -> None:
+    setup = ThrottledSetup(1)
     caller = setup.connect()
     watch = codec.Watch(2, b"k", None, 0, False, True, True, False, 1 << 20)
     caller.send(write(1), watch, codec.WatchCancel(2), codec.WatchCredit(3, 10))
@@ -370,14 +370,14 @@ def test_a_watch_loses_no_credit_to_the_rate_and_its_end_does_not_overtake_it() 
     caller.send(*(write(request_id) for request_id in range(10, 20)), watch, codec.WatchCancel(2))
     caller.send(codec.WatchCredit(3, 10))
     setup.serve(HOLD_S + 0.2)
-    refused = [frame.id for frame in caller.frames if isinstance(frame, codec.Failure)]
-    assert refused[-1] == 2
+    rejected = [frame.id for frame in caller.frames if isinstance(frame, codec.Failure)]
+    assert rejected[-1] == 2
     assert setup.ids[-2:] == [2, 3]
-    assert len(refused) + len(setup.ids) == 4 + 13
+    assert len(rejected) + len(setup.ids) == 4 + 13
 
 
 def test_the_size_of_throttled_requests_is_bounded() -> None:
-    setup = Throttled(1)
+    setup = ThrottledSetup(1)
     caller = setup.connect()
     caller.transport.set_write_buffer_limits(1 << 30)
     for request_id in range(1, 61):
@@ -391,9 +391,9 @@ def test_the_size_of_throttled_requests_is_bounded() -> None:
     assert 10 <= len(setup.ids) <= 20, "requests should still be served at the configured rate"
 
 
-def test_throttled_requests_also_wait_while_the_node_is_under_pressure(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_throttled_requests_respect_backpressure(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(native, "IN_FLIGHT_MAX", 5)
-    setup = Throttled(100)
+    setup = ThrottledSetup(100)
     caller = setup.connect()
     setup.world.advance(1.0)
     caller.send(*(write(request_id) for request_id in range(1, 21)))
@@ -417,7 +417,7 @@ def test_throttled_requests_also_wait_while_the_node_is_under_pressure(monkeypat
 
 def test_junk_after_throttled_requests_ends_the_connection() -> None:
     for junk in (codec.encode_frame(codec.Hello(1, 2)), codec.encode_frame(write(-1)), b"\x00\x00\x00\x02\xc1\xc1"):
-        setup = Throttled(20)
+        setup = ThrottledSetup(20)
         caller = setup.connect()
         caller.send(*(write(request_id) for request_id in range(1, 10)))
         setup.serve(0.05)
@@ -425,27 +425,27 @@ def test_junk_after_throttled_requests_ends_the_connection() -> None:
         setup.serve(1.0)
         assert caller.failure().code == "malformed_frame"
         assert caller.lost
-        assert setup.junk() == {"malformed_frame": 1}
+        assert setup.invalid_input() == {"malformed_frame": 1}
         assert len(setup.ids) <= 9
 
 
 def test_a_stopping_listener_refuses_throttled_requests() -> None:
-    setup = Throttled(20)
+    setup = ThrottledSetup(20)
     caller = setup.connect()
     caller.send(*(write(request_id) for request_id in range(1, 101)))
     setup.serve(0.5)
     setup.listener.stop_accepting()
     setup.world.advance(0.1)
-    told = [frame for frame in caller.frames if isinstance(frame, codec.Failure)]
-    assert {frame.code for frame in told} == {"shutting_down"}
-    assert len(told) + len(setup.ids) == 100
-    empty: list[bool] = []
-    setup.listener.close(lambda: empty.append(True))
+    failures = [frame for frame in caller.frames if isinstance(frame, codec.Failure)]
+    assert {frame.code for frame in failures} == {"shutting_down"}
+    assert len(failures) + len(setup.ids) == 100
+    closed: list[bool] = []
+    setup.listener.close(lambda: closed.append(True))
     setup.world.advance(1.0)
-    assert empty == [True]
+    assert closed == [True]
 
 
-def test_with_too_many_bytes_in_flight_the_socket_is_not_read() -> None:
+def test_reading_pauses_at_in_flight_byte_limit() -> None:
     setup = Setup()
     caller = setup.connect()
     for request_id in range(1, 31):
@@ -464,7 +464,7 @@ def test_with_too_many_bytes_in_flight_the_socket_is_not_read() -> None:
     assert seen[:30] == list(range(1, 31))
 
 
-def test_under_pressure_no_socket_is_read() -> None:
+def test_backpressure_pauses_all_connections() -> None:
     setup = Setup()
     first, second = setup.connect(), setup.connect()
     setup.listener.set_backpressure(True)
@@ -480,7 +480,7 @@ def test_under_pressure_no_socket_is_read() -> None:
 LARGE = Raw(codec.encode_result(model.RangeResult(1, (model.Record(b"k", b"x" * 900_000, 1, 1, 1),), 1)))
 
 
-def test_a_congested_connection_holds_back_its_reads_until_there_is_room() -> None:
+def test_postponed_work_runs_once_congestion_clears() -> None:
     setup = Setup()
     caller = setup.connect()
     caller.send(*(write(request_id) for request_id in range(1, 5)))
@@ -492,17 +492,17 @@ def test_a_congested_connection_holds_back_its_reads_until_there_is_room() -> No
     setup.node.answer(result=LARGE)
     setup.node.answer(result=LARGE)
     assert connection.congested, "unflushed responses should count towards congestion"
-    ran: list[int] = []
-    connection.postpone(lambda: ran.append(1))
+    calls: list[int] = []
+    connection.postpone(lambda: calls.append(1))
     setup.world.advance(1.0)
-    assert ran == []
+    assert calls == []
     setup.network.heal()
     setup.world.advance(1.0)
-    assert ran == [1]
+    assert calls == [1]
     assert not connection.congested
 
 
-def test_a_watch_is_sent_more_than_one_frame_and_its_credits_are_not_waited_for() -> None:
+def test_watch_streams_frames_and_credits_do_not_count_as_in_flight() -> None:
     setup = Setup()
     caller = setup.connect()
     caller.send(codec.Watch(1, b"k", None, 0, False, True, True, False, 1 << 20))
@@ -518,13 +518,13 @@ def test_a_watch_is_sent_more_than_one_frame_and_its_credits_are_not_waited_for(
     caller.send(*(codec.WatchCredit(1, 10) for _ in range(2 * native.IN_FLIGHT_MAX)), codec.WatchCancel(1), write(2))
     setup.world.advance(0.1)
     assert setup.node.asked[-1][0].id == 2
-    assert setup.node.left == []
+    assert setup.node.closed_connections == []
     caller.transport.close()
     setup.world.advance(0.1)
-    assert setup.node.left == [connection]
+    assert setup.node.closed_connections == [connection]
 
 
-def test_a_client_that_leaves_too_much_unread_is_closed() -> None:
+def test_client_with_too_much_unread_data_is_disconnected() -> None:
     setup = Setup()
     caller = setup.connect()
     other = setup.connect(host="other")
@@ -541,7 +541,7 @@ def test_a_client_that_leaves_too_much_unread_is_closed() -> None:
     assert not other.lost
 
 
-def test_only_a_client_that_reads_nothing_for_long_is_closed() -> None:
+def test_client_that_stops_reading_is_disconnected_after_timeout() -> None:
     setup = Setup()
     caller = setup.connect()
     caller.send(write(1), write(2), write(3))
@@ -555,7 +555,7 @@ def test_only_a_client_that_reads_nothing_for_long_is_closed() -> None:
     assert setup.listener.stats().closed_slow == 1
 
 
-def test_a_client_that_goes_away_leaves_nothing_behind() -> None:
+def test_aborted_connection_is_cleaned_up() -> None:
     setup = Setup()
     caller = setup.connect()
     caller.send(write(1))
@@ -578,7 +578,7 @@ def test_connections_beyond_the_limit_get_an_error_and_are_closed(monkeypatch: p
     assert setup.listener.stats().refused_full == 1
 
 
-def test_connections_without_a_greeting_make_room_for_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connections_without_hello_are_evicted_at_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise idle connections could lock out real clients."""
     monkeypatch.setattr(native, "CONNECTIONS_MAX", 3)
     setup = Setup()
@@ -593,7 +593,7 @@ def test_connections_without_a_greeting_make_room_for_clients(monkeypatch: pytes
     assert setup.listener.stats().connections == 3
 
 
-def test_closing_sends_all_responses_and_then_ends_every_connection() -> None:
+def test_close_flushes_responses_before_disconnecting() -> None:
     setup = Setup()
     caller, idle = setup.connect(), setup.connect()
     caller.send(write(1))
@@ -603,16 +603,16 @@ def test_closing_sends_all_responses_and_then_ends_every_connection() -> None:
     setup.world.advance(0.1)
     assert len(setup.node.asked) == 1, "no further requests should be read"
     setup.node.answer()
-    empty: list[bool] = []
-    setup.listener.close(lambda: empty.append(True))
+    closed: list[bool] = []
+    setup.listener.close(lambda: closed.append(True))
     setup.world.advance(0.5)
     assert [frame.id for frame in caller.frames] == [1]
     assert caller.lost
     assert idle.lost
-    assert empty == [True]
+    assert closed == [True]
 
 
-def test_closing_does_not_wait_for_ever_for_a_client_that_does_not_read() -> None:
+def test_close_times_out_if_client_does_not_read() -> None:
     setup = Setup()
     caller = setup.connect()
     caller.send(write(1), write(2))
@@ -620,16 +620,16 @@ def test_closing_does_not_wait_for_ever_for_a_client_that_does_not_read() -> Non
     setup.network.cut("n1", "client", one_way=True)
     setup.node.answer(result=LARGE)
     setup.node.answer(result=LARGE)
-    empty: list[bool] = []
+    closed: list[bool] = []
     setup.listener.stop_accepting()
-    setup.listener.close(lambda: empty.append(True))
+    setup.listener.close(lambda: closed.append(True))
     setup.world.advance(0.5)
-    assert empty == []
+    assert closed == []
     setup.world.advance(1.0)
-    assert empty == [True]
+    assert closed == [True]
 
 
-def test_a_client_may_ask_for_a_sign_of_life_while_the_node_finds_out_who_it_is() -> None:
+def test_status_request_during_authentication_is_deferred() -> None:
     setup = Setup()
     replies: list[Reply] = []
     setup.listener.handle = lambda frame, reply, connection=None: replies.append(reply)
@@ -647,15 +647,15 @@ def test_a_client_may_ask_for_a_sign_of_life_while_the_node_finds_out_who_it_is(
 def test_thousands_of_frames_in_one_read_take_several_iterations(monkeypatch: pytest.MonkeyPatch) -> None:
     setup = Setup()
     callers = [setup.connect() for _ in range(3)]
-    before_iterations: list[int] = []
+    request_counts: list[int] = []
     next_iteration = setup.listener._next_iteration
     monkeypatch.setattr(
-        setup.listener, "_next_iteration", lambda: (before_iterations.append(len(setup.node.asked)), next_iteration())
+        setup.listener, "_next_iteration", lambda: (request_counts.append(len(setup.node.asked)), next_iteration())
     )
     for caller in callers:
         caller.send(*[codec.StatusRequest(number) for number in range(1, 3001)])
     setup.world.advance(1.0)
     assert len(setup.node.asked) == 9000
-    assert max(after - before for before, after in itertools.pairwise([0, *before_iterations, 9000])) <= 1200
+    assert max(after - before for before, after in itertools.pairwise([0, *request_counts, 9000])) <= 1200
     for connection in {connection for _, _, connection in setup.node.asked}:
-        assert [frame.id for frame, _, of in setup.node.asked if of is connection] == list(range(1, 3001))
+        assert [frame.id for frame, _, source in setup.node.asked if source is connection] == list(range(1, 3001))

@@ -128,8 +128,8 @@ def cluster() -> Iterator[Cluster]:
         yield cluster
 
 
-def test_one_follower_is_enough_for_everything(cluster: Cluster) -> None:
-    async def use(kv: Client) -> None:
+def test_all_operations_work_through_one_follower(cluster: Cluster) -> None:
+    async def scenario(kv: Client) -> None:
         async with kv.watch(prefix=b"a") as watch:
             await kv.put(b"a", b"1")
             assert (await anext(watch)).key == b"a"
@@ -149,7 +149,7 @@ def test_one_follower_is_enough_for_everything(cluster: Cluster) -> None:
         await kv.access_add("ops", admin=True, secret=SECRET)
         await kv.close()
 
-    cluster.do(use(cluster.client("n2")))
+    cluster.do(scenario(cluster.client("n2")))
     assert cluster.writes_at("n1") == 0
     kv = cluster.client("n3", name="ops")
     cluster.do(kv.transfer_leader("n2"))
@@ -163,20 +163,20 @@ def test_a_client_that_reaches_the_leader_uses_no_relay(cluster: Cluster) -> Non
     assert not cluster.nodes["n2"]._relay._upstreams
 
 
-def test_the_client_returns_to_the_leader_when_it_can(cluster: Cluster) -> None:
+def test_client_stops_relaying_once_leader_is_reachable(cluster: Cluster) -> None:
     kv = cluster.client("n2")
     cluster.do(kv.put(b"a", b"1"))
     cluster.network.uncut("c1", "n1")
 
-    async def write_on() -> None:
+    async def keep_writing() -> None:
         while not cluster.writes_at("n1"):
             await kv.put(b"a", b"2")
             await asyncio.sleep(0.1)
 
-    cluster.do(write_on(), within_s=2 * DIRECT_RETRY_S)
+    cluster.do(keep_writing(), within_s=2 * DIRECT_RETRY_S)
 
 
-def test_a_write_whose_response_is_lost_between_the_nodes_takes_effect_once(cluster: Cluster) -> None:
+def test_relayed_write_applies_once_if_response_is_lost(cluster: Cluster) -> None:
     kv = cluster.client("n2")
     cluster.do(kv.put(b"a", b"0"))
     machine = cluster.nodes["n1"].machine
@@ -190,7 +190,7 @@ def test_a_write_whose_response_is_lost_between_the_nodes_takes_effect_once(clus
 
 
 @pytest.mark.parametrize("cause", ["transfer", "partition"])
-def test_a_new_leader_is_found_through_the_same_node(cluster: Cluster, how: str) -> None:
+def test_relay_follows_leader_change(cluster: Cluster, cause: str) -> None:
     kv = cluster.client("n2")
 
     async def count() -> None:
@@ -200,7 +200,7 @@ def test_a_new_leader_is_found_through_the_same_node(cluster: Cluster, how: str)
 
     counting = cluster.loop.create_task(count())
     cluster.time.advance(1.0)
-    if how == "transfer":
+    if cause == "transfer":
         cluster.lead("n3")
     else:
         cluster.network.cut("n1", "n2")
@@ -210,7 +210,7 @@ def test_a_new_leader_is_found_through_the_same_node(cluster: Cluster, how: str)
     assert cluster.nodes["n2"].raft.leader != "n1"
 
 
-def test_without_a_leader_requests_wait_and_are_not_passed_on(cluster: Cluster) -> None:
+def test_requests_are_not_relayed_without_leader(cluster: Cluster) -> None:
     kv = cluster.client("n2")
     cluster.do(kv.put(b"a", b"1"))
     cluster.network.cut("n2", "n1")
@@ -229,28 +229,28 @@ def test_without_a_leader_requests_wait_and_are_not_passed_on(cluster: Cluster) 
     cluster.do(kv.put(b"a", b"2"))
 
 
-def test_rights_hold_through_a_relay(cluster: Cluster) -> None:
+def test_permissions_are_enforced_through_relay(cluster: Cluster) -> None:
     ops = cluster.client("n1", name="ops")
     cluster.do(cluster.client("n1").access_add("ops", admin=True, secret=SECRET))
     cluster.do(ops.access_add("shop", write=[b"order/"], secret=SECRET))
     shop = cluster.client("n2", name="shop", timeout_s=2.0)
     cluster.do(shop.put(b"order/1", b""))
     for call in (shop.put(b"user/1", b""), shop.member_remove("n3"), shop.access_remove("ops")):
-        with pytest.raises(Refused) as refused:
+        with pytest.raises(Refused) as caught:
             cluster.do(call)
-        assert refused.value.code == "access_denied"
+        assert caught.value.code == "access_denied"
     assert {len(node.raft.members) for node in cluster.nodes.values()} == {3}
     cluster.do(ops.access_remove("shop"))
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(Refused) as caught:
         cluster.do(shop.put(b"order/1", b""))
-    assert refused.value.code == "unauthenticated"
+    assert caught.value.code == "unauthenticated"
 
 
-class Stranger:
+class Attacker:
     """Impersonates n2 on the peer port of a cluster without TLS."""
 
     def __init__(self, cluster: Cluster) -> None:
-        self.answers: list[Any] = []
+        self.responses: list[Any] = []
         self.stream: Connection | None = None
         cluster.nodes["n2"].raft.transport.open_stream("n1", Purpose.RELAY, self)
         cluster.until(lambda: self.stream)
@@ -259,38 +259,43 @@ class Stranger:
         self.stream = stream
 
     def received(self, _peer: str, body: bytes) -> None:
-        self.answers.append(msgspec.msgpack.decode(body))
+        self.responses.append(msgspec.msgpack.decode(body))
 
     def drained(self) -> None: ...
 
     def closed(self, error: KvError) -> None:
-        self.answers.append(error)
+        self.responses.append(error)
 
-    def ask(self, cluster: Cluster, actor: int, secret: bytes) -> str:
+    def send_write(self, cluster: Cluster, actor: int, secret: bytes) -> str:
         """Send a write as `actor`, and return its error code, or "" on success."""
         write = codec.Write(1, 0, 0, 0, Raw(codec.encode_request(model.Put(b"a", b"1"))))
         assert self.stream is not None
         self.stream.send(msgspec.msgpack.encode((1, actor, secret, write)))
         self.stream.flush()
-        cluster.until(lambda: self.answers)
-        _number, (kind, _id, result, *_) = self.answers.pop()
+        cluster.until(lambda: self.responses)
+        _number, (kind, _id, result, *_) = self.responses.pop()
         return str(result) if kind == 3 else ""
 
 
-def test_nobody_gets_around_the_access_keys_at_the_port_for_nodes(cluster: Cluster) -> None:
+def test_peer_port_cannot_be_used_to_bypass_access_keys(cluster: Cluster) -> None:
     cluster.do(cluster.client("n1").access_add("ops", admin=True, secret=SECRET))
     access = cluster.nodes["n1"].machine.access
     actor = access.authenticate("ops", SECRET)
     assert actor is not None
-    stranger = Stranger(cluster)
-    for claimed, shown in ((actor, b""), (actor, b"x" * 32), (NODE, b""), (access.by_name["ops"].number, b"")):
-        assert stranger.ask(cluster, claimed, shown) == "unavailable"
+    attacker = Attacker(cluster)
+    for claimed_actor, secret_hash in (
+        (actor, b""),
+        (actor, b"x" * 32),
+        (NODE, b""),
+        (access.by_name["ops"].number, b""),
+    ):
+        assert attacker.send_write(cluster, claimed_actor, secret_hash) == "unavailable"
     assert cluster.nodes["n1"].machine.revision == 0
-    assert stranger.ask(cluster, actor, access.secret_hash(actor)) == ""  # as a real node would
+    assert attacker.send_write(cluster, actor, access.secret_hash(actor)) == ""  # as a real node would
     assert cluster.nodes["n1"].machine.revision == 1
 
 
-def test_between_nodes_with_certificates_no_secret_is_shown(pki: Pki, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_relay_over_tls_needs_no_secret(pki: Pki, monkeypatch: pytest.MonkeyPatch) -> None:
     """This lets clients that authenticate by certificate, and so have no secret, use a relay."""
     with running(Cluster(pki)) as cluster:
         cluster.do(cluster.client("n1").access_add("ops", admin=True, secret=SECRET))
@@ -298,24 +303,24 @@ def test_between_nodes_with_certificates_no_secret_is_shown(pki: Pki, monkeypatc
         cluster.do(cluster.client("n2", name="ops").put(b"a", b"1"))
 
 
-def test_a_node_that_does_not_know_of_a_revocation_yet_cannot_pass_its_requests_on(pki: Pki) -> None:
+def test_leader_rejects_relayed_write_with_revoked_certificate(pki: Pki) -> None:
     with running(Cluster(pki)) as cluster:
         cluster.do(cluster.client("n1").certificates_revoke("thief", 100))
         responses: list[codec.ServerFrame] = []
-        for made_s in (99, 100):
-            client = SimpleNamespace(actor=0, certificate=SimpleNamespace(name="thief", made_s=made_s))
-            write = codec.Write(made_s, 0, 0, 0, Raw(codec.encode_request(model.Put(b"a", b"1"))))
+        for issued_s in (99, 100):
+            client = SimpleNamespace(actor=0, certificate=SimpleNamespace(name="thief", made_s=issued_s))
+            write = codec.Write(issued_s, 0, 0, 0, Raw(codec.encode_request(model.Put(b"a", b"1"))))
             cluster.nodes["n2"].handle(codec.Relayed(write), responses.append, cast(Any, client))
         cluster.until(lambda: len(responses) == 2)
         assert [type(response) for response in responses] == [codec.Failure, codec.Answer]
         assert cluster.nodes["n1"].machine.revision == 1
 
 
-def test_a_revocation_that_comes_in_a_snapshot_holds_at_once(pki: Pki) -> None:
+def test_revocation_in_snapshot_takes_effect_immediately(pki: Pki) -> None:
     """No further entry follows the snapshot."""
     with running(Cluster(pki)) as cluster:
-        leader, away = cluster.nodes["n1"], cluster.nodes["n3"]
-        cluster.until(lambda: away.machine.applied_index == leader.raft.status().last_index)
+        leader, isolated = cluster.nodes["n1"], cluster.nodes["n3"]
+        cluster.until(lambda: isolated.machine.applied_index == leader.raft.status().last_index)
         for other in ("n1", "n2"):
             cluster.network.cut(other, "n3")
         cluster.time.advance(10.0)
@@ -324,15 +329,15 @@ def test_a_revocation_that_comes_in_a_snapshot_holds_at_once(pki: Pki) -> None:
             cluster.do(kv.certificates_revoke("thief", before_s))
         leader.raft._wal.drop_before(leader.machine.flush(), 0)
         cluster.network.heal()
-        cluster.until(lambda: away.machine.access.revoked)
-        assert "installing a snapshot" in {one.event for one in away._log.events}
+        cluster.until(lambda: isolated.machine.access.revoked)
+        assert "installing a snapshot" in {line.event for line in isolated._log.events}
         cluster.until(lambda: leader.statistics()["snapshots_sent_total"] == 1)
-        assert away.statistics()["snapshots_installed_total"] == 1
-        assert away._env.tls is not None
-        assert away._env.tls.trust._revoked == {"thief": 5}
+        assert isolated.statistics()["snapshots_installed_total"] == 1
+        assert isolated._env.tls is not None
+        assert isolated._env.tls.trust._revoked == {"thief": 5}
 
 
-def test_the_address_of_the_leader_may_lead_to_another_node(cluster: Cluster) -> None:
+def test_client_relays_if_leader_address_reaches_another_node(cluster: Cluster) -> None:
     """This happens when the local end of a tunnel has the same address that the leader advertises."""
     entry = cluster.network.listeners["127.0.0.2:7420"]
     cluster.network.listeners["127.0.0.1:7420"] = entry
@@ -342,7 +347,7 @@ def test_the_address_of_the_leader_may_lead_to_another_node(cluster: Cluster) ->
 
 
 @pytest.mark.parametrize("only_reads", [False, True])
-def test_behind_a_load_balancer_a_client_leaves_a_node_that_is_cut_off(cluster: Cluster, only_reads: bool) -> None:
+def test_client_behind_load_balancer_leaves_partitioned_node(cluster: Cluster, only_reads: bool) -> None:
     kv = Client((BALANCER,), connector=BalancedConnector(cast(Any, cluster), "c"), chance=Random(1))
     for name in NAMES:
         for other in set(NAMES) - {name}:
@@ -353,7 +358,7 @@ def test_behind_a_load_balancer_a_client_leaves_a_node_that_is_cut_off(cluster: 
         cluster.until(lambda: cluster.leader)
 
 
-def test_a_leader_of_an_older_version_is_asked_seldom(cluster: Cluster) -> None:
+def test_relay_backs_off_if_leader_does_not_support_it(cluster: Cluster) -> None:
     """An older leader rejects the relay stream, and the client keeps retrying."""
     leader = cluster.nodes["n1"].raft.transport
     accept = leader._stream_acceptors.pop(Purpose.RELAY)
@@ -368,12 +373,12 @@ def test_a_leader_of_an_older_version_is_asked_seldom(cluster: Cluster) -> None:
 
 
 def test_junk_from_another_node_ends_only_its_stream(cluster: Cluster) -> None:
-    stranger = Stranger(cluster)
-    assert stranger.stream is not None
-    stranger.stream.send(b"junk")
-    stranger.stream.flush()
-    cluster.until(lambda: stranger.answers)
-    assert stranger.answers.pop().code == "malformed_frame"
+    attacker = Attacker(cluster)
+    assert attacker.stream is not None
+    attacker.stream.send(b"junk")
+    attacker.stream.flush()
+    cluster.until(lambda: attacker.responses)
+    assert attacker.responses.pop().code == "malformed_frame"
     cluster.do(cluster.client("n2").put(b"a", b"1"))
 
 
@@ -382,7 +387,7 @@ def test_unanswered_requests_are_bounded_and_idle_streams_close(
 ) -> None:
     monkeypatch.setattr(relay_module, "IN_FLIGHT_MAX", 3)
     kv, node = cluster.client("n2"), cluster.nodes["n2"]
-    most = 0
+    peak_in_flight = 0
 
     async def write_all() -> None:
         await asyncio.gather(*(kv.put(b"%d" % number, b"") for number in range(20)))
@@ -390,9 +395,9 @@ def test_unanswered_requests_are_bounded_and_idle_streams_close(
     writing = cluster.loop.create_task(write_all())
     while not writing.done():
         cluster.time.advance(0.001)
-        most = max(most, node.queues()["relayed"])
+        peak_in_flight = max(peak_in_flight, node.queues()["relayed"])
     writing.result()
-    assert most == 3
+    assert peak_in_flight == 3
     assert node.listener is not None
     assert node.listener.responses["relayed", "overloaded"] > 0
     assert node._relay._upstreams
@@ -400,14 +405,14 @@ def test_unanswered_requests_are_bounded_and_idle_streams_close(
     cluster.until(lambda: not node._relay._upstreams, 2 * relay_module.IDLE_CHECKS * relay_module.CHECK_S)
 
 
-def test_an_access_key_has_a_share_of_the_stream(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_access_key_is_limited_to_its_share_of_stream(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     ops = cluster.client("n1")
     cluster.do(ops.access_add(model.ANYBODY, admin=True))
     cluster.do(ops.access_add("ops", admin=True))
     cluster.do(ops.access_change(model.ANYBODY, write=[b""], admin=False))
     monkeypatch.setattr(relay_module, "IN_FLIGHT_BYTES_MAX", 16_500)
     kv, node = cluster.client("n2"), cluster.nodes["n2"]
-    most = 0
+    peak_in_flight = 0
 
     async def write_all() -> None:
         await asyncio.gather(*(kv.put(b"%d" % number, bytes(1000)) for number in range(20)))
@@ -415,6 +420,6 @@ def test_an_access_key_has_a_share_of_the_stream(cluster: Cluster, monkeypatch: 
     writing = cluster.loop.create_task(write_all())
     while not writing.done():
         cluster.time.advance(0.001)
-        most = max(most, node.queues()["relayed"])
+        peak_in_flight = max(peak_in_flight, node.queues()["relayed"])
     writing.result()
-    assert most == 7
+    assert peak_in_flight == 7

@@ -17,36 +17,36 @@ class Leader:
         clock: Any = SimpleNamespace(monotonic=lambda: self.now, wall_ms=lambda: 10**9)
         self.followers = BackupFollowers(clock, lambda: self.machine)
 
-    def waited_s(self, revision: int, *polls: ReadChanges) -> float:
-        began = self.now
+    def compaction_delay_s(self, revision: int, *polls: ReadChanges) -> float:
+        started_s = self.now
         while True:
             for poll in polls:
                 self.followers.record_poll(poll)
             if not self.followers.should_delay_compaction(revision):
-                return self.now - began
+                return self.now - started_s
             self.now += 1
 
 
-def test_a_compaction_waits_for_the_slowest_follower_but_not_for_ever() -> None:
+def test_compaction_waits_for_slowest_follower_up_to_limit() -> None:
     leader, polls = Leader(), (ReadChanges(50, follower=1), ReadChanges(follower=1), ReadChanges(101, follower=2))
-    assert leader.waited_s(49, *polls) == leader.waited_s(101, *polls) == 0
+    assert leader.compaction_delay_s(49, *polls) == leader.compaction_delay_s(101, *polls) == 0
     for revision in (50, 100):  # the limit applies to each compaction separately
-        assert leader.waited_s(revision, *polls) == COMPACTION_WAIT_S
+        assert leader.compaction_delay_s(revision, *polls) == COMPACTION_WAIT_S
         leader.machine.compacted_revision = revision
 
 
-def test_a_compaction_that_was_given_up_does_not_shorten_a_later_wait() -> None:
+def test_abandoned_compaction_does_not_shorten_later_wait() -> None:
     leader, poll = Leader(), ReadChanges(50)
     leader.followers.record_poll(poll)
     assert leader.followers.should_delay_compaction(60)
     leader.now += 3600
-    assert leader.waited_s(60, poll) == COMPACTION_WAIT_S
+    assert leader.compaction_delay_s(60, poll) == COMPACTION_WAIT_S
 
 
 def test_a_dead_follower_is_forgotten() -> None:
     leader = Leader()
     leader.followers.record_poll(ReadChanges(50))
-    assert leader.waited_s(100) == ALIVE_S
+    assert leader.compaction_delay_s(100) == ALIVE_S
 
 
 def test_a_new_leader_waits_only_if_there_was_a_follower() -> None:
@@ -54,4 +54,4 @@ def test_a_new_leader_waits_only_if_there_was_a_follower() -> None:
     for followed_ms, wait_s in ((0, 0), (1, 0), (10**9, ALIVE_S)):
         leader.machine.backups = BackupNotes(followed_ms=followed_ms)
         leader.followers.on_elected()
-        assert leader.waited_s(100) == wait_s
+        assert leader.compaction_delay_s(100) == wait_s

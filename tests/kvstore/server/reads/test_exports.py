@@ -30,7 +30,7 @@ from tests.support.fakes.storage import MemoryDisk
 COUNT = 10
 
 
-class Bench:
+class Harness:
     """The exports of one node, with a real state machine."""
 
     def __init__(self, open_storage: OpenStorage, path: str) -> None:
@@ -52,18 +52,18 @@ class Bench:
 
 
 @pytest.fixture(params=["rocksdb", "memory"])
-def bench(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Bench]:
-    bench = Bench(RocksStorage if request.param == "rocksdb" else MemoryDisk().open, str(tmp_path / "state"))
-    yield bench
-    bench.exports.stop()
-    bench.machine.close()
+def harness(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Harness]:
+    harness = Harness(RocksStorage if request.param == "rocksdb" else MemoryDisk().open, str(tmp_path / "state"))
+    yield harness
+    harness.exports.stop()
+    harness.machine.close()
 
 
-def test_an_export_shows_the_moment_when_it_began(bench: Bench) -> None:
-    first = bench.read()
-    bench.put(b"new", range(COUNT + 5))
-    second = bench.read(first.export, 1)
-    third = bench.read(first.export, 2)
+def test_export_is_isolated_from_later_writes(harness: Harness) -> None:
+    first = harness.read()
+    harness.put(b"new", range(COUNT + 5))
+    second = harness.read(first.export, 1)
+    third = harness.read(first.export, 2)
     records = [*first.records, *second.records, *third.records]
     assert [(record.key, record.value) for record in records] == [(b"%02d" % number, b"old") for number in range(COUNT)]
     assert [page.more for page in (first, second, third)] == [True, True, False]
@@ -71,62 +71,62 @@ def test_an_export_shows_the_moment_when_it_began(bench: Bench) -> None:
     assert first.size_bytes == sum(len(record.key) + 33 + len(record.value) for record in records)
 
 
-def test_only_the_last_page_can_be_read_again(bench: Bench) -> None:
-    first = bench.read()
-    assert bench.read(first.export, 0) == first
-    second = bench.read(first.export, 1)
-    last = bench.read(first.export, 2)
-    assert last == bench.read(first.export, 2) != second
+def test_only_the_last_page_can_be_read_again(harness: Harness) -> None:
+    first = harness.read()
+    assert harness.read(first.export, 0) == first
+    second = harness.read(first.export, 1)
+    last = harness.read(first.export, 2)
+    assert last == harness.read(first.export, 2) != second
     for export, page in ((first.export, 0), (first.export, 3), (first.export + 1, 0)):
         with pytest.raises(Refused) as caught:
-            bench.read(export, page)
+            harness.read(export, page)
         assert caught.value.code == "export_ended"
 
 
-def test_an_export_that_nobody_reads_ends(bench: Bench) -> None:
-    left, used = bench.read(), bench.read()
+def test_idle_export_expires(harness: Harness) -> None:
+    idle, active = harness.read(), harness.read()
     for page in (1, 2):
-        bench.world.advance(IDLE_S * 0.8)
-        used = bench.read(used.export, page)
+        harness.world.advance(IDLE_S * 0.8)
+        active = harness.read(active.export, page)
     with pytest.raises(Refused):
-        bench.read(left.export, 1)
+        harness.read(idle.export, 1)
 
 
-def test_the_number_of_open_exports_is_bounded(bench: Bench) -> None:
+def test_the_number_of_open_exports_is_bounded(harness: Harness) -> None:
     for _ in range(3 * EXPORTS_MAX):
-        assert not bench.read(limit=COUNT).more
-    assert len(bench.exports._cursors) <= 2 * EXPORTS_MAX
+        assert not harness.read(limit=COUNT).more
+    assert len(harness.exports._cursors) <= 2 * EXPORTS_MAX
     for _ in range(EXPORTS_MAX):
-        bench.read()
+        harness.read()
     with pytest.raises(Unavailable) as caught:
-        bench.read()
+        harness.read()
     assert caught.value.code == "overloaded"
 
 
-def test_an_installed_snapshot_ends_exports(bench: Bench, tmp_path: Path) -> None:
+def test_an_installed_snapshot_ends_exports(harness: Harness, tmp_path: Path) -> None:
     """Their underlying storage is closed, and must no longer be accessed."""
-    first = bench.read()
+    first = harness.read()
     checkpoint = str(tmp_path / "checkpoint")
-    bench.machine.checkpoint(checkpoint)
-    bench.machine.restore(checkpoint)
+    harness.machine.checkpoint(checkpoint)
+    harness.machine.restore(checkpoint)
     with pytest.raises(Refused) as caught:
-        bench.read(first.export, 1)
+        harness.read(first.export, 1)
     assert caught.value.code == "export_ended"
-    assert bench.read().records == first.records
+    assert harness.read().records == first.records
 
 
-def test_a_failing_disk_ends_an_export_with_an_error(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failing_disk_ends_an_export_with_an_error(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     def scan(*_: object) -> Iterator[tuple[bytes, bytes]]:
         yield from pairs[:6]
         raise StorageFailed(errno.EIO, "the disk is broken")
 
-    pairs = list(bench.machine._records.scan(b"", b""))
+    pairs = list(harness.machine._records.scan(b"", b""))
     monkeypatch.setattr("kvstore.state.mvcc.Records.scan", scan)
-    first = bench.read()
+    first = harness.read()
     with pytest.raises(StorageFailed):
-        bench.read(first.export, 1)
+        harness.read(first.export, 1)
     with pytest.raises(Refused) as caught:
-        bench.read(first.export, 1)
+        harness.read(first.export, 1)
     assert caught.value.code == "export_ended"
 
 
@@ -140,17 +140,17 @@ async def test_a_backup_succeeds_while_history_is_compacted(tmp_path: Path, monk
         for start in range(0, 3000, 1000):
             await kv.txn(success=[Put(b"%04d" % number, b"before") for number in range(start, start + 1000)])
 
-        async def write_and_forget() -> None:
+        async def write_and_compact() -> None:
             revision = (await kv.put(b"%04d" % Random(1).randrange(3000), b"after")).revision
             await kv.compact(revision)
 
-        async def beside(work: Callable[..., None], *arguments: Any) -> None:
-            await write_and_forget()
+        async def run_after_compaction(work: Callable[..., None], *arguments: Any) -> None:
+            await write_and_compact()
             work(*arguments)
 
         file = io.BytesIO()
-        made = await back_up(kv, file, "test", in_thread=beside)
-    assert (made.revision, made.records) == (3, 3000)
+        summary = await back_up(kv, file, "test", in_thread=run_after_compaction)
+    assert (summary.revision, summary.records) == (3, 3000)
     assert values_in(file) == {b"before"}
 
 
@@ -159,16 +159,16 @@ def values_in(file: io.BytesIO) -> set[bytes]:
     return {record.value for chunk in read_backup(file) if isinstance(chunk, Records) for record in chunk.records}
 
 
-class Nodes:
+class FakeClient:
     """A client of the leader n1 and the followers n2, n3 and n4, of which n4 is down.
 
     Each node exports two pages, with its own address as the value. `page_error` returns the error to raise for a page,
     if any.
     """
 
-    def __init__(self, fails: Callable[[str, int], kvstore.KvError | None]) -> None:
-        self.fails = fails
-        self.asked: list[tuple[str, int]] = []
+    def __init__(self, page_error: Callable[[str, int], kvstore.KvError | None]) -> None:
+        self.page_error = page_error
+        self.requests: list[tuple[str, int]] = []
 
     async def status(self, address: str = "") -> Any:
         members = tuple(Member(name, f"{name}:1", f"{name}:2", "", True) for name in ("n1", "n2", "n3", "n4"))
@@ -179,9 +179,9 @@ class Nodes:
         )  # fmt: skip
 
     async def export(self, export: int = 0, page: int = 0, *, address: str) -> ExportPage:
-        self.asked.append((address, page))
+        self.requests.append((address, page))
         await asyncio.sleep(0)
-        error = self.fails(address, page)
+        error = self.page_error(address, page)
         if error is not None:
             raise error
         return ExportPage(7, 1, 0, (Record(b"%d" % page, address.encode(), 1, 1, 1),), page == 0)
@@ -211,14 +211,14 @@ class Nodes:
     [Unavailable("it is gone"), Refused("it has a new state", code="export_ended")],
     ids=lambda error: error.code,
 )
-async def test_a_backup_that_loses_its_node_starts_again_on_another(error: kvstore.KvError) -> None:
-    nodes = Nodes(lambda address, page: error if (address, page) == ("n2:2", 1) else None)
-    assert values_in(await nodes.back_up()) == {b"n3:2"}, "the first attempt should be discarded"
-    assert nodes.asked == [("n2:2", 0), ("n2:2", 1), ("n3:2", 0), ("n3:2", 1)]
+async def test_backup_restarts_on_another_node_after_failure(error: kvstore.KvError) -> None:
+    client = FakeClient(lambda address, page: error if (address, page) == ("n2:2", 1) else None)
+    assert values_in(await client.back_up()) == {b"n3:2"}, "the first attempt should be discarded"
+    assert client.requests == [("n2:2", 0), ("n2:2", 1), ("n3:2", 0), ("n3:2", 1)]
 
 
 async def test_a_backup_fails_when_no_node_can_provide_it() -> None:
-    nodes = Nodes(lambda _address, _page: Unavailable("it is gone"))
+    client = FakeClient(lambda _address, _page: Unavailable("it is gone"))
     with pytest.raises(Unavailable, match="it is gone"):
-        await nodes.back_up()
-    assert [address for address, _ in nodes.asked] == ["n2:2", "n3:2", "", "n2:2", "n3:2", ""][:_ATTEMPTS_MAX]
+        await client.back_up()
+    assert [address for address, _ in client.requests] == ["n2:2", "n3:2", "", "n2:2", "n3:2", ""][:_ATTEMPTS_MAX]

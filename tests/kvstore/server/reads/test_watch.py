@@ -18,7 +18,7 @@ from kvstore.state.access.keys import NODE
 from kvstore.state.feed import Cursor, KeyChange
 from kvstore.state.machine import Machine
 from kvstore.state.storage import layout
-from tests.kvstore.server.reads.watch_hub_setup import WINDOW, Asker, Setup, SlowAsker
+from tests.kvstore.server.reads.watch_hub_setup import WINDOW, FakeConnection, Setup, SlowConnection
 from tests.kvstore.state.model import Call
 
 
@@ -105,10 +105,10 @@ def test_invalid_watches_are_refused(setup: Setup) -> None:
     assert setup.hub.count == 1
 
 
-def test_too_many_watches(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watch_count_is_limited_per_connection_and_per_node(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hub_module, "WATCHES_PER_CONNECTION_MAX", 2)
     monkeypatch.setattr(hub_module, "WATCHES_MAX", 3)
-    other = Asker()
+    other = FakeConnection()
     for number in (1, 2, 3):
         setup.watch(number, b"k", None)
     assert setup.asker.failure() == (3, "too_many_watches")
@@ -120,13 +120,13 @@ def test_too_many_watches(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None
     assert other.sent[-1] == codec.Watching(2, 1, setup.machine.fingerprint)
 
 
-def test_a_future_revision_on_request(setup: Setup) -> None:
+def test_watch_can_start_at_future_revision_if_requested(setup: Setup) -> None:
     setup.watch(1, b"k", None, first=3, future=True)
     setup.put(b"k", b"k", b"k", b"k")
     assert setup.asker.seen(1) == [(3, b"k"), (4, b"k")]
 
 
-def test_waiting_for_the_next_change_of_a_record_needs_no_barrier_and_no_history(setup: Setup) -> None:
+def test_key_watch_with_at_most_one_change_skips_barrier_and_history(setup: Setup) -> None:
     setup.put(b"quiet", b"once", b"twice", b"deleted", b"untold")
     setup.apply(Put(b"once", b""), Put(b"twice", b""), Put(b"twice", b""), Delete(b"deleted"), Put(b"new", b""))
     setup.put(b"untold", told=False)
@@ -142,7 +142,7 @@ def test_waiting_for_the_next_change_of_a_record_needs_no_barrier_and_no_history
     assert seen == expected
 
 
-def test_a_used_up_window_parks_a_watch_and_history_serves_it_later(setup: Setup) -> None:
+def test_exhausted_window_pauses_watch_until_credited(setup: Setup) -> None:
     big = bytes(WINDOW // 2)
     setup.watch(1, b"k", None)
     setup.watch(2, b"k", None, window=model.WATCH_WINDOW_BYTES_MAX)
@@ -160,8 +160,8 @@ def test_a_used_up_window_parks_a_watch_and_history_serves_it_later(setup: Setup
     assert setup.hub.lagging == 0
 
 
-def test_a_congested_connection_parks_its_watches(setup: Setup) -> None:
-    other = Asker()
+def test_congested_connection_pauses_its_watches(setup: Setup) -> None:
+    other = FakeConnection()
     for number in (1, 2):
         setup.watch(number, b"k", None)
     setup.watch(1, b"k", None, asker=other)
@@ -170,27 +170,27 @@ def test_a_congested_connection_parks_its_watches(setup: Setup) -> None:
     assert setup.asker.seen(1) == setup.asker.seen(2) == []
     assert other.seen(1) == [(1, b"k"), (2, b"k")], "other connections should be unaffected"
     assert len(setup.asker.postponed) == 1
-    setup.asker.relieve()
+    setup.asker.clear_congestion()
     setup.world.turn()
     setup.put(b"k")
     assert setup.asker.seen(1) == setup.asker.seen(2) == [(1, b"k"), (2, b"k"), (3, b"k")]
 
 
-def test_a_paused_watch_of_one_record_goes_on_without_history(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_paused_key_watch_resumes_without_reading_history(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
     setup.put(b"k")
     setup.watch(1, b"k", None)
     setup.asker.congested = True
     setup.put(b"other", b"k", b"other")
     monkeypatch.setattr(WatchHub, "_catch_up", lambda _: pytest.fail("unexpected scan of the history"))
-    setup.asker.relieve()
+    setup.asker.clear_congestion()
     setup.world.turn()
     setup.put(b"k")
     assert setup.asker.seen(1) == [(3, b"k"), (5, b"k")]
 
 
-def test_many_watches_of_one_connection_take_turns_with_large_events(setup: Setup) -> None:
+def test_watches_on_one_connection_share_its_buffer_limit(setup: Setup) -> None:
     """Each watch has room in its own window. Together they would leave 100 MiB unread."""
-    slow, other = SlowAsker(), Asker()
+    slow, other = SlowConnection(), FakeConnection()
     numbers = range(1, 101)
     for number in numbers:
         setup.watch(number, b"k", None, asker=slow, window=model.WATCH_WINDOW_BYTES_MAX)
@@ -211,23 +211,23 @@ def test_many_watches_of_one_connection_take_turns_with_large_events(setup: Setu
         setup.put(b"k")
     for number in numbers:
         assert [revision for revision, _ in slow.seen(number)] == list(range(1, setup.machine.revision + 1))
-    assert slow.most_unread_bytes < 4 * 1024 * 1024 < native.UNREAD_BYTES_MAX
+    assert slow.peak_unread_bytes < 4 * 1024 * 1024 < native.UNREAD_BYTES_MAX
     assert slow.postponed == []
 
 
-def test_only_a_few_waiting_watches_look_for_room_at_once(setup: Setup) -> None:
+def test_paused_watches_resume_in_small_batches(setup: Setup) -> None:
     """Otherwise the cost would be quadratic in the number of watches on a connection."""
-    slow = SlowAsker()
+    slow = SlowConnection()
     for number in range(1, 1001):
         setup.watch(number, b"k", None, asker=slow, window=model.WATCH_WINDOW_BYTES_MAX)
     setup.apply(Put(b"k", bytes(512 * 1024)))
     assert setup.hub.lagging == 998
-    looked = 0
+    resumed = 0
     while setup.hub.lagging > 900:
         slow.read_all()
-        looked += len(setup.hub._behind)
+        resumed += len(setup.hub._behind)
         setup.world.turn()
-    assert looked <= 100 / 2 * hub_module.INITIAL_RESUME_BATCH
+    assert resumed <= 100 / 2 * hub_module.INITIAL_RESUME_BATCH
     # A watch that is cancelled while paused is not resumed.
     for number in range(1, 1001):
         setup.hub.cancel(codec.WatchCancel(number), slow)
@@ -239,7 +239,7 @@ def test_only_a_few_waiting_watches_look_for_room_at_once(setup: Setup) -> None:
     assert setup.hub.count == 1
 
 
-def test_many_waiting_watches_are_served_by_few_reads(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resumed_watches_share_history_reads(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(1, 5001):
         setup.watch(number, b"k", None)
     setup.asker.congested = True
@@ -248,13 +248,13 @@ def test_many_waiting_watches_are_served_by_few_reads(setup: Setup, monkeypatch:
     reads = 0
     read_changes = Machine.read_changes
 
-    def counted(machine: Machine, place: Cursor) -> Iterator[KeyChange]:
+    def counting_read(machine: Machine, cursor: Cursor) -> Iterator[KeyChange]:
         nonlocal reads
         reads += 1
-        return read_changes(machine, place)
+        return read_changes(machine, cursor)
 
-    monkeypatch.setattr(Machine, "read_changes", counted)
-    setup.asker.relieve()
+    monkeypatch.setattr(Machine, "read_changes", counting_read)
+    setup.asker.clear_congestion()
     setup.world.turn()
     assert setup.hub.lagging == 0
     assert reads < 12
@@ -277,12 +277,12 @@ def test_a_watch_can_be_paused_in_the_middle_of_a_transaction(setup: Setup) -> N
     assert setup.asker.seen(1) == [(1, b"k"), *((2, key) for key in keys), (3, b"k99")]
     frames = [frame for frame in setup.asker.sent if isinstance(frame, codec.WatchEvents)]
     # A revision is marked complete in the last frame that contains its events.
-    completes = [frame for frame in frames if not frame.more and frame.revision >= 2]
-    assert completes[0].events[0].key in (keys[-1], *keys)
+    complete_frames = [frame for frame in frames if not frame.more and frame.revision >= 2]
+    assert complete_frames[0].events[0].key in (keys[-1], *keys)
     assert all(frame.revision == 2 for frame in frames if frame.more)
 
 
-def test_compaction_does_not_cut_off_a_watch_without_missed_events(setup: Setup) -> None:
+def test_paused_watch_survives_compaction_before_its_first_event(setup: Setup) -> None:
     """A paused watch needs history only from its first undelivered event."""
     setup.watch(1, b"k", None)
     setup.put(*(b"other" for _ in range(20)))
@@ -290,12 +290,12 @@ def test_compaction_does_not_cut_off_a_watch_without_missed_events(setup: Setup)
     setup.put(b"k", b"k")
     setup.apply(Compact(20))
     setup.world.advance(PROGRESS_S)
-    setup.asker.relieve()
+    setup.asker.clear_congestion()
     setup.world.turn()
     assert setup.asker.seen(1) == [(21, b"k"), (22, b"k")]
 
 
-def test_compaction_cuts_off_a_watch_that_lags(setup: Setup) -> None:
+def test_compaction_ends_lagging_watch(setup: Setup) -> None:
     setup.watch(1, b"k", None)
     setup.watch(2, b"k", None)
     setup.asker.congested = True
@@ -325,7 +325,7 @@ def test_changes_that_are_not_in_memory_are_read_from_history(setup: Setup) -> N
     assert setup.asker.events(1)[-1].prev is None
 
 
-def test_a_watch_that_begins_within_a_turn_misses_nothing(setup: Setup) -> None:
+def test_watch_opened_mid_iteration_misses_no_events(setup: Setup) -> None:
     """A barrier may complete while entries are being applied, when the state machine is ahead of the hub."""
     setup.watch(9, b"other", None)
     setup.put(b"k")
@@ -342,14 +342,14 @@ def test_a_watch_that_begins_within_a_turn_misses_nothing(setup: Setup) -> None:
     assert [revision for revision, _ in setup.asker.seen(2)] == [25, 26]
 
 
-def test_progress_names_the_watches_that_are_behind(setup: Setup) -> None:
+def test_progress_lists_lagging_watches(setup: Setup) -> None:
     setup.watch(1, b"quiet", None)
     setup.watch(2, b"k", None)
     setup.world.advance(PROGRESS_S)
     assert setup.asker.sent[-1] == codec.WatchProgress(0, 0, (), setup.machine.fingerprint), "expected initial progress"
-    told = len(setup.asker.sent)
+    sent_count = len(setup.asker.sent)
     setup.world.advance(3 * PROGRESS_S)
-    assert len(setup.asker.sent) == told, "unchanged progress should not be resent"
+    assert len(setup.asker.sent) == sent_count, "unchanged progress should not be resent"
     setup.apply(Put(b"k", bytes(2 * WINDOW)))
     setup.put(b"k")
     setup.world.advance(PROGRESS_S)
@@ -371,8 +371,8 @@ def test_a_node_without_a_leader_ends_its_watches_and_refuses_new_ones(setup: Se
     assert setup.asker.sent[-1] == codec.Watching(3, 1, setup.machine.fingerprint)
 
 
-def test_a_watch_that_ends_before_its_barrier_leaves_nothing_behind(setup: Setup) -> None:
-    other = Asker()
+def test_watch_closed_before_its_barrier_is_cleaned_up(setup: Setup) -> None:
+    other = FakeConnection()
     frames = [codec.Watch(number, b"k", None, 0, False, True, True, False, WINDOW) for number in (1, 2, 3, 4)]
     setup.hub.open(frames[0], other.sent.append, other)
     setup.hub.open(frames[1], other.sent.append, other)
@@ -417,52 +417,52 @@ def test_watches_of_any_speed_see_the_same_events(
     monkeypatch.setattr(hub_module, "SLICE_CHANGES", slice_changes)
     monkeypatch.setattr(hub_module, "FRAME_BYTES", 300)
     monkeypatch.setattr(feed, "_LARGE_BATCH_CHANGES", 5)
-    chance = Random(5)
-    askers = [Asker() for _ in range(4)]
+    rng = Random(5)
+    askers = [FakeConnection() for _ in range(4)]
     watches = {}
     for number in range(1, 21):
-        low, high = sorted(chance.sample(range(10), 2))
-        start, end = b"%d" % low, chance.choice([b"%d" % high, None, prefix_end(b"%d" % low), b""])
-        asker = chance.choice(askers)
+        low, high = sorted(rng.sample(range(10), 2))
+        start, end = b"%d" % low, rng.choice([b"%d" % high, None, prefix_end(b"%d" % low), b""])
+        asker = rng.choice(askers)
         watches[number] = (start, end, asker)
         setup.watch(number, start, end, first=1, asker=asker)
-    happened: list[tuple[int, bytes]] = []
+    changes: list[tuple[int, bytes]] = []
     for _ in range(300):
         requests: list[model.Mutation] = []
-        for _ in range(chance.randint(1, 4)):
-            keys = sorted({b"%d" % chance.randrange(10) for _ in range(chance.randint(1, 3))})
-            requests.append(Txn((), tuple(Put(key, bytes(chance.randrange(3000))) for key in keys)))
+        for _ in range(rng.randint(1, 4)):
+            keys = sorted({b"%d" % rng.randrange(10) for _ in range(rng.randint(1, 3))})
+            requests.append(Txn((), tuple(Put(key, bytes(rng.randrange(3000))) for key in keys)))
             revision = setup.machine.revision + len(requests)
-            happened += [(revision, key) for key in keys]
-        setup.apply(*requests, told=chance.random() < 0.7)
-        asker = chance.choice(askers)
-        asker.congested = chance.random() < 0.3
+            changes += [(revision, key) for key in keys]
+        setup.apply(*requests, told=rng.random() < 0.7)
+        asker = rng.choice(askers)
+        asker.congested = rng.random() < 0.3
         if not asker.congested:
-            asker.relieve()
-        if chance.random() < 0.5:
-            number = chance.randint(1, 20)
-            setup.hub.credit(codec.WatchCredit(number, chance.randrange(20_000)), watches[number][2])
-        if chance.random() < 0.5:
+            asker.clear_congestion()
+        if rng.random() < 0.5:
+            number = rng.randint(1, 20)
+            setup.hub.credit(codec.WatchCredit(number, rng.randrange(20_000)), watches[number][2])
+        if rng.random() < 0.5:
             setup.world.turn()
     setup.hub.applied()
     for asker in askers:
-        asker.relieve()
+        asker.clear_congestion()
     for _ in range(100):
         for number, (_, _, asker) in watches.items():
             setup.hub.credit(codec.WatchCredit(number, WINDOW), asker)
         setup.world.turn()
     for number, (start, end, asker) in watches.items():
-        wanted = [
+        expected = [
             (revision, key)
-            for revision, key in happened
+            for revision, key in changes
             if (key == start if end is None else start <= key and (not end or key < end))
         ]
-        assert asker.seen(number) == wanted, (number, start, end)
-        asker.check_parts(number)
+        assert asker.seen(number) == expected, (number, start, end)
+        asker.check_frames(number)
     assert setup.hub.lagging == 0
 
 
-def test_one_change_for_thousands_of_watches_takes_several_turns(setup: Setup) -> None:
+def test_fan_out_to_many_watches_yields_to_event_loop(setup: Setup) -> None:
     for number in range(1, 2001):
         setup.watch(number, b"k", None)
     setup.put(b"k")
@@ -474,7 +474,7 @@ def test_one_change_for_thousands_of_watches_takes_several_turns(setup: Setup) -
     assert setup.hub.count == 1999
 
 
-def test_a_watch_gets_nothing_new_after_its_right_has_ended_during_a_pause(setup: Setup) -> None:
+def test_watch_revoked_during_fan_out_gets_no_later_events(setup: Setup) -> None:
     for number in range(1, 2001):
         setup.watch(number, b"k", None)
     setup.put(b"k", b"other")  # the hub yields during the first change, and the second is queued
@@ -489,7 +489,7 @@ def test_a_watch_gets_nothing_new_after_its_right_has_ended_during_a_pause(setup
 # --- very large revisions: each is decoded once, in slices, and no other watch waits for it ---------------------------
 
 
-class Work:
+class HistorySpy:
     """Counts the history reads that the state machine performs for lagging watches."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -497,18 +497,18 @@ class Work:
         self.decodings = 0
         read_changes, decode = Machine.read_changes, layout.decode_batch_record
 
-        def counted(machine: Machine, place: Cursor) -> Iterator[KeyChange]:
+        def counting_read(machine: Machine, cursor: Cursor) -> Iterator[KeyChange]:
             self.slices.append(0)
-            for changed in read_changes(machine, place):
+            for change in read_changes(machine, cursor):
                 self.slices[-1] += 1
-                yield changed
+                yield change
 
-        def decoded(encoded: bytes) -> layout.BatchRecord:
+        def counting_decode(encoded: bytes) -> layout.BatchRecord:
             self.decodings += 1
             return decode(encoded)
 
-        monkeypatch.setattr(Machine, "read_changes", counted)
-        monkeypatch.setattr(layout, "decode_batch_record", decoded)
+        monkeypatch.setattr(Machine, "read_changes", counting_read)
+        monkeypatch.setattr(layout, "decode_batch_record", counting_decode)
 
 
 def many_keys(count: int, prefix: bytes = b"k") -> list[bytes]:
@@ -516,17 +516,17 @@ def many_keys(count: int, prefix: bytes = b"k") -> list[bytes]:
 
 
 @pytest.mark.parametrize("starts", ["before", "after"])
-def test_a_large_revision_costs_each_change_once(setup: Setup, monkeypatch: pytest.MonkeyPatch, begins: str) -> None:
+def test_large_revision_is_read_once_in_slices(setup: Setup, monkeypatch: pytest.MonkeyPatch, starts: str) -> None:
     """This holds however little credit the watch grants at a time."""
     keys = many_keys(5000)
     for key in keys:
         setup.apply(Put(key, bytes(500)))
     revision = setup.machine.revision + 1
-    if begins == "before":
+    if starts == "before":
         setup.watch(1, b"k", b"l", prev=True)
-    work = Work(monkeypatch)
+    spy = HistorySpy(monkeypatch)
     setup.apply(Delete(b"k", b"l"))
-    if begins == "after":
+    if starts == "after":
         setup.watch(1, b"k", b"l", first=revision, prev=True)
     assert setup.asker.seen(1) == [], "a large revision should be deferred"
     credits = 0
@@ -536,19 +536,19 @@ def test_a_large_revision_costs_each_change_once(setup: Setup, monkeypatch: pyte
         credits += 1
     assert setup.asker.seen(1) == [(revision, key) for key in keys]
     assert all(len(event.prev.value) == 500 for event in setup.asker.events(1) if event.prev is not None)
-    setup.asker.check_parts(1)
+    setup.asker.check_frames(1)
     assert credits > 100
-    assert work.decodings == 1
-    assert max(work.slices) <= hub_module.SLICE_CHANGES
+    assert spy.decodings == 1
+    assert max(spy.slices) <= hub_module.SLICE_CHANGES
     # After a pause, the change that did not fit is read again.
-    assert sum(work.slices) <= len(keys) + len(work.slices)
+    assert sum(spy.slices) <= len(keys) + len(spy.slices)
 
 
-def test_watches_that_a_large_revision_does_not_match_stay_live(setup: Setup) -> None:
+def test_large_revision_does_not_delay_unrelated_watches(setup: Setup) -> None:
     keys = many_keys(1000)
     for key in keys:
         setup.apply(Put(key, b""))
-    gone = setup.machine.revision + 1
+    base_revision = setup.machine.revision + 1
     matching = [(keys[500], None), (b"k0", prefix_end(b"k0")), (b"k00300x", b"k00302"), (b"k009", b"")]
     others = [(b"k", None), (b"kx", prefix_end(b"kx")), (b"k00300x", b"k00301"), (b"l", b"")]
     ranges = dict(enumerate(matching + others, 1))
@@ -556,56 +556,56 @@ def test_watches_that_a_large_revision_does_not_match_stay_live(setup: Setup) ->
         setup.watch(number, start, end, prev=True)
     after = [b"k", keys[500], b"kx", b"k00300y", b"m"]
     setup.apply(Put(b"k", b""), Delete(b"k0", b"k1"), *(Put(key, b"") for key in after))
-    happened = [(gone, b"k"), *((gone + 1, key) for key in keys)]
-    happened += [(gone + 2 + number, key) for number, key in enumerate(after)]
+    changes = [(base_revision, b"k"), *((base_revision + 1, key) for key in keys)]
+    changes += [(base_revision + 2 + number, key) for number, key in enumerate(after)]
 
-    def wanted(number: int) -> list[tuple[int, bytes]]:
+    def expected_events(number: int) -> list[tuple[int, bytes]]:
         start, end = ranges[number]
         return [
             (revision, key)
-            for revision, key in happened
+            for revision, key in changes
             if (key == start if end is None else start <= key and (not end or key < end))
         ]
 
     assert setup.hub.lagging == len(matching)
     for number in range(len(matching) + 1, len(ranges) + 1):
-        assert setup.asker.seen(number) == wanted(number) != []
+        assert setup.asker.seen(number) == expected_events(number) != []
     for _ in range(5):
         setup.world.turn()
         for number in ranges:
             setup.credit(number)
     assert setup.hub.lagging == 0
     for number in ranges:
-        assert setup.asker.seen(number) == wanted(number) != []
-        setup.asker.check_parts(number)
+        assert setup.asker.seen(number) == expected_events(number) != []
+        setup.asker.check_frames(number)
     # A later event in the same batch gets its previous record from the state after the large revision.
-    before = {event.revision: event.prev for event in setup.asker.events(1)}
-    assert before[gone + 1] is not None
-    assert before[gone + 3] is None
+    prev_by_revision = {event.revision: event.prev for event in setup.asker.events(1)}
+    assert prev_by_revision[base_revision + 1] is not None
+    assert prev_by_revision[base_revision + 3] is None
 
 
-def test_a_slice_ends_after_its_time(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slice_ends_at_time_limit(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
     """Changes can be slow to process, because each needs a lookup."""
     keys = many_keys(600)
     for key in keys:
         setup.apply(Put(key, b""))
     setup.watch(1, b"k", b"l", prev=True, window=model.WATCH_WINDOW_BYTES_MAX)
-    work = Work(monkeypatch)
+    spy = HistorySpy(monkeypatch)
     event = Machine.event
 
-    def slow(machine: Machine, changed: KeyChange, prev: bool) -> bytes:
+    def slow_event(machine: Machine, change: KeyChange, prev: bool) -> bytes:
         setup.world.now_s += SLICE_S / 10
-        return event(machine, changed, prev)
+        return event(machine, change, prev)
 
-    monkeypatch.setattr(Machine, "event", slow)
+    monkeypatch.setattr(Machine, "event", slow_event)
     setup.apply(Delete(b"k", b"l"))
     setup.world.advance(PROGRESS_S)
     assert setup.asker.seen(1) == [(601, key) for key in keys]
-    assert max(work.slices) <= 11
+    assert max(spy.slices) <= 11
 
 
 @pytest.mark.parametrize("end", [b"k00600", b"k00512", b"k00001"])
-def test_a_part_is_completed_even_if_no_more_of_it_matches(
+def test_partial_revision_is_completed_even_if_rest_does_not_match(
     setup: Setup, monkeypatch: pytest.MonkeyPatch, end: bytes
 ) -> None:
     keys = many_keys(2000)
@@ -613,19 +613,19 @@ def test_a_part_is_completed_even_if_no_more_of_it_matches(
         setup.apply(Put(key, b""))
     setup.watch(1, b"k", end)
     setup.watch(2, b"k", b"l", window=model.WATCH_WINDOW_BYTES_MAX)
-    work = Work(monkeypatch)
+    spy = HistorySpy(monkeypatch)
     setup.apply(Delete(b"k", b"l"))
     setup.world.turn()
     assert setup.hub.lagging == 0
-    assert max(work.slices) == hub_module.SLICE_CHANGES
-    for number, wanted in ((1, [key for key in keys if key < end]), (2, keys)):
-        assert [key for _, key in setup.asker.seen(number)] == wanted
-        setup.asker.check_parts(number)
+    assert max(spy.slices) == hub_module.SLICE_CHANGES
+    for number, expected in ((1, [key for key in keys if key < end]), (2, keys)):
+        assert [key for _, key in setup.asker.seen(number)] == expected
+        setup.asker.check_frames(number)
     setup.put(b"k")
     assert setup.asker.seen(1)[-1] == (2002, b"k")
 
 
-def test_a_revision_that_is_new_to_the_hub_is_not_read_in_part(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_revision_not_yet_seen_by_hub_is_not_read_partially(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise it would never be completed if its remaining changes did not match."""
     monkeypatch.setattr(hub_module, "SLICE_CHANGES", 4)
     setup.apply(Txn((), tuple(Put(key, b"") for key in (b"a", b"b", b"k"))))
@@ -634,10 +634,10 @@ def test_a_revision_that_is_new_to_the_hub_is_not_read_in_part(setup: Setup, mon
     setup.world.turn()
     setup.hub.applied()
     assert setup.asker.seen(1) == [(1, b"k"), (2, b"k")]
-    setup.asker.check_parts(1)
+    setup.asker.check_frames(1)
 
 
-def test_a_watch_within_a_large_revision_is_cut_off_when_that_is_compacted(setup: Setup) -> None:
+def test_compaction_ends_watch_paused_within_large_revision(setup: Setup) -> None:
     for key in many_keys(2000):
         setup.apply(Put(key, bytes(100)))
     setup.watch(1, b"k", b"l", prev=True)

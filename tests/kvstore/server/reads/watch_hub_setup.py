@@ -20,7 +20,7 @@ from tests.support.fakes.storage import MemoryDisk
 WINDOW = model.WATCH_WINDOW_BYTES_MIN
 
 
-class Asker:
+class FakeConnection:
     """A fake `ClientConnection` that records the frames sent to it."""
 
     def __init__(self) -> None:
@@ -35,7 +35,7 @@ class Asker:
     def push(self, frame: codec.SentFrame) -> None:
         self.sent.append(codec.decode_server_frame(codec.encode_frame(frame)[4:]))
 
-    def relieve(self) -> None:
+    def clear_congestion(self) -> None:
         self.congested = False
         postponed, self.postponed = self.postponed, []
         for work in postponed:
@@ -48,7 +48,7 @@ class Asker:
     def seen(self, watch_id: int) -> list[tuple[int, bytes]]:
         return [(event.revision, event.key) for event in self.events(watch_id)]
 
-    def check_parts(self, watch_id: int) -> None:
+    def check_frames(self, watch_id: int) -> None:
         """Check that the frames deliver revisions in order and leave none incomplete."""
         complete, more = 0, False
         for frame in self.sent:
@@ -71,18 +71,18 @@ class Asker:
         return frame.id, frame.code
 
 
-class SlowAsker(Asker):
+class SlowConnection(FakeConnection):
     """A connection that, like a real one, is congested while more than `native.CONGESTED_BYTES` are unread."""
 
     def __init__(self) -> None:
         super().__init__()
         self.unread_bytes = 0
-        self.most_unread_bytes = 0
+        self.peak_unread_bytes = 0
 
     def push(self, frame: codec.SentFrame) -> None:
         super().push(frame)
         self.unread_bytes += len(codec.encode_frame(frame))
-        self.most_unread_bytes = max(self.most_unread_bytes, self.unread_bytes)
+        self.peak_unread_bytes = max(self.peak_unread_bytes, self.unread_bytes)
         self.congested = self.unread_bytes > native.CONGESTED_BYTES
 
     def read_all(self) -> None:
@@ -96,7 +96,7 @@ class Setup:
         self.world = World()
         self.machine = open_machine(MemoryDisk().open, "state")
         self.raft = FakeRaft()
-        self.asker = Asker()
+        self.asker = FakeConnection()
         self.hub = WatchHub(
             virtual_environment(self.world),
             self.raft,
@@ -122,7 +122,7 @@ class Setup:
         start: bytes,
         end: bytes | None,
         first: int = 0,
-        asker: Asker | None = None,
+        asker: FakeConnection | None = None,
         *,
         window: int = WINDOW,
         prev: bool = False,

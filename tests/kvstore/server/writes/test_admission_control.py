@@ -18,7 +18,7 @@ from kvstore.server.writes import admission_control
 from kvstore.server.writes.quota import Quota
 from kvstore.state.access.rights import Rights
 from tests.kvstore.server.access.test_access import ALL, Served, code_of, served
-from tests.kvstore.server.reads.watch_hub_setup import Asker
+from tests.kvstore.server.reads.watch_hub_setup import FakeConnection
 from tests.kvstore.state.model import code_of as code_in
 from tests.kvstore.state.node import StateNode
 from tests.support.fakes.server import FakeCluster, FakeNode
@@ -28,15 +28,15 @@ LARGE = bytes(500_000)
 
 def send(cluster: Served, name: str, request: Any, session: int = 0, seq: int = 0) -> asyncio.Future[Any]:
     """Submit a write as the access key `name`. Return a future for its result or `Failure`."""
-    asker, answered = Asker(), asyncio.get_running_loop().create_future()
-    asker.actor = cluster.node.machine.access.by_name[name].number
+    connection, future = FakeConnection(), asyncio.get_running_loop().create_future()
+    connection.actor = cluster.node.machine.access.by_name[name].number
 
-    def reply(answer: codec.ServerFrame) -> None:
-        answered.set_result(codec.decode_result(answer.result) if isinstance(answer, codec.Answer) else answer)
+    def reply(response: codec.ServerFrame) -> None:
+        future.set_result(codec.decode_result(response.result) if isinstance(response, codec.Answer) else response)
 
     frame = codec.Write(1, session, seq, 1, Raw(codec.encode_request(request)))
-    cluster.node.handle(frame, reply, asker)  # type: ignore[arg-type]
-    return answered
+    cluster.node.handle(frame, reply, connection)  # type: ignore[arg-type]
+    return future
 
 
 async def test_refused_writes_do_not_reach_the_log(tmp_path: Path) -> None:
@@ -51,9 +51,7 @@ async def test_refused_writes_do_not_reach_the_log(tmp_path: Path) -> None:
         assert cluster.node.status().last_index == before
 
 
-async def test_a_key_that_may_write_nothing_gets_little_of_the_log(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_log_writes_by_read_only_key_are_rate_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission_control, "_READER_BYTES_PER_S", 1.5)  # allows a burst of one small request
     async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
         await ops.access_add("reader", read=[b""])
@@ -61,9 +59,7 @@ async def test_a_key_that_may_write_nothing_gets_little_of_the_log(
         assert list(map(type, responses)) == [model.SessionResult, codec.Failure, codec.Failure]
 
 
-async def test_a_leader_that_lags_refuses_nothing_that_was_allowed_meanwhile(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_leader_rechecks_denied_write_after_read_barrier(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
         await ops.access_add("shop")
         barriers: list[Any] = []
@@ -94,7 +90,7 @@ async def test_the_leader_decodes_and_authorizes_a_write_once(tmp_path: Path) ->
         (model.RemoveAccess("shop"), "unauthenticated"),
     ],
 )
-async def test_a_right_that_ends_after_admission_ends_on_the_leader_as_on_a_follower(
+async def test_revocation_after_admission_applies_equally_on_all_replicas(
     tmp_path: Path, change: model.Mutation, code: str
 ) -> None:
     async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
@@ -113,7 +109,7 @@ async def test_a_right_that_ends_after_admission_ends_on_the_leader_as_on_a_foll
         assert follower.digest() == leader.digest()
 
 
-async def test_a_repeated_write_gets_its_first_response_whatever_has_changed(
+async def test_retry_gets_original_response_despite_revocation_or_quota(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
@@ -132,15 +128,15 @@ async def test_a_repeated_write_gets_its_first_response_whatever_has_changed(
 
 
 @pytest.mark.parametrize("code", ["access_denied", "quota_exceeded"])
-async def test_a_refusal_says_nothing_about_an_earlier_attempt_that_is_in_doubt(code: str) -> None:
-    def apply_and_lose(node: FakeNode, connection: Any, frame: codec.Write | codec.Read) -> None:
+async def test_outcome_stays_unknown_if_retry_is_rejected(code: str) -> None:
+    def apply_and_disconnect(node: FakeNode, connection: Any, frame: codec.Write | codec.Read) -> None:
         node.execute(frame)
         connection.close()
 
-    def refuse(node: FakeNode, connection: Any, frame: codec.Write | codec.Read) -> None:
+    def reject(node: FakeNode, connection: Any, frame: codec.Write | codec.Read) -> None:
         connection.reply(codec.Answer(frame.id, Raw(codec.encode_result(model.ErrorResult(code, "no")))))
 
     async with FakeCluster(1) as cluster, kvstore.connect(cluster.endpoints) as kv:
-        cluster.nodes[0].script.extend([apply_and_lose, refuse])
+        cluster.nodes[0].script.extend([apply_and_disconnect, reject])
         with pytest.raises(OutcomeUnknown, match="may have taken effect"):
             await kv.add(b"n", 1)

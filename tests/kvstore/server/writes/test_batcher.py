@@ -18,11 +18,11 @@ from kvstore.server.writes.maintenance import Maintenance
 from kvstore.state.access.keys import Access
 from kvstore.state.entries import ProposedEntries
 from tests.kvstore.server.fakes import (
-    Answers,
     FakeMachine,
     FakeRaft,
     FakeStatus,
     RecordingLog,
+    RecordingReply,
     World,
     time_shares,
     virtual_environment,
@@ -68,32 +68,32 @@ class Setup:
         self.raft.on_applied = lambda: self.log_clock.observe(
             self.raft.machine.log_time_ms, self.raft.machine.stamped_index
         )
-        self.answers = Answers()
+        self.responses = RecordingReply()
 
     def submit(self, *ids: int) -> None:
         for request_id in ids:
-            self.batcher.submit(*put(request_id, b"key%d" % request_id), self.answers)
+            self.batcher.submit(*put(request_id, b"key%d" % request_id), self.responses)
 
     def sizes(self) -> list[int]:
         """Return the number of requests in each proposed entry."""
         return [len(codec.decode_batch(payload).items) for payload, _ in self.raft.proposed]
 
 
-def test_requests_of_one_turn_share_an_entry_and_get_their_own_answers() -> None:
+def test_requests_in_one_iteration_share_entry() -> None:
     setup = Setup()
     setup.submit(*range(1, 6))
     assert setup.raft.proposed == []
     setup.world.turn()
     assert setup.sizes() == [5]
     setup.raft.commit()
-    assert setup.answers.ids == [1, 2, 3, 4, 5]
-    assert [setup.answers.result(i) for i in range(5)] == [model.PutResult(revision) for revision in range(1, 6)]
+    assert setup.responses.ids == [1, 2, 3, 4, 5]
+    assert [setup.responses.result(i) for i in range(5)] == [model.PutResult(revision) for revision in range(1, 6)]
     assert [item.session for item in setup.raft.machine.batches[0].items] == [9] * 5
     assert [item.seq for item in setup.raft.machine.batches[0].items] == [1, 2, 3, 4, 5]
     assert (setup.batcher.waiting, setup.batcher.in_flight) == (0, 0)
 
 
-def test_at_most_four_entries_are_in_flight_and_the_rest_waits_together() -> None:
+def test_requests_queue_up_while_four_entries_are_in_flight() -> None:
     setup = Setup()
     for request_id in range(1, 20):
         setup.submit(request_id)
@@ -104,40 +104,40 @@ def test_at_most_four_entries_are_in_flight_and_the_rest_waits_together() -> Non
     setup.world.turn()
     assert setup.sizes() == [1, 1, 1, 15]
     setup.raft.commit(4)
-    assert setup.answers.ids == list(range(1, 20))
+    assert setup.responses.ids == list(range(1, 20))
 
 
-def test_an_entry_is_bounded_in_size_and_a_larger_request_travels_alone() -> None:
+def test_entry_size_is_bounded_and_oversized_request_gets_own_entry() -> None:
     setup = Setup()
     half = b"x" * (batcher_module.ENTRY_BYTES_MAX // 2 - 1000)
     values = [half, half, half, b"x" * (batcher_module.ENTRY_BYTES_MAX + 1), b"small"]
     for position, value in enumerate(values):
-        setup.batcher.submit(*put(position + 1, b"k%d" % position, value), setup.answers)
+        setup.batcher.submit(*put(position + 1, b"k%d" % position, value), setup.responses)
     setup.world.turn()
     assert setup.sizes() == [2, 1, 1, 1]
     assert all(len(payload) <= batcher_module.ENTRY_BYTES_MAX for payload, _ in setup.raft.proposed[:2])
     setup.raft.commit(4)
-    assert setup.answers.ids == [1, 2, 3, 4, 5]
+    assert setup.responses.ids == [1, 2, 3, 4, 5]
 
 
-def test_the_writes_of_one_key_do_not_keep_others_from_the_front_of_an_entry() -> None:
+def test_one_access_key_cannot_starve_others() -> None:
     """Regression test: one key's expensive requests deferred all others indefinitely, even the key's removal."""
     setup, large = Setup(), b"x" * (batcher_module.ENTRY_BYTES_MAX // 2)
     for request_id in range(1, 10):
-        setup.batcher.submit(*put(request_id, value=large), setup.answers, account=7)
+        setup.batcher.submit(*put(request_id, value=large), setup.responses, account=7)
     setup.world.turn()
-    setup.batcher.submit(*put(20), setup.answers, account=8)
+    setup.batcher.submit(*put(20), setup.responses, account=8)
     setup.submit(30, 31)
     setup.raft.commit()
     setup.world.turn()
     setup.raft.commit(4)
-    assert setup.answers.ids == [1, 2, 3, 4, 20, 30, 31, 5]
+    assert setup.responses.ids == [1, 2, 3, 4, 20, 30, 31, 5]
 
 
-def test_after_a_slow_entry_a_key_has_only_one_under_way() -> None:
+def test_access_key_is_limited_to_one_entry_in_flight_after_slow_entry() -> None:
     setup, large = Setup(), b"x" * (batcher_module.ENTRY_BYTES_MAX // 2)
     for request_id in range(1, 10):
-        setup.batcher.submit(*put(request_id, value=large), setup.answers, account=7)
+        setup.batcher.submit(*put(request_id, value=large), setup.responses, account=7)
     setup.world.turn()
     setup.world.advance(1.5)
     setup.time.charge(7, 1.5, setup.world.now_s)
@@ -146,14 +146,14 @@ def test_after_a_slow_entry_a_key_has_only_one_under_way() -> None:
     setup.submit(20)
     setup.world.turn()
     setup.raft.commit(2)
-    assert setup.answers.ids == [1, 2, 3, 4, 5, 20]
+    assert setup.responses.ids == [1, 2, 3, 4, 5, 20]
     for _ in range(4):
         setup.world.turn()
         assert setup.sizes() == [1]
         setup.raft.commit()
     setup.world.advance(31)
     for request_id in (10, 11):
-        setup.batcher.submit(*put(request_id, value=large), setup.answers, account=7)
+        setup.batcher.submit(*put(request_id, value=large), setup.responses, account=7)
     setup.world.turn()
     assert setup.sizes() == [1, 1]
 
@@ -166,32 +166,32 @@ def test_an_entry_holds_a_bounded_number_of_requests() -> None:
     assert setup.sizes() == [batcher_module.ENTRY_OPERATIONS_MAX, 3]
 
 
-def test_a_transaction_takes_as_much_of_an_entry_as_its_operations() -> None:
+def test_transaction_operations_count_towards_entry_limit() -> None:
     setup = Setup()
     third = model.Txn(success=(model.Put(b"k", b"v"),) * (batcher_module.ENTRY_OPERATIONS_MAX // 3))
     for request_id, caller in enumerate([7, 7, 7, 8, 8], 1):
-        setup.batcher.submit(*write(request_id, third), setup.answers, account=caller)
+        setup.batcher.submit(*write(request_id, third), setup.responses, account=caller)
     setup.world.turn()
     assert setup.sizes() == [2, 2, 1]
 
 
-def test_decoded_requests_are_kept_within_a_bound_and_only_while_their_entry_is_in_flight() -> None:
+def test_decoded_batch_cache_is_bounded_and_cleared_on_completion() -> None:
     setup = Setup()
-    setup.batcher.submit(*put(1), setup.answers, actor=7, account=7)
+    setup.batcher.submit(*put(1), setup.responses, actor=7, account=7)
     setup.submit(2)
     setup.world.turn()
-    setup.batcher.submit(*put(3, value=bytes(batcher_module.DECODED_BYTES_MAX - 60)), setup.answers)
+    setup.batcher.submit(*put(3, value=bytes(batcher_module.DECODED_BYTES_MAX - 60)), setup.responses)
     setup.submit(4)
     setup.world.turn()
     assert setup.sizes() == [2, 1, 1]
-    kept = [(payload, batch) for payload, (batch, _) in setup.proposed.values()]
-    assert kept == [(payload, codec.decode_batch(payload)) for payload, _ in setup.raft.proposed[:2]]
+    cached = [(payload, batch) for payload, (batch, _) in setup.proposed.values()]
+    assert cached == [(payload, codec.decode_batch(payload)) for payload, _ in setup.raft.proposed[:2]]
     setup.raft.commit()
     setup.raft.proposed[0][1](None, OutcomeUnknown("leadership was lost"))
     assert not setup.proposed
 
 
-def test_an_entry_of_another_leader_is_not_taken_for_the_proposed_one() -> None:
+def test_cached_batch_is_not_used_for_entry_from_another_leader() -> None:
     setup = Setup()
     setup.submit(1)
     setup.world.turn()
@@ -199,7 +199,7 @@ def test_an_entry_of_another_leader_is_not_taken_for_the_proposed_one() -> None:
     assert setup.proposed.decode(1, memoryview(other))[0] == codec.decode_batch(other)
 
 
-def test_pressure_begins_at_the_high_mark_and_ends_at_the_low_one() -> None:
+def test_backpressure_follows_high_and_low_watermarks() -> None:
     setup = Setup()
     for request_id in range(1, 5):  # reach the limit of entries in flight
         setup.submit(request_id)
@@ -207,7 +207,7 @@ def test_pressure_begins_at_the_high_mark_and_ends_at_the_low_one() -> None:
     large = b"x" * (batcher_module.ENTRY_BYTES_MAX - 1000)
     request_id = 5
     while not setup.pressure:
-        setup.batcher.submit(*put(request_id, b"k", large), setup.answers)
+        setup.batcher.submit(*put(request_id, b"k", large), setup.responses)
         request_id += 1
     assert setup.pressure == [True]
     assert request_id - 5 == 17  # just past 16 MiB
@@ -222,15 +222,15 @@ def test_requests_beyond_the_hard_limit_are_refused_as_overloaded() -> None:
     setup = Setup()
     large = b"x" * (batcher_module.ENTRY_BYTES_MAX - 1000)
     for request_id in range(1, 70):
-        setup.batcher.submit(*put(request_id, b"k", large), setup.answers)
-    refused = [frame for frame in setup.answers.frames if isinstance(frame, codec.Failure)]
-    assert [frame.code for frame in refused] == ["overloaded"] * len(refused)
-    assert refused[0].id == 65
+        setup.batcher.submit(*put(request_id, b"k", large), setup.responses)
+    rejected = [frame for frame in setup.responses.frames if isinstance(frame, codec.Failure)]
+    assert [frame.code for frame in rejected] == ["overloaded"] * len(rejected)
+    assert rejected[0].id == 65
     setup.world.turn()
     while setup.raft.proposed:
         setup.raft.commit()
         setup.world.turn()
-    assert sorted(setup.answers.ids) == list(range(1, 70)), "each request should get exactly one response"
+    assert sorted(setup.responses.ids) == list(range(1, 70)), "each request should get exactly one response"
 
 
 def test_losing_leadership_refuses_only_waiting_requests() -> None:
@@ -241,43 +241,45 @@ def test_losing_leadership_refuses_only_waiting_requests() -> None:
     setup.submit(5, 6)
     proposed = list(setup.raft.proposed)
     setup.raft.lose_leadership()
-    assert setup.answers.ids == [5, 6]
-    assert {frame.code for frame in setup.answers.frames if isinstance(frame, codec.Failure)} == {"not_leader"}
+    assert setup.responses.ids == [5, 6]
+    assert {frame.code for frame in setup.responses.frames if isinstance(frame, codec.Failure)} == {"not_leader"}
     for _, done in proposed:
         done(None, OutcomeUnknown("leadership was lost", code="outcome_unknown"))
-    assert setup.answers.ids == [5, 6, 1, 2, 3, 4]
-    assert setup.answers.failure().code == "outcome_unknown"
+    assert setup.responses.ids == [5, 6, 1, 2, 3, 4]
+    assert setup.responses.failure().code == "outcome_unknown"
     assert setup.batcher.in_flight == 0
 
 
-def test_a_leader_that_cannot_propose_for_a_moment_keeps_waiting_requests() -> None:
+def test_requests_wait_while_leader_briefly_cannot_propose() -> None:
     setup = Setup(prompt=True)
     setup.raft.accepting = False
     setup.submit(1, 2)
     setup.world.advance(1.0)
-    assert setup.answers.frames == []
+    assert setup.responses.frames == []
     setup.raft.accepting = True
     setup.world.advance(0.1)
-    assert setup.answers.ids == [1, 2]
-    assert setup.answers.result() == model.PutResult(2)
+    assert setup.responses.ids == [1, 2]
+    assert setup.responses.result() == model.PutResult(2)
 
 
-def test_a_leader_that_cannot_propose_for_long_refuses_waiting_requests() -> None:
+def test_requests_time_out_if_leader_cannot_propose() -> None:
     setup = Setup()
     setup.raft.accepting = False
     setup.submit(1)
     setup.world.advance(4.0)
-    assert setup.answers.failure().code == "unavailable"
+    assert setup.responses.failure().code == "unavailable"
     assert setup.batcher.waiting == 0
 
 
-def test_a_refused_proposal_responses_each_of_its_requests() -> None:
+def test_rejected_proposal_fails_all_its_requests() -> None:
     setup = Setup()
     setup.submit(1, 2, 3)
     setup.world.turn()
     _, done = setup.raft.proposed.pop()
     done(None, Unavailable("the disk is full", code="storage_failed"))
-    assert [frame.code for frame in setup.answers.frames if isinstance(frame, codec.Failure)] == ["storage_failed"] * 3
+    assert [frame.code for frame in setup.responses.frames if isinstance(frame, codec.Failure)] == [
+        "storage_failed"
+    ] * 3
 
 
 def test_a_stop_refuses_waiting_requests_and_completes_those_in_flight() -> None:
@@ -287,10 +289,10 @@ def test_a_stop_refuses_waiting_requests_and_completes_those_in_flight() -> None
         setup.world.turn()
     idle: list[bool] = []
     setup.batcher.stop(lambda: idle.append(True))
-    assert setup.answers.ids == [5]
-    assert setup.answers.failure().code == "shutting_down"
+    assert setup.responses.ids == [5]
+    assert setup.responses.failure().code == "shutting_down"
     setup.submit(6)
-    assert setup.answers.failure().code == "shutting_down"
+    assert setup.responses.failure().code == "shutting_down"
     assert idle == []
     setup.raft.commit(4)
     assert idle == [True]
@@ -307,11 +309,11 @@ def test_log_time_follows_the_wall_clock_under_steady_pipelined_load() -> None:
         setup.world.advance(0.001)
         if request_id > 3:
             setup.raft.commit()
-    passed = setup.world.wall_ms() - start
-    assert passed - 5 <= setup.raft.machine.log_time_ms - start <= passed
+    elapsed_ms = setup.world.wall_ms() - start
+    assert elapsed_ms - 5 <= setup.raft.machine.log_time_ms - start <= elapsed_ms
 
 
-def test_a_wall_clock_that_jumps_ahead_moves_log_time_by_one_percent_at_most() -> None:
+def test_forward_clock_jump_speeds_up_log_time_by_at_most_one_percent() -> None:
     world = World()
     clock = LogClock(world, 0)
     clock.mark_empty()
@@ -347,7 +349,7 @@ def test_log_time_is_unknown_until_the_log_has_been_replayed() -> None:
     assert clock.now_ms() == 6_010
 
 
-def test_a_successor_with_a_clock_ahead_counts_from_the_applied_log_time() -> None:
+def test_new_leader_with_fast_clock_continues_from_applied_log_time() -> None:
     world = World()
     world.jumped_ms += 3_600_000
     clock = LogClock(world, 5_000)
@@ -374,7 +376,7 @@ def test_log_time_does_not_jump_after_a_pause() -> None:
     assert clock.now_ms() == 7_010
 
 
-def test_log_time_moves_on_when_a_slow_clock_has_been_set_right() -> None:
+def test_log_time_resumes_once_slow_clock_is_corrected() -> None:
     """The leader's own stamps were behind log time. Counting from them would keep log time stalled."""
     world = World()
     clock = LogClock(world, world.wall_ms())
@@ -389,7 +391,7 @@ def test_log_time_moves_on_when_a_slow_clock_has_been_set_right() -> None:
     assert start_ms + 1_000 <= clock.stamp() <= start_ms + 1_020
 
 
-def test_a_wall_clock_that_jumps_back_never_takes_log_time_back() -> None:
+def test_backward_clock_jump_does_not_rewind_log_time() -> None:
     world = World()
     clock = LogClock(world, 0)
     clock.mark_empty()
@@ -399,7 +401,7 @@ def test_a_wall_clock_that_jumps_back_never_takes_log_time_back() -> None:
     assert clock.stamp() == first
 
 
-def test_stamps_of_an_earlier_leadership_do_not_count() -> None:
+def test_stamps_from_earlier_term_are_discarded() -> None:
     world = World()
     clock = LogClock(world, 1_000)
     world.advance(100.0)
@@ -413,7 +415,7 @@ def test_stamps_of_an_earlier_leadership_do_not_count() -> None:
 # --- periodic maintenance ---------------------------------------------------------------------------------------------
 
 
-def maintenance_of(setup: Setup, followers: BackupFollowers | None = None) -> tuple[Maintenance, RecordingLog]:
+def start_maintenance(setup: Setup, followers: BackupFollowers | None = None) -> tuple[Maintenance, RecordingLog]:
     log = RecordingLog()
     keys = AdminKeys(setup.env.files, setup.env.clock, log, "data", None)
     followers = followers or BackupFollowers(setup.env.clock, lambda: setup.raft.machine)
@@ -426,7 +428,7 @@ def maintenance_of(setup: Setup, followers: BackupFollowers | None = None) -> tu
 
 def test_the_leader_proposes_one_expiry_and_one_compaction_at_a_time() -> None:
     setup = Setup()
-    maintenance, log = maintenance_of(setup)
+    maintenance, log = start_maintenance(setup)
     setup.raft.machine.expiry_from_ms = 1
     setup.raft.machine.compaction = 42
     setup.world.advance(5.5)
@@ -442,10 +444,10 @@ def test_the_leader_proposes_one_expiry_and_one_compaction_at_a_time() -> None:
     assert log.events == []
 
 
-def test_an_automatic_compaction_waits_for_a_follower_of_backups() -> None:
+def test_automatic_compaction_waits_for_backup_follower() -> None:
     setup = Setup()
     followers = BackupFollowers(setup.env.clock, lambda: setup.raft.machine)
-    maintenance, _ = maintenance_of(setup, followers)
+    maintenance, _ = start_maintenance(setup, followers)
     setup.raft.machine.compaction = setup.raft.machine.revision = 42
     for needed, proposed in ((42, []), (43, [1])):
         followers.record_poll(model.ReadChanges(needed))
@@ -454,10 +456,10 @@ def test_an_automatic_compaction_waits_for_a_follower_of_backups() -> None:
     maintenance.stop()
 
 
-def test_leases_that_did_not_fit_into_one_entry_end_in_the_next() -> None:
+def test_lease_expiry_continues_until_none_are_due() -> None:
     setup = Setup()
     setup.raft.prompt = True
-    maintenance, _ = maintenance_of(setup)
+    maintenance, _ = start_maintenance(setup)
     setup.raft.machine.leases_due = 3
     setup.world.advance(1.1)
     assert setup.raft.machine.leases_due == 0
@@ -468,7 +470,7 @@ def test_leases_that_did_not_fit_into_one_entry_end_in_the_next() -> None:
 
 def test_a_follower_does_no_maintenance_and_a_failed_task_is_logged() -> None:
     setup = Setup()
-    maintenance, log = maintenance_of(setup)
+    maintenance, log = start_maintenance(setup)
     setup.raft.machine.compaction = 42
     setup.raft.accepting = setup.raft.is_leader = False
     setup.world.advance(3.0)
@@ -483,12 +485,12 @@ def test_a_follower_does_no_maintenance_and_a_failed_task_is_logged() -> None:
     maintenance.stop()
 
 
-def test_the_leader_raises_the_version_when_all_members_understand_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leader_raises_version_once_all_members_support_it(monkeypatch: pytest.MonkeyPatch) -> None:
     setup = Setup()
     monkeypatch.setattr(versions, "VERSION", 3)
     monkeypatch.setattr(FakeMachine, "version", 2)
     monkeypatch.setattr(FakeStatus, "common_version", 0)
-    maintenance, _ = maintenance_of(setup)
+    maintenance, _ = start_maintenance(setup)
     setup.world.advance(2.0)
     assert setup.raft.proposed == [], "the version must not be raised until all members support it"
     assert not maintenance.is_raising_version

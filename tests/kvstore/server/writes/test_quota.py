@@ -13,14 +13,14 @@ from tests.kvstore.server.fakes import RecordingLog
 PUT = model.Put(b"k", b"v")
 
 
-class Sized:
+class FakeMachine:
     size_bytes = 0
     extension = EXTENSION
 
 
 class Setup:
     def __init__(self, quota_bytes: int = 1000) -> None:
-        self.machine = Sized()
+        self.machine = FakeMachine()
         self.log = RecordingLog()
         self.quota = Quota(quota_bytes, lambda: self.machine, self.log)  # type: ignore[arg-type, return-value]
 
@@ -30,7 +30,7 @@ class Setup:
         return self.quota.exceeded
 
 
-def test_the_alarm_begins_at_the_quota_and_ends_below_it() -> None:
+def test_alarm_is_raised_at_quota_and_cleared_with_hysteresis() -> None:
     setup = Setup()
     assert not setup.at(999)
     assert setup.at(1000)
@@ -46,9 +46,9 @@ def test_without_a_quota_there_is_no_alarm() -> None:
 ADD = model.Add(b"n", 1)
 LEASED = model.Put(b"k", b"v", lease=7)
 DELETE = model.Delete(b"old")
-CHANGED = model.Txn((model.unchanged(b"k", 5),), (PUT, model.Put(b"log/1", b"k has changed")))
+UPDATE = model.Txn((model.unchanged(b"k", 5),), (PUT, model.Put(b"log/1", b"k has changed")))
 
-ONLY_ADDING = [
+REJECTED_AT_QUOTA = [
     PUT,
     model.Add(b"n", -1),
     model.Txn(success=(model.Range(b"old"), PUT)),
@@ -58,15 +58,15 @@ ONLY_ADDING = [
     model.Txn((model.unchanged(b"other", 5),), (PUT,)),
     model.Txn(success=(DELETE,), failure=(PUT,)),
 ]
-ALSO_ENDING = [
+ALLOWED_IN_RESERVE = [
     model.GrantLease(5000),
     LEASED,
     model.Txn((model.absent(b"k"),), (LEASED,)),
     model.Txn(success=(DELETE, PUT, ADD)),
-    CHANGED,
+    UPDATE,
     model.Txn((model.present(b"k"),), (PUT,)),
 ]
-ONLY_ENDING = [
+ALWAYS_ALLOWED = [
     DELETE,
     model.Compact(1),
     model.RevokeLease(1),
@@ -78,36 +78,39 @@ ONLY_ENDING = [
 ]
 
 
-def refused(setup: Setup, mutations: list[model.Mutation]) -> list[model.Mutation]:
+def rejected(setup: Setup, mutations: list[model.Mutation]) -> list[model.Mutation]:
     """Return the mutations that the quota rejects."""
 
-    def is_refused(mutation: model.Mutation) -> bool:
+    def is_rejected(mutation: model.Mutation) -> bool:
         try:
             setup.quota.check(mutation)
-        except Refused as refusal:
-            return refusal.code == "quota_exceeded" and "delete unneeded records" in refusal.message
+        except Refused as error:
+            return error.code == "quota_exceeded" and "delete unneeded records" in error.message
         return False
 
-    return list(filter(is_refused, mutations))
+    return list(filter(is_rejected, mutations))
 
 
-def test_during_the_alarm_requests_that_only_add_lasting_records_are_refused() -> None:
+def test_alarm_rejects_requests_that_only_add_permanent_records() -> None:
     setup = Setup()
-    requests = [*ONLY_ADDING, *ALSO_ENDING, *ONLY_ENDING]
-    assert refused(setup, requests) == []
+    requests = [*REJECTED_AT_QUOTA, *ALLOWED_IN_RESERVE, *ALWAYS_ALLOWED]
+    assert rejected(setup, requests) == []
     setup.at(1000)
-    assert refused(setup, requests) == ONLY_ADDING
+    assert rejected(setup, requests) == REJECTED_AT_QUOTA
     setup.at(0)
-    assert refused(setup, requests) == []
+    assert rejected(setup, requests) == []
 
 
-def test_above_the_reserve_only_deletes_and_reads_pass() -> None:
+def test_all_puts_are_rejected_once_reserve_is_exhausted() -> None:
     """Otherwise a client that adds two records for each one it deletes could fill the disk."""
     setup = Setup(1600)
     setup.at(1699)
-    assert refused(setup, [*ALSO_ENDING, *ONLY_ENDING]) == []
+    assert rejected(setup, [*ALLOWED_IN_RESERVE, *ALWAYS_ALLOWED]) == []
     setup.at(1700)
-    assert refused(setup, [*ONLY_ADDING, *ALSO_ENDING, *ONLY_ENDING]) == [*ONLY_ADDING, *ALSO_ENDING]
+    assert rejected(setup, [*REJECTED_AT_QUOTA, *ALLOWED_IN_RESERVE, *ALWAYS_ALLOWED]) == [
+        *REJECTED_AT_QUOTA,
+        *ALLOWED_IN_RESERVE,
+    ]
 
 
 @pytest.mark.parametrize(
@@ -120,14 +123,14 @@ def test_above_the_reserve_only_deletes_and_reads_pass() -> None:
         ([["DEL a"], ["SET a 1"]], False),  # two clients, whose blocks the gateway then retries separately
     ],
 )
-def test_redis_commands_may_only_make_room(blocks: list[list[str]], is_taken: bool) -> None:
+def test_redis_writes_over_quota_must_free_space(blocks: list[list[str]], is_allowed: bool) -> None:
     setup = Setup()
     setup.at(1000)
-    made = [model.Block(0, 3, tuple(tuple(text.encode().split()) for text in commands)) for commands in blocks]
-    request = model.RunCommands(b"redis/", tuple(made))
-    if is_taken:
+    encoded = [model.Block(0, 3, tuple(tuple(text.encode().split()) for text in commands)) for commands in blocks]
+    request = model.RunCommands(b"redis/", tuple(encoded))
+    if is_allowed:
         setup.quota.check(request)
     else:
-        with pytest.raises(Refused) as refused:
+        with pytest.raises(Refused) as caught:
             setup.quota.check(request)
-        assert refused.value.code == "quota_exceeded"
+        assert caught.value.code == "quota_exceeded"
