@@ -1,4 +1,4 @@
-"""The commands that have arrived still run after their client has closed, but its blocking command takes nothing."""
+"""Commands received before a client disconnects still run, except for blocking commands."""
 
 from __future__ import annotations
 
@@ -33,8 +33,10 @@ SCRIPT = b"EVAL \"redis.call('INCR', 'n')\" 0\r\n"
 
 @pytest.fixture(autouse=True)
 def short_queues(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With these limits, the gateway stops reading and parsing in the middle of a short pipeline. Each look at its
-    clock takes a second, so it sees each close long after the last command."""
+    """Make the gateway pause reading and parsing partway through a short pipeline.
+
+    Its clock also advances by a second on every read, so a disconnect always appears long after the last command.
+    """
     monkeypatch.setattr("kvstore.redis.gateway.connections.backend.Backend.now", iter(range(1_000_000)).__next__)
     monkeypatch.setattr("kvstore.redis.gateway.connections.connection.QUEUE_MAX", 10)
     monkeypatch.setattr("kvstore.redis.gateway.connections.connection._BATCH_COMMANDS_MAX", 20)
@@ -49,7 +51,7 @@ async def served(path: Path) -> AsyncIterator[tuple[Gateway, Any]]:
 
 
 async def send_and_close(opened: Gateway, data: bytes, *, resets: bool = False) -> None:
-    """Send and close before the gateway accepts. Return when the gateway has forgotten the connection."""
+    """Send `data` and close before the gateway accepts, then wait until it has released the connection."""
     connections = opened.connections
     count, accepted = len(connections.by_id), connections.accepted
     with socket.create_connection(split_address(opened.address)) as sock:
@@ -78,7 +80,7 @@ async def test_what_was_received_is_run(tmp_path: Path, commands: bytes, resets:
         assert await redis.get("n") == "200"
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="other systems may drop what has arrived before a reset")
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems may discard data received before a reset")
 @pytest.mark.parametrize("has_tls", [False, True])
 async def test_commands_in_the_socket_run_although_a_reply_has_failed(tmp_path: Path, pki: Pki, has_tls: bool) -> None:
     files = pki.files("proxy")
@@ -93,7 +95,7 @@ async def test_commands_in_the_socket_run_although_a_reply_has_failed(tmp_path: 
                 await until(lambda: len(opened.connections.by_id) == 2)
                 *_, connection = opened.connections.by_id.values()
                 assert connection._transport is not None
-                connection._transport.pause_reading()  # as if many commands waited
+                connection._transport.pause_reading()  # as if the command queue were full
                 sock.sendall(INCR * 200)
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             connection.push(b"+a reply\r\n")

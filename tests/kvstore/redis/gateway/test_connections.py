@@ -1,4 +1,4 @@
-"""Connections that are idle, or whose clients have vanished, do not keep other clients away from a gateway."""
+"""Idle, dead and slow connections must not lock other clients out of a gateway."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support.stores import embedded_store
 
 
 async def test_a_gateway_asks_its_clients_for_signs_of_life(tmp_path: Path) -> None:
-    """Otherwise a worker that has vanished during BLPOP stays for ever, and takes the next job with it."""
+    """A worker that died during BLPOP would otherwise stay connected and swallow the next job."""
     async with embedded_store(tmp_path / "store") as store, gateway(store) as opened, client(opened) as redis:
         await redis.ping()
         (connection,) = opened.connections.by_id.values()
@@ -111,7 +111,7 @@ async def test_commands_wait_while_their_client_has_too_much_to_read(
 
 
 async def test_a_client_that_closes_its_half_after_sending_is_served(tmp_path: Path) -> None:
-    """`nc -N` and `socat` do that."""
+    """This is how `nc -N` and `socat` behave."""
     async with embedded_store(tmp_path / "store") as store, gateway(store) as opened:
         reader, writer = await asyncio.open_connection(*split_address(opened.address))
         with closing(writer):

@@ -1,4 +1,4 @@
-"""Each command that the gateway answers itself declares its right, and a client without this right is refused."""
+"""Every command that the gateway handles itself declares a permission, which is enforced."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from kvstore.redis.gateway.connections.permissions import Permission
 from tests.kvstore.redis.gateway.test_shares import Line, closed_gateway, logged_in
 from tests.kvstore.server.access.test_access import SECRET
 
-# All that a key without rights may run. It is listed here, so that a new command cannot join it unnoticed.
+# The commands that need no permissions, listed explicitly so that none is added by accident.
 HARMLESS = "ACL AUTH CLIENT COMMAND DISCARD HELLO INFO LASTSAVE MULTI PUNSUBSCRIBE QUIT RESET ROLE SELECT SENTINEL"
 HARMLESS += " UNSUBSCRIBE UNWATCH WAIT"
-# The gateway looks at the arguments of these before it asks the cluster.
+# The gateway validates these commands' arguments before it contacts the cluster.
 ARGUMENTS = {
     b"BLMOVE": "a b LEFT LEFT 1",
     b"BLMPOP": "1 1 a LEFT",
@@ -25,7 +25,7 @@ ARGUMENTS = {
 
 
 def declared() -> list[tuple[list[bytes], Permission]]:
-    """Return a call of each command and subcommand, with its right."""
+    """Return a sample call and the required permission for every command and subcommand."""
     found = []
     for name, one in HANDLERS.items():
         if isinstance(one.needs, Permission):
@@ -55,7 +55,7 @@ async def test_a_subcommand_without_a_declaration_is_refused(tmp_path: Path, mon
     def run(connection: Connection, args: list[bytes]) -> bytes:
         return b"+ran\r\n"
 
-    monkeypatch.setitem(HANDLERS, b"NEW", HANDLERS[b"ROLE"])  # so that it is removed at the end
+    monkeypatch.setitem(HANDLERS, b"NEW", HANDLERS[b"ROLE"])  # ensures removal at teardown
     with pytest.raises(TypeError, match="needs"):
         handler("NEW", -1)  # type: ignore[call-arg]
     handler("NEW", -1, {b"KNOWN": Permission.LOGIN})(run)

@@ -1,4 +1,4 @@
-"""A right that is taken away ends what is open under it at a gateway. The gateway uses a real node."""
+"""Revoking a permission ends the subscriptions, blocked commands and connections that depend on it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.patience import PATIENCE_S, until
 
 @asynccontextmanager
 async def gateway(path: Path) -> AsyncIterator[tuple[Gateway, Client]]:
-    """Yield a gateway, and the client of an admin. There is also the access key `shop`."""
+    """Yield a gateway and an admin client for a real node that also has the access key `shop`."""
     async with served(path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
         await ops.access_add("shop", read=[b"redis/"], write=[b"redis/"], secret=SECRET)
         opened = Gateway(connect_to(Cluster(addresses=(cluster.address,))), Credentials("ops", SECRET))
@@ -43,7 +43,7 @@ async def sent(opened: Gateway, name: str, command: bytes, reply: bytes) -> Asyn
 
 
 async def rest_of(reader: asyncio.StreamReader) -> bytes:
-    """Return what comes next, or nothing if the connection ends."""
+    """Return the next data received, or `b""` if the connection has closed."""
     with suppress(ConnectionError):
         return await asyncio.wait_for(reader.read(4096), PATIENCE_S)
     return b""
@@ -77,7 +77,7 @@ async def test_a_blocked_command_ends_with_its_right(tmp_path: Path) -> None:
 
 
 async def test_an_idle_connection_ends_with_its_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise it could still list channels, and see and end the connections of a new key with the same name."""
+    """It could otherwise still list channels, and list or kill the connections of a new key with the same name."""
     monkeypatch.setattr("kvstore.redis.gateway.gateway._CHECK_KEYS_S", 0.02, raising=False)
     async with gateway(tmp_path) as (opened, ops), sent(opened, "shop", b"PING", b"+PONG\r\n") as idle:
         await ops.access_remove("shop")

@@ -1,4 +1,4 @@
-"""The gateway as Redis programs meet it. Its store is embedded, so each test takes some milliseconds."""
+"""End-to-end tests of the gateway with Redis clients, using an embedded store for speed."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ async def gateway(store: kvstore.Client, **options: Any) -> AsyncIterator[Gatewa
 
 
 def client(of: Gateway, **options: Any) -> Any:
-    # `Any`, because redis-py types its replies for all settings at once.
+    # Returns `Any` because redis-py's reply types are unions over all client settings.
     return Redis(port=int(of.address.rpartition(":")[2]), decode_responses=True, **options)
 
 
@@ -112,7 +112,7 @@ async def test_a_client_may_wait_longer_than_the_store_has_for_a_command(
         waiting = asyncio.ensure_future(redis.blpop(["queue"], 0))
         await _until_blocked(opened, 1)
         for connection in opened.connections.by_id.values():
-            connection.until = 0.0  # as if that time was over
+            connection.until = 0.0  # as if the command timeout had passed
         async with client(opened) as other:
             await other.rpush("queue", "a")
         assert list(await waiting) == ["queue", "a"]
@@ -120,7 +120,7 @@ async def test_a_client_may_wait_longer_than_the_store_has_for_a_command(
 
 async def test_a_client_that_has_gone_takes_nothing(tmp_path: Path) -> None:
     async with embedded_store(tmp_path / "store") as store, gateway(store) as opened, client(opened) as redis:
-        # Not redis-py: it can miss that its call was cancelled, and then it connects and waits again.
+        # Avoid redis-py here: it can miss a cancellation, and then reconnects and blocks again.
         _, gone = await asyncio.open_connection(*split_address(opened.address))
         gone.write(b"BLPOP queue 0\r\n")
         await _until_blocked(opened, 1)
@@ -147,9 +147,9 @@ async def test_what_a_client_took_and_can_no_longer_get_goes_back(tmp_path: Path
             ):
                 with opened.connected() as gone:
                     taking = asyncio.ensure_future(gone.run(command(takes)))
-                    await asyncio.sleep(0)  # now the command is on its way
+                    await asyncio.sleep(0)  # the command is now in flight
                 taking.cancel()
-                await redis.run(command("INCR n"))  # the store runs this after that
+                await redis.run(command("INCR n"))  # runs after the pop
 
                 async def is_back() -> bool:
                     return await redis.run(*everything) == before
@@ -185,7 +185,7 @@ async def test_messages_reach_the_subscribers_of_every_gateway(tmp_path: Path) -
         await subscribed.psubscribe("__key*:*")
         assert await subscribed.get_message(timeout=None) is None  # the confirmations
         await here.config_set("notify-keyspace-events", "KEA")
-        assert await there.publish("news", "one") == 0  # it has no subscriber there
+        assert await there.publish("news", "one") == 0  # counts only that gateway's subscribers
         pipe = there.pipeline()
         pipe.publish("news", "two").set("a", 1)
         await pipe.execute()
@@ -290,7 +290,7 @@ async def test_a_client_without_access_may_only_log_in(tmp_path: Path) -> None:
         for _ in range(4):
             assert (await reader.readline()).startswith(b"-NOAUTH ")
         writer.close()
-        async with client(opened, username="shop", password="s" * 32) as redis:  # an embedded store takes any
+        async with client(opened, username="shop", password="s" * 32) as redis:  # an embedded store accepts any key
             assert await redis.set("a", 1)
             assert await redis.acl_whoami() == "shop"
 
@@ -330,4 +330,4 @@ async def _until_blocked(opened: Gateway, count: int) -> None:
     async def are_blocked() -> bool:
         return sum(one.cancel_wait is not None for one in opened.connections.by_id.values()) == count
 
-    await until(are_blocked, PATIENCE_S, f"{count} clients wait", poll_s=0.005)
+    await until(are_blocked, PATIENCE_S, f"{count} clients are blocked", poll_s=0.005)

@@ -1,4 +1,4 @@
-"""Scripts that join a batch while it runs get what they would have got in the next batch."""
+"""Scripts that join a running batch get the same results as they would in the next batch."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.support.fakes.gateway import Command, OwnGateway, OwnSandbox, RedisCl
 
 
 def grown(store: Store, first: Part, *later: Part, meanwhile: str = "PING") -> Done:
-    """Run a batch. 30 ms after its start, another client runs a command, and then the later parts join one by one."""
+    """Run a batch. After 30 ms another client runs `concurrent`, and then the `later` parts join one by one."""
     left = list(later)
 
     def ask(question: Query) -> bytes | MoreParts:
@@ -58,7 +58,7 @@ def test_a_script_that_joins_sees_the_time_of_its_own_moment(meanwhile: str, cal
     alone = store.batch(asks)
     assert isinstance(alone, Done)
     assert done.replies == [b":1\r\n", *alone.replies]
-    assert len(grown(store, asks, asks).replies) == 1, "nobody joins such a script, so it does not run again"
+    assert len(grown(store, asks, asks).replies) == 1, "no script may join a batch that has read the time"
 
 
 @pytest.mark.parametrize("call", ["'KEYS', 'n*'", "'DBSIZE'"])
@@ -79,7 +79,7 @@ def test_what_a_script_that_joins_has_read_is_checked() -> None:
 def test_a_time_to_live_does_not_begin_before_its_script_has_joined(text: str, guess: str) -> None:
     store = Store("SET a 1 PX 9010", "SET unknown 1")
     for _ in range(10):
-        store.run(block("INCR other"))  # until the node no longer knows the first changes
+        store.run(block("INCR other"))  # pushes the first writes out of the node's recent changes
     done = grown(store, script("return 1", "a"), script(f"{text} {guess}", "a"))
     assert done.effects
     assert store.commit(done)
@@ -97,7 +97,7 @@ def test_workers_on_an_old_backlog_need_one_read_each_and_keep_their_hints(monke
         done = grown(store, *[take] * 4)
         assert (done.replies, store.commit(done)) == ([b":%d\r\n" % (4 * number + n) for n in range(4)], True)
         requests += store.requests
-    assert requests <= 12 * (1 + 4) + 2, "for each batch the changes and four jobs, and some pages of the list"
+    assert requests <= 12 * (1 + 4) + 2, "expected one read per batch and per job, plus two list pages"
     assert store.mirror.is_trusted
 
 
@@ -112,7 +112,7 @@ COUNT = call("return redis.call('INCR', 'n')")
 
 
 class World:
-    """`batches` has the number of scripts in each batch that has come to its end in a sandbox."""
+    """A gateway with two clients. `batch_sizes` lists the number of scripts in each completed batch."""
 
     def __init__(self, cluster: Cluster, stack: ExitStack) -> None:
         self.cluster = cluster
@@ -126,7 +126,7 @@ class World:
                 async def later(question: Query) -> bytes | MoreParts:
                     if question.kind == "more" and world._meanwhile:
                         await world._meanwhile.pop(0)()
-                        await asyncio.sleep(0)  # what it has sent arrives
+                        await asyncio.sleep(0)  # let the commands arrive
                     return await answer(question)
 
                 outcome = await super().run(task, later, limit_s)
@@ -140,7 +140,7 @@ class World:
     def then(
         self, redis: RedisClient, *commands: Command, after: Callable[[], Awaitable[object]] | None = None
     ) -> None:
-        """Send commands when the sandbox next asks for more, and `after` has ended."""
+        """Send the commands when the sandbox next asks for more scripts, awaiting `after` first."""
 
         async def send() -> None:
             if after is not None:
@@ -150,7 +150,7 @@ class World:
         self._meanwhile.append(send)
 
     def replies(self, *commands: Command) -> list[list[Any]]:
-        """Send commands as `one`. Return their replies, and those for each call of `then`."""
+        """Send the commands from the first client, and return their replies followed by those of scheduled commands."""
 
         async def run() -> list[list[Any]]:
             return [await self.one.run(*commands), *await asyncio.gather(*self._sent)]

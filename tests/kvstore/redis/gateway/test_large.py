@@ -115,7 +115,7 @@ def _blocks_for(whole: Block) -> list[Block]:
 
 
 def _upload(node: Node, whole: Block) -> Block:
-    """Upload a block, and return the one that runs it."""
+    """Upload a block in chunks, and return the block that executes it."""
     *pieces, runs = _blocks_for(whole)
     for piece in pieces:
         assert node.run(piece) == [b":1\r\n"]
@@ -140,7 +140,7 @@ def test_an_upload_has_the_rights_of_its_client() -> None:
     node.do(Call(SetAccess(model.ANYBODY, True, rights, rights), actor=NODE))
     assert node.run(_upload(node, block("SET mine:1 1"))) == [b"+OK\r\n"]
     assert b"NOPERM" in node.run(_upload(node, block("SET mine:1 2", "SET other 1")))[0]
-    runs = _upload(node, block("SET mine:1 3"))  # not even an admin can run it
+    runs = _upload(node, block("SET mine:1 3"))  # no other caller can run it, not even an admin
     assert node.do(Call(RunCommands(ROOT, (runs,)), actor=NODE + 1)).answers[0].endswith(uploads.INCOMPLETE.encode())
     node.do(Call(SetAccess(model.ANYBODY, False, rights, ()), actor=NODE))
     assert b"NOPERM" in node.run(block("_UPLOAD a 0 x"))[0]

@@ -1,4 +1,4 @@
-"""Runs the same scripts here and on a real Redis server, and compares the replies."""
+"""Differential testing of Lua scripts against a real Redis server."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ local function show(value)
     return '{' .. table.concat(parts, ',') .. '}'
 end
 """
-"""`show(value)` makes a text of any value. The keys of a table are in order."""
+"""Lua source of `show(value)`, which formats any value as a string, with table keys sorted."""
 
 
 def items(text: str) -> list[str]:
-    """Return the parts of a text between ` | ` and line ends."""
+    """Split `text` on ` | ` and newlines."""
     return text.strip().replace("\n", " | ").split(" | ")
 
 
@@ -38,11 +38,11 @@ class Both:
         self._scripts = ScriptEngine()
 
     def run(self, script: bytes, keys: Sequence[bytes] = (), args: Sequence[bytes] = ()) -> bytes:
-        """Return the reply. Raises `AssertionError` if the two differ."""
+        """Run a script on both engines, assert that the replies match, and return the reply."""
         theirs = self._theirs.call(b"EVAL", script, b"%d" % len(keys), *keys, *args)
         shared = SharedState(self._store.view, ROOT, now_ms(), now_ms(), 1, writes=True)
         ours = encode(self._scripts.run(script, keys, args, lambda command: run_one(shared, command)))
         shared.save()
-        # The sign of what is not a number means nothing, and gets lost in Python.
+        # The sign of a NaN is meaningless, and Python drops it.
         assert ours.replace(b"-nan", b"nan") == theirs.replace(b"-nan", b"nan"), (script.removeprefix(SHOW), args)
         return ours

@@ -1,4 +1,4 @@
-"""Scripts whose keys others write: real nodes and gateways, on a simulated network in virtual time."""
+"""Tests for scripts on contended keys, using real nodes and gateways on a simulated network in virtual time."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class World:
         return gateway
 
     async def ask(self, gateway: OwnGateway, *commands: Command) -> Any:
-        """Return the last reply. None may be an error."""
+        """Run the commands, assert that none fails, and return the last reply."""
         with gateway.connected() as redis:
             replies = await redis.run(*commands)
         assert not any(isinstance(reply, hiredis.ReplyError) for reply in replies), replies
@@ -65,7 +65,7 @@ class World:
         self.repeat(name, lambda: self.ask(gateway, *commands))
 
     def seconds_for(self, name: str, times: int) -> float:
-        """Return how long it takes until a loop has run this often."""
+        """Return the seconds that the loop `name` takes to complete `times` more iterations."""
         began, goal = self.cluster.loop.time(), self.done[name] + times
         self.cluster.until(lambda: self.done[name] >= goal or any(task.done() for task in self._tasks))
         for task in self._tasks:
@@ -110,7 +110,7 @@ def test_a_script_keeps_a_quarter_of_its_rate_among_four_writers(world: World, c
     for gateway in (own, own, other, other):
         world.loop("push", gateway, PUSH)
     assert world.seconds_for("pop", 15) < 4 * alone_s
-    assert world.done["push"] >= 4 * 10, "the writers do not starve either"
+    assert world.done["push"] >= 4 * 10, "the writers must not starve either"
 
 
 def test_gateways_share_a_key_evenly_and_keep_their_batches(world: World) -> None:
@@ -133,7 +133,7 @@ def test_the_scripts_of_a_pipeline_take_effect_together_and_in_order(world: Worl
     with own.connected() as redis:
         assert world.cluster.do(redis.run(*[OTHER] * 100, (b"GET", b"other"))) == [*range(2, 102), b"101"]
         assert machine.revision == revision + 2
-        # The store would refuse the second script, and the gateway cannot run the last two with the others.
+        # The store rejects the oversized script, and the two invalid ones cannot be batched with the others.
         refused = (b"EVAL", b"redis.call('INCR', 'other'); redis.call('PUBLISH', 'c', string.rep('x', 2^20))", b"0")
         wrong = (b"EVAL", b"return 1", b"5"), (b"EVALSHA", b"0" * 40, b"0")
         replies = world.cluster.do(redis.run(OTHER, refused, OTHER, OTHER, *wrong, OTHER))
@@ -209,7 +209,7 @@ def test_a_large_read_ends_although_its_key_is_being_written(world: World, monke
     "script",
     [
         b"return #redis.call('LRANGE', 'jobs', 0, -1)",
-        b"for i = 1, 700 do redis.call('GET', string.rep('k', 3000) .. i) end",  # too much for one request
+        b"for i = 1, 700 do redis.call('GET', string.rep('k', 3000) .. i) end",  # too large for one request
     ],
     ids=["contested", "many keys"],
 )
@@ -298,7 +298,7 @@ def test_nothing_is_lost_or_done_twice_when_the_leader_changes(world: World) -> 
 
 
 async def test_two_lines_whose_intents_have_a_key_in_common_become_one() -> None:
-    """Producers lose on their counter, and workers on their list. Both declare the queue."""
+    """Producers conflict on their counter and workers on their list, but both declare the key `queue`."""
     lines = RunQueues(b"redis/")
     runs = [
         ScriptRun(0, 2, [[b"EVAL", keys[0]]], keys, lambda *_: None, 0.0)

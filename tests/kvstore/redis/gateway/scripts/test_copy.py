@@ -1,4 +1,4 @@
-"""Scripts get their records with few requests, and what is guessed or fetched early changes no result."""
+"""Scripts fetch their records in few requests, and neither guessing nor prefetching changes their results."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ LUA = ScriptEngine()
 
 
 class Sandbox:
-    """Runs scripts on the records of a node. `between` is called before each request but the first."""
+    """Runs scripts against a node's records, calling `between_requests` before every request except the first."""
 
     def __init__(self, *commands: str) -> None:
         self.node = Node()
@@ -73,7 +73,7 @@ def tiny_tables(monkeypatch: pytest.MonkeyPatch) -> None:
     [
         ("n = call('DEL', unpack(names))", 5),
         ("for _, name in ipairs(names) do n = n + call('DEL', 'cache:' .. name) end", 5),
-        ("for _, name in ipairs(names) do n = n + call('GET', 'cache:' .. name) end", 5),  # it fails without a value
+        ("for _, name in ipairs(names) do n = n + call('GET', 'cache:' .. name) end", 5),  # fails on a missing value
         ("for _, name in ipairs(names) do n = n + call('HGET', 'table', name) end", 6),
         ("for _, name in ipairs(names) do n = n + call('EXISTS', call('GET', name) or 'none') end", 7),
         ("for _, name in ipairs(names) do n = n + 1 - call('EXISTS', name:gsub('.', {['1'] = 'x'}) .. 'x') end", 8),
@@ -179,7 +179,7 @@ def test_a_guess_is_watched_like_a_read() -> None:
 
 @pytest.mark.usefixtures("tiny_tables")
 def test_a_script_never_sees_half_a_change() -> None:
-    """The members of a large key are read later than the key itself, or under the name that it had before."""
+    """A large key may change or be renamed between the reads of the key and of its members."""
     box = Sandbox("SADD s a b c d", "RPUSH l a b c d")
     box.between = lambda: box.node.run(block("SPOP s"))
     assert isinstance(box.run(script("return call('SMEMBERS', KEYS[1])", "s")), Stale)
@@ -205,7 +205,7 @@ def test_random_commands_get_the_same_replies_on_a_copy(seed: int, monkeypatch: 
     rng, box = Chance(seed), Sandbox("PING")
 
     def is_compared(command: Sequence[bytes]) -> bool:
-        """A table that becomes large has its members in another order from then on."""
+        """Exclude replies whose order changes when a table becomes large, as well as flushes and SELECT."""
         return command[0].upper() not in {*IN_ANY_ORDER, b"FLUSHDB", b"FLUSHALL", b"SELECT"}
 
     for _ in range(40):

@@ -1,4 +1,4 @@
-"""Libraries of functions: like those of Redis, and shared by all gateways."""
+"""Function libraries behave as in Redis and are shared by all gateways."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def load(body: str, before: str = "", name: str = "lib") -> Command:
 
 
 async def ask(gateway: OwnGateway, *commands: Command) -> list[Any]:
-    """Return the replies, with errors as texts."""
+    """Run the commands and return their replies, with errors converted to strings."""
     with gateway.connected() as client:
         return [str(reply) if isinstance(reply, Exception) else reply for reply in await client.run(*commands)]
 

@@ -1,4 +1,4 @@
-"""Scripts that list keys, and scans, are right on several gateways, or get an error."""
+"""With several gateways, scans and scripts that list keys either return correct results or fail."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def test_a_check_needs_the_right_to_read_its_database() -> None:
 
 @pytest.fixture
 async def clients(tmp_path: Path) -> AsyncIterator[list[RedisClient]]:
-    """Eight clients, which use two gateways by turns."""
+    """Yield eight clients, connected alternately to two gateways."""
     async with embedded_store(tmp_path / "store") as store:
         gateways = [OwnGateway(store, Random(number)) for number in range(2)]
         with ExitStack() as stack:
@@ -129,7 +129,7 @@ async def test_a_script_whose_listing_always_changes_holds_up_no_other_script(
     monkeypatch.setattr("kvstore.redis.node.commands._is_listing_unchanged", is_listed)
     monkeypatch.setattr(
         "kvstore.redis.gateway.scripts.contention._QUEUES_MAX", 1
-    )  # as if the scripts had a contested key in common
+    )  # as if the scripts shared a contended key
     count = (b"EVAL", b"return redis.call('INCR', 'n')", b"0")
     if lister_writes:
         lister = asyncio.create_task(clients[0].run((b"EVAL", b"redis.call('MSET', 'a', redis.call('DBSIZE'))", b"0")))

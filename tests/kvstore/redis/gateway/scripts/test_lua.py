@@ -1,4 +1,4 @@
-"""Scripts get the same replies as from a real Redis server, leave no trace, and end in time."""
+"""Tests for the Lua runtime: compatibility with Redis, isolation between scripts, and resource limits."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from kvstore.redis.protocol.reply import Reply
 from tests.kvstore.redis.gateway.scripts.lua import SHOW, Both, items
 from tests.kvstore.redis.real import needs_redis, redis_server
 
-# Each of these is returned by a script.
+# Lua expressions, each run as `return <expression>`.
 VALUES = r"""
 1 | 'a' | nil | true | false | 3.99 | -3.99 | 1e300 | 0/0 | {} | {1, 2, nil, 4} | {1, {2, {'a', false, true}}} | 2^53
 KEYS | ARGV | KEYS[5] | {ok = 'a\r\nb'} | {err = 'FOO bar'} | {err = 'a', ok = 'b'} | {ok = 5} | {double = 0.1}
@@ -97,7 +97,7 @@ def test_a_script_gets_replies_as_values_of_lua(both: Both, protocol: bytes) -> 
         both.run(script, [protocol], command.encode().split())
 
 
-# --- what the comparison cannot show ----------------------------------------------------------------------------------
+# --- isolation and limits ---------------------------------------------------------------------------------------------
 
 
 def run(scripts: ScriptEngine, code: str, *args: bytes, is_read_only: bool = False) -> Reply:
@@ -110,7 +110,7 @@ def error(reply: Reply) -> str:
     return reply.text
 
 
-# Each script tries to leave something for the next one.
+# Each script tries to leak state into the next one.
 TRACES = """
 table.insert(redis, 'left') | table.insert(_G, 7, 'left') | rawset(string, 'left', 1) | getmetatable('').__index = nil
 rawset(getmetatable('').__index, 'left', 1) | setmetatable(_G, nil) | KEYS.left = 1 | cjson.encode_max_depth(1)
@@ -200,7 +200,7 @@ def test_a_read_only_script_cannot_write() -> None:
     assert "not allowed from read-only scripts" in error(run(scripts, "redis.call('set', 'k', 1)", is_read_only=True))
     assert "write flag using *_ro" in error(run(scripts, "#!lua\nreturn 1", is_read_only=True))
     assert run(scripts, "#!lua flags=no-writes\nreturn 1", is_read_only=True) == 1
-    assert "Unknown Redis command" in error(run(scripts, "redis.call('_RECORDS')"))  # only for the gateway
+    assert "Unknown Redis command" in error(run(scripts, "redis.call('_RECORDS')"))  # an internal gateway command
 
 
 def test_scripts_are_compiled_once_and_forgotten_when_there_are_many() -> None:
@@ -213,7 +213,7 @@ def test_scripts_are_compiled_once_and_forgotten_when_there_are_many() -> None:
 
 
 def test_functions_that_would_crash_lua_refuse() -> None:
-    """In a thread, because that has the smaller stack."""
+    """The scripts run in a thread, whose stack is smaller than the main thread's."""
     scripts, replies = ScriptEngine(), list[Reply]()
     codes = [
         f"return string.{name}(('a'):rep(2^20), ('.?'):rep(2^20), '')" for name in ("find", "gsub", "match", "gfind")

@@ -1,4 +1,4 @@
-"""Random calls of cjson, cmsgpack, struct and bit get the same results as on a real Redis server."""
+"""Differential tests of the cjson, cmsgpack, struct and bit libraries against a real Redis server."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ TOKENS = items(
 FORMATS = [*"bBhHiIlLTfdsx<>!%", "Bc0", "c3", "i3", "I5", "i8", "!8", "!2"]
 BITS = items("1 | -1 | 255 | 65535 | 0x12345678 | -2^31 | 2^31 | 2.5 | -3.5 | 33 | 0/0 | 1e20 | 8 | 31 | 0")
 BIT_FUNCTIONS = items("tobit | bnot | band | bor | bxor | lshift | rshift | arshift | rol | ror | bswap | tohex")
-# Redis keeps what a script has set. So each script sets everything.
+# Redis keeps cjson settings between scripts, so every script sets all of them.
 SETTINGS = (
     "cjson.encode_invalid_numbers({}) cjson.encode_sparse_array({}, 2, 10) cjson.encode_max_depth({}) "
     "cjson.encode_number_precision({}) cjson.decode_invalid_numbers({}) "
@@ -31,7 +31,7 @@ SETTINGS = (
 
 
 class Calls:
-    """Makes random calls."""
+    """Generates random library calls."""
 
     def __init__(self, rng: Random) -> None:
         self._chance = rng
@@ -49,7 +49,7 @@ class Calls:
         )
 
     def value(self, depth: int = 0) -> str:
-        """Return the Lua code of a value."""
+        """Return a random value as Lua source."""
         if depth > 2 or self._chance.random() < 0.6:
             return self._choice(VALUES)
         names = self._choice((NAMES, ("",)))
@@ -57,7 +57,7 @@ class Calls:
         return "{" + ",".join(parts) + "}"
 
     def json(self, depth: int = 0) -> str:
-        """Return JSON, with an error now and then."""
+        """Return random JSON, which may be malformed."""
         if depth > 2 or self._chance.random() < 0.4:
             return self._choice(self._choice((STRINGS, TOKENS)))
         parts = [self.json(depth + 1) for _ in range(self._chance.randrange(4))]
@@ -74,7 +74,7 @@ class Calls:
         return "".join(self._choice(FORMATS) for _ in range(self._chance.randrange(1, 6)))
 
     def call(self) -> tuple[str, bytes]:
-        """Return a call as Lua code, and its ARGV[1]."""
+        """Return the Lua source of a random call, and its ARGV[1]."""
         choice, offset = self._choice, self._chance.randrange(4)
         numbers = ", ".join(self._chance.choices([*NUMBERS, '"abc"'], k=6))
         bits = ", ".join(self._chance.choices(BITS, k=2))

@@ -1,4 +1,4 @@
-"""Scripts on a mirror give the same replies and the same records as commands that the nodes run."""
+"""Scripts run on a mirror produce the same replies and records as commands run on a node."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.support.length import length
 
 
 class Store(Node):
-    """A node with one sandbox, which keeps its mirror. `between` is called before each request but the first."""
+    """A node and a sandbox's mirror of it. `between_requests` is called before every request except the first."""
 
     doubt_ms = 0
 
@@ -58,7 +58,7 @@ class Store(Node):
         return outcome
 
     def commit(self, done: Done) -> bool:
-        """Do what the gateway does with the outcome. Returns whether it has taken effect."""
+        """Commit the outcome as the gateway would, and return whether it took effect."""
         if done.is_confirmed and not done.writes:
             return True
         commands = ((EFFECTS, done.effects),) if done.effects else (*done.listed, *done.commands)
@@ -80,7 +80,7 @@ class Store(Node):
         asked = Block(question.database, 3, tuple(map(tuple, question.commands)), (), question.at_ms)
         if (response := self._answer(asked)) != block_replies.NEEDS_LOG:
             return response
-        self.run(block("PING"))  # now the log has this time
+        self.run(block("PING"))  # records the current time in the log
         return self._answer(asked)
 
     def _answer(self, asked: Block) -> bytes:
@@ -118,7 +118,7 @@ def test_a_busy_queue_needs_one_read_for_each_batch() -> None:
 def test_the_commit_refuses_a_wrong_guess_that_was_trusted(reads: str) -> None:
     store = Store(f"HSET table unknown 1 {numbers(200, '{0} 1')}", "SET unknown 1")
     for _ in range(10):
-        store.run(block("INCR other"))  # until the node no longer knows the first changes
+        store.run(block("INCR other"))  # pushes the first writes out of the node's recent changes
     while not store.mirror.is_trusted:
         assert store.commit(store.done("call('INCR', 'count')", "table"))
     done = store.done(f"call('INCR', 'count') return call({reads})", "table")
@@ -142,7 +142,7 @@ def test_a_key_has_expired_only_if_the_log_gets_this_time(text: str) -> None:
     store = Store("SET a 1 PX 100")
     store.now_ms += 100
     done = store.done(text, "a")
-    store.now_ms -= 1  # the clock of the next leader
+    store.now_ms -= 1  # the next leader's clock is behind
     assert not store.commit(done)
 
 
@@ -202,9 +202,9 @@ def test_names_that_the_store_never_gets_do_not_fill_the_mirror(monkeypatch: pyt
 
 # --- random commands --------------------------------------------------------------------------------------------------
 
-# The gateway runs the first ones itself. The others depend on the seed, which a node takes from its revision.
+# The gateway handles CLIENT itself. The others depend on a seed, which a node derives from its revision.
 LEFT_OUT = frozenset(b"CLIENT HRANDFIELD SPOP".split())
-# A batch that lists keys is not disturbed: what a flush has found, and where a page of SCAN ends, is not checked.
+# These run without concurrent writes, because commits validate neither a flush's keys nor SCAN's page boundaries.
 LISTING = frozenset(b"DBSIZE FLUSHALL FLUSHDB KEYS SCAN".split())
 WITH_TIME = [
     "PEXPIRE {key} {life}", "PEXPIRE {key} {life} GT", "PEXPIREAT {key} {soon}", "PTTL {key}", "PERSIST {key}",
@@ -214,7 +214,7 @@ WITH_TIME = [
 
 
 class Twins:
-    """Two nodes get the same writes. Only `ours` has a mirror. `seen` counts what has become of the batches."""
+    """Two nodes that receive the same writes. Only `mirrored` uses a mirror; `outcomes` counts how batches ended."""
 
     def __init__(self, kind: str, seed: int) -> None:
         self.ours, self.plain = Store(), Store()
@@ -245,7 +245,7 @@ class Twins:
         self.ours.now_ms = self.plain.now_ms = self.ours.now_ms + time_ms
 
     def disturb(self) -> None:
-        """Let another client, the cleanup or an operator do something."""
+        """Simulate a concurrent action by another client, the background cleanup or an operator."""
         way = self.rng.random()
         if way < 0.4:
             self.both(RunCommands(ROOT, tuple(Block(0, 3, (tuple(args),)) for args in self.some(3))))
@@ -255,7 +255,7 @@ class Twins:
             self.both(RunCommands(ROOT, (block(f"_SET_EVENTS {self.rng.choice(('', 'KEA', 'En'))}"),)))
         elif way < 0.98:
             self.both(Compact(self.ours.machine.revision))
-        else:  # the node forgets the last changes
+        else:  # overflow the node's list of recent changes
             for _ in range(9):
                 self.both(Put(b"other", b""))
 
@@ -281,7 +281,7 @@ class Twins:
         elif done.effects:
             self.seen["effects"] += 1
             assert done.replies == plain.run(Block(database, 3, tuple(map(tuple, commands)))), commands
-        else:  # the node runs only the commands that write, so compare with a batch that has no mirror
+        else:  # the node runs only the write commands, so compare with an unmirrored batch
             self.seen["commands" if done.writes else "reads"] += 1
             other = plain.batch(part, may_follow=False)
             assert isinstance(other, Done)
@@ -296,11 +296,11 @@ class Twins:
 def test_random_commands_leave_the_same_records_as_on_a_node(
     kind: str, seed: int, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if seed != 1:  # this one has the real sizes
+    if seed != 1:  # seed 1 uses the production limits
         request.getfixturevalue("small")
         monkeypatch.setattr(tables, "SMALL_MEMBERS_MAX", seed)
         monkeypatch.setattr(counts, "CHILDREN_MAX", 4)
-        if kind == "all":  # these commands leave hundreds of records at a time
+        if kind == "all":  # these commands produce hundreds of garbage records at a time
             monkeypatch.setattr("kvstore.redis.internal.expiry._SWEEP_BATCH_MAX", 500)
         monkeypatch.setattr("kvstore.redis.gateway.scripts.copy._PAGE_MIN", 2)
         monkeypatch.setattr("kvstore.redis.gateway.scripts.copy._PAGES_BEFORE_GUESSING", seed)

@@ -54,7 +54,7 @@ async def test_a_sandbox_keeps_some_texts_and_is_killed_if_it_takes_too_long(mon
     monkeypatch.setattr("kvstore.redis.gateway.scripts.sandbox._TEXT_BYTES_MAX", 300)
     sandboxes = Sandboxes()
     async with sandboxes.acquire("shop", asyncio.get_running_loop().time() + PATIENCE_S) as sandbox:
-        for numbers in ([1, 2, 1], [2, 3], [3, 1], [1]):  # after the third text, the sandbox forgets all
+        for numbers in ([1, 2, 1], [2, 3], [3, 1], [1]):  # the third script overflows the cache and clears it
             parts = [Part(0, 2, [[b"eval", b"return %d" % number, b"0"]], []) for number in numbers]
             done = await sandbox.run(Run(b"redis/", 1, parts), time_of_the_store, PATIENCE_S)
             assert isinstance(done, Done)

@@ -1,4 +1,4 @@
-"""Commands of several clients at the same moment."""
+"""Tests for concurrent clients, retryable errors and script handling in the gateway."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def test_a_missing_key_that_is_watched_may_not_come_and_go(tmp_path: Path)
 @pytest.mark.parametrize("command", [(b"GET", b"a"), (b"EVAL", b"return redis.call('INCR', KEYS[1])", b"1", b"a")])
 @pytest.mark.parametrize("failure", [Unavailable("no leader"), OutcomeUnknown("lost")])
 async def test_a_read_may_always_be_retried(command: tuple[bytes, ...], failure: KvError) -> None:
-    """A script reads first. A read that has to go through the log is sent like a write, but it changes nothing."""
+    """A read that must go through the log, including a script's first read, is sent as a write but changes nothing."""
     client = SilentClient()
     gateway = OwnGateway(cast(Client, cast(Any, client)), Random(1))
     with gateway.connected() as redis:
