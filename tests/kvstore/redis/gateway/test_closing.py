@@ -44,7 +44,7 @@ def short_queues(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @asynccontextmanager
-async def served(path: Path) -> AsyncIterator[tuple[Gateway, Any]]:
+async def gateway_and_client(path: Path) -> AsyncIterator[tuple[Gateway, Any]]:
     async with embedded_store(path / "store") as store, gateway(store) as opened, client(opened) as redis:
         await redis.ping()
         yield opened, redis
@@ -74,15 +74,15 @@ async def send_and_close(opened: Gateway, data: bytes, *, resets: bool = False) 
     ],
     ids=["no replies", "replies", "transactions", "scripts", "quit", "protocol error", "half a command"],
 )
-async def test_what_was_received_is_run(tmp_path: Path, commands: bytes, resets: bool) -> None:
-    async with served(tmp_path) as (opened, redis):
+async def test_received_commands_run_after_disconnect(tmp_path: Path, commands: bytes, resets: bool) -> None:
+    async with gateway_and_client(tmp_path) as (opened, redis):
         await send_and_close(opened, commands, resets=resets)
         assert await redis.get("n") == "200"
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems may discard data received before a reset")
 @pytest.mark.parametrize("has_tls", [False, True])
-async def test_commands_in_the_socket_run_although_a_reply_has_failed(tmp_path: Path, pki: Pki, has_tls: bool) -> None:
+async def test_unread_commands_run_even_if_sending_a_reply_fails(tmp_path: Path, pki: Pki, has_tls: bool) -> None:
     files = pki.files("proxy")
     context = ssl.create_default_context(cafile=files.ca) if has_tls else None
     async with embedded_store(tmp_path / "store") as store:
@@ -107,23 +107,23 @@ async def test_commands_in_the_socket_run_although_a_reply_has_failed(tmp_path: 
 @pytest.mark.parametrize(
     "blocking", [b"BLPOP jobs 0", b"BLMOVE jobs taken LEFT LEFT 0", b"XREADGROUP GROUP g c BLOCK 0 STREAMS s >"]
 )
-async def test_a_blocking_command_takes_nothing_and_ends_the_pipeline(tmp_path: Path, blocking: bytes) -> None:
-    async with served(tmp_path) as (opened, redis):
+async def test_blocking_command_pops_nothing_and_ends_the_pipeline(tmp_path: Path, blocking: bytes) -> None:
+    async with gateway_and_client(tmp_path) as (opened, redis):
         await redis.pipeline().rpush("jobs", "a").xadd("s", {"f": "v"}).xgroup_create("s", "g", 0).execute()
         await send_and_close(opened, INCR * 200 + blocking + b"\r\n" + INCR)
         assert await redis.get("n") == "200"
         assert (await redis.llen("jobs"), (await redis.xpending("s", "g"))["pending"]) == (1, 0)
 
 
-async def test_the_close_of_a_blocked_client_is_seen_behind_a_long_pipeline(tmp_path: Path) -> None:
-    async with served(tmp_path) as (opened, redis):
+async def test_blocked_client_disconnect_is_detected_behind_a_pipeline(tmp_path: Path) -> None:
+    async with gateway_and_client(tmp_path) as (opened, redis):
         await send_and_close(opened, b"BLPOP jobs 0\r\n" + INCR * 200)
         await redis.rpush("jobs", "a")
         assert (await redis.llen("jobs"), await redis.get("n")) == (1, None)
 
 
-async def test_a_client_that_closes_its_half_late_gets_all_replies(tmp_path: Path) -> None:
-    async with served(tmp_path) as (opened, _):
+async def test_client_that_half_closes_late_receives_all_replies(tmp_path: Path) -> None:
+    async with gateway_and_client(tmp_path) as (opened, _):
         reader, writer = await asyncio.open_connection(*split_address(opened.address))
         with closing(writer):
             writer.write(INCR * 200)
@@ -131,7 +131,7 @@ async def test_a_client_that_closes_its_half_late_gets_all_replies(tmp_path: Pat
             assert (await asyncio.wait_for(reader.read(), PATIENCE_S)).endswith(b":200\r\n")
 
 
-async def test_nothing_runs_after_quit_even_if_it_comes_in_the_same_loop_iteration(tmp_path: Path) -> None:
+async def test_nothing_runs_after_quit_even_in_the_same_loop_iteration(tmp_path: Path) -> None:
     async with closed_gateway(tmp_path) as (opened, _):
         line, other = [await logged_in(opened, "first") for _ in range(2)]
         line.offer(b"QUIT\r\n")
@@ -139,11 +139,11 @@ async def test_nothing_runs_after_quit_even_if_it_comes_in_the_same_loop_iterati
         assert await other.run("INCR", "n") == 1
 
 
-async def test_closed_connections_keep_their_places_until_their_commands_have_run(tmp_path: Path) -> None:
+async def test_closed_connections_hold_slots_until_their_commands_finish(tmp_path: Path) -> None:
     async with closed_gateway(tmp_path) as (opened, _):
         connections, other = opened.connections, await logged_in(opened, "second")
-        lines = [Line(opened) for _ in range(3)]
-        for line in lines:
+        conns = [Line(opened) for _ in range(3)]
+        for line in conns:
             line.offer(b"AUTH first %b\r\n" % SECRET.encode() + INCR * 100)
             line.close()
         await until(lambda: connections.slots.total == 4)
@@ -154,7 +154,7 @@ async def test_closed_connections_keep_their_places_until_their_commands_have_ru
 
 @pytest.mark.parametrize("is_close_seen", [True, False], ids=["closed", "the close is behind unread commands"])
 @pytest.mark.parametrize("count", [1, 200])
-async def test_a_gateway_that_stops_runs_the_commands_of_closed_connections(
+async def test_shutdown_runs_pending_commands_of_closed_connections(
     tmp_path: Path, is_close_seen: bool, count: int
 ) -> None:
     async with closed_gateway(tmp_path) as (opened, ops):

@@ -23,7 +23,7 @@ from tests.support.patience import PATIENCE_S
 from tests.support.stores import embedded_store
 
 
-async def test_a_gateway_asks_its_clients_for_signs_of_life(tmp_path: Path) -> None:
+async def test_gateway_enables_tcp_keepalive(tmp_path: Path) -> None:
     """A worker that died during BLPOP would otherwise stay connected and swallow the next job."""
     async with embedded_store(tmp_path / "store") as store, gateway(store) as opened, client(opened) as redis:
         await redis.ping()
@@ -32,11 +32,9 @@ async def test_a_gateway_asks_its_clients_for_signs_of_life(tmp_path: Path) -> N
         assert keeps_alive(connection._transport.get_extra_info("socket"))
 
 
-async def test_only_a_connection_that_has_not_logged_in_makes_room(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_only_unauthenticated_connections_are_evicted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.redis.gateway.connections.connection.current_limit", lambda: 100)
-    places = allocate_shares(100).clients
+    slots = allocate_shares(100).clients
     async with embedded_store(tmp_path / "store") as store, gateway(store, needs_auth=True) as opened:
         with ExitStack() as stack:
 
@@ -46,14 +44,14 @@ async def test_only_a_connection_that_has_not_logged_in_makes_room(
                 writer.write(command)
                 return await asyncio.wait_for(reader.readline(), PATIENCE_S)
 
-            for _ in range(places):
+            for _ in range(slots):
                 assert (await reply_to(b"GET a\r\n")).startswith(b"-NOAUTH")
-            for _ in range(places):
+            for _ in range(slots):
                 assert await reply_to(b"AUTH shop " + b"s" * 43 + b"\r\n") == b"+OK\r\n"
             assert await reply_to(b"") == b"-ERR max number of clients reached\r\n"
 
 
-async def test_idle_tls_handshakes_do_not_take_all_descriptors(pki: Pki) -> None:
+async def test_idle_tls_handshakes_do_not_exhaust_file_descriptors(pki: Pki) -> None:
     files = pki.files("proxy")
     process = await asyncio.create_subprocess_exec(
         "sh", "-c", 'ulimit -n 256 && exec "$@"', "sh", sys.executable, "-m", "kvstore.cli.main", "redis",
@@ -80,7 +78,7 @@ async def test_idle_tls_handshakes_do_not_take_all_descriptors(pki: Pki) -> None
 
 
 @pytest.mark.parametrize(("count", "key_bytes", "value_bytes"), [(20_000, 1000, 1000), (80, 1, 500_000)])
-async def test_a_client_may_send_a_large_pipeline_before_it_reads(
+async def test_client_can_send_a_large_pipeline_before_reading(
     tmp_path: Path, count: int, key_bytes: int, value_bytes: int
 ) -> None:
     key, value = b"k" * key_bytes, b"v" * value_bytes
@@ -98,9 +96,7 @@ async def test_a_client_may_send_a_large_pipeline_before_it_reads(
         assert replies.count(value) == count
 
 
-async def test_commands_wait_while_their_client_has_too_much_to_read(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_commands_resume_after_output_buffer_drains(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.redis.gateway.connections.connection.UNREAD_BYTES_MAX", 1000)
     async with embedded_store(tmp_path / "store") as store, gateway(store) as opened, client(opened) as redis:
         await redis.set("a", "v" * 1_000_000)
@@ -110,7 +106,7 @@ async def test_commands_wait_while_their_client_has_too_much_to_read(
             assert (await asyncio.wait_for(reader.read(), PATIENCE_S)).endswith(b"end\r\n+OK\r\n")
 
 
-async def test_a_client_that_closes_its_half_after_sending_is_served(tmp_path: Path) -> None:
+async def test_client_that_half_closes_after_sending_is_served(tmp_path: Path) -> None:
     """This is how `nc -N` and `socat` behave."""
     async with embedded_store(tmp_path / "store") as store, gateway(store) as opened:
         reader, writer = await asyncio.open_connection(*split_address(opened.address))
@@ -120,10 +116,10 @@ async def test_a_client_that_closes_its_half_after_sending_is_served(tmp_path: P
             assert (await asyncio.wait_for(reader.read(), PATIENCE_S)).endswith(b":600\r\n")
 
 
-async def test_a_long_cursor_does_not_keep_the_replies_of_other_clients(tmp_path: Path) -> None:
+async def test_oversized_cursor_does_not_block_replies_to_other_clients(tmp_path: Path) -> None:
     async with embedded_store(tmp_path / "store") as store:
         opened = OwnGateway(store, Random(1))
         with opened.connected() as first, opened.connected() as other:
-            both = asyncio.gather(first.run((b"INCR", b"a"), (b"SCAN", b"1" * 5000)), other.run((b"INCR", b"b")))
-            replies, of_other = await asyncio.wait_for(both, PATIENCE_S)
-            assert (str(replies[1]), of_other) == ("ERR invalid cursor", [1])
+            calls = asyncio.gather(first.run((b"INCR", b"a"), (b"SCAN", b"1" * 5000)), other.run((b"INCR", b"b")))
+            replies, other_replies = await asyncio.wait_for(calls, PATIENCE_S)
+            assert (str(replies[1]), other_replies) == ("ERR invalid cursor", [1])

@@ -24,34 +24,38 @@ ARGUMENTS = {
 }
 
 
-def declared() -> list[tuple[list[bytes], Permission]]:
+def declared_permissions() -> list[tuple[list[bytes], Permission]]:
     """Return a sample call and the required permission for every command and subcommand."""
-    found = []
-    for name, one in HANDLERS.items():
-        if isinstance(one.needs, Permission):
-            found.append(([name, *ARGUMENTS.get(name, "0 " * (abs(one.count) - 1)).encode().split()], one.needs))
+    calls = []
+    for name, spec in HANDLERS.items():
+        if isinstance(spec.needs, Permission):
+            calls.append(([name, *ARGUMENTS.get(name, "0 " * (abs(spec.count) - 1)).encode().split()], spec.needs))
         else:
-            found += [([name, *what.split()], right) for what, right in one.needs.items()]
-    return found
+            calls += [([name, *subcommand.split()], permission) for subcommand, permission in spec.needs.items()]
+    return calls
 
 
-async def test_a_stranger_and_a_key_without_rights_run_only_harmless_commands(tmp_path: Path) -> None:
-    harmless = {args[0].decode() for args, right in declared() if right in (Permission.NONE, Permission.LOGIN)}
+async def test_clients_without_permissions_run_only_harmless_commands(tmp_path: Path) -> None:
+    harmless = {
+        args[0].decode()
+        for args, permission in declared_permissions()
+        if permission in (Permission.NONE, Permission.LOGIN)
+    }
     assert harmless == set(HARMLESS.split())
     async with closed_gateway(tmp_path) as (gateway, _):
-        stranger, line = Line(gateway), await logged_in(gateway, "none")
-        for args, right in declared():
-            if right is not Permission.NONE:
-                assert (await stranger.run(*args)).startswith("NOAUTH"), args
+        anonymous, line = Line(gateway), await logged_in(gateway, "none")
+        for args, permission in declared_permissions():
+            if permission is not Permission.NONE:
+                assert (await anonymous.run(*args)).startswith("NOAUTH"), args
             if args == [b"EXEC"]:
                 await line.run("MULTI")
                 await line.run("GET", "a")
-            if right not in (Permission.NONE, Permission.LOGIN):
+            if permission not in (Permission.NONE, Permission.LOGIN):
                 assert str(await line.run(*args)).startswith("NOPERM"), args
         assert not gateway.backend.script_cache.count
 
 
-async def test_a_subcommand_without_a_declaration_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_undeclared_subcommand_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def run(connection: Connection, args: list[bytes]) -> bytes:
         return b"+ran\r\n"
 
@@ -66,7 +70,7 @@ async def test_a_subcommand_without_a_declaration_is_refused(tmp_path: Path, mon
             assert (await line.run(*args)).startswith("ERR unknown subcommand")
 
 
-async def test_channels_need_the_right_for_messages_also_in_a_transaction(tmp_path: Path) -> None:
+async def test_pubsub_requires_message_permission_even_in_a_transaction(tmp_path: Path) -> None:
     async with closed_gateway(tmp_path) as (gateway, ops):
         subscriber, line = await logged_in(gateway, "first"), await logged_in(gateway, "second")
         await subscriber.run("SUBSCRIBE", "secret")
@@ -78,15 +82,15 @@ async def test_channels_need_the_right_for_messages_also_in_a_transaction(tmp_pa
         assert str(await line.run("PUBSUB", "NUMSUB", "secret")).startswith("NOPERM")
 
 
-async def test_a_key_does_not_change_the_settings_that_others_see(tmp_path: Path) -> None:
+async def test_config_set_is_private_to_each_access_key(tmp_path: Path) -> None:
     async with closed_gateway(tmp_path) as (gateway, _):
         first, second = await logged_in(gateway, "first"), await logged_in(gateway, "second")
         assert await first.run("CONFIG", "SET", "lua-time-limit", "7") == b"OK"
-        assert [await one.run("CONFIG", "GET", "lua-*") for one in (first, second)] == [[b"lua-time-limit", b"7"], []]
+        assert [await conn.run("CONFIG", "GET", "lua-*") for conn in (first, second)] == [[b"lua-time-limit", b"7"], []]
         assert "limited to 64" in await first.run("CONFIG", "SET", "lua-time-limit", "7" * 65)
 
 
-async def test_a_key_with_the_name_default_does_not_reach_clients_without_a_password(tmp_path: Path) -> None:
+async def test_key_named_default_is_isolated_from_passwordless_clients(tmp_path: Path) -> None:
     async with closed_gateway(tmp_path) as (gateway, ops):
         await ops.access_add("default", secret=SECRET)
         local, line = Line(gateway), await logged_in(gateway, "default")

@@ -31,7 +31,7 @@ async def gateway(path: Path) -> AsyncIterator[tuple[Gateway, Client]]:
 
 
 @asynccontextmanager
-async def sent(opened: Gateway, name: str, command: bytes, reply: bytes) -> AsyncIterator[asyncio.StreamReader]:
+async def send_as(opened: Gateway, name: str, command: bytes, reply: bytes) -> AsyncIterator[asyncio.StreamReader]:
     """Log in, send a command, and read up to the end of `reply`."""
     reader, writer = await asyncio.open_connection(*split_address(opened.address))
     try:
@@ -42,43 +42,45 @@ async def sent(opened: Gateway, name: str, command: bytes, reply: bytes) -> Asyn
         writer.transport.abort()
 
 
-async def rest_of(reader: asyncio.StreamReader) -> bytes:
+async def read_next(reader: asyncio.StreamReader) -> bytes:
     """Return the next data received, or `b""` if the connection has closed."""
     with suppress(ConnectionError):
         return await asyncio.wait_for(reader.read(4096), PATIENCE_S)
     return b""
 
 
-@pytest.mark.parametrize("how", ["removed", "narrowed", "secret ended"])
-async def test_a_subscriber_gets_nothing_after_its_right_has_ended(tmp_path: Path, how: str) -> None:
+@pytest.mark.parametrize("revocation", ["removed", "narrowed", "secret ended"])
+async def test_subscriber_receives_nothing_after_revocation(tmp_path: Path, revocation: str) -> None:
     async with (
         gateway(tmp_path) as (opened, ops),
-        sent(opened, "shop", b"SUBSCRIBE news", b":1\r\n") as by_name,
-        sent(opened, "shop", b"PSUBSCRIBE n*", b":1\r\n") as by_pattern,
-        sent(opened, "ops", b"SUBSCRIBE news", b":1\r\n") as other,
+        send_as(opened, "shop", b"SUBSCRIBE news", b":1\r\n") as by_name,
+        send_as(opened, "shop", b"PSUBSCRIBE n*", b":1\r\n") as by_pattern,
+        send_as(opened, "ops", b"SUBSCRIBE news", b":1\r\n") as other,
     ):
-        if how == "removed":
+        if revocation == "removed":
             await ops.access_remove("shop")
-        elif how == "narrowed":
+        elif revocation == "narrowed":
             await ops.access_change("shop", read=[b"redis/0/"])
         else:
             await ops.access_rotate("shop", overlap_s=3600)
             await ops.access_end_secret("shop", (await ops.access_list())[1].secrets[0].number)
-        async with sent(opened, "ops", b"PUBLISH news secret", b":"):
-            assert b"secret" in await rest_of(other)
-            assert (await rest_of(by_name), await rest_of(by_pattern)) == (b"", b"")
+        async with send_as(opened, "ops", b"PUBLISH news secret", b":"):
+            assert b"secret" in await read_next(other)
+            assert (await read_next(by_name), await read_next(by_pattern)) == (b"", b"")
 
 
-async def test_a_blocked_command_ends_with_its_right(tmp_path: Path) -> None:
-    async with gateway(tmp_path) as (opened, ops), sent(opened, "shop", b"BLPOP jobs 0", b"+OK\r\n") as blocked:
+async def test_blocked_command_fails_when_its_permission_is_revoked(tmp_path: Path) -> None:
+    async with gateway(tmp_path) as (opened, ops), send_as(opened, "shop", b"BLPOP jobs 0", b"+OK\r\n") as blocked:
         await until(lambda: any(watches._keys for watches in opened.backend._watches.values()))
         await ops.access_change("shop", read=[b"other/"])
-        assert (await rest_of(blocked)).startswith(b"-NOPERM")
+        assert (await read_next(blocked)).startswith(b"-NOPERM")
 
 
-async def test_an_idle_connection_ends_with_its_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_connection_is_closed_when_its_key_is_removed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """It could otherwise still list channels, and list or kill the connections of a new key with the same name."""
     monkeypatch.setattr("kvstore.redis.gateway.gateway._CHECK_KEYS_S", 0.02, raising=False)
-    async with gateway(tmp_path) as (opened, ops), sent(opened, "shop", b"PING", b"+PONG\r\n") as idle:
+    async with gateway(tmp_path) as (opened, ops), send_as(opened, "shop", b"PING", b"+PONG\r\n") as idle:
         await ops.access_remove("shop")
-        assert await rest_of(idle) == b""
+        assert await read_next(idle) == b""

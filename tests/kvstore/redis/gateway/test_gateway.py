@@ -37,20 +37,20 @@ async def gateway(store: kvstore.Client, **options: Any) -> AsyncIterator[Gatewa
         await opened.stop()
 
 
-def client(of: Gateway, **options: Any) -> Any:
+def client(server: Gateway, **options: Any) -> Any:
     # Returns `Any` because redis-py's reply types are unions over all client settings.
-    return Redis(port=int(of.address.rpartition(":")[2]), decode_responses=True, **options)
+    return Redis(port=int(server.address.rpartition(":")[2]), decode_responses=True, **options)
 
 
 @asynccontextmanager
-async def one_client(directory: Path, **options: Any) -> AsyncIterator[Any]:
+async def connected_client(directory: Path, **options: Any) -> AsyncIterator[Any]:
     async with embedded_store(directory) as store, gateway(store) as opened, client(opened, **options) as redis:
         yield redis
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-async def test_replies_come_in_the_order_of_the_commands(tmp_path: Path, protocol: int) -> None:
-    async with one_client(tmp_path / "store", protocol=protocol) as redis:
+async def test_replies_arrive_in_command_order(tmp_path: Path, protocol: int) -> None:
+    async with connected_client(tmp_path / "store", protocol=protocol) as redis:
         pipe = redis.pipeline(transaction=False)
         for number in range(600):
             pipe.rpush("l", number)
@@ -62,8 +62,8 @@ async def test_replies_come_in_the_order_of_the_commands(tmp_path: Path, protoco
         assert await redis.zrange("z", 0, -1, withscores=True) in ([("a", 1.5), ("b", 2)], [["a", 1.5], ["b", 2]])
 
 
-async def test_a_transaction_runs_only_if_nothing_that_it_watches_has_changed(tmp_path: Path) -> None:
-    async with one_client(tmp_path / "store") as redis:
+async def test_transaction_aborts_if_a_watched_key_changes(tmp_path: Path) -> None:
+    async with connected_client(tmp_path / "store") as redis:
         await redis.set("a", 1)
         async with redis.pipeline() as pipe:
             await pipe.watch("a", "b")
@@ -81,8 +81,8 @@ async def test_a_transaction_runs_only_if_nothing_that_it_watches_has_changed(tm
         assert await redis.get("a") == "5"
 
 
-async def test_a_transaction_with_a_wrong_command_does_nothing(tmp_path: Path) -> None:
-    async with one_client(tmp_path / "store") as redis:
+async def test_transaction_with_an_unknown_command_has_no_effect(tmp_path: Path) -> None:
+    async with connected_client(tmp_path / "store") as redis:
         pipe = redis.pipeline()
         pipe.set("a", 1)
         pipe.execute_command("NOPE")
@@ -91,53 +91,53 @@ async def test_a_transaction_with_a_wrong_command_does_nothing(tmp_path: Path) -
         assert await redis.exists("a") == 0
 
 
-async def test_those_who_wait_are_served_in_order(tmp_path: Path) -> None:
+async def test_blocked_clients_are_served_in_order(tmp_path: Path) -> None:
     async with embedded_store(tmp_path / "store") as store, gateway(store) as opened, client(opened) as redis:
-        waiting = []
+        pops = []
         for number in range(3):
-            waiting.append(asyncio.ensure_future(redis.blpop(["empty", "queue"], 0)))
+            pops.append(asyncio.ensure_future(redis.blpop(["empty", "queue"], 0)))
             await _until_blocked(opened, number + 1)
         async with client(opened) as other:
             await other.rpush("queue", "a", "b")
             await other.rpush("queue", "c")
-        assert list(map(list, await asyncio.gather(*waiting))) == [["queue", "a"], ["queue", "b"], ["queue", "c"]]
+        assert list(map(list, await asyncio.gather(*pops))) == [["queue", "a"], ["queue", "b"], ["queue", "c"]]
         assert await redis.blpop(["queue"], 0.01) is None
         assert await redis.exists("queue") == 0
 
 
-async def test_a_client_may_wait_longer_than_the_store_has_for_a_command(
+async def test_client_can_block_for_longer_than_the_command_timeout(
     tmp_path: Path,
 ) -> None:
     async with embedded_store(tmp_path / "store") as store, gateway(store) as opened, client(opened) as redis:
-        waiting = asyncio.ensure_future(redis.blpop(["queue"], 0))
+        pop = asyncio.ensure_future(redis.blpop(["queue"], 0))
         await _until_blocked(opened, 1)
         for connection in opened.connections.by_id.values():
             connection.until = 0.0  # as if the command timeout had passed
         async with client(opened) as other:
             await other.rpush("queue", "a")
-        assert list(await waiting) == ["queue", "a"]
+        assert list(await pop) == ["queue", "a"]
 
 
-async def test_a_client_that_has_gone_takes_nothing(tmp_path: Path) -> None:
+async def test_disconnected_client_pops_nothing(tmp_path: Path) -> None:
     async with embedded_store(tmp_path / "store") as store, gateway(store) as opened, client(opened) as redis:
         # Avoid redis-py here: it can miss a cancellation, and then reconnects and blocks again.
-        _, gone = await asyncio.open_connection(*split_address(opened.address))
-        gone.write(b"BLPOP queue 0\r\n")
+        _, writer = await asyncio.open_connection(*split_address(opened.address))
+        writer.write(b"BLPOP queue 0\r\n")
         await _until_blocked(opened, 1)
-        gone.close()
+        writer.close()
         await _until_blocked(opened, 0)
         await redis.rpush("queue", "a")
         assert await redis.lrange("queue", 0, -1) == ["a"]
 
 
-async def test_what_a_client_took_and_can_no_longer_get_goes_back(tmp_path: Path) -> None:
+async def test_elements_popped_for_a_disconnected_client_are_put_back(tmp_path: Path) -> None:
     async with embedded_store(tmp_path / "store") as store:
         opened = OwnGateway(store, Random(1))
         with opened.connected() as redis:
             await redis.run(command("RPUSH l a b c"), command("ZADD z 1 a 2.5 b 3 c"))
-            everything = command("LRANGE l 0 -1"), command("ZRANGE z 0 -1 WITHSCORES")
-            before = await redis.run(*everything)
-            for takes in (
+            read_all = command("LRANGE l 0 -1"), command("ZRANGE z 0 -1 WITHSCORES")
+            before = await redis.run(*read_all)
+            for pop in (
                 "BLPOP l 0",
                 "BRPOP l 0",
                 "BLMPOP 0 1 l LEFT COUNT 2",
@@ -145,23 +145,23 @@ async def test_what_a_client_took_and_can_no_longer_get_goes_back(tmp_path: Path
                 "BZPOPMIN z 0",
                 "BZMPOP 0 1 z MAX COUNT 2",
             ):
-                with opened.connected() as gone:
-                    taking = asyncio.ensure_future(gone.run(command(takes)))
+                with opened.connected() as consumer:
+                    task = asyncio.ensure_future(consumer.run(command(pop)))
                     await asyncio.sleep(0)  # the command is now in flight
-                taking.cancel()
+                task.cancel()
                 await redis.run(command("INCR n"))  # runs after the pop
 
-                async def is_back() -> bool:
-                    return await redis.run(*everything) == before
+                async def is_restored() -> bool:
+                    return await redis.run(*read_all) == before
 
-                await until(is_back, PATIENCE_S, f"the elements are back after {takes}")
+                await until(is_restored, PATIENCE_S, f"the elements are back after {pop}")
 
 
 def command(text: str) -> Command:
     return tuple(text.encode().split())
 
 
-async def test_a_stream_is_read_by_all_who_wait_for_it(tmp_path: Path) -> None:
+async def test_new_stream_entry_reaches_all_blocked_readers(tmp_path: Path) -> None:
     async with embedded_store(tmp_path / "store") as store, gateway(store) as opened, client(opened) as redis:
         await redis.xadd("s", {"old": 1})
         readers = [asyncio.ensure_future(redis.xread({"s": "$"}, block=0)) for _ in range(3)]
@@ -177,61 +177,61 @@ async def test_messages_reach_the_subscribers_of_every_gateway(tmp_path: Path) -
         embedded_store(tmp_path / "store") as store,
         gateway(store) as first,
         gateway(store) as second,
-        client(first) as here,
-        client(second) as there,
+        client(first) as client_a,
+        client(second) as client_b,
     ):
-        subscribed = here.pubsub(ignore_subscribe_messages=True)
-        await subscribed.subscribe("news")
-        await subscribed.psubscribe("__key*:*")
-        assert await subscribed.get_message(timeout=None) is None  # the confirmations
-        await here.config_set("notify-keyspace-events", "KEA")
-        assert await there.publish("news", "one") == 0  # counts only that gateway's subscribers
-        pipe = there.pipeline()
+        pubsub = client_a.pubsub(ignore_subscribe_messages=True)
+        await pubsub.subscribe("news")
+        await pubsub.psubscribe("__key*:*")
+        assert await pubsub.get_message(timeout=None) is None  # the confirmations
+        await client_a.config_set("notify-keyspace-events", "KEA")
+        assert await client_b.publish("news", "one") == 0  # counts only that gateway's subscribers
+        pipe = client_b.pipeline()
         pipe.publish("news", "two").set("a", 1)
         await pipe.execute()
         received: list[str] = []
 
-        async def has_all() -> bool:
-            message = await subscribed.get_message(timeout=0.01)
+        async def received_all() -> bool:
+            message = await pubsub.get_message(timeout=0.01)
             if message is not None:
                 received.append(f"{message['channel']} {message['data']}")
             return len(received) == 4
 
-        await until(has_all, PATIENCE_S, "four messages")
+        await until(received_all, PATIENCE_S, "four messages")
         assert received == ["news one", "news two", "__keyspace@0__:a set", "__keyevent@0__:set a"]
         names = [f"{number:03}{'k' * 3600}" for number in range(200)]  # their events need two records
-        await there.mset(dict.fromkeys(names, 1))
-        messages = [await subscribed.get_message(timeout=PATIENCE_S) for _ in range(400)]
+        await client_b.mset(dict.fromkeys(names, 1))
+        messages = [await pubsub.get_message(timeout=PATIENCE_S) for _ in range(400)]
         assert [message["data"] for message in messages[1::2]] == names
-        await subscribed.aclose()
+        await pubsub.aclose()
 
 
-async def test_a_program_may_publish_before_it_knows_that_it_has_subscribed(tmp_path: Path) -> None:
-    async with one_client(tmp_path / "store") as redis:
+async def test_message_published_before_subscribe_is_confirmed_arrives(tmp_path: Path) -> None:
+    async with connected_client(tmp_path / "store") as redis:
         for number in range(4):
-            async with redis.pubsub(ignore_subscribe_messages=True) as subscribed:
-                await subscribed.subscribe("news")  # this only sends the command
+            async with redis.pubsub(ignore_subscribe_messages=True) as pubsub:
+                await pubsub.subscribe("news")  # this only sends the command
                 assert await redis.publish("news", number) == 1
-                assert await subscribed.get_message(timeout=None) is None  # the confirmation
-                assert (await subscribed.get_message(timeout=None))["data"] == str(number)
+                assert await pubsub.get_message(timeout=None) is None  # the confirmation
+                assert (await pubsub.get_message(timeout=None))["data"] == str(number)
 
 
-async def test_scripts_of_many_clients_take_effect_once(tmp_path: Path) -> None:
+async def test_concurrent_scripts_take_effect_exactly_once(tmp_path: Path) -> None:
     script = "local n = tonumber(redis.call('get', KEYS[1]) or 0) redis.call('set', KEYS[1], n + 1) return n"
     async with (
         embedded_store(tmp_path / "store") as store,
         gateway(store) as first,
         gateway(store) as second,
-        client(first) as here,
-        client(second) as there,
+        client(first) as client_a,
+        client(second) as client_b,
     ):
-        calls = [(here if number % 2 else there).eval(script, 1, "n") for number in range(60)]
+        calls = [(client_a if number % 2 else client_b).eval(script, 1, "n") for number in range(60)]
         assert sorted(await asyncio.gather(*calls)) == list(range(60))
-        assert await here.get("n") == "60"
+        assert await client_a.get("n") == "60"
 
 
-async def test_a_script_reads_keys_that_it_did_not_name(tmp_path: Path) -> None:
-    async with one_client(tmp_path / "store") as redis:
+async def test_script_can_access_undeclared_keys(tmp_path: Path) -> None:
+    async with connected_client(tmp_path / "store") as redis:
         await redis.hset("big", mapping={f"f{number}": number for number in range(1000)})
         await redis.rpush("l", "big")
         script = """
@@ -244,8 +244,8 @@ async def test_a_script_reads_keys_that_it_did_not_name(tmp_path: Path) -> None:
         assert await redis.hlen("big") == 999
 
 
-async def test_replies_may_be_larger_than_a_result_of_the_store(tmp_path: Path) -> None:
-    async with one_client(tmp_path / "store") as redis:
+async def test_reply_can_exceed_the_store_result_limit(tmp_path: Path) -> None:
+    async with connected_client(tmp_path / "store") as redis:
         value = "x" * 300_000
         for number in range(8):
             await redis.hset("h", f"f{number}", value)
@@ -254,13 +254,13 @@ async def test_replies_may_be_larger_than_a_result_of_the_store(tmp_path: Path) 
         pipe = redis.pipeline()
         pipe.lrange("l", 0, -1)
         pipe.delete("l")
-        whole, deleted = await pipe.execute()
-        assert [len(part) for part in whole] == [300_000] * 8
+        elements, deleted = await pipe.execute()
+        assert [len(element) for element in elements] == [300_000] * 8
         assert deleted == 1
 
 
-async def test_a_scan_returns_everything(tmp_path: Path) -> None:
-    async with one_client(tmp_path / "store") as redis:
+async def test_scans_return_all_keys_and_members(tmp_path: Path) -> None:
+    async with connected_client(tmp_path / "store") as redis:
         names = {f"key:{number}" for number in range(500)}
         await redis.mset(dict.fromkeys(names, ""))
         await redis.sadd("s", *names)
@@ -271,7 +271,7 @@ async def test_a_scan_returns_everything(tmp_path: Path) -> None:
         assert await redis.dbsize() == 0
 
 
-async def test_expired_keys_are_deleted_though_nobody_asks_for_them(tmp_path: Path) -> None:
+async def test_expired_keys_are_deleted_in_the_background(tmp_path: Path) -> None:
     async with embedded_store(tmp_path / "store") as store, gateway(store) as opened, client(opened) as redis:
         await redis.hset("h", mapping={f"f{number}": number for number in range(500)})
         await redis.pexpire("h", 1)
@@ -282,7 +282,7 @@ async def test_expired_keys_are_deleted_though_nobody_asks_for_them(tmp_path: Pa
         await until(is_empty, PATIENCE_S, "all records are deleted")
 
 
-async def test_a_client_without_access_may_only_log_in(tmp_path: Path) -> None:
+async def test_unauthenticated_client_can_only_log_in(tmp_path: Path) -> None:
     async with embedded_store(tmp_path / "store") as store, gateway(store, needs_auth=True) as opened:
         host, _, port = opened.address.rpartition(":")
         reader, writer = await asyncio.open_connection(host, int(port))
@@ -295,18 +295,18 @@ async def test_a_client_without_access_may_only_log_in(tmp_path: Path) -> None:
             assert await redis.acl_whoami() == "shop"
 
 
-async def test_a_client_reaches_only_connections_with_its_access_key(tmp_path: Path) -> None:
+async def test_client_sees_only_connections_with_its_own_access_key(tmp_path: Path) -> None:
     async with embedded_store(tmp_path / "store") as store:
         shop: dict[str, Any] = {"username": "shop", "password": "s" * 32}
         async with gateway(store) as opened, client(opened) as local, client(opened, **shop) as redis:
             await local.ping()
-            own, other = await redis.client_id(), await local.client_id()
-            assert [found["id"] for found in await redis.client_list()] == [str(own)]
-            assert await redis.execute_command("CLIENT", "KILL", "ID", other) == 0
-            assert {found["id"] for found in await local.client_list()} == {str(own), str(other)}
+            own_id, other_id = await redis.client_id(), await local.client_id()
+            assert [info["id"] for info in await redis.client_list()] == [str(own_id)]
+            assert await redis.execute_command("CLIENT", "KILL", "ID", other_id) == 0
+            assert {info["id"] for info in await local.client_list()} == {str(own_id), str(other_id)}
 
 
-async def test_lines_are_commands_too(tmp_path: Path) -> None:
+async def test_inline_commands_are_accepted(tmp_path: Path) -> None:
     async with embedded_store(tmp_path / "store") as store, gateway(store) as opened:
         host, _, port = opened.address.rpartition(":")
         reader, writer = await asyncio.open_connection(host, int(port))
@@ -318,7 +318,7 @@ async def test_lines_are_commands_too(tmp_path: Path) -> None:
         writer.close()
 
 
-def test_errors_say_whether_a_command_may_be_retried() -> None:
+def test_store_errors_map_to_redis_error_prefixes() -> None:
     assert error_reply(Unavailable("no leader")).startswith(b"-LOADING ")
     assert error_reply(OutcomeUnknown("lost")).startswith(b"-ERR outcome unknown")
     assert error_reply(Refused("", code="quota_exceeded")).startswith(b"-OOM ")
@@ -328,6 +328,6 @@ def test_errors_say_whether_a_command_may_be_retried() -> None:
 
 async def _until_blocked(opened: Gateway, count: int) -> None:
     async def are_blocked() -> bool:
-        return sum(one.cancel_wait is not None for one in opened.connections.by_id.values()) == count
+        return sum(connection.cancel_wait is not None for connection in opened.connections.by_id.values()) == count
 
     await until(are_blocked, PATIENCE_S, f"{count} clients are blocked", poll_s=0.005)

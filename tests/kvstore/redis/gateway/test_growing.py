@@ -24,26 +24,28 @@ from tests.support.fakes.gateway import Command, OwnGateway, OwnSandbox, RedisCl
 # --- in the sandbox ---------------------------------------------------------------------------------------------------
 
 
-def grown(store: Store, first: Part, *later: Part, meanwhile: str = "PING") -> Done:
+def run_growing_batch(store: Store, first: Part, *later: Part, concurrent: str = "PING") -> Done:
     """Run a batch. After 30 ms another client runs `concurrent`, and then the `later` parts join one by one."""
-    left = list(later)
+    pending = list(later)
 
-    def ask(question: Query) -> bytes | MoreParts:
-        if question.kind != "more":
-            return store._ask(question)
-        if len(left) == len(later):
+    def handle_query(query: Query) -> bytes | MoreParts:
+        if query.kind != "more":
+            return store.handle_query(query)
+        if len(pending) == len(later):
             store.now_ms += 30
-            store.run(block(meanwhile))
-        return MoreParts([left.pop(0)] if left else [], 30)
+            store.run(block(concurrent))
+        return MoreParts([pending.pop(0)] if pending else [], 30)
 
     store.requests = 0
-    done = execute_task(Run(ROOT, 1, [first], may_follow=True, may_grow=True), LUA, store.hints, store.mirror, ask)
+    done = execute_task(
+        Run(ROOT, 1, [first], may_follow=True, may_grow=True), LUA, store.hints, store.mirror, handle_query
+    )
     assert isinstance(done, Done), done
     return done
 
 
 @pytest.mark.parametrize(
-    ("meanwhile", "call"),
+    ("concurrent", "call"),
     [
         ("PING", "'TIME'"),
         ("PING", "'PTTL', 'a'"),
@@ -51,36 +53,40 @@ def grown(store: Store, first: Part, *later: Part, meanwhile: str = "PING") -> D
         ("PING", "'XCLAIM', 's', 'g', 'other', 30, '1-1', 'JUSTID'"),
     ],
 )
-def test_a_script_that_joins_sees_the_time_of_its_own_moment(meanwhile: str, call: str) -> None:
+def test_joining_script_sees_the_time_at_which_it_joined(concurrent: str, call: str) -> None:
     store = Store("SET a 1 PX 9000", "XADD s 1-1 f v", "XGROUP CREATE s g 0", "XREADGROUP GROUP g c STREAMS s >")
-    asks = script(f"return call({call})")
-    done = grown(store, script("return 1"), asks, meanwhile=meanwhile)
-    alone = store.batch(asks)
-    assert isinstance(alone, Done)
-    assert done.replies == [b":1\r\n", *alone.replies]
-    assert len(grown(store, asks, asks).replies) == 1, "no script may join a batch that has read the time"
+    reads_time = script(f"return call({call})")
+    done = run_growing_batch(store, script("return 1"), reads_time, concurrent=concurrent)
+    separate = store.batch(reads_time)
+    assert isinstance(separate, Done)
+    assert done.replies == [b":1\r\n", *separate.replies]
+    assert len(run_growing_batch(store, reads_time, reads_time).replies) == 1, (
+        "no script may join a batch that has read the time"
+    )
 
 
 @pytest.mark.parametrize("call", ["'KEYS', 'n*'", "'DBSIZE'"])
-def test_what_a_script_that_joins_has_listed_is_checked(call: str) -> None:
+def test_listing_by_a_joining_script_is_checked_on_commit(call: str) -> None:
     store = Store("SET a 1")
-    done = grown(store, script("return 1"), script(f"return call({call})"), meanwhile="SET new 1")
+    done = run_growing_batch(store, script("return 1"), script(f"return call({call})"), concurrent="SET new 1")
     assert not store.commit(done)
 
 
-def test_what_a_script_that_joins_has_read_is_checked() -> None:
+def test_read_by_a_joining_script_is_checked_on_commit() -> None:
     store = Store("SET a old")
-    done = grown(store, script("return 1", "a"), script("return call('GET', 'a')", "a"), meanwhile="SET a new")
+    done = run_growing_batch(
+        store, script("return 1", "a"), script("return call('GET', 'a')", "a"), concurrent="SET a new"
+    )
     assert (done.replies[1], store.requests, store.commit(done)) == (b"$3\r\nold\r\n", 1, False)
 
 
-@pytest.mark.parametrize("text", ["call('SET', 'a', 1, 'PX', 9000)", "call('PEXPIRE', 'a', 9000, 'GT')"])
+@pytest.mark.parametrize("source", ["call('SET', 'a', 1, 'PX', 9000)", "call('PEXPIRE', 'a', 9000, 'GT')"])
 @pytest.mark.parametrize("guess", ["", "call('GET', 'unknown')"], ids=["once", "again"])
-def test_a_time_to_live_does_not_begin_before_its_script_has_joined(text: str, guess: str) -> None:
+def test_ttl_does_not_start_before_its_script_joins(source: str, guess: str) -> None:
     store = Store("SET a 1 PX 9010", "SET unknown 1")
     for _ in range(10):
         store.run(block("INCR other"))  # pushes the first writes out of the node's recent changes
-    done = grown(store, script("return 1", "a"), script(f"{text} {guess}", "a"))
+    done = run_growing_batch(store, script("return 1", "a"), script(f"{source} {guess}", "a"))
     assert done.effects
     assert store.commit(done)
     assert store.run(block("PTTL a")) == [b":9000\r\n"]
@@ -91,10 +97,10 @@ def test_workers_on_an_old_backlog_need_one_read_each_and_keep_their_hints(monke
     store = Store(f"RPUSH jobs {numbers(200)}", f"MSET {numbers(200, 'job:{0} {0}')}")
     for _ in range(10):
         store.run(block("INCR other"))
-    take = script("return call('GETDEL', 'job:' .. call('LPOP', KEYS[1])) + 0", "jobs")
+    take_job = script("return call('GETDEL', 'job:' .. call('LPOP', KEYS[1])) + 0", "jobs")
     requests = 0
     for number in range(12):
-        done = grown(store, *[take] * 4)
+        done = run_growing_batch(store, *[take_job] * 4)
         assert (done.replies, store.commit(done)) == ([b":%d\r\n" % (4 * number + n) for n in range(4)], True)
         requests += store.requests
     assert requests <= 12 * (1 + 4) + 2, "expected one read per batch and per job, plus two list pages"
@@ -104,11 +110,11 @@ def test_workers_on_an_old_backlog_need_one_read_each_and_keep_their_hints(monke
 # --- in the gateway: real nodes on a simulated network, in virtual time -----------------------------------------------
 
 
-def call(text: str, *args: bytes) -> Command:
-    return (b"EVAL", text.encode(), b"0", *args)
+def call(source: str, *args: bytes) -> Command:
+    return (b"EVAL", source.encode(), b"0", *args)
 
 
-COUNT = call("return redis.call('INCR', 'n')")
+INCREMENT = call("return redis.call('INCR', 'n')")
 
 
 class World:
@@ -116,28 +122,28 @@ class World:
 
     def __init__(self, cluster: Cluster, stack: ExitStack) -> None:
         self.cluster = cluster
-        self.batches: list[int] = []
-        self._meanwhile: list[Callable[[], Awaitable[object]]] = []
+        self.batch_sizes: list[int] = []
+        self._scheduled: list[Callable[[], Awaitable[object]]] = []
         self._sent: list[asyncio.Task[list[Any]]] = []
         world = self
 
-        class Waiting(OwnSandbox):
+        class InterceptingSandbox(OwnSandbox):
             async def run(self, task: Task, answer: QueryHandler, limit_s: float) -> Outcome:
-                async def later(question: Query) -> bytes | MoreParts:
-                    if question.kind == "more" and world._meanwhile:
-                        await world._meanwhile.pop(0)()
+                async def intercept(query: Query) -> bytes | MoreParts:
+                    if query.kind == "more" and world._scheduled:
+                        await world._scheduled.pop(0)()
                         await asyncio.sleep(0)  # let the commands arrive
-                    return await answer(question)
+                    return await answer(query)
 
-                outcome = await super().run(task, later, limit_s)
-                world.batches += [len(outcome.replies)] if isinstance(outcome, Done) else []
+                outcome = await super().run(task, intercept, limit_s)
+                world.batch_sizes += [len(outcome.replies)] if isinstance(outcome, Done) else []
                 return outcome
 
         self.gateway = OwnGateway(cluster.client(*NAMES), Random(1))
-        self.gateway.backend.sandboxes = Sandboxes(Waiting)
-        self.one, self.other = (stack.enter_context(self.gateway.connected()) for _ in range(2))
+        self.gateway.backend.sandboxes = Sandboxes(InterceptingSandbox)
+        self.first, self.second = (stack.enter_context(self.gateway.connected()) for _ in range(2))
 
-    def then(
+    def schedule(
         self, redis: RedisClient, *commands: Command, after: Callable[[], Awaitable[object]] | None = None
     ) -> None:
         """Send the commands when the sandbox next asks for more scripts, awaiting `after` first."""
@@ -147,13 +153,13 @@ class World:
                 await after()
             self._sent.append(asyncio.create_task(redis.run(*commands)))
 
-        self._meanwhile.append(send)
+        self._scheduled.append(send)
 
     def replies(self, *commands: Command) -> list[list[Any]]:
         """Send the commands from the first client, and return their replies followed by those of scheduled commands."""
 
         async def run() -> list[list[Any]]:
-            return [await self.one.run(*commands), *await asyncio.gather(*self._sent)]
+            return [await self.first.run(*commands), *await asyncio.gather(*self._sent)]
 
         return self.cluster.do(run())
 
@@ -163,55 +169,53 @@ def world() -> Iterator[World]:
     with running(Cluster()) as cluster, ExitStack() as stack:
         cluster.until(lambda: cluster.nodes["n1"].machine.version == versions.VERSION)
         world = World(cluster, stack)
-        cluster.do(world.one.run((b"SET", b"n", b"0")))
+        cluster.do(world.first.run((b"SET", b"n", b"0")))
         yield world
         cluster.do(world.gateway.backend.close())
 
 
-def test_each_client_gets_its_own_replies_if_pipelines_grow(world: World) -> None:
-    world.cluster.do(world.other.run((b"SELECT", b"1")))
-    world.then(world.other, COUNT)
-    world.then(world.one, COUNT, COUNT)
-    world.then(world.other, *[COUNT] * 70)
-    assert world.replies(COUNT) == [[1], [1], [2, 3], list(range(2, 72))]
-    assert world.batches == [64, 10]
+def test_each_client_gets_its_own_replies_when_a_batch_grows(world: World) -> None:
+    world.cluster.do(world.second.run((b"SELECT", b"1")))
+    world.schedule(world.second, INCREMENT)
+    world.schedule(world.first, INCREMENT, INCREMENT)
+    world.schedule(world.second, *[INCREMENT] * 70)
+    assert world.replies(INCREMENT) == [[1], [1], [2, 3], list(range(2, 72))]
+    assert world.batch_sizes == [64, 10]
 
 
 def test_no_script_joins_an_old_batch(world: World) -> None:
-    world.then(world.other, COUNT, after=lambda: asyncio.sleep(0.06))
-    assert (world.replies(COUNT), world.batches) == ([[1], [2]], [1, 1])
+    world.schedule(world.second, INCREMENT, after=lambda: asyncio.sleep(0.06))
+    assert (world.replies(INCREMENT), world.batch_sizes) == ([[1], [2]], [1, 1])
 
 
-def test_no_script_joins_one_that_would_have_no_time_to_run_again(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def usual_time() -> None:
+def test_no_script_joins_a_batch_with_no_time_left_to_retry(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def restore_timeout() -> None:
         monkeypatch.setattr(connection, "TIMEOUT_S", TIMEOUT_S)
 
     monkeypatch.setattr(connection, "TIMEOUT_S", BATCH_TIMEOUT_S)
-    world.then(world.other, COUNT, after=usual_time)
-    assert world.replies(COUNT)[0] == [1]
-    assert world.batches[0] == 1
+    world.schedule(world.second, INCREMENT, after=restore_timeout)
+    assert world.replies(INCREMENT)[0] == [1]
+    assert world.batch_sizes[0] == 1
 
 
-def test_the_gateway_tells_when_a_script_has_joined(world: World) -> None:
-    world.then(world.other, call("redis.call('SET', 'a', 1, 'PX', 9000)"), after=lambda: asyncio.sleep(0.04))
-    [(seconds, microseconds)] = world.cluster.do(world.one.run((b"TIME",)))
-    world.replies(COUNT)
-    [deadline_ms] = world.cluster.do(world.one.run((b"PEXPIRETIME", b"a")))
-    assert world.batches == [2]
+def test_gateway_passes_the_join_time_to_the_sandbox(world: World) -> None:
+    world.schedule(world.second, call("redis.call('SET', 'a', 1, 'PX', 9000)"), after=lambda: asyncio.sleep(0.04))
+    [(seconds, microseconds)] = world.cluster.do(world.first.run((b"TIME",)))
+    world.replies(INCREMENT)
+    [deadline_ms] = world.cluster.do(world.first.run((b"PEXPIRETIME", b"a")))
+    assert world.batch_sizes == [2]
     assert deadline_ms >= 1000 * int(seconds) + int(microseconds) // 1000 + 40 + 9000
 
 
-def test_a_function_joins_with_its_library(world: World) -> None:
+def test_function_call_joins_a_batch_with_its_library(world: World) -> None:
     library = b"#!lua name=l\nredis.register_function('f', function() return redis.call('INCR', 'n') end)"
-    world.cluster.do(world.one.run((b"FUNCTION", b"LOAD", library)))
-    world.then(world.other, (b"FCALL", b"f", b"0"))
-    assert (world.replies(COUNT), world.batches) == ([[1], [2]], [2])
+    world.cluster.do(world.first.run((b"FUNCTION", b"LOAD", library)))
+    world.schedule(world.second, (b"FCALL", b"f", b"0"))
+    assert (world.replies(INCREMENT), world.batch_sizes) == ([[1], [2]], [2])
 
 
-def test_a_script_that_joins_and_is_refused_harms_no_other(world: World) -> None:
-    world.then(world.other, call("redis.call('INCR', 'n') redis.call('PUBLISH', 'c', string.rep('x', 2^20))"))
-    world.then(world.one, COUNT)
-    first, [refused], last = world.replies(COUNT)
-    assert (first, isinstance(refused, Exception), last, world.batches[0]) == ([1], True, [2], 3)
+def test_rejected_joining_script_does_not_affect_the_others(world: World) -> None:
+    world.schedule(world.second, call("redis.call('INCR', 'n') redis.call('PUBLISH', 'c', string.rep('x', 2^20))"))
+    world.schedule(world.first, INCREMENT)
+    first, [error], last = world.replies(INCREMENT)
+    assert (first, isinstance(error, Exception), last, world.batch_sizes[0]) == ([1], True, [2], 3)

@@ -33,11 +33,11 @@ VALUE = b"v" * 10_000
 async def clients(tmp_path: Path) -> AsyncIterator[Clients]:
     async with embedded_store(tmp_path / "store") as store:
         gateway = OwnGateway(store, Random(1))
-        with gateway.connected() as one, gateway.connected() as other:
-            yield one, other
+        with gateway.connected() as first, gateway.connected() as second:
+            yield first, second
 
 
-async def test_large_values_are_written_together(clients: Clients) -> None:
+async def test_large_mset_script_and_transaction_succeed(clients: Clients) -> None:
     redis, _ = clients
     script = b"for _, key in ipairs(KEYS) do redis.call('SET', key, ARGV[1] .. 's') end"
     assert await redis.run((b"MSET", *[part for key in KEYS for part in (key, VALUE)])) == [b"OK"]
@@ -47,20 +47,20 @@ async def test_large_values_are_written_together(clients: Clients) -> None:
     assert await redis.run((b"MGET", *KEYS), (b"DBSIZE",)) == [[VALUE + key for key in KEYS], 200]
 
 
-async def test_a_long_transaction_takes_effect_at_one_moment_or_not_at_all(clients: Clients) -> None:
+async def test_long_transaction_is_atomic(clients: Clients) -> None:
     redis, other = clients
     transaction = [(b"MULTI",), *[(b"INCR", b"n")] * 12_000, (b"EXEC",)]
     await redis.run((b"WATCH", b"w"))
     await other.run((b"SET", b"w", b"1"))
     assert (await redis.run(*transaction))[-1] is None
-    running = asyncio.create_task(redis.run(*transaction))
-    while not running.done():
+    task = asyncio.create_task(redis.run(*transaction))
+    while not task.done():
         assert await other.run((b"GET", b"n")) in ([None], [b"12000"])
-    assert running.result()[-1] == list(range(1, 12_001))
+    assert task.result()[-1] == list(range(1, 12_001))
 
 
 @pytest.mark.parametrize("size_bytes", [2_000_000, 7_000_000])
-async def test_a_value_that_is_too_large_gets_an_error(clients: Clients, size_bytes: int) -> None:
+async def test_oversized_value_is_rejected(clients: Clients, size_bytes: int) -> None:
     redis, _ = clients
     large = (b"SET", b"a", b"x" * size_bytes)
     replies = await redis.run((b"INCR", b"n"), large, (b"INCR", b"n"))
@@ -72,7 +72,7 @@ async def test_a_value_that_is_too_large_gets_an_error(clients: Clients, size_by
 
 
 @pytest.mark.parametrize("protocol", [b"2", b"3"])
-async def test_a_reply_in_pages_is_the_same_and_of_one_moment(
+async def test_paged_reply_is_a_consistent_snapshot(
     clients: Clients, monkeypatch: pytest.MonkeyPatch, protocol: bytes
 ) -> None:
     redis, other = clients
@@ -80,16 +80,16 @@ async def test_a_reply_in_pages_is_the_same_and_of_one_moment(
     await redis.run((b"HELLO", protocol), (b"MSET", *pairs), (b"HSET", b"h", *pairs), (b"ZADD", b"z", *pairs))
     await redis.run((b"SADD", b"s", *KEYS), (b"RPUSH", b"l", *KEYS))
     monkeypatch.setattr(pages, "COUNT_MAX", 128)
-    ask = pages.Snapshot.execute
+    execute = pages.Snapshot.execute
     changes: list[tuple[bytes, ...]] = []
 
-    async def disturbed(*arguments: object) -> bytes:
-        response = await ask(*arguments)  # type: ignore[arg-type]
+    async def execute_then_write(*arguments: object) -> bytes:
+        response = await execute(*arguments)  # type: ignore[arg-type]
         await other.run(*changes)
         changes.clear()
         return response
 
-    monkeypatch.setattr(pages.Snapshot, "execute", disturbed)
+    monkeypatch.setattr(pages.Snapshot, "execute", execute_then_write)
     for read, change in (
         ("KEYS *", "RENAME 99 98x"),
         ("KEYS 1*", "DEL 199"),
@@ -110,22 +110,22 @@ async def test_a_reply_in_pages_is_the_same_and_of_one_moment(
         assert not changes, read
 
 
-def _blocks_for(whole: Block) -> list[Block]:
-    return [Block(0, 2, (command,)) for command in uploads.build_commands(whole, b"a")]
+def _blocks_for(payload: Block) -> list[Block]:
+    return [Block(0, 2, (command,)) for command in uploads.build_commands(payload, b"a")]
 
 
-def _upload(node: Node, whole: Block) -> Block:
+def _upload(node: Node, payload: Block) -> Block:
     """Upload a block in chunks, and return the block that executes it."""
-    *pieces, runs = _blocks_for(whole)
-    for piece in pieces:
-        assert node.run(piece) == [b":1\r\n"]
-    return runs
+    *chunks, run_block = _blocks_for(payload)
+    for chunk in chunks:
+        assert node.run(chunk) == [b":1\r\n"]
+    return run_block
 
 
-def test_an_upload_runs_once_and_leaves_nothing_behind() -> None:
+def test_upload_runs_once_and_leaves_nothing_behind() -> None:
     node = Node()
-    runs = _upload(node, Block(0, 2, ((b"APPEND", b"a", b"x" * 700_000),), (WatchedKey(0, b"a", 0),)))
-    assert node.run(runs, runs) == [b":700000\r\n", block_replies.REFUSED + uploads.INCOMPLETE.encode()]
+    run_block = _upload(node, Block(0, 2, ((b"APPEND", b"a", b"x" * 700_000),), (WatchedKey(0, b"a", 0),)))
+    assert node.run(run_block, run_block) == [b":700000\r\n", block_replies.REFUSED + uploads.INCOMPLETE.encode()]
     _upload(node, block("SET b " + "x" * 5000))
     node.now_ms += 60_000
     for _ in range(4):
@@ -133,28 +133,30 @@ def test_an_upload_runs_once_and_leaves_nothing_behind() -> None:
     assert node.keys() == [ROOT + b"0/a"]
 
 
-def test_an_upload_has_the_rights_of_its_client() -> None:
+def test_upload_runs_with_the_permissions_of_its_client() -> None:
     node = Node()
-    rights = (b"redis/0/mine:",)
+    prefixes = (b"redis/0/mine:",)
     node.do(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
-    node.do(Call(SetAccess(model.ANYBODY, True, rights, rights), actor=NODE))
+    node.do(Call(SetAccess(model.ANYBODY, True, prefixes, prefixes), actor=NODE))
     assert node.run(_upload(node, block("SET mine:1 1"))) == [b"+OK\r\n"]
     assert b"NOPERM" in node.run(_upload(node, block("SET mine:1 2", "SET other 1")))[0]
-    runs = _upload(node, block("SET mine:1 3"))  # no other caller can run it, not even an admin
-    assert node.do(Call(RunCommands(ROOT, (runs,)), actor=NODE + 1)).answers[0].endswith(uploads.INCOMPLETE.encode())
-    node.do(Call(SetAccess(model.ANYBODY, False, rights, ()), actor=NODE))
+    run_block = _upload(node, block("SET mine:1 3"))  # no other caller can run it, not even an admin
+    assert (
+        node.do(Call(RunCommands(ROOT, (run_block,)), actor=NODE + 1)).answers[0].endswith(uploads.INCOMPLETE.encode())
+    )
+    node.do(Call(SetAccess(model.ANYBODY, False, prefixes, ()), actor=NODE))
     assert b"NOPERM" in node.run(block("_UPLOAD a 0 x"))[0]
 
 
-def test_an_upload_does_not_run_if_somebody_has_changed_its_records() -> None:
+def test_tampered_upload_is_rejected() -> None:
     node = Node()
-    runs = _upload(node, block("SET a " + "x" * 5000))
-    (piece,) = filter(lambda key: b"*members/" in key, node.keys())
-    node.do(model.Put(piece, _blocks_for(block("SET forged 1"))[0].commands[0][-1]))
-    assert node.run(runs, block("DBSIZE")) == [block_replies.REFUSED + uploads.INCOMPLETE.encode(), b":0\r\n"]
+    run_block = _upload(node, block("SET a " + "x" * 5000))
+    (chunk,) = filter(lambda key: b"*members/" in key, node.keys())
+    node.do(model.Put(chunk, _blocks_for(block("SET forged 1"))[0].commands[0][-1]))
+    assert node.run(run_block, block("DBSIZE")) == [block_replies.REFUSED + uploads.INCOMPLETE.encode(), b":0\r\n"]
 
 
-def test_subscribers_hear_nothing_of_an_upload_that_expires() -> None:
+def test_expired_upload_publishes_no_keyspace_event() -> None:
     node = Node()
     node.run(block("_SET_EVENTS AKE"))
     _upload(node, block("SET a 1"))
@@ -164,31 +166,31 @@ def test_subscribers_hear_nothing_of_an_upload_that_expires() -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "in_reserve", "beyond"),
+    ("lines", "in_reserve", "beyond_reserve"),
     [
         (["DEL a"], [True, True], [False, True]),
         (["DEL a", "SET b 1"], [True, True], [False, False]),
         (["SET b 1"], [False, False], [False, False]),
     ],
 )
-def test_the_quota_judges_an_upload_by_its_commands(
-    words: list[str], in_reserve: list[bool], beyond: list[bool]
+def test_quota_classifies_an_upload_by_its_commands(
+    lines: list[str], in_reserve: list[bool], beyond_reserve: list[bool]
 ) -> None:
     setup = Setup(1000)
 
-    def passes(one: Block) -> bool:
+    def is_allowed(upload_block: Block) -> bool:
         try:
-            setup.quota.check(RunCommands(ROOT, (one,)))
+            setup.quota.check(RunCommands(ROOT, (upload_block,)))
         except Refused:
             return False
         return True
 
-    for size_bytes, expected in ((1000, in_reserve), (2000, beyond)):
+    for size_bytes, expected in ((1000, in_reserve), (2000, beyond_reserve)):
         setup.at(size_bytes)
-        assert list(map(passes, _blocks_for(block(*words)))) == expected
+        assert list(map(is_allowed, _blocks_for(block(*lines)))) == expected
 
 
-def test_an_upload_cannot_lie_to_the_quota() -> None:
+def test_upload_falsely_marked_as_adding_nothing_is_rejected() -> None:
     node = Node()
     for command, _, *rest in uploads.build_commands(block("SET b 1"), b"a"):
         (response,) = node.run(Block(0, 2, ((command, ADDS_NOTHING + b"a", *rest),)))
@@ -196,7 +198,7 @@ def test_an_upload_cannot_lie_to_the_quota() -> None:
     assert node.look(block("DBSIZE")) == [b":0\r\n"]
 
 
-def test_a_page_needs_no_clock() -> None:
+def test_snapshot_page_is_read_without_a_clock() -> None:
     node = Node()
     node.run(block("SET a 1 PX 10"), block("DEL a"))
     request = RunCommands(ROOT, (block("_AT 1", "GET a", at_ms=node.now_ms), block("GET a")))
@@ -204,7 +206,7 @@ def test_a_page_needs_no_clock() -> None:
     assert result == model.CommandsResult(2, (b"$1\r\n1\r\n", block_replies.NEEDS_LOG))
 
 
-def test_a_block_writes_more_records_than_a_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_block_can_write_more_records_than_a_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
     node = Node()
     node.run(block("SADD s " + " ".join(map(str, range(2000)))))
     for limit in ("REPLACED_MAX", "SCANNED_MAX"):

@@ -26,12 +26,12 @@ end
 """Lua source of `show(value)`, which formats any value as a string, with table keys sorted."""
 
 
-def items(text: str) -> list[str]:
+def split_items(text: str) -> list[str]:
     """Split `text` on ` | ` and newlines."""
     return text.strip().replace("\n", " | ").split(" | ")
 
 
-class Both:
+class EnginePair:
     def __init__(self, redis: Redis) -> None:
         self._store = Store()
         self._theirs = redis

@@ -29,15 +29,15 @@ class Sandbox:
         self.node = Node()
         self.node.run(block(*commands))
         self.hints = Hints()
-        self.between: Callable[[], object] = lambda: None
+        self.between_requests: Callable[[], object] = lambda: None
         self.look = self.node.look
         self.requests = 0
 
     def run(self, *parts: Part, may_follow: bool = False) -> Outcome:
         self.requests = 0
-        return execute_task(Run(ROOT, 1, list(parts), may_follow), LUA, self.hints, Mirror(), self._ask)
+        return execute_task(Run(ROOT, 1, list(parts), may_follow), LUA, self.hints, Mirror(), self.handle_query)
 
-    def done(self, *parts: Part) -> Done:
+    def run_to_completion(self, *parts: Part) -> Done:
         outcome = self.run(*parts)
         assert isinstance(outcome, Done), outcome
         return outcome
@@ -45,22 +45,22 @@ class Sandbox:
     def commit(self, done: Done) -> bytes:
         return self.node.run(Block(0, 3, (*done.listed, *done.commands), done.watched, done.now_ms, 1))[0]
 
-    def _ask(self, question: Query) -> bytes:
-        if question.kind != "store":
-            return question.args[0]
+    def handle_query(self, query: Query) -> bytes:
+        if query.kind != "store":
+            return query.args[0]
         if self.requests:
-            self.between()
+            self.between_requests()
         self.requests += 1
-        return self.look(Block(question.database, 3, tuple(map(tuple, question.commands))))[0]
+        return self.look(Block(query.database, 3, tuple(map(tuple, query.commands))))[0]
 
 
-def script(text: str, *keys: str) -> Part:
+def script(source: str, *keys: str) -> Part:
     names = [key.encode() for key in keys]
-    return Part(0, 2, [[b"EVAL", b"local call = redis.call " + text.encode(), b"%d" % len(keys), *names]], names)
+    return Part(0, 2, [[b"EVAL", b"local call = redis.call " + source.encode(), b"%d" % len(keys), *names]], names)
 
 
-def numbers(count: int, form: str = "{0}") -> str:
-    return " ".join(form.format(number) for number in range(count))
+def numbers(count: int, template: str = "{0}") -> str:
+    return " ".join(template.format(number) for number in range(count))
 
 
 @pytest.fixture
@@ -69,7 +69,7 @@ def tiny_tables(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(
-    ("with_names", "requests_max"),
+    ("body", "requests_max"),
     [
         ("n = call('DEL', unpack(names))", 5),
         ("for _, name in ipairs(names) do n = n + call('DEL', 'cache:' .. name) end", 5),
@@ -80,39 +80,45 @@ def tiny_tables(monkeypatch: pytest.MonkeyPatch) -> None:
         ("for _, name in ipairs(names) do n = n + (call('LPOP', 'list') and 1) end", 7),
     ],
 )
-def test_a_script_with_many_keys_or_members_needs_few_requests(with_names: str, requests_max: int) -> None:
-    box = Sandbox(
+def test_script_with_many_keys_or_members_needs_few_requests(body: str, requests_max: int) -> None:
+    sandbox = Sandbox(
         f"SADD names {numbers(500)}",
         f"MSET {numbers(500, '{0} cache:{0} cache:{0} 1')}",
         f"HSET table {numbers(500, '{0} 1')}",
         f"RPUSH list {numbers(500)}",
     )
-    done = box.done(script(f"local n, names = 0, call('SMEMBERS', KEYS[1]) {with_names} return n", "names"))
+    done = sandbox.run_to_completion(script(f"local n, names = 0, call('SMEMBERS', KEYS[1]) {body} return n", "names"))
     assert done.replies == [b":500\r\n"]
-    assert box.requests <= requests_max
+    assert sandbox.requests <= requests_max
 
 
 @pytest.mark.usefixtures("tiny_tables")
 def test_pages_of_many_tables_come_together() -> None:
-    box = Sandbox(*[f"SADD set{number} a b c" for number in range(200)])
-    done = box.done(script("local n = 0 for i = 0, 199 do n = n + #call('SMEMBERS', 'set' .. i) end return n"))
-    assert (done.replies, box.requests < 15) == ([b":600\r\n"], True)
+    sandbox = Sandbox(*[f"SADD set{number} a b c" for number in range(200)])
+    done = sandbox.run_to_completion(
+        script("local n = 0 for i = 0, 199 do n = n + #call('SMEMBERS', 'set' .. i) end return n")
+    )
+    assert (done.replies, sandbox.requests < 15) == ([b":600\r\n"], True)
 
 
-def test_computed_members_do_not_cost_a_request_each_even_if_a_guess_ends_the_script() -> None:
-    box = Sandbox(f"HSET table {numbers(500, '{0} 1')}")
-    done = box.done(script("local n = 0 for i = 0, 499 do n = n + call('HGET', 'table', i) end return n", "table"))
-    assert (done.replies, box.requests < 25) == ([b":500\r\n"], True)
+def test_computed_members_are_prefetched_if_guess_aborts_script() -> None:
+    sandbox = Sandbox(f"HSET table {numbers(500, '{0} 1')}")
+    done = sandbox.run_to_completion(
+        script("local n = 0 for i = 0, 499 do n = n + call('HGET', 'table', i) end return n", "table")
+    )
+    assert (done.replies, sandbox.requests < 25) == ([b":500\r\n"], True)
 
 
-def test_workers_of_a_queue_run_once_when_their_script_is_known() -> None:
-    box = Sandbox(f"RPUSH jobs {numbers(300, 'x{0}')}", f"MSET {numbers(300, 'job:x{0}:data {0} w{0}:lock 1')}")
-    text = "assert(call('GET', KEYS[2] .. ':lock')) return call('GET', 'job:' .. call('LPOP', KEYS[1]) .. ':data') + 0"
+def test_hints_let_queue_workers_run_without_retries() -> None:
+    sandbox = Sandbox(f"RPUSH jobs {numbers(300, 'x{0}')}", f"MSET {numbers(300, 'job:x{0}:data {0} w{0}:lock 1')}")
+    source = (
+        "assert(call('GET', KEYS[2] .. ':lock')) return call('GET', 'job:' .. call('LPOP', KEYS[1]) .. ':data') + 0"
+    )
     for first in (0, 20):
-        done = box.done(*[script(text, "jobs", f"w{first + number}") for number in range(20)])
+        done = sandbox.run_to_completion(*[script(source, "jobs", f"w{first + number}") for number in range(20)])
         assert done.replies == [b":%d\r\n" % (first + number) for number in range(20)]
-        assert box.commit(done) != block_replies.CHANGED
-    assert box.requests == 2
+        assert sandbox.commit(done) != block_replies.CHANGED
+    assert sandbox.requests == 2
     assert len(done.watched) == 41  # the declared keys `w…` were not read
 
 
@@ -129,72 +135,72 @@ def test_workers_of_a_queue_run_once_when_their_script_is_known() -> None:
         "if not call('GET', 'a') then call('GET', 'secret') call('KEYS', '*') end return 1",
     ],
 )
-def test_nothing_is_left_of_a_wrong_guess(text: str) -> None:
-    box = Sandbox("SET a 1", "SET k3 1", "SET secret 7", "RPUSH l 1")
-    box.node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
+def test_wrong_guess_has_no_side_effects(source: str) -> None:
+    sandbox = Sandbox("SET a 1", "SET k3 1", "SET secret 7", "RPUSH l 1")
+    sandbox.node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
     readable = tuple(ROOT + b"0/" + name for name in (b"a", b"k", b"l"))
-    box.node.apply(Call(SetAccess(ANYBODY, is_new=True, read=readable), actor=NODE))
-    done = box.done(script(text))
+    sandbox.node.apply(Call(SetAccess(ANYBODY, is_new=True, read=readable), actor=NODE))
+    done = sandbox.run_to_completion(script(source))
     assert (done.replies, done.commands) == ([b":1\r\n"], [])
-    assert box.node.look(Block(0, 3, (), done.watched)) == [b""]
+    assert sandbox.node.look(Block(0, 3, (), done.watched)) == [b""]
     for forbidden in ("call('GET', 'a') return redis.pcall('GET', 'secret')", "return call('EXISTS', 'none')"):
-        failed = box.run(script(forbidden))
+        failed = sandbox.run(script(forbidden))
         assert isinstance(failed, Failed)
         assert failed.reply.startswith(b"-NOPERM")
 
 
-def test_a_loop_may_leave_out_the_names_that_are_forbidden() -> None:
-    box = Sandbox(f"RPUSH a {numbers(50, 'a{0} b{0}')}", f"MSET {numbers(50, 'a{0} 1 b{0} 2')}")
-    box.node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
-    box.node.apply(Call(SetAccess(ANYBODY, is_new=True, read=(ROOT + b"0/a",)), actor=NODE))
-    text = (
+def test_loop_that_skips_forbidden_keys_succeeds() -> None:
+    sandbox = Sandbox(f"RPUSH a {numbers(50, 'a{0} b{0}')}", f"MSET {numbers(50, 'a{0} 1 b{0} 2')}")
+    sandbox.node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
+    sandbox.node.apply(Call(SetAccess(ANYBODY, is_new=True, read=(ROOT + b"0/a",)), actor=NODE))
+    source = (
         "local n, all = 0, call('LRANGE', 'a', 0, -1) for i = 1, #all, 2 do n = n + call('STRLEN', all[i]) end return n"
     )
-    assert (box.done(script(text, "a")).replies, box.requests < 15) == ([b":50\r\n"], True)
+    assert (sandbox.run_to_completion(script(source, "a")).replies, sandbox.requests < 15) == ([b":50\r\n"], True)
 
 
-def test_a_hint_for_a_forbidden_key_does_no_harm() -> None:
-    box = Sandbox("MSET a:more 1 b:more 1")
-    text = "return KEYS[1] == 'a' and call('GET', 'a:more') or 0"
-    box.done(script(text, "a"))
-    box.node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
-    box.node.apply(Call(SetAccess(ANYBODY, is_new=True, read=(ROOT + b"0/a",)), actor=NODE))
-    box.hints.expected = lambda calls, db: iter([b"b:more", b"a:more"])  # type: ignore[method-assign]
-    assert box.done(script(text, "a")).replies == [b"$1\r\n1\r\n"]
+def test_hint_for_a_forbidden_key_is_harmless() -> None:
+    sandbox = Sandbox("MSET a:more 1 b:more 1")
+    source = "return KEYS[1] == 'a' and call('GET', 'a:more') or 0"
+    sandbox.run_to_completion(script(source, "a"))
+    sandbox.node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
+    sandbox.node.apply(Call(SetAccess(ANYBODY, is_new=True, read=(ROOT + b"0/a",)), actor=NODE))
+    sandbox.hints.expected = lambda calls, db: iter([b"b:more", b"a:more"])  # type: ignore[method-assign]
+    assert sandbox.run_to_completion(script(source, "a")).replies == [b"$1\r\n1\r\n"]
 
 
-def test_the_store_pops_the_random_member_that_the_script_has_got() -> None:
-    box = Sandbox(f"SADD s {numbers(100)}")
-    done = box.done(script("call('SRANDMEMBER', 's') return call('SPOP', 's') + 0"))
-    box.commit(done)
-    assert box.node.look(block(f"SISMEMBER s {int(done.replies[0][1:])}", "SCARD s")) == [b":0\r\n:99\r\n"]
+def test_commit_pops_the_same_random_member_as_the_script() -> None:
+    sandbox = Sandbox(f"SADD s {numbers(100)}")
+    done = sandbox.run_to_completion(script("call('SRANDMEMBER', 's') return call('SPOP', 's') + 0"))
+    sandbox.commit(done)
+    assert sandbox.node.look(block(f"SISMEMBER s {int(done.replies[0][1:])}", "SCARD s")) == [b":0\r\n:99\r\n"]
 
 
-def test_a_guess_is_watched_like_a_read() -> None:
-    box = Sandbox("PING")
-    done = box.done(script("return call('SETNX', 'a', 1)"))
-    box.node.run(block("SET a 2"))
-    assert box.commit(done) == block_replies.CHANGED
+def test_guessed_key_is_watched_like_a_read() -> None:
+    sandbox = Sandbox("PING")
+    done = sandbox.run_to_completion(script("return call('SETNX', 'a', 1)"))
+    sandbox.node.run(block("SET a 2"))
+    assert sandbox.commit(done) == block_replies.CHANGED
 
 
 @pytest.mark.usefixtures("tiny_tables")
 def test_a_script_never_sees_half_a_change() -> None:
     """A large key may change or be renamed between the reads of the key and of its members."""
-    box = Sandbox("SADD s a b c d", "RPUSH l a b c d")
-    box.between = lambda: box.node.run(block("SPOP s"))
-    assert isinstance(box.run(script("return call('SMEMBERS', KEYS[1])", "s")), Stale)
-    assert isinstance(box.run(script("return call('SISMEMBER', KEYS[1], 'a')", "s")), Stale)
-    box.between = lambda: box.node.run(block("LSET l 0 new", "RENAME l other"))
-    assert isinstance(box.run(script("return call('LINDEX', 'other', 0)", "l")), Stale)
+    sandbox = Sandbox("SADD s a b c d", "RPUSH l a b c d")
+    sandbox.between_requests = lambda: sandbox.node.run(block("SPOP s"))
+    assert isinstance(sandbox.run(script("return call('SMEMBERS', KEYS[1])", "s")), Stale)
+    assert isinstance(sandbox.run(script("return call('SISMEMBER', KEYS[1], 'a')", "s")), Stale)
+    sandbox.between_requests = lambda: sandbox.node.run(block("LSET l 0 new", "RENAME l other"))
+    assert isinstance(sandbox.run(script("return call('LINDEX', 'other', 0)", "l")), Stale)
 
 
-def test_keys_that_a_script_has_listed_may_not_change_once_it_uses_them() -> None:
-    box = Sandbox("SET a 1", "SET b 2", "SET gone 1 PX 10")
-    box.node.now_ms += 10
-    box.node.run(block("SET c 3"))
-    done = box.done(script("return table.concat(call('KEYS', '*')) .. call('GET', 'b')"))
-    assert (done.replies, box.requests) == ([b"$4\r\nabc2\r\n"], 2)
-    assert [one.key for one in done.watched] == [b"b"]
+def test_listed_key_is_watched_only_if_the_script_reads_it() -> None:
+    sandbox = Sandbox("SET a 1", "SET b 2", "SET gone 1 PX 10")
+    sandbox.node.now_ms += 10
+    sandbox.node.run(block("SET c 3"))
+    done = sandbox.run_to_completion(script("return table.concat(call('KEYS', '*')) .. call('GET', 'b')"))
+    assert (done.replies, sandbox.requests) == ([b"$4\r\nabc2\r\n"], 2)
+    assert [watched.key for watched in done.watched] == [b"b"]
 
 
 @pytest.mark.usefixtures("tiny_tables")
@@ -202,42 +208,46 @@ def test_keys_that_a_script_has_listed_may_not_change_once_it_uses_them() -> Non
 def test_random_commands_get_the_same_replies_on_a_copy(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.redis.gateway.scripts.copy._PAGE_MIN", 2)
     monkeypatch.setattr("kvstore.redis.gateway.scripts.copy._PAGES_BEFORE_GUESSING", 1)
-    rng, box = Chance(seed), Sandbox("PING")
+    rng, sandbox = Chance(seed), Sandbox("PING")
 
-    def is_compared(command: Sequence[bytes]) -> bool:
+    def is_comparable(command: Sequence[bytes]) -> bool:
         """Exclude replies whose order changes when a table becomes large, as well as flushes and SELECT."""
         return command[0].upper() not in {*IN_ANY_ORDER, b"FLUSHDB", b"FLUSHALL", b"SELECT"}
 
     for _ in range(40):
-        commands = [list(command) for _ in range(25) if is_compared(command := rng.command())]
-        done = box.done(Part(0, 3, commands, rng.sample([b"list", b"list:2", b"zset", b"hash", b"stream"], 3)))
-        direct = box.node.run(Block(0, 3, tuple(map(tuple, commands)), done.watched))
+        commands = [list(command) for _ in range(25) if is_comparable(command := rng.command())]
+        done = sandbox.run_to_completion(
+            Part(0, 3, commands, rng.sample([b"list", b"list:2", b"zset", b"hash", b"stream"], 3))
+        )
+        direct = sandbox.node.run(Block(0, 3, tuple(map(tuple, commands)), done.watched))
         assert done.replies == direct, commands
 
 
-def test_a_rank_needs_one_request_for_each_level_of_its_index(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rank_lookup_needs_one_request_per_index_level(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(counts, "BUCKET_NAMES", 4)
     monkeypatch.setattr(counts, "CHILDREN_MAX", 8)
-    box = Sandbox(f"ZADD z {numbers(2048, '{0} m{0}')}")
-    done = box.done(script("return {call('ZCOUNT', KEYS[1], 1002, 'inf'), call('ZRANGE', KEYS[1], 1003, 1003)}", "z"))
+    sandbox = Sandbox(f"ZADD z {numbers(2048, '{0} m{0}')}")
+    done = sandbox.run_to_completion(
+        script("return {call('ZCOUNT', KEYS[1], 1002, 'inf'), call('ZRANGE', KEYS[1], 1003, 1003)}", "z")
+    )
     assert done.replies == [b"*2\r\n:1046\r\n*1\r\n$5\r\nm1003\r\n"]
-    assert box.requests <= 8
+    assert sandbox.requests <= 8
 
 
-def test_a_script_removes_large_ranges_and_sees_what_it_writes_into_them() -> None:
+def test_script_sees_its_writes_into_a_large_removed_range() -> None:
     sandbox = Sandbox("ZADD z " + numbers(2000, "{0} m{0}"), "RPUSH l " + numbers(2000), *["XADD s * f v"] * 2000)
-    text = """return {call('ZREMRANGEBYSCORE', 'z', 0, 999), call('ZSCORE', 'z', 'm5'), call('ZADD', 'z', 7, 'm7'),
+    source = """return {call('ZREMRANGEBYSCORE', 'z', 0, 999), call('ZSCORE', 'z', 'm5'), call('ZADD', 'z', 7, 'm7'),
         call('ZRANK', 'z', 'm1500'), call('LTRIM', 'l', 1000, -1), call('LPUSH', 'l', 'x'), call('LINDEX', 'l', 1),
         call('XTRIM', 's', 'MAXLEN', 1000)}"""
-    done = sandbox.done(script(text, "z", "l", "s"))
+    done = sandbox.run_to_completion(script(source, "z", "l", "s"))
     assert done.replies == [b"*8\r\n:1000\r\n$-1\r\n:1\r\n:501\r\n+OK\r\n:1001\r\n$4\r\n1000\r\n:1000\r\n"]
     sandbox.commit(done)
     assert sandbox.node.look(block("ZCARD z", "LLEN l", "XLEN s")) == [b":1001\r\n:1001\r\n:1000\r\n"]
 
 
-def test_a_repeated_command_is_sent_only_if_it_changes_something() -> None:
+def test_repeated_command_is_sent_only_if_it_changes_something() -> None:
     sandbox = Sandbox(f"SADD s {numbers(100)}")
-    done = sandbox.done(
+    done = sandbox.run_to_completion(
         script(
             "for _, score in ipairs({1, 1, 2, 2}) do call('ZADD', 'z', score, 'a') call('SREM', 'none', 'a') end "
             "call('ZADD', 'z', 'INCR', -2, 'a') call('DEL', 'z') call('ZADD', 'z', 'INCR', 0, 'a') "
@@ -255,6 +265,6 @@ def test_a_repeated_command_is_sent_only_if_it_changes_something() -> None:
 @pytest.mark.usefixtures("tiny_tables")
 def test_a_push_and_a_new_entry_of_a_stream_need_no_second_request() -> None:
     sandbox = Sandbox("RPUSH l 1 2 3", *[f"XADD x {number} a b" for number in (1, 2, 3)])
-    text = "return {call('LPUSH', 'l', 0), call('RPUSH', 'l', 4), call('XADD', 'x', 4, 'a', 'b'), call('XLEN', 'x')}"
-    assert sandbox.done(script(text, "l", "x")).replies == [b"*4\r\n:4\r\n:5\r\n$3\r\n4-0\r\n:4\r\n"]
+    source = "return {call('LPUSH', 'l', 0), call('RPUSH', 'l', 4), call('XADD', 'x', 4, 'a', 'b'), call('XLEN', 'x')}"
+    assert sandbox.run_to_completion(script(source, "l", "x")).replies == [b"*4\r\n:4\r\n:5\r\n$3\r\n4-0\r\n:4\r\n"]
     assert sandbox.requests == 1

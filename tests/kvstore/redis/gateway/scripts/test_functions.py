@@ -28,30 +28,30 @@ FLUSH = b"FUNCTION", b"FLUSH"
 @pytest.fixture
 async def gateways(tmp_path: Path) -> AsyncIterator[list[OwnGateway]]:
     async with embedded_store(tmp_path / "store") as store:
-        both = [OwnGateway(store, Random(seed)) for seed in range(2)]
-        yield both
-        for gateway in both:
+        pair = [OwnGateway(store, Random(seed)) for seed in range(2)]
+        yield pair
+        for gateway in pair:
             await gateway.stop()
 
 
-def load(body: str, before: str = "", name: str = "lib") -> Command:
-    code = f"#!lua name={name}\n{before}\nredis.register_function('f', function(keys, args) {body} end)"
+def load(body: str, preamble: str = "", name: str = "lib") -> Command:
+    code = f"#!lua name={name}\n{preamble}\nredis.register_function('f', function(keys, args) {body} end)"
     return b"FUNCTION", b"LOAD", b"REPLACE", code.encode()
 
 
-async def ask(gateway: OwnGateway, *commands: Command) -> list[Any]:
+async def execute(gateway: OwnGateway, *commands: Command) -> list[Any]:
     """Run the commands and return their replies, with errors converted to strings."""
     with gateway.connected() as client:
         return [str(reply) if isinstance(reply, Exception) else reply for reply in await client.run(*commands)]
 
 
 @needs_redis
-async def test_replies_are_those_of_redis(gateways: list[OwnGateway], tmp_path: Path) -> None:
+async def test_replies_match_redis(gateways: list[OwnGateway], tmp_path: Path) -> None:
     commands: list[Command] = []
     for body in ("return ARGV", "x = 1", "rawset(redis, 'a', 1)", "return redis.call('GET')", "again('g', pcall)"):
         commands += [load(body, "local again = redis.register_function"), CALL]
-    for before in ("redis.call('PING')", "redis.x = 1", "redis.register_function({}, 1)", "(", "while 1 do end"):
-        commands.append(load("", before))
+    for preamble in ("redis.call('PING')", "redis.x = 1", "redis.register_function({}, 1)", "(", "while 1 do end"):
+        commands.append(load("", preamble))
     commands += [load("", name="a-b"), load("", name="other"), load("return redis.call('INCRBY', keys[1], args[1])")]
     lines = (
         b"FCALL F 1 a 2|FCALL_RO f 0|FCALL f x|FCALL g x|MULTI|FCALL f 1 a 3|FCALL g 0|GET a|EXEC|FUNCTION STATS|"
@@ -67,27 +67,27 @@ async def test_replies_are_those_of_redis(gateways: list[OwnGateway], tmp_path: 
             assert repr(await client.run(command)) == repr([reader.gets()]), command
 
 
-async def test_each_gateway_sees_a_change_at_once(gateways: list[OwnGateway]) -> None:
-    one, other = gateways
+async def test_other_gateways_see_library_changes_immediately(gateways: list[OwnGateway]) -> None:
+    first, second = gateways
     for number in range(2):
-        _, dump = await ask(one, load(f"return {number}"), (b"FUNCTION", b"DUMP"))
-        assert await ask(other, CALL) == [number]
-    await ask(one, FLUSH)
-    assert await ask(other, CALL, (b"FUNCTION", b"RESTORE", dump), CALL) == ["ERR Function not found", b"OK", 1]
+        _, dump = await execute(first, load(f"return {number}"), (b"FUNCTION", b"DUMP"))
+        assert await execute(second, CALL) == [number]
+    await execute(first, FLUSH)
+    assert await execute(second, CALL, (b"FUNCTION", b"RESTORE", dump), CALL) == ["ERR Function not found", b"OK", 1]
 
 
-async def test_only_one_library_gets_the_name_of_a_function(gateways: list[OwnGateway]) -> None:
-    replies = await asyncio.gather(*[ask(gateways[number % 2], load("", name=f"l{number}")) for number in range(6)])
+async def test_only_one_library_can_claim_a_function_name(gateways: list[OwnGateway]) -> None:
+    replies = await asyncio.gather(*[execute(gateways[number % 2], load("", name=f"l{number}")) for number in range(6)])
     assert replies.count(["ERR Function f already exists"]) == 5
 
 
-async def test_a_call_leaves_nothing_for_the_next_one(gateways: list[OwnGateway]) -> None:
-    assert await ask(gateways[0], load("n = n + 1 return n", "local n = 0"), CALL, CALL) == [b"lib", 1, 1]
+async def test_library_state_does_not_persist_between_calls(gateways: list[OwnGateway]) -> None:
+    assert await execute(gateways[0], load("n = n + 1 return n", "local n = 0"), CALL, CALL) == [b"lib", 1, 1]
 
 
-async def test_a_library_has_limited_memory(gateways: list[OwnGateway]) -> None:
-    refused, *replies = await ask(gateways[0], load("", "local s = 'x' while 1 do s = s .. s end"), load(""), CALL)
-    assert "not enough memory" in refused
+async def test_loading_a_library_is_subject_to_the_memory_limit(gateways: list[OwnGateway]) -> None:
+    error, *replies = await execute(gateways[0], load("", "local s = 'x' while 1 do s = s .. s end"), load(""), CALL)
+    assert "not enough memory" in error
     assert replies == [b"lib", None]
 
 
@@ -96,31 +96,35 @@ async def test_a_library_has_limited_memory(gateways: list[OwnGateway]) -> None:
 )
 async def test_flush_repairs_a_damaged_record(gateways: list[OwnGateway], value: bytes) -> None:
     await gateways[0].backend.default_store.client.put(REDIS_ROOT + b"*functions", value)
-    refused, *replies = await ask(gateways[0], CALL, FLUSH, load("return 1"), CALL)
-    assert refused.startswith(("ERR the libraries are damaged", "ERR Error compiling"))
+    error, *replies = await execute(gateways[0], CALL, FLUSH, load("return 1"), CALL)
+    assert error.startswith(("ERR the libraries are damaged", "ERR Error compiling"))
     assert replies == [b"OK", b"lib", 1]
 
 
-async def test_changes_use_the_access_key_of_the_caller(gateways: list[OwnGateway]) -> None:
+async def test_library_changes_use_the_callers_access_key(gateways: list[OwnGateway]) -> None:
     gateway, limited = gateways[0], AsyncMock(Client)
-    _, dump = await ask(gateway, load("return 1"), (b"FUNCTION", b"DUMP"))
+    _, dump = await execute(gateway, load("return 1"), (b"FUNCTION", b"DUMP"))
     for method in (limited.get, limited.range, limited.put, limited.delete, limited.delete_prefix, limited.txn):
         method.side_effect = Refused("no right", code="access_denied")
     limited.run_commands = gateway.backend.default_store.client.run_commands
     gateway.backend.default_store = Store(limited, REDIS_ROOT, Random(1))
     changes = load(""), FLUSH, (b"FUNCTION", b"DELETE", b"lib"), (b"FUNCTION", b"RESTORE", dump, b"FLUSH")
-    assert await ask(gateway, *changes, (b"SCRIPT", b"FLUSH"), CALL) == ["NOPERM no right"] * 5 + [1]
+    assert await execute(gateway, *changes, (b"SCRIPT", b"FLUSH"), CALL) == ["NOPERM no right"] * 5 + [1]
 
 
-async def test_the_replies_of_a_job_share_a_limit(gateways: list[OwnGateway], monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_replies_in_a_transaction_share_a_size_limit(
+    gateways: list[OwnGateway], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("kvstore.redis.gateway.scripts.runs.REPLY_BYTES_MAX", 150)
-    *_, (first, second) = await ask(gateways[0], load("return ('x'):rep(100)"), (b"MULTI",), CALL, CALL, (b"EXEC",))
+    *_, (first, second) = await execute(gateways[0], load("return ('x'):rep(100)"), (b"MULTI",), CALL, CALL, (b"EXEC",))
     assert first == b"x" * 100
     assert "too large" in str(second)
 
 
-async def test_only_a_write_has_an_unknown_outcome(gateways: list[OwnGateway], monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_only_writes_report_an_unknown_outcome(
+    gateways: list[OwnGateway], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(Client, "txn", AsyncMock(side_effect=OutcomeUnknown("lost")))
-    assert (await ask(gateways[0], load("")))[0].startswith("ERR outcome unknown")
+    assert (await execute(gateways[0], load("")))[0].startswith("ERR outcome unknown")
     monkeypatch.setattr(Client, "range", AsyncMock(side_effect=OutcomeUnknown("lost")))
-    assert [reply[:7] for reply in await ask(gateways[0], load(""), CALL)] == ["LOADING"] * 2
+    assert [reply[:7] for reply in await execute(gateways[0], load(""), CALL)] == ["LOADING"] * 2

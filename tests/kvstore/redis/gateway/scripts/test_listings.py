@@ -43,41 +43,41 @@ SCAN_ALL = "local c = '0' repeat c = call('SCAN', c, 'MATCH', 'p*', 'COUNT', 1)[
         ("call('RPUSH', 'l', 1, 7) call('SORT', 'l', 'BY', 'p*', 'GET', 'x*')", ["SET p7 1", "SET x1 1"], ["SET z 1"]),
     ],
 )
-def test_the_commit_checks_what_a_script_has_listed(
+def test_commit_fails_if_a_listing_has_changed(
     listing: str, conflicts: list[str], harmless: list[str], may_follow: bool
 ) -> None:
-    for between in (*conflicts, *harmless):
+    for concurrent in (*conflicts, *harmless):
         store = Store("MSET a 1 p1 1 p2 1")
         done = store.batch(script(listing + " call('SET', 'result', 1)"), may_follow=may_follow)
         assert isinstance(done, Done), done
-        store.run(block(between))
-        assert store.commit(done) is (between in harmless), between
+        store.run(block(concurrent))
+        assert store.commit(done) is (concurrent in harmless), concurrent
 
 
-def test_a_listed_key_may_not_expire_before_the_commit() -> None:
+def test_commit_fails_if_a_listed_key_has_expired() -> None:
     store = Store("SET p1 1 PX 50")
-    done = store.done("call('SET', 'count', #call('KEYS', 'p*'))")
+    done = store.run_to_completion("call('SET', 'count', #call('KEYS', 'p*'))")
     store.now_ms += 50
     assert not store.commit(done)
 
 
-def test_the_pages_of_a_scan_are_one_check() -> None:
-    assert len(Store(f"MSET {numbers(20, 'p{0} 1')}").done(SCAN_ALL).listed) == 1
+def test_scan_pages_are_merged_into_one_check() -> None:
+    assert len(Store(f"MSET {numbers(20, 'p{0} 1')}").run_to_completion(SCAN_ALL).listed) == 1
 
 
-def test_a_check_needs_the_right_to_read_its_database() -> None:
-    box = Sandbox("SET p1 1")
-    done = box.done(script("call('SET', 'own', #call('KEYS', 'p*'))"))
+def test_listing_check_requires_read_access_to_the_database() -> None:
+    sandbox = Sandbox("SET p1 1")
+    done = sandbox.run_to_completion(script("call('SET', 'own', #call('KEYS', 'p*'))"))
     checks = Block(0, 3, tuple(done.listed))
-    assert box.look(checks) == [b""]
-    for wrong in ("_LISTED", "_LISTED 16 a b * x"):
-        assert box.node.run(block(wrong))[0].startswith(block_replies.REFUSED)
-    own = (ROOT + b"0/own",)
-    box.node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
-    box.node.apply(Call(SetAccess(ANYBODY, is_new=True, read=own, write=own), actor=NODE))
-    assert box.look(checks)[0].startswith(block_replies.REFUSED + b"NOPERM")
-    box.node.apply(Call(SetAccess(ANYBODY, is_new=False, read=(ROOT + b"0/",), write=own), actor=NODE))
-    assert box.commit(done) == b""
+    assert sandbox.look(checks) == [b""]
+    for malformed in ("_LISTED", "_LISTED 16 a b * x"):
+        assert sandbox.node.run(block(malformed))[0].startswith(block_replies.REFUSED)
+    prefixes = (ROOT + b"0/own",)
+    sandbox.node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
+    sandbox.node.apply(Call(SetAccess(ANYBODY, is_new=True, read=prefixes, write=prefixes), actor=NODE))
+    assert sandbox.look(checks)[0].startswith(block_replies.REFUSED + b"NOPERM")
+    sandbox.node.apply(Call(SetAccess(ANYBODY, is_new=False, read=(ROOT + b"0/",), write=prefixes), actor=NODE))
+    assert sandbox.commit(done) == b""
 
 
 @pytest.fixture
@@ -91,15 +91,15 @@ async def clients(tmp_path: Path) -> AsyncIterator[list[RedisClient]]:
             gateway.backend.runner_for(gateway.backend.default_store).stop()
 
 
-@pytest.mark.parametrize("way", ["EVAL", "FCALL", "MULTI"])
-async def test_a_semaphore_of_listed_keys_has_three_holders(clients: list[RedisClient], way: str) -> None:
-    text = b"if #redis.call('KEYS', 'p*') < 3 then redis.call('SET', KEYS[1], 1) return 1 end return 0"
-    library = b"#!lua name=l\nredis.register_function('f', function(KEYS) %b end)" % text
+@pytest.mark.parametrize("mode", ["EVAL", "FCALL", "MULTI"])
+async def test_semaphore_built_on_keys_never_exceeds_its_limit(clients: list[RedisClient], mode: str) -> None:
+    source = b"if #redis.call('KEYS', 'p*') < 3 then redis.call('SET', KEYS[1], 1) return 1 end return 0"
+    library = b"#!lua name=l\nredis.register_function('f', function(KEYS) %b end)" % source
     await clients[0].run((b"FUNCTION", b"LOAD", library))
 
     async def acquire(number: int) -> Any:
-        call: Command = (*((b"FCALL", b"f") if way == "FCALL" else (b"EVAL", text)), b"1", b"p%d" % number)
-        if way == "MULTI":
+        call: Command = (*((b"FCALL", b"f") if mode == "FCALL" else (b"EVAL", source)), b"1", b"p%d" % number)
+        if mode == "MULTI":
             return (await clients[number].run((b"MULTI",), call, (b"EXEC",)))[-1][0]
         return (await clients[number].run(call))[0]
 
@@ -108,58 +108,58 @@ async def test_a_semaphore_of_listed_keys_has_three_holders(clients: list[RedisC
         assert await clients[0].run((b"DBSIZE",), (b"FLUSHDB",)) == [3, b"OK"]
 
 
-async def test_a_range_that_is_too_large_to_check_may_be_listed_only_by_a_script_that_reads(
+async def test_listing_too_large_to_check_is_allowed_only_without_writes(
     clients: list[RedisClient], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.redis.node.commands._is_listing_unchanged", Mock(side_effect=TooMuchWork))
     monkeypatch.setattr("kvstore.state.budget.Budget.too_much_work", lambda _: Refused("too much"))
     reads, writes = b"return redis.call('DBSIZE')", b"redis.call('SET', 'b', redis.call('DBSIZE'))"
-    _, count, refused, value = await clients[0].run(
+    _, count, error, value = await clients[0].run(
         (b"SET", b"a", b"1"), (b"EVAL", reads, b"0"), (b"EVAL", writes, b"0"), (b"GET", b"b")
     )
     assert (count, value) == (1, None)
-    assert "ask for less" in str(refused)
+    assert "ask for less" in str(error)
 
 
 @pytest.mark.parametrize("lister_writes", [False, True])
-async def test_a_script_whose_listing_always_changes_holds_up_no_other_script(
+async def test_constantly_changing_listing_does_not_block_other_scripts(
     clients: list[RedisClient], monkeypatch: pytest.MonkeyPatch, lister_writes: bool
 ) -> None:
-    is_listed = Mock(return_value=False)
-    monkeypatch.setattr("kvstore.redis.node.commands._is_listing_unchanged", is_listed)
+    is_unchanged = Mock(return_value=False)
+    monkeypatch.setattr("kvstore.redis.node.commands._is_listing_unchanged", is_unchanged)
     monkeypatch.setattr(
         "kvstore.redis.gateway.scripts.contention._QUEUES_MAX", 1
     )  # as if the scripts shared a contended key
-    count = (b"EVAL", b"return redis.call('INCR', 'n')", b"0")
+    increment = (b"EVAL", b"return redis.call('INCR', 'n')", b"0")
     if lister_writes:
         lister = asyncio.create_task(clients[0].run((b"EVAL", b"redis.call('MSET', 'a', redis.call('DBSIZE'))", b"0")))
-        assert [await clients[2].run(count) for _ in range(3)] == [[1], [2], [3]]
-        is_listed.return_value = True
+        assert [await clients[2].run(increment) for _ in range(3)] == [[1], [2], [3]]
+        is_unchanged.return_value = True
         assert await lister == [None]
     else:
-        assert await clients[0].run((b"EVAL", b"return redis.call('DBSIZE')", b"0"), count) == [0, 1]
+        assert await clients[0].run((b"EVAL", b"return redis.call('DBSIZE')", b"0"), increment) == [0, 1]
 
 
 @pytest.mark.parametrize("scan", ["SCAN", "HSCAN h", "SSCAN s", "ZSCAN z"])
-async def test_a_cursor_of_another_gateway_gets_an_error(clients: list[RedisClient], scan: str) -> None:
-    one, other, beside = clients[:3]
+async def test_cursor_from_another_gateway_is_rejected(clients: list[RedisClient], scan: str) -> None:
+    client, on_other_gateway, on_same_gateway = clients[:3]
     pairs = numbers(200, "{0} m{0}")
-    await one.run(*[tuple(f"{fill} {pairs}".encode().split()) for fill in ("MSET", "HSET h", "SADD s", "ZADD z")])
-    first = tuple(scan.encode().split())
-    ((cursor, _),) = await one.run((*first, b"0"))
+    await client.run(*[tuple(f"{fill} {pairs}".encode().split()) for fill in ("MSET", "HSET h", "SADD s", "ZADD z")])
+    command = tuple(scan.encode().split())
+    ((cursor, _),) = await client.run((*command, b"0"))
     assert 0 < int(cursor) < 2**53
-    plain, _, _, (queued,), in_script = await other.run(
-        (*first, cursor),
+    plain, _, _, (queued,), in_script = await on_other_gateway.run(
+        (*command, cursor),
         (b"MULTI",),
-        (*first, cursor),
+        (*command, cursor),
         (b"EXEC",),
-        (b"EVAL", b"return redis.call(unpack(ARGV))", b"0", *first, cursor),
+        (b"EVAL", b"return redis.call(unpack(ARGV))", b"0", *command, cursor),
     )
     assert all(str(reply).startswith("ERR invalid cursor: ") for reply in (plain, queued, in_script))
-    assert isinstance((await beside.run((*first, cursor)))[0], list)
+    assert isinstance((await on_same_gateway.run((*command, cursor)))[0], list)
 
 
-async def test_the_id_of_a_client_names_nobody_at_another_gateway(clients: list[RedisClient]) -> None:
-    (number,) = await clients[2].run((b"CLIENT", b"ID"))
-    kill = (b"CLIENT", b"KILL", b"ID", b"%d" % number)
-    assert [await one.run(kill) for one in (clients[1], clients[0])] == [[0], [1]]
+async def test_client_id_is_valid_only_on_its_own_gateway(clients: list[RedisClient]) -> None:
+    (client_id,) = await clients[2].run((b"CLIENT", b"ID"))
+    kill = (b"CLIENT", b"KILL", b"ID", b"%d" % client_id)
+    assert [await client.run(kill) for client in (clients[1], clients[0])] == [[0], [1]]

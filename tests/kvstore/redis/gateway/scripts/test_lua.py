@@ -12,11 +12,11 @@ import pytest
 from kvstore.redis.gateway.scripts.lua import ScriptEngine
 from kvstore.redis.protocol.errors import CommandError, RequestRefused
 from kvstore.redis.protocol.reply import Reply
-from tests.kvstore.redis.gateway.scripts.lua import SHOW, Both, items
+from tests.kvstore.redis.gateway.scripts.lua import SHOW, EnginePair, split_items
 from tests.kvstore.redis.real import needs_redis, redis_server
 
 # Lua expressions, each run as `return <expression>`.
-VALUES = r"""
+EXPRESSIONS = r"""
 1 | 'a' | nil | true | false | 3.99 | -3.99 | 1e300 | 0/0 | {} | {1, 2, nil, 4} | {1, {2, {'a', false, true}}} | 2^53
 KEYS | ARGV | KEYS[5] | {ok = 'a\r\nb'} | {err = 'FOO bar'} | {err = 'a', ok = 'b'} | {ok = 5} | {double = 0.1}
 {double = 1/0} | {map = {a = {1, 2}}} | {set = {a = true}} | {big_number = '12'} | {{err = 'X y'}, 1} | cjson.null
@@ -62,20 +62,20 @@ SCRIPTS = (
 
 
 @pytest.fixture
-def both(tmp_path: Path) -> Iterator[Both]:
+def engines(tmp_path: Path) -> Iterator[EnginePair]:
     with redis_server(tmp_path) as redis:
-        yield Both(redis)
+        yield EnginePair(redis)
 
 
 @needs_redis
-def test_replies_and_errors_are_those_of_redis(both: Both) -> None:
-    for value in items(VALUES):
-        both.run(b"return " + value.encode(), [b"k1", b"k2"], [b"a1", b"a2", b"a3"])
+def test_replies_and_errors_match_redis(engines: EnginePair) -> None:
+    for expression in split_items(EXPRESSIONS):
+        engines.run(b"return " + expression.encode(), [b"k1", b"k2"], [b"a1", b"a2", b"a3"])
     for script in SCRIPTS:
-        both.run(script.encode())
-    many = [b"%d" % number for number in range(9000)]
-    for keys in ([], many[:1], many[:3], many):
-        both.run(b"return {#KEYS, KEYS[#KEYS], #ARGV, ARGV[1], ARGV[#ARGV]}", keys, many)
+        engines.run(script.encode())
+    args = [b"%d" % number for number in range(9000)]
+    for keys in ([], args[:1], args[:3], args):
+        engines.run(b"return {#KEYS, KEYS[#KEYS], #ARGV, ARGV[1], ARGV[#ARGV]}", keys, args)
 
 
 COMMANDS = """
@@ -89,12 +89,12 @@ lpush k 1 | scan 0 match x | lmpop 1 x left | exists k
 
 @needs_redis
 @pytest.mark.parametrize("protocol", [b"2", b"3"])
-def test_a_script_gets_replies_as_values_of_lua(both: Both, protocol: bytes) -> None:
+def test_replies_convert_to_the_same_lua_values_as_in_redis(engines: EnginePair, protocol: bytes) -> None:
     script = (
         SHOW + b"redis.setresp(tonumber(KEYS[1])) local reply = redis.pcall(unpack(ARGV)) return {show(reply), reply}"
     )
-    for command in items(COMMANDS):
-        both.run(script, [protocol], command.encode().split())
+    for command in split_items(COMMANDS):
+        engines.run(script, [protocol], command.encode().split())
 
 
 # --- isolation and limits ---------------------------------------------------------------------------------------------
@@ -105,13 +105,13 @@ def run(scripts: ScriptEngine, code: str, *args: bytes, is_read_only: bool = Fal
     return scripts.run(code.encode(), [], args, lambda command: b"v", is_read_only)
 
 
-def error(reply: Reply) -> str:
+def error_text(reply: Reply) -> str:
     assert isinstance(reply, CommandError)
     return reply.text
 
 
 # Each script tries to leak state into the next one.
-TRACES = """
+LEAK_ATTEMPTS = """
 table.insert(redis, 'left') | table.insert(_G, 7, 'left') | rawset(string, 'left', 1) | getmetatable('').__index = nil
 rawset(getmetatable('').__index, 'left', 1) | setmetatable(_G, nil) | KEYS.left = 1 | cjson.encode_max_depth(1)
 cjson.encode_number_precision(2) | redis.setresp(3) | collectgarbage('stop') | getmetatable(cjson.null).left = 1
@@ -120,7 +120,7 @@ coroutine.wrap(function() left = 1 end)()
 """
 
 
-def test_a_script_sees_nothing_of_the_one_before() -> None:
+def test_state_does_not_leak_between_scripts() -> None:
     scripts = ScriptEngine()
     probe = """
         local found = {#KEYS, KEYS.left or 0, cjson.encode({{1 / 3}}), ('a'):upper(), true}
@@ -130,7 +130,7 @@ def test_a_script_sees_nothing_of_the_one_before() -> None:
         return found"""
     before = run(scripts, probe)
     assert before == [0, 0, b"[[0.33333333333333]]", b"A", 1]
-    for script in items(TRACES):
+    for script in split_items(LEAK_ATTEMPTS):
         run(scripts, f"pcall(function() {script} end)")
         run(scripts, script)
         assert run(scripts, probe) == before, script
@@ -149,7 +149,7 @@ def test_a_script_sees_nothing_of_the_one_before() -> None:
         "while true do pcall(redis.call, 'get', 'k') end",
     ],
 )
-def test_a_script_that_does_not_end_is_stopped(loop: str) -> None:
+def test_endless_script_is_stopped(loop: str) -> None:
     scripts = ScriptEngine(seconds_max=0.05)
     with pytest.raises(RequestRefused, match=r"more than 0\.05 s"):
         run(scripts, loop)
@@ -171,15 +171,15 @@ def test_memory_is_bounded() -> None:
         "redis.sha1hex(#t)",
     ):
         fill = f"local t = {{}} while true do t[#t + 1] = {value} end"
-        assert "not enough memory" in error(scripts.run(fill.encode(), [], [], call))
-        caught = f"local is_done, text = pcall(function() {fill} end) return text"
-        assert "not enough memory" in str(scripts.run(caught.encode(), [], [], call))
-    assert "not enough memory" in error(run(scripts, "return {" + "{}," * 100_000 + "}"))
+        assert "not enough memory" in error_text(scripts.run(fill.encode(), [], [], call))
+        protected = f"local is_done, text = pcall(function() {fill} end) return text"
+        assert "not enough memory" in str(scripts.run(protected.encode(), [], [], call))
+    assert "not enough memory" in error_text(run(scripts, "return {" + "{}," * 100_000 + "}"))
     assert run(scripts, "return #ARGV", *[bytes(100_000)] * 30) == 30
     assert run(scripts, "return 1") == 1
 
 
-def test_an_error_of_the_caller_ends_the_script() -> None:
+def test_python_exception_aborts_the_script_despite_pcall() -> None:
     calls = []
 
     def call(command: list[bytes]) -> Reply:
@@ -194,16 +194,18 @@ def test_an_error_of_the_caller_ends_the_script() -> None:
     assert run(scripts, "return redis.call('get', 'a')") == b"v"
 
 
-def test_a_read_only_script_cannot_write() -> None:
+def test_read_only_script_cannot_write() -> None:
     scripts = ScriptEngine()
     assert run(scripts, "return redis.call('get', 'k')", is_read_only=True) == b"v"
-    assert "not allowed from read-only scripts" in error(run(scripts, "redis.call('set', 'k', 1)", is_read_only=True))
-    assert "write flag using *_ro" in error(run(scripts, "#!lua\nreturn 1", is_read_only=True))
+    assert "not allowed from read-only scripts" in error_text(
+        run(scripts, "redis.call('set', 'k', 1)", is_read_only=True)
+    )
+    assert "write flag using *_ro" in error_text(run(scripts, "#!lua\nreturn 1", is_read_only=True))
     assert run(scripts, "#!lua flags=no-writes\nreturn 1", is_read_only=True) == 1
-    assert "Unknown Redis command" in error(run(scripts, "redis.call('_RECORDS')"))  # an internal gateway command
+    assert "Unknown Redis command" in error_text(run(scripts, "redis.call('_RECORDS')"))  # an internal gateway command
 
 
-def test_scripts_are_compiled_once_and_forgotten_when_there_are_many() -> None:
+def test_scripts_still_compile_after_the_cache_overflows() -> None:
     scripts = ScriptEngine()
     for number in range(1200):
         assert run(scripts, f"return {number}") == number
@@ -212,14 +214,16 @@ def test_scripts_are_compiled_once_and_forgotten_when_there_are_many() -> None:
     scripts.check(b"return 1")
 
 
-def test_functions_that_would_crash_lua_refuse() -> None:
+def test_calls_that_would_crash_lua_return_errors() -> None:
     """The scripts run in a thread, whose stack is smaller than the main thread's."""
     scripts, replies = ScriptEngine(), list[Reply]()
-    codes = [
+    sources = [
         f"return string.{name}(('a'):rep(2^20), ('.?'):rep(2^20), '')" for name in ("find", "gsub", "match", "gfind")
     ]
-    codes += [f"return unpack({{}}, {span})" for span in ("-2^31, 2^31 - 1", "0, 2^31 - 1", "2^31, 100", "0/0, 1e9")]
-    thread = Thread(target=lambda: replies.extend(run(scripts, code) for code in codes))
+    sources += [f"return unpack({{}}, {span})" for span in ("-2^31, 2^31 - 1", "0, 2^31 - 1", "2^31, 100", "0/0, 1e9")]
+    thread = Thread(target=lambda: replies.extend(run(scripts, source) for source in sources))
     thread.start()
     thread.join()
-    assert [("complex" in error(reply) or "too many" in error(reply)) for reply in replies] == [True] * len(codes)
+    assert [("complex" in error_text(reply) or "too many" in error_text(reply)) for reply in replies] == [True] * len(
+        sources
+    )
