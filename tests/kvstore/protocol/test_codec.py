@@ -1,5 +1,4 @@
-"""Requests from untrusted clients: a request that one node accepts must be accepted by every replica,
-however deeply it is nested."""
+"""Decoding of untrusted input. Any request that one node accepts must decode on every replica."""
 
 from __future__ import annotations
 
@@ -15,15 +14,14 @@ from kvstore.protocol.model import Put, Txn
 
 
 def with_tail(depth: int) -> bytes:
-    """Return a Put with an additional field: arrays within arrays."""
+    """Return an encoded `Put` with an unknown field of arrays nested `depth` deep."""
     put = msgspec.msgpack.encode([1, b"k", b"v", 0, False])
     return bytes([put[0] + 1]) + put[1:] + b"\x91" * depth + b"\xc0"
 
 
 @pytest.mark.parametrize("depth", [0, 1, 10, *range(900, 1100, 7)])
 def test_an_unknown_field_is_refused(depth: int) -> None:
-    """If the field were skipped, its depth could be accepted here, but fail when the batch is decoded, because the
-    stack is deeper there. Then no replica could apply the entry."""
+    """A skipped field could decode here but overflow the stack in a batch, leaving an entry no replica can apply."""
     with pytest.raises(Refused) as caught:
         codec.decode_mutation(with_tail(depth))
     assert caught.value.code == "invalid_request"
@@ -67,12 +65,12 @@ def test_frames_are_found_wherever_the_stream_is_split() -> None:
 
 
 def test_a_large_frame_that_comes_byte_by_byte_costs_no_time() -> None:
-    """Anybody can send this, without a valid request."""
+    """An unauthenticated client could otherwise exhaust the CPU."""
     reader, body = codec.FrameReader(), b"x" * codec.FRAME_BYTES_MAX
     began_s = time.process_time()
     assert list(reader.feed(len(body).to_bytes(4, "big") + body[:-10_000])) == []
     found = [found for _ in range(10_000) for found in reader.feed(b"x")]
-    assert time.process_time() - began_s < 1.0  # it takes 10 ms. It took 4 s when each byte caused a copy
+    assert time.process_time() - began_s < 1.0  # about 10 ms, or 4 s if each byte copies the buffer
     assert found == [body]
 
 

@@ -1,4 +1,4 @@
-"""The list of codes in `errors.py` has exactly the codes that the program uses."""
+"""Every error code used in the source must be registered in `errors.py`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ KVSTORE = Path(__file__).parents[3] / "kvstore"
 
 
 def codes_in(source: str) -> Iterator[str]:
-    """Return every literal that is passed as `code=`."""
+    """Yield every literal that is passed as `code=`."""
     for node in ast.walk(ast.parse(source)) if "code=" in source else ():
         if isinstance(node, ast.keyword) and node.arg == "code" and isinstance(node.value, ast.Constant):
             yield str(node.value.value)

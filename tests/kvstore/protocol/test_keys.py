@@ -1,4 +1,4 @@
-"""Keys as text and tuples: their order, their prefixes, and their text for people."""
+"""Encoding, ordering and display of string and tuple keys."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvstore import Compare, Position, Put, Range, Relation, Target
 from kvstore.protocol.keys import key_bytes, key_parts, parse_key, part_end, show_key
 from kvstore.unstable import append_key
 
-# In the order in which they must sort.
+# Each list is in the expected sort order.
 BYTES = [b"", b"\0", b"\0\0", b"\0\xff", b"\1", b"\1\1", b"\1\2", b"\2", b"'\"\\", b"\xfa", b"\xff"]
 TEXTS = ["", "\0", "\x1b[2J", '"', "', 1)", "ada", "ada\0x", "ada/x", "é", "\u202e", "\uffff", "\U0001f600"]
 INTEGERS = [-(2**256) + 1, -(2**64), -257, -256, -255, -1, 0, 1, 2, 10, 255, 256, 2**63, 2**256 - 1]

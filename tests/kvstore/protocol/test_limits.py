@@ -1,5 +1,4 @@
-"""The limits of a request. Mistakes of the caller give an error with a clear text, even for deeply
-nested or odd arguments."""
+"""Request validation gives clear errors, even for deeply nested or wrongly typed arguments."""
 
 from __future__ import annotations
 
@@ -102,7 +101,7 @@ HUGE = b"k" * (KEY_BYTES_MAX + 1)
     ],
 )
 def test_an_operation_has_the_same_limits_alone_and_in_a_transaction(operation: Any, code: str | None) -> None:
-    """The operations of a transaction are first checked in a quicker way."""
+    """Operations in a transaction go through a separate fast path first."""
     for request in (
         operation,
         Txn(success=(operation,)),

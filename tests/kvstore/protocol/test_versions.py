@@ -1,4 +1,4 @@
-"""Versions: which one a request needs, who raises that of the cluster, and how it is stored in the state."""
+"""How the cluster version is negotiated, enforced and stored."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ def test_the_common_version_is_the_lowest_of_all_members() -> None:
     members = tuple(model.Member(name, "", "", "", True) for name in ("a", "b"))
     roster = Roster(own_identity(RaftConfig(name="a", cluster_id="c", members=members, version=3), "1"))
     roster.set_members(Configuration(members), (0, 0), Configuration(), (0, 0))
-    assert roster.common_version == 0, "b was not heard"
+    assert roster.common_version == 0, "b has not reported yet"
     roster.record(Identity("c", "b", "2"))
-    assert roster.common_version == 1, "a node that does not report its version has the first one"
+    assert roster.common_version == 1, "a missing version must default to 1"
     roster.record(Identity("c", "b", "2", version=2))
     roster.record(Identity("c", "stranger", "3"))
     assert roster.common_version == 2
@@ -49,7 +49,7 @@ def test_the_version_of_a_replaced_node_does_not_count_for_its_successor() -> No
     roster.set_members(Configuration((member,)), (0, 0), Configuration(), (0, 0))
     roster.record(Identity("c", "b", "old", version=3))
     assert (roster.version_of("b", "old"), roster.version_of("b", "")) == (3, 3)
-    assert (roster.version_of("b", "new"), roster.common_version) == (0, 0), "the new node was not heard yet"
+    assert (roster.version_of("b", "new"), roster.common_version) == (0, 0), "the new node has not reported yet"
     roster.record(Identity("c", "b", "new", version=2))
     assert (roster.version_of("b", "new"), roster.common_version) == (2, 2)
 

@@ -1,7 +1,7 @@
-"""`wire.txt` pins what clients in other languages rely on: tags, fields in their order, types, defaults, and enums.
+"""`wire.txt` pins what clients in other languages rely on: tags, field order, types, defaults and enums.
 
-After an intended change, `python -m tests.kvstore.protocol.test_wire` writes the file. Review its diff: a new line, or
-a new last field with a default, is compatible. Any other change breaks clients.
+After an intentional change, regenerate it with `python -m tests.kvstore.protocol.test_wire` and review the diff. A new
+line, or a new trailing field with a default, is compatible. Any other change breaks clients.
 """
 
 from __future__ import annotations

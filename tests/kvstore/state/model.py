@@ -1,5 +1,7 @@
-"""A simple model of the state machine: plain dicts, with a copy of everything at every revision. Property tests compare
-the real one with it. Also has helpers for all tests of the state."""
+"""A reference model of the state machine for property tests, and helpers shared by the state tests.
+
+The model keeps a full copy of the data for every revision.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +74,7 @@ def entry(
     version: int = versions.VERSION,
     clocks: codec.ClockStamp | None = None,
 ) -> bytes:
-    """Return the payload of a log entry. A bare request has no session. `version`: the version whose rules apply."""
+    """Return a log entry's payload. Requests that are not wrapped in a `Call` have no session."""
     items: list[codec.RawBatchItem | codec.RawActorItem] = []
     for call in calls:
         call = call if isinstance(call, Call) else Call(call)
@@ -112,17 +114,17 @@ class ModelLease:
 
 
 class Model:
-    """The model. It limits leases, but not how many records a request looks at: `test_budget.py` tests that."""
+    """The reference model. It enforces the limit on keys per lease, but not work budgets (see `test_budget.py`)."""
 
     def __init__(self) -> None:
         self.states: list[State] = [{}]  # revision -> content
-        self._appended: list[bytes] = []  # by the request that runs
-        self._shared: dict[int, ModelLease] = {}  # the shared leases that it grants
+        self._appended: list[bytes] = []  # keys appended by the current request
+        self._shared: dict[int, ModelLease] = {}  # shared leases granted by the current request
         self.compacted = 0
         self.log_time_ms = 0
         self.members = b""
         self.index = 0
-        self._checksum = self._entry_checksum = 0  # of the entries with changes; and with the entry that runs
+        self._checksum = self._entry_checksum = 0  # over entries that changed data, without and with the current entry
         self.sessions: dict[int, ModelSession] = {}
         self.leases: dict[int, ModelLease] = {}
 
@@ -248,12 +250,12 @@ class Model:
         except Refused as refusal:
             return ErrorResult(refusal.code, "", refusal.operation)
         if state != before:
-            assert write, "a read changed something"
+            assert write, "a read modified the state"
             self.leases |= self._shared
             self.states.append(state)
         return result
 
-    # --- operations: `before` is the state that the transaction found, `state` the new one ----------------------------
+    # --- operations: `before` is the state at the start of the request, `state` the working copy ----------------------
 
     def _operation(self, before: State, state: State, request: Any) -> Any:
         next_revision = self.revision + 1
@@ -308,7 +310,7 @@ class Model:
         return TxnResult(self.revision + (state != before), succeeded, tuple(results))
 
     def _shared_lease(self, state: State, key: bytes, ttl_ms: int) -> int:
-        """Return the lease for a record whose time to live is so short that its end is rounded to a second."""
+        """Return the shared lease for a record. Only short TTLs, whose expiry is rounded to a second, are modelled."""
         end_s = math.ceil((self.log_time_ms + ttl_ms) / 1000)
         for slots in (2**depth for depth in range(18)):
             lease = SHARED_IDS.start + end_s * 2**18 + slots + (self.revision + 1) % slots
@@ -400,8 +402,10 @@ def holds(state: State, compare: Compare) -> bool:
 
 
 def writes_of(txn: Txn) -> tuple[set[bytes], list[tuple[bytes, bytes | None]]]:
-    """Return the keys that a transaction may put, and the ranges that it may delete. Every two operations of
-    a branch are compared."""
+    """Return the keys that a transaction may put and the ranges that it may delete.
+
+    Raises `Refused` if two operations in one branch conflict.
+    """
     every_put: set[bytes] = set()
     every_delete: list[tuple[bytes, bytes | None]] = []
     for branch in (txn.success, txn.failure):
@@ -428,7 +432,7 @@ def writes_of(txn: Txn) -> tuple[set[bytes], list[tuple[bytes, bytes | None]]]:
 
 
 def bare(result: Any) -> Any:
-    """Return a result without the parts that may differ: messages, and the place where a duplicate key was noticed."""
+    """Strip the details that the model does not predict: error messages and the position of a duplicate key."""
     if isinstance(result, ErrorResult):
         return ErrorResult(result.code, "", () if result.code == "duplicate_key" else result.operation)
     return result

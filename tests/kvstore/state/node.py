@@ -1,4 +1,4 @@
-"""A state machine for tests, on a disk in memory."""
+"""A test wrapper around a state machine with in-memory storage."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.fakes.storage import MemoryDisk
 
 
 class StateNode:
-    """Applies entries, one after the other. `now_ms` is the log time of all entries for which the test gives none."""
+    """Applies consecutive log entries. `now_ms` is their default log time."""
 
     now_ms = 0
 
@@ -43,7 +43,7 @@ class StateNode:
         return records[0].value if records else None
 
     def restart(self) -> None:
-        """Close the machine and open it again. Its state must be the same."""
+        """Reopen the machine, and assert that its state is unchanged."""
         digest = self.machine.digest()
         self.machine.close()
         self.machine = open_machine(self.disk.open, "state")

@@ -114,7 +114,7 @@ async def test_write_that_was_never_accepted_raises_unavailable(
             await kv.put(b"a", b"1", timeout=timeout_s)
         if caught.value.code == "overloaded":
             break
-    assert caught.value.code == "overloaded", "the error has the last clear refusal, not only the timeout"
+    assert caught.value.code == "overloaded", "the error must report the last rejection, not the timeout"
     assert isinstance(caught.value, Unavailable)
     assert "told to answer overloaded" in caught.value.message
     node.always = None
@@ -139,10 +139,9 @@ async def test_a_request_without_response_ends_as_a_timeout(kv: Client, node: Fa
 
 async def test_retries_back_off(kv: Client, node: FakeNode) -> None:
     node.always = fail("overloaded")
-    with pytest.raises((Unavailable, OutcomeUnknown)):  # the time may be over during the last attempt
+    with pytest.raises((Unavailable, OutcomeUnknown)):  # the deadline may pass during the last attempt
         await kv.put(b"a", b"1", timeout=1.0)
-    # With full jitter, the n-th wait is on average half of 10 ms * 2**n. More than 40 attempts are
-    # practically impossible.
+    # With full jitter, the nth delay averages half of 10 ms * 2**n, so over 40 attempts is practically impossible.
     assert 3 <= len(node.writes) <= 40
 
 
@@ -181,7 +180,7 @@ async def test_an_unreadable_response_leaves_the_outcome_unknown(
         connection.reply(codec.Answer(frame.id, Raw(junk)))  # type: ignore[attr-defined]
 
     node.script.append(respond_with_junk)  # type: ignore[arg-type]
-    assert (await kv.add(b"n", 1)).value == 1, "the repeated request got the stored answer"
+    assert (await kv.add(b"n", 1)).value == 1, "the retry must get the cached response"
     node.always = respond_with_junk  # type: ignore[assignment]
     with pytest.raises(OutcomeUnknown):
         await kv.add(b"n", 1, timeout=0.2)

@@ -1,4 +1,4 @@
-"""How the client finds the leader, and avoids nodes that are gone, silent, foreign or sending junk."""
+"""Leader discovery, and failover from nodes that are down, unresponsive, misbehaving or in another cluster."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ async def cluster() -> AsyncIterator[FakeCluster]:
 
 
 async def quick(endpoints: str, *, silence_s: float = 0.1, timeout_s: float = 5.0, cluster_id: str = "") -> Client:
-    """Return a client that gives up a silent connection soon."""
+    """Return a client that drops a connection after `silence_s` without a response."""
     ids = itertools.count(1_000_000).__next__
     connector = TcpConnector(asyncio.get_running_loop(), ids, silence_s=silence_s)
     return Client(parse_cluster(endpoints).addresses, timeout_s=timeout_s, cluster_id=cluster_id, connector=connector)
 
 
 async def never_gives_up(endpoints: str, monkeypatch: pytest.MonkeyPatch) -> Client:
-    """Return a client that notices silence soon, but never closes a connection because of it."""
+    """Return a client that detects an unresponsive node quickly, but never disconnects from it."""
     monkeypatch.setattr(protocol, "SILENT_POLLS_MAX", 1_000_000)
     return await quick(endpoints, silence_s=0.2 * protocol.SILENT_POLLS_MAX)
 
@@ -47,7 +47,7 @@ async def test_one_reachable_node_is_enough(cluster: FakeCluster) -> None:
     async with kvstore.connect(second.address) as kv:
         await kv.put(b"a", b"1")
         assert len(first.writes) == 1
-        # It has learned the other addresses, so the node from its configuration is not needed any more.
+        # Once the client has discovered the other members, it no longer needs the configured one.
         await until(lambda: third.address in kv._loop_state().pool._links)
         await second.stop()
         cluster.elect(third)
@@ -84,7 +84,7 @@ async def test_followers_that_name_a_dead_leader_are_not_believed(cluster: FakeC
     first, second, _ = cluster.nodes
     async with kvstore.connect(cluster.endpoints) as kv:
         await kv.put(b"a", b"1")
-        await first.stop()  # the others still name it as the leader, in the same term
+        await first.stop()  # the followers still report it as the leader of this term
         call = asyncio.ensure_future(kv.put(b"b", b"2"))
         await asyncio.wait((call,), timeout=0.2)
         assert not call.done()
@@ -102,14 +102,14 @@ async def test_without_a_leader_writes_wait_and_are_not_sent_repeatedly(cluster:
         calls = [asyncio.ensure_future(kv.put(b"%d" % number, b"")) for number in range(50)]
         await asyncio.wait(calls, timeout=0.5)
         sent = sum(len(node.writes) for node in cluster.nodes) - before
-        assert sent <= 50, "one attempt each, and then the client knows that there is no leader"
+        assert sent <= 50, "each write may be sent at most once while there is no leader"
         cluster.elect(cluster.nodes[2])
         await asyncio.gather(*calls)
         assert len(cluster.nodes[2].writes) == 50
 
 
 async def look_for_leader(kv: Client, *reasons: str) -> None:
-    """Let a call wait for a leader, until the client has heard all these reasons why there is none."""
+    """Keep a call waiting for a leader until the nodes have reported all of `reasons`."""
     call = asyncio.ensure_future(kv.transfer_leader("n1", timeout=PATIENCE_S))
     pool = kv._loop_state().pool
     await until(lambda: all(reason in pool.wait_reason(Route.LEADER).text for reason in reasons))
@@ -118,14 +118,14 @@ async def look_for_leader(kv: Client, *reasons: str) -> None:
 
 @pytest.mark.parametrize("wrote_before", [False, True])
 async def test_without_a_leader_the_error_lists_what_each_node_says(cluster: FakeCluster, wrote_before: bool) -> None:
-    """Nothing can be sent, so there is no response to report. The error uses the status of the nodes."""
+    """The request is never sent, so there is no response to quote."""
     async with kvstore.connect(cluster.endpoints) as kv:
         if wrote_before:
             await kv.put(b"a", b"1")
         cluster.elect(None)
         await cluster.nodes[0].stop()
         if wrote_before:
-            # Requests that were sent before the loss was noticed are in doubt.
+            # A write sent before the client notices the disconnect would be in doubt.
             await until(lambda: not kv._loop_state().dispatcher.leader_ready)
         reasons = [f"{node.address}: {node.name} has no leader" for node in cluster.nodes[1:]]
         reasons.append("nothing is listening at")
@@ -138,8 +138,7 @@ async def test_without_a_leader_the_error_lists_what_each_node_says(cluster: Fak
 
 
 async def test_the_error_names_a_failed_disk_first(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of several nodes without a leader, the node with the failed disk comes first and gives the code, because
-    somebody can repair it."""
+    """The disk failure also determines the error code, because an operator can act on it."""
     cluster.elect(None)
     failed = cluster.nodes[1]
     status = msgspec.structs.replace(failed.status(), role="failed", storage_error="the disk is full")
@@ -159,12 +158,12 @@ async def test_the_error_names_a_failed_disk_first(cluster: FakeCluster, monkeyp
 
 async def test_a_hint_is_followed_at_once(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     second = cluster.nodes[1]
-    # With these settings, a pause before the next attempt would never end.
+    # Any backoff would make the call time out.
     monkeypatch.setattr(call_module, "BACKOFF_MIN_S", 1e9)
     monkeypatch.setattr(call_module, "BACKOFF_MAX_S", 1e9)
     async with kvstore.connect(cluster.endpoints) as kv:
         await kv.put(b"a", b"1")
-        cluster.elect(second)  # the first node still runs, and names the leader
+        cluster.elect(second)  # the old leader is still up and redirects the client
         await kv.put(b"b", b"2")
         assert len(second.writes) == 1
 
@@ -175,7 +174,7 @@ async def test_nodes_that_refer_a_client_to_each_other_cost_few_attempts(cluster
     second.always = fail("not_leader", first.address)
     async with kvstore.connect(cluster.endpoints) as kv:
         call = asyncio.ensure_future(kv.put(b"a", b"1", timeout=PATIENCE_S))
-        # The second node may get no attempt: it depends on whether the first one's status comes before its connection.
+        # The second node may see no attempt if the first node's status arrives before the second is connected.
         await until(lambda: len(first.writes) + len(second.writes) >= 2)
         await asyncio.wait([call], timeout=1.0)
         assert sum(len(node.writes) for node in cluster.nodes) < 40
@@ -235,7 +234,7 @@ async def test_a_stopped_leader_is_given_up(cluster: FakeCluster) -> None:
     kv = await quick(cluster.endpoints)
     async with kv:
         await kv.put(b"a", b"1")
-        first.silent = True  # like a stopped process: its connections stay open
+        first.silent = True  # like a suspended process, it keeps its connections open
         call = asyncio.ensure_future(kv.put(b"b", b"2"))
         await until(lambda: len(first.writes) == 2)
         cluster.elect(second)
@@ -261,8 +260,7 @@ async def test_a_silent_leader_is_left_for_a_new_one_before_it_is_given_up(
 async def test_a_client_without_other_connections_also_leaves_a_silent_leader(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Connections are opened when they are needed. Restarts or faults may have ended those to
-    the followers long ago."""
+    """Connections are opened on demand, so after a restart the client may not be connected to any follower."""
     first, second, third = cluster.nodes
     kv = await never_gives_up(cluster.endpoints, monkeypatch)
     async with kv:
@@ -293,7 +291,7 @@ async def test_a_slow_response_does_not_count_as_silence(cluster: FakeCluster) -
         first.script.append(hold)
         call = asyncio.ensure_future(kv.put(b"a", b"1"))
         await until(lambda: held)
-        await asyncio.wait((call,), timeout=0.5)  # ten times the silence that the client accepts
+        await asyncio.wait((call,), timeout=0.5)  # well past the silence timeout
         held[0]()  # type: ignore[operator]
         await call
         assert len(first.writes) == 1
@@ -345,7 +343,7 @@ async def test_the_replica_is_not_the_leader_while_a_follower_is_connected(clust
 async def test_linearizable_reads_are_served_without_a_reachable_leader(cluster: FakeCluster) -> None:
     async with kvstore.connect(cluster.endpoints) as kv:
         await kv.put(b"a", b"1")
-        await cluster.nodes[0].stop()  # gone for this client; in a real cluster the others might still hear it
+        await cluster.nodes[0].stop()  # in a real cluster, the followers might still reach it
         assert await kv.get(b"a") is not None
 
 
@@ -373,13 +371,13 @@ async def test_members_are_learned_and_forgotten(cluster: FakeCluster) -> None:
         await until(lambda: extra.address in kv._loop_state().pool._links)
         cluster.nodes.remove(extra)
         await extra.stop()
-        cluster.nodes[0].script.append(fail("no_leader"))  # makes the client look for the members again
+        cluster.nodes[0].script.append(fail("no_leader"))  # triggers a membership refresh
         await kv.put(b"b", b"2")
         await until(lambda: extra.address not in kv._loop_state().pool._links)
 
 
 async def test_an_old_configuration_removes_no_known_member(cluster: FakeCluster) -> None:
-    """A node that lost its disk only knows the first members of the cluster. All others may have moved since then."""
+    """A node that has lost its disk reports the initial membership, which may be out of date."""
     async with kvstore.connect(cluster.nodes[0].address) as kv:
         await kv.put(b"a", b"1")
         pool, status = kv._loop_state().pool, await kv.status()

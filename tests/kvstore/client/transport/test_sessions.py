@@ -1,4 +1,4 @@
-"""Exactly once: how the client opens, numbers, acknowledges, renews, loses and closes its sessions."""
+"""The lifecycle of client sessions, which provide exactly-once writes."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ async def kv(cluster: FakeCluster) -> AsyncIterator[Client]:
 
 
 def affairs(node: FakeNode) -> list[object]:
-    """Return the requests about sessions that a node received, in order."""
+    """Return the types of the session management requests that a node has received, in order."""
     kinds = (OpenSession, KeepSession, CloseSession)
     mutations = [codec.decode_mutation(frame.request) for frame in node.frames if isinstance(frame, Write)]
     return [type(mutation) for mutation in mutations if isinstance(mutation, kinds)]
@@ -99,7 +99,7 @@ async def test_a_lost_opening_is_repeated(kv: Client, cluster: FakeCluster, node
 
 @pytest.mark.parametrize("told", ["overloaded", "storage_failed", ""])
 async def test_the_error_of_a_first_write_says_why_no_session_could_open(kv: Client, node: FakeNode, told: str) -> None:
-    """The write waited and was never sent. So its error can only be that of the opening."""
+    """The write itself is never sent, so it reports the error from `OpenSession`."""
     received = node.received
 
     def refuse_openings(connection: object, frame: ClientFrame) -> None:
@@ -111,7 +111,7 @@ async def test_the_error_of_a_first_write_says_why_no_session_could_open(kv: Cli
     node.received = refuse_openings  # type: ignore[method-assign]
     late = asyncio.ensure_future(kv.put(b"b", b"", timeout=PATIENCE_S))
     text = "told to say no" if told else "has not responded"
-    for timeout_s in (0.1, 0.4, 1.6, 6.4, 25.6):  # a slow machine answers no opening in the first ones
+    for timeout_s in (0.1, 0.4, 1.6, 6.4, 25.6):  # a slow machine may miss the shorter deadlines
         with pytest.raises(Unavailable) as caught:
             await kv.put(b"a", b"", timeout=timeout_s)
         if caught.value.code == (told or "timeout") and text in caught.value.message:
@@ -126,8 +126,7 @@ async def test_the_error_of_a_first_write_says_why_no_session_could_open(kv: Cli
 
 
 async def test_waiting_calls_survive_an_opening_that_timed_out(cluster: FakeCluster, node: FakeNode) -> None:
-    """An opening ends at the client's own timeout, with the code of the last refusal. Calls with
-    later deadlines go on."""
+    """`OpenSession` uses the client's default timeout, which must not fail calls with later deadlines."""
     received = node.received
 
     def refuse_openings(connection: object, frame: ClientFrame) -> None:
@@ -162,7 +161,7 @@ async def test_too_many_sessions(kv: Client, node: FakeNode) -> None:
     await kv.put(b"a", b"")
 
 
-# --- acknowledging --------------------------------------------------------------------------------------------------
+# --- acknowledgements -------------------------------------------------------------------------------------------------
 
 
 async def test_completed_requests_are_acknowledged(kv: Client, cluster: FakeCluster, node: FakeNode) -> None:
@@ -211,7 +210,7 @@ async def test_a_call_that_was_given_up_is_acknowledged_and_never_applied_later(
         await cancelled
     await kv.put(b"next", b"")
     assert node.writes[-1].acked_below == 3
-    for release in held:  # delayed copies finally arrive
+    for release in held:  # deliver the delayed requests
         release()  # type: ignore[operator]
     assert b"late" not in cluster.fake.records
 
@@ -242,7 +241,7 @@ def test_acknowledgements_follow_responses_in_any_order() -> None:
     assert not session._acked_out_of_order
 
 
-# --- bounds ---------------------------------------------------------------------------------------------------------
+# --- limits -----------------------------------------------------------------------------------------------------------
 
 
 async def test_a_full_window_makes_callers_wait(kv: Client, node: FakeNode) -> None:
@@ -401,12 +400,11 @@ async def test_at_an_expiry_each_call_has_its_own_outcome(
     kv: Client, cluster: FakeCluster, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await kv.put(b"first", b"")
-    # If a refused call was sent again before the client noticed the lost connection, it would also be in doubt.
+    # Delay retries: a rejected write that was resent on the broken connection would also be in doubt.
     monkeypatch.setattr(client_call, "BACKOFF_MIN_S", client_call.BACKOFF_MAX_S)
     monkeypatch.setattr(kv._loop_state().dispatcher, "_rng", _Patient())
 
-    # Three calls are lost without effect, and then the connection ends, so all three are in doubt.
-    # Two are clearly refused.
+    # Two writes are rejected. The other three get no response before the connection closes, so they are in doubt.
     def close_and_expire(node: FakeNode, connection: object, frame: Write | Read) -> None:
         close(node, connection, frame)  # type: ignore[arg-type]
         expire_sessions(cluster)
@@ -427,8 +425,7 @@ async def test_an_idle_session_is_renewed(kv: Client, cluster: FakeCluster, node
 
 
 async def test_a_busy_session_needs_no_renewal(kv: Client, node: FakeNode) -> None:
-    """The test decides when the client checks whether it must renew the session. So a slow
-    machine cannot make it idle."""
+    """Renewal is triggered manually, so that a slow machine cannot make the session appear idle."""
     for _ in range(3):
         await kv.put(b"a", b"")
         kv._loop_state().sessions._renew()
@@ -447,7 +444,7 @@ async def test_a_failed_renewal_does_no_harm(kv: Client, cluster: FakeCluster, n
     await kv.put(b"a", b"")
 
 
-# --- the end --------------------------------------------------------------------------------------------------------
+# --- closing ----------------------------------------------------------------------------------------------------------
 
 
 async def test_closing_ends_pending_calls(cluster: FakeCluster, node: FakeNode) -> None:

@@ -1,4 +1,4 @@
-"""When a client gives up a silent stream, in virtual time."""
+"""Detection of unresponsive connections, in virtual time."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SILENCE_S = 2.0
 
 
 class Wire(asyncio.Transport):
-    """Accepts `room_bytes` at once, as an operating system does. The rest waits until the test lets it leave."""
+    """Accepts `free_bytes` immediately, like a kernel send buffer, and queues the rest until the test drains it."""
 
     def __init__(self, room_bytes: int = 1 << 20) -> None:
         super().__init__()
@@ -24,7 +24,7 @@ class Wire(asyncio.Transport):
         self.is_aborted = False
 
     def write(self, data: bytes | bytearray | memoryview[int]) -> None:
-        assert not self.is_aborted, "uvloop raises an error here"
+        assert not self.is_aborted, "uvloop raises on a write after abort()"
         taken = min(len(data), self.room_bytes)
         self.room_bytes -= taken
         self.waiting_bytes += len(data) - taken
@@ -40,7 +40,7 @@ class Wire(asyncio.Transport):
 
 
 class Asker:
-    """Sends requests that nobody answers."""
+    """Sends requests that never get a response."""
 
     def __init__(self, wire: Wire) -> None:
         self.time = VirtualTime()
@@ -78,8 +78,7 @@ def test_nothing_is_written_to_a_stream_that_has_just_ended() -> None:
 
 
 def test_neither_new_requests_nor_its_own_probe_keep_a_dead_stream_alive() -> None:
-    """The system's buffer may be full, or it accepts everything and nobody answers. Waiting data
-    is not a sign of life."""
+    """This holds whether the send buffer is full or accepts everything."""
     for room_bytes in (0, 1 << 20):
         asker = Asker(Wire(room_bytes))
         asker.wire.waiting_bytes = 10_000 if not room_bytes else 0

@@ -1,4 +1,4 @@
-"""The text that says where a cluster is: plain addresses, or a URL."""
+"""Parsing of connection strings: address lists and URLs."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_an_error_does_not_repeat_a_secret(text: str) -> None:
 
 
 def key_of(url: str) -> Credentials:
-    """Return the access key in a URL, without the file that it comes from."""
+    """Return a URL's credentials, with any secret file replaced by its current secret."""
     found = parse_cluster(url).credentials
     assert found is not None
     return Credentials(found.name, found.current_secret, found.stays_here)
@@ -140,7 +140,7 @@ def test_a_secret_on_the_command_line_is_refused(monkeypatch: pytest.MonkeyPatch
 
 
 def test_a_secret_file_may_be_in_the_home_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """No shell replaces a `~` inside a URL."""
+    """Shells do not expand `~` inside a URL."""
     monkeypatch.setenv("HOME", str(tmp_path))
     (tmp_path / "secret").touch(0o600)
     (tmp_path / "secret").write_text(SECRET)
@@ -148,7 +148,7 @@ def test_a_secret_file_may_be_in_the_home_directory(tmp_path: Path, monkeypatch:
 
 
 def test_a_new_connection_shows_a_secret_that_was_written_a_moment_ago(tmp_path: Path) -> None:
-    """`access rotate --finish` ends the connections at once. The old secret would be refused, and with it all calls."""
+    """`access rotate --finish` disconnects clients immediately, and a stale secret would then fail every call."""
     file = tmp_path / "key"
     file.touch(0o600)
     file.write_text(f"shop:{'a' * 32}\n")

@@ -1,9 +1,9 @@
-"""Compares the rights of access keys with a plain model: random requests under random rights.
+"""Check authorisation against a reference model, using random requests and permissions.
 
     .venv/bin/python -m tests.kvstore.state.access.access_rights --requests 100000
 
-The model knows a small world of keys. It asks for each key in the range of a request whether a prefix allows it. The
-product has sorted intervals instead. No request may change a record below a prefix where its key may only append.
+The model enumerates a small keyspace and checks each key in a request's range against the prefixes, whereas the
+implementation uses sorted intervals. No request may modify a record under one of its sender's append-only prefixes.
 """
 
 from __future__ import annotations
@@ -39,8 +39,7 @@ from kvstore.state.machine import DATA, UNAUTHENTICATED
 from tests.kvstore.state.model import Call, code_of, decoded, entry, in_range
 from tests.support.fakes.storage import MemoryDisk
 
-# All keys of up to two letters. `!`, `c` and `z` follow the letters of which prefixes and ranges are made. So every gap
-# between two prefixes has a key.
+# All keys of up to two bytes. `\x01` and `c` never occur in a prefix, so that the gaps between prefixes contain keys.
 LETTERS = (b"\x00", b"\x01", b"a", b"b", b"c", b"\xff")
 WORLD = [b"", *LETTERS, *map(b"".join, product(LETTERS, LETTERS))]
 PREFIX_LETTERS = (b"\x00", b"a", b"b", b"\xff")
@@ -125,8 +124,10 @@ class Requests:
 
 
 def compare(seed: int, count: int) -> tuple[int, int]:
-    """Judge `count` random requests by the product and by the model. Returns how many were allowed, and how many were
-    refused. Raises `AssertionError` at the first difference."""
+    """Authorise `count` random requests, and return how many were allowed and denied.
+
+    Raises `AssertionError` at the first decision that differs from the model.
+    """
     requests = Requests(chance := Random(seed))
     admin = AccessKey("ops", 4, (), (), True, (model.AccessSecret(ADMIN, bytes(32)),))
     allowed = judged = 0
@@ -150,10 +151,10 @@ def compare(seed: int, count: int) -> tuple[int, int]:
                 payload = entry(1, [Call(request, actor=ACTOR)])
                 [response] = decoded(machine.apply(machine.applied_index + 1, 1, DATA, payload))
                 assert (code_of(response) != "access_denied") is expected, where
-                assert expected or machine.revision == before, f"{where} changed something"
+                assert expected or machine.revision == before, f"{where} was denied but changed the store"
                 if key.append and machine.revision != before:
                     records = decoded([machine.read(Range(b"", b""))])[0].records
-                    assert appended <= set(records), f"{where} changed a record that was appended"
+                    assert appended <= set(records), f"{where} changed an append-only record"
                     appended = {record for record in records if record.key.startswith(key.append)}
             allowed += expected
         machine.close()
@@ -161,7 +162,7 @@ def compare(seed: int, count: int) -> tuple[int, int]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Compare the rights of access keys with a plain model.")
+    parser = argparse.ArgumentParser(description="Check authorisation against a reference model.")
     parser.add_argument("--requests", type=int, default=100_000)
     parser.add_argument("--seed", type=int, default=1)
     options = parser.parse_args()

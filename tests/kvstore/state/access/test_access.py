@@ -1,4 +1,4 @@
-"""Access keys in the state machine: who may send a request, and whose sessions and leases are whose."""
+"""Authorisation in the state machine, and ownership of sessions and leases."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ NEW = {"is_new": True, "secret": hash_secret(SECRET)}
 
 
 class Setup(StateNode):
-    """A machine with an admin key `ops`, and the keys `shop` and `mail`, which may use `order/` and `mail/`."""
+    """A node with the admin key `ops`, the key `shop` for `order/`, and the key `mail` for `mail/`."""
 
     now_ms = 1_000
 
@@ -65,13 +65,13 @@ class Setup(StateNode):
         return self.apply(Call(request, session, seq, 1, actor))[0]
 
     def refusal(self, request: Any, actor: int) -> str:
-        """Return the code of the refusal, or nothing."""
+        """Return the error code with which a read is denied, or an empty string if it is allowed."""
         refused = self.machine.authorize_read(request, actor)
         return "" if refused is None else code_of(decoded([refused])[0])
 
 
 def test_a_right_that_ends_is_flushed_soon() -> None:
-    """Otherwise it is back after a crash, until the node hears from a leader. A further key needs no flush."""
+    """Otherwise a crash would restore the access until the node hears from a leader. Granting needs no flush."""
     setup = Setup(is_open=True)
     for request, is_due in (
         (SetAccess("ops", admin=True, **NEW), True),
@@ -128,7 +128,6 @@ def test_a_refusal_names_the_missing_right_and_changes_nothing(request_: Any, wo
 @pytest.mark.parametrize(
     ("prefixes", "whole", "not_whole"),
     [
-        # prefixes, and the ranges that they hold and do not hold
         (
             (b"a", b"c"),
             [(b"a", b"b"), (b"c", b"cz"), (b"c", b"b")],
@@ -160,7 +159,7 @@ def test_an_admin_key_may_read_and_write_everything() -> None:
     setup = Setup()
     rights = setup.machine.access.rights(setup.ops)
     assert rights is not None
-    rights.check_read(b"", b"")  # nodes ask this for digests, and for watches
+    rights.check_read(b"", b"")  # called directly for digests and watches
     rights.check_write(b"", b"")
 
 
@@ -241,7 +240,7 @@ def test_two_secrets_are_valid_while_one_replaces_the_other() -> None:
     setup.restart()
     assert code_of(setup.sent(due, NODE)) == ""
     assert [code_of(setup.sent(put, actor)) for actor in (setup.shop, later)] == ["unauthenticated", ""]
-    assert setup.machine.access.secret_expiry_request(10**15) is None, "the last secret stays"
+    assert setup.machine.access.secret_expiry_request(10**15) is None, "the last secret must never expire"
     assert code_of(setup.sent(EndSecret("shop", later), setup.ops)) == "invalid_request"
 
 
@@ -293,7 +292,7 @@ def test_a_lease_looks_missing_to_all_other_keys() -> None:
         assert code_of(setup.sent(request, setup.mail)) == "lease_not_found"
     assert setup.refusal(DescribeLease(7), setup.mail) == "lease_not_found"
     assert [setup.refusal(DescribeLease(7), actor) for actor in (setup.shop, setup.ops)] == ["", ""]
-    # A record may stay under its lease when another key writes it, if that key may also read it.
+    # Another access key may keep a record's existing lease, provided that it can read the record.
     setup.sent(SetAccess("mail", False, read=(b"",), write=(b"",)), setup.ops)
     assert code_of(setup.sent(Put(b"order/1", b"2", 7), setup.mail)) == ""
     assert code_of(setup.sent(Put(b"order/2", b"2", 7), setup.mail)) == "lease_not_found"
@@ -336,9 +335,7 @@ def test_a_lease_cannot_be_revoked_without_the_right_to_write_its_records() -> N
     refused = setup.sent(RevokeLease(7), setup.shop)
     assert refused.message.endswith("may not write b'order/1'")
     setup.now_ms += 6_000
-    assert setup.sent(model.ExpireLeases(), NODE).count == 1, (
-        "it was decided before that the records end with the lease"
-    )
+    assert setup.sent(model.ExpireLeases(), NODE).count == 1, "expiry must not depend on the owner's permissions"
 
 
 def test_the_keys_are_listed_page_by_page(monkeypatch: pytest.MonkeyPatch) -> None:

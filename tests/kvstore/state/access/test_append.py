@@ -1,4 +1,4 @@
-"""The right to append only: whoever holds the key cannot change an entry of its log, or end it early."""
+"""Append-only access: the key's holder can neither modify log entries nor make them expire early."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ LONG, SHORT = 1, 2
 
 @pytest.fixture
 def node() -> Setup:
-    """The key `shop` may write everything, except its log. That has one entry, under the lease `LONG`."""
+    """Give `shop` full access except that `LOG` is append-only, and write one entry attached to `LONG_LEASE`."""
     node = Setup()
     node.sent(SetAccess("shop", False, (b"",), (b"",), append=(LOG,), retention_ms=RETENTION_MS), node.ops)
     for request in (GrantLease(RETENTION_MS + 5000, LONG), GrantLease(5000, SHORT), Put(ENTRY, b"1", LONG)):
@@ -86,7 +86,9 @@ def test_no_put_blocks_a_later_append_or_forges_an_earlier_one(node: Setup) -> N
     for revision in (node.machine.revision + 2, 1):
         put = Put(append_key(LOG, revision), b"")
         assert code_of(node.sent(put, node.shop)) == code_of(node.sent(Txn((), (put,)), node.shop)) == "access_denied"
-    assert code_of(node.sent(Put(append_key(b"order/", 1), b""), node.shop)) == "", "beside the log"
+    assert code_of(node.sent(Put(append_key(b"order/", 1), b""), node.shop)) == "", (
+        "the restriction applies only inside the log"
+    )
     assert code_of(node.sent(Append(LOG, b""), node.shop)) == ""
 
 
@@ -110,7 +112,7 @@ def test_a_change_of_other_rights_keeps_the_limit(node: Setup) -> None:
     node.sent(SetAccess("shop", False, write=(LOG,)), node.ops)
     assert code_of(node.sent(Delete(ENTRY), node.shop)) == "access_denied"
     node.sent(SetAccess("shop", False, write=(), retention_ms=0), node.ops)
-    assert code_of(node.sent(Put(NEW, b"", LONG), node.shop)) == "access_denied", "no retention, so no lease"
+    assert code_of(node.sent(Put(NEW, b"", LONG), node.shop)) == "access_denied", "leases require a retention period"
     assert code_of(node.sent(Put(NEW, b""), node.shop)) == ""
     assert code_of(node.sent(Delete(ENTRY), node.ops)) == ""
 

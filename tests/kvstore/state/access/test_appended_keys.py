@@ -1,4 +1,4 @@
-"""`Append`: its keys, what it refuses, and who may send it. The property tests compare it with the model."""
+"""Key generation and validation for `Append`. The property tests also check it against the model."""
 
 from __future__ import annotations
 

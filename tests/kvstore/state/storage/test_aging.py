@@ -1,6 +1,6 @@
-"""The cost of a scan depends on what is there, and not on what was deleted. And the disk gives its space back.
+"""Deleted data must not slow down scans, and its disk space must be reclaimed.
 
-Work is counted, and not timed: RocksDB's statistics say how many tombstones and old values its iterators have passed.
+Instead of timing scans, these tests use RocksDB's statistics to count the tombstones and old values skipped.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from tests.support.fakes.storage import MemoryStorage
 
 @pytest.fixture
 def passed(monkeypatch: pytest.MonkeyPatch) -> Callable[[], int]:
-    """Return a function that says how many entries all iterators have passed since its last call."""
+    """Return a function that counts the entries skipped by all iterators since its previous call."""
     options, before = storage._options(storage._OPEN_FILES_MAX), 0
     options.enable_statistics()
     monkeypatch.setattr(storage, "_options", lambda _open_files_max: options)
@@ -132,7 +132,7 @@ def test_a_replica_that_never_scans_knows_the_gap_of_a_queue(rocks: RocksStorage
 
 
 def test_a_gap_without_tombstones_is_forgotten_when_it_is_filled(rocks: RocksStorage) -> None:
-    """Otherwise each put of an ascending key would split it, for ever."""
+    """Otherwise every put of an ascending key would split the gap again."""
     put_and_delete(rocks, [b"q/%05d" % number for number in range(100)])
     assert keys_of(rocks, b"q/") == []
     for number in range(100, 2000):
@@ -142,7 +142,7 @@ def test_a_gap_without_tombstones_is_forgotten_when_it_is_filled(rocks: RocksSto
 
 @pytest.mark.parametrize("seed", range(3))
 def test_gaps_change_no_response(rocks: RocksStorage, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
-    """With tiny limits, every way of a scan is taken. Some scans outlast many writes."""
+    """Tiny limits exercise every code path, and some scans stay open across many writes."""
     chance = random.Random(seed)
     monkeypatch.setattr(storage, "_SKIPPED_MAX", chance.choice([1, 3]))
     monkeypatch.setattr(storage, "_PROBE_INTERVAL", chance.choice([1, 5, 1000]))
@@ -191,7 +191,7 @@ def test_gaps_change_no_response(rocks: RocksStorage, monkeypatch: pytest.Monkey
 def test_the_first_scan_after_a_restart_passes_tombstones_in_short_steps(
     tmp_path: Path, passed: Callable[[], int], monkeypatch: pytest.MonkeyPatch, reverse: bool, writes: bool
 ) -> None:
-    """Writes between the steps delete keys that the scan has not reached. It must still see them."""
+    """The scan must still return keys that are deleted while it is paused."""
     monkeypatch.setattr(tombstones, "MARK_EVERY", 64)
     monkeypatch.setattr(storage, "_SKIPPED_PAST_MARKS_MAX", 16)
     monkeypatch.setattr(storage, "_PROBE_SKIPPED_MAX", 64)
@@ -270,7 +270,7 @@ def test_tombstones_are_compacted_away(tmp_path: Path, monkeypatch: pytest.Monke
         monkeypatch.setattr(compactor, "CHECK_INTERVAL_S", 0.01)
         rocks = RocksStorage(str(tmp_path))
     with closing(rocks):
-        eventually(lambda: files_bytes(tmp_path) < 4096)  # only the marks stay
+        eventually(lambda: files_bytes(tmp_path) < 4096)  # only the tombstone marks remain
 
 
 def test_the_disk_shrinks_after_history_is_compacted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -290,7 +290,7 @@ def test_the_disk_shrinks_after_history_is_compacted(tmp_path: Path, monkeypatch
 
 @pytest.mark.parametrize("reverse", [False, True])
 def test_a_range_at_a_recent_revision_does_not_read_all_history(monkeypatch: pytest.MonkeyPatch, reverse: bool) -> None:
-    """Transactions and the later pages of a scan read so."""
+    """Transactions and paginated scans rely on such reads."""
     node, jobs = StateNode(), [b"q/%04d" % number for number in range(600)]
     node.apply(*[Put(job, b"old") for job in jobs])
     waiting = jobs[::100]
