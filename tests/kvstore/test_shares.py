@@ -25,8 +25,8 @@ from tests.kvstore.server.access.test_access import ALL, served
 from tests.kvstore.server.fakes import World, time_shares, virtual_environment
 from tests.kvstore.server.listeners import test_native
 from tests.kvstore.server.reads.watch_hub_setup import FakeConnection
-from tests.kvstore.state.access.test_access import Setup
-from tests.kvstore.state.model import Call, code_of
+from tests.kvstore.state.access.test_access import AccessNode
+from tests.kvstore.state.model import Call, error_code
 from tests.support.patience import until
 
 
@@ -99,15 +99,15 @@ def test_a_stopped_process_is_not_the_fault_of_a_caller_and_accounts_are_bounded
 # --- the pools of the state -------------------------------------------------------------------------------------------
 
 
-def granted(node: Setup, request: Any, actor: int, times: int = 20) -> int:
-    return sum(not code_of(node.sent(request, actor)) for _ in range(times))
+def granted(node: AccessNode, request: Any, actor: int, times: int = 20) -> int:
+    return sum(not error_code(node.sent(request, actor)) for _ in range(times))
 
 
 @pytest.mark.parametrize("asked", [OpenSession(), GrantLease(3_600_000)])
 def test_sessions_and_leases_have_shares_and_end_with_their_key(monkeypatch: pytest.MonkeyPatch, asked: Any) -> None:
     monkeypatch.setattr(sessions, "SESSIONS_MAX", 16)
     monkeypatch.setattr(leases, "LEASES_MAX", 16)
-    node = Setup()
+    node = AccessNode()
     assert granted(node, asked, node.shop) == 7
     node.restart()
     assert [granted(node, asked, actor) for actor in (node.shop, node.mail, node.ops)] == [0, 4, 5]
@@ -118,11 +118,11 @@ def test_sessions_and_leases_have_shares_and_end_with_their_key(monkeypatch: pyt
     assert not node.machine.expiry_due(node.now_ms)
     assert not node.machine.lease_expiry_due(node.now_ms)
     assert granted(node, asked, node.ops) == 7
-    assert granted(Setup(is_open=True), asked, 0) == 16
+    assert granted(AccessNode(is_open=True), asked, 0) == 16
 
 
 def test_to_remove_a_key_deletes_no_record_under_its_leases() -> None:
-    node = Setup()
+    node = AccessNode()
     lease = node.sent(GrantLease(3_600_000), node.shop).lease
     node.sent(Put(b"order/1", b"", lease=lease), node.shop)
     node.sent(RemoveAccess("shop"), node.ops)
@@ -135,15 +135,15 @@ def test_to_remove_a_key_deletes_no_record_under_its_leases() -> None:
 
 def test_the_answers_of_all_sessions_of_a_key_have_a_share(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "ALL_RESPONSES_BYTES_MAX", 160_000)
-    node = Setup()
+    node = AccessNode()
     node.sent(Put(b"order/1", bytes(10_000)), node.shop)
     opened = [node.sent(OpenSession(), node.shop).session for _ in range(8)]
-    codes = [code_of(node.sent(Range(b"order/1"), node.shop, session, 1)) for session in opened]
+    codes = [error_code(node.sent(Range(b"order/1"), node.shop, session, 1)) for session in opened]
     assert codes == [""] * 7 + ["session_full"]
     node.restart()
-    assert code_of(node.sent(Range(b"order/1"), node.shop, opened[7], 1)) == "session_full"
-    assert not code_of(node.sent(Put(b"mail/1", b""), node.mail, node.sent(OpenSession(), node.mail).session, 1))
-    assert not code_of(node.apply(Call(Range(b"order/1"), opened[0], 2, 2, node.shop))[0]), "it has made room"
+    assert error_code(node.sent(Range(b"order/1"), node.shop, opened[7], 1)) == "session_full"
+    assert not error_code(node.sent(Put(b"mail/1", b""), node.mail, node.sent(OpenSession(), node.mail).session, 1))
+    assert not error_code(node.apply(Call(Range(b"order/1"), opened[0], 2, 2, node.shop))[0]), "it has made room"
 
 
 # --- the pools of one node --------------------------------------------------------------------------------------------

@@ -23,7 +23,7 @@ from kvstore.server.assembly import open_machine
 from kvstore.state.machine import DATA
 from kvstore.work import Slices, TooMuchWork, Work
 from tests.kvstore.redis.test_state import ROOT, Node, block
-from tests.kvstore.state.model import decoded, entry
+from tests.kvstore.state.model import decode_results, encode_entry
 from tests.support.patience import PATIENCE_S
 
 TOO_MUCH = block_replies.REFUSED + b"ERR this needs too much time"
@@ -45,7 +45,7 @@ def sliced(job: Callable[[], Any], between: Callable[[], object] = lambda: None)
 
 
 def applying(node: Node, *requests: Any) -> Callable[[], list[bytes]]:
-    payload = entry(node.now_ms, requests)
+    payload = encode_entry(node.now_ms, requests)
     return partial(node.machine.apply, node.machine.applied_index + 1, 1, DATA, payload)
 
 
@@ -117,7 +117,7 @@ def test_one_set_a_hundred_thousand_times() -> None:
     node = Node()
     node.run(block("SADD s " + numbers(20_000)))
     results, pauses = sliced(applying(node, RunCommands(ROOT, (block("SINTERCARD 100000" + " s" * 100_000),))))
-    assert decoded(results)[0].answers[0].startswith(TOO_MUCH)
+    assert decode_results(results)[0].answers[0].startswith(TOO_MUCH)
     assert 100 < pauses <= work.WORK_US_MAX // work.SLICE_US
 
 
@@ -126,7 +126,7 @@ def test_thousands_of_ordinary_commands_in_one_transaction_take_effect() -> None
     node.run(block("PFADD hll " + numbers(1000)))
     request = RunCommands(ROOT, (block(*[f"PFADD hll a{number}" for number in range(9900)]),))
     results, pauses = sliced(applying(node, request))
-    assert len(decoded(results)[0].answers[0]) == 9900 * len(b":1\r\n")
+    assert len(decode_results(results)[0].answers[0]) == 9900 * len(b":1\r\n")
     assert pauses > 100
 
 

@@ -91,7 +91,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/shared/http/test_bodies.py::test_no_pattern_of_the_api_needs_long_for_any_text",
         "services/shared/http/test_hostile_requests.py::test_a_strange_content_type_costs_no_time",
         "services/users/test_users.py::test_no_password_makes_its_estimate_costly",
-        "kvstore/protocol/test_codec.py::test_a_large_frame_that_comes_byte_by_byte_costs_no_time",
+        "kvstore/protocol/test_codec.py::test_large_frame_fed_byte_by_byte_takes_linear_time",
     ),
     "unknown-keys": ("services/shared/http/test_tokens.py::test_forged_key_ids_cause_one_fetch_a_second",),
     "endless-work": ("kvstore/test_work.py", "campaigns/costs/test_slice.py"),
@@ -224,7 +224,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "ended-secret": (
         "kvstore/server/access/test_access.py::test_revoking_permissions_ends_watches_and_connections",
         "kvstore/server/access/test_access.py::test_secret_can_be_rotated_without_downtime",
-        "kvstore/state/access/test_access.py::test_a_removed_key_is_unknown_and_its_number_never_comes_back",
+        "kvstore/state/access/test_access.py::test_removed_key_is_rejected_and_its_number_is_not_reused",
     ),
     "revoked-certificate": (
         "kvstore/system/tls/test_trust.py::test_revoked_certificates_end_at_once_and_stay_revoked",
@@ -263,8 +263,8 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "kvstore/server/access/test_access.py::test_client_reloads_secret_file",
     ),
     "shown-secret": (
-        "kvstore/client/transport/test_url.py::test_an_error_does_not_repeat_a_secret",
-        "kvstore/client/transport/test_url.py::test_a_malformed_access_key_is_refused_without_its_secret",
+        "kvstore/client/transport/test_url.py::test_parse_error_does_not_leak_secret",
+        "kvstore/client/transport/test_url.py::test_malformed_access_key_is_rejected_without_leaking_secret",
         "services/shared/http/test_web.py::test_an_unexpected_error_reveals_nothing_to_the_client",
     ),
     # staff
@@ -375,7 +375,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "foreign-records": (
         "kvstore/state/access/test_rights.py",
         "kvstore/server/access/test_access.py::test_cluster_operations_require_admin_key",
-        "kvstore/state/access/test_access.py::test_a_refusal_names_the_missing_right_and_changes_nothing",
+        "kvstore/state/access/test_access.py::test_denial_names_missing_permission_and_changes_nothing",
     ),
     "taken-over": (
         "services/test_taken_over.py",
@@ -390,9 +390,9 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "archive-path": ("services/admin/test_backups.py::test_a_restore_writes_only_files_that_a_backup_saves",),
     "foreign-leases": (
-        "kvstore/state/access/test_access.py::test_a_lease_looks_missing_to_all_other_keys",
-        "kvstore/state/access/test_access.py::test_the_keys_under_a_lease_are_hidden_from_its_owner_without_the_right_to_read_them",
-        "kvstore/state/access/test_access.py::test_a_session_belongs_to_the_key_that_opened_it",
+        "kvstore/state/access/test_access.py::test_lease_is_hidden_from_other_non_admin_keys",
+        "kvstore/state/access/test_access.py::test_listing_lease_keys_requires_read_access_to_them",
+        "kvstore/state/access/test_access.py::test_session_belongs_to_key_that_opened_it",
     ),
     # malformed input
     "requests": ("campaigns/security/test_ports.py::test_requests",),

@@ -21,7 +21,7 @@ from kvstore.system.env import TcpNetwork
         ("[fe80::1%eth0]:7421", "fe80::1%eth0", 7421),
     ],
 )
-def test_an_address_has_a_host_and_a_port(address: str, host: str, port: int) -> None:
+def test_valid_address_is_split_into_host_and_port(address: str, host: str, port: int) -> None:
     assert split_address(address) == (host, port)
     check_address(address)
     kvstore.connect(address)
@@ -34,7 +34,7 @@ def test_an_address_has_a_host_and_a_port(address: str, host: str, port: int) ->
         *("http://x:80", "a..b:80"),
     ],
 )
-async def test_invalid_addresses_are_refused_everywhere(address: str) -> None:
+async def test_invalid_address_is_rejected_everywhere(address: str) -> None:
     with pytest.raises(ValueError, match="is not host:port"):
         split_address(address)
     with pytest.raises(Refused, match="expected host:port"):
@@ -45,7 +45,7 @@ async def test_invalid_addresses_are_refused_everywhere(address: str) -> None:
         await TcpNetwork(asyncio.get_running_loop()).listen(address, asyncio.Protocol)
 
 
-def test_only_a_listener_may_ask_for_a_free_port() -> None:
+def test_port_zero_is_valid_only_for_listeners() -> None:
     assert split_address("127.0.0.1:0", port_min=0) == ("127.0.0.1", 0)
     with pytest.raises(ValueError, match="is not host:port"):
         split_address("127.0.0.1:0")

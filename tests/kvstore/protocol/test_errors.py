@@ -18,7 +18,7 @@ def codes_in(source: str) -> Iterator[str]:
             yield str(node.value.value)
 
 
-def test_every_code_has_a_family() -> None:
+def test_every_error_code_is_registered() -> None:
     used = {code: path.name for path in KVSTORE.rglob("*.py") for code in codes_in(path.read_text())}
     assert len(used) > 50
     assert {code: name for code, name in used.items() if code not in CODES} == {}

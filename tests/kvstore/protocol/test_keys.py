@@ -14,30 +14,30 @@ from kvstore.unstable import append_key
 
 # Each list is in the expected sort order.
 BYTES = [b"", b"\0", b"\0\0", b"\0\xff", b"\1", b"\1\1", b"\1\2", b"\2", b"'\"\\", b"\xfa", b"\xff"]
-TEXTS = ["", "\0", "\x1b[2J", '"', "', 1)", "ada", "ada\0x", "ada/x", "é", "\u202e", "\uffff", "\U0001f600"]
+STRINGS = ["", "\0", "\x1b[2J", '"', "', 1)", "ada", "ada\0x", "ada/x", "é", "\u202e", "\uffff", "\U0001f600"]
 INTEGERS = [-(2**256) + 1, -(2**64), -257, -256, -255, -1, 0, 1, 2, 10, 255, 256, 2**63, 2**256 - 1]
 UUIDS = [UUID(int=number) for number in (0, 1, 2, 0x0102, 2**120, 2**128 - 1)]
-PARTS: list[Any] = [*BYTES, *TEXTS, *UUIDS, *INTEGERS]
+PARTS: list[Any] = [*BYTES, *STRINGS, *UUIDS, *INTEGERS]
 TUPLES = [key for first in PARTS for key in [(first,), (first, Position(7, 1)), *((first, part) for part in PARTS)]]
 
 
-def test_keys_sort_as_their_tuples_and_read_back() -> None:
+def test_encoding_preserves_order_and_round_trips() -> None:
     keys = list(map(key_bytes, TUPLES))
     assert keys == sorted(set(keys))
     assert list(map(key_parts, keys)) == TUPLES
 
 
-def test_no_part_is_the_beginning_of_another_one() -> None:
-    for one, other in itertools.permutations([key_bytes((part,)) for part in PARTS], 2):
-        assert not one.startswith(other)
+def test_part_encoding_is_prefix_free() -> None:
+    for first, second in itertools.permutations([key_bytes((part,)) for part in PARTS], 2):
+        assert not first.startswith(second)
 
 
-def test_nodes_find_the_end_of_each_part() -> None:
+def test_part_end_finds_end_of_first_part() -> None:
     for part in PARTS:
         assert part_end(key_bytes((part, "next")), 0) == len(key_bytes((part,)))
 
 
-def test_a_uuid_is_written_as_in_python() -> None:
+def test_uuid_is_displayed_in_python_syntax() -> None:
     id = UUID("f81d4fae-7dec-11d0-a765-00a0c91e6bf6")
     assert show_key(key_bytes((id, 1))) == '(UUID("f81d4fae-7dec-11d0-a765-00a0c91e6bf6"), 1)'
     assert parse_key(repr((id, 1))) == key_bytes((id, 1))
@@ -46,15 +46,15 @@ def test_a_uuid_is_written_as_in_python() -> None:
         parse_key('(UUID("f81d"),)')
 
 
-def test_the_encoding_never_changes() -> None:
+def test_encoding_is_stable() -> None:
     assert key_bytes((UUID(bytes=b"\0\1abcdefghijklmn"),)) == b"\xfa\xff\1\1\1\2abcdefghijklmn\0"
     assert key_bytes(("é\0", b"\1", 256, -1)) == b"\xfa\xc3\xa9\1\1\0\xf9\1\2\0\xfb\x82\1\0\xfb\x7f\xfe"
     assert append_key(("log",), 42, 1) == key_bytes(("log", Position(42, 1))) == b"\xfalog\x000000000000000000042-0001"
 
 
-def test_every_key_is_shown_as_printable_text_that_reads_back() -> None:
+def test_displayed_key_is_printable_and_round_trips() -> None:
     letters = [b"\xfa", b"\xfb", b"\x81", b"\0", b"\1", b"(", b"b", b'"', b"'", b" ", b"\\"]
-    raw = [b"".join(some) for length in range(4) for some in itertools.product(letters, repeat=length)]
+    raw = [b"".join(combination) for length in range(4) for combination in itertools.product(letters, repeat=length)]
     for key in [*raw, *map(key_bytes, TUPLES)]:
         text = show_key(key)
         assert text.isprintable()
@@ -63,13 +63,13 @@ def test_every_key_is_shown_as_printable_text_that_reads_back() -> None:
 
 
 @pytest.mark.parametrize("text", ["(a)", "(1", "(1.5,)", "(True,)", "((1,),)", '("\\q",)', 'b"é"', "(" * 9999])
-def test_text_that_is_not_a_key(text: str) -> None:
+def test_parse_key_rejects_invalid_syntax(text: str) -> None:
     with pytest.raises(ValueError, match="is not a key"):
         parse_key(text)
 
 
 @pytest.mark.parametrize("key", [1, None, ["a"], bytearray(1), (1.0,), (True,), (None,), (("a",),), Position(1)])
-def test_types_that_cannot_be_sorted(key: Any) -> None:
+def test_unsupported_key_type_raises_type_error(key: Any) -> None:
     with pytest.raises(TypeError, match="must be str, bytes"):
         Put(key, b"")
 
@@ -77,12 +77,12 @@ def test_types_that_cannot_be_sorted(key: Any) -> None:
 @pytest.mark.parametrize(
     "key", [(1,) * 2000, "k" * 4097, (2**256,), "\ud800", ("\ud800",), (Position(1), 1), ("a", Position(-1))]
 )
-def test_keys_that_cannot_be_encoded(key: Any) -> None:
+def test_unencodable_key_raises_value_error(key: Any) -> None:
     with pytest.raises(ValueError, match=r"key|Position"):
         Range(key, b"")
 
 
-def test_operations_hold_bytes() -> None:
+def test_operations_convert_arguments_to_bytes() -> None:
     assert Put(("a",), "é") == Put(b"\xfaa\0", b"\xc3\xa9")
     assert Compare("a", Target.VALUE, Relation.EQUAL, "x", "b") == Compare(
         b"a", Target.VALUE, Relation.EQUAL, b"x", b"b"

@@ -27,7 +27,7 @@ async def kv(cluster: FakeCluster) -> AsyncIterator[Client]:
         yield kv
 
 
-def nested(depth: int, innermost: Put | Range) -> Txn:
+def nested_txn(depth: int, innermost: Put | Range) -> Txn:
     txn = Txn((), (innermost,), ())
     for _ in range(depth - 1):
         txn = Txn((), (txn,), ())
@@ -35,7 +35,7 @@ def nested(depth: int, innermost: Put | Range) -> Txn:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "text"),
+    ("arguments", "message"),
     [
         ({"success": ["x"]}, r"an operation must be a Put, .* not str \(operation 0\)"),
         ({"success": "x"}, r"an operation must be a Put, .* not str \(operation 0\)"),
@@ -45,10 +45,10 @@ def nested(depth: int, innermost: Put | Range) -> Txn:
         ({"compare": ["x"], "success": [Range(b"a")]}, "a condition must be a Compare, not str"),
     ],
 )
-async def test_a_wrong_type_in_a_transaction_is_a_type_error_with_a_text(
-    kv: Client, cluster: FakeCluster, arguments: dict[str, Any], text: str
+async def test_wrong_type_in_transaction_raises_descriptive_type_error(
+    kv: Client, cluster: FakeCluster, arguments: dict[str, Any], message: str
 ) -> None:
-    with pytest.raises(TypeError, match=text):
+    with pytest.raises(TypeError, match=message):
         await kv.txn(**arguments)
     assert not cluster.nodes[0].writes
     assert not cluster.nodes[0].reads
@@ -57,7 +57,7 @@ async def test_a_wrong_type_in_a_transaction_is_a_type_error_with_a_text(
 @pytest.mark.parametrize("innermost", [Put(b"a", b""), Range(b"a")])
 @pytest.mark.parametrize("depth", [8, 9, 900, 2000, 20_000])
 async def test_nesting_is_limited_independently_of_the_stack(kv: Client, depth: int, innermost: Put | Range) -> None:
-    txn = nested(depth - 1, innermost)  # `kv.txn` adds another level
+    txn = nested_txn(depth - 1, innermost)  # `kv.txn` adds another level
     if depth == 8:
         await kv.txn(success=[txn])
         return
@@ -67,10 +67,10 @@ async def test_nesting_is_limited_independently_of_the_stack(kv: Client, depth: 
     with pytest.raises(Refused):
         await kv.txn(success=[Put(b"b", b""), txn])
     with pytest.raises(Refused):
-        limits.is_read_only(nested(depth, innermost))
+        limits.is_read_only(nested_txn(depth, innermost))
 
 
-HUGE = b"k" * (KEY_BYTES_MAX + 1)
+OVERSIZED_KEY = b"k" * (KEY_BYTES_MAX + 1)
 
 
 @pytest.mark.parametrize(
@@ -78,14 +78,14 @@ HUGE = b"k" * (KEY_BYTES_MAX + 1)
     [
         (Put(b"k" * KEY_BYTES_MAX, b"v" * model.VALUE_BYTES_MAX, lease=model.LEASE_ID_MAX), None),
         (Put(b"", b""), "key_empty"),
-        (Put(HUGE, b""), "key_too_large"),
+        (Put(OVERSIZED_KEY, b""), "key_too_large"),
         (Put(b"k", b"v" * (model.VALUE_BYTES_MAX + 1)), "value_too_large"),
         (Put(b"k", b"", lease=-1), "invalid_request"),
         (Put(b"k", b"", lease=model.LEASE_ID_MAX + 1), "invalid_request"),
         (Add(b"k", model.INT64_MAX, min=0), None),
         (Add(b"k", model.INT64_MIN), None),
         (Add(b"", 1), "key_empty"),
-        (Add(HUGE, 1), "key_too_large"),
+        (Add(OVERSIZED_KEY, 1), "key_too_large"),
         (Add(b"k", model.INT64_MAX + 1), "invalid_request"),
         (Add(b"k", model.INT64_MIN - 1), "invalid_request"),
         (Add(b"k", 1, min=model.INT64_MIN - 1), "invalid_request"),
@@ -93,14 +93,14 @@ HUGE = b"k" * (KEY_BYTES_MAX + 1)
         (Add(b"k", 1, min=0, max=-1), "invalid_request"),
         (Range(b"k"), None),
         (Range(b""), "key_empty"),
-        (Range(HUGE), "key_too_large"),
+        (Range(OVERSIZED_KEY), "key_too_large"),
         (Range(b"k", limit=-1), "invalid_range"),
         (Range(b"k", revision=-1), "invalid_range"),
         (Range(b"b", b"a"), "invalid_range"),
         (Delete(b""), "key_empty"),
     ],
 )
-def test_an_operation_has_the_same_limits_alone_and_in_a_transaction(operation: Any, code: str | None) -> None:
+def test_limits_are_identical_inside_and_outside_transactions(operation: Any, code: str | None) -> None:
     """Operations in a transaction go through a separate fast path first."""
     for request in (
         operation,

@@ -12,24 +12,24 @@ from kvstore.raft.model.members import Configuration
 from kvstore.raft.wire.transport import Identity
 from kvstore.server.assembly import open_machine
 from kvstore.state.machine import DATA, Machine
-from tests.kvstore.state.model import entry
+from tests.kvstore.state.model import encode_entry
 from tests.support.fakes.storage import MemoryDisk
 
 PUT = model.Put(b"k", b"")
-NEXT = versions.VERSION + 1
+NEXT_VERSION = versions.VERSION + 1
 
 
-def test_a_request_waits_for_the_version_that_it_needs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(versions.SINCE, model.Delete, NEXT)
-    new = model.Txn(failure=(model.Delete(b"k"),))
+def test_request_needing_newer_version_raises_upgrade_pending(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(versions.SINCE, model.Delete, NEXT_VERSION)
+    request = model.Txn(failure=(model.Delete(b"k"),))
     versions.check(PUT, versions.OLDEST)
-    versions.check(new, NEXT)
+    versions.check(request, NEXT_VERSION)
     with pytest.raises(Unavailable) as caught:
-        versions.check(new, versions.OLDEST)
+        versions.check(request, versions.OLDEST)
     assert caught.value.code == "upgrade_pending"
 
 
-def test_the_common_version_is_the_lowest_of_all_members() -> None:
+def test_common_version_is_lowest_among_members() -> None:
     members = tuple(model.Member(name, "", "", "", True) for name in ("a", "b"))
     roster = Roster(own_identity(RaftConfig(name="a", cluster_id="c", members=members, version=3), "1"))
     roster.set_members(Configuration(members), (0, 0), Configuration(), (0, 0))
@@ -43,7 +43,7 @@ def test_the_common_version_is_the_lowest_of_all_members() -> None:
     assert roster.common_version == 3
 
 
-def test_the_version_of_a_replaced_node_does_not_count_for_its_successor() -> None:
+def test_replacement_node_does_not_inherit_version() -> None:
     member = model.Member("b", "", "", "new", False)
     roster = Roster(own_identity(RaftConfig(name="a", cluster_id="c", members=(), version=3), "1"))
     roster.set_members(Configuration((member,)), (0, 0), Configuration(), (0, 0))
@@ -55,30 +55,30 @@ def test_the_version_of_a_replaced_node_does_not_count_for_its_successor() -> No
 
 
 def apply(machine: Machine, *requests: model.Mutation) -> None:
-    machine.apply(machine.applied_index + 1, 1, DATA, entry(1, requests))
+    machine.apply(machine.applied_index + 1, 1, DATA, encode_entry(1, requests))
 
 
-def test_a_raised_version_is_kept_and_never_falls(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_raised_version_is_persisted_and_never_lowered(monkeypatch: pytest.MonkeyPatch) -> None:
     disk = MemoryDisk()
     machine = open_machine(disk.open, "state")
     apply(machine, PUT)
     assert machine.version == versions.OLDEST
     before = machine.digest()
-    monkeypatch.setattr(versions, "VERSION", NEXT)
-    apply(machine, model.RaiseVersion(NEXT))
+    monkeypatch.setattr(versions, "VERSION", NEXT_VERSION)
+    apply(machine, model.RaiseVersion(NEXT_VERSION))
     apply(machine, model.RaiseVersion(versions.OLDEST))
-    assert machine.version == NEXT
+    assert machine.version == NEXT_VERSION
     assert machine.digest() != before
     machine.close()
-    assert open_machine(disk.open, "state").version == NEXT
+    assert open_machine(disk.open, "state").version == NEXT_VERSION
     disk.crash()
     monkeypatch.undo()
-    with pytest.raises(StartupError, match=f"has version {NEXT}") as caught:
+    with pytest.raises(StartupError, match=f"has version {NEXT_VERSION}") as caught:
         open_machine(disk.open, "state")
     assert caught.value.code == "data_format_newer"
 
 
-def test_an_entry_of_an_unknown_version_does_not_change_the_version() -> None:
+def test_raising_to_unsupported_version_fails_without_effect() -> None:
     disk = MemoryDisk()
     machine = open_machine(disk.open, "state")
     apply(machine, PUT)
@@ -90,12 +90,12 @@ def test_an_entry_of_an_unknown_version_does_not_change_the_version() -> None:
     assert open_machine(disk.open, "state").version == versions.OLDEST
 
 
-def test_an_entry_of_an_earlier_release_is_never_applied() -> None:
+def test_entry_older_than_oldest_supported_version_is_rejected() -> None:
     machine = open_machine(MemoryDisk().open, "state")
     with pytest.raises(StartupError) as caught:
-        machine.apply(1, 1, DATA, entry(1, [PUT], versions.OLDEST - 1))
+        machine.apply(1, 1, DATA, encode_entry(1, [PUT], versions.OLDEST - 1))
     assert (caught.value.code, machine.revision) == ("data_format_older", 0)
 
 
-def test_an_entry_contains_its_version() -> None:
+def test_batch_records_its_version() -> None:
     assert codec.decode_batch(codec.encode_batch(5, [], 2)) == codec.Batch(2, 5, ())

@@ -22,25 +22,27 @@ PINNED = Path(__file__).with_name("wire.txt")
 def _lines() -> Iterator[str]:
     for module in (codec, model, intents):
         yield f"# {module.__name__}. The number before a name is its tag."
-        for name, kind in vars(module).items():
-            if not isinstance(kind, type) or kind.__module__ != module.__name__ or name.startswith("_"):
+        for name, cls in vars(module).items():
+            if not isinstance(cls, type) or cls.__module__ != module.__name__ or name.startswith("_"):
                 continue
-            if issubclass(kind, IntEnum):
-                yield f"{name}: " + ", ".join(f"{each.value} {each.name}" for each in kind)
-            elif issubclass(kind, Struct):
-                tag = kind.__struct_config__.tag
-                yield f"{'' if tag is None else f'{tag} '}{name}({', '.join(_fields(kind))})"
+            if issubclass(cls, IntEnum):
+                yield f"{name}: " + ", ".join(f"{member.value} {member.name}" for member in cls)
+            elif issubclass(cls, Struct):
+                tag = cls.__struct_config__.tag
+                yield f"{'' if tag is None else f'{tag} '}{name}({', '.join(_fields(cls))})"
     yield "UNAVAILABLE_CODES: " + " ".join(sorted(errors.UNAVAILABLE_CODES))
 
 
 def _fields(struct: type[Struct]) -> Iterator[str]:
-    types = {name: kind for base in reversed(struct.__mro__) for name, kind in get_annotations(base).items()}
+    types = {
+        name: annotation for base in reversed(struct.__mro__) for name, annotation in get_annotations(base).items()
+    }
     for field in fields(struct):
         default = field.default_factory() if callable(field.default_factory) else field.default
         yield f"{field.name}: {types[field.name]}" + ("" if field.required else f" = {default!r}")
 
 
-def test_tags_and_fields_are_as_pinned() -> None:
+def test_wire_format_matches_pinned_file() -> None:
     assert list(_lines()) == PINNED.read_text(encoding="utf-8").splitlines(), __doc__
 
 

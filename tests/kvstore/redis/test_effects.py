@@ -22,7 +22,7 @@ from kvstore.state import mvcc
 from kvstore.state.access.keys import NODE
 from kvstore.state.machine import DATA
 from tests.kvstore.redis.test_state import ROOT, Node, block
-from tests.kvstore.state.model import Call, decoded
+from tests.kvstore.state.model import Call, decode_results
 from tests.kvstore.state.test_prefetch import Counted
 
 A, B = ROOT + b"0/a", ROOT + b"0/b"
@@ -41,7 +41,7 @@ class SureNode(Node):
         payload = codec.encode_batch(
             self.now_ms, [item], versions.VERSION, codec.ClockStamp(self.now_ms, self.now_ms, 0)
         )
-        (result,) = decoded(self.machine.apply(self.machine.applied_index + 1, 1, DATA, payload))
+        (result,) = decode_results(self.machine.apply(self.machine.applied_index + 1, 1, DATA, payload))
         return list(result.answers)
 
     def changed(self, after: int, *first: str) -> list[dict[bytes, bytes | None]] | None:

@@ -53,7 +53,7 @@ from kvstore.protocol.model import (
 )
 from kvstore.state.leases import SHARED_IDS
 
-TTL_MS = 60_000
+SESSION_TTL_MS = 60_000
 State = dict[bytes, Record]
 
 
@@ -68,7 +68,7 @@ class Call:
     actor: int = 0
 
 
-def entry(
+def encode_entry(
     log_time_ms: int,
     calls: Iterable[Call | Any],
     version: int = versions.VERSION,
@@ -84,7 +84,7 @@ def entry(
     return codec.encode_batch(log_time_ms, items, version, clocks)
 
 
-def code_of(result: Any) -> str:
+def error_code(result: Any) -> str:
     return result.code if isinstance(result, ErrorResult) else ""
 
 
@@ -92,7 +92,7 @@ def in_range(key: bytes, start: bytes, end: bytes | None) -> bool:
     return key == start if end is None else start <= key and (end == b"" or key < end)
 
 
-def number_of(value: bytes) -> int | None:
+def parse_int64(value: bytes) -> int | None:
     text = value[1:] if value[:1] == b"-" else value
     if not text or not all(48 <= byte <= 57 for byte in text) or (text[:1] == b"0" and len(text) > 1):
         return None
@@ -104,7 +104,7 @@ def number_of(value: bytes) -> int | None:
 class ModelSession:
     last_ms: int
     acked_below: int = 1
-    answers: dict[int, Any] = field(default_factory=dict)
+    responses: dict[int, Any] = field(default_factory=dict)
 
 
 @dataclass
@@ -119,7 +119,7 @@ class Model:
     def __init__(self) -> None:
         self.states: list[State] = [{}]  # revision -> content
         self._appended: list[bytes] = []  # keys appended by the current request
-        self._shared: dict[int, ModelLease] = {}  # shared leases granted by the current request
+        self._new_shared_leases: dict[int, ModelLease] = {}  # shared leases granted by the current request
         self.compacted = 0
         self.log_time_ms = 0
         self.members = b""
@@ -142,7 +142,7 @@ class Model:
         self.index += 1
         self.log_time_ms = max(self.log_time_ms, log_time_ms)
         calls, revision = [call if isinstance(call, Call) else Call(call) for call in calls], self.revision
-        self._entry_checksum = zlib.crc32(entry(log_time_ms, calls), self._checksum)
+        self._entry_checksum = zlib.crc32(encode_entry(log_time_ms, calls), self._checksum)
         results = [self._call(position, call) for position, call in enumerate(calls)]
         if self.revision != revision:
             self._checksum = self._entry_checksum
@@ -163,22 +163,22 @@ class Model:
                 return ErrorResult("session_expired", "")
             if isinstance(request, CloseSession):
                 del self.sessions[call.session]
-                return SessionResult(call.session, TTL_MS)
+                return SessionResult(call.session, SESSION_TTL_MS)
             session.last_ms = self.log_time_ms
             session.acked_below = max(session.acked_below, call.acked_below)
-            session.answers = {seq: old for seq, old in session.answers.items() if seq >= session.acked_below}
+            session.responses = {seq: old for seq, old in session.responses.items() if seq >= session.acked_below}
             if isinstance(request, KeepSession):
-                return SessionResult(call.session, TTL_MS)
-            if call.seq in session.answers:
-                return session.answers[call.seq]
+                return SessionResult(call.session, SESSION_TTL_MS)
+            if call.seq in session.responses:
+                return session.responses[call.seq]
             if call.seq < 1:
                 return ErrorResult("invalid_request", "")
             if call.seq < session.acked_below:
                 return ErrorResult("stale_sequence", "")
-            if len(session.answers) >= 1024:
+            if len(session.responses) >= 1024:
                 return ErrorResult("session_full", "")
             response = self._execute(position, request)
-            session.answers[call.seq] = response
+            session.responses[call.seq] = response
             return response
         return self._execute(position, request)
 
@@ -186,19 +186,21 @@ class Model:
         if isinstance(request, OpenSession):
             session_id = self._new_id(position)
             self.sessions[session_id] = ModelSession(self.log_time_ms)
-            return SessionResult(session_id, TTL_MS)
+            return SessionResult(session_id, SESSION_TTL_MS)
         if isinstance(request, ExpireSessions):
-            ended = [key for key, session in self.sessions.items() if session.last_ms + TTL_MS <= self.log_time_ms]
-            for session_id in ended:
+            expired = [
+                key for key, session in self.sessions.items() if session.last_ms + SESSION_TTL_MS <= self.log_time_ms
+            ]
+            for session_id in expired:
                 del self.sessions[session_id]
-            return DoneResult(self.revision, len(ended))
+            return DoneResult(self.revision, len(expired))
         if isinstance(request, (GrantLease, KeepLease, RevokeLease)):
-            return self._lease(position, request)
+            return self._execute_lease_request(position, request)
         if isinstance(request, ExpireLeases):
-            ended = [one for one, lease in self.leases.items() if lease.deadline_ms <= self.log_time_ms]
-            for lease_id in sorted(ended, key=lambda one: (self.leases[one].deadline_ms, one)):
-                self._end_lease(lease_id)
-            return DoneResult(self.revision, len(ended))
+            expired = [lease_id for lease_id, lease in self.leases.items() if lease.deadline_ms <= self.log_time_ms]
+            for lease_id in sorted(expired, key=lambda lease_id: (self.leases[lease_id].deadline_ms, lease_id)):
+                self._delete_lease(lease_id)
+            return DoneResult(self.revision, len(expired))
         if isinstance(request, Compact):
             if request.revision > self.revision:
                 return ErrorResult("revision_in_future", "")
@@ -208,7 +210,7 @@ class Model:
             return CompactResult(request.revision)
         return self.operate(request)
 
-    def _lease(self, position: int, request: GrantLease | KeepLease | RevokeLease) -> Any:
+    def _execute_lease_request(self, position: int, request: GrantLease | KeepLease | RevokeLease) -> Any:
         if isinstance(request, GrantLease):
             lease_id = request.lease or self._new_id(position)
             if lease_id in self.leases:
@@ -221,10 +223,10 @@ class Model:
         if isinstance(request, KeepLease):
             lease.deadline_ms = self.log_time_ms + lease.ttl_ms
             return LeaseResult(self.revision, request.lease, lease.ttl_ms)
-        deleted = self._end_lease(request.lease)
+        deleted = self._delete_lease(request.lease)
         return DoneResult(self.revision, deleted)
 
-    def _end_lease(self, lease_id: int) -> int:
+    def _delete_lease(self, lease_id: int) -> int:
         del self.leases[lease_id]
         state = {key: record for key, record in self.now.items() if record.lease != lease_id}
         deleted = len(self.now) - len(state)
@@ -242,28 +244,28 @@ class Model:
 
     def operate(self, request: Any, write: bool = True) -> Any:
         before, state = self.now, dict(self.now)
-        self._appended, self._shared = [], {}
+        self._appended, self._new_shared_leases = [], {}
         try:
             if isinstance(request, Txn):
-                writes_of(request)
-            result = self._operation(before, state, request)
-        except Refused as refusal:
-            return ErrorResult(refusal.code, "", refusal.operation)
+                collect_writes(request)
+            result = self._apply_operation(before, state, request)
+        except Refused as error:
+            return ErrorResult(error.code, "", error.operation)
         if state != before:
             assert write, "a read modified the state"
-            self.leases |= self._shared
+            self.leases |= self._new_shared_leases
             self.states.append(state)
         return result
 
     # --- operations: `before` is the state at the start of the request, `state` the working copy ----------------------
 
-    def _operation(self, before: State, state: State, request: Any) -> Any:
+    def _apply_operation(self, before: State, state: State, request: Any) -> Any:
         next_revision = self.revision + 1
         if isinstance(request, Append):
             key = request.prefix + f"{next_revision:019}-{len(self._appended):04}".encode()
             if key in before or key in state:
                 raise Refused("", code="record_exists")
-            self._operation(before, state, Put(key, request.value, request.lease))
+            self._apply_operation(before, state, Put(key, request.value, request.lease))
             self._appended.append(key)
             return AppendResult(next_revision, key)
         if isinstance(request, (Put, Add)) and request.key in self._appended:
@@ -281,7 +283,7 @@ class Model:
             return PutResult(next_revision, old if request.prev else None)
         if isinstance(request, Add):
             old = state.get(request.key)
-            number = 0 if old is None else number_of(old.value)
+            number = 0 if old is None else parse_int64(old.value)
             if number is None:
                 raise Refused("", code="not_a_number")
             number += request.delta
@@ -292,21 +294,21 @@ class Model:
             self._set(state, request.key, str(number).encode(), 0 if old is None else old.lease)
             return AddResult(next_revision, number)
         if isinstance(request, Delete):
-            doomed = [state[key] for key in sorted(state) if in_range(key, request.start, request.end)]
-            for record in doomed:
+            deleted = [state[key] for key in sorted(state) if in_range(key, request.start, request.end)]
+            for record in deleted:
                 del state[record.key]
             revision = self.revision + (state != before)
-            return DeleteResult(revision, len(doomed), tuple(doomed) if request.prev else ())
+            return DeleteResult(revision, len(deleted), tuple(deleted) if request.prev else ())
         if isinstance(request, Range):
             return self._range(before, state, request)
         assert isinstance(request, Txn)
-        succeeded = all(holds(before, compare) for compare in request.compare)
+        succeeded = all(evaluate_compare(before, compare) for compare in request.compare)
         results = []
         for position, operation in enumerate(request.success if succeeded else request.failure):
             try:
-                results.append(self._operation(before, state, operation))
-            except Refused as refusal:
-                raise Refused("", code=refusal.code, operation=(position, *refusal.operation)) from None
+                results.append(self._apply_operation(before, state, operation))
+            except Refused as error:
+                raise Refused("", code=error.code, operation=(position, *error.operation)) from None
         return TxnResult(self.revision + (state != before), succeeded, tuple(results))
 
     def _shared_lease(self, state: State, key: bytes, ttl_ms: int) -> int:
@@ -315,7 +317,7 @@ class Model:
         for slots in (2**depth for depth in range(18)):
             lease = SHARED_IDS.start + end_s * 2**18 + slots + (self.revision + 1) % slots
             if lease not in self.leases:
-                self._shared[lease] = ModelLease(1000 * end_s - self.log_time_ms, 1000 * end_s)
+                self._new_shared_leases[lease] = ModelLease(1000 * end_s - self.log_time_ms, 1000 * end_s)
                 return lease
             if sum(record.lease == lease and record.key != key for record in state.values()) < model.LEASE_KEYS_MAX:
                 return lease
@@ -326,8 +328,8 @@ class Model:
             raise Refused("", code="lease_not_found")
         if old is not None and old.lease == lease:
             return
-        under = sum(record.lease == lease for record in state.values())
-        if under >= model.LEASE_KEYS_MAX:
+        key_count = sum(record.lease == lease for record in state.values())
+        if key_count >= model.LEASE_KEYS_MAX:
             raise Refused("", code="lease_full")
 
     def _set(self, state: State, key: bytes, value: bytes, lease: int) -> None:
@@ -351,7 +353,7 @@ class Model:
         count = len(records)
         if request.count_only:
             return RangeResult(revision, (), count)
-        records.sort(key=lambda record: (aspect(record, request.sort), record.key), reverse=request.reverse)
+        records.sort(key=lambda record: (sort_value(record, request.sort), record.key), reverse=request.reverse)
         if request.limit:
             records = records[: request.limit]
         if request.keys_only:
@@ -359,7 +361,7 @@ class Model:
         return RangeResult(revision, tuple(records), count, len(records) < count)
 
 
-def aspect(record: Record, sort: SortBy) -> Any:
+def sort_value(record: Record, sort: SortBy) -> Any:
     return {
         SortBy.KEY: record.key,
         SortBy.VERSION: record.version,
@@ -369,11 +371,11 @@ def aspect(record: Record, sort: SortBy) -> Any:
     }[sort]
 
 
-def holds(state: State, compare: Compare) -> bool:
+def evaluate_compare(state: State, compare: Compare) -> bool:
     records = [record for key, record in state.items() if in_range(key, compare.key, compare.end)]
     target = compare.target
 
-    def related(left: Any) -> bool:
+    def matches(left: Any) -> bool:
         if left is None:
             return False
         right: Any = compare.operand
@@ -387,29 +389,29 @@ def holds(state: State, compare: Compare) -> bool:
         )
 
     if target is Target.COUNT:
-        return related(len(records))
+        return matches(len(records))
     if not records and compare.end is None:
-        return related(None if target is Target.VALUE else 0)
-    aspect_of: Callable[[Record], Any] = {
+        return matches(None if target is Target.VALUE else 0)
+    get_target: Callable[[Record], Any] = {
         Target.VALUE: lambda record: record.value,
-        Target.NUMBER: lambda record: number_of(record.value),
+        Target.NUMBER: lambda record: parse_int64(record.value),
         Target.VERSION: lambda record: record.version,
         Target.CREATE_REVISION: lambda record: record.create_revision,
         Target.MOD_REVISION: lambda record: record.mod_revision,
         Target.LEASE: lambda record: record.lease,
     }[target]
-    return all(related(aspect_of(record)) for record in records)
+    return all(matches(get_target(record)) for record in records)
 
 
-def writes_of(txn: Txn) -> tuple[set[bytes], list[tuple[bytes, bytes | None]]]:
+def collect_writes(txn: Txn) -> tuple[set[bytes], list[tuple[bytes, bytes | None]]]:
     """Return the keys that a transaction may put and the ranges that it may delete.
 
     Raises `Refused` if two operations in one branch conflict.
     """
-    every_put: set[bytes] = set()
-    every_delete: list[tuple[bytes, bytes | None]] = []
+    all_puts: set[bytes] = set()
+    all_deletes: list[tuple[bytes, bytes | None]] = []
     for branch in (txn.success, txn.failure):
-        done: list[tuple[set[bytes], list[tuple[bytes, bytes | None]]]] = []
+        earlier: list[tuple[set[bytes], list[tuple[bytes, bytes | None]]]] = []
         for operation in branch:
             puts: set[bytes] = set()
             deletes: list[tuple[bytes, bytes | None]] = []
@@ -418,25 +420,25 @@ def writes_of(txn: Txn) -> tuple[set[bytes], list[tuple[bytes, bytes | None]]]:
             elif isinstance(operation, Delete):
                 deletes = [(operation.start, operation.end)]
             elif isinstance(operation, Txn):
-                puts, deletes = writes_of(operation)
-            for other_puts, other_deletes in done:
+                puts, deletes = collect_writes(operation)
+            for other_puts, other_deletes in earlier:
                 clash = bool(puts & other_puts)
                 clash |= any(in_range(key, *deleted) for key in puts for deleted in other_deletes)
                 clash |= any(in_range(key, *deleted) for key in other_puts for deleted in deletes)
                 if clash:
                     raise Refused("", code="duplicate_key")
-            done.append((puts, deletes))
-            every_put |= puts
-            every_delete += deletes
-    return every_put, every_delete
+            earlier.append((puts, deletes))
+            all_puts |= puts
+            all_deletes += deletes
+    return all_puts, all_deletes
 
 
-def bare(result: Any) -> Any:
+def normalise(result: Any) -> Any:
     """Strip the details that the model does not predict: error messages and the position of a duplicate key."""
     if isinstance(result, ErrorResult):
         return ErrorResult(result.code, "", () if result.code == "duplicate_key" else result.operation)
     return result
 
 
-def decoded(results: Iterable[bytes]) -> list[Any]:
+def decode_results(results: Iterable[bytes]) -> list[Any]:
     return [codec.decode_result(result) for result in results]

@@ -8,7 +8,7 @@ from kvstore.protocol import codec, versions
 from kvstore.protocol.model import Range, Read
 from kvstore.server.assembly import open_machine
 from kvstore.state.machine import DATA
-from tests.kvstore.state.model import decoded, entry
+from tests.kvstore.state.model import decode_results, encode_entry
 from tests.support.fakes.storage import MemoryDisk
 
 
@@ -23,11 +23,11 @@ class StateNode:
 
     def raw(self, *calls: Any, at_ms: int | None = None, version: int = versions.VERSION) -> list[bytes]:
         """Apply an entry with these requests, and return the encoded results."""
-        payload = entry(self.now_ms if at_ms is None else at_ms, calls, version)
+        payload = encode_entry(self.now_ms if at_ms is None else at_ms, calls, version)
         return self.machine.apply(self.machine.applied_index + 1, 1, DATA, payload)
 
     def apply(self, *calls: Any, at_ms: int | None = None, version: int = versions.VERSION) -> list[Any]:
-        return decoded(self.raw(*calls, at_ms=at_ms, version=version))
+        return decode_results(self.raw(*calls, at_ms=at_ms, version=version))
 
     def do(self, request: Any, *, at_ms: int | None = None, version: int = versions.VERSION) -> Any:
         return self.apply(request, at_ms=at_ms, version=version)[0]

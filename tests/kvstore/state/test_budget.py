@@ -30,7 +30,7 @@ from kvstore.state import feed, txn
 from kvstore.state.budget import LARGE_BYTES
 from kvstore.state.machine import RETRIES_PER_ENTRY_MAX
 from kvstore.state.storage.layout import HEADER_BYTES, HISTORY
-from tests.kvstore.state.model import Call, aspect, code_of
+from tests.kvstore.state.model import Call, error_code, sort_value
 from tests.kvstore.state.node import StateNode
 from tests.support.fakes.storage import MemoryStorage
 
@@ -88,21 +88,21 @@ def test_a_transaction_has_one_budget(store: Store, limits: Any, kind: str) -> N
     for name, needed in (("SCANNED_MAX", scanned), ("SCANNED_BYTES_MAX", 100 * scanned)):
         limits(**{name: needed - 1})
         refused = store.do(request)
-        assert code_of(refused) == "range_too_large"
+        assert error_code(refused) == "range_too_large"
         assert "take smaller ranges" in refused.message
         limits(**{name: needed})
         assert (store.machine.revision, len(store.keys())) == (1, 10)
-    assert code_of(store.do(request)) == ""
+    assert error_code(store.do(request)) == ""
 
 
 @pytest.mark.parametrize("kind", ["counts", "sorted ranges", "pages", "nested"])
 def test_a_read_has_one_budget(store: Store, limits: Any, kind: str) -> None:
     request, scanned = TOGETHER[kind]
     limits(SCANNED_MAX=scanned - 1)
-    assert code_of(store.read(request)) == "range_too_large"
+    assert error_code(store.read(request)) == "range_too_large"
     limits(SCANNED_MAX=scanned)
-    assert code_of(store.read(request)) == ""
-    assert code_of(store.read(request)) == "", "the next read has its own budget"
+    assert error_code(store.read(request)) == ""
+    assert error_code(store.read(request)) == "", "the next read has its own budget"
 
 
 # --- single ranges ----------------------------------------------------------------------------------------------------
@@ -123,7 +123,7 @@ def test_a_page_ends_when_the_budget_is_used_up(store: Store, limits: Any, limit
         assert ([record.key for record in page.records], page.count, page.more) == ([b"0", b"1", b"2", b"3"], 10, True)
     rest = store.read(Range(b"3\0", b"", keys_only=True, reverse=True))
     assert ([record.key for record in rest.records], rest.more) == ([b"9", b"8", b"7", b"6"], True)
-    assert code_of(store.txn(PAGE)) == "range_too_large"
+    assert error_code(store.txn(PAGE)) == "range_too_large"
 
 
 def test_a_transaction_looks_ahead_once(store: Store, limits: Any) -> None:
@@ -144,7 +144,7 @@ def test_counting_ahead_does_not_lead_to_a_refusal(store: Store, limits: Any) ->
     assert store.do(Range(*ALL, limit=6)).count == 10
     assert store.txn(Range(*ALL, limit=6)).results[0].count == 10
     for after in (COUNT, PAGE, SORTED, Range(b"9", b"")):
-        assert code_of(store.txn(Range(*ALL, limit=1), after)) == "range_too_large"
+        assert error_code(store.txn(Range(*ALL, limit=1), after)) == "range_too_large"
 
 
 # --- replaced records -------------------------------------------------------------------------------------------------
@@ -155,7 +155,7 @@ def test_the_size_of_a_deletion_is_bounded(store: Store, limits: Any, name: str,
     limits(**{name: needed - 1})
     for request in (Delete(b"0", b"6"), Txn((), (Delete(b"0", b"3"), Txn((), (Delete(b"3", b"6"),))))):
         refused = store.do(request)
-        assert code_of(refused) == "range_too_large"
+        assert error_code(refused) == "range_too_large"
         assert "delete smaller ranges" in refused.message
         assert store.machine.revision == 1
     assert store.do(Delete(b"0", b"5")).deleted == 5
@@ -167,12 +167,12 @@ def test_replaced_large_records_count_in_every_operation(store: Store, limits: A
     limits(REPLACED_BYTES_MAX=3 * (LARGE_BYTES + 2))
     replacing = (Put(b"l0", b""), Delete(b"l1"), Put(b"l2", b""))
     refused = store.txn(*replacing, Delete(b"l3", b"m"))
-    assert (code_of(refused), refused.operation) == ("range_too_large", (3,))
-    assert code_of(store.txn(*replacing, Put(b"l3", b""))) == "range_too_large"
-    assert code_of(store.txn(*replacing, Delete(b"l3"))) == "range_too_large"
-    assert code_of(store.txn(*replacing, Add(b"l3", 1))) == "range_too_large"
+    assert (error_code(refused), refused.operation) == ("range_too_large", (3,))
+    assert error_code(store.txn(*replacing, Put(b"l3", b""))) == "range_too_large"
+    assert error_code(store.txn(*replacing, Delete(b"l3"))) == "range_too_large"
+    assert error_code(store.txn(*replacing, Add(b"l3", 1))) == "range_too_large"
     # For smaller records, the number of operations is limit enough.
-    assert code_of(store.txn(*replacing, *[Put(b"%d" % number, b"") for number in range(10)])) == ""
+    assert error_code(store.txn(*replacing, *[Put(b"%d" % number, b"") for number in range(10)])) == ""
 
 
 def test_large_records_that_are_read_count_in_every_operation(store: Store, limits: Any) -> None:
@@ -181,10 +181,10 @@ def test_large_records_that_are_read_count_in_every_operation(store: Store, limi
     reads = tuple(Range(b"l%d" % number, keys_only=True) for number in (2, 3))
     small = tuple(Range(b"%d" % number) for number in range(9))
     limits(SCANNED_BYTES_MAX=4 * (LARGE_BYTES + 2) - 1)
-    assert code_of(store.txn(*reads, compare=compares)) == "range_too_large"
-    assert code_of(store.read(Txn(compares, reads))) == "range_too_large"
+    assert error_code(store.txn(*reads, compare=compares)) == "range_too_large"
+    assert error_code(store.read(Txn(compares, reads))) == "range_too_large"
     limits(SCANNED_BYTES_MAX=4 * (LARGE_BYTES + 2))
-    assert code_of(store.txn(*reads, *small, compare=compares)) == ""
+    assert error_code(store.txn(*reads, *small, compare=compares)) == ""
     limits(SCANNED_BYTES_MAX=1)
     assert store.read(Range(b"l0")).count == 1
 
@@ -230,8 +230,8 @@ def test_an_entry_that_has_used_its_budget_refuses_further_requests(store: Store
         session = filled(store)
     limits(**limit)
     responses = store.apply(*spending, Call(Delete(b"9", b"\xff"), session, 1, 1), Call(Put(b"a", b""), session, 2, 1))
-    assert [code_of(response) for response in responses[-2:]] == ["overloaded", ""]
-    assert "overloaded" not in [code_of(response) for response in responses[:-2]]
+    assert [error_code(response) for response in responses[-2:]] == ["overloaded", ""]
+    assert "overloaded" not in [error_code(response) for response in responses[:-2]]
     assert store.read(Range(b"9")).records
     store.restart()
     # It was not executed, so it can be sent again.
@@ -245,26 +245,26 @@ def test_a_request_beyond_the_budget_changes_nothing(store: Store, limits: Any, 
     limits(REPLACED_MAX=5)
     # It keeps its session alive all the same, also after a restart.
     responses = store.apply(Delete(b"0", b"5"), Call(request, session, 1, 1), Put(b"l3", b""), KeepLease(2), at_ms=500)
-    assert [code_of(response) for response in responses] == ["", "overloaded", "", ""]
+    assert [error_code(response) for response in responses] == ["", "overloaded", "", ""]
     assert not store.read(Range(b"x")).records
     store.restart()
-    assert code_of(store.apply(Call(request, session, 1, 1))[0]) == ""
+    assert error_code(store.apply(Call(request, session, 1, 1))[0]) == ""
 
 
 def test_after_many_refusals_an_entry_refuses_all_further_requests(store: Store, limits: Any) -> None:
     limits(SCANNED_MAX=10)
     calls = [COUNT] * (RETRIES_PER_ENTRY_MAX + 1)
     responses = store.apply(*calls, Put(b"a", b""))
-    assert [code_of(response) for response in responses] == ["", *["overloaded"] * (RETRIES_PER_ENTRY_MAX + 1)]
+    assert [error_code(response) for response in responses] == ["", *["overloaded"] * (RETRIES_PER_ENTRY_MAX + 1)]
     responses = store.apply(*calls[1:], Put(b"a", b""))
-    assert [code_of(response) for response in responses] == ["", *["overloaded"] * (RETRIES_PER_ENTRY_MAX - 1), ""]
+    assert [error_code(response) for response in responses] == ["", *["overloaded"] * (RETRIES_PER_ENTRY_MAX - 1), ""]
 
 
 def test_a_refused_expiry_forgets_no_lease(store: Store, limits: Any) -> None:
     filled(store)
     limits(SCANNED_MAX=10)
     responses = store.apply(COUNT, ExpireLeases(), at_ms=10**6)
-    assert [code_of(response) for response in responses] == ["", "overloaded"]
+    assert [error_code(response) for response in responses] == ["", "overloaded"]
     assert store.machine.lease_expiry_due(10**6)
     assert store.apply(ExpireLeases(), at_ms=10**6)[0].count == 2
 
@@ -284,35 +284,35 @@ def test_one_entry_ends_leases_until_its_budget_is_used_up(store: Store, limits:
 def test_records_deleted_earlier_in_the_entry_also_use_up_the_budget(store: Store, limits: Any) -> None:
     limits(SCANNED_MAX=29)
     in_one_entry = (Delete(*ALL), Put(b"a", b""), Txn((), (COUNT, COUNT)))
-    assert [code_of(response) for response in store.apply(*in_one_entry)] == ["", "", ""]
+    assert [error_code(response) for response in store.apply(*in_one_entry)] == ["", "", ""]
     store.apply(*[Put(b"%d" % number, b"") for number in range(10)])
     limits(SCANNED_MAX=21)
-    assert code_of(store.apply(*in_one_entry)[2]) == "range_too_large"
+    assert error_code(store.apply(*in_one_entry)[2]) == "range_too_large"
 
 
 def test_ranges_after_many_writes_use_up_more_of_the_budget(store: Store, limits: Any) -> None:
     writes = [Put(b"w%02d" % number, b"") for number in range(32)]
     ranges = [Range(b"x", b"y")] * 10
     limits(SCANNED_MAX=19)
-    assert code_of(store.txn(*writes, *ranges)) == "range_too_large"
+    assert error_code(store.txn(*writes, *ranges)) == "range_too_large"
     limits(SCANNED_MAX=20)
-    assert code_of(store.txn(*writes, *ranges)) == ""
+    assert error_code(store.txn(*writes, *ranges)) == ""
     more = [Put(b"x%02d" % number, b"") for number in range(32)]
     page = Txn((), (Range(b"x", b"y", limit=1),) * 10)
     limits(SCANNED_MAX=38, COUNT_AHEAD_MAX=0)
-    assert code_of(store.apply(*more, page)[-1]) == "range_too_large"
+    assert error_code(store.apply(*more, page)[-1]) == "range_too_large"
     limits(SCANNED_MAX=39)
-    assert code_of(store.apply(*more, page)[-1]) == ""
+    assert error_code(store.apply(*more, page)[-1]) == ""
 
 
 def test_ranges_at_older_revisions_use_up_more_of_the_budget(store: Store, limits: Any) -> None:
     store.do(Put(b"x", b""))
     past = Range(b"x", b"y", revision=1)
     limits(SCANNED_MAX=160)
-    assert code_of(store.txn(*[past] * 16)) == ""
-    assert code_of(store.txn(*[past] * 17)) == "range_too_large"
-    assert code_of(store.read(Txn((), (past,) * 17))) == "range_too_large"
-    assert code_of(store.txn(*[Range(b"x", revision=1)] * 17)) == ""
+    assert error_code(store.txn(*[past] * 16)) == ""
+    assert error_code(store.txn(*[past] * 17)) == "range_too_large"
+    assert error_code(store.read(Txn((), (past,) * 17))) == "range_too_large"
+    assert error_code(store.txn(*[Range(b"x", revision=1)] * 17)) == ""
     limits(SCANNED_MAX=1)
     assert store.read(past) == RangeResult(2, (), 0)
 
@@ -334,7 +334,7 @@ def test_a_sorted_range_returns_the_first_records_in_that_order(limits: Any, see
         reverse, keys_only = chance.random() < 0.5, chance.random() < 0.5
         limit = chance.choice([0, 1, 2, 7, 100])
         request = Range(*ALL, limit, 0, keys_only, False, reverse, sort)
-        records.sort(key=lambda record: (aspect(record, sort), record.key), reverse=reverse)
+        records.sort(key=lambda record: (sort_value(record, sort), record.key), reverse=reverse)
         expected, size_bytes = [], 0
         for record in records[: limit or None]:
             size_bytes += len(record.key) + (0 if keys_only else len(record.value)) + 48

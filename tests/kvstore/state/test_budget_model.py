@@ -18,7 +18,7 @@ from kvstore.server.assembly import open_machine
 from kvstore.state import mvcc, txn
 from kvstore.state.machine import DATA
 from kvstore.state.storage.layout import HEADER_BYTES
-from tests.kvstore.state.model import code_of, decoded, entry, in_range
+from tests.kvstore.state.model import decode_results, encode_entry, error_code, in_range
 from tests.support.fakes.storage import MemoryDisk
 from tests.support.length import length
 
@@ -169,16 +169,16 @@ def test_every_replica_refuses_the_same_requests_beyond_their_budget(
     restless = open_machine(disk.open, "restless", mvcc.Retention(batches=16))
     now: Sizes = {}
     for machine in (steady, restless):
-        machine.apply(1, 1, DATA, entry(1, [FILLING]))
+        machine.apply(1, 1, DATA, encode_entry(1, [FILLING]))
     now = {key: len(key) + HEADER_BYTES + 30 for key in KEYS}
     with small(limits):
         for index, calls in enumerate(entries, 2):
-            payload = entry(index, calls)
+            payload = encode_entry(index, calls)
             results = steady.apply(index, 1, DATA, payload)
             assert restless.apply(index, 1, DATA, payload) == results
             account = Account(now, limits)
             expected = [account.answer(request) for request in calls]
-            assert [code_of(response) for response in decoded(results)] == expected
+            assert [error_code(response) for response in decode_results(results)] == expected
             for code in expected:
                 event(code or "done")
             now = account.now

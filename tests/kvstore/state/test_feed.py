@@ -15,7 +15,7 @@ from kvstore.state import feed
 from kvstore.state.feed import Cursor, KeyChange, LargeRevision, cursor_revision, make_cursor
 from kvstore.state.machine import DATA, Machine
 from kvstore.state.storage import layout
-from tests.kvstore.state.model import entry
+from tests.kvstore.state.model import encode_entry
 from tests.support.fakes.storage import MemoryDisk
 
 NO_LIMIT = 10**9
@@ -27,7 +27,7 @@ def machine() -> Machine:
 
 
 def apply(machine: Machine, *requests: model.Mutation) -> None:
-    machine.apply(machine.applied_index + 1, 1, DATA, entry(1000, requests))
+    machine.apply(machine.applied_index + 1, 1, DATA, encode_entry(1000, requests))
 
 
 def decoded(event: bytes) -> model.Event:

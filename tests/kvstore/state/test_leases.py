@@ -27,7 +27,7 @@ from kvstore.state import leases
 from kvstore.state.machine import LOG_TIME_INTERVAL_MS
 from kvstore.state.storage.layout import HEADER_BYTES
 from kvstore.state.storage.storage import StorageFailed
-from tests.kvstore.state.model import Call, code_of
+from tests.kvstore.state.model import Call, error_code
 from tests.kvstore.state.node import StateNode
 
 TTL_MS = 10_000
@@ -44,7 +44,7 @@ def node() -> StateNode:
 def test_a_lease_id_is_its_place_in_the_log_or_chosen_by_the_client(node: StateNode) -> None:
     _, given, chosen = node.apply(Put(b"a", b""), GrantLease(TTL_MS), GrantLease(TTL_MS, 7))
     assert (given.revision, given.lease >> 16, given.ttl_ms, chosen) == (1, 1, TTL_MS, LeaseResult(1, 7, TTL_MS))
-    assert code_of(node.do(GrantLease(5_000, 7))) == "lease_exists"
+    assert error_code(node.do(GrantLease(5_000, 7))) == "lease_exists"
     assert node.read(ListLeases()) == LeaseList((7, given.lease))
     assert node.read(ListLeases(0, 1)) == LeaseList((7,), True)
     assert node.read(ListLeases(7)) == LeaseList((given.lease,))
@@ -60,9 +60,9 @@ def test_a_repeated_grant_creates_only_one_lease(node: StateNode) -> None:
 def test_the_number_of_leases_is_bounded(node: StateNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leases, "LEASES_MAX", 2)
     responses = node.apply(GrantLease(TTL_MS, 1), GrantLease(TTL_MS, 2), GrantLease(TTL_MS, 3))
-    assert [code_of(response) for response in responses] == ["", "", "too_many_leases"]
+    assert [error_code(response) for response in responses] == ["", "", "too_many_leases"]
     node.do(RevokeLease(1))
-    assert code_of(node.do(GrantLease(TTL_MS, 3))) == ""
+    assert error_code(node.do(GrantLease(TTL_MS, 3))) == ""
 
 
 # --- records ----------------------------------------------------------------------------------------------------------
@@ -74,7 +74,7 @@ def test_the_records_of_a_lease_end_in_one_revision(node: StateNode) -> None:
     assert node.read(DescribeLease(7, True)) == LeaseStatus(7, TTL_MS, TTL_MS, 2, (b"a", b"c"))
     assert node.do(RevokeLease(7)) == DoneResult(4, 2)
     assert node.keys() == [b"b"]
-    assert code_of(node.read(DescribeLease(7))) == "lease_not_found"
+    assert error_code(node.read(DescribeLease(7))) == "lease_not_found"
     node.restart()
     assert node.keys() == [b"b"]
 
@@ -101,21 +101,21 @@ def test_a_deleted_record_has_no_lease(node: StateNode) -> None:
 def test_a_refused_transaction_attaches_nothing(node: StateNode) -> None:
     node.do(GrantLease(TTL_MS, 1))
     response = node.do(Txn((), (Put(b"a", b"1", 1), Add(b"n", 1, max=0))))
-    assert code_of(response) == "out_of_range"
+    assert error_code(response) == "out_of_range"
     assert node.read(DescribeLease(1)).key_count == 0
-    assert code_of(node.do(Txn((), (Put(b"a", b"1", 2),)))) == "lease_not_found"
+    assert error_code(node.do(Txn((), (Put(b"a", b"1", 2),)))) == "lease_not_found"
 
 
 def test_the_number_of_records_under_a_lease_is_bounded(node: StateNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(model, "LEASE_KEYS_MAX", 2)
     node.apply(GrantLease(TTL_MS, 1), Put(b"a", b"1", 1))
     response = node.do(Txn((), (Put(b"b", b"1", 1), Put(b"c", b"1", 1))))
-    assert (code_of(response), response.operation) == ("lease_full", (1,))
+    assert (error_code(response), response.operation) == ("lease_full", (1,))
     assert node.keys() == [b"a"]
-    assert code_of(node.do(Put(b"b", b"1", 1))) == ""
-    assert code_of(node.do(Put(b"c", b"1", 1))) == "lease_full"
+    assert error_code(node.do(Put(b"b", b"1", 1))) == ""
+    assert error_code(node.do(Put(b"c", b"1", 1))) == "lease_full"
     in_a_txn = node.do(Txn((), (Put(b"d", b"1"), Put(b"c", b"1", 1))))
-    assert (code_of(in_a_txn), in_a_txn.operation) == ("lease_full", (1,))
+    assert (error_code(in_a_txn), in_a_txn.operation) == ("lease_full", (1,))
 
 
 def test_a_lease_that_is_granted_again_in_the_same_entry_has_no_more_room(
@@ -124,7 +124,7 @@ def test_a_lease_that_is_granted_again_in_the_same_entry_has_no_more_room(
     monkeypatch.setattr(model, "LEASE_KEYS_MAX", 1)
     node.apply(GrantLease(TTL_MS, 1), Put(b"a", b"1", 1))
     responses = node.apply(RevokeLease(1), GrantLease(TTL_MS, 1), Put(b"b", b"1", 1), Put(b"c", b"1", 1))
-    assert [code_of(response) for response in responses] == ["", "", "", "lease_full"]
+    assert [error_code(response) for response in responses] == ["", "", "", "lease_full"]
 
 
 def test_the_records_of_a_full_lease_can_be_replaced(node: StateNode, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -143,10 +143,10 @@ def test_the_records_of_a_full_lease_can_be_replaced(node: StateNode, monkeypatc
         (room_by_move, (b"d", b"o")),
         (room_by_range, (b"a", b"b")),
     ):
-        assert code_of(node.do(request)) == ""
+        assert error_code(node.do(request)) == ""
         assert node.read(DescribeLease(1, True)).keys == keys
-        assert code_of(node.do(Put(b"new", b"1", 1))) == "lease_full"
-    assert code_of(node.do(room_too_late)) == "lease_full"
+        assert error_code(node.do(Put(b"new", b"1", 1))) == "lease_full"
+    assert error_code(node.do(room_too_late)) == "lease_full"
 
 
 def test_records_without_a_lease_do_not_use_up_the_room_of_a_lease(
@@ -155,8 +155,8 @@ def test_records_without_a_lease_do_not_use_up_the_room_of_a_lease(
     monkeypatch.setattr(model, "LEASE_KEYS_MAX", 30)
     node.apply(GrantLease(TTL_MS, 1), Txn((), tuple(Put(b"%d" % number, b"", 1) for number in range(6))))
     elsewhere = tuple(Put(b"x%d" % number, b"") for number in range(30))
-    assert code_of(node.do(Txn((), (*elsewhere, Put(b"0", b"", 1))))) == ""
-    assert code_of(node.do(Txn((), (*elsewhere, Put(b"new", b"", 1))))) == ""
+    assert error_code(node.do(Txn((), (*elsewhere, Put(b"0", b"", 1))))) == ""
+    assert error_code(node.do(Txn((), (*elsewhere, Put(b"new", b"", 1))))) == ""
     assert node.read(DescribeLease(1)).key_count == 7
 
 
@@ -170,22 +170,22 @@ def test_the_size_of_the_records_under_a_lease_is_bounded(node: StateNode, monke
     monkeypatch.setattr(model, "LEASE_BYTES_MAX", record_bytes(b"a", large) + 2 * record_bytes(b"b", small))
     node.apply(GrantLease(TTL_MS, 1), GrantLease(TTL_MS, 2))
     node.apply(Put(b"a", large, 1), Put(b"b", small, 1), Put(b"c", small, 1), Put(b"z", large, 2))
-    assert code_of(node.do(Put(b"d", b"", 1))) == "lease_full"
-    assert code_of(node.do(Put(b"b", small + b"x", 1))) == "lease_full"
+    assert error_code(node.do(Put(b"d", b"", 1))) == "lease_full"
+    assert error_code(node.do(Put(b"b", small + b"x", 1))) == "lease_full"
     response = node.do(Txn((), (Put(b"x", large), Put(b"z", large, 1))))
-    assert (code_of(response), response.operation) == ("lease_full", (1,))
+    assert (error_code(response), response.operation) == ("lease_full", (1,))
     node.restart()
-    assert code_of(node.do(Put(b"b", small + b"x", 1))) == "lease_full"
-    assert code_of(node.do(Put(b"b", bytes(10), 1))) == ""
-    assert code_of(node.do(Txn((), (Put(b"a", small, 1), Put(b"z", small, 1))))) == ""
+    assert error_code(node.do(Put(b"b", small + b"x", 1))) == "lease_full"
+    assert error_code(node.do(Put(b"b", bytes(10), 1))) == ""
+    assert error_code(node.do(Txn((), (Put(b"a", small, 1), Put(b"z", small, 1))))) == ""
     free = record_bytes(b"a", large) - 2 * record_bytes(b"a", small)
     rest = Put(b"d", bytes(free - record_bytes(b"d", b"")), 1)
-    assert code_of(node.do(rest)) == ""
-    assert code_of(node.do(Put(b"e", b"", 1))) == "lease_full"
-    assert code_of(node.do(Txn((), (Delete(b"d"), Put(b"e", rest.value, 1))))) == ""
-    assert code_of(node.do(rest)) == "lease_full"
-    assert code_of(node.do(Put(b"e", b"", 2))) == ""
-    assert code_of(node.do(rest)) == ""
+    assert error_code(node.do(rest)) == ""
+    assert error_code(node.do(Put(b"e", b"", 1))) == "lease_full"
+    assert error_code(node.do(Txn((), (Delete(b"d"), Put(b"e", rest.value, 1))))) == ""
+    assert error_code(node.do(rest)) == "lease_full"
+    assert error_code(node.do(Put(b"e", b"", 2))) == ""
+    assert error_code(node.do(rest)) == ""
     assert node.read(DescribeLease(1, True)).keys == (b"a", b"b", b"c", b"d", b"z")
 
 
@@ -193,10 +193,10 @@ def test_a_record_that_grows_by_an_addition_counts(node: StateNode, monkeypatch:
     monkeypatch.setattr(model, "LEASE_BYTES_MAX", record_bytes(b"n", b"99") + record_bytes(b"b", b"1"))
     node.apply(GrantLease(TTL_MS, 1), Put(b"n", b"99", 1))
     node.do(Add(b"n", 1))
-    assert code_of(node.do(Put(b"b", b"1", 1))) == "lease_full"
+    assert error_code(node.do(Put(b"b", b"1", 1))) == "lease_full"
     node.restart()
     node.do(Add(b"n", -1))
-    assert code_of(node.do(Put(b"b", b"1", 1))) == ""
+    assert error_code(node.do(Put(b"b", b"1", 1))) == ""
 
 
 def test_a_refused_write_is_not_counted_under_its_lease(node: StateNode) -> None:
@@ -214,7 +214,7 @@ def test_a_list_of_too_many_leased_keys_is_refused(node: StateNode) -> None:
         node.do(Put(key, b"", 1))
     assert len(node.read(DescribeLease(1, True)).keys) == 255
     node.do(Put(keys[-1], b"", 1))
-    assert code_of(node.read(DescribeLease(1, True))) == "result_too_large"
+    assert error_code(node.read(DescribeLease(1, True))) == "result_too_large"
     assert node.read(DescribeLease(1)).key_count == 256
 
 
@@ -230,7 +230,7 @@ def test_a_lease_ends_with_an_entry_after_its_time_in_log_time(node: StateNode) 
     assert node.keys() == [b"a", b"b"], "no entry has ended the lease yet"
     assert node.do(ExpireLeases(), at_ms=0) == DoneResult(3, 1)
     assert node.keys() == [b"b"]
-    assert code_of(node.do(KeepLease(1))) == "lease_not_found"
+    assert error_code(node.do(KeepLease(1))) == "lease_not_found"
     assert not node.machine.lease_expiry_due(10**12)
 
 

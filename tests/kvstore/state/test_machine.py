@@ -34,7 +34,7 @@ from kvstore.state import machine, mvcc
 from kvstore.state.machine import DATA, MEMBERS, NOOP
 from kvstore.state.storage import layout
 from kvstore.state.storage.storage import RocksStorage, StorageFailed
-from tests.kvstore.state.model import Call, code_of, decoded, entry
+from tests.kvstore.state.model import Call, decode_results, encode_entry, error_code
 from tests.kvstore.state.node import StateNode
 
 ROOT = Path(__file__).parents[3]
@@ -59,7 +59,7 @@ def test_position_follows_every_entry(node: Node) -> None:
     assert (node.machine.applied_term, node.machine.previous_term, node.machine.revision) == (0, 0, 0)
     assert node.machine.apply(1, 4, NOOP, b"\x01") == []
     assert node.machine.apply(2, 4, MEMBERS, memoryview(b"three of us")) == []
-    node.machine.apply(3, 6, DATA, memoryview(entry(70, [Put(b"a", b"1"), Put(b"b", b"2")])))
+    node.machine.apply(3, 6, DATA, memoryview(encode_entry(70, [Put(b"a", b"1"), Put(b"b", b"2")])))
     assert node.machine.applied_index == 3
     assert (node.machine.applied_term, node.machine.previous_term) == (6, 4)
     assert node.machine.members == b"three of us"
@@ -127,7 +127,8 @@ def test_a_gap_in_the_log_stops_the_machine(node: Node, index: int) -> None:
 
 
 @pytest.mark.parametrize(
-    "payload", [b"", b"\xc1", b"\x93", entry(1, [Put(b"a", b"1")])[:-1], bytes([0x93, versions.VERSION, 2, 0x91, 5])]
+    "payload",
+    [b"", b"\xc1", b"\x93", encode_entry(1, [Put(b"a", b"1")])[:-1], bytes([0x93, versions.VERSION, 2, 0x91, 5])],
 )
 def test_an_undecodable_entry_stops_the_machine(node: Node, payload: bytes) -> None:
     with pytest.raises(InternalError, match="entry 1 is damaged"):
@@ -194,9 +195,9 @@ def test_a_crash_goes_back_to_the_last_flush(node: Node) -> None:
 
 def test_a_full_disk_below_rocksdb(tmp_path: Path) -> None:
     node = open_machine(RocksStorage, str(tmp_path / "state"))
-    node.apply(1, 1, DATA, entry(1, [Put(b"a", b"1")]))
+    node.apply(1, 1, DATA, encode_entry(1, [Put(b"a", b"1")]))
     node.flush()
-    large = entry(1, [Put(b"b", Random(1).randbytes(1_000_000))])
+    large = encode_entry(1, [Put(b"b", Random(1).randbytes(1_000_000))])
     node.apply(2, 1, DATA, large)
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (100_000, before[1]))  # no file can grow beyond this
@@ -205,8 +206,8 @@ def test_a_full_disk_below_rocksdb(tmp_path: Path) -> None:
             with pytest.raises(StorageFailed):
                 attempt()
         with pytest.raises(StorageFailed):
-            node.apply(3, 1, DATA, entry(1, [Put(b"c", b"1")]))
-        assert decoded([node.read(Range(b"", b""))])[0].count == 2
+            node.apply(3, 1, DATA, encode_entry(1, [Put(b"c", b"1")]))
+        assert decode_results([node.read(Range(b"", b""))])[0].count == 2
         node.close()
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
@@ -256,24 +257,24 @@ def test_a_flush_is_due_after_one_request_with_many_commands_or_records(
 def test_a_checkpoint_is_the_whole_state(tmp_path: Path) -> None:
     ours = open_machine(RocksStorage, str(tmp_path / "ours"))
     ours.apply(1, 1, MEMBERS, b"three of us")
-    opened = ours.apply(2, 3, DATA, entry(50, [Put(b"a", b"1"), OpenSession(), Put(b"a", b"2")]))
-    session = decoded(opened)[1].session
-    kept = ours.apply(3, 3, DATA, entry(60, [Call(Add(b"n", 1), session, 1, 1)]))
+    opened = ours.apply(2, 3, DATA, encode_entry(50, [Put(b"a", b"1"), OpenSession(), Put(b"a", b"2")]))
+    session = decode_results(opened)[1].session
+    kept = ours.apply(3, 3, DATA, encode_entry(60, [Call(Add(b"n", 1), session, 1, 1)]))
     path = str(tmp_path / "copy")
     assert ours.checkpoint(path) == Checkpoint(3, 3, b"three of us")
     digest = ours.digest()
-    ours.apply(4, 3, DATA, entry(60, [Put(b"later", b"")]))
+    ours.apply(4, 3, DATA, encode_entry(60, [Put(b"later", b"")]))
 
     theirs = open_machine(RocksStorage, str(tmp_path / "theirs"))
-    theirs.apply(1, 1, DATA, entry(1, [Put(b"stale", b"")]))
+    theirs.apply(1, 1, DATA, encode_entry(1, [Put(b"stale", b"")]))
     assert theirs.inspect(path) == Checkpoint(3, 3, b"three of us")
     theirs.restore(path)
     assert theirs.digest() == digest
     assert (theirs.applied_index, theirs.previous_term, theirs.members) == (3, 3, b"three of us")
-    assert decoded([theirs.read(Range(b"a", revision=1))])[0].records[0].value == b"1"
-    assert decoded([theirs.read(Range(b"stale"))])[0].count == 0
+    assert decode_results([theirs.read(Range(b"a", revision=1))])[0].records[0].value == b"1"
+    assert decode_results([theirs.read(Range(b"stale"))])[0].count == 0
     # A repeated request finds its response there, and changes nothing.
-    assert theirs.apply(4, 3, DATA, entry(60, [Call(Add(b"n", 1), session, 1, 1)])) == kept
+    assert theirs.apply(4, 3, DATA, encode_entry(60, [Call(Add(b"n", 1), session, 1, 1)])) == kept
     ours.close()
     theirs.close()
 
@@ -409,7 +410,7 @@ def test_reads_before_the_compacted_revision_are_refused(node: Node) -> None:
     assert node.apply(Compact(3)) == [CompactResult(3)]
     assert node.machine.compacted_revision == 3
     assert node.machine.revision == 5
-    assert [code_of(node.read(Range(b"a", revision=at))) for at in (1, 2, 3, 5, 6)] == [
+    assert [error_code(node.read(Range(b"a", revision=at))) for at in (1, 2, 3, 5, 6)] == [
         "revision_compacted",
         "revision_compacted",
         "",
@@ -417,7 +418,7 @@ def test_reads_before_the_compacted_revision_are_refused(node: Node) -> None:
         "revision_in_future",
     ]
     assert node.read(Range(b"a", revision=3)).records[0].value == b"3"
-    assert [code_of(response) for response in node.apply(Compact(3), Compact(2), Compact(6), Compact(5))] == [
+    assert [error_code(response) for response in node.apply(Compact(3), Compact(2), Compact(6), Compact(5))] == [
         "revision_compacted",
         "revision_compacted",
         "revision_in_future",
@@ -429,7 +430,7 @@ def test_compaction_counts_within_its_batch(node: Node) -> None:
     responses = node.apply(
         Put(b"a", b"1"), Put(b"a", b"2"), Compact(2), Range(b"a", revision=1), Range(b"a", revision=2)
     )
-    assert code_of(responses[3]) == "revision_compacted"
+    assert error_code(responses[3]) == "revision_compacted"
     assert responses[4].records[0].value == b"2"
 
 
@@ -541,7 +542,7 @@ def test_a_read_writes_nothing(node: Node) -> None:
     node.apply(Put(b"a", b"1"))
     digest = node.machine.digest()
     for request in (Txn(success=(Put(b"a", b"2"),)), Txn(failure=(Txn(success=(Add(b"a", 1),)),))):
-        assert code_of(node.read(request)) == "invalid_request"
+        assert error_code(node.read(request)) == "invalid_request"
     assert node.read(Txn(success=(Range(b"a"),))).results[0].records[0].value == b"1"
     assert node.machine.digest() == digest
 
@@ -568,6 +569,6 @@ def test_different_states_have_different_digests() -> None:
 
 
 def test_every_form_of_buffer_is_a_payload(node: Node) -> None:
-    payload = entry(1, [Put(b"a", b"1")])
-    assert decoded(node.machine.apply(1, 1, EntryKind.DATA, payload)) == [PutResult(1)]
-    assert decoded(node.machine.apply(2, 1, EntryKind.DATA, memoryview(b"x" + payload)[1:])) == [PutResult(2)]
+    payload = encode_entry(1, [Put(b"a", b"1")])
+    assert decode_results(node.machine.apply(1, 1, EntryKind.DATA, payload)) == [PutResult(1)]
+    assert decode_results(node.machine.apply(2, 1, EntryKind.DATA, memoryview(b"x" + payload)[1:])) == [PutResult(2)]

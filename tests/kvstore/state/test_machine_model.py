@@ -54,7 +54,7 @@ from kvstore.state import mvcc, sessions
 from kvstore.state.machine import DATA, MEMBERS, NOOP
 from kvstore.state.storage.layout import HEADER_BYTES
 from kvstore.state.storage.storage import RocksStorage
-from tests.kvstore.state.model import Call, Model, bare, decoded, entry
+from tests.kvstore.state.model import Call, Model, decode_results, encode_entry, normalise
 from tests.support.fakes.storage import MemoryDisk
 
 KEYS = [b"a", b"a\x00", b"a\x00\xff", b"ab", b"b", b"n/1", b"n/2", b"\xff", b"\xff\xff"]
@@ -157,11 +157,11 @@ class Replica(RuleBasedStateMachine):
 
     def enter(self, step_ms: int, calls: list[Any]) -> list[Any]:
         log_time_ms = max(0, self.model.log_time_ms + step_ms)
-        payload = entry(log_time_ms, calls)
+        payload = encode_entry(log_time_ms, calls)
         results = self.machine.apply(self.machine.applied_index + 1, 3, DATA, payload)
-        responses = decoded(results)
+        responses = decode_results(results)
         expected = self.model.apply(log_time_ms, calls)
-        assert [bare(response) for response in responses] == [bare(response) for response in expected]
+        assert [normalise(response) for response in responses] == [normalise(response) for response in expected]
         self.entries.append((DATA, payload, results, self.machine.digest()))
         for call, response in zip(calls, responses, strict=True):
             request = call.request if isinstance(call, Call) else call
@@ -207,7 +207,7 @@ class Replica(RuleBasedStateMachine):
     def read_a_lease(self, lease: int, with_keys: bool, step_ms: int) -> None:
         request, log_time_ms = DescribeLease(lease, with_keys), max(0, self.model.log_time_ms + step_ms)
         response = codec.decode_result(self.machine.read(request, log_time_ms))
-        assert bare(response) == bare(self.model.lease_status(request, log_time_ms))
+        assert normalise(response) == normalise(self.model.lease_status(request, log_time_ms))
 
     @rule(back=st.integers(-1, 12), put=st.booleans())
     def compact(self, back: int, put: bool) -> None:
@@ -236,7 +236,7 @@ class Replica(RuleBasedStateMachine):
     @rule(request=ranges | points | transactions(ranges | points))
     def read(self, request: Any) -> None:
         response = codec.decode_result(self.machine.read(request))
-        assert bare(response) == bare(self.model.operate(request, write=False))
+        assert normalise(response) == normalise(self.model.operate(request, write=False))
 
     @rule(start=keys | st.just(b""), end=st.just(b"") | keys, reverse=st.booleans())
     def read_the_past(self, start: bytes, end: bytes, reverse: bool) -> None:

@@ -26,7 +26,7 @@ from kvstore.state import mvcc
 from kvstore.state.machine import DATA
 from kvstore.state.prefetch import predict_keys
 from kvstore.state.storage import layout
-from tests.kvstore.state.model import decoded, entry
+from tests.kvstore.state.model import decode_results, encode_entry
 from tests.support.fakes.storage import MemoryDisk, MemoryStorage
 
 
@@ -60,7 +60,7 @@ class Setup:
     def __init__(self, value: bytes = b"1") -> None:
         self.disk = MemoryDisk()
         machine = open_machine(self.disk.open, "state")
-        machine.apply(1, 1, DATA, entry(1, [Put(bytes([key]), value) for key in b"abcdef"]))
+        machine.apply(1, 1, DATA, encode_entry(1, [Put(bytes([key]), value) for key in b"abcdef"]))
         machine.close()
         self.machine = open_machine(self.open_counted, "state")
         self.counted.forget()
@@ -70,7 +70,9 @@ class Setup:
         return self.counted
 
     def apply(self, *requests: Any) -> list[Any]:
-        return decoded(self.machine.apply(self.machine.applied_index + 1, 1, DATA, entry(1, list(requests))))
+        return decode_results(
+            self.machine.apply(self.machine.applied_index + 1, 1, DATA, encode_entry(1, list(requests)))
+        )
 
     def read(self, *requests: Any) -> list[Any]:
         self.machine.prefetch(requests)

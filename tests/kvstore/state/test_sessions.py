@@ -21,7 +21,7 @@ from kvstore.state import sessions
 from kvstore.state.machine import NOOP
 from kvstore.state.sessions import TTL_MS
 from kvstore.state.storage import layout
-from tests.kvstore.state.model import Call, code_of
+from tests.kvstore.state.model import Call, error_code
 from tests.kvstore.state.node import StateNode
 
 INCREMENT = Add(b"n", 1)
@@ -76,24 +76,24 @@ def test_an_acknowledged_request_is_stale(node: Node) -> None:
     [third] = node.apply(Call(INCREMENT, session, 3, 3))
     assert third.value == 3
     for seq in (1, 2):
-        assert code_of(node.apply(Call(INCREMENT, session, seq, 1))[0]) == "stale_sequence"
+        assert error_code(node.apply(Call(INCREMENT, session, seq, 1))[0]) == "stale_sequence"
     assert node.apply(Call(INCREMENT, session, 3, 1)) == [third]
     # Acknowledging a number that was never used makes it stale as well.
-    assert code_of(node.apply(Call(INCREMENT, session, 9, 10))[0]) == "stale_sequence"
+    assert error_code(node.apply(Call(INCREMENT, session, 9, 10))[0]) == "stale_sequence"
     assert node.value(b"n") == b"3"
 
 
 @pytest.mark.parametrize("seq", [0, -1])
 def test_sequence_numbers_start_at_1(node: Node, seq: int) -> None:
-    assert code_of(node.apply(Call(INCREMENT, node.open(), seq, 0))[0]) == "invalid_request"
+    assert error_code(node.apply(Call(INCREMENT, node.open(), seq, 0))[0]) == "invalid_request"
     assert node.value(b"n") is None
 
 
 def test_an_unknown_session_executes_nothing(node: Node) -> None:
     for request in (INCREMENT, KeepSession(), CloseSession(), OpenSession()):
-        assert code_of(node.apply(Call(request, 99, 1, 1))[0]) == "session_expired"
+        assert error_code(node.apply(Call(request, 99, 1, 1))[0]) == "session_expired"
     for request in (KeepSession(), CloseSession()):
-        assert code_of(node.apply(request)[0]) == "session_expired"
+        assert error_code(node.apply(request)[0]) == "session_expired"
     assert node.value(b"n") is None
     assert node.machine.describe(False)["sessions"] == 0
 
@@ -108,9 +108,9 @@ def test_a_closed_session_is_gone(node: Node) -> None:
     assert node.apply(Call(INCREMENT, session, 1, 1), Call(CloseSession(), session))[1] == SessionResult(
         session, TTL_MS
     )
-    assert code_of(node.apply(Call(INCREMENT, session, 1, 1))[0]) == "session_expired"
+    assert error_code(node.apply(Call(INCREMENT, session, 1, 1))[0]) == "session_expired"
     node.restart()
-    assert code_of(node.apply(Call(INCREMENT, session, 2, 1))[0]) == "session_expired"
+    assert error_code(node.apply(Call(INCREMENT, session, 2, 1))[0]) == "session_expired"
     assert node.machine.describe(False)["sessions"] == 0
 
 
@@ -119,7 +119,7 @@ def test_keeping_a_session_renews_and_acknowledges(node: Node) -> None:
     node.apply(Call(INCREMENT, session, 1, 1))
     assert node.apply(Call(KeepSession(), session, 0, 2), at_ms=TTL_MS - 1) == [SessionResult(session, TTL_MS)]
     assert node.apply(ExpireSessions(), at_ms=2 * TTL_MS - 2) == [DoneResult(1, 0)]
-    assert code_of(node.apply(Call(INCREMENT, session, 1, 1))[0]) == "stale_sequence"
+    assert error_code(node.apply(Call(INCREMENT, session, 1, 1))[0]) == "stale_sequence"
 
 
 def test_a_repeated_opening_creates_only_one_session(node: Node) -> None:
@@ -141,8 +141,8 @@ def test_a_session_ends_with_an_entry_after_its_time(node: Node) -> None:
     # Its time has passed, but no entry has ended it yet. So it lives on.
     node.apply(Call(INCREMENT, quiet, 1, 1), at_ms=1000 + TTL_MS)
     assert node.apply(ExpireSessions(), at_ms=30_000 + TTL_MS) == [DoneResult(2, 1)]
-    assert code_of(node.apply(Call(INCREMENT, busy, 2, 1))[0]) == "session_expired"
-    assert code_of(node.apply(Call(INCREMENT, quiet, 2, 1))[0]) == ""
+    assert error_code(node.apply(Call(INCREMENT, busy, 2, 1))[0]) == "session_expired"
+    assert error_code(node.apply(Call(INCREMENT, quiet, 2, 1))[0]) == ""
     node.restart()
     assert node.machine.describe(False)["sessions"] == 1
 
@@ -171,7 +171,7 @@ def test_one_entry_ends_a_bounded_number_of_sessions(node: Node, monkeypatch: py
     (youngest,) = node.apply(OpenSession(), at_ms=1)
     assert node.apply(ExpireSessions(), at_ms=TTL_MS + 1) == [DoneResult(0, 2)]
     assert node.machine.expiry_due(TTL_MS + 1)
-    assert code_of(node.apply(Call(INCREMENT, youngest.session, 1, 1))[0]) == ""
+    assert error_code(node.apply(Call(INCREMENT, youngest.session, 1, 1))[0]) == ""
     assert not node.machine.expiry_due(TTL_MS + 1)
 
 
@@ -181,9 +181,9 @@ def test_one_entry_ends_a_bounded_number_of_sessions(node: Node, monkeypatch: py
 def test_too_many_sessions(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "SESSIONS_MAX", 2)
     responses = node.apply(OpenSession(), OpenSession(), OpenSession())
-    assert [code_of(response) for response in responses] == ["", "", "too_many_sessions"]
+    assert [error_code(response) for response in responses] == ["", "", "too_many_sessions"]
     node.apply(Call(CloseSession(), responses[0].session))
-    assert code_of(node.apply(OpenSession())[0]) == ""
+    assert error_code(node.apply(OpenSession())[0]) == ""
 
 
 def test_too_many_answers(node: Node) -> None:
@@ -201,10 +201,10 @@ def test_too_large_answers(node: Node) -> None:
     session = node.open()
     node.apply(Put(b"big", bytes(1024 * 1024)))
     responses = node.apply(*[Call(Range(b"big"), session, seq, 1) for seq in range(1, 6)])
-    assert [code_of(response) for response in responses] == ["", "", "", "", "session_full"]
+    assert [error_code(response) for response in responses] == ["", "", "", "", "session_full"]
     node.restart()
-    assert code_of(node.apply(Call(Range(b"big"), session, 5, 1))[0]) == "session_full"
-    assert code_of(node.apply(Call(Range(b"big"), session, 5, 2))[0]) == ""
+    assert error_code(node.apply(Call(Range(b"big"), session, 5, 1))[0]) == "session_full"
+    assert error_code(node.apply(Call(Range(b"big"), session, 5, 2))[0]) == ""
 
 
 # --- stored data ------------------------------------------------------------------------------------------------------
@@ -246,7 +246,7 @@ def test_a_written_session_is_replayed_from_the_next_batch_on(node: Node, monkey
     stored = node.disk.open("state", True).scan(layout.SESSION, layout.family_end(layout.SESSION))
     assert [key for key, _ in stored] == [layout.SESSION + layout.pack_u64(written)]
     node.machine = open_machine(node.disk.open, "state")
-    assert code_of(node.apply(Call(INCREMENT, written, 1, 1))[0]) == "stale_sequence"
+    assert error_code(node.apply(Call(INCREMENT, written, 1, 1))[0]) == "stale_sequence"
     assert node.apply(Call(INCREMENT, written, 2, 2), Call(INCREMENT, other, 1, 1)) == [
         AddResult(2, 2),
         AddResult(3, 3),

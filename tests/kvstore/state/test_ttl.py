@@ -24,8 +24,8 @@ from kvstore.protocol.model import (
 from kvstore.state import leases
 from kvstore.state.access.keys import NODE
 from kvstore.state.storage.layout import HEADER_BYTES
-from tests.kvstore.state.access.test_access import Setup
-from tests.kvstore.state.model import Call, code_of
+from tests.kvstore.state.access.test_access import AccessNode
+from tests.kvstore.state.model import Call, error_code
 from tests.kvstore.state.node import StateNode
 
 MINUTE = lease_for(60)
@@ -66,7 +66,7 @@ def test_a_record_that_is_written_every_second_leaves_few_leases() -> None:
 
 def test_a_refused_transaction_leaves_no_lease() -> None:
     node = StateNode()
-    assert code_of(node.do(Txn((), (Put(b"a", b"", MINUTE), Add(b"n", -1, min=0))))) == "out_of_range"
+    assert error_code(node.do(Txn((), (Put(b"a", b"", MINUTE), Add(b"n", -1, min=0))))) == "out_of_range"
     assert (node.keys(), lease_ids(node)) == ([], ())
 
 
@@ -90,13 +90,13 @@ def test_a_record_can_grow_and_keep_its_end_although_others_fill_its_lease(
     monkeypatch: pytest.MonkeyPatch, in_txn: bool
 ) -> None:
     monkeypatch.setattr(model, "LEASE_BYTES_MAX", 1000)
-    node = Setup()
+    node = AccessNode()
     node.sent(Put(b"order/1", b"", MINUTE), node.shop)
     node.sent(Put(b"mail/1", bytes(800), MINUTE), node.mail)
     (lease,) = lease_ids(node)
     end_ms = node.machine.log_time_ms + node.read(model.DescribeLease(lease)).remaining_ms
     grown = Put(b"order/1", bytes(500), lease)
-    assert code_of(node.sent(Txn((), (grown,)) if in_txn else grown, node.shop)) == ""
+    assert error_code(node.sent(Txn((), (grown,)) if in_txn else grown, node.shop)) == ""
     node.do(Call(ExpireLeases(), actor=NODE), at_ms=end_ms - 1)
     assert node.read(Range(b"order/1")).records[0].value == grown.value
     node.do(Call(ExpireLeases(), actor=NODE), at_ms=end_ms)
@@ -106,22 +106,22 @@ def test_a_record_can_grow_and_keep_its_end_although_others_fill_its_lease(
 def test_the_limit_of_leases_holds(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leases, "LEASES_MAX", 1)
     node = StateNode()
-    assert code_of(node.do(Txn((), (Put(b"a", b"", MINUTE), Put(b"b", b"", lease_for(1)))))) == "too_many_leases"
-    assert list(map(code_of, node.apply(Put(b"a", b"", MINUTE), Put(b"b", b"", MINUTE)))) == ["", ""]
+    assert error_code(node.do(Txn((), (Put(b"a", b"", MINUTE), Put(b"b", b"", lease_for(1)))))) == "too_many_leases"
+    assert list(map(error_code, node.apply(Put(b"a", b"", MINUTE), Put(b"b", b"", MINUTE)))) == ["", ""]
 
 
 def test_no_client_changes_the_end_of_the_records_of_others() -> None:
-    node = Setup()
+    node = AccessNode()
     node.sent(Put(b"order/1", b"", MINUTE), node.shop)
     node.sent(Put(b"mail/1", b"", MINUTE), node.mail)
     (lease,) = lease_ids(node)
     for actor in (node.mail, node.ops):
         for request in (KeepLease(lease), RevokeLease(lease), GrantLease(1000, lease + 1)):
-            assert code_of(node.sent(request, actor)) == "invalid_request"
+            assert error_code(node.sent(request, actor)) == "invalid_request"
 
 
 def test_a_lease_that_has_the_id_already_is_not_used() -> None:
-    trial, node = Setup(), Setup()
+    trial, node = AccessNode(), AccessNode()
     trial.sent(Put(b"order/1", b"", MINUTE), trial.shop)
     (lease,) = lease_ids(trial)
     with patch("kvstore.state.leases.LeaseChanges.check_not_shared"):  # as a lease from a backup may
@@ -132,7 +132,7 @@ def test_a_lease_that_has_the_id_already_is_not_used() -> None:
 
 
 def test_a_key_that_may_only_append_needs_a_ttl_of_its_retention() -> None:
-    node = Setup()
+    node = AccessNode()
     node.sent(SetAccess("shop", False, append=(b"log/",), retention_ms=60_000), node.ops)
     for request, code in (
         (Put(b"log/1", b"", lease_for(59)), "access_denied"),
@@ -141,4 +141,4 @@ def test_a_key_that_may_only_append_needs_a_ttl_of_its_retention() -> None:
         (Put(b"log/1", b"", MINUTE), ""),
         (Put(b"log/1", b"", MINUTE), "record_exists"),
     ):
-        assert code_of(node.sent(request, node.shop)) == code, request
+        assert error_code(node.sent(request, node.shop)) == code, request

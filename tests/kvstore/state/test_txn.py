@@ -32,7 +32,7 @@ from kvstore.protocol.model import (
 )
 from kvstore.state import txn
 from kvstore.state.machine import DATA
-from tests.kvstore.state.model import code_of, entry
+from tests.kvstore.state.model import encode_entry, error_code
 from tests.kvstore.state.node import StateNode
 
 
@@ -72,7 +72,7 @@ def test_delete_of_a_range_is_one_change(store: Store) -> None:
 
 
 def test_a_lease_must_exist(store: Store) -> None:
-    assert code_of(store.do(Put(b"a", b"1", lease=7))) == "lease_not_found"
+    assert error_code(store.do(Put(b"a", b"1", lease=7))) == "lease_not_found"
     assert store.txn(Put(b"b", b""), Put(b"a", b"1", lease=7)).operation == (1,)
     assert store.machine.revision == 0
 
@@ -120,7 +120,7 @@ def test_add(store: Store, value: bytes | None, delta: int, expected: int) -> No
 )
 def test_add_to_a_value_that_is_not_a_number(store: Store, value: bytes) -> None:
     store.do(Put(b"n", value))
-    assert code_of(store.do(Add(b"n", 1))) == "not_a_number"
+    assert error_code(store.do(Add(b"n", 1))) == "not_a_number"
     assert store.value(b"n") == value
 
 
@@ -136,7 +136,7 @@ def test_add_to_a_value_that_is_not_a_number(store: Store, value: bytes) -> None
 )
 def test_add_within_bounds(store: Store, add: Add, code: str) -> None:
     store.do(Put(b"n", b"10"))
-    assert code_of(store.do(add)) == code
+    assert error_code(store.do(add)) == code
     assert store.machine.revision == (1 if code else 2)
 
 
@@ -230,7 +230,7 @@ def test_compare(store: Store, compare: Compare, expected: bool) -> None:
     [Compare(b"a", Target.VALUE, Relation.LESS, 1), Compare(b"a", Target.VERSION, Relation.LESS, b"1")],
 )
 def test_a_compare_with_an_operand_of_the_wrong_type_is_refused(store: Store, compare: Compare) -> None:
-    assert code_of(store.txn(compare=(compare,))) == "invalid_request"
+    assert error_code(store.txn(compare=(compare,))) == "invalid_request"
 
 
 A, B = Put(b"a", b""), Put(b"b", b"")
@@ -256,11 +256,11 @@ ALL = Delete(b"", b"")
     ],
 )
 def test_a_key_is_written_once(store: Store, operations: tuple[Any, ...]) -> None:
-    assert code_of(store.txn(*operations)) == "duplicate_key"
+    assert error_code(store.txn(*operations)) == "duplicate_key"
     # Also in the branch that is not executed.
-    assert code_of(store.txn(failure=operations)) == "duplicate_key"
+    assert error_code(store.txn(failure=operations)) == "duplicate_key"
     # Also if the branch that is usually executed only reads.
-    assert code_of(store.txn(*operations, failure=(Range(b"a"),))) == "duplicate_key"
+    assert error_code(store.txn(*operations, failure=(Range(b"a"),))) == "duplicate_key"
     assert store.machine.revision == 0
 
 
@@ -287,7 +287,7 @@ def test_a_refusal_has_the_same_text_on_every_replica(store: Store) -> None:
     ],
 )
 def test_operations_that_do_not_write_a_key_twice(store: Store, operations: tuple[Any, ...]) -> None:
-    assert code_of(store.txn(*operations)) == ""
+    assert error_code(store.txn(*operations)) == ""
 
 
 def test_a_deleted_key_is_deleted_once(store: Store) -> None:
@@ -309,8 +309,8 @@ def test_the_nesting_of_transactions_is_bounded(store: Store) -> None:
     txn = Txn(success=(A,))
     for _ in range(model.TXN_DEPTH_MAX - 1):
         txn = Txn(success=(txn,))
-    assert code_of(store.do(txn)) == ""
-    assert code_of(store.do(Txn(success=(txn,)))) == "too_many_operations"
+    assert error_code(store.do(txn)) == ""
+    assert error_code(store.do(Txn(success=(txn,)))) == "too_many_operations"
 
 
 # --- ranges ---------------------------------------------------------------------------------------------------------
@@ -334,8 +334,8 @@ def test_pages(store: Store) -> None:
 
 def test_invalid_ranges_are_refused(store: Store) -> None:
     for request in (Range(b"a", limit=-1), Range(b"a", b"", revision=-1)):
-        assert code_of(store.read(request)) == "invalid_range"
-        assert code_of(store.do(request)) == "invalid_range"
+        assert error_code(store.read(request)) == "invalid_range"
+        assert error_code(store.do(request)) == "invalid_range"
     assert store.read(Range(b"b", b"a")).count == 0
 
 
@@ -356,12 +356,12 @@ def test_a_range_leaves_out_records_that_do_not_fit(store: Store) -> None:
         6,
         True,
     )
-    assert code_of(store.txn(whole)) == "result_too_large"
-    assert code_of(store.read(Txn(success=(whole,)))) == "result_too_large"
+    assert error_code(store.txn(whole)) == "result_too_large"
+    assert error_code(store.read(Txn(success=(whole,)))) == "result_too_large"
     halves = (Range(b"big/", b"big/2"), Range(b"big/2", b"big/4"))
-    assert code_of(store.txn(halves[0])) == ""
-    assert code_of(store.txn(*halves)) == "result_too_large"
-    assert code_of(store.do(Delete(b"big/", b"big0", prev=True))) == "result_too_large"
+    assert error_code(store.txn(halves[0])) == ""
+    assert error_code(store.txn(*halves)) == "result_too_large"
+    assert error_code(store.do(Delete(b"big/", b"big0", prev=True))) == "result_too_large"
     assert store.do(Delete(b"big/", b"big0")).deleted == 6
 
 
@@ -374,7 +374,7 @@ def test_one_operation_looks_at_a_bounded_number_of_records(store: Store, monkey
         Delete(*everything),
         Txn(compare=(Compare(b"", Target.VERSION, Relation.EQUAL, 1, b""),)),
     ):
-        assert code_of(store.do(request)) == "range_too_large"
+        assert error_code(store.do(request)) == "range_too_large"
     counted = store.read(Range(*everything, count_only=True))
     assert (counted.count, counted.more, [record.key for record in counted.records]) == (5, True, [b"4"])
     assert store.do(Delete(b"0")).deleted == 1
@@ -391,7 +391,7 @@ def test_a_single_record_always_fits(store: Store) -> None:
         store.machine.applied_index + 1,
         1,
         DATA,
-        entry(1, [Put(key, bytes(VALUE_BYTES_MAX), prev=True), Delete(key, prev=True)]),
+        encode_entry(1, [Put(key, bytes(VALUE_BYTES_MAX), prev=True), Delete(key, prev=True)]),
     )
     assert all(RESULT_BYTES_MAX < len(result) < codec.FRAME_BYTES_MAX - 1024 for result in encoded)
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from kvstore.protocol.model import Add, Append, Compare, Delete, Put, Range, Relation, SortBy, Target, Txn, append_key
 from kvstore.server.assembly import open_machine
 from kvstore.state.machine import DATA
-from tests.kvstore.state.model import Model, bare, decoded, entry
+from tests.kvstore.state.model import Model, decode_results, encode_entry, normalise
 from tests.support.fakes.storage import MemoryDisk
 from tests.support.length import length
 
@@ -58,14 +58,14 @@ nested = transactions(single | transactions(single, 1), 1)
 def check(batches: list[list[Any]]) -> None:
     model, machine = Model(), open_machine(MemoryDisk().open, "state")
     for index, requests in enumerate(batches, 1):
-        responses = decoded(machine.apply(index, 1, DATA, entry(index, requests)))
+        responses = decode_results(machine.apply(index, 1, DATA, encode_entry(index, requests)))
         expected = model.apply(index, requests)
-        assert [bare(response) for response in responses] == [bare(response) for response in expected]
+        assert [normalise(response) for response in responses] == [normalise(response) for response in expected]
         whole = Range(b"", b"")
-        assert decoded([machine.read(whole)]) == [model.operate(whole)]
+        assert decode_results([machine.read(whole)]) == [model.operate(whole)]
     for revision in range(1, model.revision + 1):
         whole = Range(b"", b"", revision=revision)
-        assert decoded([machine.read(whole)]) == [model.operate(whole)]
+        assert decode_results([machine.read(whole)]) == [model.operate(whole)]
     machine.close()
 
 

@@ -122,14 +122,14 @@ async def test_write_that_was_never_accepted_raises_unavailable(
     assert b"a" not in cluster.fake.records
 
 
-async def test_a_read_at_its_deadline_is_unavailable(kv: Client, node: FakeNode) -> None:
+async def test_read_raises_unavailable_at_deadline(kv: Client, node: FakeNode) -> None:
     node.always = swallow
     with pytest.raises(Unavailable) as caught:
         await kv.get(b"a", timeout=0.1)
     assert caught.value.code == "timeout"
 
 
-async def test_a_request_without_response_ends_as_a_timeout(kv: Client, node: FakeNode) -> None:
+async def test_unanswered_retry_is_reported_as_timeout(kv: Client, node: FakeNode) -> None:
     node.script.append(fail("overloaded"))
     node.always = swallow
     with pytest.raises(Unavailable) as caught:
@@ -146,7 +146,7 @@ async def test_retries_back_off(kv: Client, node: FakeNode) -> None:
 
 
 @pytest.mark.parametrize("code", ["invalid_request", "out_of_range", "lease_not_found", "a_code_of_a_newer_server"])
-async def test_a_refusal_is_final(kv: Client, node: FakeNode, code: str) -> None:
+async def test_permanent_rejection_is_not_retried(kv: Client, node: FakeNode, code: str) -> None:
     node.script.append(fail(code))
     with pytest.raises(Refused) as caught:
         await kv.put(b"a", b"1")
@@ -154,25 +154,25 @@ async def test_a_refusal_is_final(kv: Client, node: FakeNode, code: str) -> None
     assert len(node.writes) == 1
 
 
-async def test_a_bug_in_the_server_is_not_spread_to_the_others(kv: Client, node: FakeNode) -> None:
+async def test_internal_error_is_not_retried(kv: Client, node: FakeNode) -> None:
     node.script.append(fail("internal"))
     with pytest.raises(InternalError):
         await kv.put(b"a", b"1")
     assert len(node.writes) == 1
 
 
-async def test_a_response_of_the_wrong_kind_is_a_bug(kv: Client, node: FakeNode) -> None:
-    def mixed_up(node: FakeNode, connection: object, frame: Write) -> None:
+async def test_wrong_response_type_raises_internal_error(kv: Client, node: FakeNode) -> None:
+    def respond_with_wrong_type(node: FakeNode, connection: object, frame: Write) -> None:
         result = codec.encode_result(DeleteResult(1, 0))
         connection.reply(codec.Answer(frame.id, Raw(result)))  # type: ignore[attr-defined]
 
-    node.script.append(mixed_up)  # type: ignore[arg-type]
+    node.script.append(respond_with_wrong_type)  # type: ignore[arg-type]
     with pytest.raises(InternalError):
         await kv.put(b"a", b"1")
 
 
 @pytest.mark.parametrize("junk", [b"\x01", b"\x92\x63\x02", b"\x92\xcd\x03\xe7\x02"])
-async def test_an_unreadable_response_leaves_the_outcome_unknown(
+async def test_undecodable_response_leaves_outcome_unknown(
     kv: Client, cluster: FakeCluster, node: FakeNode, junk: bytes
 ) -> None:
     def respond_with_junk(node: FakeNode, connection: object, frame: Write) -> None:
@@ -187,16 +187,16 @@ async def test_an_unreadable_response_leaves_the_outcome_unknown(
     assert cluster.fake.records[b"n"].value == b"2"
 
 
-async def test_a_late_response_is_ignored(kv: Client, cluster: FakeCluster, node: FakeNode) -> None:
-    late: list[object] = []
+async def test_late_response_is_ignored(kv: Client, cluster: FakeCluster, node: FakeNode) -> None:
+    held: list[object] = []
 
     def hold(node: FakeNode, connection: object, frame: object) -> None:
-        late.append(lambda: answer(node, connection, frame))  # type: ignore[arg-type]
+        held.append(lambda: answer(node, connection, frame))  # type: ignore[arg-type]
 
     node.script.append(hold)
     with pytest.raises(OutcomeUnknown):
         await kv.put(b"a", b"1", timeout=0.05)
-    late[0]()  # type: ignore[operator]
+    held[0]()  # type: ignore[operator]
     await kv.put(b"b", b"2")
     assert (await kv.range(prefix=b"")).count >= 2
 
@@ -210,7 +210,7 @@ async def test_concurrent_calls_have_separate_timeouts(kv: Client, node: FakeNod
     assert len({id(outcome) for outcome in outcomes}) == 50
 
 
-async def test_too_many_reads_at_once(kv: Client, node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrent_reads_are_limited(kv: Client, node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_call, "READS_MAX", 10)
     node.always = swallow
     calls = [asyncio.ensure_future(kv.get(b"a")) for _ in range(10)]
@@ -240,11 +240,11 @@ async def test_membership_changes_go_to_the_leader() -> None:
         assert kinds == ["MemberAdd", "MemberPromote", "TransferLeader", "MemberRemove"]
 
 
-async def test_membership_refusals(cluster: FakeCluster) -> None:
+async def test_failed_membership_change_raises_without_retry(cluster: FakeCluster) -> None:
     async with kvstore.connect(cluster.endpoints) as kv:
-        for code, kind in (("would_lose_quorum", Refused), ("transfer_failed", Unavailable)):
+        for code, error_type in (("would_lose_quorum", Refused), ("transfer_failed", Unavailable)):
             cluster.admin_failure = code
-            with pytest.raises(kind) as caught:
+            with pytest.raises(error_type) as caught:
                 await kv.member_remove("n1")
             assert caught.value.code == code
         cluster.admin_failure = "outcome_unknown"
@@ -253,7 +253,7 @@ async def test_membership_refusals(cluster: FakeCluster) -> None:
         assert len(cluster.administered) == 3
 
 
-async def test_a_membership_change_that_may_have_run_is_not_retried(cluster: FakeCluster) -> None:
+async def test_in_doubt_membership_change_is_not_retried(cluster: FakeCluster) -> None:
     async with kvstore.connect(cluster.endpoints) as kv:
         await kv.put(b"a", b"")
         cluster.nodes[0].silent = True

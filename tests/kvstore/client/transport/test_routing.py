@@ -29,17 +29,19 @@ async def cluster() -> AsyncIterator[FakeCluster]:
         yield cluster
 
 
-async def quick(endpoints: str, *, silence_s: float = 0.1, timeout_s: float = 5.0, cluster_id: str = "") -> Client:
+async def create_client(
+    endpoints: str, *, silence_s: float = 0.1, timeout_s: float = 5.0, cluster_id: str = ""
+) -> Client:
     """Return a client that drops a connection after `silence_s` without a response."""
     ids = itertools.count(1_000_000).__next__
     connector = TcpConnector(asyncio.get_running_loop(), ids, silence_s=silence_s)
     return Client(parse_cluster(endpoints).addresses, timeout_s=timeout_s, cluster_id=cluster_id, connector=connector)
 
 
-async def never_gives_up(endpoints: str, monkeypatch: pytest.MonkeyPatch) -> Client:
+async def create_client_without_silence_limit(endpoints: str, monkeypatch: pytest.MonkeyPatch) -> Client:
     """Return a client that detects an unresponsive node quickly, but never disconnects from it."""
     monkeypatch.setattr(protocol, "SILENT_POLLS_MAX", 1_000_000)
-    return await quick(endpoints, silence_s=0.2 * protocol.SILENT_POLLS_MAX)
+    return await create_client(endpoints, silence_s=0.2 * protocol.SILENT_POLLS_MAX)
 
 
 async def test_one_reachable_node_is_enough(cluster: FakeCluster) -> None:
@@ -55,7 +57,7 @@ async def test_one_reachable_node_is_enough(cluster: FakeCluster) -> None:
         assert len(third.writes) == 1
 
 
-async def test_a_node_that_is_down_does_not_delay_the_use_of_others(cluster: FakeCluster) -> None:
+async def test_write_succeeds_with_one_node_down(cluster: FakeCluster) -> None:
     await cluster.nodes[2].stop()
     async with kvstore.connect(cluster.endpoints) as kv:
         await kv.put(b"a", b"1")
@@ -68,7 +70,7 @@ async def test_writes_go_only_to_the_leader(cluster: FakeCluster) -> None:
         assert [len(node.writes) for node in cluster.nodes] == [10, 0, 0]
 
 
-async def test_a_new_leader_is_found_after_the_old_one_died(cluster: FakeCluster) -> None:
+async def test_new_leader_is_found_after_old_one_dies(cluster: FakeCluster) -> None:
     first, second, _ = cluster.nodes
     async with kvstore.connect(cluster.endpoints) as kv:
         await kv.put(b"a", b"1")
@@ -80,7 +82,7 @@ async def test_a_new_leader_is_found_after_the_old_one_died(cluster: FakeCluster
         assert len(second.writes) == 1
 
 
-async def test_followers_that_name_a_dead_leader_are_not_believed(cluster: FakeCluster) -> None:
+async def test_write_waits_while_followers_report_dead_leader(cluster: FakeCluster) -> None:
     first, second, _ = cluster.nodes
     async with kvstore.connect(cluster.endpoints) as kv:
         await kv.put(b"a", b"1")
@@ -94,7 +96,7 @@ async def test_followers_that_name_a_dead_leader_are_not_believed(cluster: FakeC
     assert not any(isinstance(frame, codec.Relayed) for frame in frames), "an older node would close the connection"
 
 
-async def test_without_a_leader_writes_wait_and_are_not_sent_repeatedly(cluster: FakeCluster) -> None:
+async def test_writes_wait_for_leader_instead_of_retrying(cluster: FakeCluster) -> None:
     async with kvstore.connect(cluster.endpoints) as kv:
         await kv.put(b"a", b"1")
         cluster.elect(None)
@@ -108,7 +110,7 @@ async def test_without_a_leader_writes_wait_and_are_not_sent_repeatedly(cluster:
         assert len(cluster.nodes[2].writes) == 50
 
 
-async def look_for_leader(kv: Client, *reasons: str) -> None:
+async def wait_for_no_leader_reasons(kv: Client, *reasons: str) -> None:
     """Keep a call waiting for a leader until the nodes have reported all of `reasons`."""
     call = asyncio.ensure_future(kv.transfer_leader("n1", timeout=PATIENCE_S))
     pool = kv._loop_state().pool
@@ -117,7 +119,7 @@ async def look_for_leader(kv: Client, *reasons: str) -> None:
 
 
 @pytest.mark.parametrize("wrote_before", [False, True])
-async def test_without_a_leader_the_error_lists_what_each_node_says(cluster: FakeCluster, wrote_before: bool) -> None:
+async def test_no_leader_error_includes_status_of_each_node(cluster: FakeCluster, wrote_before: bool) -> None:
     """The request is never sent, so there is no response to quote."""
     async with kvstore.connect(cluster.endpoints) as kv:
         if wrote_before:
@@ -129,7 +131,7 @@ async def test_without_a_leader_the_error_lists_what_each_node_says(cluster: Fak
             await until(lambda: not kv._loop_state().dispatcher.leader_ready)
         reasons = [f"{node.address}: {node.name} has no leader" for node in cluster.nodes[1:]]
         reasons.append("nothing is listening at")
-        await look_for_leader(kv, *reasons)
+        await wait_for_no_leader_reasons(kv, *reasons)
         for _ in range(2):
             with pytest.raises(Unavailable) as caught:
                 await kv.put(b"a", b"2", timeout=0.1)
@@ -137,14 +139,16 @@ async def test_without_a_leader_the_error_lists_what_each_node_says(cluster: Fak
             assert [reason for reason in reasons if reason not in caught.value.message] == []
 
 
-async def test_the_error_names_a_failed_disk_first(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_leader_error_reports_disk_failure_first(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The disk failure also determines the error code, because an operator can act on it."""
     cluster.elect(None)
     failed = cluster.nodes[1]
     status = msgspec.structs.replace(failed.status(), role="failed", storage_error="the disk is full")
     monkeypatch.setattr(failed, "status", lambda: status)
     async with kvstore.connect(cluster.endpoints) as kv:
-        await look_for_leader(kv, "the disk is full", "has no leader")
+        await wait_for_no_leader_reasons(kv, "the disk is full", "has no leader")
         with pytest.raises(Unavailable) as caught:
             await kv.put(b"a", b"2", timeout=0.1)
         assert caught.value.code == "storage_failed"
@@ -156,7 +160,7 @@ async def test_the_error_names_a_failed_disk_first(cluster: FakeCluster, monkeyp
         await kv.get(b"a", level="local")
 
 
-async def test_a_hint_is_followed_at_once(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_leader_hint_is_followed_without_backoff(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     second = cluster.nodes[1]
     # Any backoff would make the call time out.
     monkeypatch.setattr(call_module, "BACKOFF_MIN_S", 1e9)
@@ -168,7 +172,7 @@ async def test_a_hint_is_followed_at_once(cluster: FakeCluster, monkeypatch: pyt
         assert len(second.writes) == 1
 
 
-async def test_nodes_that_refer_a_client_to_each_other_cost_few_attempts(cluster: FakeCluster) -> None:
+async def test_redirect_loop_backs_off(cluster: FakeCluster) -> None:
     first, second, third = cluster.nodes
     first.always = fail("not_leader", second.address)
     second.always = fail("not_leader", first.address)
@@ -182,7 +186,7 @@ async def test_nodes_that_refer_a_client_to_each_other_cost_few_attempts(cluster
         await call
 
 
-async def test_without_any_node_a_call_is_unavailable() -> None:
+async def test_call_raises_unavailable_if_all_nodes_are_down() -> None:
     async with FakeCluster(2) as cluster:
         endpoints = cluster.endpoints
     async with kvstore.connect(endpoints, timeout_s=0.3) as kv:
@@ -196,7 +200,7 @@ async def test_without_any_node_a_call_is_unavailable() -> None:
             await kv.get(b"a", level="local")
 
 
-async def test_a_store_that_comes_up_late_is_found() -> None:
+async def test_call_waits_for_cluster_to_start() -> None:
     cluster = FakeCluster(1)
     async with cluster:
         endpoints = cluster.endpoints
@@ -207,7 +211,7 @@ async def test_a_store_that_comes_up_late_is_found() -> None:
             await call
 
 
-async def test_another_cluster_is_refused_at_once(cluster: FakeCluster) -> None:
+async def test_wrong_cluster_id_fails_immediately(cluster: FakeCluster) -> None:
     async with kvstore.connect(cluster.endpoints, cluster_id="another", timeout_s=3600.0) as kv:
         with pytest.raises(Refused) as caught:
             await kv.put(b"a", b"1")
@@ -219,7 +223,7 @@ async def test_another_cluster_is_refused_at_once(cluster: FakeCluster) -> None:
     assert all(not node.writes and not node.reads for node in cluster.nodes)
 
 
-async def test_a_foreign_node_among_the_endpoints_is_left_out(cluster: FakeCluster) -> None:
+async def test_endpoint_in_another_cluster_is_ignored(cluster: FakeCluster) -> None:
     async with FakeCluster(1, cluster_id="another") as foreign:
         kv = kvstore.connect(f"{foreign.endpoints},{cluster.endpoints}", cluster_id=cluster.cluster_id)
         async with kv:
@@ -229,9 +233,9 @@ async def test_a_foreign_node_among_the_endpoints_is_left_out(cluster: FakeClust
         assert not foreign.nodes[0].reads
 
 
-async def test_a_stopped_leader_is_given_up(cluster: FakeCluster) -> None:
+async def test_client_disconnects_from_unresponsive_leader(cluster: FakeCluster) -> None:
     first, second, _ = cluster.nodes
-    kv = await quick(cluster.endpoints)
+    kv = await create_client(cluster.endpoints)
     async with kv:
         await kv.put(b"a", b"1")
         first.silent = True  # like a suspended process, it keeps its connections open
@@ -242,11 +246,11 @@ async def test_a_stopped_leader_is_given_up(cluster: FakeCluster) -> None:
         assert len(second.writes) == 1
 
 
-async def test_a_silent_leader_is_left_for_a_new_one_before_it_is_given_up(
+async def test_client_switches_to_new_leader_before_silence_timeout(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first, second, _ = cluster.nodes
-    kv = await never_gives_up(cluster.endpoints, monkeypatch)
+    kv = await create_client_without_silence_limit(cluster.endpoints, monkeypatch)
     async with kv:
         await kv.put(b"a", b"1")
         first.silent = True
@@ -257,12 +261,12 @@ async def test_a_silent_leader_is_left_for_a_new_one_before_it_is_given_up(
         assert len(second.writes) == 1
 
 
-async def test_a_client_without_other_connections_also_leaves_a_silent_leader(
+async def test_client_reconnects_to_followers_when_leader_is_silent(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Connections are opened on demand, so after a restart the client may not be connected to any follower."""
     first, second, third = cluster.nodes
-    kv = await never_gives_up(cluster.endpoints, monkeypatch)
+    kv = await create_client_without_silence_limit(cluster.endpoints, monkeypatch)
     async with kv:
         await kv.put(b"a", b"1")
         for node in (second, third):
@@ -278,10 +282,10 @@ async def test_a_client_without_other_connections_also_leaves_a_silent_leader(
         assert len(second.writes) == 1
 
 
-async def test_a_slow_response_does_not_count_as_silence(cluster: FakeCluster) -> None:
+async def test_slow_response_does_not_count_as_silence(cluster: FakeCluster) -> None:
     """A node that answers status requests is alive, however long another request takes."""
     first = cluster.nodes[0]
-    kv = await quick(cluster.endpoints)
+    kv = await create_client(cluster.endpoints)
     async with kv:
         held: list[object] = []
 
@@ -297,40 +301,40 @@ async def test_a_slow_response_does_not_count_as_silence(cluster: FakeCluster) -
         assert len(first.writes) == 1
 
 
-async def test_a_server_that_accepts_and_says_nothing_is_not_used(cluster: FakeCluster) -> None:
+async def test_node_that_never_responds_is_not_used(cluster: FakeCluster) -> None:
     cluster.nodes[1].silent = True
-    async with await quick(cluster.endpoints, silence_s=3600.0) as kv:
+    async with await create_client(cluster.endpoints, silence_s=3600.0) as kv:
         await kv.put(b"a", b"1")
 
 
-async def test_junk_ends_only_the_connection(cluster: FakeCluster) -> None:
+async def test_write_is_retried_after_malformed_frame(cluster: FakeCluster) -> None:
     first = cluster.nodes[0]
 
-    def junk(node: FakeNode, connection: object, frame: object) -> None:
+    def send_junk(node: FakeNode, connection: object, frame: object) -> None:
         connection.transport.write(b"\x00\x00\x00\x03abc")  # type: ignore[attr-defined]
 
-    def huge(node: FakeNode, connection: object, frame: object) -> None:
+    def send_oversized_length(node: FakeNode, connection: object, frame: object) -> None:
         connection.transport.write(b"\xff\xff\xff\xff")  # type: ignore[attr-defined]
 
     async with kvstore.connect(cluster.endpoints) as kv:
-        first.script.extend((junk, huge))
+        first.script.extend((send_junk, send_oversized_length))
         await kv.put(b"a", b"1")
         assert len(first.writes) == 3
         assert cluster.fake.revision == 1
 
 
-async def test_local_reads_turn_to_another_replica(cluster: FakeCluster) -> None:
+async def test_local_reads_fail_over_to_another_replica(cluster: FakeCluster) -> None:
     async with kvstore.connect(cluster.endpoints) as kv:
         written = await kv.put(b"a", b"1")
         for node in cluster.nodes[1:]:
             node.always = fail("unavailable")  # like a replica that lags
         for _ in range(5):
             assert await kv.get(b"a", level="local") is not None
-        local = [frame for node in cluster.nodes for frame in node.reads]
-        assert {frame.min_revision for frame in local} == {written.revision}
+        reads = [frame for node in cluster.nodes for frame in node.reads]
+        assert {frame.min_revision for frame in reads} == {written.revision}
 
 
-async def test_the_replica_is_not_the_leader_while_a_follower_is_connected(cluster: FakeCluster) -> None:
+async def test_local_reads_prefer_follower(cluster: FakeCluster) -> None:
     async with kvstore.connect(cluster.endpoints) as kv:
         await kv.put(b"a", b"1")
         pool = kv._loop_state().pool
@@ -362,7 +366,7 @@ async def test_later_reads_of_a_transaction_need_no_quorum(cluster: FakeCluster)
         ]
 
 
-async def test_members_are_learned_and_forgotten(cluster: FakeCluster) -> None:
+async def test_client_tracks_added_and_removed_members(cluster: FakeCluster) -> None:
     extra = FakeNode(cluster, "n4")
     await extra.start()
     cluster.nodes.append(extra)
@@ -376,22 +380,22 @@ async def test_members_are_learned_and_forgotten(cluster: FakeCluster) -> None:
         await until(lambda: extra.address not in kv._loop_state().pool._links)
 
 
-async def test_an_old_configuration_removes_no_known_member(cluster: FakeCluster) -> None:
+async def test_stale_configuration_does_not_remove_known_members(cluster: FakeCluster) -> None:
     """A node that has lost its disk reports the initial membership, which may be out of date."""
     async with kvstore.connect(cluster.nodes[0].address) as kv:
         await kv.put(b"a", b"1")
         pool, status = kv._loop_state().pool, await kv.status()
         await until(lambda: len(pool._links) == len(cluster.nodes) and pool._leader_term > 0)
         (link,) = [link for link in pool._links.values() if link.is_configured]
-        learned = set(pool._links)
-        alone = tuple(member for member in status.members if member.client_address == link.address)
-        pool.on_status(link, msgspec.structs.replace(status, term=0, role="follower", members=alone))
-        assert set(pool._links) == learned
-        pool.on_status(link, msgspec.structs.replace(status, members=alone))
+        known_addresses = set(pool._links)
+        only_self = tuple(member for member in status.members if member.client_address == link.address)
+        pool.on_status(link, msgspec.structs.replace(status, term=0, role="follower", members=only_self))
+        assert set(pool._links) == known_addresses
+        pool.on_status(link, msgspec.structs.replace(status, members=only_self))
         assert {address for address in pool._links if pool._links[address].channel is None} <= {link.address}
 
 
-async def test_status_of_a_chosen_node(cluster: FakeCluster) -> None:
+async def test_status_queries_given_address(cluster: FakeCluster) -> None:
     async with kvstore.connect(cluster.endpoints) as kv:
         for node in cluster.nodes:
             assert (await kv.status(node.address)).name == node.name
@@ -403,7 +407,7 @@ async def test_status_of_a_chosen_node(cluster: FakeCluster) -> None:
 
 
 @pytest.mark.parametrize("text", ["", " , ", "host", "host:", ":1", "host:x", "host:0", "host:65536", "h:1,h"])
-def test_bad_endpoints(text: str) -> None:
+def test_invalid_endpoints_are_rejected(text: str) -> None:
     with pytest.raises(ValueError):
         kvstore.connect(text)
 

@@ -41,14 +41,14 @@ async def kv(cluster: FakeCluster) -> AsyncIterator[Client]:
         yield kv
 
 
-def affairs(node: FakeNode) -> list[object]:
+def session_requests(node: FakeNode) -> list[object]:
     """Return the types of the session management requests that a node has received, in order."""
     kinds = (OpenSession, KeepSession, CloseSession)
     mutations = [codec.decode_mutation(frame.request) for frame in node.frames if isinstance(frame, Write)]
     return [type(mutation) for mutation in mutations if isinstance(mutation, kinds)]
 
 
-class _Patient(random.Random):
+class _MaxBackoffRandom(random.Random):
     """Makes every backoff as long as possible."""
 
     def random(self) -> float:
@@ -62,12 +62,12 @@ def expire_sessions(cluster: FakeCluster) -> None:
 async def test_reading_opens_no_session(kv: Client, node: FakeNode) -> None:
     await kv.get(b"a")
     await kv.range(prefix=b"")
-    assert affairs(node) == []
+    assert session_requests(node) == []
 
 
-async def test_one_session_for_all_first_writes(kv: Client, node: FakeNode) -> None:
+async def test_concurrent_first_writes_share_one_session(kv: Client, node: FakeNode) -> None:
     await asyncio.gather(*(kv.put(b"%d" % number, b"") for number in range(20)))
-    assert affairs(node) == [OpenSession]
+    assert session_requests(node) == [OpenSession]
     assert len({write.session for write in node.writes}) == 1
     assert sorted(write.seq for write in node.writes) == list(range(1, 21))
 
@@ -76,15 +76,15 @@ async def test_closing_the_client_closes_the_session(cluster: FakeCluster, node:
     async with kvstore.connect(cluster.endpoints) as kv:
         await kv.put(b"a", b"")
         assert len(cluster.fake.sessions) == 1
-    assert affairs(node) == [OpenSession, CloseSession]
+    assert session_requests(node) == [OpenSession, CloseSession]
     assert not cluster.fake.sessions
 
 
-async def test_a_lost_opening_is_repeated(kv: Client, cluster: FakeCluster, node: FakeNode) -> None:
+async def test_lost_open_session_request_is_retried(kv: Client, cluster: FakeCluster, node: FakeNode) -> None:
     lost = 0
     received = node.received
 
-    def lose_openings(connection: object, frame: ClientFrame) -> None:
+    def drop_open_session(connection: object, frame: ClientFrame) -> None:
         nonlocal lost
         if isinstance(frame, Write) and frame.session == 0 and lost < 2:
             lost += 1
@@ -92,50 +92,50 @@ async def test_a_lost_opening_is_repeated(kv: Client, cluster: FakeCluster, node
         else:
             received(connection, frame)  # type: ignore[arg-type]
 
-    node.received = lose_openings  # type: ignore[method-assign]
+    node.received = drop_open_session  # type: ignore[method-assign]
     await kv.put(b"a", b"")
     assert lost == 2
 
 
-@pytest.mark.parametrize("told", ["overloaded", "storage_failed", ""])
-async def test_the_error_of_a_first_write_says_why_no_session_could_open(kv: Client, node: FakeNode, told: str) -> None:
+@pytest.mark.parametrize("code", ["overloaded", "storage_failed", ""])
+async def test_first_write_reports_why_session_could_not_be_opened(kv: Client, node: FakeNode, code: str) -> None:
     """The write itself is never sent, so it reports the error from `OpenSession`."""
     received = node.received
 
-    def refuse_openings(connection: object, frame: ClientFrame) -> None:
+    def reject_open_session(connection: object, frame: ClientFrame) -> None:
         if not isinstance(frame, Write):
             received(connection, frame)  # type: ignore[arg-type]
-        elif told:
-            connection.reply(Failure(frame.id, told, "told to say no"))  # type: ignore[attr-defined]
+        elif code:
+            connection.reply(Failure(frame.id, code, "told to say no"))  # type: ignore[attr-defined]
 
-    node.received = refuse_openings  # type: ignore[method-assign]
-    late = asyncio.ensure_future(kv.put(b"b", b"", timeout=PATIENCE_S))
-    text = "told to say no" if told else "has not responded"
+    node.received = reject_open_session  # type: ignore[method-assign]
+    pending_write = asyncio.ensure_future(kv.put(b"b", b"", timeout=PATIENCE_S))
+    text = "told to say no" if code else "has not responded"
     for timeout_s in (0.1, 0.4, 1.6, 6.4, 25.6):  # a slow machine may miss the shorter deadlines
         with pytest.raises(Unavailable) as caught:
             await kv.put(b"a", b"", timeout=timeout_s)
-        if caught.value.code == (told or "timeout") and text in caught.value.message:
+        if caught.value.code == (code or "timeout") and text in caught.value.message:
             break
     assert text in caught.value.message
     assert node.address in caught.value.message
-    assert caught.value.code == (told or "timeout")
+    assert caught.value.code == (code or "timeout")
     node.received = received  # type: ignore[method-assign]
-    if not told:
+    if not code:
         next(iter(node.connections)).close()
-    await late
+    await pending_write
 
 
-async def test_waiting_calls_survive_an_opening_that_timed_out(cluster: FakeCluster, node: FakeNode) -> None:
+async def test_queued_writes_survive_open_session_timeout(cluster: FakeCluster, node: FakeNode) -> None:
     """`OpenSession` uses the client's default timeout, which must not fail calls with later deadlines."""
     received = node.received
 
-    def refuse_openings(connection: object, frame: ClientFrame) -> None:
+    def reject_open_session(connection: object, frame: ClientFrame) -> None:
         if isinstance(frame, Write):
             connection.reply(Failure(frame.id, "overloaded", "told to say no"))  # type: ignore[attr-defined]
         else:
             received(connection, frame)  # type: ignore[arg-type]
 
-    node.received = refuse_openings  # type: ignore[method-assign]
+    node.received = reject_open_session  # type: ignore[method-assign]
     async with kvstore.connect(cluster.endpoints, timeout_s=0.1) as kv:
         put = asyncio.ensure_future(kv.put(b"a", b"", timeout=30))
         with pytest.raises(Unavailable):
@@ -144,17 +144,17 @@ async def test_waiting_calls_survive_an_opening_that_timed_out(cluster: FakeClus
         await put
 
 
-async def test_too_many_sessions(kv: Client, node: FakeNode) -> None:
+async def test_too_many_sessions_fails_all_queued_writes(kv: Client, node: FakeNode) -> None:
     received = node.received
 
-    def refuse_openings(connection: object, frame: ClientFrame) -> None:
+    def reject_open_session(connection: object, frame: ClientFrame) -> None:
         if isinstance(frame, Write):
             result = codec.encode_result(ErrorResult("too_many_sessions", "100000 sessions are open"))
             connection.reply(Answer(frame.id, Raw(result)))  # type: ignore[attr-defined]
         else:
             received(connection, frame)  # type: ignore[arg-type]
 
-    node.received = refuse_openings  # type: ignore[method-assign]
+    node.received = reject_open_session  # type: ignore[method-assign]
     outcomes = await asyncio.gather(*(kv.put(b"a", b"") for _ in range(3)), return_exceptions=True)
     assert [outcome.code for outcome in outcomes if isinstance(outcome, Refused)] == ["too_many_sessions"] * 3
     node.received = received  # type: ignore[method-assign]
@@ -191,7 +191,7 @@ async def test_requests_in_flight_are_not_acknowledged(kv: Client, node: FakeNod
     assert node.writes[-1].acked_below == node.writes[-1].seq
 
 
-async def test_a_call_that_was_given_up_is_acknowledged_and_never_applied_later(
+async def test_abandoned_write_is_acknowledged_and_never_applied_later(
     kv: Client, cluster: FakeCluster, node: FakeNode
 ) -> None:
     held: list[object] = []
@@ -215,28 +215,28 @@ async def test_a_call_that_was_given_up_is_acknowledged_and_never_applied_later(
     assert b"late" not in cluster.fake.records
 
 
-async def test_repeated_frames_do_not_acknowledge_themselves(kv: Client, node: FakeNode) -> None:
-    chance = random.Random(7)
+async def test_retries_do_not_acknowledge_themselves(kv: Client, node: FakeNode) -> None:
+    rng = random.Random(7)
     for _ in range(60):
-        node.script.append(chance.choice((answer, apply_and_close, close, fail("overloaded"), fail("unavailable"))))
+        node.script.append(rng.choice((answer, apply_and_close, close, fail("overloaded"), fail("unavailable"))))
     results = await asyncio.gather(*(kv.add(b"n", 1, timeout=20) for _ in range(200)))
     assert sorted(result.value for result in results) == list(range(1, 201))
     assert all(write.acked_below <= write.seq for write in node.writes)
 
 
-def test_acknowledgements_follow_responses_in_any_order() -> None:
-    chance = random.Random(1)
+def test_acked_below_tracks_out_of_order_responses() -> None:
+    rng = random.Random(1)
     session = Session(5)
-    open_: set[int] = set()
+    in_flight: set[int] = set()
     for _ in range(5000):
-        if open_ and chance.random() < 0.5:
-            seq = chance.choice(sorted(open_))
-            open_.remove(seq)
+        if in_flight and rng.random() < 0.5:
+            seq = rng.choice(sorted(in_flight))
+            in_flight.remove(seq)
             session.acknowledge(seq)
         else:
-            open_.add(session.allocate_seq())
-        assert session.acked_below == min(open_, default=session.next_seq)
-    for seq in sorted(open_):
+            in_flight.add(session.allocate_seq())
+        assert session.acked_below == min(in_flight, default=session.next_seq)
+    for seq in sorted(in_flight):
         session.acknowledge(seq)
     assert not session._acked_out_of_order
 
@@ -244,7 +244,7 @@ def test_acknowledgements_follow_responses_in_any_order() -> None:
 # --- limits -----------------------------------------------------------------------------------------------------------
 
 
-async def test_a_full_window_makes_callers_wait(kv: Client, node: FakeNode) -> None:
+async def test_full_window_blocks_callers(kv: Client, node: FakeNode) -> None:
     await kv.put(b"first", b"")
     held: list[object] = []
 
@@ -281,17 +281,17 @@ async def test_keep_alives_do_not_wait_behind_a_full_window(
     await asyncio.gather(*calls, return_exceptions=True)
 
 
-def test_the_store_keeps_all_responses_that_may_be_unacknowledged() -> None:
+def test_response_cache_covers_client_window() -> None:
     assert WINDOW + KEEP_ALIVE_SLOTS == RESPONSES_MAX
 
 
-async def test_a_waiting_call_that_times_out_was_never_sent(kv: Client, node: FakeNode) -> None:
+async def test_queued_write_that_times_out_is_never_sent(kv: Client, node: FakeNode) -> None:
     await kv.put(b"first", b"")
     node.always = swallow
     sent = [asyncio.ensure_future(kv.put(b"%d" % number, b"", timeout=PATIENCE_S)) for number in range(WINDOW)]
     await until(lambda: len(node.writes) == WINDOW + 1)
-    in_line = [asyncio.ensure_future(kv.put(b"in line", b"", timeout=0.1)) for _ in range(10)]
-    outcomes = await asyncio.gather(*in_line, return_exceptions=True)
+    queued = [asyncio.ensure_future(kv.put(b"in line", b"", timeout=0.1)) for _ in range(10)]
+    outcomes = await asyncio.gather(*queued, return_exceptions=True)
     assert [outcome.code for outcome in outcomes if isinstance(outcome, Unavailable)] == ["timeout"] * 10
     for call in sent:
         call.cancel()
@@ -299,7 +299,7 @@ async def test_a_waiting_call_that_times_out_was_never_sent(kv: Client, node: Fa
     assert len(node.writes) == WINDOW + 1
 
 
-async def test_a_waiting_call_that_is_cancelled_is_never_sent(
+async def test_cancelled_queued_write_is_never_sent(
     kv: Client, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(client_session, "WINDOW", 1)
@@ -320,9 +320,7 @@ async def test_a_waiting_call_that_is_cancelled_is_never_sent(
     assert calls[1].cancelled()
 
 
-async def test_the_queue_of_waiting_calls_is_bounded(
-    kv: Client, node: FakeNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_write_queue_is_bounded(kv: Client, node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_session, "WINDOW", 4)
     monkeypatch.setattr(client_session, "QUEUED_MAX", 4)
     await kv.put(b"first", b"")
@@ -337,7 +335,7 @@ async def test_the_queue_of_waiting_calls_is_bounded(
     await kv.put(b"again", b"")
 
 
-async def test_large_requests_wait_for_room(kv: Client, node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_bytes_in_flight_are_limited(kv: Client, node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_session, "IN_FLIGHT_BYTES_MAX", 1_000_000)
     await kv.put(b"first", b"")
     held: list[object] = []
@@ -355,12 +353,12 @@ async def test_large_requests_wait_for_room(kv: Client, node: FakeNode, monkeypa
     assert kv._loop_state().sessions._in_flight_bytes == 0
 
 
-async def test_a_call_waits_while_its_session_is_full(kv: Client, node: FakeNode) -> None:
-    def full(node: FakeNode, connection: object, frame: Write | Read) -> None:
+async def test_write_is_retried_while_session_is_full(kv: Client, node: FakeNode) -> None:
+    def reply_session_full(node: FakeNode, connection: object, frame: Write | Read) -> None:
         result = codec.encode_result(ErrorResult("session_full", "1024 unacknowledged results"))
         connection.reply(Answer(frame.id, Raw(result)))  # type: ignore[attr-defined]
 
-    node.script.extend((full, full))
+    node.script.extend((reply_session_full, reply_session_full))
     assert (await kv.add(b"n", 1)).value == 1
     assert len({write.seq for write in node.writes}) == 1
 
@@ -368,19 +366,19 @@ async def test_a_call_waits_while_its_session_is_full(kv: Client, node: FakeNode
 # --- expiry ---------------------------------------------------------------------------------------------------------
 
 
-async def test_an_expired_session_is_replaced(kv: Client, cluster: FakeCluster, node: FakeNode) -> None:
+async def test_expired_session_is_replaced(kv: Client, cluster: FakeCluster, node: FakeNode) -> None:
     await kv.add(b"n", 1)
     expire_sessions(cluster)
     results = await asyncio.gather(*(kv.add(b"n", 1) for _ in range(20)))
     assert sorted(result.value for result in results) == list(range(2, 22))
-    assert affairs(node).count(OpenSession) == 2
+    assert session_requests(node).count(OpenSession) == 2
     old = node.writes[0].session
     new = {write.session for write in node.writes[21:]}
     assert old not in new
     assert len(new) == 1
 
 
-async def test_a_write_that_may_have_run_is_not_retried_after_its_session_expired(
+async def test_in_doubt_write_is_not_retried_after_session_expires(
     kv: Client, cluster: FakeCluster, node: FakeNode
 ) -> None:
     await kv.put(b"first", b"")
@@ -396,13 +394,13 @@ async def test_a_write_that_may_have_run_is_not_retried_after_its_session_expire
     assert (await kv.add(b"n", 1)).value == 2
 
 
-async def test_at_an_expiry_each_call_has_its_own_outcome(
+async def test_session_expiry_fails_only_in_doubt_writes(
     kv: Client, cluster: FakeCluster, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await kv.put(b"first", b"")
     # Delay retries: a rejected write that was resent on the broken connection would also be in doubt.
     monkeypatch.setattr(client_call, "BACKOFF_MIN_S", client_call.BACKOFF_MAX_S)
-    monkeypatch.setattr(kv._loop_state().dispatcher, "_rng", _Patient())
+    monkeypatch.setattr(kv._loop_state().dispatcher, "_rng", _MaxBackoffRandom())
 
     # Two writes are rejected. The other three get no response before the connection closes, so they are in doubt.
     def close_and_expire(node: FakeNode, connection: object, frame: Write | Read) -> None:
@@ -417,46 +415,46 @@ async def test_at_an_expiry_each_call_has_its_own_outcome(
     assert cluster.fake.records[b"n"].value == b"2"
 
 
-async def test_an_idle_session_is_renewed(kv: Client, cluster: FakeCluster, node: FakeNode) -> None:
+async def test_idle_session_is_renewed(kv: Client, cluster: FakeCluster, node: FakeNode) -> None:
     cluster.fake.session_ttl_ms = 60
     await kv.put(b"a", b"")
-    await until(lambda: affairs(node).count(KeepSession) >= 3)
-    assert affairs(node).count(OpenSession) == 1
+    await until(lambda: session_requests(node).count(KeepSession) >= 3)
+    assert session_requests(node).count(OpenSession) == 1
 
 
-async def test_a_busy_session_needs_no_renewal(kv: Client, node: FakeNode) -> None:
+async def test_busy_session_is_not_renewed(kv: Client, node: FakeNode) -> None:
     """Renewal is triggered manually, so that a slow machine cannot make the session appear idle."""
     for _ in range(3):
         await kv.put(b"a", b"")
         kv._loop_state().sessions._renew()
     await kv.put(b"a", b"")
-    assert KeepSession not in affairs(node)
+    assert KeepSession not in session_requests(node)
     for _ in range(2):
         kv._loop_state().sessions._renew()
-    await until(lambda: KeepSession in affairs(node))
+    await until(lambda: KeepSession in session_requests(node))
 
 
-async def test_a_failed_renewal_does_no_harm(kv: Client, cluster: FakeCluster, node: FakeNode) -> None:
+async def test_client_recovers_from_failed_renewal(kv: Client, cluster: FakeCluster, node: FakeNode) -> None:
     cluster.fake.session_ttl_ms = 60
     await kv.put(b"a", b"")
     expire_sessions(cluster)
-    await until(lambda: KeepSession in affairs(node))
+    await until(lambda: KeepSession in session_requests(node))
     await kv.put(b"a", b"")
 
 
 # --- closing ----------------------------------------------------------------------------------------------------------
 
 
-async def test_closing_ends_pending_calls(cluster: FakeCluster, node: FakeNode) -> None:
+async def test_close_fails_pending_calls(cluster: FakeCluster, node: FakeNode) -> None:
     kv = await kvstore.connect(cluster.endpoints)
     await kv.put(b"first", b"")
     node.always = swallow
-    sent = asyncio.ensure_future(kv.put(b"a", b""))
+    write = asyncio.ensure_future(kv.put(b"a", b""))
     read = asyncio.ensure_future(kv.get(b"a"))
     await until(lambda: len(node.writes) == 2 and node.reads)
     await kv.close()
     with pytest.raises(OutcomeUnknown):
-        await sent
+        await write
     with pytest.raises(Unavailable) as caught:
         await read
     assert caught.value.code == "closed"
@@ -470,15 +468,15 @@ async def test_closing_works_without_a_reachable_node() -> None:
     async with FakeCluster(1) as cluster:
         endpoints = cluster.endpoints
     kv = await kvstore.connect(endpoints)
-    waiting = asyncio.ensure_future(kv.put(b"a", b""))
+    write = asyncio.ensure_future(kv.put(b"a", b""))
     await until(lambda: kv._loop_state().pool._waiters)
     await kv.close()
     with pytest.raises(Unavailable) as caught:
-        await waiting
+        await write
     assert caught.value.code == "closed"
 
 
-async def test_a_client_that_was_never_used_closes() -> None:
+async def test_unused_client_can_be_closed() -> None:
     kv = kvstore.connect("127.0.0.1:1")
     await kv.close()
     with pytest.raises(Unavailable):

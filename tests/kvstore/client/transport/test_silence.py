@@ -14,23 +14,23 @@ from tests.support.fakes.network import VirtualTime
 SILENCE_S = 2.0
 
 
-class Wire(asyncio.Transport):
+class FakeTransport(asyncio.Transport):
     """Accepts `free_bytes` immediately, like a kernel send buffer, and queues the rest until the test drains it."""
 
-    def __init__(self, room_bytes: int = 1 << 20) -> None:
+    def __init__(self, free_bytes: int = 1 << 20) -> None:
         super().__init__()
-        self.room_bytes = room_bytes
-        self.waiting_bytes = 0
+        self.free_bytes = free_bytes
+        self.queued_bytes = 0
         self.is_aborted = False
 
     def write(self, data: bytes | bytearray | memoryview[int]) -> None:
         assert not self.is_aborted, "uvloop raises on a write after abort()"
-        taken = min(len(data), self.room_bytes)
-        self.room_bytes -= taken
-        self.waiting_bytes += len(data) - taken
+        accepted = min(len(data), self.free_bytes)
+        self.free_bytes -= accepted
+        self.queued_bytes += len(data) - accepted
 
     def get_write_buffer_size(self) -> int:
-        return self.waiting_bytes
+        return self.queued_bytes
 
     def abort(self) -> None:
         self.is_aborted = True
@@ -39,22 +39,22 @@ class Wire(asyncio.Transport):
         return self.is_aborted
 
 
-class Asker:
+class Sender:
     """Sends requests that never get a response."""
 
-    def __init__(self, wire: Wire) -> None:
+    def __init__(self, transport: FakeTransport) -> None:
         self.time = VirtualTime()
-        self.wire = wire
+        self.transport = transport
         ids = itertools.count(1).__next__
-        loop: Any = VirtualLoop(self.time.call_later, self.time.monotonic, self._failed)
+        loop: Any = VirtualLoop(self.time.call_later, self.time.monotonic, self._on_loop_error)
         self.protocol = ClientProtocol(loop, ids, lambda _protocol: None, lambda *_end: None, lambda: None, SILENCE_S)
-        self.protocol.connection_made(wire)
+        self.protocol.connection_made(transport)
 
     @staticmethod
-    def _failed(context: dict[str, Any]) -> None:
+    def _on_loop_error(context: dict[str, Any]) -> None:
         raise AssertionError(context)
 
-    def ask(self, request_id: int = 1000) -> None:
+    def send(self, request_id: int = 1000) -> None:
         self.protocol.send(StatusRequest(request_id), self)
 
     def on_frame(self, _frame: object) -> None: ...
@@ -62,37 +62,37 @@ class Asker:
     def on_lost(self) -> None: ...
 
 
-def test_a_silent_stream_is_given_up_in_time() -> None:
-    asker = Asker(Wire())
-    asker.ask()
-    asker.time.advance(SILENCE_S + 0.01)
-    assert asker.wire.is_aborted
+def test_silent_connection_is_aborted_after_timeout() -> None:
+    sender = Sender(FakeTransport())
+    sender.send()
+    sender.time.advance(SILENCE_S + 0.01)
+    assert sender.transport.is_aborted
 
 
-def test_nothing_is_written_to_a_stream_that_has_just_ended() -> None:
-    asker = Asker(Wire())
-    asker.ask()
-    asker.wire.abort()
-    asker.time.advance(0.01)
-    assert asker.wire.room_bytes == Wire().room_bytes
+def test_nothing_is_written_after_abort() -> None:
+    sender = Sender(FakeTransport())
+    sender.send()
+    sender.transport.abort()
+    sender.time.advance(0.01)
+    assert sender.transport.free_bytes == FakeTransport().free_bytes
 
 
-def test_neither_new_requests_nor_its_own_probe_keep_a_dead_stream_alive() -> None:
+def test_outgoing_requests_do_not_keep_dead_connection_alive() -> None:
     """This holds whether the send buffer is full or accepts everything."""
-    for room_bytes in (0, 1 << 20):
-        asker = Asker(Wire(room_bytes))
-        asker.wire.waiting_bytes = 10_000 if not room_bytes else 0
+    for free_bytes in (0, 1 << 20):
+        sender = Sender(FakeTransport(free_bytes))
+        sender.transport.queued_bytes = 10_000 if not free_bytes else 0
         for number in range(2 * SILENT_POLLS_MAX):
-            asker.ask(1000 + number)
-            asker.time.advance(SILENCE_S / SILENT_POLLS_MAX)
-        assert asker.wire.is_aborted
+            sender.send(1000 + number)
+            sender.time.advance(SILENCE_S / SILENT_POLLS_MAX)
+        assert sender.transport.is_aborted
 
 
-def test_data_that_leaves_slowly_is_a_sign_of_life() -> None:
-    asker = Asker(Wire(0))
-    asker.wire.waiting_bytes = 100_000
-    asker.ask()
+def test_slowly_draining_buffer_keeps_connection_alive() -> None:
+    sender = Sender(FakeTransport(0))
+    sender.transport.queued_bytes = 100_000
+    sender.send()
     for _ in range(4 * SILENT_POLLS_MAX):
-        asker.wire.waiting_bytes -= 1_000
-        asker.time.advance(SILENCE_S / SILENT_POLLS_MAX)
-    assert not asker.wire.is_aborted
+        sender.transport.queued_bytes -= 1_000
+        sender.time.advance(SILENCE_S / SILENT_POLLS_MAX)
+    assert not sender.transport.is_aborted

@@ -15,12 +15,12 @@ from kvstore.client.transport.url import URL_VARIABLES, Credentials, parse_clust
 @pytest.mark.parametrize(
     "text", ["10.0.0.1:7421,[::1]:2", " kvstore://10.0.0.1:7421,[::1]:2 ", "kvstore://10.0.0.1:7421,[::1]:2/"]
 )
-def test_a_url_and_plain_addresses_say_the_same(text: str) -> None:
+def test_url_and_address_list_are_equivalent(text: str) -> None:
     assert parse_cluster(text).addresses == ("10.0.0.1:7421", "[::1]:2")
 
 
 @pytest.mark.parametrize(
-    ("text", "why"),
+    ("text", "message"),
     [
         ("kvstore://", "invalid URL"),
         ("kvstore://host", "host:port"),
@@ -28,8 +28,8 @@ def test_a_url_and_plain_addresses_say_the_same(text: str) -> None:
         ("kvstore://10.0.0.1:7421?colour=red", "unknown parameter 'colour'"),
     ],
 )
-def test_a_malformed_url_is_refused(text: str, why: str) -> None:
-    with pytest.raises(ValueError, match=why):
+def test_malformed_url_is_rejected(text: str, message: str) -> None:
+    with pytest.raises(ValueError, match=message):
         kvstore.connect(text)
 
 
@@ -44,20 +44,20 @@ def test_a_malformed_url_is_refused(text: str, why: str) -> None:
         "kvstore://shop:1234?hush@10.0.0.1:7421",
     ],
 )
-def test_an_error_does_not_repeat_a_secret(text: str) -> None:
+def test_parse_error_does_not_leak_secret(text: str) -> None:
     with pytest.raises(ValueError) as caught:
         parse_cluster(text)
     assert "hush" not in str(caught.value)
 
 
-def key_of(url: str) -> Credentials:
+def parse_credentials(url: str) -> Credentials:
     """Return a URL's credentials, with any secret file replaced by its current secret."""
-    found = parse_cluster(url).credentials
-    assert found is not None
-    return Credentials(found.name, found.current_secret, found.stays_here)
+    credentials = parse_cluster(url).credentials
+    assert credentials is not None
+    return Credentials(credentials.name, credentials.current_secret, credentials.stays_here)
 
 
-def test_the_url_in_the_environment_comes_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_url_variable_takes_precedence_over_endpoints_variable(monkeypatch: pytest.MonkeyPatch) -> None:
     for variable, port in zip(URL_VARIABLES, (1, 2), strict=True):
         monkeypatch.setenv(variable, f"127.0.0.1:{port}")
     assert parse_cluster(None).addresses == ("127.0.0.1:1",)
@@ -68,7 +68,7 @@ def test_the_url_in_the_environment_comes_first(monkeypatch: pytest.MonkeyPatch)
 SECRET = "hush-" * 8
 
 
-def test_a_url_may_hold_an_access_key(tmp_path: Path) -> None:
+def test_credentials_are_read_from_url_or_secret_file(tmp_path: Path) -> None:
     cluster = parse_cluster(f"kvstore://shop:{SECRET}@10.0.0.1:7421,10.0.0.2:7421")
     assert cluster.addresses == ("10.0.0.1:7421", "10.0.0.2:7421")
     assert cluster.credentials == Credentials("shop", SECRET, stays_here=True)
@@ -77,10 +77,10 @@ def test_a_url_may_hold_an_access_key(tmp_path: Path) -> None:
     file = tmp_path / "secret"
     file.write_text(f"{SECRET}\n")
     file.chmod(0o600)
-    assert key_of(f"kvstore://shop@10.0.0.1:7421?secret_file={file}") == cluster.credentials
+    assert parse_credentials(f"kvstore://shop@10.0.0.1:7421?secret_file={file}") == cluster.credentials
     file.write_text(f"shop:{SECRET}\n")
     for url in (f"kvstore://10.0.0.1:7421?secret_file={file}", f"kvstore://shop@10.0.0.1:7421?secret_file={file}"):
-        assert key_of(url) == cluster.credentials
+        assert parse_credentials(url) == cluster.credentials
     with pytest.raises(ValueError, match="different access keys"):
         parse_cluster(f"kvstore://mail@10.0.0.1:7421?secret_file={file}")
     file.write_text(f"KVSTORE_URL=kvstore://shop:{SECRET}@10.0.0.1:7421,10.0.0.2:7421\n")
@@ -96,15 +96,15 @@ def test_a_url_may_hold_an_access_key(tmp_path: Path) -> None:
         parse_cluster(f"kvstore://shop@10.0.0.1:7421?secret_file={file}")
 
 
-async def test_a_secret_does_not_leave_this_machine_unencrypted() -> None:
+async def test_secret_is_not_sent_to_remote_host_without_tls() -> None:
     url = f"kvstore://shop:{SECRET}@10.0.0.1:7421"
     async with kvstore.connect(url) as kv:
         with pytest.raises(Refused, match="would be sent unencrypted") as caught:
             await kv.get(b"a")
         assert caught.value.code == "tls_required"
         assert "hush" not in str(caught.value)
-    for safe in (f"{url}?ca=ca.pem", f"{url}?insecure=yes"):
-        credentials = parse_cluster(safe).credentials
+    for allowed_url in (f"{url}?ca=ca.pem", f"{url}?insecure=yes"):
+        credentials = parse_cluster(allowed_url).credentials
         assert credentials is not None
         assert not credentials.stays_here
 
@@ -126,33 +126,35 @@ async def test_a_secret_does_not_leave_this_machine_unencrypted() -> None:
         "kvstore://shop@10.0.0.1:7421?secret_file=/nowhere",
     ],
 )
-def test_a_malformed_access_key_is_refused_without_its_secret(text: str) -> None:
+def test_malformed_access_key_is_rejected_without_leaking_secret(text: str) -> None:
     with pytest.raises(ValueError) as caught:
         kvstore.connect(text)
     assert "hush" not in str(caught.value)
 
 
-def test_a_secret_on_the_command_line_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_secret_on_command_line_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     url = f"kvstore://shop:{SECRET}@10.0.0.1:7421"
     monkeypatch.setattr("sys.argv", ["program", f"--endpoints={url}"])
     with pytest.raises(ValueError, match="every user of this machine can read it"):
         kvstore.connect(url)
 
 
-def test_a_secret_file_may_be_in_the_home_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tilde_is_expanded_in_secret_file_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Shells do not expand `~` inside a URL."""
     monkeypatch.setenv("HOME", str(tmp_path))
     (tmp_path / "secret").touch(0o600)
     (tmp_path / "secret").write_text(SECRET)
-    assert key_of("kvstore://shop@10.0.0.1:7421?ca=~/ca.pem&secret_file=~/secret") == Credentials("shop", SECRET)
+    assert parse_credentials("kvstore://shop@10.0.0.1:7421?ca=~/ca.pem&secret_file=~/secret") == Credentials(
+        "shop", SECRET
+    )
 
 
-def test_a_new_connection_shows_a_secret_that_was_written_a_moment_ago(tmp_path: Path) -> None:
+def test_rewritten_secret_file_takes_effect_immediately(tmp_path: Path) -> None:
     """`access rotate --finish` disconnects clients immediately, and a stale secret would then fail every call."""
     file = tmp_path / "key"
     file.touch(0o600)
     file.write_text(f"shop:{'a' * 32}\n")
-    found = parse_cluster(f"kvstore://127.0.0.1:1?secret_file={file}").credentials
-    assert found is not None
+    credentials = parse_cluster(f"kvstore://127.0.0.1:1?secret_file={file}").credentials
+    assert credentials is not None
     file.write_text(f"shop:{'b' * 33}\n")
-    assert found.current_secret == "b" * 33
+    assert credentials.current_secret == "b" * 33

@@ -24,7 +24,7 @@ from kvstore.server.reads.exports import EXPORTS_MAX, IDLE_S, Exports
 from kvstore.state.machine import DATA
 from kvstore.state.storage.storage import OpenStorage, RocksStorage, StorageFailed
 from tests.kvstore.server.fakes import World, virtual_environment
-from tests.kvstore.state.model import entry
+from tests.kvstore.state.model import encode_entry
 from tests.support.fakes.storage import MemoryDisk
 
 COUNT = 10
@@ -41,7 +41,7 @@ class Harness:
 
     def put(self, value: bytes, numbers: range) -> None:
         for number in numbers:
-            self.machine.apply(self.machine.applied_index + 1, 1, DATA, entry(1, [Put(b"%02d" % number, value)]))
+            self.machine.apply(self.machine.applied_index + 1, 1, DATA, encode_entry(1, [Put(b"%02d" % number, value)]))
 
     def read(self, export: int = 0, page: int = 0, limit: int = 4) -> ExportPage:
         result = codec.decode_result(self.exports.read(model.Export(export, page, limit)))

@@ -14,7 +14,7 @@ from kvstore.server.reads.watch import WatchHub
 from kvstore.state.access.keys import NOBODY
 from kvstore.state.machine import DATA
 from tests.kvstore.server.fakes import FakeRaft, World, time_shares, virtual_environment
-from tests.kvstore.state.model import entry
+from tests.kvstore.state.model import encode_entry
 from tests.support.fakes.storage import MemoryDisk
 
 WINDOW = model.WATCH_WINDOW_BYTES_MIN
@@ -107,7 +107,7 @@ class Setup:
         self.hub.start()
 
     def apply(self, *requests: model.Mutation, told: bool = True) -> None:
-        results = self.machine.apply(self.machine.applied_index + 1, 1, DATA, entry(1000, requests))
+        results = self.machine.apply(self.machine.applied_index + 1, 1, DATA, encode_entry(1000, requests))
         assert not any(isinstance(codec.decode_result(result), model.ErrorResult) for result in results)
         if told:
             self.hub.applied()

@@ -19,7 +19,7 @@ from kvstore.server.writes.quota import Quota
 from kvstore.state.access.rights import Rights
 from tests.kvstore.server.access.test_access import ALL, Served, code_of, served
 from tests.kvstore.server.reads.watch_hub_setup import FakeConnection
-from tests.kvstore.state.model import code_of as code_in
+from tests.kvstore.state.model import error_code as code_in
 from tests.kvstore.state.node import StateNode
 from tests.support.fakes.server import FakeCluster, FakeNode
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from tests.kvstore.state.access.access_rights import compare
+from tests.kvstore.state.access.access_rights import check_against_model
 
 
-def test_no_decision_differs_from_the_model() -> None:
-    allowed, refused = compare(seed=7, count=1_500)
-    assert min(allowed, refused) > 200, "both outcomes must be exercised"
+def test_authorisation_matches_model() -> None:
+    allowed, denied = check_against_model(seed=7, count=1_500)
+    assert min(allowed, denied) > 200, "both outcomes must be exercised"

@@ -31,25 +31,25 @@ from tests.support.fakes.storage import MemoryStorage
 
 
 @pytest.fixture
-def passed(monkeypatch: pytest.MonkeyPatch) -> Callable[[], int]:
+def count_skipped(monkeypatch: pytest.MonkeyPatch) -> Callable[[], int]:
     """Return a function that counts the entries skipped by all iterators since its previous call."""
     options, before = storage._options(storage._OPEN_FILES_MAX), 0
     options.enable_statistics()
     monkeypatch.setattr(storage, "_options", lambda _open_files_max: options)
 
-    def since() -> int:
+    def since_last_call() -> int:
         nonlocal before
         (total,) = map(int, re.findall(r"rocksdb.number.iter.skip COUNT : (\d+)", options.get_statistics() or ""))
         count, before = total - before, total
         return count
 
-    return since
+    return since_last_call
 
 
 @pytest.fixture
-def rocks(tmp_path: Path, passed: Callable[[], int]) -> Iterator[RocksStorage]:
-    with closing(RocksStorage(str(tmp_path / "state"))) as opened:
-        yield opened
+def rocks(tmp_path: Path, count_skipped: Callable[[], int]) -> Iterator[RocksStorage]:
+    with closing(RocksStorage(str(tmp_path / "state"))) as database:
+        yield database
 
 
 def write(rocks: RocksStorage, put: Iterable[bytes] = (), delete: Iterable[bytes] = ()) -> None:
@@ -66,120 +66,124 @@ def put_and_delete(rocks: RocksStorage, keys: list[bytes]) -> None:
     write(rocks, delete=keys)
 
 
-def keys_of(rocks: RocksStorage, prefix: bytes, reverse: bool = False) -> list[bytes]:
+def scan_keys(rocks: RocksStorage, prefix: bytes, reverse: bool = False) -> list[bytes]:
     return [key for key, _ in rocks.scan(prefix, prefix + b"\xff", reverse)]
 
 
-def files_bytes(directory: Path) -> float:
+def sst_bytes(directory: Path) -> float:
     try:
         return sum(file.stat().st_size for file in directory.glob("*.sst"))
     except FileNotFoundError:  # a compaction has just removed it
         return math.inf
 
 
-def eventually(is_so: Callable[[], bool]) -> None:
+def eventually(condition: Callable[[], bool]) -> None:
     deadline = time.monotonic() + 600  # compactions get only idle CPU time
-    while not is_so():
+    while not condition():
         assert time.monotonic() < deadline
         time.sleep(0.01)
 
 
 @pytest.mark.parametrize("reverse", [False, True])
 @pytest.mark.parametrize("order", ["ascending", "descending", "random"])
-@pytest.mark.parametrize("place", ["memtable", "files"])
-def test_busy_queues_never_walk_over_their_old_jobs_again(
-    rocks: RocksStorage, passed: Callable[[], int], place: str, order: str, reverse: bool
+@pytest.mark.parametrize("location", ["memtable", "files"])
+def test_scans_of_busy_queues_skip_known_tombstones(
+    rocks: RocksStorage, count_skipped: Callable[[], int], location: str, order: str, reverse: bool
 ) -> None:
-    chance, queues = random.Random(1), [b"a/", b"b/", b"c/"]
+    rng, queues = random.Random(1), [b"a/", b"b/", b"c/"]
 
     def job(queue: bytes, number: int) -> bytes:
-        place = {"ascending": number, "descending": 10**6 - number, "random": chance.randrange(10**12)}[order]
-        return queue + b"%012d" % place
+        position = {"ascending": number, "descending": 10**6 - number, "random": rng.randrange(10**12)}[order]
+        return queue + b"%012d" % position
 
     put_and_delete(rocks, [job(queue, number) for number in range(1000) for queue in queues])
-    if place == "files":
+    if location == "files":
         rocks.flush()
     for queue in queues:
-        assert keys_of(rocks, queue, reverse) == []
+        assert scan_keys(rocks, queue, reverse) == []
     for number in range(500, 530):
         for queue in queues:
             jobs = [job(queue, 2 * number), job(queue, 2 * number + 1)]
-            passed()
+            count_skipped()
             write(rocks, put=jobs)
-            assert keys_of(rocks, queue, reverse) == sorted(jobs, reverse=reverse)
+            assert scan_keys(rocks, queue, reverse) == sorted(jobs, reverse=reverse)
             write(rocks, delete=jobs)
-            assert keys_of(rocks, queue, reverse) == []
-            assert passed() < 250
+            assert scan_keys(rocks, queue, reverse) == []
+            assert count_skipped() < 250
 
 
-def test_a_reverse_scan_stays_out_of_the_tombstones_below_it(rocks: RocksStorage, passed: Callable[[], int]) -> None:
+def test_reverse_scan_does_not_visit_tombstones_below_its_range(
+    rocks: RocksStorage, count_skipped: Callable[[], int]
+) -> None:
     put_and_delete(rocks, [b"a/%04d" % number for number in range(200)])
     write(rocks, put=[b"b/1", b"b/2", b"b/3"])
-    passed()
-    assert keys_of(rocks, b"b/", reverse=True) == [b"b/3", b"b/2", b"b/1"]
-    assert keys_of(rocks, b"a0", reverse=True) == []
-    assert passed() < 10
+    count_skipped()
+    assert scan_keys(rocks, b"b/", reverse=True) == [b"b/3", b"b/2", b"b/1"]
+    assert scan_keys(rocks, b"a0", reverse=True) == []
+    assert count_skipped() < 10
 
 
-def test_a_replica_that_never_scans_knows_the_gap_of_a_queue(rocks: RocksStorage, passed: Callable[[], int]) -> None:
+def test_gaps_are_tracked_on_replica_that_never_scans(rocks: RocksStorage, count_skipped: Callable[[], int]) -> None:
     jobs = [b"q/%05d" % number for number in range(3000)]
     write(rocks, put=jobs)
     for job in jobs[:-1]:
         write(rocks, delete=[job])
-    passed()
-    assert keys_of(rocks, b"q/") == jobs[-1:]
-    assert passed() < 1000
+    count_skipped()
+    assert scan_keys(rocks, b"q/") == jobs[-1:]
+    assert count_skipped() < 1000
 
 
-def test_a_gap_without_tombstones_is_forgotten_when_it_is_filled(rocks: RocksStorage) -> None:
+def test_gap_without_tombstones_is_dropped_as_it_fills(rocks: RocksStorage) -> None:
     """Otherwise every put of an ascending key would split the gap again."""
     put_and_delete(rocks, [b"q/%05d" % number for number in range(100)])
-    assert keys_of(rocks, b"q/") == []
+    assert scan_keys(rocks, b"q/") == []
     for number in range(100, 2000):
         write(rocks, put=[b"q/%05d" % number])
     assert rocks._splits <= storage._PROBE_INTERVAL + 1
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_gaps_change_no_response(rocks: RocksStorage, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+def test_gap_tracking_does_not_change_scan_results(
+    rocks: RocksStorage, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
     """Tiny limits exercise every code path, and some scans stay open across many writes."""
-    chance = random.Random(seed)
-    monkeypatch.setattr(storage, "_SKIPPED_MAX", chance.choice([1, 3]))
-    monkeypatch.setattr(storage, "_PROBE_INTERVAL", chance.choice([1, 5, 1000]))
+    rng = random.Random(seed)
+    monkeypatch.setattr(storage, "_SKIPPED_MAX", rng.choice([1, 3]))
+    monkeypatch.setattr(storage, "_PROBE_INTERVAL", rng.choice([1, 5, 1000]))
     monkeypatch.setattr(storage, "_PROBE_SKIPPED_MAX", 4)
     monkeypatch.setattr(storage, "_SKIPPED_PAST_MARKS_MAX", 2)
     monkeypatch.setattr(tombstones, "MARK_EVERY", 4)
     monkeypatch.setattr(tombstones, "RECENT_MAX", [1000, 10, 1000][seed % 3])
     monkeypatch.setattr(gaps, "TRACKED_KEYS_MAX", [0, 1, 100][seed % 3])
     monkeypatch.setattr(gaps, "BYTES_MAX", [1500, 10**6, 1500][seed % 3])
-    there: dict[bytes, bytes] = {}
+    contents: dict[bytes, bytes] = {}
     scans: list[tuple[Iterator[tuple[bytes, bytes]], list[tuple[bytes, bytes]]]] = []
 
     def key() -> bytes:
-        return bytes(chance.choices(b"\0\1\2\xfe", k=chance.randint(1, 4)))
+        return bytes(rng.choices(b"\0\1\2\xfe", k=rng.randint(1, 4)))
 
     for step in range(500):
         batch = rocks.batch()
-        for _ in range(chance.randrange(8)):
-            kind, chosen = chance.random(), key()
+        for _ in range(rng.randrange(8)):
+            kind, chosen = rng.random(), key()
             if kind < 0.3:
-                there[chosen] = b"%d" % step
-                batch.put(chosen, there[chosen])
+                contents[chosen] = b"%d" % step
+                batch.put(chosen, contents[chosen])
             elif kind < 0.99:
-                there.pop(chosen, None)
+                contents.pop(chosen, None)
                 batch.delete(chosen)
             else:
                 begin, end = sorted((chosen, key()))
-                there = {name: value for name, value in there.items() if not begin <= name < end}
+                contents = {name: value for name, value in contents.items() if not begin <= name < end}
                 batch.delete_range(begin, end)
         rocks.write(batch)
         if step % 200 == 199:
             rocks.flush()
-        begin, end, reverse = chance.choice([b"", key()]), chance.choice([b"\xff", key()]), chance.random() < 0.5
-        expected = sorted((pair for pair in there.items() if begin <= pair[0] < end), reverse=reverse)
+        begin, end, reverse = rng.choice([b"", key()]), rng.choice([b"\xff", key()]), rng.random() < 0.5
+        expected = sorted((pair for pair in contents.items() if begin <= pair[0] < end), reverse=reverse)
         scans.append((rocks.scan(begin, end, reverse), expected))
         for scan, rest in scans:
-            count = chance.choice([1, 2, 100])
+            count = rng.choice([1, 2, 100])
             assert list(islice(scan, count)) == rest[:count]
             del rest[:count]
         scans = [(scan, rest) for scan, rest in scans if rest or next(scan, None) is not None]
@@ -188,8 +192,8 @@ def test_gaps_change_no_response(rocks: RocksStorage, monkeypatch: pytest.Monkey
 
 @pytest.mark.parametrize("reverse", [False, True])
 @pytest.mark.parametrize("writes", [False, True])
-def test_the_first_scan_after_a_restart_passes_tombstones_in_short_steps(
-    tmp_path: Path, passed: Callable[[], int], monkeypatch: pytest.MonkeyPatch, reverse: bool, writes: bool
+def test_first_scan_after_restart_skips_tombstones_incrementally(
+    tmp_path: Path, count_skipped: Callable[[], int], monkeypatch: pytest.MonkeyPatch, reverse: bool, writes: bool
 ) -> None:
     """The scan must still return keys that are deleted while it is paused."""
     monkeypatch.setattr(tombstones, "MARK_EVERY", 64)
@@ -197,24 +201,24 @@ def test_the_first_scan_after_a_restart_passes_tombstones_in_short_steps(
     monkeypatch.setattr(storage, "_PROBE_SKIPPED_MAX", 64)
     monkeypatch.setattr(compactor, "CHECK_INTERVAL_S", 600)
     jobs = [b"q/%05d" % number for number in range(20_000)]
-    left = jobs[6000:7000:400]
+    remaining = jobs[6000:7000:400]
     with closing(RocksStorage(str(tmp_path))) as rocks:
         write(rocks, put=jobs)
-        write(rocks, delete=set(jobs) - set(left))
+        write(rocks, delete=set(jobs) - set(remaining))
         rocks.flush()
     with closing(RocksStorage(str(tmp_path))) as rocks:
         slices, steps = Slices(), list[int]()
-        found = slices.start(lambda: keys_of(rocks, b"q/", reverse))
+        keys = slices.start(lambda: scan_keys(rocks, b"q/", reverse))
         while slices.is_paused:
             if writes:
-                write(rocks, put=[b"other"], delete=left[1:2] if len(steps) == 3 else [])
-            steps.append(passed())
-            found = slices.resume()
-        assert found == sorted(left, reverse=reverse)
-        assert max(*steps, passed()) < 4000
+                write(rocks, put=[b"other"], delete=remaining[1:2] if len(steps) == 3 else [])
+            steps.append(count_skipped())
+            keys = slices.resume()
+        assert keys == sorted(remaining, reverse=reverse)
+        assert max(*steps, count_skipped()) < 4000
 
 
-def test_a_checkpoint_is_begun_again_if_a_compaction_takes_its_files(
+def test_checkpoint_restarts_if_compaction_removes_its_files(
     rocks: RocksStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write(rocks, put=[b"a", b"b"])
@@ -230,23 +234,23 @@ def test_a_checkpoint_is_begun_again_if_a_compaction_takes_its_files(
     monkeypatch.setattr(os, "listdir", compact_first)
     rocks.checkpoint(str(tmp_path / "copy"))
     with closing(RocksStorage(str(tmp_path / "copy"))) as copy:
-        assert keys_of(copy, b"") == [b"a", b"c"]
+        assert scan_keys(copy, b"") == [b"a", b"c"]
 
 
-def test_a_checkpoint_copies_tables_where_there_are_no_links(
+def test_checkpoint_falls_back_to_copying_without_hard_links(
     rocks: RocksStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def refuse(_old: str, _new: str) -> None:
+    def fail_to_link(_old: str, _new: str) -> None:
         raise OSError(errno.EPERM, "no links")
 
-    monkeypatch.setattr(os, "link", refuse)
+    monkeypatch.setattr(os, "link", fail_to_link)
     write(rocks, put=[b"a"])
     rocks.checkpoint(str(tmp_path / "copy"))
     with closing(RocksStorage(str(tmp_path / "copy"))) as copy:
-        assert keys_of(copy, b"") == [b"a"]
+        assert scan_keys(copy, b"") == [b"a"]
 
 
-def test_a_scan_over_a_damaged_file_fails_and_does_not_just_end(tmp_path: Path) -> None:
+def test_scan_of_damaged_file_raises_instead_of_ending_early(tmp_path: Path) -> None:
     with closing(RocksStorage(str(tmp_path))) as rocks:
         write(rocks, put=[b"%05d" % number for number in range(2000)])
         rocks.flush()
@@ -256,7 +260,7 @@ def test_a_scan_over_a_damaged_file_fails_and_does_not_just_end(tmp_path: Path) 
     with closing(RocksStorage(str(tmp_path))) as rocks:
         for reverse in (False, True):
             with pytest.raises(storage.StorageFailed):
-                keys_of(rocks, b"", reverse)
+                scan_keys(rocks, b"", reverse)
 
 
 @pytest.mark.parametrize("restarts", [False, True])
@@ -270,10 +274,10 @@ def test_tombstones_are_compacted_away(tmp_path: Path, monkeypatch: pytest.Monke
         monkeypatch.setattr(compactor, "CHECK_INTERVAL_S", 0.01)
         rocks = RocksStorage(str(tmp_path))
     with closing(rocks):
-        eventually(lambda: files_bytes(tmp_path) < 4096)  # only the tombstone marks remain
+        eventually(lambda: sst_bytes(tmp_path) < 4096)  # only the tombstone marks remain
 
 
-def test_the_disk_shrinks_after_history_is_compacted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disk_usage_shrinks_after_history_is_compacted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compactor, "CHECK_INTERVAL_S", 0.01)
     monkeypatch.setattr(storage, "_WASTE_BYTES_MIN", 1024 * 1024)
     node = StateNode()
@@ -284,12 +288,12 @@ def test_the_disk_shrinks_after_history_is_compacted(tmp_path: Path, monkeypatch
         node.machine.flush()
         node.do(Delete(b"large/", b"large0"))
         node.do(Compact(node.machine.revision))
-        eventually(lambda: files_bytes(tmp_path) < 100_000)
+        eventually(lambda: sst_bytes(tmp_path) < 100_000)
         assert node.keys() == [b"stays"]
 
 
 @pytest.mark.parametrize("reverse", [False, True])
-def test_a_range_at_a_recent_revision_does_not_read_all_history(monkeypatch: pytest.MonkeyPatch, reverse: bool) -> None:
+def test_range_at_recent_revision_does_not_read_all_history(monkeypatch: pytest.MonkeyPatch, reverse: bool) -> None:
     """Transactions and paginated scans rely on such reads."""
     node, jobs = StateNode(), [b"q/%04d" % number for number in range(600)]
     node.apply(*[Put(job, b"old") for job in jobs])

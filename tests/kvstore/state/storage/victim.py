@@ -16,10 +16,10 @@ from kvstore.protocol.model import Add, Delete, OpenSession, Put, Range, Txn
 from kvstore.server.assembly import open_machine
 from kvstore.state.machine import DATA
 from kvstore.state.storage.storage import RocksStorage
-from tests.kvstore.state.model import Call, entry
+from tests.kvstore.state.model import Call, encode_entry
 
 SESSIONS = 8
-_OPENING = entry(1000, [OpenSession()] * SESSIONS)  # the ids of the sessions depend on its checksum
+_OPENING = encode_entry(1000, [OpenSession()] * SESSIONS)  # the ids of the sessions depend on its checksum
 
 
 def payload_of(seed: int, index: int) -> bytes:
@@ -49,7 +49,7 @@ def payload_of(seed: int, index: int) -> bytes:
                 max(1, index * 20 - 40),
             )
         )
-    return entry(1000 + index, calls)
+    return encode_entry(1000 + index, calls)
 
 
 def main() -> None:

@@ -26,7 +26,7 @@ from tests.kvstore.redis.gateway.scripts.test_copy import LUA, numbers, script
 from tests.kvstore.redis.gateway.test_like_redis import ALL_KEYS, Chance
 from tests.kvstore.redis.test_cuts import FORMS, WORDS, small  # noqa: F401  # a fixture
 from tests.kvstore.redis.test_state import ROOT, Node, block
-from tests.kvstore.state.model import Call, entry
+from tests.kvstore.state.model import Call, encode_entry
 from tests.support.length import length
 
 
@@ -45,7 +45,9 @@ class Store(Node):
 
     def raw(self, *calls: Any, at_ms: int | None = None, version: int = versions.VERSION) -> list[bytes]:
         clocks = codec.ClockStamp(self.now_ms, self.now_ms + self.clock_uncertainty_ms, 0)
-        return self.machine.apply(self.machine.applied_index + 1, 1, DATA, entry(self.now_ms, calls, version, clocks))
+        return self.machine.apply(
+            self.machine.applied_index + 1, 1, DATA, encode_entry(self.now_ms, calls, version, clocks)
+        )
 
     def batch(self, *parts: Part, may_follow: bool = True) -> Outcome:
         self.requests = 0
