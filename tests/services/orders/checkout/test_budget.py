@@ -1,4 +1,4 @@
-"""Unpaid orders reserve a bounded share of the stock, and nobody is refused because of them while stock is free."""
+"""Unpaid orders may reserve only a share of the stock, and never block other orders for the rest."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from tests.support.shop.shop import Outbox, Person, problem
 TRANSFER, CASH, PAGE = ({"provider": name} for name in ("bank_transfer", "cash_on_delivery", "sandbox_page"))
 CARD = {"token": "tok_ok"}
 Body = dict[str, Any]
-MONEY = {"amount": 1200, "reference": "1"}  # for the order of `sold_out`
+MONEY = {"amount": 1200, "reference": "1"}  # pays for the order from `sold_out_order`
 
 
 @pytest.fixture
@@ -56,7 +56,7 @@ async def order(
     email: str = "",
     **more: str,
 ) -> ClientResponse:
-    """Place an order. Without `who`, a new guest places it."""
+    """Submit an order as `buyer`, or as a new guest if `buyer` is None."""
     body: Body = {"lines": [{"sku": sku, "quantity": count} for sku, count in lines.items()], **more}
     email = email or (who.email if who else f"{uuid.uuid4().hex}@example.com")
     body |= {"ship_to": ADDRESS, "contact": {"email": email}} | ({"payment": payment} if payment else {})
@@ -66,7 +66,7 @@ async def order(
 
 
 async def placed(paid: PaidShop, lines: dict[str, int], payment: dict[str, str] | None, **more: str) -> Body:
-    """Place an order as the usual buyer. A transfer is ready to be marked as paid."""
+    """Place an order as the default buyer, and wait until a transfer, hosted page or cash payment has been set up."""
     response = await order(paid, paid.buyer, lines, payment, **more)
     assert response.status == 201, await response.text()
     body: Body = await response.json()

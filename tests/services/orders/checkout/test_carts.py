@@ -1,4 +1,4 @@
-"""Carts over HTTP, and how orders are placed from them."""
+"""The cart API, and placing orders from carts."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def shop(store: kvstore.Client) -> AsyncIterator[Shop]:
 
 
 async def begin(shop: Shop, person: Person) -> str:
-    """Create a cart. Return its path."""
+    """Create a cart and return its URL path."""
     response = await shop.orders.post("/v1/carts", headers=person.once())
     assert response.status == 201, await response.text()
     return response.headers["Location"]
@@ -74,7 +74,7 @@ async def order_it(shop: Shop, person: Person, path: str, **more: Any) -> Client
 
 
 async def ordered(shop: Shop, person: Person, path: str) -> int:
-    """Order the cart. Return the order."""
+    """Place an order from the cart and return the order's id."""
     response = await order_it(shop, person, path)
     assert response.status == 201, await response.text()
     order_id: int = (await response.json())["id"]
@@ -82,13 +82,13 @@ async def ordered(shop: Shop, person: Person, path: str) -> int:
 
 
 async def records(shop: Shop, person: Person) -> tuple[int, int, int]:
-    """Return the number of all carts, of this person's carts, and of this person's active carts."""
+    """Count all carts, this person's carts, and this person's active carts."""
     prefixes = (b"orders/cart/", user_carts_prefix(person.id), active_carts_prefix(person.id))
     carts, own, active = [len((await shop.store.range(prefix=prefix)).records) for prefix in prefixes]
     return carts, own, active
 
 
-# --- a cart's life ----------------------------------------------------------------------------------------------------
+# --- life cycle -------------------------------------------------------------------------------------------------------
 
 
 async def test_a_cart_is_created_filled_changed_and_emptied(shop: Shop) -> None:
@@ -123,7 +123,7 @@ async def test_a_cart_is_created_filled_changed_and_emptied(shop: Shop) -> None:
     assert (cart["total"], cart["currency"], cart["can_be_ordered"]) == (3750, "EUR", True)
     tag = response.headers["ETag"]
     again = await shop.orders.get(path, headers={**ada.headers, "If-None-Match": tag})
-    assert (again.status, again.headers["ETag"]) == (200, tag)  # prices are not part of the cart
+    assert (again.status, again.headers["ETag"]) == (200, tag)  # no 304, because the ETag does not cover prices
 
     cart = await fill(shop, ada, path, pot=1, cup=2)
     assert [(line["sku"], line["quantity"]) for line in cart["lines"]] == [("cup", 2), ("pot", 1)]
@@ -217,7 +217,7 @@ async def test_products_that_cannot_be_put_into_a_cart(shop: Shop) -> None:
     await problem(await put_line(shop, ada, path, "old", 1), 409, "product_unavailable")
     await problem(await put_line(shop, ada, path, "dollar", 1), 422, "mixed_currencies")
     assert await read(shop, ada, path) == before
-    # When nothing else is in the cart, it accepts the other currency.
+    # Once empty, the cart accepts another currency.
     await shop.orders.delete(f"{path}/lines/cup", headers=ada.headers)
     assert (await fill(shop, ada, path, dollar=2))["currency"] == "USD"
 
@@ -271,7 +271,7 @@ async def test_the_number_of_lines_in_a_cart_is_bounded(shop: Shop) -> None:
     assert len((await fill(shop, ada, path, cup=2))["lines"]) == LINES_MAX
 
 
-# --- at the same time -------------------------------------------------------------------------------------------------
+# --- concurrency ------------------------------------------------------------------------------------------------------
 
 
 async def test_simultaneous_changes_of_a_cart_are_all_kept(shop: Shop) -> None:
@@ -316,7 +316,7 @@ async def test_the_number_of_active_carts_is_bounded_even_for_simultaneous_reque
     headers = ada.once()
     await problem(await shop.orders.post("/v1/carts", headers=headers), 409, "too_many_carts")
     await begin(shop, bob)
-    # An ordered cart does not count. Repeated requests still get their first response.
+    # An ordered cart no longer counts towards the limit, but a retry still replays the original rejection.
     await fill(shop, ada, paths[0], cup=1)
     await ordered(shop, ada, paths[0])
     await problem(await shop.orders.post("/v1/carts", headers=headers), 409, "too_many_carts")
@@ -327,7 +327,7 @@ async def test_the_number_of_active_carts_is_bounded_even_for_simultaneous_reque
     assert (await records(shop, ada))[1:] == (CARTS_MAX + 1, CARTS_MAX)
 
 
-# --- lists, orders, the end -------------------------------------------------------------------------------------------
+# --- listing, ordering and expiry -------------------------------------------------------------------------------------
 
 
 async def test_a_user_s_carts_are_listed_newest_first(shop: Shop) -> None:
@@ -379,7 +379,6 @@ async def test_a_cart_becomes_one_order(shop: Shop) -> None:
 
 @pytest.mark.parametrize("first", ["order", "change"])
 async def test_a_cart_that_changes_while_it_is_ordered(shop: Shop, first: str) -> None:
-    """Whichever comes first, the order has exactly what the cart shows in the end."""
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 100)
     for _ in range(5):
@@ -414,7 +413,7 @@ async def test_a_cart_with_a_problem_is_not_ordered(shop: Shop) -> None:
 
 
 async def test_a_cart_and_its_places_in_lists_end_together(shop: Shop) -> None:
-    """Thirty days after the last change, their lease expires. Here the test deletes its keys."""
+    """Deleting the lease's keys simulates its expiry, 30 days after the last change."""
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 9)
     path = await begin(shop, ada)

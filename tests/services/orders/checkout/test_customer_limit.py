@@ -1,4 +1,4 @@
-"""The limits on the units of one product, for an order and for a customer."""
+"""Per-order and per-customer limits on the quantity of a product."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ async def test_limits_of_a_product_and_of_an_order(store: kvstore.Client) -> Non
         assert (await response.json())["customer_limit"] == 2
         bob = await shop.customer()
         await problem(await shop.order(bob, {"mug": 3}), 422, "too_many_pieces")
-        # A cart reports this earlier.
+        # A cart reports the problem before checkout.
         cart = await (await shop.orders.post("/v1/carts", headers=bob.once())).json()
         for quantity, wrong in ((3, "too_many_pieces"), (2, None)):
             path = f"/v1/carts/{cart['id']}/lines/mug"
@@ -84,16 +84,16 @@ async def test_in_a_sale_a_first_order_takes_one_round_trip(shop: Shop, monkeypa
         trips += 1
         return await txn(self, *args, **kwargs)
 
-    assert (await shop.orders.post("/v1/orders", json=sale, headers=buyers[0].once())).ok  # fills the caches
+    assert (await shop.orders.post("/v1/orders", json=sale, headers=buyers[0].once())).ok  # warms the caches
     monkeypatch.setattr(kvstore.Client, "txn", counted)
     for buyer in buyers[1:]:
         assert (await shop.orders.post("/v1/orders", json=sale, headers=buyer.once())).ok
     assert (await shop.on_hand("mug"), await shop.reserved("mug")) == (0, 40)
-    assert trips <= len(buyers) + 5  # the service's work in the background also calls the store
+    assert trips <= len(buyers) + 5  # allow for the service's background tasks
 
 
 async def test_unpaid_orders_count_until_they_expire(store: kvstore.Client) -> None:
-    """For example, a shop waits three days for a bank transfer. Then yesterday's orders still hold goods."""
+    """With three days to pay, a two-day-old order still reserves its stock."""
     settings = Settings(pay_within_s=3 * DAY_S)
     async with Shop(store, with_users=False, orders_settings=settings) as shop:
         ada = await shop.customer()

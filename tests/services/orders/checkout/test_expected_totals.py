@@ -1,5 +1,7 @@
-"""An order has the total, currency and products that the customer saw. Also, a cart can be ordered again if
-its order was never paid."""
+"""An order must match the total, currency and products that the customer saw.
+
+These tests also cover reordering a cart whose order was never paid.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +67,7 @@ async def test_an_order_is_refused_if_a_product_in_the_cart_has_changed(
     now = await (await shop.orders.get(f"/v1/carts/{cart['id']}", headers=ada.headers)).json()
     assert now["can_be_ordered"] is (code == "total_changed")
     assert now["lines"][0]["problem"] == (None if code == "total_changed" else code)
-    # After seeing the change, the customer still wants it.
+    # The customer accepts the change by adding the item again.
     again = await put_line(shop, ada, cart["id"])
     assert again["can_be_ordered"] is True
     assert (await place(shop, ada, **seen(again))).status == 201
@@ -76,7 +78,7 @@ async def test_an_order_is_refused_if_the_sku_is_now_another_product(shop: Shop)
     await shop.stock(staff, "mug", 5)
     await put_product(shop, staff)
     cart = await cart_with(shop, ada)
-    await shop.store.delete(b"orders/item/mug/mug")  # only an operator can do that
+    await shop.store.delete(b"orders/item/mug/mug")  # the API offers no way to do this
     await problem(await place(shop, ada, **seen(cart)), 422, "unknown_product")
     await put_product(shop, staff, name="A voucher")
     await problem(await place(shop, ada, **seen(cart)), 409, "product_changed")
@@ -96,7 +98,7 @@ async def test_an_order_without_a_cart_has_the_total_that_the_customer_saw(shop:
     assert (await place(shop, ada, lines=[{**line, "name": "A mug"}], **shown)).status == 201
 
 
-# --- again ------------------------------------------------------------------------------------------------------------
+# --- reordering -------------------------------------------------------------------------------------------------------
 
 
 async def end(shop: Shop, buyer: Person, order: dict[str, Any], how: str) -> None:
@@ -108,7 +110,7 @@ async def end(shop: Shop, buyer: Person, order: dict[str, Any], how: str) -> Non
         await OrderStore(shop.store).apply(order["id"], cancellation_rules.expire)
 
 
-@pytest.mark.parametrize("how", ["cancelled", "expired"])
+@pytest.mark.parametrize("final_state", ["cancelled", "expired"])
 async def test_a_cart_can_be_ordered_again_if_its_order_was_never_paid(store: kvstore.Client, how: str) -> None:
     settings = Settings(pay_within_s=0.0 if how == "expired" else 600.0)
     async with Shop(store, with_users=False, orders_settings=settings) as shop:
@@ -127,7 +129,7 @@ async def test_a_cart_can_be_ordered_again_if_its_order_was_never_paid(store: kv
         for one in (*listed, shown):
             assert (one["state"], one["order_id"]) == ("active", None)
         assert shown["can_be_ordered"] is True
-        # This also works for a client that does not know about the first order. Prices are checked again.
+        # A client that is unaware of the first order can reorder too, and prices are checked again.
         await put_product(shop, staff, price=1600)
         await problem(await place(shop, ada, **seen(cart)), 409, "total_changed")
         second = await (await place(shop, ada, **{**seen(cart), "expected_total": 3200})).json()
@@ -135,7 +137,7 @@ async def test_a_cart_can_be_ordered_again_if_its_order_was_never_paid(store: kv
         assert second["id"] != first["id"]
         assert await shop.reserved("mug") == 2
         await problem(await place(shop, ada, cart_id=cart["id"]), 409, "cart_ordered")
-        # And again, from a page that has been open all the time.
+        # A page left open since before the first order can still place a third.
         await end(shop, ada, second, how)
         third = await (await place(shop, ada, **{**seen(cart), "expected_total": 3200})).json()
         assert (third["total"], third["cart_id"]) == (3200, cart["id"])

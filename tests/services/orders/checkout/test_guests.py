@@ -1,4 +1,4 @@
-"""Orders of guests, the contact of an order, and the limit on declined cards."""
+"""Guest orders, contact details, and the limit on declined cards."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def order(paid: PaidShop, address: str = HOME, key: str = "", **more: Any)
 
 
 async def guest(paid: PaidShop, address: str = HOME, key: str = "", **more: Any) -> tuple[Person, str]:
-    """Order as a guest. Return the guest, and the path of the order."""
+    """Place a guest order, and return the guest and the order's URL path."""
     response = await order(paid, address, key, **more)
     assert response.status == 201, await response.text()
     body = await response.json()
@@ -56,7 +56,7 @@ async def test_a_token_gives_the_rights_of_a_customer_on_one_order(
 ) -> None:
     key, get = uuid.uuid4().hex, paid.shop.orders.get
     (ada, path), (neighbour, other) = await guest(paid, key=key), await guest(paid)
-    assert await guest(paid, ELSEWHERE, key) == (ada, path)  # a phone has changed its network, and sends again
+    assert await guest(paid, ELSEWHERE, key) == (ada, path)  # a phone retries after switching networks
     assert ada.id == neighbour.id
     await paid.did(ada, f"{path}/payments", {"token": "tok_ok"})
     assert (await paid.get(f"{path}/payments/1?wait=15", ada))["state"] == "captured"
@@ -85,7 +85,7 @@ async def test_the_contact_is_encrypted_outlasts_a_new_address_and_can_be_erased
     await paid.did(ada, f"{path}/ship-to", {**ADDRESS, "city": "Village"})
     found = await paid.get(f"{path}/contact", ada)
     assert (await paid.get(f"{path}/page", ada))["contact"] == found
-    assert (await paid.get(f"{path}/page", paid.staff))["contact"] is None  # this read is not in the audit log
+    assert (await paid.get(f"{path}/page", paid.staff))["contact"] is None  # withheld, because this read is not audited
     assert (found["email"], found["language"]) == ("ada@example.com", "zh")
     assert (found["ship_to"]["city"], found["bill_to"]["name"]) == ("Village", "Engines Ltd")
     stored = b"".join([record.key + record.value async for record in store.scan(prefix=b"orders/")])

@@ -1,8 +1,7 @@
-"""One product, 64 buyers, two order services, and a leader that is killed in the middle. Exactly the
-available units are sold.
+"""Exactly the available stock is sold when 64 buyers compete for one product and the leader is killed mid-sale.
 
-The buyers behave like clients on a bad network. They give up waiting and send the order again with the same key to the
-other process, some of them almost at once. One order in five is sent to both processes at the same time.
+The buyers behave like clients on an unreliable network: they time out, some almost immediately, and retry with the same
+idempotency key at the other of two order services. Some orders are sent to both services concurrently.
 """
 
 from __future__ import annotations
@@ -24,22 +23,22 @@ from tests.support.shop.shop import NO_BUDGET, trusted_key
 
 BUYERS = 64
 STOCK = 500
-KILL_AT = 200  # number of orders placed before the kill: well in the middle
-PATIENCE_S = 0.25  # about as long as the cluster has no leader, so that requests are repeated during that time
-IMPATIENCE_S = 0.002  # about as long as an order takes, so that it is given up while it is being placed
-ATTEMPTS_MAX = 100  # attempts for one request, each more patient than the last: 20 minutes in all
+KILL_AT = 200  # orders placed before the leader is killed
+PATIENCE_S = 0.25  # roughly the length of an election, so that retries happen during it
+IMPATIENCE_S = 0.002  # roughly the latency of an order, so that the client gives up mid-request
+ATTEMPTS_MAX = 100  # per request, with a growing timeout: 20 minutes in total
 SKU = "hot"
 
 
 @dataclass
 class Sale:
-    """The responses that the buyers got."""
+    """The responses received by all buyers."""
 
     urls: list[str]
     answers: dict[str, set[tuple[int, bytes]]] = field(default_factory=dict)  # by idempotency key
     resent: int = 0
     replayed: int = 0
-    placed: set[str] = field(default_factory=set)  # keys
+    placed: set[str] = field(default_factory=set)  # idempotency keys
     other: Counter[str] = field(default_factory=Counter)
     enough: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -47,7 +46,7 @@ class Sale:
 async def send(
     sale: Sale, session: aiohttp.ClientSession, token: str, key: str, first_url: int, patience_s: float = PATIENCE_S
 ) -> int:
-    """Send one order until it has a final answer. Return the status."""
+    """Retry an order until it is accepted or rejected, and return the HTTP status."""
     headers = {"Authorization": f"Bearer {token}", "Idempotency-Key": key}
     for attempt in range(ATTEMPTS_MAX):
         sale.resent += attempt > 0
@@ -75,7 +74,7 @@ async def send(
             assert json.loads(body)["retryable"] is True
             sale.other[json.loads(body)["code"]] += 1
         await asyncio.sleep(0.01)
-    raise AssertionError(f"{key} was not answered in {ATTEMPTS_MAX} attempts: {sale.other}")
+    raise AssertionError(f"no final response for {key} after {ATTEMPTS_MAX} attempts: {sale.other}")
 
 
 async def buy_until_sold_out(sale: Sale, session: aiohttp.ClientSession, token: str, buyer: int) -> None:
@@ -83,7 +82,7 @@ async def buy_until_sold_out(sale: Sale, session: aiohttp.ClientSession, token: 
         key = f"buyer-{buyer}-order-{number}"
         patience_s = IMPATIENCE_S if number % 3 == 1 else PATIENCE_S
         statuses = [await send(sale, session, token, key, buyer, patience_s)]
-        if number % 5 == 0:  # also send a delayed copy to the other process
+        if number % 5 == 0:  # also send another order to both services concurrently
             statuses = await asyncio.gather(
                 *(send(sale, session, token, f"{key}-twice", buyer + copy) for copy in range(2))
             ) + statuses  # fmt: skip
@@ -118,12 +117,12 @@ async def test_exactly_the_available_units_of_a_hot_product_are_sold(tmp_path: P
         )
         first: list[asyncio.Future[Any]] = [buying, asyncio.ensure_future(sale.enough.wait())]
         await asyncio.wait(first, return_when=asyncio.FIRST_COMPLETED)
-        assert not buying.done(), "the leader must be killed while they buy"
+        assert not buying.done(), "the sale ended before the leader was killed"
         cluster.kill(killed)
         placed_at_kill = len(sale.placed)
         await buying
 
-        # Each request has only one response, however often it was sent.
+        # All retries of a request received the same response.
         assert all(len(responses) == 1 for responses in sale.answers.values())
         told = [next(iter(responses)) for responses in sale.answers.values()]
         placed: list[dict[str, Any]] = [json.loads(body) for status, body in told if status == 201]
@@ -134,7 +133,7 @@ async def test_exactly_the_available_units_of_a_hot_product_are_sold(tmp_path: P
         assert sale.resent > 0
         assert sale.replayed > 0
 
-        # All nodes agree with these responses, also the one that was killed.
+        # Every node, including the killed one, agrees with these responses.
         cluster.start(killed)
         await cluster.converged()
         numbers = {}
@@ -149,5 +148,5 @@ async def test_exactly_the_available_units_of_a_hot_product_are_sold(tmp_path: P
         assert {int(key.rpartition(b"/")[2]) for key in index} == stored
         assert len(index) == STOCK
         answered = [json.loads(record.value)["status"] async for record in store.scan(prefix=b"orders/idem/")]
-        assert answered.count(201) == STOCK + 1  # and the adjustment of the stock
+        assert answered.count(201) == STOCK + 1  # plus the stock adjustment
         print(f"resent {sale.resent}, replayed {sale.replayed}, at the kill {placed_at_kill}, {dict(sale.other)}")

@@ -1,4 +1,4 @@
-"""Orders without goods, or with goods from two sources, are refused."""
+"""An order is rejected if it has no items, or specifies both lines and a cart."""
 
 from __future__ import annotations
 

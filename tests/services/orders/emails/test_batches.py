@@ -1,4 +1,4 @@
-"""Emails follow the log of events in batches: none is lost, and few are repeated."""
+"""Emails are enqueued in batches from the event log. None is lost, and duplicates are bounded."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from tests.support.shop.shop import Outbox
 
 @pytest.fixture
 async def order_id(store: kvstore.Client, tmp_path: Path) -> int:
-    """An order of a shop that has no mail server, and has stopped."""
+    """Place an order in a shop without a mail server, stop the shop, and return the order's id."""
     async with PaidShop(store, tmp_path, workers=0) as paid:
         await paid.shop.stock(paid.staff, "cup", 1)
         return int((await ordered(paid))["order"]["id"])
@@ -65,7 +65,7 @@ def version_of(message: EmailMessage) -> int:
 
 @asynccontextmanager
 async def sending(store: kvstore.Client, mailer: Outbox) -> AsyncIterator[None]:
-    """Run the emails' worker of one process. At the end its jobs are cut off, as by a kill."""
+    """Run one email worker. On exit, interrupt its jobs as if the process had been killed."""
     worker = OrderEmails(store, mailer, Templates(), ShopCache(partial(read_shop, store))).worker
     worker._stop_s = 0
     working = asyncio.create_task(worker.run())
@@ -98,7 +98,7 @@ async def test_a_card_that_pays_at_once_gives_one_email_and_no_job_of_its_own(
             if change.key.endswith(b"/end"):
                 break
             kinds.append(change.key.split(b"/")[-2].decode())
-    assert (outbox.mails, kinds) == ([], [EMAIL_BATCH_JOB] * 2)  # it is written, and deleted
+    assert (outbox.mails, kinds) == ([], [EMAIL_BATCH_JOB] * 2)  # one put and one delete
 
 
 async def test_racing_processes_enqueue_each_email_once(
@@ -106,7 +106,7 @@ async def test_racing_processes_enqueue_each_email_once(
 ) -> None:
     monkeypatch.setattr(following, "_RECORDS_PER_STEP", 40)
     await catch_up(store)
-    assert await enqueued(store) == [], "a shop that gets a mail server sends nothing about its old orders"
+    assert await enqueued(store) == [], "adding a mail server must not trigger emails about earlier orders"
     await happen(store, order_id, range(200))
     await asyncio.gather(*(catch_up(store) for _ in range(3)))
     assert await enqueued(store) == [*range(200)]
@@ -134,7 +134,7 @@ async def test_a_bad_or_slow_email_holds_up_no_other(
     await happen(store, order_id, range(count))
     await catch_up(store)
     async with sending(store, outbox):
-        await until(others_are_sent, PATIENCE_S, "the others are sent", poll_s=0.01)
+        await until(others_are_sent, PATIENCE_S, "the other emails are sent", poll_s=0.01)
         slow.set()
         await all_tried(store, left=2)
     assert sorted(map(version_of, outbox.mails)) == [*range(3, count)]
@@ -162,12 +162,12 @@ async def test_a_kill_at_the_worst_moment_repeats_few(
     with monkeypatch.context() as patched:
         patched.setattr(unstable.JobRun, "finish", never_finish)
         async with sending(store, outbox):
-            await until(is_stuck, PATIENCE_S, "all places are taken", poll_s=0.01)
+            await until(is_stuck, PATIENCE_S, "all sending slots are in use", poll_s=0.01)
     async with sending(store, outbox), sending(store, outbox):
         await all_tried(store)
     copies = Counter(map(version_of, outbox.mails))
     assert sorted(copies) == [*range(260)]
-    assert copies.total() - len(copies) <= DUPLICATES_MAX == 128  # as docs/shop/emails.md says
+    assert copies.total() - len(copies) <= DUPLICATES_MAX == 128  # documented in docs/shop/emails.md
 
 
 async def test_a_batch_that_has_failed_is_split_and_a_damaged_order_stops_only_its_own_email(
@@ -177,7 +177,7 @@ async def test_a_batch_that_has_failed_is_split_and_a_damaged_order_stops_only_i
     address = await store.get(address_key(order_id))
     assert address is not None
     await store.txn(success=[kvstore.Put(order_key(1), b"?"), kvstore.Put(address_key(1), address.value)])
-    erased = 2  # it has no address
+    erased = 2  # an order without an address record
     for attempt in (0, 1):
         emails = [DueEmail(one, attempt, "order-paid") for one in (1, erased, order_id)]
         batch = decode_job(QUEUE.put(EMAIL_BATCH_JOB, str(attempt), {"emails": emails}).value)
@@ -197,7 +197,7 @@ async def test_no_event_is_deleted_before_its_emails_are_enqueued(
         deliveries.append(delivery)
 
     monkeypatch.setattr(Delivery, "run", run)
-    async with PaidShop(store, tmp_path, workers=0):  # it has no mail server now
+    async with PaidShop(store, tmp_path, workers=0):  # no mail server is configured
         await happen(store, 1, range(3))
         deliveries[0].clock_ms = lambda: 2 * now_ms()
         await deliveries[0].sweep()
@@ -225,7 +225,7 @@ async def test_small_batches_keep_all_connections_busy(store: kvstore.Client, or
             await together.wait()
             await super().send(mail)
 
-    for version in range(CONNECTIONS_MAX):  # each sale of a shop that is not very busy is a batch
+    for version in range(CONNECTIONS_MAX):  # in a quiet shop, each sale is a batch of its own
         await happen(store, order_id, range(version, version + 1))
         await catch_up(store)
     async with sending(store, outbox := Slow()):

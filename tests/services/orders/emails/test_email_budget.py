@@ -1,4 +1,4 @@
-"""Strangers cannot make the shop send many emails, and get days to pay only with a proved mailbox."""
+"""Limits that stop attackers from using unpaid orders to send spam."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def outbox() -> Outbox:
 async def paid(
     store: kvstore.Client, tmp_path: Path, outbox: Outbox, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[PaidShop]:
-    monkeypatch.setattr(budget, "now_ms", lambda: 0)  # no test must meet the end of an hour
+    monkeypatch.setattr(budget, "now_ms", lambda: 0)  # freeze the clock so that the hourly budget never resets
     async with PaidShop(store, tmp_path, mailer=outbox, all_methods=True) as paid:
         await paid.shop.stock(paid.staff, "cup", 1000)
         yield paid
@@ -49,14 +49,14 @@ async def test_the_shop_sends_only_its_budget_but_always_receipts(
     await alarm_comes(store)
     await order(paid, None, {"cup": 1}, CARD)
     await outbox.next("order-paid")
-    await all_tried(store, left=5)  # they wait for the next hour
+    await all_tried(store, left=5)  # deferred to the next hour
     assert len(outbox.mails) == 3
 
 
 async def test_an_email_that_has_waited_is_not_sent_if_its_order_has_ended(
     paid: PaidShop, outbox: Outbox, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sending, "HOUR_MS", 20)  # the email waits only for a moment
+    monkeypatch.setattr(sending, "HOUR_MS", 20)  # shorten the deferral
     await set_budget(paid, emails_per_hour=1)
     await ordered(paid)
     await outbox.next("order-received")

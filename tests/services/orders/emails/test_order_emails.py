@@ -1,4 +1,4 @@
-"""The emails about an order."""
+"""Order emails to customers."""
 
 from __future__ import annotations
 
@@ -33,7 +33,6 @@ _PROGRESS = (kvstore.Range(UNSENT_KEY), EVENT_LOG.newest, prefix_range(QUEUE.job
 
 
 async def ordered(paid: PaidShop, email: str = "ada@example.com", language: str = "en", **more: Any) -> Any:
-    """Place the order of a guest."""
     contact, ship_to = {"email": email, "language": language}, {**ADDRESS, "name": "Jackpot"}
     body = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": ship_to, "contact": contact, **more}
     headers = {"Idempotency-Key": secrets.token_hex(16)}
@@ -46,11 +45,11 @@ async def count_becomes(store: kvstore.Client, prefix: bytes, count: int) -> Non
     async def is_so() -> bool:
         return (await store.range(prefix=prefix, count_only=True)).count == count
 
-    await until(is_so, PATIENCE_S, f"{count} below {prefix!r}", poll_s=0.01)
+    await until(is_so, PATIENCE_S, f"{count} keys under {prefix!r}", poll_s=0.01)
 
 
 async def all_tried(store: kvstore.Client, left: int = 0) -> None:
-    """Wait until each email in the log has had its first attempt, and `left` of them have jobs of their own."""
+    """Wait until every email in the log has been attempted, and exactly `left` remain as individual jobs."""
 
     async def is_so() -> bool:
         await NotificationFollower(store, has_mailer=True).catch_up()
@@ -102,7 +101,7 @@ async def test_only_a_changed_tracking_is_emailed_again(store: kvstore.Client, t
         await paid.did(paid.staff, f"{path}/1/tracking", {"tracking": "1Z 99"})
         await all_tried(store)
     assert (outbox.mails, "1Z 99" in second.text) == ([], True)
-    assert first.id != second.id, "a mailbox would drop the correction"
+    assert first.id != second.id, "a mail client would discard the correction as a duplicate"
 
 
 async def test_a_guest_is_told_of_each_step(store: kvstore.Client, tmp_path: Path) -> None:
@@ -131,7 +130,7 @@ async def test_a_guest_is_told_of_each_step(store: kvstore.Client, tmp_path: Pat
     paid_again = replace(found, refunds={1: replace(found.refunds[1], state=RefundState.FAILED)})
     failed = replace(paid_again, order=replace(found.order, outstanding=500))
     assert new_customer_notices(found, failed) == [Notice(OrderEmail.REFUND_FAILED, 1)]
-    # Emails may be late, and overtake each other. The last one that the customer gets must be true.
+    # Emails can be delayed and reordered, but the last one that the customer receives must be accurate.
     assert [is_outdated(one, Notice(OrderEmail.REFUNDED, 1)) for one in (found, failed)] == [False, True]
     assert [is_outdated(one, Notice(OrderEmail.REFUND_FAILED, 1)) for one in (paid_again, failed)] == [True, False]
 
@@ -147,7 +146,7 @@ async def test_cash_on_delivery_is_not_called_paid_before_it_is(store: kvstore.C
         await outbox.next("order-cancelled")
         cancelled = await OrderStore(store).read(placed["order"]["id"])
         assert cancelled is not None
-        late = due_email(cancelled.order, Notice(OrderEmail.PAYMENT_DUE, 1))  # nothing is due now
+        late = due_email(cancelled.order, Notice(OrderEmail.PAYMENT_DUE, 1))  # payment is no longer due
         await store.txn(success=[QUEUE.write(email_job(late))])
         body = {
             "lines": [{"sku": "cup", "quantity": 1}], "ship_to": ADDRESS, "contact": {"email": paid.buyer.email},
@@ -183,7 +182,7 @@ async def test_a_server_that_fails_loses_no_email_and_delays_no_payment(
     async with PaidShop(store, tmp_path, mailer=outbox) as paid:
         await paid.shop.stock(paid.staff, "cup", 1)
         await ordered(paid, payment=CARD)
-        await all_tried(store, left=1)  # it says that the order is paid
+        await all_tried(store, left=1)  # the receipt, which shows that the payment succeeded
         outbox.code = "mail_refused"
         await count_becomes(store, QUEUE.parked_prefix, 1)
         outbox.code = ""
@@ -214,7 +213,7 @@ async def test_the_end_of_an_order_is_told_with_the_message_of_staff_only(
 
 
 async def prove(paid: PaidShop, placed: dict[str, Any]) -> None:
-    """Confirm the order of a guest with the link in its email."""
+    """Verify a guest's email address using the link in the order email."""
     assert isinstance(paid.mailer, Outbox)
     code = (await paid.mailer.next("order-payment-due")).text.partition("&confirm=")[2].split()[0]
     guest = Person(0, "", placed["token"])

@@ -1,4 +1,4 @@
-"""The emails to the shop's owner."""
+"""Summary emails to the shop's owner."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.shop.shop import Outbox, problem
 
 
 async def summaries(store: kvstore.Client) -> list[dict[str, object]]:
-    """Let two processes sum up, and take the jobs of their emails."""
+    """Run two followers concurrently, then remove the queued email jobs and return their arguments."""
     await asyncio.gather(*(following.NotificationFollower(store, has_mailer=True).catch_up() for _ in range(2)))
     found = [QUEUE.read(record) async for record in store.scan(prefix=QUEUE.jobs_prefix)]
     await store.txn(success=[kvstore.Delete(QUEUE.jobs_prefix, kvstore.prefix_end(QUEUE.jobs_prefix))])
@@ -75,7 +75,7 @@ async def test_a_flash_sale_gives_a_summary(store: kvstore.Client, monkeypatch: 
         )
 
     monkeypatch.setattr(following, "_RECORDS_PER_STEP", 100)
-    await happen("ship", 999)  # before the owner has asked
+    await happen("ship", 999)  # before the owner subscribes
     kinds = (OwnerMailKind.ORDERS, OwnerMailKind.ATTENTION)
     await store.txn(success=[await owner_write(store, StoredOwner("owner@example.com", "en", kinds))])
     sent = []

@@ -1,4 +1,4 @@
-"""Each transition and each remark of an order tells somebody, or has a reason here why it does not."""
+"""Every order event either notifies someone or is listed in `SILENT` with a reason."""
 
 from __future__ import annotations
 
@@ -30,33 +30,33 @@ from services.orders.rules.next_steps import pending_steps
 from services.orders.rules.notifications import Notice, OrderEmail, new_customer_notices, new_shop_notices
 from services.shared.emails.writing import Templates
 
-AT_THE_PROVIDER = "it is the provider's turn, and the customer waits at the checkout"
-WITH_A_CODE = "it comes with an attention code, which the owner is told"
-# By the event, or by "event after state" if other ways to the same state are told.
+AT_THE_PROVIDER = "the provider acts next, while the customer waits at the checkout"
+WITH_A_CODE = "it sets an attention code, which notifies the owner"
+# Keyed by event, or by "event after state" if other transitions to the same state do notify someone.
 SILENT = {
-    "order.cancelled": "the customer was told when the cancellation began, and is told of the refund",
-    "order.completed": "the customer has the goods, and nobody has anything to do",
-    "order.address_changed": "the turn stays the same, and the packing slip has the new address",
-    "order.attended": "staff have done it themselves, and customers know nothing of attention",
-    "order.withdrawal_decided": "its cancellation or return is told, and so is the reason of staff for closing it",
-    "order.handed_over": "staff have done it themselves, and the customer is notified of the shipment",
-    "order.note_added": "notes are among staff",
+    "order.cancelled": "the customer is notified when the cancellation starts, and again of the refund",
+    "order.completed": "the customer has the goods, and no action is needed",
+    "order.address_changed": "the next step is unchanged, and the packing slip shows the new address",
+    "order.attended": "it is a staff action, and attention codes are hidden from customers",
+    "order.withdrawal_decided": "the resulting cancellation or return is emailed, as is a reason for closing it",
+    "order.handed_over": "it is a staff action, and the customer is notified of the shipment",
+    "order.note_added": "notes are internal",
     "order.dispute_opened": WITH_A_CODE,
     "order.dispute_won": WITH_A_CODE,
     "order.dispute_lost": WITH_A_CODE,
     "payment.created": AT_THE_PROVIDER,
     "payment.authorising": AT_THE_PROVIDER,
     "payment.unknown": AT_THE_PROVIDER,
-    "payment.capturing": "it is the provider's turn",
-    "payment.voiding": "the order ends, which is told, or the customer has just chosen another way to pay",
-    "payment.voided after voiding": "the same",
-    "payment.failed": "the customer sees it at the checkout. A stranger's false card must not cause an email",
-    "grant.approved": "a refund follows, and its result is told",
-    "grant.settled": "it comes with a refund or a lost dispute, which is told",
-    "refund.pending": "it is the provider's turn, and its result is told",
+    "payment.capturing": "the provider acts next",
+    "payment.voiding": "either the order is ending, which is emailed, or the customer changed payment method",
+    "payment.voided after voiding": "see payment.voiding",
+    "payment.failed": "the checkout shows it, and an attacker's fake card must not trigger an email",
+    "grant.approved": "a refund follows, and its result is emailed",
+    "grant.settled": "it accompanies a refund or a lost dispute, which has its own notification",
+    "refund.pending": "the provider acts next, and the result is emailed",
     "refund.failed after pending": WITH_A_CODE,
     "shipment.delivered": "the customer has the parcel",
-    "shipment.returned_to_sender after lost": "the customer knows already that the parcel does not come",
+    "shipment.returned_to_sender after lost": "the customer already knows that the parcel will not arrive",
 }
 
 CUP = (LineItem("cup", 1),)
@@ -73,7 +73,7 @@ def changed(found: FullOrder, **fields: Any) -> FullOrder:
 
 
 def paying(state: PaymentState, *, was_authorised: bool = False) -> FullOrder:
-    """Return an order as the rules leave it when its payment is in this state."""
+    """Build an order that is consistent with its payment being in `state`."""
     held = 10 if state in ("authorised", "capturing", "partially_captured", "captured") else 0
     taken = {"partially_captured": 5, "captured": 10}.get(state, 0)
     payment = replace(PAYMENT, state=state, authorised=10 if was_authorised else held, captured=taken)
@@ -87,7 +87,7 @@ PAID = paying(PaymentState.CAPTURED)
 
 
 def example(noun: str, state: Any, source: Any = None) -> FullOrder | None:
-    """Return a usual order that is in this state, or whose part is. `source` is the state before."""
+    """Build a typical order in which the entity named by `noun` has moved from `source` to `state`."""
     if noun == "order":
         if state is OrderState.PENDING_PAYMENT and source is OrderState.CONFIRMED:
             return paying(PaymentState.VOIDED, was_authorised=True)
@@ -107,14 +107,14 @@ def example(noun: str, state: Any, source: Any = None) -> FullOrder | None:
         return replace(
             PAID, shipments={1: Shipment(1, 1, ShipmentState(state), CUP * 2, "", "", 1, 1, missing=missing)}
         )
-    assert noun == "return", f"give an example of a {noun}"
+    assert noun == "return", f"add an example of a {noun}"
     return replace(
         PAID, returns={1: Return(1, 1, ReturnState(state), CUP * 2, "", 1, 1, received=CUP * (state is source))}
     )
 
 
 def changes() -> Iterator[tuple[str, str, FullOrder | None, FullOrder]]:
-    """Yield the event of each transition and remark, the state before it, and the order before and after."""
+    """Yield (event, source state, order before, order after) for every transition and every other order event."""
     for machine in MACHINES:
         for one in machine.transitions:
             after = example(machine.noun, one.target, one.source)
@@ -148,8 +148,8 @@ def test_each_change_tells_somebody_or_has_a_reason() -> None:
             reasons = {event, f"{event} after {source}"} & SILENT.keys()
             used |= reasons
             silent += [] if reasons else [f"{event} after {source}"]
-    assert not silent, "tell somebody in rules/notifications.py, or give the reason in SILENT"
-    assert used == SILENT.keys(), "these reasons are not needed any more"
+    assert not silent, "add a notification in rules/notifications.py, or a reason to SILENT"
+    assert used == SILENT.keys(), "remove the unused entries from SILENT"
 
 
 def test_whoever_gets_a_turn_is_the_one_who_is_told() -> None:
