@@ -288,11 +288,11 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "unpaid-stock": ("services/orders/checkout/test_budget.py",),
     "unpaid-mails": (
-        "services/orders/emails/test_email_budget.py::test_the_shop_sends_only_its_budget_but_always_receipts",
+        "services/orders/emails/test_email_budget.py::test_hourly_budget_limits_emails_but_not_receipts",
         "services/orders/emails/test_email_budget.py::test_an_unverified_mailbox_gets_few_emails_and_no_cash_on_delivery",
     ),
     "mail-flood": (
-        "services/orders/emails/test_email_budget.py::test_a_stranger_cannot_flood_a_mailbox",
+        "services/orders/emails/test_email_budget.py::test_attacker_cannot_flood_a_mailbox",
         "services/shared/emails/test_mail.py::test_an_email_arrives_as_text_and_html_at_one_receiver",
     ),
     "false-withdrawal": (

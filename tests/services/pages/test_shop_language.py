@@ -13,7 +13,7 @@ from services.pages.visitor.localization import Reader
 from services.shared.auth.tokens import Role
 from services.shared.emails.writing import Templates
 from services.users.service import create_staff
-from tests.services.orders.emails.test_order_emails import CARD, ordered
+from tests.services.orders.emails.test_order_emails import CARD, place_guest_order
 from tests.services.pages.conftest import Pages
 from tests.support.imports import ROOT
 from tests.support.shop.paid_shop import PaidShop
@@ -62,7 +62,7 @@ async def test_orders_without_a_usable_language_get_german_emails(store: kvstore
     async with PaidShop(store, tmp_path, mailer=(outbox := Outbox())) as paid:
         await paid.shop.stock(paid.staff, "cup", 2)
         for contact in ({"email": "a@example.com"}, {"email": "b@example.com", "language": "fr"}):
-            await ordered(paid, contact=contact, payment=CARD)
+            await place_guest_order(paid, contact=contact, payment=CARD)
             assert '<html lang="de"' in (await outbox.next("order-paid")).html
 
 

@@ -190,9 +190,9 @@ NAMES = (
         ("gold", "Kaffee™Gold"),
     ],
 )
-def test_names_are_found_in_every_script(typed: str, name: str) -> None:
+def test_names_are_found_in_every_script(query: str, name: str) -> None:
     index = build_index(*(build_product(number, title) for number, title in enumerate(NAMES)))
-    assert search_ids(index, typed) == [NAMES.index(name)]
+    assert search_ids(index, query) == [NAMES.index(name)]
 
 
 def test_matches_are_ranked_by_the_field_they_occur_in() -> None:

@@ -35,7 +35,7 @@ async def shop(store: kvstore.Client) -> AsyncIterator[Shop]:
         yield orders_only
 
 
-async def begin(shop: Shop, person: Person) -> str:
+async def create_cart(shop: Shop, person: Person) -> str:
     """Create a cart and return its URL path."""
     response = await shop.orders.post("/v1/carts", headers=person.once())
     assert response.status == 201, await response.text()
@@ -49,14 +49,14 @@ async def put_line(
     return await shop.orders.put(f"{path}/lines/{sku}", json={"quantity": quantity}, headers=headers)
 
 
-async def fill(shop: Shop, person: Person, path: str, **lines: int) -> dict[str, Any]:
+async def fill_cart(shop: Shop, person: Person, path: str, **lines: int) -> dict[str, Any]:
     for sku, quantity in lines.items():
         response = await put_line(shop, person, path, sku, quantity)
         assert response.status == 200, await response.text()
-    return await read(shop, person, path)
+    return await get_cart(shop, person, path)
 
 
-async def read(shop: Shop, person: Person, path: str) -> dict[str, Any]:
+async def get_cart(shop: Shop, person: Person, path: str) -> dict[str, Any]:
     response = await shop.orders.get(path, headers=person.headers)
     assert response.status == 200, await response.text()
     cart: dict[str, Any] = await response.json()
@@ -68,20 +68,20 @@ async def archive(shop: Shop, staff: Person, sku: str) -> None:
     assert (await shop.orders.put(f"/v1/products/{sku}", json=body, headers=staff.headers)).status == 200
 
 
-async def order_it(shop: Shop, person: Person, path: str, **more: Any) -> ClientResponse:
-    body = {"cart_id": int(path.rpartition("/")[2]), **more}
+async def check_out(shop: Shop, person: Person, path: str, **fields: Any) -> ClientResponse:
+    body = {"cart_id": int(path.rpartition("/")[2]), **fields}
     return await shop.orders.post("/v1/orders", json=body, headers=person.once())
 
 
-async def ordered(shop: Shop, person: Person, path: str) -> int:
+async def place_order(shop: Shop, person: Person, path: str) -> int:
     """Place an order from the cart and return the order's id."""
-    response = await order_it(shop, person, path)
+    response = await check_out(shop, person, path)
     assert response.status == 201, await response.text()
     order_id: int = (await response.json())["id"]
     return order_id
 
 
-async def records(shop: Shop, person: Person) -> tuple[int, int, int]:
+async def count_carts(shop: Shop, person: Person) -> tuple[int, int, int]:
     """Count all carts, this person's carts, and this person's active carts."""
     prefixes = (b"orders/cart/", user_carts_prefix(person.id), active_carts_prefix(person.id))
     carts, own, active = [len((await shop.store.range(prefix=prefix)).records) for prefix in prefixes]
@@ -91,7 +91,7 @@ async def records(shop: Shop, person: Person) -> tuple[int, int, int]:
 # --- life cycle -------------------------------------------------------------------------------------------------------
 
 
-async def test_a_cart_is_created_filled_changed_and_emptied(shop: Shop) -> None:
+async def test_cart_can_be_created_edited_emptied_and_deleted(shop: Shop) -> None:
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 5, price=1250)
     await shop.stock(staff, "pot", 1, price=4999)
@@ -108,7 +108,7 @@ async def test_a_cart_is_created_filled_changed_and_emptied(shop: Shop) -> None:
         0,
     )
     assert (cart["currency"], cart["can_be_ordered"], cart["order_id"]) == (None, False, None)
-    assert await read(shop, ada, path) == cart
+    assert await get_cart(shop, ada, path) == cart
 
     response = await put_line(shop, ada, path, "cup", 3)
     assert response.status == 200
@@ -122,15 +122,18 @@ async def test_a_cart_is_created_filled_changed_and_emptied(shop: Shop) -> None:
     ]  # fmt: skip
     assert (cart["total"], cart["currency"], cart["can_be_ordered"]) == (3750, "EUR", True)
     tag = response.headers["ETag"]
-    again = await shop.orders.get(path, headers={**ada.headers, "If-None-Match": tag})
-    assert (again.status, again.headers["ETag"]) == (200, tag)  # no 304, because the ETag does not cover prices
+    conditional = await shop.orders.get(path, headers={**ada.headers, "If-None-Match": tag})
+    assert (conditional.status, conditional.headers["ETag"]) == (
+        200,
+        tag,
+    )  # no 304, because the ETag does not cover prices
 
-    cart = await fill(shop, ada, path, pot=1, cup=2)
+    cart = await fill_cart(shop, ada, path, pot=1, cup=2)
     assert [(line["sku"], line["quantity"]) for line in cart["lines"]] == [("cup", 2), ("pot", 1)]
     assert (cart["version"], cart["total"]) == (4, 7499)
     assert cart["updated_at"] >= cart["created_at"]
-    same = await put_line(shop, ada, path, "pot", 1)
-    assert (await same.json())["version"] == 4  # nothing changed
+    unchanged = await put_line(shop, ada, path, "pot", 1)
+    assert (await unchanged.json())["version"] == 4  # nothing changed
 
     response = await shop.orders.delete(f"{path}/lines/cup", headers=ada.headers)
     assert response.status == 200
@@ -146,36 +149,36 @@ async def test_a_cart_is_created_filled_changed_and_emptied(shop: Shop) -> None:
         await put_line(shop, ada, path, "cup", 1),
     ):
         await problem(response, 404, "not_found")
-    assert await records(shop, ada) == (0, 0, 0)
+    assert await count_carts(shop, ada) == (0, 0, 0)
 
 
-async def test_a_repeated_request_creates_only_one_cart(shop: Shop) -> None:
+async def test_repeated_request_creates_only_one_cart(shop: Shop) -> None:
     ada = await shop.customer()
     headers = ada.once()
     responses = await asyncio.gather(*(shop.orders.post("/v1/carts", headers=headers) for _ in range(5)))
     assert {response.status for response in responses} == {201}
     assert len({response.headers["Location"] for response in responses}) == 1
     assert sum("Idempotent-Replayed" in response.headers for response in responses) == 4
-    assert await records(shop, ada) == (1, 1, 1)
+    assert await count_carts(shop, ada) == (1, 1, 1)
     await problem(await shop.orders.post("/v1/carts", headers=ada.headers), 400, "idempotency_key_required")
     await problem(await shop.orders.post("/v1/carts"), 401, "authentication_required")
 
 
-async def test_a_cart_gets_another_id_if_the_first_one_is_taken(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cart_id_collision_is_retried_with_a_new_id(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     ada = await shop.customer()
-    first = int((await begin(shop, ada)).rpartition("/")[2])
-    fresh = Ids.next
-    drawn = iter([first, first])
-    monkeypatch.setattr(Ids, "next", lambda self: next(drawn, None) or fresh(self))
-    assert await begin(shop, ada) != f"/v1/carts/{first}"
-    assert await records(shop, ada) == (2, 2, 2)
+    first = int((await create_cart(shop, ada)).rpartition("/")[2])
+    real_next = Ids.next
+    colliding_ids = iter([first, first])
+    monkeypatch.setattr(Ids, "next", lambda self: next(colliding_ids, None) or real_next(self))
+    assert await create_cart(shop, ada) != f"/v1/carts/{first}"
+    assert await count_carts(shop, ada) == (2, 2, 2)
 
 
 async def test_another_users_cart_is_not_found(shop: Shop) -> None:
     staff, ada, bob = await shop.staff(), await shop.customer(), await shop.customer()
     await shop.stock(staff, "cup", 5)
-    path = await begin(shop, ada)
-    cart = await fill(shop, ada, path, cup=1)
+    path = await create_cart(shop, ada)
+    cart = await fill_cart(shop, ada, path, cup=1)
     for person in (bob, staff):
         for response in (
             await put_line(shop, person, path, "cup", 2),
@@ -185,7 +188,7 @@ async def test_another_users_cart_is_not_found(shop: Shop) -> None:
             await problem(response, 404, "not_found")
     await problem(await shop.orders.get(path, headers=bob.headers), 404, "not_found")
     await problem(await shop.orders.get(path), 401, "authentication_required")
-    assert await read(shop, staff, path) == cart
+    assert await get_cart(shop, staff, path) == cart
     assert (await (await shop.orders.get("/v1/carts", headers=bob.headers)).json())["data"] == []
     for unknown in ("0", "x", "99999999999999999999", "1"):
         await problem(await shop.orders.get(f"/v1/carts/{unknown}", headers=ada.headers), 404, "not_found")
@@ -195,43 +198,43 @@ async def test_another_users_cart_is_not_found(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("quantity", [0, -1, 1_000_001, "1", 1.5, None])
-async def test_bad_quantities(shop: Shop, quantity: Any) -> None:
+async def test_invalid_quantity_is_rejected(shop: Shop, quantity: Any) -> None:
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 5)
-    path = await begin(shop, ada)
-    found = await problem(await put_line(shop, ada, path, "cup", quantity), 422, "invalid_body")
-    assert [error["pointer"] for error in found["errors"]] == ["/quantity"]
-    assert (await read(shop, ada, path))["version"] == 1
+    path = await create_cart(shop, ada)
+    body = await problem(await put_line(shop, ada, path, "cup", quantity), 422, "invalid_body")
+    assert [error["pointer"] for error in body["errors"]] == ["/quantity"]
+    assert (await get_cart(shop, ada, path))["version"] == 1
 
 
-async def test_products_that_cannot_be_put_into_a_cart(shop: Shop) -> None:
+async def test_unknown_archived_or_other_currency_product_cannot_be_added(shop: Shop) -> None:
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 5)
     await shop.stock(staff, "dollar", 5, currency="USD")
     await shop.stock(staff, "old", 5)
     await archive(shop, staff, "old")
-    path = await begin(shop, ada)
-    before = await fill(shop, ada, path, cup=1)
+    path = await create_cart(shop, ada)
+    before = await fill_cart(shop, ada, path, cup=1)
     await problem(await put_line(shop, ada, path, "nothing", 1), 404, "not_found")
     await problem(await put_line(shop, ada, path, "a%00b", 1), 404, "not_found")
     await problem(await put_line(shop, ada, path, "old", 1), 409, "product_unavailable")
     await problem(await put_line(shop, ada, path, "dollar", 1), 422, "mixed_currencies")
-    assert await read(shop, ada, path) == before
+    assert await get_cart(shop, ada, path) == before
     # Once empty, the cart accepts another currency.
     await shop.orders.delete(f"{path}/lines/cup", headers=ada.headers)
-    assert (await fill(shop, ada, path, dollar=2))["currency"] == "USD"
+    assert (await fill_cart(shop, ada, path, dollar=2))["currency"] == "USD"
 
 
 async def test_lines_show_why_they_cannot_be_ordered(shop: Shop) -> None:
     staff, ada = await shop.staff(), await shop.customer()
     for sku, price in (("cup", 100), ("few", 200), ("old", 300), ("dear", 400), ("dollar", 500)):
         await shop.stock(staff, sku, 5, price=price)
-    path = await begin(shop, ada)
-    assert (await fill(shop, ada, path, cup=1, few=6, old=1, dear=1, dollar=1))["can_be_ordered"] is False
+    path = await create_cart(shop, ada)
+    assert (await fill_cart(shop, ada, path, cup=1, few=6, old=1, dear=1, dollar=1))["can_be_ordered"] is False
     await archive(shop, staff, "old")
     await shop.stock(staff, "dear", 0, price=401)
     await shop.stock(staff, "dollar", 0, price=500, currency="USD")
-    cart = await read(shop, ada, path)
+    cart = await get_cart(shop, ada, path)
     assert [(line["sku"], line["unit_price"], line["total"], line["problem"]) for line in cart["lines"]] == [
         ("cup", 100, 100, None),
         ("few", 200, 1200, "insufficient_stock"),
@@ -245,104 +248,104 @@ async def test_lines_show_why_they_cannot_be_ordered(shop: Shop) -> None:
     assert (await response.json())["can_be_ordered"] is True
 
 
-async def test_totals_that_are_too_large_for_a_number_are_refused(shop: Shop) -> None:
+async def test_cart_with_an_overflowing_total_cannot_be_ordered(shop: Shop) -> None:
     staff, ada = await shop.staff(), await shop.customer()
     for number in range(11):
         await shop.stock(staff, f"sun{number}", 1000, price=10**12)
-    path = await begin(shop, ada)
-    cart = await fill(shop, ada, path, sun0=1_000_000)
+    path = await create_cart(shop, ada)
+    cart = await fill_cart(shop, ada, path, sun0=1_000_000)
     assert (cart["lines"][0]["problem"], cart["lines"][0]["total"], cart["total"]) == ("total_too_large", None, None)
-    cart = await fill(shop, ada, path, **{f"sun{number}": 900 for number in range(11)})
+    cart = await fill_cart(shop, ada, path, **{f"sun{number}": 900 for number in range(11)})
     assert {line["problem"] for line in cart["lines"]} == {None}
     assert (cart["total"], cart["can_be_ordered"]) == (None, False)
 
 
-async def test_the_number_of_lines_in_a_cart_is_bounded(shop: Shop) -> None:
+async def test_lines_per_cart_are_limited(shop: Shop) -> None:
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 5)
     await shop.stock(staff, "one-more", 5)
-    path = await begin(shop, ada)
-    await fill(shop, ada, path, cup=1)
+    path = await create_cart(shop, ada)
+    await fill_cart(shop, ada, path, cup=1)
     stored = await read_cart(shop.store, ada.id, int(path.rpartition("/")[2]))
     lines = (*stored.cart.lines, *(CartLine(f"s{number}", 1) for number in range(LINES_MAX - 1)))
     full = Cart(stored.cart.id, ada.id, CartState.ACTIVE, 2, lines, 1, 1, currency="EUR")
     await shop.store.txn(success=cart_operations(full))
     await problem(await put_line(shop, ada, path, "one-more", 1), 409, "too_many_lines")
-    assert len((await fill(shop, ada, path, cup=2))["lines"]) == LINES_MAX
+    assert len((await fill_cart(shop, ada, path, cup=2))["lines"]) == LINES_MAX
 
 
 # --- concurrency ------------------------------------------------------------------------------------------------------
 
 
-async def test_simultaneous_changes_of_a_cart_are_all_kept(shop: Shop) -> None:
+async def test_concurrent_cart_updates_are_not_lost(shop: Shop) -> None:
     staff, ada = await shop.staff(), await shop.customer()
     skus = [f"s{number}" for number in range(6)]
     for sku in skus:
         await shop.stock(staff, sku, 9)
-    path = await begin(shop, ada)
-    async with Shop(shop.store, with_users=False) as elsewhere:
+    path = await create_cart(shop, ada)
+    async with Shop(shop.store, with_users=False) as other_process:
         responses = await asyncio.gather(
-            *(put_line(shop if number % 2 else elsewhere, ada, path, sku, 1) for number, sku in enumerate(skus))
+            *(put_line(shop if number % 2 else other_process, ada, path, sku, 1) for number, sku in enumerate(skus))
         )
     assert {response.status for response in responses} == {200}
     assert len({response.headers["ETag"] for response in responses}) == len(skus)
-    cart = await read(shop, ada, path)
+    cart = await get_cart(shop, ada, path)
     assert sorted(line["sku"] for line in cart["lines"]) == skus
     assert cart["version"] == 1 + len(skus)
 
 
-async def test_a_cart_changes_only_if_the_client_has_read_its_latest_version(shop: Shop) -> None:
+async def test_cart_update_with_a_stale_etag_is_rejected(shop: Shop) -> None:
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 9)
-    path = await begin(shop, ada)
+    path = await create_cart(shop, ada)
     tag = (await shop.orders.get(path, headers=ada.headers)).headers["ETag"]
     responses = await asyncio.gather(*(put_line(shop, ada, path, "cup", number, tag) for number in range(1, 6)))
     assert sorted(response.status for response in responses) == [200, 412, 412, 412, 412]
-    assert (await read(shop, ada, path))["version"] == 2
+    assert (await get_cart(shop, ada, path))["version"] == 2
     headers = {**ada.headers, "If-Match": tag}
-    for stale in (f"{path}/lines/cup", path):
-        await problem(await shop.orders.delete(stale, headers=headers), 412, "precondition_failed")
+    for target in (f"{path}/lines/cup", path):
+        await problem(await shop.orders.delete(target, headers=headers), 412, "precondition_failed")
     await problem(await put_line(shop, ada, path, "cup", 1, "x"), 400, "malformed_request")
-    newer = (await shop.orders.get(path, headers=ada.headers)).headers["ETag"]
-    assert (await shop.orders.delete(path, headers={**ada.headers, "If-Match": newer})).status == 204
+    current_tag = (await shop.orders.get(path, headers=ada.headers)).headers["ETag"]
+    assert (await shop.orders.delete(path, headers={**ada.headers, "If-Match": current_tag})).status == 204
 
 
-async def test_the_number_of_active_carts_is_bounded_even_for_simultaneous_requests(shop: Shop) -> None:
+async def test_active_cart_limit_holds_under_concurrent_requests(shop: Shop) -> None:
     ada, bob = await shop.customer(), await shop.customer()
     await shop.stock(await shop.staff(), "cup", 9)
-    paths = [await begin(shop, ada) for _ in range(CARTS_MAX - 2)]
+    paths = [await create_cart(shop, ada) for _ in range(CARTS_MAX - 2)]
     responses = await asyncio.gather(*(shop.orders.post("/v1/carts", headers=ada.once()) for _ in range(5)))
     assert sorted(response.status for response in responses) == [201, 201, 409, 409, 409]
     headers = ada.once()
     await problem(await shop.orders.post("/v1/carts", headers=headers), 409, "too_many_carts")
-    await begin(shop, bob)
+    await create_cart(shop, bob)
     # An ordered cart no longer counts towards the limit, but a retry still replays the original rejection.
-    await fill(shop, ada, paths[0], cup=1)
-    await ordered(shop, ada, paths[0])
+    await fill_cart(shop, ada, paths[0], cup=1)
+    await place_order(shop, ada, paths[0])
     await problem(await shop.orders.post("/v1/carts", headers=headers), 409, "too_many_carts")
-    await begin(shop, ada)
+    await create_cart(shop, ada)
     assert (await shop.orders.delete(paths[1], headers=ada.headers)).status == 204
-    await begin(shop, ada)
+    await create_cart(shop, ada)
     await problem(await shop.orders.post("/v1/carts", headers=ada.once()), 409, "too_many_carts")
-    assert (await records(shop, ada))[1:] == (CARTS_MAX + 1, CARTS_MAX)
+    assert (await count_carts(shop, ada))[1:] == (CARTS_MAX + 1, CARTS_MAX)
 
 
 # --- listing, ordering and expiry -------------------------------------------------------------------------------------
 
 
-async def test_a_user_s_carts_are_listed_newest_first(shop: Shop) -> None:
+async def test_own_carts_are_listed_newest_first(shop: Shop) -> None:
     staff, ada, bob = await shop.staff(), await shop.customer(), await shop.customer()
     await shop.stock(staff, "cup", 9)
-    paths = [await begin(shop, ada) for _ in range(3)]
-    await begin(shop, bob)
-    await fill(shop, ada, paths[1], cup=2)
-    order_id = await ordered(shop, ada, paths[1])
+    paths = [await create_cart(shop, ada) for _ in range(3)]
+    await create_cart(shop, bob)
+    await fill_cart(shop, ada, paths[1], cup=2)
+    order_id = await place_order(shop, ada, paths[1])
     first = await (await shop.orders.get("/v1/carts", params={"limit": 2}, headers=ada.headers)).json()
     assert [f"/v1/carts/{cart['id']}" for cart in first["data"]] == paths[:0:-1]
-    shown = first["data"][1]
-    assert (shown["state"], shown["order_id"], shown["line_count"]) == ("ordered", order_id, 1)
-    rest = {"limit": 2, "starting_after": first["next_cursor"]}
-    second = await (await shop.orders.get("/v1/carts", params=rest, headers=ada.headers)).json()
+    summary = first["data"][1]
+    assert (summary["state"], summary["order_id"], summary["line_count"]) == ("ordered", order_id, 1)
+    params = {"limit": 2, "starting_after": first["next_cursor"]}
+    second = await (await shop.orders.get("/v1/carts", params=params, headers=ada.headers)).json()
     assert [f"/v1/carts/{cart['id']}" for cart in second["data"]] == paths[:1]
     assert second["has_more"] is False
 
@@ -350,75 +353,75 @@ async def test_a_user_s_carts_are_listed_newest_first(shop: Shop) -> None:
 async def test_an_ordered_cart_cannot_be_changed(shop: Shop) -> None:
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 9)
-    path = await begin(shop, ada)
-    await fill(shop, ada, path, cup=2)
-    order_id = await ordered(shop, ada, path)
-    cart = await read(shop, ada, path)
+    path = await create_cart(shop, ada)
+    await fill_cart(shop, ada, path, cup=2)
+    order_id = await place_order(shop, ada, path)
+    cart = await get_cart(shop, ada, path)
     assert (cart["state"], cart["order_id"], cart["version"], cart["can_be_ordered"]) == ("ordered", order_id, 3, False)
     for response in (
         await put_line(shop, ada, path, "cup", 1),
         await shop.orders.delete(f"{path}/lines/cup", headers=ada.headers),
         await shop.orders.delete(path, headers=ada.headers),
-        await order_it(shop, ada, path),
+        await check_out(shop, ada, path),
     ):
-        found = await problem(response, 409, "cart_ordered")
-        assert str(order_id) in found["detail"]
-    assert await read(shop, ada, path) == cart
+        error = await problem(response, 409, "cart_ordered")
+        assert str(order_id) in error["detail"]
+    assert await get_cart(shop, ada, path) == cart
 
 
-async def test_a_cart_becomes_one_order(shop: Shop) -> None:
+async def test_concurrent_checkouts_of_a_cart_create_one_order(shop: Shop) -> None:
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 9)
-    path = await begin(shop, ada)
-    await fill(shop, ada, path, cup=2)
-    async with Shop(shop.store, with_users=False) as elsewhere:
-        responses = await asyncio.gather(*(order_it(shop if n % 2 else elsewhere, ada, path) for n in range(6)))
+    path = await create_cart(shop, ada)
+    await fill_cart(shop, ada, path, cup=2)
+    async with Shop(shop.store, with_users=False) as other_process:
+        responses = await asyncio.gather(*(check_out(shop if n % 2 else other_process, ada, path) for n in range(6)))
     assert sorted(response.status for response in responses) == [201] + [409] * 5
     assert [await shop.on_hand("cup"), await shop.reserved("cup")] == [7, 2]
 
 
 @pytest.mark.parametrize("first", ["order", "change"])
-async def test_a_cart_that_changes_while_it_is_ordered(shop: Shop, first: str) -> None:
+async def test_order_matches_a_cart_that_is_edited_during_checkout(shop: Shop, first: str) -> None:
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 100)
     for _ in range(5):
-        path = await begin(shop, ada)
-        await fill(shop, ada, path, cup=1)
-        both = [order_it(shop, ada, path), put_line(shop, ada, path, "cup", 2)]
-        responses = await asyncio.gather(*(both if first == "order" else reversed(both)))
+        path = await create_cart(shop, ada)
+        await fill_cart(shop, ada, path, cup=1)
+        requests = [check_out(shop, ada, path), put_line(shop, ada, path, "cup", 2)]
+        responses = await asyncio.gather(*(requests if first == "order" else reversed(requests)))
         placed, changed = responses if first == "order" else reversed(responses)
         assert placed.status == 201
         (line,) = (await placed.json())["lines"]
         assert changed.status == (200 if line["quantity"] == 2 else 409)
-        assert [one["quantity"] for one in (await read(shop, ada, path))["lines"]] == [line["quantity"]]
+        assert [cart_line["quantity"] for cart_line in (await get_cart(shop, ada, path))["lines"]] == [line["quantity"]]
 
 
-async def test_a_cart_with_a_problem_is_not_ordered(shop: Shop) -> None:
+async def test_cart_with_a_problem_cannot_be_ordered(shop: Shop) -> None:
     staff, ada, bob = await shop.staff(), await shop.customer(), await shop.customer()
     await shop.stock(staff, "cup", 1)
     await shop.stock(staff, "old", 5)
-    path = await begin(shop, ada)
-    cart = await fill(shop, ada, path, cup=1, old=1)
-    await problem(await order_it(shop, bob, path), 404, "not_found")
-    await problem(await order_it(shop, ada, path, cart_version=cart["version"] - 1), 409, "cart_changed")
+    path = await create_cart(shop, ada)
+    cart = await fill_cart(shop, ada, path, cup=1, old=1)
+    await problem(await check_out(shop, bob, path), 404, "not_found")
+    await problem(await check_out(shop, ada, path, cart_version=cart["version"] - 1), 409, "cart_changed")
     await archive(shop, staff, "old")
-    await problem(await order_it(shop, ada, path), 409, "product_unavailable")
+    await problem(await check_out(shop, ada, path), 409, "product_unavailable")
     assert (await shop.orders.delete(f"{path}/lines/old", headers=ada.headers)).status == 200
-    assert (await fill(shop, ada, path, cup=2))["can_be_ordered"] is False
-    await problem(await order_it(shop, ada, path), 409, "insufficient_stock")
-    assert (await read(shop, ada, path))["state"] == "active"
+    assert (await fill_cart(shop, ada, path, cup=2))["can_be_ordered"] is False
+    await problem(await check_out(shop, ada, path), 409, "insufficient_stock")
+    assert (await get_cart(shop, ada, path))["state"] == "active"
     assert [await shop.on_hand("cup"), await shop.reserved("cup")] == [1, 0]
-    assert (await fill(shop, ada, path, cup=1))["can_be_ordered"] is True
-    await ordered(shop, ada, path)
+    assert (await fill_cart(shop, ada, path, cup=1))["can_be_ordered"] is True
+    await place_order(shop, ada, path)
 
 
-async def test_a_cart_and_its_places_in_lists_end_together(shop: Shop) -> None:
+async def test_cart_and_its_index_entries_expire_together(shop: Shop) -> None:
     """Deleting the lease's keys simulates its expiry, 30 days after the last change."""
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 9)
-    path = await begin(shop, ada)
-    async with Shop(shop.store, with_users=False) as elsewhere:
-        await fill(elsewhere, ada, path, cup=1)
+    path = await create_cart(shop, ada)
+    async with Shop(shop.store, with_users=False) as other_process:
+        await fill_cart(other_process, ada, path, cup=1)
     record = await shop.store.get(cart_key(int(path.rpartition("/")[2])))
     assert record is not None
     assert decode_cart(record.value).lines == (CartLine("cup", 1, "A cup"),)
@@ -426,35 +429,35 @@ async def test_a_cart_and_its_places_in_lists_end_together(shop: Shop) -> None:
     assert status.ttl_ms >= CART_TTL_S * 1000
     assert status.key_count == 3
     await shop.store.txn(success=[kvstore.Delete(key) for key in status.keys])
-    assert await records(shop, ada) == (0, 0, 0)
+    assert await count_carts(shop, ada) == (0, 0, 0)
     await problem(await shop.orders.get(path, headers=ada.headers), 404, "not_found")
 
 
-async def test_many_lines_change_together_or_not_at_all_unless_refused_ones_are_skipped(shop: Shop) -> None:
+async def test_bulk_line_update_is_atomic_unless_skip_refused_is_set(shop: Shop) -> None:
     staff, ada = await shop.staff(), await shop.customer()
     for sku, currency in (("cup", "EUR"), ("pot", "EUR"), ("vase", "JPY")):
         await shop.stock(staff, sku, 5, currency=currency)
     path = (await shop.orders.post("/v1/carts", headers=ada.once())).headers["Location"]
 
-    async def change(quantities: dict[str, int], who: Person = ada, **more: bool) -> ClientResponse:
+    async def patch_lines(quantities: dict[str, int], person: Person = ada, **options: bool) -> ClientResponse:
         lines = [{"sku": sku, "quantity": quantity} for sku, quantity in quantities.items()]
-        return await shop.orders.patch(path, json={"lines": lines, **more}, headers=who.headers)
+        return await shop.orders.patch(path, json={"lines": lines, **options}, headers=person.headers)
 
-    await problem(await change({"cup": 1}, await shop.customer()), 404, "not_found")
-    await problem(await change({"pot": 1, "vase": 1}), 422, "mixed_currencies")
-    cart = await (await change({"CUP": 2, "vase": 1, "nothing": 1}, skip_refused=True)).json()
+    await problem(await patch_lines({"cup": 1}, await shop.customer()), 404, "not_found")
+    await problem(await patch_lines({"pot": 1, "vase": 1}), 422, "mixed_currencies")
+    cart = await (await patch_lines({"CUP": 2, "vase": 1, "nothing": 1}, skip_refused=True)).json()
     assert (cart["version"], [(line["sku"], line["quantity"]) for line in cart["lines"]]) == (2, [("cup", 2)])
-    cart = await (await change({"vase": 1, "cup": 0, "pot": 0})).json()
+    cart = await (await patch_lines({"vase": 1, "cup": 0, "pot": 0})).json()
     assert (cart["currency"], [line["sku"] for line in cart["lines"]]) == ("JPY", ["vase"])
 
 
-async def test_the_newest_cart_is_the_callers_own_with_the_present_prices(shop: Shop) -> None:
+async def test_newest_cart_is_the_callers_own_and_shows_current_prices(shop: Shop) -> None:
     staff, ada, bob = await shop.staff(), await shop.customer(), await shop.customer()
     await shop.stock(staff, "cup", 5)
-    await begin(shop, ada)
-    newest = await fill(shop, ada, await begin(shop, ada), cup=2)
-    assert await read(shop, ada, "/v1/carts/newest") == newest
+    await create_cart(shop, ada)
+    newest = await fill_cart(shop, ada, await create_cart(shop, ada), cup=2)
+    assert await get_cart(shop, ada, "/v1/carts/newest") == newest
     for other in (bob, staff):
         await problem(await shop.orders.get("/v1/carts/newest", headers=other.headers), 404, "not_found")
     await load_prices(shop.store)  # as another process would
-    assert (await read(shop, ada, "/v1/carts/newest"))["total"] == newest["total"] + 490
+    assert (await get_cart(shop, ada, "/v1/carts/newest"))["total"] == newest["total"] + 490

@@ -27,7 +27,7 @@ from tests.support.shop.shop import Person, problem
 CONTACT = {"email": "ada@example.com", "language": "zh"}
 OFFICE = {**ADDRESS, "name": "Engines Ltd"}
 CUPS = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": ADDRESS}
-HOME, ELSEWHERE = "192.0.2.1", "192.0.2.2"
+HOME_IP, OTHER_IP = "192.0.2.1", "192.0.2.2"
 
 
 @pytest.fixture
@@ -37,125 +37,127 @@ async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]
         yield paid
 
 
-async def order(paid: PaidShop, address: str = HOME, key: str = "", **more: Any) -> ClientResponse:
+async def submit_order(paid: PaidShop, address: str = HOME_IP, key: str = "", **fields: Any) -> ClientResponse:
     headers = {"Idempotency-Key": key or uuid.uuid4().hex, "X-Forwarded-For": address}
-    body = {**CUPS, "contact": CONTACT, **more}
+    body = {**CUPS, "contact": CONTACT, **fields}
     return await paid.shop.orders.post("/v1/guest-orders?wait=15", json=body, headers=headers)
 
 
-async def guest(paid: PaidShop, address: str = HOME, key: str = "", **more: Any) -> tuple[Person, str]:
+async def order_as_guest(paid: PaidShop, address: str = HOME_IP, key: str = "", **fields: Any) -> tuple[Person, str]:
     """Place a guest order, and return the guest and the order's URL path."""
-    response = await order(paid, address, key, **more)
+    response = await submit_order(paid, address, key, **fields)
     assert response.status == 201, await response.text()
     body = await response.json()
     return Person(body["order"]["user_id"], "", body["token"]), f"/v1/orders/{body['order']['id']}"
 
 
-async def test_a_token_gives_the_rights_of_a_customer_on_one_order(
+async def test_guest_token_grants_customer_access_to_one_order_only(
     paid: PaidShop, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     key, get = uuid.uuid4().hex, paid.shop.orders.get
-    (ada, path), (neighbour, other) = await guest(paid, key=key), await guest(paid)
-    assert await guest(paid, ELSEWHERE, key) == (ada, path)  # a phone retries after switching networks
+    (ada, path), (neighbour, other_path) = await order_as_guest(paid, key=key), await order_as_guest(paid)
+    assert await order_as_guest(paid, OTHER_IP, key) == (ada, path)  # a phone retries after switching networks
     assert ada.id == neighbour.id
     await paid.did(ada, f"{path}/payments", {"token": "tok_ok"})
     assert (await paid.get(f"{path}/payments/1?wait=15", ada))["state"] == "captured"
-    for tail in ("", "/contact", "/payments/1", "/overview", "/page"):
-        await problem(await get(other + tail, headers=ada.headers), 404, "not_found")
-    await problem(await paid.say(ada, f"{other}/cancel", {"reason": "not mine"}), 404, "not_found")
-    for closed in ("/v1/orders", "/v1/carts", "/v1/order-exports", f"{path}/details"):
-        await problem(await get(closed, headers=ada.headers), 401, "invalid_token")
-    forged = Person(ada.id, "", ada.token.replace(path.rpartition("/")[2], other.rpartition("/")[2]))
-    await problem(await get(other, headers=forged.headers), 401, "invalid_token")
-    await problem(await order(paid, key="1"), 400, "invalid_idempotency_key")
+    for suffix in ("", "/contact", "/payments/1", "/overview", "/page"):
+        await problem(await get(other_path + suffix, headers=ada.headers), 404, "not_found")
+    await problem(await paid.say(ada, f"{other_path}/cancel", {"reason": "not mine"}), 404, "not_found")
+    for restricted in ("/v1/orders", "/v1/carts", "/v1/order-exports", f"{path}/details"):
+        await problem(await get(restricted, headers=ada.headers), 401, "invalid_token")
+    forged = Person(ada.id, "", ada.token.replace(path.rpartition("/")[2], other_path.rpartition("/")[2]))
+    await problem(await get(other_path, headers=forged.headers), 401, "invalid_token")
+    await problem(await submit_order(paid, key="1"), 400, "invalid_idempotency_key")
     assert (await audit(store)).violations == []
-    await paid.did(paid.staff, f"{other}/withdraw-link")
-    await problem(await get(other, headers=neighbour.headers), 401, "invalid_token")
-    order_id = int(other.rpartition("/")[2])
-    newer = await contacts.signed_token(personal_data(store, Service.ORDERS), order_id, ada.id, now_ms() + 1)
-    await paid.get(other, Person(ada.id, "", newer))  # as in a later email
+    await paid.did(paid.staff, f"{other_path}/withdraw-link")
+    await problem(await get(other_path, headers=neighbour.headers), 401, "invalid_token")
+    order_id = int(other_path.rpartition("/")[2])
+    new_token = await contacts.signed_token(personal_data(store, Service.ORDERS), order_id, ada.id, now_ms() + 1)
+    await paid.get(other_path, Person(ada.id, "", new_token))  # as in a later email
     monkeypatch.setattr(contacts, "GUEST_TOKEN_TTL_MS", -1000)
     await problem(await get(path, headers=ada.headers), 401, "token_expired")
 
 
-async def test_the_contact_is_encrypted_outlasts_a_new_address_and_can_be_erased(
+async def test_contact_is_encrypted_survives_address_change_and_is_erasable(
     paid: PaidShop, store: kvstore.Client
 ) -> None:
-    ada, path = await guest(paid, bill_to=OFFICE)
+    ada, path = await order_as_guest(paid, bill_to=OFFICE)
     await paid.did(ada, f"{path}/ship-to", {**ADDRESS, "city": "Village"})
-    found = await paid.get(f"{path}/contact", ada)
-    assert (await paid.get(f"{path}/page", ada))["contact"] == found
+    contact = await paid.get(f"{path}/contact", ada)
+    assert (await paid.get(f"{path}/page", ada))["contact"] == contact
     assert (await paid.get(f"{path}/page", paid.staff))["contact"] is None  # withheld, because this read is not audited
-    assert (found["email"], found["language"]) == ("ada@example.com", "zh")
-    assert (found["ship_to"]["city"], found["bill_to"]["name"]) == ("Village", "Engines Ltd")
+    assert (contact["email"], contact["language"]) == ("ada@example.com", "zh")
+    assert (contact["ship_to"]["city"], contact["bill_to"]["name"]) == ("Village", "Engines Ltd")
     stored = b"".join([record.key + record.value async for record in store.scan(prefix=b"orders/")])
-    assert not [text for text in (b"ada@", b"Engines", HOME.encode()) if text in stored]
+    assert not [text for text in (b"ada@", b"Engines", HOME_IP.encode()) if text in stored]
     await problem(await paid.say(ada, f"{path}/erase-contact"), 409, "order_state")
     await paid.did(ada, f"{path}/cancel", {"reason": "changed my mind"})
     await paid.did(ada, f"{path}/erase-contact")
-    assert await store.get(address_key(found["order_id"])) is None
+    assert await store.get(address_key(contact["order_id"])) is None
 
     own = await paid.did(paid.buyer, "/v1/orders", {**CUPS, "contact": CONTACT})
-    listed = [one["contact"] for one in (await paid.get("/v1/order-exports"))["data"] if one["contact"]]
-    assert [(one["order_id"], one["email"], one["bill_to"]) for one in listed] == [(own["id"], "ada@example.com", None)]
+    exported = [export["contact"] for export in (await paid.get("/v1/order-exports"))["data"] if export["contact"]]
+    assert [(entry["order_id"], entry["email"], entry["bill_to"]) for entry in exported] == [
+        (own["id"], "ada@example.com", None)
+    ]
 
 
-async def test_a_guest_needs_a_bare_email_and_cannot_pay_on_delivery(paid: PaidShop) -> None:
-    await problem(await order(paid, payment={"provider": "cash_on_delivery"}), 403, "payment_needs_account")
-    await problem(await order(paid, contact={"email": "Ada <a@example.com>"}), 422, "invalid_body")
-    ada, path = await guest(paid)
-    later = await paid.say(ada, f"{path}/payments", {"provider": "cash_on_delivery"})
-    await problem(later, 403, "payment_needs_account")
+async def test_guest_needs_a_plain_email_address_and_cannot_pay_on_delivery(paid: PaidShop) -> None:
+    await problem(await submit_order(paid, payment={"provider": "cash_on_delivery"}), 403, "payment_needs_account")
+    await problem(await submit_order(paid, contact={"email": "Ada <a@example.com>"}), 422, "invalid_body")
+    ada, path = await order_as_guest(paid)
+    response = await paid.say(ada, f"{path}/payments", {"provider": "cash_on_delivery"})
+    await problem(response, 403, "payment_needs_account")
 
 
-async def test_cards_that_nobody_waits_for_count_until_they_have_paid(paid: PaidShop) -> None:
+async def test_pending_card_payments_count_as_declines_until_they_succeed(paid: PaidShop) -> None:
     body = {**CUPS, "payment": {"token": "tok_ok"}}
     await paid.stop_workers()
-    placed = await paid.did(paid.buyer, "/v1/orders", body)
-    later = await paid.did(paid.buyer, "/v1/orders", CUPS)
-    await paid.did(paid.buyer, f"/v1/orders/{later['id']}/payments", body["payment"])
+    first = await paid.did(paid.buyer, "/v1/orders", body)
+    second = await paid.did(paid.buyer, "/v1/orders", CUPS)
+    await paid.did(paid.buyer, f"/v1/orders/{second['id']}/payments", body["payment"])
     await problem(await paid.say(paid.buyer, "/v1/orders", body), 429, "too_many_declines")
     paid.start_workers(1)
-    for one in (placed, later):
-        await paid.becomes(one, state="confirmed")
+    for order in (first, second):
+        await paid.becomes(order, state="confirmed")
     for _ in range(2):
         await paid.did(paid.buyer, "/v1/orders", body)
 
 
-async def test_declined_cards_are_limited_and_a_thief_learns_nothing(paid: PaidShop) -> None:
+async def test_declines_are_rate_limited_and_hide_that_a_card_is_stolen(paid: PaidShop) -> None:
     stolen = {"token": "tok_stolen_card"}
     for _ in range(2):
-        thief, path = await guest(paid, payment=stolen)
+        thief, path = await order_as_guest(paid, payment=stolen)
         assert (await paid.get(f"{path}/payments/1", thief))["failure"] == "other"
-    for tail in ("/payments", "/overview", "/events"):
-        assert "stolen" not in str(await paid.get(path + tail, thief)), tail
-    await problem(await order(paid, payment={"token": "tok_ok"}), 429, "too_many_declines")
+    for suffix in ("/payments", "/overview", "/events"):
+        assert "stolen" not in str(await paid.get(path + suffix, thief)), suffix
+    await problem(await submit_order(paid, payment={"token": "tok_ok"}), 429, "too_many_declines")
     await problem(await paid.say(thief, f"{path}/payments", {"token": "tok_ok"}), 429, "too_many_declines")
     await paid.did(thief, f"{path}/payments", {"provider": "bank_transfer"})
 
-    async def with_account(who: Person, address: str) -> int:
-        headers = {**who.once(), "X-Forwarded-For": address}
+    async def order_signed_in(person: Person, address: str) -> int:
+        headers = {**person.once(), "X-Forwarded-For": address}
         body = {**CUPS, "payment": stolen}
         return (await paid.shop.orders.post("/v1/orders?wait=15", json=body, headers=headers)).status
 
-    assert [await with_account(paid.buyer, f"198.51.100.{number}") for number in range(3)] == [201, 201, 429]
+    assert [await order_signed_in(paid.buyer, f"198.51.100.{number}") for number in range(3)] == [201, 201, 429]
     restarted = CardLimit(paid.shop.store, 2)
     try:
         with pytest.raises(Problem, match="Wait"):
             await restarted.send(paid.buyer.id, 0, pytest.fail, pytest.fail)
     finally:
         await restarted.close(web.Application())
-    assert [await with_account(await paid.shop.customer(), HOME) for _ in range(9)] == [201] * 8 + [429]
+    assert [await order_signed_in(await paid.shop.customer(), HOME_IP) for _ in range(9)] == [201] * 8 + [429]
 
 
-async def test_a_page_of_a_provider_counts_as_a_card_also_after_it_was_given_up(paid: PaidShop) -> None:
+async def test_hosted_payment_page_counts_as_a_decline_even_if_abandoned(paid: PaidShop) -> None:
     page = {"provider": "sandbox_page"}
-    ada, path = await guest(paid, payment=page)
+    ada, path = await order_as_guest(paid, payment=page)
     await paid.did(ada, f"{path}/cancel", {"reason": "no card worked"})
 
     async def is_cancelled() -> bool:
         return bool((await paid.get(path, ada))["state"] == "cancelled")
 
     await until(is_cancelled, PATIENCE_S, "a cancelled order")
-    await guest(paid, payment=page)
-    await problem(await order(paid, payment=page), 429, "too_many_declines")
+    await order_as_guest(paid, payment=page)
+    await problem(await submit_order(paid, payment=page), 429, "too_many_declines")

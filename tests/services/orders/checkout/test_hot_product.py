@@ -24,8 +24,8 @@ from tests.support.shop.shop import NO_BUDGET, trusted_key
 BUYERS = 64
 STOCK = 500
 KILL_AT = 200  # orders placed before the leader is killed
-PATIENCE_S = 0.25  # roughly the length of an election, so that retries happen during it
-IMPATIENCE_S = 0.002  # roughly the latency of an order, so that the client gives up mid-request
+TIMEOUT_S = 0.25  # roughly the length of an election, so that retries happen during it
+SHORT_TIMEOUT_S = 0.002  # roughly the latency of an order, so that the client gives up mid-request
 ATTEMPTS_MAX = 100  # per request, with a growing timeout: 20 minutes in total
 SKU = "hot"
 
@@ -35,16 +35,16 @@ class Sale:
     """The responses received by all buyers."""
 
     urls: list[str]
-    answers: dict[str, set[tuple[int, bytes]]] = field(default_factory=dict)  # by idempotency key
+    responses: dict[str, set[tuple[int, bytes]]] = field(default_factory=dict)  # by idempotency key
     resent: int = 0
     replayed: int = 0
     placed: set[str] = field(default_factory=set)  # idempotency keys
-    other: Counter[str] = field(default_factory=Counter)
-    enough: asyncio.Event = field(default_factory=asyncio.Event)
+    errors: Counter[str] = field(default_factory=Counter)
+    ready_to_kill: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 async def send(
-    sale: Sale, session: aiohttp.ClientSession, token: str, key: str, first_url: int, patience_s: float = PATIENCE_S
+    sale: Sale, session: aiohttp.ClientSession, token: str, key: str, first_url: int, timeout_s: float = TIMEOUT_S
 ) -> int:
     """Retry an order until it is accepted or rejected, and return the HTTP status."""
     headers = {"Authorization": f"Bearer {token}", "Idempotency-Key": key}
@@ -56,32 +56,32 @@ async def send(
                 f"{url}/v1/orders",
                 json={"lines": [{"sku": SKU, "quantity": 1}]},
                 headers=headers,
-                timeout=aiohttp.ClientTimeout(PATIENCE_S * attempt if attempt else patience_s),
+                timeout=aiohttp.ClientTimeout(TIMEOUT_S * attempt if attempt else timeout_s),
             ) as response:
                 body = await response.read()
                 sale.replayed += "Idempotent-Replayed" in response.headers
         except (aiohttp.ClientError, TimeoutError) as error:
-            sale.other[type(error).__name__] += 1
+            sale.errors[type(error).__name__] += 1
         else:
             if response.status in (201, 409):
-                sale.answers.setdefault(key, set()).add((response.status, body))
+                sale.responses.setdefault(key, set()).add((response.status, body))
                 if response.status == 201:
                     sale.placed.add(key)
                 if len(sale.placed) >= KILL_AT:
-                    sale.enough.set()
+                    sale.ready_to_kill.set()
                 return response.status
             assert response.status == 503, body
             assert json.loads(body)["retryable"] is True
-            sale.other[json.loads(body)["code"]] += 1
+            sale.errors[json.loads(body)["code"]] += 1
         await asyncio.sleep(0.01)
-    raise AssertionError(f"no final response for {key} after {ATTEMPTS_MAX} attempts: {sale.other}")
+    raise AssertionError(f"no final response for {key} after {ATTEMPTS_MAX} attempts: {sale.errors}")
 
 
 async def buy_until_sold_out(sale: Sale, session: aiohttp.ClientSession, token: str, buyer: int) -> None:
     for number in itertools.count():
         key = f"buyer-{buyer}-order-{number}"
-        patience_s = IMPATIENCE_S if number % 3 == 1 else PATIENCE_S
-        statuses = [await send(sale, session, token, key, buyer, patience_s)]
+        timeout_s = SHORT_TIMEOUT_S if number % 3 == 1 else TIMEOUT_S
+        statuses = [await send(sale, session, token, key, buyer, timeout_s)]
         if number % 5 == 0:  # also send another order to both services concurrently
             statuses = await asyncio.gather(
                 *(send(sale, session, token, f"{key}-twice", buyer + copy) for copy in range(2))
@@ -93,8 +93,8 @@ async def buy_until_sold_out(sale: Sale, session: aiohttp.ClientSession, token: 
 async def test_exactly_the_available_units_of_a_hot_product_are_sold(tmp_path: Path) -> None:
     async with (
         Cluster(tmp_path, nodes=3) as cluster,
-        ServiceProcess("orders", cluster.endpoints, tmp_path, "--users-url=") as one,
-        ServiceProcess("orders", cluster.endpoints, tmp_path, "--users-url=") as two,
+        ServiceProcess("orders", cluster.endpoints, tmp_path, "--users-url=") as service_a,
+        ServiceProcess("orders", cluster.endpoints, tmp_path, "--users-url=") as service_b,
         cluster.client() as store,
         aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as session,
     ):
@@ -102,30 +102,30 @@ async def test_exactly_the_available_units_of_a_hot_product_are_sold(tmp_path: P
         await store.txn(success=[NO_BUDGET])  # these buyers never pay
         staff = {"Authorization": f"Bearer {key.sign(1, Role.STAFF, 'shift')}"}
         product = {"name": "The hot one", "price": 100, "currency": "EUR"}
-        async with session.put(f"{one.url}/v1/products/{SKU}", json=product, headers=staff) as response:
+        async with session.put(f"{service_a.url}/v1/products/{SKU}", json=product, headers=staff) as response:
             assert response.status == 201
         stock = {"delta": STOCK, "reason": "received"}
-        keyed = {**staff, "Idempotency-Key": "stock"}
-        async with session.post(f"{two.url}/v1/products/{SKU}/stock", json=stock, headers=keyed) as response:
+        headers = {**staff, "Idempotency-Key": "stock"}
+        async with session.post(f"{service_b.url}/v1/products/{SKU}/stock", json=stock, headers=headers) as response:
             assert response.status == 201
 
-        killed = await cluster.leader()
-        sale = Sale([one.url, two.url])
-        issued = [key.sign(100 + buyer, Role.CUSTOMER) for buyer in range(BUYERS)]
-        buying = asyncio.gather(
-            *(buy_until_sold_out(sale, session, token, buyer) for buyer, token in enumerate(issued))
+        leader = await cluster.leader()
+        sale = Sale([service_a.url, service_b.url])
+        tokens = [key.sign(100 + buyer, Role.CUSTOMER) for buyer in range(BUYERS)]
+        buyers = asyncio.gather(
+            *(buy_until_sold_out(sale, session, token, buyer) for buyer, token in enumerate(tokens))
         )
-        first: list[asyncio.Future[Any]] = [buying, asyncio.ensure_future(sale.enough.wait())]
-        await asyncio.wait(first, return_when=asyncio.FIRST_COMPLETED)
-        assert not buying.done(), "the sale ended before the leader was killed"
-        cluster.kill(killed)
+        futures: list[asyncio.Future[Any]] = [buyers, asyncio.ensure_future(sale.ready_to_kill.wait())]
+        await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
+        assert not buyers.done(), "the sale ended before the leader was killed"
+        cluster.kill(leader)
         placed_at_kill = len(sale.placed)
-        await buying
+        await buyers
 
         # All retries of a request received the same response.
-        assert all(len(responses) == 1 for responses in sale.answers.values())
-        told = [next(iter(responses)) for responses in sale.answers.values()]
-        placed: list[dict[str, Any]] = [json.loads(body) for status, body in told if status == 201]
+        assert all(len(responses) == 1 for responses in sale.responses.values())
+        outcomes = [next(iter(responses)) for responses in sale.responses.values()]
+        placed: list[dict[str, Any]] = [json.loads(body) for status, body in outcomes if status == 201]
         assert len(placed) == STOCK
         assert len({order["id"] for order in placed}) == STOCK
         assert len({order["number"] for order in placed}) == STOCK
@@ -134,19 +134,19 @@ async def test_exactly_the_available_units_of_a_hot_product_are_sold(tmp_path: P
         assert sale.replayed > 0
 
         # Every node, including the killed one, agrees with these responses.
-        cluster.start(killed)
+        cluster.start(leader)
         await cluster.converged()
-        numbers = {}
+        counters = {}
         for name in ("on_hand", "reserved"):
             record = await store.get(f"orders/units/{SKU}/{name}".encode())
             assert record is not None
-            numbers[name] = int(record.value)
-        assert numbers == {"on_hand": 0, "reserved": STOCK}
+            counters[name] = int(record.value)
+        assert counters == {"on_hand": 0, "reserved": STOCK}
         stored = {json.loads(record.value)["id"] async for record in store.scan(prefix=b"orders/order/")}
         assert stored == {order["id"] for order in placed}
         index = [record.key async for record in store.scan(prefix=b"orders/user-orders/", keys_only=True)]
         assert {int(key.rpartition(b"/")[2]) for key in index} == stored
         assert len(index) == STOCK
-        answered = [json.loads(record.value)["status"] async for record in store.scan(prefix=b"orders/idem/")]
-        assert answered.count(201) == STOCK + 1  # plus the stock adjustment
-        print(f"resent {sale.resent}, replayed {sale.replayed}, at the kill {placed_at_kill}, {dict(sale.other)}")
+        stored_statuses = [json.loads(record.value)["status"] async for record in store.scan(prefix=b"orders/idem/")]
+        assert stored_statuses.count(201) == STOCK + 1  # plus the stock adjustment
+        print(f"resent {sale.resent}, replayed {sale.replayed}, at the kill {placed_at_kill}, {dict(sale.errors)}")

@@ -19,15 +19,15 @@ LINES = [{"sku": "cup", "quantity": 1}]
         ({"lines": LINES, "cart_version": 1}, "/cart_version"),
     ],
 )
-async def test_an_order_names_either_lines_or_a_cart(shop: Shop, body: dict[str, Any], pointer: str) -> None:
+async def test_order_must_specify_either_lines_or_a_cart(shop: Shop, body: dict[str, Any], pointer: str) -> None:
     buyer = await shop.customer()
-    found = await problem(await shop.orders.post("/v1/orders", json=body, headers=buyer.once()), 422, "invalid_body")
-    assert [error["pointer"] for error in found["errors"]] == [pointer]
+    result = await problem(await shop.orders.post("/v1/orders", json=body, headers=buyer.once()), 422, "invalid_body")
+    assert [error["pointer"] for error in result["errors"]] == [pointer]
 
 
 async def test_an_empty_cart_cannot_be_ordered(shop: Shop) -> None:
     buyer = await shop.customer()
     cart = await (await shop.orders.post("/v1/carts", headers=buyer.once())).json()
     response = await shop.orders.post("/v1/orders", json={"cart_id": cart["id"]}, headers=buyer.once())
-    found = await problem(response, 409, "cart_empty")
-    assert [error["pointer"] for error in found["errors"]] == ["/cart_id"]
+    result = await problem(response, 409, "cart_empty")
+    assert [error["pointer"] for error in result["errors"]] == ["/cart_id"]

@@ -13,8 +13,13 @@ from services.contracts.shop import Alarm
 from services.orders.emails import budget, sending
 from services.orders.records.alerts import recent_alerts
 from services.orders.records.orders import Order
-from tests.services.orders.checkout.test_budget import CARD, CASH, TRANSFER, order, set_budget
-from tests.services.orders.emails.test_order_emails import all_tried, count_becomes, ordered, prove
+from tests.services.orders.checkout.test_budget import CARD, CASH, TRANSFER, set_budget, submit_order
+from tests.services.orders.emails.test_order_emails import (
+    drain_emails,
+    place_guest_order,
+    verify_guest_email,
+    wait_for_count,
+)
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Outbox, Person, problem
 
@@ -34,76 +39,76 @@ async def paid(
         yield paid
 
 
-async def alarm_comes(store: kvstore.Client) -> None:
-    await count_becomes(store, b"orders/shop/alarm/", 1)
+async def wait_for_alert(store: kvstore.Client) -> None:
+    await wait_for_count(store, b"orders/shop/alarm/", 1)
     assert list(await recent_alerts(store)) == [Alarm.UNPAID_MAILS]
 
 
-async def test_the_shop_sends_only_its_budget_but_always_receipts(
+async def test_hourly_budget_limits_emails_but_not_receipts(
     paid: PaidShop, outbox: Outbox, store: kvstore.Client
 ) -> None:
     await set_budget(paid, emails_per_hour=3)
-    stranger = await paid.shop.customer(is_verified=False)
-    await asyncio.gather(*(order(paid, stranger, {"cup": 1}, TRANSFER, f"v{n}@example.com") for n in range(4)))
-    await asyncio.gather(*[order(paid, await paid.shop.customer(), {"cup": 1}, TRANSFER) for _ in range(4)])
-    await alarm_comes(store)
-    await order(paid, None, {"cup": 1}, CARD)
+    attacker = await paid.shop.customer(is_verified=False)
+    await asyncio.gather(*(submit_order(paid, attacker, {"cup": 1}, TRANSFER, f"v{n}@example.com") for n in range(4)))
+    await asyncio.gather(*[submit_order(paid, await paid.shop.customer(), {"cup": 1}, TRANSFER) for _ in range(4)])
+    await wait_for_alert(store)
+    await submit_order(paid, None, {"cup": 1}, CARD)
     await outbox.next("order-paid")
-    await all_tried(store, left=5)  # deferred to the next hour
+    await drain_emails(store, left=5)  # deferred to the next hour
     assert len(outbox.mails) == 3
 
 
-async def test_an_email_that_has_waited_is_not_sent_if_its_order_has_ended(
+async def test_deferred_email_is_dropped_if_its_order_has_ended(
     paid: PaidShop, outbox: Outbox, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sending, "HOUR_MS", 20)  # shorten the deferral
     await set_budget(paid, emails_per_hour=1)
-    await ordered(paid)
+    await place_guest_order(paid)
     await outbox.next("order-received")
-    spam = await ordered(paid)
-    await alarm_comes(store)
+    spam = await place_guest_order(paid)
+    await wait_for_alert(store)
 
-    async def next_hour(self: budget.EmailBudget, order: Order, email: str) -> bool:
+    async def allow_unless_unpaid(self: budget.EmailBudget, order: Order, email: str) -> bool:
         return not order.is_unpaid
 
-    monkeypatch.setattr(budget.EmailBudget, "take", next_hour)
+    monkeypatch.setattr(budget.EmailBudget, "take", allow_unless_unpaid)
     await paid.did(paid.staff, f"/v1/orders/{spam['order']['id']}/cancel", {"reason": "x"})
-    await all_tried(store)
+    await drain_emails(store)
     assert outbox.mails == []
 
 
-async def test_junk_orders_that_use_up_the_emails_do_not_hide_the_bank_account(paid: PaidShop, outbox: Outbox) -> None:
+async def test_bank_details_stay_available_when_spam_exhausts_the_budget(paid: PaidShop, outbox: Outbox) -> None:
     await set_budget(paid, emails_per_hour=1)
-    await order(paid, None, {"cup": 900}, TRANSFER)
+    await submit_order(paid, None, {"cup": 900}, TRANSFER)
     assert "not reserved" in (await outbox.next("order-payment-due")).text
-    honest = await ordered(paid, payment=TRANSFER)
-    paid.buyer = Person(0, "", honest["token"])
-    assert "IBAN" in (await paid.payment_becomes(honest["order"], "requires_action"))["instructions"]
-    assert (await paid.get(f"/v1/orders/{honest['order']['id']}"))["expires_at"][:10] > honest["order"]["expires_at"][
+    genuine = await place_guest_order(paid, payment=TRANSFER)
+    paid.buyer = Person(0, "", genuine["token"])
+    assert "IBAN" in (await paid.payment_becomes(genuine["order"], "requires_action"))["instructions"]
+    assert (await paid.get(f"/v1/orders/{genuine['order']['id']}"))["expires_at"][:10] > genuine["order"]["expires_at"][
         :10
     ]
 
 
-async def test_a_stranger_cannot_flood_a_mailbox(
+async def test_attacker_cannot_flood_a_mailbox(
     paid: PaidShop, outbox: Outbox, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(budget, "UNVERIFIED_MAX", 2)
     for email in ("ada@gmail.com", "ADA+1@gmail.com", "a.da@gmail.com", "ada+2@GMAIL.com", "a.d.a+@gmail.com"):
-        await ordered(paid, email)
-    await alarm_comes(store)
-    await ordered(paid, "ada@gmail.com", payment=CARD)
+        await place_guest_order(paid, email)
+    await wait_for_alert(store)
+    await place_guest_order(paid, "ada@gmail.com", payment=CARD)
     await outbox.next("order-paid")
-    await all_tried(store, left=3)
+    await drain_emails(store, left=3)
     assert len(outbox.mails) == 2
 
 
 async def test_an_unverified_mailbox_gets_few_emails_and_no_cash_on_delivery(
     paid: PaidShop, outbox: Outbox, store: kvstore.Client
 ) -> None:
-    spam = await ordered(paid, payment=TRANSFER)
+    spam = await place_guest_order(paid, payment=TRANSFER)
     guest, path = Person(0, "", spam["token"]), f"/v1/orders/{spam['order']['id']}"
-    only = await outbox.next("order-payment-due")
-    assert ("IBAN" in only.text, "Jackpot" in only.text, "not reserved" in only.text) == (True, False, False)
+    message = await outbox.next("order-payment-due")
+    assert ("IBAN" in message.text, "Jackpot" in message.text, "not reserved" in message.text) == (True, False, False)
     await problem(await paid.say(guest, f"{path}/confirm-email", {"code": "0" * 32}), 422, "unusable_value")
     await problem(await paid.say(guest, f"{path}/confirm-email", {}), 422, "unusable_value")
     paid.buyer, buyer = guest, paid.buyer
@@ -113,15 +118,15 @@ async def test_an_unverified_mailbox_gets_few_emails_and_no_cash_on_delivery(
     assert (await paid.get(path))["expires_at"][:10] > spam["order"]["expires_at"][:10]
     await paid.did(guest, f"{path}/cancel", {"reason": "x"})
     await paid.becomes(spam["order"], state="cancelled")
-    await all_tried(store)
+    await drain_emails(store)
     assert outbox.mails == []
 
-    honest = await ordered(paid, payment=TRANSFER)
-    await prove(paid, honest)
-    unverified = await ordered(paid, payment=TRANSFER)
+    genuine = await place_guest_order(paid, payment=TRANSFER)
+    await verify_guest_email(paid, genuine)
+    unverified = await place_guest_order(paid, payment=TRANSFER)
     await outbox.next("order-payment-due")
     await paid.did(paid.staff, f"/v1/orders/{unverified['order']['id']}/cancel", {"if_unpaid": True})
     assert "do not pay" in (await outbox.next("order-cancelled")).text
 
-    for who, email in ((await paid.shop.customer(is_verified=False), ""), (buyer, "other@example.com")):
-        await problem(await order(paid, who, {"cup": 1}, CASH, email), 403, "email_not_verified")
+    for person, email in ((await paid.shop.customer(is_verified=False), ""), (buyer, "other@example.com")):
+        await problem(await submit_order(paid, person, {"cup": 1}, CASH, email), 403, "email_not_verified")

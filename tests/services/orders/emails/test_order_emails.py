@@ -32,35 +32,37 @@ CARD = {"token": "tok_ok"}
 _PROGRESS = (kvstore.Range(UNSENT_KEY), EVENT_LOG.newest, prefix_range(QUEUE.jobs_prefix))
 
 
-async def ordered(paid: PaidShop, email: str = "ada@example.com", language: str = "en", **more: Any) -> Any:
+async def place_guest_order(paid: PaidShop, email: str = "ada@example.com", language: str = "en", **fields: Any) -> Any:
     contact, ship_to = {"email": email, "language": language}, {**ADDRESS, "name": "Jackpot"}
-    body = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": ship_to, "contact": contact, **more}
+    body = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": ship_to, "contact": contact, **fields}
     headers = {"Idempotency-Key": secrets.token_hex(16)}
     response = await paid.shop.orders.post("/v1/guest-orders", json=body, headers=headers)
     assert response.status == 201, await response.text()
     return await response.json()
 
 
-async def count_becomes(store: kvstore.Client, prefix: bytes, count: int) -> None:
-    async def is_so() -> bool:
+async def wait_for_count(store: kvstore.Client, prefix: bytes, count: int) -> None:
+    async def has_count() -> bool:
         return (await store.range(prefix=prefix, count_only=True)).count == count
 
-    await until(is_so, PATIENCE_S, f"{count} keys under {prefix!r}", poll_s=0.01)
+    await until(has_count, PATIENCE_S, f"{count} keys under {prefix!r}", poll_s=0.01)
 
 
-async def all_tried(store: kvstore.Client, left: int = 0) -> None:
+async def drain_emails(store: kvstore.Client, left: int = 0) -> None:
     """Wait until every email in the log has been attempted, and exactly `left` remain as individual jobs."""
 
-    async def is_so() -> bool:
+    async def is_drained() -> bool:
         await NotificationFollower(store, has_mailer=True).catch_up()
         cursor, newest, waiting = (await store.txn(success=_PROGRESS)).ranges
         kinds = [decode_job(record.value).kind for record in waiting.records]
         return newest.records[0].key in cursor.records[0].value and kinds == [EMAIL_JOB] * left
 
-    await until(is_so, PATIENCE_S, f"{left} emails are left", poll_s=0.01)
+    await until(is_drained, PATIENCE_S, f"{left} emails are left", poll_s=0.01)
 
 
-async def test_the_emails_of_a_pickup_say_where_and_promise_no_parcel(store: kvstore.Client, tmp_path: Path) -> None:
+async def test_pickup_emails_give_the_location_instead_of_delivery_details(
+    store: kvstore.Client, tmp_path: Path
+) -> None:
     outbox = Outbox()
     async with PaidShop(store, tmp_path, mailer=outbox, all_methods=True) as paid:
         await paid.shop.stock(paid.staff, "cup", 100)
@@ -76,7 +78,7 @@ async def test_the_emails_of_a_pickup_say_where_and_promise_no_parcel(store: kvs
         tables = {"home": home, "shipping_rates": [rate]}
         assert (await paid.shop.orders.put("/v1/price-tables", json=tables, headers=paid.staff.headers)).ok
         (option,) = (await paid.did(paid.buyer, "/v1/quote", {"lines": lines}))["shipping_options"]
-        order = (await ordered(paid, payment=CARD, shipping_method=option["id"]))["order"]
+        order = (await place_guest_order(paid, payment=CARD, shipping_method=option["id"]))["order"]
         assert "Local pickup\nReady for pickup: 2 business days\nGate 7" in (await outbox.next("order-paid")).text
         await paid.did(paid.staff, f"/v1/orders/{order['id']}/shipments", {})
         ready = await outbox.next("order-shipped")
@@ -87,35 +89,35 @@ async def test_the_emails_of_a_pickup_say_where_and_promise_no_parcel(store: kvs
         assert "is due at pickup" in (await outbox.next("order-received")).text
 
 
-async def test_only_a_changed_tracking_is_emailed_again(store: kvstore.Client, tmp_path: Path) -> None:
+async def test_shipping_email_is_resent_only_if_tracking_changes(store: kvstore.Client, tmp_path: Path) -> None:
     outbox = Outbox()
     async with PaidShop(store, tmp_path, mailer=outbox) as paid:
         await paid.shop.stock(paid.staff, "cup", 1)
-        path = f"/v1/orders/{(await ordered(paid, payment=CARD))['order']['id']}/shipments"
+        path = f"/v1/orders/{(await place_guest_order(paid, payment=CARD))['order']['id']}/shipments"
         await outbox.next("order-paid")
         await paid.did(paid.staff, path, {"tracking": "1Z 98"})
         first = await outbox.next("order-shipped")
         await paid.did(paid.staff, f"{path}/1/tracking", {"tracking": "1Z 99"})
         second = await outbox.next("order-shipped")
-        await all_tried(store)
+        await drain_emails(store)
         await paid.did(paid.staff, f"{path}/1/tracking", {"tracking": "1Z 99"})
-        await all_tried(store)
+        await drain_emails(store)
     assert (outbox.mails, "1Z 99" in second.text) == ([], True)
     assert first.id != second.id, "a mail client would discard the correction as a duplicate"
 
 
-async def test_a_guest_is_told_of_each_step(store: kvstore.Client, tmp_path: Path) -> None:
+async def test_guest_is_notified_of_each_step(store: kvstore.Client, tmp_path: Path) -> None:
     outbox = Outbox()
     async with PaidShop(store, tmp_path, mailer=outbox) as paid:
         await paid.shop.stock(paid.staff, "cup", 1)
-        placed = await ordered(paid, language="zh-CN", payment=CARD)
+        placed = await place_guest_order(paid, language="zh-CN", payment=CARD)
         order = placed["order"]
         messages = [await outbox.next("order-paid")]
         parcel = {"lines": [{"sku": "cup", "quantity": 1}], "carrier": "UPS", "tracking": "1Z 99"}
         await paid.did(paid.staff, f"/v1/orders/{order['id']}/shipments", parcel)
         await paid.did(paid.staff, f"/v1/orders/{order['id']}/refunds", {"amount": 500, "reason": "late"})
         messages += [await outbox.next("order-shipped"), await outbox.next("order-refunded")]
-        await all_tried(store)
+        await drain_emails(store)
     assert (outbox.mails, messages[0].subject) == ([], f"订单 {order['number']} 已付款")
     assert 'href="https://www.ups.com/track?tracknum=1Z99"' in messages[1].html
     assert ("合计：€12.50\n\n" in messages[0].text, "€5.00" in messages[2].text, "late" in messages[2].text) == (
@@ -125,21 +127,24 @@ async def test_a_guest_is_told_of_each_step(store: kvstore.Client, tmp_path: Pat
         assert f'/orders/{order["id"]}?token={placed["token"]}"' in message.html
         assert ("Jackpot" in message.text) is (message.kind == "order-paid")
 
-    found = await OrderStore(store).read(order["id"])
-    assert found is not None
-    paid_again = replace(found, refunds={1: replace(found.refunds[1], state=RefundState.FAILED)})
-    failed = replace(paid_again, order=replace(found.order, outstanding=500))
-    assert new_customer_notices(found, failed) == [Notice(OrderEmail.REFUND_FAILED, 1)]
+    refunded = await OrderStore(store).read(order["id"])
+    assert refunded is not None
+    paid_again = replace(refunded, refunds={1: replace(refunded.refunds[1], state=RefundState.FAILED)})
+    failed = replace(paid_again, order=replace(refunded.order, outstanding=500))
+    assert new_customer_notices(refunded, failed) == [Notice(OrderEmail.REFUND_FAILED, 1)]
     # Emails can be delayed and reordered, but the last one that the customer receives must be accurate.
-    assert [is_outdated(one, Notice(OrderEmail.REFUNDED, 1)) for one in (found, failed)] == [False, True]
-    assert [is_outdated(one, Notice(OrderEmail.REFUND_FAILED, 1)) for one in (paid_again, failed)] == [True, False]
+    assert [is_outdated(snapshot, Notice(OrderEmail.REFUNDED, 1)) for snapshot in (refunded, failed)] == [False, True]
+    assert [is_outdated(snapshot, Notice(OrderEmail.REFUND_FAILED, 1)) for snapshot in (paid_again, failed)] == [
+        True,
+        False,
+    ]
 
 
-async def test_cash_on_delivery_is_not_called_paid_before_it_is(store: kvstore.Client, tmp_path: Path) -> None:
+async def test_cash_on_delivery_receipt_is_sent_only_after_payment(store: kvstore.Client, tmp_path: Path) -> None:
     outbox = Outbox()
     async with PaidShop(store, tmp_path, mailer=outbox, all_methods=True) as paid:
         await paid.shop.stock(paid.staff, "cup", 2)
-        placed = await ordered(paid, payment={"provider": "bank_transfer"})
+        placed = await place_guest_order(paid, payment={"provider": "bank_transfer"})
         due = (await outbox.next("order-payment-due")).text
         assert ("IBAN" in due, "1 × " in due, "Jackpot" in due) == (True, True, False)
         await paid.did(paid.staff, f"/v1/orders/{placed['order']['id']}/cancel", {"reason": "asked"})
@@ -154,7 +159,7 @@ async def test_cash_on_delivery_is_not_called_paid_before_it_is(store: kvstore.C
         }  # fmt: skip
         order = await paid.did(paid.buyer, "/v1/orders", body)
         await paid.becomes(order, state="confirmed")
-        await all_tried(store)
+        await drain_emails(store)
         assert [(message.kind, "to the carrier" in message.text) for message in outbox.mails] == [
             ("order-received", True)
         ]
@@ -166,10 +171,10 @@ async def test_cash_on_delivery_is_not_called_paid_before_it_is(store: kvstore.C
         assert "token" not in (await outbox.next("order-paid")).text
 
 
-async def test_a_server_that_fails_loses_no_email_and_delays_no_payment(
+async def test_mail_server_failure_loses_no_email_and_delays_no_payment(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    class Failing(Outbox):
+    class FailingOutbox(Outbox):
         code = "mailer_failed"
 
         async def send(self, mail: EmailMessage) -> None:
@@ -178,30 +183,28 @@ async def test_a_server_that_fails_loses_no_email_and_delays_no_payment(
             await super().send(mail)
 
     monkeypatch.setattr(QUEUE, "pause_min_s", 0.01)
-    outbox = Failing()
+    outbox = FailingOutbox()
     async with PaidShop(store, tmp_path, mailer=outbox) as paid:
         await paid.shop.stock(paid.staff, "cup", 1)
-        await ordered(paid, payment=CARD)
-        await all_tried(store, left=1)  # the receipt, which shows that the payment succeeded
+        await place_guest_order(paid, payment=CARD)
+        await drain_emails(store, left=1)  # the receipt, which shows that the payment succeeded
         outbox.code = "mail_refused"
-        await count_becomes(store, QUEUE.parked_prefix, 1)
+        await wait_for_count(store, QUEUE.parked_prefix, 1)
         outbox.code = ""
         for job in (await paid.get("/v1/parked-jobs", paid.staff))["data"]:
             await paid.did(paid.staff, f"/v1/parked-jobs/{job['kind']}/{job['subject']}/retry")
         await outbox.next("order-paid")
 
 
-async def test_the_end_of_an_order_is_told_with_the_message_of_staff_only(
-    store: kvstore.Client, tmp_path: Path
-) -> None:
+async def test_cancellation_email_includes_the_reason_only_if_from_staff(store: kvstore.Client, tmp_path: Path) -> None:
     outbox = Outbox()
     async with PaidShop(store, tmp_path, mailer=outbox, all_methods=True) as paid:
         await paid.shop.stock(paid.staff, "cup", 3)
         placed = []
         for name in "abc":
-            placed.append(await ordered(paid, f"{name}@example.com", payment={"provider": "bank_transfer"}))
-            await prove(paid, placed[-1])
-        first, second = (f"/v1/orders/{one['order']['id']}/cancel" for one in placed[:2])
+            placed.append(await place_guest_order(paid, f"{name}@example.com", payment={"provider": "bank_transfer"}))
+            await verify_guest_email(paid, placed[-1])
+        first, second = (f"/v1/orders/{result['order']['id']}/cancel" for result in placed[:2])
         await paid.did(paid.staff, first, {"reason": "Sold out"})
         text = (await outbox.next("order-cancelled")).text
         assert ("do not pay" in text, "Sold out" in text, "IBAN" in text) == (True, True, False)
@@ -212,7 +215,7 @@ async def test_the_end_of_an_order_is_told_with_the_message_of_staff_only(
         assert (await outbox.next("order-expired")).to == "c@example.com"
 
 
-async def prove(paid: PaidShop, placed: dict[str, Any]) -> None:
+async def verify_guest_email(paid: PaidShop, placed: dict[str, Any]) -> None:
     """Verify a guest's email address using the link in the order email."""
     assert isinstance(paid.mailer, Outbox)
     code = (await paid.mailer.next("order-payment-due")).text.partition("&confirm=")[2].split()[0]
@@ -220,11 +223,11 @@ async def prove(paid: PaidShop, placed: dict[str, Any]) -> None:
     await paid.did(guest, f"/v1/orders/{placed['order']['id']}/confirm-email", {"code": code})
 
 
-async def test_a_waiting_job_of_1_0_0_is_done(store: kvstore.Client, tmp_path: Path) -> None:
+async def test_email_job_queued_by_1_0_0_is_processed(store: kvstore.Client, tmp_path: Path) -> None:
     outbox = Outbox()
     async with PaidShop(store, tmp_path, mailer=outbox) as paid:
         await paid.shop.stock(paid.staff, "cup", 1)
-        order_id = (await ordered(paid, payment=CARD))["order"]["id"]
+        order_id = (await place_guest_order(paid, payment=CARD))["order"]["id"]
         await outbox.next("order-paid")
         await store.txn(
             success=[QUEUE.put(EMAIL_JOB, "old", {"order": order_id, "mail": "order-received", "number": 0})]

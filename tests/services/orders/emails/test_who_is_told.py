@@ -30,8 +30,8 @@ from services.orders.rules.next_steps import pending_steps
 from services.orders.rules.notifications import Notice, OrderEmail, new_customer_notices, new_shop_notices
 from services.shared.emails.writing import Templates
 
-AT_THE_PROVIDER = "the provider acts next, while the customer waits at the checkout"
-WITH_A_CODE = "it sets an attention code, which notifies the owner"
+AWAITING_PROVIDER = "the provider acts next, while the customer waits at the checkout"
+SETS_ATTENTION_CODE = "it sets an attention code, which notifies the owner"
 # Keyed by event, or by "event after state" if other transitions to the same state do notify someone.
 SILENT = {
     "order.cancelled": "the customer is notified when the cancellation starts, and again of the refund",
@@ -41,12 +41,12 @@ SILENT = {
     "order.withdrawal_decided": "the resulting cancellation or return is emailed, as is a reason for closing it",
     "order.handed_over": "it is a staff action, and the customer is notified of the shipment",
     "order.note_added": "notes are internal",
-    "order.dispute_opened": WITH_A_CODE,
-    "order.dispute_won": WITH_A_CODE,
-    "order.dispute_lost": WITH_A_CODE,
-    "payment.created": AT_THE_PROVIDER,
-    "payment.authorising": AT_THE_PROVIDER,
-    "payment.unknown": AT_THE_PROVIDER,
+    "order.dispute_opened": SETS_ATTENTION_CODE,
+    "order.dispute_won": SETS_ATTENTION_CODE,
+    "order.dispute_lost": SETS_ATTENTION_CODE,
+    "payment.created": AWAITING_PROVIDER,
+    "payment.authorising": AWAITING_PROVIDER,
+    "payment.unknown": AWAITING_PROVIDER,
     "payment.capturing": "the provider acts next",
     "payment.voiding": "either the order is ending, which is emailed, or the customer changed payment method",
     "payment.voided after voiding": "see payment.voiding",
@@ -54,7 +54,7 @@ SILENT = {
     "grant.approved": "a refund follows, and its result is emailed",
     "grant.settled": "it accompanies a refund or a lost dispute, which has its own notification",
     "refund.pending": "the provider acts next, and the result is emailed",
-    "refund.failed after pending": WITH_A_CODE,
+    "refund.failed after pending": SETS_ATTENTION_CODE,
     "shipment.delivered": "the customer has the parcel",
     "shipment.returned_to_sender after lost": "the customer already knows that the parcel will not arrive",
 }
@@ -68,32 +68,34 @@ WITHDRAWAL = Withdrawal(1, WithdrawalState.UNCONFIRMED, WithdrawalSource.NUMBER,
 NEW = FullOrder(ORDER, 1, {}, {}, {}, {}, True)
 
 
-def changed(found: FullOrder, **fields: Any) -> FullOrder:
-    return replace(found, order=replace(found.order, **fields))
+def with_fields(full_order: FullOrder, **fields: Any) -> FullOrder:
+    return replace(full_order, order=replace(full_order.order, **fields))
 
 
-def paying(state: PaymentState, *, was_authorised: bool = False) -> FullOrder:
+def order_with_payment(state: PaymentState, *, was_authorised: bool = False) -> FullOrder:
     """Build an order that is consistent with its payment being in `state`."""
-    held = 10 if state in ("authorised", "capturing", "partially_captured", "captured") else 0
-    taken = {"partially_captured": 5, "captured": 10}.get(state, 0)
-    payment = replace(PAYMENT, state=state, authorised=10 if was_authorised else held, captured=taken)
+    authorised = 10 if state in ("authorised", "capturing", "partially_captured", "captured") else 0
+    captured = {"partially_captured": 5, "captured": 10}.get(state, 0)
+    payment = replace(PAYMENT, state=state, authorised=10 if was_authorised else authorised, captured=captured)
     if state is PaymentState.REQUIRES_ACTION:
         payment = replace(payment, flow=PaymentFlow.TRANSFER, instructions="IBAN")
-    found = changed(NEW, payments=1, live_payment=1, authorised=held, captured=taken)
-    return replace(changed(found, state=OrderState.CONFIRMED) if held else found, payments={1: payment})
+    full_order = with_fields(NEW, payments=1, live_payment=1, authorised=authorised, captured=captured)
+    return replace(
+        with_fields(full_order, state=OrderState.CONFIRMED) if authorised else full_order, payments={1: payment}
+    )
 
 
-PAID = paying(PaymentState.CAPTURED)
+PAID = order_with_payment(PaymentState.CAPTURED)
 
 
-def example(noun: str, state: Any, source: Any = None) -> FullOrder | None:
+def example_order(noun: str, state: Any, source: Any = None) -> FullOrder | None:
     """Build a typical order in which the entity named by `noun` has moved from `source` to `state`."""
     if noun == "order":
         if state is OrderState.PENDING_PAYMENT and source is OrderState.CONFIRMED:
-            return paying(PaymentState.VOIDED, was_authorised=True)
-        return state and changed(PAID if state in ("confirmed", "completed") else NEW, state=state)
+            return order_with_payment(PaymentState.VOIDED, was_authorised=True)
+        return state and with_fields(PAID if state in ("confirmed", "completed") else NEW, state=state)
     if noun == "payment":
-        return paying(state, was_authorised=source in ("authorised", "capturing")) if state else NEW
+        return order_with_payment(state, was_authorised=source in ("authorised", "capturing")) if state else NEW
     if state is None:
         return PAID
     grant = Grant(1, 1, GrantState.APPROVED, GrantOrigin.STAFF, 5, "EUR", "late", 1, 1)
@@ -101,7 +103,7 @@ def example(noun: str, state: Any, source: Any = None) -> FullOrder | None:
         return replace(PAID, grants={1: replace(grant, state=state, note="waived" if state == "withdrawn" else "")})
     if noun == "refund":
         refund = Refund(1, 1, 1, RefundState(state), 5, "EUR", "late", "", 1, 1, grant=1)
-        return replace(changed(PAID, outstanding=5 * (state == "failed")), grants={1: grant}, refunds={1: refund})
+        return replace(with_fields(PAID, outstanding=5 * (state == "failed")), grants={1: grant}, refunds={1: refund})
     if noun == "shipment":
         missing = CUP if state is source else ()
         return replace(
@@ -113,37 +115,42 @@ def example(noun: str, state: Any, source: Any = None) -> FullOrder | None:
     )
 
 
-def changes() -> Iterator[tuple[str, str, FullOrder | None, FullOrder]]:
+def iter_changes() -> Iterator[tuple[str, str, FullOrder | None, FullOrder]]:
     """Yield (event, source state, order before, order after) for every transition and every other order event."""
     for machine in MACHINES:
-        for one in machine.transitions:
-            after = example(machine.noun, one.target, one.source)
+        for transition in machine.transitions:
+            after = example_order(machine.noun, transition.target, transition.source)
             assert after is not None
-            yield f"{machine.noun}.{one.target}", str(one.source), example(machine.noun, one.source), after
-    shipped = example("shipment", ShipmentState.SHIPPED)
-    transfer = paying(PaymentState.REQUIRES_ACTION)
-    remarks = {
+            yield (
+                f"{machine.noun}.{transition.target}",
+                str(transition.source),
+                example_order(machine.noun, transition.source),
+                after,
+            )
+    shipped = example_order("shipment", ShipmentState.SHIPPED)
+    transfer = order_with_payment(PaymentState.REQUIRES_ACTION)
+    other_events = {
         "order.placed": (None, NEW),
-        "order.needs_attention": (PAID, changed(PAID, needs_attention="a_code_of_tomorrow")),
-        "order.lines_cancelled": (PAID, changed(PAID, lines=(replace(ORDER.lines[0], cancelled=1),))),
-        "order.email_confirmed": (changed(transfer, is_proved=False), transfer),
-        "order.withdrawal_received": (PAID, changed(PAID, withdrawals=(WITHDRAWAL,))),
-        "order.link_revoked": (PAID, changed(PAID, withdrawn_links=1)),
-        "order.email_changed": (PAID, changed(PAID, email_changed_ms=1, is_proved=False)),
-        "order.invoice_reissued": (PAID, changed(PAID, edition=1)),
-        "order.lines_lost": (shipped, example("shipment", ShipmentState.SHIPPED, ShipmentState.SHIPPED)),
+        "order.needs_attention": (PAID, with_fields(PAID, needs_attention="a_code_of_tomorrow")),
+        "order.lines_cancelled": (PAID, with_fields(PAID, lines=(replace(ORDER.lines[0], cancelled=1),))),
+        "order.email_confirmed": (with_fields(transfer, is_proved=False), transfer),
+        "order.withdrawal_received": (PAID, with_fields(PAID, withdrawals=(WITHDRAWAL,))),
+        "order.link_revoked": (PAID, with_fields(PAID, withdrawn_links=1)),
+        "order.email_changed": (PAID, with_fields(PAID, email_changed_ms=1, is_proved=False)),
+        "order.invoice_reissued": (PAID, with_fields(PAID, edition=1)),
+        "order.lines_lost": (shipped, example_order("shipment", ShipmentState.SHIPPED, ShipmentState.SHIPPED)),
     }
     for event in ORDER_TYPES:
         noun, _, state = event.partition(".")
         if noun == "order" and state not in (*OrderState, "updated"):
-            before, after = remarks.get(event, (PAID, PAID))
+            before, after = other_events.get(event, (PAID, PAID))
             assert after is not None
             yield event, "", before, after
 
 
-def test_each_change_tells_somebody_or_has_a_reason() -> None:
+def test_every_change_notifies_someone_or_is_listed_as_silent() -> None:
     silent, used = [], set()
-    for event, source, before, after in changes():
+    for event, source, before, after in iter_changes():
         if not (new_customer_notices(before, after) or new_shop_notices(before, after)):
             reasons = {event, f"{event} after {source}"} & SILENT.keys()
             used |= reasons
@@ -152,93 +159,96 @@ def test_each_change_tells_somebody_or_has_a_reason() -> None:
     assert used == SILENT.keys(), "remove the unused entries from SILENT"
 
 
-def test_whoever_gets_a_turn_is_the_one_who_is_told() -> None:
-    for event, source, before, after in changes():
-        for turn in set(pending_steps(after)) - set(pending_steps(before) if before else ()):
-            is_at_checkout = turn.step is Step.PAY and {event, f"{event} after {source}"} & SILENT.keys()
-            if turn.step.party is Party.CUSTOMER and not is_at_checkout:
-                assert new_customer_notices(before, after), (event, turn)
-            assert turn.step.party is not Party.SHOP or turn.step in new_shop_notices(before, after), (event, turn)
+def test_party_that_must_act_next_is_notified() -> None:
+    for event, source, before, after in iter_changes():
+        for pending in set(pending_steps(after)) - set(pending_steps(before) if before else ()):
+            is_at_checkout = pending.step is Step.PAY and {event, f"{event} after {source}"} & SILENT.keys()
+            if pending.step.party is Party.CUSTOMER and not is_at_checkout:
+                assert new_customer_notices(before, after), (event, pending)
+            assert pending.step.party is not Party.SHOP or pending.step in new_shop_notices(before, after), (
+                event,
+                pending,
+            )
 
 
-def test_a_hold_reaches_the_owner_and_never_the_customer() -> None:
+def test_hold_notifies_the_owner_but_not_the_customer() -> None:
     for reason in HoldReason:
-        held = changed(PAID, needs_attention=reason)
+        held = with_fields(PAID, needs_attention=reason)
         assert (new_shop_notices(PAID, held), new_customer_notices(PAID, held)) == ([reason], [])
         assert (new_shop_notices(held, PAID), new_customer_notices(held, PAID)) == ([Step.SHIP], [])
 
 
 def test_new_attention_codes_reach_the_owners_summary() -> None:
     for code in ("refund_incomplete", "paid_without_stock", "pickup_withdrawn", "email_correction_lost"):
-        flagged, unsent = changed(PAID, needs_attention=code), Unsent()
+        flagged, unsent = with_fields(PAID, needs_attention=code), Unsent()
         collect(unsent, list(OwnerMailKind), [(1, name) for name in new_shop_notices(PAID, flagged)])
         assert (len(unsent.news), new_customer_notices(PAID, flagged)) == (1, [])
 
 
-def test_paying_does_not_let_an_attacker_email_a_link_to_an_unverified_mailbox() -> None:
+def test_injected_links_are_not_emailed_to_unverified_addresses() -> None:
     for link in ("https://evil.example", "EVIL.EXAMPLE", "t.me/evil", "evil。example", "192.0.2.1/pay"):
         address = PostalAddress(f"Pay again at {link}", "1 Street", "", "1", "Town", "", "DE", "")
         withdrawal = replace(WITHDRAWAL, source=WithdrawalSource.CUSTOMER, name=link, items=link)
         for is_proved in (False, True):
-            found = changed(PAID, is_proved=is_proved, withdrawals=(withdrawal,))
+            full_order = with_fields(PAID, is_proved=is_proved, withdrawals=(withdrawal,))
             for notice in (Notice(OrderEmail.PAID), Notice(OrderEmail.WITHDRAWAL, 1)):
-                assert (link in str(email_values(found, notice, "en", "", address, LegalInfo(), ""))) is is_proved
+                assert (link in str(email_values(full_order, notice, "en", "", address, LegalInfo(), ""))) is is_proved
 
 
-def test_nobody_is_asked_to_send_back_a_pickup() -> None:
+def test_return_email_allows_for_an_uncollected_pickup() -> None:
     values = EXAMPLES[OrderEmail.RETURN] | {"state": "approved", "is_pickup": True}
     assert "If you have collected" in Templates().write("1", OrderEmail.RETURN, "", "en", values).text
 
 
-def test_each_dispute_reaches_the_owner_once() -> None:
+def test_owner_is_notified_once_per_dispute() -> None:
     first, lost, second, won = (
-        changed(PAID, needs_attention="charged_back", disputes=one)
-        for one in (Disputes(open=3), Disputes(lost=3), Disputes(open=4, lost=3), Disputes(won=4, lost=3))
+        with_fields(PAID, needs_attention="charged_back", disputes=disputes)
+        for disputes in (Disputes(open=3), Disputes(lost=3), Disputes(open=4, lost=3), Disputes(won=4, lost=3))
     )
     assert list(map(new_shop_notices, (first, lost, second), (lost, second, won))) == [[], ["charged_back"], []]
 
 
-def test_the_owner_reads_of_an_open_grant_once() -> None:
-    owing, unsent = example("grant", GrantState.OPEN), Unsent()
+def test_open_grant_appears_once_in_the_owners_summary() -> None:
+    owing, unsent = example_order("grant", GrantState.OPEN), Unsent()
     assert owing is not None
-    news = new_shop_notices(PAID, changed(owing, needs_attention="refund_failed"))
-    collect(unsent, list(OwnerMailKind), [(order_id, name) for order_id in range(12) for name in news])
+    notices = new_shop_notices(PAID, with_fields(owing, needs_attention="refund_failed"))
+    collect(unsent, list(OwnerMailKind), [(order_id, name) for order_id in range(12) for name in notices])
     assert {heading: orders.count for heading, orders in unsent.news.items()} == {Step.SEND_REFUND: 12}
 
 
 def test_a_failed_refund_promises_only_money_that_is_owed() -> None:
-    failed, notice = example("refund", RefundState.FAILED), Notice(OrderEmail.REFUND_FAILED, 1)
+    failed, notice = example_order("refund", RefundState.FAILED), Notice(OrderEmail.REFUND_FAILED, 1)
     assert failed is not None
     address = PostalAddress("Ada", "1 Street", "", "1", "Town", "", "DE", "")
     for owed in (0, 5):
         values = email_values(
-            changed(failed, outstanding=owed), notice, "en", "https://x.example/", address, LegalInfo(), ""
+            with_fields(failed, outstanding=owed), notice, "en", "https://x.example/", address, LegalInfo(), ""
         )
         assert ("still owe you" in Templates().write("1", notice.kind, "", "en", values).text) is bool(owed)
 
 
-def test_a_customer_who_keeps_unpaid_goods_is_not_told_that_nothing_is_due() -> None:
-    assert new_customer_notices(NEW, changed(NEW, state=OrderState.CANCELLED, is_written_off=True)) == []
+def test_written_off_order_sends_no_cancellation_email() -> None:
+    assert new_customer_notices(NEW, with_fields(NEW, state=OrderState.CANCELLED, is_written_off=True)) == []
 
 
-def test_a_checkout_that_was_left_tells_nobody() -> None:
-    declined = changed(paying(PaymentState.FAILED), with_payment=True)
+def test_abandoned_checkout_notifies_nobody() -> None:
+    declined = with_fields(order_with_payment(PaymentState.FAILED), with_payment=True)
     for state in (OrderState.EXPIRED, OrderState.CANCELLED):
-        ended = changed(declined, state=state)
+        ended = with_fields(declined, state=state)
         assert (new_customer_notices(declined, ended), new_shop_notices(declined, ended)) == ([], [])
 
 
-def test_each_email_can_be_written_and_has_the_address_only_if_paid_or_proved() -> None:
+def test_emails_render_and_show_the_address_only_if_paid_or_verified() -> None:
     templates, address, kinds = Templates(), PostalAddress("Jackpot", "1 Street", "", "1", "Town", "", "DE", ""), set()
-    for _, _, before, after in changes():
+    for _, _, before, after in iter_changes():
         for notice in new_customer_notices(before, after):
             kinds.add(notice.kind)
-            for language, found in (("en", changed(after, is_proved=False)), ("zh", after)):
+            for language, full_order in (("en", with_fields(after, is_proved=False)), ("zh", after)):
                 values = email_values(
-                    found, notice, language, "https://shop.example/orders/1", address, LegalInfo(), ""
+                    full_order, notice, language, "https://shop.example/orders/1", address, LegalInfo(), ""
                 )
                 assert values.keys() == EXAMPLES[notice.kind].keys()
                 text = templates.write("1", notice.kind, "", language, values).text
-                is_trusted = notice.kind is OrderEmail.PAID or found.order.is_proved
+                is_trusted = notice.kind is OrderEmail.PAID or full_order.order.is_proved
                 assert ("Jackpot" in text) is (is_trusted and "address" in values)
     assert kinds == set(OrderEmail)

@@ -29,7 +29,7 @@ from services.orders.staff.shipping_export import exportable_lines
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms, order_number
 from services.shared.store.records import encode
-from tests.services.orders.emails.test_order_emails import CARD, all_tried, count_becomes, ordered
+from tests.services.orders.emails.test_order_emails import CARD, drain_emails, place_guest_order, wait_for_count
 from tests.services.orders.rules.sale import Sale
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
@@ -241,7 +241,7 @@ async def test_without_the_link_it_is_only_recorded(
 ) -> None:
     await problem(await send(paid, "1"), 404, "not_found")
     await move_to_the_eu(paid)
-    placed = await ordered(paid, language="de", payment=CARD)
+    placed = await place_guest_order(paid, language="de", payment=CARD)
     order, guest = placed["order"], Person(placed["order"]["user_id"], "", placed["token"])
     path = f"/v1/orders/{order['id']}"
     await outbox.next("order-paid")
@@ -259,13 +259,13 @@ async def test_without_the_link_it_is_only_recorded(
     assert ("Byron" in message.text, "eve@" in message.text) == (False, False)
 
     await send(paid, order["number"], "eve@example.com", items="spam")  # over the limit
-    await count_becomes(store, DECLARATIONS, 2)
+    await wait_for_count(store, DECLARATIONS, 2)
 
     async def is_told() -> bool:
         return Alarm.UNMATCHED_WITHDRAWAL in await recent_alerts(store)
 
     await until(is_told, PATIENCE_S, "an alert", poll_s=0.01)
-    await all_tried(store)
+    await drain_emails(store)
     overview = await paid.get(f"{path}/overview", guest)
     assert (outbox.mails, overview["order"]["state"], len(overview["withdrawals"])) == ([], "confirmed", 1)
     await send(paid, order["number"])
@@ -304,7 +304,7 @@ async def test_after_a_restore_staff_decide(paid: PaidShop, store: kvstore.Clien
 
 async def test_spam_and_floods_are_limited(paid: PaidShop, outbox: Outbox) -> None:
     await move_to_the_eu(paid)
-    await send(paid, (await ordered(paid))["order"]["number"], items="Visit evil.example")
+    await send(paid, (await place_guest_order(paid))["order"]["number"], items="Visit evil.example")
     text = (await outbox.next("order-withdrawal")).text
     assert ("evil" in text, "Byron" in text) == (False, False)
     await paid.stop_workers()

@@ -14,7 +14,7 @@ from services.admin.audit.run import audit
 from services.orders.order.contacts import verify_guest
 from services.orders.order.order_store import OrderStore
 from services.shared.problems import Problem
-from tests.services.orders.checkout.test_guests import guest, order
+from tests.services.orders.checkout.test_guests import order_as_guest, submit_order
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Outbox, Person, problem
 
@@ -26,7 +26,7 @@ async def test_the_old_address_loses_all_access(store: kvstore.Client, tmp_path:
     outbox, orders, key = Outbox(), OrderStore(store), uuid.uuid4().hex
     async with PaidShop(store, tmp_path, all_methods=True, mailer=outbox) as paid:
         await paid.shop.stock(paid.staff, "cup", 10)
-        old, path = await guest(paid, key=key, **MISTYPED)
+        old, path = await order_as_guest(paid, key=key, **MISTYPED)
         old_code = {"code": re.findall(r"confirm=(\w+)", (await outbox.next("order-payment-due")).text)[0]}
         await paid.did(old, f"{path}/confirm-email", old_code)
         in_flight = await verify_guest(store, orders.apply, old.token)
@@ -49,7 +49,7 @@ async def test_the_old_address_loses_all_access(store: kvstore.Client, tmp_path:
             assert len((await paid.get(f"/v1/staff-orders?q={words}", paid.staff))["data"]) == count
 
         await paid.did(new, f"{path}/cancel", {})
-        replay = await (await order(paid, key=key, **MISTYPED)).json()
+        replay = await (await submit_order(paid, key=key, **MISTYPED)).json()
         assert (replay["token"], replay["order"]["state"]) == (old.token, "pending_payment")
         stored = b"".join([record.value async for record in store.scan(prefix=b"orders/")])
         assert b"correct_email" in stored  # in the audit log
@@ -60,7 +60,7 @@ async def test_the_old_address_loses_all_access(store: kvstore.Client, tmp_path:
 async def test_a_correction_bypasses_no_block_hold_or_erasure(store: kvstore.Client, tmp_path: Path) -> None:
     async with PaidShop(store, tmp_path, with_users=True) as paid:
         await paid.shop.stock(paid.staff, "cup", 10)
-        (_, blocked), (_, path) = await guest(paid), await guest(paid, contact=CORRECT)
+        (_, blocked), (_, path) = await order_as_guest(paid), await order_as_guest(paid, contact=CORRECT)
         await paid.did(await paid.shop.admin(), f"{blocked}/block-email")
         await problem(await paid.say(paid.staff, f"{blocked}/email", CORRECT), 409, "order_state")
         await problem(await paid.say(paid.staff, f"{path}/email", {"email": paid.staff.email}), 403, "forbidden")
@@ -69,7 +69,7 @@ async def test_a_correction_bypasses_no_block_hold_or_erasure(store: kvstore.Cli
         codes = (await paid.get(f"{path}/details", paid.staff))["attention_codes"]
         assert codes == ["held_by_staff", "customer_blocked"]
 
-        buyer, erased = await guest(paid, contact=CORRECT)
+        buyer, erased = await order_as_guest(paid, contact=CORRECT)
         await paid.did(buyer, f"{erased}/cancel", {})
         await paid.did(buyer, f"{erased}/erase-contact")
         for path in (erased, f"/v1/orders/{(await paid.placed({'cup': 1}))['id']}"):

@@ -10,7 +10,7 @@ from pathlib import Path
 import kvstore
 from demo.seed.prices import INVOICING
 from services.shared.emails.smtp import SmtpMailer
-from tests.services.orders.emails.test_order_emails import CARD, ordered
+from tests.services.orders.emails.test_order_emails import CARD, place_guest_order
 from tests.services.pages.conftest import Pages
 from tests.support.fakes.mail_server import EmailServer
 from tests.support.patience import PATIENCE_S
@@ -39,7 +39,7 @@ async def test_the_confirmation_has_address_seller_terms_and_invoice(store: kvst
         await paid.shop.stock(paid.staff, "cup", 1)
         await paid.shop.orders.put("/v1/invoicing", json=INVOICING, headers=admin)
         await paid.shop.orders.put("/v1/shop/texts/terms/zh", json={"text": "条款\n--=_file"}, headers=admin)
-        path = f"/v1/orders/{(await ordered(paid, payment=CARD))['order']['id']}"
+        path = f"/v1/orders/{(await place_guest_order(paid, payment=CARD))['order']['id']}"
 
         message = await follow_document_link(1)
         assert "Invoice" in guest.text("#document")

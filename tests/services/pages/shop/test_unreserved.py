@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.services.orders.checkout.test_budget import CASH, PAGE, TRANSFER, mark_paid, placed, set_budget
+from tests.services.orders.checkout.test_budget import CASH, PAGE, TRANSFER, mark_paid, place_order, set_budget
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS
 
@@ -18,7 +18,7 @@ async def test_the_customer_is_told_that_the_goods_are_not_reserved_and_when_the
     assert ("not reserved" in guest.text("#unreserved"), "IBAN" in guest.text("#instructions")) == (True, True)
     (order,) = (await paid.get("/v1/orders", paid.staff))["data"]
     staff = await (await pages.staff()).open(f"/staff/orders/{order['id']}")
-    await placed(paid, {"cup": 3}, None)
+    await place_order(paid, {"cup": 3}, None)
     assert "do not pay" in (await guest.open(f"/orders/{order['id']}")).text("#sold-out")
     await staff.submit("mark-paid-1", {"reference": "statement 1"}, 409)
     assert "restock" in staff.text("#sold-out")
@@ -33,7 +33,7 @@ async def test_the_customer_is_told_that_the_goods_are_not_reserved_and_when_the
 
 async def test_staff_accept_unreserved_cash_on_delivery(pages: Pages) -> None:
     await set_budget(pages.paid)
-    first, second = [await placed(pages.paid, {"cup": 6}, CASH) for _ in range(2)]
+    first, second = [await place_order(pages.paid, {"cup": 6}, CASH) for _ in range(2)]
     staff = await (await pages.staff()).open(f"/staff/orders/{first['id']}")
     assert "Accept order" in staff.text("#hold")
     await staff.submit("release", {})
@@ -44,7 +44,7 @@ async def test_staff_accept_unreserved_cash_on_delivery(pages: Pages) -> None:
 
 async def test_staff_cancel_unpaid_orders_in_bulk_but_none_that_was_paid_meanwhile(pages: Pages) -> None:
     paid = pages.paid
-    honest, *fake = [await placed(paid, {"cup": 1}, payment) for payment in (TRANSFER, PAGE, None)]
+    honest, *fake = [await place_order(paid, {"cup": 1}, payment) for payment in (TRANSFER, PAGE, None)]
     staff = await (await pages.staff()).open("/staff/orders?state=pending_payment")
     await mark_paid(paid, honest)
     assert "order-" not in str(staff.fields("cancel-unpaid", {}))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from services.orders.records.withdrawals import DECLARATIONS
-from tests.services.orders.emails.test_order_emails import CARD, count_becomes, ordered
+from tests.services.orders.emails.test_order_emails import CARD, place_guest_order, wait_for_count
 from tests.services.orders.fulfilment.test_withdrawals import move_to_the_eu
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import Visitor
@@ -20,7 +20,7 @@ async def in_the_eu(pages: Pages) -> Visitor:
 async def test_a_guest_without_the_link_declares_and_staff_apply_it(pages: Pages) -> None:
     assert (await (await pages.guest()).open("/withdraw")).status == 404
     guest, staff = await in_the_eu(pages), await pages.staff()
-    order = (await ordered(pages.paid, payment=CARD))["order"]
+    order = (await place_guest_order(pages.paid, payment=CARD))["order"]
     typed = {"name": "<b>Ada</b>", "order": "of Monday", "email": "ada@"}
     await (await guest.open("/withdraw")).submit("withdrawal", typed, 422)
     assert "Enter a valid email address" in guest.text()
@@ -36,7 +36,7 @@ async def test_a_guest_without_the_link_declares_and_staff_apply_it(pages: Pages
     await guest.submit("withdrawal", {"then": "update"})
     await guest.submit("withdrawal", {"order": order["number"].lower()})
     await guest.submit("withdrawal")
-    await count_becomes(pages.store, DECLARATIONS, 0)
+    await wait_for_count(pages.store, DECLARATIONS, 0)
     await (await staff.open(f"/staff/orders/{order['id']}")).waits_for("Paid", "#sums")
     await staff.submit("apply-withdrawal-1")
     await staff.waits_for("Cancelled", "#state")
@@ -44,7 +44,7 @@ async def test_a_guest_without_the_link_declares_and_staff_apply_it(pages: Pages
 
 async def test_a_guest_with_the_link_withdraws_a_part(pages: Pages) -> None:
     guest = await in_the_eu(pages)
-    placed = await ordered(pages.paid, payment=CARD, lines=[{"sku": "cup", "quantity": 3}])
+    placed = await place_guest_order(pages.paid, payment=CARD, lines=[{"sku": "cup", "quantity": 3}])
     path = f"/orders/{placed['order']['id']}"
     await (await guest.open(f"{path}?token={placed['token']}")).waits_for("Confirmed", "#state")
     assert guest.page.select(f"main a[href='{path}/withdraw']")

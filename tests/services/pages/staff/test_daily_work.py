@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from services.admin.audit.run import audit
 from tests.services.orders.catalogue.import_export.files import run_import
-from tests.services.orders.emails.test_order_emails import ordered
+from tests.services.orders.emails.test_order_emails import place_guest_order
 from tests.services.pages.conftest import Pages
 
 
 async def test_from_a_transfer_to_a_replacement(pages: Pages) -> None:
-    placed = await ordered(pages.paid, payment={"provider": "bank_transfer"})
+    placed = await place_guest_order(pages.paid, payment={"provider": "bank_transfer"})
     path, on_hand = f"/staff/orders/{placed['order']['id']}", pages.paid.shop.on_hand
     staff = await (await pages.staff()).open(path)
     await staff.waits_for("Mark as paid", "#actions > :first-child")

@@ -106,8 +106,10 @@ def test_each_remark_has_a_reason() -> None:
         ("9", "1.2万", None, ["invalid_number"]), ("9", "99¢", None, ["invalid_number"]),
     ],
 )  # fmt: skip
-def test_ambiguous_price_is_never_guessed_silently(other: str, cell: str, cents: int | None, codes: list[str]) -> None:
-    entry, _ = read(f"SKU;Name;Regular price\na;A;{cell}\nb;B;{other}\n".encode())
+def test_ambiguous_price_is_never_guessed_silently(
+    other_price: str, cell: str, cents: int | None, codes: list[str]
+) -> None:
+    entry, _ = read(f"SKU;Name;Regular price\na;A;{cell}\nb;B;{other_price}\n".encode())
     assert [variant.fields["price"] for variant in entry.variants] == ([cents] if cents else [])
     assert [remark.code for remark in entry.remarks] == codes
 
@@ -116,8 +118,10 @@ def test_ambiguous_price_is_never_guessed_silently(other: str, cell: str, cents:
     ("end_date", "regular", "cents"),
     [("2020年1月5日", "9", 900), ("43831", "9", 900), ("2020-01-05", "", None), ("2030年1月5日", "9", 500)],
 )
-def test_sale_price_applies_only_if_end_date_is_clearly_in_future(ends: str, regular: str, cents: int | None) -> None:
-    [entry] = read(f"SKU,Sale price,Regular price,Date sale price ends\na,5,{regular},{ends}\n".encode())
+def test_sale_price_applies_only_if_end_date_is_clearly_in_future(
+    end_date: str, regular: str, cents: int | None
+) -> None:
+    [entry] = read(f"SKU,Sale price,Regular price,Date sale price ends\na,5,{regular},{end_date}\n".encode())
     assert entry.variants[0].fields.get("price") == cents
 
 
