@@ -70,7 +70,7 @@ def test_a_cluster_under_faults(seed: int) -> None:
         draw = chance.random()
         if draw < 0.2 and len(names) > 1:
             down.append(chance.choice(names))
-            cluster.crash(down[-1], keep_random(cluster.chance))
+            cluster.crash(down[-1], keep_random(cluster.rng))
         elif draw < 0.4 and down:
             cluster.start(down.pop())
         elif draw < 0.5 and len(names) > 1:

@@ -26,7 +26,7 @@ from kvstore.raft.wire import messages
 from kvstore.raft.wire.messages import Message
 from kvstore.raft.wire.transport import Identity, Transport
 from kvstore.system.env import Environment
-from tests.kvstore.raft.fixtures import ELECTION_MAX_S, ELECTION_MIN_S, Answer, Lines, configuration
+from tests.kvstore.raft.fixtures import ELECTION_MAX_S, ELECTION_MIN_S, Answer, LogRecorder, configuration
 from tests.support.fakes.files import FaultyFiles, Keep, keep_nothing
 from tests.support.fakes.network import FakeNetwork, VirtualTime, run
 
@@ -136,7 +136,7 @@ class Cluster:
     def __init__(
         self, voters: Iterable[str] = "abc", *, seed: int = 1, listens: bool = True, thread_s: float = 0.0
     ) -> None:
-        self.chance = random.Random(seed)
+        self.rng = random.Random(seed)
         self.version = 1
         self.time = VirtualTime(thread_s=thread_s)
         self.time.advance(1.0)
@@ -144,15 +144,15 @@ class Cluster:
         self.members = configuration(voters)
         self.files: dict[str, FaultyFiles] = {}
         self.nodes: dict[str, RaftNode] = {}
-        self.logs: dict[str, Lines] = {}
+        self.logs: dict[str, LogRecorder] = {}
         self.listens = listens
         self.cluster_id = "cluster"
 
     def disk(self, name: str) -> FaultyFiles:
-        return self.files.setdefault(name, FaultyFiles(random.Random(self.chance.random())))
+        return self.files.setdefault(name, FaultyFiles(random.Random(self.rng.random())))
 
     def environment(self, name: str) -> Environment:
-        return Environment(self.time, self.chance, self.time, self.network.host(name), self.disk(name))
+        return Environment(self.time, self.rng, self.time, self.network.host(name), self.disk(name))
 
     def start(
         self,
@@ -178,7 +178,7 @@ class Cluster:
                 election_max_ms=int(ELECTION_MAX_S * 1000),
                 version=self.version,
             )
-            self.logs[name] = Lines()
+            self.logs[name] = LogRecorder()
             open_machine = self._opener(files)
             self.nodes[name] = node = RaftNode(config, self.environment(name), "/data", open_machine, self.logs[name])
             run(node.start())
@@ -281,7 +281,7 @@ class Cluster:
     def has_logged(self, name: str, event: str) -> bool:
         return any(line == event for line, _ in self.logs[name].lines)
 
-    def count_turns(self, name: str, monkeypatch: pytest.MonkeyPatch, for_s: float) -> int:
+    def count_iterations(self, name: str, monkeypatch: pytest.MonkeyPatch, for_s: float) -> int:
         """Advance time by `for_s` and return the number of loop iterations that the node ran."""
         guard, count = self.nodes[name]._guard, 0
         tick = guard.tick
@@ -324,17 +324,17 @@ class ScriptedPeer:
     def _is_connected(self, partner: str) -> bool:
         return self.transport.connected(partner) and self.cluster.nodes[partner]._transport.connected(self.name)
 
-    def say(self, to: str, message: Message) -> None:
+    def send(self, to: str, message: Message) -> None:
         assert self.transport.send(to, messages.encode(message))
 
-    def ask(self, to: str, message: Message, reply_type: type[M]) -> M:
+    def request(self, to: str, message: Message, reply_type: type[M]) -> M:
         """Send a message and wait for the next reply of the given type."""
-        before = len(self.heard(reply_type))
-        self.say(to, message)
-        self.cluster.until(lambda: len(self.heard(reply_type)) > before, within_s=1.0)
-        return self.heard(reply_type)[-1]
+        before = len(self.received_messages(reply_type))
+        self.send(to, message)
+        self.cluster.until(lambda: len(self.received_messages(reply_type)) > before, within_s=1.0)
+        return self.received_messages(reply_type)[-1]
 
-    def heard(self, kind: type[M]) -> list[M]:
+    def received_messages(self, kind: type[M]) -> list[M]:
         return [message for message in self.inbox if isinstance(message, kind)]
 
     def accept(self, identity: Identity) -> tuple[str, str] | None:

@@ -1,9 +1,9 @@
 """Shared helpers for the consensus tests.
 
 - `FakeEngine`, `FakeLog`: the engine and log attributes that the guard reads, as plain values.
-- `Lone`: one node's real engine, guard and write-ahead log, without a network. The test feeds it one message at a time,
+- `LoneNode`: one node's real engine, guard and write-ahead log, without a network. The test feeds it one message at a time,
   which it handles as `RaftNode` does. Outgoing messages are recorded once the state that they depend on is durable.
-- `Answer`, `Lines`: recorders for a request's outcome and for log lines.
+- `Answer`, `LogRecorder`: recorders for a request's outcome and for log lines.
 
 For complete nodes and clusters, see `cluster.py`.
 """
@@ -47,7 +47,7 @@ def configuration(voters: Iterable[str], learners: Iterable[str] = ()) -> Config
     )
 
 
-class Draws:
+class FixedRandom:
     """A `RandomSource` that always returns the same value."""
 
     def __init__(self, value: float = 0.5) -> None:
@@ -60,7 +60,7 @@ class Draws:
         return 1
 
 
-class HandClock:
+class ManualClock:
     """A `Clock` that the test advances manually."""
 
     def __init__(self, now_s: float = 100.0) -> None:
@@ -119,7 +119,7 @@ class FakeLog:
 # --- one member without a network -------------------------------------------------------------------------------------
 
 
-class Lone:
+class LoneNode:
     """A single member, by default b in a cluster of a, b and c. `sent` records (peer, message) pairs."""
 
     def __init__(
@@ -131,10 +131,10 @@ class Lone:
         files: FaultyFiles | None = None,
         entries: Iterable[tuple[bytes, int, int]] = (),
         applied_index: int = 0,
-        clock: HandClock | None = None,
+        clock: ManualClock | None = None,
         members: Configuration | None = None,
     ) -> None:
-        self.clock = clock or HandClock()
+        self.clock = clock or ManualClock()
         self.files = files or FaultyFiles()
         self.wal = Wal.open(self.files, "/wal", node_id="1", segment_bytes=SEGMENT_BYTES)
         for entry in entries:
@@ -142,8 +142,8 @@ class Lone:
         self.wal.set_term(max(self.wal.term, self.wal.last_term), self.wal.voted_for)
         self.wal.sync()
         self.sent: list[tuple[str, Message]] = []
-        self.wanted_snapshots: list[str] = []
-        self.engine_said: list[tuple[str, dict[str, Any]]] = []
+        self.snapshot_requests: list[str] = []
+        self.engine_messages: list[tuple[str, dict[str, Any]]] = []
         self._outbox = Outbox(self._transmit)
         self.engine = Engine(
             name,
@@ -157,7 +157,7 @@ class Lone:
         )
         # Backdate the start, so that the initial period of leader stickiness has passed.
         started_at = self.clock.now_s - 10 * ELECTION_MAX_S
-        self.elections = Elections(Draws(), ELECTION_MIN_S, ELECTION_MAX_S, started_at)
+        self.elections = Elections(FixedRandom(), ELECTION_MIN_S, ELECTION_MAX_S, started_at)
         self.guard = Guard(name, self.engine, self.wal, self.elections)
         self.set_members(members or configuration(voters, learners))
         self._term = self.engine.term
@@ -228,7 +228,7 @@ class Lone:
         if sync:
             self.sync()
 
-    def heard(self, kind: type[M], peer: str | None = None) -> list[M]:
+    def sent_messages(self, kind: type[M], peer: str | None = None) -> list[M]:
         """Return the sent messages of type `kind`, optionally only those to `peer`."""
         return [message for to, message in self.sent if isinstance(message, kind) and peer in (None, to)]
 
@@ -240,13 +240,13 @@ class Lone:
         return True
 
     def _emit(self, peer: str, message: dict[str, Any]) -> None:
-        self.engine_said.append((peer, message))
+        self.engine_messages.append((peer, message))
         kind = message["type"]
         if kind == "append_entries":
             if "prevLogIdx" in message:
                 self._outbox.add_append(peer, message, 0)
             else:
-                self.wanted_snapshots.append(peer)
+                self.snapshot_requests.append(peer)
                 # Or the engine would repeat the request until its clock advances.
                 self.engine.set_connected(peer, False)
         elif kind == "request_vote":
@@ -259,7 +259,7 @@ class Lone:
 # --- recorders --------------------------------------------------------------------------------------------------------
 
 
-class Lines:
+class LogRecorder:
     """A `Log` that stores its lines as (event, fields)."""
 
     def __init__(self) -> None:

@@ -5,15 +5,15 @@ from __future__ import annotations
 import pytest
 
 from kvstore.raft.elections import Elections
-from tests.kvstore.raft.fixtures import Draws
+from tests.kvstore.raft.fixtures import FixedRandom
 
 
 def create_elections(draw: float = 0.5, now: float = 100.0) -> Elections:
-    return Elections(Draws(draw), 0.5, 1.0, now)
+    return Elections(FixedRandom(draw), 0.5, 1.0, now)
 
 
 @pytest.mark.parametrize(("draw", "wait_s"), [(0.0, 0.5), (0.5, 0.75), (0.999, 0.9995)])
-def test_the_deadline_lies_between_the_two_timeouts(draw: float, wait_s: float) -> None:
+def test_deadline_lies_between_two_timeouts(draw: float, wait_s: float) -> None:
     elections = create_elections(draw)
     assert elections.deadline == pytest.approx(100.0 + wait_s)
     elections.reset_deadline(200.0)
@@ -21,7 +21,7 @@ def test_the_deadline_lies_between_the_two_timeouts(draw: float, wait_s: float) 
 
 
 def test_each_deadline_is_random() -> None:
-    rng = Draws(0.0)
+    rng = FixedRandom(0.0)
     elections = Elections(rng, 0.5, 1.0, 100.0)
     rng.value = 0.8
     elections.reset_deadline(100.0)
@@ -37,7 +37,7 @@ def test_leader_contact_postpones_election() -> None:
     assert elections.count_pre_vote(7, "a") == set()
 
 
-def test_leader_stickiness_lasts_the_minimum_election_timeout() -> None:
+def test_leader_stickiness_lasts_minimum_election_timeout() -> None:
     elections = create_elections()
     elections.on_leader_contact(110.0)
     assert elections.sticks_to_leader(110.499)
@@ -65,7 +65,7 @@ def test_leader_disconnect_never_extends_deadline() -> None:
     assert elections.deadline == deadline
 
 
-def test_a_pre_vote_counts_each_voter_once() -> None:
+def test_pre_vote_counts_each_voter_once() -> None:
     elections = create_elections()
     elections.start_pre_vote(7, "b", 100.0)
     assert elections.count_pre_vote(7, "a") == {"a", "b"}
@@ -73,7 +73,7 @@ def test_a_pre_vote_counts_each_voter_once() -> None:
     assert elections.count_pre_vote(7, "c") == {"a", "b", "c"}
 
 
-def test_a_pre_vote_for_another_term_does_not_count() -> None:
+def test_pre_vote_for_another_term_does_not_count() -> None:
     elections = create_elections()
     assert elections.count_pre_vote(0, "a") == set()
     elections.start_pre_vote(7, "b", 100.0)
@@ -96,7 +96,7 @@ def test_starting_pre_vote_resets_deadline() -> None:
     assert elections.deadline == pytest.approx(105.75)
 
 
-def test_each_vote_counts_once_in_a_term() -> None:
+def test_each_vote_counts_once_in_term() -> None:
     elections = create_elections()
     assert elections.record_vote(3, "a")
     assert not elections.record_vote(3, "a")

@@ -103,7 +103,7 @@ def test_proposals_are_appended_sent_and_committed() -> None:
     assert engine.commit_index == 3
 
 
-def test_an_acknowledgement_does_not_move_the_next_index_back() -> None:
+def test_ack_does_not_move_next_index_back() -> None:
     engine, _ = make_leader()
     for number in range(5):
         engine.queue_proposal(b"\x10%d" % number)
@@ -141,7 +141,7 @@ def test_queued_proposals_are_dropped_on_step_down() -> None:
     assert engine.wal.last_index == 2
 
 
-def test_adopting_a_term_grants_no_vote() -> None:
+def test_adopting_term_grants_no_vote() -> None:
     engine, sent = make_leader()
     engine.adopt_term(9)
     assert engine.wal.term == 9

@@ -37,10 +37,10 @@ from tests.kvstore.raft.fixtures import (
     ELECTION_MAX_S,
     ELECTION_MIN_S,
     NOOP,
-    Draws,
     FakeEngine,
     FakeLog,
-    Lone,
+    FixedRandom,
+    LoneNode,
     acked,
     append,
     configuration,
@@ -56,7 +56,7 @@ class FakeNode:
     def __init__(self, terms: tuple[int, ...] = (0, 1, 1, 1, 1), first_index: int = 1) -> None:
         self.engine = FakeEngine()
         self.log = FakeLog(terms, first_index)
-        self.elections = Elections(Draws(), ELECTION_MIN_S, ELECTION_MAX_S, 0.0)
+        self.elections = Elections(FixedRandom(), ELECTION_MIN_S, ELECTION_MAX_S, 0.0)
         self.guard = Guard("b", self.engine, self.log, self.elections)
         self.guard.members = self.guard.applied_members = configuration("abc")
         self.guard.last_applied = (self.log.last_term, self.log.last_index)
@@ -73,7 +73,7 @@ def fake_leader(durable: int | None = None) -> FakeNode:
 # --- terms ------------------------------------------------------------------------------------------------------------
 
 
-def test_an_acknowledgement_from_an_earlier_term_is_dropped() -> None:
+def test_ack_from_earlier_term_is_dropped() -> None:
     node = fake_leader()
     assert node.guard.receive("a", AppendReply(4, 6, True), NOW) == []
     assert node.guard.dropped["stale_acknowledgement"] == 1
@@ -84,12 +84,12 @@ def test_ack_from_later_term_deposes_leader() -> None:
     assert fake_leader().guard.receive("a", AppendReply(6, 6, True), NOW) == [AdoptTerm(6)]
 
 
-def test_a_follower_ignores_acknowledgements() -> None:
+def test_follower_ignores_acks() -> None:
     node = FakeNode()
     assert node.guard.receive("a", AppendReply(5, 6, True), NOW) == []
 
 
-def test_acknowledgements_of_an_earlier_term_are_forgotten() -> None:
+def test_acks_of_earlier_term_are_forgotten() -> None:
     node = fake_leader(durable=2)
     node.guard.receive("a", AppendReply(5, 6, True), NOW)
     node.log.durable = 5
@@ -124,7 +124,7 @@ def deliver_append(node: FakeNode, message: AppendEntries) -> tuple[dict[str, ob
     return deliver.message, send.message
 
 
-def test_only_entries_that_do_not_match_reach_the_engine() -> None:
+def test_only_entries_that_do_not_match_reach_engine() -> None:
     node = FakeNode()
     message, reply = deliver_append(node, append(5, (3, 1), (1, NOOP), (1, NOOP), (5, data("new"))))
     assert (message["prevLogIdx"], message["prevLogTerm"]) == (5, 1)
@@ -140,7 +140,7 @@ def test_commit_index_is_capped_at_last_verified_entry() -> None:
     assert deliver_append(node, append(5, (3, 1), commit=2))[0]["commit_index"] == 2
 
 
-def test_a_refused_append_commits_nothing() -> None:
+def test_rejected_append_commits_nothing() -> None:
     node = FakeNode()
     node.engine.commit_index = 2
     assert deliver_append(node, append(5, (9, 5), commit=99))[0]["commit_index"] == 2
@@ -219,7 +219,7 @@ def test_entry_of_pysyncobj_internal_kind_is_dropped(kind: int) -> None:
     assert node.guard.dropped["malformed"] == 1
 
 
-def test_a_malformed_append_does_not_make_its_sender_the_leader() -> None:
+def test_malformed_append_does_not_make_its_sender_leader() -> None:
     node = FakeNode()
     node.guard.receive("a", append(9, (5, 3), (2, NOOP)), NOW)
     assert node.guard.receive("c", append(6, (5, 1)), NOW) != []
@@ -228,10 +228,10 @@ def test_a_malformed_append_does_not_make_its_sender_the_leader() -> None:
 # --- appends: with a real log -----------------------------------------------------------------------------------------
 
 
-def follower(*terms: int) -> Lone:
+def follower(*terms: int) -> LoneNode:
     """Return a follower whose log contains the initial no-op, followed by entries with the given terms."""
     entries = [(NOOP, 1, 0), *((data(index), index, term) for index, term in enumerate(terms, 2))]
-    return Lone(entries=entries)
+    return LoneNode(entries=entries)
 
 
 def test_resent_prefix_does_not_truncate_log() -> None:
@@ -262,7 +262,7 @@ def test_rejected_append_does_not_truncate_log() -> None:
     assert lone.log_terms() == [0, 1, 1, 2, 2]
 
 
-def test_nothing_at_or_below_the_commit_index_is_truncated() -> None:
+def test_nothing_at_or_below_commit_index_is_truncated() -> None:
     lone = follower(1, 1, 1, 2)
     lone.receive("a", append(3, (4, 1), commit=4))
     assert lone.engine.commit_index == 4
@@ -278,13 +278,13 @@ def test_ack_covers_only_verified_entries() -> None:
     assert lone.wal.last_index == 6
 
 
-def test_an_acknowledgement_waits_for_the_disk() -> None:
+def test_ack_waits_for_disk() -> None:
     lone = follower()
     assert lone.receive("a", append(1, (1, 0), (1, data(2))), sync=False) == []
     lone.flush()
-    assert lone.heard(AppendReply) == []
+    assert lone.sent_messages(AppendReply) == []
     lone.sync()
-    assert lone.heard(AppendReply) == [AppendReply(1, 3, True)]
+    assert lone.sent_messages(AppendReply) == [AppendReply(1, 3, True)]
 
 
 def test_unsent_acks_are_dropped_when_term_changes() -> None:
@@ -292,7 +292,7 @@ def test_unsent_acks_are_dropped_when_term_changes() -> None:
     lone.receive("a", append(1, (1, 0), (1, data(2))), sync=False)
     lone.receive("c", TermNotice(9), sync=False)
     lone.sync()
-    assert lone.heard(AppendReply) == []
+    assert lone.sent_messages(AppendReply) == []
 
 
 # --- acknowledgements -------------------------------------------------------------------------------------------------
@@ -308,8 +308,8 @@ def test_ack_is_capped_at_leader_durable_index_until_sync() -> None:
     assert node.guard.replay_capped_acks() == [DeliverAck("a", 6, True, is_news=False)]
 
 
-def test_the_leader_commits_only_entries_on_its_own_disk() -> None:
-    lone = Lone("a")
+def test_leader_commits_only_entries_on_its_own_disk() -> None:
+    lone = LoneNode("a")
     lone.lead()
     lone.propose(data("x"), sync=False)
     for peer in "bc":
@@ -321,7 +321,7 @@ def test_the_leader_commits_only_entries_on_its_own_disk() -> None:
     assert lone.engine.commit_index == 3
 
 
-def test_a_truncation_lowers_the_durable_index() -> None:
+def test_truncation_lowers_durable_index() -> None:
     lone = follower(1, 1, 1)
     assert lone.wal.durable_index == 4
     lone.receive("a", append(2, (2, 1), (2, data("x")), (2, data("y"))), sync=False)
@@ -337,7 +337,7 @@ def test_ack_from_non_member_is_dropped() -> None:
     assert node.guard.dropped["not_a_member"] == 1
 
 
-def test_old_acknowledgements_of_a_removed_member_do_not_count() -> None:
+def test_old_acks_of_removed_member_do_not_count() -> None:
     node = fake_leader(durable=2)
     node.guard.receive("a", AppendReply(5, 6, True), NOW)
     node.log.durable = 5
@@ -346,7 +346,7 @@ def test_old_acknowledgements_of_a_removed_member_do_not_count() -> None:
 
 
 @pytest.mark.parametrize("next_index", [0, 7, 2**60])
-def test_an_acknowledgement_of_entries_that_were_never_sent_is_dropped(next_index: int) -> None:
+def test_ack_of_entries_that_were_never_sent_is_dropped(next_index: int) -> None:
     node = fake_leader()
     assert node.guard.receive("a", AppendReply(5, next_index, True), NOW) == []
     assert node.guard.receive("a", AppendReply(5, next_index, False), NOW) == []
@@ -354,7 +354,7 @@ def test_an_acknowledgement_of_entries_that_were_never_sent_is_dropped(next_inde
 
 
 def test_learner_ack_is_recorded_but_commits_nothing() -> None:
-    lone = Lone("a", voters="abc", learners=["d"])
+    lone = LoneNode("a", voters="abc", learners=["d"])
     lone.lead()
     lone.propose(data("x"))
     lone.receive("d", AppendReply(lone.engine.term, 4, True))
@@ -363,7 +363,7 @@ def test_learner_ack_is_recorded_but_commits_nothing() -> None:
     assert lone.engine.commit_index == 1
 
 
-def test_a_refusal_moves_the_next_index_back_once() -> None:
+def test_rejection_moves_next_index_back_once() -> None:
     node = fake_leader()
     assert node.guard.receive("a", AppendReply(5, 3, False), NOW) == [DeliverAck("a", 3, False)]
     # The peer also rejects the appends that were already in flight.
@@ -406,7 +406,7 @@ def test_rejection_never_rewinds_past_acknowledged_entry() -> None:
 
 
 def test_ack_does_not_resend_in_flight_entries() -> None:
-    lone = Lone("a")
+    lone = LoneNode("a")
     lone.lead()
     for number in range(5):
         lone.propose(data(number))
@@ -414,13 +414,13 @@ def test_ack_does_not_resend_in_flight_entries() -> None:
     lone.receive("b", AppendReply(lone.engine.term, 4, True))
     lone.sent.clear()
     lone.propose(data("more"))
-    (message,) = [sent for sent in lone.heard(AppendEntries, "b") if sent.entries]
+    (message,) = [sent for sent in lone.sent_messages(AppendEntries, "b") if sent.entries]
     assert message.prev_index == 7
 
 
-def leader_after_a_commit() -> Lone:
+def leader_after_a_commit() -> LoneNode:
     """Return a leader that has committed entry 3 but not yet announced it."""
-    lone = Lone("a")
+    lone = LoneNode("a")
     lone.lead()
     lone.propose(data("x"))
     lone.sent.clear()
@@ -430,11 +430,11 @@ def leader_after_a_commit() -> Lone:
     return lone
 
 
-def announced_commits(lone: Lone, after_s: float) -> list[int]:
+def announced_commits(lone: LoneNode, after_s: float) -> list[int]:
     lone.clock.now_s += after_s
     lone.engine.tick()
     lone.sync()
-    return [message.commit_index for message in lone.heard(AppendEntries, "b")]
+    return [message.commit_index for message in lone.sent_messages(AppendEntries, "b")]
 
 
 def test_commit_is_announced_before_next_heartbeat() -> None:
@@ -459,7 +459,7 @@ def test_flush_commit_notice_sends_one_notice_immediately() -> None:
 
 
 def test_engine_snapshot_message_only_signals_need_for_snapshot() -> None:
-    lone = Lone("a")
+    lone = LoneNode("a")
     lone.lead()
     lone.propose(*[data(number) for number in range(20)])
     lone.receive("b", AppendReply(lone.engine.term, 23, True))
@@ -472,8 +472,8 @@ def test_engine_snapshot_message_only_signals_need_for_snapshot() -> None:
     lone.clock.now_s += 1
     lone.receive("b", AppendReply(lone.engine.term, 23, True))
     lone.engine.tick()
-    assert lone.wanted_snapshots == ["c"]
-    assert lone.heard(AppendEntries, "c") == []
+    assert lone.snapshot_requests == ["c"]
+    assert lone.sent_messages(AppendEntries, "c") == []
 
 
 def test_append_cannot_carry_pysyncobj_snapshot_fields() -> None:
@@ -484,13 +484,13 @@ def test_append_cannot_carry_pysyncobj_snapshot_fields() -> None:
 # --- reads ------------------------------------------------------------------------------------------------------------
 
 
-def test_a_probe_is_acknowledged_in_its_own_term() -> None:
+def test_probe_is_acknowledged_in_its_own_term() -> None:
     node = FakeNode()
     assert node.guard.receive("a", ReadProbe(5, 3), NOW) == [Send("a", ReadAck(5, 3))]
     assert node.elections.sticks_to_leader(NOW)
 
 
-def test_a_probe_of_a_higher_term_is_acknowledged_after_the_term_is_adopted() -> None:
+def test_probe_of_higher_term_is_acknowledged_after_term_is_adopted() -> None:
     assert FakeNode().guard.receive("a", ReadProbe(6, 3), NOW) == [AdoptTerm(6), Send("a", ReadAck(6, 3))]
 
 
@@ -547,7 +547,7 @@ def candidate(voters: str = "abcde") -> FakeNode:
 # --- counting votes ---------------------------------------------------------------------------------------------------
 
 
-def test_a_vote_counts_once_per_voter_and_term() -> None:
+def test_vote_counts_once_per_voter_and_term() -> None:
     node = candidate()
     assert node.guard.receive("a", VoteReply(5), NOW) == [Deliver("a", {"type": "response_vote", "term": 5})]
     assert node.guard.receive("a", VoteReply(5), NOW) == []
@@ -556,14 +556,14 @@ def test_a_vote_counts_once_per_voter_and_term() -> None:
     assert len(node.guard.receive("a", VoteReply(6), NOW)) == 1
 
 
-def test_a_vote_of_another_term_does_not_count() -> None:
+def test_vote_of_another_term_does_not_count() -> None:
     node = candidate()
     assert node.guard.receive("a", VoteReply(4), NOW) == []
     assert node.guard.receive("a", VoteReply(6), NOW) == []
     assert node.guard.dropped["stale_vote"] == 2
 
 
-def test_only_a_candidate_counts_votes() -> None:
+def test_only_candidate_counts_votes() -> None:
     assert FakeNode().guard.receive("a", VoteReply(5), NOW) == []
 
 
@@ -576,7 +576,7 @@ def test_only_voters_count(peer: str) -> None:
 
 
 def test_duplicate_votes_do_not_win_election() -> None:
-    lone = Lone("b", voters="abcde")
+    lone = LoneNode("b", voters="abcde")
     lone.engine.tick(campaign=True)
     for _ in range(3):
         lone.receive("a", VoteReply(1))
@@ -589,29 +589,29 @@ def test_duplicate_votes_do_not_win_election() -> None:
 
 
 def test_vote_is_granted_without_live_leader() -> None:
-    lone = Lone()
+    lone = LoneNode()
     assert lone.receive("a", RequestVote(1, 1, 0)) == [VoteReply(1)]
     assert lone.wal.voted_for == "a"
 
 
 def test_vote_is_sent_only_once_durable() -> None:
-    lone = Lone()
+    lone = LoneNode()
     assert lone.receive("a", RequestVote(1, 1, 0), sync=False) == []
     lone.flush()
-    assert lone.heard(VoteReply) == []
+    assert lone.sent_messages(VoteReply) == []
     lone.sync()
-    assert lone.heard(VoteReply) == [VoteReply(1)]
+    assert lone.sent_messages(VoteReply) == [VoteReply(1)]
 
 
 def test_one_vote_per_term() -> None:
-    lone = Lone()
+    lone = LoneNode()
     assert lone.receive("a", RequestVote(1, 1, 0)) == [VoteReply(1)]
     assert lone.receive("c", RequestVote(1, 1, 0)) == []
     assert lone.receive("c", RequestVote(2, 1, 0)) == [VoteReply(2)]
 
 
 def test_vote_is_denied_to_outdated_log() -> None:
-    lone = Lone(entries=[(b"\x01", 1, 0), (data(2), 2, 3)])
+    lone = LoneNode(entries=[(b"\x01", 1, 0), (data(2), 2, 3)])
     assert lone.receive("a", RequestVote(4, 1, 0)) == []
     assert lone.receive("a", RequestVote(5, 9, 2)) == []
     assert lone.receive("a", RequestVote(6, 2, 3)) == [VoteReply(6)]
@@ -631,13 +631,13 @@ def test_read_probe_triggers_leader_stickiness() -> None:
     assert node.guard.receive("c", RequestVote(9, 99, 5), NOW) == []
 
 
-def test_a_leader_grants_no_vote() -> None:
+def test_leader_grants_no_vote() -> None:
     node = FakeNode()
     node.engine.is_leader = True
     assert node.guard.receive("c", RequestVote(9, 99, 5), LATER) == []
 
 
-def test_a_node_that_has_just_started_grants_no_vote() -> None:
+def test_node_that_has_just_started_grants_no_vote() -> None:
     """It may have heard from a leader just before the restart."""
     node = FakeNode()
     assert node.guard.receive("c", RequestVote(9, 99, 5), 0.9 * ELECTION_MIN_S) == []
@@ -674,7 +674,7 @@ def test_deadline_sends_pre_votes_without_incrementing_term() -> None:
     assert node.elections.deadline >= deadline + ELECTION_MIN_S
 
 
-def test_a_learner_does_not_campaign_but_asks_whether_it_was_removed() -> None:
+def test_learner_does_not_campaign_but_asks_whether_it_was_removed() -> None:
     """It may have been removed while it was unavailable."""
     node = FakeNode()
     node.guard.members = configuration("acd", "b")
@@ -707,13 +707,13 @@ def test_node_with_pending_removal_sends_pre_votes_but_never_campaigns() -> None
     assert node.guard.receive("d", PreVoteReply(5, 6, False, removed=True), LATER) == [Removed()]
 
 
-def test_a_leader_does_not_campaign() -> None:
+def test_leader_does_not_campaign() -> None:
     node = FakeNode()
     node.engine.is_leader = True
     assert node.guard.tick(LATER) == []
 
 
-def test_a_sole_voter_campaigns_at_once() -> None:
+def test_sole_voter_campaigns_immediately() -> None:
     node = FakeNode()
     node.guard.members = configuration("b", "c")
     assert node.guard.tick(0.0) == [Campaign()]
@@ -726,7 +726,7 @@ def pre_candidate(voters: str = "abcde") -> FakeNode:
     return node
 
 
-def test_a_campaign_needs_the_pre_votes_of_a_quorum() -> None:
+def test_campaign_needs_pre_votes_of_quorum() -> None:
     node = pre_candidate()
     assert node.guard.receive("a", PreVoteReply(5, 6, True), LATER) == []
     assert node.guard.receive("a", PreVoteReply(5, 6, True), LATER) == []
@@ -738,7 +738,7 @@ def test_a_campaign_needs_the_pre_votes_of_a_quorum() -> None:
     assert node.guard.receive("e", PreVoteReply(5, 6, True), LATER) == []
 
 
-def test_a_response_to_an_earlier_pre_vote_does_not_count() -> None:
+def test_response_to_earlier_pre_vote_does_not_count() -> None:
     node = pre_candidate("abc")
     assert node.guard.receive("a", PreVoteReply(5, 5, True), LATER) == []
     node.engine.term = 6
@@ -769,7 +769,7 @@ def reply_to(node: FakeNode, message: PreVote, now: float = LATER, peer: str = "
     return send.message
 
 
-def test_a_pre_vote_is_granted_and_changes_nothing() -> None:
+def test_pre_vote_is_granted_and_changes_nothing() -> None:
     node = FakeNode()
     assert reply_to(node, PreVote(5, 6, 5, 1)) == PreVoteReply(5, 6, True)
     assert reply_to(node, PreVote(5, 6, 5, 1), peer="a").granted
@@ -881,23 +881,23 @@ def test_was_member_requires_matching_node_id() -> None:
 # --- terms and leadership transfer ------------------------------------------------------------------------------------
 
 
-def test_a_term_notice_is_adopted_if_the_term_is_higher() -> None:
+def test_term_notice_is_adopted_if_term_is_higher() -> None:
     node = FakeNode()
     assert node.guard.receive("c", TermNotice(9), NOW) == [AdoptTerm(9)]
     assert node.guard.receive("c", TermNotice(5), NOW) == []
 
 
-def test_a_term_notice_deposes_a_leader_without_a_vote() -> None:
-    lone = Lone("a")
+def test_term_notice_deposes_leader_without_vote() -> None:
+    lone = LoneNode("a")
     lone.lead()
     lone.receive("c", TermNotice(9))
     assert not lone.engine.is_leader
     assert (lone.wal.term, lone.wal.voted_for) == (9, None)
-    assert lone.heard(VoteReply) == []
+    assert lone.sent_messages(VoteReply) == []
 
 
 def test_leader_without_quorum_steps_down_after_election_timeout() -> None:
-    lone = Lone("a", voters="abcde")
+    lone = LoneNode("a", voters="abcde")
     lone.lead()
     lone.clock.now_s += 0.9 * ELECTION_MAX_S
     lone.receive("b", VoteReply(0))
@@ -910,7 +910,7 @@ def test_leader_without_quorum_steps_down_after_election_timeout() -> None:
     assert lone.engine.leader == ""
 
 
-def test_a_transfer_starts_a_campaign_at_once() -> None:
+def test_transfer_starts_campaign_immediately() -> None:
     node = FakeNode()
     node.guard.receive("a", append(5, (5, 1)), NOW)
     assert node.guard.receive("a", TimeoutNow(5), NOW) == [Campaign(transfer=True)]
@@ -918,21 +918,21 @@ def test_a_transfer_starts_a_campaign_at_once() -> None:
 
 
 @pytest.mark.parametrize(("peer", "term"), [("c", 5), ("a", 4), ("a", 6)])
-def test_only_the_leader_of_the_term_can_transfer_leadership(peer: str, term: int) -> None:
+def test_only_leader_of_term_can_transfer_leadership(peer: str, term: int) -> None:
     node = FakeNode()
     node.guard.receive("a", append(5, (5, 1)), NOW)
     assert node.guard.receive(peer, TimeoutNow(term), NOW) == []
     assert node.guard.dropped["stale_transfer"] == 1
 
 
-def test_a_leader_of_an_earlier_term_cannot_transfer_leadership() -> None:
+def test_leader_of_earlier_term_cannot_transfer_leadership() -> None:
     node = FakeNode()
     node.guard.receive("a", append(5, (5, 1)), NOW)
     node.engine.term = 6
     assert node.guard.receive("a", TimeoutNow(5), NOW) == []
 
 
-def test_a_learner_ignores_a_transfer() -> None:
+def test_learner_ignores_transfer() -> None:
     node = FakeNode()
     node.guard.members = configuration("ac", "b")
     node.guard.receive("a", append(5, (5, 1)), NOW)
@@ -940,14 +940,14 @@ def test_a_learner_ignores_a_transfer() -> None:
 
 
 def test_successful_pre_vote_starts_election() -> None:
-    lone = Lone()
+    lone = LoneNode()
     lone.clock.now_s = lone.elections.deadline
     lone.tick()
-    assert lone.heard(PreVote) == [PreVote(0, 1, 1, 0)] * 2
+    assert lone.sent_messages(PreVote) == [PreVote(0, 1, 1, 0)] * 2
     assert lone.engine.term == 0
     lone.receive("a", PreVoteReply(0, 1, True))
     assert lone.engine.is_candidate
-    assert lone.heard(RequestVote) == [RequestVote(1, 1, 0)] * 2
+    assert lone.sent_messages(RequestVote) == [RequestVote(1, 1, 0)] * 2
     lone.receive("c", VoteReply(1))
     assert lone.engine.is_leader
-    assert lone.heard(AppendEntries) != []
+    assert lone.sent_messages(AppendEntries) != []

@@ -35,7 +35,7 @@ from kvstore.raft.wire.messages import (
     TimeoutNow,
     VoteReply,
 )
-from tests.kvstore.raft.fixtures import ELECTION_MAX_S, NOOP, Lone, data
+from tests.kvstore.raft.fixtures import ELECTION_MAX_S, NOOP, LoneNode, data
 from tests.support.fakes.files import FaultyFiles, keep_random
 from tests.support.length import length
 
@@ -73,8 +73,8 @@ class World:
     """
 
     def __init__(self) -> None:
-        self.chance = random.Random(0)
-        self.files = FaultyFiles(self.chance)
+        self.rng = random.Random(0)
+        self.files = FaultyFiles(self.rng)
         self.others = [ModelPeer(name) for name in "abcd"]
         self.lone = self.open()
         self.leader_logs: dict[int, list[Entry]] = {}  # term -> the latest log of that term's leader
@@ -85,19 +85,19 @@ class World:
         self.proposal_count = 0
         self.event_counts: Counter[str] = Counter()  # to verify that the histories cover each kind of event
 
-    def open(self, applied_index: int = 0) -> Lone:
-        return Lone("f", voters="abcdf", files=self.files, applied_index=applied_index)
+    def open(self, applied_index: int = 0) -> LoneNode:
+        return LoneNode("f", voters="abcdf", files=self.files, applied_index=applied_index)
 
     def step(self, name: str, seed: int) -> None:
-        self.chance.seed(seed)
+        self.rng.seed(seed)
         getattr(self, name)()
         self.check_invariants()
 
     # --- the other members --------------------------------------------------------------------------------------------
 
     def campaign(self) -> None:
-        candidate = self.chance.choice(self.others)
-        reachable = [other for other in self.others if other is not candidate and self.chance.random() < 0.8]
+        candidate = self.rng.choice(self.others)
+        reachable = [other for other in self.others if other is not candidate and self.rng.random() < 0.8]
         term = candidate.term = 1 + max([candidate.term, *(other.term for other in reachable)])
         candidate.is_leader = False
         votes = 1
@@ -105,7 +105,7 @@ class World:
             if voter.term < term:
                 voter.term, voter.is_leader = term, False
                 votes += voter.position <= candidate.position
-        if self.chance.random() < 0.5:
+        if self.rng.random() < 0.5:
             self.lone.clock.now_s += 2 * ELECTION_MAX_S  # let leader stickiness expire
             last_term, last_index = candidate.position
             replies = self.lone.receive(candidate.name, RequestVote(term, last_index, last_term))
@@ -121,13 +121,13 @@ class World:
 
     def any_leader(self) -> ModelPeer | None:
         leaders = [other for other in self.others if other.is_leader]
-        return self.chance.choice(leaders) if leaders else None
+        return self.rng.choice(leaders) if leaders else None
 
     def propose(self) -> None:
         leader = self.any_leader()
         if leader is None:
             return
-        for _ in range(self.chance.randint(1, 3)):
+        for _ in range(self.rng.randint(1, 3)):
             self.proposal_count += 1
             leader.log.append(Entry(leader.term, data(self.proposal_count)))
         self.leader_logs[leader.term] = list(leader.log)
@@ -136,11 +136,11 @@ class World:
         """Replicate entries from a leader to a random subset of the simulated members."""
         leader = self.any_leader()
         for other in self.others:
-            if leader is None or other is leader or other.term > leader.term or self.chance.random() < 0.4:
+            if leader is None or other is leader or other.term > leader.term or self.rng.random() < 0.4:
                 continue
             other.term, other.is_leader = leader.term, False
             prefix_length = common_prefix_length(leader.log, other.log)
-            end = min(len(leader.log), prefix_length + self.chance.randint(0, 8))
+            end = min(len(leader.log), prefix_length + self.rng.randint(0, 8))
             if other.log[prefix_length:end] != leader.log[prefix_length:end]:
                 other.log[prefix_length:] = leader.log[prefix_length:end]
             self.advance_match_index(leader, other.name, end)
@@ -161,13 +161,13 @@ class World:
             return
         # Start no earlier than just below the follower's commit index, to cover the range where the logs may differ.
         end = len(leader.log)
-        previous = self.chance.randint(min(end, max(1, self.commit_index - 2)), end)
-        count = self.chance.randint(0, 12)
+        previous = self.rng.randint(min(end, max(1, self.commit_index - 2)), end)
+        count = self.rng.randint(0, 12)
         entries = tuple(leader.log[previous : previous + count])
         term = leader.log[previous - 1].term
         message = AppendEntries(leader.term, leader.commit_index, previous, term, entries)
         self.in_flight.append(Sent(leader, message))
-        if self.chance.random() < 0.5:
+        if self.rng.random() < 0.5:
             self.receive(self.in_flight[-1])
 
     # --- the follower -------------------------------------------------------------------------------------------------
@@ -175,8 +175,8 @@ class World:
     def deliver(self) -> None:
         if self.in_flight:
             # Prefer recent messages, because old ones would only get a term notice.
-            position = -min(len(self.in_flight), 1 + int(self.chance.expovariate(0.2)))
-            self.receive(self.in_flight[position] if self.chance.random() < 0.5 else self.in_flight.pop(position))
+            position = -min(len(self.in_flight), 1 + int(self.rng.expovariate(0.2)))
+            self.receive(self.in_flight[position] if self.rng.random() < 0.5 else self.in_flight.pop(position))
 
     def receive(self, sent: Sent) -> None:
         before, message = self.log, sent.message
@@ -227,7 +227,7 @@ class World:
     def notify_term(self) -> None:
         """Deliver a term notice from a member that lost an election."""
         highest_term = max([self.lone.engine.term, *(other.term for other in self.others)])
-        self.lone.receive("a", TermNotice(min(highest_term, self.lone.engine.term + self.chance.randint(0, 2))))
+        self.lone.receive("a", TermNotice(min(highest_term, self.lone.engine.term + self.rng.randint(0, 2))))
 
     def tick(self) -> None:
         self.lone.engine.tick()
@@ -235,11 +235,11 @@ class World:
 
     def crash(self) -> None:
         """Simulate a power loss, sometimes after handling a message but before syncing and replying."""
-        applied_index = self.chance.choice([0, self.commit_index])
-        if self.in_flight and self.chance.random() < 0.7:
+        applied_index = self.rng.choice([0, self.commit_index])
+        if self.in_flight and self.rng.random() < 0.7:
             sent, before = self.in_flight[-1], self.log
             self.lone.receive(sent.sender.name, sent.message, sync=False)
-            self.files.crash(keep_random(self.chance))
+            self.files.crash(keep_random(self.rng))
             self.lone = self.open(applied_index)
             self.check_truncation(before, sent.message)
         else:
@@ -285,7 +285,7 @@ def test_follower_invariants_hold_in_any_valid_history(history: list[tuple[str, 
         world.step(name, seed)
 
 
-def test_the_random_histories_contain_all_important_events() -> None:
+def test_random_histories_contain_all_important_events() -> None:
     event_counts: Counter[str] = Counter()
     rng = random.Random(7)
     for _ in range(20):
@@ -343,7 +343,7 @@ JUNK: st.SearchStrategy[Message] = st.one_of(
 )
 
 
-def plausible_append(rng: random.Random, lone: Lone) -> AppendEntries:
+def plausible_append(rng: random.Random, lone: LoneNode) -> AppendEntries:
     """Return junk that is likely to pass the first checks: in the current or next term, after an existing entry."""
     term = lone.engine.term + (rng.random() < 0.1)
     previous = rng.randint(1, lone.wal.last_index)
@@ -364,7 +364,7 @@ def plausible_append(rng: random.Random, lone: Lone) -> AppendEntries:
 )
 def test_junk_raises_nothing_and_corrupts_nothing(role: str, steps: list[tuple[Message, int]]) -> None:
     entries = [(NOOP, 1, 0), *[(data(index), index, 1 + index // 4) for index in range(2, 8)]]
-    lone = Lone("b", voters="abc", learners="d", entries=entries)
+    lone = LoneNode("b", voters="abc", learners="d", entries=entries)
     lone.receive("a", AppendEntries(3, 4, 4, 2, ()))
     if role == "candidate":
         lone.engine.tick(campaign=True)
@@ -405,7 +405,7 @@ def test_junk_raises_nothing_and_corrupts_nothing(role: str, steps: list[tuple[M
         assert lone.wal.term > term or voted_for in (None, lone.wal.voted_for), "voted twice in one term"
     lone.sync()
     lone.files.crash()
-    restarted = Lone("b", files=lone.files)
+    restarted = LoneNode("b", files=lone.files)
     assert restarted.wal.entries == lone.wal.entries
     assert (restarted.wal.term, restarted.wal.voted_for) == (lone.wal.term, lone.wal.voted_for)
 

@@ -25,11 +25,11 @@ def test_follower_reports_how_far_behind_it_is() -> None:
     cluster = Cluster()
     (node,) = cluster.start("b")
     leader = ScriptedPeer(cluster, "a", "b")
-    leader.ask("b", AppendEntries(1, 500, 500, 1, ()), AppendReply)
+    leader.request("b", AppendEntries(1, 500, 500, 1, ()), AppendReply)
     assert node.status().behind == "it is 499 entries behind"
-    leader.ask("b", ReadProbe(1, 0), ReadAck)
+    leader.request("b", ReadProbe(1, 0), ReadAck)
     assert "snapshot" in node.status().behind
-    leader.ask("b", AppendEntries(1, 500, 1, 0, ((1, data("x")),) * 499), AppendReply)
+    leader.request("b", AppendEntries(1, 500, 1, 0, ((1, data("x")),) * 499), AppendReply)
     cluster.until(lambda: not node.status().behind, within_s=0.1)
 
 
@@ -43,7 +43,7 @@ def test_lag_is_reported_only_if_large_or_persistent() -> None:
     assert lag.describe(21 + LAG_ENTRIES_MAX, 20, 101.0)
 
 
-def test_a_node_that_is_behind_is_not_ready() -> None:
+def test_node_that_is_behind_is_not_ready() -> None:
     class Node:
         def unavailable_reason(self) -> str:
             return ""

@@ -30,7 +30,7 @@ def start_follower() -> tuple[Cluster, ScriptedPeer]:
     cluster = Cluster()
     cluster.start("b")
     leader = ScriptedPeer(cluster, "a", "b")
-    leader.ask("b", append(1, (1, 0)), AppendReply)
+    leader.request("b", append(1, (1, 0)), AppendReply)
     return cluster, leader
 
 
@@ -49,10 +49,10 @@ def test_new_leader_knows_real_time_immediately() -> None:
 
 
 def start_read(cluster: Cluster, leader: ScriptedPeer) -> tuple[Answer, ReadRequest]:
-    response, before = Answer(), len(leader.heard(ReadRequest))
+    response, before = Answer(), len(leader.received_messages(ReadRequest))
     cluster.nodes["b"].read_index(response)
-    cluster.until(lambda: len(leader.heard(ReadRequest)) > before)
-    return response, leader.heard(ReadRequest)[-1]
+    cluster.until(lambda: len(leader.received_messages(ReadRequest)) > before)
+    return response, leader.received_messages(ReadRequest)[-1]
 
 
 def test_read_reply_from_before_restart_is_ignored() -> None:
@@ -62,12 +62,12 @@ def test_read_reply_from_before_restart_is_ignored() -> None:
     cluster.crash("b")
     cluster.start("b")
     cluster.until(lambda: leader._is_connected("b"))
-    leader.ask("b", append(1, (1, 0)), AppendReply)
+    leader.request("b", append(1, (1, 0)), AppendReply)
     response, second = start_read(cluster, leader)
-    leader.say("b", ReadReply(1, first.id, 1))
+    leader.send("b", ReadReply(1, first.id, 1))
     cluster.time.advance(0.1)
     assert not response.is_done
-    leader.say("b", ReadReply(1, second.id, 1))
+    leader.send("b", ReadReply(1, second.id, 1))
     cluster.wait(response)
     assert response.is_ok
 
@@ -77,12 +77,12 @@ def test_read_reply_from_before_snapshot_install_is_ignored() -> None:
     old, first = start_read(cluster, leader)
     install(cluster, 50)
     assert old.error is not None
-    leader.ask("b", append(1, (50, 1)), AppendReply)
+    leader.request("b", append(1, (50, 1)), AppendReply)
     response, second = start_read(cluster, leader)
-    leader.say("b", ReadReply(1, first.id, 40))
+    leader.send("b", ReadReply(1, first.id, 40))
     cluster.time.advance(0.1)
     assert not response.is_done
-    leader.say("b", ReadReply(1, second.id, 50))
+    leader.send("b", ReadReply(1, second.id, 50))
     cluster.wait(response)
     assert response.is_ok
 
@@ -101,17 +101,17 @@ def install(cluster: Cluster, index: int) -> None:
     assert outcome.is_ok
 
 
-def test_an_installed_snapshot_is_acknowledged_and_survives_a_power_loss() -> None:
+def test_installed_snapshot_is_acknowledged_and_survives_power_loss() -> None:
     cluster, leader = start_follower()
     install(cluster, 50)
     cluster.time.advance(0.01)
-    assert leader.heard(AppendReply)[-1] == AppendReply(1, 51, True)
+    assert leader.received_messages(AppendReply)[-1] == AppendReply(1, 51, True)
     cluster.crash("b")
     (node,) = cluster.start("b")
     assert (node.committed, cluster.wal("b").first_index, cluster.wal("b").last_index) == (50, 50, 50)
     assert cluster.machine("b").payloads == [b"from the snapshot"]
     cluster.until(lambda: leader._is_connected("b"))
-    assert leader.ask("b", append(1, (50, 1), (1, data("x")), commit=51), AppendReply) == AppendReply(1, 52, True)
+    assert leader.request("b", append(1, (50, 1), (1, data("x")), commit=51), AppendReply) == AppendReply(1, 52, True)
     assert cluster.machine("b").payloads == [b"from the snapshot", b"x"]
 
 
@@ -140,8 +140,8 @@ def test_peer_gets_probes_instead_of_appends_during_snapshot() -> None:
     cluster.until(lambda: "c" in leader._replicas._receiving)
     lagging.inbox.clear()
     cluster.time.advance(5 * ELECTION_MAX_S)
-    assert lagging.heard(AppendEntries) == []
-    assert len(lagging.heard(ReadProbe)) >= 5 * ELECTION_MAX_S / 0.1 - 1
+    assert lagging.received_messages(AppendEntries) == []
+    assert len(lagging.received_messages(ReadProbe)) >= 5 * ELECTION_MAX_S / 0.1 - 1
     assert cluster.leader is leader
 
 
@@ -149,20 +149,20 @@ def test_peer_gets_probes_instead_of_appends_during_snapshot() -> None:
 
 
 @pytest.mark.parametrize("payload", [b"", b"\xff\xff", msgspec.msgpack.encode([1, "members"])])
-def test_an_append_with_an_invalid_configuration_is_dropped(payload: bytes) -> None:
+def test_append_with_invalid_configuration_is_dropped(payload: bytes) -> None:
     cluster, leader = start_follower()
     node = cluster.nodes["b"]
-    leader.say("b", append(1, (1, 0), (1, bytes([EntryKind.MEMBERS]) + payload)))
+    leader.send("b", append(1, (1, 0), (1, bytes([EntryKind.MEMBERS]) + payload)))
     cluster.time.advance(0.01)
     assert node.failure is None
     assert node.status().dropped["malformed"] == 1
-    assert leader.ask("b", append(1, (1, 0), (1, data("x"))), AppendReply) == AppendReply(1, 3, True)
+    assert leader.request("b", append(1, (1, 0), (1, data("x"))), AppendReply) == AppendReply(1, 3, True)
 
 
 def test_newer_configuration_format_stops_node() -> None:
     cluster, leader = start_follower()
     payload = msgspec.msgpack.encode([99, []])
-    leader.say("b", append(1, (1, 0), (1, bytes([EntryKind.MEMBERS]) + payload)))
+    leader.send("b", append(1, (1, 0), (1, bytes([EntryKind.MEMBERS]) + payload)))
     cluster.time.advance(0.01)
     failure = cluster.nodes["b"].failure
     assert failure is not None
@@ -170,18 +170,18 @@ def test_newer_configuration_format_stops_node() -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b"\xc1", b"\x92\x07\xff", bytes(300), b"\x92\x07\xcf" + b"\xff" * 8])
-def test_an_unreadable_message_is_dropped_and_counted(body: bytes) -> None:
+def test_unreadable_message_is_dropped_and_counted(body: bytes) -> None:
     cluster, leader = start_follower()
     leader.transport.send("b", body)
     cluster.time.advance(0.01)
     assert cluster.nodes["b"].status().dropped["malformed"] == 1
-    assert leader.ask("b", append(1, (1, 0)), AppendReply) == AppendReply(1, 2, True)
+    assert leader.request("b", append(1, (1, 0)), AppendReply) == AppendReply(1, 2, True)
 
 
-def test_a_message_that_contradicts_committed_entries_stops_the_node() -> None:
+def test_message_that_contradicts_committed_entries_stops_node() -> None:
     cluster, leader = start_follower()
-    leader.ask("b", append(1, (1, 0), (1, data("x")), commit=2), AppendReply)
-    leader.say("b", append(2, (1, 0), (2, data("y"))))
+    leader.request("b", append(1, (1, 0), (1, data("x")), commit=2), AppendReply)
+    leader.send("b", append(2, (1, 0), (2, data("y"))))
     cluster.time.advance(0.01)
     failure = cluster.nodes["b"].failure
     assert failure is not None
@@ -193,7 +193,7 @@ def test_a_message_that_contradicts_committed_entries_stops_the_node() -> None:
 # --- elections --------------------------------------------------------------------------------------------------------
 
 
-def test_a_dead_leader_is_replaced_within_an_election_timeout() -> None:
+def test_dead_leader_is_replaced_within_election_timeout() -> None:
     for seed in range(3):
         cluster = Cluster(seed=seed)
         cluster.start("a", "b", "c")
@@ -234,19 +234,19 @@ def test_leader_survives_partition_from_one_follower() -> None:
 
 
 @pytest.mark.parametrize(("voters", "learners"), [("ac", "b"), ("ac", ""), ("abc", "")])
-def test_a_node_without_a_leader_does_not_spin(voters: str, learners: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_without_leader_does_not_spin(voters: str, learners: str, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster()
     cluster.start("b", members=configuration(voters, learners))
-    assert cluster.count_turns("b", monkeypatch, 10.0) <= 10.0 / ELECTION_MIN_S + 10
+    assert cluster.count_iterations("b", monkeypatch, 10.0) <= 10.0 / ELECTION_MIN_S + 10
 
 
-def test_an_idle_cluster_wakes_only_for_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_cluster_wakes_only_for_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
     cluster.elect()
     cluster.time.advance(2.0)
     # Each 100 ms heartbeat costs one send, two acknowledgements, and possibly a timer that fires slightly early.
-    assert cluster.count_turns("a", monkeypatch, 10.0) <= 100 * 4 + 20
+    assert cluster.count_iterations("a", monkeypatch, 10.0) <= 100 * 4 + 20
 
 
 def test_node_with_pending_removal_learns_that_it_committed() -> None:
@@ -256,11 +256,11 @@ def test_node_with_pending_removal_learns_that_it_committed() -> None:
     leader = ScriptedPeer(cluster, "a", "b")
     member = Member("b", "b:1", "", node.node_id, True)
     joined = Configuration.of([*configuration("ac").members, member])
-    leader.ask("b", append(1, (1, 0), (1, joined.entry()), commit=2), AppendReply)
-    leader.ask("b", append(1, (2, 1), (1, configuration("ac").entry()), commit=2), AppendReply)
-    cluster.until(lambda: leader.heard(PreVote))
+    leader.request("b", append(1, (1, 0), (1, joined.entry()), commit=2), AppendReply)
+    leader.request("b", append(1, (2, 1), (1, configuration("ac").entry()), commit=2), AppendReply)
+    cluster.until(lambda: leader.received_messages(PreVote))
     assert node.failure is None
-    leader.say("b", PreVoteReply(1, 2, False, removed=True))
+    leader.send("b", PreVoteReply(1, 2, False, removed=True))
     cluster.until(lambda: node.failure is not None)
     assert node.status().role == "removed"
 
@@ -277,10 +277,10 @@ def test_joining_node_is_not_treated_as_removed() -> None:
 
 def test_follower_accepts_newer_leader_after_term_notice() -> None:
     cluster, leader = start_follower()
-    leader.say("b", TermNotice(7))
+    leader.send("b", TermNotice(7))
     cluster.time.advance(0.01)
-    assert leader.ask("b", append(3, (1, 0)), TermNotice) == TermNotice(7)
-    assert leader.ask("b", append(8, (1, 0)), AppendReply) == AppendReply(8, 2, True)
+    assert leader.request("b", append(3, (1, 0)), TermNotice) == TermNotice(7)
+    assert leader.request("b", append(8, (1, 0)), AppendReply) == AppendReply(8, 2, True)
 
 
 def test_proposal_outcome_is_unknown_if_tick_fails_after_append(monkeypatch: pytest.MonkeyPatch) -> None:

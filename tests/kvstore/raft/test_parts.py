@@ -21,7 +21,7 @@ from kvstore.raft.timer import DELAY_MIN_S, ResettableTimer
 from kvstore.raft.wire.messages import Message, ReadProbe
 from kvstore.raft.wire.transport import Identity
 from kvstore.system.env import Environment
-from tests.kvstore.raft.fixtures import Lines
+from tests.kvstore.raft.fixtures import LogRecorder
 from tests.support.fakes.files import FaultyFiles
 from tests.support.fakes.network import FakeNetwork, VirtualTime
 
@@ -59,7 +59,7 @@ def test_roster_rejects_only_known_name_with_different_node_id() -> None:
     assert "kvstore leave b" in rejection[1]
 
 
-def test_a_node_that_missed_a_replacement_accepts_the_new_member() -> None:
+def test_node_that_missed_replacement_accepts_new_member() -> None:
     """Otherwise it could reject the leader, which is the only node that can inform it of the replacement."""
     roster = create_roster(Member("b", "b:1", "", "id-b", True))
     replacement = identity("b", "another", "moved:1")
@@ -106,7 +106,7 @@ def test_record_returns_false_for_unchanged_identity() -> None:
     assert roster.seen["b"] == Member("b", "moved:1", "", "id-b", False)
 
 
-def test_a_node_is_dialled_at_its_last_reported_address() -> None:
+def test_node_is_dialled_at_its_last_reported_address() -> None:
     roster = create_roster(Member("a", "a:1", "", "id-a", True), Member("b", "b:1", "", "id-b", True))
     assert roster.addresses() == {"b": "b:1"}
     roster.record(identity("b", "id-b", "moved:1"))
@@ -240,7 +240,7 @@ class World:
             self.snapshots,
             lambda peer, message: self.sent.append((peer, message)),
             lambda: None,
-            Lines(),
+            LogRecorder(),
             heartbeat_s=0.1,
         )
         self.replicas.update_connected("b")
@@ -359,7 +359,7 @@ def test_removing_member_clears_its_backoff() -> None:
     assert world.snapshots.started == ["b", "b"]
 
 
-def test_the_snapshot_for_a_removed_member_is_cancelled() -> None:
+def test_snapshot_for_removed_member_is_cancelled() -> None:
     world = World()
     world.step()
     world.replicas.set_members({"c"})

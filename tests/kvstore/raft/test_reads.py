@@ -143,7 +143,7 @@ def test_round_requires_committed_entry_in_current_term() -> None:
     assert response.is_ok
 
 
-def test_a_response_to_a_later_round_serves_the_earlier_ones() -> None:
+def test_response_to_later_round_serves_earlier_ones() -> None:
     node = Node()
     first = node.read()
     node.step()
@@ -154,7 +154,7 @@ def test_a_response_to_a_later_round_serves_the_earlier_ones() -> None:
     assert second.is_ok
 
 
-def test_a_response_to_a_round_that_was_never_sent_serves_no_read() -> None:
+def test_response_to_round_that_was_never_sent_serves_no_read() -> None:
     node = Node()
     response = node.read()
     node.ack("b", 9)
@@ -162,7 +162,7 @@ def test_a_response_to_a_round_that_was_never_sent_serves_no_read() -> None:
     assert not response.is_done
 
 
-def test_a_batch_of_reads_costs_one_round() -> None:
+def test_batch_of_reads_costs_one_round() -> None:
     node = Node()
     responses = [node.read() for _ in range(100)]
     node.step()
@@ -289,7 +289,7 @@ def test_read_fails_immediately_without_reachable_leader(leader: str, reachable:
     assert node.sent == []
 
 
-def test_a_read_fails_if_the_leader_cannot_confirm_it() -> None:
+def test_read_fails_if_leader_cannot_confirm_it() -> None:
     node = Node.following()
     response = node.read()
     node.step()
@@ -297,7 +297,7 @@ def test_a_read_fails_if_the_leader_cannot_confirm_it() -> None:
     assert isinstance(response.error, Unavailable)
 
 
-def test_a_read_fails_if_the_leader_does_not_answer_in_time() -> None:
+def test_read_fails_if_leader_does_not_respond_in_time() -> None:
     node = Node.following()
     response = node.read()
     node.step()
@@ -311,7 +311,7 @@ def test_a_read_fails_if_the_leader_does_not_answer_in_time() -> None:
     assert node.reads.due is None
 
 
-def test_reads_at_a_follower_fail_when_its_leader_is_lost() -> None:
+def test_reads_at_follower_fail_when_its_leader_is_lost() -> None:
     node = Node.following()
     response = node.read()
     node.step()

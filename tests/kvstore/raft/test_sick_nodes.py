@@ -48,7 +48,7 @@ class SickCluster(Cluster):
         self.time.advance(2.0)
 
     def environment(self, name: str) -> Environment:
-        return Environment(self.time, self.chance, self.threads[name], self.network.host(name), self.disk(name))
+        return Environment(self.time, self.rng, self.threads[name], self.network.host(name), self.disk(name))
 
     def start(self, *names: str, **options: Any) -> list[RaftNode]:
         nodes = super().start(*names, **options)
@@ -100,7 +100,7 @@ def test_leader_with_stalled_disk_steps_down(voters: str, sync_s: float) -> None
 @pytest.mark.parametrize(("voters", "slow"), [("abc", "a"), ("abc", "ab"), ("abcde", "ab")])
 @pytest.mark.parametrize("sync_s", [0.1, 0.25, 0.4, 0.8])
 @pytest.mark.parametrize(("interval_s", "is_sequential"), [(0.03, False), (0.01, True), (3.0, True)])
-def test_a_persistently_slow_leader_hands_over_once(
+def test_persistently_slow_leader_hands_over_once(
     voters: str, slow: str, sync_s: float, interval_s: float, is_sequential: bool
 ) -> None:
     cluster = SickCluster(voters)
@@ -139,7 +139,7 @@ def test_other_causes_of_slow_syncs_trigger_no_transfer_or_alarm(voters: str, ca
         if cause == "equal disks":
             threads.seconds = 0.4
         elif cause == "varying disks":
-            threads.jitter_s = lambda: min(0.45, cluster.chance.expovariate(5))
+            threads.jitter_s = lambda: min(0.45, cluster.rng.expovariate(5))
     if cause == "CPU starvation":
         leader_threads.seconds = leader_threads.cpu_wait_s = 0.4
     for second in range(100):
@@ -169,7 +169,7 @@ def test_follower_with_hung_sync_fails_and_leader_raises_alarm() -> None:
     assert cluster.nodes["a"].status().alarms == ("follower_stalled:c",)
 
 
-def test_an_operator_can_transfer_leadership_away_from_a_hung_disk() -> None:
+def test_operator_can_transfer_leadership_away_from_hung_disk() -> None:
     cluster = SickCluster()
     leader, transfer = cluster.nodes["a"], Answer()
     cluster.threads["a"].seconds = HANG_S
@@ -208,14 +208,14 @@ def test_leadership_settles_if_all_disks_are_slow_and_vary(mean_s: float) -> Non
     cluster = SickCluster()
     term = cluster.nodes["a"].term
     for threads in cluster.threads.values():
-        threads.jitter_s = lambda: cluster.chance.expovariate(1 / mean_s)
+        threads.jitter_s = lambda: cluster.rng.expovariate(1 / mean_s)
     end = cluster.time.monotonic() + 300
     while cluster.time.monotonic() < end:
         cluster.write(within_s=60.0)
     assert cluster.leader.term <= term + 3 * 4
 
 
-def test_a_follower_can_install_a_snapshot_while_it_serves_a_repair() -> None:
+def test_follower_can_install_snapshot_while_it_serves_repair() -> None:
     cluster = Cluster("abcde")
     cluster.start(*"abcde")
     cluster.lead("a")
@@ -239,9 +239,9 @@ def test_no_election_is_held_if_no_other_disk_is_faster(voters: str, sync_s: flo
     term = cluster.nodes["a"].term
     for _ in range(20):
         for threads in cluster.threads.values():
-            threads.seconds = sync_s * cluster.chance.uniform(0.7, 1.3)
+            threads.seconds = sync_s * cluster.rng.uniform(0.7, 1.3)
         cluster.propose(cluster.nodes["a"], "so that the next write arrives during a sync")
-        cluster.time.advance(sync_s * cluster.chance.random())
+        cluster.time.advance(sync_s * cluster.rng.random())
         cluster.write(within_s=4 * sync_s)
     assert (cluster.nodes["a"].is_leader, cluster.nodes["a"].term) == (True, term)
 

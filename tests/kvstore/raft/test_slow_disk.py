@@ -78,7 +78,7 @@ def test_sole_voter_does_not_spin_during_sync(monkeypatch: pytest.MonkeyPatch) -
     cluster.start("a")
     leader = slow_down_disks(cluster, 0.5)
     response = cluster.propose(leader, "x")
-    assert cluster.count_turns("a", monkeypatch, 0.49) <= 5
+    assert cluster.count_iterations("a", monkeypatch, 0.49) <= 5
     assert not response.is_done
     cluster.wait(response)
     assert response.is_ok
@@ -96,7 +96,7 @@ def test_state_machine_is_closed_if_disk_fails_during_stop(monkeypatch: pytest.M
     assert cluster.has_logged(follower.config.name, "the disk failed while stopping; unacknowledged writes may be lost")
 
 
-def test_a_node_that_flushes_or_compacts_syncs_in_a_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_that_flushes_or_compacts_syncs_in_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = start_cluster()
     leader = cluster.elect()
     cluster.time.advance(2.0)

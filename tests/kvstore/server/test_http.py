@@ -121,7 +121,7 @@ async def test_least_recently_active_connection_is_evicted_at_limit(
     assert len(listener._connections) == 3
 
 
-async def test_a_connection_that_reads_no_responses_is_closed(
+async def test_connection_that_reads_no_responses_is_closed(
     listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(http_module, "STUCK_S", 0.3)
@@ -135,7 +135,7 @@ async def test_a_connection_that_reads_no_responses_is_closed(
     assert await livez(good)
 
 
-async def test_a_stop_ends_all_connections(listener: Listener) -> None:
+async def test_stop_ends_all_connections(listener: Listener) -> None:
     silent, idle, greedy = await listener.connect(), await listener.connect(), await listener.connect()
     assert await livez(idle)
     greedy[1].transport.pause_reading()  # type: ignore[attr-defined]

@@ -108,7 +108,7 @@ async def test_read_returns_written_value(served: tuple[ServerNode, FakeRaft]) -
         (codec.Read(8, 0, 0, Raw(codec.encode_request(model.Range(b"k", limit=-1)))), "invalid_range"),
     ],
 )
-async def test_a_bad_request_is_refused_and_not_written_to_the_log(
+async def test_bad_request_is_rejected_and_not_written_to_log(
     served: tuple[ServerNode, FakeRaft], frame: codec.ClientFrame, code: str
 ) -> None:
     node, raft = served
@@ -371,7 +371,7 @@ async def test_failure_to_write_meta_releases_resources(tmp_path: Path, monkeypa
 
 
 @pytest.mark.parametrize("filename", ["important.txt", "wal/notes", "state/notes", "wal/notes.wal", ".hidden"])
-async def test_a_directory_with_foreign_files_is_left_unchanged(tmp_path: Path, filename: str) -> None:
+async def test_directory_with_foreign_files_is_left_unchanged(tmp_path: Path, filename: str) -> None:
     path = tmp_path / "n1" / filename
     path.parent.mkdir(parents=True, exist_ok=True)
     path.touch()
@@ -397,7 +397,7 @@ async def test_startup_tolerates_leftover_files_and_lost_found(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("leftovers", [(), ("segment.tmp", "notes.wal")])
-async def test_a_claimed_directory_without_its_log_is_refused(tmp_path: Path, leftovers: tuple[str, ...]) -> None:
+async def test_claimed_directory_without_its_log_is_rejected(tmp_path: Path, leftovers: tuple[str, ...]) -> None:
     node = create_node(tmp_path, FakeRaft())
     await node.start()
     await node.stop()
@@ -432,7 +432,7 @@ async def test_any_flipped_bit_in_meta_is_detected(tmp_path: Path) -> None:
     directory.close()
 
 
-async def test_insecure_allows_any_address_with_a_warning(tmp_path: Path) -> None:
+async def test_insecure_allows_any_address_with_warning(tmp_path: Path) -> None:
     log = RecordingLog()
     node = create_node(tmp_path, FakeRaft(), log, client_listen="0.0.0.0:0", insecure=True)
     await node.start()
@@ -458,7 +458,7 @@ def test_newer_or_damaged_meta_is_rejected(tmp_path: Path) -> None:
         directory.close()
 
 
-def test_the_founding_id_depends_on_names_and_token() -> None:
+def test_founding_id_depends_on_names_and_token() -> None:
     assert bootstrap_hash(["b", "a"], "t") == bootstrap_hash(["a", "b"], "t")
     ids = {bootstrap_hash(*case) for case in ((["a", "b"], "t"), (["ab"], "t"), (["a"], "bt"), (["a", "b"], "u"))}
     assert len(ids) == 4
@@ -516,20 +516,20 @@ class ReadSetup:
     def _failure(request_id: int, error: KvError) -> codec.Failure:
         return codec.Failure(request_id, error.code, error.message)
 
-    def waiting(self, request_id: int, connection: object = None) -> PendingRead:
+    def pending_read(self, request_id: int, connection: object = None) -> PendingRead:
         return PendingRead(request_id, model.Range(b"k"), self.responses, connection)  # type: ignore[arg-type]
 
 
 def test_reads_in_one_iteration_share_barrier() -> None:
     setup = ReadSetup()
     for request_id in (1, 2, 3):
-        setup.reads.linearizable(setup.waiting(request_id))
+        setup.reads.linearizable(setup.pending_read(request_id))
     setup.world.turn()
     assert len(setup.raft.barriers) == 1
-    setup.reads.linearizable(setup.waiting(4))
+    setup.reads.linearizable(setup.pending_read(4))
     setup.world.turn()
     for request_id in range(5, 50):
-        setup.reads.linearizable(setup.waiting(request_id))
+        setup.reads.linearizable(setup.pending_read(request_id))
         setup.world.turn()
     assert len(setup.raft.barriers) == reads_module.ROUNDS_MAX
     setup.raft.confirm()
@@ -544,7 +544,7 @@ def test_reads_in_one_iteration_share_barrier() -> None:
 
 def test_failed_barrier_fails_its_reads() -> None:
     setup = ReadSetup()
-    setup.reads.linearizable(setup.waiting(1))
+    setup.reads.linearizable(setup.pending_read(1))
     setup.world.turn()
     setup.raft.confirm(Unavailable("no quorum", code="no_leader"))
     assert setup.responses.failure().code == "no_leader"
@@ -553,11 +553,11 @@ def test_failed_barrier_fails_its_reads() -> None:
 def test_local_read_waits_for_min_revision_until_timeout() -> None:
     setup = ReadSetup()
     setup.raft.is_leader = False
-    setup.reads.local(setup.waiting(1), 0)
+    setup.reads.local(setup.pending_read(1), 0)
     setup.world.turn()
     assert setup.responses.ids == [1]
-    setup.reads.local(setup.waiting(2), 1)
-    setup.reads.local(setup.waiting(3), 2)
+    setup.reads.local(setup.pending_read(2), 1)
+    setup.reads.local(setup.pending_read(3), 2)
     setup.world.advance(reads_module.CATCH_UP_S / 2)
     assert setup.responses.ids == [1]
     setup.raft.machine.revision = 1
@@ -571,7 +571,7 @@ def test_local_read_waits_for_min_revision_until_timeout() -> None:
 
 def test_leader_below_min_revision_responds_after_barrier() -> None:
     setup = ReadSetup()
-    setup.reads.local(setup.waiting(1), 2)
+    setup.reads.local(setup.pending_read(1), 2)
     setup.world.advance(2 * reads_module.CATCH_UP_S)
     assert setup.responses.ids == []
     setup.raft.confirm()
@@ -587,23 +587,23 @@ def test_reads_in_one_iteration_are_prefetched_together(monkeypatch: pytest.Monk
 
     monkeypatch.setattr(setup.raft.machine, "prefetch", prefetch)
     for request_id in (1, 2, 3):
-        setup.reads.local(setup.waiting(request_id), 0)
+        setup.reads.local(setup.pending_read(request_id), 0)
     setup.world.turn()
     for request_id in (4, 5):
-        setup.reads.linearizable(setup.waiting(request_id))
+        setup.reads.linearizable(setup.pending_read(request_id))
     setup.world.turn()
     setup.raft.confirm()
-    setup.reads.local(setup.waiting(6), 0)
+    setup.reads.local(setup.pending_read(6), 0)
     setup.world.turn()
     assert prefetched == [3, 2]
     assert setup.responses.ids == [1, 2, 3, 4, 5, 6]
 
 
-def test_a_burst_of_reads_is_served_in_slices() -> None:
+def test_burst_of_reads_is_served_in_slices() -> None:
     setup = ReadSetup()
     count = 3 * reads_module.SLICE_READS
     for request_id in range(1, count + 1):
-        setup.reads.linearizable(setup.waiting(request_id))
+        setup.reads.linearizable(setup.pending_read(request_id))
     setup.world.turn()
     setup.raft.confirm()
     assert len(setup.responses.frames) == reads_module.SLICE_READS
@@ -622,7 +622,7 @@ def test_slow_reads_are_served_one_per_slice(monkeypatch: pytest.MonkeyPatch) ->
 
     monkeypatch.setattr(setup.raft.machine, "read", long_read)
     for request_id in (1, 2, 3):
-        setup.reads.linearizable(setup.waiting(request_id))
+        setup.reads.linearizable(setup.pending_read(request_id))
     setup.world.turn()
     setup.raft.confirm()
     assert setup.responses.ids == [1]
@@ -632,7 +632,7 @@ def test_slow_reads_are_served_one_per_slice(monkeypatch: pytest.MonkeyPatch) ->
     assert setup.responses.ids == [1, 2, 3]
 
 
-def test_reads_of_a_congested_connection_are_postponed() -> None:
+def test_reads_of_congested_connection_are_postponed() -> None:
     class CongestedConnection:
         actor = 0
         congested = True
@@ -642,8 +642,8 @@ def test_reads_of_a_congested_connection_are_postponed() -> None:
             self.postponed.append(work)
 
     setup, connection = ReadSetup(), CongestedConnection()
-    setup.reads.linearizable(setup.waiting(1, connection))
-    setup.reads.linearizable(setup.waiting(2))
+    setup.reads.linearizable(setup.pending_read(1, connection))
+    setup.reads.linearizable(setup.pending_read(2))
     setup.world.turn()
     setup.raft.confirm()
     assert setup.responses.ids == [2]
@@ -651,11 +651,11 @@ def test_reads_of_a_congested_connection_are_postponed() -> None:
     assert setup.responses.ids == [2, 1]
 
 
-def test_a_postponed_read_is_not_served_from_a_reopened_state() -> None:
+def test_postponed_read_is_not_served_from_reopened_state() -> None:
     """That state may be older than the read's barrier."""
     setup, postponed = ReadSetup(), list[Callable[[], object]]()
     connection = SimpleNamespace(actor=0, congested=True, postpone=postponed.append)
-    setup.reads.linearizable(setup.waiting(1, connection))
+    setup.reads.linearizable(setup.pending_read(1, connection))
     setup.world.turn()
     setup.raft.confirm()
     setup.reads.stop()
@@ -664,21 +664,21 @@ def test_a_postponed_read_is_not_served_from_a_reopened_state() -> None:
     assert setup.responses.failure().code == "shutting_down"
 
 
-def test_too_many_waiting_reads_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_too_many_waiting_reads_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reads_module, "WAITING_MAX", 3)
     setup = ReadSetup()
     for request_id in range(1, 5):
-        setup.reads.linearizable(setup.waiting(request_id))
+        setup.reads.linearizable(setup.pending_read(request_id))
     assert setup.responses.ids == [4]
     assert setup.responses.failure().code == "overloaded"
 
 
 def test_stop_responds_to_every_pending_read() -> None:
     setup = ReadSetup()
-    setup.reads.linearizable(setup.waiting(1))
+    setup.reads.linearizable(setup.pending_read(1))
     setup.world.turn()
-    setup.reads.linearizable(setup.waiting(2))
-    setup.reads.local(setup.waiting(3), 9)
+    setup.reads.linearizable(setup.pending_read(2))
+    setup.reads.local(setup.pending_read(3), 9)
     setup.reads.stop()
     assert setup.responses.ids == [2, 3]
     setup.raft.confirm(Unavailable("stopping", code="shutting_down"))

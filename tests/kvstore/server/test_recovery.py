@@ -19,7 +19,7 @@ from kvstore.server.recovery import PROBE_MAX_S, PROBE_S, RECENT_S, Recovery
 from kvstore.system.env import LoopScheduler
 from kvstore.system.shortage import errno_from_message, exhausted_resource
 from tests.kvstore.raft.cluster import Cluster
-from tests.kvstore.raft.fixtures import Lines
+from tests.kvstore.raft.fixtures import LogRecorder
 from tests.kvstore.server.fakes import World, virtual_environment
 from tests.support.fakes.files import FaultyFiles
 from tests.support.fakes.network import run
@@ -187,17 +187,17 @@ class Setup:
 
     def __init__(self) -> None:
         self.world = World()
-        self.missing_resource: Exception | None = None
+        self.probe_error: Exception | None = None
         self.reopen_error: Exception | None = None
         self.probes = self.reopened = 0
         self.fatal_errors: list[KvError] = []
         env = virtual_environment(self.world)
-        self.recovery = Recovery(env, Lines(), self._probe, self._reopen, self.fatal_errors.append)
+        self.recovery = Recovery(env, LogRecorder(), self._probe, self._reopen, self.fatal_errors.append)
 
     def _probe(self) -> None:
         self.probes += 1
-        if self.missing_resource is not None:
-            raise self.missing_resource
+        if self.probe_error is not None:
+            raise self.probe_error
 
     async def _reopen(self) -> None:
         if self.reopen_error is not None:
@@ -215,12 +215,12 @@ DISK_FULL = OSError(errno.ENOSPC, "No space left on device")
 
 async def test_recovery_waits_for_resources_then_reopens_once() -> None:
     setup = Setup()
-    setup.missing_resource = DISK_FULL
+    setup.probe_error = DISK_FULL
     setup.recovery.start()
     for _ in range(10):
         await setup.advance(PROBE_S)
     assert (setup.probes, setup.reopened) == (10, 0)
-    setup.missing_resource = None
+    setup.probe_error = None
     await setup.advance(PROBE_S)
     await setup.advance(100 * PROBE_S)
     assert (setup.probes, setup.reopened) == (11, 1)
@@ -283,12 +283,12 @@ async def test_permanent_failure_is_reported_and_not_retried(error: Exception, e
 @pytest.mark.parametrize("steps", [[], [PROBE_S]])
 async def test_stop_cancels_recovery(steps: list[float]) -> None:
     setup = Setup()
-    setup.missing_resource = DISK_FULL
+    setup.probe_error = DISK_FULL
     setup.recovery.start()
     for step in steps:
         await setup.advance(step)
     await setup.recovery.stop()
-    setup.missing_resource = None
+    setup.probe_error = None
     await setup.advance(100 * PROBE_S)
     assert setup.reopened == 0
 

@@ -48,7 +48,7 @@ def test_fault_08_stock_stalls_permanently() -> None:
     assert responses == []
 
 
-def test_fault_08_ours_stops_only_the_node_whose_command_raises() -> None:
+def test_fault_08_ours_stops_only_node_whose_command_raises() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
     leader = cluster.lead("a")
@@ -221,7 +221,7 @@ def test_fault_10_stock_executes_code_from_unauthenticated_peer() -> None:
         connection.disconnect()
 
 
-def test_fault_10_stock_runs_code_in_a_log_entry() -> None:
+def test_fault_10_stock_runs_code_in_log_entry() -> None:
     stock = Stock("b", "ac")
     entry = b"\x02" + pysyncobj.pickle.dumps(Evil())
     try:
@@ -280,10 +280,10 @@ def test_fault_10_ours_never_unpickles_entries(kind: int) -> None:
     (node,) = cluster.start("b")
     leader = ScriptedPeer(cluster, "a", "b")
     entry = bytes([kind]) + pickle.dumps(Evil())
-    leader.say("b", append(1, (1, 0), (1, data("x")), (1, entry), commit=3))
+    leader.send("b", append(1, (1, 0), (1, data("x")), (1, entry), commit=3))
     cluster.time.advance(0.1)
-    leader.say("b", append(1, (1, 0), (1, data("x")), (1, entry), commit=3))
+    leader.send("b", append(1, (1, 0), (1, data("x")), (1, entry), commit=3))
     cluster.time.advance(0.1)
     assert executed == []
-    assert leader.heard(AppendReply) == []
+    assert leader.received_messages(AppendReply) == []
     assert node.failure is None

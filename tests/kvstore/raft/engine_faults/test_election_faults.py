@@ -11,14 +11,14 @@ from pysyncobj.config import FAIL_REASON
 
 from kvstore.raft.wire.messages import PreVote, RequestVote, VoteReply
 from tests.kvstore.raft.cluster import Cluster
-from tests.kvstore.raft.fixtures import ELECTION_MAX_S, Answer, HandClock, Lone
+from tests.kvstore.raft.fixtures import ELECTION_MAX_S, Answer, LoneNode, ManualClock
 from tests.support.fakes.stock_engine import Stock
 
 
 @pytest.fixture
-def clock(monkeypatch: pytest.MonkeyPatch) -> HandClock:
+def clock(monkeypatch: pytest.MonkeyPatch) -> ManualClock:
     """Replace the stock engine's clock."""
-    clock = HandClock(1000.0)
+    clock = ManualClock(1000.0)
     monkeypatch.setattr(pysyncobj.syncobj, "monotonicTime", clock.monotonic)
     return clock
 
@@ -26,7 +26,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> HandClock:
 # --- 12: a rejoining node deposes a healthy leader --------------------------------------------------------------------
 
 
-def test_fault_12_stock_leader_is_deposed_by_rejoining_node(clock: HandClock) -> None:
+def test_fault_12_stock_leader_is_deposed_by_rejoining_node(clock: ManualClock) -> None:
     rejoining, leader = Stock("c", "ab"), Stock("a", "bc")
     leader.lead(1)
     leader.fill(20, 1)
@@ -61,12 +61,12 @@ def test_fault_12_ours_keeps_its_leader_and_its_term() -> None:
 
 def test_fault_12_ours_isolated_node_only_requests_pre_votes() -> None:
     """A node never increments its term without a majority of pre-votes."""
-    lone = Lone("c")
+    lone = LoneNode("c")
     for _ in range(10):
         lone.clock.now_s += 2 * ELECTION_MAX_S
         lone.tick()
-    assert len(lone.heard(PreVote)) == 20
-    assert lone.heard(RequestVote) == []
+    assert len(lone.sent_messages(PreVote)) == 20
+    assert lone.sent_messages(RequestVote) == []
     assert lone.engine.term == 0
 
 
@@ -82,7 +82,7 @@ def test_fault_13_stock_counts_duplicate_vote_twice() -> None:
 
 
 def test_fault_13_ours_counts_each_voter_once() -> None:
-    lone = Lone("a", voters="abcde", learners="f")
+    lone = LoneNode("a", voters="abcde", learners="f")
     lone.engine.tick(campaign=True)
     for voter in ("b", "b", "f", "stranger", "b"):
         lone.receive(voter, VoteReply(1))
@@ -157,7 +157,7 @@ def test_fault_19_ours_remains_leader_if_transfer_fails() -> None:
     assert cluster.leader is leader
 
 
-def test_fault_19_stock_increments_term_right_after_stepping_down(clock: HandClock) -> None:
+def test_fault_19_stock_increments_term_right_after_stepping_down(clock: ManualClock) -> None:
     stock = Stock("a", "bc", leaderFallbackTimeout=1.0)
     stock.lead(1)
     clock.now_s += 10.0

@@ -24,7 +24,7 @@ from kvstore.raft.log.wal import Wal
 from kvstore.raft.node import APPLY_BATCH_INTERVAL_S
 from kvstore.raft.wire.messages import AppendEntries, AppendReply, ReadProbe, RequestVote, TermNotice, VoteReply
 from tests.kvstore.raft.cluster import Cluster, ScriptedPeer
-from tests.kvstore.raft.fixtures import NOOP, Lone, acked, append, data
+from tests.kvstore.raft.fixtures import NOOP, LoneNode, acked, append, data
 from tests.support.fakes.files import FaultyFile, FaultyFiles, Stopped, keep_random
 from tests.support.fakes.stock_engine import NOOP as STOCK_NOOP
 from tests.support.fakes.stock_engine import Stock
@@ -36,7 +36,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:unclosed file:ResourceWarning")
 # --- 1: nothing is synced ---------------------------------------------------------------------------------------------
 
 
-def test_fault_01_stock_acknowledges_and_votes_without_a_sync(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_fault_01_stock_acknowledges_and_votes_without_sync(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     syncs: list[str] = []
 
     class RecordingMmap(mmap.mmap):
@@ -67,8 +67,8 @@ def test_fault_01_ours_acks_and_votes_survive_power_loss() -> None:
     cluster.start("b")
     leader = ScriptedPeer(cluster, "a", "b")
     entries = [(1, data(index)) for index in range(2, 11)]
-    reply = leader.ask("b", append(1, (1, 0), *entries), AppendReply)
-    vote = leader.ask("b", RequestVote(2, 10, 1, transfer=True), VoteReply)
+    reply = leader.request("b", append(1, (1, 0), *entries), AppendReply)
+    vote = leader.request("b", RequestVote(2, 10, 1, transfer=True), VoteReply)
     assert reply == AppendReply(1, 11, True)
     assert vote == VoteReply(2)
     cluster.crash("b")
@@ -82,13 +82,13 @@ def test_fault_01_ours_sends_no_replies_after_disk_failure() -> None:
     (node,) = cluster.start("b")
     leader = ScriptedPeer(cluster, "a", "b")
     cluster.files["b"].fail_sync()
-    leader.say("b", append(1, (1, 0), (1, data(2))))
-    leader.say("b", RequestVote(2, 10, 1, transfer=True))
+    leader.send("b", append(1, (1, 0), (1, data(2))))
+    leader.send("b", RequestVote(2, 10, 1, transfer=True))
     cluster.time.advance(0.2)
     assert node.failure is not None
     assert node.failure.code == "storage_failed"
-    assert leader.heard(AppendReply) == []
-    assert leader.heard(VoteReply) == []
+    assert leader.received_messages(AppendReply) == []
+    assert leader.received_messages(VoteReply) == []
 
 
 # --- 2: acknowledged entries are dropped ------------------------------------------------------------------------------
@@ -105,7 +105,7 @@ def test_fault_02_stock_drops_acknowledged_entries() -> None:
 
 
 def test_fault_02_ours_keeps_acknowledged_entries() -> None:
-    lone = Lone("b")
+    lone = LoneNode("b")
     assert acked(lone.receive("a", append(1, (1, 0), *[(1, data(index)) for index in range(2, 11)]))) == 10
     assert acked(lone.receive("a", append(1, (4, 1), (1, data(5))))) == 5
     assert lone.wal.last_index == 10
@@ -126,7 +126,7 @@ def test_fault_02_stock_leader_resends_in_flight_entries() -> None:
 
 
 def test_fault_02_ours_does_not_resend_in_flight_entries() -> None:
-    lone = Lone("a")
+    lone = LoneNode("a")
     lone.lead()
     lone.propose(*[data(index) for index in range(3, 13)])
     lone.sent.clear()
@@ -135,7 +135,7 @@ def test_fault_02_ours_does_not_resend_in_flight_entries() -> None:
     lone.tick()
     lone.clock.now_s += 2 * NOTICE_DELAY_S
     lone.sync()
-    (heartbeat,) = lone.heard(AppendEntries, "b")
+    (heartbeat,) = lone.sent_messages(AppendEntries, "b")
     assert (heartbeat.prev_index, heartbeat.entries) == (12, ())
 
 
@@ -152,7 +152,7 @@ def test_fault_03_stock_counts_ack_from_earlier_term() -> None:
 
 
 def test_fault_03_ours_ignores_ack_from_earlier_term() -> None:
-    lone = Lone("a", entries=[(NOOP, 1, 0), *[(data(index), index, 3) for index in range(2, 10)]])
+    lone = LoneNode("a", entries=[(NOOP, 1, 0), *[(data(index), index, 3) for index in range(2, 10)]])
     lone.lead()
     assert lone.engine.term == 4
     lone.receive("b", AppendReply(3, 11, True))
@@ -171,7 +171,7 @@ def test_fault_03_stock_does_not_reply_to_deposed_leader() -> None:
 
 
 def test_fault_03_ours_makes_deposed_leader_step_down() -> None:
-    follower, leader = Lone("b"), Lone("a")
+    follower, leader = LoneNode("b"), LoneNode("a")
     leader.lead()
     follower.engine.adopt_term(9)
     (notice,) = follower.receive("a", append(1, (1, 0)))
@@ -193,7 +193,7 @@ def test_fault_04_stock_commits_unverified_entries(serialized: Any) -> None:
 
 
 def test_fault_04_ours_commits_only_verified_entries() -> None:
-    lone = Lone("b", entries=[(NOOP, 1, 0), *[(data(index), index, 1) for index in range(2, 6)]])
+    lone = LoneNode("b", entries=[(NOOP, 1, 0), *[(data(index), index, 1) for index in range(2, 6)]])
     # Send what a peer sees during a snapshot transfer, then a heartbeat that verifies only entry 1.
     lone.receive("a", ReadProbe(3, 0))
     lone.receive("a", append(3, (100, 3), commit=100))
@@ -228,7 +228,7 @@ def test_fault_05_ours_never_commits_beyond_leader_commit_index() -> None:
     (node,) = cluster.start("b")
     leader = ScriptedPeer(cluster, "a", "b")
     assert node.committed == 1
-    leader.ask("b", append(2, (6, 1), (2, data(7)), (2, data(8)), commit=6), AppendReply)
+    leader.request("b", append(2, (6, 1), (2, data(7)), (2, data(8)), commit=6), AppendReply)
     cluster.time.advance(2 * APPLY_BATCH_INTERVAL_S)
     assert (node.committed, node.machine.applied_index) == (6, 6)
 
@@ -348,7 +348,7 @@ def slow_down_disk(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(FaultyFile, "sync", slow_sync)
 
 
-def test_fault_16_ours_waits_for_a_slow_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fault_16_ours_waits_for_slow_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster("a", listens=False)
     (node,) = cluster.start("a")
     cluster.elect()

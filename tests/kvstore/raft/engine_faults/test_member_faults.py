@@ -11,7 +11,7 @@ from pysyncobj.node import Node, TCPNode
 from kvstore.protocol.model import Member
 from kvstore.raft.wire.messages import AppendReply, PreVote, PreVoteReply, RequestVote, VoteReply
 from tests.kvstore.raft.cluster import Cluster, ScriptedPeer
-from tests.kvstore.raft.fixtures import NOOP, Answer, Lone, append, configuration, data
+from tests.kvstore.raft.fixtures import NOOP, Answer, LoneNode, append, configuration, data
 from tests.support.fakes.stock_engine import NOOP as STOCK_NOOP
 from tests.support.fakes.stock_engine import Stock, membership_change
 
@@ -114,20 +114,20 @@ def test_fault_17_ours_needs_majority_of_logged_members() -> None:
     peers = [ScriptedPeer(cluster, name, "b") for name in "cd"]
     c, d = peers
     assert node.machine.applied_index == 1  # the node does not know whether these entries are committed
-    cluster.until(lambda: all(peer.heard(PreVote) for peer in peers))
-    c.say("b", PreVoteReply(1, 2, True))
+    cluster.until(lambda: all(peer.received_messages(PreVote) for peer in peers))
+    c.send("b", PreVoteReply(1, 2, True))
     cluster.time.advance(0.01)
     assert node.term == 1
-    d.say("b", PreVoteReply(1, 2, True))
-    cluster.until(lambda: all(peer.heard(RequestVote) for peer in peers))
-    c.say("b", VoteReply(2))
+    d.send("b", PreVoteReply(1, 2, True))
+    cluster.until(lambda: all(peer.received_messages(RequestVote) for peer in peers))
+    c.send("b", VoteReply(2))
     cluster.time.advance(0.01)
     assert not node.is_leader
-    d.say("b", VoteReply(2))
+    d.send("b", VoteReply(2))
     cluster.until(lambda: node.is_leader)
 
 
-def test_fault_17_stock_undoes_a_removal_by_applying_an_older_addition() -> None:
+def test_fault_17_stock_undoes_removal_by_applying_older_addition() -> None:
     stock = Stock("b", "ac")
     entries = [(membership_change("add", "d"), 2, 1), (membership_change("rem", "d"), 3, 1)]
     stock.append("a", 1, (1, 0), *entries, commit_index=2)
@@ -137,16 +137,16 @@ def test_fault_17_stock_undoes_a_removal_by_applying_an_older_addition() -> None
     assert {node.id for node in stock.otherNodes} == set("acd")  # although the removal is in its log
 
 
-def test_fault_17_ours_uses_the_newest_configuration_in_the_log() -> None:
+def test_fault_17_ours_uses_newest_configuration_in_log() -> None:
     cluster = Cluster()
     (node,) = cluster.start("b")
     leader = ScriptedPeer(cluster, "a", "b")
     entries = [(1, configuration("abcd").entry()), (1, configuration("abc").entry())]
-    leader.ask("b", append(1, (1, 0), *entries, commit=2), AppendReply)
+    leader.request("b", append(1, (1, 0), *entries, commit=2), AppendReply)
     assert node.machine.applied_index == 2
     assert [member.name for member in node.members] == list("abc")
     # Truncating the newest configuration restores the previous one.
-    leader.ask("b", append(2, (2, 1), (2, data("x")), commit=2), AppendReply)
+    leader.request("b", append(2, (2, 1), (2, data("x")), commit=2), AppendReply)
     assert [member.name for member in node.members] == list("abcd")
 
 
@@ -198,7 +198,7 @@ def test_fault_18_stock_raises_on_every_tick_after_promotion() -> None:
 
 
 def test_fault_18_ours_ignores_acks_from_non_members() -> None:
-    lone = Lone("a")
+    lone = LoneNode("a")
     lone.lead()
     lone.propose(data("x"))
     lone.set_members(configuration("ac"))
@@ -209,7 +209,7 @@ def test_fault_18_ours_ignores_acks_from_non_members() -> None:
     assert lone.engine.commit_index == 1
 
 
-def test_fault_18_ours_promotes_a_learner_under_its_own_name() -> None:
+def test_fault_18_ours_promotes_learner_under_its_own_name() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
     leader = cluster.elect()
@@ -236,6 +236,6 @@ def test_fault_18_stock_does_not_accept_plain_names() -> None:
 
 
 def test_fault_18_ours_accepts_plain_names() -> None:
-    lone = Lone("n1", voters=["n1", "n2", "a-longer.name"])
+    lone = LoneNode("n1", voters=["n1", "n2", "a-longer.name"])
     lone.lead()
     assert lone.engine.next_index("a-longer.name") > 1

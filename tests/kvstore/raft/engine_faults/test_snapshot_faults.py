@@ -19,7 +19,7 @@ from kvstore.raft.model.fsm import Checkpoint
 from kvstore.raft.wire.messages import AppendReply
 from kvstore.raft.wire.outbox import PEER_ITERATION_BYTES_MAX
 from tests.kvstore.raft.cluster import Cluster, ScriptedPeer, encode_image
-from tests.kvstore.raft.fixtures import NOOP, Answer, Lone, acked, append, configuration, data
+from tests.kvstore.raft.fixtures import NOOP, Answer, LoneNode, acked, append, configuration, data
 from tests.support.fakes.stock_engine import NOOP as STOCK_NOOP
 from tests.support.fakes.stock_engine import Stock
 
@@ -75,7 +75,7 @@ def test_fault_14_ours_keeps_acknowledged_entries_on_startup() -> None:
     wal = cluster.wal("b")
     assert (wal.first_index, wal.last_index, node.committed) == (90, 120, 100)
     leader = ScriptedPeer(cluster, "a", "b")
-    reply = leader.ask("b", append(1, (120, 1), commit=110), AppendReply)
+    reply = leader.request("b", append(1, (120, 1), commit=110), AppendReply)
     assert reply == AppendReply(1, 121, True)
     assert cluster.machine("b").payloads == [str(index).encode() for index in range(101, 111)]
 
@@ -91,7 +91,7 @@ def test_fault_14_stock_acknowledges_whole_log_after_damaged_dump(tmp_path: Path
     assert stock.said("next_node_idx")[-1]["success"]
 
 
-def test_fault_14_ours_does_not_start_on_a_damaged_state() -> None:
+def test_fault_14_ours_does_not_start_on_damaged_state() -> None:
     cluster = Cluster()
     cluster.prepare_log("b", [(data(index), index, 1) for index in range(90, 121)])
     cluster.prepare_state("b", b"damaged")
@@ -100,7 +100,7 @@ def test_fault_14_ours_does_not_start_on_a_damaged_state() -> None:
     assert "b:1" not in cluster.network.listeners
 
 
-def test_fault_14_ours_acknowledges_nothing_when_an_install_fails() -> None:
+def test_fault_14_ours_acknowledges_nothing_when_install_fails() -> None:
     cluster = Cluster()
     cluster.prepare_log("b", [(NOOP, 1, 0), *[(data(index), index, 1) for index in range(2, 51)]])
     (node,) = cluster.start("b")
@@ -111,7 +111,7 @@ def test_fault_14_ours_acknowledges_nothing_when_an_install_fails() -> None:
     cluster.time.advance(0.2)
     assert [error.code for error in outcomes] == ["storage_failed"]
     assert node.failure is not None
-    assert leader.heard(AppendReply) == []
+    assert leader.received_messages(AppendReply) == []
     assert cluster.wal("b").last_index == 50
 
 
@@ -131,7 +131,7 @@ def test_fault_15_ours_skips_snapshot_covered_by_log() -> None:
     (node,) = cluster.start("b")
     leader = ScriptedPeer(cluster, "a", "b")
     entries = [(1, data(index)) for index in range(2, 201)]
-    assert leader.ask("b", append(1, (1, 0), *entries), AppendReply) == AppendReply(1, 201, True)
+    assert leader.request("b", append(1, (1, 0), *entries), AppendReply) == AppendReply(1, 201, True)
     offered = Checkpoint(150, 1, configuration("abc").encode())
     assert node.is_snapshot_redundant(offered)
     # The log may also catch up while the snapshot is in transit.
@@ -146,14 +146,14 @@ def test_fault_15_ours_skips_snapshot_below_commit_index() -> None:
     cluster = Cluster()
     (node,) = cluster.start("b")
     leader = ScriptedPeer(cluster, "a", "b")
-    leader.ask("b", append(1, (1, 0), *[(1, data(index)) for index in range(2, 21)], commit=20), AppendReply)
+    leader.request("b", append(1, (1, 0), *[(1, data(index)) for index in range(2, 21)], commit=20), AppendReply)
     cluster.machine("b").flush()
     cluster.wal("b").drop_before(15, 0)
     assert node.is_snapshot_redundant(Checkpoint(10, 1, b""))
     assert not node.is_snapshot_redundant(Checkpoint(21, 1, b""))
 
 
-def test_fault_15_ours_replaces_a_conflicting_log() -> None:
+def test_fault_15_ours_replaces_conflicting_log() -> None:
     cluster = Cluster()
     cluster.start("a", "b")
     cluster.lead("b")
@@ -173,7 +173,7 @@ def test_fault_15_ours_replaces_a_conflicting_log() -> None:
 # --- 20: miscellaneous ------------------------------------------------------------------------------------------------
 
 
-def test_fault_20_stock_forgets_callbacks_below_an_installed_snapshot(tmp_path: Path) -> None:
+def test_fault_20_stock_forgets_callbacks_below_installed_snapshot(tmp_path: Path) -> None:
     stock = Stock("b", "ac", **dump_settings(tmp_path, 100))
     stock.tick()
     stock.lead(1)
@@ -204,7 +204,7 @@ def test_fault_20_ours_fails_pending_proposals_on_losing_leadership() -> None:
     assert cluster.machine("a").payloads == [b"x"]
 
 
-def test_fault_20_stock_forwards_old_requests_after_a_step_down() -> None:
+def test_fault_20_stock_forwards_old_requests_after_step_down() -> None:
     stock = Stock("a", "bc", commandsWaitLeader=True)
     stock.lead(1)
     stock.store("x")
@@ -216,7 +216,7 @@ def test_fault_20_stock_forwards_old_requests_after_a_step_down() -> None:
 
 
 def test_fault_20_ours_forwards_no_requests() -> None:
-    lone = Lone("a")
+    lone = LoneNode("a")
     lone.lead()
     lone.engine.queue_proposal(data("x"))
     lone.engine.adopt_term(2)
@@ -224,7 +224,7 @@ def test_fault_20_ours_forwards_no_requests() -> None:
     lone.engine.drop_proposals()
     lone.receive("b", append(2, (2, 1), (2, NOOP)))
     lone.tick()
-    assert [message for _, message in lone.engine_said if message["type"] == "apply_command"] == []
+    assert [message for _, message in lone.engine_messages if message["type"] == "apply_command"] == []
     assert data("x") not in [payload for payload, _, _ in lone.wal.entries]
 
 
@@ -240,8 +240,8 @@ def test_fault_20_stock_backtracks_one_entry_per_round_trip() -> None:
     assert round_trips == 11
 
 
-def test_fault_20_ours_finds_the_common_entry_in_one_round_trip() -> None:
-    follower = Lone("b", entries=[(NOOP, 1, 0), *[(data(index), index, 1) for index in range(2, 1002)]])
+def test_fault_20_ours_finds_common_entry_in_one_round_trip() -> None:
+    follower = LoneNode("b", entries=[(NOOP, 1, 0), *[(data(index), index, 1) for index in range(2, 1002)]])
     (rejection,) = follower.receive("a", append(3, (1001, 2)))
     assert rejection == AppendReply(3, 2, False)
     assert acked(follower.receive("a", append(3, (1, 0), *[(2, data("x"))] * 1000))) == 1001
@@ -330,7 +330,7 @@ def test_fault_20_stock_leaks_two_descriptors_per_engine() -> None:
 def test_fault_20_ours_leaks_no_descriptors() -> None:
     before = count_open_fds()
     for _ in range(5):
-        lone = Lone("a")
+        lone = LoneNode("a")
         lone.lead()
         lone.propose(data("x"))
     assert count_open_fds() == before

@@ -99,7 +99,7 @@ def harness(monkeypatch: pytest.MonkeyPatch) -> Harness:
     return Harness(monkeypatch)
 
 
-def test_a_fast_disk_is_synced_inline(harness: Harness) -> None:
+def test_fast_disk_is_synced_inline(harness: Harness) -> None:
     for _ in range(3):
         harness.append()
         harness.sync.run()
@@ -119,7 +119,7 @@ def test_sync_uses_thread_while_disk_is_busy(harness: Harness) -> None:
     assert harness.wal.durable_index == 2
 
 
-def test_a_new_segment_is_written_in_a_thread(harness: Harness) -> None:
+def test_new_segment_is_written_in_thread(harness: Harness) -> None:
     harness.append()
     harness.sync.run()
     harness.wal.append(bytes(SEGMENT_BYTES), 2, 1)
@@ -287,7 +287,7 @@ def test_threaded_sync_failure_is_reported_and_keeps_durable_index(harness: Harn
         harness.sync.run()
 
 
-async def test_finish_waits_for_the_thread(harness: Harness) -> None:
+async def test_finish_waits_for_thread(harness: Harness) -> None:
     await harness.sync.finish()
     harness.become_slow()
     harness.append()

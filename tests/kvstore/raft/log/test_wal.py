@@ -42,7 +42,7 @@ def segments(files: FaultyFiles) -> list[str]:
 # --- content ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_new_log_is_empty_and_keeps_its_node_id() -> None:
+def test_new_log_is_empty_and_keeps_its_node_id() -> None:
     files = FaultyFiles()
     wal = open_wal(files)
     assert (wal.first_index, wal.last_index, wal.last_term, wal.durable_index) == (0, 0, 0, 0)
@@ -70,7 +70,7 @@ def test_entries_term_and_vote_survive_power_loss() -> None:
     assert (reopen(files).term, reopen(files).voted_for) == (4, None)
 
 
-def test_unsynced_entries_survive_a_kill_but_not_a_power_loss() -> None:
+def test_unsynced_entries_survive_kill_but_not_power_loss() -> None:
     files = FaultyFiles()
     wal = open_wal(files)
     add(wal, 1, 3)
@@ -120,7 +120,7 @@ def test_sync_advances_durable_index() -> None:
     assert (wal.durable_index, wal.synced_position) == (3, wal.position)
 
 
-def test_truncation_lowers_the_durable_index() -> None:
+def test_truncation_lowers_durable_index() -> None:
     files = FaultyFiles()
     wal = open_wal(files)
     add(wal, 1, 9)
@@ -155,7 +155,7 @@ def test_appends_are_accepted_during_sync() -> None:
     assert reopen(files).last_index == 5
 
 
-def test_entries_truncated_during_a_sync_do_not_count_as_durable() -> None:
+def test_entries_truncated_during_sync_do_not_count_as_durable() -> None:
     wal = open_wal(FaultyFiles())
     add(wal, 1, 9)
     work = wal.start_sync()
@@ -298,7 +298,7 @@ def test_drop_before_retains_tail_for_lagging_peers() -> None:
     assert (wal.first_index, wal.last_index, wal.size_bytes) == (100, 100, 10)  # the last entry always stays
 
 
-def test_a_log_emptied_by_a_truncation_stays_empty_after_opening() -> None:
+def test_log_emptied_by_truncation_stays_empty_after_opening() -> None:
     files = FaultyFiles()
     wal = open_wal(files)
     add(wal, 1, 20)
@@ -332,7 +332,7 @@ def test_reset_leaves_single_entry() -> None:
     assert reopen(files, segment_bytes=600).entries == entries
 
 
-def test_a_reset_to_a_later_term_records_that_term_without_a_vote() -> None:
+def test_reset_to_later_term_records_that_term_without_vote() -> None:
     files = FaultyFiles()
     wal = open_wal(files)
     wal.set_term(3, "b")
@@ -344,7 +344,7 @@ def test_a_reset_to_a_later_term_records_that_term_without_a_vote() -> None:
     assert reopen(files).term == 5
 
 
-def test_an_unfinished_segment_is_deleted() -> None:
+def test_unfinished_segment_is_deleted() -> None:
     files = FaultyFiles()
     wal = open_wal(files)
     add(wal, 1, 3)
@@ -421,7 +421,7 @@ def test_full_disk_fails_log_until_reopened() -> None:
     assert reopen(files, segment_bytes=1000).last_index == acknowledged + 100
 
 
-def test_no_log_is_created_on_a_full_disk() -> None:
+def test_no_log_is_created_on_full_disk() -> None:
     files = FaultyFiles(capacity_bytes=100)
     with pytest.raises(OSError, match="No space left"):
         open_wal(files)

@@ -312,7 +312,7 @@ def test_truncated_segment_is_rejected() -> None:
             open_wal(FaultyFiles.of_image(image | {newest: image[newest][:size]}))
 
 
-def test_a_missing_newest_segment_is_refused() -> None:
+def test_missing_newest_segment_is_rejected() -> None:
     files = FaultyFiles()
     write_log(files).close()
     image = files.image()

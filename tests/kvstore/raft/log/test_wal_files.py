@@ -94,7 +94,7 @@ def test_directory_operations(files_and_root: tuple[Files, str]) -> None:
     assert files.list_dir(root) == ["b"]
 
 
-def test_a_rename_replaces_the_existing_file(files_and_root: tuple[Files, str]) -> None:
+def test_rename_replaces_existing_file(files_and_root: tuple[Files, str]) -> None:
     files, root = files_and_root
     for name in ("old", "new"):
         file = files.open(f"{root}/{name}", create=True)
@@ -119,7 +119,7 @@ def test_lock_is_exclusive(files_and_root: tuple[Files, str]) -> None:
     assert files.lock(f"{root}/lock") is not None
 
 
-def test_the_log_works_on_each_file_layer(files_and_root: tuple[Files, str]) -> None:
+def test_log_works_on_each_file_layer(files_and_root: tuple[Files, str]) -> None:
     files, root = files_and_root
     for round_ in range(3):
         wal = Wal.open(files, f"{root}/wal", node_id="n", segment_bytes=500)
@@ -146,7 +146,7 @@ def write_old_then_new(files: FaultyFiles, *, sync: bool) -> None:
         file.sync()
 
 
-def test_a_power_loss_loses_unsynced_data() -> None:
+def test_power_loss_loses_unsynced_data() -> None:
     for sync in (False, True):
         files = FaultyFiles()
         write_old_then_new(files, sync=sync)
@@ -209,7 +209,7 @@ def test_directory_entries_persist_in_creation_order() -> None:
     assert seen == {"", "a", "ab", "abc"}
 
 
-def test_a_truncation_is_undone_by_power_loss() -> None:
+def test_truncation_is_undone_by_power_loss() -> None:
     files = FaultyFiles()
     write_old_then_new(files, sync=True)
     file = files.open("d/a")
@@ -269,7 +269,7 @@ def test_full_disk_causes_partial_write() -> None:
     assert files.free_bytes == 1000
 
 
-def test_the_fake_disk_can_stop_at_any_operation() -> None:
+def test_fake_disk_can_stop_at_any_operation() -> None:
     files = FaultyFiles()
     files.stop_after = 2
     files.make_dirs("d")
@@ -285,7 +285,7 @@ def test_the_fake_disk_can_stop_at_any_operation() -> None:
 # --- PowerLossFiles: another process sees the directory as a SIGKILL would leave it -----------------------------------
 
 
-def test_nothing_is_on_the_disk_before_a_sync(tmp_path: Path) -> None:
+def test_nothing_is_on_disk_before_sync(tmp_path: Path) -> None:
     files, disk = PowerLossFiles(), SystemFiles()
     root = str(tmp_path)
     file = files.open(f"{root}/a", create=True)
@@ -313,7 +313,7 @@ def test_nothing_is_on_the_disk_before_a_sync(tmp_path: Path) -> None:
     assert disk.read(f"{root}/c") == b"three"
 
 
-def test_without_sync_nothing_ever_reaches_the_disk(tmp_path: Path) -> None:
+def test_without_sync_nothing_ever_reaches_disk(tmp_path: Path) -> None:
     files, disk = PowerLossFiles(sync_does_nothing=True), SystemFiles()
     root = str(tmp_path)
     files.replace(f"{root}/a", b"one")
@@ -358,7 +358,7 @@ def acknowledged_before_kill(directory: str, mode: str, count: int) -> int:
     return int([line for line in [last, *rest] if line.endswith("\n")][-1])
 
 
-def test_a_killed_process_loses_exactly_its_unsynced_data(tmp_path: Path) -> None:
+def test_killed_process_loses_exactly_its_unsynced_data(tmp_path: Path) -> None:
     directory = f"{tmp_path}/wal"
     for count in (40, 65):
         acknowledged = acknowledged_before_kill(directory, "power-loss", count)
@@ -368,7 +368,7 @@ def test_a_killed_process_loses_exactly_its_unsynced_data(tmp_path: Path) -> Non
         wal.close()
 
 
-def test_the_control_without_syncs_loses_acknowledged_entries(tmp_path: Path) -> None:
+def test_control_without_syncs_loses_acknowledged_entries(tmp_path: Path) -> None:
     directory = f"{tmp_path}/wal"
     assert acknowledged_before_kill(directory, "control", 40) >= 40
     assert Wal.open(SystemFiles(), directory, node_id="n", segment_bytes=3000).last_index == 0

@@ -194,12 +194,11 @@ def test_without_keys_node_with_leader_ignores_non_members() -> None:
     assert (cluster.elect().term, cluster.machine("b").payloads) == (term, [b"before", b"after"])
 
 
-# --- nodes that were unavailable
-# ---------------------------------------------------------------------------------------------
+# --- nodes that were offline ------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("needs_snapshot", [False, True])
-def test_a_node_catches_up_after_all_others_were_replaced_twice(needs_snapshot: bool) -> None:
+def test_node_catches_up_after_all_others_were_replaced_twice(needs_snapshot: bool) -> None:
     cluster, leader = start_cluster()
     cluster.crash("c")
     for new, old in zip("defg", "abde", strict=True):
@@ -258,7 +257,7 @@ def test_founder_removed_before_first_start_learns_of_removal() -> None:
     cluster.until(lambda: late.status().role == "removed")
 
 
-def test_the_longest_chain_fits_into_a_handshake() -> None:
+def test_longest_chain_fits_into_handshake() -> None:
     chain = (ATTACKER_KEY.admit("cluster", ATTACKER_KEY.public, 1 << 40),) * proofs.CHAIN_MAX
     address = "h" * 253 + ":65535"
     identity = Identity("c" * 32, "n" * 64, "i" * 16, address, address, FAR_AHEAD, founders=("i" * 16,) * MEMBERS_MAX)
@@ -267,7 +266,7 @@ def test_the_longest_chain_fits_into_a_handshake() -> None:
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])
-def test_a_node_does_not_start_without_its_key(is_damaged: bool) -> None:
+def test_node_does_not_start_without_its_key(is_damaged: bool) -> None:
     cluster, _ = start_cluster()
     cluster.crash("b")
     if is_damaged:

@@ -13,7 +13,7 @@ from kvstore.raft.log.wal import Wal
 from kvstore.raft.membership.changes import PROMOTION_LAG_MAX, RESEND_INTERVAL_S, Changes
 from kvstore.raft.model.members import Configuration
 from kvstore.raft.wire.messages import Message, TimeoutNow
-from tests.kvstore.raft.fixtures import NOOP, SEGMENT_BYTES, Answer, Lines, configuration, data
+from tests.kvstore.raft.fixtures import NOOP, SEGMENT_BYTES, Answer, LogRecorder, configuration, data
 from tests.support.fakes.files import FaultyFiles
 
 NEW_MEMBER = Member("d", "d:1", "d:2", "id-d", False)
@@ -56,7 +56,7 @@ class Harness:
         self.wal = Wal.open(FaultyFiles(), "/wal", node_id="1", segment_bytes=SEGMENT_BYTES)
         self.wal.append(NOOP, 1, 0)
         self.wal.append(NOOP, 2, 2)
-        self.changes = Changes("a", self.leader, self.wal, self.leader.send, Lines())
+        self.changes = Changes("a", self.leader, self.wal, self.leader.send, LogRecorder())
         self.set_members(configuration("abc"))
 
     def set_members(self, members: Configuration) -> None:
@@ -154,7 +154,7 @@ def test_uncommitted_data_entries_do_not_block_changes(harness: Harness) -> None
     assert len(harness.leader.proposed) == 1
 
 
-def test_only_a_leader_changes_members(harness: Harness) -> None:
+def test_only_leader_changes_members(harness: Harness) -> None:
     harness.leader.accepting = False
     responses = [Answer(), Answer(), Answer()]
     harness.changes.add_learner(NEW_MEMBER, responses[0])
@@ -163,7 +163,7 @@ def test_only_a_leader_changes_members(harness: Harness) -> None:
     assert [error_code(response) for response in responses] == ["not_leader"] * 3
 
 
-def test_a_refused_change_does_not_block_the_next_one(harness: Harness) -> None:
+def test_rejected_change_does_not_block_next_one(harness: Harness) -> None:
     response = Answer()
     harness.changes.remove("stranger", response)
     assert isinstance(response.error, Refused)
@@ -184,7 +184,7 @@ def test_removing_leader_checks_quorum_first(harness: Harness) -> None:
     assert error_code(forced) == "would_lose_quorum", "force must not remove the last voter"
 
 
-def test_a_leader_does_not_remove_itself(harness: Harness) -> None:
+def test_leader_does_not_remove_itself(harness: Harness) -> None:
     response = Answer()
     harness.changes.remove("a", response)
     assert error_code(response) == "cannot_remove_leader"
@@ -210,7 +210,7 @@ def test_new_leader_waits_before_treating_silent_members_as_dead(harness: Harnes
     assert error_code(retry) == "membership_busy", "the grace period should restart after re-election"
 
 
-def test_a_removal_that_would_lose_the_quorum_is_refused(harness: Harness) -> None:
+def test_removal_that_would_lose_quorum_is_rejected(harness: Harness) -> None:
     harness.leader.connected = set("ac")
     harness.changes.step(5.0)
     harness.changes.step(6.0)
@@ -224,7 +224,7 @@ def test_a_removal_that_would_lose_the_quorum_is_refused(harness: Harness) -> No
     assert harness.take_proposal().voters == set("ab")
 
 
-def test_a_learner_is_promoted_when_it_has_caught_up(harness: Harness) -> None:
+def test_learner_is_promoted_when_it_has_caught_up(harness: Harness) -> None:
     harness.set_members(configuration("abc", "d"))
     harness.leader.connected = set("abcd")
     harness.leader.committed = 2
@@ -233,7 +233,7 @@ def test_a_learner_is_promoted_when_it_has_caught_up(harness: Harness) -> None:
     assert harness.take_proposal().voters == set("abcd")
 
 
-def test_a_learner_that_is_far_behind_is_not_promoted(harness: Harness) -> None:
+def test_learner_that_is_far_behind_is_not_promoted(harness: Harness) -> None:
     harness.set_members(configuration("abc", "d"))
     harness.leader.connected = set("abcd")
     for index in range(3, PROMOTION_LAG_MAX + 5):
@@ -268,7 +268,7 @@ def test_unreachable_learner_is_not_promoted(harness: Harness) -> None:
     assert harness.leader.proposed == []
 
 
-def test_a_node_with_an_older_version_is_neither_added_nor_promoted(harness: Harness) -> None:
+def test_node_with_older_version_is_neither_added_nor_promoted(harness: Harness) -> None:
     """It would stop at the next entry, which could cost the enlarged cluster its quorum."""
     harness.leader.connected = set("abcd")
     harness.leader.matched["d"] = 2
@@ -304,7 +304,7 @@ def test_node_ids_are_recorded_once_they_are_known(harness: Harness) -> None:
     assert harness.leader.proposed == []
 
 
-def test_recording_a_node_id_waits_for_other_changes(harness: Harness) -> None:
+def test_recording_node_id_waits_for_other_changes(harness: Harness) -> None:
     identities = {"b": Member("b", "b:1", "b:2", "id-b", False)}
     harness.changes.add_learner(NEW_MEMBER, Answer())
     harness.changes.record_identities(identities)
@@ -386,7 +386,7 @@ def test_transfer_fails_if_no_other_voter_is_reachable(harness: Harness) -> None
     assert error_code(response) == "transfer_failed"
 
 
-def test_only_a_leader_can_transfer_leadership(harness: Harness) -> None:
+def test_only_leader_can_transfer_leadership(harness: Harness) -> None:
     harness.leader.accepting = False
     response = Answer()
     harness.changes.transfer("b", 110.0, response)

@@ -41,7 +41,7 @@ def test_malformed_configuration_is_rejected(payload: bytes) -> None:
         Configuration.decode(payload)
 
 
-def test_a_newer_format_is_refused() -> None:
+def test_newer_format_is_rejected() -> None:
     payload = msgspec.msgpack.encode([CONFIGURATION_FORMAT + 1, []])
     with pytest.raises(NewerConfiguration, match="format"):
         Configuration.decode(payload)
@@ -55,7 +55,7 @@ def test_quorum(voters: str, quorum: int) -> None:
     assert members.has_quorum(voters[:quorum])
 
 
-def test_an_empty_set_is_not_a_quorum() -> None:
+def test_empty_set_is_not_quorum() -> None:
     assert not Configuration().has_quorum([])
 
 
@@ -90,7 +90,7 @@ def test_existing_name_with_different_node_id_is_rejected() -> None:
 
 
 @pytest.mark.parametrize("field", ["name", "peer_address", "node_id"])
-def test_a_member_without_name_address_or_id_is_refused(field: str) -> None:
+def test_member_without_name_address_or_id_is_rejected(field: str) -> None:
     with pytest.raises(Refused) as caught:
         configuration("abc").add_learner(msgspec.structs.replace(NEW_MEMBER, **{field: ""}))
     assert error_code(caught) == "invalid_request"
@@ -118,7 +118,7 @@ def test_a_member_without_name_address_or_id_is_refused(field: str) -> None:
         {"client_address": "a:1"},
     ],
 )
-def test_a_member_with_an_unusable_address_is_refused(field: dict[str, str]) -> None:
+def test_member_with_unusable_address_is_rejected(field: dict[str, str]) -> None:
     with pytest.raises(Refused) as caught:
         configuration("abc").add_learner(msgspec.structs.replace(NEW_MEMBER, **field))
     assert error_code(caught) == "invalid_request"
@@ -139,7 +139,7 @@ def test_members_from_earlier_versions_can_still_be_read() -> None:
     assert Configuration.decode(legacy.encode()) == legacy
 
 
-def test_the_number_of_members_is_bounded() -> None:
+def test_number_of_members_is_bounded() -> None:
     members = configuration([f"n{number}" for number in range(MEMBERS_MAX)])
     with pytest.raises(Refused) as caught:
         members.add_learner(NEW_MEMBER)
@@ -163,7 +163,7 @@ def test_only_learners_can_be_promoted() -> None:
     assert error_code(caught) == "member_unknown"
 
 
-def test_a_removal_that_would_lose_the_quorum_is_refused() -> None:
+def test_removal_that_would_lose_quorum_is_rejected() -> None:
     members = configuration("abc")
     assert members.remove("c", "ab").voters == {"a", "b"}
     with pytest.raises(Refused) as caught:
@@ -175,7 +175,7 @@ def test_dead_node_can_be_removed_if_quorum_remains() -> None:
     assert configuration("abcde").remove("e", "abc").voters == set("abcd")
 
 
-def test_a_learner_may_be_removed() -> None:
+def test_learner_may_be_removed() -> None:
     assert configuration("abc", "d").remove("d", "ab").learners == frozenset()
 
 
@@ -211,7 +211,7 @@ def test_reported_node_ids_and_addresses_are_recorded() -> None:
     assert changed.record_identities({"a": Member("a", "", "", "id-a", False)}) == changed
 
 
-def test_a_known_node_id_never_changes() -> None:
+def test_known_node_id_never_changes() -> None:
     members = configuration("ab").record_identities({"a": Member("a", "a:1", "", "id-a", False)})
     assert members.record_identities({"a": Member("a", "evil:1", "", "another", False)}) == members
 

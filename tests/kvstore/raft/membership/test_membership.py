@@ -75,7 +75,7 @@ def test_replacement_with_same_name_does_not_inherit_match_index() -> None:
     assert cluster.machine("b2").payloads == cluster.machine("a").payloads
 
 
-def test_a_replaced_node_cannot_vote_over_its_old_connections() -> None:
+def test_replaced_node_cannot_vote_over_its_old_connections() -> None:
     """The old b ignores its removal and stays connected to c.
 
     If c counted its vote as the successor's, c could be elected while a still has a quorum with the successor.

@@ -27,7 +27,7 @@ def create_directory() -> tuple[FaultyFiles, StateDirectory]:
     return files, StateDirectory(files, "data/state")
 
 
-def test_first_use_makes_the_pointer_durable() -> None:
+def test_first_use_makes_pointer_durable() -> None:
     files, directory = create_directory()
     assert directory.current() == "data/state/state-0"
     files.crash()
@@ -102,7 +102,7 @@ def test_paths_are_unique_and_kept_while_in_use() -> None:
     assert StateDirectory(files, "data/state").new_state() not in paths
 
 
-def test_sweep_removes_all_but_the_current_state() -> None:
+def test_sweep_removes_all_but_current_state() -> None:
     files, directory = create_directory()
     write_state(files, directory.current(), b"kept")
     for path in (directory.new_state(), directory.new_checkpoint()):
@@ -128,7 +128,7 @@ def test_damaged_pointer_is_rejected_and_nothing_is_removed() -> None:
     assert files.read("data/state/state-0/data") == b"kept"
 
 
-def test_a_missing_state_is_not_replaced_by_an_empty_one() -> None:
+def test_missing_state_is_not_replaced_by_empty_one() -> None:
     files, directory = create_directory()
     write_state(files, directory.current(), b"")
     write_state(files, directory.new_state(), b"")
@@ -152,7 +152,7 @@ def test_missing_pointer_is_not_recreated_if_later_state_exists() -> None:
     assert files.list_dir("data/state") == ["state-1"]
 
 
-def test_reading_the_current_state_creates_nothing() -> None:
+def test_reading_current_state_creates_nothing() -> None:
     files = FaultyFiles()
     assert StateDirectory(files, "data/state").existing_path() == ""
     assert not files.exists("data/state")

@@ -115,7 +115,7 @@ def test_snapshot_transfer_does_not_delay_messages() -> None:
     world.stop()
 
 
-def test_the_progress_of_a_snapshot_is_reported() -> None:
+def test_progress_of_snapshot_is_reported() -> None:
     world = World("n1", "n2", bytes_per_s=MIB)
     sender, receiver = world.nodes["n1"], world.nodes["n2"]
     assert receiver.snapshots.receiving_bytes == (0, 0)
@@ -316,7 +316,7 @@ def test_install_on_busy_node_is_retried_without_resending_data(world: World, pa
 
 
 @pytest.mark.parametrize("fault", ["raises", "differs"])
-def test_a_snapshot_that_differs_from_its_offer_is_refused(world: World, pair: tuple[Node, Node], fault: str) -> None:
+def test_snapshot_that_differs_from_its_offer_is_rejected(world: World, pair: tuple[Node, Node], fault: str) -> None:
     sender, receiver = pair
     if fault == "raises":
         receiver.machine.inspect_error = ValueError("no such state")
@@ -360,7 +360,7 @@ def test_abandoned_partial_snapshot_is_removed(world: World, pair: tuple[Node, N
     assert_nothing_changed(receiver)
 
 
-def test_a_newer_snapshot_replaces_a_partial_one() -> None:
+def test_newer_snapshot_replaces_partial_one() -> None:
     world = World("n1", "n2", "n3", bytes_per_s=MIB)
     first, receiver, second = (world.nodes[name] for name in ("n1", "n2", "n3"))
     second.machine.state, second.machine.applied_index = {"newer": b"newer"}, 200
@@ -516,7 +516,7 @@ def test_wire_round_trip() -> None:
 
 
 @pytest.mark.parametrize("name", ["", ".", "..", "a/b", "../x", "/etc/x", "a\0b", "x" * 256, "é" * 128])
-def test_a_file_name_with_a_path_is_refused(name: str) -> None:
+def test_file_name_with_path_is_rejected(name: str) -> None:
     body = wire.encode(wire.Offer("id", 5, 2, b"m", (wire.FileInfo(name, 3, 7),)))
     with pytest.raises(Refused):
         wire.decode(body)

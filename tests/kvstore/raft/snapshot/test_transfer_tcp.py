@@ -103,7 +103,7 @@ async def test_snapshot_completes_despite_broken_connections(pair: tuple[Node, N
     await until(lambda: sender.state_names() == ["CURRENT", "state-0"])
 
 
-async def test_finish_waits_for_the_threads(pair: tuple[Node, Node]) -> None:
+async def test_finish_waits_for_threads(pair: tuple[Node, Node]) -> None:
     sender, receiver = pair
     sender.snapshots.send("n2", lambda error, checkpoint: pytest.fail("callback invoked after stop"))
     await until(lambda: receiver.snapshots.receiver._transfer)

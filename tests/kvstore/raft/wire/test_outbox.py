@@ -79,7 +79,7 @@ def test_append_with_entries_supersedes_heartbeat() -> None:
         assert message.entries
 
 
-def test_appends_to_other_peers_do_not_replace_a_heartbeat() -> None:
+def test_appends_to_other_peers_do_not_replace_heartbeat() -> None:
     wire = FakeWire()
     wire.outbox.add_append("a", engine_append(7, data("x")), 0)
     wire.outbox.add_append("b", engine_append(8), 0)
@@ -87,7 +87,7 @@ def test_appends_to_other_peers_do_not_replace_a_heartbeat() -> None:
     assert [peer for peer, _ in wire.messages] == ["a", "b"]
 
 
-def test_an_append_to_several_peers_is_encoded_once() -> None:
+def test_append_to_several_peers_is_encoded_once() -> None:
     wire = FakeWire()
     for peer in "abc":
         wire.outbox.add_append(peer, engine_append(7, data("x")), 0)

@@ -144,7 +144,7 @@ def test_fragmented_frames_are_reassembled(world: World, pair: tuple[Node, Node]
         assert [body for _, body in second.bodies] == bodies
 
 
-def test_sending_to_an_unconnected_peer_fails(world: World) -> None:
+def test_sending_to_unconnected_peer_fails(world: World) -> None:
     (node,) = world.add("n1")
     assert not node.transport.send("n2", b"x")
     assert not node.transport.connected("n2")
@@ -161,7 +161,7 @@ def test_late_peer_is_reached_within_max_backoff(world: World) -> None:
     assert world.time.run_until(lambda: first.transport.connected("n2")) <= 2.1
 
 
-def test_a_healthy_start_logs_no_warnings(world: World) -> None:
+def test_healthy_start_logs_no_warnings(world: World) -> None:
     """The nodes of a new cluster rarely start simultaneously."""
     (first,) = world.add("n1")
     first.transport.set_peers({"n2": "n2:1"})
@@ -173,7 +173,7 @@ def test_a_healthy_start_logs_no_warnings(world: World) -> None:
     assert first.lines + second.lines == []
 
 
-def test_a_peer_of_another_cluster_is_logged_at_once(world: World) -> None:
+def test_peer_of_another_cluster_is_logged_immediately(world: World) -> None:
     (first,) = world.add("n1")
     world.nodes["n2"] = Node(world, "n2", cluster_id="other")
     first.transport.set_peers({"n2": "n2:1"})
@@ -183,7 +183,7 @@ def test_a_peer_of_another_cluster_is_logged_at_once(world: World) -> None:
     ]
 
 
-def test_a_peer_that_connects_after_a_restart_is_dialled_at_once(world: World, pair: tuple[Node, Node]) -> None:
+def test_peer_that_connects_after_restart_is_dialled_immediately(world: World, pair: tuple[Node, Node]) -> None:
     first, second = pair
     second.transport.stop()
     world.time.run_until(lambda: ("down", "n2") in first.events)
@@ -195,7 +195,7 @@ def test_a_peer_that_connects_after_a_restart_is_dialled_at_once(world: World, p
         assert world.time.run_until(lambda: first.transport.connected("n2")) < 0.01
 
 
-def test_a_peer_that_starts_during_an_attempt_is_dialled_again(world: World) -> None:
+def test_peer_that_starts_during_attempt_is_dialled_again(world: World) -> None:
     """Packets to a powered-off host are lost, so the first attempt would otherwise run until its timeout."""
     (first,) = world.add("n1")
     world.network.kill("n2", silently=True)
@@ -209,7 +209,7 @@ def test_a_peer_that_starts_during_an_attempt_is_dialled_again(world: World) -> 
     assert (first.events, second.events) == ([("up", "n2")], [("up", "n1")])
 
 
-def test_a_lost_connection_is_replaced(world: World, pair: tuple[Node, Node]) -> None:
+def test_lost_connection_is_replaced(world: World, pair: tuple[Node, Node]) -> None:
     first, second = pair
     assert world.network.break_streams("n1", "n2") == 2
     world.time.run_until(lambda: ("down", "n2") in first.events)
@@ -287,7 +287,7 @@ WRONG_PEERS: list[tuple[str, Callable[[World], Node]]] = [
 
 
 @pytest.mark.parametrize(("code", "create_peer"), WRONG_PEERS)
-def test_a_handshake_with_the_wrong_cluster_or_node_is_refused(
+def test_handshake_with_wrong_cluster_or_node_is_rejected(
     world: World, code: str, create_peer: Callable[[World], Node]
 ) -> None:
     (first,) = world.add("n1")
@@ -323,7 +323,7 @@ def test_identity_rejected_by_handler_cannot_connect(world: World) -> None:
     assert first.transport.refused["node_identity_changed"] > 1
 
 
-def test_a_peer_with_another_protocol_version_is_refused(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_peer_with_another_protocol_version_is_rejected(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     first, second = world.add("n1", "n2")
     monkeypatch.setattr(connection_module, "PROTOCOL_VERSION", 3)
     first.transport.set_peers({"n2": "n2:1"})
@@ -342,7 +342,7 @@ class RawClient(asyncio.Protocol):
 
     def __init__(self, world: World, to: str, data: bytes) -> None:
         self.data = data
-        self.answer = b""
+        self.response = b""
         self.is_closed = False
         world.network.host("stranger").connect(f"{to}:1", lambda: self, self.failed, 1.0)
 
@@ -354,7 +354,7 @@ class RawClient(asyncio.Protocol):
         transport.write(self.data)
 
     def data_received(self, data: bytes) -> None:
-        self.answer += data
+        self.response += data
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.is_closed = True
@@ -383,7 +383,7 @@ def test_junk_closes_only_its_own_connection(world: World, pair: tuple[Node, Nod
     client = RawClient(world, "n1", junk)
     world.time.run_until(lambda: client.is_closed)
     assert first.transport.refused == Counter({code: 1})
-    assert code.encode() in client.answer
+    assert code.encode() in client.response
     second.transport.send("n1", b"still here")
     world.time.advance(0.01)
     assert first.bodies == [("n2", b"still here")]
@@ -486,7 +486,7 @@ def test_set_peers_updates_connections(world: World) -> None:
     moved.transport.stop()
 
 
-def test_there_are_no_events_after_a_stop(world: World, pair: tuple[Node, Node]) -> None:
+def test_there_are_no_events_after_stop(world: World, pair: tuple[Node, Node]) -> None:
     first, second = pair
     first.transport.send("n2", b"last words")
     first.transport.stop()
@@ -497,7 +497,7 @@ def test_there_are_no_events_after_a_stop(world: World, pair: tuple[Node, Node])
     assert not first.transport.send("n2", b"x")
 
 
-def test_a_port_in_use_is_an_error(world: World) -> None:
+def test_port_in_use_is_error(world: World) -> None:
     world.add("n1")
     with pytest.raises(StartupError) as caught:
         Node(world, "n9", address="n1:1")

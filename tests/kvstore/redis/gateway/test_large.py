@@ -186,7 +186,7 @@ def test_quota_classifies_an_upload_by_its_commands(
         return True
 
     for size_bytes, expected in ((1000, in_reserve), (2000, beyond_reserve)):
-        setup.at(size_bytes)
+        setup.resize(size_bytes)
         assert list(map(is_allowed, _blocks_for(block(*lines)))) == expected
 
 

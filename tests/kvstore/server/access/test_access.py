@@ -90,7 +90,7 @@ async def test_first_key_makes_authentication_mandatory(tmp_path: Path) -> None:
                 assert await code_of(client.access_list()) == "access_denied"
 
 
-async def test_a_wrong_secret_is_refused_counted_and_not_logged(tmp_path: Path) -> None:
+async def test_wrong_secret_is_rejected_counted_and_not_logged(tmp_path: Path) -> None:
     async with served(tmp_path, admin_key=ALL) as cluster:
         for name, secret in (("ops", "hush" * 8), ("nobody", "hush" * 8)):
             async with cluster.client(name, secret) as client:

@@ -68,7 +68,7 @@ async def is_served(kv: kvstore.Client) -> bool:
     return False
 
 
-async def test_a_client_with_a_certificate_is_served(pki: Pki, serve: Serve) -> None:
+async def test_client_with_certificate_is_served(pki: Pki, serve: Serve) -> None:
     async with serve(pki.files("n1")) as node:
         for server_name in ("", "kvstore", "n1"):
             async with client(node, pki.files("shop"), server_name) as kv:
@@ -175,7 +175,7 @@ async def test_certificate_allows_non_loopback_address(pki: Pki, serve: Serve) -
         pass
 
 
-def test_a_node_warns_once_a_day_before_its_certificate_expires(pki: Pki) -> None:
+def test_node_warns_once_day_before_its_certificate_expires(pki: Pki) -> None:
     world, log = World(), RecordingLog()
     certificate = NodeCertificate("n1", pki.files("n1"), virtual_environment(world), log, accepts_plain=False)
     valid_until_s = certificate.tls.contexts.get().valid_until_s

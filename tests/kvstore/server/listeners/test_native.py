@@ -29,7 +29,7 @@ class Node:
 
     def __init__(self, world: World) -> None:
         self.time = time_shares(world)
-        self.asked: list[tuple[codec.ClientFrame, Reply, ClientConnection | None]] = []
+        self.requests: list[tuple[codec.ClientFrame, Reply, ClientConnection | None]] = []
         self.closed_connections: list[ClientConnection] = []
         self.is_starting = False
         self.next_caller = ADMINS
@@ -51,10 +51,10 @@ class Node:
             else:
                 reply(codec.Welcome(frame.id, 1, "ours", "n1", ADDRESS))
         else:
-            self.asked.append((frame, reply, connection))
+            self.requests.append((frame, reply, connection))
 
-    def answer(self, position: int = 0, result: Raw = DONE) -> None:
-        frame, reply, _ = self.asked.pop(position)
+    def respond(self, position: int = 0, result: Raw = DONE) -> None:
+        frame, reply, _ = self.requests.pop(position)
         reply(codec.Answer(frame.id, result))
 
 
@@ -123,10 +123,10 @@ def test_pipelined_requests_may_complete_out_of_order() -> None:
     caller = setup.connect()
     caller.send(write(1), write(2), write(3))
     setup.world.advance(0.1)
-    assert [frame.id for frame, _, _ in setup.node.asked] == [1, 2, 3]
-    setup.node.answer(2)
-    setup.node.answer(0)
-    setup.node.answer(0)
+    assert [frame.id for frame, _, _ in setup.node.requests] == [1, 2, 3]
+    setup.node.respond(2)
+    setup.node.respond(0)
+    setup.node.respond(0)
     setup.world.advance(0.1)
     assert [frame.id for frame in caller.frames] == [3, 1, 2]
     assert caller.arrivals == 1, "responses from one iteration should share a write"
@@ -138,7 +138,7 @@ def test_frames_may_arrive_byte_by_byte() -> None:
     for byte in codec.encode_frame(write(5)):
         caller.transport.write(bytes([byte]))
         setup.world.advance(0.01)
-    assert [frame.id for frame, _, _ in setup.node.asked] == [5]
+    assert [frame.id for frame, _, _ in setup.node.requests] == [5]
 
 
 @pytest.mark.parametrize(
@@ -163,10 +163,10 @@ def test_junk_closes_its_connection_and_no_other(data: bytes, code: str) -> None
     assert (bad.failure().id, bad.failure().code) == (0, code)
     assert bad.lost
     assert setup.invalid_input() == {code: 1}
-    assert setup.node.asked == []
+    assert setup.node.requests == []
     good.send(write(1))
     setup.world.advance(0.1)
-    setup.node.answer()
+    setup.node.respond()
     setup.world.advance(0.1)
     assert [frame.id for frame in good.frames] == [1]
     assert setup.listener.stats().connections == 1
@@ -193,13 +193,13 @@ def test_duplicate_hello_or_non_positive_id_is_malformed(frame: codec.ClientFram
     assert caller.lost
 
 
-def test_only_requests_before_the_junk_are_handled() -> None:
+def test_only_requests_before_junk_are_handled() -> None:
     setup = Setup()
     caller = setup.connect()
     caller.transport.write(codec.encode_frame(write(1)) + b"\x00\x00\x00\x02\xc1\xc1" + codec.encode_frame(write(2)))
     setup.world.advance(0.1)
-    assert [frame.id for frame, _, _ in setup.node.asked] == [1]
-    setup.node.answer()  # the client is gone, so nothing happens
+    assert [frame.id for frame, _, _ in setup.node.requests] == [1]
+    setup.node.respond()  # the client is gone, so nothing happens
     setup.world.advance(0.1)
     assert caller.lost
 
@@ -243,13 +243,13 @@ def test_reading_pauses_at_in_flight_request_limit() -> None:
         if request_id % 64 == 0:
             setup.world.advance(0.01)
     setup.world.advance(1.0)
-    in_flight = len(setup.node.asked)
+    in_flight = len(setup.node.requests)
     assert native.IN_FLIGHT_MAX <= in_flight < total
     responses = 0
-    while setup.node.asked:
-        setup.node.answer()
+    while setup.node.requests:
+        setup.node.respond()
         responses += 1
-        if not setup.node.asked:
+        if not setup.node.requests:
             setup.world.advance(0.1)
     setup.world.advance(1.0)
     assert responses == total
@@ -269,17 +269,17 @@ class ThrottledSetup(Setup):
         until_s = self.world.now_s + seconds
         while self.world.now_s < until_s:
             self.world.advance(0.01)
-            while self.node.asked:
-                frame = self.node.asked[0][0]
+            while self.node.requests:
+                frame = self.node.requests[0][0]
                 self.ids.append(frame.id)
                 self.times_s.append(self.world.now_s)
                 if isinstance(frame, (codec.WatchCredit, codec.WatchCancel)):
-                    self.node.asked.pop(0)
+                    self.node.requests.pop(0)
                 else:
-                    self.node.answer()
+                    self.node.respond()
 
 
-def test_a_connection_never_exceeds_its_rate_even_in_bursts() -> None:
+def test_connection_never_exceeds_its_rate_even_in_bursts() -> None:
     setup = ThrottledSetup(20)
     caller, other = setup.connect(), setup.connect()
     setup.serve(3.0)  # the bucket holds only one second of tokens
@@ -306,8 +306,8 @@ def test_requests_within_rate_are_not_delayed() -> None:
         setup.world.advance(0.051)
         caller.send(write(request_id))
         setup.world.advance(0.001)
-        assert [frame.id for frame, _, _ in setup.node.asked] == [request_id]
-        setup.node.answer()
+        assert [frame.id for frame, _, _ in setup.node.requests] == [request_id]
+        setup.node.respond()
     assert setup.listener.stats().throttled == 0
 
 
@@ -376,7 +376,7 @@ def test_throttled_watch_credit_and_cancel_are_delivered_in_order() -> None:
     assert len(rejected) + len(setup.ids) == 4 + 13
 
 
-def test_the_size_of_throttled_requests_is_bounded() -> None:
+def test_size_of_throttled_requests_is_bounded() -> None:
     setup = ThrottledSetup(1)
     caller = setup.connect()
     caller.transport.set_write_buffer_limits(1 << 30)
@@ -398,24 +398,24 @@ def test_throttled_requests_respect_backpressure(monkeypatch: pytest.MonkeyPatch
     setup.world.advance(1.0)
     caller.send(*(write(request_id) for request_id in range(1, 21)))
     setup.world.advance(0.5)
-    assert len(setup.node.asked) == 5
+    assert len(setup.node.requests) == 5
     assert setup.listener.stats().throttled == 0, "the in-flight limit should not count as throttling"
     setup.listener.set_backpressure(True)
     for _ in range(5):
-        setup.node.answer()
+        setup.node.respond()
     setup.world.advance(0.5)
-    assert setup.node.asked == []
+    assert setup.node.requests == []
     setup.listener.set_backpressure(False)
     setup.world.advance(0.001)
-    assert len(setup.node.asked) == 5, "handling should resume immediately"
-    setup.node.answer()
+    assert len(setup.node.requests) == 5, "handling should resume immediately"
+    setup.node.respond()
     setup.world.advance(0.001)
-    assert [frame.id for frame, _, _ in setup.node.asked] == list(range(7, 12))
+    assert [frame.id for frame, _, _ in setup.node.requests] == list(range(7, 12))
     setup.serve(0.1)
     assert [frame.id for frame in caller.frames] == list(range(1, 21))
 
 
-def test_junk_after_throttled_requests_ends_the_connection() -> None:
+def test_junk_after_throttled_requests_ends_connection() -> None:
     for junk in (codec.encode_frame(codec.Hello(1, 2)), codec.encode_frame(write(-1)), b"\x00\x00\x00\x02\xc1\xc1"):
         setup = ThrottledSetup(20)
         caller = setup.connect()
@@ -429,7 +429,7 @@ def test_junk_after_throttled_requests_ends_the_connection() -> None:
         assert len(setup.ids) <= 9
 
 
-def test_a_stopping_listener_refuses_throttled_requests() -> None:
+def test_stopping_listener_rejects_throttled_requests() -> None:
     setup = ThrottledSetup(20)
     caller = setup.connect()
     caller.send(*(write(request_id) for request_id in range(1, 101)))
@@ -451,15 +451,15 @@ def test_reading_pauses_at_in_flight_byte_limit() -> None:
     for request_id in range(1, 31):
         caller.send(write(request_id, b"x" * 1_000_000))
         setup.world.advance(0.1)
-    assert 8 <= len(setup.node.asked) <= 10
+    assert 8 <= len(setup.node.requests) <= 10
     seen: list[int] = []
     for request_id in range(31, 71):
-        while setup.node.asked:
-            seen.append(setup.node.asked[0][0].id)
-            setup.node.answer()
+        while setup.node.requests:
+            seen.append(setup.node.requests[0][0].id)
+            setup.node.respond()
         caller.send(write(request_id))
         setup.world.advance(0.1)
-        sizes = [len(frame.request) for frame, _, _ in setup.node.asked if isinstance(frame, codec.Write)]
+        sizes = [len(frame.request) for frame, _, _ in setup.node.requests if isinstance(frame, codec.Write)]
         assert sum(sizes) <= native.IN_FLIGHT_BYTES_MAX + 2_000_000
     assert seen[:30] == list(range(1, 31))
 
@@ -471,10 +471,10 @@ def test_backpressure_pauses_all_connections() -> None:
     first.send(write(1))
     second.send(write(2))
     setup.world.advance(1.0)
-    assert setup.node.asked == []
+    assert setup.node.requests == []
     setup.listener.set_backpressure(False)
     setup.world.advance(1.0)
-    assert [frame.id for frame, _, _ in setup.node.asked] == [1, 2]
+    assert [frame.id for frame, _, _ in setup.node.requests] == [1, 2]
 
 
 LARGE = Raw(codec.encode_result(model.RangeResult(1, (model.Record(b"k", b"x" * 900_000, 1, 1, 1),), 1)))
@@ -486,11 +486,11 @@ def test_postponed_work_runs_once_congestion_clears() -> None:
     caller.send(*(write(request_id) for request_id in range(1, 5)))
     setup.world.advance(0.1)
     setup.network.cut("n1", "client", one_way=True)
-    connection = setup.node.asked[0][2]
+    connection = setup.node.requests[0][2]
     assert connection is not None
     assert not connection.congested
-    setup.node.answer(result=LARGE)
-    setup.node.answer(result=LARGE)
+    setup.node.respond(result=LARGE)
+    setup.node.respond(result=LARGE)
     assert connection.congested, "unflushed responses should count towards congestion"
     calls: list[int] = []
     connection.postpone(lambda: calls.append(1))
@@ -507,7 +507,7 @@ def test_watch_streams_frames_and_credits_do_not_count_as_in_flight() -> None:
     caller = setup.connect()
     caller.send(codec.Watch(1, b"k", None, 0, False, True, True, False, 1 << 20))
     setup.world.advance(0.1)
-    _, reply, connection = setup.node.asked.pop()
+    _, reply, connection = setup.node.requests.pop()
     assert connection is not None
     reply(codec.Watching(1, 5))
     event = model.Event(b"k", 5, model.Record(b"k", b"v", 5, 5, 1))
@@ -517,7 +517,7 @@ def test_watch_streams_frames_and_credits_do_not_count_as_in_flight() -> None:
     # Credits have no responses, so even more than IN_FLIGHT_MAX of them do not block the next request.
     caller.send(*(codec.WatchCredit(1, 10) for _ in range(2 * native.IN_FLIGHT_MAX)), codec.WatchCancel(1), write(2))
     setup.world.advance(0.1)
-    assert setup.node.asked[-1][0].id == 2
+    assert setup.node.requests[-1][0].id == 2
     assert setup.node.closed_connections == []
     caller.transport.close()
     setup.world.advance(0.1)
@@ -531,8 +531,8 @@ def test_client_with_too_much_unread_data_is_disconnected() -> None:
     caller.send(*(write(request_id) for request_id in range(1, 61)))
     setup.world.advance(0.1)
     setup.network.cut("n1", "client", one_way=True)
-    while setup.node.asked:
-        setup.node.answer(result=LARGE)
+    while setup.node.requests:
+        setup.node.respond(result=LARGE)
         setup.world.advance(0.001)
     setup.world.advance(0.1)
     assert setup.listener.stats().closed_slow == 1
@@ -548,7 +548,7 @@ def test_client_that_stops_reading_is_disconnected_after_timeout() -> None:
     setup.world.advance(0.1)
     setup.network.cut("n1", "client", one_way=True)
     for _ in range(3):
-        setup.node.answer(result=LARGE)
+        setup.node.respond(result=LARGE)
     setup.world.advance(native.STUCK_S - 5)
     assert setup.listener.stats().closed_slow == 0
     setup.world.advance(10)
@@ -563,11 +563,11 @@ def test_aborted_connection_is_cleaned_up() -> None:
     caller.transport.abort()
     setup.world.advance(0.1)
     assert setup.listener.stats().connections == 0
-    setup.node.answer()
+    setup.node.respond()
     setup.world.advance(1.0)
 
 
-def test_connections_beyond_the_limit_get_an_error_and_are_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connections_beyond_limit_get_error_and_are_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(native, "CONNECTIONS_MAX", 2)
     setup = Setup()
     setup.connect()
@@ -601,8 +601,8 @@ def test_close_flushes_responses_before_disconnecting() -> None:
     setup.listener.stop_accepting()
     caller.send(write(2))
     setup.world.advance(0.1)
-    assert len(setup.node.asked) == 1, "no further requests should be read"
-    setup.node.answer()
+    assert len(setup.node.requests) == 1, "no further requests should be read"
+    setup.node.respond()
     closed: list[bool] = []
     setup.listener.close(lambda: closed.append(True))
     setup.world.advance(0.5)
@@ -618,8 +618,8 @@ def test_close_times_out_if_client_does_not_read() -> None:
     caller.send(write(1), write(2))
     setup.world.advance(0.1)
     setup.network.cut("n1", "client", one_way=True)
-    setup.node.answer(result=LARGE)
-    setup.node.answer(result=LARGE)
+    setup.node.respond(result=LARGE)
+    setup.node.respond(result=LARGE)
     closed: list[bool] = []
     setup.listener.stop_accepting()
     setup.listener.close(lambda: closed.append(True))
@@ -650,12 +650,12 @@ def test_thousands_of_frames_in_one_read_take_several_iterations(monkeypatch: py
     request_counts: list[int] = []
     next_iteration = setup.listener._next_iteration
     monkeypatch.setattr(
-        setup.listener, "_next_iteration", lambda: (request_counts.append(len(setup.node.asked)), next_iteration())
+        setup.listener, "_next_iteration", lambda: (request_counts.append(len(setup.node.requests)), next_iteration())
     )
     for caller in callers:
         caller.send(*[codec.StatusRequest(number) for number in range(1, 3001)])
     setup.world.advance(1.0)
-    assert len(setup.node.asked) == 9000
+    assert len(setup.node.requests) == 9000
     assert max(after - before for before, after in itertools.pairwise([0, *request_counts, 9000])) <= 1200
-    for connection in {connection for _, _, connection in setup.node.asked}:
-        assert [frame.id for frame, _, source in setup.node.asked if source is connection] == list(range(1, 3001))
+    for connection in {connection for _, _, connection in setup.node.requests}:
+        assert [frame.id for frame, _, source in setup.node.requests if source is connection] == list(range(1, 3001))

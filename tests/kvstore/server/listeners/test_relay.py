@@ -156,7 +156,7 @@ def test_all_operations_work_through_one_follower(cluster: Cluster) -> None:
     assert cluster.leader == "n2"
 
 
-def test_a_client_that_reaches_the_leader_uses_no_relay(cluster: Cluster) -> None:
+def test_client_that_reaches_leader_uses_no_relay(cluster: Cluster) -> None:
     kv = cluster.client("n2", "n1")
     cluster.do(kv.put(b"a", b"1"))
     assert cluster.writes_at("n1") > 0

@@ -43,13 +43,13 @@ def test_abandoned_compaction_does_not_shorten_later_wait() -> None:
     assert leader.compaction_delay_s(60, poll) == COMPACTION_WAIT_S
 
 
-def test_a_dead_follower_is_forgotten() -> None:
+def test_dead_follower_is_forgotten() -> None:
     leader = Leader()
     leader.followers.record_poll(ReadChanges(50))
     assert leader.compaction_delay_s(100) == ALIVE_S
 
 
-def test_a_new_leader_waits_only_if_there_was_a_follower() -> None:
+def test_new_leader_waits_only_if_there_was_follower() -> None:
     leader = Leader()
     for followed_ms, wait_s in ((0, 0), (1, 0), (10**9, ALIVE_S)):
         leader.machine.backups = BackupNotes(followed_ms=followed_ms)

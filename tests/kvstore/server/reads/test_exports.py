@@ -71,7 +71,7 @@ def test_export_is_isolated_from_later_writes(harness: Harness) -> None:
     assert first.size_bytes == sum(len(record.key) + 33 + len(record.value) for record in records)
 
 
-def test_only_the_last_page_can_be_read_again(harness: Harness) -> None:
+def test_only_last_page_can_be_read_again(harness: Harness) -> None:
     first = harness.read()
     assert harness.read(first.export, 0) == first
     second = harness.read(first.export, 1)
@@ -92,7 +92,7 @@ def test_idle_export_expires(harness: Harness) -> None:
         harness.read(idle.export, 1)
 
 
-def test_the_number_of_open_exports_is_bounded(harness: Harness) -> None:
+def test_number_of_open_exports_is_bounded(harness: Harness) -> None:
     for _ in range(3 * EXPORTS_MAX):
         assert not harness.read(limit=COUNT).more
     assert len(harness.exports._cursors) <= 2 * EXPORTS_MAX
@@ -103,7 +103,7 @@ def test_the_number_of_open_exports_is_bounded(harness: Harness) -> None:
     assert caught.value.code == "overloaded"
 
 
-def test_an_installed_snapshot_ends_exports(harness: Harness, tmp_path: Path) -> None:
+def test_installed_snapshot_ends_exports(harness: Harness, tmp_path: Path) -> None:
     """Their underlying storage is closed, and must no longer be accessed."""
     first = harness.read()
     checkpoint = str(tmp_path / "checkpoint")
@@ -115,7 +115,7 @@ def test_an_installed_snapshot_ends_exports(harness: Harness, tmp_path: Path) ->
     assert harness.read().records == first.records
 
 
-def test_a_failing_disk_ends_an_export_with_an_error(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failing_disk_ends_export_with_error(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     def scan(*_: object) -> Iterator[tuple[bytes, bytes]]:
         yield from pairs[:6]
         raise StorageFailed(errno.EIO, "the disk is broken")
@@ -133,7 +133,7 @@ def test_a_failing_disk_ends_an_export_with_an_error(harness: Harness, monkeypat
 # --- backups ----------------------------------------------------------------------------------------------------------
 
 
-async def test_a_backup_succeeds_while_history_is_compacted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_backup_succeeds_while_history_is_compacted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Simulate a store that is written faster than it can be read."""
     monkeypatch.setattr("kvstore.server.reads.exports.PAGE_RECORDS", 100)
     async with kvstore.open_embedded(tmp_path / "store") as kv:
@@ -217,7 +217,7 @@ async def test_backup_restarts_on_another_node_after_failure(error: kvstore.KvEr
     assert client.requests == [("n2:2", 0), ("n2:2", 1), ("n3:2", 0), ("n3:2", 1)]
 
 
-async def test_a_backup_fails_when_no_node_can_provide_it() -> None:
+async def test_backup_fails_when_no_node_can_provide_it() -> None:
     client = FakeClient(lambda _address, _page: Unavailable("it is gone"))
     with pytest.raises(Unavailable, match="it is gone"):
         await client.back_up()

@@ -35,7 +35,7 @@ def test_live_watches_by_key_prefix_and_range(setup: Setup) -> None:
     setup.watch(5, b"b1", b"")
     setup.watch(6, b"c", b"c")  # an empty range is allowed, and matches nothing
     setup.put(b"a", b"b", b"b1", b"c", b"d")
-    assert [setup.asker.seen(number) for number in range(1, 7)] == [
+    assert [setup.connection.seen(number) for number in range(1, 7)] == [
         [(2, b"b")],
         [(2, b"b"), (3, b"b1")],
         [(2, b"b"), (3, b"b1"), (4, b"c")],
@@ -44,50 +44,50 @@ def test_live_watches_by_key_prefix_and_range(setup: Setup) -> None:
         [],
     ]
     for number in range(1, 7):
-        setup.hub.cancel(codec.WatchCancel(number), setup.asker)
-    before = len(setup.asker.sent)
+        setup.hub.cancel(codec.WatchCancel(number), setup.connection)
+    before = len(setup.connection.sent)
     setup.put(b"b")
-    assert len(setup.asker.sent) == before
+    assert len(setup.connection.sent) == before
     assert setup.hub.count == 0
 
 
 def test_new_watches_share_one_barrier(setup: Setup) -> None:
     frames = [codec.Watch(number, b"k", None, 0, False, True, True, False, WINDOW) for number in (1, 2, 3)]
     for frame in frames:
-        setup.hub.open(frame, setup.asker.sent.append, setup.asker)
+        setup.hub.open(frame, setup.connection.sent.append, setup.connection)
     assert len(setup.raft.barriers) == 1
     setup.put(b"k")
-    assert setup.asker.sent == []
+    assert setup.connection.sent == []
     setup.raft.barriers.pop(0)(None)
-    assert setup.asker.sent == [codec.Watching(1, 2, setup.machine.fingerprint)], (
+    assert setup.connection.sent == [codec.Watching(1, 2, setup.machine.fingerprint)], (
         "watches opened after the first barrier should wait for the next"
     )
     setup.pass_barriers()
-    assert setup.asker.sent[1:] == [
+    assert setup.connection.sent[1:] == [
         codec.Watching(2, 2, setup.machine.fingerprint),
         codec.Watching(3, 2, setup.machine.fingerprint),
     ]
     setup.put(b"k")
-    assert [setup.asker.seen(number) for number in (1, 2, 3)] == [[(2, b"k")]] * 3
+    assert [setup.connection.seen(number) for number in (1, 2, 3)] == [[(2, b"k")]] * 3
 
 
-def test_a_watch_from_an_applied_revision_needs_no_barrier(setup: Setup) -> None:
+def test_watch_from_applied_revision_needs_no_barrier(setup: Setup) -> None:
     setup.put(b"k", b"k", b"k")
     setup.watch(1, b"k", None, first=2)
     setup.watch(2, b"k", None, first=4)
     assert setup.raft.barriers == []
     setup.world.turn()
-    assert (setup.asker.seen(1), setup.asker.seen(2)) == ([(2, b"k"), (3, b"k")], [])
+    assert (setup.connection.seen(1), setup.connection.seen(2)) == ([(2, b"k"), (3, b"k")], [])
     setup.put(b"k")
-    assert (setup.asker.seen(1)[2:], setup.asker.seen(2)) == ([(4, b"k")], [(4, b"k")])
+    assert (setup.connection.seen(1)[2:], setup.connection.seen(2)) == ([(4, b"k")], [(4, b"k")])
 
 
-def test_invalid_watches_are_refused(setup: Setup) -> None:
+def test_invalid_watches_are_rejected(setup: Setup) -> None:
     setup.put(b"k", b"k", b"k")
     setup.apply(Compact(2))
     for first, code in ((2, "revision_compacted"), (5, "revision_in_future"), (-1, "invalid_request")):
         setup.watch(1, b"k", None, first=first)
-        assert setup.asker.failure() == (1, code)
+        assert setup.connection.failure() == (1, code)
     for start, end, code in (
         (b"", None, "key_empty"),
         (b"b", b"a", "invalid_range"),
@@ -95,13 +95,13 @@ def test_invalid_watches_are_refused(setup: Setup) -> None:
         (b"k" * 5000, None, "key_too_large"),
     ):
         setup.watch(1, start, end)
-        assert setup.asker.failure() == (1, code)
+        assert setup.connection.failure() == (1, code)
     for window in (0, WINDOW - 1, model.WATCH_WINDOW_BYTES_MAX + 1):
         setup.watch(1, b"k", None, window=window)
-        assert setup.asker.failure() == (1, "invalid_request")
+        assert setup.connection.failure() == (1, "invalid_request")
     setup.watch(1, b"k", None)
     setup.watch(1, b"k", None)
-    assert setup.asker.failure() == (1, "invalid_request")
+    assert setup.connection.failure() == (1, "invalid_request")
     assert setup.hub.count == 1
 
 
@@ -111,34 +111,34 @@ def test_watch_count_is_limited_per_connection_and_per_node(setup: Setup, monkey
     other = FakeConnection()
     for number in (1, 2, 3):
         setup.watch(number, b"k", None)
-    assert setup.asker.failure() == (3, "too_many_watches")
-    setup.watch(1, b"k", None, asker=other)
-    setup.watch(2, b"k", None, asker=other)
+    assert setup.connection.failure() == (3, "too_many_watches")
+    setup.watch(1, b"k", None, connection=other)
+    setup.watch(2, b"k", None, connection=other)
     assert other.failure() == (2, "overloaded")
-    setup.hub.connection_closed(setup.asker)
-    setup.watch(2, b"k", None, asker=other)
+    setup.hub.connection_closed(setup.connection)
+    setup.watch(2, b"k", None, connection=other)
     assert other.sent[-1] == codec.Watching(2, 1, setup.machine.fingerprint)
 
 
 def test_watch_can_start_at_future_revision_if_requested(setup: Setup) -> None:
     setup.watch(1, b"k", None, first=3, future=True)
     setup.put(b"k", b"k", b"k", b"k")
-    assert setup.asker.seen(1) == [(3, b"k"), (4, b"k")]
+    assert setup.connection.seen(1) == [(3, b"k"), (4, b"k")]
 
 
 def test_key_watch_with_at_most_one_change_skips_barrier_and_history(setup: Setup) -> None:
     setup.put(b"quiet", b"once", b"twice", b"deleted", b"untold")
     setup.apply(Put(b"once", b""), Put(b"twice", b""), Put(b"twice", b""), Delete(b"deleted"), Put(b"new", b""))
-    setup.put(b"untold", told=False)
+    setup.put(b"untold", notify=False)
     expected = {b"quiet": [14], b"once": [6, 15], b"untold": [11], b"twice": [7, 8], b"deleted": [9], b"new": [10]}
     expected[b"later"] = [13]
     for number, key in enumerate(expected, 1):
         frame = codec.Watch(number, key, None, 13 if key == b"later" else 6, True, True, True, True, WINDOW)
-        setup.hub.open(frame, setup.asker.sent.append, setup.asker)
+        setup.hub.open(frame, setup.connection.sent.append, setup.connection)
     assert (setup.raft.barriers, setup.hub.count, setup.hub.lagging) == ([], 7, 3)
     setup.put(b"later", b"later", b"quiet", b"once")
     setup.world.turn()
-    seen = {key: [revision for revision, _ in setup.asker.seen(number)] for number, key in enumerate(expected, 1)}
+    seen = {key: [revision for revision, _ in setup.connection.seen(number)] for number, key in enumerate(expected, 1)}
     assert seen == expected
 
 
@@ -148,15 +148,15 @@ def test_exhausted_window_pauses_watch_until_credited(setup: Setup) -> None:
     setup.watch(2, b"k", None, window=model.WATCH_WINDOW_BYTES_MAX)
     for _ in range(10):
         setup.apply(Put(b"k", big))
-    assert [revision for revision, _ in setup.asker.seen(1)] == [1, 2], "the event that fills the window is sent"
-    assert len(setup.asker.seen(2)) == 10
+    assert [revision for revision, _ in setup.connection.seen(1)] == [1, 2], "the event that fills the window is sent"
+    assert len(setup.connection.seen(2)) == 10
     assert setup.hub.lagging == 1
     for _ in range(10):
         setup.credit(1)
         setup.world.turn()
-    assert [revision for revision, _ in setup.asker.seen(1)] == list(range(1, 11))
+    assert [revision for revision, _ in setup.connection.seen(1)] == list(range(1, 11))
     setup.put(b"k")
-    assert setup.asker.seen(1)[-1] == (11, b"k")
+    assert setup.connection.seen(1)[-1] == (11, b"k")
     assert setup.hub.lagging == 0
 
 
@@ -164,28 +164,28 @@ def test_congested_connection_pauses_its_watches(setup: Setup) -> None:
     other = FakeConnection()
     for number in (1, 2):
         setup.watch(number, b"k", None)
-    setup.watch(1, b"k", None, asker=other)
-    setup.asker.congested = True
+    setup.watch(1, b"k", None, connection=other)
+    setup.connection.congested = True
     setup.put(b"k", b"k")
-    assert setup.asker.seen(1) == setup.asker.seen(2) == []
+    assert setup.connection.seen(1) == setup.connection.seen(2) == []
     assert other.seen(1) == [(1, b"k"), (2, b"k")], "other connections should be unaffected"
-    assert len(setup.asker.postponed) == 1
-    setup.asker.clear_congestion()
+    assert len(setup.connection.postponed) == 1
+    setup.connection.clear_congestion()
     setup.world.turn()
     setup.put(b"k")
-    assert setup.asker.seen(1) == setup.asker.seen(2) == [(1, b"k"), (2, b"k"), (3, b"k")]
+    assert setup.connection.seen(1) == setup.connection.seen(2) == [(1, b"k"), (2, b"k"), (3, b"k")]
 
 
 def test_paused_key_watch_resumes_without_reading_history(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
     setup.put(b"k")
     setup.watch(1, b"k", None)
-    setup.asker.congested = True
+    setup.connection.congested = True
     setup.put(b"other", b"k", b"other")
     monkeypatch.setattr(WatchHub, "_catch_up", lambda _: pytest.fail("unexpected scan of the history"))
-    setup.asker.clear_congestion()
+    setup.connection.clear_congestion()
     setup.world.turn()
     setup.put(b"k")
-    assert setup.asker.seen(1) == [(3, b"k"), (5, b"k")]
+    assert setup.connection.seen(1) == [(3, b"k"), (5, b"k")]
 
 
 def test_watches_on_one_connection_share_its_buffer_limit(setup: Setup) -> None:
@@ -193,8 +193,8 @@ def test_watches_on_one_connection_share_its_buffer_limit(setup: Setup) -> None:
     slow, other = SlowConnection(), FakeConnection()
     numbers = range(1, 101)
     for number in numbers:
-        setup.watch(number, b"k", None, asker=slow, window=model.WATCH_WINDOW_BYTES_MAX)
-    setup.watch(1, b"k", None, asker=other, window=model.WATCH_WINDOW_BYTES_MAX)
+        setup.watch(number, b"k", None, connection=slow, window=model.WATCH_WINDOW_BYTES_MAX)
+    setup.watch(1, b"k", None, connection=other, window=model.WATCH_WINDOW_BYTES_MAX)
     for _ in range(2):
         setup.apply(Put(b"k", bytes(512 * 1024)))
     assert [revision for revision, _ in other.seen(1)] == [1, 2], "other connections should be unaffected"
@@ -219,7 +219,7 @@ def test_paused_watches_resume_in_small_batches(setup: Setup) -> None:
     """Otherwise the cost would be quadratic in the number of watches on a connection."""
     slow = SlowConnection()
     for number in range(1, 1001):
-        setup.watch(number, b"k", None, asker=slow, window=model.WATCH_WINDOW_BYTES_MAX)
+        setup.watch(number, b"k", None, connection=slow, window=model.WATCH_WINDOW_BYTES_MAX)
     setup.apply(Put(b"k", bytes(512 * 1024)))
     assert setup.hub.lagging == 998
     resumed = 0
@@ -231,7 +231,7 @@ def test_paused_watches_resume_in_small_batches(setup: Setup) -> None:
     # A watch that is cancelled while paused is not resumed.
     for number in range(1, 1001):
         setup.hub.cancel(codec.WatchCancel(number), slow)
-    setup.watch(1, b"k", None, asker=slow, window=model.WATCH_WINDOW_BYTES_MAX)
+    setup.watch(1, b"k", None, connection=slow, window=model.WATCH_WINDOW_BYTES_MAX)
     slow.read_all()
     setup.world.turn()
     setup.put(b"k")
@@ -242,7 +242,7 @@ def test_paused_watches_resume_in_small_batches(setup: Setup) -> None:
 def test_resumed_watches_share_history_reads(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(1, 5001):
         setup.watch(number, b"k", None)
-    setup.asker.congested = True
+    setup.connection.congested = True
     setup.put(b"k")
     setup.world.turn()  # 5,000 watches need several slices
     reads = 0
@@ -254,28 +254,28 @@ def test_resumed_watches_share_history_reads(setup: Setup, monkeypatch: pytest.M
         return read_changes(machine, cursor)
 
     monkeypatch.setattr(Machine, "read_changes", counting_read)
-    setup.asker.clear_congestion()
+    setup.connection.clear_congestion()
     setup.world.turn()
     assert setup.hub.lagging == 0
     assert reads < 12
-    frames = [frame for frame in setup.asker.sent if isinstance(frame, codec.WatchEvents)]
+    frames = [frame for frame in setup.connection.sent if isinstance(frame, codec.WatchEvents)]
     assert [frame.id for frame in frames] == list(range(1, 5001)), "watches should resume in FIFO order"
 
 
-def test_a_watch_can_be_paused_in_the_middle_of_a_transaction(setup: Setup) -> None:
+def test_watch_can_be_paused_in_middle_of_transaction(setup: Setup) -> None:
     keys = [b"k%02d" % number for number in range(12)]
     big = bytes(WINDOW // 4)
     setup.watch(1, b"k", b"l")
     setup.put(b"k")
     setup.apply(Txn((), tuple(Put(key, big) for key in keys)), Put(b"k99", b""))
-    frames = [frame for frame in setup.asker.sent if isinstance(frame, codec.WatchEvents)]
+    frames = [frame for frame in setup.connection.sent if isinstance(frame, codec.WatchEvents)]
     assert frames[-1].more
-    assert 1 < len(setup.asker.seen(1)) < 8
+    assert 1 < len(setup.connection.seen(1)) < 8
     for _ in range(10):
         setup.credit(1, 2 * len(big))
         setup.world.turn()
-    assert setup.asker.seen(1) == [(1, b"k"), *((2, key) for key in keys), (3, b"k99")]
-    frames = [frame for frame in setup.asker.sent if isinstance(frame, codec.WatchEvents)]
+    assert setup.connection.seen(1) == [(1, b"k"), *((2, key) for key in keys), (3, b"k99")]
+    frames = [frame for frame in setup.connection.sent if isinstance(frame, codec.WatchEvents)]
     # A revision is marked complete in the last frame that contains its events.
     complete_frames = [frame for frame in frames if not frame.more and frame.revision >= 2]
     assert complete_frames[0].events[0].key in (keys[-1], *keys)
@@ -286,24 +286,24 @@ def test_paused_watch_survives_compaction_before_its_first_event(setup: Setup) -
     """A paused watch needs history only from its first undelivered event."""
     setup.watch(1, b"k", None)
     setup.put(*(b"other" for _ in range(20)))
-    setup.asker.congested = True
+    setup.connection.congested = True
     setup.put(b"k", b"k")
     setup.apply(Compact(20))
     setup.world.advance(PROGRESS_S)
-    setup.asker.clear_congestion()
+    setup.connection.clear_congestion()
     setup.world.turn()
-    assert setup.asker.seen(1) == [(21, b"k"), (22, b"k")]
+    assert setup.connection.seen(1) == [(21, b"k"), (22, b"k")]
 
 
 def test_compaction_ends_lagging_watch(setup: Setup) -> None:
     setup.watch(1, b"k", None)
     setup.watch(2, b"k", None)
-    setup.asker.congested = True
+    setup.connection.congested = True
     setup.put(b"k", b"k")
     setup.apply(Compact(2))
-    setup.asker.congested = False
+    setup.connection.congested = False
     setup.world.advance(PROGRESS_S)
-    codes = [(frame.id, frame.code) for frame in setup.asker.sent if isinstance(frame, codec.Failure)]
+    codes = [(frame.id, frame.code) for frame in setup.connection.sent if isinstance(frame, codec.Failure)]
     assert codes == [(1, "revision_compacted"), (2, "revision_compacted")]
     assert setup.hub.count == 0
 
@@ -313,16 +313,18 @@ def test_changes_that_are_not_in_memory_are_read_from_history(setup: Setup) -> N
     setup.watch(1, b"k", None, prev=True)
     setup.watch(2, b"other", None)
     for _ in range(50):
-        setup.put(b"k", told=False)
+        setup.put(b"k", notify=False)
     setup.apply(Delete(b"k"))
     setup.world.turn()
-    assert [revision for revision, _ in setup.asker.seen(1)] == list(range(2, 53))
-    values = [(event.prev and event.prev.value, event.record and event.record.value) for event in setup.asker.events(1)]
+    assert [revision for revision, _ in setup.connection.seen(1)] == list(range(2, 53))
+    values = [
+        (event.prev and event.prev.value, event.record and event.record.value) for event in setup.connection.events(1)
+    ]
     assert values[:2] == [(b"1", b"2"), (b"2", b"3")]
     assert values[-1] == (b"51", None)
     setup.put(b"k")
-    assert setup.asker.seen(1)[-1] == (53, b"k")
-    assert setup.asker.events(1)[-1].prev is None
+    assert setup.connection.seen(1)[-1] == (53, b"k")
+    assert setup.connection.events(1)[-1].prev is None
 
 
 def test_watch_opened_mid_iteration_misses_no_events(setup: Setup) -> None:
@@ -330,45 +332,47 @@ def test_watch_opened_mid_iteration_misses_no_events(setup: Setup) -> None:
     setup.watch(9, b"other", None)
     setup.put(b"k")
     for _ in range(20):
-        setup.put(b"k", told=False)
+        setup.put(b"k", notify=False)
     setup.watch(1, b"k", None, first=15)
     setup.watch(2, b"k", None, first=25, future=True)
     setup.hub.applied()
     setup.world.turn()
-    assert [revision for revision, _ in setup.asker.seen(1)] == list(range(15, 22))
+    assert [revision for revision, _ in setup.connection.seen(1)] == list(range(15, 22))
     for _ in range(5):
         setup.put(b"k")
-    assert [revision for revision, _ in setup.asker.seen(1)] == list(range(15, 27))
-    assert [revision for revision, _ in setup.asker.seen(2)] == [25, 26]
+    assert [revision for revision, _ in setup.connection.seen(1)] == list(range(15, 27))
+    assert [revision for revision, _ in setup.connection.seen(2)] == [25, 26]
 
 
 def test_progress_lists_lagging_watches(setup: Setup) -> None:
     setup.watch(1, b"quiet", None)
     setup.watch(2, b"k", None)
     setup.world.advance(PROGRESS_S)
-    assert setup.asker.sent[-1] == codec.WatchProgress(0, 0, (), setup.machine.fingerprint), "expected initial progress"
-    sent_count = len(setup.asker.sent)
+    assert setup.connection.sent[-1] == codec.WatchProgress(0, 0, (), setup.machine.fingerprint), (
+        "expected initial progress"
+    )
+    sent_count = len(setup.connection.sent)
     setup.world.advance(3 * PROGRESS_S)
-    assert len(setup.asker.sent) == sent_count, "unchanged progress should not be resent"
+    assert len(setup.connection.sent) == sent_count, "unchanged progress should not be resent"
     setup.apply(Put(b"k", bytes(2 * WINDOW)))
     setup.put(b"k")
     setup.world.advance(PROGRESS_S)
-    assert setup.asker.sent[-1] == codec.WatchProgress(0, 2, (2,), setup.machine.fingerprint)
+    assert setup.connection.sent[-1] == codec.WatchProgress(0, 2, (2,), setup.machine.fingerprint)
 
 
-def test_a_node_without_a_leader_ends_its_watches_and_refuses_new_ones(setup: Setup) -> None:
+def test_node_without_leader_ends_its_watches_and_rejects_new_ones(setup: Setup) -> None:
     setup.watch(1, b"k", None)
     setup.raft.leader = ""
     setup.world.advance(LEADERLESS_S / 2)
     assert setup.hub.count == 1
     setup.world.advance(LEADERLESS_S + 2 * PROGRESS_S)
-    assert setup.asker.failure() == (1, "no_leader")
+    assert setup.connection.failure() == (1, "no_leader")
     setup.watch(2, b"k", None, first=1)
-    assert setup.asker.failure() == (2, "no_leader")
+    assert setup.connection.failure() == (2, "no_leader")
     setup.raft.leader = "n2"
     setup.world.advance(PROGRESS_S)
     setup.watch(3, b"k", None, first=1)
-    assert setup.asker.sent[-1] == codec.Watching(3, 1, setup.machine.fingerprint)
+    assert setup.connection.sent[-1] == codec.Watching(3, 1, setup.machine.fingerprint)
 
 
 def test_watch_closed_before_its_barrier_is_cleaned_up(setup: Setup) -> None:
@@ -376,41 +380,44 @@ def test_watch_closed_before_its_barrier_is_cleaned_up(setup: Setup) -> None:
     frames = [codec.Watch(number, b"k", None, 0, False, True, True, False, WINDOW) for number in (1, 2, 3, 4)]
     setup.hub.open(frames[0], other.sent.append, other)
     setup.hub.open(frames[1], other.sent.append, other)
-    setup.hub.open(frames[2], setup.asker.sent.append, setup.asker)
-    setup.hub.open(frames[3], setup.asker.sent.append, setup.asker)
-    setup.hub.open(frames[3], setup.asker.sent.append, setup.asker)
-    assert setup.asker.failure() == (4, "invalid_request")
+    setup.hub.open(frames[2], setup.connection.sent.append, setup.connection)
+    setup.hub.open(frames[3], setup.connection.sent.append, setup.connection)
+    setup.hub.open(frames[3], setup.connection.sent.append, setup.connection)
+    assert setup.connection.failure() == (4, "invalid_request")
     setup.hub.connection_closed(other)
-    setup.hub.cancel(codec.WatchCancel(3), setup.asker)
-    assert setup.asker.failure() == (3, "closed")
+    setup.hub.cancel(codec.WatchCancel(3), setup.connection)
+    assert setup.connection.failure() == (3, "closed")
     setup.pass_barriers()
     assert setup.hub.count == 1
     assert other.sent == []
 
 
-def test_a_failed_barrier_ends_the_watch_with_an_error(setup: Setup) -> None:
+def test_failed_barrier_ends_watch_with_error(setup: Setup) -> None:
     setup.hub.open(
-        codec.Watch(1, b"k", None, 0, False, True, True, False, WINDOW), setup.asker.sent.append, setup.asker
+        codec.Watch(1, b"k", None, 0, False, True, True, False, WINDOW), setup.connection.sent.append, setup.connection
     )
     setup.pass_barriers(Unavailable("none", code="no_leader"))
-    assert setup.asker.failure() == (1, "no_leader")
+    assert setup.connection.failure() == (1, "no_leader")
 
 
-def test_a_stop_ends_all_watches(setup: Setup) -> None:
+def test_stop_ends_all_watches(setup: Setup) -> None:
     setup.watch(1, b"k", None)
     setup.hub.open(
-        codec.Watch(2, b"k", None, 0, False, True, True, False, WINDOW), setup.asker.sent.append, setup.asker
+        codec.Watch(2, b"k", None, 0, False, True, True, False, WINDOW), setup.connection.sent.append, setup.connection
     )
     setup.hub.stop()
-    assert [(frame.id, frame.code) for frame in setup.asker.sent[1:]] == [(1, "shutting_down"), (2, "shutting_down")]
+    assert [(frame.id, frame.code) for frame in setup.connection.sent[1:]] == [
+        (1, "shutting_down"),
+        (2, "shutting_down"),
+    ]
     setup.watch(3, b"k", None, first=1)
-    assert setup.asker.failure() == (3, "shutting_down")
+    assert setup.connection.failure() == (3, "shutting_down")
 
 
 @pytest.mark.parametrize(
     "slice_changes", [pytest.param(1, marks=pytest.mark.slow), 2, pytest.param(7, marks=pytest.mark.slow)]
 )
-def test_watches_of_any_speed_see_the_same_events(
+def test_watches_of_any_speed_see_same_events(
     setup: Setup, monkeypatch: pytest.MonkeyPatch, slice_changes: int
 ) -> None:
     """Compare twenty watches with random ranges, credits and congestion against a plain list of events."""
@@ -418,14 +425,14 @@ def test_watches_of_any_speed_see_the_same_events(
     monkeypatch.setattr(hub_module, "FRAME_BYTES", 300)
     monkeypatch.setattr(feed, "_LARGE_BATCH_CHANGES", 5)
     rng = Random(5)
-    askers = [FakeConnection() for _ in range(4)]
+    connections = [FakeConnection() for _ in range(4)]
     watches = {}
     for number in range(1, 21):
         low, high = sorted(rng.sample(range(10), 2))
         start, end = b"%d" % low, rng.choice([b"%d" % high, None, prefix_end(b"%d" % low), b""])
-        asker = rng.choice(askers)
-        watches[number] = (start, end, asker)
-        setup.watch(number, start, end, first=1, asker=asker)
+        connection = rng.choice(connections)
+        watches[number] = (start, end, connection)
+        setup.watch(number, start, end, first=1, connection=connection)
     changes: list[tuple[int, bytes]] = []
     for _ in range(300):
         requests: list[model.Mutation] = []
@@ -434,31 +441,31 @@ def test_watches_of_any_speed_see_the_same_events(
             requests.append(Txn((), tuple(Put(key, bytes(rng.randrange(3000))) for key in keys)))
             revision = setup.machine.revision + len(requests)
             changes += [(revision, key) for key in keys]
-        setup.apply(*requests, told=rng.random() < 0.7)
-        asker = rng.choice(askers)
-        asker.congested = rng.random() < 0.3
-        if not asker.congested:
-            asker.clear_congestion()
+        setup.apply(*requests, notify=rng.random() < 0.7)
+        connection = rng.choice(connections)
+        connection.congested = rng.random() < 0.3
+        if not connection.congested:
+            connection.clear_congestion()
         if rng.random() < 0.5:
             number = rng.randint(1, 20)
             setup.hub.credit(codec.WatchCredit(number, rng.randrange(20_000)), watches[number][2])
         if rng.random() < 0.5:
             setup.world.turn()
     setup.hub.applied()
-    for asker in askers:
-        asker.clear_congestion()
+    for connection in connections:
+        connection.clear_congestion()
     for _ in range(100):
-        for number, (_, _, asker) in watches.items():
-            setup.hub.credit(codec.WatchCredit(number, WINDOW), asker)
+        for number, (_, _, connection) in watches.items():
+            setup.hub.credit(codec.WatchCredit(number, WINDOW), connection)
         setup.world.turn()
-    for number, (start, end, asker) in watches.items():
+    for number, (start, end, connection) in watches.items():
         expected = [
             (revision, key)
             for revision, key in changes
             if (key == start if end is None else start <= key and (not end or key < end))
         ]
-        assert asker.seen(number) == expected, (number, start, end)
-        asker.check_frames(number)
+        assert connection.seen(number) == expected, (number, start, end)
+        connection.check_frames(number)
     assert setup.hub.lagging == 0
 
 
@@ -466,11 +473,11 @@ def test_fan_out_to_many_watches_yields_to_event_loop(setup: Setup) -> None:
     for number in range(1, 2001):
         setup.watch(number, b"k", None)
     setup.put(b"k")
-    assert not setup.asker.seen(2000), "the hub should yield before serving every watch"
+    assert not setup.connection.seen(2000), "the hub should yield before serving every watch"
     setup.put(b"k")
-    setup.hub.cancel(codec.WatchCancel(1), setup.asker)
+    setup.hub.cancel(codec.WatchCancel(1), setup.connection)
     setup.world.turn()
-    assert setup.asker.seen(2000) == [(1, b"k"), (2, b"k")]
+    assert setup.connection.seen(2000) == [(1, b"k"), (2, b"k")]
     assert setup.hub.count == 1999
 
 
@@ -478,11 +485,11 @@ def test_watch_revoked_during_fan_out_gets_no_later_events(setup: Setup) -> None
     for number in range(1, 2001):
         setup.watch(number, b"k", None)
     setup.put(b"k", b"other")  # the hub yields during the first change, and the second is queued
-    setup.apply(model.SetAccess("root", is_new=True, admin=True, secret=bytes(32)), told=False)
+    setup.apply(model.SetAccess("root", is_new=True, admin=True, secret=bytes(32)), notify=False)
     setup.hub.access_changed()
     setup.apply(Call(Put(b"k", b"secret"), actor=NODE))
     setup.world.turn()
-    assert setup.asker.seen(2000) == [(1, b"k")]
+    assert setup.connection.seen(2000) == [(1, b"k")]
     assert setup.hub.count == 0
 
 
@@ -528,15 +535,15 @@ def test_large_revision_is_read_once_in_slices(setup: Setup, monkeypatch: pytest
     setup.apply(Delete(b"k", b"l"))
     if starts == "after":
         setup.watch(1, b"k", b"l", first=revision, prev=True)
-    assert setup.asker.seen(1) == [], "a large revision should be deferred"
+    assert setup.connection.seen(1) == [], "a large revision should be deferred"
     credits = 0
     while not credits or setup.hub.lagging:
         setup.world.turn()
         setup.credit(1, WINDOW // 4)
         credits += 1
-    assert setup.asker.seen(1) == [(revision, key) for key in keys]
-    assert all(len(event.prev.value) == 500 for event in setup.asker.events(1) if event.prev is not None)
-    setup.asker.check_frames(1)
+    assert setup.connection.seen(1) == [(revision, key) for key in keys]
+    assert all(len(event.prev.value) == 500 for event in setup.connection.events(1) if event.prev is not None)
+    setup.connection.check_frames(1)
     assert credits > 100
     assert spy.decodings == 1
     assert max(spy.slices) <= hub_module.SLICE_CHANGES
@@ -569,22 +576,22 @@ def test_large_revision_does_not_delay_unrelated_watches(setup: Setup) -> None:
 
     assert setup.hub.lagging == len(matching)
     for number in range(len(matching) + 1, len(ranges) + 1):
-        assert setup.asker.seen(number) == expected_events(number) != []
+        assert setup.connection.seen(number) == expected_events(number) != []
     for _ in range(5):
         setup.world.turn()
         for number in ranges:
             setup.credit(number)
     assert setup.hub.lagging == 0
     for number in ranges:
-        assert setup.asker.seen(number) == expected_events(number) != []
-        setup.asker.check_frames(number)
+        assert setup.connection.seen(number) == expected_events(number) != []
+        setup.connection.check_frames(number)
     # A later event in the same batch gets its previous record from the state after the large revision.
-    prev_by_revision = {event.revision: event.prev for event in setup.asker.events(1)}
+    prev_by_revision = {event.revision: event.prev for event in setup.connection.events(1)}
     assert prev_by_revision[base_revision + 1] is not None
     assert prev_by_revision[base_revision + 3] is None
 
 
-def test_slice_ends_at_time_limit(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slice_ends_at_a_time_limit(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
     """Changes can be slow to process, because each needs a lookup."""
     keys = many_keys(600)
     for key in keys:
@@ -600,7 +607,7 @@ def test_slice_ends_at_time_limit(setup: Setup, monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(Machine, "event", slow_event)
     setup.apply(Delete(b"k", b"l"))
     setup.world.advance(PROGRESS_S)
-    assert setup.asker.seen(1) == [(601, key) for key in keys]
+    assert setup.connection.seen(1) == [(601, key) for key in keys]
     assert max(spy.slices) <= 11
 
 
@@ -619,10 +626,10 @@ def test_partial_revision_is_completed_even_if_rest_does_not_match(
     assert setup.hub.lagging == 0
     assert max(spy.slices) == hub_module.SLICE_CHANGES
     for number, expected in ((1, [key for key in keys if key < end]), (2, keys)):
-        assert [key for _, key in setup.asker.seen(number)] == expected
-        setup.asker.check_frames(number)
+        assert [key for _, key in setup.connection.seen(number)] == expected
+        setup.connection.check_frames(number)
     setup.put(b"k")
-    assert setup.asker.seen(1)[-1] == (2002, b"k")
+    assert setup.connection.seen(1)[-1] == (2002, b"k")
 
 
 def test_revision_not_yet_seen_by_hub_is_not_read_partially(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -630,11 +637,11 @@ def test_revision_not_yet_seen_by_hub_is_not_read_partially(setup: Setup, monkey
     monkeypatch.setattr(hub_module, "SLICE_CHANGES", 4)
     setup.apply(Txn((), tuple(Put(key, b"") for key in (b"a", b"b", b"k"))))
     setup.watch(1, b"k", prefix_end(b"k"), first=1)
-    setup.apply(Txn((), tuple(Put(key, b"") for key in (b"k", b"x", b"y"))), told=False)
+    setup.apply(Txn((), tuple(Put(key, b"") for key in (b"k", b"x", b"y"))), notify=False)
     setup.world.turn()
     setup.hub.applied()
-    assert setup.asker.seen(1) == [(1, b"k"), (2, b"k")]
-    setup.asker.check_frames(1)
+    assert setup.connection.seen(1) == [(1, b"k"), (2, b"k")]
+    setup.connection.check_frames(1)
 
 
 def test_compaction_ends_watch_paused_within_large_revision(setup: Setup) -> None:
@@ -643,10 +650,10 @@ def test_compaction_ends_watch_paused_within_large_revision(setup: Setup) -> Non
     setup.watch(1, b"k", b"l", prev=True)
     setup.apply(Delete(b"k", b"l"))
     setup.world.turn()
-    assert 0 < len(setup.asker.seen(1)) < 2000
+    assert 0 < len(setup.connection.seen(1)) < 2000
     setup.put(b"other")
     setup.apply(Compact(2001))
     setup.credit(1)
     setup.world.turn()
-    assert setup.asker.failure() == (1, "revision_compacted")
+    assert setup.connection.failure() == (1, "revision_compacted")
     assert setup.hub.count == 0

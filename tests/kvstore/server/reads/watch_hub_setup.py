@@ -96,7 +96,7 @@ class Setup:
         self.world = World()
         self.machine = open_machine(MemoryDisk().open, "state")
         self.raft = FakeRaft()
-        self.asker = FakeConnection()
+        self.connection = FakeConnection()
         self.hub = WatchHub(
             virtual_environment(self.world),
             self.raft,
@@ -106,15 +106,15 @@ class Setup:
         )
         self.hub.start()
 
-    def apply(self, *requests: model.Mutation, told: bool = True) -> None:
+    def apply(self, *requests: model.Mutation, notify: bool = True) -> None:
         results = self.machine.apply(self.machine.applied_index + 1, 1, DATA, encode_entry(1000, requests))
         assert not any(isinstance(codec.decode_result(result), model.ErrorResult) for result in results)
-        if told:
+        if notify:
             self.hub.applied()
 
-    def put(self, *keys: bytes, told: bool = True) -> None:
+    def put(self, *keys: bytes, notify: bool = True) -> None:
         for key in keys:
-            self.apply(Put(key, b"%d" % (self.machine.revision + 1)), told=told)
+            self.apply(Put(key, b"%d" % (self.machine.revision + 1)), notify=notify)
 
     def watch(
         self,
@@ -122,16 +122,16 @@ class Setup:
         start: bytes,
         end: bytes | None,
         first: int = 0,
-        asker: FakeConnection | None = None,
+        connection: FakeConnection | None = None,
         *,
         window: int = WINDOW,
         prev: bool = False,
         future: bool = False,
     ) -> None:
         """Open a watch and complete its read barrier, if any."""
-        asker = asker or self.asker
+        connection = connection or self.connection
         frame = codec.Watch(watch_id, start, end, first, prev, True, True, future, window)
-        self.hub.open(frame, asker.sent.append, asker)
+        self.hub.open(frame, connection.sent.append, connection)
         self.pass_barriers()
 
     def pass_barriers(self, error: KvError | None = None) -> None:
@@ -139,4 +139,4 @@ class Setup:
             self.raft.barriers.pop(0)(error)
 
     def credit(self, watch_id: int, size_bytes: int = WINDOW) -> None:
-        self.hub.credit(codec.WatchCredit(watch_id, size_bytes), self.asker)
+        self.hub.credit(codec.WatchCredit(watch_id, size_bytes), self.connection)

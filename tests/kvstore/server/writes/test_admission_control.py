@@ -39,7 +39,7 @@ def send(cluster: Served, name: str, request: Any, session: int = 0, seq: int = 
     return future
 
 
-async def test_refused_writes_do_not_reach_the_log(tmp_path: Path) -> None:
+async def test_rejected_writes_do_not_reach_log(tmp_path: Path) -> None:
     async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
         await ops.access_add("none")
         await ops.access_add("narrow", read=[b"redis/0/own"], write=[b"redis/0/own"])
@@ -71,7 +71,7 @@ async def test_leader_rechecks_denied_write_after_read_barrier(tmp_path: Path, m
         assert isinstance(await response, model.PutResult)
 
 
-async def test_the_leader_decodes_and_authorizes_a_write_once(tmp_path: Path) -> None:
+async def test_leader_decodes_and_authorizes_write_once(tmp_path: Path) -> None:
     async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
         await ops.access_add("shop", write=[b"a"])
         with (

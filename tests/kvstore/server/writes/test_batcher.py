@@ -158,7 +158,7 @@ def test_access_key_is_limited_to_one_entry_in_flight_after_slow_entry() -> None
     assert setup.sizes() == [1, 1]
 
 
-def test_an_entry_holds_a_bounded_number_of_requests() -> None:
+def test_entry_holds_bounded_number_of_requests() -> None:
     setup = Setup()
     count = batcher_module.ENTRY_OPERATIONS_MAX + 3
     setup.submit(*range(1, count + 1))
@@ -218,7 +218,7 @@ def test_backpressure_follows_high_and_low_watermarks() -> None:
     assert setup.batcher.waiting == 8
 
 
-def test_requests_beyond_the_hard_limit_are_refused_as_overloaded() -> None:
+def test_requests_beyond_hard_limit_are_rejected_as_overloaded() -> None:
     setup = Setup()
     large = b"x" * (batcher_module.ENTRY_BYTES_MAX - 1000)
     for request_id in range(1, 70):
@@ -233,7 +233,7 @@ def test_requests_beyond_the_hard_limit_are_refused_as_overloaded() -> None:
     assert sorted(setup.responses.ids) == list(range(1, 70)), "each request should get exactly one response"
 
 
-def test_losing_leadership_refuses_only_waiting_requests() -> None:
+def test_losing_leadership_rejects_only_waiting_requests() -> None:
     setup = Setup()
     for request_id in range(1, 5):
         setup.submit(request_id)
@@ -282,7 +282,7 @@ def test_rejected_proposal_fails_all_its_requests() -> None:
     ] * 3
 
 
-def test_a_stop_refuses_waiting_requests_and_completes_those_in_flight() -> None:
+def test_stop_rejects_waiting_requests_and_completes_those_in_flight() -> None:
     setup = Setup()
     for request_id in range(1, 6):
         setup.submit(request_id)
@@ -301,7 +301,7 @@ def test_a_stop_refuses_waiting_requests_and_completes_those_in_flight() -> None
 # --- log time ---------------------------------------------------------------------------------------------------------
 
 
-def test_log_time_follows_the_wall_clock_under_steady_pipelined_load() -> None:
+def test_log_time_follows_wall_clock_under_steady_pipelined_load() -> None:
     setup = Setup()
     start = setup.world.wall_ms()
     for request_id in range(1, 2001):  # always three entries in flight; each is applied 3 ms after its stamp
@@ -335,7 +335,7 @@ def test_writes_wait_until_log_time_is_known() -> None:
     assert setup.sizes() == [1]
 
 
-def test_log_time_is_unknown_until_the_log_has_been_replayed() -> None:
+def test_log_time_is_unknown_until_log_has_been_replayed() -> None:
     world = World()
     world.jumped_ms += 3_600_000
     clock = LogClock(world, 0)
@@ -362,7 +362,7 @@ def test_new_leader_with_fast_clock_continues_from_applied_log_time() -> None:
     assert clock.stamp() == 9_030
 
 
-def test_log_time_does_not_jump_after_a_pause() -> None:
+def test_log_time_does_not_jump_after_pause() -> None:
     """Otherwise a lease granted at the end of the pause would be shortened by the length of the pause."""
     world = World()
     clock = LogClock(world, 5_000)
@@ -426,7 +426,7 @@ def start_maintenance(setup: Setup, followers: BackupFollowers | None = None) ->
     return maintenance, log
 
 
-def test_the_leader_proposes_one_expiry_and_one_compaction_at_a_time() -> None:
+def test_leader_proposes_one_expiry_and_one_compaction_at_a_time() -> None:
     setup = Setup()
     maintenance, log = start_maintenance(setup)
     setup.raft.machine.expiry_from_ms = 1
@@ -468,7 +468,7 @@ def test_lease_expiry_continues_until_none_are_due() -> None:
     maintenance.stop()
 
 
-def test_a_follower_does_no_maintenance_and_a_failed_task_is_logged() -> None:
+def test_follower_does_no_maintenance_and_failed_task_is_logged() -> None:
     setup = Setup()
     maintenance, log = start_maintenance(setup)
     setup.raft.machine.compaction = 42

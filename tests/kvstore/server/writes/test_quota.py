@@ -24,7 +24,7 @@ class Setup:
         self.log = RecordingLog()
         self.quota = Quota(quota_bytes, lambda: self.machine, self.log)  # type: ignore[arg-type, return-value]
 
-    def at(self, size_bytes: int) -> bool:
+    def resize(self, size_bytes: int) -> bool:
         self.machine.size_bytes = size_bytes
         self.quota.update_alarm()
         return self.quota.exceeded
@@ -32,15 +32,15 @@ class Setup:
 
 def test_alarm_is_raised_at_quota_and_cleared_with_hysteresis() -> None:
     setup = Setup()
-    assert not setup.at(999)
-    assert setup.at(1000)
-    assert setup.at(960), "the alarm should not flap around the limit"
-    assert not setup.at(940)
+    assert not setup.resize(999)
+    assert setup.resize(1000)
+    assert setup.resize(960), "the alarm should not flap around the limit"
+    assert not setup.resize(940)
     assert setup.log.names() == ["quota_alarm", "quota_alarm_over"]
 
 
-def test_without_a_quota_there_is_no_alarm() -> None:
-    assert not Setup(0).at(10**15)
+def test_without_quota_there_is_no_alarm() -> None:
+    assert not Setup(0).resize(10**15)
 
 
 ADD = model.Add(b"n", 1)
@@ -95,18 +95,18 @@ def test_alarm_rejects_requests_that_only_add_permanent_records() -> None:
     setup = Setup()
     requests = [*REJECTED_AT_QUOTA, *ALLOWED_IN_RESERVE, *ALWAYS_ALLOWED]
     assert rejected(setup, requests) == []
-    setup.at(1000)
+    setup.resize(1000)
     assert rejected(setup, requests) == REJECTED_AT_QUOTA
-    setup.at(0)
+    setup.resize(0)
     assert rejected(setup, requests) == []
 
 
 def test_all_puts_are_rejected_once_reserve_is_exhausted() -> None:
     """Otherwise a client that adds two records for each one it deletes could fill the disk."""
     setup = Setup(1600)
-    setup.at(1699)
+    setup.resize(1699)
     assert rejected(setup, [*ALLOWED_IN_RESERVE, *ALWAYS_ALLOWED]) == []
-    setup.at(1700)
+    setup.resize(1700)
     assert rejected(setup, [*REJECTED_AT_QUOTA, *ALLOWED_IN_RESERVE, *ALWAYS_ALLOWED]) == [
         *REJECTED_AT_QUOTA,
         *ALLOWED_IN_RESERVE,
@@ -125,7 +125,7 @@ def test_all_puts_are_rejected_once_reserve_is_exhausted() -> None:
 )
 def test_redis_writes_over_quota_must_free_space(blocks: list[list[str]], is_allowed: bool) -> None:
     setup = Setup()
-    setup.at(1000)
+    setup.resize(1000)
     encoded = [model.Block(0, 3, tuple(tuple(text.encode().split()) for text in commands)) for commands in blocks]
     request = model.RunCommands(b"redis/", tuple(encoded))
     if is_allowed:

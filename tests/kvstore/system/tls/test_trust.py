@@ -228,7 +228,7 @@ def test_a_revoked_node_is_cut_off_in_both_directions(pki: Pki) -> None:
     assert second.transport.send("n1", b"on its way")
     tls.trust.set_revoked({"n2": int(time.time()) + 1})
     cluster.time.advance(10)
-    assert (first.got, first.up, second.up) == ([], set(), set())
+    assert (first.inbox, first.up, second.up) == ([], set(), set())
     assert second.transport.refused["certificate_revoked"]
 
 
