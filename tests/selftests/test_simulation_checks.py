@@ -777,7 +777,7 @@ def test_a_response_with_the_result_of_another_entry(monkeypatch: pytest.MonkeyP
 
 def test_a_refused_entry_that_is_in_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = running()
-    monkeypatch.setattr(Proposals, "on_appended", lambda self, _entries: _reject(self._queue))
+    monkeypatch.setattr(Proposals, "on_appended", lambda self, _entries: _reject(self.queued))
     cluster.propose(cluster.nodes["a"], "four")
     with violates("responses", "refuses an entry for good"):
         cluster.time.advance(0.1)

@@ -170,7 +170,7 @@ def _small_limits(chance: Random, fixed: Mapping[str, int]) -> Iterator[None]:
         (mirror, "_TRUSTED_AFTER", chance.choice([0, 1])),
         # Also short times to live travel as effects. Late effects are refused only if something else is wrong.
         (mirror, "_TTL_MS_MIN", 0),
-        (mirror, "_LATE_MS", 5_000),
+        (mirror, "_COMMIT_DELAY_MS_MAX", 5_000),
     ]
     assert fixed.keys() <= {name for _, name, _ in values}, fixed
     before = [(module, name, getattr(module, name)) for module, name, _ in values]
