@@ -1,4 +1,4 @@
-"""The `python -m tests.campaigns.simulation` command: runs a campaign, replays a seed, or shrinks a violation."""
+"""Command line of the simulation: run a campaign, replay a seed, or shrink a failing run."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ from tests.campaigns.simulation.report.shrink import shrink
 from tests.campaigns.simulation.report.terminal import Display, coloured, print_outcome, print_summary
 
 EPILOG = """
-exit code: 0: no violation; 1: a violation, or a full campaign in which too little happened; 130: interrupted.
-docs/develop/testing.md says how to read a story, and docs/develop/simulation.md how to add a fault or a check."""
+Exits with 0 on success, 1 on a violation or if a full campaign misses a coverage floor, and 130 if interrupted.
+docs/develop/testing.md explains how to read the output, and docs/develop/simulation.md how to add a fault or a check."""
 
 
 def parse(arguments: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m tests.campaigns.simulation",
         description=(
-            "Simulates whole clusters in virtual time, with faults. The seed decides everything that happens in a run."
+            "Simulate whole clusters in virtual time while injecting faults. Each run is determined by its seed."
         ),
         epilog=EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
@@ -42,22 +42,24 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument(
         "--nodes",
         choices=["1", "3", "5", "both"],
-        help="both: 3 nodes for odd seeds, 5 for even ones (default; with an aim: its sizes)",
+        help="cluster size; 'both' uses 3 for odd seeds and 5 for even ones (default: both, or the aim's sizes)",
     )
     parser.add_argument(
         "--duration", type=float, metavar="S", help="virtual seconds of load and faults (default: 60, or the aim's)"
     )
-    parser.add_argument("--mutant", default="", metavar="NAME", help="remove this protection from the product first")
-    parser.add_argument("--aim", metavar="NAME", help="settings from faults/aims.py (default: those of the mutant)")
+    parser.add_argument(
+        "--mutant", default="", metavar="NAME", help="run against this mutant instead of the unmodified code"
+    )
+    parser.add_argument("--aim", metavar="NAME", help="preset from faults/aims.py (default: the mutant's)")
     parser.add_argument(
         "--without",
         metavar="KINDS",
-        help="kinds of fault to leave out, separated by commas (default: those of the aim)",
+        help="comma-separated faults to exclude (default: as set by the aim)",
     )
-    parser.add_argument("--jobs", type=int, metavar="N", help="processes (default: one per core)")
-    parser.add_argument("--fail-fast", action="store_true", help="end the campaign at the first violation")
+    parser.add_argument("--jobs", type=int, metavar="N", help="number of processes (default: one per core)")
+    parser.add_argument("--fail-fast", action="store_true", help="stop at the first violation")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the results of the campaign to this file")
-    parser.add_argument("--verbose", action="store_true", help="in a replay: also print every message")
+    parser.add_argument("--verbose", action="store_true", help="also print every message during a replay")
     options = parser.parse_args(arguments)
     options.jobs = options.jobs or len(os.sched_getaffinity(0))
     options.aim = _aim_of(parser, options.mutant, options.aim)
@@ -75,28 +77,27 @@ def parse(arguments: list[str]) -> argparse.Namespace:
 
 
 def _aim_of(parser: argparse.ArgumentParser, mutant: str, aim: str | None) -> str:
-    """Return the name of the aim: the given one, or else that of the mutant. Rejects an unknown mutant, because a run
-    without a mutant would silently test nothing."""
+    """Return `aim` if given, or else the mutant's aim. Exit with a usage error if either name is unknown."""
     if aim is not None and aim not in AIMS:
-        parser.error(f"no such aim: {aim}; there are: {', '.join(filter(None, AIMS))}")
+        parser.error(f"no such aim: {aim}; choose from: {', '.join(filter(None, AIMS))}")
     if not mutant:
         return aim or ""
     from tests.campaigns.simulation.faults.mutants import MUTANTS
 
     if mutant not in MUTANTS:
-        parser.error(f"no such mutant: {mutant}; there are: {', '.join(MUTANTS)}")
+        parser.error(f"no such mutant: {mutant}; choose from: {', '.join(MUTANTS)}")
     return MUTANTS[mutant].aim if aim is None else aim
 
 
 def _check_faults(parser: argparse.ArgumentParser, kinds: tuple[str, ...]) -> None:
     unknown = [kind for kind in kinds if kind not in FAULTS]
     if unknown:
-        parser.error(f"no such fault: {', '.join(unknown)}; there are: {', '.join(FAULTS)}")
+        parser.error(f"no such fault: {', '.join(unknown)}; choose from: {', '.join(FAULTS)}")
 
 
 def main(arguments: list[str]) -> int:
     options = parse(arguments)
-    # In a file or a pipe a table is as wide as it needs to be.
+    # Avoid wrapping tables when the output is redirected.
     console = Console() if sys.stdout.isatty() else Console(width=200)
     if options.seed is not None:
         return replay(options, console)
@@ -106,7 +107,7 @@ def main(arguments: list[str]) -> int:
 
 
 def _run_with() -> Callable[[Options], Outcome]:
-    # imported late: it loads the whole product, and --help need not wait for that
+    # Imported lazily, because it loads the whole product and would slow down --help.
     from tests.campaigns.simulation.cluster.world import run
 
     return run
@@ -165,17 +166,17 @@ def _interrupted(_signal: int, _frame: object) -> NoReturn:
 
 
 def enter() -> int:
-    """Run with a fixed hash seed, because the order of sets of strings must also follow from the seed."""
+    """Run `main` with a fixed hash seed, so that sets of strings iterate in a reproducible order."""
     if os.environ.get("PYTHONHASHSEED") != "0":
         sys.stdout.flush()
         os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], {**os.environ, "PYTHONHASHSEED": "0"})
-    signal.signal(signal.SIGTERM, _interrupted)  # end our child processes also after SIGTERM
+    signal.signal(signal.SIGTERM, _interrupted)  # so that SIGTERM also stops the workers
     try:
         return main(sys.argv[1:])
     except KeyboardInterrupt:
         return 130
     except BrokenPipeError:
-        # The reader of the pipe has gone (`| head`). Without this, Python would fail again when it flushes at exit.
+        # The reader closed the pipe (`| head`). Redirect stdout, or Python would fail again when it flushes at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 1
 

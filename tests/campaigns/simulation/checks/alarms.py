@@ -1,7 +1,7 @@
-"""Checks that a node reports damage only if a fault has caused it.
+"""Checks that nodes report damage only when an injected fault caused it.
 
-Nodes repair a damaged state and resend lost entries by themselves. Without this check, that would hide a bug that
-damages the state or loses entries, and a false alarm would send an operator looking for a broken disk.
+Nodes repair damaged state and resend lost entries automatically, which could mask a bug that corrupts or loses data. A
+false alarm would also send an operator looking for a broken disk.
 """
 
 from __future__ import annotations
@@ -17,14 +17,13 @@ if TYPE_CHECKING:
 
 RULES = {
     "false alarm": (
-        "no scrub finds that replicas differ; no node repairs its files, or is said to have lost entries, unless a "
-        "fault has caused that"
+        "scrubs never find diverging replicas; file repairs and reports of lost entries are always explained by a fault"
     ),
 }
 
 
 def check_event(machine: Machine, event: str, fields: Mapping[str, Any]) -> None:
-    """Judge a line of a node's log, and count it."""
+    """Check that a logged event is not a false alarm, and update the run's counts."""
     world = machine.world
     if event == "replicas differ":
         world.violation("false alarm", f"{machine.name} reports that replicas differ: {fields}")

@@ -1,4 +1,4 @@
-"""A small cluster of real `RaftNode`s in virtual time, with the checks switched on. Tests of the checks use it."""
+"""A small cluster of real `RaftNode`s in virtual time, used to test the checks themselves."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.campaigns.simulation.checks.rules import RULES, Checks
 from tests.campaigns.simulation.report.outcome import Counts, Violation
 from tests.kvstore.raft.cluster import Cluster
 
-# Small segments save memory, as fake disks store every zero. They also make the log change segments and drop old ones.
+# Small segments save memory, because fake disks store the zero padding. They also exercise segment rotation.
 SEGMENT_BYTES = 4096
 
 
@@ -63,17 +63,17 @@ class CheckedCluster(Cluster):
         return self.checks.watches[name]
 
     def lead_without(self, name: str) -> None:
-        """Let the others elect a leader."""
+        """Advance time until a node other than `name` is the leader."""
         self.until(lambda: any(node.is_leader for other, node in self.nodes.items() if other != name))
 
     def silence(self, here: str, *others: str) -> None:
-        """Drop all messages from `here` to these nodes."""
+        """Drop all messages from `sender` to `receivers`."""
         for other in others:
             self.network.cut(here, other, one_way=True)
 
 
 def running(voters: str = "abc", **kwargs: Any) -> CheckedCluster:
-    """Return a cluster that a leads, with a few entries."""
+    """Return a cluster led by node a, with three committed proposals."""
     cluster = CheckedCluster(voters, **kwargs)
     cluster.start(*voters)
     cluster.lead("a")
@@ -82,7 +82,7 @@ def running(voters: str = "abc", **kwargs: Any) -> CheckedCluster:
 
 
 def with_uncommitted(*texts: str) -> CheckedCluster:
-    """Return a cluster in which a (the leader) and b hold entries that cannot be committed: a hears neither b nor c."""
+    """Return a cluster in which leader a and follower b hold entries that cannot commit, because a gets no replies."""
     cluster = running()
     cluster.network.cut("a", "c")
     cluster.silence("b", "a")

@@ -1,17 +1,15 @@
-"""Checks how a node behaves towards the others. These rules keep a healthy cluster undisturbed.
+"""Checks that a node does not disrupt a healthy cluster.
 
-- **leader stickiness**: a node that heard from a living leader within the minimum election timeout grants no vote and
-  no pre-vote. The exception is a candidate that the leader itself asked to take over;
-- **pre-vote**: a node raises the term only if a majority of the voters granted its pre-vote, or
-  the leader asked for it;
-- **deaf leader**: a leader steps down if it hears no majority of the voters for an election timeout. The timeout
-  begins anew after a sync has blocked its event loop, because it could not listen meanwhile;
-- **appends in order**: each append to a peer continues the one before, or begins where the peer refused. A leader sends
-  entries again only if they may have been lost.
+- **leader stickiness**: a node that heard from a live leader within the minimum election timeout grants no vote or
+  pre-vote, except during a leadership transfer.
+- **pre-vote**: a node starts an election only after winning a pre-vote, or at the leader's request.
+- **deaf leader**: a leader steps down if it has not heard from a quorum for an election timeout. The timeout restarts
+  after a sync has blocked the event loop, because no replies could be read.
+- **appends in order**: each append to a peer continues from the previous one, or from the index that the peer rejected.
+  Entries are resent only if they may have been lost.
 
-The safety proof of Raft does not need these rules, but a cluster needs them to stay available (Ongaro's thesis, 4.2.3,
-6.2 and 9.6). `Conduct` listens to the guard, which judges messages, to the transport, and to the engine's tick. It
-records by itself when each peer was heard, and does not use the product's own record.
+These rules are needed for availability rather than safety (Ongaro's thesis, 4.2.3, 6.2 and 9.6). `ConductMonitor` hooks
+into the guard, the transport and the tick, and keeps its own record of when each peer was last heard from.
 """
 
 from __future__ import annotations
@@ -39,23 +37,22 @@ if TYPE_CHECKING:
     from tests.campaigns.simulation.checks.process import Watch
 
 RULES = {
-    "leader stickiness": "a node that hears a living leader grants no vote and no pre-vote, except in a transfer",
-    "pre-vote": "a node raises the term only after a majority granted its pre-vote, or when the leader asked for it",
-    "deaf leader": "a leader steps down if it hears no majority for an election timeout",
+    "leader stickiness": "a node in contact with a live leader grants no vote or pre-vote, except in a transfer",
+    "pre-vote": "a node starts an election only after winning a pre-vote, or at the leader's request",
+    "deaf leader": "a leader steps down if it has not heard from a quorum for an election timeout",
     "appends in order": (
-        "a leader sends a peer all entries in order: it repeats only those that may be lost, "
-        "and skips none that were refused"
+        "a leader sends entries in order, resends only those that may have been lost, and never skips rejected ones"
     ),
 }
 _REQUEST_VOTE = 3  # the second byte of a RequestVote message
-# A turn reads the clock once, when it begins. The checks read it later, after up to four stalls.
+# A loop iteration reads the clock once, at its start. The checks read it later, after up to four stalls.
 _SLACK_S = 0.6
-# A shorter sync on the loop is no excuse for a leader that hears nobody.
+# A sync must block the event loop for longer than this to restart the leader's quorum timeout.
 _BLOCKED_S = 0.25
 
 
 class Conduct:
-    """Watches the conduct of one process. Create it after the process's `Watch` has begun."""
+    """Checks `RULES` for one process. Must be created after its `ProcessMonitor` has started."""
 
     def __init__(self, watch: Watch) -> None:
         self._watch = watch
@@ -65,20 +62,20 @@ class Conduct:
         self._max_s = raft.config.election_max_ms / 1000
         self._heard_leader_at = -math.inf
         self._leader = ""
-        # term -> peers that granted a pre-vote for it; the newest few terms only
+        # term -> peers that granted a pre-vote for it (recent terms only)
         self._grants: dict[int, set[str]] = {}
-        self._asked_for = 0  # the term that the leader asked this node to raise
-        # the term of its campaign, and the configuration when that began
+        self._asked_for = 0  # the term in which the leader asked this node to take over
+        # The term of the latest election that this node started, and the configuration at that time.
         self._campaign: tuple[int, Configuration] | None = None
-        self._answered_at: dict[str, float] = {}  # peer -> when the leader last heard it in its present term
+        self._answered_at: dict[str, float] = {}  # peer -> time of its last current-term reply
         self._led_term = 0
         self._led_from = 0.0
         self._quorum_of: object = None
-        # peer -> (term, last entry sent). Without an entry if the peer may have lost some of them.
+        # peer -> (term, last index sent). A peer is removed when messages to it may have been lost.
         self._sent: dict[str, tuple[int, int]] = {}
-        # peer -> the last entry sent, if acknowledgements have moved `_sent` forward since.
+        # peer -> last index actually sent, if acknowledgements have since advanced `_sent` beyond it
         self._unnoted: dict[str, int] = {}
-        # (peer, term) -> the lowest index that the peer refused on this connection since its last acknowledgement
+        # (peer, term) -> lowest index that the peer has rejected on this connection since its last acknowledgement
         self._refused: dict[tuple[str, int], int] = {}
         self._listen(raft)
         self._listen_to_appends(raft)
@@ -172,12 +169,12 @@ class Conduct:
     # --- received messages --------------------------------------------------------------------------------------------
 
     def _received(self, peer: str, m: Message, term: int, now: float, actions: list[Action]) -> None:
-        """The guard has judged a message. `term` is this node's term at that moment."""
+        """Check the guard's `actions` for a message that arrived while this node was in `term`."""
         if isinstance(m, (AppendReply, ReadAck)):
             if m.term == term:
                 self._answered_at[peer] = now
             if isinstance(m, AppendReply) and m.term == term:
-                if ForgetAcks(peer) in actions:  # the rule "false alarm" checks that entries were lost
+                if ForgetAcks(peer) in actions:  # the "false alarm" rule verifies the loss
                     self._refused.pop((peer, term), None)
                 self._answered(peer, m)
         elif isinstance(m, (AppendEntries, ReadProbe)):
@@ -201,7 +198,7 @@ class Conduct:
     def _grants_a_vote(self, candidate: str, what: str, term: int, now: float) -> None:
         since_s = now - self._heard_leader_at
         if since_s < self._min_s:
-            message = f"{self._watch.name} considers {what} for {candidate} in term {term}, but heard the leader"
+            message = f"{self._watch.name} considers {what} for {candidate} in term {term}, but heard from the leader"
             raise Broken("leader stickiness", f"{message} {self._leader} {since_s:.3f} s ago")
 
     def _asks_for_votes(self, m: RequestVote) -> None:
@@ -210,13 +207,13 @@ class Conduct:
             if m.term != self._asked_for:
                 raise Broken(
                     "pre-vote",
-                    f"{name} claims that its leader asked it to raise the term to {m.term}, but the leader did not",
+                    f"{name} claims that its leader asked it to take over in term {m.term}, but got no such request",
                 )
             return
         granted = {name, *self._grants.get(m.term, ())}
         for term in [term for term in self._grants if term < m.term]:
             del self._grants[term]
-        # The message may have waited for the disk. Judge it by the configuration at the time of the request.
+        # The message may have been delayed by a sync, so use the configuration from the start of the election.
         began_in, configuration = self._campaign or (0, self._watch.configuration())
         if began_in != m.term:
             configuration = self._watch.configuration()
@@ -227,16 +224,18 @@ class Conduct:
             )
 
     def _answered(self, peer: str, m: AppendReply) -> None:
-        """Note where the next append to this peer must begin: after the last entry sent, or at the lowest refused
-        entry. A refusal that is not lower than an earlier one is ignored: it answers an append that the leader sent
-        before it knew of the first refusal."""
+        """Record where the next append to `peer` must start: after the last entry sent, or at the lowest rejected one.
+
+        A rejection that is no lower than an earlier one is ignored, because it refers to an append that was already in
+        flight.
+        """
         sent_term, last = self._sent.get(peer, (0, 0))
         is_known = sent_term == m.term
         if m.success:
             self._refused.pop((peer, m.term), None)
             if is_known and m.next_index - 1 > last:
-                # The leader may go on after the acknowledged entry. If its own disk does not hold that entry yet, the
-                # engine lowers the acknowledgement, and the leader may go on anywhere between where it was and there.
+                # The leader may resume after the acknowledged entry. If that entry is not yet on its own disk, the
+                # acknowledgement is clamped, so any index between the old and the new position is valid.
                 self._sent[peer] = (m.term, m.next_index - 1)
                 self._unnoted.setdefault(peer, last)
         elif m.next_index < self._refused.get((peer, m.term), math.inf):
@@ -248,17 +247,17 @@ class Conduct:
         sent_term, last = self._sent.get(peer, (0, 0))
         unnoted = self._unnoted.pop(peer, last)
         if sent_term == term and not min(unnoted, last) < first <= last + 1:
-            what = "those entries cannot be lost" if first <= last else "those between were refused, or never sent"
-            message = f"{self._watch.name} sends entries from {first} on to {peer} in term {term}, after {last}"
+            what = "they cannot have been lost" if first <= last else "the gap was rejected or never sent"
+            message = f"{self._watch.name} sends entries starting at {first} to {peer} in term {term}, after {last}"
             raise Broken("appends in order", f"{message}; {what}", first, last)
         self._sent[peer] = (term, first + count - 1)
 
     def _leads(self, now: float) -> None:
-        """Check that a leader still hears a quorum. Called after each tick, in which it could have stepped down."""
+        """Check after a tick that a node which is still leading has recently heard from a quorum."""
         term = self._raft._engine.term
         configuration = self._raft._members
         if term != self._led_term or configuration is not self._quorum_of:
-            # After an election or a change of the voters, the leader has a full timeout to hear them.
+            # The timeout restarts after an election or a configuration change.
             self._led_term, self._quorum_of, self._led_from = term, configuration, now
         if now - self._led_from <= self._max_s + _SLACK_S:
             return
@@ -270,5 +269,5 @@ class Conduct:
             and (member.name == self._watch.name or self._answered_at.get(member.name, -math.inf) >= due)
         )
         if heard < configuration.quorum:
-            message = f"{self._watch.name} leads term {term}, and has heard only {heard} of the voters (with itself) in"
+            message = f"{self._watch.name} leads term {term}, but heard from only {heard} voters (including itself) in"
             raise Broken("deaf leader", f"{message} the last {self._max_s + _SLACK_S:.1f} s")

@@ -1,11 +1,10 @@
-"""The log that a fake disk would hold after a power loss. It is read from the disk; the product is not asked.
+"""Reads from a fake disk the log that would survive a power loss.
 
-`DurableLog` follows the write-ahead log of one node, also over crashes. `refresh` reads only the records that have
-become durable since the last call, so it costs nothing while nobody asks. It decodes the records
-(`raft/log/record_format.py`) and verifies their checksums by itself. It does not use what the product claims, such as
-`durable_index` or `synced_position`.
+`DurableLog` follows one node's write-ahead log across crashes, reading lazily and incrementally. It decodes records
+(`raft/log/record_format.py`) and verifies checksums itself instead of trusting the node's `durable_index` or
+`synced_position`.
 
-A file counts once its name is durable. Its bytes count if `FaultyFiles` would keep them in the worst case.
+Only files with a durable directory entry are read, and only the bytes that `FaultyFiles` keeps in the worst case.
 """
 
 from __future__ import annotations
@@ -29,10 +28,10 @@ from tests.campaigns.simulation.checks.ledger import Broken
 from tests.support.fakes.files import FaultyFiles
 
 _SUFFIX = ".wal"
-# Read this much at a time: a few batches. For a longer record, its own length is read.
+# Enough for a few batches. A longer record is read whole.
 _CHUNK_BYTES = 8192
-# A record's header, as in `raft/log/record_format.py`: magic, kind, payload length, bytes since the batch began, index,
-# term, checksum of the payload; then the checksum of these and of the record's position.
+# The record header of `raft/log/record_format.py`: magic, kind, payload length, offset within the batch, index, term,
+# payload checksum, and a checksum of those fields and the record's position.
 _HEADER = struct.Struct("<2sBxIIQQII")
 _POSITION = struct.Struct("<Q")
 _MAGIC = b"\xd7\x1e"
@@ -57,12 +56,11 @@ class DurableLog:
         self.directory = directory
         self.name = name
         self.node_id = node_id
-        # The last entry (index, term) that was durable when the last process ended. No crash may lose it.
+        # (index, term) of the last durable entry when the previous process exited. It must survive any crash.
         self.must_hold: tuple[int, int] | None = None
-        # The number of truncations and resets on the disk, and in the product's memory. If the disk has seen fewer, the
-        # next sync may remove entries.
+        # Truncations and resets seen on disk and in memory. While the disk lags, the next sync may remove entries.
         self.removals = self.removals_made = 0
-        # True while no process uses the disk, so that it does not change.
+        # True while no process is using the disk.
         self.is_frozen = False
         self._before_losses: list[tuple[int, list[int]]] = []  # `first` and `terms` before each injected loss
         self._found = found
@@ -88,7 +86,7 @@ class DurableLog:
         return self.terms[at] if 0 <= at < len(self.terms) else None
 
     def holds(self, index: int, term: int) -> bool:
-        """Return whether this entry is durable. Entries before the log's first one are in the state, so they count."""
+        """Return whether an entry is durable. Entries that precede the log count, because the state covers them."""
         if self._is_current(index) and (index < self.first or self.term_at(index) == term):
             return True
         self.refresh()
@@ -103,18 +101,22 @@ class DurableLog:
         return 0 if index < self.first else self.term_at(index)
 
     def configurations_after(self, index: int) -> list[Configuration]:
-        """Return the configurations in entries after `index`. They may be uncommitted, but the node would use them."""
+        """Return the configurations after `index`. The node would use them even if they are uncommitted."""
         self.refresh()
         return [Configuration.decode(members) for at, members in self._configurations.items() if at > index]
 
     def is_in_doubt(self, path: str, offset_bytes: int) -> bool:
-        """Return whether this place is in the last batch of the log. Nothing on the disk proves that this batch was
-        ever synced, so damage in it looks like a batch torn by a power loss (see `raft/log/record_format.py`)."""
+        """Return whether an offset is in the log's last batch.
+
+        Nothing on disk proves that this batch was synced, so damage to it is indistinguishable from a torn write.
+        """
         return path == self._path and self._offset - (self._position - self._testified) <= offset_bytes < self._offset
 
     def last_entries(self) -> tuple[str, range]:
-        """Return the last segment, and the offsets of the entries that end its last batch. Damage there costs the node
-        only entries: no term, no vote, and no other record."""
+        """Return the last segment's path and the byte range of the trailing entries in its last batch.
+
+        Damage in this range destroys only entries, never a term, a vote or another record.
+        """
         size_bytes = self._position - max(self._testified, self._entries_from)
         return self._path, range(self._offset - size_bytes, self._offset)
 
@@ -129,7 +131,7 @@ class DurableLog:
         return path, body_start + position - header.start_position
 
     def read_again(self) -> None:
-        """Read the disk of a node that is down from the beginning. The node must start with all that is found."""
+        """Reread a stopped node's disk from scratch, and require it to restart with every entry found."""
         self._begin()
         self.is_frozen = False
         self.refresh()
@@ -137,12 +139,12 @@ class DurableLog:
         self.must_hold = (self.last, self.terms[-1]) if self.terms else None
 
     def note_loss(self) -> None:
-        """Note that a fault has taken the end of the log away, while the node was down."""
+        """Record that a fault removed the tail of the log while the node was down."""
         self._before_losses.append((self.first, self.terms))
         self.read_again()
 
     def held_before_a_loss(self, index: int, term: int) -> bool:
-        """Return whether this entry was durable when a fault took the end of the log away."""
+        """Return whether an entry was durable just before an injected tail loss."""
         return any(
             index < first or terms[index - first : index - first + 1] == [term] for first, terms in self._before_losses
         )
@@ -157,7 +159,7 @@ class DurableLog:
         if self.is_frozen:
             return
         if not self._is_durable(self._path):
-            self._begin()  # not begun yet, or the segment was dropped before we had read all of it
+            self._begin()  # first read, or the current segment has been dropped
             segments = [path for path in self.files.durable_paths(self.directory + "/") if path.endswith(_SUFFIX)]
             if not segments:
                 return
@@ -173,7 +175,7 @@ class DurableLog:
 
     def _open(self, path: str) -> None:
         header, self._offset = decode_segment_header(self.files.durable_read(path, 0, _CHUNK_BYTES))
-        assert header.node_id == self.node_id, f"{path} is the log of {header.node_id}, not of {self.node_id}"
+        assert header.node_id == self.node_id, f"{path} belongs to {header.node_id}, not {self.node_id}"
         if not self._path:
             self.term, self.voted_for = header.term, header.voted_for
         self._path, self._position = path, header.start_position
@@ -190,7 +192,7 @@ class DurableLog:
             wanted = max(_CHUNK_BYTES, missing)
 
     def _read_records(self, data: bytes) -> tuple[int, int]:
-        """Return the size of the whole records, and how many bytes the next record needs (0 if there is none)."""
+        """Replay the complete records. Return the bytes consumed and the bytes needed next (0 at the end of the log)."""
         at, size = 0, len(data)
         while True:
             begin = at + RECORD_HEADER_BYTES
@@ -199,7 +201,7 @@ class DurableLog:
             magic, kind, payload_bytes, in_batch, index, term, payload_checksum, checksum = _HEADER.unpack_from(
                 data, at
             )
-            if magic != _MAGIC or (kind, index) == (RecordKind.MARK, CONTINUED):  # that mark has no position of its own
+            if magic != _MAGIC or (kind, index) == (RecordKind.MARK, CONTINUED):  # this mark occupies no position
                 return at, 0
             covered = data[at : at + _COVERED_BYTES] + _POSITION.pack(self._position)
             if crc32c(self._seed, covered) != checksum:

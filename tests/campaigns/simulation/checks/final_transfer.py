@@ -1,15 +1,13 @@
-"""The last check of a run: a healthy cluster must be able to hand leadership over.
+"""Checks at the end of a run that a healthy cluster can transfer leadership.
 
-During a run, faults make many leadership transfers fail, and rightly so. At the end nothing is broken, so a failure is
-the product's fault. The seed chooses one of these for each run:
+Transfers may legitimately fail while faults are active, but a failure after healing is a bug. The seed selects one
+scenario:
 
-- **transfer leadership under load** to every other voter in turn; each must take over quickly;
-- **transfer leadership to a node that lags**: it was down and needs a snapshot, and must take over as soon as it has
-  caught up;
-- **a replacement while a node is down**: a member is replaced by a new one of the same name and becomes leader. When
-  the absent node comes back, it must follow that leader;
-- **transfer leadership to a node that does not respond**, because its machine is paused: the leader must give up, and
-  take writes again while the other node still sleeps.
+- **Under load**: every other voter must take over promptly, one after another.
+- **Lagging target**: a node that was down and needs a snapshot must take over once it has caught up.
+- **Replacement while a node is down**: a member is replaced under the same name and becomes the leader. The absent node
+  must follow it after restarting.
+- **Paused target**: the leader must abandon the transfer and accept writes again while the target is still paused.
 """
 
 from __future__ import annotations
@@ -24,38 +22,38 @@ if TYPE_CHECKING:
     from tests.campaigns.simulation.cluster.machine import Machine
     from tests.campaigns.simulation.cluster.world import World
 
-# This many writers keep the leader's pipeline of four entries full, so that some entry is always in flight.
+# Enough writers to fill the leader's four-entry pipeline, so that an entry is always in flight.
 WRITERS = 8
-# After this time in office, a leader has all its connections.
+# A leader that has lasted for `STABLE_S` has established all its connections.
 CALM_S, CALM_WITHIN_S = 2.0, 10.0
-# A leadership transfer is tried for two election timeouts. The election at its end takes one or two round trips.
+# A transfer is attempted for two election timeouts. The resulting election takes one or two round trips.
 TAKEN_OVER_S, ELECTED_S = 3.0, 0.3
-# The target sleeps longer than the leader's attempt and a write can take together.
+# The pause outlasts the transfer attempt and the subsequent write.
 SLEEP_S, WRITTEN_S = 8.0, 4.5
-# More entries than any run keeps in its log or applies without a flush. They are written in rounds, so that log entries
-# have an ordinary size.
+# More writes than any run retains in its log or applies between flushes. They are issued in rounds to keep log entries
+# at a normal size.
 MISSED_ROUNDS, MISSED_VALUE = 20, bytes(100)
 
 
 async def check_final_transfer(world: World, chance: Random) -> None:
-    """Run the check. Call it when everything is healed, every member is up, and the clients have stopped."""
+    """Run one scenario. Requires that all faults are healed, all members are up and the clients have stopped."""
     leader = await _calm(world)
     others = [name for name in world.machines if name != leader.name]
     if not others:
         return
-    kind = chance.random() if len(others) > 1 else 0.0  # in a cluster of two, nobody can write while one is down
+    kind = chance.random() if len(others) > 1 else 0.0  # the other scenarios need at least three nodes
     if kind < 0.4:
         await _transfer_to_each(world, others)
     elif kind < 0.6:
         await _transfer_to_a_lagging_node(world, chance.choice(others))
-    elif kind < 0.8 and len(others) > 3:  # with two nodes away, the others must still be a quorum
+    elif kind < 0.8 and len(others) > 3:  # a quorum must remain with two nodes down
         await _replace_while_away(world, *chance.sample(others, 2))
     else:
         await _transfer_to_a_sleeper(world, leader, chance.choice(others))
 
 
 async def _calm(world: World) -> Machine:
-    """Wait until one leader has been in office for `CALM_S`, and all nodes can follow it."""
+    """Return the leader once it has lasted for `STABLE_S` and can replicate to every node."""
     since_s, last = world.time.now_s, None
 
     def calm() -> bool:
@@ -68,14 +66,14 @@ async def _calm(world: World) -> Machine:
             return False
         return _all_connected(world) and not _waits_for_a_snapshot(leader)
 
-    await world.wait(calm, CALM_WITHIN_S, "one leader stays")
+    await world.wait(calm, CALM_WITHIN_S, "a stable leader")
     leader = world.leader()
     assert leader is not None
     return leader
 
 
 def _waits_for_a_snapshot(leader: Machine) -> bool:
-    """Return whether a peer needs a snapshot. If a fault has ended the last one, the next comes after some seconds."""
+    """Return whether a peer needs a snapshot. An interrupted snapshot is retried only after several seconds."""
     assert leader.node is not None
     return bool(leader.node.raft._replicas._need_snapshot)
 
@@ -110,7 +108,7 @@ async def _transfer_to_each(world: World, names: list[str]) -> None:
 
 
 async def _transfer_to_a_lagging_node(world: World, name: str) -> None:
-    world.story.tell("final", "transfer leadership to a node that lags", name=name)
+    world.story.tell("final", "transfer leadership to a lagging node", name=name)
     machine, put = world.machines[name], world.operator.client.put
     machine.kill()
     for _ in range(MISSED_ROUNDS):
@@ -139,7 +137,7 @@ async def _replace_while_away(world: World, absent: str, replaced: str) -> None:
         return leader is not None and node is not None and node.machine.applied_index >= leader.machine.applied_index
 
     await world.wait(
-        has_caught_up, CALM_WITHIN_S, f"{absent} follows {replaced}, which was replaced while {absent} was down"
+        has_caught_up, CALM_WITHIN_S, f"{absent} to follow {replaced}, which was replaced while {absent} was down"
     )
 
 
@@ -153,16 +151,16 @@ async def _until_the_leader_hears(world: World, names: set[str]) -> None:
         leader = world.leader()
         return leader is not None and leader.node is not None and leader.node.raft.alive() >= names
 
-    await world.wait(hears_them, CALM_WITHIN_S, f"the leader hears {' '.join(sorted(names))}")
+    await world.wait(hears_them, CALM_WITHIN_S, f"the leader to hear from {' '.join(sorted(names))}")
 
 
 async def _transfer(world: World, name: str, hears: set[str] | None = None) -> None:
-    """Transfer leadership to `name`, and wait until it leads. `hears`: the nodes that can respond; None means all."""
+    """Transfer leadership to `name` and wait until it leads. `reachable` lists the live nodes (default: all)."""
     await _until_the_leader_hears(world, hears or set(world.machines))
     try:
         await world.operator.client.transfer_leader(name, timeout=TAKEN_OVER_S)
     except KvError as error:
-        world.violation("leadership transfer", f"nothing is broken, but {name} could not be made the leader: {error!r}")
+        world.violation("leadership transfer", f"the transfer to {name} failed in a healthy cluster: {error!r}")
 
     def leads() -> bool:
         leader = world.leader()
@@ -175,13 +173,13 @@ async def _transfer(world: World, name: str, hears: set[str] | None = None) -> N
             who = leader.name if leader is not None else "nobody"
             world.violation(
                 "leadership transfer",
-                f"the leadership transfer to {name} was reported as done, but {ELECTED_S} s later {who} leads",
+                f"the leadership transfer to {name} reported success, but {ELECTED_S} s later {who} is the leader",
             )
         await asyncio.sleep(0.01)
 
 
 async def _transfer_to_a_sleeper(world: World, leader: Machine, name: str) -> None:
-    world.story.tell("final", "transfer leadership to a node that sleeps", name=name)
+    world.story.tell("final", "transfer leadership to a paused node", name=name)
     world.machines[name].block(SLEEP_S)
     try:
         await world.operator.client.transfer_leader(name, timeout=TAKEN_OVER_S)
@@ -190,9 +188,6 @@ async def _transfer_to_a_sleeper(world: World, leader: Machine, name: str) -> No
     try:
         await world.operator.client.put(b"last", b"%f" % world.time.now_s, timeout=WRITTEN_S)
     except KvError as error:
-        message = (
-            f"{leader.name} tried to transfer leadership to {name}, which sleeps; {WRITTEN_S} s "
-            "after it gave up, writes still fail"
-        )
+        message = f"writes still fail {WRITTEN_S} s after {leader.name} tried to hand over to the paused {name}"
         world.violation("leadership transfer", f"{message}: {error!r}")
     world.machines[name].ready_at_s = world.time.now_s

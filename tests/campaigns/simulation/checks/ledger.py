@@ -1,11 +1,7 @@
-"""The record of everything that a cluster has done: entries, leaders, votes, commits, results.
+"""The cluster-wide record of a run: entries, leaders, votes, commits and results.
 
-Each method is told of one event and compares it with all earlier events. It raises `Broken` if both cannot be
-true. The ledger never asks a node, and it forgets nothing: an entry that was once committed must be in every
-later state of every node. The rules are those of the Raft paper (figure 3) and of Ongaro's thesis. Comments mark
-where the code demands more.
-
-Each method costs O(1); those about configurations cost O(members).
+Each event is compared with all earlier ones, and a contradiction raises `RuleBroken`. The ledger never queries a node
+and never forgets a commit. The rules come from the Raft paper (figure 3) and Ongaro's thesis.
 """
 
 from __future__ import annotations
@@ -19,13 +15,13 @@ from tests.campaigns.simulation.report.outcome import Counts
 NOOP = bytes([EntryKind.NOOP])
 # Log time may run 1 % ahead of a leader's monotonic clock, which itself may run up to 1 % fast.
 LOG_TIME_RATE = 1.02
-# The check sees an entry when it is applied. The first entry may have waited longer for that than this one: a leader
-# waits for its quorum for up to a second.
+# Entries are checked when applied rather than when stamped. The delay varies, because a leader may wait up to a second
+# for its quorum.
 LOG_TIME_SLACK_MS = 2000.0
 
 
 class Broken(Exception):
-    """Raised when a rule is broken. `at` holds the indexes of the entries concerned."""
+    """Raised when a check fails. `indexes` identifies the log entries involved."""
 
     def __init__(self, rule: str, message: str, *at: int) -> None:
         super().__init__(f"{rule}: {message}")
@@ -45,11 +41,11 @@ class Applied(NamedTuple):
 
 
 class Ledger:
-    """The ledger. `committed[i]` is the term of the committed entry i. The last element belongs to the highest one."""
+    """The record of one run. `committed[i]` is the term of committed entry i."""
 
     def __init__(self, counts: Counts) -> None:
         self.counts = counts
-        # Every log begins with this entry. No leader made it.
+        # Every log starts with this entry, which no leader creates.
         self.entries: dict[tuple[int, int], Entry] = {(1, 0): Entry(NOOP, None)}
         self.committed: list[int] = [0, 0]
         self.configuration: Configuration | None = None  # the newest committed one
@@ -59,7 +55,7 @@ class Ledger:
         self.leaders: dict[int, str] = {}  # term -> node id
         self.votes: dict[tuple[str, int], str] = {}  # (node id, term) -> the name voted for
         self.applied: dict[int, Applied] = {}
-        self.acknowledged = 0  # the highest index whose result a client was told
+        self.acknowledged = 0  # the highest index whose result was returned to a client
         self.log_time: tuple[int, int, float] | None = None  # the first DATA entry: index, log time, real time
         self.log_time_ms = 0
         self.digests: dict[int, tuple[str, str]] = {}  # index -> (digest, name of the node)
@@ -71,13 +67,13 @@ class Ledger:
     # --- log matching -------------------------------------------------------------------------------------------------
 
     def appended(self, who: str, payload: bytes, index: int, term: int, previous_term: int | None) -> bool:
-        """Note that a log holds an entry. Return False if the entry was never seen before."""
+        """Record that a node's log contains an entry, and return whether it was already known."""
         known = self.entries.get((index, term))
         if known is None:
             self.entries[index, term] = Entry(payload, previous_term)
             return False
         if known[0] is not payload and known[0] != payload:
-            message = f"{who} has another entry {index} of term {term}: {text(payload)}, not {text(known[0])}"
+            message = f"{who} has a conflicting entry {index} of term {term}: {text(payload)}, not {text(known[0])}"
             raise Broken("log matching", message, index)
         if known[1] != previous_term:
             if previous_term is not None and known[1] is not None:
@@ -111,11 +107,11 @@ class Ledger:
         return index < len(self.committed) and self.committed[index] == term
 
     def committed_before(self, term: int) -> int:
-        """Return the last entry that leaders of earlier terms have committed."""
+        """Return the highest index committed by a leader of an earlier term."""
         return max((index for earlier, index in self._commit_in.items() if earlier < term), default=0)
 
     def commits(self, log: list[tuple[bytes, int, int]], upto: int, term: int) -> None:
-        """A leader of this term has committed its log up to `upto`. The caller has checked that it may."""
+        """Record that the leader of `term` committed its log up to `commit_index`. The caller verifies the quorum."""
         self._commit_in[term] = upto
         committed = self.committed
         begin = len(committed)
@@ -129,20 +125,20 @@ class Ledger:
 
     def _configuration_committed(self, index: int, configuration: Configuration) -> None:
         before, self.configuration, self.configuration_index = self.configuration, configuration, index
-        # The node ids and addresses that members report are recorded as well. They do not change who is a member.
+        # Updates to node ids and addresses also produce configurations, but are not membership changes.
         if before is not None and _who(before) != _who(configuration):
             self.counts.membership_changes += 1
             self.removed |= {m.node_id for m in before.members} - {m.node_id for m in configuration.members}
 
     def is_member(self, name: str, node_id: str) -> bool:
-        """Return whether this node is a member by the newest committed configuration."""
+        """Return whether a node belongs to the latest committed configuration."""
         if self.configuration is None:
             return True
         member = self.configuration.get(name)
         return member is not None and member.node_id in ("", node_id)
 
     def check_follower_commit(self, who: str, index: int, term: int | None) -> None:
-        """A node regards `index` as committed, and holds an entry of `term` there. Check both."""
+        """Check that the entry which a node considers committed really is."""
         if index >= len(self.committed):
             message = f"{who} regards entry {index} of term {term} as committed, but leaders have committed only up to"
             raise Broken("commit safety", f"{message} {self.commit}", index)
@@ -153,7 +149,7 @@ class Ledger:
     # --- apply --------------------------------------------------------------------------------------------------------
 
     def check_applied(self, who: str, index: int, term: int) -> None:
-        """Check a node whose state ends with entry `index` of `term`."""
+        """Check that the last entry applied to a node's state is committed."""
         if index and not self.is_committed(index, term):
             known = (
                 f"the committed one is of term {self.committed[index]}"
@@ -164,18 +160,18 @@ class Ledger:
             raise Broken("state machine safety", message, index)
 
     def has_applied(self, who: str, index: int, result: Any) -> bool:
-        """Record the result of an entry. Return False if no node has applied it before."""
+        """Record the result of applying an entry, and return whether it had been applied before."""
         known = self.applied.get(index)
         if known is None:
             self.applied[index] = Applied(result, who)
             return False
         if known[0] != result:
-            message = f"entry {index} gave {shortened(result)} on {who}, and {shortened(known[0])} on {known[1]}"
+            message = f"entry {index} returned {shortened(result)} on {who}, but {shortened(known[0])} on {known[1]}"
             raise Broken("replicas equal", message, index)
         return True
 
     def stamped(self, who: str, index: int, log_time_ms: int, now_s: float) -> None:
-        """A DATA entry was applied for the first time. `log_time_ms` is the state's log time after it."""
+        """Check the state's log time after a DATA entry is applied for the first time."""
         if log_time_ms < self.log_time_ms:
             message = f"entry {index} sets log time back from {self.log_time_ms} to {log_time_ms} ms on {who}"
             raise Broken("log time", message, index)
@@ -194,15 +190,12 @@ class Ledger:
     def digested(self, who: str, index: int, digest: str) -> None:
         known = self.digests.setdefault(index, (digest, who))
         if known[0] != digest:
-            message = f"after entry {index} the state of {who} has digest {digest}, that of {known[1]} {known[0]}"
+            message = f"after entry {index}, {who} has state digest {digest}, but {known[1]} has {known[0]}"
             raise Broken("replicas equal", message, index)
-
-    # --- configurations -----------------------------------------------------------------------------------------------
 
 
 def check_change(who: str, before: Configuration, after: Configuration, index: int) -> None:
-    """Check two successive configurations of a log: every majority of one must share a voter with every
-    majority of the other."""
+    """Check that successive configurations differ by at most one voter, so that their majorities overlap."""
     changed = before.voters ^ after.voters
     if len(changed) > 1:
         message = f"entry {index} on {who} changes {len(changed)} voters at once ({', '.join(sorted(changed))})"
@@ -214,7 +207,7 @@ def _who(configuration: Configuration) -> list[tuple[str, bool]]:
 
 
 def text(payload: bytes) -> str:
-    """Return the payload of an entry as one readable line."""
+    """Return a one-line description of an entry's payload."""
     if not payload:
         return "nothing"
     try:

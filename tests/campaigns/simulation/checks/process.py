@@ -1,17 +1,16 @@
-"""The checks on one running node. They hear of each change as it happens, and compare it with the ledger.
+"""Checks one running node by comparing each change with the ledger as it happens.
 
-`Watch` puts a listener in front of a few methods of the node's own objects, and changes nothing else:
+`ProcessMonitor` wraps these methods of the node's objects, without changing their behaviour:
 
-    the log        append, truncate_from, reset, set_term      what enters and leaves it
-                   rewrite, unload_before
-    the engine     tick, deliver, deliver_ack, adopt_term      leadership and commit, after each of its steps
-    the transport  send                                        what is promised to others, and whether the disk has it
-    the machine    apply, restore, checkpoint                  what becomes state
-    the node       propose_entry, read_index, _build_engine    what listeners are told
+    log        append, truncate_from, reset, set_term,     additions and removals
+               rewrite, unload_before
+    engine     tick, deliver, deliver_ack, adopt_term      leadership and commits
+    transport  send                                        durability of votes and acknowledgements
+    machine    apply, restore, checkpoint                  changes to the state
+    node       propose_entry, read_index, _build_engine    responses to callers
 
-So the checks also see a state that lasts only for a moment within one callback, and a callback that changes nothing
-costs nothing. A violation must not be raised inside the product, which would take it for a bug of its own and stop the
-node. It is noted first, and raised as soon as the callback is over.
+The hooks see even transient states within a callback, and cost nothing when nothing changes. A violation is recorded
+and raised only after the callback returns, because the node would treat an exception as an internal error and stop.
 """
 
 from __future__ import annotations
@@ -39,13 +38,12 @@ if TYPE_CHECKING:
 
 _LEADER = 2
 _MEMBERS, _DATA = int(EntryKind.MEMBERS), int(EntryKind.DATA)
-# The second byte of a message is its tag. These messages promise something: AppendReply,
-# RequestVote, VoteReply, ReadAck.
+# Tags (the second byte) of the messages that make a promise: AppendReply, RequestVote, VoteReply and ReadAck.
 _PROMISES = frozenset({2, 3, 4, 10})
 
 
 class Watch:
-    """Checks one process, from the moment that the node has started until the process is gone (`alive`)."""
+    """Checks one process from the time its node has started until it exits."""
 
     def __init__(self, checks: Checks, machine: Any, node: Any, raft: RaftNode, disk: DurableLog) -> None:
         self.checks = checks
@@ -58,22 +56,22 @@ class Watch:
         self.node_id = raft.node_id
         self.alive = True
         self.wal = raft._wal
-        self.entries = raft._wal.entries  # the log always keeps this same list
+        self.entries = raft._wal.entries  # the log mutates this list in place
         self.engine: Engine
-        self.core: Any  # the engine's own object
+        self.core: Any  # the underlying pysyncobj object
         self.led_term = 0  # the last term in which this node led
         self.engine_commit = 0
         self.commit = 0
-        self.flushed = raft.machine.applied_index  # the durable state reaches at least this entry
-        self.members_seen: Configuration | None = None  # the configuration that `check_members` last found right
-        self.before_tick: Configuration | None = None  # the configuration when the present tick of the engine began
+        self.flushed = raft.machine.applied_index  # a lower bound on the durable state's index
+        self.members_seen: Configuration | None = None  # the last one that `check_members` saw
+        self.before_tick: Configuration | None = None  # the configuration at the start of the current tick
         self.voting_seen: object = None
         self.changes: list[tuple[int, Configuration]] = []  # MEMBERS entries in the log
         self.failure_seen: KvError | None = None
-        self._refused: dict[int, bytes] = {}  # entries that were refused for good, by id()
+        self._refused: dict[int, bytes] = {}  # definitively rejected entries, by id()
 
     def begin(self) -> None:
-        """Check the state in which the node starts, and listen from now on."""
+        """Check the node's initial state and install the hooks."""
         try:
             self._check_log_at_start()
             self._check_disk_at_start()
@@ -93,11 +91,13 @@ class Watch:
         except Broken as broken:
             self.checks.note(broken)
 
-    # --- at the start -------------------------------------------------------------------------------------------------
+    # --- startup ------------------------------------------------------------------------------------------------------
 
     def _forget_unseen_term(self) -> None:
-        """A sole voter leads before its term is durable. If it loses that term, and no other node has heard of it, the
-        term has never happened, and the node may lead it again."""
+        """Forget a term that this node led but lost in a crash, provided that no other node saw it.
+
+        A sole voter starts leading before its term is durable, so it may legitimately lead the same term again.
+        """
         ledger, term = self.ledger, self.wal.term + 1
         if ledger.leaders.get(term) != self.node_id or term in ledger.committed:
             return
@@ -111,10 +111,10 @@ class Watch:
         committed, known = self.ledger.committed, self.ledger.entries
         for payload, index, term in self.wal.load_payloads(self.entries):
             if previous_term is None and payload == RESET_PAYLOAD:
-                # The log's first entry stands for a snapshot. This log does not hold what the entry contained.
+                # The first entry is a placeholder for a snapshot, and lacks the original payload.
                 self.ledger.check_applied(self.name, index, term)
             elif (index, term) not in known:
-                message = f"{self.name} starts with entry {index} of term {term}, which no leader ever made"
+                message = f"{self.name} starts with entry {index} of term {term}, which no leader created"
                 raise Broken("log matching", f"{message}: {text(payload)}", index)
             else:
                 self.ledger.appended(self.name, payload, index, term, previous_term)
@@ -124,12 +124,12 @@ class Watch:
         assert len(committed) > 1
 
     def _check_disk_at_start(self) -> None:
-        """Check that the new process has read all that was on the disk when the last one ended."""
+        """Check that the new process recovered everything that was durable when the previous one exited."""
         disk, wal = self.disk, self.wal
         if wal.term < disk.term or (wal.term == disk.term and disk.voted_for not in (None, wal.voted_for)):
             was, now = (disk.term, disk.voted_for), (wal.term, wal.voted_for)
             raise Broken(
-                "nothing durable is lost", f"{self.name} had term and vote {was} on its disk, and starts with {now}"
+                "nothing durable is lost", f"{self.name} had term and vote {was} on disk, but starts with {now}"
             )
         must_hold, disk.must_hold = disk.must_hold, None
         if must_hold is not None:
@@ -141,15 +141,14 @@ class Watch:
         disk.removals_made = disk.removals
 
     def _check_state_at_start(self) -> None:
-        """Check that the state ends with a committed entry, and that the log goes on from there. Only entries in the
-        state count as committed."""
+        """Check that the state ends at a committed entry that is in the log, and that the commit index is valid."""
         machine, wal = self.raft.machine, self.wal
         applied, term = machine.applied_index, machine.applied_term
         self.ledger.check_applied(self.name, applied, term)
         if applied and wal.term_at(applied) != term:
             message = f"the state of {self.name} ends with entry {applied} of term {term}; its log has"
             raise Broken("state machine safety", f"{message} {wal.term_at(applied)} there", applied)
-        if committed_at_start := self.raft.committed:  # 0: a sole voter, whose disk holds nothing yet
+        if committed_at_start := self.raft.committed:  # 0 for a sole voter that has synced nothing yet
             self.ledger.check_follower_commit(self.name, committed_at_start, wal.term_at(committed_at_start))
 
     def _may_miss(self, index: int, term: int) -> bool:
@@ -191,7 +190,7 @@ class Watch:
 
         def rewriting() -> None:
             before, listeners = list(self.entries), (wal.append, wal.truncate_from)
-            wal.append, wal.truncate_from = append, truncate  # it is one atomic step, which is judged as a whole
+            wal.append, wal.truncate_from = append, truncate  # a rewrite is atomic, so check only its result
             self.disk.removals_made += 1
             try:
                 rewrite()
@@ -203,7 +202,7 @@ class Watch:
         wal.rewrite, wal.unload_before = rewriting, unloading
 
     def rewritten(self, before: list[tuple[bytes, int, int]]) -> None:
-        """Check that a rewrite has changed no entry, and has dropped only applied ones."""
+        """Check that a rewrite changed no entries and dropped only applied ones."""
         first = min(self.wal.first_index, self.raft.machine.applied_index)
         if self.entries != [entry for entry in before if entry[1] >= first]:
             raise Broken("nothing durable is lost", f"{self.name} has lost or changed entries by rewriting its log")
@@ -213,33 +212,32 @@ class Watch:
         previous_term = entries[-2][2] if len(entries) > 1 else None
         if self.core._SyncObj__raftState == _LEADER:
             if self.led_term != self.core._SyncObj__raftCurrentTerm:
-                self._elected(before=index)  # this is its first entry, made during the election
+                self._elected(before=index)  # this entry is appended during the election itself
             if term != self.led_term:
                 raise Broken(
-                    "log matching", f"{self.name} leads term {self.led_term} and makes an entry of {term}", index
+                    "log matching", f"{self.name} leads term {self.led_term} but appends in term {term}", index
                 )
             if self._refused and id(payload) in self._refused:
-                raise Broken(
-                    "responses", f"{self.name} refused entry {index} for good, but proposes it all the same", index
-                )
+                raise Broken("responses", f"{self.name} appends entry {index} after definitively rejecting it", index)
             if self.ledger.appended(self.name, payload, index, term, previous_term):
-                raise Broken("log matching", f"{self.name} makes entry {index} of term {term} a second time", index)
+                raise Broken("log matching", f"{self.name} creates entry {index} of term {term} a second time", index)
             if payload[0] == _MEMBERS and self.wal.term_at(self.raft.committed) != term:
-                message = f"{self.name} makes configuration {index} before it has committed anything in its term {term}"
+                message = (
+                    f"{self.name} appends configuration {index} before it has committed anything in its term {term}"
+                )
                 raise Broken("configuration", message, index)
             if payload[0] == _MEMBERS and self.changes and self.changes[-1][0] > self.raft.committed:
-                message = f"{self.name} makes configuration {index} while {self.changes[-1][0]} is not committed"
+                message = f"{self.name} appends configuration {index} while {self.changes[-1][0]} is not committed"
                 raise Broken("configuration", message, self.changes[-1][0], index)
         elif not self.ledger.appended(self.name, payload, index, term, previous_term):
-            message = f"{self.name} takes entry {index} of term {term}, which no leader ever made: {text(payload)}"
+            message = f"{self.name} accepts entry {index} of term {term}, which no leader created: {text(payload)}"
             raise Broken("log matching", message, index)
         if payload[0] == _MEMBERS:
-            # A node that joins begins with the cluster's present configuration, and then reads the
-            # older ones in the log.
+            # A joining node starts with the cluster's current configuration, and then replays older ones from the log.
             has_joined = bool(self.changes or self.raft.machine.members)
             before, after = self.configuration(), Configuration.decode(payload[1:])
             if self.core._SyncObj__raftState == _LEADER and not after.is_voter(self.name):
-                message = f"{self.name} leads, and makes configuration {index} without itself"
+                message = f"leader {self.name} appends configuration {index}, in which it is not a voter"
                 raise Broken("configuration", message, index)
             self.changes.append((index, after))
             self.members_seen = None
@@ -250,7 +248,7 @@ class Watch:
         self.disk.removals_made += 1
         self._forget_changes(index)
         if self.core._SyncObj__raftState == _LEADER:
-            raise Broken("leader append-only", f"{self.name} leads, and removes its log from entry {index} on", index)
+            raise Broken("leader append-only", f"leader {self.name} truncates its log at entry {index}", index)
         own = self.wal.term_at(index)
         if own is not None and self.ledger.is_committed(index, own):
             raise Broken("commit safety", f"{self.name} removes entry {index} of term {own}, which is committed", index)
@@ -259,22 +257,20 @@ class Watch:
             raise Broken("commit safety", f"{message} and applied {self.raft.machine.applied_index}", index)
         leader = self.checks.leader_of(self.core._SyncObj__raftCurrentTerm)
         if leader is not None and own is not None and leader.wal.term_at(index) == own:
-            message = f"{self.name} removes entry {index} of term {own}, which its leader {leader.name} holds too"
+            message = f"{self.name} removes entry {index} of term {own}, which its leader {leader.name} also holds"
             raise Broken("no needless truncation", message, index)
 
     def resetting(self, index: int, term: int) -> None:
-        """A snapshot was installed."""
+        """Check the log reset that accompanies a snapshot install."""
         self.disk.removals_made += 1
         self.changes.clear()
         self.members_seen = None
         wal = self.wal
         if self.core._SyncObj__raftState == _LEADER:
-            raise Broken(
-                "leader append-only", f"{self.name} leads, and replaces its log by a snapshot at {index}", index
-            )
+            raise Broken("leader append-only", f"leader {self.name} replaces its log with a snapshot at {index}", index)
         if index < self.commit:
             raise Broken(
-                "commit safety", f"{self.name} goes back from entry {self.commit} to {index} by a snapshot", index
+                "commit safety", f"{self.name} is rolled back from entry {self.commit} to {index} by a snapshot", index
             )
         if wal.term_at(index) == term and wal.last_index > index:
             message = (
@@ -292,7 +288,7 @@ class Watch:
     def setting_term(self, term: int, voted_for: str | None) -> None:
         wal = self.wal
         if term < wal.term:
-            raise Broken("terms", f"{self.name} goes back from term {wal.term} to {term}")
+            raise Broken("terms", f"{self.name} lowers its term from {wal.term} to {term}")
         if term == wal.term and wal.voted_for not in (None, voted_for):
             raise Broken("one vote", f"{self.name} voted for {wal.voted_for} in term {term}, and now for {voted_for}")
 
@@ -305,7 +301,7 @@ class Watch:
         self.commit = self.raft.committed
         tick, deliver, adopt_term, stepped = engine.tick, engine.deliver, engine.adopt_term, self.stepped
         deliver_ack = engine.deliver_ack
-        matched: dict[str, tuple[int, int]] = {}  # peer -> (term led, index): what was looked at last
+        matched: dict[str, tuple[int, int]] = {}  # peer -> last checked (term, match index)
 
         def ticking(*, campaign: bool = False) -> None:
             self.before_tick = self.configuration()
@@ -332,7 +328,7 @@ class Watch:
         engine.adopt_term = adopting
 
     def stepped(self) -> None:
-        """After each step of the engine: did the node become leader, did it commit?"""
+        """Check any election or commit that the engine's last step caused."""
         core = self.core
         if core._SyncObj__raftState == _LEADER and self.led_term != core._SyncObj__raftCurrentTerm:
             self._judge(self._elected)
@@ -341,7 +337,7 @@ class Watch:
             self._judge(self.commit_moved)
 
     def _elected(self, before: int = 0) -> None:
-        """Check a new leader. `before`: an entry of its own term that is already in its log."""
+        """Check a new leader. `first_own_index` is the entry, if any, that it has already appended in its term."""
         ledger, term = self.ledger, self.core._SyncObj__raftCurrentTerm
         self.led_term = term
         ledger.elected(self.name, self.node_id, term)
@@ -357,7 +353,7 @@ class Watch:
         if len(votes) < configuration.quorum:
             message = f"{self.name} became leader of term {term} with the votes of {votes} in configuration"
             raise Broken("election safety", f"{message} {describe_members(configuration)}")
-        # Votes may come late. Entries that were committed in a later term need not be in this leader's log.
+        # Votes may arrive late, so entries committed in a later term need not be in this leader's log.
         index, wal = ledger.committed_before(term), self.wal
         last = before - 1 if before else wal.last_index
         if last < index or (index >= wal.first_index and wal.term_at(index) != ledger.committed[index]):
@@ -368,12 +364,12 @@ class Watch:
             raise Broken("leader completeness", f"{message}, which is committed; it holds {held} there", index)
 
     def commit_moved(self) -> None:
-        """The node's commit index may have changed."""
+        """Check the node's commit index if it has changed."""
         commit = self.raft.committed
         if commit in (self.commit, 0):
-            return  # 0: a sole voter, whose disk holds nothing yet
+            return  # 0 for a sole voter that has synced nothing yet
         if commit < self.commit:
-            raise Broken("commit safety", f"{self.name} takes back its commit from {self.commit} to {commit}", commit)
+            raise Broken("commit safety", f"{self.name} lowers its commit index from {self.commit} to {commit}", commit)
         self.commit = commit
         ledger, term = self.ledger, self.wal.term_at(commit)
         # The leader may have committed and then stepped down in the same step.
@@ -384,17 +380,17 @@ class Watch:
         ledger.check_follower_commit(self.name, commit, term)
 
     def _check_quorum(self, commit: int, term: int | None) -> None:
-        """Check that a leader commits only entries that are on the disks of a majority at this moment."""
+        """Check that the entry being committed is durable on a majority of the voters."""
         if term is None or self.wal.first_index > self.ledger.commit + 1:
             raise Broken("commit safety", f"{self.name} commits entry {commit}, which it does not hold", commit)
         configuration = self.configuration()
         if self.before_tick is not None and self.changes and self.changes[-1][0] > commit:
-            # If a leader makes a configuration in this tick, it has counted with the previous one. That is safe: any
-            # majority of one shares a voter with any majority of the other.
+            # A leader that appends a configuration during this tick still counted with the previous one. That is safe,
+            # because their majorities overlap.
             configuration = self.before_tick
         voters = [member for member in configuration.members if member.voter]
         if term != self.led_term and len(voters) > 1:
-            message = f"{self.name} commits entry {commit} of term {term} by counting, in its term {self.led_term}"
+            message = f"{self.name} commits entry {commit} of term {term} by counting replicas in term {self.led_term}"
             raise Broken("commit safety", f"{message} (figure 8 of the Raft paper)", commit)
         holders = []
         for member in voters:
@@ -406,9 +402,11 @@ class Watch:
             raise Broken("commit durability", f"{message}; voters are {describe_members(configuration)}", commit)
 
     def matches(self, peer: str, index: int) -> None:
-        """A leader believes that a peer holds its log up to `index`. Check the peer's disk. If the peer has gone on to
-        a later term, it may have removed the entry, and that is safe: the old leader gets no majority any more. An
-        acknowledgement that was true may also arrive after a fault has destroyed the entry."""
+        """Check a leader's match index for `peer` against the peer's disk.
+
+        A peer in a later term is exempt, because it may legitimately have removed the entry. A valid acknowledgement
+        may also arrive after a fault has destroyed the entry.
+        """
         term, member = self.wal.term_at(index), self.configuration().get(peer)
         if term is None or member is None or self.core._SyncObj__raftState != _LEADER:
             return
@@ -431,7 +429,7 @@ class Watch:
         def sending(peer: str, body: bytes) -> bool:
             nonlocal last
             if body[1] in _PROMISES and last != (said := (peer, body, self.disk.removals_made)):
-                last = said  # answers to heartbeats are all the same: check one
+                last = said  # heartbeat replies are identical, so check only the first
                 self._judge(self.promising, peer, messages.decode(body))
             return send(peer, body)  # type: ignore[no-any-return]
 
@@ -446,7 +444,7 @@ class Watch:
             if disk.term < term or (disk.term == term and disk.voted_for != candidate):
                 disk.refresh()
             if disk.term < term or (disk.term == term and disk.voted_for != candidate):
-                message_text = f"{self.name} reports its vote for {candidate} in term {term}, but on its disk is"
+                message_text = f"{self.name} reports its vote for {candidate} in term {term}, but its disk records"
                 raise Broken("promises are durable", f"{message_text} {disk.voted_for} in term {disk.term}")
             if isinstance(message, VoteReply):
                 self._check_up_to_date(peer, term)
@@ -454,7 +452,7 @@ class Watch:
         if disk.term < term:
             disk.refresh()
             if disk.term < term:
-                told = f"{self.name} answers {peer} in term {term}, but on its disk is term {disk.term}"
+                told = f"{self.name} replies to {peer} in term {term}, but its disk records term {disk.term}"
                 raise Broken("promises are durable", told)
         if isinstance(message, AppendReply) and message.success:
             self._check_acknowledged(peer, term, message.next_index - 1)
@@ -465,7 +463,7 @@ class Watch:
         held = self.disk.reaches(index)
         if held is None:
             message = (
-                f"{self.name} acknowledges up to entry {index} to {peer}, but its disk holds up to {self.disk.last}"
+                f"{self.name} acknowledges up to entry {index} to {peer}, but its durable log ends at {self.disk.last}"
             )
             raise Broken("promises are durable", message, index)
         leader = self.checks.leader_of(term)
@@ -478,7 +476,7 @@ class Watch:
         if asking is None or not asking.engine.is_candidate or asking.engine.term != term:
             return
         if self.wal.last_term == term:
-            return  # the vote waited for the disk, and meanwhile another node was elected and sent these entries
+            return  # another leader sent these entries while the vote was being synced
         theirs, ours = (asking.wal.last_term, asking.wal.last_index), (self.wal.last_term, self.wal.last_index)
         if theirs < ours:
             message = (
@@ -489,8 +487,7 @@ class Watch:
     # --- state --------------------------------------------------------------------------------------------------------
 
     def _listen_to_machine(self) -> None:
-        """Listen to the state machine. `Machine` has slots, so a method cannot be replaced on the object. Instead the
-        object gets a subclass whose methods report each call."""
+        """Hook into the state machine by swapping its class, because slots prevent patching the instance."""
         watch = self
         machine: Any = self.raft.machine
         plain: Any = type(machine)
@@ -544,10 +541,10 @@ class Watch:
 
     def digest(self, machine: Any, index: int) -> None:
         if hasattr(machine, "digest"):
-            # On a stack of its own, the digest does not pause the entry that has just ended.
+            # Use a separate greenlet, so that hashing cannot suspend the entry that has just been applied.
             self.ledger.digested(self.name, index, greenlet(machine.digest).switch())
 
-    # --- answers to requests ------------------------------------------------------------------------------------------
+    # --- responses ----------------------------------------------------------------------------------------------------
 
     def _listen_to_node(self) -> None:
         raft: Any = self.raft
@@ -587,26 +584,24 @@ class Watch:
             committed = ledger.committed[index] if index <= ledger.commit else None
             known = ledger.entries.get((index, committed)) if committed is not None else None
             if known is None or (known[0] is not entry and known[0] != entry):
-                message = f"{self.name} answers a request with the result of entry {index}, which is another request"
-                raise Broken("responses", f"{message}: proposed was {text(entry)}", index)
+                message = f"{self.name} responds with the result of entry {index}, which belongs to another request"
+                raise Broken("responses", f"{message}; expected {text(entry)}", index)
             ledger.has_applied(self.name, index, result)
         elif not isinstance(error, OutcomeUnknown):
-            # The entry is not in the log and never will be. Keep the object, so that Python does not use its id again.
+            # The entry must never reach the log. Keep a reference so that its id() is not reused.
             self._refused[id(entry)] = entry
             if any(held[0] is entry for held in self.entries[-16:]):
-                raise Broken("responses", f"{self.name} refuses an entry for good, but it is in its log: {text(entry)}")
+                raise Broken("responses", f"{self.name} rejects an entry that is in its log: {text(entry)}")
 
     def read_too_early(self, needed: int) -> None:
         applied = self.raft.machine.applied_index
-        message = (
-            f"{self.name} lets a read pass at entry {applied}, but {needed} had been acknowledged before the read began"
-        )
+        message = f"{self.name} serves a read at entry {applied}, but {needed} was acknowledged before it started"
         raise Broken("linearizable reads", message, needed)
 
     # --- the configuration --------------------------------------------------------------------------------------------
 
     def configuration(self) -> Configuration:
-        """Return the configuration in force by the node's own log and state: the newest one, committed or not."""
+        """Return the latest configuration in the node's log or state, whether committed or not."""
         first = self.entries[0][1] if self.entries else 0
         if self.changes and self.changes[-1][0] >= first:
             return self.changes[-1][1]
@@ -619,12 +614,10 @@ class Watch:
         self.members_seen, self.voting_seen = raft._members, core._SyncObj__otherNodes
         due = self.configuration()
         if raft._members.members != due.members:
-            message = (
-                f"{self.name} works with {describe_members(raft._members)}, but its log says {describe_members(due)}"
-            )
+            message = f"{self.name} uses {describe_members(raft._members)}, but its log says {describe_members(due)}"
             raise Broken("configuration", message)
         voting = {node.id for node in core._SyncObj__otherNodes}
         learning = {node.id for node in core._SyncObj__readonlyNodes}
         if voting != due.voters - {self.name} or learning != due.learners - {self.name}:
             message = f"the engine of {self.name} has voters {sorted(voting)} and learners {sorted(learning)}"
-            raise Broken("configuration", f"{message} beside itself, but its log says {describe_members(due)}")
+            raise Broken("configuration", f"{message} besides itself, but its log says {describe_members(due)}")

@@ -1,14 +1,13 @@
-"""Checks liveness while faults are happening: a healthy majority must work, whatever is wrong with the other nodes.
+"""Checks liveness during faults: a healthy majority must make progress regardless of the other nodes.
 
-A node is healthy if it runs and no fault affects its process or its disk. A group is healthy if its nodes are, and no
-fault affects a link between them. The check reads this from the simulated machines and network, ten times a second.
+A node is healthy if it is running and no fault affects its process or disk. A group is healthy if its nodes and the
+links between them are. Health is sampled from the simulated machines and network ten times a second.
 
-- **writes during faults**: if the same majority of the voters has been healthy for `HEALTHY_S`, a write has succeeded
-  within the last `WRITE_S`. The writes come from a real client that no fault affects. Every new fault on the leader
-  restarts the `WRITE_S`, because no algorithm makes progress if each new leader is struck in turn. A leader that stays
-  sick gets no more time.
-- **catching up**: if a leader and a member have been a healthy group for `CATCH_UP_S` of the leader's term, the member
-  has applied everything that was committed when that time began.
+- **writes during faults**: if the same majority has been healthy for `HEALTHY_S`, a write from a fault-free client has
+  succeeded in the last `WRITE_S`. Each new fault on the leader restarts that period, because no algorithm can make
+  progress if every leader fails in turn. An ongoing fault does not extend it.
+- **catching up**: if a leader and a member have been healthy together for `CATCH_UP_S` within one term, the member has
+  applied everything that was committed before that period.
 """
 
 from __future__ import annotations
@@ -31,33 +30,33 @@ RULES = {
     "writes during faults": "while a majority is healthy and connected, writes succeed, whatever the other nodes do",
     "catching up": "a healthy member catches up with a healthy leader, without waiting for another election",
 }
-# The longest outage that the failure of a leader may cause.
+# The longest acceptable outage after a leader fails.
 WRITE_S = 5.0
-# Before that time counts, a majority gets 5 s to recover from its own faults: its nodes need up to 4 s to reconnect,
-# and a snapshot that failed is sent again after 5 s.
+# A majority first gets 5 s to recover from its own faults: reconnecting takes up to 4 s, and a failed snapshot is
+# retried after 5 s.
 HEALTHY_S = 5.0 + WRITE_S
-# The same 5 s, and as long again for the entries or the snapshot.
+# 5 s to recover, plus 5 s to transfer the entries or a snapshot.
 CATCH_UP_S = 10.0
-# The pause between two writes of the check: short compared with `WRITE_S`, and few writes compared with the workloads.
+# Much shorter than `WRITE_S`, but long enough to add little to the workloads.
 _PAUSE_S = 0.5
 
 
 class Progress:
-    """Call `begin` when the faults begin, and `sample` regularly until they end."""
+    """Call `start` when fault injection starts, then `sample` periodically until it ends."""
 
     def __init__(self, world: World) -> None:
         self._world = world
-        # Since when two nodes have been a healthy group, by their sorted names. A node is also paired with itself.
+        # Sorted pair of node names -> time since which the pair has been healthy. Each node is also paired with itself.
         self._healthy_since: dict[tuple[str, str], float] = {}
-        self._rafts: dict[str, object] = {}  # to notice a restart between two samples
+        self._rafts: dict[str, object] = {}  # for detecting a restart between samples
         self._waiting_since = 0.0  # the last successful write, or the last fault on a leader
         self._leader: Machine | None = None
         self._leader_faults: set[str] = set()
-        # (leader, term, member) -> the time at which the member must have applied an index, and that index
+        # (leader, term, member) -> (deadline, index that the member must have applied by then)
         self._targets: dict[tuple[str, int, str], tuple[float, int]] = {}
 
     def begin(self) -> None:
-        self._note_health(since_s=-math.inf)  # no fault has happened that anybody could have to recover from
+        self._note_health(since_s=-math.inf)  # there are no earlier faults to recover from
         self._waiting_since = self._world.time.now_s
         self._world.spawn(self._write())
 
@@ -75,7 +74,7 @@ class Progress:
         await client.close()
 
     def sample(self, elapsed_s: float) -> None:
-        """Judge the present moment. `elapsed_s` is the time since the last call."""
+        """Run both checks. `elapsed_s` is the time since the previous call."""
         self._note_health(self._world.time.now_s)
         self._note_leader()
         self._check_writes(elapsed_s)
@@ -106,7 +105,7 @@ class Progress:
         return machine.faults().union(*(self._link_faults(machine.name, other) for other in self._world.machines))
 
     def _note_leader(self) -> None:
-        """Restart the wait for a write if a new fault has struck the last known leader."""
+        """Restart the write deadline if a new fault affects the last known leader."""
         world = self._world
         if self._leader is not None and self._faults_around(self._leader) - self._leader_faults:
             self._waiting_since = world.time.now_s
@@ -119,13 +118,15 @@ class Progress:
         return all(now_s - self._healthy_since.get(pair, math.inf) >= for_s for pair in pairs)
 
     def _members(self, configuration: Configuration) -> set[str]:
-        """Return the members that are healthy now. Another node that has a member's name does not count."""
+        """Return the currently healthy members, excluding nodes that merely share a member's name."""
         newest_id = self._world.checks.newest_id
         return {name for name in self._rafts if configuration.has_member(name, newest_id(name))}
 
     def _healthy_majority(self, committed: Configuration) -> tuple[str, ...]:
-        """Return a group that has been healthy for `HEALTHY_S`, or none. It is a majority in the committed
-        configuration, and in every newer one that a node has in its log."""
+        """Return a majority that has been healthy for `HEALTHY_S`, or an empty tuple.
+
+        It must be a quorum in the committed configuration and in every newer one in a running node's log.
+        """
         checks = self._world.checks
         newer = [
             configuration
@@ -174,6 +175,6 @@ class Progress:
                 world.violation(
                     "catching up",
                     f"{name} and its leader {leader.name} have been healthy and connected for {CATCH_UP_S:.0f} s, "
-                    f"but {name} has not applied entry {index}, which was committed before; {world.states()}",
+                    f"but {name} has not applied entry {index}, which was committed earlier; {world.states()}",
                 )
             self._targets[key] = due_s, index

@@ -1,11 +1,10 @@
-"""Checks "exactly once": the responses that each request of each session got in the whole run.
+"""Checks exactly-once semantics, using the responses to each committed entry when it is first applied.
 
-Each committed entry is checked once, when the first node applies it. (Another check compares the results of the
-replicas.) A request is identified by (session, seq). The log may hold it several times, because clients send requests
-again. It must execute at most once. Every later copy must get the same response. There are two exceptions:
-`stale_sequence` after the client has acknowledged the response, and `session_expired` after the session has ended. An
-expired session must not come back. A second execution would be visible, because the result of a mutation contains the
-revision that it made.
+A request is identified by (session, seq), and retries may put it in the log several times. It must execute at most
+once, and every duplicate must get the same response. The exceptions are `stale_sequence`, once the client has
+acknowledged the response, and `session_expired`. An expired session must stay expired.
+
+A second execution is detectable because a mutation's result contains its revision.
 """
 
 from __future__ import annotations
@@ -15,26 +14,25 @@ from kvstore.protocol.model import CloseSession, ErrorResult, KeepSession
 from tests.campaigns.simulation.checks.ledger import Broken, shortened
 
 _ERROR_TAG = 127
-# Requests that open or end a session. Their seq has no meaning.
+# Requests that renew or close a session. Their seq is ignored.
 _SESSION_REQUESTS = frozenset({KeepSession, CloseSession})
 
 
 class Responses:
     def __init__(self) -> None:
         self._executed: dict[tuple[int, int], tuple[int, bytes]] = {}  # (session, seq) -> (index, response)
-        # An `overloaded` request is refused either before or after its session takes its acknowledgement. The session's
-        # own value therefore lies between these two.
+        # A request may be rejected as `overloaded` before or after its acknowledgement is processed, so these two are
+        # lower and upper bounds on the session's actual value.
         self._acked_below: dict[int, int] = {}
         self._sent_acked_below: dict[int, int] = {}
         self._gone: dict[int, int] = {}  # session -> index of the first entry that returned `session_expired`
 
     def applied(self, index: int, payload: bytes, responses: list[bytes]) -> None:
-        """Check a DATA entry that was applied for the first time. `payload` lacks the byte for
-        the kind. O(requests)."""
+        """Check a DATA entry that was applied for the first time. `payload` excludes the kind byte."""
         items = codec.decode_batch(payload).items
         if len(items) != len(responses):
             raise Broken(
-                "exactly once", f"entry {index} holds {len(items)} requests and got {len(responses)} responses", index
+                "exactly once", f"entry {index} has {len(items)} requests but {len(responses)} responses", index
             )
         for item, response in zip(items, responses, strict=True):
             if item.session:
@@ -44,7 +42,7 @@ class Responses:
         session, seq = item.session, item.seq
         refusal = _refusal(response) if response[1] == _ERROR_TAG else ""
         if refusal == "unauthenticated":
-            return  # its access key has ended, so nobody looked at the session
+            return  # the access key was rejected before the session was consulted
         if refusal == "session_expired":
             self._gone.setdefault(session, index)
             return
@@ -52,7 +50,7 @@ class Responses:
         if refusal == "overloaded":
             return
         if session in self._gone:
-            message = f"session {session} had expired at entry {self._gone[session]}, and is alive again at {index}"
+            message = f"session {session} expired at entry {self._gone[session]}, but is alive again at {index}"
             raise Broken("exactly once", message, self._gone[session], index)
         acked = self._acked_below.get(session, 1)
         if item.acked_below > acked:
@@ -63,7 +61,7 @@ class Responses:
         if refusal == "stale_sequence":
             if seq >= sent:
                 raise Broken(
-                    "exactly once", f"entry {index} refuses request {seq} of session {session} as stale", index
+                    "exactly once", f"entry {index} rejects request {seq} of session {session} as stale", index
                 )
             self._acked_below[session] = max(acked, seq + 1)
         elif seq < acked:
@@ -75,8 +73,8 @@ class Responses:
         elif known is not None:
             if known[1] != response:
                 message = (
-                    f"request {seq} of session {session} got {shortened(known[1])} by entry {known[0]} and "
-                    f"{shortened(response)} by entry {index}"
+                    f"request {seq} of session {session} got {shortened(known[1])} from entry {known[0]} and "
+                    f"{shortened(response)} from entry {index}"
                 )
                 raise Broken("exactly once", message, known[0], index)
         elif refusal != "session_full":

@@ -1,18 +1,18 @@
-"""The rules that must hold after every step of a simulated cluster. For each of `RULES`, a test shows that it can fail.
+"""Invariants that must hold after every step of a simulated cluster. Each has a test proving that it can fail.
 
-`World` calls `Checks` when a process has started (`booted`), after each callback of its code (`observe`), when the
-process is gone (`crashed`), and at the end of the run (`at_end`). Only these methods raise `Violation`.
+`World` calls `Checks` when a process starts (`on_boot`), after each of its callbacks (`observe`), when it exits
+(`on_crash`), and at the end of the run (`at_end`). A `Violation` is raised from those calls, never from a hook.
 
-- `process.py` listens to one process, so that it also sees changes within a callback;
-- `ledger.py` holds the truth about the whole run: entries, leaders, votes, commits, results;
-- `responses.py` checks exactly-once, entry by entry;
-- `conduct.py` checks how nodes behave towards each other, beyond safety;
-- `disk_log.py` reads from the fake disk which log a node would have after a power loss.
+- `process.py` hooks into one process, to see changes within a callback.
+- `ledger.py` records the whole run's entries, leaders, votes, commits and results.
+- `responses.py` checks exactly-once semantics.
+- `conduct.py` checks that nodes do not disrupt each other.
+- `disk_log.py` reads the log that would survive a power loss.
 
-The checks use the product's log in memory, the engine's state, sent messages and applied entries. They never use what
-the product claims about durability or the configuration, but find that out by themselves.
+The checks inspect the in-memory log, the engine's state, sent messages and applied entries. They determine durability
+and the configuration independently instead of trusting the node.
 
-`observe` reads a few attributes if nothing has changed. An entry costs O(its size) on each node.
+`observe` only reads a few attributes if nothing has changed. Each entry costs time linear in its size on each node.
 """
 
 from __future__ import annotations
@@ -39,16 +39,16 @@ if TYPE_CHECKING:
 RULES = {
     "election safety": "a term has at most one leader, elected by the votes of a majority",
     "one vote": (
-        "a node votes for one candidate in a term, also after restarts; it is identified by the id of its disk"
+        "a node, identified by the id on its disk, votes for at most one candidate per term, even across restarts"
     ),
-    "terms": "a node's term never goes back",
+    "terms": "a node's term never decreases",
     "log matching": (
-        "an entry with the same index and term has the same payload and the same entries before it on every node; "
-        "only the leader of its term makes it, once"
+        "entries with the same index and term have the same payload and predecessors on every node; each is created "
+        "once, by the leader of its term"
     ),
     "leader append-only": "a leader removes nothing from its log",
     "leader completeness": (
-        "a leader holds all committed entries; a node votes for no candidate whose log is older than its own"
+        "a leader holds all committed entries; a node never votes for a candidate whose log is behind its own"
     ),
     "no needless truncation": "entries that match the leader's log or a snapshot are not removed",
     "commit safety": (
@@ -56,10 +56,10 @@ RULES = {
         "node regards an entry as committed before a leader has committed it"
     ),
     "commit durability": "at the moment of a commit, the entry is on the disks of a majority of the voters",
-    "promises are durable": "votes, terms and acknowledgements are on the disk before a peer hears of them",
+    "promises are durable": "votes, terms and acknowledgements are synced before they are sent",
     "acknowledged is proven": (
-        "a node acknowledges only entries that it shares with its leader; what a leader believes about a peer in "
-        "its term is on that peer's disk"
+        "a node acknowledges only entries that match its leader's; the match index of a peer in the leader's term is "
+        "on that peer's disk"
     ),
     "nothing durable is lost": "after a restart a node has the term, the vote and the entries that were on its disk",
     "state machine safety": "a node applies or installs only committed entries, unchanged",
@@ -67,30 +67,27 @@ RULES = {
         "an entry has the same results on every node; after the same entry, all nodes have the same state"
     ),
     "exactly once": "a request of a session executes once; a retry gets the same response",
-    "log time": "log time never goes back, and runs at most 1 % ahead of real time, whatever the clocks say",
+    "log time": "log time never decreases, and runs at most 1 % ahead of real time, whatever the clocks say",
     "redis time": (
-        "Redis time never goes back; with at most one wrong clock, it is not ahead of real time, and not further "
-        "behind than it admits"
+        "Redis time never decreases; with at most one wrong clock, it is not ahead of real time, and lags by no more "
+        "than its stated uncertainty"
     ),
-    "responses": "a request gets the result of its own entry; a request that was refused for good is never executed",
-    "linearizable reads": "a read sees everything that was acknowledged before it began",
+    "responses": "a request gets the result of its own entry; a definitively rejected request is never executed",
+    "linearizable reads": "a read sees everything that was acknowledged before it started",
     "configuration": (
-        "a node and its engine work with the newest configuration in its log; a change adds or removes at most one "
-        "voter, and there is one change at a time"
+        "a node and its engine use the latest configuration in its log; changes happen one at a time, and add or "
+        "remove at most one voter"
     ),
     "one identity": (
-        "all initial members get the same cluster id; a node with an empty disk never gets it, and begins another "
-        "cluster only if all initial members are empty; nodes of two clusters do not talk"
+        "all initial members get the same cluster id; a node with an empty disk never gets it, and bootstraps a new "
+        "cluster only if all initial members are empty; nodes of different clusters never connect"
     ),
-    "node stopped": "a node stops taking part only because of an injected fault, or because it was removed",
-    "whole at the end": (
-        "once everything is healed, every member has applied the same entries, with all that were acknowledged"
-    ),
+    "node stopped": "a node leaves consensus only because of an injected fault, or because it was removed",
+    "whole at the end": ("after healing, every member has applied the same entries, including all acknowledged ones"),
     **conduct.RULES,
 }
 
-# When a node reaches a digest, the next one is due this many entries later. With a thousand records, that costs some
-# microseconds an entry.
+# Entries between state digests. With a thousand records, this costs a few microseconds per entry.
 DIGEST_ENTRIES = 128
 _REMOVED = "removed_from_cluster"
 
@@ -103,7 +100,7 @@ class Checks:
         self.ledger = Ledger(world.counts)
         self.responses = Responses()
         self.redis_time = RedisTimeCheck(world)
-        self.watches: dict[str, Watch] = {}  # by machine name; also those of processes that are gone
+        self.watches: dict[str, Watch] = {}  # by machine name, including exited processes
         self._disks: dict[str, DurableLog] = {}  # by node id
         self._newest: dict[str, str] = {}  # name -> node id of the newest node with that name
         self._next_digest = DIGEST_ENTRIES
@@ -112,7 +109,7 @@ class Checks:
     # --- called by the world ------------------------------------------------------------------------------------------
 
     def booted(self, machine: Machine) -> None:
-        """A process has started on this machine, or has opened its log and state again. May be called late or twice."""
+        """Start monitoring a node that has booted or reopened its storage. Safe to call late or repeatedly."""
         watch = self.watches.get(machine.name)
         if machine.node is None or (watch is not None and watch.raft is machine.node.raft):
             return
@@ -136,7 +133,7 @@ class Checks:
         self._raise_found()
 
     def observe(self, machine: Machine) -> None:
-        """A callback of this machine's code is over."""
+        """Check a machine after one of its callbacks, and raise any pending violation."""
         if self._found is not None:
             raise self._found
         watch = self.watches.get(machine.name)
@@ -156,14 +153,14 @@ class Checks:
             self._raise_found()
 
     def crashed(self, machine: Machine) -> None:
-        """The process on this machine is gone. Its disk is as the process left it."""
+        """Stop monitoring a process that has exited. Its disk must be as the process left it."""
         watch = self.watches.get(machine.name)
         if watch is not None and watch.alive:
             self._gone(watch)
         self._raise_found()
 
     def at_end(self) -> None:
-        """Check the end of the run, when everything is healed and quiet."""
+        """Run the final checks, once the cluster is healed and idle."""
         self._raise_found()
         try:
             self._check_end()
@@ -172,12 +169,12 @@ class Checks:
         self._raise_found()
 
     def is_in_doubt(self, machine: Machine, path: str, offset_bytes: int) -> bool:
-        """Return whether the node would take damage at this place for a torn tail. The machine must be down."""
+        """Return whether the node would mistake damage at this offset for a torn tail. The machine must be down."""
         watch = self.watches.get(machine.name)
         return watch is not None and watch.disk.is_in_doubt(path, offset_bytes)
 
     def uncommitted_configurations(self) -> list[Configuration]:
-        """Return the configurations after the newest committed one on the disks of all members, running or not."""
+        """Return the uncommitted configurations on the disks of all nodes, running or not."""
         found: list[Configuration] = []
         try:
             for node_id in self._newest.values():
@@ -187,23 +184,23 @@ class Checks:
         self._raise_found()
         return found
 
-    # --- called by watches --------------------------------------------------------------------------------------------
+    # --- called by monitors -------------------------------------------------------------------------------------------
 
     def note(self, broken: Broken) -> None:
-        """Keep the first violation until the callback of the product is over."""
+        """Record the first violation, to be raised after the node's current callback returns."""
         if self._found is None:
             message = "\n".join([broken.message, *self._entries_at(broken.at), *self._nodes_at(broken.at)])
             self._found = Violation(broken.rule, message)
 
     def leader_of(self, term: int) -> Watch | None:
-        """Return the process that leads this term, if it still does."""
+        """Return the monitor of the running leader of `term`, if there is one."""
         for watch in self.watches.values():
             if watch.alive and watch.led_term == term and watch.engine.is_leader and watch.engine.term == term:
                 return watch
         return None
 
     def watch_of(self, name: str) -> Watch | None:
-        """Return the running process of the member with this name."""
+        """Return the monitor of the named node, or None if it is down."""
         for watch in self.watches.values():
             if watch.alive and watch.name == name:
                 return watch
@@ -216,7 +213,7 @@ class Checks:
         return self._newest.get(name, "")
 
     def committed(self, by: Watch, index: int) -> None:
-        """A leader has committed further. Leaders of later terms must already hold that entry."""
+        """Check that leaders of later terms already hold an entry that has just been committed."""
         term = self.ledger.committed[index]
         for watch in self.watches.values():
             if watch.alive and watch.led_term > by.led_term and watch.engine.is_leader:
@@ -232,7 +229,7 @@ class Checks:
             return True
         return index in self.ledger.digests
 
-    # --- inside -------------------------------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------------------------------
 
     def _raise_found(self) -> None:
         if self._found is not None:
@@ -246,8 +243,7 @@ class Checks:
         except Broken as broken:
             self.note(broken)
         disk.is_frozen = True
-        # The next process will find everything on which the disk and the memory agree, whatever
-        # happens to unsynced writes.
+        # The prefix on which disk and memory agree must survive, whatever happens to unsynced writes.
         index = min(disk.last, wal.last_index)
         while index >= max(disk.first, wal.first_index, 1) and disk.term_at(index) != wal.term_at(index):
             index -= 1
@@ -258,7 +254,7 @@ class Checks:
         known = self.ledger.entries.get((index, term))
         if known is None or known[0] != payload:
             told = "nothing" if known is None else text(known[0])
-            message = f"entry {index} of term {term} is on a disk as {text(payload)}, and was made as {told}"
+            message = f"entry {index} of term {term} is stored on disk as {text(payload)}, but the ledger has {told}"
             raise Broken("log matching", message, index)
 
     def _check_failure(self, watch: Watch) -> None:
@@ -268,7 +264,7 @@ class Checks:
         expected: set[str] = getattr(watch.machine, "expected_failures", set())
         segment: str = getattr(watch.machine, "damaged_segment", "")  # rereading an unloaded entry from it may fail
         if failure.code == _REMOVED:
-            # The node may not have heard yet that it was added again.
+            # The node may not know yet that it was re-added.
             knows = watch.node_id not in self.ledger.removed or watch.configuration().has_member(
                 watch.name, watch.node_id
             )
@@ -276,7 +272,7 @@ class Checks:
                 message = f"{watch.name} believes that it was removed, but it is a member: {failure.message}"
                 self.note(Broken("node stopped", message, self.ledger.configuration_index))
         elif _cause(failure) not in expected and not (segment and f"{segment} is damaged" in failure.message):
-            self.note(Broken("node stopped", f"{watch.name} stopped taking part: {failure.code}: {failure.message}"))
+            self.note(Broken("node stopped", f"{watch.name} left consensus: {failure.code}: {failure.message}"))
         self._raise_found()
 
     def _check_end(self) -> None:
@@ -287,7 +283,7 @@ class Checks:
             if watch is None or not ledger.is_member(watch.name, watch.node_id):
                 continue
             if not watch.alive or watch.raft.failure is not None:
-                raise Broken("whole at the end", f"{watch.name} is a member, but takes no part")
+                raise Broken("whole at the end", f"{watch.name} is a member, but is not participating")
             applied[watch.name] = watch.raft.machine.applied_index
         indexes = sorted(set(applied.values()))
         if len(indexes) != 1:
@@ -299,10 +295,10 @@ class Checks:
             if watch.alive and watch.name in applied:
                 watch.digest(watch.raft.machine, indexes[0])
 
-    # --- telling ------------------------------------------------------------------------------------------------------
+    # --- reporting ----------------------------------------------------------------------------------------------------
 
     def _entries_at(self, indexes: tuple[int, ...]) -> list[str]:
-        """Describe all entries that were ever made at these indexes."""
+        """Describe every entry that was ever created at these indexes."""
         lines = []
         for index in sorted(set(indexes)):
             terms = sorted(term for at, term in self.ledger.entries if at == index)
@@ -313,7 +309,7 @@ class Checks:
         return lines
 
     def _nodes_at(self, indexes: tuple[int, ...]) -> list[str]:
-        """Describe each node that ever was, in one line: where it stands, and its entries at these indexes."""
+        """Return one line per node, past or present, with its status and its entries at these indexes."""
         lines = []
         for watch in self.watches.values():
             raft, wal, disk = watch.raft, watch.wal, watch.disk
@@ -334,7 +330,7 @@ class Checks:
 
 
 def _cause(failure: KvError) -> str:
-    """Return the code of a failure. A hang and damage share theirs with a full disk, so they go by their class."""
+    """Return a failure's code, or its class name for hangs and damage, which share their code with a full disk."""
     return type(failure).__name__ if isinstance(failure, (DiskUnresponsive, StateDamaged)) else failure.code
 
 

@@ -17,11 +17,11 @@ if TYPE_CHECKING:
     from tests.campaigns.simulation.cluster.world import World
     from tests.support.workloads import Workload
 
-# Longer than an election, shorter than most outages. So some calls reach their deadline, and retries save most.
+# Longer than an election but shorter than most outages, so some calls time out while most succeed on a retry.
 CALL_TIMEOUT_S = 2.5
 # The address of a load balancer in front of all nodes.
 BALANCER = "127.0.9.9:7420"
-# The connector sends frames of its own (signs of life). Their ids are far above those of the client.
+# Ids of the connector's own liveness probes start far above the client's request ids.
 _PROBE_IDS_FROM = 1 << 40
 
 
@@ -38,7 +38,7 @@ class SimulatedConnector:
         self._is_closed = False
 
     def endpoints(self) -> list[str]:
-        """Return the addresses that the client is given."""
+        """Return the endpoints with which to configure the client."""
         return [machine.client_address for machine in self._world.machines.values()]
 
     def connect(self, address: str, events: ConnectionEvents) -> None:
@@ -65,7 +65,7 @@ class SimulatedConnector:
         self._network.connect(address, protocol, failed, CONNECT_TIMEOUT_S)
 
     def die(self) -> None:
-        """The client's process is gone. Connect no more, even if tasks of the client still try to."""
+        """Simulate a client crash by ignoring further connection attempts from its remaining tasks."""
         self._is_closed = True
 
     async def close(self) -> None:
@@ -75,7 +75,7 @@ class SimulatedConnector:
 
 
 class BalancedConnector(SimulatedConnector):
-    """Reaches only a load balancer. That leads to another node at each connection, also to one that does not work."""
+    """A connector that can reach only a round-robin load balancer, which performs no health checks."""
 
     _connections = 0
 
@@ -84,7 +84,7 @@ class BalancedConnector(SimulatedConnector):
 
     def connect(self, address: str, events: ConnectionEvents) -> None:
         if address != BALANCER:
-            self._world.loop.call_soon(events.on_failed, f"{address} is out of reach")
+            self._world.loop.call_soon(events.on_failed, f"{address} is unreachable")
             return
         self._connections += 1
         addresses = super().endpoints()
@@ -92,8 +92,7 @@ class BalancedConnector(SimulatedConnector):
 
 
 class Worker:
-    """One client process. It makes one call after the other, with a client of its own. If it `is_balanced`, it reaches
-    the nodes through a load balancer."""
+    """A client process that runs workload steps sequentially, through the load balancer if `is_balanced` is set."""
 
     def __init__(
         self, world: World, number: int, workloads: list[Workload], pause_s: float, *, is_balanced: bool
@@ -117,7 +116,7 @@ class Worker:
         self._task = self.world.loop.create_task(self._work(self.client))
 
     def crash(self) -> None:
-        """The client's process dies. A call that was under way may have taken effect, or may still do so."""
+        """Kill and restart the client. A call in flight may or may not take effect."""
         self.world.story.tell(self.host, "killed")
         self._task.cancel()
         self._connector.die()
@@ -138,16 +137,17 @@ class Worker:
         while not world.is_over:
             workload = chance.choice(self._workloads)
             await workload.step(client, worker, chance)
-            # Sometimes without pauses, so that operations race, sometimes with long ones, so that
-            # logs and history can grow.
+            # Mix zero delays, which make operations race, with longer ones.
             await asyncio.sleep(self._pause_s * 2.0 * chance.random() ** 2 if chance.random() < 0.8 else 0.0)
 
 
 class Operator:
-    """The person who adds, removes and replaces nodes, and hands leadership over, with calls of the real client. The
-    operator does one thing at a time, and gives up after a while. `World.settle` completes what is left half done."""
+    """A simulated administrator who changes membership and transfers leadership through the real client.
 
-    # Twice the time of a promotion that has to send a snapshot over a slow link.
+    Operations run one at a time, with a timeout. `World._settle` completes any that were left unfinished.
+    """
+
+    # Twice as long as a promotion takes when it requires a snapshot over a slow link.
     PATIENCE_S = 20.0
 
     def __init__(self, world: World) -> None:
@@ -174,17 +174,17 @@ class Operator:
                 await work  # type: ignore[misc]
             self._world.story.tell("operator", f"{what}: done", name=name)
         except TimeoutError:
-            self._world.story.tell("operator", f"{what}: given up", name=name)
+            self._world.story.tell("operator", f"{what}: timed out", name=name)
         except KvError as error:
-            self._world.story.tell("operator", f"{what}: refused", name=name, code=error.code)
+            self._world.story.tell("operator", f"{what}: rejected", name=name, code=error.code)
 
     async def transfer(self, name: str) -> None:
         await self.client.transfer_leader(name)
 
     async def leave(self, name: str) -> None:
-        """Remove a member. If it leads, hand leadership over first. Then retire its machine."""
+        """Remove a member, first transferring leadership away from it if necessary."""
         while True:
-            # A node's status may be old. Ask the leader.
+            # A node's status may be stale, so just try the removal and let the leader decide.
             try:
                 await self.client.member_remove(name)
                 break
@@ -197,17 +197,16 @@ class Operator:
                 elif error.code == "would_lose_quorum":
                     raise
             await asyncio.sleep(0.2)
-        # If the node was down when it was removed, it comes back and believes that it is a member.
-        # It must disturb nobody.
+        # The machine is left running. If it missed its removal, it must not disrupt the cluster when it returns.
         machine = self._world.machines.get(name)
         if machine is not None:
             machine.is_removed = True
 
     async def join(self, name: str) -> None:
-        """Add the machine of this name as a voter. Start it first if it is down."""
+        """Add the named machine as a voter, starting it first if it is down."""
         world = self._world
         machine = world.machines[name]
-        # The node may stay a learner for a while.
+        # Sometimes leave the node as a learner for a while.
         dawdles_until_s = world.time.now_s + (0.0 if world.is_over else self._chance.choice([0.0, 3.0]))
         while True:
             status = await self.client.status()
@@ -230,11 +229,11 @@ class Operator:
                 elif node.status().applied_index >= status.commit_index and world.time.now_s >= dawdles_until_s:
                     await self.client.member_promote(name)
             except KvError as error:
-                world.story.tell("operator", "not yet", name=name, code=error.code)
+                world.story.tell("operator", "join: retrying", name=name, code=error.code)
             await asyncio.sleep(0.1)
 
     async def replace(self, name: str) -> None:
-        """The machine of this name is lost for good. Remove it and add another one, sometimes under the same name."""
+        """Replace a permanently lost machine with a new one, sometimes under the same name."""
         await self._replace(name, name if self._chance.random() < 0.5 else "")
 
     async def replace_under_its_name(self, name: str) -> None:
@@ -251,4 +250,4 @@ class Operator:
         try:
             await call  # type: ignore[misc]
         except KvError as error:
-            self._world.story.tell("operator", "refused", code=error.code)
+            self._world.story.tell("operator", "rejected", code=error.code)

@@ -1,8 +1,8 @@
-"""An asyncio event loop in virtual time. It can do what the coroutines of nodes and clients need.
+"""A minimal asyncio event loop in virtual time.
 
-The loop has no queue: it gives every callback to a `post` function. So each process can have its own loop on one shared
-`VirtualTime`, and its callbacks end with it. There are no threads, sockets, signals or subprocesses: the base
-class raises NotImplementedError.
+The loop has no queue, and passes every callback to a `post` function. This lets each process have its own loop on a
+shared `VirtualTime`, and drop its callbacks when it dies. Threads, sockets, signals and subprocesses raise
+NotImplementedError.
 """
 
 from __future__ import annotations
@@ -24,8 +24,10 @@ Post = Callable[..., Cancellable]
 
 
 class VirtualLoop(asyncio.AbstractEventLoop):
-    """The loop. `post(delay_s, callback, *args)` runs a callback later, and `now_s()` is the loop's clock.
-    `failed(context)` is told of exceptions that nobody handles."""
+    """An event loop that schedules through `post(delay_s, callback, *args)` and reads the time from `now_s()`.
+
+    Unhandled exceptions are passed to `on_error(context)`.
+    """
 
     def __init__(self, post: Post, now_s: Callable[[], float], failed: Callable[[dict[str, Any]], None]) -> None:
         self._post = post

@@ -1,13 +1,13 @@
-"""A simulated computer: its disk, its clocks, and the process that may run on it.
+"""A simulated computer: its disk, its clocks, and the process running on it.
 
-A `Machine` outlives its processes: its disk and clocks go on. A `Process` is one run of the real `ServerNode`. The
-process's callbacks end with it. All its code is entered through `Process.run`, one callback at a time. The process
+A `Machine` outlives its processes. A `Process` is one run of the real `ServerNode`, whose callbacks go through
+`Process.enter` one at a time and are dropped when it dies. The process
 
-- dies if its disk stops it (`Stopped`, in the middle of a file operation);
-- does not run while the machine is blocked: paused, or in a slow sync or a slow apply;
+- dies when the disk raises `Stopped` in the middle of a file operation;
+- does not run while the machine is blocked by a pause, a slow sync or a slow apply;
 - is checked after each callback.
 
-The process reads the machine's clocks: the monotonic one runs a little fast or slow, and the wall clock may jump.
+The machine's monotonic clock drifts slightly, and its wall clock may jump.
 """
 
 from __future__ import annotations
@@ -41,29 +41,29 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-# Real clocks drift by 0.02 %. Twenty-five times that leaves no doubt.
+# 25 times the 0.02 % by which real clocks drift.
 DRIFT_MAX = 0.005
-# The time of a hop to a thread and back, as measured beside a busy loop. Drawn anew for each hop.
+# Range of the round-trip latency to a worker thread, as measured with a busy event loop.
 THREAD_MIN_S, THREAD_MAX_S = 0.0002, 0.010
 DATA_DIR = "/data"
 STATE_DIR = f"{DATA_DIR}/state"
-# Error codes with which a node may stop, or refuse to start, while its disk fails or is full.
+# Error codes with which a node may stop, or fail to start, while its disk is failing or full.
 DISK_FAILURES = frozenset({"storage_failed", "startup_failed"})
-# After this many batches the storage flushes by itself, as RocksDB does. It happens seldom, but in each run.
+# Probability of a spontaneous flush after a batch, as in RocksDB. Low, but enough to occur in every run.
 OWN_FLUSH_SHARE = 0.005
 
 
 class Stall(NamedTuple):
-    """Until `until_s`, each sync below `path` takes `sync_s`. With an infinite `sync_s`, syncs hang until then."""
+    """Until `until_s`, each sync under `path` takes `sync_s`. If that is infinite, syncs hang until `until_s`."""
 
     until_s: float = 0.0
     sync_s: float = 0.0
     path: str = DATA_DIR
-    kind: str = ""  # of the fault
+    kind: str = ""  # the fault that caused the stall
 
 
 class MachineClock:
-    """Monotonic and wall clock of one machine. Time also passes within a callback that blocks, as in a slow sync."""
+    """A machine's monotonic and wall clocks. Monotonic time also advances while a callback blocks."""
 
     def __init__(self, machine: Machine, rate: float) -> None:
         self._machine = machine
@@ -76,8 +76,7 @@ class MachineClock:
         self._has_stalled = False
 
     def stalls(self, readings: int, share: float, seconds: float) -> None:
-        """Let the process stand still at some of the next `readings` of its clock. `share`: the part of the readings;
-        `seconds`: how long each time."""
+        """Freeze the process for `seconds`, with the given probability, at each of the next `readings` clock reads."""
         self._stall_readings, self._stall_share, self._stall_s = readings, share, seconds
         self._has_stalled = False
 
@@ -111,7 +110,7 @@ class MachineClock:
         self._jump_ms = jump_ms
 
     def was_wrong(self, within_s: float) -> bool:
-        """Return whether the wall clock was wrong in the last seconds."""
+        """Return whether the wall clock was wrong at any time in the last `within_s` seconds."""
         return self._wrong_until_s > self._time.now_s - within_s
 
     def wall_ms(self) -> int:
@@ -121,12 +120,12 @@ class MachineClock:
         return 0.0
 
     def elapse_s(self, delay_s: float) -> float:
-        """Return how long a delay by this clock takes in virtual time."""
+        """Convert a delay on this clock to virtual time."""
         return delay_s / self._rate
 
 
 class _Handle:
-    """A callback that the process will run. It can be cancelled until then, also while the machine is blocked."""
+    """A scheduled callback. It can be cancelled until it runs, even while the machine is blocked."""
 
     __slots__ = ("args", "callback", "timer")
 
@@ -142,7 +141,7 @@ class _Handle:
 
 
 class _ProcessLoop(VirtualLoop):
-    """An event loop whose process dies if the disk stops one of the loop's tasks."""
+    """An event loop that kills its process when a task raises `Stopped`."""
 
     machine: Machine
 
@@ -195,8 +194,11 @@ class Process:
             self.enter(callback, *handle.args)
 
     def run_in_thread(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
-        """Do the work at once, so that a sync covers only earlier writes. The result becomes durable, and `done` is
-        called, after the time that a thread would need."""
+        """Simulate a worker thread.
+
+        `work` runs immediately, so that a sync covers only earlier writes. Its effects become durable, and `done` is
+        called, after a simulated delay.
+        """
         machine = self.machine
         result: Any = None
         error: BaseException | None = None
@@ -219,7 +221,7 @@ class Process:
         took_s += THREAD_MIN_S + (THREAD_MAX_S - THREAD_MIN_S) * chance.random() ** 4
         self._time.call_later(took_s, self.run, ended)
 
-    # --- its code -----------------------------------------------------------------------------------------------------
+    # --- running callbacks --------------------------------------------------------------------------------------------
 
     def run(self, callback: Callable[..., object], *args: Any) -> None:
         """Run a callback of this process as soon as its machine is not blocked."""
@@ -255,7 +257,7 @@ class Process:
 
 
 class StoryLog:
-    """Receives a process's structured log and adds it to the story. Faults that wait for an event listen here."""
+    """A node's logger, which adds events to the story, checks them for false alarms and triggers ambushes."""
 
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
@@ -270,16 +272,16 @@ class StoryLog:
 
 
 class _Silent:
-    """A log that tells nothing, so that no fault waits for its events."""
+    """A logger that discards events, so that they trigger no ambush."""
 
     def info(self, event: str, /, **fields: Any) -> None:
-        """Drop the line."""
+        """Discard the event."""
 
     warning = error = info
 
 
 class _Disk(FaultyFiles):
-    """The disk of one machine. When it fails, the machine's node may report that, and the fault counts as happened."""
+    """A machine's disk. An injected error counts the fault, and permits the node to report a storage failure."""
 
     machine: Machine
 
@@ -292,27 +294,27 @@ class _Disk(FaultyFiles):
         self.machine.wait_for_stalled_disk(path)
 
     def copy(self) -> FaultyFiles:
-        """Return what a power loss would leave at least, as a snapshot of the volume does."""
+        """Return a copy of the durable contents, like a volume snapshot."""
         image = {path: self.durable_read(path, 0, inode.durable_bytes) for path, inode in self._durable.items()}
         copy = FaultyFiles.of_image(image)
         copy._directories |= self._directories
         return copy
 
     def roll_back(self, copy: FaultyFiles) -> None:
-        """Replace all files by those of a copy, which must not be used again. The machine must be down."""
+        """Replace all files with those of `copy`, which must not be reused. The machine must be down."""
         self.crash()
         self._names, self._durable, self._directories = copy._names, copy._durable, copy._directories
         self.used_bytes = copy.used_bytes
 
     def truncate_durably(self, path: str, size_bytes: int) -> None:
-        """Shorten a file behind the back of a machine that is down. No other fault of the disk interferes."""
+        """Truncate a file while the machine is down, bypassing fault injection."""
         inode = self._durable[path]
         self.used_bytes -= inode.size_bytes - size_bytes
         inode.resize(size_bytes)
         inode.synced()
 
     def remove_durably(self, paths: list[str]) -> None:
-        """Remove files or directories as an operator does, whom the faults of the node's process do not affect."""
+        """Remove files or directories as an operator would, bypassing fault injection."""
         inside = tuple(f"{path}/" for path in paths)
         self.used_bytes -= sum(inode.size_bytes for path, inode in self._names.items() if f"{path}/".startswith(inside))
         for names in (self._names, self._durable):
@@ -359,10 +361,10 @@ class _DiskFile(FaultyFile):
 
 
 class _Storage(FileStorage):
-    """Storage that can be slow when entries are applied. Like RocksDB, it may flush by itself after any batch."""
+    """Storage with injectable latency and corruption. Like RocksDB, it may flush spontaneously after any batch."""
 
     machine: Machine
-    damaged_share = 0.0  # the share of reads that hit a damaged block
+    damaged_share = 0.0  # probability that a read hits a damaged block
     _last_flush: DeferredWork | None = None
 
     def get(self, key: bytes, /) -> bytes | None:
@@ -371,7 +373,7 @@ class _Storage(FileStorage):
         return super().get(key)
 
     def flush(self) -> None:
-        """Flush after the flush of any other thread, such as that of a scrub. RocksDB also runs one at a time."""
+        """Flush, first completing any flush in another thread (such as a scrub's), because RocksDB serialises them."""
         files, earlier = self._files, self._last_flush
         if earlier is not None and earlier is not files._work:
             files.commit(earlier)
@@ -379,7 +381,7 @@ class _Storage(FileStorage):
         super().flush()
 
     def rot(self, chance: Random, damaged_share: float) -> str:
-        """Flip a bit in a file that is in use, and return its place. Return "" if the draw has hit no such file."""
+        """Flip a random bit and return its location, or undo the flip and return "" if it missed the live files."""
         place = self._files.flip_somewhere(chance, f"{self._path}/")
         if place is None:
             return ""
@@ -400,7 +402,7 @@ class _Storage(FileStorage):
 
 
 class Machine:
-    """One computer. `node` is the node of the running process, None while it is down."""
+    """A simulated computer. `node` is None while its node is down."""
 
     def __init__(self, world: World, name: str, number: int) -> None:
         self.world = world
@@ -418,26 +420,26 @@ class Machine:
         self.process: Process | None = None
         self.node: ServerNode | None = None
         self.starting: ServerNode | None = None
-        # It starts with the line of an initial member, `serve --peers`, also if its disk is empty.
+        # Whether the node starts as with `serve --peers`, even on an empty disk.
         self.is_initial_member = False
-        # The node that runs while the real disk is unavailable (`nemesis.py`). The checks do not look into it.
+        # The node that runs while the real disk is unavailable (see `nemesis.py`). It is not monitored.
         self.on_empty_disk: ServerNode | None = None
-        # The unfinished tasks of all its processes. Keep them: to collect one would run the code of a dead process.
+        # Unfinished tasks of all past and present processes. Garbage-collecting one would run a dead process's code.
         self.tasks: dict[asyncio.Task[Any], None] = {}
-        self.storage: _Storage  # the last one that a node has opened for writing
-        # Error codes with which this machine's node may stop taking part. A fault adds them when it strikes.
+        self.storage: _Storage  # the one most recently opened for writing
+        # Error codes with which the node may legitimately fail. Faults add them when they take effect.
         self.expected_failures: set[str] = set()
-        # Why the disk is lost for good: the machine must not be used again, and its node is to be replaced.
+        # Why the disk is permanently lost, or "". A broken machine must be replaced.
         self.is_broken = ""
-        # Some data on the disk is damaged, perhaps still unnoticed, and the node cannot repair it.
+        # Whether the disk has damage, possibly undetected, that the node cannot repair.
         self.is_rotten = False
-        # A fault has damaged the state since the node last opened it. The node must repair it.
+        # Whether a fault has damaged the state since the node last opened it. The node must repair it.
         self.has_damaged_state = False
-        # The segment that `log rot` has damaged last, and whether the state makes the damaged bytes redundant.
+        # The segment last damaged by `log rot`, and whether the state makes the damaged bytes redundant.
         self.damaged_segment, self.is_damage_redundant = "", False
-        # The terms in which its leader may find that it has lost entries.
+        # Terms in which a leader may legitimately find that this node has lost entries.
         self.terms_with_losses: set[int] = set()
-        # The node was removed from the cluster. It may still run, and is switched off some time later.
+        # Whether the node was removed from the cluster. It may keep running for a while.
         self.is_removed = False
         self.stops_by_power_loss = False
         self.members: tuple[Member, ...] = ()
@@ -462,7 +464,7 @@ class Machine:
 
     @property
     def awaits_repair(self) -> bool:
-        """Whether its log or state is still damaged. Compaction or an ordinary snapshot may also end that."""
+        """Whether the log or state is still damaged. Compaction or an ordinary snapshot may also clear the damage."""
         if not self.is_broken and self.has_damaged_log and self.files.exists(self.damaged_segment):
             return True
         if self.is_broken or not self.has_damaged_state:
@@ -475,21 +477,21 @@ class Machine:
 
     @property
     def may_flush(self) -> bool:
-        """Return whether no other flush is running."""
+        """Whether the node is up and no flush or snapshot is using its state machine."""
         if self.node is None:
             return False
         raft: Any = self.node.raft
         return not raft._flush.running and not raft._snapshots.is_using_machine
 
     def block(self, seconds: float) -> None:
-        """Let no code of this machine run for some time. Called by a fault, or by a slow sync."""
+        """Block the machine for `seconds`, or only the worker thread if called from one."""
         if self.in_thread:
             self.thread_lag_s += seconds
         else:
             self.ready_at_s = max(self.ready_at_s, self.world.time.now_s) + seconds
 
     def wait_for_stalled_disk(self, path: str) -> None:
-        """Let a sync of `path` take as long as `stall` says."""
+        """Delay a sync of `path` according to the current `stall`."""
         stall = self.stall
         left_s = stall.until_s - max(self.world.time.now_s, self.ready_at_s) - self.thread_lag_s
         if left_s > 0.0 and path.startswith(stall.path):
@@ -503,11 +505,11 @@ class Machine:
         self.expected_failures.add(StateDamaged.__name__)
 
     def quarantined(self) -> list[str]:
-        """Return the folders in which repairs have kept damaged files."""
+        """Return the directories to which repairs have moved damaged files."""
         return [f"{STATE_DIR}/{name}" for name in self.files.list_dir(STATE_DIR) if name.startswith("damaged-")]
 
     def faults(self) -> set[str]:
-        """Return what is wrong with this machine now; nothing if it is healthy."""
+        """Return the faults that currently affect this machine."""
         if self.node is None or self.node.raft.failure is not None or self.is_broken:
             return {"down"}
         now_s = self.world.time.now_s
@@ -522,12 +524,13 @@ class Machine:
         }
         return {fault for fault, is_present in present.items() if is_present}
 
-    # --- life ---------------------------------------------------------------------------------------------------------
+    # --- lifecycle ----------------------------------------------------------------------------------------------------
 
     def boot(self, members: tuple[Member, ...] | None = None) -> bool:
-        """Start the node. `members` are the first members of a new cluster. Returns False if the node refuses to start
-        or dies while it starts. An initial member without a cluster is not up until the cluster is bootstrapped, and
-        a node with a damaged state is not up until it is repaired."""
+        """Start the node, optionally with a new list of initial `members`. Return False if it fails or dies.
+
+        A node that must wait for a bootstrap or a repair starts in the background, and is not up until that completes.
+        """
         assert self.process is None
         if members is not None:
             self.members = members
@@ -552,7 +555,7 @@ class Machine:
             return False
         except Exception as error:
             if not isinstance(error, Violation):
-                world.violation("no exception", f"{self.name} raised {error!r} in its start", error)
+                world.violation("no exception", f"{self.name} raised {error!r} during startup", error)
             raise
         finally:
             asyncio._set_running_loop(outer)
@@ -561,7 +564,7 @@ class Machine:
         return True
 
     def _refused(self, error: StartupError) -> None:
-        """End a process that cannot open its data. Unless a fault explains that, it is a violation."""
+        """Terminate a process that cannot open its data, and report a violation unless a fault explains it."""
         world = self.world
         world.story.tell(self.name, "refused to start", code=error.code, message=error.message)
         may_give_up = {
@@ -574,11 +577,11 @@ class Machine:
             world.violation("starts again", f"{self.name} refuses to start: {error} [{error.code}]", error)
         self._gone(silently=False)
         self.files.kill()
-        if error.code != "startup_failed":  # the disk had only a transient failure
+        if error.code != "startup_failed":  # `startup_failed` is a transient disk error
             self.is_broken = self.is_broken or error.code
 
     def boot_with_empty_disk(self) -> None:
-        """Start the node on an empty disk. The real disk stays as it is, for the next `boot`."""
+        """Start the node on a temporary empty disk, leaving the real one untouched for the next `boot`."""
         files = FaultyFiles(Random(self.chance.getrandbits(64)))
         process, options = self._new_process(files)
         self.on_empty_disk = build_node(options, process.env, _Silent(), partial(FileStorage, files))
@@ -603,32 +606,32 @@ class Machine:
         )
 
     def _start_in_task(self, process: Process, node: ServerNode, started: Callable[[], None]) -> None:
-        """Start a node that may have to wait for its peers: for the bootstrap of its cluster, or for a repair."""
+        """Start a node that may have to wait for its peers, to bootstrap the cluster or to repair its state."""
 
         async def start() -> None:
             try:
                 await node.start()
             except Exception as error:
-                if not process.is_alive:  # `abandon` has closed it, and it tried to clean up without a loop
+                if not process.is_alive:  # closed by `abandon`, so its cleanup failed for lack of a loop
                     return
                 if isinstance(error, StartupError) and self.has_damaged_state and self.on_empty_disk is None:
                     self._refused(error)
                     self.world.nemesis.did_not_start(self)
                 else:
                     rule = "starts again" if isinstance(error, StartupError) else "no exception"
-                    self.world.violation(rule, f"{self.name} raised {error!r} in its start", error)
+                    self.world.violation(rule, f"{self.name} raised {error!r} during startup", error)
             else:
                 started()
 
         process.enter(process.loop.create_task, start())
 
     def abandon(self) -> None:
-        """End the process at the end of the run. Tasks that still wait are closed now, not during another run."""
+        """Close pending tasks at the end of a run, so that they are not finalised during the next one."""
         if self.process is not None:
             self.process.is_alive = False
         for task in self.tasks:
             task._log_destroy_pending = False  # type: ignore[attr-defined]
-            with suppress(RuntimeError):  # its clean-up waits for something, which a closed coroutine cannot do
+            with suppress(RuntimeError):  # raised if the coroutine awaits during cleanup
                 task.get_coro().close()
 
     def _started(self, node: ServerNode) -> None:
@@ -636,7 +639,7 @@ class Machine:
         self._is_up("up")
 
     def _listen_to_recovery(self, node: ServerNode) -> None:
-        """Listen for a node that opens its log and state again. For the checks this is the same as a restart."""
+        """Detect when the node reopens its log and state, which the checks treat as a restart."""
         open_raft = node._open_raft
 
         def opening(*arguments: Any) -> Any:
@@ -659,7 +662,7 @@ class Machine:
             if self.node is not node:
                 return
             if not isinstance(error, StartupError):
-                self.world.violation("no exception", f"{self.name} could not open its data again: {error}", error)
+                self.world.violation("no exception", f"{self.name} could not reopen its data: {error}", error)
             self._refused(error)
             self.world.nemesis.did_not_start(self)
 
@@ -682,11 +685,11 @@ class Machine:
         return storage
 
     def wipe(self) -> None:
-        """Lose all that was on the disk. Nobody may rely on this machine again under its present name and id."""
+        """Erase the disk and mark the machine as broken."""
         assert self.process is None
         self.files = self._new_disk(Random(self.chance.getrandbits(64)))
         self.is_broken, self.has_damaged_state = "wiped", False
-        self.is_initial_member = False  # it starts with the cluster's id, so only its node id gives it away
+        self.is_initial_member = False  # it starts with the cluster id, so only its node id differs
 
     def _new_disk(self, chance: Random) -> _Disk:
         disk = _Disk(chance)
@@ -695,18 +698,18 @@ class Machine:
         return disk
 
     def kill(self) -> None:
-        """Kill the process (SIGKILL). Written data stays written."""
+        """Kill the process as with SIGKILL. Unsynced writes survive."""
         self._died("killed", power_loss=False)
 
     def switch_off(self) -> None:
-        """The operator switches the machine off. This is not a fault, but as sudden as a SIGKILL."""
+        """Kill the process on the operator's behalf, without counting it as a crash."""
         if self.process is not None:
             self.world.story.tell(self.name, "switched off")
             self._gone(silently=False)
             self.files.kill()
 
     def lose_power(self) -> None:
-        """Lose power. Each unsynced sector is kept, lost or torn. The process gets no warning."""
+        """Cut the power. Each unsynced sector is kept, lost or torn."""
         self._died("power lost", power_loss=True)
 
     def stopped_inside(self) -> None:
@@ -725,7 +728,7 @@ class Machine:
             self.files.kill()
 
     async def stop(self) -> None:
-        """Stop the node in an orderly way, as SIGTERM does."""
+        """Stop the node gracefully, as with SIGTERM."""
         node, process = self.node, self.process
         assert node is not None
         assert process is not None
@@ -734,12 +737,12 @@ class Machine:
         def done(task: asyncio.Task[None]) -> None:
             error = task.exception()
             if error is not None and not isinstance(error, Stopped):
-                self.world.violation("no exception", f"{self.name} raised {error!r} in its stop", error)
+                self.world.violation("no exception", f"{self.name} raised {error!r} during shutdown", error)
             if not ended.done():
                 ended.set_result(None)
 
         process.run(lambda: process.loop.create_task(node.stop()).add_done_callback(done))
-        await self.world.wait(lambda: ended.done() or not process.is_alive, within_s=30.0, what=f"{self.name} stops")
+        await self.world.wait(lambda: ended.done() or not process.is_alive, within_s=30.0, what=f"{self.name} to stop")
         if process.is_alive:
             self.world.story.tell(self.name, "stopped")
             self._gone(silently=False)

@@ -1,24 +1,23 @@
-"""`FileStorage`: the storage of a state machine, made durable in the files of a simulated machine.
+"""State machine storage that persists to a simulated machine's files.
 
-It is a `kvstore.state.storage.storage.Storage` and keeps the promises stated there. A property test compares it with
-the other storages. All data is in memory. The files hold it durably:
+`FileStorage` implements `kvstore.state.storage.storage.Storage`, and a property test compares it with the other
+implementations. All data is held in memory and backed by these files:
 
-    LOCK          locked by the process that has it open for writing
-    N.part        numbered files of steps, applied in order; a flag says "forget all earlier files"
-    N.tmp         a file that is being written: synced, then renamed to N.part, then the directory is synced
+    LOCK          locked by the process that has the storage open for writing
+    N.part        numbered lists of steps, applied in order; a base file supersedes all earlier ones
+    N.tmp         a file being written, which is synced and then renamed to N.part
 
-- A flush writes all changes since the last one as one new file. Now and then it writes the whole map instead, and
-  removes the older files. A checkpoint is the whole map in several files, so that a transfer can break off between two.
-- Every file has its number, the number of files that follow in the same copy, and a checksum over everything. A file is
-  renamed to `.part` only after it was synced. So a power loss can only tear a `.tmp`, and the next open removes that. A
-  wrong `.part` is damage: `StartupError(state_damaged)`.
-- After a failed flush, the next one writes its steps as well.
-- All data that an open finds is durable when the open returns.
-- The files belong to a process. After its end (`generation` has changed), every call raises `StorageFailed(EBADF)`.
+- A flush writes the pending changes to one new file. Occasionally it writes the whole map instead, and removes the
+  older files. A checkpoint is split into several files, so that a transfer can be interrupted between them.
+- Each file contains its number, the number of files remaining in the same copy, and a checksum. A power loss can tear
+  only a `.tmp` file, which the next open removes. An invalid `.part` raises `StartupError(state_damaged)`.
+- The steps of a failed flush are included in the next one.
+- Opening for writing makes all the data found durable.
+- Once the owning process has died (`generation` has changed), every call raises `StorageFailed(EBADF)`.
 
-Reads come from memory, so damage is noticed when the storage is opened, by `verify`, and by a flush that replaces the
-older files. A checkpoint inherits damage unnoticed, and opening it read-only does not notice that either.
-That is like RocksDB, which checks a block only when it is read, and whose checkpoints link to its own files.
+Reads are served from memory, so damage is detected only on opening, by `verify`, and by a flush that replaces the older
+files. A checkpoint silently inherits damage, which a read-only open does not detect either. This imitates RocksDB,
+which verifies a block only when it is read, and whose checkpoints link to the live files.
 """
 
 from __future__ import annotations
@@ -36,9 +35,9 @@ from kvstore.state.storage.storage import OpenStorage, StorageFailed
 from tests.support.fakes.files import FaultyFiles
 from tests.support.fakes.storage import InMemory, MemoryBatch, SortedMap
 
-# Few enough that opening is quick, and enough that the whole map is seldom written.
+# Few enough for a fast open, but enough that the whole map is rarely rewritten.
 PARTS_MAX = 8
-# The files of a checkpoint: enough that a transfer can end in the middle.
+# Enough files for a checkpoint transfer to be interrupted partway.
 CHECKPOINT_PARTS = 3
 
 _MAGIC = b"part"
@@ -48,8 +47,8 @@ _PART = re.compile(r"(\d{1,15})\.part")
 
 class _Content(msgspec.Struct, array_like=True):
     number: int
-    begins: bool  # forget all earlier files
-    more: int  # how many more files belong to the same copy of the map
+    begins: bool  # supersedes all earlier files
+    more: int  # files remaining in the same copy of the map
     steps: list[tuple[Any, ...]]
 
 
@@ -58,7 +57,7 @@ _decode = msgspec.msgpack.Decoder(_Content).decode
 
 
 class FileStorage(InMemory):
-    """The storage described in the module's docstring. Made by the function that `opener` returns."""
+    """In-memory storage backed by `FaultyFiles`."""
 
     def __init__(self, files: FaultyFiles, path: str, read_only: bool = False) -> None:
         self._files = files
@@ -68,7 +67,7 @@ class FileStorage(InMemory):
         self._is_open = True
         self._map = SortedMap({})
         self._unflushed: list[tuple[Any, ...]] = []
-        self._first = self._next = 0  # the first file that counts, and the next new one
+        self._first = self._next = 0  # numbers of the first live file and the next file
         self._release: Callable[[], None] = _nothing
         try:
             if not read_only:
@@ -161,19 +160,19 @@ class FileStorage(InMemory):
     # --- files --------------------------------------------------------------------------------------------------------
 
     def damaged_files(self) -> list[str]:
-        """Return the paths of the files in use whose checksum is wrong. Unlike `verify`, it leaves `damage` alone."""
+        """Return the paths of live files with a bad checksum. Unlike `verify`, this does not set `damage`."""
         paths = [f"{self._path}/{number}.part" for number in range(self._first, self._next)]
         return [path for path in paths if not _has_its_checksum(self._files.read(path))]
 
     def _write_part(
         self, path: str, number: int, begins: bool, more: int, steps: list[Any], *, is_intact: bool = True
     ) -> None:
-        """Write a file and give it its name. The name is not durable yet. Raises OSError."""
+        """Write, sync and rename a file, without syncing its directory. Raises OSError."""
         files = self._files
         name = f"{path}/{number}"
         temporary = f"{name}.tmp"
         if files.exists(temporary):
-            files.remove(temporary)  # of a flush that failed
+            files.remove(temporary)  # left by a failed flush
         body = _MAGIC + _encode(_Content(number, begins, more, steps))
         file = files.open(temporary, create=True)
         try:
@@ -194,7 +193,7 @@ class FileStorage(InMemory):
                 others.append(name)
         numbers.sort()
         if self._read_only and not numbers:
-            raise _damaged(path, "there is none")
+            raise _damaged(path, "it contains no files")
         contents = [self._read_part(number) for number in numbers]
         # An interrupted flush may not have removed the files that it replaced.
         begin = max((at for at, content in enumerate(contents) if content.begins), default=0)
@@ -203,7 +202,7 @@ class FileStorage(InMemory):
             if content.number != expected:
                 raise _damaged(path, f"{expected}.part is missing")
             if more and content.more != more - 1:
-                raise _damaged(path, f"{expected}.part does not belong to the copy before it")
+                raise _damaged(path, f"{expected}.part does not continue the preceding copy")
             more = content.more
             self._map.apply(content.steps)
         if more:
@@ -232,7 +231,7 @@ class FileStorage(InMemory):
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise _damaged(self._path, f"{number}.part cannot be read: {error}") from None
         if content.number != number:
-            raise _damaged(self._path, f"{number}.part is the file of number {content.number}")
+            raise _damaged(self._path, f"{number}.part identifies itself as part {content.number}")
         return content
 
     def _remove(self, names: list[str]) -> None:
@@ -257,7 +256,7 @@ def _nothing() -> None:
 
 
 def _dead(what: str) -> StorageFailed:
-    return StorageFailed(errno.EBADF, f"{what} failed: the storage is closed, or its process ended")
+    return StorageFailed(errno.EBADF, f"{what} failed: the storage is closed, or its process has exited")
 
 
 def _failed(what: str, error: OSError) -> StorageFailed:

@@ -1,16 +1,16 @@
-"""One simulated cluster, from its first start to its last check: machines, network, clients, faults.
+"""One simulated run: its machines, network, clients and faults.
 
-`run(options)` is the only function that the campaign needs. A run
+The entry point is `run(options)`, which
 
-1. starts the cluster, waits for its first leader, and sets the workloads up;
-2. lets clients work for `options.duration_s`, while the nemesis (`faults/nemesis.py`) causes faults, and demands
-   progress whenever a majority is healthy (`checks/progress.py`);
-3. heals everything, replaces broken machines, and demands progress within a bounded time;
-4. checks what the clients saw, and that all replicas are the same.
+1. starts the cluster, waits for a leader and sets up the workloads;
+2. runs the clients for `options.duration_s` while `faults/nemesis.py` injects faults, requiring progress whenever a
+   majority is healthy (`checks/progress.py`);
+3. heals all faults, replaces broken machines, and requires progress within a deadline;
+4. checks the clients' histories, and that all replicas are identical.
 
-Everything happens in virtual time on one thread and follows from the seed. Each part that needs random numbers has its
-own generator, and these are seeded in a fixed order. A run uses small product limits, so that new segments, flushes,
-compactions and snapshots happen within seconds.
+A run is single-threaded, uses virtual time and is determined by its seed. Each component has its own random generator,
+and these are seeded in a fixed order. The product's limits are lowered so that segment rotations, flushes, compactions
+and snapshots occur within seconds.
 """
 
 from __future__ import annotations
@@ -63,42 +63,40 @@ from tests.support.fakes.network import FakeNetwork, VirtualTime
 from tests.support.workloads import Workload, all_workloads, redis_workloads
 
 WORKERS = 5
-# Programs beside them that use Redis's protocol, each with a gateway of its own. They do several things at a time, but
-# pause for longer.
+# Additional Redis clients, each with its own gateway. They run operations concurrently, but wait longer in between.
 REDIS_WORKERS = 2
 REDIS_PAUSE_S = 0.8
-# The share of script runs after which a sandbox stands still. With more, the programs would mostly wait.
+# Probability that a sandbox stalls after a script. If it were higher, the clients would mostly be waiting.
 REDIS_STALL_SHARE = 0.1
-# Mean pause of a worker between two operations. All workers together make ten a second: enough for races, and cheap.
+# Scale of a worker's random delay between operations. The resulting load is cheap, but enough to cause races.
 PAUSE_S = 0.25
-# Rough number of steps per second when faults hold up half of the operations. Only used to size the workloads.
+# Approximate step rate when faults delay half of the operations. Used only to size the workloads.
 STEPS_PER_S = 20
-# A run of 60 s has at least 510 operations. If there are fewer, the run goes on, for up to five times as long.
+# A run is extended, to at most five times its duration, until it has this many operations per planned second.
 OPERATIONS_PER_S = 8.5
 LONGER_MAX = 5
-# Time limits after everything is healed: a few times the slowest of a hundred runs (0.9 s to the first leader, 2 s to
-# another one, 4 s until all replicas are equal, 7 s until lost nodes are replaced).
+# The deadlines below are a few times the worst of a hundred runs: 0.9 s to elect the first leader, 2 s to elect
+# another, 4 s for the replicas to converge, and 7 s to replace lost nodes.
 FIRST_LEADER_S = 5.0
-# An initial member that dies during the bootstrap is back within 7.5 s. The others dial it at least every two seconds.
+# An initial member that dies during the bootstrap restarts within 7.5 s, and its peers redial at least every 2 s.
 BOOTSTRAPPED_S = 12.0
 PROGRESS_S = 10.0
 REPAIR_S = 30.0
 # Several scrubs in each run, and at least two within `REPAIR_S`.
 SCRUB_INTERVALS_S = (3.0, 10.0)
-# Often enough to see each of the shortest elections a few times.
+# Frequent enough to sample even the shortest election a few times.
 SAMPLE_EVERY_S = 0.1
-# A longer run is a bug of the simulation. This is enough for setup, duration, repair and the last reads.
+# Enough for setup, load, repair and the final reads. Exceeding it indicates a bug in the simulation.
 ENDS_WITHIN_S = 600.0
 
 
 def has_redis(seed: int) -> bool:
-    """Return whether some clients of this run use Redis's protocol. Two seeds of four have them, one with each size of
-    cluster."""
+    """Return whether a run includes Redis clients. Two of every four seeds do, one for each cluster size."""
     return seed % 4 in (3, 0)
 
 
 def run(options: Options, print_line: Callable[[str], None] | None = None) -> Outcome:
-    """Run one seed. The outcome says what was wrong. An exception is a bug of the simulation itself."""
+    """Run one seed. Violations are reported in the outcome, so an exception indicates a bug in the simulation."""
     began = real_time.perf_counter()
     if options.mutant:
         from tests.campaigns.simulation.faults.mutants import MUTANTS
@@ -125,8 +123,7 @@ def run(options: Options, print_line: Callable[[str], None] | None = None) -> Ou
 
 @contextmanager
 def _small_limits(chance: Random, fixed: Mapping[str, int]) -> Iterator[None]:
-    """Set small product limits for the run, each drawn from a range, so that every limit is reached. The limits that
-    are named in `fixed` get the value that they have there."""
+    """Patch the product's limits to small random values so that runs reach them. `overrides` pins limits by name."""
     segment_bytes = fixed.get("SEGMENT_BYTES", chance.choice([16, 32, 64]) * 1024)
 
     class SmallWal(Wal):
@@ -138,7 +135,7 @@ def _small_limits(chance: Random, fixed: Mapping[str, int]) -> Iterator[None]:
     values: list[tuple[ModuleType, str, object]] = [
         (sessions, "TTL_MS", ttl_ms),
         (state_machine, "TTL_MS", ttl_ms),
-        # Larger than any entry of the workloads, because the engine would split larger ones.
+        # Larger than any workload's entry, which the engine would otherwise split.
         (engine, "APPEND_BYTES_MAX", chance.choice([4, 4, 64, 2048]) * 1024),
         (raft_node, "Wal", SmallWal),
         (preflight, "Wal", SmallWal),
@@ -150,25 +147,25 @@ def _small_limits(chance: Random, fixed: Mapping[str, int]) -> Iterator[None]:
         (flush, "LOG_TAIL_BYTES", chance.choice([1, 4, 16]) * 1024),
         (state_machine, "FLUSH_REQUESTS", chance.choice([10, 40, 120, 2000])),
         (batcher, "ENTRY_OPERATIONS_MAX", chance.choice([4, 512, 512])),
-        # Frames with an event or two, and small windows that are soon used up, so that watches fall behind.
+        # Tiny frames and windows, so that watches fall behind.
         (watch_hub, "FRAME_BYTES", chance.choice([40, 200, 65536])),
         (watch_hub, "SLICE_CHANGES", chance.choice([1, 10, 512])),
         (feed, "_RECENT_BATCHES_MAX", chance.choice([1, 8])),
         (model, "WATCH_WINDOW_BYTES_MIN", 1),
         (client_watch, "WINDOW_BYTES", chance.choice([100, 2000, 1024 * 1024])),
-        # Sessions are written completely again and again, so that a restart can begin in the middle of that.
+        # Snapshot sessions often, so that a restart can happen partway through.
         (sessions, "_DIRTY_ENTRIES_MAX", chance.choice([3, 30, 4096])),
         (sessions, "_SNAPSHOTS_PER_ENTRY_MAX", chance.choice([1, 64])),
         (sessions, "_TRIM_ENTRIES", chance.choice([4, 64])),
-        # Redis keys soon have records for their members.
+        # Store the members of even small Redis collections in separate records.
         (redis_table, "SMALL_MEMBERS_MAX", chance.choice([2, 4, 20])),
-        # Their indexes of counts soon have several levels.
+        # Give their count indexes several levels.
         (redis_counts, "BUCKET_NAMES", 1),
         (redis_counts, "CHILDREN_MAX", 3),
         (redis_elements, "UNINDEXED_LENGTH_MAX", 4),
-        # Gateways soon leave it to the commit to check what their scripts have guessed.
+        # Make gateways trust their scripts' guesses sooner, leaving validation to the commit.
         (mirror, "_TRUSTED_AFTER", chance.choice([0, 1])),
-        # Also short times to live travel as effects. Late effects are refused only if something else is wrong.
+        # Send even short TTLs as effects, and reject late effects only if something else is wrong.
         (mirror, "_TTL_MS_MIN", 0),
         (mirror, "_COMMIT_DELAY_MS_MAX", 5_000),
     ]
@@ -184,7 +181,7 @@ def _small_limits(chance: Random, fixed: Mapping[str, int]) -> Iterator[None]:
 
 
 class World:
-    """The cluster and everything around it."""
+    """A simulated cluster with its clients, faults and checks."""
 
     def __init__(self, options: Options, chance: Random, print_line: Callable[[str], None] | None = None) -> None:
         self.options = options
@@ -198,13 +195,12 @@ class World:
         self.story = Story(lambda: self.time.now_s, print_line)
         self.counts = Counts(runs=1)
         self.found: Violation | None = None
-        self.cluster_id = ""  # until the cluster is bootstrapped
-        # Some runs have patient clients: their session may expire while they still retry a call.
+        self.cluster_id = ""  # empty until the cluster is bootstrapped
+        # Some runs use a long timeout, so that a session can expire while its client is still retrying.
         self.call_timeout_s = chance.choice([CALL_TIMEOUT_S, 4.0 * CALL_TIMEOUT_S])
         self.scrub_interval_s = chance.choice(SCRUB_INTERVALS_S)
-        self.is_over = False  # clients and faults stop
-        # Numbers of elections when the nemesis began and when it ended. The first election and those of the last check
-        # are not counted as caused by faults.
+        self.is_over = False  # tells the clients and the nemesis to stop
+        # Election counts at the start and end of fault injection. Only the elections in between are reported.
         self._elections_before = 0
         self._elections_until: int | None = None
         self.machines: dict[str, Machine] = {}
@@ -245,7 +241,7 @@ class World:
         return self.found
 
     def _abandon(self, main: asyncio.Task[None]) -> None:
-        """Stop everything that is still running, without messages about the abandoned tasks."""
+        """Abandon all running tasks, suppressing asyncio's warnings about them."""
         for machine in (*self.machines.values(), *self.retired):
             machine.abandon()
         for task in asyncio.all_tasks(self.loop):
@@ -258,16 +254,16 @@ class World:
         for machine in self.machines.values():
             machine.is_initial_member = True
             machine.boot(initial)
-        await asyncio.sleep(0.0)  # each initial member makes its log, and waits
+        await asyncio.sleep(0.0)  # let each initial member create its log
         self.nemesis.disturb_bootstrap()
         await self.wait(
             lambda: all(one.is_up for one in self.machines.values()),
             BOOTSTRAPPED_S,
-            "all initial members have a cluster",
+            "the cluster to bootstrap",
         )
         for machine in self.machines.values():
             machine.files.stop_after = None
-        await self.wait(lambda: self.leader() is not None, FIRST_LEADER_S, "a first leader")
+        await self.wait(lambda: self.leader() is not None, FIRST_LEADER_S, "the first leader")
         self.operator = Operator(self)
         workloads = all_workloads(
             self.history,
@@ -291,11 +287,11 @@ class World:
         self._progress.begin()
         self._sample()
         await asyncio.sleep(self.options.duration_s)
-        # If faults left the clients little to do, go on until there are enough operations, within bounds.
+        # If faults starved the clients, extend the run until they have started enough operations.
         while len(self.history.entries) < enough and self.time.now_s < LONGER_MAX * self.options.duration_s:
             await asyncio.sleep(1.0)
         self.is_over = True
-        self.story.tell("world", "everything heals now")
+        self.story.tell("world", "healing all faults")
         await self.nemesis.end()
         self._elections_until = self.counts.elections
         await self._settle()
@@ -316,12 +312,12 @@ class World:
                 self.violation("undecided", f"{workload.name}: {undecided}")
 
     async def _begin_redis(self) -> None:
-        """Start the programs that use Redis's protocol."""
+        """Set up the Redis workloads and start their workers."""
         workloads = redis_workloads(self.history, Random(self.chance.getrandbits(64)), stall_share=REDIS_STALL_SHARE)
         for workload in workloads:
             await workload.set_up(self.operator.client)
         self.workloads = [*self.workloads, *workloads]
-        # If an aim has left out all other programs, these take their place.
+        # If the aim excludes all native workloads, the Redis workers generate the full load.
         count, pause_s = (REDIS_WORKERS, REDIS_PAUSE_S) if self.workers else (WORKERS, PAUSE_S)
         used = self._aimed_at(workloads)
         for number in range(1, count + 1):
@@ -338,50 +334,50 @@ class World:
             self.later(SAMPLE_EVERY_S, self._sample)
 
     async def _settle(self) -> None:
-        """Bring every member back, replace lost nodes, and demand progress."""
+        """Restart all members, replace lost nodes, and check that the cluster makes progress."""
         began_s = self.time.now_s
-        await self.wait(lambda: not self.operator.is_busy, REPAIR_S, "the operator ends")
+        await self.wait(lambda: not self.operator.is_busy, REPAIR_S, "the operator to finish")
         removed = [machine for machine in self.machines.values() if machine.is_removed]
         self._revive_all()
         broken = [machine for machine in self.machines.values() if machine.is_broken]
         self.story.tell("world", "repair", broken=[machine.name for machine in broken])
         if len(broken) < len(self.machines):
-            await self.wait(self._revived_leader, PROGRESS_S, "a leader once everything is healed")
-            # Only nodes that kept their disk: an emptied one has a new id, and that was never a member.
+            await self.wait(self._revived_leader, PROGRESS_S, "a leader after healing")
+            # A wiped node has a new id that was never a member, so it is not notified.
             told = [machine for machine in removed if not machine.is_broken]
             await self.wait(
                 lambda: not any(map(_has_not_heard_of_its_removal, told)),
                 PROGRESS_S,
-                f"{' '.join(machine.name for machine in told)} hear that they were removed",
+                f"{' '.join(machine.name for machine in told)} to learn of their removal",
             )
         for machine in removed:
             self.retire(machine.name)
         damaged = " ".join(machine.name for machine in self.machines.values() if machine.awaits_repair)
         repair_began_s = self.time.now_s
-        await self.wait(self._are_repaired, REPAIR_S, f"{damaged} find and repair the damage in their files")
+        await self.wait(self._are_repaired, REPAIR_S, f"{damaged} to repair their damaged files")
         began_s += self.time.now_s - repair_began_s
         while True:
             if self.time.now_s > began_s + REPAIR_S:
-                self.violation("liveness", f"the cluster is not whole {REPAIR_S:.0f} s after everything was healed")
+                self.violation("liveness", f"the cluster has not fully recovered {REPAIR_S:.0f} s after healing")
             todo = await self._next_repair()
             if todo is None:
                 break
             self.operator.begin(*todo)
-            await self.wait(lambda: not self.operator.is_busy, REPAIR_S, "the operator ends")
+            await self.wait(lambda: not self.operator.is_busy, REPAIR_S, "the operator to finish")
             self._revive_all()
         try:
             await self.operator.client.put(b"probe", b"%f" % self.time.now_s, timeout=PROGRESS_S)
         except KvError as error:
-            self.violation("liveness", f"no write within {PROGRESS_S:.0f} s though everything is healed: {error!r}")
+            self.violation("liveness", f"no write succeeded within {PROGRESS_S:.0f} s after healing: {error!r}")
         await check_final_transfer(self, Random(self.chance.getrandbits(64)))
 
     async def _next_repair(self) -> tuple[str, str] | None:
-        """Return the next repair as (operation, name), or None if the members are exactly the present machines."""
+        """Return the next repair as (operation, name), or None if the voters match the existing machines."""
         try:
             status = await self.operator.client.status(timeout=PROGRESS_S)
         except KvError as error:
-            self.violation("liveness", f"no status within {PROGRESS_S:.0f} s though everything is healed: {error!r}")
-        # A node that lags may respond, and not know the newest members yet.
+            self.violation("liveness", f"no status response within {PROGRESS_S:.0f} s after healing: {error!r}")
+        # The status may come from a lagging node, so prefer the leader's member list.
         leader = self.leader()
         known = status.members if leader is None or leader.node is None else leader.node.raft.members
         members = {member.name: member for member in known}
@@ -400,12 +396,12 @@ class World:
         return None
 
     def _revived_leader(self) -> Machine | None:
-        """Return the leader, if there is one. Restart nodes whose disk failed only now."""
+        """Restart any nodes that have failed in the meantime, and return the leader, if any."""
         self._revive_all()
         return self.leader()
 
     def _are_repaired(self) -> bool:
-        """Return whether no member has a damaged state. Nobody sends a snapshot to other nodes, so they are lost."""
+        """Return whether all damage is repaired. Damaged non-members get no snapshot, so they are marked as broken."""
         self._revive_all()
         for name, machine in self.machines.items():
             if machine.awaits_repair and not self.checks.ledger.is_member(name, self.checks.newest_id(name)):
@@ -416,7 +412,7 @@ class World:
     def _revive_all(self) -> None:
         for machine in self.machines.values():
             failure = machine.node.raft.failure if machine.node is not None else None
-            # After any storage failure, a node comes back by itself.
+            # Nodes recover from storage failures without a restart.
             if failure is not None and not isinstance(failure, StorageFailure):
                 machine.switch_off()
             if machine.process is None and not machine.is_broken:
@@ -431,9 +427,9 @@ class World:
             last = {node.raft.status().last_index for node in nodes if node is not None}
             return None not in nodes and len(applied) == 1 and applied == last
 
-        await self.wait(same, PROGRESS_S, "all replicas hold the same")
+        await self.wait(same, PROGRESS_S, "all replicas to converge")
 
-    # --- for faults, clients, checks ----------------------------------------------------------------------------------
+    # --- used by faults, clients and checks ---------------------------------------------------------------------------
 
     def violation(self, rule: str, message: str, error: BaseException | None = None) -> NoReturn:
         """Report that a rule was broken. This ends the run, even if product code swallows the exception."""
@@ -447,7 +443,7 @@ class World:
         raise violation
 
     def leader(self) -> Machine | None:
-        """Return the machine that leads in the highest term, if there is one."""
+        """Return the leader with the highest term, if any."""
         best: Machine | None = None
         for machine in self.machines.values():
             node = machine.node
@@ -477,29 +473,29 @@ class World:
         return machine
 
     def retire(self, name: str) -> None:
-        """The member was removed: switch its machine off for good."""
+        """Permanently switch off a removed member's machine."""
         machine = self.machines.pop(name, None)
         if machine is not None:
             machine.switch_off()
             machine.is_broken = machine.is_broken or "retired"
-            machine.clock.jump_ms = 0  # nobody reads it any more
+            machine.clock.jump_ms = 0  # its clock no longer matters
             self.retired.append(machine)
 
     def booted(self, machine: Machine) -> None:
         assert machine.node is not None
         self.cluster_id = self.cluster_id or machine.node.options.cluster_id
         if machine.node.options.cluster_id != self.cluster_id:
-            self.violation("one identity", f"{machine.name} has another cluster id than the first initial member")
+            self.violation("one identity", f"{machine.name} has a different cluster id from the first initial member")
         self.checks.booted(machine)
         self.nemesis.booted(machine)
 
     def spawn(self, coroutine: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
-        """Run a task that nobody waits for. If it raises, that is a violation."""
+        """Run a background task, and report any exception as a violation."""
 
         def ended(task: asyncio.Task[Any]) -> None:
             error = None if task.cancelled() else task.exception()
             if error is not None and not isinstance(error, Violation):
-                self.violation("client", f"a task of the operator or of a fault raised {error!r}", error)
+                self.violation("client", f"a background task raised {error!r}", error)
 
         task = self.loop.create_task(coroutine)
         task.add_done_callback(ended)
@@ -509,7 +505,7 @@ class World:
         self.time.call_later(delay_s, callback, *args)
 
     def ambush(self, event: str, action: Callable[[Machine], None]) -> None:
-        """Wait until a node logs an event that contains `event`. Then call `action(its machine)` once."""
+        """Call `action(machine)` once, the next time that a node logs an event containing `event`."""
         self._ambush_count += 1
         self._ambushes[self._ambush_count] = (event, action)
 
@@ -523,11 +519,13 @@ class World:
                 action(machine)
 
     async def wait(self, condition: Callable[[], object], within_s: float, what: str) -> None:
-        """Let time pass until the condition holds. If it does not hold in time, that is a violation."""
+        """Wait until `condition()` is true, or report a liveness violation after `within_s`."""
         until_s = self.time.now_s + within_s
         while not condition():
             if self.time.now_s > until_s:
-                self.violation("liveness", f"{what}: not within {within_s:.0f} virtual seconds; {self.states()}")
+                self.violation(
+                    "liveness", f"timed out after {within_s:.0f} virtual seconds waiting for {what}; {self.states()}"
+                )
             await asyncio.sleep(0.01)
 
     def states(self) -> str:
@@ -550,7 +548,7 @@ class World:
     def _enter(self, host: str, callback: Callable[..., object], *args: Any) -> None:
         machine = self.machines.get(host)
         if machine is None:
-            callback(*args)  # a callback of a client
+            callback(*args)  # the host is a client
         elif machine.process is not None:
             machine.process.enter(callback, *args)
 
@@ -565,13 +563,16 @@ class World:
 
 
 def _has_not_heard_of_its_removal(machine: Machine) -> bool:
-    """Return whether this node runs, was removed, and cannot know it. It was a member in the state that it has applied,
-    or a voter by its log. A learner that has not applied its own joining does not count, as it may still be joining."""
+    """Return whether a removed node is still running and considers itself a member.
+
+    It does if it is a member in its applied state, or a voter in its log. A learner that has not applied its own
+    addition is exempt, because it may still be joining.
+    """
     node = machine.node
     if node is None or node.raft.failure is not None:
         return False
     applied = node.machine.members
-    if machine.name not in member_names(node.raft.members):  # its log has the removal, but not that it is committed
+    if machine.name not in member_names(node.raft.members):  # the removal is in its log, but may be unapplied
         return bool(applied) and Configuration.decode(applied).has_member(machine.name, node.raft.node_id)
     return any(member.name == machine.name and member.voter for member in node.raft.members) or (
         bool(applied) and Configuration.decode(applied).get(machine.name) is not None

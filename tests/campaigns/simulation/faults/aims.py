@@ -1,11 +1,11 @@
-"""Aims: settings that lead a simulated run into one kind of situation, again and again.
+"""Aims: presets that repeatedly steer a simulated run into one kind of situation.
 
-A run of a campaign has dozens of kinds of fault and all workloads, so a rare situation needs up to a hundred seeds.
-Any change of the product changes which seeds these are. Therefore a mutant that needs such a situation names an aim,
-with which a few short runs catch it. An aim only chooses what happens. It changes no check.
+An ordinary run mixes dozens of faults and all workloads, so a rare situation may take a hundred seeds to reach, and any
+code change alters which seeds do. A mutant that depends on such a situation names an aim, so that a few short runs
+catch it. Aims never change the checks.
 
-    python -m tests.campaigns.simulation --seeds 20 --mutant no_pre_vote --aim 'deposed leaders'    who catches it?
-    python -m tests.campaigns.simulation --seeds 20 --aim 'deposed leaders'                         must pass
+    python -m tests.campaigns.simulation --seeds 20 --mutant no_pre_vote --aim 'deposed leaders'    # should fail
+    python -m tests.campaigns.simulation --seeds 20 --aim 'deposed leaders'                         # must pass
 """
 
 from __future__ import annotations
@@ -18,33 +18,33 @@ from tests.campaigns.simulation.report.outcome import Options
 
 
 class Aim(NamedTuple):
-    """The defaults are the settings of a campaign."""
+    """Settings for a run. The defaults are those of an ordinary campaign."""
 
     faults: tuple[str, ...] = tuple(FAULTS)
     nodes: tuple[int, ...] = (3, 5)  # the seed chooses one of these sizes
     duration_s: float = 60.0  # virtual seconds of faults and load
-    pause_s: float | None = None  # the mean time between two faults; None: the seed chooses it
-    workloads: tuple[str, ...] = ()  # the clients run only the workloads with these names; empty: all
-    weights: Mapping[str, float] = {}  # instead of those in `FAULTS`
-    limits: Mapping[str, int] = {}  # small limits (`cluster/world.py`) that the seed does not choose
-    flips_headers: bool = False  # a flipped byte is always in the header of a record of the log
+    pause_s: float | None = None  # mean time between faults; None lets the seed choose
+    workloads: tuple[str, ...] = ()  # names of the workloads to run; empty means all
+    weights: Mapping[str, float] = {}  # overrides for the weights in `FAULTS`
+    limits: Mapping[str, int] = {}  # overrides for the random limits in `cluster/world.py`
+    flips_headers: bool = False  # whether `flipped byte` targets only log record headers
 
     @property
     def without(self) -> tuple[str, ...]:
-        """The kinds of fault that are left out."""
+        """The faults that this aim excludes."""
         return tuple(kind for kind in FAULTS if kind not in self.faults)
 
     def nodes_for(self, seed: int) -> int:
-        """Return the size of the cluster for the run of this seed."""
+        """Return the cluster size for a seed."""
         return self.nodes[(seed + 1) % len(self.nodes)]
 
 
 def _short(faults: str, duration_s: float, pause_s: float, workloads: str = "counters", **others: Any) -> Aim:
-    """Return an aim for three nodes, by default with the cheapest workload. Commas separate the names."""
+    """Build an aim, by default with three nodes and the cheapest workload. Names are comma-separated."""
     return Aim(tuple(faults.split(", ")), (3,), duration_s, pause_s, tuple(workloads.split(", ")))._replace(**others)
 
 
-# The log is so short that a node needs a snapshot after a moment of absence.
+# A log so short that a node needs a snapshot after a brief outage.
 _SHORT_LOG = {"FLUSH_REQUESTS": 10, "LOG_TAIL_BYTES": 256}
 _SHORT_SEGMENTS = _SHORT_LOG | {"SEGMENT_BYTES": 1024}
 _NO_FLUSH = {"FLUSH_REQUESTS": 100_000}
@@ -64,7 +64,7 @@ AIMS: dict[str, Aim] = {
     "reads at a lonely leader": _short("burst of reads, lonely leader, delay", 6, 0.5, nodes=(5,)),
     "reads at a new leader": _short("kill, graceful transfer, burst of reads, slow disk", 6, 0.3),
     "slow reads": _short("burst of reads, delay, slow apply", 4, 0.3),
-    # These are about the last check of a run (`checks/final_transfer.py`), so they go there at once.
+    # These target `checks/final_transfer.py`, so their fault phase is minimal.
     "last transfer": _short("graceful transfer", 1, 1.0, limits=_SHORT_LOG),
     "last replacement": _short("graceful transfer", 1, 1.0, nodes=(5,)),
     # --- members
@@ -107,7 +107,7 @@ AIMS: dict[str, Aim] = {
     "leases and wrong clocks": _short(
         "clock jump, graceful transfer", 30, 0.7, "leases", weights={"graceful transfer": 3}
     ),
-    # A request must reach a new leader before it has replayed its log. The many requests make large entries.
+    # A request must reach a new leader before it has replayed its log. The many requests produce large entries.
     "writes after a power loss": _short(
         "power loss of all, late request, slow disk, slow apply, clock jump", 4, 0.008,
         weights={"power loss of all": 0.7, "late request": 100, "slow disk": 10, "slow apply": 10, "clock jump": 4},
@@ -126,13 +126,14 @@ AIMS: dict[str, Aim] = {
         "slow apply, delay", 12, 0.15, "redis keys", weights={"delay": 6}, limits={"SMALL_MEMBERS_MAX": 2}
     ),
     "expiring locks": _short("clock jump, delay, graceful transfer", 12, 0.3, "redis locks"),
-    "calm locks": _short("compaction", 20, 5.0, "redis locks"),  # scripts travel as effects only if the time is sure
+    # Scripts are sent as effects only if the time is certain.
+    "calm locks": _short("compaction", 20, 5.0, "redis locks"),
     "cleanup": _short("delay", 4, 2.0, "redis expiry"),
 }  # fmt: skip
 
 
 def aimed(name: str, seed: int, mutant: str = "") -> Options:
-    """Return the options of the run of this seed with the aim of this name."""
+    """Return the options for running `seed` with the named aim."""
     aim = AIMS[name]
     return Options(
         seed=seed, nodes=aim.nodes_for(seed), duration_s=aim.duration_s, mutant=mutant, without=aim.without, aim=name

@@ -1,9 +1,8 @@
-"""Nodes that lie: strangers, former members and learners that want to lead, and voters that report huge terms.
+"""Attacks by outsiders, former members and learners that try to lead, and by voters that report huge terms.
 
-An intruder makes its handshake and sends its messages within one callback of the victim. So the fault knows exactly
-what the victim has applied. A node that has missed a removal is not attacked: it cannot defend itself
-(docs/operate/security.md). If a victim believes a lie, the usual checks notice: its log has an entry that no leader has
-made.
+An intruder completes its handshake and sends its messages within one of the victim's callbacks, so the victim's applied
+state is known exactly. A former member does not attack a node that missed its removal, which has no defence
+(docs/operate/security.md). If an attack succeeds, the usual checks find a log entry that no leader created.
 """
 
 from __future__ import annotations
@@ -28,11 +27,11 @@ _OWN_KEY = NodeKey(bytes(32))
 
 
 class Intruders:
-    """The fault `intruder`."""
+    """Implements the `intruder` fault."""
 
     def __init__(self, world: World, chance: Random) -> None:
         self._world, self._chance = world, chance
-        self._stolen: dict[str, tuple[Any, NodeKey]] = {}  # by node id: the roster of its last process, and its key
+        self._stolen: dict[str, tuple[Any, NodeKey]] = {}  # node id -> (latest roster, key)
 
     def booted(self, machine: Machine) -> None:
         if machine.node is not None:
@@ -40,11 +39,11 @@ class Intruders:
             self._stolen[raft.node_id] = raft._roster, raft._key
 
     def attack(self, victim: Machine) -> None:
-        """Let all intruders try. Call it as a callback of the victim's process."""
+        """Run every attack. Must be called as a callback of the victim's process."""
         if victim.node is None or self._world.is_over:
             return
         raft = cast("Any", victim.node.raft)
-        raft._iterate()  # messages that wait could change its members
+        raft._iterate()  # process pending messages first, as they may change the membership
         if raft.failure is not None or not raft.machine.members:
             return
         applied = Configuration.decode(raft.machine.members)
@@ -56,13 +55,13 @@ class Intruders:
         for learner in sorted(applied.learners - raft._roster.voters - {victim.name}):
             self._lie(raft, learner)
         if voters := sorted(applied.voters - {victim.name}):
-            # The first is too high. The second is the highest that earlier programs took, and the cluster goes on.
+            # The first term is too high. The second is the highest that earlier versions accepted, and is survivable.
             term = messages.NUMBER_MAX - 1 if self._chance.random() < 0.9 else (1 << 62) - 1
             raft.received(self._chance.choice(voters), messages.encode(messages.TermNotice(term)))
         raft._iterate()
 
     def _strangers(self, raft: Any, applied: Configuration) -> list[tuple[Identity, NodeKey]]:
-        """Return one that has made up its admission, and one that uses the name and the id of a member."""
+        """Return an identity with a forged admission and, if possible, one with a member's name and id."""
         cluster_id = raft.config.cluster_id
         real = self._chance.choice(applied.credentials)
         member = applied.get(real.name)

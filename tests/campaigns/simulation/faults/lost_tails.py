@@ -1,9 +1,9 @@
-"""Decides when a node may lose the end of its log without noticing.
+"""Decides when it is safe for a node to silently lose the tail of its log.
 
-A corrupt last batch looks like a torn write, and a disk that was rolled back looks like a node that was down for
-longer. Raft assumes that neither happens: a node that has forgotten an acknowledgement or a vote can help to elect a
-leader that lacks committed entries. So the simulation injects such a loss only where it cannot break a promise, and
-all checks of safety stay in force.
+A corrupt last batch looks like a torn write, and a rolled-back disk looks like a longer outage. Raft assumes that
+neither happens, because a node that forgets an acknowledgement or a vote can help elect a leader that lacks committed
+entries. Such losses are therefore injected only when they cannot break a guarantee, so that all safety checks can stay
+enabled.
 """
 
 from __future__ import annotations
@@ -18,8 +18,10 @@ if TYPE_CHECKING:
 
 
 def is_held_by_the_others(world: World, log: DurableLog) -> bool:
-    """Return whether a majority without this node has all its entries on intact disks, in every configuration that may
-    count. That includes uncommitted entries, because a leader may still count their acknowledgements."""
+    """Return whether, in every possible configuration, a quorum of other intact nodes holds all of this log.
+
+    This includes uncommitted entries, because a leader may still count their acknowledgements.
+    """
     checks = world.checks
     if checks.ledger.configuration is None or not log.terms:
         return False
@@ -39,12 +41,12 @@ def is_held_by_the_others(world: World, log: DurableLog) -> bool:
 
 
 def _holds(world: World, disk: DurableLog, index: int, term: int) -> bool:
-    """Return whether a disk has this entry. Its state covers only the committed entries before its log."""
+    """Return whether a disk holds an entry. An entry that precedes its log counts only if it is committed."""
     return disk.holds(index, term) and (index >= disk.first or world.checks.ledger.is_committed(index, term))
 
 
 def has_the_same_vote(log: DurableLog, copy: FaultyFiles) -> bool:
-    """Return whether an earlier copy of a node's disk has the term and the vote that its log has now."""
+    """Return whether an earlier copy of a node's disk records the same term and vote as its current log."""
     earlier = DurableLog(copy, log.directory, log.name, log.node_id, lambda _index, _term, _payload: None)
     earlier.refresh()
     return bool(earlier.terms) and (earlier.term, earlier.voted_for) == (log.term, log.voted_for)
