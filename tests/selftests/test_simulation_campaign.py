@@ -82,7 +82,7 @@ def test_a_campaign_without_violations_ends_with_exit_code_0() -> None:
 def test_a_violation_is_printed_with_its_replay_command_and_ends_with_1(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(command, "_run_with", lambda: with_seed(7, violating))
+    monkeypatch.setattr(command, "_load_runner", lambda: with_seed(7, violating))
     report = tmp_path / "report.json"
     assert command.main(["--seeds", "12", "--json", str(report)]) == 1
     told = capsys.readouterr().out

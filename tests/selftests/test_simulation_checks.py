@@ -31,15 +31,15 @@ from kvstore.state import txn
 from kvstore.state.sessions import Sessions
 from tests.campaigns.simulation.checks.checked_cluster import (
     CheckedCluster,
-    breaks,
-    running,
-    say,
-    violates,
-    with_uncommitted,
+    cluster_with_uncommitted,
+    expect_broken_rule,
+    expect_violation,
+    send_and_check,
+    start_cluster,
 )
 from tests.campaigns.simulation.checks.ledger import Ledger, check_change
-from tests.campaigns.simulation.checks.process import Watch
-from tests.campaigns.simulation.checks.responses import Responses
+from tests.campaigns.simulation.checks.process import ProcessMonitor
+from tests.campaigns.simulation.checks.responses import ExactlyOnceCheck
 from tests.campaigns.simulation.checks.rules import DIGEST_ENTRIES
 from tests.campaigns.simulation.report.outcome import Counts
 from tests.kvstore.raft.cluster import PayloadList
@@ -95,7 +95,7 @@ def test_a_cluster_under_faults(seed: int) -> None:
 
 
 def test_a_snapshot_an_install_and_a_membership_change_are_counted() -> None:
-    cluster = running()
+    cluster = start_cluster()
     cluster.make_lag("c")
     cluster.start("c")
     cluster.commit("after")
@@ -115,7 +115,7 @@ def test_a_snapshot_an_install_and_a_membership_change_are_counted() -> None:
 
 
 def test_a_process_that_is_seen_late_is_still_watched() -> None:
-    cluster = running()
+    cluster = start_cluster()
     cluster.crash("b")
     cluster.checks.watches.pop("b")
     cluster.start("b")
@@ -130,55 +130,55 @@ def test_a_process_that_is_seen_late_is_still_watched() -> None:
 
 
 def test_two_leaders_in_a_term() -> None:
-    cluster = running()
+    cluster = start_cluster()
     engine = cluster.nodes["b"]._engine
     engine._core._SyncObj__raftState = 2
     engine.adopt_term(1)
-    with violates("election safety", "b (node", "after node", "a leader"):
+    with expect_violation("election safety", "b (node", "after node", "a leader"):
         cluster.look()
 
 
 def test_a_leader_without_a_majority() -> None:
-    cluster = running()
+    cluster = start_cluster()
     cluster.isolate("b")
     engine = cluster.nodes["b"]._engine
     engine.tick(campaign=True)
     engine.deliver("c", {"type": "response_vote", "term": engine.term})
     assert engine.is_leader
-    with violates("election safety", "with the votes of ['b']"):
+    with expect_violation("election safety", "with the votes of ['b']"):
         cluster.look()
 
 
 def test_a_second_vote_in_a_term() -> None:
-    cluster = running()
+    cluster = start_cluster()
     wal = cluster.wal("b")
     wal.set_term(wal.term + 1, "a")
     wal.set_term(wal.term, "c")
-    with violates("one vote"):
+    with expect_violation("one vote"):
         cluster.look()
 
 
 def test_a_second_vote_after_a_restart() -> None:
     """The first vote was for c, the second for a. In between, the node forgot the first one."""
-    cluster = running()
+    cluster = start_cluster()
     wal = cluster.wal("b")
     wal.set_term(wal.term + 1, "c")
     wal.sync()
-    say(cluster, "b", "c", VoteReply(wal.term))
-    with violates("one vote", "for c and for a"):
-        say(cluster, "b", "a", VoteReply(wal.term))
+    send_and_check(cluster, "b", "c", VoteReply(wal.term))
+    with expect_violation("one vote", "for c and for a"):
+        send_and_check(cluster, "b", "a", VoteReply(wal.term))
 
 
 def test_a_term_goes_back() -> None:
-    cluster = running()
+    cluster = start_cluster()
     wal = cluster.wal("b")
     wal.set_term(wal.term - 1, None)
-    with violates("terms"):
+    with expect_violation("terms"):
         cluster.look()
 
 
 def test_a_leader_that_lacks_a_committed_entry() -> None:
-    cluster = running()
+    cluster = start_cluster()
     cluster.isolate("c")
     leader = cluster.nodes["a"]
     cluster.wait(cluster.propose(leader, "c does not have this"))
@@ -186,72 +186,72 @@ def test_a_leader_that_lacks_a_committed_entry() -> None:
     engine.tick(campaign=True)
     cluster.checks.ledger.voted("b", cluster.nodes["b"].node_id, engine.term, "c")
     engine.deliver("b", {"type": "response_vote", "term": engine.term})
-    with violates("leader completeness", "c became leader", "committed"):
+    with expect_violation("leader completeness", "c became leader", "committed"):
         cluster.look()
 
 
 def test_an_old_commit_that_a_later_leader_lacks(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = running()
+    cluster = start_cluster()
     cluster.isolate("a")
     cluster.propose(cluster.nodes["a"], "only here")
     cluster.until(lambda: cluster.leader is not None and cluster.leader.config.name != "a")
-    monkeypatch.setattr(Watch, "_check_quorum", lambda *_args: None)
+    monkeypatch.setattr(ProcessMonitor, "_check_quorum", lambda *_args: None)
     old, core = cluster.nodes["a"], cluster.nodes["a"]._engine._core
     assert old._engine.is_leader
     core._SyncObj__raftCommitIndex = old._wal.last_index
     old._engine.tick()
-    with violates("leader completeness", "leader of the later term"):
+    with expect_violation("leader completeness", "leader of the later term"):
         cluster.look()
 
 
 def test_a_vote_for_a_candidate_with_an_older_log() -> None:
-    cluster = running()
+    cluster = start_cluster()
     cluster.isolate("c")
     cluster.wait(cluster.propose(cluster.nodes["a"], "c does not have this"))
     engine, wal = cluster.nodes["c"]._engine, cluster.wal("b")
     engine.tick(campaign=True)
     wal.set_term(engine.term, "c")
     wal.sync()
-    with violates("leader completeness", "votes in term"):
-        say(cluster, "b", "c", VoteReply(engine.term))
+    with expect_violation("leader completeness", "votes in term"):
+        send_and_check(cluster, "b", "c", VoteReply(engine.term))
 
 
 # --- the log ----------------------------------------------------------------------------------------------------------
 
 
 def test_an_entry_with_another_payload() -> None:
-    cluster = with_uncommitted("four")
+    cluster = cluster_with_uncommitted("four")
     wal = cluster.wal("b")
     _, index, term = wal.entries[-1]
     del wal.entries[-1], wal._positions[-1]  # nobody receives it
     wal.append(data("other"), index, term)
-    with violates("log matching", "four", "other"):
+    with expect_violation("log matching", "four", "other"):
         cluster.look()
 
 
 def test_an_entry_that_no_leader_made() -> None:
-    cluster = running()
+    cluster = start_cluster()
     wal = cluster.wal("b")
     wal.append(data("other"), wal.last_index + 1, wal.last_term)
-    with violates("log matching", "no leader ever made"):
+    with expect_violation("log matching", "no leader ever made"):
         cluster.look()
 
 
 def test_an_entry_that_a_leader_makes_twice() -> None:
-    cluster = with_uncommitted("four")
+    cluster = cluster_with_uncommitted("four")
     wal = cluster.wal("a")
     payload, index, term = wal.entries[-1]
     del wal.entries[-1], wal._positions[-1]
     wal.append(payload, index, term)
-    with violates("log matching", "a second time"):
+    with expect_violation("log matching", "a second time"):
         cluster.look()
 
 
 def test_an_entry_of_a_term_that_its_leader_does_not_lead() -> None:
-    cluster = running()
+    cluster = start_cluster()
     wal = cluster.wal("a")
     wal.append(data("other"), wal.last_index + 1, wal.last_term - 1)
-    with violates("log matching", "leads term"):
+    with expect_violation("log matching", "leads term"):
         cluster.look()
 
 
@@ -259,7 +259,7 @@ def test_an_entry_after_another_entry_than_elsewhere() -> None:
     ledger = Ledger(Counts())
     ledger.appended("a", data(1), 2, 3, 1)
     assert ledger.appended("b", data(1), 2, 3, None)
-    with breaks("log matching"):
+    with expect_broken_rule("log matching"):
         ledger.appended("b", data(1), 2, 3, 2)
 
 
@@ -270,43 +270,43 @@ def test_an_entry_that_differs_on_the_disk(monkeypatch: pytest.MonkeyPatch) -> N
     def writing(self: Wal, kind: int, index: int, term: int, payload: bytes) -> None:
         write(self, kind, index, term, payload.replace(b"four", b"FOUR"))
 
-    cluster = running()
+    cluster = start_cluster()
     monkeypatch.setattr(Wal, "_write", writing)
-    with violates("log matching", "FOUR"):
+    with expect_violation("log matching", "FOUR"):
         cluster.commit("four")
 
 
 def test_a_log_with_entries_that_no_leader_made() -> None:
-    cluster = running()
+    cluster = start_cluster()
     cluster.prepare_log("d", [(b"\x01", 1, 0), (data("other"), 2, 9)])
-    with violates("log matching", "starts with entry 2"):
+    with expect_violation("log matching", "starts with entry 2"):
         cluster.start("d")
 
 
 @pytest.mark.parametrize("how", ["truncate", "reset"])
 def test_a_leader_removes_entries(how: str) -> None:
-    cluster = with_uncommitted("four")
+    cluster = cluster_with_uncommitted("four")
     wal = cluster.wal("a")
     if how == "truncate":
         wal.truncate_from(wal.last_index)
     else:
         wal.reset(wal.last_index + 1, wal.term)
-    with violates("leader append-only"):
+    with expect_violation("leader append-only"):
         cluster.look()
 
 
 def test_removing_an_entry_that_the_leader_also_has() -> None:
-    cluster = with_uncommitted("four", "five")
+    cluster = cluster_with_uncommitted("four", "five")
     cluster.wal("b").truncate_from(cluster.wal("b").last_index)
-    with violates("no needless truncation", "a leader", "five"):
+    with expect_violation("no needless truncation", "a leader", "five"):
         cluster.look()
 
 
 def test_removing_the_entries_after_a_snapshot() -> None:
-    cluster = with_uncommitted("four", "five")
+    cluster = cluster_with_uncommitted("four", "five")
     committed, wal = cluster.checks.ledger.commit, cluster.wal("b")
     wal.reset(committed, wal.term_at(committed) or 0)
-    with violates("no needless truncation", "drops entries"):
+    with expect_violation("no needless truncation", "drops entries"):
         cluster.look()
 
 
@@ -314,18 +314,18 @@ def test_removing_the_entries_after_a_snapshot() -> None:
 
 
 def test_removing_a_committed_entry() -> None:
-    cluster = running()
+    cluster = start_cluster()
     cluster.wal("b").truncate_from(cluster.checks.ledger.commit)
-    with violates("commit safety", "removes"):
+    with expect_violation("commit safety", "removes"):
         cluster.look()
 
 
 def test_a_follower_that_commits_before_any_leader() -> None:
-    cluster = with_uncommitted("four")
+    cluster = cluster_with_uncommitted("four")
     engine = cluster.nodes["b"]._engine
     engine._core._SyncObj__raftCommitIndex = cluster.wal("b").last_index
     engine.tick()
-    with violates("commit safety", "have committed only up to"):
+    with expect_violation("commit safety", "have committed only up to"):
         cluster.look()
 
 
@@ -333,47 +333,47 @@ def test_a_follower_that_commits_another_entry() -> None:
     ledger = Ledger(Counts())
     ledger.commits([(data(1), 1, 0), (data(2), 2, 5)], 2, 5)
     ledger.check_follower_commit("a", 2, 5)
-    with breaks("commit safety"):
+    with expect_broken_rule("commit safety"):
         ledger.check_follower_commit("a", 2, 4)
 
 
 def test_a_commit_index_goes_back() -> None:
-    cluster = running()
+    cluster = start_cluster()
     engine = cluster.nodes["b"]._engine
     engine._core._SyncObj__raftCommitIndex -= 1
     engine.tick()
-    with violates("commit safety", "takes back"):
+    with expect_violation("commit safety", "takes back"):
         cluster.look()
 
 
 def test_a_snapshot_goes_back() -> None:
-    cluster = running()
+    cluster = start_cluster()
     committed, wal = cluster.checks.ledger.commit, cluster.wal("b")
     wal.reset(committed - 1, wal.term_at(committed - 1) or 0)
-    with violates("commit safety", "by a snapshot"):
+    with expect_violation("commit safety", "by a snapshot"):
         cluster.look()
 
 
 def test_a_leader_commits_an_old_term_by_counting() -> None:
     """Figure 8 of the Raft paper: such an entry could still be replaced."""
-    cluster = with_uncommitted("four")
+    cluster = cluster_with_uncommitted("four")
     cluster.network.heal()
     cluster.isolate("a")
     cluster.lead_without("a")
     leader = cluster.leader
     assert leader is not None
     watch, term = cluster.watch(leader.config.name), leader._wal.term_at(2)
-    with breaks("commit safety"):
+    with expect_broken_rule("commit safety"):
         watch._check_quorum(2, term)
 
 
 def test_a_commit_that_is_on_only_one_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     """Syncs do nothing, and only the check of commits is on."""
-    cluster = running()
-    monkeypatch.setattr(Watch, "promising", lambda *_args: None)
-    monkeypatch.setattr(Watch, "matches", lambda *_args: None)
+    cluster = start_cluster()
+    monkeypatch.setattr(ProcessMonitor, "promising", lambda *_args: None)
+    monkeypatch.setattr(ProcessMonitor, "matches", lambda *_args: None)
     monkeypatch.setattr(FaultyFile, "sync", lambda _self: None)
-    with violates("commit durability", "on the disks of []", "on disk"):
+    with expect_violation("commit durability", "on the disks of []", "on disk"):
         cluster.commit("four")
 
 
@@ -385,12 +385,12 @@ def test_a_leader_that_counts_itself_before_its_sync(monkeypatch: pytest.MonkeyP
         return [DeliverAck(peer, m.next_index, m.success)]
 
     monkeypatch.setattr(Guard, "_append_reply", counted)
-    cluster = running()
+    cluster = start_cluster()
     cluster.crash("c")
     run, log = LogSync.run, cluster.wal("a")
     monkeypatch.setattr(LogSync, "run", lambda self: run(self) if self._wal is not log else None)  # it is slow
     cluster.propose(cluster.nodes["a"], "four")
-    with violates("commit durability", "on the disks of ['b']"):
+    with expect_violation("commit durability", "on the disks of ['b']"):
         cluster.time.advance(1.0)
 
 
@@ -398,16 +398,16 @@ def test_a_leader_that_counts_itself_before_its_sync(monkeypatch: pytest.MonkeyP
 
 
 def test_an_acknowledgement_that_is_not_durable(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = running()
+    cluster = start_cluster()
     monkeypatch.setattr(FaultyFile, "sync", lambda _self: None)
-    with violates("promises are durable", "acknowledges"):
+    with expect_violation("promises are durable", "acknowledges"):
         cluster.commit("four")
 
 
 def test_a_segment_whose_name_is_not_durable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(FaultyFiles, "sync_dir", lambda _self, _path: None)
-    with violates("promises are durable"):
-        running()
+    with expect_violation("promises are durable"):
+        start_cluster()
 
 
 def test_a_vote_that_is_not_durable(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -415,18 +415,18 @@ def test_a_vote_that_is_not_durable(monkeypatch: pytest.MonkeyPatch) -> None:
         self.term, self.voted_for = term, voted_for
 
     monkeypatch.setattr(Wal, "set_term", forgetful)
-    with violates("promises are durable", "its vote"):
-        running()
+    with expect_violation("promises are durable", "its vote"):
+        start_cluster()
 
 
 def test_a_term_that_is_not_durable() -> None:
-    cluster = running()
-    with violates("promises are durable", "in term"):
-        say(cluster, "b", "a", ReadAck(cluster.nodes["b"].term + 1, 1))
+    cluster = start_cluster()
+    with expect_violation("promises are durable", "in term"):
+        send_and_check(cluster, "b", "a", ReadAck(cluster.nodes["b"].term + 1, 1))
 
 
 def test_an_acknowledgement_of_an_entry_that_the_leader_does_not_have() -> None:
-    cluster = with_uncommitted("four")
+    cluster = cluster_with_uncommitted("four")
     cluster.crash("c")
     cluster.network.heal()
     cluster.crash("b")
@@ -441,23 +441,23 @@ def test_an_acknowledgement_of_an_entry_that_the_leader_does_not_have() -> None:
     old._wal.sync()
     index = leader._wal.last_index
     assert old._wal.term_at(index) != leader._wal.term_at(index)
-    with violates("acknowledged is proven"):
-        say(cluster, "a", leader.config.name, AppendReply(leader.term, index + 1, True))
+    with expect_violation("acknowledged is proven"):
+        send_and_check(cluster, "a", leader.config.name, AppendReply(leader.term, index + 1, True))
 
 
 def test_a_leader_that_believes_a_peer_has_more_than_it_has() -> None:
-    cluster = with_uncommitted("four")
+    cluster = cluster_with_uncommitted("four")
     leader = cluster.nodes["a"]
     leader._engine.deliver_ack("c", leader._wal.last_index + 1, True)
-    with violates("acknowledged is proven", "a believes that c"):
+    with expect_violation("acknowledged is proven", "a believes that c"):
         cluster.look()
 
 
 def test_a_truncation_that_is_not_written(monkeypatch: pytest.MonkeyPatch) -> None:
     """The disk does not have a valid log any more: the next entries do not continue it."""
     monkeypatch.setattr(Wal, "truncate_from", lambda self, index: self._truncate(index - self.first_index))
-    cluster = with_uncommitted("four", "five")
-    with violates("nothing durable is lost", "cannot be read"):
+    cluster = cluster_with_uncommitted("four", "five")
+    with expect_violation("nothing durable is lost", "cannot be read"):
         cluster.crash("a")
         cluster.crash("b")
         cluster.start("b")
@@ -470,7 +470,7 @@ def test_a_truncation_that_is_not_written(monkeypatch: pytest.MonkeyPatch) -> No
 
 @pytest.mark.parametrize("what", ["entries", "vote"])
 def test_a_disk_that_forgets(what: str) -> None:
-    cluster = running()
+    cluster = start_cluster()
     before = {path: bytes(inode.data) for path, inode in cluster.files["b"]._names.items()}
     if what == "entries":
         cluster.commit("four")
@@ -481,7 +481,7 @@ def test_a_disk_that_forgets(what: str) -> None:
     cluster.crash("b")
     for path, inode in cluster.files["b"]._names.items():
         inode.data[:] = before[path]
-    with violates("nothing durable is lost", "b"):
+    with expect_violation("nothing durable is lost", "b"):
         cluster.start("b")
 
 
@@ -489,7 +489,7 @@ def test_a_disk_that_forgets(what: str) -> None:
 def test_only_damage_in_the_last_batch_looks_like_a_torn_tail(last: bool) -> None:
     """In the last batch the product cannot distinguish a flipped bit from a torn tail. The checks see
     that it cut the batch off."""
-    cluster = running()
+    cluster = start_cluster()
     cluster.commit("four")
     cluster.crash("b")
     files, machine = cluster.files["b"], cluster.machines["b"]
@@ -498,7 +498,7 @@ def test_only_damage_in_the_last_batch_looks_like_a_torn_tail(last: bool) -> Non
     assert cluster.checks.is_in_doubt(machine, path, at) == last
     files.flip(path, at, 0)
     if last:
-        with violates("nothing durable is lost"):
+        with expect_violation("nothing durable is lost"):
             cluster.start("b")
     else:
         with pytest.raises(StartupError) as refused:
@@ -509,7 +509,7 @@ def test_only_damage_in_the_last_batch_looks_like_a_torn_tail(last: bool) -> Non
 def test_unsynced_and_conflicting_entries_may_be_lost() -> None:
     """Not a violation: a new leader cuts a follower's log back, and the follower crashes before and
     after that is durable."""
-    cluster = with_uncommitted("four", "five")
+    cluster = cluster_with_uncommitted("four", "five")
     cluster.crash("b")
     cluster.crash("a")
     cluster.network.heal()
@@ -529,7 +529,7 @@ def test_unsynced_and_conflicting_entries_may_be_lost() -> None:
 
 def test_a_configuration_that_only_a_dead_member_has_counts() -> None:
     """Its disk counts again after a restart. So the nemesis must take it into account before."""
-    cluster = running()
+    cluster = start_cluster()
     before = cluster.checks.uncommitted_configurations()
     cluster.network.cut("a", "b")
     cluster.network.cut("a", "c")
@@ -552,40 +552,40 @@ def test_a_configuration_that_only_a_dead_member_has_counts() -> None:
 
 
 def test_applying_an_uncommitted_entry() -> None:
-    cluster = with_uncommitted("four")
+    cluster = cluster_with_uncommitted("four")
     machine, wal = cluster.nodes["b"].machine, cluster.wal("b")
     payload, index, term = wal.entries[-1]
     machine.apply(index, term, EntryKind.DATA, memoryview(payload)[1:])
-    with violates("state machine safety", "nothing is committed"):
+    with expect_violation("state machine safety", "nothing is committed"):
         cluster.look()
 
 
 def test_applying_another_payload_than_the_committed_one() -> None:
-    cluster = running()
+    cluster = start_cluster()
     committed = cluster.checks.ledger.commit
-    with breaks("state machine safety"):
+    with expect_broken_rule("state machine safety"):
         cluster.watch("b").applying(
             committed, cluster.wal("b").last_term, EntryKind.DATA, memoryview(data("other"))[1:]
         )
 
 
 def test_an_installed_state_that_is_not_committed() -> None:
-    cluster = running()
+    cluster = start_cluster()
     machine = cluster.machine("b")
     machine._files.make_dirs("/data/other")
     machine._image.index += 5
     machine._write("/data/other")
     machine.restore("/data/other")
-    with violates("state machine safety", "the state of b"):
+    with expect_violation("state machine safety", "the state of b"):
         cluster.look()
 
 
 def test_a_state_on_disk_that_is_not_committed() -> None:
-    cluster = running()
+    cluster = start_cluster()
     ledger = cluster.checks.ledger
     cluster.crash("b")
     del ledger.committed[3:]
-    with violates("state machine safety"):
+    with expect_violation("state machine safety"):
         cluster.nodes["a"].machine.flush()
         cluster.crash("a")
         cluster.start("a")
@@ -598,17 +598,17 @@ def test_regarding_the_whole_log_as_committed_at_the_start(monkeypatch: pytest.M
         build(self)
         self._engine._core._SyncObj__raftCommitIndex = self._wal.last_index
 
-    cluster = with_uncommitted("four")
+    cluster = cluster_with_uncommitted("four")
     cluster.crash("b")
     monkeypatch.setattr(RaftNode, "_build_engine", building)
-    with violates("commit safety", "have committed only up to"):
+    with expect_violation("commit safety", "have committed only up to"):
         cluster.start("b")
 
 
 def test_a_state_beyond_its_log() -> None:
-    cluster = running()
+    cluster = start_cluster()
     del cluster.wal("b").entries[-1]
-    with breaks("state machine safety"):
+    with expect_broken_rule("state machine safety"):
         cluster.watch("b")._check_state_at_start()
 
 
@@ -618,17 +618,17 @@ def test_a_result_that_differs(monkeypatch: pytest.MonkeyPatch) -> None:
     def applying(self: PayloadList, *args: Any) -> Any:
         return f"{apply(self, *args)} of {id(self)}"
 
-    cluster = running()
+    cluster = start_cluster()
     monkeypatch.setattr(PayloadList, "apply", applying)
-    with violates("replicas equal"):
+    with expect_violation("replicas equal"):
         cluster.commit("four")
 
 
 def test_a_state_that_differs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(PayloadList, "digest", lambda self: str(len(self.payloads)), raising=False)
-    cluster = running()
+    cluster = start_cluster()
     cluster.machine("c")._image.payloads.append((0, b"from nowhere"))
-    with violates("replicas equal", "digest"):
+    with expect_violation("replicas equal", "digest"):
         for number in range(DIGEST_ENTRIES // 32 + 1):
             cluster.commit(*(f"{number}/{part}" for part in range(32)))
 
@@ -642,9 +642,9 @@ def test_a_checkpoint_that_differs_once_installed(monkeypatch: pytest.MonkeyPatc
 
     monkeypatch.setattr(PayloadList, "digest", lambda self: str(len(self.payloads)), raising=False)
     monkeypatch.setattr(PayloadList, "restore", restoring)
-    cluster = running()
+    cluster = start_cluster()
     cluster.make_lag("c")
-    with violates("replicas equal", "digest"):
+    with expect_violation("replicas equal", "digest"):
         cluster.start("c")
         cluster.time.advance(5.0)
 
@@ -654,9 +654,9 @@ def test_log_time() -> None:
     ledger.stamped("a", 3, 5_000, 1.0)
     ledger.stamped("a", 4, 5_000, 2.0)
     ledger.stamped("b", 5, 15_200, 11.0)
-    with breaks("log time"):
+    with expect_broken_rule("log time"):
         ledger.stamped("b", 6, 18_300, 12.0)
-    with breaks("log time"):
+    with expect_broken_rule("log time"):
         Ledger.stamped(ledger, "c", 7, 15_199, 13.0)
 
 
@@ -668,7 +668,7 @@ class Requests:
 
     def __init__(self) -> None:
         self.machine = open_machine(MemoryDisk().open, "state")
-        self.responses = Responses()
+        self.responses = ExactlyOnceCheck()
         self.index = 0
         self.now_ms = 1_000
 
@@ -710,7 +710,7 @@ def test_a_request_that_must_be_retried_may_still_acknowledge(monkeypatch: pytes
     responses = [requests.apply(session, seq, seq, put) for seq in (2, 1)]
     assert [one.code for one in responses] == ["overloaded", "stale_sequence"]
     monkeypatch.setattr(Sessions, "admit", lambda *_args: txn.encode_error(Refused("", code="stale_sequence")))
-    with breaks("exactly once"):
+    with expect_broken_rule("exactly once"):
         requests.apply(session, 2, 2, put)
 
 
@@ -719,7 +719,7 @@ def test_a_request_executes_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     requests = Requests()
     session = requests.open()
     requests.apply(session, 1, 1, model.Put(b"key", b"value"))
-    with breaks("exactly once"):
+    with expect_broken_rule("exactly once"):
         requests.apply(session, 1, 1, model.Put(b"key", b"value"))
 
 
@@ -729,7 +729,7 @@ def test_an_acknowledged_request_executes(monkeypatch: pytest.MonkeyPatch) -> No
     requests.apply(session, 1, 1, model.Put(b"key", b"value"))
     requests.apply(session, 2, 2, model.Put(b"key", b"value"))
     monkeypatch.setattr(Sessions, "admit", lambda self, item, *_: self.by_id[item.session])
-    with breaks("exactly once"):
+    with expect_broken_rule("exactly once"):
         requests.apply(session, 1, 1, model.Put(b"key", b"value"))
 
 
@@ -737,7 +737,7 @@ def test_a_new_request_is_refused_as_stale(monkeypatch: pytest.MonkeyPatch) -> N
     requests = Requests()
     session = requests.open()
     requests.machine._sessions.by_id[session].acked_below = 9
-    with breaks("exactly once"):
+    with expect_broken_rule("exactly once"):
         requests.apply(session, 1, 1, model.Put(b"key", b"value"))
 
 
@@ -748,7 +748,7 @@ def test_a_session_comes_back() -> None:
     requests.apply(session, 0, 0, model.CloseSession())
     requests.apply(session, 1, 1, model.Put(b"key", b"value"))
     requests.machine._sessions.by_id[session] = kept
-    with breaks("exactly once"):
+    with expect_broken_rule("exactly once"):
         requests.apply(session, 1, 1, model.Put(b"key", b"value"))
 
 
@@ -756,8 +756,8 @@ def test_a_response_is_missing() -> None:
     payload = codec.encode_batch(
         1, [codec.RawBatchItem(1, 1, 1, Raw(codec.encode_request(model.Put(b"k", b"v"))))], versions.VERSION
     )
-    with breaks("exactly once"):
-        Responses().applied(2, payload, [])
+    with expect_broken_rule("exactly once"):
+        ExactlyOnceCheck().applied(2, payload, [])
 
 
 # --- answers to requests ----------------------------------------------------------------------------------------------
@@ -769,39 +769,39 @@ def test_a_response_with_the_result_of_another_entry(monkeypatch: pytest.MonkeyP
         for _, done in waiting.values():
             done(result, None)
 
-    cluster = running()
+    cluster = start_cluster()
     monkeypatch.setattr(Proposals, "on_applied", applied)
-    with violates("responses", "another request"):
+    with expect_violation("responses", "another request"):
         cluster.commit("four", "five")
 
 
 def test_a_refused_entry_that_is_in_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = running()
+    cluster = start_cluster()
     monkeypatch.setattr(Proposals, "on_appended", lambda self, _entries: _reject(self.queued))
     cluster.propose(cluster.nodes["a"], "four")
-    with violates("responses", "refuses an entry for good"):
+    with expect_violation("responses", "refuses an entry for good"):
         cluster.time.advance(0.1)
 
 
 def test_a_refused_entry_that_is_made_later() -> None:
-    cluster = running()
+    cluster = start_cluster()
     leader = cluster.nodes["a"]
     entry = data("four")
     cluster.watch("a").answered(entry, None, Unavailable("no"))
     cluster.watch("a").answered(data("five"), None, OutcomeUnknown("who knows"))
     leader._wal.append(entry, leader._wal.last_index + 1, leader.term)
-    with violates("responses", "all the same"):
+    with expect_violation("responses", "all the same"):
         cluster.look()
 
 
 def test_a_read_that_passes_too_early(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = running()
+    cluster = start_cluster()
     cluster.isolate("b")
     cluster.wait(cluster.propose(cluster.nodes["a"], "four"))
     monkeypatch.setattr(ReadIndex, "request", lambda _self, done: done(None))
     passed: list[KvError | None] = []
     cluster.nodes["b"].read_index(passed.append)
-    with violates("linearizable reads"):
+    with expect_violation("linearizable reads"):
         cluster.look()
     assert passed == [None]
 
@@ -810,32 +810,32 @@ def test_a_read_that_passes_too_early(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_node_with_another_configuration_than_its_log() -> None:
-    cluster = running()
+    cluster = start_cluster()
     cluster.nodes["b"]._members = Configuration(cluster.nodes["b"].members[:2])
-    with violates("configuration", "its log says a b c"):
+    with expect_violation("configuration", "its log says a b c"):
         cluster.look()
 
 
 def test_an_engine_with_other_voters() -> None:
-    cluster = running()
+    cluster = start_cluster()
     cluster.nodes["b"]._engine.set_members({"a", "b"}, {"c"})
-    with violates("configuration", "the engine of b"):
+    with expect_violation("configuration", "the engine of b"):
         cluster.look()
 
 
 def test_two_changes_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = running()
+    cluster = start_cluster()
     monkeypatch.setattr(Changes, "_is_change_blocked", lambda _self: False)
     cluster.isolate("a")
     for name in ("d", "e"):
         cluster.nodes["a"].add_learner(Member(name, f"{name}:1", "", f"id-{name}", False), Answer())
-    with violates("configuration", "is not committed"):
+    with expect_violation("configuration", "is not committed"):
         cluster.time.advance(0.1)
 
 
 def test_a_change_of_two_voters() -> None:
     check_change("a", configuration("abc"), configuration("abcd"), 5)
-    with breaks("configuration"):
+    with expect_broken_rule("configuration"):
         check_change("a", configuration("abc"), configuration("abd"), 5)
 
 
@@ -843,30 +843,30 @@ def test_a_change_of_two_voters() -> None:
 
 
 def test_a_node_that_stops() -> None:
-    cluster = running()
+    cluster = start_cluster()
     cluster.nodes["b"]._fail(InternalError("two and two made five"))
-    with violates("node stopped", "two and two"):
+    with expect_violation("node stopped", "two and two"):
         cluster.look()
 
 
 def test_a_node_that_stops_as_expected() -> None:
-    cluster = running()
+    cluster = start_cluster()
     cluster.machines["b"].expected_failures.add("storage_failed")
     cluster.nodes["b"]._fail_storage(OSError(errno.EIO, "Input/output error"))
     cluster.look()
-    with violates("whole at the end", "takes no part"):
+    with expect_violation("whole at the end", "takes no part"):
         cluster.checks.at_end()
 
 
 def test_a_member_that_believes_it_was_removed() -> None:
-    cluster = running()
+    cluster = start_cluster()
     cluster.nodes["b"]._fail(StartupError("this node was removed", code="removed_from_cluster"))
-    with violates("node stopped", "is a member"):
+    with expect_violation("node stopped", "is a member"):
         cluster.look()
 
 
 def test_a_node_that_was_removed_may_stop() -> None:
-    cluster = running()
+    cluster = start_cluster()
     cluster.nodes["a"].remove("c", response := Answer())
     cluster.wait(response)
     cluster.until(lambda: cluster.nodes["c"].failure is not None)
@@ -875,16 +875,16 @@ def test_a_node_that_was_removed_may_stop() -> None:
 
 
 def test_a_member_that_is_behind_at_the_end() -> None:
-    cluster = running()
+    cluster = start_cluster()
     cluster.isolate("c")
     cluster.wait(cluster.propose(cluster.nodes["a"], "four"))
     cluster.time.advance(0.1)
-    with violates("whole at the end", "the same entries"):
+    with expect_violation("whole at the end", "the same entries"):
         cluster.checks.at_end()
 
 
 def test_an_acknowledged_entry_that_is_missing_at_the_end() -> None:
-    cluster = running()
+    cluster = start_cluster()
     cluster.checks.ledger.acknowledged += 1
-    with violates("whole at the end", "was acknowledged"):
+    with expect_violation("whole at the end", "was acknowledged"):
         cluster.checks.at_end()

@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from kvstore.raft.wire.messages import RequestVote
-from tests.campaigns.simulation.checks.checked_cluster import running, say, violates
+from tests.campaigns.simulation.checks.checked_cluster import expect_violation, send_and_check, start_cluster
 from tests.kvstore.raft.fixtures import Answer
 
 pytestmark = pytest.mark.slow
 
 
 def test_cuts_crashes_and_transfers_break_no_rule() -> None:
-    cluster = running("abcde")
+    cluster = start_cluster("abcde")
     for round_number in range(12):
         names = sorted(cluster.nodes)
         name = names[round_number % len(names)]
@@ -31,9 +31,9 @@ def test_cuts_crashes_and_transfers_break_no_rule() -> None:
 
 
 def test_a_vote_while_the_leader_is_alive() -> None:
-    cluster = running()
+    cluster = start_cluster()
     cluster.nodes["b"]._guard._sticks_to_leader = lambda _now: False  # type: ignore[method-assign]
-    with violates("leader stickiness", "b considers a vote for c", "the leader a"):
+    with expect_violation("leader stickiness", "b considers a vote for c", "the leader a"):
         term = cluster.nodes["b"].term + 1
         actions = cluster.nodes["b"]._guard.receive("c", RequestVote(term, 100, term - 1), cluster.time.now_s)
         assert actions
@@ -41,42 +41,42 @@ def test_a_vote_while_the_leader_is_alive() -> None:
 
 
 def test_a_pre_vote_while_the_leader_is_alive() -> None:
-    cluster = running()
+    cluster = start_cluster()
     cluster.silence("a", "c")
     cluster.nodes["b"]._guard._sticks_to_leader = lambda _now: False  # type: ignore[method-assign]
-    with violates("leader stickiness", "b considers a pre-vote for c"):
+    with expect_violation("leader stickiness", "b considers a pre-vote for c"):
         cluster.time.advance(2.0)
 
 
 def test_a_term_that_is_raised_without_a_pre_vote() -> None:
-    cluster = running()
-    with violates("pre-vote", "nobody granted"):
-        say(cluster, "b", "c", RequestVote(cluster.nodes["b"].term + 1, 100, 1))
+    cluster = start_cluster()
+    with expect_violation("pre-vote", "nobody granted"):
+        send_and_check(cluster, "b", "c", RequestVote(cluster.nodes["b"].term + 1, 100, 1))
 
 
 def test_a_transfer_that_nobody_asked_for() -> None:
-    cluster = running()
-    with violates("pre-vote", "its leader asked"):
-        say(cluster, "b", "c", RequestVote(cluster.nodes["b"].term + 1, 100, 1, transfer=True))
+    cluster = start_cluster()
+    with expect_violation("pre-vote", "its leader asked"):
+        send_and_check(cluster, "b", "c", RequestVote(cluster.nodes["b"].term + 1, 100, 1, transfer=True))
 
 
 def test_a_leader_that_hears_nobody() -> None:
-    cluster = running()
+    cluster = start_cluster()
     cluster.nodes["a"]._engine._core._SyncObj__conf.leaderFallbackTimeout = 1e9
     cluster.isolate("a")
-    with violates("deaf leader", "has heard only 1 of the voters"):
+    with expect_violation("deaf leader", "has heard only 1 of the voters"):
         cluster.time.advance(3.0)
 
 
 def test_an_entry_that_is_sent_again() -> None:
-    cluster = running()
+    cluster = start_cluster()
     cluster.nodes["a"]._engine.set_next_index("b", cluster.nodes["a"].status().last_index)
-    with violates("appends in order", "to b in term"):
+    with expect_violation("appends in order", "to b in term"):
         cluster.commit("more")
 
 
 def test_an_entry_that_may_be_lost_is_sent_again() -> None:
-    cluster = running()
+    cluster = start_cluster()
     cluster.isolate("b")
     cluster.propose(cluster.nodes["a"], "more")
     cluster.time.advance(1.0)
@@ -87,7 +87,7 @@ def test_an_entry_that_may_be_lost_is_sent_again() -> None:
 
 
 def test_a_leader_that_steps_down_in_time_breaks_no_rule() -> None:
-    cluster = running()
+    cluster = start_cluster()
     cluster.isolate("a")
     cluster.time.advance(3.0)
     assert not cluster.nodes["a"].is_leader

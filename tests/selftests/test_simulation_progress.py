@@ -77,7 +77,7 @@ async def roll_back(world: World, _leader: Machine, follower: Machine, _other: M
     copy = follower.files.copy()
     await asyncio.sleep(1.0)
     log = world.nemesis._crash_and_read_log(follower)
-    assert lost_tails.has_the_same_vote(log, copy)
+    assert lost_tails.has_same_vote(log, copy)
     follower.files.roll_back(copy)
     world.nemesis._note_loss(log, "the disk is rolled back")
     follower.boot()
@@ -99,7 +99,7 @@ def test_no_loss_is_injected_that_could_break_a_promise(play: Play) -> None:
         leader.kill()
         other.boot()
         await world.wait(world.leader, WRITE_S, "a leader of a new term")
-        assert not lost_tails.has_the_same_vote(world.nemesis._crash_and_read_log(follower), copy)
+        assert not lost_tails.has_same_vote(world.nemesis._crash_and_read_log(follower), copy)
 
     assert play(script, 3.0).violation == ""
 

@@ -25,7 +25,7 @@ Exits with 0 on success, 1 on a violation or if a full campaign misses a coverag
 docs/develop/testing.md explains how to read the output, and docs/develop/simulation.md how to add a fault or a check."""
 
 
-def parse(arguments: list[str]) -> argparse.Namespace:
+def parse_args(arguments: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m tests.campaigns.simulation",
         description=(
@@ -34,10 +34,10 @@ def parse(arguments: list[str]) -> argparse.Namespace:
         epilog=EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    what = parser.add_mutually_exclusive_group(required=True)
-    what.add_argument("--seeds", type=int, metavar="N", help="run a campaign of N seeds on all cores")
-    what.add_argument("--seed", type=int, metavar="SEED", help="replay one seed and print its story")
-    what.add_argument("--shrink", type=int, metavar="SEED", help="look for the smallest run with the same violation")
+    mode = parser.add_mutually_exclusive_group(required=True)
+    mode.add_argument("--seeds", type=int, metavar="N", help="run a campaign of N seeds on all cores")
+    mode.add_argument("--seed", type=int, metavar="SEED", help="replay one seed and print its story")
+    mode.add_argument("--shrink", type=int, metavar="SEED", help="look for the smallest run with the same violation")
     parser.add_argument("--first", type=int, default=1, metavar="SEED", help="the campaign's first seed (default: 1)")
     parser.add_argument(
         "--nodes",
@@ -62,7 +62,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--verbose", action="store_true", help="also print every message during a replay")
     options = parser.parse_args(arguments)
     options.jobs = options.jobs or len(os.sched_getaffinity(0))
-    options.aim = _aim_of(parser, options.mutant, options.aim)
+    options.aim = _resolve_aim(parser, options.mutant, options.aim)
     aim = AIMS[options.aim]
     options.duration = aim.duration_s if options.duration is None else options.duration
     if options.jobs < 1 or options.duration <= 0 or (options.seeds is not None and options.seeds < 1):
@@ -76,7 +76,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     return options
 
 
-def _aim_of(parser: argparse.ArgumentParser, mutant: str, aim: str | None) -> str:
+def _resolve_aim(parser: argparse.ArgumentParser, mutant: str, aim: str | None) -> str:
     """Return `aim` if given, or else the mutant's aim. Exit with a usage error if either name is unknown."""
     if aim is not None and aim not in AIMS:
         parser.error(f"no such aim: {aim}; choose from: {', '.join(filter(None, AIMS))}")
@@ -96,24 +96,24 @@ def _check_faults(parser: argparse.ArgumentParser, kinds: tuple[str, ...]) -> No
 
 
 def main(arguments: list[str]) -> int:
-    options = parse(arguments)
+    options = parse_args(arguments)
     # Avoid wrapping tables when the output is redirected.
     console = Console() if sys.stdout.isatty() else Console(width=200)
     if options.seed is not None:
         return replay(options, console)
     if options.shrink is not None:
-        return shrink(_run_with(), _options(options, options.shrink), options.jobs, console)
+        return shrink(_load_runner(), _run_options(options, options.shrink), options.jobs, console)
     return run_campaign(options, console)
 
 
-def _run_with() -> Callable[[Options], Outcome]:
+def _load_runner() -> Callable[[Options], Outcome]:
     # Imported lazily, because it loads the whole product and would slow down --help.
     from tests.campaigns.simulation.cluster.world import run
 
     return run
 
 
-def _options(options: argparse.Namespace, seed: int) -> Options:
+def _run_options(options: argparse.Namespace, seed: int) -> Options:
     return Options(
         seed=seed,
         nodes=options.nodes_for(seed),
@@ -126,11 +126,11 @@ def _options(options: argparse.Namespace, seed: int) -> Options:
 
 def run_campaign(options: argparse.Namespace, console: Console) -> int:
     seeds = range(options.first, options.first + options.seeds)
-    todo = [_options(options, seed) for seed in seeds]
-    with Display(console, len(todo)) as display:
+    runs = [_run_options(options, seed) for seed in seeds]
+    with Display(console, len(runs)) as display:
         summary = campaign(
-            _run_with(),
-            todo,
+            _load_runner(),
+            runs,
             options.jobs,
             noted=display.noted,
             tick=display.tick,
@@ -146,7 +146,7 @@ def replay(options: argparse.Namespace, console: Console) -> int:
     from tests.campaigns.simulation.cluster.world import run
     from tests.campaigns.simulation.report.tap import tapped
 
-    one = _options(options, options.seed)
+    run_options = _run_options(options, options.seed)
     began_s = time.perf_counter()
 
     def print_line(line: str) -> None:
@@ -156,21 +156,21 @@ def replay(options: argparse.Namespace, console: Console) -> int:
             print(line)
 
     with tapped(print_line, every_message=options.verbose):
-        outcome = run(one, print_line)
+        outcome = run(run_options, print_line)
     print_outcome(console, outcome, time.perf_counter() - began_s)
     return 1 if outcome.rule else 0
 
 
-def _interrupted(_signal: int, _frame: object) -> NoReturn:
+def _raise_interrupt(_signal: int, _frame: object) -> NoReturn:
     raise KeyboardInterrupt
 
 
-def enter() -> int:
+def entry_point() -> int:
     """Run `main` with a fixed hash seed, so that sets of strings iterate in a reproducible order."""
     if os.environ.get("PYTHONHASHSEED") != "0":
         sys.stdout.flush()
         os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], {**os.environ, "PYTHONHASHSEED": "0"})
-    signal.signal(signal.SIGTERM, _interrupted)  # so that SIGTERM also stops the workers
+    signal.signal(signal.SIGTERM, _raise_interrupt)  # so that SIGTERM also stops the workers
     try:
         return main(sys.argv[1:])
     except KeyboardInterrupt:
@@ -182,4 +182,4 @@ def enter() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(enter())
+    sys.exit(entry_point())

@@ -13,8 +13,8 @@ import pytest
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.node import RaftNode
 from kvstore.raft.wire import messages
-from tests.campaigns.simulation.checks.ledger import Broken
-from tests.campaigns.simulation.checks.process import Watch
+from tests.campaigns.simulation.checks.ledger import RuleBroken
+from tests.campaigns.simulation.checks.process import ProcessMonitor
 from tests.campaigns.simulation.checks.rules import RULES, Checks
 from tests.campaigns.simulation.report.outcome import Counts, Violation
 from tests.kvstore.raft.cluster import Cluster
@@ -33,12 +33,12 @@ class CheckedCluster(Cluster):
         self.checks = Checks(self)  # type: ignore[arg-type]
         step = self.time._step
 
-        def stepping(until_s: float) -> bool:
+        def step_and_check(until_s: float) -> bool:
             stepped = step(until_s)
             self.look()
             return stepped
 
-        self.time._step = stepping  # type: ignore[method-assign]
+        self.time._step = step_and_check  # type: ignore[method-assign]
 
     def look(self) -> None:
         for machine in self.machines.values():
@@ -59,20 +59,20 @@ class CheckedCluster(Cluster):
         self.machines[name].node = None
         super().crash(name, *args, **kwargs)
 
-    def watch(self, name: str) -> Watch:
+    def watch(self, name: str) -> ProcessMonitor:
         return self.checks.watches[name]
 
     def lead_without(self, name: str) -> None:
         """Advance time until a node other than `name` is the leader."""
         self.until(lambda: any(node.is_leader for other, node in self.nodes.items() if other != name))
 
-    def silence(self, here: str, *others: str) -> None:
+    def silence(self, sender: str, *receivers: str) -> None:
         """Drop all messages from `sender` to `receivers`."""
-        for other in others:
-            self.network.cut(here, other, one_way=True)
+        for receiver in receivers:
+            self.network.cut(sender, receiver, one_way=True)
 
 
-def running(voters: str = "abc", **kwargs: Any) -> CheckedCluster:
+def start_cluster(voters: str = "abc", **kwargs: Any) -> CheckedCluster:
     """Return a cluster led by node a, with three committed proposals."""
     cluster = CheckedCluster(voters, **kwargs)
     cluster.start(*voters)
@@ -81,9 +81,9 @@ def running(voters: str = "abc", **kwargs: Any) -> CheckedCluster:
     return cluster
 
 
-def with_uncommitted(*texts: str) -> CheckedCluster:
+def cluster_with_uncommitted(*texts: str) -> CheckedCluster:
     """Return a cluster in which leader a and follower b hold entries that cannot commit, because a gets no replies."""
-    cluster = running()
+    cluster = start_cluster()
     cluster.network.cut("a", "c")
     cluster.silence("b", "a")
     for text in texts:
@@ -96,23 +96,23 @@ def with_uncommitted(*texts: str) -> CheckedCluster:
 
 
 @contextmanager
-def violates(rule: str, *words: str) -> Iterator[None]:
+def expect_violation(rule: str, *fragments: str) -> Iterator[None]:
     assert rule in RULES
     with pytest.raises(Violation) as caught:
         yield
     assert caught.value.rule == rule, caught.value
-    for word in words:
-        assert word in caught.value.message
+    for fragment in fragments:
+        assert fragment in caught.value.message
 
 
 @contextmanager
-def breaks(rule: str) -> Iterator[None]:
+def expect_broken_rule(rule: str) -> Iterator[None]:
     assert rule in RULES
-    with pytest.raises(Broken) as caught:
+    with pytest.raises(RuleBroken) as caught:
         yield
     assert caught.value.rule == rule, caught.value
 
 
-def say(cluster: CheckedCluster, name: str, peer: str, message: messages.Message) -> None:
+def send_and_check(cluster: CheckedCluster, name: str, peer: str, message: messages.Message) -> None:
     cluster.nodes[name]._transport.send(peer, messages.encode(message))
     cluster.look()

@@ -31,10 +31,10 @@ from kvstore.raft.wire.messages import (
     RequestVote,
     TimeoutNow,
 )
-from tests.campaigns.simulation.checks.ledger import Broken
+from tests.campaigns.simulation.checks.ledger import RuleBroken
 
 if TYPE_CHECKING:
-    from tests.campaigns.simulation.checks.process import Watch
+    from tests.campaigns.simulation.checks.process import ProcessMonitor
 
 RULES = {
     "leader stickiness": "a node in contact with a live leader grants no vote or pre-vote, except in a transfer",
@@ -51,10 +51,10 @@ _SLACK_S = 0.6
 _BLOCKED_S = 0.25
 
 
-class Conduct:
+class ConductMonitor:
     """Checks `RULES` for one process. Must be created after its `ProcessMonitor` has started."""
 
-    def __init__(self, watch: Watch) -> None:
+    def __init__(self, watch: ProcessMonitor) -> None:
         self._watch = watch
         raft: Any = watch.raft
         self._raft = raft
@@ -82,174 +82,188 @@ class Conduct:
 
     def _listen(self, raft: Any) -> None:
         build_engine, tick, peer_down, send = raft._build_engine, raft._tick, raft.peer_down, raft._transport.send
-        act, excuse_silence = raft._run_actions, raft._extend_peer_timeouts
+        run_actions, extend_timeouts = raft._run_actions, raft._extend_peer_timeouts
 
-        def excusing(blocked_at: float) -> None:
+        def extend_timeouts_hook(blocked_at: float) -> None:
             if (now := raft._env.clock.monotonic()) - blocked_at > _BLOCKED_S:
                 self._led_from = now
-            excuse_silence(blocked_at)
+            extend_timeouts(blocked_at)
 
-        def acting(todo: list[Action], now: float) -> None:
-            if any(isinstance(action, Campaign) for action in todo):
+        def run_actions_hook(actions: list[Action], now: float) -> None:
+            if any(isinstance(action, Campaign) for action in actions):
                 self._campaign = (raft._engine.term + 1, self._watch.configuration())
-            act(todo, now)
+            run_actions(actions, now)
 
-        def building() -> None:
+        def build_engine_hook() -> None:
             build_engine()
             self._listen_to_guard()
             self._listen_to_replicas()
 
-        def ticking(now: float) -> None:
+        def tick_hook(now: float) -> None:
             tick(now)
             if raft._engine.is_leader:
                 self._watch._judge(self._leads, now)
 
-        def losing(name: str) -> None:
+        def peer_down_hook(name: str) -> None:
             if name in (self._leader, raft._engine.leader):
                 self._heard_leader_at = -math.inf
             peer_down(name)
 
-        def sending(peer: str, body: bytes) -> bool:
+        def send_hook(peer: str, body: bytes) -> bool:
             if body[1] == _REQUEST_VOTE:
                 self._watch._judge(self._asks_for_votes, messages.decode(body))
             return send(peer, body)  # type: ignore[no-any-return]
 
-        raft._run_actions, raft._extend_peer_timeouts = acting, excusing
-        raft._build_engine, raft._tick, raft.peer_down, raft._transport.send = building, ticking, losing, sending
+        raft._run_actions, raft._extend_peer_timeouts = run_actions_hook, extend_timeouts_hook
+        raft._build_engine, raft._tick, raft.peer_down, raft._transport.send = (
+            build_engine_hook,
+            tick_hook,
+            peer_down_hook,
+            send_hook,
+        )
         self._listen_to_guard()
 
     def _listen_to_guard(self) -> None:
         guard = self._raft._guard
         receive = guard.receive
 
-        def receiving(peer: str, message: Message, now: float) -> list[Action]:
+        def receive_hook(peer: str, message: Message, now: float) -> list[Action]:
             term = self._raft._engine.term
             actions: list[Action] = receive(peer, message, now)
             self._watch._judge(self._received, peer, message, term, now, actions)
             return actions
 
-        guard.receive = receiving
+        guard.receive = receive_hook
 
     def _listen_to_appends(self, raft: Any) -> None:
         outbox = raft._outbox
         add_append, peer_up, peer_down = outbox.add_append, raft.peer_up, raft.peer_down
 
-        def adding(peer: str, m: dict[str, Any], needs: int) -> bool:
-            if m["entries"]:
-                self._watch._judge(self._appends, peer, m["term"], m["prevLogIdx"] + 1, len(m["entries"]))
-            return add_append(peer, m, needs)  # type: ignore[no-any-return]
+        def add_append_hook(peer: str, append: dict[str, Any], position: int) -> bool:
+            if append["entries"]:
+                self._watch._judge(
+                    self._appends, peer, append["term"], append["prevLogIdx"] + 1, len(append["entries"])
+                )
+            return add_append(peer, append, position)  # type: ignore[no-any-return]
 
-        def connected(name: str) -> None:
+        def peer_up_hook(name: str) -> None:
             self._sent.pop(name, None)
             for key in [key for key in self._refused if key[0] == name]:
                 del self._refused[key]
             peer_up(name)
 
-        def disconnected(name: str) -> None:
+        def peer_down_hook(name: str) -> None:
             self._sent.pop(name, None)
             peer_down(name)
 
-        outbox.add_append, raft.peer_up, raft.peer_down = adding, connected, disconnected
+        outbox.add_append, raft.peer_up, raft.peer_down = add_append_hook, peer_up_hook, peer_down_hook
         self._listen_to_replicas()
 
     def _listen_to_replicas(self) -> None:
         replicas = self._raft._replicas
-        append_not_sent, snapshot_sent = replicas.on_append_dropped, replicas._on_snapshot_sent
+        append_dropped, snapshot_sent = replicas.on_append_dropped, replicas._on_snapshot_sent
 
-        def leaving(peer: str, first_unsent: int) -> None:
+        def append_dropped_hook(peer: str, first_unsent: int) -> None:
             self._sent.pop(peer, None)
-            append_not_sent(peer, first_unsent)
+            append_dropped(peer, first_unsent)
 
-        def installed(peer: str, *outcome: Any) -> None:
+        def snapshot_sent_hook(peer: str, *outcome: Any) -> None:
             self._sent.pop(peer, None)
             snapshot_sent(peer, *outcome)
 
-        replicas.on_append_dropped, replicas._on_snapshot_sent = leaving, installed
+        replicas.on_append_dropped, replicas._on_snapshot_sent = append_dropped_hook, snapshot_sent_hook
 
     # --- received messages --------------------------------------------------------------------------------------------
 
-    def _received(self, peer: str, m: Message, term: int, now: float, actions: list[Action]) -> None:
+    def _received(self, peer: str, message: Message, term: int, now: float, actions: list[Action]) -> None:
         """Check the guard's `actions` for a message that arrived while this node was in `term`."""
-        if isinstance(m, (AppendReply, ReadAck)):
-            if m.term == term:
+        if isinstance(message, (AppendReply, ReadAck)):
+            if message.term == term:
                 self._answered_at[peer] = now
-            if isinstance(m, AppendReply) and m.term == term:
+            if isinstance(message, AppendReply) and message.term == term:
                 if ForgetAcks(peer) in actions:  # the "false alarm" rule verifies the loss
                     self._refused.pop((peer, term), None)
-                self._answered(peer, m)
-        elif isinstance(m, (AppendEntries, ReadProbe)):
-            if m.term >= term and actions:
+                self._answered(peer, message)
+        elif isinstance(message, (AppendEntries, ReadProbe)):
+            if message.term >= term and actions:
                 self._heard_leader_at, self._leader = now, peer
-        elif isinstance(m, PreVoteReply):
-            if m.granted:
-                self._grants.setdefault(m.next_term, set()).add(peer)
-        elif isinstance(m, TimeoutNow):
-            if m.term == term:
+        elif isinstance(message, PreVoteReply):
+            if message.granted:
+                self._grants.setdefault(message.next_term, set()).add(peer)
+        elif isinstance(message, TimeoutNow):
+            if message.term == term:
                 self._asked_for = term + 1
-        elif isinstance(m, PreVote):
+        elif isinstance(message, PreVote):
             for action in actions:
                 if isinstance(action, Send) and isinstance(action.message, PreVoteReply) and action.message.granted:
-                    self._grants_a_vote(peer, "a pre-vote", m.next_term, now)
-        elif isinstance(m, RequestVote) and not m.transfer and any(isinstance(action, Deliver) for action in actions):
-            self._grants_a_vote(peer, "a vote", m.term, now)
+                    self._grants_a_vote(peer, "a pre-vote", message.next_term, now)
+        elif (
+            isinstance(message, RequestVote)
+            and not message.transfer
+            and any(isinstance(action, Deliver) for action in actions)
+        ):
+            self._grants_a_vote(peer, "a vote", message.term, now)
 
     # --- rules --------------------------------------------------------------------------------------------------------
 
-    def _grants_a_vote(self, candidate: str, what: str, term: int, now: float) -> None:
-        since_s = now - self._heard_leader_at
-        if since_s < self._min_s:
-            message = f"{self._watch.name} considers {what} for {candidate} in term {term}, but heard from the leader"
-            raise Broken("leader stickiness", f"{message} {self._leader} {since_s:.3f} s ago")
+    def _grants_a_vote(self, candidate: str, vote_kind: str, term: int, now: float) -> None:
+        elapsed_s = now - self._heard_leader_at
+        if elapsed_s < self._min_s:
+            message = (
+                f"{self._watch.name} considers {vote_kind} for {candidate} in term {term}, but heard from the leader"
+            )
+            raise RuleBroken("leader stickiness", f"{message} {self._leader} {elapsed_s:.3f} s ago")
 
-    def _asks_for_votes(self, m: RequestVote) -> None:
+    def _asks_for_votes(self, request: RequestVote) -> None:
         name = self._watch.name
-        if m.transfer:
-            if m.term != self._asked_for:
-                raise Broken(
+        if request.transfer:
+            if request.term != self._asked_for:
+                raise RuleBroken(
                     "pre-vote",
-                    f"{name} claims that its leader asked it to take over in term {m.term}, but got no such request",
+                    f"{name} claims that its leader asked it to take over in term {request.term}, but got no such request",
                 )
             return
-        granted = {name, *self._grants.get(m.term, ())}
-        for term in [term for term in self._grants if term < m.term]:
+        granted = {name, *self._grants.get(request.term, ())}
+        for term in [term for term in self._grants if term < request.term]:
             del self._grants[term]
         # The message may have been delayed by a sync, so use the configuration from the start of the election.
-        began_in, configuration = self._campaign or (0, self._watch.configuration())
-        if began_in != m.term:
+        campaign_term, configuration = self._campaign or (0, self._watch.configuration())
+        if campaign_term != request.term:
             configuration = self._watch.configuration()
         if len(granted & configuration.voters) < configuration.quorum:
-            told = ", ".join(sorted(granted - {name})) or "nobody"
-            raise Broken(
-                "pre-vote", f"{name} raises its term to {m.term} without a majority: {told} granted a pre-vote"
+            supporters = ", ".join(sorted(granted - {name})) or "nobody"
+            raise RuleBroken(
+                "pre-vote",
+                f"{name} raises its term to {request.term} without a majority: {supporters} granted a pre-vote",
             )
 
-    def _answered(self, peer: str, m: AppendReply) -> None:
+    def _answered(self, peer: str, reply: AppendReply) -> None:
         """Record where the next append to `peer` must start: after the last entry sent, or at the lowest rejected one.
 
         A rejection that is no lower than an earlier one is ignored, because it refers to an append that was already in
         flight.
         """
         sent_term, last = self._sent.get(peer, (0, 0))
-        is_known = sent_term == m.term
-        if m.success:
-            self._refused.pop((peer, m.term), None)
-            if is_known and m.next_index - 1 > last:
+        is_known = sent_term == reply.term
+        if reply.success:
+            self._refused.pop((peer, reply.term), None)
+            if is_known and reply.next_index - 1 > last:
                 # The leader may resume after the acknowledged entry. If that entry is not yet on its own disk, the
                 # acknowledgement is clamped, so any index between the old and the new position is valid.
-                self._sent[peer] = (m.term, m.next_index - 1)
+                self._sent[peer] = (reply.term, reply.next_index - 1)
                 self._unnoted.setdefault(peer, last)
-        elif m.next_index < self._refused.get((peer, m.term), math.inf):
-            self._refused[peer, m.term] = m.next_index
-            begins = max(m.next_index, self._raft._guard._acked.get(peer, 0) + 1)
-            self._sent[peer] = (m.term, min(last, begins - 1) if is_known else begins - 1)
+        elif reply.next_index < self._refused.get((peer, reply.term), math.inf):
+            self._refused[peer, reply.term] = reply.next_index
+            resume_index = max(reply.next_index, self._raft._guard._acked.get(peer, 0) + 1)
+            self._sent[peer] = (reply.term, min(last, resume_index - 1) if is_known else resume_index - 1)
 
     def _appends(self, peer: str, term: int, first: int, count: int) -> None:
         sent_term, last = self._sent.get(peer, (0, 0))
-        unnoted = self._unnoted.pop(peer, last)
-        if sent_term == term and not min(unnoted, last) < first <= last + 1:
-            what = "they cannot have been lost" if first <= last else "the gap was rejected or never sent"
+        last_sent = self._unnoted.pop(peer, last)
+        if sent_term == term and not min(last_sent, last) < first <= last + 1:
+            problem = "they cannot have been lost" if first <= last else "the gap was rejected or never sent"
             message = f"{self._watch.name} sends entries starting at {first} to {peer} in term {term}, after {last}"
-            raise Broken("appends in order", f"{message}; {what}", first, last)
+            raise RuleBroken("appends in order", f"{message}; {problem}", first, last)
         self._sent[peer] = (term, first + count - 1)
 
     def _leads(self, now: float) -> None:
@@ -261,13 +275,15 @@ class Conduct:
             self._led_term, self._quorum_of, self._led_from = term, configuration, now
         if now - self._led_from <= self._max_s + _SLACK_S:
             return
-        due = now - self._max_s - _SLACK_S
-        heard = sum(
+        cutoff = now - self._max_s - _SLACK_S
+        responsive = sum(
             1
             for member in configuration.members
             if member.voter
-            and (member.name == self._watch.name or self._answered_at.get(member.name, -math.inf) >= due)
+            and (member.name == self._watch.name or self._answered_at.get(member.name, -math.inf) >= cutoff)
         )
-        if heard < configuration.quorum:
-            message = f"{self._watch.name} leads term {term}, but heard from only {heard} voters (including itself) in"
-            raise Broken("deaf leader", f"{message} the last {self._max_s + _SLACK_S:.1f} s")
+        if responsive < configuration.quorum:
+            message = (
+                f"{self._watch.name} leads term {term}, but heard from only {responsive} voters (including itself) in"
+            )
+            raise RuleBroken("deaf leader", f"{message} the last {self._max_s + _SLACK_S:.1f} s")

@@ -24,7 +24,7 @@ from kvstore.raft.log.record_format import (
 )
 from kvstore.raft.model.fsm import EntryKind
 from kvstore.raft.model.members import Configuration
-from tests.campaigns.simulation.checks.ledger import Broken
+from tests.campaigns.simulation.checks.ledger import RuleBroken
 from tests.support.fakes.files import FaultyFiles
 
 _SUFFIX = ".wal"
@@ -39,7 +39,7 @@ _COVERED_BYTES = RECORD_HEADER_BYTES - 4
 assert _HEADER.size == RECORD_HEADER_BYTES
 
 # Called with (index, term, payload) of each entry found on the disk.
-Found = Callable[[int, int, bytes], None]
+EntryCallback = Callable[[int, int, bytes], None]
 
 
 class DurableLog:
@@ -51,7 +51,7 @@ class DurableLog:
         "removals_made", "term", "terms", "voted_for",
     )  # fmt: skip
 
-    def __init__(self, files: FaultyFiles, directory: str, name: str, node_id: str, found: Found) -> None:
+    def __init__(self, files: FaultyFiles, directory: str, name: str, node_id: str, on_entry: EntryCallback) -> None:
         self.files = files
         self.directory = directory
         self.name = name
@@ -63,7 +63,7 @@ class DurableLog:
         # True while no process is using the disk.
         self.is_frozen = False
         self._before_losses: list[tuple[int, list[int]]] = []  # `first` and `terms` before each injected loss
-        self._found = found
+        self._found = on_entry
         self._seed = checksum_seed(node_id)
         self._begin()
 
@@ -82,8 +82,8 @@ class DurableLog:
         return self.first + len(self.terms) - 1 if self.terms else 0
 
     def term_at(self, index: int) -> int | None:
-        at = index - self.first
-        return self.terms[at] if 0 <= at < len(self.terms) else None
+        offset = index - self.first
+        return self.terms[offset] if 0 <= offset < len(self.terms) else None
 
     def holds(self, index: int, term: int) -> bool:
         """Return whether an entry is durable. Entries that precede the log count, because the state covers them."""
@@ -103,7 +103,11 @@ class DurableLog:
     def configurations_after(self, index: int) -> list[Configuration]:
         """Return the configurations after `index`. The node would use them even if they are uncommitted."""
         self.refresh()
-        return [Configuration.decode(members) for at, members in self._configurations.items() if at > index]
+        return [
+            Configuration.decode(members)
+            for entry_index, members in self._configurations.items()
+            if entry_index > index
+        ]
 
     def is_in_doubt(self, path: str, offset_bytes: int) -> bool:
         """Return whether an offset is in the log's last batch.
@@ -165,10 +169,10 @@ class DurableLog:
                 return
             self._open(segments[0])
         while self._read_segment():
-            following = f"{self.directory}/{self._position:020d}{_SUFFIX}"
-            if following == self._path or not self._is_durable(following):
+            next_path = f"{self.directory}/{self._position:020d}{_SUFFIX}"
+            if next_path == self._path or not self._is_durable(next_path):
                 return
-            self._open(following)
+            self._open(next_path)
 
     def _is_durable(self, path: str) -> bool:
         return path in self.files._durable
@@ -183,42 +187,42 @@ class DurableLog:
 
     def _read_segment(self) -> bool:
         """Read all new records of the current segment. Return True at its end."""
-        wanted = _CHUNK_BYTES
+        read_bytes = _CHUNK_BYTES
         while True:
-            data = self.files.durable_read(self._path, self._offset, wanted)
-            at, missing = self._read_records(data)
-            if not missing or (at == 0 and len(data) < wanted):
+            data = self.files.durable_read(self._path, self._offset, read_bytes)
+            consumed, needed = self._read_records(data)
+            if not needed or (consumed == 0 and len(data) < read_bytes):
                 return True
-            wanted = max(_CHUNK_BYTES, missing)
+            read_bytes = max(_CHUNK_BYTES, needed)
 
     def _read_records(self, data: bytes) -> tuple[int, int]:
         """Replay the complete records. Return the bytes consumed and the bytes needed next (0 at the end of the log)."""
-        at, size = 0, len(data)
+        offset, size = 0, len(data)
         while True:
-            begin = at + RECORD_HEADER_BYTES
-            if begin > size:
-                return at, RECORD_HEADER_BYTES
-            magic, kind, payload_bytes, in_batch, index, term, payload_checksum, checksum = _HEADER.unpack_from(
-                data, at
+            payload_start = offset + RECORD_HEADER_BYTES
+            if payload_start > size:
+                return offset, RECORD_HEADER_BYTES
+            magic, kind, payload_bytes, batch_offset, index, term, payload_checksum, checksum = _HEADER.unpack_from(
+                data, offset
             )
             if magic != _MAGIC or (kind, index) == (RecordKind.MARK, CONTINUED):  # this mark occupies no position
-                return at, 0
-            covered = data[at : at + _COVERED_BYTES] + _POSITION.pack(self._position)
+                return offset, 0
+            covered = data[offset : offset + _COVERED_BYTES] + _POSITION.pack(self._position)
             if crc32c(self._seed, covered) != checksum:
-                return at, 0
-            end = begin + payload_bytes
+                return offset, 0
+            end = payload_start + payload_bytes
             if end > size:
-                return at, end - at
-            payload = data[begin:end]
+                return offset, end - offset
+            payload = data[payload_start:end]
             if crc32c(0, payload) != payload_checksum:
-                return at, 0
+                return offset, 0
             self._replay(kind, index, term, payload)
-            self._testified = max(self._testified, self._position - in_batch)
-            self._position += end - at
-            self._offset += end - at
+            self._testified = max(self._testified, self._position - batch_offset)
+            self._position += end - offset
+            self._offset += end - offset
             if kind != RecordKind.ENTRY:
                 self._entries_from = self._position
-            at = end
+            offset = end
 
     def _replay(self, kind: int, index: int, term: int, payload: bytes) -> None:
         if kind == RecordKind.ENTRY:
@@ -226,7 +230,7 @@ class DurableLog:
                 self.first = index
             elif index != self.first + len(self.terms):
                 message = f"the disk of {self.name} has entry {index} of term {term} after entry {self.last}"
-                raise Broken("nothing durable is lost", f"{message}: this log cannot be read", self.last, index)
+                raise RuleBroken("nothing durable is lost", f"{message}: this log cannot be read", self.last, index)
             self.terms.append(term)
             if payload[0] == EntryKind.MEMBERS:
                 self._configurations[index] = payload[1:]
@@ -236,7 +240,9 @@ class DurableLog:
             self.term, self.voted_for = term, payload.decode() if index else None
         elif kind == RecordKind.TRUNCATE:
             del self.terms[max(0, index - self.first) if index else 0 :]
-            self._configurations = {at: members for at, members in self._configurations.items() if at < index}
+            self._configurations = {
+                entry_index: members for entry_index, members in self._configurations.items() if entry_index < index
+            }
             self.removals += 1
         elif kind == RecordKind.RESET:
             self.first, self.terms, self._configurations = index, [term], {}

@@ -25,11 +25,11 @@ if TYPE_CHECKING:
 # Enough writers to fill the leader's four-entry pipeline, so that an entry is always in flight.
 WRITERS = 8
 # A leader that has lasted for `STABLE_S` has established all its connections.
-CALM_S, CALM_WITHIN_S = 2.0, 10.0
+STABLE_S, SETTLE_TIMEOUT_S = 2.0, 10.0
 # A transfer is attempted for two election timeouts. The resulting election takes one or two round trips.
-TAKEN_OVER_S, ELECTED_S = 3.0, 0.3
+TRANSFER_TIMEOUT_S, ELECTION_S = 3.0, 0.3
 # The pause outlasts the transfer attempt and the subsequent write.
-SLEEP_S, WRITTEN_S = 8.0, 4.5
+PAUSE_S, WRITE_TIMEOUT_S = 8.0, 4.5
 # More writes than any run retains in its log or applies between flushes. They are issued in rounds to keep log entries
 # at a normal size.
 MISSED_ROUNDS, MISSED_VALUE = 20, bytes(100)
@@ -37,42 +37,42 @@ MISSED_ROUNDS, MISSED_VALUE = 20, bytes(100)
 
 async def check_final_transfer(world: World, chance: Random) -> None:
     """Run one scenario. Requires that all faults are healed, all members are up and the clients have stopped."""
-    leader = await _calm(world)
+    leader = await _wait_for_stable_leader(world)
     others = [name for name in world.machines if name != leader.name]
     if not others:
         return
-    kind = chance.random() if len(others) > 1 else 0.0  # the other scenarios need at least three nodes
-    if kind < 0.4:
+    draw = chance.random() if len(others) > 1 else 0.0  # the other scenarios need at least three nodes
+    if draw < 0.4:
         await _transfer_to_each(world, others)
-    elif kind < 0.6:
-        await _transfer_to_a_lagging_node(world, chance.choice(others))
-    elif kind < 0.8 and len(others) > 3:  # a quorum must remain with two nodes down
-        await _replace_while_away(world, *chance.sample(others, 2))
+    elif draw < 0.6:
+        await _transfer_to_lagging_node(world, chance.choice(others))
+    elif draw < 0.8 and len(others) > 3:  # a quorum must remain with two nodes down
+        await _replace_while_node_is_down(world, *chance.sample(others, 2))
     else:
-        await _transfer_to_a_sleeper(world, leader, chance.choice(others))
+        await _transfer_to_paused_node(world, leader, chance.choice(others))
 
 
-async def _calm(world: World) -> Machine:
+async def _wait_for_stable_leader(world: World) -> Machine:
     """Return the leader once it has lasted for `STABLE_S` and can replicate to every node."""
     since_s, last = world.time.now_s, None
 
-    def calm() -> bool:
+    def is_stable() -> bool:
         nonlocal since_s, last
         leader = world.leader()
         term = leader.node.raft.term if leader is not None and leader.node is not None else 0
         if leader is None or (leader.name, term) != last:
             since_s, last = world.time.now_s, (leader.name, term) if leader is not None else None
-        if leader is None or world.time.now_s - since_s < CALM_S:
+        if leader is None or world.time.now_s - since_s < STABLE_S:
             return False
-        return _all_connected(world) and not _waits_for_a_snapshot(leader)
+        return _all_connected(world) and not _is_snapshot_pending(leader)
 
-    await world.wait(calm, CALM_WITHIN_S, "a stable leader")
+    await world.wait(is_stable, SETTLE_TIMEOUT_S, "a stable leader")
     leader = world.leader()
     assert leader is not None
     return leader
 
 
-def _waits_for_a_snapshot(leader: Machine) -> bool:
+def _is_snapshot_pending(leader: Machine) -> bool:
     """Return whether a peer needs a snapshot. An interrupted snapshot is retried only after several seconds."""
     assert leader.node is not None
     return bool(leader.node.raft._replicas._need_snapshot)
@@ -88,17 +88,17 @@ def _all_connected(world: World) -> bool:
 
 
 async def _transfer_to_each(world: World, names: list[str]) -> None:
-    is_over = False
+    stopping = False
 
     async def write(number: int) -> None:
-        while not is_over:
-            await world.operator.client.put(b"last/%d" % number, b"%f" % world.time.now_s, timeout=TAKEN_OVER_S)
+        while not stopping:
+            await world.operator.client.put(b"last/%d" % number, b"%f" % world.time.now_s, timeout=TRANSFER_TIMEOUT_S)
 
     writers = [world.loop.create_task(write(number)) for number in range(WRITERS)]
     for name in names:
         world.story.tell("final", "transfer leadership under load", name=name)
         await _transfer(world, name)
-    is_over = True
+    stopping = True
     await asyncio.wait(writers)
     for writer in writers:
         if writer.exception() is not None:
@@ -107,12 +107,12 @@ async def _transfer_to_each(world: World, names: list[str]) -> None:
             )
 
 
-async def _transfer_to_a_lagging_node(world: World, name: str) -> None:
+async def _transfer_to_lagging_node(world: World, name: str) -> None:
     world.story.tell("final", "transfer leadership to a lagging node", name=name)
     machine, put = world.machines[name], world.operator.client.put
     machine.kill()
     for _ in range(MISSED_ROUNDS):
-        writes = [put(b"last/%d" % number, MISSED_VALUE, timeout=TAKEN_OVER_S) for number in range(WRITERS)]
+        writes = [put(b"last/%d" % number, MISSED_VALUE, timeout=TRANSFER_TIMEOUT_S) for number in range(WRITERS)]
         for outcome in await asyncio.gather(*writes, return_exceptions=True):
             if isinstance(outcome, BaseException):
                 world.violation(
@@ -122,22 +122,22 @@ async def _transfer_to_a_lagging_node(world: World, name: str) -> None:
     await _transfer(world, name)
 
 
-async def _replace_while_away(world: World, absent: str, replaced: str) -> None:
+async def _replace_while_node_is_down(world: World, absent: str, replaced: str) -> None:
     world.story.tell("final", "replacement while another node is down", name=absent, replaced=replaced)
-    sleeper = world.machines[absent]
-    await _until_the_leader_hears(world, set(world.machines))
-    sleeper.kill()
+    absent_machine = world.machines[absent]
+    await _wait_until_reachable(world, set(world.machines))
+    absent_machine.kill()
     world.machines[replaced].switch_off()
     await world.operator.replace_under_its_name(replaced)
-    await _transfer(world, replaced, hears=set(world.machines) - {absent})
-    _boot(sleeper)
+    await _transfer(world, replaced, reachable=set(world.machines) - {absent})
+    _boot(absent_machine)
 
     def has_caught_up() -> bool:
-        leader, node = world.machines[replaced].node, sleeper.node
+        leader, node = world.machines[replaced].node, absent_machine.node
         return leader is not None and node is not None and node.machine.applied_index >= leader.machine.applied_index
 
     await world.wait(
-        has_caught_up, CALM_WITHIN_S, f"{absent} to follow {replaced}, which was replaced while {absent} was down"
+        has_caught_up, SETTLE_TIMEOUT_S, f"{absent} to follow {replaced}, which was replaced while {absent} was down"
     )
 
 
@@ -146,48 +146,48 @@ def _boot(machine: Machine) -> None:
         machine.boot()
 
 
-async def _until_the_leader_hears(world: World, names: set[str]) -> None:
-    def hears_them() -> bool:
+async def _wait_until_reachable(world: World, names: set[str]) -> None:
+    def are_reachable() -> bool:
         leader = world.leader()
         return leader is not None and leader.node is not None and leader.node.raft.alive() >= names
 
-    await world.wait(hears_them, CALM_WITHIN_S, f"the leader to hear from {' '.join(sorted(names))}")
+    await world.wait(are_reachable, SETTLE_TIMEOUT_S, f"the leader to hear from {' '.join(sorted(names))}")
 
 
-async def _transfer(world: World, name: str, hears: set[str] | None = None) -> None:
+async def _transfer(world: World, name: str, reachable: set[str] | None = None) -> None:
     """Transfer leadership to `name` and wait until it leads. `reachable` lists the live nodes (default: all)."""
-    await _until_the_leader_hears(world, hears or set(world.machines))
+    await _wait_until_reachable(world, reachable or set(world.machines))
     try:
-        await world.operator.client.transfer_leader(name, timeout=TAKEN_OVER_S)
+        await world.operator.client.transfer_leader(name, timeout=TRANSFER_TIMEOUT_S)
     except KvError as error:
         world.violation("leadership transfer", f"the transfer to {name} failed in a healthy cluster: {error!r}")
 
-    def leads() -> bool:
+    def is_leader() -> bool:
         leader = world.leader()
         return leader is not None and leader.name == name
 
-    until_s = world.time.now_s + ELECTED_S
-    while not leads():
-        if world.time.now_s > until_s:
+    deadline_s = world.time.now_s + ELECTION_S
+    while not is_leader():
+        if world.time.now_s > deadline_s:
             leader = world.leader()
-            who = leader.name if leader is not None else "nobody"
+            leader_name = leader.name if leader is not None else "nobody"
             world.violation(
                 "leadership transfer",
-                f"the leadership transfer to {name} reported success, but {ELECTED_S} s later {who} is the leader",
+                f"the leadership transfer to {name} reported success, but {ELECTION_S} s later {leader_name} is the leader",
             )
         await asyncio.sleep(0.01)
 
 
-async def _transfer_to_a_sleeper(world: World, leader: Machine, name: str) -> None:
+async def _transfer_to_paused_node(world: World, leader: Machine, name: str) -> None:
     world.story.tell("final", "transfer leadership to a paused node", name=name)
-    world.machines[name].block(SLEEP_S)
+    world.machines[name].block(PAUSE_S)
     try:
-        await world.operator.client.transfer_leader(name, timeout=TAKEN_OVER_S)
+        await world.operator.client.transfer_leader(name, timeout=TRANSFER_TIMEOUT_S)
     except KvError as error:
         world.story.tell("final", "leadership transfer ended", code=error.code)
     try:
-        await world.operator.client.put(b"last", b"%f" % world.time.now_s, timeout=WRITTEN_S)
+        await world.operator.client.put(b"last", b"%f" % world.time.now_s, timeout=WRITE_TIMEOUT_S)
     except KvError as error:
-        message = f"writes still fail {WRITTEN_S} s after {leader.name} tried to hand over to the paused {name}"
+        message = f"writes still fail {WRITE_TIMEOUT_S} s after {leader.name} tried to hand over to the paused {name}"
         world.violation("leadership transfer", f"{message}: {error!r}")
     world.machines[name].ready_at_s = world.time.now_s

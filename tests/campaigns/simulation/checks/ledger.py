@@ -20,14 +20,14 @@ LOG_TIME_RATE = 1.02
 LOG_TIME_SLACK_MS = 2000.0
 
 
-class Broken(Exception):
+class RuleBroken(Exception):
     """Raised when a check fails. `indexes` identifies the log entries involved."""
 
-    def __init__(self, rule: str, message: str, *at: int) -> None:
+    def __init__(self, rule: str, message: str, *indexes: int) -> None:
         super().__init__(f"{rule}: {message}")
         self.rule = rule
         self.message = message
-        self.at = at
+        self.at = indexes
 
 
 class Entry(NamedTuple):
@@ -66,38 +66,38 @@ class Ledger:
 
     # --- log matching -------------------------------------------------------------------------------------------------
 
-    def appended(self, who: str, payload: bytes, index: int, term: int, previous_term: int | None) -> bool:
+    def appended(self, node_name: str, payload: bytes, index: int, term: int, previous_term: int | None) -> bool:
         """Record that a node's log contains an entry, and return whether it was already known."""
         known = self.entries.get((index, term))
         if known is None:
             self.entries[index, term] = Entry(payload, previous_term)
             return False
         if known[0] is not payload and known[0] != payload:
-            message = f"{who} has a conflicting entry {index} of term {term}: {text(payload)}, not {text(known[0])}"
-            raise Broken("log matching", message, index)
+            message = f"{node_name} has a conflicting entry {index} of term {term}: {describe_payload(payload)}, not {describe_payload(known[0])}"
+            raise RuleBroken("log matching", message, index)
         if known[1] != previous_term:
             if previous_term is not None and known[1] is not None:
                 message = (
-                    f"{who} has an entry of term {previous_term} before entry {index} of term {term}; other "
+                    f"{node_name} has an entry of term {previous_term} before entry {index} of term {term}; other "
                     f"logs have one of term {known[1]}"
                 )
-                raise Broken("log matching", message, index - 1, index)
+                raise RuleBroken("log matching", message, index - 1, index)
             if known[1] is None:
                 self.entries[index, term] = Entry(known[0], previous_term)
         return True
 
     # --- terms, votes, leaders ----------------------------------------------------------------------------------------
 
-    def voted(self, who: str, node_id: str, term: int, candidate: str) -> None:
-        before = self.votes.setdefault((node_id, term), candidate)
-        if before != candidate:
-            raise Broken("one vote", f"{who} voted for {before} and for {candidate} in term {term}")
+    def voted(self, node_name: str, node_id: str, term: int, candidate: str) -> None:
+        previous = self.votes.setdefault((node_id, term), candidate)
+        if previous != candidate:
+            raise RuleBroken("one vote", f"{node_name} voted for {previous} and for {candidate} in term {term}")
 
-    def elected(self, who: str, node_id: str, term: int) -> None:
-        before = self.leaders.get(term)
-        if before is not None:
-            again = "a second time" if before == node_id else f"after node {before}"
-            raise Broken("election safety", f"{who} (node {node_id}) became leader of term {term} {again}")
+    def elected(self, node_name: str, node_id: str, term: int) -> None:
+        previous = self.leaders.get(term)
+        if previous is not None:
+            detail = "a second time" if previous == node_id else f"after node {previous}"
+            raise RuleBroken("election safety", f"{node_name} (node {node_id}) became leader of term {term} {detail}")
         self.leaders[term] = node_id
         self.counts.elections += 1
 
@@ -110,25 +110,27 @@ class Ledger:
         """Return the highest index committed by a leader of an earlier term."""
         return max((index for earlier, index in self._commit_in.items() if earlier < term), default=0)
 
-    def commits(self, log: list[tuple[bytes, int, int]], upto: int, term: int) -> None:
+    def commits(self, log: list[tuple[bytes, int, int]], commit_index: int, term: int) -> None:
         """Record that the leader of `term` committed its log up to `commit_index`. The caller verifies the quorum."""
-        self._commit_in[term] = upto
+        self._commit_in[term] = commit_index
         committed = self.committed
-        begin = len(committed)
+        start = len(committed)
         first = log[0][1]
-        for payload, index, term in log[begin - first : upto + 1 - first]:
+        for payload, index, term in log[start - first : commit_index + 1 - first]:
             assert index == len(committed)
             committed.append(term)
             if payload[0] == EntryKind.MEMBERS:
                 self._configuration_committed(index, Configuration.decode(payload[1:]))
-        self.counts.entries += len(committed) - begin
+        self.counts.entries += len(committed) - start
 
     def _configuration_committed(self, index: int, configuration: Configuration) -> None:
         before, self.configuration, self.configuration_index = self.configuration, configuration, index
         # Updates to node ids and addresses also produce configurations, but are not membership changes.
-        if before is not None and _who(before) != _who(configuration):
+        if before is not None and _roles(before) != _roles(configuration):
             self.counts.membership_changes += 1
-            self.removed |= {m.node_id for m in before.members} - {m.node_id for m in configuration.members}
+            self.removed |= {member.node_id for member in before.members} - {
+                member.node_id for member in configuration.members
+            }
 
     def is_member(self, name: str, node_id: str) -> bool:
         """Return whether a node belongs to the latest committed configuration."""
@@ -137,76 +139,82 @@ class Ledger:
         member = self.configuration.get(name)
         return member is not None and member.node_id in ("", node_id)
 
-    def check_follower_commit(self, who: str, index: int, term: int | None) -> None:
+    def check_follower_commit(self, node_name: str, index: int, term: int | None) -> None:
         """Check that the entry which a node considers committed really is."""
         if index >= len(self.committed):
-            message = f"{who} regards entry {index} of term {term} as committed, but leaders have committed only up to"
-            raise Broken("commit safety", f"{message} {self.commit}", index)
+            message = (
+                f"{node_name} regards entry {index} of term {term} as committed, but leaders have committed only up to"
+            )
+            raise RuleBroken("commit safety", f"{message} {self.commit}", index)
         if self.committed[index] != term:
-            message = f"{who} regards its entry {index} of term {term} as committed, but the committed one is of term"
-            raise Broken("commit safety", f"{message} {self.committed[index]}", index)
+            message = (
+                f"{node_name} regards its entry {index} of term {term} as committed, but the committed one is of term"
+            )
+            raise RuleBroken("commit safety", f"{message} {self.committed[index]}", index)
 
     # --- apply --------------------------------------------------------------------------------------------------------
 
-    def check_applied(self, who: str, index: int, term: int) -> None:
+    def check_applied(self, node_name: str, index: int, term: int) -> None:
         """Check that the last entry applied to a node's state is committed."""
         if index and not self.is_committed(index, term):
-            known = (
+            detail = (
                 f"the committed one is of term {self.committed[index]}"
                 if index <= self.commit
                 else "nothing is committed there"
             )
-            message = f"the state of {who} contains entry {index} of term {term}, but {known}"
-            raise Broken("state machine safety", message, index)
+            message = f"the state of {node_name} contains entry {index} of term {term}, but {detail}"
+            raise RuleBroken("state machine safety", message, index)
 
-    def has_applied(self, who: str, index: int, result: Any) -> bool:
+    def has_applied(self, node_name: str, index: int, result: Any) -> bool:
         """Record the result of applying an entry, and return whether it had been applied before."""
         known = self.applied.get(index)
         if known is None:
-            self.applied[index] = Applied(result, who)
+            self.applied[index] = Applied(result, node_name)
             return False
         if known[0] != result:
-            message = f"entry {index} returned {shortened(result)} on {who}, but {shortened(known[0])} on {known[1]}"
-            raise Broken("replicas equal", message, index)
+            message = (
+                f"entry {index} returned {short_repr(result)} on {node_name}, but {short_repr(known[0])} on {known[1]}"
+            )
+            raise RuleBroken("replicas equal", message, index)
         return True
 
-    def stamped(self, who: str, index: int, log_time_ms: int, now_s: float) -> None:
+    def stamped(self, node_name: str, index: int, log_time_ms: int, now_s: float) -> None:
         """Check the state's log time after a DATA entry is applied for the first time."""
         if log_time_ms < self.log_time_ms:
-            message = f"entry {index} sets log time back from {self.log_time_ms} to {log_time_ms} ms on {who}"
-            raise Broken("log time", message, index)
+            message = f"entry {index} sets log time back from {self.log_time_ms} to {log_time_ms} ms on {node_name}"
+            raise RuleBroken("log time", message, index)
         self.log_time_ms = log_time_ms
         if self.log_time is None:
             self.log_time = (index, log_time_ms, now_s)
             return
-        first, began_ms, began_s = self.log_time
-        ahead_ms = log_time_ms - began_ms - (now_s - began_s) * 1000
+        first, start_ms, began_s = self.log_time
+        ahead_ms = log_time_ms - start_ms - (now_s - began_s) * 1000
         if ahead_ms > (now_s - began_s) * 1000 * (LOG_TIME_RATE - 1) + LOG_TIME_SLACK_MS:
             message = (
                 f"log time ran {ahead_ms:.0f} ms ahead of real time in the {now_s - began_s:.3f} s from entry {first}"
             )
-            raise Broken("log time", f"{message} to {index}, on {who}", index)
+            raise RuleBroken("log time", f"{message} to {index}, on {node_name}", index)
 
-    def digested(self, who: str, index: int, digest: str) -> None:
-        known = self.digests.setdefault(index, (digest, who))
+    def digested(self, node_name: str, index: int, digest: str) -> None:
+        known = self.digests.setdefault(index, (digest, node_name))
         if known[0] != digest:
-            message = f"after entry {index}, {who} has state digest {digest}, but {known[1]} has {known[0]}"
-            raise Broken("replicas equal", message, index)
+            message = f"after entry {index}, {node_name} has state digest {digest}, but {known[1]} has {known[0]}"
+            raise RuleBroken("replicas equal", message, index)
 
 
-def check_change(who: str, before: Configuration, after: Configuration, index: int) -> None:
+def check_change(node_name: str, before: Configuration, after: Configuration, index: int) -> None:
     """Check that successive configurations differ by at most one voter, so that their majorities overlap."""
     changed = before.voters ^ after.voters
     if len(changed) > 1:
-        message = f"entry {index} on {who} changes {len(changed)} voters at once ({', '.join(sorted(changed))})"
-        raise Broken("configuration", message, index)
+        message = f"entry {index} on {node_name} changes {len(changed)} voters at once ({', '.join(sorted(changed))})"
+        raise RuleBroken("configuration", message, index)
 
 
-def _who(configuration: Configuration) -> list[tuple[str, bool]]:
+def _roles(configuration: Configuration) -> list[tuple[str, bool]]:
     return [(member.name, member.voter) for member in configuration.members]
 
 
-def text(payload: bytes) -> str:
+def describe_payload(payload: bytes) -> str:
     """Return a one-line description of an entry's payload."""
     if not payload:
         return "nothing"
@@ -221,10 +229,11 @@ def text(payload: bytes) -> str:
 
 def describe_members(configuration: Configuration) -> str:
     return " ".join(
-        f"{m.name}{'' if m.voter else '(learner)'}{'' if m.node_id else '?'}" for m in configuration.members
+        f"{member.name}{'' if member.voter else '(learner)'}{'' if member.node_id else '?'}"
+        for member in configuration.members
     )
 
 
-def shortened(value: object) -> str:
-    told = repr(value)
-    return told if len(told) <= 200 else f"{told[:200]}… ({len(told)} characters)"
+def short_repr(value: object) -> str:
+    text = repr(value)
+    return text if len(text) <= 200 else f"{text[:200]}… ({len(text)} characters)"

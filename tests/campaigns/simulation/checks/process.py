@@ -31,7 +31,7 @@ from kvstore.raft.wire import messages
 from kvstore.raft.wire.messages import AppendReply, ReadAck, RequestVote, VoteReply
 from kvstore.state.machine import Machine as StoreMachine
 from tests.campaigns.simulation.checks.disk_log import DurableLog
-from tests.campaigns.simulation.checks.ledger import Broken, check_change, describe_members, text
+from tests.campaigns.simulation.checks.ledger import RuleBroken, check_change, describe_members, describe_payload
 
 if TYPE_CHECKING:
     from tests.campaigns.simulation.checks.rules import Checks
@@ -42,7 +42,7 @@ _MEMBERS, _DATA = int(EntryKind.MEMBERS), int(EntryKind.DATA)
 _PROMISES = frozenset({2, 3, 4, 10})
 
 
-class Watch:
+class ProcessMonitor:
     """Checks one process from the time its node has started until it exits."""
 
     def __init__(self, checks: Checks, machine: Any, node: Any, raft: RaftNode, disk: DurableLog) -> None:
@@ -88,7 +88,7 @@ class Watch:
     def _judge(self, check: Callable[..., None], *args: Any) -> None:
         try:
             check(*args)
-        except Broken as broken:
+        except RuleBroken as broken:
             self.checks.note(broken)
 
     # --- startup ------------------------------------------------------------------------------------------------------
@@ -103,8 +103,8 @@ class Watch:
             return
         if all(watch.wal.term < term for watch in self.checks.watches.values()):
             del ledger.leaders[term]
-            for place in [place for place in ledger.entries if place[1] == term]:
-                del ledger.entries[place]
+            for key in [key for key in ledger.entries if key[1] == term]:
+                del ledger.entries[key]
 
     def _check_log_at_start(self) -> None:
         previous_term: int | None = None
@@ -115,7 +115,7 @@ class Watch:
                 self.ledger.check_applied(self.name, index, term)
             elif (index, term) not in known:
                 message = f"{self.name} starts with entry {index} of term {term}, which no leader created"
-                raise Broken("log matching", f"{message}: {text(payload)}", index)
+                raise RuleBroken("log matching", f"{message}: {describe_payload(payload)}", index)
             else:
                 self.ledger.appended(self.name, payload, index, term, previous_term)
             if payload[0] == _MEMBERS:
@@ -127,16 +127,17 @@ class Watch:
         """Check that the new process recovered everything that was durable when the previous one exited."""
         disk, wal = self.disk, self.wal
         if wal.term < disk.term or (wal.term == disk.term and disk.voted_for not in (None, wal.voted_for)):
-            was, now = (disk.term, disk.voted_for), (wal.term, wal.voted_for)
-            raise Broken(
-                "nothing durable is lost", f"{self.name} had term and vote {was} on disk, but starts with {now}"
+            durable, recovered = (disk.term, disk.voted_for), (wal.term, wal.voted_for)
+            raise RuleBroken(
+                "nothing durable is lost",
+                f"{self.name} had term and vote {durable} on disk, but starts with {recovered}",
             )
         must_hold, disk.must_hold = disk.must_hold, None
         if must_hold is not None:
             index, term = must_hold
             if wal.term_at(index) != term and not self._may_miss(index, term):
                 message = f"entry {index} of term {term} was on the disk of {self.name}, but is not in its log after a"
-                raise Broken("nothing durable is lost", f"{message} restart", index)
+                raise RuleBroken("nothing durable is lost", f"{message} restart", index)
         disk.refresh()
         disk.removals_made = disk.removals
 
@@ -147,7 +148,7 @@ class Watch:
         self.ledger.check_applied(self.name, applied, term)
         if applied and wal.term_at(applied) != term:
             message = f"the state of {self.name} ends with entry {applied} of term {term}; its log has"
-            raise Broken("state machine safety", f"{message} {wal.term_at(applied)} there", applied)
+            raise RuleBroken("state machine safety", f"{message} {wal.term_at(applied)} there", applied)
         if committed_at_start := self.raft.committed:  # 0 for a sole voter that has synced nothing yet
             self.ledger.check_follower_commit(self.name, committed_at_start, wal.term_at(committed_at_start))
 
@@ -156,9 +157,9 @@ class Watch:
         ledger = self.ledger
         if self.raft.machine.applied_index >= index and ledger.is_committed(index, term):
             return True
-        upto = min(index, ledger.commit)
-        held = self.disk.term_at(upto)
-        return held is not None and held != ledger.committed[upto]
+        common_index = min(index, ledger.commit)
+        disk_term = self.disk.term_at(common_index)
+        return disk_term is not None and disk_term != ledger.committed[common_index]
 
     # --- the log ------------------------------------------------------------------------------------------------------
 
@@ -167,78 +168,82 @@ class Watch:
         append, truncate, reset, set_term = wal.append, wal.truncate_from, wal.reset, wal.set_term
         rewrite, unload = wal.rewrite, wal.unload_before
 
-        def appending(payload: bytes, index: int, term: int) -> None:
+        def append_hook(payload: bytes, index: int, term: int) -> None:
             append(payload, index, term)
             self._judge(self.appended, payload, index, term)
 
-        def truncating(index: int) -> None:
+        def truncate_hook(index: int) -> None:
             if self.entries and index <= self.entries[-1][1]:
                 self._judge(self.truncating, index)
             truncate(index)
 
-        def resetting(index: int, term: int) -> None:
+        def reset_hook(index: int, term: int) -> None:
             self._judge(self.resetting, index, term)
             reset(index, term)
 
-        def setting_term(term: int, voted_for: str | None) -> None:
+        def set_term_hook(term: int, voted_for: str | None) -> None:
             self._judge(self.setting_term, term, voted_for)
             set_term(term, voted_for)
 
-        def unloading(index: int) -> None:
+        def unload_hook(index: int) -> None:
             self.flushed = index
             unload(index)
 
-        def rewriting() -> None:
-            before, listeners = list(self.entries), (wal.append, wal.truncate_from)
+        def rewrite_hook() -> None:
+            before, hooks = list(self.entries), (wal.append, wal.truncate_from)
             wal.append, wal.truncate_from = append, truncate  # a rewrite is atomic, so check only its result
             self.disk.removals_made += 1
             try:
                 rewrite()
             finally:
-                wal.append, wal.truncate_from = listeners
+                wal.append, wal.truncate_from = hooks
                 self._judge(self.rewritten, before)
 
-        wal.append, wal.truncate_from, wal.reset, wal.set_term = appending, truncating, resetting, setting_term
-        wal.rewrite, wal.unload_before = rewriting, unloading
+        wal.append, wal.truncate_from, wal.reset, wal.set_term = append_hook, truncate_hook, reset_hook, set_term_hook
+        wal.rewrite, wal.unload_before = rewrite_hook, unload_hook
 
     def rewritten(self, before: list[tuple[bytes, int, int]]) -> None:
         """Check that a rewrite changed no entries and dropped only applied ones."""
         first = min(self.wal.first_index, self.raft.machine.applied_index)
         if self.entries != [entry for entry in before if entry[1] >= first]:
-            raise Broken("nothing durable is lost", f"{self.name} has lost or changed entries by rewriting its log")
+            raise RuleBroken("nothing durable is lost", f"{self.name} has lost or changed entries by rewriting its log")
 
     def appended(self, payload: bytes, index: int, term: int) -> None:
         entries = self.entries
         previous_term = entries[-2][2] if len(entries) > 1 else None
         if self.core._SyncObj__raftState == _LEADER:
             if self.led_term != self.core._SyncObj__raftCurrentTerm:
-                self._elected(before=index)  # this entry is appended during the election itself
+                self._elected(first_own_index=index)  # this entry is appended during the election itself
             if term != self.led_term:
-                raise Broken(
+                raise RuleBroken(
                     "log matching", f"{self.name} leads term {self.led_term} but appends in term {term}", index
                 )
             if self._refused and id(payload) in self._refused:
-                raise Broken("responses", f"{self.name} appends entry {index} after definitively rejecting it", index)
+                raise RuleBroken(
+                    "responses", f"{self.name} appends entry {index} after definitively rejecting it", index
+                )
             if self.ledger.appended(self.name, payload, index, term, previous_term):
-                raise Broken("log matching", f"{self.name} creates entry {index} of term {term} a second time", index)
+                raise RuleBroken(
+                    "log matching", f"{self.name} creates entry {index} of term {term} a second time", index
+                )
             if payload[0] == _MEMBERS and self.wal.term_at(self.raft.committed) != term:
                 message = (
                     f"{self.name} appends configuration {index} before it has committed anything in its term {term}"
                 )
-                raise Broken("configuration", message, index)
+                raise RuleBroken("configuration", message, index)
             if payload[0] == _MEMBERS and self.changes and self.changes[-1][0] > self.raft.committed:
                 message = f"{self.name} appends configuration {index} while {self.changes[-1][0]} is not committed"
-                raise Broken("configuration", message, self.changes[-1][0], index)
+                raise RuleBroken("configuration", message, self.changes[-1][0], index)
         elif not self.ledger.appended(self.name, payload, index, term, previous_term):
-            message = f"{self.name} accepts entry {index} of term {term}, which no leader created: {text(payload)}"
-            raise Broken("log matching", message, index)
+            message = f"{self.name} accepts entry {index} of term {term}, which no leader created: {describe_payload(payload)}"
+            raise RuleBroken("log matching", message, index)
         if payload[0] == _MEMBERS:
             # A joining node starts with the cluster's current configuration, and then replays older ones from the log.
             has_joined = bool(self.changes or self.raft.machine.members)
             before, after = self.configuration(), Configuration.decode(payload[1:])
             if self.core._SyncObj__raftState == _LEADER and not after.is_voter(self.name):
                 message = f"leader {self.name} appends configuration {index}, in which it is not a voter"
-                raise Broken("configuration", message, index)
+                raise RuleBroken("configuration", message, index)
             self.changes.append((index, after))
             self.members_seen = None
             if has_joined or self.core._SyncObj__raftState == _LEADER:
@@ -248,17 +253,19 @@ class Watch:
         self.disk.removals_made += 1
         self._forget_changes(index)
         if self.core._SyncObj__raftState == _LEADER:
-            raise Broken("leader append-only", f"leader {self.name} truncates its log at entry {index}", index)
-        own = self.wal.term_at(index)
-        if own is not None and self.ledger.is_committed(index, own):
-            raise Broken("commit safety", f"{self.name} removes entry {index} of term {own}, which is committed", index)
+            raise RuleBroken("leader append-only", f"leader {self.name} truncates its log at entry {index}", index)
+        term = self.wal.term_at(index)
+        if term is not None and self.ledger.is_committed(index, term):
+            raise RuleBroken(
+                "commit safety", f"{self.name} removes entry {index} of term {term}, which is committed", index
+            )
         if index <= max(self.commit, self.raft.machine.applied_index):
             message = f"{self.name} removes entry {index}, but had regarded entries up to {self.commit} as committed"
-            raise Broken("commit safety", f"{message} and applied {self.raft.machine.applied_index}", index)
+            raise RuleBroken("commit safety", f"{message} and applied {self.raft.machine.applied_index}", index)
         leader = self.checks.leader_of(self.core._SyncObj__raftCurrentTerm)
-        if leader is not None and own is not None and leader.wal.term_at(index) == own:
-            message = f"{self.name} removes entry {index} of term {own}, which its leader {leader.name} also holds"
-            raise Broken("no needless truncation", message, index)
+        if leader is not None and term is not None and leader.wal.term_at(index) == term:
+            message = f"{self.name} removes entry {index} of term {term}, which its leader {leader.name} also holds"
+            raise RuleBroken("no needless truncation", message, index)
 
     def resetting(self, index: int, term: int) -> None:
         """Check the log reset that accompanies a snapshot install."""
@@ -267,9 +274,11 @@ class Watch:
         self.members_seen = None
         wal = self.wal
         if self.core._SyncObj__raftState == _LEADER:
-            raise Broken("leader append-only", f"leader {self.name} replaces its log with a snapshot at {index}", index)
+            raise RuleBroken(
+                "leader append-only", f"leader {self.name} replaces its log with a snapshot at {index}", index
+            )
         if index < self.commit:
-            raise Broken(
+            raise RuleBroken(
                 "commit safety", f"{self.name} is rolled back from entry {self.commit} to {index} by a snapshot", index
             )
         if wal.term_at(index) == term and wal.last_index > index:
@@ -277,7 +286,7 @@ class Watch:
                 f"{self.name} drops entries {index + 1} to {wal.last_index} for a snapshot "
                 f"of entry {index}, which its log"
             )
-            raise Broken("no needless truncation", f"{message} holds", index, wal.last_index)
+            raise RuleBroken("no needless truncation", f"{message} holds", index, wal.last_index)
         self.ledger.check_applied(self.name, index, term)
 
     def _forget_changes(self, index: int) -> None:
@@ -288,9 +297,11 @@ class Watch:
     def setting_term(self, term: int, voted_for: str | None) -> None:
         wal = self.wal
         if term < wal.term:
-            raise Broken("terms", f"{self.name} lowers its term from {wal.term} to {term}")
+            raise RuleBroken("terms", f"{self.name} lowers its term from {wal.term} to {term}")
         if term == wal.term and wal.voted_for not in (None, voted_for):
-            raise Broken("one vote", f"{self.name} voted for {wal.voted_for} in term {term}, and now for {voted_for}")
+            raise RuleBroken(
+                "one vote", f"{self.name} voted for {wal.voted_for} in term {term}, and now for {voted_for}"
+            )
 
     # --- the engine ---------------------------------------------------------------------------------------------------
 
@@ -299,33 +310,33 @@ class Watch:
         self.engine, self.core = engine, engine._core
         self.engine_commit = 0
         self.commit = self.raft.committed
-        tick, deliver, adopt_term, stepped = engine.tick, engine.deliver, engine.adopt_term, self.stepped
+        tick, deliver, adopt_term, after_step = engine.tick, engine.deliver, engine.adopt_term, self.stepped
         deliver_ack = engine.deliver_ack
         matched: dict[str, tuple[int, int]] = {}  # peer -> last checked (term, match index)
 
-        def ticking(*, campaign: bool = False) -> None:
+        def tick_hook(*, campaign: bool = False) -> None:
             self.before_tick = self.configuration()
             tick(campaign=campaign)
-            stepped()
+            after_step()
             self.before_tick = None
 
-        def delivering(peer: str, message: dict[str, Any]) -> None:
+        def deliver_hook(peer: str, message: dict[str, Any]) -> None:
             deliver(peer, message)
-            stepped()
+            after_step()
 
-        def delivering_ack(peer: str, next_index: int, success: bool, is_news: bool = True) -> None:
-            deliver_ack(peer, next_index, success, is_news)
+        def deliver_ack_hook(peer: str, next_index: int, success: bool, is_new: bool = True) -> None:
+            deliver_ack(peer, next_index, success, is_new)
             match = (self.led_term, engine.match_index(peer))
             if match != matched.get(peer):
                 matched[peer] = match
                 self._judge(self.matches, peer, match[1])
 
-        def adopting(term: int) -> None:
+        def adopt_term_hook(term: int) -> None:
             adopt_term(term)
-            stepped()
+            after_step()
 
-        engine.tick, engine.deliver, engine.deliver_ack = ticking, delivering, delivering_ack
-        engine.adopt_term = adopting
+        engine.tick, engine.deliver, engine.deliver_ack = tick_hook, deliver_hook, deliver_ack_hook
+        engine.adopt_term = adopt_term_hook
 
     def stepped(self) -> None:
         """Check any election or commit that the engine's last step caused."""
@@ -336,7 +347,7 @@ class Watch:
             self.engine_commit = core._SyncObj__raftCommitIndex
             self._judge(self.commit_moved)
 
-    def _elected(self, before: int = 0) -> None:
+    def _elected(self, first_own_index: int = 0) -> None:
         """Check a new leader. `first_own_index` is the entry, if any, that it has already appended in its term."""
         ledger, term = self.ledger, self.core._SyncObj__raftCurrentTerm
         self.led_term = term
@@ -352,16 +363,16 @@ class Watch:
                     votes.append(member.name)
         if len(votes) < configuration.quorum:
             message = f"{self.name} became leader of term {term} with the votes of {votes} in configuration"
-            raise Broken("election safety", f"{message} {describe_members(configuration)}")
+            raise RuleBroken("election safety", f"{message} {describe_members(configuration)}")
         # Votes may arrive late, so entries committed in a later term need not be in this leader's log.
         index, wal = ledger.committed_before(term), self.wal
-        last = before - 1 if before else wal.last_index
+        last = first_own_index - 1 if first_own_index else wal.last_index
         if last < index or (index >= wal.first_index and wal.term_at(index) != ledger.committed[index]):
-            held = wal.term_at(index) if index <= last else None
+            log_term = wal.term_at(index) if index <= last else None
             message = (
                 f"{self.name} became leader of term {term} without entry {index} of term {ledger.committed[index]}"
             )
-            raise Broken("leader completeness", f"{message}, which is committed; it holds {held} there", index)
+            raise RuleBroken("leader completeness", f"{message}, which is committed; it holds {log_term} there", index)
 
     def commit_moved(self) -> None:
         """Check the node's commit index if it has changed."""
@@ -369,7 +380,9 @@ class Watch:
         if commit in (self.commit, 0):
             return  # 0 for a sole voter that has synced nothing yet
         if commit < self.commit:
-            raise Broken("commit safety", f"{self.name} lowers its commit index from {self.commit} to {commit}", commit)
+            raise RuleBroken(
+                "commit safety", f"{self.name} lowers its commit index from {self.commit} to {commit}", commit
+            )
         self.commit = commit
         ledger, term = self.ledger, self.wal.term_at(commit)
         # The leader may have committed and then stepped down in the same step.
@@ -382,7 +395,7 @@ class Watch:
     def _check_quorum(self, commit: int, term: int | None) -> None:
         """Check that the entry being committed is durable on a majority of the voters."""
         if term is None or self.wal.first_index > self.ledger.commit + 1:
-            raise Broken("commit safety", f"{self.name} commits entry {commit}, which it does not hold", commit)
+            raise RuleBroken("commit safety", f"{self.name} commits entry {commit}, which it does not hold", commit)
         configuration = self.configuration()
         if self.before_tick is not None and self.changes and self.changes[-1][0] > commit:
             # A leader that appends a configuration during this tick still counted with the previous one. That is safe,
@@ -391,7 +404,7 @@ class Watch:
         voters = [member for member in configuration.members if member.voter]
         if term != self.led_term and len(voters) > 1:
             message = f"{self.name} commits entry {commit} of term {term} by counting replicas in term {self.led_term}"
-            raise Broken("commit safety", f"{message} (figure 8 of the Raft paper)", commit)
+            raise RuleBroken("commit safety", f"{message} (figure 8 of the Raft paper)", commit)
         holders = []
         for member in voters:
             disk = self.checks.disk_of(member.name, member.node_id)
@@ -399,7 +412,7 @@ class Watch:
                 holders.append(member.name)
         if 2 * len(holders) <= len(voters):
             message = f"{self.name} commits entry {commit} of term {term}, which is only on the disks of {holders}"
-            raise Broken("commit durability", f"{message}; voters are {describe_members(configuration)}", commit)
+            raise RuleBroken("commit durability", f"{message}; voters are {describe_members(configuration)}", commit)
 
     def matches(self, peer: str, index: int) -> None:
         """Check a leader's match index for `peer` against the peer's disk.
@@ -410,14 +423,14 @@ class Watch:
         term, member = self.wal.term_at(index), self.configuration().get(peer)
         if term is None or member is None or self.core._SyncObj__raftState != _LEADER:
             return
-        disk, there = self.checks.disk_of(peer, member.node_id), self.checks.watch_of(peer)
-        if disk is None or (disk.term if there is None else there.wal.term) > self.led_term:
+        disk, peer_monitor = self.checks.disk_of(peer, member.node_id), self.checks.watch_of(peer)
+        if disk is None or (disk.term if peer_monitor is None else peer_monitor.wal.term) > self.led_term:
             return
         if not disk.holds(index, term) and not disk.held_before_a_loss(index, term):
             message = (
                 f"{self.name} believes that {peer} holds entry {index} of term {term}, but the disk of {peer} does not"
             )
-            raise Broken("acknowledged is proven", message, index)
+            raise RuleBroken("acknowledged is proven", message, index)
 
     # --- promises to peers --------------------------------------------------------------------------------------------
 
@@ -426,14 +439,14 @@ class Watch:
         send = transport.send
         last: tuple[str, bytes, int] = ("", b"", 0)
 
-        def sending(peer: str, body: bytes) -> bool:
+        def send_hook(peer: str, body: bytes) -> bool:
             nonlocal last
-            if body[1] in _PROMISES and last != (said := (peer, body, self.disk.removals_made)):
-                last = said  # heartbeat replies are identical, so check only the first
+            if body[1] in _PROMISES and last != (promise := (peer, body, self.disk.removals_made)):
+                last = promise  # heartbeat replies are identical, so check only the first
                 self._judge(self.promising, peer, messages.decode(body))
             return send(peer, body)  # type: ignore[no-any-return]
 
-        transport.send = sending
+        transport.send = send_hook
 
     def promising(self, peer: str, message: messages.Message) -> None:
         """Check a message that the node is about to send."""
@@ -444,45 +457,54 @@ class Watch:
             if disk.term < term or (disk.term == term and disk.voted_for != candidate):
                 disk.refresh()
             if disk.term < term or (disk.term == term and disk.voted_for != candidate):
-                message_text = f"{self.name} reports its vote for {candidate} in term {term}, but its disk records"
-                raise Broken("promises are durable", f"{message_text} {disk.voted_for} in term {disk.term}")
+                problem = f"{self.name} reports its vote for {candidate} in term {term}, but its disk records"
+                raise RuleBroken("promises are durable", f"{problem} {disk.voted_for} in term {disk.term}")
             if isinstance(message, VoteReply):
                 self._check_up_to_date(peer, term)
             return
         if disk.term < term:
             disk.refresh()
             if disk.term < term:
-                told = f"{self.name} replies to {peer} in term {term}, but its disk records term {disk.term}"
-                raise Broken("promises are durable", told)
+                description = f"{self.name} replies to {peer} in term {term}, but its disk records term {disk.term}"
+                raise RuleBroken("promises are durable", description)
         if isinstance(message, AppendReply) and message.success:
             self._check_acknowledged(peer, term, message.next_index - 1)
         else:
             assert isinstance(message, AppendReply | ReadAck)
 
     def _check_acknowledged(self, peer: str, term: int, index: int) -> None:
-        held = self.disk.reaches(index)
-        if held is None:
+        disk_term = self.disk.reaches(index)
+        if disk_term is None:
             message = (
                 f"{self.name} acknowledges up to entry {index} to {peer}, but its durable log ends at {self.disk.last}"
             )
-            raise Broken("promises are durable", message, index)
+            raise RuleBroken("promises are durable", message, index)
         leader = self.checks.leader_of(term)
-        if held and leader is not None and index >= leader.wal.first_index and leader.wal.term_at(index) != held:
-            message = f"{self.name} acknowledges entry {index}, which is of term {held} on its disk, but its leader"
-            raise Broken("acknowledged is proven", f"{message} {leader.name} has {leader.wal.term_at(index)}", index)
+        if (
+            disk_term
+            and leader is not None
+            and index >= leader.wal.first_index
+            and leader.wal.term_at(index) != disk_term
+        ):
+            message = (
+                f"{self.name} acknowledges entry {index}, which is of term {disk_term} on its disk, but its leader"
+            )
+            raise RuleBroken(
+                "acknowledged is proven", f"{message} {leader.name} has {leader.wal.term_at(index)}", index
+            )
 
     def _check_up_to_date(self, candidate: str, term: int) -> None:
-        asking = self.checks.watch_of(candidate)
-        if asking is None or not asking.engine.is_candidate or asking.engine.term != term:
+        requester = self.checks.watch_of(candidate)
+        if requester is None or not requester.engine.is_candidate or requester.engine.term != term:
             return
         if self.wal.last_term == term:
             return  # another leader sent these entries while the vote was being synced
-        theirs, ours = (asking.wal.last_term, asking.wal.last_index), (self.wal.last_term, self.wal.last_index)
+        theirs, ours = (requester.wal.last_term, requester.wal.last_index), (self.wal.last_term, self.wal.last_index)
         if theirs < ours:
             message = (
                 f"{self.name} (last term and index {ours}) votes in term {term} for {candidate}, which ends at {theirs}"
             )
-            raise Broken("leader completeness", message, ours[1])
+            raise RuleBroken("leader completeness", message, ours[1])
 
     # --- state --------------------------------------------------------------------------------------------------------
 
@@ -490,41 +512,39 @@ class Watch:
         """Hook into the state machine by swapping its class, because slots prevent patching the instance."""
         watch = self
         machine: Any = self.raft.machine
-        plain: Any = type(machine)
+        base_class: Any = type(machine)
         is_store = isinstance(machine, StoreMachine)
 
-        class Watched(plain):  # type: ignore[misc]
+        class MonitoredMachine(base_class):  # type: ignore[misc]
             __slots__ = ()
 
             def apply(self, index: int, term: int, kind: EntryKind, payload: Any) -> Any:
                 watch._judge(watch.applying, index, term, kind, payload)
-                result = plain.apply(self, index, term, kind, payload)
+                result = base_class.apply(self, index, term, kind, payload)
                 watch._judge(watch.applied, self, index, kind, payload, result, is_store)
                 return result
 
             def restore(self, path: str) -> None:
-                plain.restore(self, path)
+                base_class.restore(self, path)
                 watch._judge(watch.restored, self)
 
             def checkpoint(self, path: str) -> Checkpoint:
-                made: Checkpoint = plain.checkpoint(self, path)
-                if made.index == self.applied_index and not getattr(self, "is_applying", False):
-                    watch._judge(watch.digest, self, made.index)
-                return made
+                checkpoint: Checkpoint = base_class.checkpoint(self, path)
+                if checkpoint.index == self.applied_index and not getattr(self, "is_applying", False):
+                    watch._judge(watch.digest, self, checkpoint.index)
+                return checkpoint
 
-        machine.__class__ = Watched
+        machine.__class__ = MonitoredMachine
 
     def applying(self, index: int, term: int, kind: EntryKind, payload: Any) -> None:
         if index > self.ledger.commit:
             self.commit_moved()  # the commit index of a sole voter follows its disk, not its engine
         self.ledger.check_applied(self.name, index, term)
-        whole: Any = payload.obj if isinstance(payload, memoryview) else bytes([kind]) + payload
-        known = self.ledger.entries[index, term][0]
-        if whole is not known and whole != known:
-            message = (
-                f"{self.name} applies {text(whole)} as entry {index} of term {term}, but that entry is {text(known)}"
-            )
-            raise Broken("state machine safety", message, index)
+        actual: Any = payload.obj if isinstance(payload, memoryview) else bytes([kind]) + payload
+        expected = self.ledger.entries[index, term][0]
+        if actual is not expected and actual != expected:
+            message = f"{self.name} applies {describe_payload(actual)} as entry {index} of term {term}, but that entry is {describe_payload(expected)}"
+            raise RuleBroken("state machine safety", message, index)
 
     def applied(self, machine: Any, index: int, kind: EntryKind, payload: Any, result: Any, is_store: bool) -> None:
         if not self.ledger.has_applied(self.name, index, result) and is_store and kind == _DATA:
@@ -550,31 +570,31 @@ class Watch:
         raft: Any = self.raft
         propose, read_index, build_engine = raft.propose_entry, raft.read_index, raft._build_engine
 
-        def proposing(entry: bytes, done: Callable[[Any, KvError | None], None]) -> None:
-            def answered(result: Any, error: KvError | None) -> None:
+        def propose_hook(entry: bytes, done: Callable[[Any, KvError | None], None]) -> None:
+            def on_response(result: Any, error: KvError | None) -> None:
                 self._judge(self.answered, entry, result, error)
                 done(result, error)
 
             if entry[0] == _DATA and isinstance(raft.machine, StoreMachine):
                 self.checks.redis_time.proposed(entry[1:], len(raft._members.voters))
-            propose(entry, answered)
+            propose(entry, on_response)
 
-        def reading(done: Callable[[KvError | None], None]) -> None:
-            needed = self.ledger.acknowledged
+        def read_index_hook(done: Callable[[KvError | None], None]) -> None:
+            min_index = self.ledger.acknowledged
 
-            def passed(error: KvError | None) -> None:
-                if error is None and raft.machine.applied_index < needed:
-                    self._judge(self.read_too_early, needed)
+            def on_ready(error: KvError | None) -> None:
+                if error is None and raft.machine.applied_index < min_index:
+                    self._judge(self.read_too_early, min_index)
                 done(error)
 
-            read_index(passed)
+            read_index(on_ready)
 
-        def building() -> None:
+        def build_engine_hook() -> None:
             build_engine()
             self._listen_to_engine()
             self.stepped()
 
-        raft.propose_entry, raft.read_index, raft._build_engine = proposing, reading, building
+        raft.propose_entry, raft.read_index, raft._build_engine = propose_hook, read_index_hook, build_engine_hook
 
     def answered(self, entry: bytes, result: Any, error: KvError | None) -> None:
         """Check the response to an entry that was proposed on this node."""
@@ -585,18 +605,20 @@ class Watch:
             known = ledger.entries.get((index, committed)) if committed is not None else None
             if known is None or (known[0] is not entry and known[0] != entry):
                 message = f"{self.name} responds with the result of entry {index}, which belongs to another request"
-                raise Broken("responses", f"{message}; expected {text(entry)}", index)
+                raise RuleBroken("responses", f"{message}; expected {describe_payload(entry)}", index)
             ledger.has_applied(self.name, index, result)
         elif not isinstance(error, OutcomeUnknown):
             # The entry must never reach the log. Keep a reference so that its id() is not reused.
             self._refused[id(entry)] = entry
-            if any(held[0] is entry for held in self.entries[-16:]):
-                raise Broken("responses", f"{self.name} rejects an entry that is in its log: {text(entry)}")
+            if any(logged[0] is entry for logged in self.entries[-16:]):
+                raise RuleBroken(
+                    "responses", f"{self.name} rejects an entry that is in its log: {describe_payload(entry)}"
+                )
 
-    def read_too_early(self, needed: int) -> None:
+    def read_too_early(self, min_index: int) -> None:
         applied = self.raft.machine.applied_index
-        message = f"{self.name} serves a read at entry {applied}, but {needed} was acknowledged before it started"
-        raise Broken("linearizable reads", message, needed)
+        message = f"{self.name} serves a read at entry {applied}, but {min_index} was acknowledged before it started"
+        raise RuleBroken("linearizable reads", message, min_index)
 
     # --- the configuration --------------------------------------------------------------------------------------------
 
@@ -612,12 +634,16 @@ class Watch:
         """Check the configuration after a callback that may have changed it."""
         raft, core = self.raft, self.core
         self.members_seen, self.voting_seen = raft._members, core._SyncObj__otherNodes
-        due = self.configuration()
-        if raft._members.members != due.members:
-            message = f"{self.name} uses {describe_members(raft._members)}, but its log says {describe_members(due)}"
-            raise Broken("configuration", message)
-        voting = {node.id for node in core._SyncObj__otherNodes}
-        learning = {node.id for node in core._SyncObj__readonlyNodes}
-        if voting != due.voters - {self.name} or learning != due.learners - {self.name}:
-            message = f"the engine of {self.name} has voters {sorted(voting)} and learners {sorted(learning)}"
-            raise Broken("configuration", f"{message} besides itself, but its log says {describe_members(due)}")
+        expected = self.configuration()
+        if raft._members.members != expected.members:
+            message = (
+                f"{self.name} uses {describe_members(raft._members)}, but its log says {describe_members(expected)}"
+            )
+            raise RuleBroken("configuration", message)
+        voters = {node.id for node in core._SyncObj__otherNodes}
+        learners = {node.id for node in core._SyncObj__readonlyNodes}
+        if voters != expected.voters - {self.name} or learners != expected.learners - {self.name}:
+            message = f"the engine of {self.name} has voters {sorted(voters)} and learners {sorted(learners)}"
+            raise RuleBroken(
+                "configuration", f"{message} besides itself, but its log says {describe_members(expected)}"
+            )

@@ -38,10 +38,10 @@ HEALTHY_S = 5.0 + WRITE_S
 # 5 s to recover, plus 5 s to transfer the entries or a snapshot.
 CATCH_UP_S = 10.0
 # Much shorter than `WRITE_S`, but long enough to add little to the workloads.
-_PAUSE_S = 0.5
+_WRITE_INTERVAL_S = 0.5
 
 
-class Progress:
+class ProgressCheck:
     """Call `start` when fault injection starts, then `sample` periodically until it ends."""
 
     def __init__(self, world: World) -> None:
@@ -70,7 +70,7 @@ class Progress:
                 world.story.tell("checks", "a write failed", code=error.code)
             else:
                 self._waiting_since = world.time.now_s
-            await asyncio.sleep(_PAUSE_S)
+            await asyncio.sleep(_WRITE_INTERVAL_S)
         await client.close()
 
     def sample(self, elapsed_s: float) -> None:
@@ -82,7 +82,9 @@ class Progress:
 
     def _note_health(self, since_s: float) -> None:
         world, before = self._world, self._healthy_since
-        rafts = {name: one.node.raft for name, one in world.machines.items() if one.node and not one.faults()}
+        rafts = {
+            name: machine.node.raft for name, machine in world.machines.items() if machine.node and not machine.faults()
+        }
         restarted = {name for name, raft in rafts.items() if self._rafts.get(name) is not raft}
         self._rafts = dict(rafts)
         self._healthy_since = {
@@ -91,15 +93,15 @@ class Progress:
             if not self._link_faults(*pair)
         }
 
-    def _link_faults(self, one: str, other: str) -> set[str]:
-        network, found = self._world.network, set()
-        for here, there in ((one, other), (other, one)):
-            link = network.link(here, there)
-            if network.is_cut(here, there):
-                found.add(f"cut {here}>{there}")
+    def _link_faults(self, first: str, second: str) -> set[str]:
+        network, faults = self._world.network, set()
+        for source, target in ((first, second), (second, first)):
+            link = network.link(source, target)
+            if network.is_cut(source, target):
+                faults.add(f"cut {source}>{target}")
             if link.latency_s or link.jitter_s or link.bytes_per_s:
-                found.add(f"slow {here}>{there}")
-        return found
+                faults.add(f"slow {source}>{target}")
+        return faults
 
     def _faults_around(self, machine: Machine) -> set[str]:
         return machine.faults().union(*(self._link_faults(machine.name, other) for other in self._world.machines))
@@ -112,10 +114,10 @@ class Progress:
         self._leader = world.leader()
         self._leader_faults = set() if self._leader is None else self._faults_around(self._leader)
 
-    def _has_been_healthy(self, names: Collection[str], for_s: float) -> bool:
+    def _has_been_healthy(self, names: Collection[str], duration_s: float) -> bool:
         now_s = self._world.time.now_s
         pairs = combinations_with_replacement(sorted(names), 2)
-        return all(now_s - self._healthy_since.get(pair, math.inf) >= for_s for pair in pairs)
+        return all(now_s - self._healthy_since.get(pair, math.inf) >= duration_s for pair in pairs)
 
     def _members(self, configuration: Configuration) -> set[str]:
         """Return the currently healthy members, excluding nodes that merely share a member's name."""
@@ -137,7 +139,7 @@ class Progress:
         names = [name for name in sorted(self._members(committed)) if self._has_been_healthy([name], HEALTHY_S)]
         for size in range(committed.quorum, len(names) + 1):
             for group in combinations(names, size):
-                is_majority = all(one.has_quorum(set(group)) for one in (committed, *newer))
+                is_majority = all(config.has_quorum(set(group)) for config in (committed, *newer))
                 if is_majority and self._has_been_healthy(group, HEALTHY_S):
                     return group
         return ()
@@ -151,11 +153,13 @@ class Progress:
         if not self._has_been_healthy(committed.voters, 0.0):
             world.counts.judged_degraded_s += elapsed_s
         if world.time.now_s - self._waiting_since > WRITE_S:
-            sick = {name: sorted(faults) for name, one in world.machines.items() if (faults := one.faults())}
+            unhealthy = {
+                name: sorted(faults) for name, machine in world.machines.items() if (faults := machine.faults())
+            }
             world.violation(
                 "writes during faults",
                 f"{' '.join(majority)} have been healthy and connected for {HEALTHY_S:.0f} s, but no write has "
-                f"succeeded for {WRITE_S:.0f} s; faults: {sick}; {world.states()}",
+                f"succeeded for {WRITE_S:.0f} s; faults: {unhealthy}; {world.states()}",
             )
 
     def _check_catching_up(self) -> None:
@@ -168,13 +172,13 @@ class Progress:
             node, key = world.machines[name].node, (leader.name, raft.term, name)
             if node is None or not self._has_been_healthy([leader.name, name], 0.0):
                 continue
-            due_s, index = before.get(key, (now_s, 0))
+            deadline_s, index = before.get(key, (now_s, 0))
             if node.machine.applied_index >= index:
-                due_s, index = now_s + CATCH_UP_S, raft.committed
-            elif now_s > due_s and self._has_been_healthy([leader.name, name], CATCH_UP_S):
+                deadline_s, index = now_s + CATCH_UP_S, raft.committed
+            elif now_s > deadline_s and self._has_been_healthy([leader.name, name], CATCH_UP_S):
                 world.violation(
                     "catching up",
                     f"{name} and its leader {leader.name} have been healthy and connected for {CATCH_UP_S:.0f} s, "
                     f"but {name} has not applied entry {index}, which was committed earlier; {world.states()}",
                 )
-            self._targets[key] = due_s, index
+            self._targets[key] = deadline_s, index

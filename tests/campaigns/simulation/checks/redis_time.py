@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from kvstore.redis.node.time import RedisTime
-from tests.campaigns.simulation.checks.ledger import Broken
+from tests.campaigns.simulation.checks.ledger import RuleBroken
 
 if TYPE_CHECKING:
     from tests.campaigns.simulation.cluster.world import World
 
 RULE = "redis time"
 # Slightly longer than the 5 s for which a node reuses a clock sample.
-_REMEMBERED_S = 6.0
+_SAMPLE_LIFETIME_S = 6.0
 # Clocks within 25 ms count as equal, and a slow response can hide a further 200 ms.
 _SLACK_MS = 250
 
@@ -30,24 +30,24 @@ class RedisTimeCheck:
         """Record that a leader has just stamped an entry."""
         world = self._world
         machines = *world.machines.values(), *world.retired  # a clock sample can outlive its machine
-        wrong = sum(machine.clock.was_wrong(_REMEMBERED_S) for machine in machines)
-        are_right = wrong <= (1 if voters > 1 else 0)
-        self._proposed[hash(payload)] = (world.time.wall_ms(), are_right)
-        if not are_right:
+        wrong_clocks = sum(machine.clock.was_wrong(_SAMPLE_LIFETIME_S) for machine in machines)
+        clocks_ok = wrong_clocks <= (1 if voters > 1 else 0)
+        self._proposed[hash(payload)] = (world.time.wall_ms(), clocks_ok)
+        if not clocks_ok:
             self._may_be_ahead = True  # permanently, because Redis time never decreases
             world.history.wrong_times_s.append(world.time.now_s)
 
-    def applied(self, who: str, index: int, payload: bytes, time: RedisTime | None) -> None:
+    def applied(self, node_name: str, index: int, payload: bytes, time: RedisTime | None) -> None:
         """Check Redis time after a DATA entry is applied for the first time. Raises `RuleBroken`."""
         last, self._last = self._last, time
-        real_ms, are_right = self._proposed.pop(hash(payload), (0, False))
+        real_ms, clocks_ok = self._proposed.pop(hash(payload), (0, False))
         if last is not None and (time is None or time.now_ms < last.now_ms):
-            raise Broken(RULE, f"entry {index} sets Redis time back from {last} to {time} on {who}", index)
-        if time is None or time == last or not are_right:  # entries without clock samples do not change it
+            raise RuleBroken(RULE, f"entry {index} sets Redis time back from {last} to {time} on {node_name}", index)
+        if time is None or time == last or not clocks_ok:  # entries without clock samples do not change it
             return
         ahead_ms = time.now_ms - self._world.time.wall_ms()
         if ahead_ms > _SLACK_MS and not self._may_be_ahead:
-            raise Broken(RULE, f"after entry {index}, Redis time is {ahead_ms} ms ahead on {who}", index)
+            raise RuleBroken(RULE, f"after entry {index}, Redis time is {ahead_ms} ms ahead on {node_name}", index)
         if real_ms - time.now_ms > time.doubt_ms + _SLACK_MS:
-            message = f"after entry {index}, Redis time is {real_ms - time.now_ms} ms behind on {who}"
-            raise Broken(RULE, f"{message}, but its uncertainty is only {time.doubt_ms} ms", index)
+            message = f"after entry {index}, Redis time is {real_ms - time.now_ms} ms behind on {node_name}"
+            raise RuleBroken(RULE, f"{message}, but its uncertainty is only {time.doubt_ms} ms", index)

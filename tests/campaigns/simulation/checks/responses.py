@@ -11,14 +11,14 @@ from __future__ import annotations
 
 from kvstore.protocol import codec
 from kvstore.protocol.model import CloseSession, ErrorResult, KeepSession
-from tests.campaigns.simulation.checks.ledger import Broken, shortened
+from tests.campaigns.simulation.checks.ledger import RuleBroken, short_repr
 
 _ERROR_TAG = 127
 # Requests that renew or close a session. Their seq is ignored.
 _SESSION_REQUESTS = frozenset({KeepSession, CloseSession})
 
 
-class Responses:
+class ExactlyOnceCheck:
     def __init__(self) -> None:
         self._executed: dict[tuple[int, int], tuple[int, bytes]] = {}  # (session, seq) -> (index, response)
         # A request may be rejected as `overloaded` before or after its acknowledgement is processed, so these two are
@@ -31,7 +31,7 @@ class Responses:
         """Check a DATA entry that was applied for the first time. `payload` excludes the kind byte."""
         items = codec.decode_batch(payload).items
         if len(items) != len(responses):
-            raise Broken(
+            raise RuleBroken(
                 "exactly once", f"entry {index} has {len(items)} requests but {len(responses)} responses", index
             )
         for item, response in zip(items, responses, strict=True):
@@ -40,27 +40,27 @@ class Responses:
 
     def _item(self, index: int, item: codec.BatchItem, response: bytes) -> None:
         session, seq = item.session, item.seq
-        refusal = _refusal(response) if response[1] == _ERROR_TAG else ""
-        if refusal == "unauthenticated":
+        error_code = _error_code(response) if response[1] == _ERROR_TAG else ""
+        if error_code == "unauthenticated":
             return  # the access key was rejected before the session was consulted
-        if refusal == "session_expired":
+        if error_code == "session_expired":
             self._gone.setdefault(session, index)
             return
         sent = self._sent_acked_below[session] = max(self._sent_acked_below.get(session, 1), item.acked_below)
-        if refusal == "overloaded":
+        if error_code == "overloaded":
             return
         if session in self._gone:
             message = f"session {session} expired at entry {self._gone[session]}, but is alive again at {index}"
-            raise Broken("exactly once", message, self._gone[session], index)
+            raise RuleBroken("exactly once", message, self._gone[session], index)
         acked = self._acked_below.get(session, 1)
         if item.acked_below > acked:
             self._acked_below[session] = acked = item.acked_below
         if type(item.request) in _SESSION_REQUESTS or seq < 1:
             return
         known = self._executed.get((session, seq))
-        if refusal == "stale_sequence":
+        if error_code == "stale_sequence":
             if seq >= sent:
-                raise Broken(
+                raise RuleBroken(
                     "exactly once", f"entry {index} rejects request {seq} of session {session} as stale", index
                 )
             self._acked_below[session] = max(acked, seq + 1)
@@ -69,19 +69,19 @@ class Responses:
                 f"entry {index} executes request {seq} of session {session} again, though all "
                 f"below {acked} are acknowledged"
             )
-            raise Broken("exactly once", f"{message}: {shortened(response)}", index)
+            raise RuleBroken("exactly once", f"{message}: {short_repr(response)}", index)
         elif known is not None:
             if known[1] != response:
                 message = (
-                    f"request {seq} of session {session} got {shortened(known[1])} from entry {known[0]} and "
-                    f"{shortened(response)} from entry {index}"
+                    f"request {seq} of session {session} got {short_repr(known[1])} from entry {known[0]} and "
+                    f"{short_repr(response)} from entry {index}"
                 )
-                raise Broken("exactly once", message, known[0], index)
-        elif refusal != "session_full":
+                raise RuleBroken("exactly once", message, known[0], index)
+        elif error_code != "session_full":
             self._executed[session, seq] = (index, response)
 
 
-def _refusal(response: bytes) -> str:
+def _error_code(response: bytes) -> str:
     result = codec.decode_result(response)
     assert isinstance(result, ErrorResult)
     return result.code

@@ -22,12 +22,12 @@ from typing import TYPE_CHECKING, Any
 from kvstore.raft.log.storage_failure import DiskUnresponsive, StateDamaged
 from kvstore.raft.node import RaftNode
 from tests.campaigns.simulation.checks import conduct
-from tests.campaigns.simulation.checks.conduct import Conduct
+from tests.campaigns.simulation.checks.conduct import ConductMonitor
 from tests.campaigns.simulation.checks.disk_log import DurableLog
-from tests.campaigns.simulation.checks.ledger import Broken, Ledger, describe_members, shortened, text
-from tests.campaigns.simulation.checks.process import Watch
+from tests.campaigns.simulation.checks.ledger import Ledger, RuleBroken, describe_members, describe_payload, short_repr
+from tests.campaigns.simulation.checks.process import ProcessMonitor
 from tests.campaigns.simulation.checks.redis_time import RedisTimeCheck
-from tests.campaigns.simulation.checks.responses import Responses
+from tests.campaigns.simulation.checks.responses import ExactlyOnceCheck
 from tests.campaigns.simulation.report.outcome import Violation
 
 if TYPE_CHECKING:
@@ -98,9 +98,9 @@ class Checks:
     def __init__(self, world: World) -> None:
         self.world = world
         self.ledger = Ledger(world.counts)
-        self.responses = Responses()
+        self.responses = ExactlyOnceCheck()
         self.redis_time = RedisTimeCheck(world)
-        self.watches: dict[str, Watch] = {}  # by machine name, including exited processes
+        self.watches: dict[str, ProcessMonitor] = {}  # by machine name, including exited processes
         self._disks: dict[str, DurableLog] = {}  # by node id
         self._newest: dict[str, str] = {}  # name -> node id of the newest node with that name
         self._next_digest = DIGEST_ENTRIES
@@ -124,11 +124,11 @@ class Checks:
             self._disks[node_id] = disk
         disk.is_frozen = False
         self._newest[name] = node_id
-        watch = self.watches[machine.name] = Watch(self, machine, machine.node, raft, disk)
+        watch = self.watches[machine.name] = ProcessMonitor(self, machine, machine.node, raft, disk)
         try:
             watch.begin()
-            Conduct(watch)
-        except Broken as broken:
+            ConductMonitor(watch)
+        except RuleBroken as broken:
             self.note(broken)
         self._raise_found()
 
@@ -148,7 +148,7 @@ class Checks:
         if raft._members is not watch.members_seen or watch.core._SyncObj__otherNodes is not watch.voting_seen:
             try:
                 watch.check_members()
-            except Broken as broken:
+            except RuleBroken as broken:
                 self.note(broken)
             self._raise_found()
 
@@ -164,7 +164,7 @@ class Checks:
         self._raise_found()
         try:
             self._check_end()
-        except Broken as broken:
+        except RuleBroken as broken:
             self.note(broken)
         self._raise_found()
 
@@ -175,31 +175,31 @@ class Checks:
 
     def uncommitted_configurations(self) -> list[Configuration]:
         """Return the uncommitted configurations on the disks of all nodes, running or not."""
-        found: list[Configuration] = []
+        configurations: list[Configuration] = []
         try:
             for node_id in self._newest.values():
-                found += self._disks[node_id].configurations_after(self.ledger.configuration_index)
-        except Broken as broken:
+                configurations += self._disks[node_id].configurations_after(self.ledger.configuration_index)
+        except RuleBroken as broken:
             self.note(broken)
         self._raise_found()
-        return found
+        return configurations
 
     # --- called by monitors -------------------------------------------------------------------------------------------
 
-    def note(self, broken: Broken) -> None:
+    def note(self, broken: RuleBroken) -> None:
         """Record the first violation, to be raised after the node's current callback returns."""
         if self._found is None:
             message = "\n".join([broken.message, *self._entries_at(broken.at), *self._nodes_at(broken.at)])
             self._found = Violation(broken.rule, message)
 
-    def leader_of(self, term: int) -> Watch | None:
+    def leader_of(self, term: int) -> ProcessMonitor | None:
         """Return the monitor of the running leader of `term`, if there is one."""
         for watch in self.watches.values():
             if watch.alive and watch.led_term == term and watch.engine.is_leader and watch.engine.term == term:
                 return watch
         return None
 
-    def watch_of(self, name: str) -> Watch | None:
+    def watch_of(self, name: str) -> ProcessMonitor | None:
         """Return the monitor of the named node, or None if it is down."""
         for watch in self.watches.values():
             if watch.alive and watch.name == name:
@@ -212,16 +212,18 @@ class Checks:
     def newest_id(self, name: str) -> str:
         return self._newest.get(name, "")
 
-    def committed(self, by: Watch, index: int) -> None:
+    def committed(self, leader: ProcessMonitor, index: int) -> None:
         """Check that leaders of later terms already hold an entry that has just been committed."""
         term = self.ledger.committed[index]
         for watch in self.watches.values():
-            if watch.alive and watch.led_term > by.led_term and watch.engine.is_leader:
-                held = watch.wal.term_at(index)
-                if held != term and index >= watch.wal.first_index:
-                    message = f"{by.name} commits entry {index} of term {term}; {watch.name}, leader of the later term"
-                    message = f"{message} {watch.led_term}, holds {held} there"
-                    raise Broken("leader completeness", message, index)
+            if watch.alive and watch.led_term > leader.led_term and watch.engine.is_leader:
+                log_term = watch.wal.term_at(index)
+                if log_term != term and index >= watch.wal.first_index:
+                    message = (
+                        f"{leader.name} commits entry {index} of term {term}; {watch.name}, leader of the later term"
+                    )
+                    message = f"{message} {watch.led_term}, holds {log_term} there"
+                    raise RuleBroken("leader completeness", message, index)
 
     def is_digest_due(self, index: int) -> bool:
         if index >= self._next_digest:
@@ -235,12 +237,12 @@ class Checks:
         if self._found is not None:
             raise self._found
 
-    def _gone(self, watch: Watch) -> None:
+    def _gone(self, watch: ProcessMonitor) -> None:
         watch.alive = False
         disk, wal = watch.disk, watch.wal
         try:
             disk.refresh()
-        except Broken as broken:
+        except RuleBroken as broken:
             self.note(broken)
         disk.is_frozen = True
         # The prefix on which disk and memory agree must survive, whatever happens to unsynced writes.
@@ -253,11 +255,11 @@ class Checks:
     def _found_on_disk(self, index: int, term: int, payload: bytes) -> None:
         known = self.ledger.entries.get((index, term))
         if known is None or known[0] != payload:
-            told = "nothing" if known is None else text(known[0])
-            message = f"entry {index} of term {term} is stored on disk as {text(payload)}, but the ledger has {told}"
-            raise Broken("log matching", message, index)
+            expected = "nothing" if known is None else describe_payload(known[0])
+            message = f"entry {index} of term {term} is stored on disk as {describe_payload(payload)}, but the ledger has {expected}"
+            raise RuleBroken("log matching", message, index)
 
-    def _check_failure(self, watch: Watch) -> None:
+    def _check_failure(self, watch: ProcessMonitor) -> None:
         watch.failure_seen = failure = watch.raft._failure
         if failure is None:
             return
@@ -265,14 +267,14 @@ class Checks:
         segment: str = getattr(watch.machine, "damaged_segment", "")  # rereading an unloaded entry from it may fail
         if failure.code == _REMOVED:
             # The node may not know yet that it was re-added.
-            knows = watch.node_id not in self.ledger.removed or watch.configuration().has_member(
+            should_know = watch.node_id not in self.ledger.removed or watch.configuration().has_member(
                 watch.name, watch.node_id
             )
-            if knows and self.ledger.is_member(watch.name, watch.node_id):
+            if should_know and self.ledger.is_member(watch.name, watch.node_id):
                 message = f"{watch.name} believes that it was removed, but it is a member: {failure.message}"
-                self.note(Broken("node stopped", message, self.ledger.configuration_index))
+                self.note(RuleBroken("node stopped", message, self.ledger.configuration_index))
         elif _cause(failure) not in expected and not (segment and f"{segment} is damaged" in failure.message):
-            self.note(Broken("node stopped", f"{watch.name} left consensus: {failure.code}: {failure.message}"))
+            self.note(RuleBroken("node stopped", f"{watch.name} left consensus: {failure.code}: {failure.message}"))
         self._raise_found()
 
     def _check_end(self) -> None:
@@ -283,14 +285,14 @@ class Checks:
             if watch is None or not ledger.is_member(watch.name, watch.node_id):
                 continue
             if not watch.alive or watch.raft.failure is not None:
-                raise Broken("whole at the end", f"{watch.name} is a member, but is not participating")
+                raise RuleBroken("whole at the end", f"{watch.name} is a member, but is not participating")
             applied[watch.name] = watch.raft.machine.applied_index
         indexes = sorted(set(applied.values()))
         if len(indexes) != 1:
-            raise Broken("whole at the end", f"members have not applied the same entries: {applied}", *indexes)
+            raise RuleBroken("whole at the end", f"members have not applied the same entries: {applied}", *indexes)
         if indexes[0] < ledger.acknowledged:
             message = f"all members have applied up to {indexes[0]}, but {ledger.acknowledged} was acknowledged"
-            raise Broken("whole at the end", message, ledger.acknowledged)
+            raise RuleBroken("whole at the end", message, ledger.acknowledged)
         for watch in self.watches.values():
             if watch.alive and watch.name in applied:
                 watch.digest(watch.raft.machine, indexes[0])
@@ -301,11 +303,11 @@ class Checks:
         """Describe every entry that was ever created at these indexes."""
         lines = []
         for index in sorted(set(indexes)):
-            terms = sorted(term for at, term in self.ledger.entries if at == index)
+            terms = sorted(term for entry_index, term in self.ledger.entries if entry_index == index)
             for term in terms:
                 committed = "  committed" if self.ledger.is_committed(index, term) else ""
                 payload = self.ledger.entries[index, term][0]
-                lines.append(f"    entry {index} of term {term}: {shortened(text(payload))}{committed}")
+                lines.append(f"    entry {index} of term {term}: {short_repr(describe_payload(payload))}{committed}")
         return lines
 
     def _nodes_at(self, indexes: tuple[int, ...]) -> list[str]:
@@ -316,13 +318,14 @@ class Checks:
             role = "down" if not watch.alive else "leader" if watch.engine.is_leader else "follower"
             if watch.alive and raft._failure is not None:
                 role = f"failed ({raft._failure.code})"
-            held = "".join(
-                f"; at {index} {_term(wal.term_at(index), disk.term_at(index))}" for index in sorted(set(indexes))
+            terms = "".join(
+                f"; at {index} {_describe_term(wal.term_at(index), disk.term_at(index))}"
+                for index in sorted(set(indexes))
             )
             lines.append(
                 f"    {watch.name} {role}, term {watch.engine.term}, log {wal.first_index} to {wal.last_index} "
                 f"(on disk {disk.first} to {disk.last}), commit {raft.committed}, applied {raft.machine.applied_index}"
-                f"{held}"
+                f"{terms}"
             )
         if self.ledger.configuration is not None:
             lines.append(f"    committed configuration: {describe_members(self.ledger.configuration)}")
@@ -334,8 +337,8 @@ def _cause(failure: KvError) -> str:
     return type(failure).__name__ if isinstance(failure, (DiskUnresponsive, StateDamaged)) else failure.code
 
 
-def _term(in_memory: int | None, on_disk: int | None) -> str:
-    told = "nothing" if in_memory is None else f"term {in_memory}"
+def _describe_term(in_memory: int | None, on_disk: int | None) -> str:
+    description = "nothing" if in_memory is None else f"term {in_memory}"
     if on_disk == in_memory:
-        return told
-    return f"{told} (on disk {'nothing' if on_disk is None else f'term {on_disk}'})"
+        return description
+    return f"{description} (on disk {'nothing' if on_disk is None else f'term {on_disk}'})"

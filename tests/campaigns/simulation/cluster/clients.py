@@ -22,18 +22,18 @@ CALL_TIMEOUT_S = 2.5
 # The address of a load balancer in front of all nodes.
 BALANCER = "127.0.9.9:7420"
 # Ids of the connector's own liveness probes start far above the client's request ids.
-_PROBE_IDS_FROM = 1 << 40
+_FIRST_PROBE_ID = 1 << 40
 
 
 class SimulatedConnector:
     """A `client.connection.Connector` on the simulated network, for one client host."""
 
-    def __init__(self, world: World, host: str, opened: Callable[[str, ClientProtocol], None] | None = None) -> None:
+    def __init__(self, world: World, host: str, on_open: Callable[[str, ClientProtocol], None] | None = None) -> None:
         self._world = world
         self._host = host
-        self._opened = opened
+        self._opened = on_open
         self._network = world.network.host(host)
-        self._next_id = itertools.count(_PROBE_IDS_FROM).__next__
+        self._next_id = itertools.count(_FIRST_PROBE_ID).__next__
         self._open: dict[ClientProtocol, None] = {}
         self._is_closed = False
 
@@ -45,24 +45,24 @@ class SimulatedConnector:
         if self._is_closed:
             return
 
-        def made(protocol: ClientProtocol) -> None:
+        def on_connected(protocol: ClientProtocol) -> None:
             self._open[protocol] = None
             if self._opened is not None:
                 self._opened(self._host, protocol)
             events.on_open(protocol)
 
-        def lost(protocol: ClientProtocol, reason: str, code: str) -> None:
+        def on_lost(protocol: ClientProtocol, reason: str, code: str) -> None:
             self._open.pop(protocol, None)
             events.on_closed(reason, code)
 
-        def failed(error: OSError) -> None:
+        def on_failed(error: OSError) -> None:
             if not self._is_closed:
                 events.on_failed(f"cannot connect to {address}: {error}")
 
-        def protocol() -> ClientProtocol:
-            return ClientProtocol(self._world.loop, self._next_id, made, lost, events.on_silent, SILENCE_S)
+        def create_protocol() -> ClientProtocol:
+            return ClientProtocol(self._world.loop, self._next_id, on_connected, on_lost, events.on_silent, SILENCE_S)
 
-        self._network.connect(address, protocol, failed, CONNECT_TIMEOUT_S)
+        self._network.connect(address, create_protocol, on_failed, CONNECT_TIMEOUT_S)
 
     def die(self) -> None:
         """Simulate a client crash by ignoring further connection attempts from its remaining tasks."""
@@ -95,13 +95,13 @@ class Worker:
     """A client process that runs workload steps sequentially, through the load balancer if `is_balanced` is set."""
 
     def __init__(
-        self, world: World, number: int, workloads: list[Workload], pause_s: float, *, is_balanced: bool
+        self, world: World, number: int, workloads: list[Workload], delay_s: float, *, is_balanced: bool
     ) -> None:
         self.world = world
         self.number = number
         self.host = f"c{number}"
         self._workloads = workloads
-        self._pause_s = pause_s
+        self._pause_s = delay_s
         self._is_balanced = is_balanced
         self._chance = Random(world.chance.getrandbits(64))
         self._task: asyncio.Task[None]
@@ -110,8 +110,8 @@ class Worker:
 
     def start(self) -> None:
         self._lives += 1
-        connector = BalancedConnector if self._is_balanced else SimulatedConnector
-        self._connector = connector(self.world, self.host, self.world.nemesis.opened)
+        connector_class = BalancedConnector if self._is_balanced else SimulatedConnector
+        self._connector = connector_class(self.world, self.host, self.world.nemesis.opened)
         self.client = self.world.client(self._connector)
         self._task = self.world.loop.create_task(self._work(self.client))
 
@@ -160,23 +160,23 @@ class Operator:
     def is_busy(self) -> bool:
         return self.task is not None and not self.task.done()
 
-    def begin(self, what: str, name: str) -> None:
+    def begin(self, operation: str, name: str) -> None:
         """Start an operation: "join", "leave", "replace" or "graceful transfer"."""
         assert not self.is_busy
-        self._world.story.tell("operator", what, name=name)
-        works = {"join": self.join, "leave": self.leave, "replace": self.replace, "graceful transfer": self.transfer}
-        work = works[what]
-        self.task = self._world.spawn(self._bounded(what, name, work(name)))
+        self._world.story.tell("operator", operation, name=name)
+        methods = {"join": self.join, "leave": self.leave, "replace": self.replace, "graceful transfer": self.transfer}
+        method = methods[operation]
+        self.task = self._world.spawn(self._bounded(operation, name, method(name)))
 
-    async def _bounded(self, what: str, name: str, work: object) -> None:
+    async def _bounded(self, operation: str, name: str, coroutine: object) -> None:
         try:
             async with asyncio.timeout(self.PATIENCE_S):
-                await work  # type: ignore[misc]
-            self._world.story.tell("operator", f"{what}: done", name=name)
+                await coroutine  # type: ignore[misc]
+            self._world.story.tell("operator", f"{operation}: done", name=name)
         except TimeoutError:
-            self._world.story.tell("operator", f"{what}: timed out", name=name)
+            self._world.story.tell("operator", f"{operation}: timed out", name=name)
         except KvError as error:
-            self._world.story.tell("operator", f"{what}: rejected", name=name, code=error.code)
+            self._world.story.tell("operator", f"{operation}: rejected", name=name, code=error.code)
 
     async def transfer(self, name: str) -> None:
         await self.client.transfer_leader(name)
@@ -207,7 +207,7 @@ class Operator:
         world = self._world
         machine = world.machines[name]
         # Sometimes leave the node as a learner for a while.
-        dawdles_until_s = world.time.now_s + (0.0 if world.is_over else self._chance.choice([0.0, 3.0]))
+        promote_after_s = world.time.now_s + (0.0 if world.is_over else self._chance.choice([0.0, 3.0]))
         while True:
             status = await self.client.status()
             if machine.process is None:
@@ -226,7 +226,7 @@ class Operator:
                     )
                 elif member.voter:
                     return
-                elif node.status().applied_index >= status.commit_index and world.time.now_s >= dawdles_until_s:
+                elif node.status().applied_index >= status.commit_index and world.time.now_s >= promote_after_s:
                     await self.client.member_promote(name)
             except KvError as error:
                 world.story.tell("operator", "join: retrying", name=name, code=error.code)
@@ -243,8 +243,8 @@ class Operator:
         world = self._world
         await self.leave(name)
         world.retire(name)
-        new = world.add_machine(new_name)
-        await self.join(new.name)
+        replacement = world.add_machine(new_name)
+        await self.join(replacement.name)
 
     async def _quietly(self, call: object) -> None:
         try:

@@ -29,9 +29,9 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     Unhandled exceptions are passed to `on_error(context)`.
     """
 
-    def __init__(self, post: Post, now_s: Callable[[], float], failed: Callable[[dict[str, Any]], None]) -> None:
+    def __init__(self, post: Post, now_s: Callable[[], float], on_error: Callable[[dict[str, Any]], None]) -> None:
         self._post = post
-        self._failed = failed
+        self._failed = on_error
         self.time = now_s  # saves a call for every deadline
 
     def call_soon(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Any:

@@ -50,7 +50,7 @@ STATE_DIR = f"{DATA_DIR}/state"
 # Error codes with which a node may stop, or fail to start, while its disk is failing or full.
 DISK_FAILURES = frozenset({"storage_failed", "startup_failed"})
 # Probability of a spontaneous flush after a batch, as in RocksDB. Low, but enough to occur in every run.
-OWN_FLUSH_SHARE = 0.005
+AUTO_FLUSH_PROBABILITY = 0.005
 
 
 class Stall(NamedTuple):
@@ -75,9 +75,9 @@ class MachineClock:
         self._stall_share = self._stall_s = 0.0
         self._has_stalled = False
 
-    def stalls(self, readings: int, share: float, seconds: float) -> None:
+    def stalls(self, readings: int, probability: float, seconds: float) -> None:
         """Freeze the process for `seconds`, with the given probability, at each of the next `readings` clock reads."""
-        self._stall_readings, self._stall_share, self._stall_s = readings, share, seconds
+        self._stall_readings, self._stall_share, self._stall_s = readings, probability, seconds
         self._has_stalled = False
 
     @property
@@ -206,20 +206,20 @@ class Process:
         machine.in_thread = True
         try:
             result = work()
-        except Exception as raised:
-            error = raised
+        except Exception as exception:
+            error = exception
         finally:
             machine.in_thread = False
-            took_s, machine.thread_lag_s = machine.thread_lag_s, 0.0
+            duration_s, machine.thread_lag_s = machine.thread_lag_s, 0.0
             machine.files.end_deferred(token)
 
-        def ended() -> None:
+        def complete() -> None:
             machine.files.commit(token)
             done(result, error)
 
         chance = machine.chance
-        took_s += THREAD_MIN_S + (THREAD_MAX_S - THREAD_MIN_S) * chance.random() ** 4
-        self._time.call_later(took_s, self.run, ended)
+        duration_s += THREAD_MIN_S + (THREAD_MAX_S - THREAD_MIN_S) * chance.random() ** 4
+        self._time.call_later(duration_s, self.run, complete)
 
     # --- running callbacks --------------------------------------------------------------------------------------------
 
@@ -231,7 +231,7 @@ class Process:
         machine = self.machine
         if not self.is_alive:
             return
-        outer = asyncio._get_running_loop()
+        outer_loop = asyncio._get_running_loop()
         asyncio._set_running_loop(self.loop)
         try:
             callback(*args)
@@ -243,7 +243,7 @@ class Process:
         except Exception as error:
             machine.world.violation("no exception", f"a callback of {machine.name} raised {error!r}", error)
         finally:
-            asyncio._set_running_loop(outer)
+            asyncio._set_running_loop(outer_loop)
         if self.is_alive:
             machine.world.checks.observe(machine)
 
@@ -271,7 +271,7 @@ class StoryLog:
     warning = error = info
 
 
-class _Silent:
+class _NullLog:
     """A logger that discards events, so that they trigger no ambush."""
 
     def info(self, event: str, /, **fields: Any) -> None:
@@ -315,12 +315,14 @@ class _Disk(FaultyFiles):
 
     def remove_durably(self, paths: list[str]) -> None:
         """Remove files or directories as an operator would, bypassing fault injection."""
-        inside = tuple(f"{path}/" for path in paths)
-        self.used_bytes -= sum(inode.size_bytes for path, inode in self._names.items() if f"{path}/".startswith(inside))
+        prefixes = tuple(f"{path}/" for path in paths)
+        self.used_bytes -= sum(
+            inode.size_bytes for path, inode in self._names.items() if f"{path}/".startswith(prefixes)
+        )
         for names in (self._names, self._durable):
-            for path in [path for path in names if f"{path}/".startswith(inside)]:
+            for path in [path for path in names if f"{path}/".startswith(prefixes)]:
                 del names[path]
-        self._directories = {path for path in self._directories if not f"{path}/".startswith(inside)}
+        self._directories = {path for path in self._directories if not f"{path}/".startswith(prefixes)}
 
     def take_sync_failure(self) -> bool:
         fails = super().take_sync_failure()
@@ -382,14 +384,14 @@ class _Storage(FileStorage):
 
     def rot(self, chance: Random, damaged_share: float) -> str:
         """Flip a random bit and return its location, or undo the flip and return "" if it missed the live files."""
-        place = self._files.flip_somewhere(chance, f"{self._path}/")
-        if place is None:
+        location = self._files.flip_somewhere(chance, f"{self._path}/")
+        if location is None:
             return ""
         if not self.damaged_files():
-            self._files.flip(*place)
+            self._files.flip(*location)
             return ""
         self.damaged_share = damaged_share
-        return "{}:{}.{}".format(*place)
+        return "{}:{}.{}".format(*location)
 
     def write(self, batch: Any) -> None:
         super().write(batch)
@@ -397,7 +399,7 @@ class _Storage(FileStorage):
         if machine.apply_takes_s:
             machine.block(machine.apply_takes_s)
             machine.world.nemesis.met(machine, "slow apply")
-        if machine.chance.random() < OWN_FLUSH_SHARE and machine.may_flush:
+        if machine.chance.random() < AUTO_FLUSH_PROBABILITY and machine.may_flush:
             self.flush()
 
 
@@ -493,9 +495,9 @@ class Machine:
     def wait_for_stalled_disk(self, path: str) -> None:
         """Delay a sync of `path` according to the current `stall`."""
         stall = self.stall
-        left_s = stall.until_s - max(self.world.time.now_s, self.ready_at_s) - self.thread_lag_s
-        if left_s > 0.0 and path.startswith(stall.path):
-            self.block(min(stall.sync_s, left_s))
+        remaining_s = stall.until_s - max(self.world.time.now_s, self.ready_at_s) - self.thread_lag_s
+        if remaining_s > 0.0 and path.startswith(stall.path):
+            self.block(min(stall.sync_s, remaining_s))
             if self.in_thread:
                 self.expected_failures.add(DiskUnresponsive.__name__)
             self.world.nemesis.met(self, stall.kind)
@@ -514,7 +516,7 @@ class Machine:
             return {"down"}
         now_s = self.world.time.now_s
         is_stalled = self.stall.until_s > now_s
-        present = {
+        active = {
             "stalled disk": is_stalled,
             "slow disk": self.files.sync_takes is not None,
             "full disk": self.files.capacity_bytes is not None,
@@ -522,7 +524,7 @@ class Machine:
             "stall": self.clock.is_stalling,
             "pause": self.ready_at_s > now_s and not is_stalled,
         }
-        return {fault for fault, is_present in present.items() if is_present}
+        return {fault for fault, is_active in active.items() if is_active}
 
     # --- lifecycle ----------------------------------------------------------------------------------------------------
 
@@ -543,7 +545,7 @@ class Machine:
             self._start_in_task(process, node, partial(self._started, node))
             return True
         self.starting = node
-        outer = asyncio._get_running_loop()
+        outer_loop = asyncio._get_running_loop()
         asyncio._set_running_loop(process.loop)
         try:
             run(node.start())
@@ -558,7 +560,7 @@ class Machine:
                 world.violation("no exception", f"{self.name} raised {error!r} during startup", error)
             raise
         finally:
-            asyncio._set_running_loop(outer)
+            asyncio._set_running_loop(outer_loop)
             self.starting = None
         self._started(node)
         return True
@@ -568,7 +570,7 @@ class Machine:
         world = self.world
         world.story.tell(self.name, "refused to start", code=error.code, message=error.message)
         may_give_up = {
-            "state_damaged": sum(folder[-1].isdigit() for folder in self.quarantined()) >= REPAIRS_MAX,
+            "state_damaged": sum(directory[-1].isdigit() for directory in self.quarantined()) >= REPAIRS_MAX,
             "removed_from_cluster": world.checks.newest_id(self.name) in world.checks.ledger.removed,
         }
         is_log_lost = self.has_damaged_log and (self.has_damaged_state or not self.is_damage_redundant)
@@ -584,7 +586,7 @@ class Machine:
         """Start the node on a temporary empty disk, leaving the real one untouched for the next `boot`."""
         files = FaultyFiles(Random(self.chance.getrandbits(64)))
         process, options = self._new_process(files)
-        self.on_empty_disk = build_node(options, process.env, _Silent(), partial(FileStorage, files))
+        self.on_empty_disk = build_node(options, process.env, _NullLog(), partial(FileStorage, files))
         self._start_in_task(process, self.on_empty_disk, lambda: None)
 
     def _new_process(self, files: FaultyFiles) -> tuple[Process, ServerOptions]:
@@ -605,7 +607,7 @@ class Machine:
             scrub_interval_s=world.scrub_interval_s,
         )
 
-    def _start_in_task(self, process: Process, node: ServerNode, started: Callable[[], None]) -> None:
+    def _start_in_task(self, process: Process, node: ServerNode, on_started: Callable[[], None]) -> None:
         """Start a node that may have to wait for its peers, to bootstrap the cluster or to repair its state."""
 
         async def start() -> None:
@@ -621,7 +623,7 @@ class Machine:
                     rule = "starts again" if isinstance(error, StartupError) else "no exception"
                     self.world.violation(rule, f"{self.name} raised {error!r} during startup", error)
             else:
-                started()
+                on_started()
 
         process.enter(process.loop.create_task, start())
 
@@ -642,23 +644,23 @@ class Machine:
         """Detect when the node reopens its log and state, which the checks treat as a restart."""
         open_raft = node._open_raft
 
-        def opening(*arguments: Any) -> Any:
+        def open_raft_hook(*arguments: Any) -> Any:
             if self.node is node:
                 self.world.checks.crashed(self)
             return open_raft(*arguments)
 
-        def recovered() -> None:
+        def on_recovered() -> None:
             self.world.counts.recoveries += 1
             self._is_up("back")
 
-        def failed(error: KvError) -> None:
+        def on_fatal(error: KvError) -> None:
             if error is node._reopen_error:
-                self.world.later(0.0, gave_up, error)
+                self.world.later(0.0, on_reopen_failed, error)
             elif isinstance(error, StateDamaged) and error.replacement:
                 self.world.counts.online_repairs += 1
                 self.world.heard(self, "replacing the state")
 
-        def gave_up(error: KvError) -> None:
+        def on_reopen_failed(error: KvError) -> None:
             if self.node is not node:
                 return
             if not isinstance(error, StartupError):
@@ -666,15 +668,15 @@ class Machine:
             self._refused(error)
             self.world.nemesis.did_not_start(self)
 
-        node._open_raft, node.on_recovered, node.on_fatal = opening, recovered, failed
+        node._open_raft, node.on_recovered, node.on_fatal = open_raft_hook, on_recovered, on_fatal
 
-    def _is_up(self, how: str) -> None:
+    def _is_up(self, event: str) -> None:
         assert self.node is not None
         if self.files.capacity_bytes is None and not self.files.sync_failures_due:
             self.expected_failures -= DISK_FAILURES
         self.expected_failures -= {DiskUnresponsive.__name__, StateDamaged.__name__}
         self.has_damaged_state = False  # the storage reads all its files when it is opened
-        self.world.story.tell(self.name, how, term=self.node.raft.term, applied=self.node.machine.applied_index)
+        self.world.story.tell(self.name, event, term=self.node.raft.term, applied=self.node.machine.applied_index)
         self.world.booted(self)
 
     def _open_storage(self, path: str, read_only: bool = False) -> Any:
@@ -716,10 +718,10 @@ class Machine:
         self._died("stopped inside a file operation", power_loss=self.stops_by_power_loss)
         self.world.nemesis.stopped_inside(self)
 
-    def _died(self, how: str, *, power_loss: bool) -> None:
+    def _died(self, event: str, *, power_loss: bool) -> None:
         if self.process is None:
             return
-        self.world.story.tell(self.name, how)
+        self.world.story.tell(self.name, event)
         self.world.counts.crashes += 1
         self._gone(silently=power_loss)
         if power_loss:
@@ -732,17 +734,19 @@ class Machine:
         node, process = self.node, self.process
         assert node is not None
         assert process is not None
-        ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        stopped: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
-        def done(task: asyncio.Task[None]) -> None:
+        def on_done(task: asyncio.Task[None]) -> None:
             error = task.exception()
             if error is not None and not isinstance(error, Stopped):
                 self.world.violation("no exception", f"{self.name} raised {error!r} during shutdown", error)
-            if not ended.done():
-                ended.set_result(None)
+            if not stopped.done():
+                stopped.set_result(None)
 
-        process.run(lambda: process.loop.create_task(node.stop()).add_done_callback(done))
-        await self.world.wait(lambda: ended.done() or not process.is_alive, within_s=30.0, what=f"{self.name} to stop")
+        process.run(lambda: process.loop.create_task(node.stop()).add_done_callback(on_done))
+        await self.world.wait(
+            lambda: stopped.done() or not process.is_alive, within_s=30.0, what=f"{self.name} to stop"
+        )
         if process.is_alive:
             self.world.story.tell(self.name, "stopped")
             self._gone(silently=False)

@@ -68,7 +68,7 @@ class FileStorage(InMemory):
         self._map = SortedMap({})
         self._unflushed: list[tuple[Any, ...]] = []
         self._first = self._next = 0  # numbers of the first live file and the next file
-        self._release: Callable[[], None] = _nothing
+        self._release: Callable[[], None] = _noop
         try:
             if not read_only:
                 files.make_dirs(path)
@@ -79,7 +79,7 @@ class FileStorage(InMemory):
             self._load()
         except OSError as error:
             self._release()
-            raise _failed(f"opening {path}", error) from error
+            raise _io_error(f"opening {path}", error) from error
         except StartupError:
             self._release()
             raise
@@ -97,7 +97,7 @@ class FileStorage(InMemory):
 
     def get(self, key: bytes, /) -> bytes | None:
         if not self._is_open or self._generation != self._files.generation:
-            raise _dead("reading")
+            raise _closed_error("reading")
         return self._map.values.get(key)
 
     def write(self, batch: MemoryBatch) -> None:
@@ -110,21 +110,21 @@ class FileStorage(InMemory):
         self._check("flushing")
         if not self._unflushed:
             return
-        whole = self._next - self._first >= PARTS_MAX and not self.damage  # known damage pauses compactions
-        if whole:
+        is_compaction = self._next - self._first >= PARTS_MAX and not self.damage  # known damage pauses compactions
+        if is_compaction:
             self.verify()
         steps, self._unflushed = self._unflushed, []
         try:
-            if whole:
+            if is_compaction:
                 self._write_part(self._path, self._next, True, 0, list(self._map.values.items()))
             else:
                 self._write_part(self._path, self._next, False, 0, steps)
             self._files.sync_dir(self._path)
         except OSError as error:
             self._unflushed = steps + self._unflushed
-            raise _failed("flushing", error) from error
+            raise _io_error("flushing", error) from error
         self._next += 1
-        if whole:
+        if is_compaction:
             obsolete, self._first = range(self._first, self._next - 1), self._next - 1
             self._remove([f"{number}.part" for number in obsolete])
 
@@ -136,15 +136,15 @@ class FileStorage(InMemory):
                 raise FileExistsError(errno.EEXIST, "File exists", path)
             files.make_dirs(path)
             pairs = list(self._map.values.items())
-            share = -(-len(pairs) // CHECKPOINT_PARTS)
+            part_size = -(-len(pairs) // CHECKPOINT_PARTS)
             is_intact = not self.damaged_files()
             for part in range(CHECKPOINT_PARTS):
-                steps = pairs[part * share : (part + 1) * share]
+                steps = pairs[part * part_size : (part + 1) * part_size]
                 self._write_part(path, part, part == 0, CHECKPOINT_PARTS - 1 - part, steps, is_intact=is_intact)
             files.sync_dir(path)
             files.sync_dir(path.rpartition("/")[0])
         except OSError as error:
-            raise _failed(f"writing a checkpoint to {path}", error) from error
+            raise _io_error(f"writing a checkpoint to {path}", error) from error
 
     def verify(self, is_cancelled: Callable[[], bool] = lambda: False) -> None:
         self._check("verifying")
@@ -162,10 +162,10 @@ class FileStorage(InMemory):
     def damaged_files(self) -> list[str]:
         """Return the paths of live files with a bad checksum. Unlike `verify`, this does not set `damage`."""
         paths = [f"{self._path}/{number}.part" for number in range(self._first, self._next)]
-        return [path for path in paths if not _has_its_checksum(self._files.read(path))]
+        return [path for path in paths if not _has_valid_checksum(self._files.read(path))]
 
     def _write_part(
-        self, path: str, number: int, begins: bool, more: int, steps: list[Any], *, is_intact: bool = True
+        self, path: str, number: int, is_base: bool, remaining: int, steps: list[Any], *, is_intact: bool = True
     ) -> None:
         """Write, sync and rename a file, without syncing its directory. Raises OSError."""
         files = self._files
@@ -173,7 +173,7 @@ class FileStorage(InMemory):
         temporary = f"{name}.tmp"
         if files.exists(temporary):
             files.remove(temporary)  # left by a failed flush
-        body = _MAGIC + _encode(_Content(number, begins, more, steps))
+        body = _MAGIC + _encode(_Content(number, is_base, remaining, steps))
         file = files.open(temporary, create=True)
         try:
             file.write_at(0, [_checksum(body if is_intact else b""), body])
@@ -184,84 +184,84 @@ class FileStorage(InMemory):
 
     def _load(self) -> None:
         files, path = self._files, self._path
-        numbers, others = [], []
+        numbers, leftovers = [], []
         for name in files.list_dir(path):
             match = _PART.fullmatch(name)
             if match is not None:
                 numbers.append(int(match[1]))
             elif name != "LOCK":
-                others.append(name)
+                leftovers.append(name)
         numbers.sort()
         if self._read_only and not numbers:
-            raise _damaged(path, "it contains no files")
+            raise _damage_error(path, "it contains no files")
         contents = [self._read_part(number) for number in numbers]
         # An interrupted flush may not have removed the files that it replaced.
-        begin = max((at for at, content in enumerate(contents) if content.begins), default=0)
-        more = 0
-        for content, expected in zip(contents[begin:], range(numbers[begin] if numbers else 0, 2**62), strict=False):
+        base = max((index for index, content in enumerate(contents) if content.begins), default=0)
+        remaining = 0
+        for content, expected in zip(contents[base:], range(numbers[base] if numbers else 0, 2**62), strict=False):
             if content.number != expected:
-                raise _damaged(path, f"{expected}.part is missing")
-            if more and content.more != more - 1:
-                raise _damaged(path, f"{expected}.part does not continue the preceding copy")
-            more = content.more
+                raise _damage_error(path, f"{expected}.part is missing")
+            if remaining and content.more != remaining - 1:
+                raise _damage_error(path, f"{expected}.part does not continue the preceding copy")
+            remaining = content.more
             self._map.apply(content.steps)
-        if more:
-            raise _damaged(path, f"{more} files are missing at the end")
-        if numbers and not contents[begin].begins and numbers[begin] != 0:
-            raise _damaged(path, "the first files are missing")
+        if remaining:
+            raise _damage_error(path, f"{remaining} files are missing at the end")
+        if numbers and not contents[base].begins and numbers[base] != 0:
+            raise _damage_error(path, "the first files are missing")
         if numbers:
-            self._first, self._next = numbers[begin], numbers[-1] + 1
+            self._first, self._next = numbers[base], numbers[-1] + 1
         if not self._read_only:
             if numbers:
                 files.sync_dir(path)  # an earlier process may have died between a rename and its sync
-            self._remove(others + [f"{number}.part" for number in numbers[:begin]])
+            self._remove(leftovers + [f"{number}.part" for number in numbers[:base]])
 
     def _read_part(self, number: int) -> _Content:
         name = f"{self._path}/{number}.part"
         try:
             raw = self._files.read(name)
         except OSError as error:
-            raise _failed(f"reading {name}", error) from error
+            raise _io_error(f"reading {name}", error) from error
         body = raw[_CHECKSUM_BYTES:]
         is_latent = self._read_only and raw.startswith(_checksum(b""))  # inherited by a checkpoint
-        if not body.startswith(_MAGIC) or not (is_latent or _has_its_checksum(raw)):
-            raise _damaged(self._path, f"the checksum of {number}.part is wrong")
+        if not body.startswith(_MAGIC) or not (is_latent or _has_valid_checksum(raw)):
+            raise _damage_error(self._path, f"the checksum of {number}.part is wrong")
         try:
             content = _decode(body[len(_MAGIC) :])
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise _damaged(self._path, f"{number}.part cannot be read: {error}") from None
+            raise _damage_error(self._path, f"{number}.part cannot be read: {error}") from None
         if content.number != number:
-            raise _damaged(self._path, f"{number}.part identifies itself as part {content.number}")
+            raise _damage_error(self._path, f"{number}.part identifies itself as part {content.number}")
         return content
 
     def _remove(self, names: list[str]) -> None:
         for name in names:
             self._files.remove(f"{self._path}/{name}")
 
-    def _check(self, what: str) -> None:
+    def _check(self, operation: str) -> None:
         if not self._is_open or self._generation != self._files.generation:
-            raise _dead(what)
+            raise _closed_error(operation)
 
 
 def _checksum(body: bytes) -> bytes:
     return int(google_crc32c.value(body)).to_bytes(_CHECKSUM_BYTES, "big")
 
 
-def _has_its_checksum(raw: bytes) -> bool:
+def _has_valid_checksum(raw: bytes) -> bool:
     return raw[:_CHECKSUM_BYTES] == _checksum(raw[_CHECKSUM_BYTES:])
 
 
-def _nothing() -> None:
+def _noop() -> None:
     pass
 
 
-def _dead(what: str) -> StorageFailed:
-    return StorageFailed(errno.EBADF, f"{what} failed: the storage is closed, or its process has exited")
+def _closed_error(operation: str) -> StorageFailed:
+    return StorageFailed(errno.EBADF, f"{operation} failed: the storage is closed, or its process has exited")
 
 
-def _failed(what: str, error: OSError) -> StorageFailed:
-    return StorageFailed(error.errno or errno.EIO, f"{what} failed: {error}")
+def _io_error(operation: str, error: OSError) -> StorageFailed:
+    return StorageFailed(error.errno or errno.EIO, f"{operation} failed: {error}")
 
 
-def _damaged(path: str, why: str) -> StartupError:
-    return StartupError(f"the state in {path} is damaged: {why}", code="state_damaged")
+def _damage_error(path: str, reason: str) -> StartupError:
+    return StartupError(f"the state in {path} is damaged: {reason}", code="state_damaged")

@@ -46,7 +46,7 @@ from kvstore.server.writes import batcher
 from kvstore.state import feed, sessions
 from kvstore.state import machine as state_machine
 from tests.campaigns.simulation.checks.final_transfer import check_final_transfer
-from tests.campaigns.simulation.checks.progress import Progress
+from tests.campaigns.simulation.checks.progress import ProgressCheck
 from tests.campaigns.simulation.checks.rules import Checks
 from tests.campaigns.simulation.cluster.clients import CALL_TIMEOUT_S, Operator, SimulatedConnector, Worker
 from tests.campaigns.simulation.cluster.loop import VirtualLoop
@@ -65,29 +65,29 @@ from tests.support.workloads import Workload, all_workloads, redis_workloads
 WORKERS = 5
 # Additional Redis clients, each with its own gateway. They run operations concurrently, but wait longer in between.
 REDIS_WORKERS = 2
-REDIS_PAUSE_S = 0.8
+REDIS_STEP_DELAY_S = 0.8
 # Probability that a sandbox stalls after a script. If it were higher, the clients would mostly be waiting.
-REDIS_STALL_SHARE = 0.1
+REDIS_STALL_PROBABILITY = 0.1
 # Scale of a worker's random delay between operations. The resulting load is cheap, but enough to cause races.
-PAUSE_S = 0.25
+STEP_DELAY_S = 0.25
 # Approximate step rate when faults delay half of the operations. Used only to size the workloads.
 STEPS_PER_S = 20
 # A run is extended, to at most five times its duration, until it has this many operations per planned second.
 OPERATIONS_PER_S = 8.5
-LONGER_MAX = 5
+EXTENSION_FACTOR_MAX = 5
 # The deadlines below are a few times the worst of a hundred runs: 0.9 s to elect the first leader, 2 s to elect
 # another, 4 s for the replicas to converge, and 7 s to replace lost nodes.
 FIRST_LEADER_S = 5.0
 # An initial member that dies during the bootstrap restarts within 7.5 s, and its peers redial at least every 2 s.
-BOOTSTRAPPED_S = 12.0
+BOOTSTRAP_TIMEOUT_S = 12.0
 PROGRESS_S = 10.0
 REPAIR_S = 30.0
 # Several scrubs in each run, and at least two within `REPAIR_S`.
 SCRUB_INTERVALS_S = (3.0, 10.0)
 # Frequent enough to sample even the shortest election a few times.
-SAMPLE_EVERY_S = 0.1
+SAMPLE_INTERVAL_S = 0.1
 # Enough for setup, load, repair and the final reads. Exceeding it indicates a bug in the simulation.
-ENDS_WITHIN_S = 600.0
+RUN_TIMEOUT_S = 600.0
 
 
 def has_redis(seed: int) -> bool:
@@ -97,34 +97,34 @@ def has_redis(seed: int) -> bool:
 
 def run(options: Options, print_line: Callable[[str], None] | None = None) -> Outcome:
     """Run one seed. Violations are reported in the outcome, so an exception indicates a bug in the simulation."""
-    began = real_time.perf_counter()
+    start_s = real_time.perf_counter()
     if options.mutant:
         from tests.campaigns.simulation.faults.mutants import MUTANTS
 
-        patched: Any = MUTANTS[options.mutant].applied()
+        mutation: Any = MUTANTS[options.mutant].applied()
     else:
-        patched = nullcontext()
+        mutation = nullcontext()
     chance = Random(f"{options.seed}/{options.nodes}")
-    with patched, _small_limits(Random(chance.getrandbits(64)), AIMS[options.aim].limits):
+    with mutation, _small_limits(Random(chance.getrandbits(64)), AIMS[options.aim].limits):
         world = World(options, chance, print_line)
-        outer = asyncio._get_running_loop()
+        outer_loop = asyncio._get_running_loop()
         asyncio._set_running_loop(world.loop)
         try:
-            found = world.live()
+            violation = world.live()
         finally:
-            asyncio._set_running_loop(outer)
+            asyncio._set_running_loop(outer_loop)
     outcome = Outcome(options=options, counts=world.counts, at_s=world.time.now_s, story_digest=world.story.digest())
-    outcome.real_s = real_time.perf_counter() - began
-    if found is not None:
-        outcome.rule, outcome.violation = found.rule, found.message
-        outcome.story = autopsy_of(world, found)
+    outcome.real_s = real_time.perf_counter() - start_s
+    if violation is not None:
+        outcome.rule, outcome.violation = violation.rule, violation.message
+        outcome.story = autopsy_of(world, violation)
     return outcome
 
 
 @contextmanager
-def _small_limits(chance: Random, fixed: Mapping[str, int]) -> Iterator[None]:
+def _small_limits(chance: Random, overrides: Mapping[str, int]) -> Iterator[None]:
     """Patch the product's limits to small random values so that runs reach them. `overrides` pins limits by name."""
-    segment_bytes = fixed.get("SEGMENT_BYTES", chance.choice([16, 32, 64]) * 1024)
+    segment_bytes = overrides.get("SEGMENT_BYTES", chance.choice([16, 32, 64]) * 1024)
 
     class SmallWal(Wal):
         @classmethod
@@ -169,14 +169,14 @@ def _small_limits(chance: Random, fixed: Mapping[str, int]) -> Iterator[None]:
         (mirror, "_TTL_MS_MIN", 0),
         (mirror, "_COMMIT_DELAY_MS_MAX", 5_000),
     ]
-    assert fixed.keys() <= {name for _, name, _ in values}, fixed
-    before = [(module, name, getattr(module, name)) for module, name, _ in values]
+    assert overrides.keys() <= {name for _, name, _ in values}, overrides
+    originals = [(module, name, getattr(module, name)) for module, name, _ in values]
     try:
         for module, name, value in values:
-            setattr(module, name, fixed.get(name, value))
+            setattr(module, name, overrides.get(name, value))
         yield
     finally:
-        for module, name, value in before:
+        for module, name, value in originals:
             setattr(module, name, value)
 
 
@@ -209,7 +209,7 @@ class World:
         self._ambushes: dict[int, tuple[str, Callable[[Machine], None]]] = {}
         self._ambush_count = 0
         self.checks = Checks(self)
-        self._progress = Progress(self)
+        self._progress = ProgressCheck(self)
         self.history = History(lambda: self.time.now_s)
         self.workloads: list[Workload] = []
         self.workers: list[Worker] = []
@@ -223,15 +223,15 @@ class World:
     def live(self) -> Violation | None:
         main = self.loop.create_task(self._main())
         try:
-            self.time.run_until(lambda: main.done() or self.found is not None, within_s=ENDS_WITHIN_S)
+            self.time.run_until(lambda: main.done() or self.found is not None, within_s=RUN_TIMEOUT_S)
             if self.found is None:
                 main.result()
         except Violation as violation:
             self.found = self.found or violation
         finally:
             self._abandon(main)
-        until = self.counts.elections if self._elections_until is None else self._elections_until
-        self.counts.elections = until - self._elections_before
+        elections = self.counts.elections if self._elections_until is None else self._elections_until
+        self.counts.elections = elections - self._elections_before
         history = self.history
         self.counts.client_operations = len(history.entries)
         self.counts.acknowledged = history.count(Answered.OK)
@@ -257,8 +257,8 @@ class World:
         await asyncio.sleep(0.0)  # let each initial member create its log
         self.nemesis.disturb_bootstrap()
         await self.wait(
-            lambda: all(one.is_up for one in self.machines.values()),
-            BOOTSTRAPPED_S,
+            lambda: all(machine.is_up for machine in self.machines.values()),
+            BOOTSTRAP_TIMEOUT_S,
             "the cluster to bootstrap",
         )
         for machine in self.machines.values():
@@ -272,23 +272,27 @@ class World:
             timeout_s=self.call_timeout_s,
             connect=lambda credentials: self.client(SimulatedConnector(self, "keyed"), credentials),
         )
-        self.workloads = used = self._aimed_at(workloads)
-        for workload in used:
+        self.workloads = selected = self._aimed_at(workloads)
+        for workload in selected:
             await workload.set_up(self.operator.client)
-        if used:
+        if selected:
             self.workers = [
-                Worker(self, number, used, PAUSE_S, is_balanced=number == 1) for number in range(1, WORKERS + 1)
+                Worker(self, number, selected, STEP_DELAY_S, is_balanced=number == 1)
+                for number in range(1, WORKERS + 1)
             ]
-        if len(used) < len(self.aim.workloads) if self.aim.workloads else has_redis(self.options.seed):
+        if len(selected) < len(self.aim.workloads) if self.aim.workloads else has_redis(self.options.seed):
             await self._begin_redis()
-        enough = len(self.history.entries) + self.options.duration_s * OPERATIONS_PER_S
+        min_operations = len(self.history.entries) + self.options.duration_s * OPERATIONS_PER_S
         self._elections_before = self.counts.elections
         self.nemesis.begin()
         self._progress.begin()
         self._sample()
         await asyncio.sleep(self.options.duration_s)
         # If faults starved the clients, extend the run until they have started enough operations.
-        while len(self.history.entries) < enough and self.time.now_s < LONGER_MAX * self.options.duration_s:
+        while (
+            len(self.history.entries) < min_operations
+            and self.time.now_s < EXTENSION_FACTOR_MAX * self.options.duration_s
+        ):
             await asyncio.sleep(1.0)
         self.is_over = True
         self.story.tell("world", "healing all faults")
@@ -306,32 +310,34 @@ class World:
         for workload in self.workloads:
             try:
                 workload.check()
-            except Inconsistent as wrong:
-                self.violation(wrong.rule, wrong.message)
+            except Inconsistent as inconsistency:
+                self.violation(inconsistency.rule, inconsistency.message)
             except CheckBudgetExceeded as undecided:
                 self.violation("undecided", f"{workload.name}: {undecided}")
 
     async def _begin_redis(self) -> None:
         """Set up the Redis workloads and start their workers."""
-        workloads = redis_workloads(self.history, Random(self.chance.getrandbits(64)), stall_share=REDIS_STALL_SHARE)
+        workloads = redis_workloads(
+            self.history, Random(self.chance.getrandbits(64)), stall_share=REDIS_STALL_PROBABILITY
+        )
         for workload in workloads:
             await workload.set_up(self.operator.client)
         self.workloads = [*self.workloads, *workloads]
         # If the aim excludes all native workloads, the Redis workers generate the full load.
-        count, pause_s = (REDIS_WORKERS, REDIS_PAUSE_S) if self.workers else (WORKERS, PAUSE_S)
-        used = self._aimed_at(workloads)
+        count, delay_s = (REDIS_WORKERS, REDIS_STEP_DELAY_S) if self.workers else (WORKERS, STEP_DELAY_S)
+        selected = self._aimed_at(workloads)
         for number in range(1, count + 1):
-            self.workers.append(Worker(self, WORKERS + number, used, pause_s, is_balanced=number == count))
+            self.workers.append(Worker(self, WORKERS + number, selected, delay_s, is_balanced=number == count))
 
     def _aimed_at(self, workloads: list[Workload]) -> list[Workload]:
-        return [one for one in workloads if one.name in self.aim.workloads or not self.aim.workloads]
+        return [workload for workload in workloads if workload.name in self.aim.workloads or not self.aim.workloads]
 
     def _sample(self) -> None:
         if not self.is_over:
-            self.counts.faulty_s += SAMPLE_EVERY_S
-            self.counts.led_s += SAMPLE_EVERY_S if self.leader() is not None else 0.0
-            self._progress.sample(SAMPLE_EVERY_S)
-            self.later(SAMPLE_EVERY_S, self._sample)
+            self.counts.faulty_s += SAMPLE_INTERVAL_S
+            self.counts.led_s += SAMPLE_INTERVAL_S if self.leader() is not None else 0.0
+            self._progress.sample(SAMPLE_INTERVAL_S)
+            self.later(SAMPLE_INTERVAL_S, self._sample)
 
     async def _settle(self) -> None:
         """Restart all members, replace lost nodes, and check that the cluster makes progress."""
@@ -344,25 +350,25 @@ class World:
         if len(broken) < len(self.machines):
             await self.wait(self._revived_leader, PROGRESS_S, "a leader after healing")
             # A wiped node has a new id that was never a member, so it is not notified.
-            told = [machine for machine in removed if not machine.is_broken]
+            to_notify = [machine for machine in removed if not machine.is_broken]
             await self.wait(
-                lambda: not any(map(_has_not_heard_of_its_removal, told)),
+                lambda: not any(map(_is_unaware_of_removal, to_notify)),
                 PROGRESS_S,
-                f"{' '.join(machine.name for machine in told)} to learn of their removal",
+                f"{' '.join(machine.name for machine in to_notify)} to learn of their removal",
             )
         for machine in removed:
             self.retire(machine.name)
         damaged = " ".join(machine.name for machine in self.machines.values() if machine.awaits_repair)
-        repair_began_s = self.time.now_s
+        repair_start_s = self.time.now_s
         await self.wait(self._are_repaired, REPAIR_S, f"{damaged} to repair their damaged files")
-        began_s += self.time.now_s - repair_began_s
+        began_s += self.time.now_s - repair_start_s
         while True:
             if self.time.now_s > began_s + REPAIR_S:
                 self.violation("liveness", f"the cluster has not fully recovered {REPAIR_S:.0f} s after healing")
-            todo = await self._next_repair()
-            if todo is None:
+            next_repair = await self._next_repair()
+            if next_repair is None:
                 break
-            self.operator.begin(*todo)
+            self.operator.begin(*next_repair)
             await self.wait(lambda: not self.operator.is_busy, REPAIR_S, "the operator to finish")
             self._revive_all()
         try:
@@ -379,8 +385,8 @@ class World:
             self.violation("liveness", f"no status response within {PROGRESS_S:.0f} s after healing: {error!r}")
         # The status may come from a lagging node, so prefer the leader's member list.
         leader = self.leader()
-        known = status.members if leader is None or leader.node is None else leader.node.raft.members
-        members = {member.name: member for member in known}
+        member_list = status.members if leader is None or leader.node is None else leader.node.raft.members
+        members = {member.name: member for member in member_list}
         for name in members:
             machine = self.machines.get(name)
             if machine is None:
@@ -421,13 +427,13 @@ class World:
     async def _quiet(self) -> None:
         """Wait until all members have applied the same entries."""
 
-        def same() -> bool:
+        def have_converged() -> bool:
             nodes = [machine.node for machine in self.machines.values()]
             applied = {node.machine.applied_index for node in nodes if node is not None}
             last = {node.raft.status().last_index for node in nodes if node is not None}
             return None not in nodes and len(applied) == 1 and applied == last
 
-        await self.wait(same, PROGRESS_S, "all replicas to converge")
+        await self.wait(have_converged, PROGRESS_S, "all replicas to converge")
 
     # --- used by faults, clients and checks ---------------------------------------------------------------------------
 
@@ -492,13 +498,13 @@ class World:
     def spawn(self, coroutine: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         """Run a background task, and report any exception as a violation."""
 
-        def ended(task: asyncio.Task[Any]) -> None:
+        def on_done(task: asyncio.Task[Any]) -> None:
             error = None if task.cancelled() else task.exception()
             if error is not None and not isinstance(error, Violation):
                 self.violation("client", f"a background task raised {error!r}", error)
 
         task = self.loop.create_task(coroutine)
-        task.add_done_callback(ended)
+        task.add_done_callback(on_done)
         return task
 
     def later(self, delay_s: float, callback: Callable[..., object], *args: Any) -> None:
@@ -520,9 +526,9 @@ class World:
 
     async def wait(self, condition: Callable[[], object], within_s: float, what: str) -> None:
         """Wait until `condition()` is true, or report a liveness violation after `within_s`."""
-        until_s = self.time.now_s + within_s
+        deadline_s = self.time.now_s + within_s
         while not condition():
-            if self.time.now_s > until_s:
+            if self.time.now_s > deadline_s:
                 self.violation(
                     "liveness", f"timed out after {within_s:.0f} virtual seconds waiting for {what}; {self.states()}"
                 )
@@ -562,7 +568,7 @@ class World:
             self.violation("client", f"in a client's task: {context}", error)
 
 
-def _has_not_heard_of_its_removal(machine: Machine) -> bool:
+def _is_unaware_of_removal(machine: Machine) -> bool:
     """Return whether a removed node is still running and considers itself a member.
 
     It does if it is a member in its applied state, or a voter in its log. A learner that has not applied its own

@@ -39,9 +39,11 @@ class Aim(NamedTuple):
         return self.nodes[(seed + 1) % len(self.nodes)]
 
 
-def _short(faults: str, duration_s: float, pause_s: float, workloads: str = "counters", **others: Any) -> Aim:
+def _aim(faults: str, duration_s: float, interval_s: float, workloads: str = "counters", **overrides: Any) -> Aim:
     """Build an aim, by default with three nodes and the cheapest workload. Names are comma-separated."""
-    return Aim(tuple(faults.split(", ")), (3,), duration_s, pause_s, tuple(workloads.split(", ")))._replace(**others)
+    return Aim(tuple(faults.split(", ")), (3,), duration_s, interval_s, tuple(workloads.split(", ")))._replace(
+        **overrides
+    )
 
 
 # A log so short that a node needs a snapshot after a brief outage.
@@ -53,86 +55,86 @@ AIMS: dict[str, Aim] = {
     "": Aim(),
     # --- consensus
     "one node": Aim(nodes=(1,)),
-    "deposed leaders": _short(
+    "deposed leaders": _aim(
         "lonely leader, deposed and back", 15, 1.0, nodes=(5,), limits={"APPEND_BYTES_MAX": 4096}
     ),
-    "leaders that come back": _short("deposed and back", 15, 2.5, nodes=(5,)),
-    "conflicting logs": _short("lonely leader, echo", 15, 1.0, nodes=(5,), limits={"APPEND_BYTES_MAX": 4096}),
-    "votes that come twice": _short("echo", 10, 1.5, nodes=(5,)),
-    "mute successors": _short("mute successor", 2, 1.0, nodes=(5,)),
-    "stalled leaders": _short("stall, graceful transfer, lonely leader", 15, 0.3),
-    "reads at a lonely leader": _short("burst of reads, lonely leader, delay", 6, 0.5, nodes=(5,)),
-    "reads at a new leader": _short("kill, graceful transfer, burst of reads, slow disk", 6, 0.3),
-    "slow reads": _short("burst of reads, delay, slow apply", 4, 0.3),
+    "leaders that come back": _aim("deposed and back", 15, 2.5, nodes=(5,)),
+    "conflicting logs": _aim("lonely leader, echo", 15, 1.0, nodes=(5,), limits={"APPEND_BYTES_MAX": 4096}),
+    "votes that come twice": _aim("echo", 10, 1.5, nodes=(5,)),
+    "mute successors": _aim("mute successor", 2, 1.0, nodes=(5,)),
+    "stalled leaders": _aim("stall, graceful transfer, lonely leader", 15, 0.3),
+    "reads at a lonely leader": _aim("burst of reads, lonely leader, delay", 6, 0.5, nodes=(5,)),
+    "reads at a new leader": _aim("kill, graceful transfer, burst of reads, slow disk", 6, 0.3),
+    "slow reads": _aim("burst of reads, delay, slow apply", 4, 0.3),
     # These target `checks/final_transfer.py`, so their fault phase is minimal.
-    "last transfer": _short("graceful transfer", 1, 1.0, limits=_SHORT_LOG),
-    "last replacement": _short("graceful transfer", 1, 1.0, nodes=(5,)),
+    "last transfer": _aim("graceful transfer", 1, 1.0, limits=_SHORT_LOG),
+    "last replacement": _aim("graceful transfer", 1, 1.0, nodes=(5,)),
     # --- members
-    "bootstraps": _short("kill", 1, 1.0),
+    "bootstraps": _aim("kill", 1, 1.0),
     "empty disks": Aim(("empty disks", "kill", "delay", "reset")),
     "intruders": Aim(("intruder", "join and leave", "graceful transfer")),
-    "first starts": _short("join and leave, stop in its start", 15, 0.4, weights={"stop in its start": 0.1}),
-    "slow voters": _short("join and leave, slow disk, pause", 12, 0.3, weights={"pause": 0.5}),
-    "absent members": _short("join and leave, isolate, reset", 6, 0.2, weights={"isolate": 1}),
-    "hasty removals": _short("hasty removal", 10, 0.7),
+    "first starts": _aim("join and leave, stop in its start", 15, 0.4, weights={"stop in its start": 0.1}),
+    "slow voters": _aim("join and leave, slow disk, pause", 12, 0.3, weights={"pause": 0.5}),
+    "absent members": _aim("join and leave, isolate, reset", 6, 0.2, weights={"isolate": 1}),
+    "hasty removals": _aim("hasty removal", 10, 0.7),
     # --- snapshots
-    "needless snapshots": _short("needless snapshot, delay, slow link", 8, 0.2),
-    "snapshots of a new term": _short(
+    "needless snapshots": _aim("needless snapshot, delay, slow link", 8, 0.2),
+    "snapshots of a new term": _aim(
         "kill, graceful transfer, needless snapshot", 12, 0.1,
         weights={"kill": 0.5, "needless snapshot": 6}, limits=_SHORT_LOG,
     ),
-    "damaged snapshots": _short("flip in a snapshot, kill", 10, 0.7, limits=_SHORT_LOG),
-    "rotting senders": _short("bit rot, needless snapshot", 6, 0.3, limits=_NO_FLUSH),
-    "latent damage": _short("bit rot", 3, 0.5, limits=_NO_FLUSH),
-    "stopped repairs": _short("bit rot", 12, 0.3, limits=_SHORT_LOG | {"FLUSH_REQUESTS": 120}),
-    "stopped installs": _short("stop in an install, stop behind a rename, power loss", 20, 0.5, limits=_SHORT_LOG),
-    "renamed pointers": _short(
+    "damaged snapshots": _aim("flip in a snapshot, kill", 10, 0.7, limits=_SHORT_LOG),
+    "rotting senders": _aim("bit rot, needless snapshot", 6, 0.3, limits=_NO_FLUSH),
+    "latent damage": _aim("bit rot", 3, 0.5, limits=_NO_FLUSH),
+    "stopped repairs": _aim("bit rot", 12, 0.3, limits=_SHORT_LOG | {"FLUSH_REQUESTS": 120}),
+    "stopped installs": _aim("stop in an install, stop behind a rename, power loss", 20, 0.5, limits=_SHORT_LOG),
+    "renamed pointers": _aim(
         "stop behind a rename, isolate", 25, 0.3, weights={"stop behind a rename": 6},
         limits=_SHORT_LOG | {"SEGMENT_BYTES": 1 << 20},
     ),
     # --- the log
-    "renamed segments": _short("stop behind a rename", 20, 0.3, nodes=(1,), limits=_SHORT_SEGMENTS),
-    "removed segments": _short("loss behind a removal, slow disk", 15, 0.2, limits=_SHORT_SEGMENTS),
-    "torn writes": _short("stop in a file operation", 15, 0.3),
-    "failing syncs": _short("failing sync", 15, 0.5),
-    "flipped bytes": _short("flipped byte", 20, 0.3, limits=_NO_FLUSH),
-    "flipped headers": _short("flipped byte", 15, 0.3, limits=_NO_FLUSH, flips_headers=True),
-    "lost tails": _short("corrupt last batch, disk rollback", 20, 1.0),
-    "truncated segments": _short("truncated segment", 5, 1.0),
-    "lost segments": _short("lost segment", 5, 1.0, limits=_NO_FLUSH | {"SEGMENT_BYTES": 4096}),
-    "rotting logs": _short("log rot", 12, 0.3, limits={"FLUSH_REQUESTS": 40, "LOG_TAIL_BYTES": 1 << 20}),
-    "stalled disks": _short("stalled leader", 17, 0.3),
+    "renamed segments": _aim("stop behind a rename", 20, 0.3, nodes=(1,), limits=_SHORT_SEGMENTS),
+    "removed segments": _aim("loss behind a removal, slow disk", 15, 0.2, limits=_SHORT_SEGMENTS),
+    "torn writes": _aim("stop in a file operation", 15, 0.3),
+    "failing syncs": _aim("failing sync", 15, 0.5),
+    "flipped bytes": _aim("flipped byte", 20, 0.3, limits=_NO_FLUSH),
+    "flipped headers": _aim("flipped byte", 15, 0.3, limits=_NO_FLUSH, flips_headers=True),
+    "lost tails": _aim("corrupt last batch, disk rollback", 20, 1.0),
+    "truncated segments": _aim("truncated segment", 5, 1.0),
+    "lost segments": _aim("lost segment", 5, 1.0, limits=_NO_FLUSH | {"SEGMENT_BYTES": 4096}),
+    "rotting logs": _aim("log rot", 12, 0.3, limits={"FLUSH_REQUESTS": 40, "LOG_TAIL_BYTES": 1 << 20}),
+    "stalled disks": _aim("stalled leader", 17, 0.3),
     # --- time
     "wrong clocks": Aim(("clock jump", "graceful transfer", "kill", "restart")),
-    "leases and wrong clocks": _short(
+    "leases and wrong clocks": _aim(
         "clock jump, graceful transfer", 30, 0.7, "leases", weights={"graceful transfer": 3}
     ),
     # A request must reach a new leader before it has replayed its log. The many requests produce large entries.
-    "writes after a power loss": _short(
+    "writes after a power loss": _aim(
         "power loss of all, late request, slow disk, slow apply, clock jump", 4, 0.008,
         weights={"power loss of all": 0.7, "late request": 100, "slow disk": 10, "slow apply": 10, "clock jump": 4},
         limits=_NO_FLUSH | {"APPEND_BYTES_MAX": 2 << 20},
     ),
     # --- clients
-    "expiring sessions": _short("client cut", 20, 0.5, limits={"TTL_MS": 1500}),
-    "lost connections": _short("kill, client cut", 10, 0.5),
-    "silent nodes": _short("power loss, join and leave", 20, 0.15, "watches", nodes=(5,), weights={"power loss": 0.5}),
-    "locks": _short("client cut, isolate, pause", 20, 0.5, "locks", weights={"client cut": 4}),
-    "cut revisions": _short("cut in a revision", 8, 0.5, "watches", limits={"FRAME_BYTES": 40}),
-    "changing rights": _short("delay, isolate, slow apply", 15, 1.0, "access"),
+    "expiring sessions": _aim("client cut", 20, 0.5, limits={"TTL_MS": 1500}),
+    "lost connections": _aim("kill, client cut", 10, 0.5),
+    "silent nodes": _aim("power loss, join and leave", 20, 0.15, "watches", nodes=(5,), weights={"power loss": 0.5}),
+    "locks": _aim("client cut, isolate, pause", 20, 0.5, "locks", weights={"client cut": 4}),
+    "cut revisions": _aim("cut in a revision", 8, 0.5, "watches", limits={"FRAME_BYTES": 40}),
+    "changing rights": _aim("delay, isolate, slow apply", 15, 1.0, "access"),
     # --- Redis
-    "scripts": _short("delay", 6, 2.0, "redis keys, raffle", limits={"SMALL_MEMBERS_MAX": 2, "_TRUSTED_AFTER": 0}),
-    "slow scripts": _short(
+    "scripts": _aim("delay", 6, 2.0, "redis keys, raffle", limits={"SMALL_MEMBERS_MAX": 2, "_TRUSTED_AFTER": 0}),
+    "slow scripts": _aim(
         "slow apply, delay", 12, 0.15, "redis keys", weights={"delay": 6}, limits={"SMALL_MEMBERS_MAX": 2}
     ),
-    "expiring locks": _short("clock jump, delay, graceful transfer", 12, 0.3, "redis locks"),
+    "expiring locks": _aim("clock jump, delay, graceful transfer", 12, 0.3, "redis locks"),
     # Scripts are sent as effects only if the time is certain.
-    "calm locks": _short("compaction", 20, 5.0, "redis locks"),
-    "cleanup": _short("delay", 4, 2.0, "redis expiry"),
+    "calm locks": _aim("compaction", 20, 5.0, "redis locks"),
+    "cleanup": _aim("delay", 4, 2.0, "redis expiry"),
 }  # fmt: skip
 
 
-def aimed(name: str, seed: int, mutant: str = "") -> Options:
+def options_for_aim(name: str, seed: int, mutant: str = "") -> Options:
     """Return the options for running `seed` with the named aim."""
     aim = AIMS[name]
     return Options(

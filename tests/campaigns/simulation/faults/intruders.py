@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from tests.campaigns.simulation.cluster.machine import Machine
     from tests.campaigns.simulation.cluster.world import World
 
-_FAR = 1 << 61
-_OWN_KEY = NodeKey(bytes(32))
+_HUGE = 1 << 61
+_ATTACKER_KEY = NodeKey(bytes(32))
 
 
 class Intruders:
@@ -63,33 +63,33 @@ class Intruders:
     def _strangers(self, raft: Any, applied: Configuration) -> list[tuple[Identity, NodeKey]]:
         """Return an identity with a forged admission and, if possible, one with a member's name and id."""
         cluster_id = raft.config.cluster_id
-        real = self._chance.choice(applied.credentials)
-        member = applied.get(real.name)
+        credential = self._chance.choice(applied.credentials)
+        member = applied.get(credential.name)
         assert member is not None
-        forged = replace(_OWN_KEY.admit(cluster_id, _OWN_KEY.public, _FAR), signer=real.key)
-        made = [Identity(cluster_id, "stranger", "id", member_at=(_FAR, _FAR), admissions=(forged,))]
-        if real.name != raft.config.name and raft._members.has_member(member.name, member.node_id):
-            made.append(Identity(cluster_id, member.name, member.node_id))
-        return [(identity, _OWN_KEY) for identity in made]
+        forged = replace(_ATTACKER_KEY.admit(cluster_id, _ATTACKER_KEY.public, _HUGE), signer=credential.key)
+        identities = [Identity(cluster_id, "stranger", "id", member_at=(_HUGE, _HUGE), admissions=(forged,))]
+        if credential.name != raft.config.name and raft._members.has_member(member.name, member.node_id):
+            identities.append(Identity(cluster_id, member.name, member.node_id))
+        return [(identity, _ATTACKER_KEY) for identity in identities]
 
     def _former_members(self, raft: Any) -> list[tuple[Identity, NodeKey]]:
         """Return the removed members with their real keys and admissions, if the victim has applied their removal."""
         ledger = self._world.checks.ledger
         if raft.machine.applied_index < ledger.configuration_index:
             return []
-        found = []
+        identities = []
         for node_id, (roster, key) in self._stolen.items():
-            own = roster.own
-            is_member = ledger.is_member(own.name, node_id) or raft._members.has_member(own.name, node_id)
-            if node_id in ledger.removed and not is_member and own.name != raft.config.name:
-                found.append((replace(own, member_at=(_FAR, _FAR)), key))
-        return found
+            identity = roster.own
+            is_member = ledger.is_member(identity.name, node_id) or raft._members.has_member(identity.name, node_id)
+            if node_id in ledger.removed and not is_member and identity.name != raft.config.name:
+                identities.append((replace(identity, member_at=(_HUGE, _HUGE)), key))
+        return identities
 
     def _lie(self, raft: Any, name: str) -> None:
         wal = raft._wal
         term, entry = wal.term + 1000, bytes([EntryKind.NOOP]) + b"forged"
         for message in (
             messages.AppendEntries(term, 0, wal.last_index, wal.last_term, ((term, entry),)),
-            messages.RequestVote(term + 1, _FAR, term, transfer=True),
+            messages.RequestVote(term + 1, _HUGE, term, transfer=True),
         ):
             raft.received(name, messages.encode(message))

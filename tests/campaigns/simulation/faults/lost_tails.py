@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from tests.support.fakes.files import FaultyFiles
 
 
-def is_held_by_the_others(world: World, log: DurableLog) -> bool:
+def is_replicated_elsewhere(world: World, log: DurableLog) -> bool:
     """Return whether, in every possible configuration, a quorum of other intact nodes holds all of this log.
 
     This includes uncommitted entries, because a leader may still count their acknowledgements.
@@ -25,7 +25,7 @@ def is_held_by_the_others(world: World, log: DurableLog) -> bool:
     checks = world.checks
     if checks.ledger.configuration is None or not log.terms:
         return False
-    intact = {name for name, one in world.machines.items() if one.is_intact} - {log.name}
+    intact = {name for name, machine in world.machines.items() if machine.is_intact} - {log.name}
     for configuration in (checks.ledger.configuration, *checks.uncommitted_configurations()):
         holders = {
             member.name
@@ -45,7 +45,7 @@ def _holds(world: World, disk: DurableLog, index: int, term: int) -> bool:
     return disk.holds(index, term) and (index >= disk.first or world.checks.ledger.is_committed(index, term))
 
 
-def has_the_same_vote(log: DurableLog, copy: FaultyFiles) -> bool:
+def has_same_vote(log: DurableLog, copy: FaultyFiles) -> bool:
     """Return whether an earlier copy of a node's disk records the same term and vote as its current log."""
     earlier = DurableLog(copy, log.directory, log.name, log.node_id, lambda _index, _term, _payload: None)
     earlier.refresh()

@@ -873,7 +873,7 @@ class Nemesis:
         def roll_back() -> None:
             if victim.process is not process or self.world.is_over or (log := self._crash_for_a_loss(victim)) is None:
                 return
-            if lost_tails.has_the_same_vote(log, copy):
+            if lost_tails.has_same_vote(log, copy):
                 victim.files.roll_back(copy)
                 self._note_loss(log, "the disk is rolled back")
                 self._struck("disk rollback")
@@ -893,7 +893,7 @@ class Nemesis:
         if not victim.is_up or not victim.is_intact:
             return None
         log = self._crash_and_read_log(victim)
-        return log if lost_tails.is_held_by_the_others(self.world, log) else None
+        return log if lost_tails.is_replicated_elsewhere(self.world, log) else None
 
     def _crash_and_read_log(self, victim: Machine) -> DurableLog:
         victim.kill()

@@ -25,7 +25,7 @@ from pathlib import Path
 
 from msgspec import Struct, field, structs
 
-from tests.campaigns.simulation.faults.aims import aimed
+from tests.campaigns.simulation.faults.aims import options_for_aim
 from tests.campaigns.simulation.faults.mutants import MUTANTS, Mutant
 from tests.campaigns.simulation.faults.mutants.rules import PAGE as RULES_PAGE
 from tests.campaigns.simulation.faults.mutants.rules import read_rules
@@ -67,7 +67,7 @@ class Trial(Struct):
         seed = self._next_seed(seeds)
         self.tried.append(seed)
         self.under_way.add(seed)
-        return aimed(self.mutant.aim, seed, self.mutant.name)
+        return options_for_aim(self.mutant.aim, seed, self.mutant.name)
 
     def note(self, outcome: Outcome, is_sound: bool) -> None:
         """Record a run. `is_sound`: the unchanged product survives the same run."""
