@@ -267,7 +267,7 @@ class _Event(_Object, frozen=True, kw_only=True):
 
 
 T = TypeVar("T")
-ItemT = TypeVar("Listed", bound=_Object)
+ItemT = TypeVar("ItemT", bound=_Object)
 
 
 class _Page(Struct, Generic[ItemT], frozen=True):

@@ -172,7 +172,7 @@ def _serve() -> tuple[Any, list[int]]:
     signal.signal(signal.SIGCHLD, lambda *_: None)
     with socket.socket(fileno=os.dup(0)) as control:
         while True:
-            if exits in select.select([control, exits], [], [])[0]:
+            if exits in select.select([control.fileno(), exits], [], [])[0]:
                 os.read(exits, 1)
                 while status_pipes and (exited := os.waitpid(-1, os.WNOHANG))[0]:
                     report(exited[0], os.waitstatus_to_exitcode(exited[1]))
