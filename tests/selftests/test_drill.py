@@ -1,4 +1,4 @@
-"""The parts of the drill (`make verify NAME=deploy-drill`) that decide whether something is wrong."""
+"""Tests of the checks in the deployment drill (`make verify NAME=deploy-drill`)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ HERE, THERE = "10.77.0.1", "10.77.0.2"
 
 
 def frame(sender: str, receiver: str, text: bytes, protocol: int = socket.IPPROTO_TCP) -> bytes:
-    """Return an Ethernet frame from port 1 to port 2, with padding at its end."""
+    """Return a padded Ethernet frame carrying `payload` from port 1 to port 2."""
     content = b"\0\1\0\2" + (bytes(8) + b"\x50" + bytes(7) if protocol == socket.IPPROTO_TCP else bytes(4)) + text
     addresses = socket.inet_aton(sender) + socket.inet_aton(receiver)
     length = (20 + len(content)).to_bytes(2, "big")

@@ -1,4 +1,4 @@
-"""A mutant that survives, crashes the simulation, or fails only with an unsound seed does not count as caught."""
+"""A mutant is caught only by a real violation that does not also occur without it."""
 
 from __future__ import annotations
 
@@ -21,12 +21,11 @@ EARLY, LATE, NEVER, RAISES = (
     Mutant(name, "G1a", lambda _patches: None) for name in ("early", "late", "never", "raises")
 )
 _CAUGHT_AT = {"early": 1, "late": 4}
-UNSOUND = 3  # a seed at which the unchanged product fails
+UNSOUND = 3  # fails even without a mutant
 
 
 def run(options: Options) -> Outcome:
-    """Run one seed. Each mutant is caught from its own seed on. One mutant raises inside the simulation, and
-    one seed fails for all."""
+    """Fake a run, in which each mutant is caught from its `_CAUGHT_AT` seed onwards."""
     if options.mutant == "raises":
         raise RuntimeError("a bug of the simulation")
     outcome = Outcome(options=options, counts=Counts(), at_s=12.34)
@@ -45,12 +44,12 @@ def test_a_mutant_is_tried_until_a_seed_catches_it(jobs: int) -> None:
     assert sorted(over) == ["early", "late", "never", "raises"]
     assert [outcome.rule for outcome in trials[3].odd] == [RAISED] * 6
     assert [outcome.options.seed for outcome in trials[1].odd] == [UNSOUND]
-    assert len(trials[1].tried) <= 4 + jobs, "after a catch, only the runs that had begun are completed"
+    assert len(trials[1].tried) <= 4 + jobs, "no new runs should start once the mutant is caught"
     assert [(outcome.options.seed, outcome.options.mutant) for outcome in failed] == [(UNSOUND, "")]
 
 
 def test_without_a_search_a_stale_seed_catches_nothing() -> None:
-    """A seed at which the unchanged product fails is also stale."""
+    """A seed that also fails without the mutant counts as stale."""
     trials = [Trial(EARLY, recorded=UNSOUND), Trial(LATE, recorded=2), Trial(NEVER)]
     try_all(run, trials, 0, 1, lambda _trial: None)
     assert [(trial.tried, trial.caught) for trial in trials] == [([UNSOUND], None), ([2], None), ([], None)]

@@ -1,4 +1,4 @@
-"""The rig does not give one port to two programs."""
+"""Tests of port allocation."""
 
 from tests.support.rig.cluster import free_ports
 

@@ -1,4 +1,4 @@
-"""Tests the campaign with invented runs: it must not miss a violation or a lost run."""
+"""Tests that a simulation campaign reports violations, crashed runs and insufficient coverage."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ ROOT = Path(__file__).parents[2]
 
 
 def fine(options: Options) -> Outcome:
-    """Return a run in which just enough happened."""
+    """Return an outcome that just meets every floor."""
     counts = Counts(
         runs=1,
         virtual_s=60.0,
@@ -56,7 +56,7 @@ def fine(options: Options) -> Outcome:
 
 
 def with_seed(seed: int, other: Callable[[Options], Outcome]) -> Callable[[Options], Outcome]:
-    """Return a function that runs `other` for one seed, and `fine` for all others."""
+    """Return a runner that uses `special_run` for one seed, and `passing_run` for the rest."""
     return lambda options: other(options) if options.seed == seed else fine(options)
 
 
@@ -71,7 +71,7 @@ def todo(seeds: int, **others: object) -> list[Options]:
     return [msgspec.structs.replace(options, **others) for options in usual]
 
 
-# --- violations and lost runs -----------------------------------------------------------------------------------------
+# --- violations, crashes and hangs ------------------------------------------------------------------------------------
 
 
 def test_a_campaign_without_violations_ends_with_exit_code_0() -> None:
@@ -141,7 +141,7 @@ def test_a_run_that_hangs_is_reported_with_its_stack() -> None:
 
 
 def full(**others: object) -> Summary:
-    """Return a full campaign with just enough of everything, without running anything."""
+    """Return the summary of a fake full campaign, with `overrides` applied to every run."""
     summary = Summary(seeds=1000)
     for options in todo(1000):
         outcome = fine(options)
@@ -154,7 +154,6 @@ def full(**others: object) -> Summary:
 def test_a_full_campaign_with_just_enough_passes() -> None:
     summary = full()
     assert summary.is_full
-    # 3 crashes × 1,000 runs, and so on: exactly the floors, or a little more.
     assert all(floor.is_met for floor in summary.floors())
     assert summary.exit_code == 0
 
@@ -165,13 +164,13 @@ def test_a_full_campaign_with_just_enough_passes() -> None:
         ({"virtual_s": 59.9}, "virtual seconds in each seed"),
         ({"client_operations": 499}, "client operations in each seed"),
         ({"acknowledged": 449}, "percent of operations acknowledged"),
-        ({"led_s": 35.9}, "percent of the time with faults in which there is a leader"),
+        ({"led_s": 35.9}, "percent of the fault phase with a leader"),
         ({"faults": Counter(kill=9, delay=9, reset=9, partition=0)}, "kinds of fault in each seed"),
         ({"elections": 4}, "elections per 1,000 seeds"),
         ({"crashes": 2}, "crashes per 1,000 seeds"),
         ({"snapshot_installs": 0}, "snapshot installs per 1,000 seeds"),
         ({"membership_changes": 0}, "membership changes per 1,000 seeds"),
-        ({"real_s": 6.1}, "cluster-seconds per real second and core, 3 nodes"),
+        ({"real_s": 6.1}, "cluster-seconds per core-second, 3 nodes"),
     ],
 )
 def test_a_full_campaign_that_lacks_something_fails(lacking: dict[str, object], floor: str) -> None:
@@ -189,11 +188,10 @@ def test_one_seed_below_the_floor_is_enough() -> None:
     assert (missed.what, missed.seed) == ("client operations in each seed", 77)
 
 
-# --- the page ---------------------------------------------------------------------------------------------------------
+# --- documentation ----------------------------------------------------------------------------------------------------
 
 
 def test_the_page_names_every_fault() -> None:
-    """docs/develop/simulation.md lists all kinds of fault, and no others."""
     page = (ROOT / "docs/develop/simulation.md").read_text(encoding="utf-8")
     table = page.partition("| fault in the simulation |")[2].partition("\n\n")[0]
     named = [name for row in table.splitlines()[2:] for name in re.findall(r"`([^`]+)`", row.split("|")[1])]
@@ -201,7 +199,6 @@ def test_the_page_names_every_fault() -> None:
 
 
 def test_the_page_names_every_check() -> None:
-    """The page names each rule that is checked after every step."""
     page = (ROOT / "docs/develop/simulation.md").read_text(encoding="utf-8")
     promises = page.partition("## What is promised")[2].partition("\n## ")[0]
     names = {*RULES, *conduct.RULES, *progress.RULES, *alarms.RULES}
@@ -209,8 +206,10 @@ def test_the_page_names_every_check() -> None:
 
 
 def test_the_command_on_the_page_prints_the_story_on_the_page() -> None:
-    """If this test fails, the seed has become a different run. Look for another one with `--seeds 30 --fail-fast`
-    instead of `--seed`, and write its story into the page."""
+    """If this fails, a code change has altered what the seed does.
+
+    Find another seed by replacing `--seed` with `--seeds 30 --fail-fast`, and paste its report into the page.
+    """
     page = (ROOT / "docs/develop/testing.md").read_text(encoding="utf-8")
     section = page.partition("\n## How to replay a failure")[2].partition("\n## ")[0]
     told = section.partition("```\nVIOLATION")[2].partition("```")[0].splitlines()[1:]
@@ -248,7 +247,7 @@ def test_each_rule_of_the_run_itself_can_be_broken(
     rule: str, owner: type, name: str, broken: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(owner, name, broken)
-    # In a cluster of two, the last check always transfers leadership to the other node.
+    # With two nodes, the final check always transfers leadership to the other one.
     without = tuple(kind for kind in FAULTS if kind != "clock jump")
     calm = Options(seed=1, nodes=2, duration_s=1.0, without=without)
     assert run(calm).rule == rule
@@ -290,7 +289,7 @@ def test_a_disk_that_nobody_fills_gets_its_space_back() -> None:
 
 
 def test_sessions_are_written_completely(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With the product's limits this begins after 4,096 entries, which no run reaches."""
+    """With production limits, this starts only after 4,096 entries, which no run reaches."""
     whole: list[object] = []
 
     def encoded(record: object) -> bytes:

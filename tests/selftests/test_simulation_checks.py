@@ -1,7 +1,7 @@
-"""Tests that each check of the simulation can fail, and that none fails for a healthy cluster.
+"""Tests that each of the simulation's checks can fail, and that none fails on a correct cluster.
 
-Each test breaks something on real nodes by hand, because the product's own rules would prevent it. (The mutants show
-that the checks also notice a missing rule in ordinary runs.)
+The tests tamper with real nodes directly, bypassing the product's safeguards. The mutants complement them by showing
+that the checks also detect a missing safeguard in ordinary runs.
 """
 
 from __future__ import annotations
@@ -54,8 +54,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.parametrize("seed", range(4))
 def test_a_cluster_under_faults(seed: int) -> None:
-    """Crashes that tear unsynced data, cuts, leadership transfers and snapshots: no check fails, and everything is
-    counted."""
+    """Covers crashes with torn writes, partitions, leadership transfers and snapshots."""
     cluster = CheckedCluster("abc", seed=seed, thread_s=0.003 * (seed % 2))
     cluster.start("a", "b", "c")
     chance, down = random.Random(seed), []
@@ -123,7 +122,7 @@ def test_a_process_that_is_seen_late_is_still_watched() -> None:
     del cluster.checks.watches["b"]
     cluster.checks.observe(machine)
     assert cluster.checks.watches["b"].alive
-    cluster.checks.booted(machine)  # a second time changes nothing
+    cluster.checks.booted(machine)  # idempotent
 
 
 # --- terms, votes, leaders --------------------------------------------------------------------------------------------
@@ -159,7 +158,6 @@ def test_a_second_vote_in_a_term() -> None:
 
 
 def test_a_second_vote_after_a_restart() -> None:
-    """The first vote was for c, the second for a. In between, the node forgot the first one."""
     cluster = start_cluster()
     wal = cluster.wal("b")
     wal.set_term(wal.term + 1, "c")
@@ -223,7 +221,7 @@ def test_an_entry_with_another_payload() -> None:
     cluster = cluster_with_uncommitted("four")
     wal = cluster.wal("b")
     _, index, term = wal.entries[-1]
-    del wal.entries[-1], wal._positions[-1]  # nobody receives it
+    del wal.entries[-1], wal._positions[-1]  # bypass the truncation hook
     wal.append(data("other"), index, term)
     with expect_violation("log matching", "four", "other"):
         cluster.look()
@@ -233,7 +231,7 @@ def test_an_entry_that_no_leader_made() -> None:
     cluster = start_cluster()
     wal = cluster.wal("b")
     wal.append(data("other"), wal.last_index + 1, wal.last_term)
-    with expect_violation("log matching", "no leader ever made"):
+    with expect_violation("log matching", "no leader created"):
         cluster.look()
 
 
@@ -264,7 +262,6 @@ def test_an_entry_after_another_entry_than_elsewhere() -> None:
 
 
 def test_an_entry_that_differs_on_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The log in memory is right, but the log on the disk is not."""
     write = Wal._write
 
     def writing(self: Wal, kind: int, index: int, term: int, payload: bytes) -> None:
@@ -342,7 +339,7 @@ def test_a_commit_index_goes_back() -> None:
     engine = cluster.nodes["b"]._engine
     engine._core._SyncObj__raftCommitIndex -= 1
     engine.tick()
-    with expect_violation("commit safety", "takes back"):
+    with expect_violation("commit safety", "lowers its commit index"):
         cluster.look()
 
 
@@ -368,10 +365,10 @@ def test_a_leader_commits_an_old_term_by_counting() -> None:
 
 
 def test_a_commit_that_is_on_only_one_disk(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Syncs do nothing, and only the check of commits is on."""
+    """Syncs are no-ops, and the checks that would fire before the commit check are disabled."""
     cluster = start_cluster()
-    monkeypatch.setattr(ProcessMonitor, "promising", lambda *_args: None)
-    monkeypatch.setattr(ProcessMonitor, "matches", lambda *_args: None)
+    monkeypatch.setattr(ProcessMonitor, "check_promise", lambda *_args: None)
+    monkeypatch.setattr(ProcessMonitor, "check_match_index", lambda *_args: None)
     monkeypatch.setattr(FaultyFile, "sync", lambda _self: None)
     with expect_violation("commit durability", "on the disks of []", "on disk"):
         cluster.commit("four")
@@ -388,7 +385,7 @@ def test_a_leader_that_counts_itself_before_its_sync(monkeypatch: pytest.MonkeyP
     cluster = start_cluster()
     cluster.crash("c")
     run, log = LogSync.run, cluster.wal("a")
-    monkeypatch.setattr(LogSync, "run", lambda self: run(self) if self._wal is not log else None)  # it is slow
+    monkeypatch.setattr(LogSync, "run", lambda self: run(self) if self._wal is not log else None)  # a never syncs
     cluster.propose(cluster.nodes["a"], "four")
     with expect_violation("commit durability", "on the disks of ['b']"):
         cluster.time.advance(1.0)
@@ -454,7 +451,7 @@ def test_a_leader_that_believes_a_peer_has_more_than_it_has() -> None:
 
 
 def test_a_truncation_that_is_not_written(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The disk does not have a valid log any more: the next entries do not continue it."""
+    """Without the truncation record, later entries do not continue the log on disk."""
     monkeypatch.setattr(Wal, "truncate_from", lambda self, index: self._truncate(index - self.first_index))
     cluster = cluster_with_uncommitted("four", "five")
     with expect_violation("nothing durable is lost", "cannot be read"):
@@ -487,8 +484,7 @@ def test_a_disk_that_forgets(what: str) -> None:
 
 @pytest.mark.parametrize("last", [False, True])
 def test_only_damage_in_the_last_batch_looks_like_a_torn_tail(last: bool) -> None:
-    """In the last batch the product cannot distinguish a flipped bit from a torn tail. The checks see
-    that it cut the batch off."""
+    """The node truncates a damaged last batch as a torn tail, which the checks report as a loss."""
     cluster = start_cluster()
     cluster.commit("four")
     cluster.crash("b")
@@ -507,8 +503,7 @@ def test_only_damage_in_the_last_batch_looks_like_a_torn_tail(last: bool) -> Non
 
 
 def test_unsynced_and_conflicting_entries_may_be_lost() -> None:
-    """Not a violation: a new leader cuts a follower's log back, and the follower crashes before and
-    after that is durable."""
+    """A follower crashes before the truncation of an uncommitted entry is durable."""
     cluster = cluster_with_uncommitted("four", "five")
     cluster.crash("b")
     cluster.crash("a")
@@ -522,13 +517,11 @@ def test_unsynced_and_conflicting_entries_may_be_lost() -> None:
     cluster.checks.at_end()
 
 
-# --- states, requests, answers, reads, configurations, and the end of a run -------------------------------------------
-
-# --- configurations ---------------------------------------------------------------------------------------------------
+# --- uncommitted configurations ---------------------------------------------------------------------------------------
 
 
 def test_a_configuration_that_only_a_dead_member_has_counts() -> None:
-    """Its disk counts again after a restart. So the nemesis must take it into account before."""
+    """The node would use that configuration after a restart, so the nemesis must take it into account."""
     cluster = start_cluster()
     before = cluster.checks.uncommitted_configurations()
     cluster.network.cut("a", "b")
@@ -664,7 +657,7 @@ def test_log_time() -> None:
 
 
 class Requests:
-    """A real state machine that gets one request per entry, with the check of exactly-once behind it."""
+    """Applies one request per entry to a real state machine, under the exactly-once check."""
 
     def __init__(self) -> None:
         self.machine = open_machine(MemoryDisk().open, "state")
@@ -760,7 +753,7 @@ def test_a_response_is_missing() -> None:
         ExactlyOnceCheck().applied(2, payload, [])
 
 
-# --- answers to requests ----------------------------------------------------------------------------------------------
+# --- responses --------------------------------------------------------------------------------------------------------
 
 
 def test_a_response_with_the_result_of_another_entry(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -779,7 +772,7 @@ def test_a_refused_entry_that_is_in_the_log(monkeypatch: pytest.MonkeyPatch) -> 
     cluster = start_cluster()
     monkeypatch.setattr(Proposals, "on_appended", lambda self, _entries: _reject(self.queued))
     cluster.propose(cluster.nodes["a"], "four")
-    with expect_violation("responses", "refuses an entry for good"):
+    with expect_violation("responses", "rejects an entry that is in its log"):
         cluster.time.advance(0.1)
 
 
@@ -790,7 +783,7 @@ def test_a_refused_entry_that_is_made_later() -> None:
     cluster.watch("a").answered(entry, None, Unavailable("no"))
     cluster.watch("a").answered(data("five"), None, OutcomeUnknown("who knows"))
     leader._wal.append(entry, leader._wal.last_index + 1, leader.term)
-    with expect_violation("responses", "all the same"):
+    with expect_violation("responses", "after definitively rejecting"):
         cluster.look()
 
 
@@ -839,7 +832,7 @@ def test_a_change_of_two_voters() -> None:
         check_change("a", configuration("abc"), configuration("abd"), 5)
 
 
-# --- the end ----------------------------------------------------------------------------------------------------------
+# --- stopped nodes and final checks -----------------------------------------------------------------------------------
 
 
 def test_a_node_that_stops() -> None:
@@ -854,7 +847,7 @@ def test_a_node_that_stops_as_expected() -> None:
     cluster.machines["b"].expected_failures.add("storage_failed")
     cluster.nodes["b"]._fail_storage(OSError(errno.EIO, "Input/output error"))
     cluster.look()
-    with expect_violation("whole at the end", "takes no part"):
+    with expect_violation("whole at the end", "is not participating"):
         cluster.checks.at_end()
 
 

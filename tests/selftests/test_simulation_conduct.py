@@ -1,4 +1,4 @@
-"""Tests the rules of conduct: each is broken by hand and noticed, and a healthy cluster breaks none."""
+"""Tests that each check in `conduct.py` can fail, and that none fails on a correct cluster."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_a_leader_that_hears_nobody() -> None:
     cluster = start_cluster()
     cluster.nodes["a"]._engine._core._SyncObj__conf.leaderFallbackTimeout = 1e9
     cluster.isolate("a")
-    with expect_violation("deaf leader", "has heard only 1 of the voters"):
+    with expect_violation("deaf leader", "heard from only 1 voters"):
         cluster.time.advance(3.0)
 
 

@@ -1,4 +1,4 @@
-"""Tests the checks of liveness during faults and of false alarms, with scripted faults instead of random ones."""
+"""Tests of the liveness and false alarm checks, using scripted faults."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ Play = Callable[..., Outcome]
 
 @pytest.fixture
 def play(monkeypatch: pytest.MonkeyPatch) -> Play:
-    """Return a function that runs three nearly idle nodes. The script gets the world, the leader and the followers."""
+    """Return a function that runs `script(world, leader, *followers)` against three nearly idle nodes."""
 
     async def skip(*_arguments: object) -> None:
-        """Save the time of the last leadership transfer."""
+        """Skip the final leadership transfer to save time."""
 
     monkeypatch.setattr(world_module, "check_final_transfer", skip)
     monkeypatch.setattr(world_module, "WORKERS", 1)
-    monkeypatch.setattr(world_module, "PAUSE_S", 2.0)
+    monkeypatch.setattr(world_module, "STEP_DELAY_S", 2.0)
     monkeypatch.setattr(world_module, "OPERATIONS_PER_S", 0.0)
 
     def playing(script: Script, duration_s: float, mutant: str = "") -> Outcome:
@@ -94,11 +94,11 @@ def test_no_loss_is_injected_that_could_break_a_promise(play: Play) -> None:
         copy = follower.files.copy()
         other.kill()
         await asyncio.sleep(1.0)
-        assert world.nemesis._crash_for_a_loss(follower) is None, "only the leader has its last entries as well"
+        assert world.nemesis._crash_for_a_loss(follower) is None, "only the leader has a copy of its last entries"
         follower.boot()
         leader.kill()
         other.boot()
-        await world.wait(world.leader, WRITE_S, "a leader of a new term")
+        await world.wait(world.leader, WRITE_S, "a leader in a new term")
         assert not lost_tails.has_same_vote(world.nemesis._crash_and_read_log(follower), copy)
 
     assert play(script, 3.0).violation == ""
@@ -155,10 +155,10 @@ def test_a_repair_turns_to_another_voter_when_its_sender_dies(play: Play, monkey
         assert helper.node is not None
         assert helper.process is not None
         request = messages.encode(messages.SnapshotRequest(0, 0))
-        for _ in range(40):  # as a leader does whose log no longer reaches the damaged node
+        for _ in range(40):  # as when a leader has compacted entries that the damaged node needs
             helper.process.run(helper.node.raft.received, damaged.name, request)
             await asyncio.sleep(0.1)
-        assert offers == [sender.name, helper.name], "a declined snapshot is not offered again at once"
+        assert offers == [sender.name, helper.name], "a declined snapshot must not be reoffered immediately"
         await world.wait(world.leader, 15.0, "a leader, which needs the repaired node's vote")
         finished.append(True)
 

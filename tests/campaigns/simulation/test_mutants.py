@@ -1,6 +1,6 @@
-"""Tests that every rule has a mutant or a reason why not, and that each mutant leaves a working cluster.
+"""Tests that every rule has a mutant or a documented exemption, and that mutants work in the absence of faults.
 
-`make verify NAME=mutants` shows that all mutants are caught. The table in docs/develop/mutants.md says by which seed.
+`make verify NAME=mutants` checks that the simulation catches them.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.kvstore.raft.cluster import Cluster
 
 RULES = read_rules(PAGE.read_text(encoding="utf-8"))
 KVSTORE = PAGE.parents[2] / "kvstore"
-# The code on which a node's durability rests. RocksDB keeps its own promises (docs/develop/simulation.md).
+# The code responsible for a node's durability. RocksDB is trusted (docs/develop/simulation.md).
 ON_DISK = ("raft/**/*.py", "server/**/*.py", "state/**/*.py")
 STEPS = {"sync", "sync_dir", "rename", "replace"}
 _TABLE = "## The rules, and the mutant that breaks each\n\n| id | rule | kept in | broken by |\n|---|---|---|---|\n"
@@ -33,7 +33,7 @@ def number_of(rule_id: str) -> str:
 def test_every_rule_has_a_mutant_or_a_reason() -> None:
     assert len(RULES) > 80
     by_rule = {mutant.rule: mutant.name for mutant in MUTANTS.values()}
-    assert len(by_rule) == len(MUTANTS), "two mutants break one rule"
+    assert len(by_rule) == len(MUTANTS), "two mutants break the same rule"
     assert {rule.id: rule.mutant for rule in RULES.values() if rule.mutant} == by_rule
 
 
@@ -44,8 +44,6 @@ def test_every_aim_has_a_mutant_and_names_only_faults_that_exist() -> None:
 
 
 def test_no_number_of_a_rule_is_missing() -> None:
-    """There are at least these numbers: 11 rules of the guard, 9 connections to the engine, 26 of
-    durability, 17 of requests."""
     numbers = {number_of(rule_id) for rule_id in RULES}
     assert {f"G{number}" for number in range(1, 12)} <= numbers
     assert {f"S{number}" for number in range(1, 10)} <= numbers
@@ -54,8 +52,7 @@ def test_no_number_of_a_rule_is_missing() -> None:
 
 
 def steps_in(source: str) -> dict[str, set[str]]:
-    """Return the disk operations of each function in `source`, by qualified name. Inner functions count as
-    part of the outer one."""
+    """Return the disk operations in `source` by qualified function name. Nested functions count as their parent."""
     found: dict[str, set[str]] = {}
 
     def look(node: ast.AST, within: str) -> None:
@@ -76,7 +73,7 @@ def steps_in(source: str) -> dict[str, set[str]]:
 
 
 def test_every_disk_operation_has_a_rule() -> None:
-    """A function that makes something durable has at least one rule D for each kind of disk operation in it."""
+    """Each function needs at least one D rule per kind of disk operation that it performs."""
     rows = Counter((rule.file, rule.name) for rule in RULES.values() if rule.id[0] == "D")
     steps = {
         (str(path.relative_to(KVSTORE)), name): kinds
@@ -110,14 +107,13 @@ def end(files):
 
 
 def test_only_listed_rules_have_no_mutant() -> None:
-    """The exceptions are listed here, so that no other rule can lose its mutant unnoticed.
-    docs/develop/raft.md has the reasons."""
+    """Guards against a rule silently losing its mutant. docs/develop/raft.md gives the reasons."""
     with_mutant = {number_of(rule.id) for rule in RULES.values() if rule.mutant}
     assert {number_of(rule_id) for rule_id in RULES} - with_mutant == {
-        *("S1", "S2", "S4", "S6", "S9"),  # they replace parts of the engine, and protect nothing by themselves
-        *("D7", "D12", "D16", "D20"),  # other rules, an assertion or a unit test cover them: D1 and S5c, G4d
+        *("S1", "S2", "S4", "S6", "S9"),  # these replace parts of the engine, and are not safeguards
+        *("D7", "D12", "D16", "D20"),  # covered by other rules (D1, S5c, G4d), an assertion or a unit test
         "D14",  # the fake disk cannot lose a directory
-        *("D23", "D24", "D25"),  # rules like D1 wait for them; S5c mends the result; nobody was promised that data
+        *("D23", "D24", "D25"),  # covered by rules like D1, repaired by S5c, or never acknowledged
         "D26",  # no simulated run restores a backup, recovers or upgrades
         "D27",  # D11b's mutant breaks it
         "D28",  # no simulated operator loses all access keys
@@ -149,7 +145,7 @@ def test_an_incomplete_row_is_refused(row: str) -> None:
 @pytest.mark.parametrize("mutant", MUTANTS.values(), ids=lambda mutant: mutant.name)
 def test_a_cluster_with_a_mutant_works_and_the_code_is_restored(mutant: Mutant) -> None:
     before = {owner: dict(vars(owner)) for owner in _owners(mutant)}
-    assert before, "it changes nothing"
+    assert before, "the mutant patches nothing"
     with mutant.applied():
         cluster = Cluster()
         cluster.start("a", "b", "c")

@@ -1,7 +1,7 @@
-"""A small campaign for every `make test`: one fixed seed.
+"""A one-seed campaign that runs in every `make test`.
 
-It tests that there is no violation, and that a seed decides everything. A long test adds seeds until everything which a
-campaign counts has happened. `make sim SEEDS=1000` runs a full campaign.
+The slow tests check determinism, and add seeds until every fault and statistic has occurred. `make sim SEEDS=1000` runs
+a full campaign.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from tests.support.length import length
 
 ROOT = Path(__file__).parents[3]
 RUNS = [Options(seed=seed, nodes=nodes_of(seed)) for seed in range(1, 1 + length(short=1, long=24))]
-# If something has not happened in these runs, more follow, two at a time. It counts as impossible after this seed.
+# Extra seeds are run in pairs, up to this one, until everything has occurred.
 SEED_MAX = 40
-FURTHER_S = length(short=30.0, long=60.0)  # the duration of such a run, in virtual seconds
+FURTHER_S = length(short=30.0, long=60.0)  # virtual seconds
 
 _CAMPAIGN = """
 import os, sys
@@ -80,7 +80,7 @@ def result_of(process: subprocess.Popen[bytes]) -> dict[str, Any]:
 
 
 def missing_in(reports: list[dict[str, Any]]) -> tuple[list[str], list[str]]:
-    """Return the kinds of fault, and the other things that a campaign counts, that have not happened."""
+    """Return the faults, and the other statistics, whose count is still zero."""
     totals = [report["total"] for report in reports]
     faults = [kind for kind in FAULTS if not any(total["faults"].get(kind) for total in totals)]
     return faults, [called for name, called in ROWS if not any(total[name] for total in totals)]
@@ -101,7 +101,7 @@ def report() -> dict[str, Any]:
 
 @pytest.fixture
 def reports(report: dict[str, Any]) -> list[dict[str, Any]]:
-    """The report of `RUNS`, and those of further runs. These have few kinds of fault besides the missing ones."""
+    """Return the report for `RUNS`, plus reports of extra runs that focus on the missing faults."""
     found = [report]
     for first in range(len(RUNS) + 1, SEED_MAX, 2):
         faults, others = missing_in(found)
@@ -109,12 +109,12 @@ def reports(report: dict[str, Any]) -> list[dict[str, Any]]:
             break
         more = []
         for seed in (first, first + 1):
-            # A run uses at least KINDS_MIN kinds. If it has no more than these, it leaves no missing one out.
+            # A run enables at least KINDS_MIN faults, so offering only that many forces it to enable them all.
             filling = Random(seed).sample(list(FAULTS), KINDS_MIN)
             kept = list(dict.fromkeys([*faults, *filling]))[: max(len(faults), KINDS_MIN)] if faults else FAULTS
             without = tuple(kind for kind in FAULTS if kind not in kept)
             more.append(Options(seed=seed, nodes=nodes_of(seed), duration_s=FURTHER_S, without=without))
-        print(f"seeds {first} and {first + 1} look for {faults + others}")
+        print(f"running seeds {first} and {first + 1} to cover {faults + others}")
         found.append(result_of(start(_CAMPAIGN, more)))
     return found
 
@@ -139,8 +139,7 @@ def test_everything_that_a_campaign_counts_happened(reports: list[dict[str, Any]
     [Options(seed=2, nodes=5, duration_s=length(short=12.0, long=25.0)), Options(seed=3, nodes=3, duration_s=12.0)],
 )
 def test_a_seed_decides_everything(one: Options) -> None:
-    """Two processes tell the same story, even if one of them has run another seed before. The second run has programs
-    that use Redis's protocol."""
+    """The outcome is the same even if the process has run another seed first. Seed 3 includes Redis clients."""
     warm_up = Options(seed=1, nodes=3, duration_s=5.0)
     alone, after_others = start(_ONE_AFTER_THE_OTHER, [one]), start(_ONE_AFTER_THE_OTHER, [warm_up, one])
     first, second = result_of(alone), result_of(after_others)

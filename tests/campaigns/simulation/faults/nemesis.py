@@ -1,11 +1,10 @@
-"""The faults of a simulated run, and the nemesis that causes them as the seed decides.
+"""Fault injection for a simulated run.
 
-A fault is a method of `Nemesis` whose name stands in `FAULTS`. Each run chooses some of the kinds and a pace, because
-different runs find more than runs that all do everything. Faults may overlap, within two bounds. Fewer than a
-majority of the disks may be lost for good, because nobody can bring back data that a majority has lost. And the
-operator does one thing at a time.
+Each fault in `FAULTS` is a method of `Nemesis`. A run picks a random subset of them and a rate, because varied runs
+find more bugs than runs that all do everything. Faults may overlap, with two restrictions: only a minority of the disks
+may be permanently lost, and the operator performs one operation at a time.
 
-To add a fault, write the method, add its line to `FAULTS`, and describe it in `docs/develop/simulation.md`.
+To add a fault, write the method, add it to `FAULTS`, and describe it in `docs/develop/simulation.md`.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ if TYPE_CHECKING:
     from tests.campaigns.simulation.checks.disk_log import DurableLog
     from tests.campaigns.simulation.cluster.world import World
 
-# Kind of fault -> its weight in the random choice.
+# Fault -> relative weight.
 FAULTS: dict[str, float] = {
     "delay": 2,
     "slow link": 1,
@@ -94,16 +93,16 @@ FAULTS: dict[str, float] = {
     "junk message": 1,
     "cut in a revision": 2,
 }
-# Each run must have four kinds of fault that really happened (`campaign.py`). Some wait for an event that may not come,
-# so a run chooses more than four.
+# At least four kinds of fault must occur in each run (`campaign.py`). More are enabled, because some wait for an event
+# that may never happen.
 KINDS_MIN = 8
-# These kinds count when they strike, not when they begin.
+# Faults that are counted when they take effect, even though their method returns True.
 STRIKE_LATER = frozenset({"stall", "hasty removal"})
-# Kinds that need at least two nodes: for links, for a leadership transfer, or for another copy of the data.
+# Faults that need a second node.
 NEED_TWO = frozenset({"delay", "slow link", "reset", "duplicate", "one way", "graceful transfer", "replace"})
-# After the planned duration of the run, faults are this many times rarer.
+# Faults become this many times rarer once a run exceeds its planned duration.
 PEACE = 4.0
-# An ambush waits for a log line with one of these words.
+# An ambush waits for a logged event that contains one of these strings.
 MOMENTS = (
     "became leader",
     "became leader",
@@ -113,56 +112,55 @@ MOMENTS = (
     "resetting the log",
     "up",
 )
-# At most this many old messages of a node are delivered again when two nodes connect again.
+# Messages saved per link for the `duplicate` fault.
 KEPT_MESSAGES = 12
-# A disk stays full until a write found no space, but no longer than this. Meanwhile, freed space is filled up
-# again at this interval.
+# A disk stays full until a write fails, or for at most `FULL_MAX_S`. Freed space is periodically refilled.
 FULL_MAX_S, FILL_EVERY_S = 15.0, 0.5
-# A disk stalls for a time in this range: some stalls end before a node gives up on its disk (10 s), and some after.
+# Range of disk stall durations. It straddles the 10 s after which a node gives up on its disk.
 STALLED_S = (2.0, 14.0)
-# Syncs of this duration, for this long, make a node sync in a thread. Then its loop keeps running during the stall.
+# A gradual stall starts with slow syncs, so that the node moves them to a thread and its loop keeps running.
 SLUGGISH_SYNC_S, SLUGGISH_S = 0.1, 1.0
-# A fault must last this long for the check of liveness to notice that no write succeeds meanwhile.
+# How long a fault must last for the liveness check to detect that writes are failing.
 TRIAL_S = progress.WRITE_S + 2 * SLUGGISH_S
-# After this share of lost log tails, no other fault follows. Otherwise the next election would hide a stuck follower.
+# Probability of a quiet period after a lost log tail. Without one, the next election would mask a stuck follower.
 CALM_SHARE = 0.3
 
 
-# This many old requests of clients are kept, to be sent again.
+# Client requests saved for replay.
 KEPT_REQUESTS = 16
-# Time for an election or two. With this jitter, messages of one link overtake those of others.
+# Long enough for an election or two, with enough jitter to reorder messages across links.
 ECHOES_S, ECHO_JITTER_S = 3.0, 0.3
-# Long enough for the others to elect a leader, but not long enough for this one to miss its quorum and for an election.
+# Just long enough for the other nodes to elect a new leader.
 MAROONED_S = 1.3
-# Duration of a sync that runs in a thread, and how long disks stay slow after the leader is back.
+# A sync slow enough to be moved to a thread, and how long disks stay slow after the partition heals.
 SLOW_SYNC_S, SLOW_AFTER_S = 0.2, 2.0
-# How often and how many times somebody tries to make the deposed leader the leader again.
+# Interval and limit for attempts to transfer leadership back to a deposed leader.
 CALL_BACK_S, CALL_BACKS_MAX = 0.03, 120
-# Reads in a burst (some hundred a second at each node), and its duration. Clients write at the same time.
+# Size and duration of a burst of reads. The clients keep writing throughout.
 BURST_READS, BURST_S = 600, 1.0
-# The other node sleeps for this long, and old messages arrive again meanwhile.
+# How long the reinstated leader's companion is paused while old messages are replayed.
 SLEEPS_S = 0.5
-# The last messages that a node received.
+# Recent messages saved per node.
 KEPT_HEARD = 40
-# Some junk messages are unreadable, some are readable. The leader sends true messages in the same moment.
+# Number of junk messages, and the period over which they are mixed with real traffic.
 JUNK_MESSAGES, JUNK_S = 12, 0.5
-# An install takes eight operations on files. A start takes some twenty, the first one more.
+# Upper bounds on the file operations before an injected crash. An install takes 8, and a restart about 20.
 INSTALL_OPERATIONS, START_OPERATIONS = 10, 40
-# A repair receives the files of a snapshot, and then moves the damaged ones away.
+# A repair receives a snapshot's files and then quarantines the damaged ones.
 REPAIR_OPERATIONS = 30
-# Closing the log and swapping in a replacement; recording the damage and rewriting the log.
+# A swap closes the log and installs the replacement. A rewrite records the damage and rewrites the log.
 SWAP_OPERATIONS, REWRITE_OPERATIONS = 20, 14
-# How long a machine may run before it loses power again; and the time until a removal has reached the disk.
+# Maximum delay of a power loss after a restart, and after the removal of a segment.
 REPRIEVE_S, MOMENT_S = 1.0, 0.01
-# In this fault a process stalls at some of its clock readings: the number of readings (a few busy seconds), the share
-# that stalls, and for how long. A stall is longer than the 0.1 s for which the engine takes commands in a tick.
+# Clock reads that the `stall` fault affects (a few busy seconds' worth), and each stall's probability and length. A
+# stall exceeds the 0.1 s that the engine spends on commands in one tick.
 STALL_READINGS, STALL_SHARE, STALL_S = 400, 0.02, 0.15
-# Enough draws to find a place for a flipped byte, also if only the headers of records will do.
+# Enough attempts to hit a suitable byte, even if only record headers qualify.
 FLIP_DRAWS = 64
-# Few revisions come in parts, and few clients receive them, so this many streams are cut.
+# Streams to interrupt per fault, because partial revisions are rare.
 CUTS = 3
-# Frames that are not messages: not msgpack, cut short, not an array, of unknown kinds or kinds that only the engine
-# uses, with too few or too many fields, fields of wrong types, or numbers that cannot be an index or a term.
+# Undecodable frames: invalid or truncated msgpack, non-arrays, unknown or engine-internal types, wrong field counts or
+# types, and out-of-range indexes or terms.
 UNREADABLE: tuple[bytes, ...] = (
     b"\xc1",
     b"\xdc",
@@ -198,12 +196,12 @@ UNREADABLE: tuple[bytes, ...] = (
 
 
 def _is_in_a_header(content: bytes, offset: int) -> bool:
-    """Return whether a record of the log seems to begin shortly before this offset."""
+    """Return whether `offset` appears to be inside a log record's header."""
     return record_format._MAGIC in content[max(0, offset + 1 - record_format.RECORD_HEADER_BYTES) : offset]
 
 
 def _term_of_a_refusal(body: bytes) -> int:
-    """Return the term of a message that refuses an append, and 0 for anything else."""
+    """Return the term of an append rejection, or 0 for any other message."""
     try:
         message = messages.decode(body)
     except messages.MalformedMessage:
@@ -212,7 +210,7 @@ def _term_of_a_refusal(body: bytes) -> int:
 
 
 class _OldConnection:
-    """The connection on which an old request comes again. A write that only reads needs one."""
+    """A stub connection for a replayed request. A `Write` that turns out to be read-only needs one."""
 
     congested = False
 
@@ -221,7 +219,7 @@ class _OldConnection:
 
 
 class _CutReceivers:
-    """Replaces the client's own receivers. Once a stream is cut, it delivers nothing that arrived after the cut."""
+    """Wraps a client's receivers, and drops every frame that arrives after the stream has been cut."""
 
     def __init__(self, receivers: Any, may_cut: Callable[[], bool]) -> None:
         self._receivers = receivers
@@ -246,7 +244,7 @@ _LOOK_S = 0.05
 
 
 class Nemesis:
-    """Causes faults until it is told to end. Then it heals everything except the disks that are lost for good."""
+    """Injects faults until the run's fault phase ends, then heals everything except permanently lost disks."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -263,22 +261,22 @@ class Nemesis:
         self._ends_at_s = 0.0
         self._task: asyncio.Task[None] | None = None
         self._kept: dict[tuple[str, str], list[bytes]] = {}
-        self._stops: dict[str, str] = {}  # machine -> the kind of fault that will stop it in a file operation
-        self._due: set[tuple[Machine, str]] = set()  # faults that wait for an action of a machine
+        self._stops: dict[str, str] = {}  # machine -> fault that will crash it in a file operation
+        self._due: set[tuple[Machine, str]] = set()  # faults waiting for a machine to trigger them
         self._echoes_until_s = 0.0
-        self._requests: list[tuple[codec.Write, Any]] = []  # with the sender, as a connection has it
+        self._requests: list[tuple[codec.Write, Any]] = []  # (request, connection)
         self._flips_due = 0
-        self._doomed: set[str] = set()  # machines that will lose power soon after they are up again
-        self._stops_due: dict[str, int] = {}  # machine -> the next start stops after this many file operations
+        self._doomed: set[str] = set()  # machines that will lose power soon after restarting
+        self._stops_due: dict[str, int] = {}  # machine -> file operations before its next startup crashes
         self._ghosts = 0
-        self._revision_read = 0  # the newest revision that a read of a burst has returned
+        self._revision_read = 0  # the highest revision returned by a burst read
         self._heard: dict[str, deque[tuple[str, bytes]]] = {}
-        self._calm_until_s = 0.0  # no new fault begins before this time
+        self._calm_until_s = 0.0  # no new fault starts before this time
         self._truncated: set[Machine] = set()
-        self._cuts_due = 0  # how many streams are still to be cut in the middle of a revision
+        self._cuts_due = 0  # streams still to be cut partway through a revision
 
     def begin(self) -> None:
-        self.world.story.tell("faults", "kinds of this run", kinds=", ".join(self.kinds))
+        self.world.story.tell("faults", "enabled faults", kinds=", ".join(self.kinds))
         self._task = self.world.spawn(self._run())
 
     async def end(self) -> None:
@@ -302,13 +300,13 @@ class Nemesis:
             machine.apply_takes_s = 0.0
             machine.clock.jump_ms = 0
             machine.clock.stalls(0, 0.0, 0.0)
-        # The end of a sync that hangs is already scheduled, so a stall cannot be cut short.
+        # A hung sync's completion is already scheduled, so stalls have to be waited out.
         await asyncio.sleep(max(machine.stall.until_s for machine in world.machines.values()) - world.time.now_s)
 
     async def _run(self) -> None:
         world, chance = self.world, self.chance
         while True:
-            # The run lasts longer than planned because its clients could do too little. So give them some peace.
+            # A run is extended when its clients were starved, so back off.
             is_late = world.time.now_s > world.options.duration_s
             await asyncio.sleep(chance.expovariate(1.0 / self._mean_pause_s) * (PEACE if is_late else 1.0))
             if world.is_over:
@@ -320,23 +318,22 @@ class Nemesis:
                 self._struck(kind)
 
     def _struck(self, kind: str) -> None:
-        """Count a fault that happened. A fault that waits for an event returns False, and
-        calls this when it strikes."""
+        """Count a fault. A deferred fault's method returns False, and calls this when it takes effect."""
         self.world.counts.faults[kind] += 1
 
     def met(self, machine: Machine, kind: str) -> None:
-        """A fault that waited for this machine has struck. Only the first time counts."""
+        """Handle a machine running into an armed fault. Only the first occurrence counts."""
         if (machine, kind) not in self._due:
             return
         self._due.discard((machine, kind))
         self._struck(kind)
         if kind == "full disk":
-            self._tell("no space was found", name=machine.name)
+            self._tell("out of space", name=machine.name)
             self.world.later(self._some_time_s(), self._free_space, machine)
         elif kind == "failing sync" and self.chance.random() < 0.3:  # otherwise the node reopens its files by itself
             self._restart_failed(machine)
 
-    # --- choices ------------------------------------------------------------------------------------------------------
+    # --- helpers ------------------------------------------------------------------------------------------------------
 
     def _tell(self, event: str, **fields: Any) -> None:
         self.world.story.tell("faults", event, **fields)
@@ -345,7 +342,7 @@ class Nemesis:
         return [machine for machine in self.world.machines.values() if machine.is_up]
 
     def _victim(self) -> Machine | None:
-        """Return a machine that is up, often the leader. None if all are down."""
+        """Return a running machine, biased towards the leader, or None if all are down."""
         leader = self.world.leader()
         if leader is not None and self.chance.random() < 0.4:
             return leader
@@ -357,7 +354,7 @@ class Nemesis:
         return one, other
 
     def _some_time_s(self) -> float:
-        """Return a random time: a short moment, a second or two, or long enough to need a snapshot."""
+        """Return a random duration, from a few milliseconds to long enough to require a snapshot."""
         return self.chance.choice([0.02, 0.2, 1.0, 2.0, 5.0]) * (0.5 + self.chance.random())
 
     def _boot_later(self, machine: Machine, delay_s: float) -> None:
@@ -373,13 +370,15 @@ class Nemesis:
         if machine.is_broken:
             self.world.later(self._some_time_s(), self._replaced, machine)
         else:
-            self._boot_later(machine, self._some_time_s())  # it died or its disk failed while it started
+            self._boot_later(machine, self._some_time_s())  # it crashed or its disk failed during startup
 
     def _may_break(self, victim: Machine) -> bool:
-        """Return whether the cluster can go on if this disk is lost. A majority must still have their disks: by the
-        newest committed configuration, and by every other one that a node uses or will use after a restart. The cluster
-        must also know the ids of all members, which it records soon after its first leader. Otherwise nobody could tell
-        an emptied disk from a full one."""
+        """Return whether the cluster can survive losing `victim`'s disk.
+
+        A majority must remain intact in the latest committed configuration, and in every other one that a node uses or
+        would use after a restart. The members' node ids, which are recorded soon after the first election, must also be
+        known, or a wiped disk could not be detected.
+        """
         world = self.world
         committed = world.checks.ledger.configuration
         if committed is None or world.operator.is_busy:
@@ -445,7 +444,7 @@ class Nemesis:
         return True
 
     def _client_cut(self) -> None:
-        """Cut a client off from some nodes. Or cut only the responses, so that it cannot know the outcomes."""
+        """Partition a client from some nodes, or drop only its responses so that outcomes are unknown."""
         client = self.chance.choice(self.world.workers).host
         names = list(self.world.machines)
         if self.chance.random() < 0.4:
@@ -471,11 +470,11 @@ class Nemesis:
 
         self.world.later(self._some_time_s() if for_s is None else for_s, heal)
 
-    # --- old messages arrive again ------------------------------------------------------------------------------------
+    # --- duplicate messages -------------------------------------------------------------------------------------------
 
     def _duplicate(self) -> None:
         here, there = self._pair()
-        self._tell("reset, and old messages again", here=here, there=there)
+        self._tell("reset with duplicates", here=here, there=there)
         self.world.network.break_streams(here, there)
         for sender, receiver in ((here, there), (there, here)):
             for body in self._kept.get((sender, receiver), []):
@@ -486,14 +485,14 @@ class Nemesis:
         machine = self.world.machines.get(receiver)
         if machine is not None and machine.process is not None and machine.node is not None:
             if sender in self.world.machines and (term := _term_of_a_refusal(body)):
-                # No real connection repeats an old refusal, and a leader cannot tell it from a new one.
+                # Real connections never repeat a rejection, so the leader may mistake it for lost entries.
                 self.world.machines[sender].terms_with_losses.add(term)
             machine.process.run(machine.node.raft.received, sender, body)
 
     def booted(self, machine: Machine) -> None:
-        """Keep the last messages that arrive at this node, if this run may deliver them again."""
+        """Install the hooks that this run's faults need on a node that has just started."""
         if machine in self._truncated:
-            self.world.violation("starts again", f"{machine.name} starts although its last segment is short or lost")
+            self.world.violation("starts again", f"{machine.name} started with a truncated or missing segment")
         node = machine.node
         if node is not None:
             self.booted_rare(machine)
@@ -507,7 +506,7 @@ class Nemesis:
             kept = self._kept.setdefault((sender, receiver), [])
             kept.append(body)
             if len(kept) > KEPT_MESSAGES:
-                # Some messages are older than the others. They must do no harm either.
+                # Evict at random, so that some very old messages survive.
                 del kept[self.chance.randrange(KEPT_MESSAGES)]
             received(sender, body)
 
@@ -536,7 +535,7 @@ class Nemesis:
         self._tell("power loss of all", clocks_ahead=ahead)
         for machine in self._up():
             machine.lose_power()
-            if ahead:  # clock batteries are old
+            if ahead:  # as with a failing clock battery
                 machine.clock.jump_ms += int(1000 * 10 ** (4 * self.chance.random()))
             self._boot_later(machine, self.chance.random())
 
@@ -555,7 +554,7 @@ class Nemesis:
         victim.files.stop_after = victim.files.operation_count + operations
 
     def stopped_inside(self, machine: Machine) -> None:
-        """A process died in a file operation, as planned. Start it again later."""
+        """Count an injected crash inside a file operation, and schedule the restart."""
         kind = self._stops.pop(machine.name, "")
         if kind:
             self._struck(kind)
@@ -563,7 +562,7 @@ class Nemesis:
             self._boot_later(machine, self._some_time_s())
 
     def _ambush(self) -> bool:
-        """Wait for a certain event, and strike at that moment or just after it."""
+        """Inject a fault at, or just after, a randomly chosen log event."""
         moment = self.chance.choice(MOMENTS)
         how = self.chance.choice(["lose power", "kill", "stop", "isolate", "pause"])
         delay_s = self.chance.choice([0.0, 0.001, 0.005, 0.03, 0.1]) * self.chance.random()
@@ -571,14 +570,14 @@ class Nemesis:
         def strike(machine: Machine) -> None:
             self.world.later(delay_s, self._strike, machine, how)
 
-        self._tell("lies in ambush", moment=moment, how=how)
+        self._tell("ambush set", moment=moment, how=how)
         self.world.ambush(moment, strike)
         return False
 
     def _strike(self, machine: Machine, how: str) -> None:
         if not machine.is_up or self.world.is_over:
             return
-        self._tell("strikes", name=machine.name, how=how)
+        self._tell("ambush triggered", name=machine.name, how=how)
         self._struck("ambush")
         if how == "stop":
             self._stop_soon(machine, 8, "")
@@ -639,7 +638,7 @@ class Nemesis:
         return False
 
     def _stalled_disk(self) -> bool:
-        """Let the syncs of one node hang, or take seconds each. Sometimes only those of its state are affected."""
+        """Make one node's syncs hang or take seconds, sometimes only in its state directory."""
         victim = self._victim()
         if victim is not None:
             path = self.chance.choice([DATA_DIR, DATA_DIR, STATE_DIR])
@@ -656,13 +655,13 @@ class Nemesis:
         return False
 
     def _lost_minority(self) -> bool:
-        """Let the leader crash, pause or be cut off, and as many other nodes as a majority can spare."""
+        """Crash, pause or partition the largest possible minority, including the leader."""
 
         def strike(leader: Machine) -> None:
             others = [machine for machine in self._up() if machine is not leader]
             for victim in (leader, *self.chance.sample(others, max(0, len(others) // 2 - 1))):
                 how = self.chance.choice(["lose power", "pause", "isolate", "mute", "deaf"])
-                self._tell("is lost for a while", name=victim.name, how=how)
+                self._tell("temporary outage", name=victim.name, how=how)
                 links = [(victim.name, other) for other in self.world.machines if other != victim.name]
                 if how == "lose power":
                     victim.lose_power()
@@ -678,8 +677,11 @@ class Nemesis:
         return False
 
     def _put_on_trial(self, strike: Callable[[Machine], None]) -> None:
-        """Let the cluster recover, and then strike its leader. No other fault begins for `TRIAL_S` after that, so the
-        other nodes are a healthy majority that has to take over in time."""
+        """Let the cluster recover, then call `inject` on its leader.
+
+        No other fault starts for a further `FAILOVER_S`, so the remaining nodes form a healthy majority that must take
+        over in time.
+        """
         world, recover_s = self.world, progress.HEALTHY_S - progress.WRITE_S
 
         def begin() -> None:
@@ -690,8 +692,10 @@ class Nemesis:
             world.later(recover_s, begin)
 
     def _keep_calm(self, for_s: float) -> bool:
-        """Begin no fault for a time, so that the checks of liveness can reach a verdict. Return False if the run has
-        had its calm: it gets only one, because that takes a fifth of its time."""
+        """Suspend new faults for `duration_s`, so that the liveness checks can reach a verdict.
+
+        Return False if the run has already had a quiet period. It gets only one, which takes a fifth of its time.
+        """
         if self._calm_until_s:
             return False
         self._calm_until_s = self.world.time.now_s + for_s
@@ -743,8 +747,7 @@ class Nemesis:
         return False
 
     def _full_disk(self) -> bool:
-        """Fill the disk until a write of the log, a flush or a snapshot finds no space. Soon after, there is space
-        again, and the node comes back by itself, or an operator restarts it first."""
+        """Keep the disk full until a write fails. Then free the space, and sometimes restart the node."""
         victim = self._victim()
         if victim is None or victim.files.capacity_bytes is not None:
             return False
@@ -773,7 +776,7 @@ class Nemesis:
             self._restart_failed(machine)
 
     def _restart_failed(self, machine: Machine) -> None:
-        """An operator notices after a while that a node's disk failed, and restarts the node."""
+        """Restart the node after a delay if it is still failing, as an operator would."""
 
         def look() -> None:
             node = machine.node
@@ -784,8 +787,7 @@ class Nemesis:
         self.world.later(self._some_time_s(), look)
 
     def _flipped_byte(self) -> bool:
-        """Flip a bit in a synced file while the node is down. The node must repair its state, refuse to start, or
-        not need the file."""
+        """Flip a bit in a stopped node's synced file. If it needs the file, it must repair it or refuse to start."""
         victim = self._victim()
         if victim is None or not self._may_break(victim):
             return False
@@ -801,7 +803,7 @@ class Nemesis:
         return bool(where)
 
     def _bit_rot(self) -> bool:
-        """Flip a bit in the state of a running node. Reads may hit it soon, or only a snapshot or a scrub finds it."""
+        """Flip a bit in a running node's state, to be found by a read, a snapshot or a scrub."""
         victim = self._victim()
         if victim is None or "down" in victim.faults() or not victim.is_intact or not self._may_break(victim):
             return False
@@ -812,7 +814,7 @@ class Nemesis:
         return bool(where)
 
     def _expect_repair(self, victim: Machine) -> None:
-        """Let the operator clean up after earlier repairs, mostly. Sometimes stop the next repair in the middle."""
+        """Mark the state as damaged. Usually delete earlier quarantined files, and sometimes interrupt the repair."""
         victim.note_damaged_state()
         if self.chance.random() < 0.8:
             victim.files.remove_durably(victim.quarantined())
@@ -822,8 +824,10 @@ class Nemesis:
             self.world.ambush("replacing the state", lambda machine: self._stop_soon(machine, SWAP_OPERATIONS, ""))
 
     def _log_rot(self) -> bool:
-        """Flip a bit in a synced entry of a running node, which must rewrite or compact its log. If it restarts first,
-        it may refuse to start, unless the bit is in the payload of a flushed entry."""
+        """Flip a bit in a synced entry of a running node, which must then rewrite or compact its log.
+
+        If the node restarts first, it may refuse to start, unless the bit is in the payload of a flushed entry.
+        """
         victim, chance = self._victim(), self.chance
         if victim is None or "down" in victim.faults() or not victim.is_intact:
             return False
@@ -852,7 +856,7 @@ class Nemesis:
         return True
 
     def _corrupt_last_batch(self) -> bool:
-        """Flip a bit in the entries that a node has synced last. It takes them for a torn write, and cuts them off."""
+        """Flip a bit in a node's last synced entries, which it will truncate as a torn write."""
         victim = self._victim()
         if victim is None or (log := self._crash_for_a_loss(victim)) is None:
             return False
@@ -864,7 +868,7 @@ class Nemesis:
         return True
 
     def _disk_rollback(self) -> bool:
-        """Copy the disk of a running node, and put the copy back a little later."""
+        """Copy a running node's disk, and restore the copy a little later."""
         victim = self._victim()
         if victim is None or not victim.is_intact:
             return False
@@ -889,7 +893,7 @@ class Nemesis:
             self._keep_calm(progress.CATCH_UP_S + 3.0)  # most crashed nodes are back within 3 s
 
     def _crash_for_a_loss(self, victim: Machine) -> DurableLog | None:
-        """Crash a node, and start it later. Return its log if the cluster can afford to lose the end of it."""
+        """Crash a node and schedule its restart. Return its log if the cluster can afford to lose the tail."""
         if not victim.is_up or not victim.is_intact:
             return None
         log = self._crash_and_read_log(victim)
@@ -904,7 +908,7 @@ class Nemesis:
         return log
 
     def _truncated_segment(self) -> bool:
-        """Cut off the last segment of a log, within its records or behind them. The node must refuse to start."""
+        """Truncate the last log segment, within or after its records. The node must refuse to start."""
         victim = self._victim()
         if victim is None or not victim.is_intact or not self._may_break(victim):
             return False
@@ -916,7 +920,7 @@ class Nemesis:
         return True
 
     def _lost_segment(self) -> bool:
-        """Delete the newest segment after the mark that announces it has reached the disk. The node must not start."""
+        """Delete the newest segment once the mark that announces it is durable. The node must refuse to start."""
         victim = self._victim()
         if victim is None or not victim.is_intact or not self._may_break(victim):
             return False
@@ -944,8 +948,10 @@ class Nemesis:
     # --- clocks, history ----------------------------------------------------------------------------------------------
 
     def _flip(self, victim: Machine) -> str:
-        """Flip a bit, but not in the last batch of a log. Damage there looks like a batch torn by a power loss, so the
-        node cuts it off (docs/develop/simulation.md)."""
+        """Flip a bit and return its location, or "" if no suitable one was found.
+
+        The log's last batch is avoided, because damage there is truncated as a torn write (docs/develop/simulation.md).
+        """
         for _ in range(FLIP_DRAWS):
             place = victim.files.flip_somewhere(self.chance, self.chance.choice(["/data/wal", "/data"]))
             if place is None:
@@ -963,7 +969,7 @@ class Nemesis:
         self._tell("clock jumps", name=machine.name, ahead_ms=machine.clock.jump_ms)
 
     def _compaction(self) -> bool:
-        """Compact the history up to the newest revision that any client has seen."""
+        """Compact the history up to, or slightly before, the latest revision that the operator has seen."""
         operator = self.world.operator
         if operator.client.revision == 0:
             return False
@@ -975,13 +981,13 @@ class Nemesis:
     async def _compact(self, revision: int) -> None:
         try:
             await self.world.operator.client.compact(revision)
-        except KvError as error:  # already compacted, or no node answers
-            self.world.story.tell("operator", "refused", code=error.code)
+        except KvError as error:  # already compacted, or no node responded
+            self.world.story.tell("operator", "rejected", code=error.code)
         else:
             self._struck("compaction")
 
     def stalled(self) -> None:
-        """A process stood still between two readings of its clock, for the first time in this fault."""
+        """Count a `stall` fault when it first freezes the process."""
         self._struck("stall")
 
     # --- the cluster --------------------------------------------------------------------------------------------------
@@ -1002,7 +1008,7 @@ class Nemesis:
         return True
 
     def _join_and_leave(self) -> bool:
-        """Add a member, or remove one. There is at most one more than at the beginning."""
+        """Add or remove a member, staying at most one above the initial size."""
         world = self.world
         if world.operator.is_busy:
             return False
@@ -1017,8 +1023,7 @@ class Nemesis:
         return True
 
     def _replace(self) -> bool:
-        """Lose a disk with all its data. The node may start again, empty, under its old name, before
-        the operator replaces it."""
+        """Wipe a disk. The node may restart empty under its old name before the operator replaces it."""
         victim = self._victim()
         if victim is None or not self._may_break(victim):
             return False
@@ -1032,7 +1037,7 @@ class Nemesis:
         return True
 
     def _replaced(self, victim: Machine) -> None:
-        """Let the operator replace this machine, as soon as the operator has time."""
+        """Have the operator replace a machine once it is idle."""
         world = self.world
         if world.is_over or world.machines.get(victim.name) is not victim:
             return
@@ -1041,12 +1046,12 @@ class Nemesis:
         else:
             world.operator.begin("replace", victim.name)
 
-    # --- moments that chance alone seldom hits ------------------------------------------------------------------------
-    # Each of these faults exists because some rule of docs/develop/raft.md matters only at that moment: in a start, in
-    # an install, between two readings of a clock. A run of a minute would hardly ever get there by itself.
+    # --- targeted faults ----------------------------------------------------------------------------------------------
+    # Some rules in docs/develop/raft.md matter only in a narrow window, such as startup, a snapshot install or the gap
+    # between two clock reads. Random faults would rarely hit those windows, so the following ones target them.
 
     def booted_rare(self, machine: Machine) -> None:
-        """A process has started. Listen to it if a fault of this run needs that."""
+        """Prepare a newly started node for the targeted faults that are enabled."""
         if machine.name in self._doomed:
             self._doomed.discard(machine.name)
             self.world.later(REPRIEVE_S * self.chance.random(), self._lose_power, machine)
@@ -1057,11 +1062,10 @@ class Nemesis:
         if "flip in a snapshot" in self.kinds:
             self._listen_for_snapshots(machine)
 
-    # --- old messages and requests arrive again -----------------------------------------------------------------------
+    # --- replayed messages and requests -------------------------------------------------------------------------------
 
     def _echo(self) -> None:
-        """For a while, let messages between nodes take different times and arrive twice. Also cut the leader off, so
-        that the others elect a new one."""
+        """Temporarily add jitter and duplicates to all peer links, and isolate the leader to force an election."""
         world, until_s = self.world, self.world.time.now_s + ECHOES_S
         self._echoes_until_s = until_s
         self._tell("messages arrive twice", until_s=f"{until_s:.2f}")
@@ -1090,14 +1094,15 @@ class Nemesis:
         raft.received = hearing
 
     def _late_request(self) -> bool:
-        """Send an old mutation to the leader again, one that was in the log or may have been. Nobody waits
-        for its response. A request that was refused for good is never sent again, because its client knows
-        that it has no effect."""
+        """Resend to the leader an old write that may have reached the log, and ignore the response.
+
+        Definitively rejected requests are never resent, because their clients rely on them having no effect.
+        """
         leader = self.world.leader()
         if leader is None or leader.process is None or leader.node is None or not self._requests:
             return False
         frame, sender = self.chance.choice(self._requests)
-        self._tell("an old request comes again", name=leader.name, session=frame.session, seq=frame.seq)
+        self._tell("replaying a request", name=leader.name, session=frame.session, seq=frame.seq)
         leader.process.run(leader.node.handle, frame, lambda _answer: None, sender)
         return True
 
@@ -1127,8 +1132,7 @@ class Nemesis:
     # --- a deposed leader ---------------------------------------------------------------------------------------------
 
     def _lonely_leader(self) -> bool:
-        """Cut the leader off from all other nodes, or all but one, but not from clients. Nobody else may ever see the
-        entries that it takes now."""
+        """Partition the leader from all peers, or all but one, while clients can still send it requests."""
         leader = self.world.leader()
         if leader is None:
             return False
@@ -1136,13 +1140,13 @@ class Nemesis:
         return True
 
     def _maroon(self, leader: Machine, for_s: float, with_it: int) -> list[str]:
-        """Cut the leader off together with `with_it` other nodes. Return their names."""
+        """Partition the leader and `companion_count` followers from the other nodes. Return the followers' names."""
         world = self.world
         others = [name for name in world.machines if name != leader.name]
         company = self.chance.sample(others, with_it if len(others) > 2 else 0)
         here = [leader.name, *company]
         pairs = [(one, other) for one in here for other in others if other not in company]
-        self._tell("the leader is cut off from nodes", name=leader.name, company=company)
+        self._tell("leader partitioned", name=leader.name, company=company)
         for one, other in pairs:
             world.network.cut(one, other)
 
@@ -1150,7 +1154,7 @@ class Nemesis:
         slow = self.chance.random() < 0.5
         restart = not slow and self.chance.random() < 0.7
         if self.chance.random() < 0.5 and leader.process is not None and leader.node is not None:
-            # A change of the configuration that exists only in this leader's log.
+            # Append a configuration change that cannot be committed during the partition.
             self._ghosts += 1
             ghost = Member(f"ghost{self._ghosts}", "127.0.1.9:7410", "127.0.1.9:7420", f"{self._ghosts}", voter=False)
             leader.process.run(leader.node.raft.add_learner, ghost, lambda _error: None)
@@ -1160,12 +1164,12 @@ class Nemesis:
             machine.files.sync_takes = lambda: SLOW_SYNC_S * self.chance.random()
 
         def heal() -> None:
-            self._tell("the leader is back", name=leader.name)
+            self._tell("leader reconnected", name=leader.name)
             for one, other in pairs:
                 world.network.uncut(one, other)
-                world.network.break_streams(one, other)  # otherwise the nodes notice only after seconds, and dial again
+                world.network.break_streams(one, other)  # otherwise they would take seconds to redial
             for machine in marooned if restart else []:
-                # After a restart, the node does not know any more which entries are committed.
+                # A restart makes the node forget its commit index.
                 if machine.is_up and not world.is_over:
                     machine.kill()
                     world.later(0.05, self._boot, machine)
@@ -1175,7 +1179,7 @@ class Nemesis:
                 machine.files.sync_takes = None
 
         if self.chance.random() < 0.5:
-            # Meanwhile the others change their leader. So the log of the last one differs from further back.
+            # Change leaders again on the majority side, so that the logs diverge further back.
             world.later((0.3 + 0.6 * self.chance.random()) * for_s, self._transfer_among_others, leader)
         world.later(for_s, heal)
         if slow:
@@ -1188,7 +1192,7 @@ class Nemesis:
             leader.process.run(leader.node.raft.transfer, "", lambda _error: None)
 
     def _propose_many(self, leader: Machine, times: int) -> None:
-        """Propose copies of earlier requests as single entries: more than the batcher would have in flight."""
+        """Propose earlier requests again, one per entry, to exceed the batcher's limit on entries in flight."""
         process, node = leader.process, leader.node
         if process is None or node is None:
             return
@@ -1199,9 +1203,10 @@ class Nemesis:
             self.world.later(0.3 * self.chance.random(), process.run, raft.propose, entry, lambda _result, _error: None)
 
     def _deposed_and_back(self) -> bool:
-        """A leader is cut off together with one other node, takes many requests, and is deposed. It comes
-        back and is made the leader again at once. Then old answers from its first time arrive again, while
-        the other node sleeps."""
+        """Depose a leader that has many uncommitted entries, then reinstate it and replay its old messages.
+
+        The leader is partitioned together with one follower, which is paused during the replay.
+        """
         world, leader = self.world, self.world.leader()
         if leader is None or leader.process is None or leader.node is None or len(world.machines) < 4:
             return False
@@ -1232,18 +1237,18 @@ class Nemesis:
         world.later(MAROONED_S * 0.9, collect)
         world.later(MAROONED_S + CALL_BACK_S, call_back, CALL_BACKS_MAX)
         world.later(MAROONED_S, world.ambush, "became leader", again)
-        self._tell("deposed, and called back", name=name)
+        self._tell("deposing and reinstating the leader", name=name)
         return True
 
     def _mute_successor(self) -> bool:
-        """Hand leadership to a node whose own messages are lost. It raises its term alone."""
+        """Transfer leadership to a node whose outgoing messages are lost, so that only its term increases."""
         world, leader = self.world, self.world.leader()
         others = [machine for machine in world.machines.values() if machine.is_up and machine is not leader]
         if leader is None or leader.process is None or leader.node is None or not others:
             return False
         name = self.chance.choice(others).name
         names = [other for other in world.machines if other != name]
-        self._tell("leadership goes to one that is not heard", name=leader.name, to=name)
+        self._tell("transfer to a muted node", name=leader.name, to=name)
         for other in names:
             world.network.cut(name, other, one_way=True)
         raft: Any = leader.node.raft
@@ -1252,17 +1257,18 @@ class Nemesis:
         def heal() -> None:
             for other in names:
                 world.network.uncut(name, other, one_way=True)
-                world.network.break_streams(name, other)  # its messages are lost, not late
+                world.network.break_streams(name, other)  # drop its messages instead of delaying them
 
         world.later(0.5 + self.chance.random(), heal)
         return True
 
-    # --- messages that no real node sends -----------------------------------------------------------------------------
+    # --- malformed messages -------------------------------------------------------------------------------------------
 
     def _junk_message(self) -> bool:
-        """Send a node, often the leader, messages that no peer sends: unreadable ones, and appends that no leader
-        makes. They must change nothing. Forged acknowledgements, votes and terms are left out: a node believes a peer
-        that reports something possible under its own name."""
+        """Send undecodable messages and invalid appends, often from the leader. They must have no effect.
+
+        Acknowledgements, votes and terms are not forged, because nodes trust any plausible message from a peer.
+        """
         world = self.world
         sender = self._victim()
         others = [machine for machine in world.machines.values() if machine.is_up and machine is not sender]
@@ -1283,12 +1289,12 @@ class Nemesis:
         else:
             wal = ours._wal
             body = messages.encode(self._forged(max(theirs._engine.term, 1), wal.last_index, wal.last_term))
-        # Do not use the node's own `transport.send`: the checks would judge the junk as the node's promise.
+        # Bypass the hook on `transport.send`, or the checks would treat the junk as the node's own message.
         transport = theirs._transport
         sender.process.run(type(transport).send, transport, receiver.name, body)
 
     def _forged(self, term: int, last_index: int, last_term: int) -> messages.AppendEntries:
-        """Return an append in the sender's term, with an entry that no leader makes after the receiver's last one."""
+        """Return an append that continues the receiver's log, but contains an invalid entry."""
         chance = self.chance
         good = (term, bytes([EntryKind.NOOP]))
         entries = chance.choice(
@@ -1297,8 +1303,8 @@ class Nemesis:
                 *([(term, bytes([kind]) + b"junk")] for kind in (0, 2, 3, 255)),
                 [good, (term, b"\x00command")],
                 [(term, bytes([EntryKind.MEMBERS]) + b"\xc1")],
-                [(term + 1, good[1])],  # of a later term than that of the leader
-                [good, (max(term - 1, 0), good[1])],  # of an earlier term than the entry before it
+                [(term + 1, good[1])],  # term higher than the leader's
+                [good, (max(term - 1, 0), good[1])],  # term lower than the previous entry's
             ]
         )
         return messages.AppendEntries(term, last_index + chance.randrange(3), last_index, last_term, tuple(entries))
@@ -1306,12 +1312,12 @@ class Nemesis:
     # --- watches ------------------------------------------------------------------------------------------------------
 
     def _cut_in_a_revision(self) -> bool:
-        """Cut the stream of the next clients that have received only a part of a watched revision."""
+        """Disconnect the next few clients that receive part of a watched revision."""
         self._cuts_due += CUTS
         return False
 
     def opened(self, host: str, protocol: ClientProtocol) -> None:
-        """A client has connected. Listen to it if a fault of this run needs that."""
+        """Hook into a new client connection if `cut in a revision` is enabled."""
         if "cut in a revision" not in self.kinds:
             return
         receivers: Any = protocol._receivers
@@ -1326,12 +1332,11 @@ class Nemesis:
         protocol.close("cut in a revision")
         return True
 
-    # --- many reads ---------------------------------------------------------------------------------------------------
+    # --- read bursts --------------------------------------------------------------------------------------------------
 
     def _burst_of_reads(self) -> None:
-        """Send many linearizable reads to every node for a moment. A read that begins after another has ended must not
-        see an older revision."""
-        self._tell("many reads")
+        """Send a burst of linearizable reads to random nodes, and check that revisions never go backwards."""
+        self._tell("burst of reads")
         for _ in range(BURST_READS):
             self.world.later(BURST_S * self.chance.random(), self._read_somewhere)
 
@@ -1350,29 +1355,26 @@ class Nemesis:
             result = codec.decode_result(answer.result) if isinstance(answer, codec.Answer) else None
             if isinstance(result, RangeResult):
                 if result.revision < least:
-                    message = (
-                        f"a read at {machine.name} gave revision {result.revision}, but "
-                        "began after another read had given"
-                    )
+                    message = f"a read at {machine.name} returned revision {result.revision} after an earlier one saw"
                     world.violation("linearizable reads", f"{message} {least}")
                 self._revision_read = max(self._revision_read, result.revision)
 
         frame = codec.Read(0, codec.ReadLevel.LINEARIZABLE, 0, Raw(codec.encode_request(Range(b"probe"))))
         machine.process.run(machine.node.handle, frame, answered)
 
-    # --- in the middle of an operation --------------------------------------------------------------------------------
+    # --- interrupted operations ---------------------------------------------------------------------------------------
 
     def _stall(self) -> bool:
-        """For a while, let the process stand still now and then between two readings of its clock, within a turn."""
+        """Occasionally freeze a process between two clock reads within one callback."""
         victim = self._victim()
         if victim is None:
             return False
         victim.clock.stalls(STALL_READINGS, STALL_SHARE, STALL_S)
-        self._tell("stalls now and then", name=victim.name, readings=STALL_READINGS)
+        self._tell("intermittent stalls", name=victim.name, readings=STALL_READINGS)
         return True
 
     def _stop_in_its_start(self) -> bool:
-        """Kill a node, and kill it again while it starts."""
+        """Kill a node, then crash it again during startup."""
         victim = self._victim()
         if victim is None:
             return False
@@ -1385,7 +1387,7 @@ class Nemesis:
         return False
 
     def booting(self, machine: Machine) -> None:
-        """A process is about to start. Stop it in the middle if that is due."""
+        """Arm a crash during the startup that is about to happen, if one is due."""
         operations = self._stops_due.pop(machine.name, None)
         if operations is None and "stop in its start" in self.kinds and not machine.files.exists("/data/META"):
             operations = self.chance.randrange(START_OPERATIONS)  # the first start of a new machine
@@ -1393,26 +1395,28 @@ class Nemesis:
             return
         machine.stops_by_power_loss = self.chance.random() < 0.6
         self._stops[machine.name] = "stop in its start"
-        self._tell("will stop in a file operation of its start", name=machine.name, operations=operations)
+        self._tell("will stop during startup", name=machine.name, operations=operations)
         machine.files.stop_after = machine.files.operation_count + operations
 
     def _stop_in_an_install(self) -> bool:
-        """Stop the next node that installs a snapshot, in the middle of that."""
-        self._tell("lies in ambush", moment="installing a snapshot", how="stop inside")
+        """Crash the next node that installs a snapshot, partway through the install."""
+        self._tell("ambush set", moment="installing a snapshot", how="stop inside")
         kind = "stop in an install"
         self.world.ambush("installing a snapshot", lambda machine: self._stop_soon(machine, INSTALL_OPERATIONS, kind))
         return False
 
     def _stop_behind_a_rename(self) -> bool:
-        """A process dies between a rename and the sync of its directory. It starts again at once, and finds the new
-        name. Soon after, the machine loses power, and may lose the name."""
+        """Crash a process between a rename and the directory sync, then cut the power soon after it restarts.
+
+        The restarted process sees the new name, which the power loss may still undo.
+        """
 
         def lie_in_wait(machine: Machine) -> None:
             def renamed(path: str) -> None:
                 machine.files.on_renamed = None
                 if self.world.is_over:
                     return
-                self._tell("stops behind a rename", name=machine.name, path=path)
+                self._tell("stops after a rename", name=machine.name, path=path)
                 self._struck("stop behind a rename")
                 machine.stops_by_power_loss = False
                 machine.files.stop_after = machine.files.operation_count
@@ -1473,16 +1477,16 @@ class Nemesis:
         sizes = [info.size_bytes for info in partial.offer.files]
         number = self.chance.choices(range(len(sizes)), sizes)[0]
         path, offset = f"{partial.path}/{partial.offer.files[number].name}", self.chance.randrange(sizes[number])
-        self._tell("a bit of a received snapshot flips", name=machine.name, path=path, offset=offset)
+        self._tell("a bit flips in a received snapshot", name=machine.name, path=path, offset=offset)
         file = machine.files.open(path)
         (byte,) = file.read_at(offset, 1)
         file.write_at(offset, [bytes([byte ^ 1 << self.chance.randrange(8)])])
         file.close()
 
-    # --- mistakes of operators ----------------------------------------------------------------------------------------
+    # --- operator mistakes --------------------------------------------------------------------------------------------
 
     def _hasty_removal(self) -> bool:
-        """A disk is lost. Before it is replaced, somebody removes a living member by mistake."""
+        """Wipe a disk, then try to remove a live member before the wiped node is replaced."""
         world = self.world
         victim = self._victim()
         if victim is None or not self._may_break(victim):
@@ -1493,14 +1497,13 @@ class Nemesis:
         victim.expected_failures.add("node_identity_changed")
         if self.chance.random() < 0.5:
             victim.boot()
-        # The leader notices the loss within an election timeout. An earlier removal would be the
-        # operator's own mistake.
+        # The leader needs an election timeout to detect the loss, and cannot guard against an earlier removal.
         world.later(1.5, self._remove_a_living_member)
         world.later(3.5 + self._some_time_s(), self._replaced, victim)
         return True
 
     def _remove_a_living_member(self) -> None:
-        """This fault counts when the operator has removed a member."""
+        """Try to remove a live member, and count the fault if that succeeds."""
         world, operator, machines = self.world, self.world.operator, list(self.world.machines.values())
         living = [machine for machine in machines if machine.is_up and not machine.is_removed]
         if not living or operator.is_busy or world.is_over:
@@ -1517,13 +1520,12 @@ class Nemesis:
         look()
 
     def _rivals(self) -> bool:
-        """Two people change the configuration at the same time. Each adds a learner without a
-        machine, and removes it."""
+        """Concurrently add two learners that have no machine, then remove them."""
         if self.world.operator.client.revision == 0:
             return False
         self._ghosts += 2
         names = [f"ghost{self._ghosts - 1}", f"ghost{self._ghosts}"]
-        self._tell("two change the configuration at once", names=names)
+        self._tell("concurrent membership changes", names=names)
         self.world.spawn(self._haunt(names))
         return True
 
@@ -1543,7 +1545,7 @@ class Nemesis:
                 world.story.tell("operator", "ghost not removed", name=name, code=error.code)
 
     def _needless_snapshot(self) -> bool:
-        """Let a leader send a snapshot to a follower that does not need one."""
+        """Make the leader send a snapshot to a follower that does not need one."""
         leader = self.world.leader()
         if leader is None or leader.process is None or leader.node is None:
             return False
@@ -1552,7 +1554,7 @@ class Nemesis:
         if not others:
             return False
         peer = self.chance.choice(others)
-        self._tell("takes a peer for one that needs a snapshot", name=leader.name, peer=peer)
+        self._tell("forcing a snapshot", name=leader.name, peer=peer)
 
         def want() -> None:
             if raft.is_leader:
@@ -1562,14 +1564,13 @@ class Nemesis:
         leader.process.run(want)
         return True
 
-    # --- the identity of a cluster: a bootstrap that is disturbed, and disks that come back empty ---------------------
-    # A machine with an empty disk starts its node with its usual line. Nobody can bring back data that a majority has
-    # lost, and the run could not go on without it. So each real disk returns after a while, like a volume that was not
-    # mounted. The disks return one by one. Therefore nodes with the real data meet nodes that are empty, or have begun
-    # a new cluster.
+    # --- cluster identity: interrupted bootstraps and empty disks -----------------------------------------------------
+    # A machine with an empty disk starts its node with the usual command line. The run could not continue if a majority
+    # lost their data, so the real disks return one by one, like volumes that had failed to mount. Nodes with the real
+    # data then meet nodes that are empty or have formed a new cluster.
 
     def disturb_bootstrap(self) -> None:
-        """Let an initial member die during the bootstrap of the cluster, in half of the runs."""
+        """In about half of the runs, crash an initial member during the bootstrap."""
         machine = self.chance.choice(list(self.world.machines.values()))
         if self.chance.random() < 0.25:
             self.world.later(BOOTSTRAP_S * self.chance.random() ** 2, self._kill_initial_member, machine)
@@ -1587,11 +1588,11 @@ class Nemesis:
         if world.operator.is_busy or not machines or any(machine.on_empty_disk for machine in machines):
             return False
         victims = self.chance.sample(machines, self.chance.randint(1, len(machines)))
-        self._tell("disks come back empty", names=" ".join(machine.name for machine in victims))
+        self._tell("restarting with empty disks", names=" ".join(machine.name for machine in victims))
         for machine in victims:
             machine.kill()
         for machine in victims:
-            if machine.is_initial_member:  # the usual line of a node that has joined does not start with an empty disk
+            if machine.is_initial_member:  # a node that joined later cannot start on an empty disk
                 machine.boot_with_empty_disk()
             world.later(0.3 + self._some_time_s(), self.return_disk, machine)
         initial_members = {
@@ -1613,14 +1614,14 @@ class Nemesis:
         nodes = {machine.name: machine.on_empty_disk for machine in victims if machine.on_empty_disk is not None}
         for name, node in nodes.items():
             if node.options.cluster_id == world.cluster_id:
-                world.violation(RULE, f"{name} has an empty disk, and the id of the cluster that has the data")
+                world.violation(RULE, f"{name} has an empty disk, but adopted the original cluster's id")
             if node.options.cluster_id and not are_all_empty:
-                world.violation(RULE, f"{name} has begun a new cluster, although not all initial members were empty")
+                world.violation(RULE, f"{name} bootstrapped a new cluster, although not all initial members were empty")
             for other in world.machines.values():
                 raft: Any = other.node and other.node.raft
                 if raft is not None and raft.transport.connected(name) and node.options.cluster_id:
                     peer = raft.transport._links[name].connection.peer_identity
                     if peer.cluster_id != world.cluster_id:
-                        world.violation(RULE, f"{other.name} talks with {name}, which belongs to another cluster")
+                        world.violation(RULE, f"{other.name} is connected to {name}, which belongs to another cluster")
         if nodes:
             world.later(_LOOK_S, self._look_at_empty, victims, are_all_empty)

@@ -1,8 +1,7 @@
-"""The text of a violation: as short as possible, with everything that leads to the cause.
+"""Formats the report of a violation.
 
-Its parts, in this order: the violation and how to replay it; the state of each node; the log entries around the first
-difference, or the last common ones; the faults under way; the last events of everybody, in order of time. The rest of
-the story is left out, because a replay prints all of it.
+The report shows the violation and its replay command, each node's state, the log entries around the first divergence,
+the active faults and the most recent events. A replay prints the full story.
 """
 
 from __future__ import annotations
@@ -23,16 +22,16 @@ if TYPE_CHECKING:
     from tests.campaigns.simulation.cluster.machine import Machine
     from tests.campaigns.simulation.cluster.world import World
 
-# This many events of a node, the nemesis or the operator are kept, and of each client. Older ones are left out.
+# Recent events shown for each source. The nemesis and the operator count as nodes.
 EVENTS_PER_NODE = 10
 EVENTS_PER_CLIENT = 3
 EVENTS_MAX = 70
-# This many entries around the first difference of two logs, or at their common end.
+# Log entries shown around the index of interest.
 ENTRIES_BEFORE, ENTRIES_AFTER = 2, 5
 
 
 class NodeState(Struct, frozen=True, kw_only=True):
-    """The state of one node. `log` has (index, term, checksum of the payload) of each entry in memory."""
+    """A node's state. `log` contains (index, term, payload checksum) for each entry."""
 
     name: str
     role: str = "down"
@@ -57,16 +56,16 @@ class NodeState(Struct, frozen=True, kw_only=True):
 
 
 def state_of(machine: Machine) -> NodeState:
-    """Return the present state of a machine. Its process may be down."""
+    """Return the current state of a machine, which may be down."""
     node = machine.node
     if node is None:
         return NodeState(name=machine.name, failure=machine.is_broken)
     raft = node.raft
     status = raft.status()
-    wal = raft._wal  # type: ignore[attr-defined]  # the port knows no log; the real node has one
+    wal = raft._wal  # type: ignore[attr-defined]  # the interface does not expose the log
     try:
         entries = wal.load_payloads(wal.entries)
-    except OSError:  # its disk fails, so show the entries that are in memory
+    except OSError:  # the disk is failing, so show only the entries in memory
         entries = [entry for entry in wal.entries if isinstance(entry[0], bytes)]
     return NodeState(
         name=machine.name,
@@ -91,19 +90,19 @@ def autopsy(
     states: Sequence[NodeState],
     active_faults: Sequence[str],
 ) -> str:
-    """Return the whole text. `active_faults`: the present faults, in words."""
+    """Return the full report."""
     return "\n".join(
         (
             f"VIOLATION of “{rule}” at {at_s:.4f} virtual seconds, seed {options.seed}, {options.nodes} nodes",
             *_indented(message.splitlines() or [""]),
             f"replay it: {replay_command(options)}",
             "",
-            "the nodes  (members with ? have no vote)",
+            "nodes  (? marks a learner)",
             *_indented(state.line() for state in states),
             "",
             *_entries(states, message),
             "",
-            f"faults under way: {'; '.join(active_faults) or 'none'}",
+            f"active faults: {'; '.join(active_faults) or 'none'}",
             "",
             f"the last of {story.count:,} events",
             *_indented(event.line() for event in _last_events(story, [state.name for state in states])),
@@ -112,14 +111,14 @@ def autopsy(
 
 
 def autopsy_of(world: World, found: Violation) -> str:
-    """Return the text about the present state of a world."""
+    """Return the report of a violation in `world`."""
     states = [state_of(machine) for machine in world.machines.values()]
     now_s = world.time.now_s
     return autopsy(world.options, found.rule, found.message, now_s, world.story, states, active_faults(world))
 
 
 def active_faults(world: World) -> list[str]:
-    """Return descriptions of the present faults. They are found by looking at the network and the machines."""
+    """Describe the active faults by inspecting the network and the machines."""
     told = []
     hosts = [*world.machines, *(worker.host for worker in world.workers)]
     for place, here in enumerate(hosts):
@@ -130,7 +129,7 @@ def active_faults(world: World) -> list[str]:
     for machine in world.machines.values():
         name, files = machine.name, machine.files
         if machine.ready_at_s > world.time.now_s:
-            told.append(f"{name} stands still until {machine.ready_at_s:.4f}")
+            told.append(f"{name} is paused until {machine.ready_at_s:.4f}")
         if files.sync_takes is not None:
             told.append(f"{name} syncs slowly")
         if files.capacity_bytes is not None:
@@ -138,15 +137,14 @@ def active_faults(world: World) -> list[str]:
         if machine.apply_takes_s:
             told.append(f"{name} applies slowly")
         if machine.clock.jump_ms:
-            told.append(f"{name} has its wall clock {machine.clock.jump_ms / 1000:+.1f} s")
+            told.append(f"{name}'s wall clock is off by {machine.clock.jump_ms / 1000:+.1f} s")
         if machine.is_broken:
             told.append(f"{name} is broken ({machine.is_broken})")
     return told
 
 
 def replay_command(options: Options) -> str:
-    """Return the command that replays this run. The settings of its aim are left out, because the command knows
-    them. The size is always named, for the reader."""
+    """Return the command that replays a run, omitting default settings other than the cluster size."""
     standard = Options(seed=options.seed, nodes=options.nodes)
     if options == standard:
         return f"make sim SEED={options.seed} NODES={options.nodes}"
@@ -164,8 +162,8 @@ def replay_command(options: Options) -> str:
 
 
 def _aim_of(mutant: str) -> str:
-    """Return the aim that the command takes by itself."""
-    from tests.campaigns.simulation.faults.mutants import MUTANTS  # imported late, because they load the whole product
+    """Return the aim that the command line uses for `mutant` by default."""
+    from tests.campaigns.simulation.faults.mutants import MUTANTS  # lazy, as it loads the whole product
 
     return MUTANTS[mutant].aim if mutant in MUTANTS else ""
 
@@ -174,17 +172,17 @@ def _entries(states: Sequence[NodeState], message: str) -> list[str]:
     """Return the most useful part of the logs as a table: one row per index, and an entry as term.checksum."""
     logs = {state.name: {index: (term, crc) for index, term, crc in state.log} for state in states if state.log}
     if not logs:
-        return ["no node that is up has a log"]
+        return ["no running node has a log"]
     indexes = sorted({index for log in logs.values() for index in log})
     differing = [index for index in indexes if len({log[index] for log in logs.values() if index in log}) > 1]
     if differing:
-        title = f"where the logs differ first, at entry {differing[0]}  (term.checksum of each entry)"
+        title = f"the logs first differ at entry {differing[0]}  (term.checksum of each entry)"
         at = indexes.index(differing[0])
     elif (named := re.search(r"\bentry (\d+)", message)) and int(named[1]) in indexes:
-        title = f"the logs agree wherever two have an entry; around entry {named[1]}  (term.checksum of each entry)"
+        title = f"the logs agree where they overlap; around entry {named[1]}  (term.checksum of each entry)"
         at = indexes.index(int(named[1]))
     else:
-        title = "the logs agree wherever two have an entry; their ends  (term.checksum of each entry)"
+        title = "the logs agree where they overlap; last entries  (term.checksum of each entry)"
         at = len(indexes) - ENTRIES_AFTER
     shown = indexes[max(0, at - ENTRIES_BEFORE) : max(0, at) + ENTRIES_AFTER]
     rows = [f"{'':>8}" + "".join(f"  {name:<13}" for name in logs)]

@@ -1,8 +1,7 @@
-"""Runs many seeds, adds up what happened, and checks that it was enough.
+"""Runs many seeds and aggregates their results.
 
-A simulation proves only as much as happened in it. So a campaign counts events. A full campaign has a thousand
-seeds or more, both sizes of cluster, the full duration, and the unchanged product. It also fails if too little
-happened: see `floors`.
+A campaign is *full* if it runs at least a thousand seeds of the unmodified product, with both cluster sizes and the
+full duration. A full campaign also fails if it exercised too little (see `Summary.floors`).
 """
 
 from __future__ import annotations
@@ -22,22 +21,22 @@ from tests.campaigns.simulation.report.pool import Run, outcomes
 NODES = (3, 5)
 FULL_SEEDS = 1000
 FULL_DURATION_S = 60.0
-# The least that each seed of a full campaign must show.
+# Minimums for each seed of a full campaign.
 EACH_VIRTUAL_S = 60.0
 EACH_OPERATIONS = 500
 EACH_KINDS = 4
-# The least that a thousand seeds must show together.
+# Minimum totals per thousand seeds.
 PER_THOUSAND = {"elections": 5000, "crashes": 2500, "snapshot_installs": 250, "membership_changes": 250}
-# Virtual seconds of a cluster of three nodes per real second and core.
+# Minimum virtual seconds per real second on one core, for three nodes.
 PACE_MIN = 10.0
-# A cluster that is always down does nothing wrong. Faults take the leader away a few times a minute, and now and then
-# more nodes are down than a quorum can spare.
+# A cluster that is always down would pass every safety check. These floors allow for losing the leader a few times a
+# minute, and occasionally the quorum.
 LED_PERCENT_MIN = 60.0
 ACKNOWLEDGED_PERCENT_MIN = 90.0
 
 
 def nodes_of(seed: int) -> int:
-    """Return the size of the cluster for this seed of a campaign: 3 for odd seeds, 5 for even ones."""
+    """Return the cluster size for a seed: 3 if it is odd, 5 if it is even."""
     return 3 if seed % 2 else 5
 
 
@@ -53,7 +52,7 @@ class Least(Struct):
 
 
 class Floor(Struct, frozen=True):
-    """A value that must not be below `least`. `seed` is the run with the smallest value."""
+    """A measured `value` and its required minimum, `least`. For a per-seed floor, `seed` is the worst run."""
 
     what: str
     value: float
@@ -71,10 +70,10 @@ class Summary(Struct, kw_only=True):
     seeds: int
     duration_s: float = FULL_DURATION_S
     jobs: int = 1
-    is_product: bool = True  # no mutant, no fault left out, both sizes
+    is_product: bool = True  # no mutant, aim or excluded fault, and both cluster sizes
     counts: dict[int, Counts] = field(default_factory=dict)  # nodes -> sum of the counts
     real_s: dict[int, float] = field(default_factory=dict)  # nodes -> real seconds, summed over the processes
-    cpu_s: dict[int, float] = field(default_factory=dict)  # nodes -> CPU seconds of them
+    cpu_s: dict[int, float] = field(default_factory=dict)  # nodes -> CPU seconds
     runs_with: Counter[str] = field(default_factory=Counter)  # kind of fault -> runs in which it happened
     virtual_s: Least = field(default_factory=Least)
     operations: Least = field(default_factory=Least)
@@ -92,7 +91,7 @@ class Summary(Struct, kw_only=True):
         self.runs_with.update(kinds)
         if outcome.rule:
             self.violations.append(outcome)
-            return  # a run that ended early says nothing about the least
+            return  # an aborted run would distort the minimums
         self.virtual_s.note(counts.virtual_s, seed)
         self.operations.note(counts.client_operations, seed)
         self.kinds.note(len(kinds), seed)
@@ -109,8 +108,10 @@ class Summary(Struct, kw_only=True):
         return sum(counts.runs for counts in self.counts.values())
 
     def pace(self, nodes: int | None = None, *, of_processor: bool = False) -> float:
-        """Return the virtual seconds per real second and core, for clusters of `nodes` or for all. `of_processor`: per
-        second of CPU time instead."""
+        """Return virtual seconds per real second on one core, or per CPU second if `cpu_time` is set.
+
+        `nodes` restricts the result to one cluster size.
+        """
         sizes = [nodes] if nodes is not None else list(self.counts)
         virtual_s = sum(self.counts[size].virtual_s for size in sizes if size in self.counts)
         taken_s = self.cpu_s if of_processor else self.real_s
@@ -119,11 +120,11 @@ class Summary(Struct, kw_only=True):
 
     @property
     def is_full(self) -> bool:
-        """Return whether this campaign must reach the floors of a full one."""
+        """Whether the floors are enforced for this campaign."""
         return self.is_product and self.seeds >= FULL_SEEDS and self.duration_s >= FULL_DURATION_S
 
     def floors(self) -> list[Floor]:
-        """Return all floors with the values reached. Values of a smaller campaign are scaled to a thousand seeds."""
+        """Return each floor with its measured value. Totals are scaled to a thousand seeds."""
         total, runs = self.total, max(1, self.runs)
         floors = [
             Floor("virtual seconds in each seed", self.virtual_s.value, EACH_VIRTUAL_S, self.virtual_s.seed),
@@ -135,16 +136,15 @@ class Summary(Struct, kw_only=True):
             floors.append(Floor(f"{name.replace('_', ' ')} per 1,000 seeds", per_thousand, least))
         led = 100.0 * total.led_s / max(1.0, total.faulty_s)
         acknowledged = 100.0 * total.acknowledged / max(1, total.client_operations)
-        floors.append(Floor("percent of the time with faults in which there is a leader", led, LED_PERCENT_MIN))
+        floors.append(Floor("percent of the fault phase with a leader", led, LED_PERCENT_MIN))
         floors.append(Floor("percent of operations acknowledged", acknowledged, ACKNOWLEDGED_PERCENT_MIN))
         if 3 in self.counts:
-            floors.append(Floor("cluster-seconds per real second and core, 3 nodes", self.pace(3), PACE_MIN))
+            floors.append(Floor("cluster-seconds per core-second, 3 nodes", self.pace(3), PACE_MIN))
         return floors
 
     @property
     def exit_code(self) -> int:
-        """Return 0 if nothing was wrong, 1 after a violation or if a full campaign lacks
-        something, 130 if interrupted."""
+        """1 after a violation or a missed floor, 130 if interrupted, and 0 otherwise."""
         if self.violations or (not self.is_interrupted and self.is_full and not all(f.is_met for f in self.floors())):
             return 1
         return 130 if self.is_interrupted else 0
@@ -162,7 +162,7 @@ class Summary(Struct, kw_only=True):
             "cluster_s_per_core_s": {str(nodes): self.pace(nodes) for nodes in sorted(self.counts)},
             "cluster_s_per_cpu_s": {str(nodes): self.pace(nodes, of_processor=True) for nodes in sorted(self.counts)},
             "runs_with_fault": dict(self.runs_with),
-            # JSON has no infinity. Before the first run has ended there is no smallest value.
+            # Minimums are infinite until a run completes, which JSON cannot represent.
             "floors": [floor for floor in self.floors() if floor.value != float("inf")],
             "violations": self.violations,
             "exit_code": self.exit_code,
@@ -179,8 +179,7 @@ def campaign(
     tick: Callable[[Summary], None] = lambda _summary: None,
     fail_fast: bool = False,
 ) -> Summary:
-    """Run everything in `todo`. `noted` is called with each outcome, `tick` a few times a
-    second. Ctrl-C ends it early."""
+    """Execute `runs` until done or interrupted, calling `on_outcome` after each and `tick` a few times a second."""
     first = todo[0]
     summary = Summary(
         seeds=len(todo),

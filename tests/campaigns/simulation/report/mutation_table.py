@@ -1,14 +1,12 @@
-"""Replays the recorded seed of each mutant, and keeps the table of docs/develop/mutants.md true:
-`make verify NAME=mutants`.
+"""Replays each mutant's recorded seed and updates docs/develop/mutants.md (`make verify NAME=mutants`).
 
     python -m tests.campaigns.simulation.report.mutation_table                   all mutants; writes the table
-    python -m tests.campaigns.simulation.report.mutation_table --only NAME …     only these; the other rows stay
-    python -m tests.campaigns.simulation.report.mutation_table --check           only replay: a stale seed fails
+    python -m tests.campaigns.simulation.report.mutation_table --only NAME …     update only these rows
+    python -m tests.campaigns.simulation.report.mutation_table --check           replay only; a stale seed fails
 
-A run catches a mutant if it ends in a violation, and the same run of the unchanged product does not. A run that hangs,
-dies or fails inside the simulation catches nothing. If the recorded seed is stale (it does not catch the mutant any
-more), seeds are tried from 1 on. If a mutant survives `SEEDS` seeds, the exit code is 1. Each row is written as soon as
-it is known, so a stop loses no search.
+A run catches a mutant if it ends in a violation and the same run without the mutant passes. Hangs and crashes of the
+simulation itself do not count. If the recorded seed no longer catches the mutant, seeds 1 to `SEEDS` are tried, and the
+exit code is 1 if it survives them all. Rows are written as they complete, so an interruption loses little.
 """
 
 from __future__ import annotations
@@ -42,14 +40,14 @@ _NO_CATCH = frozenset({DIED, HANGS, RAISED})
 
 
 class Trial(Struct):
-    """The progress of one mutant."""
+    """The search for a seed that catches one mutant."""
 
     mutant: Mutant
     recorded: int = 0  # its seed in the table; 0 if it has none
-    tried: list[int] = field(default_factory=list)  # seeds, in the order in which their runs began
+    tried: list[int] = field(default_factory=list)  # seeds, in the order started
     under_way: set[int] = field(default_factory=set)  # seeds that are running
     caught: Outcome | None = None  # the run with the lowest seed that caught it so far
-    odd: list[Outcome] = field(default_factory=list)  # runs that failed, and so say nothing about this mutant
+    odd: list[Outcome] = field(default_factory=list)  # runs that failed for reasons unrelated to the mutant
 
     @property
     def is_stale(self) -> bool:
@@ -70,7 +68,7 @@ class Trial(Struct):
         return options_for_aim(self.mutant.aim, seed, self.mutant.name)
 
     def note(self, outcome: Outcome, is_sound: bool) -> None:
-        """Record a run. `is_sound`: the unchanged product survives the same run."""
+        """Record a run's outcome, and whether the same run passed without the mutant."""
         seed = outcome.options.seed
         self.under_way.discard(seed)
         if outcome.rule and (outcome.rule in _NO_CATCH or not is_sound):
@@ -83,17 +81,16 @@ class Trial(Struct):
 
 
 class Controls:
-    """Runs of the unchanged product, for comparison: one for each run that found a violation with a mutant."""
+    """Control runs of the unmodified product, one for each mutant run that found a violation."""
 
     def __init__(self) -> None:
         self.wanted: list[Options] = []
         self.failed: list[Outcome] = []
-        self._is_sound: dict[Options, bool | None] = {}  # None: not known yet
+        self._is_sound: dict[Options, bool | None] = {}  # None while pending
         self._waiting: list[Outcome] = []
 
     def judge(self, outcome: Outcome) -> list[tuple[Outcome, bool]]:
-        """A run has ended. Return the runs with mutants that can be judged now, each with whether
-        the product survives it."""
+        """Record an outcome. Return (outcome, control passed) for each mutant run that is now decided."""
         if outcome.options.mutant:
             self._waiting.append(outcome)
             control = _without_mutant(outcome.options)
@@ -119,14 +116,16 @@ def _without_mutant(options: Options) -> Options:
 def try_all(
     run: Run, all_trials: Sequence[Trial], seeds: int, jobs: int, over: Callable[[Trial], None]
 ) -> list[Outcome]:
-    """Try each mutant on its recorded seed, then on 1 to `seeds`, until a run catches it. `over` is called for each
-    completed trial. Returns the failed runs of the unchanged product."""
+    """Try each mutant on its recorded seed, then on 1 to `seeds`, until it is caught.
+
+    Call `on_finished` for each completed trial, and return the control runs that failed.
+    """
     trials = {trial.mutant.name: trial for trial in all_trials}
     controls = Controls()
 
     def todo() -> Iterator[Options]:
-        # The pool asks for the next run when a worker is free, so the latest results decide. If the last run of a
-        # mutant may have caught it, other mutants go first.
+        # The pool consumes this lazily, so each choice reflects the latest results. Mutants with no run in flight go
+        # first, because a run in flight may make another unnecessary.
         while True:
             if controls.wanted:
                 yield controls.wanted.pop()
@@ -160,11 +159,11 @@ def row_of(trial: Trial, seeds: int) -> str:
 
 
 def _parts(page: str) -> tuple[str, dict[str, str], str]:
-    """Return the text before the table, its rows by the name of their mutant, and the text after it."""
+    """Return the text before the table, the table's rows by mutant name, and the text after it."""
     before, begin, rest = page.partition(BEGIN)
     table, end, after = rest.partition(END)
     if not begin or not end:
-        raise ValueError(f"the page has no marks for the table: {BEGIN} … {END}")
+        raise ValueError(f"the table markers are missing: {BEGIN} … {END}")
     return before, {row[1]: line for line in table.splitlines(keepends=True) if (row := _ROW.match(line))}, after
 
 
@@ -175,7 +174,7 @@ def recorded_seeds(page: str) -> dict[str, int]:
 
 
 def write_table(page: str, trials: Sequence[Trial], seeds: int) -> str:
-    """Return the page with new rows for these trials. The rows of the other mutants stay."""
+    """Return the page with the rows of these trials updated."""
     before, rows, after = _parts(page)
     rows |= {trial.mutant.name: row_of(trial, seeds) for trial in trials}
     order = [rule.mutant for rule in read_rules(RULES_PAGE.read_text(encoding="utf-8")).values() if rule.mutant in rows]
@@ -194,7 +193,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(
         prog="python -m tests.campaigns.simulation.report.mutation_table", description=__doc__
     )
-    parser.add_argument("--only", nargs="+", metavar="NAME", choices=sorted(MUTANTS), help="these mutants")
+    parser.add_argument("--only", nargs="+", metavar="NAME", choices=sorted(MUTANTS), help="run only these mutants")
     parser.add_argument("--seeds", type=int, default=SEEDS, help="give up after this many seeds (default: %(default)s)")
     parser.add_argument(
         "--jobs", type=int, default=os.cpu_count() or 1, help="number of processes (default: one per core)"
@@ -202,8 +201,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--check", action="store_true", help="only replay the recorded seeds, and write nothing")
     options = parser.parse_args(arguments)
     if os.environ.get("PYTHONHASHSEED") != "0":
-        # With a fixed hash seed, sets of strings have the same order in all runs. It must be set
-        # when the process starts.
+        # Re-execute with a fixed hash seed, so that sets of strings iterate in a reproducible order.
         os.environ["PYTHONHASHSEED"] = "0"
         os.execv(
             sys.executable, [sys.executable, "-m", "tests.campaigns.simulation.report.mutation_table", *sys.argv[1:]]
@@ -234,7 +232,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         )
         for outcome in trial.odd:
             first = outcome.violation.splitlines()[0]
-            print(f"        seed {outcome.options.seed} says nothing: {outcome.rule}: {first}", flush=True)
+            print(f"        seed {outcome.options.seed} is inconclusive: {outcome.rule}: {first}", flush=True)
 
     failed = try_all(run, trials, seeds, options.jobs, over)
     for trial in trials:
@@ -242,7 +240,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             over(trial)
     print(_summary(trials))
     for outcome in failed:
-        print(f"the product itself fails: {outcome.rule}: {outcome.violation}\n    {replay_command(outcome.options)}")
+        print(f"fails without a mutant: {outcome.rule}: {outcome.violation}\n    {replay_command(outcome.options)}")
     return 0 if not failed and all(trial.caught is not None for trial in trials) else 1
 
 

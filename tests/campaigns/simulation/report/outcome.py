@@ -8,7 +8,7 @@ from msgspec import Struct, field
 
 
 class Violation(Exception):
-    """Raised when a rule is broken. `rule` is its short, stable name; `message` says what happened, with numbers."""
+    """Raised when a rule is broken. `rule` is its short, stable name, and `message` gives the details."""
 
     def __init__(self, rule: str, message: str) -> None:
         super().__init__(f"{rule}: {message}")
@@ -17,46 +17,46 @@ class Violation(Exception):
 
 
 class Options(Struct, frozen=True, kw_only=True):
-    """The options of one run. Everything in the run follows from them."""
+    """The options that fully determine a run."""
 
     seed: int
     nodes: int = 3
-    # Duration of faults and load in virtual seconds. Healing and the last checks come after it.
+    # Virtual seconds of load and faults, excluding healing and the final checks.
     duration_s: float = 60.0
-    # The name of a mutant in `mutants.MUTANTS` that is patched in for this run; empty for the unchanged product.
+    # A key of `mutants.MUTANTS`, or empty for the unmodified product.
     mutant: str = ""
-    # Kinds of fault (`faults.FAULTS`) to leave out.
+    # Faults (`nemesis.FAULTS`) to exclude.
     without: tuple[str, ...] = ()
-    # The name of an aim in `aims.AIMS`. The run takes from it the pace of faults, the workloads and the limits.
+    # A key of `aims.AIMS`, which sets the fault rate, the workloads and the limits.
     aim: str = ""
 
 
 class Counts(Struct, kw_only=True):
-    """Counts of what happened in one run, or the sum of many runs."""
+    """Statistics for one run, or the sum over many."""
 
     runs: int = 0
     virtual_s: float = 0.0
     node_s: float = 0.0  # nodes × virtual seconds
-    faulty_s: float = 0.0  # virtual seconds in which faults happened
-    led_s: float = 0.0  # the part of them with a leader
-    judged_s: float = 0.0  # the part of them in which writes had to succeed (`checks/progress.py`)
-    judged_degraded_s: float = 0.0  # the part of those in which a fault affected a voter, or a link between voters
-    elections: int = 0  # terms in which a leader was elected while faults happened
+    faulty_s: float = 0.0  # virtual seconds of fault injection
+    led_s: float = 0.0  # part of `faulty_s` with a leader
+    judged_s: float = 0.0  # part of `faulty_s` in which writes had to succeed (`checks/progress.py`)
+    judged_degraded_s: float = 0.0  # part of `judged_s` with a fault on a voter or a link between voters
+    elections: int = 0  # leaders elected during fault injection
     crashes: int = 0  # processes and machines that died from a fault
-    recoveries: int = 0  # nodes that came back by themselves after a full disk, a hang or damage
-    repairs: int = 0  # damaged states that a node has replaced by itself
+    recoveries: int = 0  # automatic recoveries from a full disk, a hang or damage
+    repairs: int = 0  # damaged states that were replaced automatically
     online_repairs: int = 0  # replacements that arrived while the damaged node was serving
     rewrites: int = 0  # rewrites of a damaged log
-    resends: int = 0  # times that a leader has found that a follower had lost entries
-    scrubs: int = 0  # scrubs that a node has completed
+    resends: int = 0  # times that a leader found that a follower had lost entries
+    scrubs: int = 0  # completed scrubs
     snapshot_installs: int = 0
-    membership_changes: int = 0  # committed configurations after the first one
+    membership_changes: int = 0  # committed changes to the members or their roles
     transfers: int = 0
     entries: int = 0  # committed log entries
-    client_operations: int = 0  # operations that clients began
+    client_operations: int = 0  # operations started
     acknowledged: int = 0
     unknown: int = 0
-    faults: Counter[str] = field(default_factory=Counter)  # kind of fault -> number of times
+    faults: Counter[str] = field(default_factory=Counter)  # fault -> occurrences
 
     def add(self, other: Counts) -> None:
         for name in self.__struct_fields__:
@@ -67,7 +67,7 @@ class Counts(Struct, kw_only=True):
 
 
 class Outcome(Struct, kw_only=True):
-    """The result of one run. `violation` is empty if nothing was wrong."""
+    """The result of one run. `rule` and `violation` are empty if it passed."""
 
     options: Options
     counts: Counts
@@ -76,5 +76,5 @@ class Outcome(Struct, kw_only=True):
     at_s: float = 0.0  # virtual seconds until the end or the violation
     real_s: float = 0.0
     cpu_s: float = 0.0  # CPU seconds; less than `real_s` if the machine is busy with other work
-    story_digest: str = ""  # digest of all events: two runs of one seed have the same
-    story: str = ""  # the shortest story of a violation, ready to print
+    story_digest: str = ""  # digest of all events, identical for runs with the same options
+    story: str = ""  # the formatted report of the violation

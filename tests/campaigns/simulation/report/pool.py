@@ -1,8 +1,8 @@
-"""Runs simulations on all cores, with one process per core. A lost run becomes a finding with its seed.
+"""A process pool for simulations that survives crashes and hangs.
 
-Processes are forked, so they import everything only once, and a run shares nothing with others. A run is lost if it
-raises, if its process dies (a crash in native code, or out of memory), or if it does not end. Then it is reported as an
-`Outcome` whose `rule` names the reason, with the Python stack if possible. A new process takes the place of a dead one.
+Workers are forked, so modules are imported only once. If a run raises, hangs or kills its worker (through a native
+crash or memory exhaustion), it is reported as an `Outcome` whose `rule` gives the reason, with a Python stack where
+possible. Dead workers are replaced.
 """
 
 from __future__ import annotations
@@ -25,17 +25,16 @@ from tests.campaigns.simulation.report.outcome import Counts, Options, Outcome
 
 Run = Callable[[Options], Outcome]
 
-# Rules of outcomes that are not violations found by `run`.
+# Values of `Outcome.rule` for failures of the simulation itself.
 RAISED, DIED, HANGS = "the simulation raised", "the process died", "the process hangs"
-# With three nodes, a virtual second takes a twentieth of a real one, and a run without events takes no time. A run that
-# needs fifty times as long hangs, even on a busy machine.
+# Fifty times the real time that a virtual second normally takes with three nodes, to allow for a busy machine.
 BOUND_PER_VIRTUAL_S = 2.5
 BOUND_MIN_S = 60.0
-# After `duration_s` come healing and the last checks. They take at most about this much virtual time.
+# Approximate upper bound on the virtual time for healing and the final checks.
 AFTERMATH_S = 60.0
-# `tick` is called at this interval while nothing happens.
+# Maximum interval between calls to `tick`.
 TICK_S = 0.25
-# A run needs about 100 MB. A run that needs this much would grow without end, and must not harm the machine.
+# Protects the host from a runaway run. A normal one needs about 100 MB.
 MEMORY_MAX_BYTES = 8 << 30
 
 
@@ -52,7 +51,7 @@ def outcomes(
     bound: Callable[[Options], float] = bound_s,
     tick: Callable[[], None] = lambda: None,
 ) -> Generator[Outcome, None, None]:
-    """Yield the outcome of each run as it ends. Closing the generator ends the processes."""
+    """Yield outcomes in order of completion. Closing the generator kills the workers."""
     waiting = iter(todo)
     pool: list[_Worker] = []
     try:
@@ -84,7 +83,7 @@ def outcomes(
 
 
 class _Worker:
-    """One worker process, as its parent sees it."""
+    """The parent's handle on a worker process."""
 
     def __init__(self, run: Run, others: Iterable[_Worker], bound: Callable[[Options], float]) -> None:
         context = multiprocessing.get_context("fork")
@@ -93,7 +92,7 @@ class _Worker:
         self._bound = bound
         self._options: Options | None = None
         self._ends_at_s = 0.0
-        self._traces: IO[str] = tempfile.TemporaryFile("w+")  # noqa: SIM115  (closed in `end`)
+        self._traces: IO[str] = tempfile.TemporaryFile("w+")  # noqa: SIM115  (closed in `kill`)
         ours = [other.pipe for other in others] + [self.pipe]
         self._process = context.Process(target=_work, args=(run, theirs, ours, self._traces), daemon=True)
         self._process.start()
@@ -102,11 +101,11 @@ class _Worker:
     def give(self, options: Options) -> None:
         self._options = options
         self._ends_at_s = time.monotonic() + self._bound(options)
-        with contextlib.suppress(BrokenPipeError):  # the worker has died already; `look` will notice
+        with contextlib.suppress(BrokenPipeError):  # the worker has died, which `poll` will report
             self.pipe.send(options)
 
     def look(self) -> Outcome | None:
-        """Return the outcome of the run if it has ended or is lost, otherwise None."""
+        """Return the outcome if the run has finished, crashed or timed out, or else None."""
         options = self._options
         assert options is not None
         try:
@@ -124,10 +123,10 @@ class _Worker:
     def _hangs(self, options: Options) -> Outcome:
         pid = self._process.pid
         assert pid is not None
-        # Ask the process for its stack. If it does not respond within a second, it hangs in native code.
+        # Ask the worker to dump its stack, and give it a second to do so.
         os.kill(pid, signal.SIGUSR1)
         self._process.join(1.0)
-        message = f"seed {options.seed}, {options.nodes} nodes: not done within {self._bound(options):.0f} real seconds"
+        message = f"seed {options.seed}, {options.nodes} nodes: timed out after {self._bound(options):.0f} real seconds"
         return self._lost(options, HANGS, message)
 
     def _lost(self, options: Options, rule: str, message: str) -> Outcome:
@@ -137,7 +136,7 @@ class _Worker:
         return Outcome(options=options, counts=Counts(runs=1), rule=rule, violation=message, story=stack)
 
     def end(self) -> None:
-        """Kill the process. It holds nothing that could be lost."""
+        """Kill the process and release its resources."""
         self.pipe.close()
         self._process.kill()
         self._process.join()
@@ -156,14 +155,14 @@ def _how(exitcode: int | None) -> str:
 
 def _work(run: Run, pipe: Connection, ours: list[Connection], traces: IO[str]) -> None:
     for end in ours:
-        end.close()  # otherwise a worker would never notice that its parent has gone
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C, and ends the workers
+        end.close()  # otherwise a worker would not see EOF when its parent exits
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C and kills the workers
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     faulthandler.enable(traces)
     faulthandler.register(signal.SIGUSR1, traces)
     resource.setrlimit(resource.RLIMIT_AS, (MEMORY_MAX_BYTES, MEMORY_MAX_BYTES))
-    gc.freeze()  # imported objects stay for good, so the collector need not look at them
-    # a run makes little garbage before its end: this saves a tenth of the time, and needs no more memory
+    gc.freeze()  # exclude imported objects from garbage collection
+    # A run creates little garbage until it ends, so collecting less often saves 10 % at no cost in memory.
     gc.set_threshold(50_000, 20, 50)
     while True:
         try:

@@ -1,9 +1,7 @@
-"""Looks for the smallest run with the same violation: fewer nodes, fewer kinds of fault, less time.
+"""Searches for a smaller run with the same violation: fewer nodes, fewer kinds of fault or less time.
 
-Everything in a run follows from one stream of random numbers. So without one kind of fault it is a completely different
-run. Therefore this is a search: it tries each smaller setting with the seed itself and with some others, on all cores.
-A setting counts as smaller if any of these runs breaks the same rule. The result is a run with few kinds of fault, in
-which the violation happens early. Often that is enough to see the cause.
+Changing any setting changes the random sequence, and thus the whole run. Each reduction is therefore tried with several
+seeds in parallel, and accepted if any of them breaks the same rule.
 """
 
 from __future__ import annotations
@@ -20,7 +18,7 @@ from tests.campaigns.simulation.report.outcome import Options, Outcome
 from tests.campaigns.simulation.report.pool import Run, outcomes
 from tests.campaigns.simulation.report.terminal import print_violation
 
-# Number of other seeds to try with each smaller setting.
+# Additional seeds to try for each reduction.
 OTHER_SEEDS = range(1, 20)
 DURATION_MIN_S = 1.0
 
@@ -32,7 +30,7 @@ def shrink(run: Run, options: Options, jobs: int, console: Console) -> int:
         console.print(f"{replay_command(options)}: no violation, so there is nothing to shrink")
         return 0
     rule = best.rule
-    _tell(console, f"to shrink: “{rule}”", best)
+    _tell(console, f"shrinking “{rule}”", best)
     if options.nodes > 3:
         best = _smaller(best, {"nodes": 3}, run, jobs, console) or best
     is_smaller = True
@@ -45,7 +43,7 @@ def shrink(run: Run, options: Options, jobs: int, console: Console) -> int:
                 best, is_smaller = found, True
                 break
     while best.options.duration_s > DURATION_MIN_S:
-        # In a shorter run, violations of the last checks happen earlier.
+        # A shorter run also reaches the final checks sooner.
         shorter_s = round(min(best.at_s, best.options.duration_s) / 2, 1)
         found = _smaller(best, {"duration_s": shorter_s}, run, jobs, console)
         if found is None:
@@ -62,7 +60,7 @@ def _kinds(outcome: Outcome) -> list[str]:
 
 
 def _smaller(best: Outcome, change: dict[str, object], run: Run, jobs: int, console: Console) -> Outcome | None:
-    """Return a run with this change that breaks the same rule, if one of the tried seeds has one."""
+    """Return a run with `change` applied that breaks the same rule, or None if no seed does."""
     options = msgspec.structs.replace(best.options, **change)
     seeds = [options.seed, *(seed for seed in OTHER_SEEDS if seed != options.seed)]
     found = _first([msgspec.structs.replace(options, seed=seed) for seed in seeds], run, jobs, best.rule)
@@ -79,7 +77,7 @@ def _tell(console: Console, what: str, outcome: Outcome) -> None:
 
 
 def _first(todo: Iterable[Options], run: Run, jobs: int, rule: str) -> Outcome | None:
-    """Return the first outcome that breaks this rule, or any rule if none is named."""
+    """Return the first outcome that breaks `rule`, or any rule if `rule` is empty."""
     with closing(outcomes(run, todo, jobs)) as ending:
         for outcome in ending:
             if outcome.rule and (not rule or outcome.rule == rule):

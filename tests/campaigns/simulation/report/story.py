@@ -1,16 +1,12 @@
-"""The story of a run: who did what, and when.
+"""The story: a run's event log.
 
-`Story.tell` is called thousands of times in a run, and mostly nobody reads the story. So it only stores the event and
-adds it to the digest. Text is made only when somebody asks for it. Two runs of one seed have the same digest. This
-needs one rule for all callers: **tell plain values only** (str, int, float, bool, None, bytes, and lists or dicts of
-them that do not change later). Other objects are stored as their `str`. That must not contain an address in memory or a
-set, because these differ between runs.
+`Story.log` is called thousands of times per run, so it only stores and hashes each event, and formats it on demand. For
+the digest to be reproducible, **log only plain values**: str, int, float, bool, None, bytes, and lists or dicts of
+these that are not mutated later. Other objects are hashed as their `str`, which must not contain a memory address or a
+set.
 
-The last events of each teller are kept for the report of a violation. Details for readers (each call, each message) are
-not in the story: `tap.py` prints them, so that the digest does not depend on who reads.
-
-Without a reader, `tell` takes 0.6 µs: `python -m timeit -s
-'from tests.campaigns.simulation.report.story import Story; s = Story(lambda: 1.0)' 's.tell("n1", "up")'`.
+Each source's most recent events are kept for the violation report. Individual calls and messages are printed by
+`tap.py` instead, so that verbosity does not affect the digest.
 """
 
 from __future__ import annotations
@@ -22,11 +18,11 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-# Enough to see an election and its cause, and little enough to read.
+# Enough to show an election and its cause.
 EVENTS_PER_TELLER = 25
-# Hash this much at once, so that hashing costs little per event.
+# Events are hashed in chunks of this size to reduce overhead.
 BUFFER_BYTES = 64 * 1024
-# Longer values are cut. There is room for the names of all kinds of fault.
+# Longer values are truncated when printed.
 VALUE_MAX = 400
 
 
@@ -44,8 +40,7 @@ class Event(NamedTuple):
 
 
 class Story:
-    """Collects the events of a run. `now_s` returns virtual time. `print_line` is called with
-    every line as it happens."""
+    """Collects a run's events. `now_s` returns the virtual time, and `print_line` receives each event as a line."""
 
     def __init__(self, now_s: Callable[[], float], print_line: Callable[[str], None] | None = None) -> None:
         self._now_s = now_s
@@ -57,7 +52,7 @@ class Story:
         self._count = 0
 
     def tell(self, who: str, what: str, /, **fields: Any) -> None:
-        """Add an event. `who` is a node, a client, `faults`, `operator`, `world` or `checks`."""
+        """Add an event. `source` is a node, a client, `faults`, `operator`, `world` or `checks`."""
         self._count = count = self._count + 1
         event = _event((count, self._now_s(), who, what, fields))
         buffer = self._buffer
@@ -78,18 +73,18 @@ class Story:
         return self._count
 
     def digest(self) -> str:
-        """The digest of all events."""
+        """Return the digest of all events so far."""
         self._hash.update(self._buffer)
         self._buffer.clear()
         return self._hash.hexdigest()
 
     def last(self, who: str, limit: int = EVENTS_PER_TELLER) -> list[Event]:
-        """Return the last events of this teller, oldest first."""
+        """Return a source's most recent events, oldest first."""
         return list(self._last.get(who, ()))[-limit:]
 
     @property
     def tellers(self) -> list[str]:
-        """The names of all tellers, in the order of their first events."""
+        """The names of all sources, in order of first appearance."""
         return list(self._last)
 
     def tail(self, lines: int = 60) -> str:
@@ -98,7 +93,7 @@ class Story:
 
 
 def in_order(told: Iterable[Iterable[Event]]) -> list[Event]:
-    """Return the events of several tellers in order of time."""
+    """Merge several sources' events in chronological order."""
     return sorted((event for events in told for event in events), key=lambda event: event.number)
 
 
@@ -106,10 +101,10 @@ _event = Event._make
 
 
 def _plain(value: Any) -> str:
-    """Return a value that can be hashed for the digest, also for objects that are not plain."""
+    """Convert an object to a string for the digest. Raises TypeError if it contains a memory address."""
     text = str(value)
     if " at 0x" in text:
-        raise TypeError(f"use plain values, not {text}: otherwise two runs of one seed would differ")
+        raise TypeError(f"cannot log {text}: its memory address would make the digest irreproducible")
     return text
 
 
@@ -122,6 +117,6 @@ def _shown(value: Any) -> str:
         text = "[" + " ".join(_shown(each) for each in value) + "]"
     else:
         text = str(value)
-    # A traceback or a reason of several lines must still fit on one line of the story.
+    # Keep tracebacks and other multi-line values on one line.
     text = text.replace("\n", " | ")
     return text if len(text) <= VALUE_MAX else f"{text[:VALUE_MAX]}… ({len(text)} characters)"

@@ -1,7 +1,6 @@
-"""Prints details that only a reader of a replay needs: every call of a client with its response, and every message.
+"""Prints every client call, and optionally every message, during a replay.
 
-It wraps the classes through which they pass, for one replay. So it costs a campaign nothing, and the run and its digest
-are the same with and without it.
+The relevant methods are patched only for the replay, so this costs a campaign nothing and does not affect the digest.
 """
 
 from __future__ import annotations
@@ -23,8 +22,7 @@ PrintLine = Callable[[str], None]
 
 @contextmanager
 def tapped(print_line: PrintLine, *, every_message: bool = False) -> Iterator[None]:
-    """Print the calls of clients and their responses. With `every_message`, also print each message
-    that arrives at a node."""
+    """Print client calls with their responses and, if `every_message` is set, each message that a node receives."""
     taps: list[tuple[Any, str, Callable[..., Callable[..., None]]]]
     taps = [(Entry, "ok", _answered), (Entry, "failed", _answered), (Entry, "unknown", _answered)]
     if every_message:
@@ -44,7 +42,7 @@ def _answered(end: Callable[..., None], print_line: PrintLine) -> Callable[..., 
         end(entry, *args, **kwargs)
         now_s = entry.history.now_s()
         worker = f"c{entry.worker // 1000}" if entry.worker >= 1000 else f"c{entry.worker}"
-        # Leave out the entry's own times. The line begins with the time, and the reader wants to know the duration.
+        # Show the duration instead of the entry's timestamps, because the line already starts with the time.
         what = str(entry).partition(": ")[2]
         _print(print_line, now_s, worker, what, took_s=round(now_s - entry.called_at_s, 4))
 
@@ -65,14 +63,14 @@ def _received(receive: Callable[..., None], print_line: PrintLine) -> Callable[.
 
 def _handled(handle: Callable[..., None], print_line: PrintLine) -> Callable[..., None]:
     def handled(node: ServerNode, frame: Any, *args: Any, **kwargs: Any) -> None:
-        _print(print_line, _now_s(node._env.clock), node.options.name, "asked", frame=frame)
+        _print(print_line, _now_s(node._env.clock), node.options.name, "request", frame=frame)
         handle(node, frame, *args, **kwargs)
 
     return handled
 
 
 def _now_s(clock: Any) -> float:
-    """Return the time of the world's clock. The machine's own clock drifts."""
+    """Return the true virtual time, without the machine's drift."""
     assert isinstance(clock, MachineClock)
     return clock._time.now_s
 

@@ -1,6 +1,6 @@
-"""Shows a campaign or a replay on the terminal: progress, violations, tables, and the story in colours.
+"""Terminal output for campaigns and replays.
 
-In a terminal, progress is a bar. In a file or a pipe it is a line now and then.
+Progress is shown as a bar on a terminal, and as periodic lines when the output is redirected.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ from tests.campaigns.simulation.report.autopsy import replay_command
 from tests.campaigns.simulation.report.campaign import NODES, Floor, Summary
 from tests.campaigns.simulation.report.outcome import Counts, Outcome
 
-# Print the stories of the first few violations. For the others, print only the command that replays them.
+# Only the first few violations are reported in full. The rest get a summary and a replay command.
 STORIES_TOLD = 3
 VERDICTS_TOLD = 40
 LINE_EVERY_S = 30.0
-# (field of Counts, its name in the table)
+# (field of Counts, row label)
 ROWS = (
     ("runs", "runs"),
     ("virtual_s", "virtual seconds"),
     ("faulty_s", "  with faults"),
     ("led_s", "    with faults and a leader"),
     ("judged_s", "    in which writes had to succeed"),
-    ("judged_degraded_s", "      although a voter was sick"),
+    ("judged_degraded_s", "      while a voter was unhealthy"),
     ("elections", "elections"),
     ("crashes", "crashes"),
     ("snapshot_installs", "snapshot installs"),
@@ -48,7 +48,7 @@ ROWS = (
 
 
 class Display:
-    """Shows the progress of a campaign. Pass its `noted` and `tick` to `campaign`."""
+    """Shows a campaign's progress. Pass its `on_outcome` and `tick` methods to `campaign`."""
 
     def __init__(self, console: Console, seeds: int) -> None:
         self._console = console
@@ -61,7 +61,7 @@ class Display:
             TextColumn("{task.description}"),
             TimeElapsedColumn(),
             console=console,
-            auto_refresh=False,  # no thread, because processes are forked meanwhile
+            auto_refresh=False,  # a refresh thread would be unsafe, because workers are forked
             transient=True,
             disable=not console.is_terminal,
         )
@@ -78,7 +78,7 @@ class Display:
         state = (
             f"{_count(len(summary.violations), 'violation')}, "
             f"{summary.runs / max(summary.elapsed_s, 0.001):.2f} seeds/s, "
-            f"{summary.pace():.1f} cluster-seconds per second and core"
+            f"{summary.pace():.1f} cluster-seconds per core-second"
         )
         if self._console.is_terminal:
             self._bar.update(self._task, completed=summary.runs, description=state)
@@ -97,7 +97,7 @@ class Display:
 
 
 def print_violation(console: Console, outcome: Outcome, *, with_story: bool) -> None:
-    """Print the whole story, or only the rule and the command that replays it."""
+    """Print the full report, or only a summary and the replay command."""
     options = outcome.options
     console.print(
         Text.assemble(
@@ -107,7 +107,7 @@ def print_violation(console: Console, outcome: Outcome, *, with_story: bool) -> 
         soft_wrap=True,
     )
     text = outcome.story if with_story else ""
-    if not text.startswith("VIOLATION"):  # the text of a violation contains these facts already
+    if not text.startswith("VIOLATION"):  # a full report already includes these
         message = outcome.violation.splitlines() or [""]
         lines = [*(message if with_story else message[:1]), f"replay it: {replay_command(options)}"]
         text = "\n".join([*(f"  {line}" for line in lines), text]).rstrip()
@@ -124,11 +124,11 @@ def print_summary(console: Console, summary: Summary) -> None:
         + (", then interrupted" if summary.is_interrupted else ""),
         highlight=False,
     )
-    table = _table("what happened", *(f"{nodes} nodes" for nodes in sizes), "together")
+    table = _table("statistic", *(f"{nodes} nodes" for nodes in sizes), "total")
     for name, called in ROWS:
         values = [getattr(summary.counts[nodes], name) for nodes in sizes] + [getattr(total, name)]
         table.add_row(called, *(f"{value:,.0f}" for value in values))
-    for what, of_processor in (("real second and core", False), ("second on a processor", True)):
+    for what, of_processor in (("core-second", False), ("CPU second", True)):
         pace = [summary.pace(nodes, of_processor=of_processor) for nodes in (*sizes, None)]
         table.add_row(f"cluster-seconds per {what}", *(f"{value:.1f}" for value in pace))
     console.print(table)
@@ -142,15 +142,15 @@ def print_summary(console: Console, summary: Summary) -> None:
 
 
 def print_faults(console: Console, counts: Counts, summary: Summary | None = None) -> None:
-    table = _table("fault", "times", *(["in runs"] if summary else []))
+    table = _table("fault", "count", *(["in runs"] if summary else []))
     for kind, times in sorted(counts.faults.items(), key=lambda each: (-each[1], each[0])):
         table.add_row(kind, f"{times:,}", *([f"{summary.runs_with[kind]:,}"] if summary else []))
     console.print(table)
 
 
 def _print_floors(console: Console, summary: Summary) -> None:
-    title = "floors of a full campaign" if summary.is_full else "floors of a full campaign (not judged here)"
-    table = _table(title, "is", "floor", "")
+    title = "floors of a full campaign" if summary.is_full else "floors of a full campaign (not enforced)"
+    table = _table(title, "actual", "floor", "")
     for floor in summary.floors():
         table.add_row(floor.what, _least(floor), f"{floor.least:,.0f}", _mark(floor, summary.is_full))
     console.print(table)
@@ -170,7 +170,7 @@ def _mark(floor: Floor, is_judged: bool) -> str:
 
 def print_verdicts(console: Console, summary: Summary) -> None:
     """Print a short list of the violations."""
-    table = _table("violated", "seed", "nodes", "at s", "replay")
+    table = _table("rule", "seed", "nodes", "time (s)", "replay")
     for outcome in summary.violations[:VERDICTS_TOLD]:
         options = outcome.options
         replay = replay_command(options)
@@ -182,16 +182,16 @@ def print_verdicts(console: Console, summary: Summary) -> None:
 
 
 def print_outcome(console: Console, outcome: Outcome, seconds: float) -> None:
-    """Print the end of a replay: its counts and the verdict."""
+    """Print a replay's statistics and result."""
     counts = outcome.counts
     console.print()
-    table = _table("what happened", "")
+    table = _table("statistic", "")
     for name, called in ROWS[1:]:
         table.add_row(called, f"{getattr(counts, name):,.0f}")
     console.print(table)
     print_faults(console, counts)
     console.print(
-        f"{counts.virtual_s:.1f} virtual seconds in {seconds:.1f} real ones; digest {outcome.story_digest}",
+        f"{counts.virtual_s:.1f} virtual seconds in {seconds:.1f} real seconds; digest {outcome.story_digest}",
         highlight=False,
     )
     if outcome.rule:
@@ -201,16 +201,16 @@ def print_outcome(console: Console, outcome: Outcome, seconds: float) -> None:
         console.print("[green]no violation[/green]")
 
 
-# --- the story on a terminal ------------------------------------------------------------------------------------------
+# --- story highlighting -----------------------------------------------------------------------------------------------
 
 _LINE = re.compile(r"(?P<time> *[\d.]+)  (?P<who>\S+) +(?P<what>.*?)(?P<fields>  \w+=.*)?$", re.DOTALL)
 _NODES = ("cyan", "magenta", "yellow", "blue", "green", "bright_cyan", "bright_magenta")
 _OTHERS = {"faults": "red", "checks": "bold red", "operator": "bold", "world": "bold"}
-_TELLING = re.compile(r"VIOLATION|became leader|killed|power lost|stopped|refused to start|heals|removed|installed")
+_TELLING = re.compile(r"VIOLATION|became leader|killed|power lost|stopped|refused to start|healing|removed|installed")
 
 
 def coloured(line: str) -> Text:
-    """Return a line of the story in colours: time and fields dim, a colour for each teller, important events bold."""
+    """Highlight a story line: dim the time and fields, colour the source, and embolden important events."""
     match = _LINE.match(line)
     if match is None:
         return Text(line)
@@ -231,7 +231,7 @@ def _style_of(who: str) -> str:
     return _OTHERS.get(who, "dim")
 
 
-# --- words ------------------------------------------------------------------------------------------------------------
+# --- formatting -------------------------------------------------------------------------------------------------------
 
 
 def _table(*columns: str) -> Table:

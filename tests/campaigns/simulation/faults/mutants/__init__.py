@@ -1,15 +1,8 @@
-"""The mutants: for each rule of the product that can be broken by itself, a way to break it. `docs/develop/raft.md`
-lists them under "The rules, and the mutant that breaks each".
+"""Mutants, each of which removes one of the rules listed in `docs/develop/raft.md`.
 
-Within the context `MUTANTS[name].applied()` the product lacks one rule. A simulated run with it
-(`Options(mutant=name)`) must end in a violation within 200 seeds.
-`python -m tests.campaigns.simulation.report.mutation_table` replays the seed that docs/develop/mutants.md records, and
-searches for another one if it is stale.
-
-The modules are named after the broken part: `of_messages` (the guard's rules about replication), `of_elections` (votes,
-leadership transfers, members), `of_reads`, `of_seams` (the connections between the engine and our code), `of_the_log`
-and `of_the_state` (durability), `of_requests` (exactly once, in the state machine, the server and the client),
-`of_leases`, `of_watches`, `of_locks`, `of_bootstrap`, `of_access`, and `of_commands` (those of Redis).
+The rule is disabled within `MUTANTS[name].applied()`. Simulating with `Options(mutant=name)` must produce a violation
+within 200 seeds. `report/mutation_table.py` replays the seed recorded in docs/develop/mutants.md, and searches for
+another if it is stale.
 """
 
 from __future__ import annotations
@@ -55,4 +48,4 @@ _ALL = [
     for mutant in part.catalogue.mutants
 ]
 MUTANTS: dict[str, Mutant] = {mutant.name: mutant for mutant in _ALL}
-assert len(MUTANTS) == len(_ALL), "two mutants have one name"
+assert len(MUTANTS) == len(_ALL), "duplicate mutant name"

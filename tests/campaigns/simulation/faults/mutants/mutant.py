@@ -1,14 +1,10 @@
-"""The tools that make a mutant: they take one rule out of the product, and put it back afterwards.
+"""Tools for temporarily removing one rule from the product, to prove that the checks detect its absence.
 
-A mutant proves that the checks can fail, because a run with it must end in a violation. While `applied`
-lasts, classes and modules of the product are changed. Everything built meanwhile, such as a node that starts,
-works by the changed rules.
+Most mutants imitate a plausible mistake. `Patches.rewrite` replaces a unique fragment of a function's source and
+recompiles the function in its module. If the fragment no longer matches, it raises `Outdated` rather than silently
+doing nothing.
 
-Most mutants are an edit that somebody might make by mistake. `Patches.rewrite` takes the source of a function, replaces
-a passage that must occur exactly once, and compiles the function again in its module. So a mutant is the smallest
-change that removes its rule. If the passage has changed, the mutant fails loudly (`Outdated`) instead of doing nothing.
-
-Mutants do not choose faults, run anything, or combine with each other.
+Classes and modules stay patched for the duration of `Mutant.applied`. Mutants cannot be combined.
 """
 
 from __future__ import annotations
@@ -24,11 +20,11 @@ from typing import Any, NamedTuple
 
 
 class Outdated(Exception):
-    """The product's code has changed since this mutant was written. Read the rule again, then mend the mutant."""
+    """The code that a mutant patches has changed. Review the rule and update the mutant."""
 
 
 class Patches:
-    """Changes to classes and modules. `undo` takes them back in reverse order."""
+    """Changes to classes and modules, which `undo` reverts in reverse order."""
 
     def __init__(self) -> None:
         self._undo: list[Callable[[], None]] = []
@@ -36,26 +32,28 @@ class Patches:
     def replace(self, owner: type | ModuleType, name: str, value: Any) -> None:
         """Set `owner.name` to `value` until `undo`."""
         if name not in vars(owner):
-            raise Outdated(f"{owner.__name__} has no {name} of its own any more")
+            raise Outdated(f"{owner.__name__} no longer defines {name}")
         self._undo.append(partial(setattr, owner, name, vars(owner)[name]))
         setattr(owner, name, value)
 
     def override(self, owner: type, name: str, value: Any) -> None:
-        """Do the same with a name that `owner` inherits."""
+        """Override an inherited attribute until `undo`."""
         if name in vars(owner) or not hasattr(owner, name):
-            raise Outdated(f"{owner.__name__} does not inherit {name} any more")
+            raise Outdated(f"{owner.__name__} no longer inherits {name}")
         self._undo.append(partial(delattr, owner, name))
         setattr(owner, name, value)
 
     def rewrite(
         self, owner: type | ModuleType, name: str, *changes: tuple[str, str], also: tuple[ModuleType, ...] = ()
     ) -> None:
-        """Replace passages of a function, a method or a property's getter. Each passage must occur exactly once. Write
-        its lines as they stand in the function, indented relative to its `def`. `also`: other modules that hold the
-        function under the same name."""
+        """Apply (old, new) replacements to the source of a function, method or property getter.
+
+        Each old fragment must occur exactly once, indented relative to the `def`. `imported_by` lists other modules
+        that have imported the function and must be patched too.
+        """
         kept = vars(owner).get(name)
         if kept is None:
-            raise Outdated(f"{owner.__name__} has no {name} of its own any more")
+            raise Outdated(f"{owner.__name__} no longer defines {name}")
         function = _function_of(kept)
         changed = _wrap_like(kept, _rewritten(function, changes, f"{owner.__name__}.{name}"))
         for place in (owner, *also):
@@ -87,7 +85,7 @@ def _rewritten(function: FunctionType, changes: tuple[tuple[str, str], ...], wha
     source = source[begins.start() :]  # drop the decorators
     for old, new in changes:
         if source.count(old) != 1:
-            raise Outdated(f"{what} holds this passage {source.count(old)} times, not once: {old!r}")
+            raise Outdated(f"{what} contains this fragment {source.count(old)} times instead of once: {old!r}")
         source = source.replace(old, new)
     free = function.__code__.co_freevars
     if free not in ((), ("__class__",)):
@@ -104,8 +102,10 @@ def _rewritten(function: FunctionType, changes: tuple[tuple[str, str], ...], wha
 
 
 class Mutant(NamedTuple):
-    """One rule taken out. `rule` is its id in docs/develop/raft.md. `aim` names the settings that lead to the situation
-    in which the rule matters (`aims.AIMS`). If it is empty, the runs of a campaign get there often enough."""
+    """A patch that removes the rule with id `rule` in docs/develop/raft.md.
+
+    `aim` names the preset in `aims.AIMS` that exercises the rule. It is empty if ordinary runs do so often enough.
+    """
 
     name: str
     rule: str
@@ -123,16 +123,16 @@ class Mutant(NamedTuple):
 
 
 class Catalogue:
-    """Collects the mutants. Each is a function, and its docstring says what the mutant does."""
+    """A registry of mutants."""
 
     def __init__(self) -> None:
         self.mutants: list[Mutant] = []
 
     def mutant(self, rule: str, *, aim: str = "") -> Callable[[Callable[[Patches], None]], Callable[[Patches], None]]:
-        """Decorate the function that makes the patch. Its name is the name of the mutant."""
+        """Register the decorated function as a mutant under its own name."""
 
         def declare(patch: Callable[[Patches], None]) -> Callable[[Patches], None]:
-            assert patch.__doc__, f"{patch.__name__} does not say what it does"
+            assert patch.__doc__, f"{patch.__name__} needs a docstring"
             self.mutants.append(Mutant(patch.__name__, rule, patch, aim))
             return patch
 

@@ -1,4 +1,4 @@
-"""Mutants of the rules about access keys (X17)."""
+"""Mutants of access control (X17)."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ mutant = catalogue.mutant
 
 @mutant("X17a")
 def writes_need_no_right(patches: Patches) -> None:
-    """A request is executed whatever the rights of its access key are."""
+    """Writes are executed regardless of the access key's permissions."""
     patches.rewrite(Machine, "_apply_batch", ("if not is_allowed and", "if False and"))
     patches.rewrite(Machine, "authorize_write", ("_authorize(rights, request)", "None"))
 
 
 @mutant("X17b", aim="changing rights")
 def reads_are_judged_when_they_come(patches: Patches) -> None:
-    """A node judges a read by the access keys that it knows when the read comes, which may be old."""
+    """A read is authorised on arrival, against access keys that may be stale."""
     patches.rewrite(
         Reads,
         "linearizable",
@@ -39,11 +39,11 @@ def reads_are_judged_when_they_come(patches: Patches) -> None:
 
 @mutant("X17c", aim="changing rights")
 def watches_outlive_their_right(patches: Patches) -> None:
-    """A watch goes on although its access key has lost the right to it."""
+    """A watch continues after its access key loses permission."""
     patches.rewrite(ServerNode, "_access_changed", ("self._watches.access_changed()", "pass"))
 
 
 @mutant("X17h", aim="changing rights")
 def admitted_writes_keep_their_right(patches: Patches) -> None:
-    """The leader executes a write that it has admitted, although its access key has lost the right since."""
+    """The leader executes an admitted write even if its access key has since lost permission."""
     patches.rewrite(Machine, "_apply_batch", ("rights is allowed_by", "allowed_by is not None"))

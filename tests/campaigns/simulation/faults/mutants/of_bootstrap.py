@@ -15,13 +15,13 @@ mutant = catalogue.mutant
 
 @mutant("D30a", aim="empty disks")
 def cluster_id_without_a_random_half(patches: Patches) -> None:
-    """The id of a cluster follows from its settings alone."""
+    """The cluster id is derived from the settings alone."""
     patches.rewrite(bootstrap, "derive_cluster_id", (", *sorted(node_ids)", ""), also=(node,))
 
 
 @mutant("D30b", aim="empty disks")
 def majority_bootstraps_a_cluster(patches: Patches) -> None:
-    """A cluster is bootstrapped when a majority of its initial members is empty."""
+    """A cluster bootstraps when only a majority of its initial members are empty."""
 
     def decide(self: Bootstrap) -> None:
         if 2 * len(self._node_ids) > len(self._peers) + 1:
@@ -35,19 +35,19 @@ def majority_bootstraps_a_cluster(patches: Patches) -> None:
 
 @mutant("D30c", aim="empty disks")
 def wiped_initial_member_takes_the_id(patches: Patches) -> None:
-    """An initial member that has lost its disk takes the id that the others name."""
+    """An initial member that has lost its disk adopts its peers' cluster id."""
     patches.rewrite(Bootstrap, "on_cluster_mismatch", ("self._own.node_id in founders and ", ""))
 
 
 @mutant("D30d", aim="bootstraps")
 def late_initial_member_stays_out(patches: Patches) -> None:
-    """An initial member that has missed the bootstrap never learns the id."""
+    """An initial member that missed the bootstrap never learns the cluster id."""
     patches.rewrite(Bootstrap, "on_cluster_mismatch", ("founders = identity.founders", "founders = ()"))
 
 
 @mutant("D30e", aim="empty disks")
 def other_clusters_are_accepted(patches: Patches) -> None:
-    """A node talks with the nodes of another cluster, if they have the names of its members."""
+    """A node accepts peers from another cluster if their names match its members'."""
     patches.rewrite(
         Transport,
         "check_peer",

@@ -1,4 +1,4 @@
-"""Mutants of the guard's rules about votes, terms, leadership transfers and membership changes (G5 to G7, G9, G14)."""
+"""Mutants of votes, terms, leadership transfers and membership changes (G5 to G7, G9, G14)."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ mutant = catalogue.mutant
 
 @mutant("G5a", aim="votes that come twice")
 def votes_count_as_often_as_they_come(patches: Patches) -> None:
-    """A candidate counts a vote again when its message is delivered again."""
+    """A candidate counts duplicate votes."""
     patches.replace(Elections, "record_vote", lambda _self, _term, _voter: True)
 
 
 @mutant("G5c")
 def no_pre_vote(patches: Patches) -> None:
-    """A node that hears no leader raises its term at once, without asking whether it could win."""
+    """A node that loses its leader starts an election without a pre-vote."""
     patches.rewrite(
         Guard,
         "tick",
@@ -38,7 +38,7 @@ def no_pre_vote(patches: Patches) -> None:
 
 @mutant("G5d")
 def no_leader_stickiness(patches: Patches) -> None:
-    """A node grants votes and pre-votes although it hears from a living leader."""
+    """A node grants votes and pre-votes while in contact with a live leader."""
     patches.replace(Elections, "sticks_to_leader", lambda _self, _now: False)
 
 
@@ -52,18 +52,18 @@ def voters_stick_to_the_leader_in_a_transfer(patches: Patches) -> None:
     )
 
 
-# --- G6: leaders that should not lead ---------------------------------------------------------------------------------
+# --- G6: stale leaders ------------------------------------------------------------------------------------------------
 
 
 @mutant("G6a")
 def deaf_leader_stays(patches: Patches) -> None:
-    """A leader that hears no quorum any more goes on leading."""
+    """A leader does not step down when it loses its quorum."""
     patches.rewrite(Engine, "__init__", ("leaderFallbackTimeout=quorum_timeout_s", "leaderFallbackTimeout=1e9"))
 
 
 @mutant("G6b", aim="mute successors")
 def old_leader_is_not_told(patches: Patches) -> None:
-    """A leader or candidate of a lower term gets no response at all."""
+    """Messages from a lower term are dropped without reporting the current term."""
     told = "return [Send(peer, TermNotice(engine.term))]"
     patches.rewrite(Guard, "_append_entries", (told, "return []"))
     patches.rewrite(Guard, "_request_vote", (told, "return []"))
@@ -72,7 +72,7 @@ def old_leader_is_not_told(patches: Patches) -> None:
 
 @mutant("G6c")
 def higher_term_is_not_adopted(patches: Patches) -> None:
-    """A node that hears of a higher term stays in its own."""
+    """A node does not adopt a higher term."""
     patches.replace(Engine, "adopt_term", lambda _self, _term: None)
 
 
@@ -81,7 +81,7 @@ def higher_term_is_not_adopted(patches: Patches) -> None:
 
 @mutant("G7a", aim="last transfer")
 def proposals_go_on_in_a_transfer(patches: Patches) -> None:
-    """A leader that transfers leadership still accepts proposals."""
+    """A leader keeps accepting proposals during a leadership transfer."""
     patches.rewrite(
         RaftNode, "accepting", ("return self.is_leader and not self._changes.is_transferring", "return self.is_leader")
     )
@@ -102,14 +102,13 @@ def transfer_to_a_lagging_node(patches: Patches) -> None:
 
 @mutant("G7c", aim="last transfer")
 def transfer_without_an_end(patches: Patches) -> None:
-    """A leadership transfer that fails is never given up, and blocks proposals for ever."""
+    """A failed leadership transfer never times out, and blocks proposals forever."""
     patches.rewrite(Changes, "step", ("if now > transfer.deadline:", "if False:"))
 
 
 @mutant("G7d", aim="last transfer")
 def transfer_is_told_once(patches: Patches) -> None:
-    """The target of a leadership transfer is told only once, though it may miss the message or not know the leader
-    yet."""
+    """The request to take over is sent only once, although the target may miss it or not yet know the leader."""
     patches.rewrite(Changes, "step", ("elif now >= transfer.next_tell and", "elif not transfer.sent and"))
 
 
@@ -118,7 +117,7 @@ def transfer_is_told_once(patches: Patches) -> None:
 
 @mutant("G9a")
 def two_changes_at_once(patches: Patches) -> None:
-    """A membership change is accepted while another one is not committed."""
+    """A membership change is accepted while another is uncommitted."""
     patches.rewrite(
         Changes,
         "_is_change_blocked",
@@ -147,7 +146,7 @@ def change_that_loses_the_quorum(patches: Patches) -> None:
 
 @mutant("G9d")
 def leader_removes_itself(patches: Patches) -> None:
-    """A leader accepts its own removal, and goes on leading without being a voter."""
+    """A leader accepts its own removal, and keeps leading without being a voter."""
     patches.rewrite(Changes, "remove", ("if name == self._name:", "if False:"))
 
 

@@ -1,4 +1,4 @@
-"""Mutants of the rules about leases (X14)."""
+"""Mutants of leases (X14)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def keep_alive_adds_nothing(patches: Patches) -> None:
 
 @mutant("X14b")
 def leases_expire_a_second_early(patches: Patches) -> None:
-    """Leases expire up to a second early, as by the clock of a node that is ahead."""
+    """Leases expire up to a second early, as if a clock were ahead."""
     patches.rewrite(
         Leases,
         "expired",
@@ -33,7 +33,7 @@ def leases_expire_a_second_early(patches: Patches) -> None:
 
 @mutant("X14c")
 def records_outlive_their_lease(patches: Patches) -> None:
-    """A lease ends, but its records stay."""
+    """Records are not deleted when their lease ends."""
     patches.rewrite(
         txn,
         "end_lease",

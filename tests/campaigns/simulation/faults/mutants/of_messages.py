@@ -1,5 +1,4 @@
-"""Mutants of the guard's rules about replicating the log: terms of messages, appends, acknowledgements, snapshots, and
-junk (G1 to G4, G8, G11, G15)."""
+"""Mutants of log replication and message validation (G1 to G4, G8, G11, G15)."""
 
 from __future__ import annotations
 
@@ -15,7 +14,7 @@ from tests.campaigns.simulation.faults.mutants.mutant import Catalogue, Patches
 catalogue = Catalogue()
 mutant = catalogue.mutant
 
-# --- G1: the term of a message ----------------------------------------------------------------------------------------
+# --- G1: message terms ------------------------------------------------------------------------------------------------
 
 
 @mutant("G1a", aim="leaders that come back")
@@ -30,7 +29,7 @@ def acknowledgements_of_other_terms(patches: Patches) -> None:
 
 @mutant("G1c", aim="deposed leaders")
 def acknowledgements_outlive_their_term(patches: Patches) -> None:
-    """A leader remembers acknowledgements from an earlier term of its own."""
+    """A re-elected leader keeps the acknowledgements from its earlier term."""
     patches.rewrite(Guard, "term_changed", ("self._acked.clear()", "pass"))
 
 
@@ -39,7 +38,7 @@ def acknowledgements_outlive_their_term(patches: Patches) -> None:
 
 @mutant("G2a")
 def resent_prefix_truncates(patches: Patches) -> None:
-    """A follower truncates its log where an append begins, although the entries match (stock pysyncobj)."""
+    """A follower truncates on every overlapping append, even if the entries match (as stock pysyncobj does)."""
     patches.rewrite(
         Guard,
         "_append_entries",
@@ -49,7 +48,7 @@ def resent_prefix_truncates(patches: Patches) -> None:
 
 @mutant("G2c", aim="deposed leaders")
 def acknowledges_its_whole_log(patches: Patches) -> None:
-    """A follower acknowledges its whole log, not only the part that the message proved."""
+    """A follower acknowledges its whole log instead of only the prefix that the message verified."""
     patches.rewrite(
         Guard,
         "_append_entries",
@@ -62,13 +61,13 @@ def acknowledges_its_whole_log(patches: Patches) -> None:
 
 @mutant("G2d", aim="deposed leaders")
 def commit_index_is_not_clamped(patches: Patches) -> None:
-    """A follower adopts the leader's commit index for its whole log, also for entries that were not proven to match."""
+    """A follower applies the leader's commit index to entries that are not known to match."""
     patches.rewrite(Guard, "_heartbeat", ("min(request.commit_index, verified_index)", "request.commit_index"))
 
 
 @mutant("G2e", aim="deposed leaders")
 def refusal_names_the_end_of_the_log(patches: Patches) -> None:
-    """A follower with a conflict asks the leader to go on after its own last entry, where nothing can match."""
+    """On a conflict, a follower asks the leader to resume after its last entry, which cannot match."""
     patches.rewrite(
         Guard,
         "_append_entries",
@@ -81,7 +80,7 @@ def refusal_names_the_end_of_the_log(patches: Patches) -> None:
 
 @mutant("G2f", aim="conflicting logs")
 def refusal_leads_away_from_the_conflict(patches: Patches) -> None:
-    """A refusal of entries after a conflict leads the leader away from the conflict again."""
+    """A later rejection moves the leader's next index past the conflict again."""
     patches.rewrite(
         Guard,
         "_append_reply",
@@ -94,7 +93,7 @@ def refusal_leads_away_from_the_conflict(patches: Patches) -> None:
 
 @mutant("G3")
 def acknowledgement_moves_back(patches: Patches) -> None:
-    """An acknowledgement sets the peer's next index back, although later entries are in flight (stock pysyncobj)."""
+    """An acknowledgement rewinds the next index while later entries are in flight (as in stock pysyncobj)."""
     patches.rewrite(Engine, "deliver_ack", ("if success and old_next_index > next_indexes.get(node, 0):", "if False:"))
 
 
@@ -103,13 +102,13 @@ def acknowledgement_moves_back(patches: Patches) -> None:
 
 @mutant("G4a")
 def leader_counts_unsynced_entries(patches: Patches) -> None:
-    """A leader counts itself for entries that its own disk does not have yet."""
+    """A leader counts itself towards the quorum for entries that it has not synced."""
     patches.rewrite(Guard, "_append_reply", ("min(acked, self.log.durable_index) + 1, True", "acked + 1, True"))
 
 
 @mutant("G4d", aim="one node")
 def sole_voter_commits_unsynced_entries(patches: Patches) -> None:
-    """A sole voter ticks, commits and responds before its disk has the entries."""
+    """A sole voter commits and responds before syncing."""
     patches.rewrite(RaftNode, "_must_wait_for_sync", ("return self._sole_voter and", "return False and"))
     patches.rewrite(
         RaftNode,
@@ -120,7 +119,7 @@ def sole_voter_commits_unsynced_entries(patches: Patches) -> None:
 
 @mutant("G4e", aim="deposed leaders")
 def truncation_leaves_the_durable_index(patches: Patches) -> None:
-    """After a truncation the durable index stays, although the entries below it are new and not synced."""
+    """Truncation does not lower the durable index, so unsynced replacement entries count as durable."""
     patches.rewrite(
         Wal,
         "_truncate",
@@ -149,26 +148,26 @@ def snapshot_acknowledged_when_offered(patches: Patches) -> None:
 
 @mutant("G8c", aim="needless snapshots")
 def snapshot_replaces_a_longer_log(patches: Patches) -> None:
-    """A snapshot is installed although the log has its last entry, or is committed beyond it."""
+    """A snapshot is installed even if the log contains its last entry or is committed beyond it."""
     patches.replace(RaftNode, "_log_covers", lambda _self, _checkpoint: False)
 
 
-# --- G11: messages that no real node sends ----------------------------------------------------------------------------
+# --- G11: malformed messages ------------------------------------------------------------------------------------------
 
 
 @mutant("G11b")
 def unreadable_message_raises(patches: Patches) -> None:
-    """A message that cannot be decoded raises an exception in the loop iteration that reads it."""
+    """An undecodable message raises an exception instead of being dropped."""
     patches.rewrite(RaftNode, "_receive_all", ('self._guard.dropped["malformed"] += 1', "raise"))
 
 
 @mutant("G11d")
 def malformed_appends_are_taken(patches: Patches) -> None:
-    """An append is accepted with any entries: none, entries of the engine's own kinds, impossible terms."""
+    """Appends are not checked for empty entries, engine-internal entry kinds or impossible terms."""
     patches.replace(guard_module, "_is_well_formed", lambda _message: True)
 
 
 @mutant("G15a", aim="lost tails")
 def lost_entries_are_not_resent(patches: Patches) -> None:
-    """A leader never goes back before the entries that a follower has acknowledged, even if the follower lost them."""
+    """A leader never resends acknowledged entries, even if the follower has lost them."""
     patches.replace(guard_module, "LOST_AFTER_S", math.inf)

@@ -13,7 +13,7 @@ mutant = catalogue.mutant
 
 @mutant("G10b", aim="reads at a lonely leader")
 def reads_without_a_quorum(patches: Patches) -> None:
-    """A leader serves reads without asking whether it still leads."""
+    """A leader serves reads without confirming its leadership."""
     patches.rewrite(
         ReadIndex,
         "_complete_rounds",
@@ -23,7 +23,7 @@ def reads_without_a_quorum(patches: Patches) -> None:
 
 @mutant("G10c")
 def read_joins_an_earlier_round(patches: Patches) -> None:
-    """A read is served by a round of questions that was sent before the read came."""
+    """A read joins a round of probes that was sent before it arrived."""
     patches.rewrite(
         ReadIndex,
         "step",
@@ -53,13 +53,13 @@ def reads_before_they_are_applied(patches: Patches) -> None:
 
 @mutant("X9")
 def local_reads_go_back(patches: Patches) -> None:
-    """A local read does not say which revision its client has seen, so a replica that lags may serve it."""
+    """A local read omits the client's last seen revision, so a lagging replica may serve it."""
     patches.rewrite(Client, "_submit_read", ("min_revision = max(self._revision, revision)", "min_revision = revision"))
 
 
 @mutant("X12", aim="slow reads")
 def read_joins_an_earlier_barrier(patches: Patches) -> None:
-    """The server lets a read share a barrier that was requested before the read came."""
+    """A read shares a barrier that was requested before it arrived."""
     patches.rewrite(
         Reads,
         "_start_round",

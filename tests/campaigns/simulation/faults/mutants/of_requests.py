@@ -1,5 +1,4 @@
-"""Mutants of the handling of requests: exactly once, log time, transactions; in the state machine and in the client (X1
-to X5, X7, X8, X10, X11)."""
+"""Mutants of exactly-once semantics, log time and transactions (X1 to X5, X7, X8, X10, X11, X13)."""
 
 from __future__ import annotations
 
@@ -28,7 +27,7 @@ def repeated_requests_run_again(patches: Patches) -> None:
 
 @mutant("X2")
 def stale_requests_run(patches: Patches) -> None:
-    """A late request is executed, although its client has given it up and acknowledged it."""
+    """A delayed request is executed even though its client has abandoned and acknowledged it."""
     patches.rewrite(
         Sessions,
         "admit",
@@ -41,14 +40,14 @@ def stale_requests_run(patches: Patches) -> None:
 
 @mutant("X3")
 def responses_are_lost_at_a_restart(patches: Patches) -> None:
-    """After a restart the sessions are there, but not the responses to their requests."""
+    """A restart restores sessions without their cached responses."""
     patches.rewrite(Sessions, "load", ("session.responses = dict(record.answers)", "session.responses = {}"))
     patches.rewrite(Sessions, "_replay", ("if isinstance(response, bytes):", "if False:"))
 
 
 @mutant("X4", aim="expiring sessions")
 def expired_session_is_replaced_under_way(patches: Patches) -> None:
-    """When a session has expired, its client sends a mutation in doubt again under a new session."""
+    """When its session expires, a client retries a write with an unknown outcome in a new session."""
     patches.rewrite(
         WriteCall,
         "on_rejected",
@@ -58,7 +57,7 @@ def expired_session_is_replaced_under_way(patches: Patches) -> None:
 
 @mutant("X7")
 def retry_takes_a_new_number(patches: Patches) -> None:
-    """A client gives a mutation a new number when it sends it again."""
+    """A client retries a write with a new sequence number."""
 
     def lost(self: WriteCall) -> None:
         if self.session is not None:
@@ -71,13 +70,13 @@ def retry_takes_a_new_number(patches: Patches) -> None:
 
 @mutant("X8", aim="lost connections")
 def lost_connection_leaves_no_doubt(patches: Patches) -> None:
-    """A client reports a mutation as surely not executed when the connection was lost."""
+    """After losing its connection, a client reports that a write was definitely not executed."""
     patches.rewrite(Call, "on_lost", ("self.outcome_unknown = True", "self.outcome_unknown = False"))
 
 
 @mutant("X13", aim="silent nodes")
 def own_probe_is_a_sign_of_life(patches: Patches) -> None:
-    """A client takes its own unsent data as a sign that a silent node is alive."""
+    """A client mistakes growth of its own send buffer for a sign that the node is alive."""
     patches.rewrite(
         ClientProtocol,
         "_poll",
@@ -90,7 +89,7 @@ def own_probe_is_a_sign_of_life(patches: Patches) -> None:
 
 @mutant("X5a")
 def log_time_goes_back(patches: Patches) -> None:
-    """Log time is the stamp of the last entry, even if a leader with a slower clock made that stamp."""
+    """Log time follows the last entry's timestamp, even if that moves it backwards."""
     patches.rewrite(
         Machine,
         "_apply_batch",
@@ -110,14 +109,14 @@ def stamp_is_the_wall_clock(patches: Patches) -> None:
 
 @mutant("X5c", aim="writes after a power loss")
 def first_stamp_before_the_log_is_replayed(patches: Patches) -> None:
-    """A leader whose state has no log time uses its wall clock at once, although its log may hold a log time."""
+    """A leader whose state has no log time uses its wall clock without first replaying its log."""
     patches.replace(LogClock, "is_known", property(lambda _self: True))
     patches.rewrite(LogClock, "_limit_ms", ("return wall_ms if self._is_empty else 0.0", "return wall_ms"))
 
 
 @mutant("X5d", aim="leases and wrong clocks")
 def log_time_jumps_after_a_pause(patches: Patches) -> None:
-    """A new leader counts time from the first entry with the newest log time, not from the last one."""
+    """A new leader measures elapsed time from the first entry with the latest log time instead of the last."""
     patches.rewrite(
         LogClock, "observe", ("if stamped_index > self._applied_index:", "if log_time_ms > self._applied_ms:")
     )
@@ -128,13 +127,13 @@ def log_time_jumps_after_a_pause(patches: Patches) -> None:
 
 @mutant("X10a")
 def keys_read_are_not_compared(patches: Patches) -> None:
-    """A transaction's commit does not compare the keys that the transaction read."""
+    """A commit does not validate the keys that the transaction read."""
     patches.rewrite(Transaction, "_try_commit", ("in self._point_reads.items()]", "in ()]"))
 
 
 @mutant("X10b")
 def phantoms(patches: Patches) -> None:
-    """A transaction's commit does not compare the number of records in the ranges that the transaction read."""
+    """A commit does not validate the number of records in the ranges that the transaction read."""
     patches.rewrite(
         Transaction,
         "_try_commit",
@@ -150,7 +149,7 @@ def bounds_are_ignored(patches: Patches) -> None:
 
 @mutant("X11b")
 def refused_transaction_happens_in_part(patches: Patches) -> None:
-    """When an operation of a transaction is refused, the writes before it stay."""
+    """When an operation is rejected, the transaction's earlier writes still take effect."""
     patches.rewrite(
         txn,
         "_execute_txn",

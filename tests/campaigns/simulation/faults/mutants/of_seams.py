@@ -1,5 +1,4 @@
-"""Mutants of the connections between the engine and our code (S3, S5, S7, S8). docs/develop/raft.md says why the other
-rules S have none."""
+"""Mutants of the integration with pysyncobj (S3, S5, S7, S8). See docs/develop/raft.md for the other S rules."""
 
 from __future__ import annotations
 
@@ -17,8 +16,7 @@ from tests.campaigns.simulation.faults.mutants.mutant import Catalogue, Outdated
 catalogue = Catalogue()
 mutant = catalogue.mutant
 
-# --- S3: proposals and their responses
-# ----------------------------------------------------------------------------------
+# --- S3: proposals and their responses --------------------------------------------------------------------------------
 
 
 @mutant("S3a")
@@ -30,7 +28,7 @@ def responses_found_by_index_alone(patches: Patches) -> None:
 
 @mutant("S3b")
 def lost_proposals_count_as_not_taken(patches: Patches) -> None:
-    """A leader that is deposed says that the entries in its log were surely not taken."""
+    """A deposed leader reports proposals that are already in its log as definitely rejected."""
     patches.rewrite(
         Proposals,
         "fail_all",
@@ -40,16 +38,16 @@ def lost_proposals_count_as_not_taken(patches: Patches) -> None:
 
 @mutant("S3c", aim="stalled leaders")
 def refused_proposals_stay_queued(patches: Patches) -> None:
-    """A proposal that a tick refused stays in the engine's queue, although its caller was told so."""
+    """A rejected proposal stays in the engine's queue."""
     patches.replace(Engine, "drop_proposals", lambda _self: None)
 
 
-# --- S5: log and state at a start -------------------------------------------------------------------------------------
+# --- S5: log and state at startup -------------------------------------------------------------------------------------
 
 
 @mutant("S5a")
 def whole_log_is_committed_at_start(patches: Patches) -> None:
-    """A node that starts regards its whole log as committed (stock pysyncobj may, after a crash)."""
+    """A node treats its whole log as committed at startup (as stock pysyncobj may after a crash)."""
     patches.rewrite(
         Engine,
         "__init__",
@@ -62,7 +60,7 @@ def whole_log_is_committed_at_start(patches: Patches) -> None:
 
 @mutant("S5c", aim="stopped installs")
 def log_is_left_behind_the_state(patches: Patches) -> None:
-    """A log that lacks the entry at which the state ends is not replaced at a start."""
+    """A log that lacks the last applied entry is not reset at startup."""
     patches.rewrite(
         raft_node,
         "reconcile",
@@ -93,22 +91,22 @@ def configuration_outlives_its_truncation(patches: Patches) -> None:
 
 @mutant("S7c", aim="slow voters")
 def learners_count_for_commits(patches: Patches) -> None:
-    """A leader counts entries held by a learner as if a voter held them."""
-    # The engine follows this rule by itself if it knows the learners. So the mutant changes the engine's private copy.
+    """A leader counts learners towards the commit quorum."""
+    # pysyncobj enforces this rule itself, so patch the engine's private copy of that module.
     counts = "\n                    if self.__raftMatchIndex[node] >= commitIdx:"
     old, new = (f"for node in self.__otherNodes{more}:{counts}" for more in ("", " | self.__readonlyNodes"))
     path = pysyncobj.syncobj.__file__
     with open(path, encoding="utf-8") as file:
         source = file.read()
     if source.count(old) != 1:
-        raise Outdated("the engine counts who holds an entry in another way now")
+        raise Outdated("pysyncobj's commit loop has changed")
     compiled = engine_module._compiled_module()[0], compile(source.replace(old, new), path, "exec")
     patches.replace(engine_module, "_compiled_module", lambda: compiled)
 
 
 @mutant("S7d")
 def acknowledgements_of_strangers(patches: Patches) -> None:
-    """The engine receives acknowledgements of nodes that are not members, or not any more."""
+    """Acknowledgements from non-members are passed to the engine."""
     patches.rewrite(Guard, "_append_reply", ("if self.members.get(peer) is None:", "if False:"))
 
 
@@ -117,7 +115,7 @@ def acknowledgements_of_strangers(patches: Patches) -> None:
 
 @mutant("S8")
 def engine_holds_elections_by_itself(patches: Patches) -> None:
-    """The engine's own election timeout is active: it campaigns without a pre-vote, also as a learner."""
+    """The engine's own election timer is enabled, so it campaigns without a pre-vote, even as a learner."""
     patches.replace(Engine, "_has_work", lambda _self: True)
     patches.rewrite(
         Engine,

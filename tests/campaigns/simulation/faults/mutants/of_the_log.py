@@ -1,5 +1,4 @@
-"""Mutants of the log's durability: promises before syncs, and the write-ahead log itself (D1 to D6,
-D11, D15, D17 to D19, D31)."""
+"""Mutants of the write-ahead log and its durability (D1 to D6, D11, D15, D17 to D19, D31, D34, D35)."""
 
 from __future__ import annotations
 
@@ -14,7 +13,7 @@ from tests.campaigns.simulation.faults.mutants.mutant import Catalogue, Patches
 catalogue = Catalogue()
 mutant = catalogue.mutant
 
-# --- promises only after the sync -------------------------------------------------------------------------------------
+# --- syncing before replying ------------------------------------------------------------------------------------------
 
 
 @mutant("D1")
@@ -64,7 +63,7 @@ def terms_are_not_recorded(patches: Patches) -> None:
 
 @mutant("D3c", aim="snapshots of a new term")
 def reset_does_not_record_the_term(patches: Patches) -> None:
-    """A log that restarts at a snapshot of a later term does not record that term."""
+    """Resetting the log to a snapshot from a later term does not record that term."""
     patches.rewrite(Wal, "reset", ("if term > self.term:", "if False:"))
 
 
@@ -93,7 +92,7 @@ def first_batch_of_a_segment_is_not_synced(patches: Patches) -> None:
 
 @mutant("D4c")
 def new_segment_has_its_name_at_once(patches: Patches) -> None:
-    """A new segment gets its final name at once, so an unfinished one can be found after a crash."""
+    """A new segment is written under its final name, so a crash can leave it incomplete."""
     patches.rewrite(
         Wal,
         "_create_segment",
@@ -104,8 +103,7 @@ def new_segment_has_its_name_at_once(patches: Patches) -> None:
 
 @mutant("D4d", aim="renamed segments")
 def found_segment_is_trusted(patches: Patches) -> None:
-    """A log is opened without syncing its directory, although an earlier process may have died between
-    a rename and its sync."""
+    """Opening a log does not sync its directory, although an earlier process may have left a rename unsynced."""
     patches.rewrite(Wal, "_prepare_for_writing", ("self._files.sync_dir(self._directory)", "pass"))
 
 
@@ -125,7 +123,7 @@ def torn_tail_is_refused(patches: Patches) -> None:
 
 @mutant("D5b", aim="flipped bytes")
 def damage_is_cut_off(patches: Patches) -> None:
-    """The log is cut off at the first unreadable record, even if that record had been synced."""
+    """The log is truncated at the first unreadable record, even if that record was synced."""
     patches.rewrite(
         record_format,
         "read_records",
@@ -137,7 +135,7 @@ def damage_is_cut_off(patches: Patches) -> None:
 
 @mutant("D34a", aim="rotting logs")
 def redundant_damage_is_refused(patches: Patches) -> None:
-    """A log with a damaged payload is not opened, although the state contains that entry."""
+    """A log with a damaged payload fails to open even if the state already contains that entry."""
     patches.rewrite(
         record_format, "read_records", ("record_header.index <= applied_index", "False"), also=(wal_module,)
     )
@@ -145,7 +143,7 @@ def redundant_damage_is_refused(patches: Patches) -> None:
 
 @mutant("D34b", aim="rotting logs")
 def scrub_skips_the_log(patches: Patches) -> None:
-    """A scrub does not read the log, so damage stays in it until the next start."""
+    """A scrub skips the log, so damage goes undetected until the next restart."""
     patches.rewrite(Integrity, "_verify", ("verify_log(is_cancelled)", '""'))
 
 
@@ -163,7 +161,7 @@ def lost_segment_is_accepted(patches: Patches) -> None:
 
 @mutant("D6a", aim="flipped bytes")
 def payload_checksum_is_ignored(patches: Patches) -> None:
-    """An entry is read from the log without checking the checksum of its payload."""
+    """Payload checksums are not verified."""
     patches.rewrite(
         record_format,
         "read_records",
@@ -174,7 +172,7 @@ def payload_checksum_is_ignored(patches: Patches) -> None:
 
 @mutant("D6b", aim="flipped headers")
 def header_checksum_is_ignored(patches: Patches) -> None:
-    """The header of a record is used without checking its checksum, and so without checking its position and log."""
+    """Header checksums, which also bind a record to its position and its log, are not verified."""
     patches.rewrite(
         record_format,
         "_read_header",
@@ -187,8 +185,7 @@ def header_checksum_is_ignored(patches: Patches) -> None:
 
 @mutant("D11a", aim="failing syncs")
 def failed_sync_is_tried_again(patches: Patches) -> None:
-    """After a failed sync, the sync is tried again. It succeeds, and the data lost by the first
-    one counts as durable."""
+    """A failed sync is retried. The retry succeeds, so the lost data counts as durable."""
     patches.rewrite(
         Wal,
         "_make_durable",
@@ -204,13 +201,13 @@ def failed_sync_is_tried_again(patches: Patches) -> None:
 
 @mutant("D11b")
 def node_with_a_failed_disk_goes_on(patches: Patches) -> None:
-    """A node whose disk failed does not go silent. As a leader it keeps its term alive, but cannot commit anything."""
+    """A node stays in consensus after its disk fails. If it leads, it keeps its term but cannot commit."""
     patches.replace(RaftNode, "_fail_storage", lambda _self, _error: None)
 
 
 @mutant("D15")
 def sync_covers_later_entries(patches: Patches) -> None:
-    """A sync in a thread counts for the log as it is when the sync ends, not as it was when it began."""
+    """A background sync is assumed to cover entries that were appended after it started."""
     patches.rewrite(
         Wal,
         "finish_sync",
@@ -227,7 +224,7 @@ def truncation_is_not_recorded(patches: Patches) -> None:
 
 @mutant("D18", aim="removed segments")
 def segments_are_removed_at_once(patches: Patches) -> None:
-    """A segment that is no longer needed is removed before a durable record says so."""
+    """An obsolete segment is removed before the record that drops it is durable."""
     patches.rewrite(
         Wal,
         "drop_before",
@@ -240,7 +237,7 @@ def segments_are_removed_at_once(patches: Patches) -> None:
 
 @mutant("D19", aim="failing syncs")
 def reopened_log_is_trusted(patches: Patches) -> None:
-    """A log is opened without writing its last batch again, although the earlier process may not have synced it."""
+    """Opening a log does not rewrite its last batch, which the previous process may not have synced."""
     patches.rewrite(
         Wal,
         "_repair_tail",
@@ -251,5 +248,5 @@ def reopened_log_is_trusted(patches: Patches) -> None:
 
 @mutant("D31", aim="truncated segments")
 def short_segment_is_accepted(patches: Patches) -> None:
-    """A last segment that is shorter than its allocated size is taken for a log with a torn end."""
+    """A last segment that is shorter than its allocated size is treated as a torn tail."""
     patches.rewrite(Wal, "open", ("if newest.size_bytes < allocated_bytes and not is_unused:", "if False:"))

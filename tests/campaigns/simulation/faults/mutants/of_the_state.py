@@ -1,5 +1,4 @@
-"""Mutants of the state's durability: snapshots, flushes, damage, and the owner of a data directory (D7 to D10, D13,
-D22, D32, D33)."""
+"""Mutants of snapshots, flushes, repairs and data directory ownership (D8 to D10, D13, D21, D22, D32, D33)."""
 
 from __future__ import annotations
 
@@ -24,7 +23,7 @@ mutant = catalogue.mutant
 
 @mutant("D8", aim="stopped installs")
 def log_is_reset_before_the_state_is_switched(patches: Patches) -> None:
-    """An install resets the log before it makes the received state the current one."""
+    """A snapshot install resets the log before switching to the received state."""
     patches.rewrite(
         RaftNode,
         "snapshot_received",
@@ -38,15 +37,14 @@ def log_is_reset_before_the_state_is_switched(patches: Patches) -> None:
 
 @mutant("D9a", aim="damaged snapshots")
 def snapshot_is_not_verified(patches: Patches) -> None:
-    """The files of a received snapshot are not compared with the checksums of its offer. D32a would find the
-    damage next, so the receiver skips that as well."""
+    """A received snapshot's checksums are not verified. D32a would also catch the damage, so it is skipped too."""
     patches.rewrite(SnapshotReceiver, "_on_verified", ("self._inspect(transfer.path)", "transfer.offer.checkpoint"))
     patches.rewrite(SnapshotReceiver, "_verify", ("if describe(files, transfer.path, info.name) != info:", "if False:"))
 
 
 @mutant("D9b", aim="stopped installs")
 def snapshot_is_not_synced(patches: Patches) -> None:
-    """The files of a received snapshot are not synced before the pointer names them."""
+    """A received snapshot's files are not synced before the state pointer switches to them."""
     patches.rewrite(SnapshotReceiver, "_verify", ("file.sync()", "pass"))
 
 
@@ -67,7 +65,7 @@ def damaged_node_goes_on(patches: Patches) -> None:
 
 @mutant("D32c", aim="latent damage")
 def scrub_reads_no_files(patches: Patches) -> None:
-    """A scrub does not verify the files, so damage that no read hits stays unnoticed."""
+    """A scrub does not verify files, so damage goes undetected until a read hits it."""
     patches.rewrite(Scrub, "_verify", ("self._raft.verify_files()", "pass"))
 
 
@@ -88,7 +86,7 @@ def repair_forgets_the_vote(patches: Patches) -> None:
 
 @mutant("D33g", aim="stopped repairs")
 def replacement_is_swept_away(patches: Patches) -> None:
-    """A serving node treats the replacement of its damaged state as a leftover, and removes it before the swap."""
+    """A running node deletes the replacement for its damaged state as a leftover before swapping it in."""
     patches.rewrite(RaftNode, "_replace_state", ("self._state_directory.retain(path)", "pass"))
 
 
@@ -97,7 +95,7 @@ def replacement_is_swept_away(patches: Patches) -> None:
 
 @mutant("D10a", aim="removed segments")
 def log_is_dropped_before_the_flush(patches: Patches) -> None:
-    """The log's head is dropped when a flush begins, not when it has ended."""
+    """The log is compacted when a flush starts instead of when it completes."""
     patches.rewrite(
         StateFlush,
         "step",
@@ -110,7 +108,7 @@ def log_is_dropped_before_the_flush(patches: Patches) -> None:
 
 @mutant("D10b", aim="removed segments")
 def log_is_dropped_up_to_the_applied_entry(patches: Patches) -> None:
-    """After a flush, the log's head is dropped up to the applied entry, not up to the entry that the flush covered."""
+    """After a flush, the log is compacted up to the applied index instead of the flushed index."""
     patches.rewrite(
         StateFlush,
         "step",
@@ -128,7 +126,7 @@ def log_is_dropped_up_to_the_applied_entry(patches: Patches) -> None:
 
 @mutant("D22")
 def position_in_a_batch_of_its_own(patches: Patches) -> None:
-    """An entry's changes and the position that says so are written in two storage batches."""
+    """An entry's changes and the applied position are written in separate batches."""
     patches.rewrite(
         Machine,
         "_commit",
@@ -143,8 +141,7 @@ def position_in_a_batch_of_its_own(patches: Patches) -> None:
 
 @mutant("D21b", aim="renamed pointers")
 def found_pointer_is_trusted(patches: Patches) -> None:
-    """The state's pointer is trusted when it is read, although an earlier process may have died between
-    its rename and its sync."""
+    """The state pointer is read without a directory sync, although its rename may not be durable."""
     patches.rewrite(
         StateDirectory,
         "_read_pointer",
@@ -152,7 +149,7 @@ def found_pointer_is_trusted(patches: Patches) -> None:
     )
 
 
-# --- the owner of a data directory ------------------------------------------------------------------------------------
+# --- data directory ownership -----------------------------------------------------------------------------------------
 
 
 @mutant("D13a", aim="first starts")
@@ -170,13 +167,13 @@ def directory_is_claimed_first(patches: Patches) -> None:
 
 @mutant("D13c")
 def wiped_node_is_let_in(patches: Patches) -> None:
-    """A node that lost its data directory is accepted as the member that it was."""
+    """A node that lost its data directory is accepted as the original member."""
     patches.replace(Roster, "check_peer", lambda _self, _identity: None)
 
 
 @mutant("D13d", aim="last replacement")
 def replaced_member_is_kept_out(patches: Patches) -> None:
-    """A node that was unavailable while a member was replaced under its name refuses the new member for good."""
+    """A node that was down while a member was replaced under the same name rejects the replacement forever."""
     patches.rewrite(
         Roster, "check_peer", ("if self._is_admitted(identity):", "if member is None and self._is_admitted(identity):")
     )

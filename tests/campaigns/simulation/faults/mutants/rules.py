@@ -17,24 +17,24 @@ _REASON = re.compile(r"^nothing\b[^:]*: (.{20,})$")
 class Rule(NamedTuple):
     id: str
     text: str
-    file: str  # the file that keeps the rule, below kvstore/
+    file: str  # the file that enforces the rule, relative to kvstore/
     name: str  # the function in that file
-    mutant: str  # empty if no mutant breaks it, because of `reason`
+    mutant: str  # empty if there is none, in which case `reason` explains why
     reason: str
 
 
 def read_rules(page: str) -> dict[str, Rule]:
-    """Return the rules on the page by id. Raises ValueError for a row that is not a rule."""
+    """Return the page's rules by id. Raises ValueError if a row is malformed."""
     rules: dict[str, Rule] = {}
     _, heading, section = page.partition(_HEADING)
     if not heading:
-        raise ValueError(f"there is no section {_HEADING!r}")
+        raise ValueError(f"missing section {_HEADING!r}")
     for line in section.split("\n## ")[0].splitlines():
         if not line.startswith("| ") or line.startswith("| id |"):
             continue
         row = _ROW.match(line)
         if row is None:
-            raise ValueError(f"this row is not a rule: {line}")
+            raise ValueError(f"malformed row: {line}")
         rule_id, text, file, name, broken_by = row.groups()
         mutant, reason = _MUTANT.match(broken_by), _REASON.match(broken_by)
         if mutant is None and reason is None:
@@ -46,7 +46,7 @@ def read_rules(page: str) -> dict[str, Rule]:
 
 
 def keeper_of(rule: Rule) -> Any:
-    """Return the code that keeps a rule. Raises ImportError or AttributeError if it has moved."""
+    """Return the object that enforces a rule. Raises ImportError or AttributeError if it has moved."""
     module = importlib.import_module("kvstore." + rule.file.removesuffix(".py").replace("/", "."))
     kept: Any = module
     for part in rule.name.split("."):
