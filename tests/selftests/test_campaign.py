@@ -21,7 +21,7 @@ class Options(msgspec.Struct, frozen=True):
     end: Annotated[Literal["well", "found", "missed", "crash", "signal"], option("how it ends")] = "well"
 
 
-class Invented(Campaign[Options]):
+class FakeCampaign(Campaign[Options]):
     title = "An invented campaign"
 
     async def play(self) -> None:
@@ -57,16 +57,16 @@ class Invented(Campaign[Options]):
         ("signal", 130, "interrupted"),
     ],
 )
-def test_each_end_cleans_up_and_has_its_exit_code(end: str, code: int, text: str, tmp_path: Path) -> None:
+def test_campaign_cleans_up_and_sets_exit_code(end: str, code: int, text: str, tmp_path: Path) -> None:
     (tmp_path / "report.md").write_text("an old report")
     command = [sys.executable, "-m", __name__, "--end", end, "--out", str(tmp_path)]
-    done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True)
-    assert (done.returncode, done.stderr) == (code, "")
-    assert text in done.stdout
-    assert "cleaned up" in done.stdout
-    left = {0: {"report.md", "report.json"}, 1: {"report.md", "report.json", "files"}, 130: {"files"}}
-    assert {path.name for path in tmp_path.iterdir()} == left[code]
+    result = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True)
+    assert (result.returncode, result.stderr) == (code, "")
+    assert text in result.stdout
+    assert "cleaned up" in result.stdout
+    expected_files = {0: {"report.md", "report.json"}, 1: {"report.md", "report.json", "files"}, 130: {"files"}}
+    assert {path.name for path in tmp_path.iterdir()} == expected_files[code]
 
 
 if __name__ == "__main__":
-    sys.exit(Invented.parse(Options).main())
+    sys.exit(FakeCampaign.parse(Options).main())

@@ -14,12 +14,12 @@ from tests.campaigns.drill.wires import is_tls, streams_of
 
 pytestmark = pytest.mark.slow
 
-HERE, THERE = "10.77.0.1", "10.77.0.2"
+HOST_A, HOST_B = "10.77.0.1", "10.77.0.2"
 
 
-def frame(sender: str, receiver: str, text: bytes, protocol: int = socket.IPPROTO_TCP) -> bytes:
+def frame(sender: str, receiver: str, payload: bytes, protocol: int = socket.IPPROTO_TCP) -> bytes:
     """Return a padded Ethernet frame carrying `payload` from port 1 to port 2."""
-    content = b"\0\1\0\2" + (bytes(8) + b"\x50" + bytes(7) if protocol == socket.IPPROTO_TCP else bytes(4)) + text
+    content = b"\0\1\0\2" + (bytes(8) + b"\x50" + bytes(7) if protocol == socket.IPPROTO_TCP else bytes(4)) + payload
     addresses = socket.inet_aton(sender) + socket.inet_aton(receiver)
     length = (20 + len(content)).to_bytes(2, "big")
     return (
@@ -27,42 +27,42 @@ def frame(sender: str, receiver: str, text: bytes, protocol: int = socket.IPPROT
     )
 
 
-def test_a_text_in_two_frames_is_put_together() -> None:
+def test_stream_is_reassembled_from_frames() -> None:
     frames = [
-        frame(HERE, THERE, b"\x16\x03 a sec"),
-        frame(THERE, HERE, b"GET /"),
+        frame(HOST_A, HOST_B, b"\x16\x03 a sec"),
+        frame(HOST_B, HOST_A, b"GET /"),
         bytes(12) + b"\x86\xdd" + bytes(60),  # IPv6
-        frame(HERE, THERE, b"ret"),
-        frame(HERE, THERE, b"hello", socket.IPPROTO_UDP),
+        frame(HOST_A, HOST_B, b"ret"),
+        frame(HOST_A, HOST_B, b"hello", socket.IPPROTO_UDP),
     ]
     streams = streams_of(frames)
     assert streams == {
-        f"tcp {HERE}:1 {THERE}:2": b"\x16\x03 a secret",
-        f"tcp {THERE}:1 {HERE}:2": b"GET /",
-        f"udp {HERE}:1 {THERE}:2": b"hello",
+        f"tcp {HOST_A}:1 {HOST_B}:2": b"\x16\x03 a secret",
+        f"tcp {HOST_B}:1 {HOST_A}:2": b"GET /",
+        f"udp {HOST_A}:1 {HOST_B}:2": b"hello",
     }
     assert [is_tls(stream) for stream in streams.values()] == [True, False, False]
 
 
-@pytest.mark.parametrize("before", [b"", b"x", b"xy", b"xyz"])
-def test_a_trace_is_found_in_every_form(tmp_path: Path, before: bytes) -> None:
+@pytest.mark.parametrize("prefix", [b"", b"x", b"xy", b"xyz"])
+def test_trace_is_found_in_every_encoding(tmp_path: Path, prefix: bytes) -> None:
     traces = Traces()
     traces.add("name", "Ada Müller")
     name = "Ada Müller".encode()
-    forms = (before + name, b"ADA M\xc3\xbcLLER", b"?name=Ada%20M%C3%BCller", b64encode(before + name + b"!"))
-    for number, form in enumerate((*forms, urlsafe_b64encode(before + name))):
+    forms = (prefix + name, b"ADA M\xc3\xbcLLER", b"?name=Ada%20M%C3%BCller", b64encode(prefix + name + b"!"))
+    for number, form in enumerate((*forms, urlsafe_b64encode(prefix + name))):
         (tmp_path / str(number)).write_bytes(b"\0 known \xff" + form + b"\n")
     (tmp_path / "other").write_bytes(b"Ada Mueller")
     assert traces.search([tmp_path], "known") == [Trace("name", tmp_path / str(number)) for number in range(5)]
 
 
-def test_a_search_that_cannot_find_anything_fails(tmp_path: Path) -> None:
+def test_search_fails_if_control_string_is_missing(tmp_path: Path) -> None:
     (tmp_path / "empty").touch()
     with pytest.raises(AssertionError, match="nothing else can be found"):
         Traces().search([tmp_path], "known")
 
 
-def test_a_pause_counts_for_the_time_that_it_touches() -> None:
+def test_wait_that_overlaps_period_counts_in_full() -> None:
     orders = [Order(0.0, 1.0), Order(1.0, 2.0), Order(1.5, 9.0), Order(9.0, 9.5), Order(9.5, 19.5)]
     assert waited(orders, 3.0, 4.0) == Waited(7.0, 7.5)
     assert waited(orders, 9.1, 9.2) == Waited(0.5, 0.5)

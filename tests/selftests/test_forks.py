@@ -33,7 +33,7 @@ def test_children_generate_different_ids(program: Process, tmp_path: Path) -> No
     assert len(set(program.log().split())) == 2
 
 
-def test_the_exit_code_names_the_signal(program: Process, tmp_path: Path) -> None:
+def test_exit_code_reports_terminating_signal(program: Process, tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text("input()")
     with program:
         assert isinstance(program.process, forks.Fork)

@@ -9,8 +9,8 @@ from tests.campaigns.simulation.report.mutation_table import (
     PAGE,
     Trial,
     recorded_seeds,
-    try_all,
-    write_table,
+    run_trials,
+    update_table,
 )
 from tests.campaigns.simulation.report.outcome import Counts, Options, Outcome
 from tests.campaigns.simulation.report.pool import RAISED
@@ -21,7 +21,7 @@ EARLY, LATE, NEVER, RAISES = (
     Mutant(name, "G1a", lambda _patches: None) for name in ("early", "late", "never", "raises")
 )
 _CAUGHT_AT = {"early": 1, "late": 4}
-UNSOUND = 3  # fails even without a mutant
+FAILING_SEED = 3  # fails even without a mutant
 
 
 def run(options: Options) -> Outcome:
@@ -29,36 +29,36 @@ def run(options: Options) -> Outcome:
     if options.mutant == "raises":
         raise RuntimeError("a bug of the simulation")
     outcome = Outcome(options=options, counts=Counts(), at_s=12.34)
-    if options.seed == UNSOUND or options.seed >= _CAUGHT_AT.get(options.mutant, 100):
+    if options.seed == FAILING_SEED or options.seed >= _CAUGHT_AT.get(options.mutant, 100):
         outcome.rule = "log matching"
     return outcome
 
 
 @pytest.mark.parametrize("jobs", [1, 2])
-def test_a_mutant_is_tried_until_a_seed_catches_it(jobs: int) -> None:
-    over: list[str] = []
+def test_mutant_is_tried_until_a_seed_catches_it(jobs: int) -> None:
+    finished: list[str] = []
     trials = [Trial(mutant) for mutant in (EARLY, LATE, NEVER, RAISES)]
-    failed = try_all(run, trials, 6, jobs, lambda trial: over.append(trial.mutant.name))
+    failed = run_trials(run, trials, 6, jobs, lambda trial: finished.append(trial.mutant.name))
     caught = {trial.mutant.name: trial.caught.options.seed if trial.caught else None for trial in trials}
     assert caught == {"early": 1, "late": 4, "never": None, "raises": None}
-    assert sorted(over) == ["early", "late", "never", "raises"]
+    assert sorted(finished) == ["early", "late", "never", "raises"]
     assert [outcome.rule for outcome in trials[3].odd] == [RAISED] * 6
-    assert [outcome.options.seed for outcome in trials[1].odd] == [UNSOUND]
+    assert [outcome.options.seed for outcome in trials[1].odd] == [FAILING_SEED]
     assert len(trials[1].tried) <= 4 + jobs, "no new runs should start once the mutant is caught"
-    assert [(outcome.options.seed, outcome.options.mutant) for outcome in failed] == [(UNSOUND, "")]
+    assert [(outcome.options.seed, outcome.options.mutant) for outcome in failed] == [(FAILING_SEED, "")]
 
 
-def test_without_a_search_a_stale_seed_catches_nothing() -> None:
+def test_stale_seed_is_not_replaced_when_search_is_disabled() -> None:
     """A seed that also fails without the mutant counts as stale."""
-    trials = [Trial(EARLY, recorded=UNSOUND), Trial(LATE, recorded=2), Trial(NEVER)]
-    try_all(run, trials, 0, 1, lambda _trial: None)
-    assert [(trial.tried, trial.caught) for trial in trials] == [([UNSOUND], None), ([2], None), ([], None)]
+    trials = [Trial(EARLY, recorded=FAILING_SEED), Trial(LATE, recorded=2), Trial(NEVER)]
+    run_trials(run, trials, 0, 1, lambda _trial: None)
+    assert [(trial.tried, trial.caught) for trial in trials] == [([FAILING_SEED], None), ([2], None), ([], None)]
 
 
-def test_writing_a_row_changes_only_the_seed_of_its_mutant() -> None:
+def test_updating_a_row_leaves_other_rows_unchanged() -> None:
     page = PAGE.read_text(encoding="utf-8")
     seeds = recorded_seeds(page)
     caught = Trial(MUTANTS["no_pre_vote"], caught=run(Options(seed=123, mutant="early")))
-    assert recorded_seeds(write_table(page, [caught], 200)) == seeds | {"no_pre_vote": 123}
+    assert recorded_seeds(update_table(page, [caught], 200)) == seeds | {"no_pre_vote": 123}
     del seeds["no_pre_vote"]
-    assert recorded_seeds(write_table(page, [Trial(caught.mutant)], 200)) == seeds
+    assert recorded_seeds(update_table(page, [Trial(caught.mutant)], 200)) == seeds

@@ -28,16 +28,16 @@ from tests.campaigns.simulation.checks.rules import RULES
 from tests.campaigns.simulation.cluster.machine import DISK_FAILURES
 from tests.campaigns.simulation.cluster.world import World, run
 from tests.campaigns.simulation.faults.nemesis import FAULTS, FULL_MAX_S
-from tests.campaigns.simulation.report.campaign import Summary, campaign, nodes_of
+from tests.campaigns.simulation.report.campaign import Summary, campaign, nodes_for_seed
 from tests.campaigns.simulation.report.outcome import Counts, Options, Outcome
-from tests.campaigns.simulation.report.pool import DIED, HANGS, RAISED, outcomes
+from tests.campaigns.simulation.report.pool import DIED, HANGS, RAISED, run_in_pool
 
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
 
 
-def fine(options: Options) -> Outcome:
+def passing_run(options: Options) -> Outcome:
     """Return an outcome that just meets every floor."""
     counts = Counts(
         runs=1,
@@ -55,111 +55,111 @@ def fine(options: Options) -> Outcome:
     return Outcome(options=options, counts=counts, real_s=3.0)
 
 
-def with_seed(seed: int, other: Callable[[Options], Outcome]) -> Callable[[Options], Outcome]:
+def with_seed(seed: int, special_run: Callable[[Options], Outcome]) -> Callable[[Options], Outcome]:
     """Return a runner that uses `special_run` for one seed, and `passing_run` for the rest."""
-    return lambda options: other(options) if options.seed == seed else fine(options)
+    return lambda options: special_run(options) if options.seed == seed else passing_run(options)
 
 
-def violating(options: Options) -> Outcome:
-    outcome = fine(options)
+def violating_run(options: Options) -> Outcome:
+    outcome = passing_run(options)
     outcome.rule, outcome.violation, outcome.at_s = "election safety", "n1 and n2 lead in term 4", 12.5
     return outcome
 
 
-def todo(seeds: int, **others: object) -> list[Options]:
-    usual = [Options(seed=seed, nodes=nodes_of(seed)) for seed in range(1, seeds + 1)]
-    return [msgspec.structs.replace(options, **others) for options in usual]
+def build_runs(seeds: int, **overrides: object) -> list[Options]:
+    defaults = [Options(seed=seed, nodes=nodes_for_seed(seed)) for seed in range(1, seeds + 1)]
+    return [msgspec.structs.replace(options, **overrides) for options in defaults]
 
 
 # --- violations, crashes and hangs ------------------------------------------------------------------------------------
 
 
-def test_a_campaign_without_violations_ends_with_exit_code_0() -> None:
-    summary = campaign(fine, todo(8), 2)
+def test_campaign_without_violations_exits_with_0() -> None:
+    summary = campaign(passing_run, build_runs(8), 2)
     assert (summary.runs, summary.exit_code, summary.violations) == (8, 0, [])
 
 
-def test_a_violation_is_printed_with_its_replay_command_and_ends_with_1(
+def test_violation_prints_replay_command_and_exits_with_1(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(command, "_load_runner", lambda: with_seed(7, violating))
+    monkeypatch.setattr(command, "_load_runner", lambda: with_seed(7, violating_run))
     report = tmp_path / "report.json"
     assert command.main(["--seeds", "12", "--json", str(report)]) == 1
-    told = capsys.readouterr().out
-    assert "seed 7, 3 nodes, at 12.50 virtual seconds: election safety" in told
-    assert "n1 and n2 lead in term 4" in told
-    assert "make sim SEED=7 NODES=3" in told
-    assert "12 of 12 seeds" in told
-    written = json.loads(report.read_bytes())
-    assert [violation["options"]["seed"] for violation in written["violations"]] == [7]
-    assert (written["total"]["runs"], written["exit_code"]) == (12, 1)
+    output = capsys.readouterr().out
+    assert "seed 7, 3 nodes, at 12.50 virtual seconds: election safety" in output
+    assert "n1 and n2 lead in term 4" in output
+    assert "make sim SEED=7 NODES=3" in output
+    assert "12 of 12 seeds" in output
+    results = json.loads(report.read_bytes())
+    assert [violation["options"]["seed"] for violation in results["violations"]] == [7]
+    assert (results["total"]["runs"], results["exit_code"]) == (12, 1)
 
 
-def killing(options: Options) -> Outcome:
+def killed_run(options: Options) -> Outcome:
     os.kill(os.getpid(), signal.SIGKILL)
-    return fine(options)
+    return passing_run(options)
 
 
-def exiting(options: Options) -> Outcome:
+def exiting_run(options: Options) -> Outcome:
     os._exit(3)
 
 
-def raising(options: Options) -> Outcome:
+def raising_run(options: Options) -> Outcome:
     raise KeyError("the simulation has a bug")
 
 
 @pytest.mark.parametrize(
     ("run", "rule", "message"),
     [
-        (killing, DIED, "while running seed 3, 3 nodes: killed by SIGKILL"),
-        (exiting, DIED, "while running seed 3, 3 nodes: exit code 3"),
-        (raising, RAISED, "KeyError: 'the simulation has a bug'"),
+        (killed_run, DIED, "while running seed 3, 3 nodes: killed by SIGKILL"),
+        (exiting_run, DIED, "while running seed 3, 3 nodes: exit code 3"),
+        (raising_run, RAISED, "KeyError: 'the simulation has a bug'"),
     ],
 )
-def test_a_lost_run_is_reported_with_its_seed(run: Callable[..., Outcome], rule: str, message: str) -> None:
-    summary = campaign(with_seed(3, run), todo(6), 2)
+def test_crashed_run_is_reported_with_its_seed(run: Callable[..., Outcome], rule: str, message: str) -> None:
+    summary = campaign(with_seed(3, run), build_runs(6), 2)
     assert summary.runs == 6
-    (lost,) = summary.violations
-    assert (lost.options.seed, lost.rule, lost.violation) == (3, rule, message)
+    (crashed,) = summary.violations
+    assert (crashed.options.seed, crashed.rule, crashed.violation) == (3, rule, message)
     assert summary.exit_code == 1
 
 
-def standing_still(options: Options) -> Outcome:
+def hanging_run(options: Options) -> Outcome:
     while True:
         time.sleep(0.01)
 
 
-def test_a_run_that_hangs_is_reported_with_its_stack() -> None:
-    run = with_seed(2, standing_still)
-    with closing(outcomes(run, todo(4), 2, bound=lambda _options: 0.5)) as ending:
-        found = {outcome.options.seed: outcome for outcome in ending}
-    assert [found[seed].rule for seed in (1, 2, 3, 4)] == ["", HANGS, "", ""]
-    assert "standing_still" in found[2].story
+def test_hung_run_is_reported_with_its_stack() -> None:
+    run = with_seed(2, hanging_run)
+    with closing(run_in_pool(run, build_runs(4), 2, timeout_for=lambda _options: 0.5)) as results:
+        by_seed = {outcome.options.seed: outcome for outcome in results}
+    assert [by_seed[seed].rule for seed in (1, 2, 3, 4)] == ["", HANGS, "", ""]
+    assert "hanging_run" in by_seed[2].story
 
 
 # --- floors -----------------------------------------------------------------------------------------------------------
 
 
-def full(**others: object) -> Summary:
+def full_summary(**overrides: object) -> Summary:
     """Return the summary of a fake full campaign, with `overrides` applied to every run."""
     summary = Summary(seeds=1000)
-    for options in todo(1000):
-        outcome = fine(options)
-        for name, value in others.items():
+    for options in build_runs(1000):
+        outcome = passing_run(options)
+        for name, value in overrides.items():
             setattr(outcome.counts if hasattr(outcome.counts, name) else outcome, name, value)
         summary.note(outcome)
     return summary
 
 
-def test_a_full_campaign_with_just_enough_passes() -> None:
-    summary = full()
+def test_full_campaign_that_meets_every_floor_passes() -> None:
+    summary = full_summary()
     assert summary.is_full
     assert all(floor.is_met for floor in summary.floors())
     assert summary.exit_code == 0
 
 
 @pytest.mark.parametrize(
-    ("lacking", "floor"),
+    ("overrides", "label"),
     [
         ({"virtual_s": 59.9}, "virtual seconds in each seed"),
         ({"client_operations": 499}, "client operations in each seed"),
@@ -173,17 +173,17 @@ def test_a_full_campaign_with_just_enough_passes() -> None:
         ({"real_s": 6.1}, "cluster-seconds per core-second, 3 nodes"),
     ],
 )
-def test_a_full_campaign_that_lacks_something_fails(lacking: dict[str, object], floor: str) -> None:
-    summary = full(**lacking)
-    assert [each.what for each in summary.floors() if not each.is_met] == [floor]
+def test_full_campaign_that_misses_a_floor_fails(overrides: dict[str, object], label: str) -> None:
+    summary = full_summary(**overrides)
+    assert [floor.what for floor in summary.floors() if not floor.is_met] == [label]
     assert summary.exit_code == 1
 
 
-def test_one_seed_below_the_floor_is_enough() -> None:
-    summary = full()
-    poor = fine(Options(seed=77))
-    poor.counts.client_operations = 499
-    summary.note(poor)
+def test_one_seed_below_minimum_misses_the_floor() -> None:
+    summary = full_summary()
+    outcome = passing_run(Options(seed=77))
+    outcome.counts.client_operations = 499
+    summary.note(outcome)
     (missed,) = [floor for floor in summary.floors() if not floor.is_met]
     assert (missed.what, missed.seed) == ("client operations in each seed", 77)
 
@@ -191,37 +191,37 @@ def test_one_seed_below_the_floor_is_enough() -> None:
 # --- documentation ----------------------------------------------------------------------------------------------------
 
 
-def test_the_page_names_every_fault() -> None:
+def test_docs_list_exactly_the_existing_faults() -> None:
     page = (ROOT / "docs/develop/simulation.md").read_text(encoding="utf-8")
     table = page.partition("| fault in the simulation |")[2].partition("\n\n")[0]
-    named = [name for row in table.splitlines()[2:] for name in re.findall(r"`([^`]+)`", row.split("|")[1])]
-    assert sorted(named) == sorted(FAULTS)
+    documented = [name for row in table.splitlines()[2:] for name in re.findall(r"`([^`]+)`", row.split("|")[1])]
+    assert sorted(documented) == sorted(FAULTS)
 
 
-def test_the_page_names_every_check() -> None:
+def test_docs_list_every_check() -> None:
     page = (ROOT / "docs/develop/simulation.md").read_text(encoding="utf-8")
     promises = page.partition("## What is promised")[2].partition("\n## ")[0]
     names = {*RULES, *conduct.RULES, *progress.RULES, *alarms.RULES}
     assert names - set(re.findall(r"(?<!\*)\*([^*|]+)\*(?!\*)", promises)) == set()
 
 
-def test_the_command_on_the_page_prints_the_story_on_the_page() -> None:
+def test_documented_replay_prints_documented_report() -> None:
     """If this fails, a code change has altered what the seed does.
 
     Find another seed by replacing `--seed` with `--seeds 30 --fail-fast`, and paste its report into the page.
     """
     page = (ROOT / "docs/develop/testing.md").read_text(encoding="utf-8")
     section = page.partition("\n## How to replay a failure")[2].partition("\n## ")[0]
-    told = section.partition("```\nVIOLATION")[2].partition("```")[0].splitlines()[1:]
-    (replay,) = (line for line in told if line.startswith("replay it: "))
+    documented = section.partition("```\nVIOLATION")[2].partition("```")[0].splitlines()[1:]
+    (replay,) = (line for line in documented if line.startswith("replay it: "))
     arguments = shlex.split(replay.partition("tests.campaigns.simulation ")[2])
     # A separate process, because the hash seed must be set when Python starts.
-    ended = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "tests.campaigns.simulation", *arguments], cwd=ROOT, capture_output=True, text=True
     )
-    assert ended.returncode == 1, ended.stdout[-1000:]
-    lines = {line.rstrip() for line in ended.stdout.splitlines()}
-    assert [line for line in told if line.strip() and line not in lines] == []
+    assert result.returncode == 1, result.stdout[-1000:]
+    lines = {line.rstrip() for line in result.stdout.splitlines()}
+    assert [line for line in documented if line.strip() and line not in lines] == []
 
 
 # --- a real run -------------------------------------------------------------------------------------------------------
@@ -235,7 +235,7 @@ def _raising(error: Exception) -> Callable[..., object]:
 
 
 @pytest.mark.parametrize(
-    ("rule", "owner", "name", "broken"),
+    ("rule", "owner", "name", "replacement"),
     [
         ("liveness", World, "leader", lambda _world: None),
         ("leadership transfer", Client, "transfer_leader", _raising(Unavailable("Nobody answers", code="timeout"))),
@@ -243,17 +243,17 @@ def _raising(error: Exception) -> Callable[..., object]:
         ("no exception", ServerNode, "start", _raising(RuntimeError("a bug"))),
     ],
 )
-def test_each_rule_of_the_run_itself_can_be_broken(
-    rule: str, owner: type, name: str, broken: object, monkeypatch: pytest.MonkeyPatch
+def test_each_run_level_rule_can_fail(
+    rule: str, owner: type, name: str, replacement: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(owner, name, broken)
+    monkeypatch.setattr(owner, name, replacement)
     # With two nodes, the final check always transfers leadership to the other one.
     without = tuple(kind for kind in FAULTS if kind != "clock jump")
-    calm = Options(seed=1, nodes=2, duration_s=1.0, without=without)
-    assert run(calm).rule == rule
+    options = Options(seed=1, nodes=2, duration_s=1.0, without=without)
+    assert run(options).rule == rule
 
 
-def test_a_disk_fault_counts_only_when_it_strikes() -> None:
+def test_disk_fault_is_counted_only_when_triggered() -> None:
     world = World(Options(seed=1), Random(1))
     machine, nemesis, faults = world.machines["n1"], world.nemesis, world.counts.faults
     nemesis._victim = lambda: machine  # type: ignore[method-assign]
@@ -275,7 +275,7 @@ def test_a_disk_fault_counts_only_when_it_strikes() -> None:
     assert faults == {"full disk": 1, "failing sync": 1, "slow disk": 1}
 
 
-def test_a_disk_that_nobody_fills_gets_its_space_back() -> None:
+def test_full_disk_is_freed_if_no_write_fails() -> None:
     world = World(Options(seed=1), Random(1))
     machine, nemesis = world.machines["n1"], world.nemesis
     nemesis._victim = lambda: machine  # type: ignore[method-assign]
@@ -288,17 +288,17 @@ def test_a_disk_that_nobody_fills_gets_its_space_back() -> None:
     assert not machine.expected_failures
 
 
-def test_sessions_are_written_completely(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_small_limits_trigger_session_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
     """With production limits, this starts only after 4,096 entries, which no run reaches."""
-    whole: list[object] = []
+    snapshots: list[object] = []
 
-    def encoded(record: object) -> bytes:
+    def recording_encode(record: object) -> bytes:
         if isinstance(record, layout.SessionRecord):
-            whole.append(record)
+            snapshots.append(record)
         return encode(record)
 
     encode = layout.encode
-    monkeypatch.setattr(layout, "encode", encoded)
+    monkeypatch.setattr(layout, "encode", recording_encode)
     outcomes = [run(Options(seed=seed, nodes=3, duration_s=1.0)) for seed in (1, 2)]
     assert [outcome.rule for outcome in outcomes] == ["", ""]
-    assert whole
+    assert snapshots

@@ -53,7 +53,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_cluster_under_faults(seed: int) -> None:
+def test_correct_cluster_passes_all_checks_under_faults(seed: int) -> None:
     """Covers crashes with torn writes, partitions, leadership transfers and snapshots."""
     cluster = CheckedCluster("abc", seed=seed, thread_s=0.003 * (seed % 2))
     cluster.start("a", "b", "c")
@@ -93,7 +93,7 @@ def test_a_cluster_under_faults(seed: int) -> None:
     assert cluster.counts.entries > 20
 
 
-def test_a_snapshot_an_install_and_a_membership_change_are_counted() -> None:
+def test_snapshot_installs_and_membership_changes_are_counted() -> None:
     cluster = start_cluster()
     cluster.make_lag("c")
     cluster.start("c")
@@ -113,7 +113,7 @@ def test_a_snapshot_an_install_and_a_membership_change_are_counted() -> None:
     cluster.checks.at_end()
 
 
-def test_a_process_that_is_seen_late_is_still_watched() -> None:
+def test_observe_starts_monitoring_an_unknown_process() -> None:
     cluster = start_cluster()
     cluster.crash("b")
     cluster.checks.watches.pop("b")
@@ -128,7 +128,7 @@ def test_a_process_that_is_seen_late_is_still_watched() -> None:
 # --- terms, votes, leaders --------------------------------------------------------------------------------------------
 
 
-def test_two_leaders_in_a_term() -> None:
+def test_detects_two_leaders_in_one_term() -> None:
     cluster = start_cluster()
     engine = cluster.nodes["b"]._engine
     engine._core._SyncObj__raftState = 2
@@ -137,7 +137,7 @@ def test_two_leaders_in_a_term() -> None:
         cluster.look()
 
 
-def test_a_leader_without_a_majority() -> None:
+def test_detects_leader_elected_without_majority() -> None:
     cluster = start_cluster()
     cluster.isolate("b")
     engine = cluster.nodes["b"]._engine
@@ -148,7 +148,7 @@ def test_a_leader_without_a_majority() -> None:
         cluster.look()
 
 
-def test_a_second_vote_in_a_term() -> None:
+def test_detects_second_vote_recorded_in_one_term() -> None:
     cluster = start_cluster()
     wal = cluster.wal("b")
     wal.set_term(wal.term + 1, "a")
@@ -157,7 +157,7 @@ def test_a_second_vote_in_a_term() -> None:
         cluster.look()
 
 
-def test_a_second_vote_after_a_restart() -> None:
+def test_detects_second_vote_sent_in_one_term() -> None:
     cluster = start_cluster()
     wal = cluster.wal("b")
     wal.set_term(wal.term + 1, "c")
@@ -167,7 +167,7 @@ def test_a_second_vote_after_a_restart() -> None:
         send_and_check(cluster, "b", "a", VoteReply(wal.term))
 
 
-def test_a_term_goes_back() -> None:
+def test_detects_decreasing_term() -> None:
     cluster = start_cluster()
     wal = cluster.wal("b")
     wal.set_term(wal.term - 1, None)
@@ -175,7 +175,7 @@ def test_a_term_goes_back() -> None:
         cluster.look()
 
 
-def test_a_leader_that_lacks_a_committed_entry() -> None:
+def test_detects_leader_missing_a_committed_entry() -> None:
     cluster = start_cluster()
     cluster.isolate("c")
     leader = cluster.nodes["a"]
@@ -188,7 +188,7 @@ def test_a_leader_that_lacks_a_committed_entry() -> None:
         cluster.look()
 
 
-def test_an_old_commit_that_a_later_leader_lacks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_commit_that_a_later_leader_lacks(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = start_cluster()
     cluster.isolate("a")
     cluster.propose(cluster.nodes["a"], "only here")
@@ -202,7 +202,7 @@ def test_an_old_commit_that_a_later_leader_lacks(monkeypatch: pytest.MonkeyPatch
         cluster.look()
 
 
-def test_a_vote_for_a_candidate_with_an_older_log() -> None:
+def test_detects_vote_for_candidate_with_older_log() -> None:
     cluster = start_cluster()
     cluster.isolate("c")
     cluster.wait(cluster.propose(cluster.nodes["a"], "c does not have this"))
@@ -217,7 +217,7 @@ def test_a_vote_for_a_candidate_with_an_older_log() -> None:
 # --- the log ----------------------------------------------------------------------------------------------------------
 
 
-def test_an_entry_with_another_payload() -> None:
+def test_detects_entry_with_conflicting_payload() -> None:
     cluster = cluster_with_uncommitted("four")
     wal = cluster.wal("b")
     _, index, term = wal.entries[-1]
@@ -227,7 +227,7 @@ def test_an_entry_with_another_payload() -> None:
         cluster.look()
 
 
-def test_an_entry_that_no_leader_made() -> None:
+def test_detects_entry_that_no_leader_created() -> None:
     cluster = start_cluster()
     wal = cluster.wal("b")
     wal.append(data("other"), wal.last_index + 1, wal.last_term)
@@ -235,7 +235,7 @@ def test_an_entry_that_no_leader_made() -> None:
         cluster.look()
 
 
-def test_an_entry_that_a_leader_makes_twice() -> None:
+def test_detects_entry_created_twice() -> None:
     cluster = cluster_with_uncommitted("four")
     wal = cluster.wal("a")
     payload, index, term = wal.entries[-1]
@@ -245,7 +245,7 @@ def test_an_entry_that_a_leader_makes_twice() -> None:
         cluster.look()
 
 
-def test_an_entry_of_a_term_that_its_leader_does_not_lead() -> None:
+def test_detects_leader_appending_in_wrong_term() -> None:
     cluster = start_cluster()
     wal = cluster.wal("a")
     wal.append(data("other"), wal.last_index + 1, wal.last_term - 1)
@@ -253,7 +253,7 @@ def test_an_entry_of_a_term_that_its_leader_does_not_lead() -> None:
         cluster.look()
 
 
-def test_an_entry_after_another_entry_than_elsewhere() -> None:
+def test_detects_entry_with_conflicting_predecessor() -> None:
     ledger = Ledger(Counts())
     ledger.appended("a", data(1), 2, 3, 1)
     assert ledger.appended("b", data(1), 2, 3, None)
@@ -261,30 +261,30 @@ def test_an_entry_after_another_entry_than_elsewhere() -> None:
         ledger.appended("b", data(1), 2, 3, 2)
 
 
-def test_an_entry_that_differs_on_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_entry_that_differs_on_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     write = Wal._write
 
-    def writing(self: Wal, kind: int, index: int, term: int, payload: bytes) -> None:
+    def corrupting_write(self: Wal, kind: int, index: int, term: int, payload: bytes) -> None:
         write(self, kind, index, term, payload.replace(b"four", b"FOUR"))
 
     cluster = start_cluster()
-    monkeypatch.setattr(Wal, "_write", writing)
+    monkeypatch.setattr(Wal, "_write", corrupting_write)
     with expect_violation("log matching", "FOUR"):
         cluster.commit("four")
 
 
-def test_a_log_with_entries_that_no_leader_made() -> None:
+def test_detects_unknown_entry_at_startup() -> None:
     cluster = start_cluster()
     cluster.prepare_log("d", [(b"\x01", 1, 0), (data("other"), 2, 9)])
     with expect_violation("log matching", "starts with entry 2"):
         cluster.start("d")
 
 
-@pytest.mark.parametrize("how", ["truncate", "reset"])
-def test_a_leader_removes_entries(how: str) -> None:
+@pytest.mark.parametrize("method", ["truncate", "reset"])
+def test_detects_leader_removing_entries(method: str) -> None:
     cluster = cluster_with_uncommitted("four")
     wal = cluster.wal("a")
-    if how == "truncate":
+    if method == "truncate":
         wal.truncate_from(wal.last_index)
     else:
         wal.reset(wal.last_index + 1, wal.term)
@@ -292,14 +292,14 @@ def test_a_leader_removes_entries(how: str) -> None:
         cluster.look()
 
 
-def test_removing_an_entry_that_the_leader_also_has() -> None:
+def test_detects_truncation_of_entry_that_leader_holds() -> None:
     cluster = cluster_with_uncommitted("four", "five")
     cluster.wal("b").truncate_from(cluster.wal("b").last_index)
     with expect_violation("no needless truncation", "a leader", "five"):
         cluster.look()
 
 
-def test_removing_the_entries_after_a_snapshot() -> None:
+def test_detects_snapshot_dropping_matching_entries() -> None:
     cluster = cluster_with_uncommitted("four", "five")
     committed, wal = cluster.checks.ledger.commit, cluster.wal("b")
     wal.reset(committed, wal.term_at(committed) or 0)
@@ -310,14 +310,14 @@ def test_removing_the_entries_after_a_snapshot() -> None:
 # --- commit -----------------------------------------------------------------------------------------------------------
 
 
-def test_removing_a_committed_entry() -> None:
+def test_detects_removal_of_committed_entry() -> None:
     cluster = start_cluster()
     cluster.wal("b").truncate_from(cluster.checks.ledger.commit)
     with expect_violation("commit safety", "removes"):
         cluster.look()
 
 
-def test_a_follower_that_commits_before_any_leader() -> None:
+def test_detects_follower_committing_ahead_of_leader() -> None:
     cluster = cluster_with_uncommitted("four")
     engine = cluster.nodes["b"]._engine
     engine._core._SyncObj__raftCommitIndex = cluster.wal("b").last_index
@@ -326,7 +326,7 @@ def test_a_follower_that_commits_before_any_leader() -> None:
         cluster.look()
 
 
-def test_a_follower_that_commits_another_entry() -> None:
+def test_detects_follower_committing_conflicting_entry() -> None:
     ledger = Ledger(Counts())
     ledger.commits([(data(1), 1, 0), (data(2), 2, 5)], 2, 5)
     ledger.check_follower_commit("a", 2, 5)
@@ -334,7 +334,7 @@ def test_a_follower_that_commits_another_entry() -> None:
         ledger.check_follower_commit("a", 2, 4)
 
 
-def test_a_commit_index_goes_back() -> None:
+def test_detects_decreasing_commit_index() -> None:
     cluster = start_cluster()
     engine = cluster.nodes["b"]._engine
     engine._core._SyncObj__raftCommitIndex -= 1
@@ -343,7 +343,7 @@ def test_a_commit_index_goes_back() -> None:
         cluster.look()
 
 
-def test_a_snapshot_goes_back() -> None:
+def test_detects_snapshot_older_than_commit_index() -> None:
     cluster = start_cluster()
     committed, wal = cluster.checks.ledger.commit, cluster.wal("b")
     wal.reset(committed - 1, wal.term_at(committed - 1) or 0)
@@ -351,7 +351,7 @@ def test_a_snapshot_goes_back() -> None:
         cluster.look()
 
 
-def test_a_leader_commits_an_old_term_by_counting() -> None:
+def test_detects_old_term_entry_committed_by_counting() -> None:
     """Figure 8 of the Raft paper: such an entry could still be replaced."""
     cluster = cluster_with_uncommitted("four")
     cluster.network.heal()
@@ -364,7 +364,7 @@ def test_a_leader_commits_an_old_term_by_counting() -> None:
         watch._check_quorum(2, term)
 
 
-def test_a_commit_that_is_on_only_one_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_commit_of_unsynced_entry(monkeypatch: pytest.MonkeyPatch) -> None:
     """Syncs are no-ops, and the checks that would fire before the commit check are disabled."""
     cluster = start_cluster()
     monkeypatch.setattr(ProcessMonitor, "check_promise", lambda *_args: None)
@@ -374,14 +374,14 @@ def test_a_commit_that_is_on_only_one_disk(monkeypatch: pytest.MonkeyPatch) -> N
         cluster.commit("four")
 
 
-def test_a_leader_that_counts_itself_before_its_sync(monkeypatch: pytest.MonkeyPatch) -> None:
-    def counted(self: Guard, peer: str, m: AppendReply, now: float) -> list[Any]:
+def test_detects_leader_counting_itself_before_sync(monkeypatch: pytest.MonkeyPatch) -> None:
+    def unclamped_append_reply(self: Guard, peer: str, reply: AppendReply, now: float) -> list[Any]:
         self._heard_at[peer] = now
-        if m.success:
-            self._acked[peer] = m.next_index - 1
-        return [DeliverAck(peer, m.next_index, m.success)]
+        if reply.success:
+            self._acked[peer] = reply.next_index - 1
+        return [DeliverAck(peer, reply.next_index, reply.success)]
 
-    monkeypatch.setattr(Guard, "_append_reply", counted)
+    monkeypatch.setattr(Guard, "_append_reply", unclamped_append_reply)
     cluster = start_cluster()
     cluster.crash("c")
     run, log = LogSync.run, cluster.wal("a")
@@ -394,35 +394,35 @@ def test_a_leader_that_counts_itself_before_its_sync(monkeypatch: pytest.MonkeyP
 # --- promises to peers ------------------------------------------------------------------------------------------------
 
 
-def test_an_acknowledgement_that_is_not_durable(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_acknowledgement_before_sync(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = start_cluster()
     monkeypatch.setattr(FaultyFile, "sync", lambda _self: None)
     with expect_violation("promises are durable", "acknowledges"):
         cluster.commit("four")
 
 
-def test_a_segment_whose_name_is_not_durable(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_missing_directory_sync(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(FaultyFiles, "sync_dir", lambda _self, _path: None)
     with expect_violation("promises are durable"):
         start_cluster()
 
 
-def test_a_vote_that_is_not_durable(monkeypatch: pytest.MonkeyPatch) -> None:
-    def forgetful(self: Wal, term: int, voted_for: str | None) -> None:
+def test_detects_vote_that_is_not_durable(monkeypatch: pytest.MonkeyPatch) -> None:
+    def set_term_in_memory(self: Wal, term: int, voted_for: str | None) -> None:
         self.term, self.voted_for = term, voted_for
 
-    monkeypatch.setattr(Wal, "set_term", forgetful)
+    monkeypatch.setattr(Wal, "set_term", set_term_in_memory)
     with expect_violation("promises are durable", "its vote"):
         start_cluster()
 
 
-def test_a_term_that_is_not_durable() -> None:
+def test_detects_term_that_is_not_durable() -> None:
     cluster = start_cluster()
     with expect_violation("promises are durable", "in term"):
         send_and_check(cluster, "b", "a", ReadAck(cluster.nodes["b"].term + 1, 1))
 
 
-def test_an_acknowledgement_of_an_entry_that_the_leader_does_not_have() -> None:
+def test_detects_acknowledgement_of_conflicting_entry() -> None:
     cluster = cluster_with_uncommitted("four")
     cluster.crash("c")
     cluster.network.heal()
@@ -442,7 +442,7 @@ def test_an_acknowledgement_of_an_entry_that_the_leader_does_not_have() -> None:
         send_and_check(cluster, "a", leader.config.name, AppendReply(leader.term, index + 1, True))
 
 
-def test_a_leader_that_believes_a_peer_has_more_than_it_has() -> None:
+def test_detects_match_index_beyond_peer_log() -> None:
     cluster = cluster_with_uncommitted("four")
     leader = cluster.nodes["a"]
     leader._engine.deliver_ack("c", leader._wal.last_index + 1, True)
@@ -450,7 +450,7 @@ def test_a_leader_that_believes_a_peer_has_more_than_it_has() -> None:
         cluster.look()
 
 
-def test_a_truncation_that_is_not_written(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_truncation_missing_from_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without the truncation record, later entries do not continue the log on disk."""
     monkeypatch.setattr(Wal, "truncate_from", lambda self, index: self._truncate(index - self.first_index))
     cluster = cluster_with_uncommitted("four", "five")
@@ -465,11 +465,11 @@ def test_a_truncation_that_is_not_written(monkeypatch: pytest.MonkeyPatch) -> No
         cluster.crash("b")
 
 
-@pytest.mark.parametrize("what", ["entries", "vote"])
-def test_a_disk_that_forgets(what: str) -> None:
+@pytest.mark.parametrize("lost", ["entries", "vote"])
+def test_detects_durable_data_lost_on_restart(lost: str) -> None:
     cluster = start_cluster()
     before = {path: bytes(inode.data) for path, inode in cluster.files["b"]._names.items()}
-    if what == "entries":
+    if lost == "entries":
         cluster.commit("four")
     else:
         wal = cluster.wal("b")
@@ -482,27 +482,27 @@ def test_a_disk_that_forgets(what: str) -> None:
         cluster.start("b")
 
 
-@pytest.mark.parametrize("last", [False, True])
-def test_only_damage_in_the_last_batch_looks_like_a_torn_tail(last: bool) -> None:
+@pytest.mark.parametrize("in_last_batch", [False, True])
+def test_only_damage_in_the_last_batch_looks_like_a_torn_tail(in_last_batch: bool) -> None:
     """The node truncates a damaged last batch as a torn tail, which the checks report as a loss."""
     cluster = start_cluster()
     cluster.commit("four")
     cluster.crash("b")
     files, machine = cluster.files["b"], cluster.machines["b"]
     path = files.durable_paths("/data/wal/")[-1]
-    at = files.durable_read(path, 0, 1 << 20).rindex(b"four" if last else b"three")
-    assert cluster.checks.is_in_doubt(machine, path, at) == last
-    files.flip(path, at, 0)
-    if last:
+    offset = files.durable_read(path, 0, 1 << 20).rindex(b"four" if in_last_batch else b"three")
+    assert cluster.checks.is_in_doubt(machine, path, offset) == in_last_batch
+    files.flip(path, offset, 0)
+    if in_last_batch:
         with expect_violation("nothing durable is lost"):
             cluster.start("b")
     else:
-        with pytest.raises(StartupError) as refused:
+        with pytest.raises(StartupError) as caught:
             cluster.start("b")
-        assert refused.value.code == "wal_damaged"
+        assert caught.value.code == "wal_damaged"
 
 
-def test_unsynced_and_conflicting_entries_may_be_lost() -> None:
+def test_unsynced_truncation_is_not_a_violation() -> None:
     """A follower crashes before the truncation of an uncommitted entry is durable."""
     cluster = cluster_with_uncommitted("four", "five")
     cluster.crash("b")
@@ -520,7 +520,7 @@ def test_unsynced_and_conflicting_entries_may_be_lost() -> None:
 # --- uncommitted configurations ---------------------------------------------------------------------------------------
 
 
-def test_a_configuration_that_only_a_dead_member_has_counts() -> None:
+def test_uncommitted_configurations_include_crashed_nodes() -> None:
     """The node would use that configuration after a restart, so the nemesis must take it into account."""
     cluster = start_cluster()
     before = cluster.checks.uncommitted_configurations()
@@ -531,7 +531,9 @@ def test_a_configuration_that_only_a_dead_member_has_counts() -> None:
     cluster.until(lambda: cluster.wal("a").durable_index == last + 1)
     cluster.crash("a")
     assert before == []
-    assert ["".join(m.name for m in found.members) for found in cluster.checks.uncommitted_configurations()] == ["abcd"]
+    assert [
+        "".join(member.name for member in config.members) for config in cluster.checks.uncommitted_configurations()
+    ] == ["abcd"]
     cluster.network.heal()
     cluster.lead("b")
     cluster.commit("another")
@@ -544,7 +546,7 @@ def test_a_configuration_that_only_a_dead_member_has_counts() -> None:
 # --- state ------------------------------------------------------------------------------------------------------------
 
 
-def test_applying_an_uncommitted_entry() -> None:
+def test_detects_applying_uncommitted_entry() -> None:
     cluster = cluster_with_uncommitted("four")
     machine, wal = cluster.nodes["b"].machine, cluster.wal("b")
     payload, index, term = wal.entries[-1]
@@ -553,7 +555,7 @@ def test_applying_an_uncommitted_entry() -> None:
         cluster.look()
 
 
-def test_applying_another_payload_than_the_committed_one() -> None:
+def test_detects_applying_wrong_payload() -> None:
     cluster = start_cluster()
     committed = cluster.checks.ledger.commit
     with expect_broken_rule("state machine safety"):
@@ -562,7 +564,7 @@ def test_applying_another_payload_than_the_committed_one() -> None:
         )
 
 
-def test_an_installed_state_that_is_not_committed() -> None:
+def test_detects_installing_uncommitted_state() -> None:
     cluster = start_cluster()
     machine = cluster.machine("b")
     machine._files.make_dirs("/data/other")
@@ -573,7 +575,7 @@ def test_an_installed_state_that_is_not_committed() -> None:
         cluster.look()
 
 
-def test_a_state_on_disk_that_is_not_committed() -> None:
+def test_detects_uncommitted_state_at_startup() -> None:
     cluster = start_cluster()
     ledger = cluster.checks.ledger
     cluster.crash("b")
@@ -584,40 +586,40 @@ def test_a_state_on_disk_that_is_not_committed() -> None:
         cluster.start("a")
 
 
-def test_regarding_the_whole_log_as_committed_at_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_whole_log_treated_as_committed_at_startup(monkeypatch: pytest.MonkeyPatch) -> None:
     build = RaftNode._build_engine
 
-    def building(self: RaftNode) -> None:
+    def build_and_commit_all(self: RaftNode) -> None:
         build(self)
         self._engine._core._SyncObj__raftCommitIndex = self._wal.last_index
 
     cluster = cluster_with_uncommitted("four")
     cluster.crash("b")
-    monkeypatch.setattr(RaftNode, "_build_engine", building)
+    monkeypatch.setattr(RaftNode, "_build_engine", build_and_commit_all)
     with expect_violation("commit safety", "have committed only up to"):
         cluster.start("b")
 
 
-def test_a_state_beyond_its_log() -> None:
+def test_detects_state_ahead_of_log() -> None:
     cluster = start_cluster()
     del cluster.wal("b").entries[-1]
     with expect_broken_rule("state machine safety"):
         cluster.watch("b")._check_state_at_start()
 
 
-def test_a_result_that_differs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_diverging_results(monkeypatch: pytest.MonkeyPatch) -> None:
     apply = PayloadList.apply
 
-    def applying(self: PayloadList, *args: Any) -> Any:
+    def nondeterministic_apply(self: PayloadList, *args: Any) -> Any:
         return f"{apply(self, *args)} of {id(self)}"
 
     cluster = start_cluster()
-    monkeypatch.setattr(PayloadList, "apply", applying)
+    monkeypatch.setattr(PayloadList, "apply", nondeterministic_apply)
     with expect_violation("replicas equal"):
         cluster.commit("four")
 
 
-def test_a_state_that_differs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_diverging_states(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(PayloadList, "digest", lambda self: str(len(self.payloads)), raising=False)
     cluster = start_cluster()
     cluster.machine("c")._image.payloads.append((0, b"from nowhere"))
@@ -626,15 +628,15 @@ def test_a_state_that_differs(monkeypatch: pytest.MonkeyPatch) -> None:
             cluster.commit(*(f"{number}/{part}" for part in range(32)))
 
 
-def test_a_checkpoint_that_differs_once_installed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_state_diverging_after_snapshot_install(monkeypatch: pytest.MonkeyPatch) -> None:
     restore = PayloadList.restore
 
-    def restoring(self: PayloadList, path: str) -> None:
+    def lossy_restore(self: PayloadList, path: str) -> None:
         restore(self, path)
         self._image.payloads.pop()
 
     monkeypatch.setattr(PayloadList, "digest", lambda self: str(len(self.payloads)), raising=False)
-    monkeypatch.setattr(PayloadList, "restore", restoring)
+    monkeypatch.setattr(PayloadList, "restore", lossy_restore)
     cluster = start_cluster()
     cluster.make_lag("c")
     with expect_violation("replicas equal", "digest"):
@@ -642,7 +644,7 @@ def test_a_checkpoint_that_differs_once_installed(monkeypatch: pytest.MonkeyPatc
         cluster.time.advance(5.0)
 
 
-def test_log_time() -> None:
+def test_detects_log_time_running_ahead_or_backwards() -> None:
     ledger = Ledger(Counts())
     ledger.stamped("a", 3, 5_000, 1.0)
     ledger.stamped("a", 4, 5_000, 2.0)
@@ -656,7 +658,7 @@ def test_log_time() -> None:
 # --- requests ---------------------------------------------------------------------------------------------------------
 
 
-class Requests:
+class RequestRunner:
     """Applies one request per entry to a real state machine, under the exactly-once check."""
 
     def __init__(self) -> None:
@@ -679,8 +681,8 @@ class Requests:
         return opened.session
 
 
-def test_repeated_acknowledged_and_expired_requests_are_no_violation() -> None:
-    requests = Requests()
+def test_duplicate_stale_and_expired_requests_are_not_violations() -> None:
+    requests = RequestRunner()
     session = requests.open()
     put = model.Put(b"key", b"value")
     first = requests.apply(session, 1, 1, put)
@@ -691,33 +693,33 @@ def test_repeated_acknowledged_and_expired_requests_are_no_violation() -> None:
     requests.apply(session, 0, 3, model.KeepSession())
     requests.apply(session, 0, 0, put)
     requests.apply(session, 0, 0, model.CloseSession())
-    assert isinstance(gone := requests.apply(session, 3, 1, put), model.ErrorResult)
-    assert gone.code == "session_expired"
+    assert isinstance(expired := requests.apply(session, 3, 1, put), model.ErrorResult)
+    assert expired.code == "session_expired"
 
 
-def test_a_request_that_must_be_retried_may_still_acknowledge(monkeypatch: pytest.MonkeyPatch) -> None:
-    requests = Requests()
+def test_overloaded_request_may_still_acknowledge_earlier_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+    requests = RequestRunner()
     session, put = requests.open(), model.Put(b"key", b"value")
     requests.apply(session, 1, 1, put)
     monkeypatch.setattr(txn, "execute", lambda *_args: txn.RETRY_LATER)
     responses = [requests.apply(session, seq, seq, put) for seq in (2, 1)]
-    assert [one.code for one in responses] == ["overloaded", "stale_sequence"]
+    assert [response.code for response in responses] == ["overloaded", "stale_sequence"]
     monkeypatch.setattr(Sessions, "admit", lambda *_args: txn.encode_error(Refused("", code="stale_sequence")))
     with expect_broken_rule("exactly once"):
         requests.apply(session, 2, 2, put)
 
 
-def test_a_request_executes_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_request_executed_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Sessions, "store_response", lambda *_args: None)
-    requests = Requests()
+    requests = RequestRunner()
     session = requests.open()
     requests.apply(session, 1, 1, model.Put(b"key", b"value"))
     with expect_broken_rule("exactly once"):
         requests.apply(session, 1, 1, model.Put(b"key", b"value"))
 
 
-def test_an_acknowledged_request_executes(monkeypatch: pytest.MonkeyPatch) -> None:
-    requests = Requests()
+def test_detects_execution_of_acknowledged_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    requests = RequestRunner()
     session = requests.open()
     requests.apply(session, 1, 1, model.Put(b"key", b"value"))
     requests.apply(session, 2, 2, model.Put(b"key", b"value"))
@@ -726,26 +728,26 @@ def test_an_acknowledged_request_executes(monkeypatch: pytest.MonkeyPatch) -> No
         requests.apply(session, 1, 1, model.Put(b"key", b"value"))
 
 
-def test_a_new_request_is_refused_as_stale(monkeypatch: pytest.MonkeyPatch) -> None:
-    requests = Requests()
+def test_detects_new_request_rejected_as_stale(monkeypatch: pytest.MonkeyPatch) -> None:
+    requests = RequestRunner()
     session = requests.open()
     requests.machine._sessions.by_id[session].acked_below = 9
     with expect_broken_rule("exactly once"):
         requests.apply(session, 1, 1, model.Put(b"key", b"value"))
 
 
-def test_a_session_comes_back() -> None:
-    requests = Requests()
+def test_detects_revived_session() -> None:
+    requests = RequestRunner()
     session = requests.open()
-    kept = requests.machine._sessions.by_id[session]
+    saved = requests.machine._sessions.by_id[session]
     requests.apply(session, 0, 0, model.CloseSession())
     requests.apply(session, 1, 1, model.Put(b"key", b"value"))
-    requests.machine._sessions.by_id[session] = kept
+    requests.machine._sessions.by_id[session] = saved
     with expect_broken_rule("exactly once"):
         requests.apply(session, 1, 1, model.Put(b"key", b"value"))
 
 
-def test_a_response_is_missing() -> None:
+def test_detects_missing_response() -> None:
     payload = codec.encode_batch(
         1, [codec.RawBatchItem(1, 1, 1, Raw(codec.encode_request(model.Put(b"k", b"v"))))], versions.VERSION
     )
@@ -756,19 +758,19 @@ def test_a_response_is_missing() -> None:
 # --- responses --------------------------------------------------------------------------------------------------------
 
 
-def test_a_response_with_the_result_of_another_entry(monkeypatch: pytest.MonkeyPatch) -> None:
-    def applied(self: Proposals, index: int, term: int, result: Any) -> None:
+def test_detects_response_from_wrong_entry(monkeypatch: pytest.MonkeyPatch) -> None:
+    def resolve_all(self: Proposals, index: int, term: int, result: Any) -> None:
         waiting, self._by_index = self._by_index, {}
         for _, done in waiting.values():
             done(result, None)
 
     cluster = start_cluster()
-    monkeypatch.setattr(Proposals, "on_applied", applied)
+    monkeypatch.setattr(Proposals, "on_applied", resolve_all)
     with expect_violation("responses", "another request"):
         cluster.commit("four", "five")
 
 
-def test_a_refused_entry_that_is_in_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_rejection_of_appended_entry(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = start_cluster()
     monkeypatch.setattr(Proposals, "on_appended", lambda self, _entries: _reject(self.queued))
     cluster.propose(cluster.nodes["a"], "four")
@@ -776,7 +778,7 @@ def test_a_refused_entry_that_is_in_the_log(monkeypatch: pytest.MonkeyPatch) -> 
         cluster.time.advance(0.1)
 
 
-def test_a_refused_entry_that_is_made_later() -> None:
+def test_detects_append_of_rejected_entry() -> None:
     cluster = start_cluster()
     leader = cluster.nodes["a"]
     entry = data("four")
@@ -787,36 +789,36 @@ def test_a_refused_entry_that_is_made_later() -> None:
         cluster.look()
 
 
-def test_a_read_that_passes_too_early(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_stale_linearizable_read(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = start_cluster()
     cluster.isolate("b")
     cluster.wait(cluster.propose(cluster.nodes["a"], "four"))
     monkeypatch.setattr(ReadIndex, "request", lambda _self, done: done(None))
-    passed: list[KvError | None] = []
-    cluster.nodes["b"].read_index(passed.append)
+    errors: list[KvError | None] = []
+    cluster.nodes["b"].read_index(errors.append)
     with expect_violation("linearizable reads"):
         cluster.look()
-    assert passed == [None]
+    assert errors == [None]
 
 
 # --- the configuration ------------------------------------------------------------------------------------------------
 
 
-def test_a_node_with_another_configuration_than_its_log() -> None:
+def test_detects_configuration_that_differs_from_log() -> None:
     cluster = start_cluster()
     cluster.nodes["b"]._members = Configuration(cluster.nodes["b"].members[:2])
     with expect_violation("configuration", "its log says a b c"):
         cluster.look()
 
 
-def test_an_engine_with_other_voters() -> None:
+def test_detects_engine_with_wrong_voters() -> None:
     cluster = start_cluster()
     cluster.nodes["b"]._engine.set_members({"a", "b"}, {"c"})
     with expect_violation("configuration", "the engine of b"):
         cluster.look()
 
 
-def test_two_changes_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_detects_concurrent_membership_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = start_cluster()
     monkeypatch.setattr(Changes, "_is_change_blocked", lambda _self: False)
     cluster.isolate("a")
@@ -826,7 +828,7 @@ def test_two_changes_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
         cluster.time.advance(0.1)
 
 
-def test_a_change_of_two_voters() -> None:
+def test_detects_change_of_two_voters() -> None:
     check_change("a", configuration("abc"), configuration("abcd"), 5)
     with expect_broken_rule("configuration"):
         check_change("a", configuration("abc"), configuration("abd"), 5)
@@ -835,14 +837,14 @@ def test_a_change_of_two_voters() -> None:
 # --- stopped nodes and final checks -----------------------------------------------------------------------------------
 
 
-def test_a_node_that_stops() -> None:
+def test_detects_unexpected_node_failure() -> None:
     cluster = start_cluster()
     cluster.nodes["b"]._fail(InternalError("two and two made five"))
     with expect_violation("node stopped", "two and two"):
         cluster.look()
 
 
-def test_a_node_that_stops_as_expected() -> None:
+def test_expected_failure_is_tolerated_until_final_check() -> None:
     cluster = start_cluster()
     cluster.machines["b"].expected_failures.add("storage_failed")
     cluster.nodes["b"]._fail_storage(OSError(errno.EIO, "Input/output error"))
@@ -851,14 +853,14 @@ def test_a_node_that_stops_as_expected() -> None:
         cluster.checks.at_end()
 
 
-def test_a_member_that_believes_it_was_removed() -> None:
+def test_detects_member_that_believes_it_was_removed() -> None:
     cluster = start_cluster()
     cluster.nodes["b"]._fail(StartupError("this node was removed", code="removed_from_cluster"))
     with expect_violation("node stopped", "is a member"):
         cluster.look()
 
 
-def test_a_node_that_was_removed_may_stop() -> None:
+def test_removed_node_may_stop() -> None:
     cluster = start_cluster()
     cluster.nodes["a"].remove("c", response := Answer())
     cluster.wait(response)
@@ -867,7 +869,7 @@ def test_a_node_that_was_removed_may_stop() -> None:
     cluster.checks.at_end()
 
 
-def test_a_member_that_is_behind_at_the_end() -> None:
+def test_final_check_detects_lagging_member() -> None:
     cluster = start_cluster()
     cluster.isolate("c")
     cluster.wait(cluster.propose(cluster.nodes["a"], "four"))
@@ -876,7 +878,7 @@ def test_a_member_that_is_behind_at_the_end() -> None:
         cluster.checks.at_end()
 
 
-def test_an_acknowledged_entry_that_is_missing_at_the_end() -> None:
+def test_final_check_detects_missing_acknowledged_entry() -> None:
     cluster = start_cluster()
     cluster.checks.ledger.acknowledged += 1
     with expect_violation("whole at the end", "was acknowledged"):

@@ -11,7 +11,7 @@ from tests.kvstore.raft.fixtures import Answer
 pytestmark = pytest.mark.slow
 
 
-def test_cuts_crashes_and_transfers_break_no_rule() -> None:
+def test_partitions_and_transfers_break_no_rule() -> None:
     cluster = start_cluster("abcde")
     for round_number in range(12):
         names = sorted(cluster.nodes)
@@ -30,7 +30,7 @@ def test_cuts_crashes_and_transfers_break_no_rule() -> None:
     cluster.commit("the end")
 
 
-def test_a_vote_while_the_leader_is_alive() -> None:
+def test_detects_vote_while_leader_is_alive() -> None:
     cluster = start_cluster()
     cluster.nodes["b"]._guard._sticks_to_leader = lambda _now: False  # type: ignore[method-assign]
     with expect_violation("leader stickiness", "b considers a vote for c", "the leader a"):
@@ -40,7 +40,7 @@ def test_a_vote_while_the_leader_is_alive() -> None:
         cluster.look()
 
 
-def test_a_pre_vote_while_the_leader_is_alive() -> None:
+def test_detects_pre_vote_while_leader_is_alive() -> None:
     cluster = start_cluster()
     cluster.silence("a", "c")
     cluster.nodes["b"]._guard._sticks_to_leader = lambda _now: False  # type: ignore[method-assign]
@@ -48,19 +48,19 @@ def test_a_pre_vote_while_the_leader_is_alive() -> None:
         cluster.time.advance(2.0)
 
 
-def test_a_term_that_is_raised_without_a_pre_vote() -> None:
+def test_detects_election_without_pre_vote() -> None:
     cluster = start_cluster()
     with expect_violation("pre-vote", "nobody granted"):
         send_and_check(cluster, "b", "c", RequestVote(cluster.nodes["b"].term + 1, 100, 1))
 
 
-def test_a_transfer_that_nobody_asked_for() -> None:
+def test_detects_unrequested_transfer() -> None:
     cluster = start_cluster()
     with expect_violation("pre-vote", "its leader asked"):
         send_and_check(cluster, "b", "c", RequestVote(cluster.nodes["b"].term + 1, 100, 1, transfer=True))
 
 
-def test_a_leader_that_hears_nobody() -> None:
+def test_detects_isolated_leader_that_keeps_leading() -> None:
     cluster = start_cluster()
     cluster.nodes["a"]._engine._core._SyncObj__conf.leaderFallbackTimeout = 1e9
     cluster.isolate("a")
@@ -68,14 +68,14 @@ def test_a_leader_that_hears_nobody() -> None:
         cluster.time.advance(3.0)
 
 
-def test_an_entry_that_is_sent_again() -> None:
+def test_detects_needless_resend() -> None:
     cluster = start_cluster()
     cluster.nodes["a"]._engine.set_next_index("b", cluster.nodes["a"].status().last_index)
     with expect_violation("appends in order", "to b in term"):
         cluster.commit("more")
 
 
-def test_an_entry_that_may_be_lost_is_sent_again() -> None:
+def test_resend_after_connection_loss_is_allowed() -> None:
     cluster = start_cluster()
     cluster.isolate("b")
     cluster.propose(cluster.nodes["a"], "more")
@@ -86,7 +86,7 @@ def test_an_entry_that_may_be_lost_is_sent_again() -> None:
     cluster.commit("and more")
 
 
-def test_a_leader_that_steps_down_in_time_breaks_no_rule() -> None:
+def test_leader_that_steps_down_in_time_breaks_no_rule() -> None:
     cluster = start_cluster()
     cluster.isolate("a")
     cluster.time.advance(3.0)

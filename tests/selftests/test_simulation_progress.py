@@ -39,36 +39,36 @@ def play(monkeypatch: pytest.MonkeyPatch) -> Play:
     monkeypatch.setattr(world_module, "STEP_DELAY_S", 2.0)
     monkeypatch.setattr(world_module, "OPERATIONS_PER_S", 0.0)
 
-    def playing(script: Script, duration_s: float, mutant: str = "") -> Outcome:
-        async def scripted(nemesis: Nemesis) -> None:
+    def run_script(script: Script, duration_s: float, mutant: str = "") -> Outcome:
+        async def scripted_run(nemesis: Nemesis) -> None:
             await asyncio.sleep(1.0)
             world, leader = nemesis.world, nemesis.world.leader()
             assert leader is not None
-            await script(world, leader, *(one for one in world.machines.values() if one is not leader))
+            await script(world, leader, *(machine for machine in world.machines.values() if machine is not leader))
 
-        monkeypatch.setattr(Nemesis, "_run", scripted)
+        monkeypatch.setattr(Nemesis, "_run", scripted_run)
         return run(Options(seed=1, duration_s=1.0 + duration_s, mutant=mutant, aim="stalled disks"))
 
-    return playing
+    return run_script
 
 
-async def hang_the_leader(world: World, leader: Machine, *_followers: Machine) -> None:
+async def hang_leader_disk(world: World, leader: Machine, *_followers: Machine) -> None:
     world.nemesis._stall_disk(leader, "stalled leader", WRITE_S + 3.0, math.inf, is_gradual=True)
 
 
-def test_a_leader_whose_disk_hangs_must_step_aside(play: Play) -> None:
-    outcome = play(hang_the_leader, WRITE_S + 2.0)
+def test_leader_with_hung_disk_must_step_down(play: Play) -> None:
+    outcome = play(hang_leader_disk, WRITE_S + 2.0)
     assert outcome.violation == ""
     assert outcome.counts.judged_degraded_s > WRITE_S
-    assert play(hang_the_leader, WRITE_S + 2.0, "stalled_leader_stays").rule == "writes during faults"
+    assert play(hang_leader_disk, WRITE_S + 2.0, "stalled_leader_stays").rule == "writes during faults"
 
 
-def test_no_write_is_demanded_without_a_connected_majority(play: Play) -> None:
-    async def kill_one_and_cut_the_other(world: World, leader: Machine, one: Machine, other: Machine) -> None:
-        one.kill()
+def test_writes_are_not_required_without_a_connected_majority(play: Play) -> None:
+    async def break_majority(world: World, leader: Machine, follower: Machine, other: Machine) -> None:
+        follower.kill()
         world.network.cut(other.name, leader.name, one_way=True)
 
-    outcome = play(kill_one_and_cut_the_other, WRITE_S + 2.0)
+    outcome = play(break_majority, WRITE_S + 2.0)
     assert outcome.violation == ""
     assert outcome.counts.judged_s < 1.5  # the time before the script
 
@@ -83,13 +83,13 @@ async def roll_back(world: World, _leader: Machine, follower: Machine, _other: M
     follower.boot()
 
 
-def test_a_follower_that_has_lost_entries_must_catch_up(play: Play) -> None:
+def test_follower_that_lost_entries_must_catch_up(play: Play) -> None:
     outcome = play(roll_back, 4.0)
     assert (outcome.violation, outcome.counts.resends) == ("", 1)
     assert play(roll_back, CATCH_UP_S + 3.0, "lost_entries_are_not_resent").rule == "catching up"
 
 
-def test_no_loss_is_injected_that_could_break_a_promise(play: Play) -> None:
+def test_unsafe_tail_loss_is_not_injected(play: Play) -> None:
     async def script(world: World, leader: Machine, follower: Machine, other: Machine) -> None:
         copy = follower.files.copy()
         other.kill()
@@ -104,7 +104,7 @@ def test_no_loss_is_injected_that_could_break_a_promise(play: Play) -> None:
     assert play(script, 3.0).violation == ""
 
 
-def test_lost_entries_that_no_fault_explains(play: Play) -> None:
+def test_unexplained_lost_entries_are_a_false_alarm(play: Play) -> None:
     async def script(world: World, leader: Machine, follower: Machine, other: Machine) -> None:
         await roll_back(world, leader, follower, other)
         follower.terms_with_losses.clear()
@@ -122,7 +122,7 @@ def damage_state(machine: Machine) -> None:
     machine.storage.damage = "a read has failed"
 
 
-def test_a_repair_that_no_fault_explains(play: Play) -> None:
+def test_unexplained_repair_is_a_false_alarm(play: Play) -> None:
     async def script(_world: World, _leader: Machine, follower: Machine, _other: Machine) -> None:
         damage_state(follower)
         follower.has_damaged_state = False
@@ -132,33 +132,33 @@ def test_a_repair_that_no_fault_explains(play: Play) -> None:
     assert "the checksum of" in outcome.violation
 
 
-def test_a_repair_turns_to_another_voter_when_its_sender_dies(play: Play, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repair_switches_to_another_voter_when_sender_dies(play: Play, monkeypatch: pytest.MonkeyPatch) -> None:
     offers: list[str] = []
-    offered = Repair.snapshot_offered
+    snapshot_offered = Repair.snapshot_offered
     finished = []
 
     async def script(world: World, leader: Machine, damaged: Machine, other: Machine) -> None:
         has_offer = asyncio.Event()
 
-        def note_offer(repair: Repair, peer: str, checkpoint: Checkpoint) -> KvError | None:
+        def record_offer(repair: Repair, peer: str, checkpoint: Checkpoint) -> KvError | None:
             offers.append(peer)
             has_offer.set()
-            return offered(repair, peer, checkpoint)
+            return snapshot_offered(repair, peer, checkpoint)
 
-        monkeypatch.setattr(Repair, "snapshot_offered", note_offer)
+        monkeypatch.setattr(Repair, "snapshot_offered", record_offer)
         damage_state(damaged)
         damaged.kill()
         damaged.boot()  # it cannot open its state, so it does not vote until it is repaired
         await has_offer.wait()
-        sender, helper = (leader, other) if offers == [leader.name] else (other, leader)
+        sender, survivor = (leader, other) if offers == [leader.name] else (other, leader)
         sender.kill()
-        assert helper.node is not None
-        assert helper.process is not None
+        assert survivor.node is not None
+        assert survivor.process is not None
         request = messages.encode(messages.SnapshotRequest(0, 0))
         for _ in range(40):  # as when a leader has compacted entries that the damaged node needs
-            helper.process.run(helper.node.raft.received, damaged.name, request)
+            survivor.process.run(survivor.node.raft.received, damaged.name, request)
             await asyncio.sleep(0.1)
-        assert offers == [sender.name, helper.name], "a declined snapshot must not be reoffered immediately"
+        assert offers == [sender.name, survivor.name], "a declined snapshot must not be reoffered immediately"
         await world.wait(world.leader, 15.0, "a leader, which needs the repaired node's vote")
         finished.append(True)
 
@@ -166,7 +166,7 @@ def test_a_repair_turns_to_another_voter_when_its_sender_dies(play: Play, monkey
     assert finished
 
 
-def test_replicas_that_are_said_to_differ(play: Play) -> None:
+def test_digest_mismatch_is_a_false_alarm(play: Play) -> None:
     async def script(_world: World, *machines: Machine) -> None:
         for machine in machines:
             assert machine.node is not None

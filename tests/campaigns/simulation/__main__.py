@@ -15,10 +15,10 @@ from rich.console import Console
 
 from tests.campaigns.simulation.faults.aims import AIMS
 from tests.campaigns.simulation.faults.nemesis import FAULTS
-from tests.campaigns.simulation.report.campaign import campaign, nodes_of
+from tests.campaigns.simulation.report.campaign import campaign, nodes_for_seed
 from tests.campaigns.simulation.report.outcome import Options, Outcome
 from tests.campaigns.simulation.report.shrink import shrink
-from tests.campaigns.simulation.report.terminal import Display, coloured, print_outcome, print_summary
+from tests.campaigns.simulation.report.terminal import Display, highlight_line, print_outcome, print_summary
 
 EPILOG = """
 Exits with 0 on success, 1 on a violation or if a full campaign misses a coverage floor, and 130 if interrupted.
@@ -68,7 +68,7 @@ def parse_args(arguments: list[str]) -> argparse.Namespace:
     if options.jobs < 1 or options.duration <= 0 or (options.seeds is not None and options.seeds < 1):
         parser.error("--seeds, --jobs and --duration must be greater than 0")
     sizes, without = aim.nodes_for, aim.without
-    options.nodes_for = {None: sizes, "both": nodes_of}.get(options.nodes, lambda _seed: int(options.nodes))
+    options.nodes_for = {None: sizes, "both": nodes_for_seed}.get(options.nodes, lambda _seed: int(options.nodes))
     if options.without is not None:
         without = tuple(kind.strip() for kind in options.without.split(",") if kind.strip())
     options.without = without
@@ -132,7 +132,7 @@ def run_campaign(options: argparse.Namespace, console: Console) -> int:
             _load_runner(),
             runs,
             options.jobs,
-            noted=display.noted,
+            on_outcome=display.noted,
             tick=display.tick,
             fail_fast=options.fail_fast,
         )
@@ -144,18 +144,18 @@ def run_campaign(options: argparse.Namespace, console: Console) -> int:
 
 def replay(options: argparse.Namespace, console: Console) -> int:
     from tests.campaigns.simulation.cluster.world import run
-    from tests.campaigns.simulation.report.tap import tapped
+    from tests.campaigns.simulation.report.tap import tracing
 
     run_options = _run_options(options, options.seed)
     began_s = time.perf_counter()
 
     def print_line(line: str) -> None:
         if console.is_terminal:
-            console.print(coloured(line), soft_wrap=True)
+            console.print(highlight_line(line), soft_wrap=True)
         else:
             print(line)
 
-    with tapped(print_line, every_message=options.verbose):
+    with tracing(print_line, every_message=options.verbose):
         outcome = run(run_options, print_line)
     print_outcome(console, outcome, time.perf_counter() - began_s)
     return 1 if outcome.rule else 0

@@ -53,7 +53,7 @@ from tests.campaigns.simulation.cluster.loop import VirtualLoop
 from tests.campaigns.simulation.cluster.machine import Machine
 from tests.campaigns.simulation.faults.aims import AIMS
 from tests.campaigns.simulation.faults.nemesis import Nemesis
-from tests.campaigns.simulation.report.autopsy import autopsy_of
+from tests.campaigns.simulation.report.autopsy import violation_report
 from tests.campaigns.simulation.report.outcome import Counts, Options, Outcome, Violation
 from tests.campaigns.simulation.report.story import Story
 from tests.support.checkers.history import History
@@ -117,7 +117,7 @@ def run(options: Options, print_line: Callable[[str], None] | None = None) -> Ou
     outcome.real_s = real_time.perf_counter() - start_s
     if violation is not None:
         outcome.rule, outcome.violation = violation.rule, violation.message
-        outcome.story = autopsy_of(world, violation)
+        outcome.story = violation_report(world, violation)
     return outcome
 
 

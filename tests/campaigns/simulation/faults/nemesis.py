@@ -97,13 +97,13 @@ FAULTS: dict[str, float] = {
 # that may never happen.
 KINDS_MIN = 8
 # Faults that are counted when they take effect, even though their method returns True.
-STRIKE_LATER = frozenset({"stall", "hasty removal"})
+COUNTED_LATER = frozenset({"stall", "hasty removal"})
 # Faults that need a second node.
-NEED_TWO = frozenset({"delay", "slow link", "reset", "duplicate", "one way", "graceful transfer", "replace"})
+MULTI_NODE_FAULTS = frozenset({"delay", "slow link", "reset", "duplicate", "one way", "graceful transfer", "replace"})
 # Faults become this many times rarer once a run exceeds its planned duration.
-PEACE = 4.0
+OVERTIME_BACKOFF = 4.0
 # An ambush waits for a logged event that contains one of these strings.
-MOMENTS = (
+AMBUSH_EVENTS = (
     "became leader",
     "became leader",
     "became follower",
@@ -113,35 +113,35 @@ MOMENTS = (
     "up",
 )
 # Messages saved per link for the `duplicate` fault.
-KEPT_MESSAGES = 12
+SAVED_MESSAGES_MAX = 12
 # A disk stays full until a write fails, or for at most `FULL_MAX_S`. Freed space is periodically refilled.
-FULL_MAX_S, FILL_EVERY_S = 15.0, 0.5
+FULL_MAX_S, REFILL_INTERVAL_S = 15.0, 0.5
 # Range of disk stall durations. It straddles the 10 s after which a node gives up on its disk.
-STALLED_S = (2.0, 14.0)
+DISK_STALL_RANGE_S = (2.0, 14.0)
 # A gradual stall starts with slow syncs, so that the node moves them to a thread and its loop keeps running.
-SLUGGISH_SYNC_S, SLUGGISH_S = 0.1, 1.0
+ONSET_SYNC_S, ONSET_S = 0.1, 1.0
 # How long a fault must last for the liveness check to detect that writes are failing.
-TRIAL_S = progress.WRITE_S + 2 * SLUGGISH_S
+FAILOVER_S = progress.WRITE_S + 2 * ONSET_S
 # Probability of a quiet period after a lost log tail. Without one, the next election would mask a stuck follower.
-CALM_SHARE = 0.3
+QUIET_PROBABILITY = 0.3
 
 
 # Client requests saved for replay.
-KEPT_REQUESTS = 16
+SAVED_REQUESTS_MAX = 16
 # Long enough for an election or two, with enough jitter to reorder messages across links.
-ECHOES_S, ECHO_JITTER_S = 3.0, 0.3
+ECHO_S, ECHO_JITTER_S = 3.0, 0.3
 # Just long enough for the other nodes to elect a new leader.
-MAROONED_S = 1.3
+LEADER_PARTITION_S = 1.3
 # A sync slow enough to be moved to a thread, and how long disks stay slow after the partition heals.
-SLOW_SYNC_S, SLOW_AFTER_S = 0.2, 2.0
+SLOW_SYNC_S, SLOW_AFTER_HEAL_S = 0.2, 2.0
 # Interval and limit for attempts to transfer leadership back to a deposed leader.
-CALL_BACK_S, CALL_BACKS_MAX = 0.03, 120
+REINSTATE_INTERVAL_S, REINSTATE_ATTEMPTS_MAX = 0.03, 120
 # Size and duration of a burst of reads. The clients keep writing throughout.
 BURST_READS, BURST_S = 600, 1.0
 # How long the reinstated leader's companion is paused while old messages are replayed.
-SLEEPS_S = 0.5
+COMPANION_PAUSE_S = 0.5
 # Recent messages saved per node.
-KEPT_HEARD = 40
+RECENT_MESSAGES_MAX = 40
 # Number of junk messages, and the period over which they are mixed with real traffic.
 JUNK_MESSAGES, JUNK_S = 12, 0.5
 # Upper bounds on the file operations before an injected crash. An install takes 8, and a restart about 20.
@@ -151,24 +151,24 @@ REPAIR_OPERATIONS = 30
 # A swap closes the log and installs the replacement. A rewrite records the damage and rewrites the log.
 SWAP_OPERATIONS, REWRITE_OPERATIONS = 20, 14
 # Maximum delay of a power loss after a restart, and after the removal of a segment.
-REPRIEVE_S, MOMENT_S = 1.0, 0.01
+LOSS_AFTER_BOOT_S, LOSS_AFTER_REMOVAL_S = 1.0, 0.01
 # Clock reads that the `stall` fault affects (a few busy seconds' worth), and each stall's probability and length. A
 # stall exceeds the 0.1 s that the engine spends on commands in one tick.
-STALL_READINGS, STALL_SHARE, STALL_S = 400, 0.02, 0.15
+STALL_READINGS, STALL_PROBABILITY, STALL_S = 400, 0.02, 0.15
 # Enough attempts to hit a suitable byte, even if only record headers qualify.
-FLIP_DRAWS = 64
+FLIP_ATTEMPTS = 64
 # Streams to interrupt per fault, because partial revisions are rare.
-CUTS = 3
+STREAM_CUTS = 3
 # Undecodable frames: invalid or truncated msgpack, non-arrays, unknown or engine-internal types, wrong field counts or
 # types, and out-of-range indexes or terms.
-UNREADABLE: tuple[bytes, ...] = (
+MALFORMED_FRAMES: tuple[bytes, ...] = (
     b"\xc1",
     b"\xdc",
     b"\x91" * 3000,
     messages.encode(messages.AppendEntries(1, 1, 1, 1, ((1, b"\x01"),)))[:-1],
     *(
-        msgspec.msgpack.encode(words)
-        for words in (
+        msgspec.msgpack.encode(value)
+        for value in (
             None,
             {"type": "apply_command", "command": b"\x00"},
             {"type": "append_entries", "transmission": "start", "data": b""},
@@ -195,12 +195,12 @@ UNREADABLE: tuple[bytes, ...] = (
 )
 
 
-def _is_in_a_header(content: bytes, offset: int) -> bool:
+def _is_in_header(content: bytes, offset: int) -> bool:
     """Return whether `offset` appears to be inside a log record's header."""
     return record_format._MAGIC in content[max(0, offset + 1 - record_format.RECORD_HEADER_BYTES) : offset]
 
 
-def _term_of_a_refusal(body: bytes) -> int:
+def _rejection_term(body: bytes) -> int:
     """Return the term of an append rejection, or 0 for any other message."""
     try:
         message = messages.decode(body)
@@ -209,7 +209,7 @@ def _term_of_a_refusal(body: bytes) -> int:
     return message.term if isinstance(message, messages.AppendReply) and not message.success else 0
 
 
-class _OldConnection:
+class _StubConnection:
     """A stub connection for a replayed request. A `Write` that turns out to be read-only needs one."""
 
     congested = False
@@ -221,9 +221,9 @@ class _OldConnection:
 class _CutReceivers:
     """Wraps a client's receivers, and drops every frame that arrives after the stream has been cut."""
 
-    def __init__(self, receivers: Any, may_cut: Callable[[], bool]) -> None:
+    def __init__(self, receivers: Any, try_cut: Callable[[], bool]) -> None:
         self._receivers = receivers
-        self._may_cut = may_cut
+        self._may_cut = try_cut
         self._is_cut = False
 
     def __getattr__(self, name: str) -> Any:
@@ -237,10 +237,10 @@ class _CutReceivers:
         return is_known
 
 
-RULE = "one identity"
+IDENTITY_RULE = "one identity"
 # A bootstrap takes a few round trips.
 BOOTSTRAP_S = 0.1
-_LOOK_S = 0.05
+_POLL_INTERVAL_S = 0.05
 
 
 class Nemesis:
@@ -249,8 +249,8 @@ class Nemesis:
     def __init__(self, world: World) -> None:
         self.world = world
         self.chance = chance = Random(world.chance.getrandbits(64))
-        without = {*world.options.without, *(NEED_TWO if world.options.nodes == 1 else ())}
-        kinds = [kind for kind in FAULTS if kind not in without]
+        excluded = {*world.options.without, *(MULTI_NODE_FAULTS if world.options.nodes == 1 else ())}
+        kinds = [kind for kind in FAULTS if kind not in excluded]
         self.kinds = sorted(chance.sample(kinds, chance.randint(min(KINDS_MIN, len(kinds)), len(kinds))))
         self._mean_pause_s = world.aim.pause_s or chance.choice([0.5, 1.0, 2.0])
         self._methods: dict[str, Callable[[], object]] = {
@@ -307,14 +307,16 @@ class Nemesis:
         world, chance = self.world, self.chance
         while True:
             # A run is extended when its clients were starved, so back off.
-            is_late = world.time.now_s > world.options.duration_s
-            await asyncio.sleep(chance.expovariate(1.0 / self._mean_pause_s) * (PEACE if is_late else 1.0))
+            is_overtime = world.time.now_s > world.options.duration_s
+            await asyncio.sleep(
+                chance.expovariate(1.0 / self._mean_pause_s) * (OVERTIME_BACKOFF if is_overtime else 1.0)
+            )
             if world.is_over:
                 return
             if world.time.now_s < self._calm_until_s:
                 continue
             kind = chance.choices(self.kinds, self._weights)[0]
-            if self._methods[kind]() is not False and kind not in STRIKE_LATER:
+            if self._methods[kind]() is not False and kind not in COUNTED_LATER:
                 self._struck(kind)
 
     def _struck(self, kind: str) -> None:
@@ -346,12 +348,12 @@ class Nemesis:
         leader = self.world.leader()
         if leader is not None and self.chance.random() < 0.4:
             return leader
-        up = self._up()
-        return self.chance.choice(up) if up else None
+        running = self._up()
+        return self.chance.choice(running) if running else None
 
     def _pair(self) -> tuple[str, str]:
-        one, other = self.chance.sample(list(self.world.machines), 2)
-        return one, other
+        first, second = self.chance.sample(list(self.world.machines), 2)
+        return first, second
 
     def _some_time_s(self) -> float:
         """Return a random duration, from a few milliseconds to long enough to require a snapshot."""
@@ -383,14 +385,14 @@ class Nemesis:
         committed = world.checks.ledger.configuration
         if committed is None or world.operator.is_busy:
             return False
-        in_force = [machine.node.raft.members for machine in world.machines.values() if machine.node is not None]
+        in_use = [machine.node.raft.members for machine in world.machines.values() if machine.node is not None]
         on_disks = [configuration.members for configuration in world.checks.uncommitted_configurations()]
-        return all(self._could_lose(victim, members) for members in (committed.members, *in_force, *on_disks))
+        return all(self._could_lose(victim, members) for members in (committed.members, *in_use, *on_disks))
 
     def _could_lose(self, victim: Machine, members: Collection[Member]) -> bool:
         world = self.world
         voters = [member for member in members if member.voter]
-        left = [
+        survivors = [
             member
             for member in voters
             if (machine := world.machines.get(member.name)) is not None
@@ -398,7 +400,7 @@ class Nemesis:
             and not (machine is victim or machine.is_removed)
             and member.node_id == world.checks.newest_id(member.name) != ""
         ]
-        return 2 * len(left) > len(voters)
+        return 2 * len(survivors) > len(voters)
 
     # --- the network --------------------------------------------------------------------------------------------------
 
@@ -411,9 +413,9 @@ class Nemesis:
         here, there = self._pair()
         self._link(here, there, bytes_per_s=self.chance.choice([2_000, 20_000]))
 
-    def _link(self, here: str, there: str, **condition: float) -> None:
-        self._tell("link", here=here, there=there, **condition)
-        self.world.network.set_link(here, there, **condition)
+    def _link(self, here: str, there: str, **settings: float) -> None:
+        self._tell("link", here=here, there=there, **settings)
+        self.world.network.set_link(here, there, **settings)
         self.world.later(self._some_time_s(), self.world.network.clear_link, here, there)
 
     def _reset(self) -> None:
@@ -458,13 +460,13 @@ class Nemesis:
 
     def _cut(self, pairs: list[tuple[str, str]], one_way: bool = False, for_s: float | None = None) -> None:
         network = self.world.network
-        nodes = [f"{here}{'>' if one_way else '-'}{there}" for here, there in pairs if here[0] == there[0] == "n"]
-        self._tell("cut", links=" ".join(nodes) or pairs[0][0])
+        peer_links = [f"{here}{'>' if one_way else '-'}{there}" for here, there in pairs if here[0] == there[0] == "n"]
+        self._tell("cut", links=" ".join(peer_links) or pairs[0][0])
         for here, there in pairs:
             network.cut(here, there, one_way=one_way)
 
         def heal() -> None:
-            self._tell("healed", links=" ".join(nodes) or pairs[0][0])
+            self._tell("healed", links=" ".join(peer_links) or pairs[0][0])
             for here, there in pairs:
                 network.uncut(here, there, one_way=one_way)
 
@@ -484,7 +486,7 @@ class Nemesis:
     def _again(self, sender: str, receiver: str, body: bytes) -> None:
         machine = self.world.machines.get(receiver)
         if machine is not None and machine.process is not None and machine.node is not None:
-            if sender in self.world.machines and (term := _term_of_a_refusal(body)):
+            if sender in self.world.machines and (term := _rejection_term(body)):
                 # Real connections never repeat a rejection, so the leader may mistake it for lost entries.
                 self.world.machines[sender].terms_with_losses.add(term)
             machine.process.run(machine.node.raft.received, sender, body)
@@ -502,15 +504,15 @@ class Nemesis:
         raft, receiver = node.raft, machine.name
         received = raft.received
 
-        def keep(sender: str, body: bytes) -> None:
-            kept = self._kept.setdefault((sender, receiver), [])
-            kept.append(body)
-            if len(kept) > KEPT_MESSAGES:
+        def received_hook(sender: str, body: bytes) -> None:
+            saved = self._kept.setdefault((sender, receiver), [])
+            saved.append(body)
+            if len(saved) > SAVED_MESSAGES_MAX:
                 # Evict at random, so that some very old messages survive.
-                del kept[self.chance.randrange(KEPT_MESSAGES)]
+                del saved[self.chance.randrange(SAVED_MESSAGES_MAX)]
             received(sender, body)
 
-        raft.received = keep
+        raft.received = received_hook
 
     # --- processes ----------------------------------------------------------------------------------------------------
 
@@ -563,30 +565,30 @@ class Nemesis:
 
     def _ambush(self) -> bool:
         """Inject a fault at, or just after, a randomly chosen log event."""
-        moment = self.chance.choice(MOMENTS)
-        how = self.chance.choice(["lose power", "kill", "stop", "isolate", "pause"])
+        event = self.chance.choice(AMBUSH_EVENTS)
+        action = self.chance.choice(["lose power", "kill", "stop", "isolate", "pause"])
         delay_s = self.chance.choice([0.0, 0.001, 0.005, 0.03, 0.1]) * self.chance.random()
 
-        def strike(machine: Machine) -> None:
-            self.world.later(delay_s, self._strike, machine, how)
+        def on_event(machine: Machine) -> None:
+            self.world.later(delay_s, self._strike, machine, action)
 
-        self._tell("ambush set", moment=moment, how=how)
-        self.world.ambush(moment, strike)
+        self._tell("ambush set", moment=event, how=action)
+        self.world.ambush(event, on_event)
         return False
 
-    def _strike(self, machine: Machine, how: str) -> None:
+    def _strike(self, machine: Machine, action: str) -> None:
         if not machine.is_up or self.world.is_over:
             return
-        self._tell("ambush triggered", name=machine.name, how=how)
+        self._tell("ambush triggered", name=machine.name, how=action)
         self._struck("ambush")
-        if how == "stop":
+        if action == "stop":
             self._stop_soon(machine, 8, "")
-        elif how == "isolate":
+        elif action == "isolate":
             self._cut([(machine.name, other) for other in self._hosts() if other != machine.name])
-        elif how == "pause":
+        elif action == "pause":
             machine.block(self._some_time_s())
         else:
-            machine.lose_power() if how == "lose power" else machine.kill()
+            machine.lose_power() if action == "lose power" else machine.kill()
             self._boot_later(machine, self._some_time_s())
 
     def _restart(self) -> bool:
@@ -624,17 +626,17 @@ class Nemesis:
         self._tell("slow disk", name=victim.name, mean_s=mean_s)
         chance = self.chance
 
-        def takes_s() -> float:
+        def sync_duration_s() -> float:
             self.met(victim, "slow disk")
             return min(3.0 * mean_s, chance.expovariate(1.0 / mean_s))
 
-        def fast() -> None:
+        def heal() -> None:
             victim.files.sync_takes = None
             self._due.discard((victim, "slow disk"))
 
         self._due.add((victim, "slow disk"))
-        victim.files.sync_takes = takes_s
-        self.world.later(self._some_time_s(), fast)
+        victim.files.sync_takes = sync_duration_s
+        self.world.later(self._some_time_s(), heal)
         return False
 
     def _stalled_disk(self) -> bool:
@@ -642,41 +644,41 @@ class Nemesis:
         victim = self._victim()
         if victim is not None:
             path = self.chance.choice([DATA_DIR, DATA_DIR, STATE_DIR])
-            for_s, is_gradual = self.chance.uniform(*STALLED_S), self.chance.random() < 0.5
+            for_s, is_gradual = self.chance.uniform(*DISK_STALL_RANGE_S), self.chance.random() < 0.5
             self._stall_disk(victim, "stalled disk", for_s, self._stalled_sync_s(), path, is_gradual=is_gradual)
         return False
 
     def _stalled_leader(self) -> bool:
-        def strike(leader: Machine) -> None:
-            for_s = self.chance.uniform(TRIAL_S, STALLED_S[1])
+        def inject(leader: Machine) -> None:
+            for_s = self.chance.uniform(FAILOVER_S, DISK_STALL_RANGE_S[1])
             self._stall_disk(leader, "stalled leader", for_s, self._stalled_sync_s(), is_gradual=True)
 
-        self._put_on_trial(strike)
+        self._put_on_trial(inject)
         return False
 
     def _lost_minority(self) -> bool:
         """Crash, pause or partition the largest possible minority, including the leader."""
 
-        def strike(leader: Machine) -> None:
+        def inject(leader: Machine) -> None:
             others = [machine for machine in self._up() if machine is not leader]
             for victim in (leader, *self.chance.sample(others, max(0, len(others) // 2 - 1))):
-                how = self.chance.choice(["lose power", "pause", "isolate", "mute", "deaf"])
-                self._tell("temporary outage", name=victim.name, how=how)
+                action = self.chance.choice(["lose power", "pause", "isolate", "mute", "deaf"])
+                self._tell("temporary outage", name=victim.name, how=action)
                 links = [(victim.name, other) for other in self.world.machines if other != victim.name]
-                if how == "lose power":
+                if action == "lose power":
                     victim.lose_power()
-                    self._boot_later(victim, TRIAL_S)
-                elif how == "pause":
-                    victim.block(TRIAL_S)
+                    self._boot_later(victim, FAILOVER_S)
+                elif action == "pause":
+                    victim.block(FAILOVER_S)
                 elif links:
-                    links = [(there, here) for here, there in links] if how == "deaf" else links
-                    self._cut(links, one_way=how != "isolate", for_s=TRIAL_S)
+                    links = [(there, here) for here, there in links] if action == "deaf" else links
+                    self._cut(links, one_way=action != "isolate", for_s=FAILOVER_S)
             self._struck("lost minority")
 
-        self._put_on_trial(strike)
+        self._put_on_trial(inject)
         return False
 
-    def _put_on_trial(self, strike: Callable[[Machine], None]) -> None:
+    def _put_on_trial(self, inject: Callable[[Machine], None]) -> None:
         """Let the cluster recover, then call `inject` on its leader.
 
         No other fault starts for a further `FAILOVER_S`, so the remaining nodes form a healthy majority that must take
@@ -684,12 +686,14 @@ class Nemesis:
         """
         world, recover_s = self.world, progress.HEALTHY_S - progress.WRITE_S
 
-        def begin() -> None:
+        def inject_on_leader() -> None:
             if (leader := world.leader()) is not None:
-                strike(leader)
+                inject(leader)
 
-        if world.time.now_s + recover_s + TRIAL_S < world.options.duration_s and self._keep_calm(recover_s + TRIAL_S):
-            world.later(recover_s, begin)
+        if world.time.now_s + recover_s + FAILOVER_S < world.options.duration_s and self._keep_calm(
+            recover_s + FAILOVER_S
+        ):
+            world.later(recover_s, inject_on_leader)
 
     def _keep_calm(self, for_s: float) -> bool:
         """Suspend new faults for `duration_s`, so that the liveness checks can reach a verdict.
@@ -702,7 +706,7 @@ class Nemesis:
         return True
 
     def _slow_disks_everywhere(self) -> bool:
-        for_s, sync_s = self.chance.uniform(*STALLED_S), self.chance.choice([0.3, 1.2, 4.0])
+        for_s, sync_s = self.chance.uniform(*DISK_STALL_RANGE_S), self.chance.choice([0.3, 1.2, 4.0])
         for machine in self.world.machines.values():
             self._stall_disk(machine, "slow disks everywhere", for_s, sync_s, is_gradual=self.chance.random() < 0.5)
         return False
@@ -719,8 +723,8 @@ class Nemesis:
         stall = Stall(world.time.now_s + for_s, sync_s, path, kind)
         self._tell("disk stalls", name=victim.name, for_s=f"{for_s:.1f}", sync_s=sync_s, path=path, gradual=is_gradual)
         self._due.add((victim, kind))
-        victim.stall = stall._replace(sync_s=SLUGGISH_SYNC_S)
-        world.later(SLUGGISH_S if is_gradual else 0.0, setattr, victim, "stall", stall)
+        victim.stall = stall._replace(sync_s=ONSET_SYNC_S)
+        world.later(ONSET_S if is_gradual else 0.0, setattr, victim, "stall", stall)
 
     def _slow_apply(self) -> bool:
         victim = self._victim()
@@ -729,12 +733,12 @@ class Nemesis:
         victim.apply_takes_s = self.chance.choice([0.005, 0.03, 0.1])
         self._tell("slow apply", name=victim.name, seconds=victim.apply_takes_s)
 
-        def fast() -> None:
+        def heal() -> None:
             victim.apply_takes_s = 0.0
             self._due.discard((victim, "slow apply"))
 
         self._due.add((victim, "slow apply"))
-        self.world.later(self._some_time_s(), fast)
+        self.world.later(self._some_time_s(), heal)
         return False
 
     def _failing_sync(self) -> bool:
@@ -768,7 +772,7 @@ class Nemesis:
         capacity_bytes = files.used_bytes + free_bytes
         if files.capacity_bytes is None or files.capacity_bytes > capacity_bytes:
             files.capacity_bytes = capacity_bytes
-        self.world.later(FILL_EVERY_S, self._fill, victim, free_bytes, until_s)
+        self.world.later(REFILL_INTERVAL_S, self._fill, victim, free_bytes, until_s)
 
     def _free_space(self, machine: Machine) -> None:
         machine.files.capacity_bytes = None
@@ -778,13 +782,13 @@ class Nemesis:
     def _restart_failed(self, machine: Machine) -> None:
         """Restart the node after a delay if it is still failing, as an operator would."""
 
-        def look() -> None:
+        def restart() -> None:
             node = machine.node
             if node is not None and node.raft.failure is not None:
                 machine.switch_off()
             self._boot(machine)
 
-        self.world.later(self._some_time_s(), look)
+        self.world.later(self._some_time_s(), restart)
 
     def _flipped_byte(self) -> bool:
         """Flip a bit in a stopped node's synced file. If it needs the file, it must repair it or refuse to start."""
@@ -792,26 +796,26 @@ class Nemesis:
         if victim is None or not self._may_break(victim):
             return False
         victim.kill()
-        where = self._flip(victim)
-        self._tell("a bit flips", name=victim.name, where=where or "nowhere")
-        if where.startswith(f"{STATE_DIR}/"):
+        location = self._flip(victim)
+        self._tell("a bit flips", name=victim.name, where=location or "nowhere")
+        if location.startswith(f"{STATE_DIR}/"):
             self._expect_repair(victim)
-        elif where:
+        elif location:
             victim.is_rotten = True
             victim.expected_failures |= {"wal_damaged", "state_damaged", "data_format_newer"}
         self._boot_later(victim, self._some_time_s())
-        return bool(where)
+        return bool(location)
 
     def _bit_rot(self) -> bool:
         """Flip a bit in a running node's state, to be found by a read, a snapshot or a scrub."""
         victim = self._victim()
         if victim is None or "down" in victim.faults() or not victim.is_intact or not self._may_break(victim):
             return False
-        where = victim.storage.rot(self.chance, self.chance.choice([0.0, 0.0, 0.01, 0.3]))
-        if where:
-            self._tell("a bit flips while the node runs", name=victim.name, where=where)
+        location = victim.storage.rot(self.chance, self.chance.choice([0.0, 0.0, 0.01, 0.3]))
+        if location:
+            self._tell("a bit flips while the node runs", name=victim.name, where=location)
             self._expect_repair(victim)
-        return bool(where)
+        return bool(location)
 
     def _expect_repair(self, victim: Machine) -> None:
         """Mark the state as damaged. Usually delete earlier quarantined files, and sometimes interrupt the repair."""
@@ -834,14 +838,14 @@ class Nemesis:
         watch = self.world.checks.watches[victim.name]
         if not watch.alive or len(watch.entries) < 2:
             return False
-        at = chance.randrange(1, len(watch.entries))  # the first entry may be a placeholder
-        payload, index, _ = watch.entries[at]
-        in_payload = chance.randrange(-record_format.RECORD_HEADER_BYTES, len(payload))
-        is_redundant = in_payload >= 0 and index <= watch.flushed
-        place = watch.disk.locate(watch.wal._positions[at] + record_format.RECORD_HEADER_BYTES + in_payload)
-        if place is None or not (is_redundant or self._may_break(victim)):
+        slot = chance.randrange(1, len(watch.entries))  # the first entry may be a placeholder
+        payload, index, _ = watch.entries[slot]
+        payload_offset = chance.randrange(-record_format.RECORD_HEADER_BYTES, len(payload))
+        is_redundant = payload_offset >= 0 and index <= watch.flushed
+        location = watch.disk.locate(watch.wal._positions[slot] + record_format.RECORD_HEADER_BYTES + payload_offset)
+        if location is None or not (is_redundant or self._may_break(victim)):
             return False
-        (path, offset), bit = place, chance.randrange(8)
+        (path, offset), bit = location, chance.randrange(8)
         before = victim.files.read(path)
         victim.files.flip(path, offset, bit)
         if victim.files.read(path) == before:  # the next sync would overwrite this sector
@@ -889,7 +893,7 @@ class Nemesis:
         log.note_loss()
         self.world.machines[log.name].terms_with_losses.add(log.term)
         self._tell(event, name=log.name, last=log.last)
-        if self.world.leader() is not None and self.chance.random() < CALM_SHARE:
+        if self.world.leader() is not None and self.chance.random() < QUIET_PROBABILITY:
             self._keep_calm(progress.CATCH_UP_S + 3.0)  # most crashed nodes are back within 3 s
 
     def _crash_for_a_loss(self, victim: Machine) -> DurableLog | None:
@@ -952,13 +956,13 @@ class Nemesis:
 
         The log's last batch is avoided, because damage there is truncated as a torn write (docs/develop/simulation.md).
         """
-        for _ in range(FLIP_DRAWS):
-            place = victim.files.flip_somewhere(self.chance, self.chance.choice(["/data/wal", "/data"]))
-            if place is None:
+        for _ in range(FLIP_ATTEMPTS):
+            location = victim.files.flip_somewhere(self.chance, self.chance.choice(["/data/wal", "/data"]))
+            if location is None:
                 break
-            path, offset, bit = place
-            is_aimed_at = not self.world.aim.flips_headers or _is_in_a_header(victim.files.read(path), offset)
-            if is_aimed_at and not self.world.checks.is_in_doubt(victim, path, offset):
+            path, offset, bit = location
+            is_eligible = not self.world.aim.flips_headers or _is_in_header(victim.files.read(path), offset)
+            if is_eligible and not self.world.checks.is_in_doubt(victim, path, offset):
                 return f"{path}:{offset}.{bit}"
             victim.files.flip(path, offset, bit)
         return ""
@@ -1001,10 +1005,10 @@ class Nemesis:
         return True
 
     def _graceful_transfer(self) -> bool:
-        up = self._up()
-        if self.world.operator.is_busy or not up:
+        running = self._up()
+        if self.world.operator.is_busy or not running:
             return False
-        self.world.operator.begin("graceful transfer", self.chance.choice(["", self.chance.choice(up).name]))
+        self.world.operator.begin("graceful transfer", self.chance.choice(["", self.chance.choice(running).name]))
         return True
 
     def _join_and_leave(self) -> bool:
@@ -1012,13 +1016,13 @@ class Nemesis:
         world = self.world
         if world.operator.is_busy:
             return False
-        present = [machine for machine in world.machines.values() if not machine.is_removed]
-        if len(present) > world.options.nodes:
-            world.operator.begin("leave", self.chance.choice(present).name)
+        members = [machine for machine in world.machines.values() if not machine.is_removed]
+        if len(members) > world.options.nodes:
+            world.operator.begin("leave", self.chance.choice(members).name)
         else:
             world.operator.begin("join", world.add_machine().name)
         for machine in list(world.machines.values()):
-            if machine.is_removed and machine not in present:
+            if machine.is_removed and machine not in members:
                 world.retire(machine.name)
         return True
 
@@ -1054,7 +1058,7 @@ class Nemesis:
         """Prepare a newly started node for the targeted faults that are enabled."""
         if machine.name in self._doomed:
             self._doomed.discard(machine.name)
-            self.world.later(REPRIEVE_S * self.chance.random(), self._lose_power, machine)
+            self.world.later(LOSS_AFTER_BOOT_S * self.chance.random(), self._lose_power, machine)
         if "echo" in self.kinds or "deposed and back" in self.kinds:
             self._listen_for_messages(machine)
         if {"late request", "deposed and back", "lonely leader"} & set(self.kinds):
@@ -1066,7 +1070,7 @@ class Nemesis:
 
     def _echo(self) -> None:
         """Temporarily add jitter and duplicates to all peer links, and isolate the leader to force an election."""
-        world, until_s = self.world, self.world.time.now_s + ECHOES_S
+        world, until_s = self.world, self.world.time.now_s + ECHO_S
         self._echoes_until_s = until_s
         self._tell("messages arrive twice", until_s=f"{until_s:.2f}")
         names = list(world.machines)
@@ -1074,24 +1078,24 @@ class Nemesis:
             for there in names:
                 if here != there:
                     world.network.set_link(here, there, jitter_s=ECHO_JITTER_S)
-                    world.later(ECHOES_S, world.network.clear_link, here, there)
+                    world.later(ECHO_S, world.network.clear_link, here, there)
         leader = world.leader()
         if leader is not None:
-            self._maroon(leader, ECHOES_S, 0)
+            self._maroon(leader, ECHO_S, 0)
 
     def _listen_for_messages(self, machine: Machine) -> None:
         assert machine.node is not None
         raft: Any = machine.node.raft
         received, world, name = raft.received, self.world, machine.name
-        heard = self._heard[name] = deque(maxlen=KEPT_HEARD)
+        recent = self._heard[name] = deque(maxlen=RECENT_MESSAGES_MAX)
 
-        def hearing(sender: str, body: bytes) -> None:
+        def received_hook(sender: str, body: bytes) -> None:
             received(sender, body)
-            heard.append((sender, body))
+            recent.append((sender, body))
             if world.time.now_s < self._echoes_until_s and self.chance.random() < 0.5:
                 world.later(0.003 * self.chance.random(), self._again, sender, name, body)
 
-        raft.received = hearing
+        raft.received = received_hook
 
     def _late_request(self) -> bool:
         """Resend to the leader an old write that may have reached the log, and ignore the response.
@@ -1103,7 +1107,7 @@ class Nemesis:
             return False
         frame, sender = self.chance.choice(self._requests)
         self._tell("replaying a request", name=leader.name, session=frame.session, seq=frame.seq)
-        leader.process.run(leader.node.handle, frame, lambda _answer: None, sender)
+        leader.process.run(leader.node.handle, frame, lambda _response: None, sender)
         return True
 
     def _listen_for_requests(self, machine: Machine) -> None:
@@ -1111,23 +1115,23 @@ class Nemesis:
         listener: Any = machine.node.listener
         if listener is None:
             return
-        handle, kept = listener.handle, self._requests
+        handle, saved = listener.handle, self._requests
 
-        def handling(frame: codec.ClientFrame, reply: Callable[[codec.ServerFrame], None], *rest: Any) -> None:
-            def answered(answer: codec.ServerFrame) -> None:
-                reply(answer)
-                if isinstance(answer, codec.Answer) or getattr(answer, "code", "") == "outcome_unknown":
-                    kept.append((write, _OldConnection(actor)))
-                    if len(kept) > KEPT_REQUESTS:
-                        del kept[self.chance.randrange(KEPT_REQUESTS)]
+        def handle_hook(frame: codec.ClientFrame, reply: Callable[[codec.ServerFrame], None], *rest: Any) -> None:
+            def on_response(response: codec.ServerFrame) -> None:
+                reply(response)
+                if isinstance(response, codec.Answer) or getattr(response, "code", "") == "outcome_unknown":
+                    saved.append((write, _StubConnection(actor)))
+                    if len(saved) > SAVED_REQUESTS_MAX:
+                        del saved[self.chance.randrange(SAVED_REQUESTS_MAX)]
 
             if type(frame) is codec.Write and frame.session:
                 write, actor = frame, rest[0].actor
-                handle(frame, answered, *rest)
+                handle(frame, on_response, *rest)
             else:
                 handle(frame, reply, *rest)
 
-        listener.handle = handling
+        listener.handle = handle_hook
 
     # --- a deposed leader ---------------------------------------------------------------------------------------------
 
@@ -1139,18 +1143,18 @@ class Nemesis:
         self._maroon(leader, self._some_time_s(), self.chance.choice([0, 1, 1]))
         return True
 
-    def _maroon(self, leader: Machine, for_s: float, with_it: int) -> list[str]:
+    def _maroon(self, leader: Machine, for_s: float, companion_count: int) -> list[str]:
         """Partition the leader and `companion_count` followers from the other nodes. Return the followers' names."""
         world = self.world
         others = [name for name in world.machines if name != leader.name]
-        company = self.chance.sample(others, with_it if len(others) > 2 else 0)
-        here = [leader.name, *company]
-        pairs = [(one, other) for one in here for other in others if other not in company]
-        self._tell("leader partitioned", name=leader.name, company=company)
-        for one, other in pairs:
-            world.network.cut(one, other)
+        companions = self.chance.sample(others, companion_count if len(others) > 2 else 0)
+        minority = [leader.name, *companions]
+        pairs = [(name, other) for name in minority for other in others if other not in companions]
+        self._tell("leader partitioned", name=leader.name, company=companions)
+        for name, other in pairs:
+            world.network.cut(name, other)
 
-        marooned = [world.machines[name] for name in here]
+        isolated = [world.machines[name] for name in minority]
         slow = self.chance.random() < 0.5
         restart = not slow and self.chance.random() < 0.7
         if self.chance.random() < 0.5 and leader.process is not None and leader.node is not None:
@@ -1160,22 +1164,22 @@ class Nemesis:
             leader.process.run(leader.node.raft.add_learner, ghost, lambda _error: None)
         if self.chance.random() < 0.5:
             self._propose_many(leader, 1)
-        for machine in marooned if slow else []:
+        for machine in isolated if slow else []:
             machine.files.sync_takes = lambda: SLOW_SYNC_S * self.chance.random()
 
         def heal() -> None:
             self._tell("leader reconnected", name=leader.name)
-            for one, other in pairs:
-                world.network.uncut(one, other)
-                world.network.break_streams(one, other)  # otherwise they would take seconds to redial
-            for machine in marooned if restart else []:
+            for name, other in pairs:
+                world.network.uncut(name, other)
+                world.network.break_streams(name, other)  # otherwise they would take seconds to redial
+            for machine in isolated if restart else []:
                 # A restart makes the node forget its commit index.
                 if machine.is_up and not world.is_over:
                     machine.kill()
                     world.later(0.05, self._boot, machine)
 
-        def fast() -> None:
-            for machine in marooned:
+        def heal_disks() -> None:
+            for machine in isolated:
                 machine.files.sync_takes = None
 
         if self.chance.random() < 0.5:
@@ -1183,12 +1187,12 @@ class Nemesis:
             world.later((0.3 + 0.6 * self.chance.random()) * for_s, self._transfer_among_others, leader)
         world.later(for_s, heal)
         if slow:
-            world.later(for_s + SLOW_AFTER_S, fast)
-        return company
+            world.later(for_s + SLOW_AFTER_HEAL_S, heal_disks)
+        return companions
 
-    def _transfer_among_others(self, marooned: Machine) -> None:
+    def _transfer_among_others(self, old_leader: Machine) -> None:
         leader = self.world.leader()
-        if leader is not None and leader is not marooned and leader.process is not None and leader.node is not None:
+        if leader is not None and leader is not old_leader and leader.process is not None and leader.node is not None:
             leader.process.run(leader.node.raft.transfer, "", lambda _error: None)
 
     def _propose_many(self, leader: Machine, times: int) -> None:
@@ -1210,33 +1214,33 @@ class Nemesis:
         world, leader = self.world, self.world.leader()
         if leader is None or leader.process is None or leader.node is None or len(world.machines) < 4:
             return False
-        company = self._maroon(leader, MAROONED_S, 1)
+        companions = self._maroon(leader, LEADER_PARTITION_S, 1)
         self._propose_many(leader, 4)
-        name, old = leader.name, []
+        name, old_messages = leader.name, []
 
         def collect() -> None:
-            old.extend((sender, body) for sender, body in self._heard.get(name, ()))
+            old_messages.extend((sender, body) for sender, body in self._heard.get(name, ()))
 
-        def call_back(tries: int) -> None:
+        def reinstate(attempts_left: int) -> None:
             successor = world.leader()
-            if successor is leader or tries == 0 or world.is_over:
+            if successor is leader or attempts_left == 0 or world.is_over:
                 return
             raft: Any = successor.node.raft if successor is not None and successor.node is not None else None
             if successor is not None and successor.process is not None and raft is not None and name in raft.alive():
                 successor.process.run(raft.transfer, name, lambda _error: None)
-            world.later(CALL_BACK_S, call_back, tries - 1)
+            world.later(REINSTATE_INTERVAL_S, reinstate, attempts_left - 1)
 
-        def again(machine: Machine) -> None:
+        def replay(machine: Machine) -> None:
             if machine is leader:
-                for sleeper in company:
-                    if sleeper in world.machines:
-                        world.machines[sleeper].block(SLEEPS_S)
-                for sender, body in old:
-                    world.later(SLEEPS_S * self.chance.random(), self._again, sender, name, body)
+                for companion in companions:
+                    if companion in world.machines:
+                        world.machines[companion].block(COMPANION_PAUSE_S)
+                for sender, body in old_messages:
+                    world.later(COMPANION_PAUSE_S * self.chance.random(), self._again, sender, name, body)
 
-        world.later(MAROONED_S * 0.9, collect)
-        world.later(MAROONED_S + CALL_BACK_S, call_back, CALL_BACKS_MAX)
-        world.later(MAROONED_S, world.ambush, "became leader", again)
+        world.later(LEADER_PARTITION_S * 0.9, collect)
+        world.later(LEADER_PARTITION_S + REINSTATE_INTERVAL_S, reinstate, REINSTATE_ATTEMPTS_MAX)
+        world.later(LEADER_PARTITION_S, world.ambush, "became leader", replay)
         self._tell("deposing and reinstating the leader", name=name)
         return True
 
@@ -1283,28 +1287,28 @@ class Nemesis:
     def _send_junk(self, sender: Machine, receiver: Machine) -> None:
         if sender.process is None or sender.node is None or receiver.node is None or self.world.is_over:
             return
-        theirs, ours = cast("Any", sender.node.raft), cast("Any", receiver.node.raft)
+        sender_raft, receiver_raft = cast("Any", sender.node.raft), cast("Any", receiver.node.raft)
         if self.chance.random() < 0.5:
-            body = self.chance.choice(UNREADABLE)
+            body = self.chance.choice(MALFORMED_FRAMES)
         else:
-            wal = ours._wal
-            body = messages.encode(self._forged(max(theirs._engine.term, 1), wal.last_index, wal.last_term))
+            wal = receiver_raft._wal
+            body = messages.encode(self._forged(max(sender_raft._engine.term, 1), wal.last_index, wal.last_term))
         # Bypass the hook on `transport.send`, or the checks would treat the junk as the node's own message.
-        transport = theirs._transport
+        transport = sender_raft._transport
         sender.process.run(type(transport).send, transport, receiver.name, body)
 
     def _forged(self, term: int, last_index: int, last_term: int) -> messages.AppendEntries:
         """Return an append that continues the receiver's log, but contains an invalid entry."""
         chance = self.chance
-        good = (term, bytes([EntryKind.NOOP]))
+        valid = (term, bytes([EntryKind.NOOP]))
         entries = chance.choice(
             [
                 [(term, b"")],
                 *([(term, bytes([kind]) + b"junk")] for kind in (0, 2, 3, 255)),
-                [good, (term, b"\x00command")],
+                [valid, (term, b"\x00command")],
                 [(term, bytes([EntryKind.MEMBERS]) + b"\xc1")],
-                [(term + 1, good[1])],  # term higher than the leader's
-                [good, (max(term - 1, 0), good[1])],  # term lower than the previous entry's
+                [(term + 1, valid[1])],  # term higher than the leader's
+                [valid, (max(term - 1, 0), valid[1])],  # term lower than the previous entry's
             ]
         )
         return messages.AppendEntries(term, last_index + chance.randrange(3), last_index, last_term, tuple(entries))
@@ -1313,7 +1317,7 @@ class Nemesis:
 
     def _cut_in_a_revision(self) -> bool:
         """Disconnect the next few clients that receive part of a watched revision."""
-        self._cuts_due += CUTS
+        self._cuts_due += STREAM_CUTS
         return False
 
     def opened(self, host: str, protocol: ClientProtocol) -> None:
@@ -1342,25 +1346,25 @@ class Nemesis:
 
     def _read_somewhere(self) -> None:
         world = self.world
-        up = [
+        running = [
             machine for machine in world.machines.values() if machine.process is not None and machine.node is not None
         ]
-        if not up:
+        if not running:
             return
-        machine, least = self.chance.choice(up), self._revision_read
+        machine, min_revision = self.chance.choice(running), self._revision_read
         assert machine.process is not None
         assert machine.node is not None
 
-        def answered(answer: codec.ServerFrame) -> None:
-            result = codec.decode_result(answer.result) if isinstance(answer, codec.Answer) else None
+        def on_response(response: codec.ServerFrame) -> None:
+            result = codec.decode_result(response.result) if isinstance(response, codec.Answer) else None
             if isinstance(result, RangeResult):
-                if result.revision < least:
+                if result.revision < min_revision:
                     message = f"a read at {machine.name} returned revision {result.revision} after an earlier one saw"
-                    world.violation("linearizable reads", f"{message} {least}")
+                    world.violation("linearizable reads", f"{message} {min_revision}")
                 self._revision_read = max(self._revision_read, result.revision)
 
         frame = codec.Read(0, codec.ReadLevel.LINEARIZABLE, 0, Raw(codec.encode_request(Range(b"probe"))))
-        machine.process.run(machine.node.handle, frame, answered)
+        machine.process.run(machine.node.handle, frame, on_response)
 
     # --- interrupted operations ---------------------------------------------------------------------------------------
 
@@ -1369,7 +1373,7 @@ class Nemesis:
         victim = self._victim()
         if victim is None:
             return False
-        victim.clock.stalls(STALL_READINGS, STALL_SHARE, STALL_S)
+        victim.clock.stalls(STALL_READINGS, STALL_PROBABILITY, STALL_S)
         self._tell("intermittent stalls", name=victim.name, readings=STALL_READINGS)
         return True
 
@@ -1411,8 +1415,8 @@ class Nemesis:
         The restarted process sees the new name, which the power loss may still undo.
         """
 
-        def lie_in_wait(machine: Machine) -> None:
-            def renamed(path: str) -> None:
+        def arm(machine: Machine) -> None:
+            def on_renamed(path: str) -> None:
                 machine.files.on_renamed = None
                 if self.world.is_over:
                     return
@@ -1422,15 +1426,15 @@ class Nemesis:
                 machine.files.stop_after = machine.files.operation_count
                 self._doomed.add(machine.name)
 
-            machine.files.on_renamed = renamed
+            machine.files.on_renamed = on_renamed
 
         if self.chance.random() < 0.3:
             victim = self._victim()
             if victim is None:
                 return False
-            lie_in_wait(victim)
+            arm(victim)
         else:
-            self.world.ambush("installing a snapshot", lie_in_wait)
+            self.world.ambush("installing a snapshot", arm)
         return False
 
     def _loss_behind_a_removal(self) -> bool:
@@ -1439,13 +1443,13 @@ class Nemesis:
         if victim is None:
             return False
 
-        def removed(path: str) -> None:
+        def on_removed(path: str) -> None:
             if path.endswith(".wal") and not self.world.is_over:
                 victim.files.on_removed = None
                 self._struck("loss behind a removal")
-                self.world.later(MOMENT_S * self.chance.random(), self._lose_power, victim)
+                self.world.later(LOSS_AFTER_REMOVAL_S * self.chance.random(), self._lose_power, victim)
 
-        victim.files.on_removed = removed
+        victim.files.on_removed = on_removed
         return False
 
     def _lose_power(self, machine: Machine) -> None:
@@ -1463,20 +1467,20 @@ class Nemesis:
         receiver: Any = machine.node.raft._snapshots.receiver  # type: ignore[attr-defined]
         verify = receiver._verify
 
-        def verifying(partial: Any) -> list[int]:
+        def verify_hook(transfer: Any) -> list[int]:
             if self._flips_due:
                 self._flips_due -= 1
-                self._flip_received(machine, partial)
+                self._flip_received(machine, transfer)
                 self._struck("flip in a snapshot")
-            bad: list[int] = verify(partial)
-            return bad
+            damaged: list[int] = verify(transfer)
+            return damaged
 
-        receiver._verify = verifying
+        receiver._verify = verify_hook
 
-    def _flip_received(self, machine: Machine, partial: Any) -> None:
-        sizes = [info.size_bytes for info in partial.offer.files]
+    def _flip_received(self, machine: Machine, transfer: Any) -> None:
+        sizes = [info.size_bytes for info in transfer.offer.files]
         number = self.chance.choices(range(len(sizes)), sizes)[0]
-        path, offset = f"{partial.path}/{partial.offer.files[number].name}", self.chance.randrange(sizes[number])
+        path, offset = f"{transfer.path}/{transfer.offer.files[number].name}", self.chance.randrange(sizes[number])
         self._tell("a bit flips in a received snapshot", name=machine.name, path=path, offset=offset)
         file = machine.files.open(path)
         (byte,) = file.read_at(offset, 1)
@@ -1505,19 +1509,19 @@ class Nemesis:
     def _remove_a_living_member(self) -> None:
         """Try to remove a live member, and count the fault if that succeeds."""
         world, operator, machines = self.world, self.world.operator, list(self.world.machines.values())
-        living = [machine for machine in machines if machine.is_up and not machine.is_removed]
-        if not living or operator.is_busy or world.is_over:
+        live = [machine for machine in machines if machine.is_up and not machine.is_removed]
+        if not live or operator.is_busy or world.is_over:
             return
         removed = [machine for machine in machines if machine.is_removed]
-        operator.begin("leave", self.chance.choice(living).name)
+        operator.begin("leave", self.chance.choice(live).name)
 
-        def look() -> None:
+        def poll() -> None:
             if operator.is_busy:
-                world.later(0.1, look)
+                world.later(0.1, poll)
             elif any(machine.is_removed and machine not in removed for machine in machines):
                 self._struck("hasty removal")
 
-        look()
+        poll()
 
     def _rivals(self) -> bool:
         """Concurrently add two learners that have no machine, then remove them."""
@@ -1556,12 +1560,12 @@ class Nemesis:
         peer = self.chance.choice(others)
         self._tell("forcing a snapshot", name=leader.name, peer=peer)
 
-        def want() -> None:
+        def force_snapshot() -> None:
             if raft.is_leader:
                 raft._replicas.schedule_snapshot(peer)
                 raft._wake()
 
-        leader.process.run(want)
+        leader.process.run(force_snapshot)
         return True
 
     # --- cluster identity: interrupted bootstraps and empty disks -----------------------------------------------------
@@ -1614,14 +1618,18 @@ class Nemesis:
         nodes = {machine.name: machine.on_empty_disk for machine in victims if machine.on_empty_disk is not None}
         for name, node in nodes.items():
             if node.options.cluster_id == world.cluster_id:
-                world.violation(RULE, f"{name} has an empty disk, but adopted the original cluster's id")
+                world.violation(IDENTITY_RULE, f"{name} has an empty disk, but adopted the original cluster's id")
             if node.options.cluster_id and not are_all_empty:
-                world.violation(RULE, f"{name} bootstrapped a new cluster, although not all initial members were empty")
+                world.violation(
+                    IDENTITY_RULE, f"{name} bootstrapped a new cluster, although not all initial members were empty"
+                )
             for other in world.machines.values():
                 raft: Any = other.node and other.node.raft
                 if raft is not None and raft.transport.connected(name) and node.options.cluster_id:
                     peer = raft.transport._links[name].connection.peer_identity
                     if peer.cluster_id != world.cluster_id:
-                        world.violation(RULE, f"{other.name} is connected to {name}, which belongs to another cluster")
+                        world.violation(
+                            IDENTITY_RULE, f"{other.name} is connected to {name}, which belongs to another cluster"
+                        )
         if nodes:
-            world.later(_LOOK_S, self._look_at_empty, victims, are_all_empty)
+            world.later(_POLL_INTERVAL_S, self._look_at_empty, victims, are_all_empty)

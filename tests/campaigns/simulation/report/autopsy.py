@@ -16,7 +16,7 @@ from msgspec import Struct
 
 from tests.campaigns.simulation.faults.aims import AIMS
 from tests.campaigns.simulation.report.outcome import Options, Violation
-from tests.campaigns.simulation.report.story import Event, Story, in_order
+from tests.campaigns.simulation.report.story import Event, Story, merge_events
 
 if TYPE_CHECKING:
     from tests.campaigns.simulation.cluster.machine import Machine
@@ -55,7 +55,7 @@ class NodeState(Struct, frozen=True, kw_only=True):
         return f"{text}  FAILED: {self.failure}" if self.failure else text
 
 
-def state_of(machine: Machine) -> NodeState:
+def capture_state(machine: Machine) -> NodeState:
     """Return the current state of a machine, which may be down."""
     node = machine.node
     if node is None:
@@ -81,7 +81,7 @@ def state_of(machine: Machine) -> NodeState:
     )
 
 
-def autopsy(
+def format_report(
     options: Options,
     rule: str,
     message: str,
@@ -94,59 +94,61 @@ def autopsy(
     return "\n".join(
         (
             f"VIOLATION of “{rule}” at {at_s:.4f} virtual seconds, seed {options.seed}, {options.nodes} nodes",
-            *_indented(message.splitlines() or [""]),
+            *_indent(message.splitlines() or [""]),
             f"replay it: {replay_command(options)}",
             "",
             "nodes  (? marks a learner)",
-            *_indented(state.line() for state in states),
+            *_indent(state.line() for state in states),
             "",
-            *_entries(states, message),
+            *_log_table(states, message),
             "",
             f"active faults: {'; '.join(active_faults) or 'none'}",
             "",
             f"the last of {story.count:,} events",
-            *_indented(event.line() for event in _last_events(story, [state.name for state in states])),
+            *_indent(event.line() for event in _last_events(story, [state.name for state in states])),
         )
     )
 
 
-def autopsy_of(world: World, found: Violation) -> str:
+def violation_report(world: World, violation: Violation) -> str:
     """Return the report of a violation in `world`."""
-    states = [state_of(machine) for machine in world.machines.values()]
+    states = [capture_state(machine) for machine in world.machines.values()]
     now_s = world.time.now_s
-    return autopsy(world.options, found.rule, found.message, now_s, world.story, states, active_faults(world))
+    return format_report(
+        world.options, violation.rule, violation.message, now_s, world.story, states, active_faults(world)
+    )
 
 
 def active_faults(world: World) -> list[str]:
     """Describe the active faults by inspecting the network and the machines."""
-    told = []
+    faults = []
     hosts = [*world.machines, *(worker.host for worker in world.workers)]
-    for place, here in enumerate(hosts):
-        for there in hosts[place + 1 :]:
-            away, back = world.network.is_cut(here, there), world.network.is_cut(there, here)
-            if away or back:
-                told.append(f"{here}{'-' if away and back else '>' if away else '<'}{there} cut")
+    for index, host in enumerate(hosts):
+        for peer in hosts[index + 1 :]:
+            outbound, inbound = world.network.is_cut(host, peer), world.network.is_cut(peer, host)
+            if outbound or inbound:
+                faults.append(f"{host}{'-' if outbound and inbound else '>' if outbound else '<'}{peer} cut")
     for machine in world.machines.values():
         name, files = machine.name, machine.files
         if machine.ready_at_s > world.time.now_s:
-            told.append(f"{name} is paused until {machine.ready_at_s:.4f}")
+            faults.append(f"{name} is paused until {machine.ready_at_s:.4f}")
         if files.sync_takes is not None:
-            told.append(f"{name} syncs slowly")
+            faults.append(f"{name} syncs slowly")
         if files.capacity_bytes is not None:
-            told.append(f"{name} has {files.capacity_bytes - files.used_bytes} bytes of disk left")
+            faults.append(f"{name} has {files.capacity_bytes - files.used_bytes} bytes of disk left")
         if machine.apply_takes_s:
-            told.append(f"{name} applies slowly")
+            faults.append(f"{name} applies slowly")
         if machine.clock.jump_ms:
-            told.append(f"{name}'s wall clock is off by {machine.clock.jump_ms / 1000:+.1f} s")
+            faults.append(f"{name}'s wall clock is off by {machine.clock.jump_ms / 1000:+.1f} s")
         if machine.is_broken:
-            told.append(f"{name} is broken ({machine.is_broken})")
-    return told
+            faults.append(f"{name} is broken ({machine.is_broken})")
+    return faults
 
 
 def replay_command(options: Options) -> str:
     """Return the command that replays a run, omitting default settings other than the cluster size."""
-    standard = Options(seed=options.seed, nodes=options.nodes)
-    if options == standard:
+    defaults = Options(seed=options.seed, nodes=options.nodes)
+    if options == defaults:
         return f"make sim SEED={options.seed} NODES={options.nodes}"
     words = [f"python -m tests.campaigns.simulation --seed {options.seed} --nodes {options.nodes}"]
     aim = AIMS[options.aim]
@@ -154,21 +156,21 @@ def replay_command(options: Options) -> str:
         words.append(f"--duration {options.duration_s:g}")
     if options.mutant:
         words.append(f"--mutant {options.mutant}")
-    if options.aim != _aim_of(options.mutant):
+    if options.aim != _default_aim(options.mutant):
         words.append(f"--aim {shlex.quote(options.aim)}")
     if options.without != aim.without:
         words.append(f"--without {shlex.quote(','.join(options.without))}")
     return " ".join(words)
 
 
-def _aim_of(mutant: str) -> str:
+def _default_aim(mutant: str) -> str:
     """Return the aim that the command line uses for `mutant` by default."""
     from tests.campaigns.simulation.faults.mutants import MUTANTS  # lazy, as it loads the whole product
 
     return MUTANTS[mutant].aim if mutant in MUTANTS else ""
 
 
-def _entries(states: Sequence[NodeState], message: str) -> list[str]:
+def _log_table(states: Sequence[NodeState], message: str) -> list[str]:
     """Return the most useful part of the logs as a table: one row per index, and an entry as term.checksum."""
     logs = {state.name: {index: (term, crc) for index, term, crc in state.log} for state in states if state.log}
     if not logs:
@@ -177,29 +179,29 @@ def _entries(states: Sequence[NodeState], message: str) -> list[str]:
     differing = [index for index in indexes if len({log[index] for log in logs.values() if index in log}) > 1]
     if differing:
         title = f"the logs first differ at entry {differing[0]}  (term.checksum of each entry)"
-        at = indexes.index(differing[0])
-    elif (named := re.search(r"\bentry (\d+)", message)) and int(named[1]) in indexes:
-        title = f"the logs agree where they overlap; around entry {named[1]}  (term.checksum of each entry)"
-        at = indexes.index(int(named[1]))
+        focus = indexes.index(differing[0])
+    elif (match := re.search(r"\bentry (\d+)", message)) and int(match[1]) in indexes:
+        title = f"the logs agree where they overlap; around entry {match[1]}  (term.checksum of each entry)"
+        focus = indexes.index(int(match[1]))
     else:
         title = "the logs agree where they overlap; last entries  (term.checksum of each entry)"
-        at = len(indexes) - ENTRIES_AFTER
-    shown = indexes[max(0, at - ENTRIES_BEFORE) : max(0, at) + ENTRIES_AFTER]
+        focus = len(indexes) - ENTRIES_AFTER
+    window = indexes[max(0, focus - ENTRIES_BEFORE) : max(0, focus) + ENTRIES_AFTER]
     rows = [f"{'':>8}" + "".join(f"  {name:<13}" for name in logs)]
-    for index in shown:
+    for index in window:
         cells = [f"{log[index][0]}.{log[index][1]:08x}" if index in log else "-" for log in logs.values()]
         mark = "  <- differ" if index in differing else ""
         rows.append(f"{index:>8}" + "".join(f"  {cell:<13}" for cell in cells) + mark)
-    return [title, *(row.rstrip() for row in _indented(rows))]
+    return [title, *(row.rstrip() for row in _indent(rows))]
 
 
 def _last_events(story: Story, nodes: Sequence[str]) -> list[Event]:
-    told: list[list[Event]] = []
+    events: list[list[Event]] = []
     for who in story.tellers:
         is_client = who not in nodes and who[:1] == "c" and who[1:2].isdigit()
-        told.append(story.last(who, EVENTS_PER_CLIENT if is_client else EVENTS_PER_NODE))
-    return in_order(told)[-EVENTS_MAX:]
+        events.append(story.last(who, EVENTS_PER_CLIENT if is_client else EVENTS_PER_NODE))
+    return merge_events(events)[-EVENTS_MAX:]
 
 
-def _indented(lines: Iterable[str]) -> list[str]:
+def _indent(lines: Iterable[str]) -> list[str]:
     return [f"  {line}" for line in lines]

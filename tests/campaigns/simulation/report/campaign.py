@@ -16,31 +16,31 @@ import msgspec
 from msgspec import Struct, field
 
 from tests.campaigns.simulation.report.outcome import Counts, Options, Outcome
-from tests.campaigns.simulation.report.pool import Run, outcomes
+from tests.campaigns.simulation.report.pool import Run, run_in_pool
 
 NODES = (3, 5)
 FULL_SEEDS = 1000
 FULL_DURATION_S = 60.0
 # Minimums for each seed of a full campaign.
-EACH_VIRTUAL_S = 60.0
-EACH_OPERATIONS = 500
-EACH_KINDS = 4
+SEED_VIRTUAL_S_MIN = 60.0
+SEED_OPERATIONS_MIN = 500
+SEED_FAULT_KINDS_MIN = 4
 # Minimum totals per thousand seeds.
-PER_THOUSAND = {"elections": 5000, "crashes": 2500, "snapshot_installs": 250, "membership_changes": 250}
+PER_THOUSAND_MIN = {"elections": 5000, "crashes": 2500, "snapshot_installs": 250, "membership_changes": 250}
 # Minimum virtual seconds per real second on one core, for three nodes.
-PACE_MIN = 10.0
+SPEED_MIN = 10.0
 # A cluster that is always down would pass every safety check. These floors allow for losing the leader a few times a
 # minute, and occasionally the quorum.
-LED_PERCENT_MIN = 60.0
+LEADER_PERCENT_MIN = 60.0
 ACKNOWLEDGED_PERCENT_MIN = 90.0
 
 
-def nodes_of(seed: int) -> int:
+def nodes_for_seed(seed: int) -> int:
     """Return the cluster size for a seed: 3 if it is odd, 5 if it is even."""
     return 3 if seed % 2 else 5
 
 
-class Least(Struct):
+class Minimum(Struct):
     """The smallest value among the completed runs, and the seed of that run."""
 
     value: float = float("inf")
@@ -75,9 +75,9 @@ class Summary(Struct, kw_only=True):
     real_s: dict[int, float] = field(default_factory=dict)  # nodes -> real seconds, summed over the processes
     cpu_s: dict[int, float] = field(default_factory=dict)  # nodes -> CPU seconds
     runs_with: Counter[str] = field(default_factory=Counter)  # kind of fault -> runs in which it happened
-    virtual_s: Least = field(default_factory=Least)
-    operations: Least = field(default_factory=Least)
-    kinds: Least = field(default_factory=Least)
+    virtual_s: Minimum = field(default_factory=Minimum)
+    operations: Minimum = field(default_factory=Minimum)
+    kinds: Minimum = field(default_factory=Minimum)
     violations: list[Outcome] = field(default_factory=list)
     elapsed_s: float = 0.0
     is_interrupted: bool = False
@@ -87,7 +87,7 @@ class Summary(Struct, kw_only=True):
         self.counts.setdefault(nodes, Counts()).add(counts)
         self.real_s[nodes] = self.real_s.get(nodes, 0.0) + outcome.real_s
         self.cpu_s[nodes] = self.cpu_s.get(nodes, 0.0) + outcome.cpu_s
-        kinds = [kind for kind, times in counts.faults.items() if times]
+        kinds = [kind for kind, count in counts.faults.items() if count]
         self.runs_with.update(kinds)
         if outcome.rule:
             self.violations.append(outcome)
@@ -114,8 +114,8 @@ class Summary(Struct, kw_only=True):
         """
         sizes = [nodes] if nodes is not None else list(self.counts)
         virtual_s = sum(self.counts[size].virtual_s for size in sizes if size in self.counts)
-        taken_s = self.cpu_s if of_processor else self.real_s
-        seconds = sum(taken_s.get(size, 0.0) for size in sizes)
+        spent_s = self.cpu_s if of_processor else self.real_s
+        seconds = sum(spent_s.get(size, 0.0) for size in sizes)
         return virtual_s / seconds if seconds else 0.0
 
     @property
@@ -127,31 +127,33 @@ class Summary(Struct, kw_only=True):
         """Return each floor with its measured value. Totals are scaled to a thousand seeds."""
         total, runs = self.total, max(1, self.runs)
         floors = [
-            Floor("virtual seconds in each seed", self.virtual_s.value, EACH_VIRTUAL_S, self.virtual_s.seed),
-            Floor("client operations in each seed", self.operations.value, EACH_OPERATIONS, self.operations.seed),
-            Floor("kinds of fault in each seed", self.kinds.value, EACH_KINDS, self.kinds.seed),
+            Floor("virtual seconds in each seed", self.virtual_s.value, SEED_VIRTUAL_S_MIN, self.virtual_s.seed),
+            Floor("client operations in each seed", self.operations.value, SEED_OPERATIONS_MIN, self.operations.seed),
+            Floor("kinds of fault in each seed", self.kinds.value, SEED_FAULT_KINDS_MIN, self.kinds.seed),
         ]
-        for name, least in PER_THOUSAND.items():
+        for name, minimum in PER_THOUSAND_MIN.items():
             per_thousand = getattr(total, name) * 1000 / runs
-            floors.append(Floor(f"{name.replace('_', ' ')} per 1,000 seeds", per_thousand, least))
-        led = 100.0 * total.led_s / max(1.0, total.faulty_s)
+            floors.append(Floor(f"{name.replace('_', ' ')} per 1,000 seeds", per_thousand, minimum))
+        with_leader = 100.0 * total.led_s / max(1.0, total.faulty_s)
         acknowledged = 100.0 * total.acknowledged / max(1, total.client_operations)
-        floors.append(Floor("percent of the fault phase with a leader", led, LED_PERCENT_MIN))
+        floors.append(Floor("percent of the fault phase with a leader", with_leader, LEADER_PERCENT_MIN))
         floors.append(Floor("percent of operations acknowledged", acknowledged, ACKNOWLEDGED_PERCENT_MIN))
         if 3 in self.counts:
-            floors.append(Floor("cluster-seconds per core-second, 3 nodes", self.pace(3), PACE_MIN))
+            floors.append(Floor("cluster-seconds per core-second, 3 nodes", self.pace(3), SPEED_MIN))
         return floors
 
     @property
     def exit_code(self) -> int:
         """1 after a violation or a missed floor, 130 if interrupted, and 0 otherwise."""
-        if self.violations or (not self.is_interrupted and self.is_full and not all(f.is_met for f in self.floors())):
+        if self.violations or (
+            not self.is_interrupted and self.is_full and not all(floor.is_met for floor in self.floors())
+        ):
             return 1
         return 130 if self.is_interrupted else 0
 
     def to_json(self) -> bytes:
         """Return all results as JSON."""
-        written: dict[str, Any] = {
+        report: dict[str, Any] = {
             "seeds": self.seeds,
             "duration_s": self.duration_s,
             "jobs": self.jobs,
@@ -167,25 +169,26 @@ class Summary(Struct, kw_only=True):
             "violations": self.violations,
             "exit_code": self.exit_code,
         }
-        return msgspec.json.format(msgspec.json.encode(written), indent=2)
+        return msgspec.json.format(msgspec.json.encode(report), indent=2)
 
 
 def campaign(
     run: Run,
-    todo: Sequence[Options],
+    runs: Sequence[Options],
     jobs: int,
     *,
-    noted: Callable[[Summary, Outcome], None] = lambda _summary, _outcome: None,
+    on_outcome: Callable[[Summary, Outcome], None] = lambda _summary, _outcome: None,
     tick: Callable[[Summary], None] = lambda _summary: None,
     fail_fast: bool = False,
 ) -> Summary:
     """Execute `runs` until done or interrupted, calling `on_outcome` after each and `tick` a few times a second."""
-    first = todo[0]
+    first = runs[0]
     summary = Summary(
-        seeds=len(todo),
+        seeds=len(runs),
         duration_s=first.duration_s,
         jobs=jobs,
-        is_product=not (first.mutant or first.without or first.aim) and {one.nodes for one in todo} >= set(NODES),
+        is_product=not (first.mutant or first.without or first.aim)
+        and {options.nodes for options in runs} >= set(NODES),
     )
     began_s = time.monotonic()
 
@@ -194,13 +197,13 @@ def campaign(
         tick(summary)
 
     try:
-        with closing(outcomes(run, todo, jobs, tick=on_tick)) as ending:
-            for outcome in ending:
+        with closing(run_in_pool(run, runs, jobs, tick=on_tick)) as results:
+            for outcome in results:
                 summary.note(outcome)
                 summary.elapsed_s = time.monotonic() - began_s
-                noted(summary, outcome)
+                on_outcome(summary, outcome)
                 if fail_fast and outcome.rule:
-                    summary.is_interrupted = summary.runs < len(todo)
+                    summary.is_interrupted = summary.runs < len(runs)
                     break
     except KeyboardInterrupt:
         summary.is_interrupted = True

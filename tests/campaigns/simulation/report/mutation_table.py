@@ -29,14 +29,14 @@ from tests.campaigns.simulation.faults.mutants.rules import PAGE as RULES_PAGE
 from tests.campaigns.simulation.faults.mutants.rules import read_rules
 from tests.campaigns.simulation.report.autopsy import replay_command
 from tests.campaigns.simulation.report.outcome import Options, Outcome
-from tests.campaigns.simulation.report.pool import DIED, HANGS, RAISED, Run, outcomes
+from tests.campaigns.simulation.report.pool import DIED, HANGS, RAISED, Run, run_in_pool
 
 SEEDS = 200
 PAGE = Path(__file__).parents[4] / "docs/develop/mutants.md"
 BEGIN, END = "<!-- mutation table: begin -->", "<!-- mutation table: end -->"
-_HEAD = "| mutant | seed | caught by |\n|---|---|---|\n"
+_TABLE_HEADER = "| mutant | seed | caught by |\n|---|---|---|\n"
 _ROW = re.compile(r"^\| `(\w+)` \|")
-_NO_CATCH = frozenset({DIED, HANGS, RAISED})
+_HARNESS_FAILURES = frozenset({DIED, HANGS, RAISED})
 
 
 class Trial(Struct):
@@ -67,11 +67,11 @@ class Trial(Struct):
         self.under_way.add(seed)
         return options_for_aim(self.mutant.aim, seed, self.mutant.name)
 
-    def note(self, outcome: Outcome, is_sound: bool) -> None:
+    def note(self, outcome: Outcome, control_passed: bool) -> None:
         """Record a run's outcome, and whether the same run passed without the mutant."""
         seed = outcome.options.seed
         self.under_way.discard(seed)
-        if outcome.rule and (outcome.rule in _NO_CATCH or not is_sound):
+        if outcome.rule and (outcome.rule in _HARNESS_FAILURES or not control_passed):
             self.odd.append(outcome)
         elif outcome.rule and (self.caught is None or seed < self.caught.options.seed):
             self.caught = outcome
@@ -101,9 +101,9 @@ class Controls:
             self._is_sound[outcome.options] = not outcome.rule
             if outcome.rule:
                 self.failed.append(outcome)
-        known = [(waits, self._verdict(waits)) for waits in self._waiting]
-        self._waiting = [waits for waits, verdict in known if verdict is None]
-        return [(waits, verdict) for waits, verdict in known if verdict is not None]
+        verdicts = [(run, self._verdict(run)) for run in self._waiting]
+        self._waiting = [run for run, verdict in verdicts if verdict is None]
+        return [(run, verdict) for run, verdict in verdicts if verdict is not None]
 
     def _verdict(self, outcome: Outcome) -> bool | None:
         return self._is_sound[_without_mutant(outcome.options)] if outcome.rule else True
@@ -113,8 +113,8 @@ def _without_mutant(options: Options) -> Options:
     return structs.replace(options, mutant="")
 
 
-def try_all(
-    run: Run, all_trials: Sequence[Trial], seeds: int, jobs: int, over: Callable[[Trial], None]
+def run_trials(
+    run: Run, all_trials: Sequence[Trial], seeds: int, jobs: int, on_finished: Callable[[Trial], None]
 ) -> list[Outcome]:
     """Try each mutant on its recorded seed, then on 1 to `seeds`, until it is caught.
 
@@ -123,7 +123,7 @@ def try_all(
     trials = {trial.mutant.name: trial for trial in all_trials}
     controls = Controls()
 
-    def todo() -> Iterator[Options]:
+    def next_runs() -> Iterator[Options]:
         # The pool consumes this lazily, so each choice reflects the latest results. Mutants with no run in flight go
         # first, because a run in flight may make another unnecessary.
         while True:
@@ -139,26 +139,26 @@ def try_all(
     def rounds() -> Iterator[Outcome]:
         # If a control run was requested after the pool had asked for its last run, another round is needed.
         while controls.wanted or any(trial.wants_run(seeds) for trial in trials.values()):
-            with closing(outcomes(run, todo(), jobs)) as ending:
-                yield from ending
+            with closing(run_in_pool(run, next_runs(), jobs)) as results:
+                yield from results
 
     for outcome in rounds():
-        for judged, is_sound in controls.judge(outcome):
-            trial = trials[judged.options.mutant]
-            trial.note(judged, is_sound)
+        for decided, control_passed in controls.judge(outcome):
+            trial = trials[decided.options.mutant]
+            trial.note(decided, control_passed)
             if trial.is_over(seeds):
-                over(trial)
+                on_finished(trial)
     return controls.failed
 
 
-def row_of(trial: Trial, seeds: int) -> str:
+def format_row(trial: Trial, seeds: int) -> str:
     name, caught = trial.mutant.name, trial.caught
     if caught is None:
         return f"| `{name}` | **not within {seeds}** | |\n"
     return f"| `{name}` | {caught.options.seed} | {caught.rule} |\n"
 
 
-def _parts(page: str) -> tuple[str, dict[str, str], str]:
+def _split_page(page: str) -> tuple[str, dict[str, str], str]:
     """Return the text before the table, the table's rows by mutant name, and the text after it."""
     before, begin, rest = page.partition(BEGIN)
     table, end, after = rest.partition(END)
@@ -169,24 +169,24 @@ def _parts(page: str) -> tuple[str, dict[str, str], str]:
 
 def recorded_seeds(page: str) -> dict[str, int]:
     """Return the seed of each mutant that has one in the table."""
-    cells = {name: row.split(" | ")[1] for name, row in _parts(page)[1].items()}
+    cells = {name: row.split(" | ")[1] for name, row in _split_page(page)[1].items()}
     return {name: int(cell) for name, cell in cells.items() if cell.isdigit()}
 
 
-def write_table(page: str, trials: Sequence[Trial], seeds: int) -> str:
+def update_table(page: str, trials: Sequence[Trial], seeds: int) -> str:
     """Return the page with the rows of these trials updated."""
-    before, rows, after = _parts(page)
-    rows |= {trial.mutant.name: row_of(trial, seeds) for trial in trials}
+    before, rows, after = _split_page(page)
+    rows |= {trial.mutant.name: format_row(trial, seeds) for trial in trials}
     order = [rule.mutant for rule in read_rules(RULES_PAGE.read_text(encoding="utf-8")).values() if rule.mutant in rows]
     table = "".join(rows[name] for name in order)
-    return f"{before}{BEGIN}\n\n{_HEAD}{table}\n{END}{after}"
+    return f"{before}{BEGIN}\n\n{_TABLE_HEADER}{table}\n{END}{after}"
 
 
 def _summary(trials: Sequence[Trial]) -> str:
     caught = [trial.caught for trial in trials if trial.caught is not None]
-    by = ", ".join(f"{rule} {count}" for rule, count in Counter(outcome.rule for outcome in caught).most_common())
+    by_check = ", ".join(f"{rule} {count}" for rule, count in Counter(outcome.rule for outcome in caught).most_common())
     stale, runs = sum(trial.is_stale for trial in trials), sum(len(trial.tried) for trial in trials)
-    return f"by check: {by}\n{len(caught)} of {len(trials)} caught in {runs} runs; {stale} seeds were stale or missing"
+    return f"by check: {by_check}\n{len(caught)} of {len(trials)} caught in {runs} runs; {stale} seeds were stale or missing"
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -215,29 +215,30 @@ def main(arguments: Sequence[str] | None = None) -> int:
     began_s = time.monotonic()
     done = 0
 
-    def over(trial: Trial) -> None:
+    def on_finished(trial: Trial) -> None:
         nonlocal done
         done += 1
         caught = trial.caught
-        how = "NOT CAUGHT"
+        status = "NOT CAUGHT"
         if caught is not None:
-            how = f"seed {caught.options.seed} ({caught.options.nodes} nodes) at {caught.at_s:.1f} s: {caught.rule}"
+            status = f"seed {caught.options.seed} ({caught.options.nodes} nodes) at {caught.at_s:.1f} s: {caught.rule}"
         if trial.is_stale:
-            how += f" (seed {trial.recorded} is stale)" if trial.recorded else " (no seed was recorded)"
+            status += f" (seed {trial.recorded} is stale)" if trial.recorded else " (no seed was recorded)"
         if not options.check:
-            PAGE.write_text(write_table(PAGE.read_text(encoding="utf-8"), [trial], seeds), encoding="utf-8")
+            PAGE.write_text(update_table(PAGE.read_text(encoding="utf-8"), [trial], seeds), encoding="utf-8")
         elapsed_s = time.monotonic() - began_s
         print(
-            f"{elapsed_s:6.0f} s {done:3}/{len(mutants)}  {trial.mutant.rule:5} {trial.mutant.name}: {how}", flush=True
+            f"{elapsed_s:6.0f} s {done:3}/{len(mutants)}  {trial.mutant.rule:5} {trial.mutant.name}: {status}",
+            flush=True,
         )
         for outcome in trial.odd:
-            first = outcome.violation.splitlines()[0]
-            print(f"        seed {outcome.options.seed} is inconclusive: {outcome.rule}: {first}", flush=True)
+            first_line = outcome.violation.splitlines()[0]
+            print(f"        seed {outcome.options.seed} is inconclusive: {outcome.rule}: {first_line}", flush=True)
 
-    failed = try_all(run, trials, seeds, options.jobs, over)
+    failed = run_trials(run, trials, seeds, options.jobs, on_finished)
     for trial in trials:
         if not trial.tried:
-            over(trial)
+            on_finished(trial)
     print(_summary(trials))
     for outcome in failed:
         print(f"fails without a mutant: {outcome.rule}: {outcome.violation}\n    {replay_command(outcome.options)}")

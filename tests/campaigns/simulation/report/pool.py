@@ -28,54 +28,54 @@ Run = Callable[[Options], Outcome]
 # Values of `Outcome.rule` for failures of the simulation itself.
 RAISED, DIED, HANGS = "the simulation raised", "the process died", "the process hangs"
 # Fifty times the real time that a virtual second normally takes with three nodes, to allow for a busy machine.
-BOUND_PER_VIRTUAL_S = 2.5
-BOUND_MIN_S = 60.0
+TIMEOUT_PER_VIRTUAL_S = 2.5
+TIMEOUT_MIN_S = 60.0
 # Approximate upper bound on the virtual time for healing and the final checks.
-AFTERMATH_S = 60.0
+SETTLE_S = 60.0
 # Maximum interval between calls to `tick`.
 TICK_S = 0.25
 # Protects the host from a runaway run. A normal one needs about 100 MB.
 MEMORY_MAX_BYTES = 8 << 30
 
 
-def bound_s(options: Options) -> float:
+def default_timeout_s(options: Options) -> float:
     """Return the time limit of a run in real seconds."""
-    return max(BOUND_MIN_S, BOUND_PER_VIRTUAL_S * (options.duration_s + AFTERMATH_S))
+    return max(TIMEOUT_MIN_S, TIMEOUT_PER_VIRTUAL_S * (options.duration_s + SETTLE_S))
 
 
-def outcomes(
+def run_in_pool(
     run: Run,
-    todo: Iterable[Options],
+    runs: Iterable[Options],
     workers: int,
     *,
-    bound: Callable[[Options], float] = bound_s,
+    timeout_for: Callable[[Options], float] = default_timeout_s,
     tick: Callable[[], None] = lambda: None,
 ) -> Generator[Outcome, None, None]:
     """Yield outcomes in order of completion. Closing the generator kills the workers."""
-    waiting = iter(todo)
+    pending = iter(runs)
     pool: list[_Worker] = []
     try:
-        for options in waiting:
-            pool.append(_Worker(run, pool, bound))
+        for options in pending:
+            pool.append(_Worker(run, pool, timeout_for))
             pool[-1].give(options)
             if len(pool) == workers:
                 break
         while pool:
             wait([worker.pipe for worker in pool], TICK_S)
             tick()
-            for place, worker in enumerate(list(pool)):
+            for index, worker in enumerate(list(pool)):
                 outcome = worker.look()
                 if outcome is None:
                     continue
-                options_next = next(waiting, None)
-                if options_next is None:
+                next_options = next(pending, None)
+                if next_options is None:
                     pool.remove(worker)
                     worker.end()
                 else:
                     if worker.is_lost:
                         worker.end()
-                        worker = pool[place] = _Worker(run, pool, bound)
-                    worker.give(options_next)
+                        worker = pool[index] = _Worker(run, pool, timeout_for)
+                    worker.give(next_options)
                 yield outcome
     finally:
         for worker in pool:
@@ -85,18 +85,20 @@ def outcomes(
 class _Worker:
     """The parent's handle on a worker process."""
 
-    def __init__(self, run: Run, others: Iterable[_Worker], bound: Callable[[Options], float]) -> None:
+    def __init__(self, run: Run, siblings: Iterable[_Worker], timeout_for: Callable[[Options], float]) -> None:
         context = multiprocessing.get_context("fork")
-        self.pipe, theirs = context.Pipe()
+        self.pipe, child_pipe = context.Pipe()
         self.is_lost = False
-        self._bound = bound
+        self._bound = timeout_for
         self._options: Options | None = None
         self._ends_at_s = 0.0
         self._traces: IO[str] = tempfile.TemporaryFile("w+")  # noqa: SIM115  (closed in `kill`)
-        ours = [other.pipe for other in others] + [self.pipe]
-        self._process = context.Process(target=_work, args=(run, theirs, ours, self._traces), daemon=True)
+        parent_pipes = [sibling.pipe for sibling in siblings] + [self.pipe]
+        self._process = context.Process(
+            target=_worker_main, args=(run, child_pipe, parent_pipes, self._traces), daemon=True
+        )
         self._process.start()
-        theirs.close()
+        child_pipe.close()
 
     def give(self, options: Options) -> None:
         self._options = options
@@ -114,8 +116,8 @@ class _Worker:
                 return outcome
         except (EOFError, ConnectionResetError):
             self._process.join(10.0)
-            how = _how(self._process.exitcode)
-            return self._lost(options, DIED, f"while running seed {options.seed}, {options.nodes} nodes: {how}")
+            status = _describe_exit(self._process.exitcode)
+            return self._lost(options, DIED, f"while running seed {options.seed}, {options.nodes} nodes: {status}")
         if time.monotonic() > self._ends_at_s:
             return self._hangs(options)
         return None
@@ -144,7 +146,7 @@ class _Worker:
         self._traces.close()
 
 
-def _how(exitcode: int | None) -> str:
+def _describe_exit(exitcode: int | None) -> str:
     if exitcode is not None and exitcode < 0:
         return f"killed by {signal.Signals(-exitcode).name}"
     return f"exit code {exitcode}"
@@ -153,9 +155,9 @@ def _how(exitcode: int | None) -> str:
 # --- in the worker process --------------------------------------------------------------------------------------------
 
 
-def _work(run: Run, pipe: Connection, ours: list[Connection], traces: IO[str]) -> None:
-    for end in ours:
-        end.close()  # otherwise a worker would not see EOF when its parent exits
+def _worker_main(run: Run, pipe: Connection, parent_pipes: list[Connection], traces: IO[str]) -> None:
+    for parent_pipe in parent_pipes:
+        parent_pipe.close()  # otherwise a worker would not see EOF when its parent exits
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C and kills the workers
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     faulthandler.enable(traces)
@@ -169,11 +171,11 @@ def _work(run: Run, pipe: Connection, ours: list[Connection], traces: IO[str]) -
             options: Options = pipe.recv()
         except EOFError:
             return
-        pipe.send(_outcome(run, options))
+        pipe.send(_run_safely(run, options))
         gc.collect()
 
 
-def _outcome(run: Run, options: Options) -> Outcome:
+def _run_safely(run: Run, options: Options) -> Outcome:
     began_s = time.process_time()
     try:
         outcome = run(options)

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 # Enough to show an election and its cause.
-EVENTS_PER_TELLER = 25
+EVENTS_PER_SOURCE = 25
 # Events are hashed in chunks of this size to reduce overhead.
 BUFFER_BYTES = 64 * 1024
 # Longer values are truncated when printed.
@@ -35,8 +35,8 @@ class Event(NamedTuple):
 
     def line(self) -> str:
         """Return the event as a line of the story."""
-        told = "".join(f"  {name}={_shown(value)}" for name, value in self.fields.items())
-        return f"{self.at_s:9.4f}  {self.who:<9} {self.what}{told}"
+        fields = "".join(f"  {name}={_format_value(value)}" for name, value in self.fields.items())
+        return f"{self.at_s:9.4f}  {self.who:<9} {self.what}{fields}"
 
 
 class Story:
@@ -47,14 +47,14 @@ class Story:
         self._print_line = print_line
         self._hash = hashlib.blake2b(digest_size=16)
         self._buffer = bytearray()
-        self._encode_into = msgspec.msgpack.Encoder(enc_hook=_plain).encode_into
+        self._encode_into = msgspec.msgpack.Encoder(enc_hook=_stringify).encode_into
         self._last: dict[str, deque[Event]] = {}
         self._count = 0
 
-    def tell(self, who: str, what: str, /, **fields: Any) -> None:
+    def tell(self, who: str, message: str, /, **fields: Any) -> None:
         """Add an event. `source` is a node, a client, `faults`, `operator`, `world` or `checks`."""
         self._count = count = self._count + 1
-        event = _event((count, self._now_s(), who, what, fields))
+        event = _make_event((count, self._now_s(), who, message, fields))
         buffer = self._buffer
         self._encode_into(event, buffer, -1)
         if len(buffer) > BUFFER_BYTES:
@@ -63,7 +63,7 @@ class Story:
         try:
             self._last[who].append(event)
         except KeyError:
-            self._last[who] = deque((event,), maxlen=EVENTS_PER_TELLER)
+            self._last[who] = deque((event,), maxlen=EVENTS_PER_SOURCE)
         if self._print_line is not None:
             self._print_line(event.line())
 
@@ -78,7 +78,7 @@ class Story:
         self._buffer.clear()
         return self._hash.hexdigest()
 
-    def last(self, who: str, limit: int = EVENTS_PER_TELLER) -> list[Event]:
+    def last(self, who: str, limit: int = EVENTS_PER_SOURCE) -> list[Event]:
         """Return a source's most recent events, oldest first."""
         return list(self._last.get(who, ()))[-limit:]
 
@@ -89,18 +89,18 @@ class Story:
 
     def tail(self, lines: int = 60) -> str:
         """Return the last lines of all tellers, in order of time."""
-        return "\n".join(event.line() for event in in_order(self._last.values())[-lines:])
+        return "\n".join(event.line() for event in merge_events(self._last.values())[-lines:])
 
 
-def in_order(told: Iterable[Iterable[Event]]) -> list[Event]:
+def merge_events(streams: Iterable[Iterable[Event]]) -> list[Event]:
     """Merge several sources' events in chronological order."""
-    return sorted((event for events in told for event in events), key=lambda event: event.number)
+    return sorted((event for events in streams for event in events), key=lambda event: event.number)
 
 
-_event = Event._make
+_make_event = Event._make
 
 
-def _plain(value: Any) -> str:
+def _stringify(value: Any) -> str:
     """Convert an object to a string for the digest. Raises TypeError if it contains a memory address."""
     text = str(value)
     if " at 0x" in text:
@@ -108,13 +108,13 @@ def _plain(value: Any) -> str:
     return text
 
 
-def _shown(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if isinstance(value, float):
         text = f"{value:.6g}"
     elif isinstance(value, bytes):
         text = repr(value)[1:]
     elif isinstance(value, (list, tuple)):
-        text = "[" + " ".join(_shown(each) for each in value) + "]"
+        text = "[" + " ".join(_format_value(item) for item in value) + "]"
     else:
         text = str(value)
     # Keep tracebacks and other multi-line values on one line.

@@ -21,36 +21,36 @@ PrintLine = Callable[[str], None]
 
 
 @contextmanager
-def tapped(print_line: PrintLine, *, every_message: bool = False) -> Iterator[None]:
+def tracing(print_line: PrintLine, *, every_message: bool = False) -> Iterator[None]:
     """Print client calls with their responses and, if `every_message` is set, each message that a node receives."""
     taps: list[tuple[Any, str, Callable[..., Callable[..., None]]]]
-    taps = [(Entry, "ok", _answered), (Entry, "failed", _answered), (Entry, "unknown", _answered)]
+    taps = [(Entry, "ok", _trace_call), (Entry, "failed", _trace_call), (Entry, "unknown", _trace_call)]
     if every_message:
-        taps += [(RaftNode, "received", _received), (ServerNode, "handle", _handled)]
-    patches = [patch.object(owner, name, make(getattr(owner, name), print_line)) for owner, name, make in taps]
-    for each in patches:
-        each.start()
+        taps += [(RaftNode, "received", _trace_message), (ServerNode, "handle", _trace_request)]
+    patches = [patch.object(owner, name, wrap(getattr(owner, name), print_line)) for owner, name, wrap in taps]
+    for patcher in patches:
+        patcher.start()
     try:
         yield
     finally:
-        for each in patches:
-            each.stop()
+        for patcher in patches:
+            patcher.stop()
 
 
-def _answered(end: Callable[..., None], print_line: PrintLine) -> Callable[..., None]:
-    def ended(entry: Entry, *args: Any, **kwargs: Any) -> None:
-        end(entry, *args, **kwargs)
+def _trace_call(finish: Callable[..., None], print_line: PrintLine) -> Callable[..., None]:
+    def wrapper(entry: Entry, *args: Any, **kwargs: Any) -> None:
+        finish(entry, *args, **kwargs)
         now_s = entry.history.now_s()
         worker = f"c{entry.worker // 1000}" if entry.worker >= 1000 else f"c{entry.worker}"
         # Show the duration instead of the entry's timestamps, because the line already starts with the time.
-        what = str(entry).partition(": ")[2]
-        _print(print_line, now_s, worker, what, took_s=round(now_s - entry.called_at_s, 4))
+        description = str(entry).partition(": ")[2]
+        _print(print_line, now_s, worker, description, took_s=round(now_s - entry.called_at_s, 4))
 
-    return ended
+    return wrapper
 
 
-def _received(receive: Callable[..., None], print_line: PrintLine) -> Callable[..., None]:
-    def received(node: RaftNode, name: str, body: bytes) -> None:
+def _trace_message(receive: Callable[..., None], print_line: PrintLine) -> Callable[..., None]:
+    def wrapper(node: RaftNode, name: str, body: bytes) -> None:
         try:
             message: object = messages.decode(body)
         except messages.MalformedMessage as error:
@@ -58,15 +58,15 @@ def _received(receive: Callable[..., None], print_line: PrintLine) -> Callable[.
         _print(print_line, _now_s(node._env.clock), node.config.name, "<-", sender=name, message=message)
         receive(node, name, body)
 
-    return received
+    return wrapper
 
 
-def _handled(handle: Callable[..., None], print_line: PrintLine) -> Callable[..., None]:
-    def handled(node: ServerNode, frame: Any, *args: Any, **kwargs: Any) -> None:
+def _trace_request(handle: Callable[..., None], print_line: PrintLine) -> Callable[..., None]:
+    def wrapper(node: ServerNode, frame: Any, *args: Any, **kwargs: Any) -> None:
         _print(print_line, _now_s(node._env.clock), node.options.name, "request", frame=frame)
         handle(node, frame, *args, **kwargs)
 
-    return handled
+    return wrapper
 
 
 def _now_s(clock: Any) -> float:
@@ -75,5 +75,5 @@ def _now_s(clock: Any) -> float:
     return clock._time.now_s
 
 
-def _print(print_line: PrintLine, now_s: float, who: str, what: str, **fields: Any) -> None:
-    print_line(Event(0, now_s, who, what, fields).line())
+def _print(print_line: PrintLine, now_s: float, who: str, event: str, **fields: Any) -> None:
+    print_line(Event(0, now_s, who, event, fields).line())

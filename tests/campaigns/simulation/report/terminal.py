@@ -19,9 +19,9 @@ from tests.campaigns.simulation.report.campaign import NODES, Floor, Summary
 from tests.campaigns.simulation.report.outcome import Counts, Outcome
 
 # Only the first few violations are reported in full. The rest get a summary and a replay command.
-STORIES_TOLD = 3
-VERDICTS_TOLD = 40
-LINE_EVERY_S = 30.0
+FULL_REPORTS_MAX = 3
+LISTED_VIOLATIONS_MAX = 40
+PROGRESS_INTERVAL_S = 30.0
 # (field of Counts, row label)
 ROWS = (
     ("runs", "runs"),
@@ -76,24 +76,24 @@ class Display:
 
     def tick(self, summary: Summary) -> None:
         state = (
-            f"{_count(len(summary.violations), 'violation')}, "
+            f"{_pluralise(len(summary.violations), 'violation')}, "
             f"{summary.runs / max(summary.elapsed_s, 0.001):.2f} seeds/s, "
             f"{summary.pace():.1f} cluster-seconds per core-second"
         )
         if self._console.is_terminal:
             self._bar.update(self._task, completed=summary.runs, description=state)
             self._bar.refresh()
-        elif time.monotonic() - self._shown_at_s >= LINE_EVERY_S:
+        elif time.monotonic() - self._shown_at_s >= PROGRESS_INTERVAL_S:
             self._shown_at_s = time.monotonic()
-            left_s = summary.elapsed_s * (summary.seeds - summary.runs) / max(1, summary.runs)
-            about = f", about {left_s / 60:.0f} min left" if summary.runs else ""
-            self._console.print(f"{summary.runs}/{summary.seeds} seeds, {state}{about}", highlight=False)
+            remaining_s = summary.elapsed_s * (summary.seeds - summary.runs) / max(1, summary.runs)
+            eta = f", about {remaining_s / 60:.0f} min left" if summary.runs else ""
+            self._console.print(f"{summary.runs}/{summary.seeds} seeds, {state}{eta}", highlight=False)
 
     def noted(self, summary: Summary, outcome: Outcome) -> None:
         self.tick(summary)
         if outcome.rule:
             self._told += 1
-            print_violation(self._console, outcome, with_story=self._told <= STORIES_TOLD)
+            print_violation(self._console, outcome, with_story=self._told <= FULL_REPORTS_MAX)
 
 
 def print_violation(console: Console, outcome: Outcome, *, with_story: bool) -> None:
@@ -125,26 +125,26 @@ def print_summary(console: Console, summary: Summary) -> None:
         highlight=False,
     )
     table = _table("statistic", *(f"{nodes} nodes" for nodes in sizes), "total")
-    for name, called in ROWS:
+    for name, label in ROWS:
         values = [getattr(summary.counts[nodes], name) for nodes in sizes] + [getattr(total, name)]
-        table.add_row(called, *(f"{value:,.0f}" for value in values))
-    for what, of_processor in (("core-second", False), ("CPU second", True)):
-        pace = [summary.pace(nodes, of_processor=of_processor) for nodes in (*sizes, None)]
-        table.add_row(f"cluster-seconds per {what}", *(f"{value:.1f}" for value in pace))
+        table.add_row(label, *(f"{value:,.0f}" for value in values))
+    for unit, of_processor in (("core-second", False), ("CPU second", True)):
+        speeds = [summary.pace(nodes, of_processor=of_processor) for nodes in (*sizes, None)]
+        table.add_row(f"cluster-seconds per {unit}", *(f"{value:.1f}" for value in speeds))
     console.print(table)
     print_faults(console, total, summary)
     if summary.runs:
         _print_floors(console, summary)
     if summary.violations:
-        print_verdicts(console, summary)
+        print_violation_table(console, summary)
     else:
-        console.print(f"[green]no violation[/green] in {_count(summary.runs, 'run')}", highlight=False)
+        console.print(f"[green]no violation[/green] in {_pluralise(summary.runs, 'run')}", highlight=False)
 
 
 def print_faults(console: Console, counts: Counts, summary: Summary | None = None) -> None:
     table = _table("fault", "count", *(["in runs"] if summary else []))
-    for kind, times in sorted(counts.faults.items(), key=lambda each: (-each[1], each[0])):
-        table.add_row(kind, f"{times:,}", *([f"{summary.runs_with[kind]:,}"] if summary else []))
+    for kind, count in sorted(counts.faults.items(), key=lambda item: (-item[1], item[0])):
+        table.add_row(kind, f"{count:,}", *([f"{summary.runs_with[kind]:,}"] if summary else []))
     console.print(table)
 
 
@@ -152,33 +152,35 @@ def _print_floors(console: Console, summary: Summary) -> None:
     title = "floors of a full campaign" if summary.is_full else "floors of a full campaign (not enforced)"
     table = _table(title, "actual", "floor", "")
     for floor in summary.floors():
-        table.add_row(floor.what, _least(floor), f"{floor.least:,.0f}", _mark(floor, summary.is_full))
+        table.add_row(
+            floor.what, _format_floor_value(floor), f"{floor.least:,.0f}", _floor_status(floor, summary.is_full)
+        )
     console.print(table)
 
 
-def _least(floor: Floor) -> str:
+def _format_floor_value(floor: Floor) -> str:
     if floor.value == float("inf"):
         return "-"
     return f"{floor.value:,.1f}" + (f" (seed {floor.seed})" if floor.seed else "")
 
 
-def _mark(floor: Floor, is_judged: bool) -> str:
-    if not is_judged:
+def _floor_status(floor: Floor, is_enforced: bool) -> str:
+    if not is_enforced:
         return ""
     return "[green]met[/green]" if floor.is_met else "[bold red]MISSED[/bold red]"
 
 
-def print_verdicts(console: Console, summary: Summary) -> None:
+def print_violation_table(console: Console, summary: Summary) -> None:
     """Print a short list of the violations."""
     table = _table("rule", "seed", "nodes", "time (s)", "replay")
-    for outcome in summary.violations[:VERDICTS_TOLD]:
+    for outcome in summary.violations[:LISTED_VIOLATIONS_MAX]:
         options = outcome.options
         replay = replay_command(options)
         table.add_row(outcome.rule, str(options.seed), str(options.nodes), f"{outcome.at_s:.2f}", replay)
     console.print(table)
-    if len(summary.violations) > VERDICTS_TOLD:
-        console.print(f"… and {len(summary.violations) - VERDICTS_TOLD:,} more", highlight=False)
-    console.print(f"[bold red]{_count(len(summary.violations), 'violation')}[/bold red]", highlight=False)
+    if len(summary.violations) > LISTED_VIOLATIONS_MAX:
+        console.print(f"… and {len(summary.violations) - LISTED_VIOLATIONS_MAX:,} more", highlight=False)
+    console.print(f"[bold red]{_pluralise(len(summary.violations), 'violation')}[/bold red]", highlight=False)
 
 
 def print_outcome(console: Console, outcome: Outcome, seconds: float) -> None:
@@ -186,8 +188,8 @@ def print_outcome(console: Console, outcome: Outcome, seconds: float) -> None:
     counts = outcome.counts
     console.print()
     table = _table("statistic", "")
-    for name, called in ROWS[1:]:
-        table.add_row(called, f"{getattr(counts, name):,.0f}")
+    for name, label in ROWS[1:]:
+        table.add_row(label, f"{getattr(counts, name):,.0f}")
     console.print(table)
     print_faults(console, counts)
     console.print(
@@ -204,31 +206,31 @@ def print_outcome(console: Console, outcome: Outcome, seconds: float) -> None:
 # --- story highlighting -----------------------------------------------------------------------------------------------
 
 _LINE = re.compile(r"(?P<time> *[\d.]+)  (?P<who>\S+) +(?P<what>.*?)(?P<fields>  \w+=.*)?$", re.DOTALL)
-_NODES = ("cyan", "magenta", "yellow", "blue", "green", "bright_cyan", "bright_magenta")
-_OTHERS = {"faults": "red", "checks": "bold red", "operator": "bold", "world": "bold"}
-_TELLING = re.compile(r"VIOLATION|became leader|killed|power lost|stopped|refused to start|healing|removed|installed")
+_NODE_STYLES = ("cyan", "magenta", "yellow", "blue", "green", "bright_cyan", "bright_magenta")
+_SOURCE_STYLES = {"faults": "red", "checks": "bold red", "operator": "bold", "world": "bold"}
+_IMPORTANT = re.compile(r"VIOLATION|became leader|killed|power lost|stopped|refused to start|healing|removed|installed")
 
 
-def coloured(line: str) -> Text:
+def highlight_line(line: str) -> Text:
     """Highlight a story line: dim the time and fields, colour the source, and embolden important events."""
     match = _LINE.match(line)
     if match is None:
         return Text(line)
-    who, what = match["who"], match["what"]
+    who, message = match["who"], match["what"]
     return Text.assemble(
         (match["time"], "dim"),
         "  ",
-        (f"{who:<9}", _style_of(who)),
+        (f"{who:<9}", _source_style(who)),
         " ",
-        (what, "bold" if _TELLING.search(what) else ""),
+        (message, "bold" if _IMPORTANT.search(message) else ""),
         (match["fields"] or "", "dim"),
     )
 
 
-def _style_of(who: str) -> str:
+def _source_style(who: str) -> str:
     if who[:1] == "n" and who[1:].isdigit():
-        return _NODES[int(who[1:]) % len(_NODES)]
-    return _OTHERS.get(who, "dim")
+        return _NODE_STYLES[int(who[1:]) % len(_NODE_STYLES)]
+    return _SOURCE_STYLES.get(who, "dim")
 
 
 # --- formatting -------------------------------------------------------------------------------------------------------
@@ -236,13 +238,13 @@ def _style_of(who: str) -> str:
 
 def _table(*columns: str) -> Table:
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False)
-    for place, column in enumerate(columns):
-        table.add_column(column, justify="left" if place == 0 or column == "replay" else "right", no_wrap=True)
+    for index, column in enumerate(columns):
+        table.add_column(column, justify="left" if index == 0 or column == "replay" else "right", no_wrap=True)
     return table
 
 
-def _count(number: int, what: str) -> str:
-    return f"{number:,} {what}" if number == 1 else f"{number:,} {what}s"
+def _pluralise(number: int, noun: str) -> str:
+    return f"{number:,} {noun}" if number == 1 else f"{number:,} {noun}s"
 
 
 def _duration(seconds: float) -> str:

@@ -29,7 +29,7 @@ __all__ = ["MUTANTS", "Mutant", "Outdated", "Patches"]
 
 _ALL = [
     mutant
-    for part in (
+    for module in (
         of_messages,
         of_elections,
         of_admission,
@@ -45,7 +45,7 @@ _ALL = [
         of_access,
         of_commands,
     )
-    for mutant in part.catalogue.mutants
+    for mutant in module.catalogue.mutants
 ]
 MUTANTS: dict[str, Mutant] = {mutant.name: mutant for mutant in _ALL}
 assert len(MUTANTS) == len(_ALL), "duplicate mutant name"

@@ -44,61 +44,68 @@ class Patches:
         setattr(owner, name, value)
 
     def rewrite(
-        self, owner: type | ModuleType, name: str, *changes: tuple[str, str], also: tuple[ModuleType, ...] = ()
+        self, owner: type | ModuleType, name: str, *changes: tuple[str, str], imported_by: tuple[ModuleType, ...] = ()
     ) -> None:
         """Apply (old, new) replacements to the source of a function, method or property getter.
 
         Each old fragment must occur exactly once, indented relative to the `def`. `imported_by` lists other modules
         that have imported the function and must be patched too.
         """
-        kept = vars(owner).get(name)
-        if kept is None:
+        attribute = vars(owner).get(name)
+        if attribute is None:
             raise Outdated(f"{owner.__name__} no longer defines {name}")
-        function = _function_of(kept)
-        changed = _wrap_like(kept, _rewritten(function, changes, f"{owner.__name__}.{name}"))
-        for place in (owner, *also):
-            self.replace(place, name, changed)
+        function = _unwrap(attribute)
+        replacement = _wrap_like(attribute, _recompile(function, changes, f"{owner.__name__}.{name}"))
+        for target in (owner, *imported_by):
+            self.replace(target, name, replacement)
 
     def undo(self) -> None:
         while self._undo:
             self._undo.pop()()
 
 
-def _function_of(kept: Any) -> FunctionType:
-    function = kept.fget if isinstance(kept, property) else getattr(kept, "__func__", kept)
-    assert isinstance(function, FunctionType), kept
+def _unwrap(attribute: Any) -> FunctionType:
+    function = attribute.fget if isinstance(attribute, property) else getattr(attribute, "__func__", attribute)
+    assert isinstance(function, FunctionType), attribute
     return function
 
 
-def _wrap_like(kept: Any, function: FunctionType) -> Any:
-    if isinstance(kept, property):
+def _wrap_like(original: Any, function: FunctionType) -> Any:
+    if isinstance(original, property):
         return property(function)
-    if isinstance(kept, (staticmethod, classmethod)):
-        return type(kept)(function)
+    if isinstance(original, (staticmethod, classmethod)):
+        return type(original)(function)
     return function
 
 
-def _rewritten(function: FunctionType, changes: tuple[tuple[str, str], ...], what: str) -> FunctionType:
+def _recompile(function: FunctionType, changes: tuple[tuple[str, str], ...], qualified_name: str) -> FunctionType:
     source = textwrap.dedent(inspect.getsource(function))
-    begins = re.search(r"^(async )?def ", source, re.MULTILINE)
-    assert begins is not None
-    source = source[begins.start() :]  # drop the decorators
+    def_match = re.search(r"^(async )?def ", source, re.MULTILINE)
+    assert def_match is not None
+    source = source[def_match.start() :]  # drop the decorators
     for old, new in changes:
         if source.count(old) != 1:
-            raise Outdated(f"{what} contains this fragment {source.count(old)} times instead of once: {old!r}")
+            raise Outdated(
+                f"{qualified_name} contains this fragment {source.count(old)} times instead of once: {old!r}"
+            )
         source = source.replace(old, new)
-    free = function.__code__.co_freevars
-    if free not in ((), ("__class__",)):
-        raise Outdated(f"{what} is a closure over {free}")
+    free_vars = function.__code__.co_freevars
+    if free_vars not in ((), ("__class__",)):
+        raise Outdated(f"{qualified_name} is a closure over {free_vars}")
     indented = textwrap.indent(source, "    ")
-    maker = f"def make(__class__):\n{indented}\n    return {function.__name__}\n"
-    code = compile("from __future__ import annotations\n" + maker, f"<mutant of {what}>", "exec", dont_inherit=True)
-    made: dict[str, Any] = {}
-    exec(code, function.__globals__, made)
+    factory_source = f"def make(__class__):\n{indented}\n    return {function.__name__}\n"
+    code = compile(
+        "from __future__ import annotations\n" + factory_source,
+        f"<mutant of {qualified_name}>",
+        "exec",
+        dont_inherit=True,
+    )
+    namespace: dict[str, Any] = {}
+    exec(code, function.__globals__, namespace)
     owner = function.__closure__[0].cell_contents if function.__closure__ else None
-    changed = made["make"](owner)
-    assert isinstance(changed, FunctionType)
-    return changed
+    recompiled = namespace["make"](owner)
+    assert isinstance(recompiled, FunctionType)
+    return recompiled
 
 
 class Mutant(NamedTuple):
@@ -131,9 +138,9 @@ class Catalogue:
     def mutant(self, rule: str, *, aim: str = "") -> Callable[[Callable[[Patches], None]], Callable[[Patches], None]]:
         """Register the decorated function as a mutant under its own name."""
 
-        def declare(patch: Callable[[Patches], None]) -> Callable[[Patches], None]:
+        def register(patch: Callable[[Patches], None]) -> Callable[[Patches], None]:
             assert patch.__doc__, f"{patch.__name__} needs a docstring"
             self.mutants.append(Mutant(patch.__name__, rule, patch, aim))
             return patch
 
-        return declare
+        return register

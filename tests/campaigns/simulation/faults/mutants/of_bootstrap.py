@@ -16,20 +16,20 @@ mutant = catalogue.mutant
 @mutant("D30a", aim="empty disks")
 def cluster_id_without_a_random_half(patches: Patches) -> None:
     """The cluster id is derived from the settings alone."""
-    patches.rewrite(bootstrap, "derive_cluster_id", (", *sorted(node_ids)", ""), also=(node,))
+    patches.rewrite(bootstrap, "derive_cluster_id", (", *sorted(node_ids)", ""), imported_by=(node,))
 
 
 @mutant("D30b", aim="empty disks")
 def majority_bootstraps_a_cluster(patches: Patches) -> None:
     """A cluster bootstraps when only a majority of its initial members are empty."""
 
-    def decide(self: Bootstrap) -> None:
+    def check_agreement(self: Bootstrap) -> None:
         if 2 * len(self._node_ids) > len(self._peers) + 1:
             is_late = self._reminder.is_pending and self._conflicts
             if (self._own_proposal() or is_late) and not self._bootstrapped.done():
                 self._bootstrapped.set_result(tuple(sorted(self._node_ids.values())))
 
-    patches.replace(Bootstrap, "_check_agreement", decide)
+    patches.replace(Bootstrap, "_check_agreement", check_agreement)
     patches.rewrite(Bootstrap, "on_cluster_mismatch", ("= conflict\n", "= conflict\n        self._check_agreement()\n"))
 
 

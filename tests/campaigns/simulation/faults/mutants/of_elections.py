@@ -64,9 +64,9 @@ def deaf_leader_stays(patches: Patches) -> None:
 @mutant("G6b", aim="mute successors")
 def old_leader_is_not_told(patches: Patches) -> None:
     """Messages from a lower term are dropped without reporting the current term."""
-    told = "return [Send(peer, TermNotice(engine.term))]"
-    patches.rewrite(Guard, "_append_entries", (told, "return []"))
-    patches.rewrite(Guard, "_request_vote", (told, "return []"))
+    notice = "return [Send(peer, TermNotice(engine.term))]"
+    patches.rewrite(Guard, "_append_entries", (notice, "return []"))
+    patches.rewrite(Guard, "_request_vote", (notice, "return []"))
     patches.rewrite(Guard, "_read_probe", ("return [Send(peer, TermNotice(self.engine.term))]", "return []"))
 
 

@@ -59,13 +59,13 @@ def expired_session_is_replaced_under_way(patches: Patches) -> None:
 def retry_takes_a_new_number(patches: Patches) -> None:
     """A client retries a write with a new sequence number."""
 
-    def lost(self: WriteCall) -> None:
+    def on_outcome_unknown(self: WriteCall) -> None:
         if self.session is not None:
             self.session.acknowledge(self.seq)
             self.seq = self.session.allocate_seq()
         Call.on_outcome_unknown(self)
 
-    patches.override(WriteCall, "on_outcome_unknown", lost)
+    patches.override(WriteCall, "on_outcome_unknown", on_outcome_unknown)
 
 
 @mutant("X8", aim="lost connections")
@@ -144,7 +144,9 @@ def phantoms(patches: Patches) -> None:
 @mutant("X11a")
 def bounds_are_ignored(patches: Patches) -> None:
     """An `Add` is executed although the result is below its minimum."""
-    patches.rewrite(counter, "apply_add", ("if add.min is not None and number < add.min:", "if False:"), also=(txn,))
+    patches.rewrite(
+        counter, "apply_add", ("if add.min is not None and number < add.min:", "if False:"), imported_by=(txn,)
+    )
 
 
 @mutant("X11b")

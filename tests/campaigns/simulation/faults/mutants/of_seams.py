@@ -93,8 +93,8 @@ def configuration_outlives_its_truncation(patches: Patches) -> None:
 def learners_count_for_commits(patches: Patches) -> None:
     """A leader counts learners towards the commit quorum."""
     # pysyncobj enforces this rule itself, so patch the engine's private copy of that module.
-    counts = "\n                    if self.__raftMatchIndex[node] >= commitIdx:"
-    old, new = (f"for node in self.__otherNodes{more}:{counts}" for more in ("", " | self.__readonlyNodes"))
+    loop_body = "\n                    if self.__raftMatchIndex[node] >= commitIdx:"
+    old, new = (f"for node in self.__otherNodes{extra}:{loop_body}" for extra in ("", " | self.__readonlyNodes"))
     path = pysyncobj.syncobj.__file__
     with open(path, encoding="utf-8") as file:
         source = file.read()

@@ -117,7 +117,7 @@ def torn_tail_is_refused(patches: Patches) -> None:
             "return records, Tail(offset, position, batch_start, used_bytes - offset)",
             "raise Damaged(offset, reason)",
         ),
-        also=(wal_module,),
+        imported_by=(wal_module,),
     )
 
 
@@ -129,7 +129,7 @@ def damage_is_cut_off(patches: Patches) -> None:
         "read_records",
         ("if position < synced_until:", "if position < synced_until and end_position is not None:"),
         ("if (proof := _find_sync_proof(seed, data, offset, position)) is not None:", "proof = 0\n    if False:"),
-        also=(wal_module,),
+        imported_by=(wal_module,),
     )
 
 
@@ -137,7 +137,7 @@ def damage_is_cut_off(patches: Patches) -> None:
 def redundant_damage_is_refused(patches: Patches) -> None:
     """A log with a damaged payload fails to open even if the state already contains that entry."""
     patches.rewrite(
-        record_format, "read_records", ("record_header.index <= applied_index", "False"), also=(wal_module,)
+        record_format, "read_records", ("record_header.index <= applied_index", "False"), imported_by=(wal_module,)
     )
 
 
@@ -166,7 +166,7 @@ def payload_checksum_is_ignored(patches: Patches) -> None:
         record_format,
         "read_records",
         (" or crc32c(0, payload) != record_header.payload_checksum:", ":"),
-        also=(wal_module,),
+        imported_by=(wal_module,),
     )
 
 

@@ -54,7 +54,9 @@ def snapshot_is_not_synced(patches: Patches) -> None:
 @mutant("D32a", aim="rotting senders")
 def snapshot_carries_damage(patches: Patches) -> None:
     """Neither the sender nor the receiver of a snapshot reads its records, so damage is copied to another node."""
-    patches.rewrite(state_machine, "inspect_checkpoint", ("storage.verify(is_cancelled)", "pass"), also=(server_node,))
+    patches.rewrite(
+        state_machine, "inspect_checkpoint", ("storage.verify(is_cancelled)", "pass"), imported_by=(server_node,)
+    )
 
 
 @mutant("D32b", aim="latent damage")

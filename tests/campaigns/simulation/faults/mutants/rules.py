@@ -45,10 +45,10 @@ def read_rules(page: str) -> dict[str, Rule]:
     return rules
 
 
-def keeper_of(rule: Rule) -> Any:
+def resolve_enforcer(rule: Rule) -> Any:
     """Return the object that enforces a rule. Raises ImportError or AttributeError if it has moved."""
     module = importlib.import_module("kvstore." + rule.file.removesuffix(".py").replace("/", "."))
-    kept: Any = module
+    target: Any = module
     for part in rule.name.split("."):
-        kept = getattr(kept, part)
-    return kept
+        target = getattr(target, part)
+    return target
