@@ -1,4 +1,4 @@
-"""`python -m services access` gives each program an access key for its own records."""
+"""Tests for `python -m services access`, which gives each program an access key limited to its own records."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_a_command_finds_the_store_of_make_run(tmp_path: Path, monkeypatch: pyte
     assert endpoints() == "127.0.0.1:2"
     monkeypatch.setenv(
         "KVSTORE_URL", MAIN_STORE.url(EXAMPLES_KEY)
-    )  # somebody has pasted the line that `make run` prints
+    )  # as if the user had pasted the line printed by `make run`
     assert endpoints() == MAIN_STORE.url("users")
 
     def both(command: click.Command, *arguments: str) -> tuple[str, str]:

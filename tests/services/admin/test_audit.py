@@ -1,4 +1,4 @@
-"""The auditor finds nothing in a correct store, and finds every damage."""
+"""The auditor passes a consistent store and detects every kind of damage."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ async def test_the_auditor_names_each_damage(damaged: Damaged, code: str, make: 
 
 
 async def test_a_retried_grant_counts_once(store: kvstore.Client, paid: PaidShop) -> None:
-    """Counted twice, the refund of one of two cups would seem to forbid shipping the other."""
+    """If the refund for one of two cups were counted twice, shipping the other would look like a violation."""
     order = await paid.placed({"cup": 2})
     path = f"/v1/orders/{order['id']}"
     await paid.paid(order, "tok_refund_fails")
@@ -83,7 +83,7 @@ def test_there_is_a_damage_for_each_check() -> None:
     assert {code for code, _ in DAMAGES} == set(CODES)
 
 
-# --- the run itself ---------------------------------------------------------------------------------------------------
+# --- running an audit -------------------------------------------------------------------------------------------------
 
 
 async def test_the_printed_violations_are_bounded_but_all_are_counted(damaged: Damaged) -> None:
@@ -95,7 +95,7 @@ async def test_the_printed_violations_are_bounded_but_all_are_counted(damaged: D
 
 
 async def test_the_auditor_reads_the_store_at_one_revision(damaged: Damaged, monkeypatch: pytest.MonkeyPatch) -> None:
-    """When the auditor reads the orders, they have already been deleted from the store."""
+    """The orders are deleted after the audit starts but before it reads them."""
     read_jobs = run.missing_jobs.read_jobs
 
     async def read_late(view: Any) -> Any:
@@ -134,8 +134,7 @@ async def test_after_a_compaction_the_auditor_uses_a_newer_revision(
 
 
 async def test_an_order_that_differs_from_the_books_is_read_again(damaged: Damaged) -> None:
-    """The books may be newer than the order that the auditor has read. If they agree at the second look,
-    there is no violation."""
+    """The provider's books may be newer than the audited revision, so only a persistent mismatch is a violation."""
     payment, order = damaged.part("payment", "in parts"), damaged.order("in parts")
 
     class Ahead(FixedBooks):
@@ -143,7 +142,7 @@ async def test_an_order_that_differs_from_the_books_is_read_again(damaged: Damag
 
         async def charges(self, after: str = "") -> list[ChargeEntry]:
             self.looks += 1
-            if self.looks == 2:  # when the first page is read again
+            if self.looks == 2:  # the first page is being reread
                 await damaged.set(payment, captured=2000)
                 await damaged.set(order, captured=2000)
                 self._charges[at] = after_capture
@@ -181,11 +180,11 @@ async def test_over_two_stores_an_event_may_be_on_its_way_but_not_lost(
 
     await shop.orders.close()
     monkeypatch.setattr(orders_service, "ACK_TIMEOUT_S", 0.0)
-    assert (await erase(shop, bob)).status == 200  # it also ends his session
+    assert (await erase(shop, bob)).status == 200  # also ends his session
     assert await found() == ({}, 2)
     await shop.store.delete(b"orders/erased-user/%d" % ada.id)
     assert await found() == ({"erasure_lost": 1}, 2)
-    await shop.store.delete(b"orders/user-events")  # as after a restore: orders will ask for all events again
+    await shop.store.delete(b"orders/user-events")  # as after a restore, which replays all events
     assert await found() == ({}, 3)
     await shop.store_of_users.delete_prefix(b"users/events/")
     assert await found() == ({"erasure_lost": 2, "sign_out_lost": 1}, 0)

@@ -1,4 +1,4 @@
-"""The backups of a shop on one machine: from the backup process to a restored folder, and to the owner's alerts."""
+"""Backups of a single-machine shop: the backup process, restores and alerts."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ from tests.support.rig.process import Process, python
 
 
 class Machine:
-    """A shop's folder with a real node, a directory for backups, and the owner's copy of the keys."""
+    """A shop directory with a real node, a backup directory, and the owner's copy of the backup keys."""
 
     def __init__(self, path: Path) -> None:
         self.path, self.folder, self.disk, self.port = path, path / "shop", path / "disk", free_base_port()
@@ -90,7 +90,7 @@ class Machine:
                 yield store
 
     async def saved(self) -> str:
-        """Wait until the backup has a whole second that is later than all changes. Return that moment."""
+        """Wait until the backup covers a whole-second timestamp after all changes so far, and return it."""
         await until(lambda: is_restorable(self.generation))
         second = now_ms() // 1000 + 1
         await until(lambda: Generation.read(self.generation).last_ms > second * 1000)
@@ -182,7 +182,7 @@ async def test_what_is_left_of_damaged_backups_is_restored(machine: Machine, cap
         await machine.saved()
     write_keys = Identity(str(machine.folder / KEYS)).write_keys[:1]
     with closing(DirectoryWriter(str(machine.generation / "store"), write_keys)) as writer:
-        writer.start_chain((99, 0), now_ms(), 0)  # the machine dies before this chain has a base
+        writer.start_chain((99, 0), now_ms(), 0)  # simulate a crash before this chain gets a base
         writer.commit()
     restore_anew()
 
@@ -202,7 +202,7 @@ async def test_what_is_left_of_damaged_backups_is_restored(machine: Machine, cap
 async def test_a_damaged_base_is_replaced_and_a_trial_is_harmless(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One test, because both need a running node."""
+    """The two scenarios share a test because both need a running node."""
     check, trial = machine.backup.check, machine.path / "trial"
 
     async def damage_and_check(generation: Path) -> None:
@@ -311,7 +311,7 @@ def test_a_server_opens_after_a_restore_from_a_place_that_its_unit_cannot_see(
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(os.geteuid() != 0 or sys.platform != "linux", reason="it changes the user")
+@pytest.mark.skipif(os.geteuid() != 0 or sys.platform != "linux", reason="needs root on Linux to switch users")
 async def test_root_does_not_read_the_backups_that_it_restores(
     machine: Machine, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -322,7 +322,7 @@ async def test_root_does_not_read_the_backups_that_it_restores(
         monkeypatch.setattr(server, name, value)
     monkeypatch.setattr(server, "_run", systemctl := Mock())
     monkeypatch.setattr(server.install, "callback", Mock())
-    monkeypatch.setattr(restore, "Keys", None)  # only in this process, which is root
+    monkeypatch.setattr(restore, "Keys", None)  # affects only this process, which runs as root
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     monkeypatch.chdir(machine.path)
     options = ["--my-shop", "shop", "--keys", str(KEYS), "--at", moment, "--allow-older-files", "--from"]
@@ -342,11 +342,11 @@ async def test_a_damaged_manifest_stops_neither_backups_nor_a_restore(machine: M
     first = machine.generation
     for path in (first / "store/MANIFEST", *list_archives(first)):
         path.write_bytes(b"damaged")
-    (first / "files-2000-01-01.zip.age").mkdir()  # reading it raises OSError, as a bad sector does
+    (first / "files-2000-01-01.zip.age").mkdir()  # reading it raises OSError, like a bad sector
     async with machine.run():
         await until(lambda: is_restorable(first.with_suffix(".1")))
     machine.write("overlay/style.css", "the newest")
-    assert machine.backup.save_files(first.with_suffix(".2")) == ""  # the machine dies before this one has a base
+    assert machine.backup.save_files(first.with_suffix(".2")) == ""  # simulate a crash before the first base
     assert machine.restore().count("skipping a damaged file") >= 3
     assert (machine.folder / "overlay/style.css").read_text() == "the newest"
 
@@ -400,7 +400,7 @@ async def test_a_bad_disk_is_not_filled_with_generations(machine: Machine, monke
 async def test_a_generation_is_replaced_only_if_that_helps(
     machine: Machine, monkeypatch: pytest.MonkeyPatch, failing: str
 ) -> None:
-    """If the check fails, the disk has no room for a new base. If the deletion fails, nothing is damaged."""
+    """In the "check" case there is no room for a new base. In the "expire" case nothing is damaged."""
     write_manifest(generation := machine.backup.generation("cluster"), days_ago=1)
     assert machine.backup.save_files(generation) == ""
     (generation / "store/1.base").write_bytes(b"a base")

@@ -1,4 +1,4 @@
-"""A shop on one machine, and somebody who can write to its backups."""
+"""Attacks on a single-machine shop by someone with write access to its backups."""
 
 from __future__ import annotations
 

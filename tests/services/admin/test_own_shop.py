@@ -1,4 +1,4 @@
-"""A new owner follows docs/shop/start.md in a browser without JavaScript: from an empty shop to a shipped order."""
+"""Follow docs/shop/start.md in a browser without JavaScript, from an empty shop to a shipped order."""
 
 from __future__ import annotations
 
@@ -33,7 +33,10 @@ OWNER = "owner@example.com"
 
 
 class Reader(Person):
-    """Somebody who uses only the buttons and links that the guide names. `seen` has the pages, by their kind."""
+    """A user restricted to the buttons and links named in the guide.
+
+    `snapshots` maps each kind of page visited to its latest HTML.
+    """
 
     def __init__(self, page: Page, seen: dict[str, str]) -> None:
         super().__init__(page, has_script=False)
@@ -49,7 +52,7 @@ class Reader(Person):
         return super().unfold(name)
 
     def save(self, opens: str, values: dict[str, str], button: str = "Save") -> None:
-        """Open a form, fill it in, and send it."""
+        """Expand a form, fill it in and submit it."""
         assert button in NAMED
         form = self.unfold(opens)
         self.type(values, form)
@@ -57,16 +60,16 @@ class Reader(Person):
             self._use(form.locator("button", has_text=button), "Enter")
 
     def _use(self, control: Locator, key: str) -> None:
-        control.press(key)  # a click would first wait for two frames
+        control.press(key)  # faster than a click, which waits for two frames
 
     def look(self) -> None:
-        """Keep the newest state of this kind of page for axe."""
+        """Save the current page for the accessibility check, replacing any earlier page of the same kind."""
         self.seen[re.sub(r"\d+|[#?].*|(?<=/setup/).*", "", self.page.url)] = self.page.content()
 
 
 @contextmanager
 def own_shop(path: Path, port: int, store_port: int) -> Iterator[str]:
-    """Run what `make shop` runs. Yield what it has printed when it is ready."""
+    """Run the equivalent of `make shop`, and yield its output once it is ready."""
     options = ["--email", OWNER, "--port", str(port), "--store-port", str(store_port)]
     process = Process(path / "terminal.txt", python("services.admin.own_shop", *options), directory=path).start()
     try:
@@ -78,14 +81,14 @@ def own_shop(path: Path, port: int, store_port: int) -> Iterator[str]:
 
 
 def block_of(kind: str) -> str:
-    """Return all lines of the guide that stand in blocks of this kind."""
+    """Return the guide's code blocks in `language`, concatenated."""
     return "".join(re.findall(rf"```{kind}\n(.*?)```", GUIDE, re.DOTALL))
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(chromium() is None, reason=NO_CHROMIUM)
 def test_from_an_empty_shop_to_a_shipped_order_with_its_invoice(tmp_path: Path) -> None:
-    """The settings are there from the start, which saves a second start."""
+    """The settings are written up front to avoid a restart."""
     port, messages, (email_port,) = free_base_port(), EmailServer(), free_ports(1)
     url, seen = f"http://127.0.0.1:{port}", dict[str, str]()
     settings = block_of("sh").replace("USER:PASSWORD@mail.example", f"127.0.0.1:{email_port}")
@@ -216,14 +219,17 @@ def ship(owner: Reader) -> None:
 
 
 def faults_in(page: Page, seen: dict[str, str]) -> Iterator[str]:
-    """Yield what axe finds in the pages, with all their forms open. It needs JavaScript, so it gets copies of them."""
+    """Yield the violations that axe finds in each snapshot, with all forms expanded.
+
+    Snapshots are used because axe needs JavaScript, which is disabled in the live pages.
+    """
     page.goto("/terms")
     page.evaluate(Axe().axe_script)
     for address, html in seen.items():
         page.evaluate(
             """(html) => {
               const copy = new DOMParser().parseFromString(html, "text/html");
-              copy.querySelectorAll("details").forEach((one) => one.open = true);
+              copy.querySelectorAll("details").forEach(one.open => (details) => details.open => one.open = true);
               document.title = copy.title;
               document.body.replaceChildren(...copy.body.childNodes);
             }""",
@@ -257,6 +263,6 @@ def test_a_shop_with_a_public_address_takes_no_test_cards() -> None:
 
 
 def test_emails_about_orders_never_become_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A customer would see the bank account only after opening a link in such a file."""
+    """Otherwise customers would need a link from an email that never reaches them to see the bank details."""
     monkeypatch.chdir(tmp_path)
     assert "--email-directory" not in _build_commands({}, OWNER, 8000, 7411)["orders"]

@@ -1,4 +1,7 @@
-"""What root does on a server with files that others have written. `make verify NAME=one-machine` has the real users."""
+"""Server commands that run as root must not trust files written by other users.
+
+`make verify NAME=one-machine` covers the real system accounts.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +21,18 @@ from services.admin.own_shop.backup import require_disk
 from tests.services.pages.test_overlay import write
 from tests.support.imports import ROOT
 
-needs_root = pytest.mark.skipif(os.geteuid() != 0 or sys.platform != "linux", reason="it changes the user")
+needs_root = pytest.mark.skipif(
+    os.geteuid() != 0 or sys.platform != "linux", reason="needs root on Linux to switch users"
+)
 Plant = Callable[[Path, Path], None]
 
 
 @pytest.fixture
 def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """Return the folder of an installed shop. Commands only record their user, in the file `users` beside it."""
+    """Yield the directory of an installed shop.
+
+    Instead of switching users, commands append the user name to the sibling file `users`.
+    """
     files = {"settings.env": "SHOP_URL=https://a.example\n", "overlay/static/a.png": "ours", "data/key": "secret"}
     path = write(tmp_path / "shop", files)
     monkeypatch.setattr(server, "SERVER_DIR", path)
@@ -34,7 +42,7 @@ def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         "as_user",
         lambda user, **_: ["sh", "-c", 'echo "$0" >> "$1"; shift; exec "$@"', user, f"{tmp_path}/users"],
     )
-    monkeypatch.setattr(os, "sync", lambda: None)  # it would wait for the files of all other tests
+    monkeypatch.setattr(os, "sync", lambda: None)  # a real sync would flush every other test's files too
     monkeypatch.chdir(path)
     with patch.dict(os.environ, PYTHONPATH=str(ROOT)):
         yield path

@@ -1,4 +1,4 @@
-"""The parts of `deploy/server.sh` that need no root. `make verify NAME=one-machine` runs all of it."""
+"""The parts of `deploy/server.sh` that run without root. `make verify NAME=one-machine` covers the rest."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support.imports import ROOT
 
 @pytest.fixture(autouse=True)
 def no_sync(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(os, "sync", lambda: None)  # it would wait for the files of all other tests
+    monkeypatch.setattr(os, "sync", lambda: None)  # a real sync would flush every other test's files too
 
 
 def folders(path: Path) -> tuple[Path, Path]:

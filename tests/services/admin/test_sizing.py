@@ -1,4 +1,4 @@
-"""The installer gives the services as many processes as the machine can run, or as the owner has set."""
+"""The installer sizes each service's process count to the machine, unless the owner overrides it."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""People write emails, names, phone numbers, addresses, currencies and SKUs in ways that programmers
-do not expect."""
+"""Validation and normalisation of user-entered emails, names, phone numbers, addresses, currencies and SKUs."""
 
 from __future__ import annotations
 
@@ -70,7 +69,7 @@ async def test_an_email_never_leads_to_another_mailbox_than_the_checked_one(shop
     body = {"email": "x<victim@example.com>", "password": PASSWORD, "name": "Ada", "age": 36}
     refused = await problem(await shop.users.post("/v1/users", json=body), 422, "invalid_body")
     assert refused["errors"][0]["pointer"] == "/email"
-    # Such an address is never given to a mailer.
+    # Even if such an address is already stored, it never reaches the mailer.
     old = User(7, str(body["email"]), "Ada", 36, Role.CUSTOMER, "", 1)
     index = await email_key(shop.store, old.email)
     await shop.store.txn(success=[kvstore.Put(user_key(7), encode(old)), kvstore.Put(index, b"7")])
@@ -223,11 +222,11 @@ def test_the_example_codes_of_all_countries_can_be_typed_in_many_ways() -> None:
         for place in places:
             for example in re.findall(r"[^,:]+", place.get("zipex", "")):
                 signs, region = re.sub("[ -]", "", example), place["key"]
-                if not re.fullmatch(data[country]["zip"], example):  # some regions only give the beginning
+                if not re.fullmatch(data[country]["zip"], example):  # some regions list only a prefix
                     continue
                 stored = stored_code(country, example, region)
                 assert re.sub("[ -]", "", stored) == signs
-                assert stored == example or signs == example, "only a missing separator is added"
+                assert stored == example or signs == example, "normalisation may only add a missing separator"
                 typings = [signs.lower(), example.translate(wide), f" 〒{example} ", f"{country}-{example}"]
                 typings += [signs[:at] + gap + signs[at:] for at in (2, -3) for gap in (" ", "-", ".", " - ")]
                 for typed in typings:

@@ -1,4 +1,4 @@
-"""Checks that a change of an order tells other services of all that they can see of it."""
+"""Check that every externally visible change to an order publishes an event."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from services.orders.rules.bodies import build_order_body, part_body
 from services.orders.rules.draft import Draft, parts_of
 from tests.support.shop.event_history import assert_has_type
 
-# The figures of the stock that each counter has, if no order is in flight.
+# The stock figures that add up to each counter when no order is in flight.
 COUNTERS = {"on_hand": ["on_hand"], "reserved": ["reserved"], "total": ["on_hand", "reserved", "allocated"]}
 
 
 def checked_operations(draft: Draft) -> list[kvstore.Operation]:
-    """Return the writes of a draft. Fail if the order or one of its parts looks different without an event."""
+    """Return a draft's operations, asserting that each visible change to the order or its parts has an event."""
     operations, before = draft.operations(), draft.before
     records = (
         kvstore.Record(unstable.append_key(one.prefix, 1), one.value, 1, 1, 1)

@@ -1,4 +1,4 @@
-"""A customer tries another card during a payment. The first payment is given up, and only the second one is charged."""
+"""Trying another card while a payment is in progress abandons the first payment and charges only once."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ async def _is_paid_once(paid: PaidShop, order: dict[str, Any]) -> None:
     async def nothing_is_held() -> bool:
         return all(one.captured or one.is_voided or not one.authorised for one in await paid.charges())
 
-    await until(nothing_is_held, PATIENCE_S, "nothing is held any more", poll_s=0.02)
+    await until(nothing_is_held, PATIENCE_S, "all holds to be released", poll_s=0.02)
     assert sum(one.captured for one in await paid.charges()) == 2500
     report = await audit(paid.shop.store, paid.books)
     assert report.is_clean, report.violations
@@ -66,7 +66,7 @@ async def test_a_card_that_is_still_being_charged_gives_way_to_another(paid: Pai
     order = await paid.placed()
     await paid.paid(order, token)
     response = await paid.say(paid.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"})
-    assert response.status in (201, 409), await response.text()  # 409 if the first was quicker
+    assert response.status in (201, 409), await response.text()  # 409 if the first payment won the race
     await _is_paid_once(paid, order)
 
 
@@ -95,7 +95,6 @@ async def test_the_bank_accepts_a_card_just_when_another_one_is_tried(paid: Paid
 
 
 async def test_if_the_first_card_was_charged_the_second_one_is_not(paid: PaidShop) -> None:
-    """The provider has captured the first payment, so it cannot be voided any more."""
     order = await paid.placed()
     payment = await _at_the_bank(paid, order)
     await paid.stop_workers()
@@ -111,7 +110,7 @@ async def test_if_the_first_card_was_charged_the_second_one_is_not(paid: PaidSho
 
 
 class _Stubborn(SandboxProvider):
-    """Refuses to void a charge for the first request key that asks."""
+    """A provider that rejects a void under its original idempotency key, but accepts a retry under a new one."""
 
     async def void(self, request: Void, *, traceparent: str | None = None) -> Result:
         if request.key.endswith(":void"):
@@ -131,7 +130,7 @@ async def test_a_second_card_waits_until_the_first_payment_is_given_up(paid: Pai
         async def parked() -> bool:
             return bool((await paid.get("/v1/parked-jobs", paid.staff))["data"])
 
-        await until(parked, PATIENCE_S, "a parked job", poll_s=0.02)
+        await until(parked, PATIENCE_S, "a dead-lettered job", poll_s=0.02)
         (job,) = (await paid.get("/v1/parked-jobs", paid.staff))["data"]
         assert (job["code"], job["subject"]) == ("void_refused", f"{order['id']}-1")
         assert (await paid.get(f"/v1/orders/{order['id']}/payments/2"))["state"] == "created"

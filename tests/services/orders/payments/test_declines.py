@@ -1,4 +1,4 @@
-"""The count of declined cards, and the alert for the whole shop."""
+"""The rate limit on declined cards, and the shop-wide alert."""
 
 from __future__ import annotations
 

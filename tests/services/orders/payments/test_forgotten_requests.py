@@ -1,4 +1,4 @@
-"""After a restore, a new request may get the key of one that the shop has forgotten, and the provider has not."""
+"""After a restore, the shop may reuse an idempotency key that the provider still remembers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.shop.psp import API_KEY
 
 @pytest.fixture(autouse=True)
 def _no_webhooks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """They went to the shop before it was restored."""
+    """Drop all webhooks, as if they had been delivered before the restore."""
     monkeypatch.setattr(Webhooks, "deliver", lambda *_: None)
 
 

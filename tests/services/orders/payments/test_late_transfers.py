@@ -1,4 +1,4 @@
-"""Staff accept a bank transfer that arrives after its order has ended, and what a cancellation does to a coupon."""
+"""Bank transfers that arrive after their order has ended, and the effect of cancellation on coupons."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ async def ordered(paid: PaidShop, **more: Any) -> Body:
 
 
 async def ended(paid: PaidShop, how: str = "expired", **more: Any) -> Body:
-    """Return an order by bank transfer that has `expired`, or that `staff` or the `buyer` has cancelled."""
+    """Place a bank transfer order and end it. `how` is "expired", or who cancels it: "staff" or "buyer"."""
     order = await ordered(paid, payment={"provider": "bank_transfer"}, **more)
     await paid.payment_becomes(order, "requires_action")
     if how == "expired":
@@ -121,7 +121,7 @@ async def test_the_reopened_order_of_a_blocked_customer_is_on_hold(paid: PaidSho
 async def test_the_reopened_order_of_a_blocked_account_is_on_hold_whatever_its_contact(paid: PaidShop) -> None:
     order = await ended(paid)
     (key,) = await block_keys(paid.shop.store, None, mailbox_hash(paid.buyer.email))
-    await paid.shop.store.txn(success=block_writes(key, None, paid.buyer.id)[:1])  # its job has ended
+    await paid.shop.store.txn(success=block_writes(key, None, paid.buyer.id)[:1])  # as if its job had finished
     assert (await accept(paid, order)).status == 200
     await codes_become(paid, order, "customer_blocked")
 
