@@ -22,7 +22,7 @@ from bs4 import BeautifulSoup
 from playwright.sync_api import Page, expect, sync_playwright
 
 from services.shared.translations import CATALOGUES
-from tests.services.admin.test_own_shop import Reader, own_shop, ship, sign_in, window
+from tests.services.admin.test_own_shop import GuideReader, open_page, own_shop, ship, sign_in
 from tests.services.pages.catalogue import translated
 from tests.services.pages.journeys import Person
 from tests.services.pages.test_overlay import HOME, entry, example, write
@@ -114,7 +114,7 @@ def fill(page: Page, values: dict[str, str]) -> None:
             field.fill(value)
 
 
-def set_up(owner: Reader, sale: Sale, products: Path) -> None:
+def set_up(owner: GuideReader, sale: Sale, products: Path) -> None:
     page = owner.page
     owner.press("Setup")
     owner.type({"Shop name": sale.own_text})
@@ -192,7 +192,7 @@ def test_a_customer_sees_no_english_word(sale: Sale, tmp_path: Path) -> None:
         said = stack.enter_context(own_shop(tmp_path, port, free_base_port()))
         playwright = stack.enter_context(sync_playwright())
         browser = stack.enter_context(playwright.chromium.launch(executable_path=chromium(), args=QUIET))
-        owner = Reader(window(browser, url, java_script_enabled=False), {})
+        owner = GuideReader(open_page(browser, url, java_script_enabled=False), {})
         sign_in(owner, re.findall(r"with the password (\S+)", said)[0])
         set_up(owner, sale, tmp_path / "products.csv")
 

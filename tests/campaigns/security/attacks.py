@@ -156,7 +156,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "forged-backup": (
         "kvstore/backup/test_authentication.py::test_forged_directory_is_rejected",
         "kvstore/backup/test_authentication.py::test_base_swapped_after_its_hash_check_is_rejected",
-        "services/admin/test_forged_backups.py::test_an_appended_step_is_refused",
+        "services/admin/test_forged_backups.py::test_forged_step_appended_to_backup_is_rejected",
     ),
     "unsigned-backup": (
         "kvstore/backup/test_authentication.py::test_unsigned_file_requires_allow_unauthenticated",
@@ -173,18 +173,18 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/pages/test_overlay.py::test_a_link_is_refused_or_never_used",
         "services/pages/test_overlay.py::test_a_named_pipe_is_refused",
         "services/pages/test_overlay.py::test_a_link_that_appears_after_the_start_publishes_nothing",
-        "services/admin/test_root.py::test_a_link_in_the_overlay_is_neither_installed_nor_moved",
-        "services/admin/test_root.py::test_a_move_follows_only_the_owners_links",
-        "services/admin/test_backups.py::test_a_link_in_the_overlay_is_not_saved",
-        "services/admin/test_backups.py::test_a_link_that_replaces_a_listed_file_is_not_saved",
+        "services/admin/test_root.py::test_link_in_overlay_is_neither_installed_nor_moved",
+        "services/admin/test_root.py::test_move_follows_only_the_owners_links",
+        "services/admin/test_backups.py::test_links_in_overlay_are_not_backed_up",
+        "services/admin/test_backups.py::test_file_replaced_by_link_after_listing_is_rejected",
     ),
     "template-code": (
         "services/pages/test_overlay.py::test_a_page_reaches_no_secret_and_no_file",
         "services/pages/test_overlay.py::test_an_email_runs_no_program",
     ),
     "root-code": (
-        "services/admin/test_root.py::test_the_owners_code_and_settings_reach_only_an_unprivileged_process",
-        "services/admin/test_root.py::test_an_unprivileged_command_cannot_write_roots_files",
+        "services/admin/test_root.py::test_owner_code_and_settings_are_loaded_only_without_privileges",
+        "services/admin/test_root.py::test_unprivileged_command_cannot_write_files_owned_by_root",
     ),
     # a stolen secret
     "old-token": ("services/users/test_sessions.py::test_every_service_refuses_an_ended_sessions_token",),
@@ -383,12 +383,12 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "rewritten-log": ("kvstore/state/access/test_append.py",),
     "planted-link": (
-        "services/admin/test_root.py::test_the_list_of_mount_points_reveals_no_other_file",
-        "services/admin/test_root.py::test_a_restore_deletes_nothing_through_a_link",
-        "services/admin/test_root.py::test_no_file_is_given_away_through_a_link",
-        "services/admin/test_backups.py::test_a_special_file_in_the_backups_is_named",
+        "services/admin/test_root.py::test_linked_mount_point_list_does_not_expose_its_target",
+        "services/admin/test_root.py::test_restore_does_not_delete_through_a_link",
+        "services/admin/test_root.py::test_chown_tree_rejects_links",
+        "services/admin/test_backups.py::test_restore_reports_special_file_in_backup",
     ),
-    "archive-path": ("services/admin/test_backups.py::test_a_restore_writes_only_files_that_a_backup_saves",),
+    "archive-path": ("services/admin/test_backups.py::test_restore_rejects_unexpected_paths_in_archive",),
     "foreign-leases": (
         "kvstore/state/access/test_access.py::test_lease_is_hidden_from_other_non_admin_keys",
         "kvstore/state/access/test_access.py::test_listing_lease_keys_requires_read_access_to_them",

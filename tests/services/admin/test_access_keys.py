@@ -21,16 +21,16 @@ from tests.kvstore.server.access.test_access import ALL, SECRET, code_of, served
 from tests.support.imports import ROOT
 
 
-def test_a_command_finds_the_store_of_make_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_commands_default_to_the_make_run_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def endpoints(*arguments: str) -> str:
         return str(rotate_master_key.make_context("rotate-master-key", list(arguments)).params["endpoints"])
 
     monkeypatch.chdir(tmp_path)
     assert endpoints() == MAIN_STORE.endpoints
     access_key(MAIN_STORE.access, ADMIN)
-    found = kvstore.connect(endpoints())._credentials
-    assert found is not None
-    assert (found.name, found.secret) == ("users", access_key(MAIN_STORE.access, "users"))
+    credentials = kvstore.connect(endpoints())._credentials
+    assert credentials is not None
+    assert (credentials.name, credentials.secret) == ("users", access_key(MAIN_STORE.access, "users"))
     assert endpoints("--endpoints", "127.0.0.1:1") == "127.0.0.1:1"
     monkeypatch.setenv("KVSTORE_URL", "127.0.0.1:2")
     assert endpoints() == "127.0.0.1:2"
@@ -39,64 +39,64 @@ def test_a_command_finds_the_store_of_make_run(tmp_path: Path, monkeypatch: pyte
     )  # as if the user had pasted the line printed by `make run`
     assert endpoints() == MAIN_STORE.url("users")
 
-    def both(command: click.Command, *arguments: str) -> tuple[str, str]:
+    def both_endpoints(command: click.Command, *arguments: str) -> tuple[str, str]:
         params = command.make_context(None, list(arguments)).params
         return params["endpoints"], params["users_endpoints"]
 
-    assert (both(audit), both(seed)) == (
+    assert (both_endpoints(audit), both_endpoints(seed)) == (
         (MAIN_STORE.url("audit"), ""),
         (MAIN_STORE.url("orders"), MAIN_STORE.url("users")),
     )
     access_key(SEPARATE_USERS_STORE.access, ADMIN)
-    assert (endpoints(), both(audit)) == (
+    assert (endpoints(), both_endpoints(audit)) == (
         SEPARATE_USERS_STORE.url("users"),
         (MAIN_STORE.url("audit"), SEPARATE_USERS_STORE.url("audit")),
     )
-    assert both(audit, "--endpoints", "127.0.0.1:1") == ("127.0.0.1:1", "")
+    assert both_endpoints(audit, "--endpoints", "127.0.0.1:1") == ("127.0.0.1:1", "")
 
 
-async def test_the_key_for_the_examples_touches_no_record_of_the_shop(tmp_path: Path) -> None:
+async def test_examples_key_cannot_access_shop_records(tmp_path: Path) -> None:
     async with served(tmp_path, admin_key=ALL) as cluster:
         await provision_access_keys(f"kvstore://ops:{SECRET}@{cluster.address}", [EXAMPLES_KEY], tmp_path)
-        async with kvstore.connect(f"kvstore://{cluster.address}?secret_file={tmp_path / EXAMPLES_KEY}") as mine:
+        async with kvstore.connect(f"kvstore://{cluster.address}?secret_file={tmp_path / EXAMPLES_KEY}") as client:
             readme = (ROOT / "README.md").read_text(encoding="utf-8")
             for key in re.findall(r"kvstore put (\S+)", readme):
-                await mine.put(key.encode(), b"1")
+                await client.put(key.encode(), b"1")
             for key in (b"orders/order/0", b"users/user/1"):
-                assert [await code_of(mine.get(key)), await code_of(mine.put(key, b""))] == ["access_denied"] * 2
+                assert [await code_of(client.get(key)), await code_of(client.put(key, b""))] == ["access_denied"] * 2
 
 
-async def test_the_first_key_of_a_store_belongs_to_the_operator(tmp_path: Path) -> None:
+async def test_provisioning_requires_an_existing_admin_key(tmp_path: Path) -> None:
     async with served(tmp_path) as cluster:
         with pytest.raises(kvstore.StartupError, match="kvstore access add admin --admin"):
             await provision_access_keys(cluster.address, [])
 
 
-async def test_a_key_keeps_the_rights_of_the_version_before_until_the_end_of_an_upgrade(tmp_path: Path) -> None:
+async def test_key_keeps_old_permissions_until_they_are_dropped(tmp_path: Path) -> None:
     async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
-        url, files = f"kvstore://ops:{SECRET}@{cluster.address}", tmp_path / "keys"
-        done = await provision_access_keys(url, ["orders", "worker"], files)
-        assert done == [f"{name:<6}  new: its secret is in {files / name}" for name in ("orders", "worker")]
-        assert {path.stat().st_mode & 0o777 for path in files.iterdir()} == {0o600}
-        assert await provision_access_keys(url, ["orders"], files) == ["orders  is up to date"]
+        url, secrets_dir = f"kvstore://ops:{SECRET}@{cluster.address}", tmp_path / "keys"
+        messages = await provision_access_keys(url, ["orders", "worker"], secrets_dir)
+        assert messages == [f"{name:<6}  new: its secret is in {secrets_dir / name}" for name in ("orders", "worker")]
+        assert {path.stat().st_mode & 0o777 for path in secrets_dir.iterdir()} == {0o600}
+        assert await provision_access_keys(url, ["orders"], secrets_dir) == ["orders  is up to date"]
 
         await ops.access_change(
             "orders", read=[b"orders/order/", b"old/"], write=[b"orders/order/", b"old/"], append=[]
         )
-        async with kvstore.connect(f"kvstore://{cluster.address}?secret_file={files / 'orders'}") as orders:
-            [said] = await provision_access_keys(url, ["orders"])
-            assert said.startswith("orders  may now read orders/ ")
-            assert said.endswith("may still read old/ and write old/, until you use --drop-old")
+        async with kvstore.connect(f"kvstore://{cluster.address}?secret_file={secrets_dir / 'orders'}") as orders:
+            [message] = await provision_access_keys(url, ["orders"])
+            assert message.startswith("orders  may now read orders/ ")
+            assert message.endswith("may still read old/ and write old/, until you use --drop-old")
             assert await code_of(orders.delete_prefix(b"orders/audit/")) == "access_denied"
             await orders.put(b"old/1", b"")
             await orders.put(b"orders/cart/1", b"")
-            [said] = await provision_access_keys(url, ["orders"], drop_old=True)
-            assert said == "orders  may no longer read old/ and write old/"
+            [message] = await provision_access_keys(url, ["orders"], drop_old=True)
+            assert message == "orders  may no longer read old/ and write old/"
             assert await code_of(orders.put(b"old/1", b"")) == "access_denied"
             await orders.put(b"orders/cart/1", b"")
 
 
-async def test_a_key_with_another_secret_stays_as_it_is(tmp_path: Path) -> None:
+async def test_existing_key_with_different_secret_is_not_overwritten(tmp_path: Path) -> None:
     async with served(tmp_path, admin_key=ALL) as cluster:
         url = f"kvstore://ops:{SECRET}@{cluster.address}"
         await provision_access_keys(url, ["worker"], tmp_path / "here")
@@ -105,7 +105,7 @@ async def test_a_key_with_another_secret_stays_as_it_is(tmp_path: Path) -> None:
         assert await provision_access_keys(url, ["worker"], tmp_path / "here") == ["worker  is up to date"]
 
 
-async def test_the_cluster_of_one_service_has_no_key_of_the_other(tmp_path: Path) -> None:
+async def test_service_option_omits_keys_of_the_other_service(tmp_path: Path) -> None:
     async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
         arguments = ["--service", "users", "--endpoints", f"kvstore://ops:{SECRET}@{cluster.address}"]
         result = await asyncio.to_thread(CliRunner().invoke, access, arguments)

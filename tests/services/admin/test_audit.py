@@ -38,13 +38,16 @@ async def damaged(store: kvstore.Client, snapshot: Snapshot) -> Damaged:
     return Damaged(store, snapshot)
 
 
-def told(report: Report) -> str:
-    return "\n".join(f"{one.code} at {one.key}: {one.expected} / {one.found}" for one in report.violations)
+def format_violations(report: Report) -> str:
+    return "\n".join(
+        f"{violation.code} at {violation.key}: {violation.expected} / {violation.found}"
+        for violation in report.violations
+    )
 
 
-async def test_a_busy_store_is_clean(damaged: Damaged) -> None:
+async def test_undamaged_store_has_no_violations(damaged: Damaged) -> None:
     report = await damaged.audit()
-    assert report.is_clean, told(report)
+    assert report.is_clean, format_violations(report)
     assert report.checked["orders"] == len(damaged.orders)
     assert report.checked["charges on the books"] == len(damaged.charges) >= 9
     assert report.checked["refunds on the books"] == len(damaged.refunds) >= 4
@@ -54,14 +57,16 @@ async def test_a_busy_store_is_clean(damaged: Damaged) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("code", "make"), DAMAGES, ids=[f"{code}-{make.__name__}" for code, make in DAMAGES])
-async def test_the_auditor_names_each_damage(damaged: Damaged, code: str, make: Damage) -> None:
+async def test_auditor_reports_each_kind_of_damage(damaged: Damaged, code: str, make: Damage) -> None:
     key = await make(damaged)
     report = await damaged.audit()
-    assert (code, key) in {(one.code, one.key) for one in report.violations}, told(report)
+    assert (code, key) in {(violation.code, violation.key) for violation in report.violations}, format_violations(
+        report
+    )
     assert not report.is_clean
 
 
-async def test_a_retried_grant_counts_once(store: kvstore.Client, paid: PaidShop) -> None:
+async def test_retried_grant_counts_once(store: kvstore.Client, paid: PaidShop) -> None:
     """If the refund for one of two cups were counted twice, shipping the other would look like a violation."""
     order = await paid.placed({"cup": 2})
     path = f"/v1/orders/{order['id']}"
@@ -79,14 +84,14 @@ async def test_a_retried_grant_counts_once(store: kvstore.Client, paid: PaidShop
     assert (await audit(store)).violations == []
 
 
-def test_there_is_a_damage_for_each_check() -> None:
+def test_every_check_has_a_damage_case() -> None:
     assert {code for code, _ in DAMAGES} == set(CODES)
 
 
 # --- running an audit -------------------------------------------------------------------------------------------------
 
 
-async def test_the_printed_violations_are_bounded_but_all_are_counted(damaged: Damaged) -> None:
+async def test_report_caps_listed_violations_but_counts_all(damaged: Damaged) -> None:
     for number in range(VIOLATIONS_PER_CODE_MAX + 10):
         await damaged.put(f"orders/order-state/confirmed/{number:016d}", b"")
     report = await damaged.audit()
@@ -94,24 +99,24 @@ async def test_the_printed_violations_are_bounded_but_all_are_counted(damaged: D
     assert len(report.violations) == VIOLATIONS_PER_CODE_MAX
 
 
-async def test_the_auditor_reads_the_store_at_one_revision(damaged: Damaged, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_auditor_reads_at_a_single_revision(damaged: Damaged, monkeypatch: pytest.MonkeyPatch) -> None:
     """The orders are deleted after the audit starts but before it reads them."""
     read_jobs = run.missing_jobs.read_jobs
 
-    async def read_late(view: Any) -> Any:
-        work = await read_jobs(view)
+    async def read_then_delete(view: Any) -> Any:
+        jobs = await read_jobs(view)
         for prefix in ("orders/order/", "orders/payment/", "orders/stock/", "orders/units/"):
             await damaged.delete_all(prefix)
-        return work
+        return jobs
 
-    monkeypatch.setattr(run.missing_jobs, "read_jobs", read_late)
+    monkeypatch.setattr(run.missing_jobs, "read_jobs", read_then_delete)
     report = await audit(damaged.store)
-    assert report.is_clean, told(report)
+    assert report.is_clean, format_violations(report)
     assert report.checked["orders"] == len(damaged.orders)
 
 
 @pytest.mark.parametrize("times", [1, run.RUNS_MAX])
-async def test_after_a_compaction_the_auditor_uses_a_newer_revision(
+async def test_audit_restarts_at_newer_revision_after_compaction(
     damaged: Damaged, monkeypatch: pytest.MonkeyPatch, times: int
 ) -> None:
     read_jobs, runs = run.missing_jobs.read_jobs, 0
@@ -133,42 +138,42 @@ async def test_after_a_compaction_the_auditor_uses_a_newer_revision(
         assert (report.is_clean, report.runs) == (True, times + 1)
 
 
-async def test_an_order_that_differs_from_the_books_is_read_again(damaged: Damaged) -> None:
+async def test_order_that_disagrees_with_provider_is_rechecked(damaged: Damaged) -> None:
     """The provider's books may be newer than the audited revision, so only a persistent mismatch is a violation."""
     payment, order = damaged.part("payment", "in parts"), damaged.order("in parts")
 
-    class Ahead(FixedBooks):
-        looks = 0
+    class ChangingBooks(FixedBooks):
+        reads = 0
 
         async def charges(self, after: str = "") -> list[ChargeEntry]:
-            self.looks += 1
-            if self.looks == 2:  # the first page is being reread
+            self.reads += 1
+            if self.reads == 2:  # the first page is being reread
                 await damaged.set(payment, captured=2000)
                 await damaged.set(order, captured=2000)
-                self._charges[at] = after_capture
+                self._charges[index] = after_capture
             return await super().charges(after)
 
-    at = damaged.charge_of("in parts")
-    entry = damaged.charges[at]
+    index = damaged.charge_of("in parts")
+    entry = damaged.charges[index]
     after_capture = ChargeEntry(entry.key, msgspec.structs.replace(entry.charge, captured=2000))
-    report = await audit(damaged.store, Ahead(damaged.charges, damaged.refunds, page=100))
-    assert (report.is_clean, report.books_unsettled) == (True, 0), told(report)
+    report = await audit(damaged.store, ChangingBooks(damaged.charges, damaged.refunds, page=100))
+    assert (report.is_clean, report.books_unsettled) == (True, 0), format_violations(report)
 
 
-async def test_charges_of_other_programs_are_ignored(damaged: Damaged) -> None:
+async def test_charges_from_other_applications_are_ignored(damaged: Damaged) -> None:
     damaged.charges.append(ChargeEntry("invoice 7", Charge("ch_7", "EUR", 100, 100, 0)))
     report = await damaged.audit()
     assert (report.is_clean, report.checked["charges of others"]) == (True, 1)
 
 
 @pytest.mark.parametrize("trace", ["", f"00-{1:032x}-{1:016x}-01"], ids=["untraced", "traced"])
-async def test_over_two_stores_an_event_may_be_on_its_way_but_not_lost(
+async def test_split_store_audit_distinguishes_pending_from_lost_events(
     split_shop: Shop, monkeypatch: pytest.MonkeyPatch, trace: str
 ) -> None:
     shop = split_shop
     monkeypatch.setattr("services.shared.events.log.sampled_traceparent", lambda: trace)
 
-    async def found() -> tuple[dict[str, int], int]:
+    async def violations_and_pending() -> tuple[dict[str, int], int]:
         report = await audit(shop.store, users_store=shop.store_of_users)
         return report.counts, report.checked["events on their way"]
 
@@ -176,40 +181,40 @@ async def test_over_two_stores_an_event_may_be_on_its_way_but_not_lost(
     await shop.stock(sam, "cup", 5)
     assert (await erase(shop, ada)).status == 200
     await shop.told_orders()
-    assert await found() == ({}, 0)
+    assert await violations_and_pending() == ({}, 0)
 
     await shop.orders.close()
     monkeypatch.setattr(orders_service, "ACK_TIMEOUT_S", 0.0)
     assert (await erase(shop, bob)).status == 200  # also ends his session
-    assert await found() == ({}, 2)
+    assert await violations_and_pending() == ({}, 2)
     await shop.store.delete(b"orders/erased-user/%d" % ada.id)
-    assert await found() == ({"erasure_lost": 1}, 2)
+    assert await violations_and_pending() == ({"erasure_lost": 1}, 2)
     await shop.store.delete(b"orders/user-events")  # as after a restore, which replays all events
-    assert await found() == ({}, 3)
+    assert await violations_and_pending() == ({}, 3)
     await shop.store_of_users.delete_prefix(b"users/events/")
-    assert await found() == ({"erasure_lost": 2, "sign_out_lost": 1}, 0)
+    assert await violations_and_pending() == ({"erasure_lost": 2, "sign_out_lost": 1}, 0)
 
-    for of_orders, of_users in ((shop.store, shop.store), (shop.store_of_users, shop.store)):
+    for orders_store, users_store in ((shop.store, shop.store), (shop.store_of_users, shop.store)):
         with pytest.raises(CannotAudit, match="--users-endpoints"):
-            await require_both_services(of_orders, of_users)
+            await require_both_services(orders_store, users_store)
 
 
-def test_without_a_store_the_audit_fails(tmp_path: Path) -> None:
+def test_audit_command_fails_without_a_store(tmp_path: Path) -> None:
     result = CliRunner().invoke(main, ["audit", "--endpoints", "nowhere"])
     assert result.exit_code == EXIT_ERROR
     assert "Cannot audit" in result.stderr
 
 
-def test_the_command_lists_the_checks() -> None:
+def test_list_checks_option_prints_every_code() -> None:
     result = CliRunner().invoke(main, ["audit", "--list-checks"])
     assert result.exit_code == 0
     for code in CODES:
         assert code in result.stdout
 
 
-def test_data_of_a_record_cannot_control_the_terminal(capsys: pytest.CaptureFixture[str]) -> None:
-    found = Violation("record_key", "orders/order/\x1b[2J", "one", "two\x9b31m")
-    report = Report(1, False, 1, {}, {"record_key": 1}, [found], False, 0, 1, 0.0)
+def test_report_escapes_terminal_control_characters(capsys: pytest.CaptureFixture[str]) -> None:
+    violation = Violation("record_key", "orders/order/\x1b[2J", "one", "two\x9b31m")
+    report = Report(1, False, 1, {}, {"record_key": 1}, [violation], False, 0, 1, 0.0)
     print_report(report)
     out = capsys.readouterr().out
     assert "orders/order/\\x1b[2J" in out

@@ -63,42 +63,42 @@ class Machine:
     """A shop directory with a real node, a backup directory, and the owner's copy of the backup keys."""
 
     def __init__(self, path: Path) -> None:
-        self.path, self.folder, self.disk, self.port = path, path / "shop", path / "disk", free_base_port()
+        self.path, self.shop_dir, self.disk, self.port = path, path / "shop", path / "disk", free_base_port()
         self.url = f"127.0.0.1:{self.port + 10}"
         for name in (*MASTER_KEYS, ERASURES, "data/token"):
             self.write(name, "first\n")
-        read_settings(self.folder / SETTINGS)
-        ensure_keys(self.folder)
-        shutil.copy(self.folder / KEYS, path)
+        read_settings(self.shop_dir / SETTINGS)
+        ensure_keys(self.shop_dir)
+        shutil.copy(self.shop_dir / KEYS, path)
         self.disk.mkdir()
         self.keys = Keys(path / KEYS)
-        self.backup = backup.Backup(self.url, self.folder, self.disk)
+        self.backup = backup.Backup(self.url, self.shop_dir, self.disk)
 
     def write(self, name: str, text: str) -> None:
-        (self.folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (self.folder / name).write_text(text)
+        (self.shop_dir / name).parent.mkdir(parents=True, exist_ok=True)
+        (self.shop_dir / name).write_text(text)
 
     @asynccontextmanager
     async def run(self) -> AsyncIterator[kvstore.Client]:
         options = f"--name n1 --data-dir data/n1 --cluster-token first --peers n1=127.0.0.1:{self.port}/{self.url}"
         command = python("kvstore.cli.main", "serve", *options.split())
-        with Process(self.path / "node.log", command, directory=self.folder) as node:
+        with Process(self.path / "node.log", command, directory=self.shop_dir) as node:
             node.wait_for_port(self.port + 10)
             async with kvstore.connect(self.url) as store, running(self.backup.run()):
                 await store.get("ready")
                 self.generation = self.backup.generation((await store.status()).cluster_id)
                 yield store
 
-    async def saved(self) -> str:
+    async def wait_for_backup(self) -> str:
         """Wait until the backup covers a whole-second timestamp after all changes so far, and return it."""
         await until(lambda: is_restorable(self.generation))
         second = now_ms() // 1000 + 1
         await until(lambda: Generation.read(self.generation).last_ms > second * 1000)
         return datetime.fromtimestamp(second, UTC).isoformat()
 
-    def restore(self, *more: str, code: int = 0) -> str:
-        options = f"--from {self.disk} --keys {self.path / KEYS} --directory {self.folder} --store-port {self.port}"
-        result = CliRunner().invoke(restore.main, [*options.split(), *more], catch_exceptions=False)
+    def restore(self, *extra_args: str, code: int = 0) -> str:
+        options = f"--from {self.disk} --keys {self.path / KEYS} --directory {self.shop_dir} --store-port {self.port}"
+        result = CliRunner().invoke(restore.main, [*options.split(), *extra_args], catch_exceptions=False)
         assert result.exit_code == code, result.output
         return result.output
 
@@ -115,8 +115,8 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machine:
 
 
 @asynccontextmanager
-async def running(work: Coroutine[None, None, None]) -> AsyncIterator[None]:
-    task = asyncio.create_task(work)
+async def running(coroutine: Coroutine[None, None, None]) -> AsyncIterator[None]:
+    task = asyncio.create_task(coroutine)
     try:
         yield
     finally:
@@ -125,42 +125,42 @@ async def running(work: Coroutine[None, None, None]) -> AsyncIterator[None]:
             await task
 
 
-async def test_a_shop_is_restored_twice_with_the_keys_of_its_first_day(machine: Machine) -> None:
-    folder = machine.folder
+async def test_shop_can_be_restored_twice_with_its_original_keys(machine: Machine) -> None:
+    shop_dir = machine.shop_dir
     async with machine.run() as store:
         await store.put("order", "good")
-        moment = await machine.saved()
+        timestamp = await machine.wait_for_backup()
         await store.put("order", "a mistake")
         machine.write(ERASURES, "first\nlater\n")
         machine.write("overlay/static/a.css", "a colour")
-        await machine.saved()
+        await machine.wait_for_backup()
     first = machine.generation
     machine.write(ERASURES, "never saved\n")
 
     (other := machine.path / "other").mkdir()
     ensure_keys(other)
     assert "has no backups for the keys" in machine.restore("--keys", str(other / KEYS), code=1)
-    assert "is not a backup-keys file" in machine.restore("--keys", str(folder / SETTINGS), code=1)
+    assert "is not a backup-keys file" in machine.restore("--keys", str(shop_dir / SETTINGS), code=1)
     assert "nothing was changed" in machine.restore("--at", "2001-01-01T00:00:00Z", code=1)
-    with lock_shop(folder):
+    with lock_shop(shop_dir):
         assert "stop it" in machine.restore(code=1)
-    assert replaced_directories(folder) == []
+    assert replaced_directories(shop_dir) == []
 
     machine.write("../shop.restoring/data/n1/half", "of a restore that was killed")
-    machine.restore("--at", moment)
-    assert len(replaced_directories(folder)) == 1
+    machine.restore("--at", timestamp)
+    assert len(replaced_directories(shop_dir)) == 1
     async with machine.run() as store:
-        assert [one.text for one in (await store.range("order")).records] == ["good"]
+        assert [record.text for record in (await store.range("order")).records] == ["good"]
         machine.write(MASTER_KEYS[0], "rotated\n")
-        moment = await machine.saved()
+        timestamp = await machine.wait_for_backup()
 
-    for lost in (folder, *replaced_directories(folder)):
-        shutil.rmtree(lost)
-    assert machine.restore().partition(" state at ")[2][:19] >= moment[:19]
-    assert (folder / ERASURES).read_text() == "first\nlater\nnever saved\n"
-    assert (folder / MASTER_KEYS[0]).read_text() == "rotated\nfirst\n"
-    assert (folder / "overlay/static/a.css").read_text() == "a colour"
-    assert read_settings(folder / SETTINGS) == {"BACKUP_DIRECTORY": str(machine.disk)}
+    for directory in (shop_dir, *replaced_directories(shop_dir)):
+        shutil.rmtree(directory)
+    assert machine.restore().partition(" state at ")[2][:19] >= timestamp[:19]
+    assert (shop_dir / ERASURES).read_text() == "first\nlater\nnever saved\n"
+    assert (shop_dir / MASTER_KEYS[0]).read_text() == "rotated\nfirst\n"
+    assert (shop_dir / "overlay/static/a.css").read_text() == "a colour"
+    assert read_settings(shop_dir / SETTINGS) == {"BACKUP_DIRECTORY": str(machine.disk)}
 
     (base,) = first.glob("store/*.base")
     assert base.read_bytes().startswith(b"age-encryption")
@@ -170,36 +170,38 @@ async def test_a_shop_is_restored_twice_with_the_keys_of_its_first_day(machine: 
 
 
 @pytest.mark.slow
-async def test_what_is_left_of_damaged_backups_is_restored(machine: Machine, capfd: pytest.CaptureFixture[str]) -> None:
-    def restore_anew(*options: str) -> None:
-        shutil.rmtree(machine.folder)
+async def test_intact_part_of_damaged_backup_can_be_restored(
+    machine: Machine, capfd: pytest.CaptureFixture[str]
+) -> None:
+    def restore_from_scratch(*options: str) -> None:
+        shutil.rmtree(machine.shop_dir)
         machine.restore(*options)
-        assert (machine.folder / "data/n1").exists()
+        assert (machine.shop_dir / "data/n1").exists()
 
     async with machine.run() as store:
-        await machine.saved()
+        await machine.wait_for_backup()
         await store.put("order", "the last")
-        await machine.saved()
-    write_keys = Identity(str(machine.folder / KEYS)).write_keys[:1]
+        await machine.wait_for_backup()
+    write_keys = Identity(str(machine.shop_dir / KEYS)).write_keys[:1]
     with closing(DirectoryWriter(str(machine.generation / "store"), write_keys)) as writer:
         writer.start_chain((99, 0), now_ms(), 0)  # simulate a crash before this chain gets a base
         writer.commit()
-    restore_anew()
+    restore_from_scratch()
 
     base, segment = sorted(machine.generation.glob("store/0*"))
     segment.write_bytes(segment.read_bytes()[:-1])
     machine.restore(code=1)
-    restore_anew(*re.findall(r"(--revision) (\d+)", capfd.readouterr().err)[0])
+    restore_from_scratch(*re.findall(r"(--revision) (\d+)", capfd.readouterr().err)[0])
 
     manifest = base.with_name("MANIFEST")
     manifest.write_text(manifest.read_text().replace('"time_ms":', '"time_ms":-'))
     assert "the last .base file" in machine.restore(code=1)
-    restore_anew("--from", str(base))
-    assert read_settings(machine.folder / SETTINGS) == {"BACKUP_DIRECTORY": str(machine.disk)}
+    restore_from_scratch("--from", str(base))
+    assert read_settings(machine.shop_dir / SETTINGS) == {"BACKUP_DIRECTORY": str(machine.disk)}
 
 
 @pytest.mark.slow
-async def test_a_damaged_base_is_replaced_and_a_trial_is_harmless(
+async def test_damaged_base_is_replaced_and_trial_restore_is_isolated(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The two scenarios share a test because both need a running node."""
@@ -226,7 +228,7 @@ async def test_a_damaged_base_is_replaced_and_a_trial_is_harmless(
     assert "is a trial" in CliRunner().invoke(server.install, ["--my-shop", str(trial)]).output
     monkeypatch.chdir(trial)
     monkeypatch.setattr(sys, "path", [*sys.path])
-    shutil.copy(machine.folder / SETTINGS, trial)
+    shutil.copy(machine.shop_dir / SETTINGS, trial)
     with patch.dict(os.environ):
         variables = await asyncio.to_thread(load_settings)
         assert variables["MAIL_URL"] == variables["PAYMENT_PROVIDERS"] == ""
@@ -243,67 +245,65 @@ async def test_a_damaged_base_is_replaced_and_a_trial_is_harmless(
 
 
 @pytest.mark.slow
-async def test_a_mistake_in_the_saved_settings_stops_no_restore(machine: Machine) -> None:
+async def test_syntax_error_in_saved_settings_does_not_block_restore(machine: Machine) -> None:
     machine.write("settings.env", "MAIL_URL=hush\nBANK_TRANSFER_INSTRUCTIONS='Ada's Lamps'")
     async with machine.run():
-        await machine.saved()
+        await machine.wait_for_backup()
     machine.restore("--trial", "--directory", str(trial := machine.path / "trial"))
     assert read_settings(trial / SETTINGS) == {}
     assert "has a syntax error" in machine.restore()
-    machine.write("settings.env", (machine.folder / SETTINGS).read_text().replace("Ada's", "Ada"))
-    assert read_settings(machine.folder / SETTINGS)["BACKUP_DIRECTORY"] == str(machine.disk)
+    machine.write("settings.env", (machine.shop_dir / SETTINGS).read_text().replace("Ada's", "Ada"))
+    assert read_settings(machine.shop_dir / SETTINGS)["BACKUP_DIRECTORY"] == str(machine.disk)
 
 
-def test_a_file_name_that_is_not_utf_8_is_named(machine: Machine) -> None:
+def test_non_utf8_file_name_is_reported(machine: Machine) -> None:
     machine.write("overlay/static/gr\udcfcn.png", "from an old zip file")
     assert "gr\\xfcn.png' is not UTF-8" in machine.backup.save_files(machine.backup.generation("cluster"))
 
 
 @pytest.mark.parametrize("left", [(), ("data/admin", "data/access/admin")])
-def test_no_new_shop_begins_in_place_of_a_lost_store(
+def test_lost_store_is_not_replaced_by_an_empty_shop(
     machine: Machine, monkeypatch: pytest.MonkeyPatch, left: tuple[str, ...]
 ) -> None:
-    shutil.rmtree(machine.folder / "data")
+    shutil.rmtree(machine.shop_dir / "data")
     for name in left:
         machine.write(name, "")
-    monkeypatch.setattr(server, "SERVER_DIR", machine.folder)
+    monkeypatch.setattr(server, "SERVER_DIR", machine.shop_dir)
     for command, option in ((main, "--directory"), (server.install, "--my-shop")):
-        result = CliRunner().invoke(command, [option, str(machine.folder), "--email", "not an address"])
+        result = CliRunner().invoke(command, [option, str(machine.shop_dir), "--email", "not an address"])
         assert "or restore the shop" in result.output
 
 
 @pytest.mark.parametrize("name", ["SHOP_OVERLAY", "BACKUP_DIRECTORY"])
-def test_a_setting_that_makes_the_backups_useless_is_refused(
-    machine: Machine, monkeypatch: pytest.MonkeyPatch, name: str
-) -> None:
+def test_setting_that_defeats_backups_is_rejected(machine: Machine, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     machine.write("settings.env", f"{name}=inside")
-    monkeypatch.chdir(machine.folder)
+    monkeypatch.chdir(machine.shop_dir)
     monkeypatch.setattr(sys, "path", [*sys.path])
     with patch.dict(os.environ), pytest.raises(kvstore.StartupError, match=name):
         load_settings()
 
 
-def test_a_restore_does_not_move_its_own_backups_away(machine: Machine) -> None:
-    assert "move the backups out" in machine.restore("--from", str(machine.folder / "backups"), code=1)
+def test_restore_rejects_backups_inside_the_shop_directory(machine: Machine) -> None:
+    assert "move the backups out" in machine.restore("--from", str(machine.shop_dir / "backups"), code=1)
 
 
-def test_a_restore_without_the_keys_says_how_to_name_them(machine: Machine) -> None:
+def test_restore_without_keys_explains_how_to_pass_them(machine: Machine) -> None:
     assert "KEYS=FILE" in machine.restore("--keys", str(machine.path / "missing"), code=1)
 
 
-def test_a_server_opens_after_a_restore_from_a_place_that_its_unit_cannot_see(
+def test_server_restore_clears_backup_directory_hidden_from_its_unit(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     machine.write("settings.env", "BACKUP_DIRECTORY=/home/ada/copy\nSHOP_URL=https://lamps.example")
-    monkeypatch.setattr(server, "SERVER_DIR", machine.folder)
+    monkeypatch.setattr(server, "SERVER_DIR", machine.shop_dir)
     monkeypatch.setattr(server, "_STATE", machine.path / "lib")
     monkeypatch.setattr(server, "_run", Mock())
     monkeypatch.setattr(server, "_restore_shop_dir", Mock())
     monkeypatch.setattr(server.install, "callback", Mock())
-    result = CliRunner().invoke(server.restore, ["--my-shop", str(machine.folder), "--from", "a", "--keys", "b"])
+    result = CliRunner().invoke(server.restore, ["--my-shop", str(machine.shop_dir), "--from", "a", "--keys", "b"])
     assert "stay on the shop's disk" in result.output
     assert (
-        server._prompt_for_settings(read_settings(machine.folder / SETTINGS), None, None, is_first=False)[
+        server._prompt_for_settings(read_settings(machine.shop_dir / SETTINGS), None, None, is_first=False)[
             "BACKUP_DIRECTORY"
         ]
         == ""
@@ -312,33 +312,33 @@ def test_a_server_opens_after_a_restore_from_a_place_that_its_unit_cannot_see(
 
 @pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0 or sys.platform != "linux", reason="needs root on Linux to switch users")
-async def test_root_does_not_read_the_backups_that_it_restores(
+async def test_server_restore_does_not_read_backups_as_root(
     machine: Machine, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     async with machine.run():
-        moment = await machine.saved()
+        timestamp = await machine.wait_for_backup()
     machine.write("later.py", "")
-    for name, value in {"SERVER_DIR": machine.folder, "_STATE": machine.path / "lib", "_OPERATOR": "daemon"}.items():
+    for name, value in {"SERVER_DIR": machine.shop_dir, "_STATE": machine.path / "lib", "_OPERATOR": "daemon"}.items():
         monkeypatch.setattr(server, name, value)
     monkeypatch.setattr(server, "_run", systemctl := Mock())
     monkeypatch.setattr(server.install, "callback", Mock())
     monkeypatch.setattr(restore, "Keys", None)  # affects only this process, which runs as root
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     monkeypatch.chdir(machine.path)
-    options = ["--my-shop", "shop", "--keys", str(KEYS), "--at", moment, "--allow-older-files", "--from"]
+    options = ["--my-shop", "shop", "--keys", str(KEYS), "--at", timestamp, "--allow-older-files", "--from"]
     assert CliRunner().invoke(server.restore, [*options, "missing"]).exit_code == 1
     assert "has no backups" in capfd.readouterr().err
-    assert (systemctl.call_args.args[1], (machine.folder / "later.py").exists()) == ("start", True)
+    assert (systemctl.call_args.args[1], (machine.shop_dir / "later.py").exists()) == ("start", True)
     result = CliRunner().invoke(server.restore, [*options, "disk"])
-    assert (result.exit_code, (machine.folder / "later.py").exists()) == (0, False), result.output
-    assert {path.owner() for path in (machine.folder, *machine.folder.rglob("*"))} == {"root"}
-    assert any((machine.folder / "data/n1").iterdir())
+    assert (result.exit_code, (machine.shop_dir / "later.py").exists()) == (0, False), result.output
+    assert {path.owner() for path in (machine.shop_dir, *machine.shop_dir.rglob("*"))} == {"root"}
+    assert any((machine.shop_dir / "data/n1").iterdir())
 
 
 @pytest.mark.slow
-async def test_a_damaged_manifest_stops_neither_backups_nor_a_restore(machine: Machine) -> None:
+async def test_damaged_manifest_blocks_neither_backup_nor_restore(machine: Machine) -> None:
     async with machine.run():
-        await machine.saved()
+        await machine.wait_for_backup()
     first = machine.generation
     for path in (first / "store/MANIFEST", *list_archives(first)):
         path.write_bytes(b"damaged")
@@ -348,12 +348,14 @@ async def test_a_damaged_manifest_stops_neither_backups_nor_a_restore(machine: M
     machine.write("overlay/style.css", "the newest")
     assert machine.backup.save_files(first.with_suffix(".2")) == ""  # simulate a crash before the first base
     assert machine.restore().count("skipping a damaged file") >= 3
-    assert (machine.folder / "overlay/style.css").read_text() == "the newest"
+    assert (machine.shop_dir / "overlay/style.css").read_text() == "the newest"
 
 
 @pytest.mark.slow
-async def test_a_restart_does_not_hide_a_failed_check(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def reported(store: kvstore.Client) -> bool:
+async def test_failed_verification_is_still_reported_after_restart(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def reports_failure(store: kvstore.Client) -> bool:
         async with store.watch(BACKUP_KEY) as changes:
             await store.delete(BACKUP_KEY)
             while (record := await store.get(BACKUP_KEY)) is None:
@@ -363,12 +365,12 @@ async def test_a_restart_does_not_hide_a_failed_check(machine: Machine, monkeypa
     monkeypatch.setattr(machine.backup, "check", AsyncMock(side_effect=[OSError, None]))
     async with machine.run():
         await until(machine.generation.with_suffix(".1").exists)
-    machine.backup = backup.Backup(machine.url, machine.folder, machine.disk)
+    machine.backup = backup.Backup(machine.url, machine.shop_dir, machine.disk)
     async with machine.run() as store:
-        assert await reported(store)
+        assert await reports_failure(store)
         monkeypatch.setattr(backup, "_DAMAGE_REPORT_S", 0)
         async with running(machine.backup._verify_periodically(machine.generation)), asyncio.timeout(PATIENCE_S):
-            while await reported(store):
+            while await reports_failure(store):
                 pass
 
 
@@ -381,7 +383,9 @@ def write_manifest(generation: Path, days_ago: float) -> None:
         writer.commit()
 
 
-async def test_a_bad_disk_is_not_filled_with_generations(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_replacement_generations_are_capped_on_a_failing_disk(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(backup, "is_restorable", lambda _: True)
     monkeypatch.setattr(backup, "_DAMAGE_REPORT_S", 0)
     monkeypatch.setattr(backup, "_DAY_S", 0.01)
@@ -397,7 +401,7 @@ async def test_a_bad_disk_is_not_filled_with_generations(machine: Machine, monke
 
 
 @pytest.mark.parametrize("failing", ["check", "expire"])
-async def test_a_generation_is_replaced_only_if_that_helps(
+async def test_generation_is_not_replaced_when_that_would_not_help(
     machine: Machine, monkeypatch: pytest.MonkeyPatch, failing: str
 ) -> None:
     """In the "check" case there is no room for a new base. In the "expire" case nothing is damaged."""
@@ -415,7 +419,7 @@ async def test_a_generation_is_replaced_only_if_that_helps(
 
 
 @pytest.mark.parametrize("has_manifests", [True, False])
-def test_further_failures_do_not_keep_a_damaged_generation(machine: Machine, has_manifests: bool) -> None:
+def test_damaged_generation_expires_despite_later_failures(machine: Machine, has_manifests: bool) -> None:
     series = [machine.disk / f"cluster-0123abcd{suffix}" for suffix in ("", ".1", ".2")]
     for generation, days_ago in zip(series, (15, 8, 2), strict=True):
         write_manifest(generation, days_ago)
@@ -428,7 +432,7 @@ def test_further_failures_do_not_keep_a_damaged_generation(machine: Machine, has
     assert sorted(machine.disk.iterdir()) == series[1:]
 
 
-def test_a_shop_that_still_runs_is_not_restored(machine: Machine) -> None:
+def test_restore_fails_while_shop_is_still_running(machine: Machine) -> None:
     write_manifest(generation := machine.backup.generation("cluster"), days_ago=1)
     assert machine.backup.save_files(generation) == ""
     with patch("time.sleep", lambda _: write_manifest(generation, days_ago=0)):
@@ -436,71 +440,71 @@ def test_a_shop_that_still_runs_is_not_restored(machine: Machine) -> None:
 
 
 @pytest.mark.parametrize("is_in_fstab", [True, False])
-async def test_nothing_is_written_under_a_bare_mount_point(
+async def test_nothing_is_written_while_backup_disk_is_unmounted(
     machine: Machine, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, is_in_fstab: bool
 ) -> None:
     monkeypatch.setattr(backup, "_FSTAB", fstab := machine.path / "fstab")
     (machine.path / "my link").symlink_to(machine.disk)
     fstab.write_text(f"#a:/b {machine.path}/my\\040link nfs x-systemd.requires=rpcbind.service\n\n/dev/a / ext4\n")
-    backup.require_disk(machine.disk, local_backups(machine.folder))
+    backup.require_disk(machine.disk, local_backups(machine.shop_dir))
     if is_in_fstab:
         fstab.write_text(fstab.read_text()[1:])
     else:
         with patch("os.path.ismount", machine.disk.samefile):
-            backup.require_disk(machine.disk, local_backups(machine.folder))
+            backup.require_disk(machine.disk, local_backups(machine.shop_dir))
     with pytest.raises(kvstore.StartupError, match="no disk is mounted"):
         await asyncio.wait_for(machine.backup._follow(store, machine.backup.generation("cluster")), PATIENCE_S)
     assert not any(machine.disk.iterdir())
 
 
-def test_a_wrong_clock_does_not_make_old_backups_the_newest(machine: Machine) -> None:
+def test_future_dated_backups_are_not_treated_as_newest(machine: Machine) -> None:
     old, new = map(machine.backup.generation, ("old", "new"))
     write_manifest(old, days_ago=-1)
     write_manifest(new, days_ago=0)
     assert "dated in the future" in machine.restore(code=1)
-    (new / "files-2999-01-01.zip.age").write_bytes(machine.keys.pack(machine.folder, []))
+    (new / "files-2999-01-01.zip.age").write_bytes(machine.keys.pack(machine.shop_dir, []))
     assert machine.backup.save_files(new) == ""
     assert ERASURES in machine.keys.unpack(list_archives(new)[0])
 
 
-def test_a_disk_that_is_mounted_late_is_not_overwritten(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    bare = machine.backup.generation("cluster")
+def test_disk_mounted_late_uses_a_different_generation(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    before_mount = machine.backup.generation("cluster")
     monkeypatch.setattr(os.path, "ismount", machine.disk.samefile)
-    assert machine.backup.generation("cluster") != bare
+    assert machine.backup.generation("cluster") != before_mount
 
 
 def test_only_old_backups_of_this_shop_expire(machine: Machine) -> None:
-    own = machine.disk / machine.keys.shop
-    recent, current, old = (own / f"{name}-0123abcd" for name in ("recent", "current", "old"))
-    stay = [recent, current, own / "photos", machine.disk / "shop-other" / old.name]
-    expire = [old, machine.path / "shop-backups" / own.name / current.name]
-    for path in stay + expire:
+    shop_backups = machine.disk / machine.keys.shop
+    recent, current, old = (shop_backups / f"{name}-0123abcd" for name in ("recent", "current", "old"))
+    retained = [recent, current, shop_backups / "photos", machine.disk / "shop-other" / old.name]
+    expired = [old, machine.path / "shop-backups" / shop_backups.name / current.name]
+    for path in retained + expired:
         (path / "store").mkdir(parents=True)
-        for one in (path, path / "store"):
-            os.utime(one, (0, now_ms() / 1000 - 86_400 * (6.9 if path == recent else 7.1)))
+        for directory in (path, path / "store"):
+            os.utime(directory, (0, now_ms() / 1000 - 86_400 * (6.9 if path == recent else 7.1)))
     for day in range(10, 20):
         (current / f"files-2030-01-{day}.zip.age").touch()
     write_manifest(current, days_ago=6.9)
     machine.backup.expire(current)
-    assert all(path.exists() for path in expire)
+    assert all(path.exists() for path in expired)
     write_manifest(current, days_ago=7.1)
     machine.backup.expire(current)
-    assert [path for path in stay + expire if path.exists()] == stay
+    assert [path for path in retained + expired if path.exists()] == retained
     assert list_archives(current)[-1].name == "files-2030-01-12.zip.age"
 
 
-def test_a_lost_key_replaces_nothing(machine: Machine) -> None:
+def test_missing_key_is_reported_and_nothing_is_overwritten(machine: Machine) -> None:
     assert machine.backup.save_files(machine.disk) == ""
-    (machine.folder / MASTER_KEYS[0]).unlink()
+    (machine.shop_dir / MASTER_KEYS[0]).unlink()
     assert "MASTER_KEY is missing" in machine.backup.save_files(machine.disk)
     assert MASTER_KEYS[0] in machine.keys.unpack(list_archives(machine.disk)[0])
     machine.write("data/backup-cluster-id", "used")
-    (machine.folder / KEYS).unlink()
+    (machine.shop_dir / KEYS).unlink()
     with pytest.raises(kvstore.StartupError, match="restore your copy"):
-        ensure_keys(machine.folder)
+        ensure_keys(machine.shop_dir)
 
 
-async def test_each_problem_becomes_an_alert(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_each_backup_problem_raises_an_alert(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     async def problems(**state: bool) -> set[Alarm]:
         await store.put(BACKUP_KEY, encode(StoredBackup(**state)))
         return (await read_backup(store))[1]
@@ -516,12 +520,12 @@ async def test_each_problem_becomes_an_alert(store: kvstore.Client, monkeypatch:
     assert await problems(is_disk_full=True) == {Alarm.DISK_FULL}
     await store.note_backup(1, age_s=121, following=True)
     assert await problems() == {Alarm.BACKUP_FAILED}
-    async with store.watch(alert_key(Alarm.BACKUP_FAILED)) as raised, running(watch_backups(store)):
-        await asyncio.wait_for(anext(raised), PATIENCE_S)
+    async with store.watch(alert_key(Alarm.BACKUP_FAILED)) as alerts, running(watch_backups(store)):
+        await asyncio.wait_for(anext(alerts), PATIENCE_S)
     assert list(await recent_alerts(store)) == [Alarm.BACKUP_FAILED]
 
 
-def test_a_link_in_the_overlay_is_not_saved(tmp_path: Path) -> None:
+def test_links_in_overlay_are_not_backed_up(tmp_path: Path) -> None:
     (static := tmp_path / "overlay/static").mkdir(parents=True)
     (static / "logo.png").touch()
     (static / "secret").symlink_to(__file__)
@@ -530,29 +534,29 @@ def test_a_link_in_the_overlay_is_not_saved(tmp_path: Path) -> None:
     assert files_to_save(tmp_path) == [static / "logo.png"]
 
 
-def test_a_link_that_replaces_a_listed_file_is_not_saved(machine: Machine) -> None:
+def test_file_replaced_by_link_after_listing_is_rejected(machine: Machine) -> None:
     machine.write("overlay/style.css", "")
-    files = files_to_save(machine.folder)
-    (style := machine.folder / "overlay/style.css").unlink()
-    style.symlink_to(machine.folder / MASTER_KEYS[0])
+    files = files_to_save(machine.shop_dir)
+    (style := machine.shop_dir / "overlay/style.css").unlink()
+    style.symlink_to(machine.shop_dir / MASTER_KEYS[0])
     with pytest.raises(OSError, match="link or a special file"):
-        machine.keys.pack(machine.folder, files)
+        machine.keys.pack(machine.shop_dir, files)
 
 
 @pytest.mark.parametrize("name", ["../outside/x", "overlay/../../outside/x", "{}/outside/x", "data/n1/x", "a/b.py"])
-def test_a_restore_writes_only_files_that_a_backup_saves(machine: Machine, name: str) -> None:
+def test_restore_rejects_unexpected_paths_in_archive(machine: Machine, name: str) -> None:
     write_manifest(generation := machine.backup.generation("cluster"), days_ago=1)
     with ZipFile(packed := io.BytesIO(), "w") as archive:
         archive.writestr(name.format(machine.path), "planted")
     forged = pyrage.encrypt(packed.getvalue(), [machine.keys._files_identity.to_public()])
     (generation / "files-2030-01-01.zip.age").write_bytes(forged)
-    said = machine.restore(code=1)
+    output = machine.restore(code=1)
     assert not (machine.path / "outside").exists()
-    assert "unexpected file" in said
+    assert "unexpected file" in output
 
 
 @pytest.mark.parametrize("plant", [os.mkfifo, partial(os.symlink, os.devnull)], ids=["pipe", "link"])
-def test_a_special_file_in_the_backups_is_named(machine: Machine, plant: Callable[[Path], None]) -> None:
+def test_restore_reports_special_file_in_backup(machine: Machine, plant: Callable[[Path], None]) -> None:
     (store := machine.backup.generation("cluster") / "store").mkdir(parents=True)
     plant(store / "1.base")
     assert "1.base is a link or a special file" in machine.restore(code=1)

@@ -23,13 +23,13 @@ from tests.support.patience import PATIENCE_S
 __all__ = ["machine"]
 
 
-async def test_an_appended_step_is_refused(machine: Machine, capfd: pytest.CaptureFixture[str]) -> None:
+async def test_forged_step_appended_to_backup_is_rejected(machine: Machine, capfd: pytest.CaptureFixture[str]) -> None:
     async with machine.run():
-        await machine.saved()
+        await machine.wait_for_backup()
     Forger(machine.generation / "store").append_admin()
     machine.restore(code=1)
     assert "backup_unauthenticated" in capfd.readouterr().err
-    assert replaced_directories(machine.folder) == []
+    assert replaced_directories(machine.shop_dir) == []
     with pytest.raises(kvstore.StartupError, match="backup_unauthenticated"):
         await machine.backup.check(machine.generation)
 
@@ -37,16 +37,16 @@ async def test_an_appended_step_is_refused(machine: Machine, capfd: pytest.Captu
 @pytest.mark.slow
 async def test_only_the_newest_archive_is_restored(machine: Machine) -> None:
     async with machine.run():
-        await machine.saved()
+        await machine.wait_for_backup()
         older = list_archives(machine.generation)[0].read_bytes()
         machine.write(ERASURES, "first\nlater\n")
-        await machine.saved()
+        await machine.wait_for_backup()
     planted = machine.generation / "files-2999-01-01.zip.age"
     planted.write_bytes(older)
     assert "is not the newest archive" in machine.restore(code=1)
     with pytest.raises(kvstore.StartupError, match="missing or old"):
         await machine.backup.check(machine.generation)
-    planted.write_bytes(machine.keys.pack(machine.folder, [machine.folder / SETTINGS], now_ms() - 2 * 86_400_000))
+    planted.write_bytes(machine.keys.pack(machine.shop_dir, [machine.shop_dir / SETTINGS], now_ms() - 2 * 86_400_000))
     base = str(max(machine.generation.glob("store/*.base")))
     assert "is not the newest archive" in machine.restore("--from", base, code=1)
     assert "their files were saved at 2" in machine.restore("--allow-older-files")
@@ -55,9 +55,9 @@ async def test_only_the_newest_archive_is_restored(machine: Machine) -> None:
     assert "is damaged" in machine.restore("--allow-older-files", "--allow-unauthenticated", code=1)
 
 
-def test_the_generation_of_an_earlier_release_is_not_continued(machine: Machine) -> None:
-    place = hashlib.sha256(bytes(backup._mount_point(machine.disk)) + bytes(machine.disk)).hexdigest()[:8]
-    (old := machine.disk / machine.keys.shop / f"cluster-{place}").mkdir(parents=True)
+def test_generation_from_earlier_release_is_not_reused(machine: Machine) -> None:
+    location_hash = hashlib.sha256(bytes(backup._mount_point(machine.disk)) + bytes(machine.disk)).hexdigest()[:8]
+    (old := machine.disk / machine.keys.shop / f"cluster-{location_hash}").mkdir(parents=True)
     assert machine.backup.generation("cluster").stem != old.stem
 
 
@@ -74,7 +74,7 @@ async def test_nothing_is_written_through_a_linked_directory(
     assert not any(home.iterdir())
 
 
-def test_no_archive_is_written_through_a_link_that_is_planted_meanwhile(machine: Machine) -> None:
+def test_archive_is_not_written_through_a_newly_planted_link(machine: Machine) -> None:
     (victim := machine.path / "victim").mkdir()
     generation = machine.backup.generation("cluster")
     generation.parent.symlink_to(victim)
@@ -82,9 +82,7 @@ def test_no_archive_is_written_through_a_link_that_is_planted_meanwhile(machine:
     assert not any(victim.iterdir())
 
 
-def test_nothing_expires_through_a_link_that_is_planted_meanwhile(
-    machine: Machine, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_expiry_does_not_delete_through_a_newly_planted_link(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     write_manifest(generation := machine.backup.generation("cluster"), days_ago=8)
     (victim := machine.path / "home/old-0123abcd").mkdir(parents=True)
     (victim.parent / generation.name).mkdir()
@@ -102,7 +100,7 @@ def test_nothing_expires_through_a_link_that_is_planted_meanwhile(
 
 
 @pytest.mark.parametrize("name", ["files-2030-01-01.zip.age", "store/MANIFEST"])
-def test_neither_a_huge_file_nor_a_named_pipe_is_read(machine: Machine, name: str) -> None:
+def test_oversized_file_and_named_pipe_are_rejected(machine: Machine, name: str) -> None:
     write_manifest(generation := machine.backup.generation("cluster"), days_ago=1)
     assert machine.backup.save_files(generation) == ""
     with (path := generation / name).open("wb") as file:
@@ -119,7 +117,7 @@ def test_neither_a_huge_file_nor_a_named_pipe_is_read(machine: Machine, name: st
     [b"{}", b"no JSON", b'{"a":' + b"[" * 100_000, b'{"chains":[{"time_ms":%d,"bases":[{"time_ms":1}]}]}' % 2**62],
     ids=["empty", "text", "deep", "no date"],
 )
-async def test_a_malformed_manifest_is_replaced(machine: Machine, store: kvstore.Client, body: bytes) -> None:
+async def test_malformed_manifest_starts_a_new_generation(machine: Machine, store: kvstore.Client, body: bytes) -> None:
     write_manifest(generation := machine.backup.generation("cluster"), days_ago=1)
     (generation / "store/MANIFEST").write_bytes(hashlib.sha256(body).hexdigest().encode() + b"\n" + body)
     assert "is missing or damaged" in machine.restore(code=1)

@@ -28,33 +28,33 @@ from tests.support.rig.cluster import ROOT, free_base_port, free_ports
 from tests.support.rig.process import Process, python
 
 GUIDE = (ROOT / "docs/shop/start.md").read_text(encoding="utf-8")
-NAMED = {" ".join(words.split()) for words in re.findall(r"\*\*(.+?)\*\*", GUIDE, re.DOTALL)}
+GUIDE_LABELS = {" ".join(label.split()) for label in re.findall(r"\*\*(.+?)\*\*", GUIDE, re.DOTALL)}
 OWNER = "owner@example.com"
 
 
-class Reader(Person):
+class GuideReader(Person):
     """A user restricted to the buttons and links named in the guide.
 
     `snapshots` maps each kind of page visited to its latest HTML.
     """
 
-    def __init__(self, page: Page, seen: dict[str, str]) -> None:
+    def __init__(self, page: Page, snapshots: dict[str, str]) -> None:
         super().__init__(page, has_script=False)
-        self.seen = seen
+        self.snapshots = snapshots
 
     def press(self, name: str | re.Pattern[str]) -> None:
-        assert not isinstance(name, str) or name in NAMED
-        self.look()
+        assert not isinstance(name, str) or name in GUIDE_LABELS
+        self.take_snapshot()
         super().press(name)
 
     def unfold(self, name: str) -> Locator:
-        assert name in NAMED
+        assert name in GUIDE_LABELS
         return super().unfold(name)
 
-    def save(self, opens: str, values: dict[str, str], button: str = "Save") -> None:
+    def save(self, section: str, values: dict[str, str], button: str = "Save") -> None:
         """Expand a form, fill it in and submit it."""
-        assert button in NAMED
-        form = self.unfold(opens)
+        assert button in GUIDE_LABELS
+        form = self.unfold(section)
         self.type(values, form)
         with self.page.expect_navigation():
             self._use(form.locator("button", has_text=button), "Enter")
@@ -62,9 +62,9 @@ class Reader(Person):
     def _use(self, control: Locator, key: str) -> None:
         control.press(key)  # faster than a click, which waits for two frames
 
-    def look(self) -> None:
+    def take_snapshot(self) -> None:
         """Save the current page for the accessibility check, replacing any earlier page of the same kind."""
-        self.seen[re.sub(r"\d+|[#?].*|(?<=/setup/).*", "", self.page.url)] = self.page.content()
+        self.snapshots[re.sub(r"\d+|[#?].*|(?<=/setup/).*", "", self.page.url)] = self.page.content()
 
 
 @contextmanager
@@ -80,59 +80,59 @@ def own_shop(path: Path, port: int, store_port: int) -> Iterator[str]:
     assert code == 0, process.log()
 
 
-def block_of(kind: str) -> str:
+def code_blocks(language: str) -> str:
     """Return the guide's code blocks in `language`, concatenated."""
-    return "".join(re.findall(rf"```{kind}\n(.*?)```", GUIDE, re.DOTALL))
+    return "".join(re.findall(rf"```{language}\n(.*?)```", GUIDE, re.DOTALL))
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(chromium() is None, reason=NO_CHROMIUM)
-def test_from_an_empty_shop_to_a_shipped_order_with_its_invoice(tmp_path: Path) -> None:
+def test_guide_leads_from_empty_shop_to_shipped_and_invoiced_order(tmp_path: Path) -> None:
     """The settings are written up front to avoid a restart."""
-    port, messages, (email_port,) = free_base_port(), EmailServer(), free_ports(1)
-    url, seen = f"http://127.0.0.1:{port}", dict[str, str]()
-    settings = block_of("sh").replace("USER:PASSWORD@mail.example", f"127.0.0.1:{email_port}")
+    port, email_server, (email_port,) = free_base_port(), EmailServer(), free_ports(1)
+    url, snapshots = f"http://127.0.0.1:{port}", dict[str, str]()
+    settings = code_blocks("sh").replace("USER:PASSWORD@mail.example", f"127.0.0.1:{email_port}")
     (tmp_path / "my-shop").mkdir()
     (tmp_path / "my-shop" / "settings.env").write_text(settings.replace("http://127.0.0.1:8000", url))
-    (tmp_path / "products.csv").write_text(block_of("text"))
+    (tmp_path / "products.csv").write_text(code_blocks("text"))
     expect.set_options(timeout=PATIENCE_S * 1000)
     with ExitStack() as stack:
-        (server := Controller(messages, "127.0.0.1", email_port, ready_timeout=PATIENCE_S)).start()
+        (server := Controller(email_server, "127.0.0.1", email_port, ready_timeout=PATIENCE_S)).start()
         stack.callback(server.stop)
-        said = stack.enter_context(own_shop(tmp_path, port, free_base_port()))
+        output = stack.enter_context(own_shop(tmp_path, port, free_base_port()))
         playwright = stack.enter_context(sync_playwright())
         browser = stack.enter_context(playwright.chromium.launch(executable_path=chromium(), args=QUIET))
-        owner, customer = (Reader(window(browser, url, java_script_enabled=False), seen) for _ in range(2))
+        owner, customer = (GuideReader(open_page(browser, url, java_script_enabled=False), snapshots) for _ in range(2))
 
-        sign_in(owner, re.findall(r"with the password (\S+)", said)[0])
+        sign_in(owner, re.findall(r"with the password (\S+)", output)[0])
         set_up(owner, tmp_path / "products.csv")
-        buy(customer, messages)
+        buy(customer, email_server)
         ship(owner)
         owner.page.goto("/staff")
         owner.sees("#backups", "Time since last backup")
         owner.sees("#backups", "on the same disk as the shop")
         customer.sees("#waits", "on its way with DHL")
         customer.press(re.compile("Invoice 000001"))
-        customer.look()
+        customer.take_snapshot()
         invoice = customer.page.locator("#document")
-        for words in ("Tea & Linen", "DE123456789", "Gartenweg 12", "SHIRT M", "19 %", "€46.90"):
-            expect(invoice).to_contain_text(words)
+        for text in ("Tea & Linen", "DE123456789", "Gartenweg 12", "SHIRT M", "19 %", "€46.90"):
+            expect(invoice).to_contain_text(text)
         expect(customer.page.locator(".brand img")).not_to_have_js_property("naturalWidth", 0)
-        block_until(lambda: any("DHL" in str(message) for _, message in messages.mails))
+        block_until(lambda: any("DHL" in str(message) for _, message in email_server.mails))
         block_until(
-            lambda: any(to == [OWNER] and "order" in message["Subject"].lower() for to, message in messages.mails)
+            lambda: any(to == [OWNER] and "order" in message["Subject"].lower() for to, message in email_server.mails)
         )
-        assert "Test email from Tea & Linen" in [message["Subject"] for _, message in messages.mails]
-        assert list(faults_in(window(browser, url), seen)) == []
+        assert "Test email from Tea & Linen" in [message["Subject"] for _, message in email_server.mails]
+        assert list(accessibility_violations(open_page(browser, url), snapshots)) == []
 
 
-def window(browser: Browser, url: str, **options: bool) -> Page:
+def open_page(browser: Browser, url: str, **options: bool) -> Page:
     context = browser.new_context(base_url=url, viewport=WIDE, locale="en-GB", reduced_motion="reduce", **options)
     context.set_default_timeout(PATIENCE_S * 1000)
     return context.new_page()
 
 
-def sign_in(owner: Reader, password: str) -> None:
+def sign_in(owner: GuideReader, password: str) -> None:
     owner.page.goto("/staff")
     owner.type({"Email": OWNER, "Password": password})
     owner.press("Sign in")
@@ -145,7 +145,7 @@ def sign_in(owner: Reader, password: str) -> None:
     ]  # fmt: skip
 
 
-def set_up(owner: Reader, products: Path) -> None:
+def set_up(owner: GuideReader, products: Path) -> None:
     page = owner.page
     owner.press("Setup")
     owner.type({"Shop name": "Tea & Linen"})
@@ -180,8 +180,12 @@ def set_up(owner: Reader, products: Path) -> None:
     owner.press("Manufacturers")
     for brand in page.locator("#manufacturers a").all_inner_texts():
         owner.press(brand)
-        maker = {"name": "Linen Ltd", "electronic_address": "linen@example.com", "address": "Am Markt 2, 10115 Berlin"}
-        for name, value in maker.items():
+        manufacturer = {
+            "name": "Linen Ltd",
+            "electronic_address": "linen@example.com",
+            "address": "Am Markt 2, 10115 Berlin",
+        }
+        for name, value in manufacturer.items():
             page.locator(f"[name={name}]").fill(value)
         page.locator("[name=country]").select_option("DE")
         owner.press("Save")
@@ -191,7 +195,7 @@ def set_up(owner: Reader, products: Path) -> None:
     expect(page.locator("#all-done")).to_have_text("Setup is complete.")
 
 
-def buy(customer: Reader, mails: EmailServer) -> None:
+def buy(customer: GuideReader, email_server: EmailServer) -> None:
     customer.page.goto("/")
     customer.press(re.compile("Linen shirt"))
     customer.press(re.compile(r"^\s*M\s*$"))
@@ -200,32 +204,32 @@ def buy(customer: Reader, mails: EmailServer) -> None:
     address = {"Full name": "Ada", "Street": "Gartenweg 12", "Postal code": "10115", "City": "Berlin"}
     customer.type({"Email": "ada@example.com", **address})
     customer.press(re.compile("Order and pay €46.90"))
-    block_until(lambda: any(to == ["ada@example.com"] for to, _ in mails.mails))
-    text = next(message for to, message in mails.mails if to == ["ada@example.com"]).get_body(("plain",))
+    block_until(lambda: any(to == ["ada@example.com"] for to, _ in email_server.mails))
+    text = next(message for to, message in email_server.mails if to == ["ada@example.com"]).get_body(("plain",))
     assert text is not None
     assert re.search(r"Please pay .* by .* \(Central European", text.get_content())
     customer.page.goto(re.findall(r"http\S+", text.get_content())[0])
     customer.sees("main", "IBAN DE00")
 
 
-def ship(owner: Reader) -> None:
+def ship(owner: GuideReader) -> None:
     owner.press("Orders")
-    owner.look()
+    owner.take_snapshot()
     owner.page.locator("main a[href^='/staff/orders/']").first.click()
     owner.save("Mark as paid", {"Bank statement or receipt number": "1"}, "Mark as paid")
     owner.sees("#waits", "prepared for shipment")
     owner.save("Ship", {"Carrier": "DHL", "Tracking number": "4711"}, "Mark as shipped")
-    owner.look()
+    owner.take_snapshot()
 
 
-def faults_in(page: Page, seen: dict[str, str]) -> Iterator[str]:
+def accessibility_violations(page: Page, snapshots: dict[str, str]) -> Iterator[str]:
     """Yield the violations that axe finds in each snapshot, with all forms expanded.
 
     Snapshots are used because axe needs JavaScript, which is disabled in the live pages.
     """
     page.goto("/terms")
     page.evaluate(Axe().axe_script)
-    for address, html in seen.items():
+    for url, html in snapshots.items():
         page.evaluate(
             """(html) => {
               const copy = new DOMParser().parseFromString(html, "text/html");
@@ -235,10 +239,10 @@ def faults_in(page: Page, seen: dict[str, str]) -> Iterator[str]:
             }""",
             html,
         )
-        yield from (f"{address}: {found}" for found in page.evaluate(RUN_AXE, {}))
+        yield from (f"{url}: {violation}" for violation in page.evaluate(RUN_AXE, {}))
 
 
-def test_a_mistake_in_the_settings_is_named_without_its_secret(tmp_path: Path) -> None:
+def test_settings_syntax_error_does_not_reveal_secrets(tmp_path: Path) -> None:
     path = tmp_path / "settings.env"
     assert read_settings(path) == {}
     assert path.stat().st_mode & 0o077 == 0
@@ -250,7 +254,7 @@ def test_a_mistake_in_the_settings_is_named_without_its_secret(tmp_path: Path) -
     assert "secret" not in str(raised.value)
 
 
-def test_a_shop_with_a_public_address_takes_no_test_cards() -> None:
+def test_public_shop_rejects_test_payment_providers() -> None:
     public = {"SHOP_URL": "https://lamps.example"}
     for provider in PROVIDERS:
         with pytest.raises(kvstore.StartupError, match="without paying"):
@@ -262,7 +266,7 @@ def test_a_shop_with_a_public_address_takes_no_test_cards() -> None:
         check_payments(variables)
 
 
-def test_emails_about_orders_never_become_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_order_emails_are_never_written_to_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise customers would need a link from an email that never reaches them to see the bank details."""
     monkeypatch.chdir(tmp_path)
     assert "--email-directory" not in _build_commands({}, OWNER, 8000, 7411)["orders"]

@@ -24,7 +24,7 @@ from tests.support.imports import ROOT
 needs_root = pytest.mark.skipif(
     os.geteuid() != 0 or sys.platform != "linux", reason="needs root on Linux to switch users"
 )
-Plant = Callable[[Path, Path], None]
+CreateLink = Callable[[Path, Path], None]
 
 
 @pytest.fixture
@@ -48,7 +48,7 @@ def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         yield path
 
 
-def test_the_owners_code_and_settings_reach_only_an_unprivileged_process(shop: Path) -> None:
+def test_owner_code_and_settings_are_loaded_only_without_privileges(shop: Path) -> None:
     provider = "import os, sys\nopen(os.environ['REPORT'], 'w').write(f'{os.getpid()} {os.getcwd()}')\nsys.exit(7)"
     settings = f"SHOP_URL=https://a.example PAYMENT_PROVIDERS=own:open REPORT={shop}/report"
     write(shop, {"own.py": provider, "settings.env": settings, "overlay/static/old~/b.png": "", "overlay/.git/a": ""})
@@ -64,7 +64,7 @@ def test_the_owners_code_and_settings_reach_only_an_unprivileged_process(shop: P
 
 
 @pytest.mark.parametrize(("plant", "name"), [(os.symlink, "fonts~"), (os.symlink, "a.mo"), (os.link, "key")])
-def test_a_link_in_the_overlay_is_neither_installed_nor_moved(shop: Path, plant: Plant, name: str) -> None:
+def test_link_in_overlay_is_neither_installed_nor_moved(shop: Path, plant: CreateLink, name: str) -> None:
     plant(shop / "data/key", shop / "overlay/static" / name)
     result = CliRunner().invoke(server.main, ["check"])
     assert (result.exit_code, f"static/{name}" in result.output) == (1, True)
@@ -73,7 +73,7 @@ def test_a_link_in_the_overlay_is_neither_installed_nor_moved(shop: Path, plant:
     assert not (shop / layout.MOVED).exists()
 
 
-def test_an_overlay_that_is_itself_a_link_is_neither_installed_nor_moved(shop: Path) -> None:
+def test_symlinked_overlay_is_neither_installed_nor_moved(shop: Path) -> None:
     (shop / "overlay").rename(shop / "old")
     (shop / "overlay").symlink_to("data")
     assert CliRunner().invoke(server.main, ["check"]).exit_code == 1
@@ -82,7 +82,7 @@ def test_an_overlay_that_is_itself_a_link_is_neither_installed_nor_moved(shop: P
         server.move_shop(shop, shop.parent / "moved")
 
 
-def test_a_move_follows_only_the_owners_links(shop: Path) -> None:
+def test_move_follows_only_the_owners_links(shop: Path) -> None:
     layout.local_backups(shop).mkdir()
     for link in (shop / "own", shop / "overlay/.hidden", layout.local_backups(shop) / "planted"):
         link.symlink_to(shop / "data/key")
@@ -92,18 +92,18 @@ def test_a_move_follows_only_the_owners_links(shop: Path) -> None:
 
 
 @pytest.mark.parametrize("plant", [os.symlink, os.link])
-def test_the_list_of_mount_points_reveals_no_other_file(tmp_path: Path, plant: Plant) -> None:
+def test_linked_mount_point_list_does_not_expose_its_target(tmp_path: Path, plant: CreateLink) -> None:
     write(tmp_path, {"shadow": "secret", "local/a": "", "disk/a": ""})
-    plant(tmp_path / "shadow", seen := tmp_path / "local/mount-points")
+    plant(tmp_path / "shadow", mount_points := tmp_path / "local/mount-points")
     require_disk(tmp_path / "disk", tmp_path / "local")
-    assert ("secret" in seen.read_text(), (tmp_path / "shadow").read_text()) == (False, "secret")
+    assert ("secret" in mount_points.read_text(), (tmp_path / "shadow").read_text()) == (False, "secret")
 
 
-def test_a_restore_deletes_nothing_through_a_link(shop: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_restore_does_not_delete_through_a_link(shop: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     state = write(shop.parent / "lib", {"shop/users/data/users-cluster-id": "", "kvstore-backup/a": ""})
     (state / "kvstore-backup/data").symlink_to(other := write(shop.parent / "other", {"own-cluster-id": ""}))
     run = server._run
-    monkeypatch.setattr(server, "_run", lambda *words: "" if words[0] == "systemctl" else run(*words))
+    monkeypatch.setattr(server, "_run", lambda *args: "" if args[0] == "systemctl" else run(*args))
     monkeypatch.setattr(server, "_STATE", state)
     monkeypatch.setattr(server, "_restore_shop_dir", Mock())
     monkeypatch.setattr(server.install, "callback", Mock())
@@ -113,7 +113,7 @@ def test_a_restore_deletes_nothing_through_a_link(shop: Path, monkeypatch: pytes
 
 @needs_root
 @pytest.mark.parametrize("plant", [os.symlink, os.link])
-def test_no_file_is_given_away_through_a_link(tmp_path: Path, plant: Plant) -> None:
+def test_chown_tree_rejects_links(tmp_path: Path, plant: CreateLink) -> None:
     write(tmp_path, {"shadow": "", "share/own/store/a": ""})
     plant(tmp_path / "shadow", link := tmp_path / "share/own/store/link")
     with pytest.raises(OSError, match="store/link"):
@@ -125,7 +125,7 @@ def test_no_file_is_given_away_through_a_link(tmp_path: Path, plant: Plant) -> N
 
 @needs_root
 @pytest.mark.parametrize("may_read_all", [False, True])
-def test_an_unprivileged_command_cannot_write_roots_files(tmp_path: Path, may_read_all: bool) -> None:
+def test_unprivileged_command_cannot_write_files_owned_by_root(tmp_path: Path, may_read_all: bool) -> None:
     (file := tmp_path / "private").touch(0o600)
     script = 'id -u; id -G; cat "$0" && echo read; (echo > "$0") && echo written; grep NoNewPrivs /proc/self/status'
     command = [*layout.as_user("daemon", may_read_all=may_read_all), "sh", "-c", script, str(file)]

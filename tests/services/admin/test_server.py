@@ -27,17 +27,17 @@ def no_sync(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "sync", lambda: None)  # a real sync would flush every other test's files too
 
 
-def folders(path: Path) -> tuple[Path, Path]:
+def prepare_move(path: Path) -> tuple[Path, Path]:
     for name in ("my-shop", "my-shop-backups"):
         (path / name).mkdir(parents=True)
         (path / name / "orders").write_text(name)
     return path / "my-shop", path / "shop"
 
 
-def is_killed(step: int, source: Path, target: Path) -> bool:
+def interrupt_move(step: int, source: Path, target: Path) -> bool:
     steps = itertools.count()
 
-    def mortal(function: Callable[..., Any]) -> Callable[..., Any]:
+    def interruptible(function: Callable[..., Any]) -> Callable[..., Any]:
         def call(*arguments: Any, **options: Any) -> Any:
             if next(steps) == step:
                 raise KeyboardInterrupt
@@ -47,7 +47,7 @@ def is_killed(step: int, source: Path, target: Path) -> bool:
 
     with pytest.MonkeyPatch.context() as patch:
         for name in ("mkdir", "chmod", "rename", "unlink", "rmdir", "symlink"):
-            patch.setattr(os, name, mortal(getattr(os, name)))
+            patch.setattr(os, name, interruptible(getattr(os, name)))
         try:
             move_shop(source, target)
         except KeyboardInterrupt:
@@ -55,24 +55,24 @@ def is_killed(step: int, source: Path, target: Path) -> bool:
     return False
 
 
-def test_a_move_that_is_killed_at_any_step_loses_nothing_and_leaves_one_shop(tmp_path: Path) -> None:
+def test_move_interrupted_at_any_step_resumes_without_data_loss(tmp_path: Path) -> None:
     for step in itertools.count():
-        source, target = folders(path := tmp_path / str(step))
-        was_killed = is_killed(step, source, target)
+        source, target = prepare_move(path := tmp_path / str(step))
+        was_interrupted = interrupt_move(step, source, target)
         if target.exists():
             with pytest.raises(SystemExit, match="is installed"):
                 exit_if_installed(source)
         move_shop(source, target)
         assert source.resolve() == target
-        left = {one.parent.resolve().name: one.read_text() for one in path.glob("*/orders")}
-        assert left == {"shop": "my-shop", "shop-backups": "my-shop-backups"}
-        if not was_killed:
+        contents = {file.parent.resolve().name: file.read_text() for file in path.glob("*/orders")}
+        assert contents == {"shop": "my-shop", "shop-backups": "my-shop-backups"}
+        if not was_interrupted:
             break
     assert step > 10
 
 
-def test_neither_a_running_shop_nor_a_second_one_is_moved(tmp_path: Path) -> None:
-    source, target = folders(tmp_path)
+def test_move_fails_if_shop_is_running_or_target_exists(tmp_path: Path) -> None:
+    source, target = prepare_move(tmp_path)
     with lock_shop(source), pytest.raises(kvstore.StartupError, match="stop it"):
         move_shop(source, target)
     target.mkdir()
@@ -82,22 +82,24 @@ def test_neither_a_running_shop_nor_a_second_one_is_moved(tmp_path: Path) -> Non
 
 
 def test_each_service_gets_only_its_own_secrets() -> None:
-    more = {"users": {"MAIL_URL"}, "orders": {"MAIL_URL", "STRIPE_API_KEY"}, "worker": {"STRIPE_API_KEY"}}
-    found = build_environments(dict.fromkeys({"SHOP_URL"}.union(*SECRETS.values(), *more.values()), "x"))
-    for service, own in SECRETS.items():
-        assert set(found[service]) - {"OPTIONS"} == {"SHOP_URL", *own, *more.get(service, ())}
+    extra_secrets = {"users": {"MAIL_URL"}, "orders": {"MAIL_URL", "STRIPE_API_KEY"}, "worker": {"STRIPE_API_KEY"}}
+    environments = build_environments(
+        dict.fromkeys({"SHOP_URL"}.union(*SECRETS.values(), *extra_secrets.values()), "x")
+    )
+    for service, secrets in SECRETS.items():
+        assert set(environments[service]) - {"OPTIONS"} == {"SHOP_URL", *secrets, *extra_secrets.get(service, ())}
 
 
 @pytest.mark.parametrize(
     ("host", "backups"),
     [("https://a.example", ""), ("a.example {", ""), ("a.example", "."), ("a.example", "/tmp"), ("a.example", "/no")],
 )
-def test_a_wrong_host_or_directory_is_refused(host: str, backups: str) -> None:
+def test_invalid_host_or_backup_directory_is_rejected(host: str, backups: str) -> None:
     with pytest.raises(click.UsageError):
         _prompt_for_settings({}, host, backups, is_first=True)
 
 
-def test_a_second_installation_asks_nothing_even_if_the_disk_is_missing() -> None:
+def test_reinstall_does_not_prompt_even_if_backup_disk_is_missing() -> None:
     settings = {"SHOP_URL": "https://a.example", "BACKUP_DIRECTORY": "/no/disk"}
     assert _prompt_for_settings(settings, None, None, is_first=False) == settings
 
@@ -108,7 +110,7 @@ def test_a_second_installation_asks_nothing_even_if_the_disk_is_missing() -> Non
 @pytest.mark.parametrize(
     ("url", "is_first"), [("https://a.example", True), ("http://127.0.0.1:8000", False)], ids=["first", "killed"]
 )
-def test_a_copied_shop_is_asked_for_its_backup_directory(
+def test_installing_a_copied_shop_prompts_for_backup_directory(
     earlier: str, typed: str, chosen: str, url: str, is_first: bool
 ) -> None:
     with CliRunner().isolation(f"{typed}\n"):
@@ -118,16 +120,16 @@ def test_a_copied_shop_is_asked_for_its_backup_directory(
     assert answers["BACKUP_DIRECTORY"] == chosen
 
 
-@pytest.mark.parametrize(("of_pages", "code"), [(ROOT, 0), (ROOT.parent, 1)], ids=["whole", "killed"])
-def test_an_upgrade_that_was_killed_between_two_links_is_repeated(tmp_path: Path, of_pages: Path, code: int) -> None:
+@pytest.mark.parametrize(("pages_target", "code"), [(ROOT, 0), (ROOT.parent, 1)], ids=["whole", "killed"])
+def test_upgrade_interrupted_between_symlinks_counts_as_unbuilt(tmp_path: Path, pages_target: Path, code: int) -> None:
     (function,) = re.findall(r"(?ms)^is_built\(.*?^}", (ROOT / "deploy/server.sh").read_text())
     (tmp_path / "kvstore").symlink_to(ROOT)
-    (tmp_path / "shop-pages").symlink_to(of_pages)
+    (tmp_path / "shop-pages").symlink_to(pages_target)
     script = f"checkout=kvstore; {function.replace('/opt/', '')}; is_built"
     assert subprocess.run(["sh", "-c", script], cwd=tmp_path).returncode == code
 
 
-def test_the_demo_does_not_start_on_a_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_demo_does_not_start_on_a_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("demo.launch.SERVER_DIR", tmp_path)
     with pytest.raises(SystemExit, match="another machine"):

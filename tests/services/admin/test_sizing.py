@@ -14,8 +14,10 @@ from tests.services.pages.test_overlay import write
 
 
 def options(**settings: str) -> tuple[str, str]:
-    found = build_environments({"SHOP_URL": "https://a.example", **settings})
-    return found["pages"]["OPTIONS"].removeprefix("--public-url https://a.example "), found["orders"]["OPTIONS"].strip()
+    environments = build_environments({"SHOP_URL": "https://a.example", **settings})
+    return environments["pages"]["OPTIONS"].removeprefix("--public-url https://a.example "), environments["orders"][
+        "OPTIONS"
+    ].strip()
 
 
 @pytest.mark.parametrize(
@@ -31,7 +33,7 @@ def options(**settings: str) -> tuple[str, str]:
         (256, 1024, {}, 64, 64),
     ],
 )
-def test_the_machine_decides_by_default(
+def test_default_process_counts_depend_on_cpu_and_memory(
     cores: int, memory_gib: float, limits: dict[str, str], pages: int, orders: int,
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch,
 ) -> None:  # fmt: skip
@@ -41,12 +43,12 @@ def test_the_machine_decides_by_default(
     assert options() == (f"--workers {pages}", f"--workers {orders}")
 
 
-def test_the_owner_can_choose_and_keeps_other_options() -> None:
-    chosen = options(PAGES_PROCESSES="7", ORDERS_PROCESSES="5", OPTIONS="--log-level debug")
-    assert chosen == ("--workers 7", "--workers 5 --log-level debug")
+def test_explicit_process_counts_preserve_other_options() -> None:
+    result = options(PAGES_PROCESSES="7", ORDERS_PROCESSES="5", OPTIONS="--log-level debug")
+    assert result == ("--workers 7", "--workers 5 --log-level debug")
 
 
 @pytest.mark.parametrize("value", ["0", "65", "two", "2 --insecure", "²"])
-def test_a_wrong_number_is_refused(value: str) -> None:
+def test_invalid_process_count_is_rejected(value: str) -> None:
     with pytest.raises(kvstore.StartupError, match="PAGES_PROCESSES must be a number from 1 to 64"):
         options(PAGES_PROCESSES=value)

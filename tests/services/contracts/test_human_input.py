@@ -42,10 +42,10 @@ from tests.support.shop.shop import PASSWORD, Shop, problem
         "x" * 65 + "@example.com",
     ],
 )
-def test_a_text_that_is_not_exactly_an_email_is_refused(email: str) -> None:
-    with pytest.raises(Problem) as refused:
+def test_anything_but_a_plain_email_address_is_rejected(email: str) -> None:
+    with pytest.raises(Problem) as raised:
         clean_email(email)
-    assert refused.value.errors[0].pointer == "/email"
+    assert raised.value.errors[0].pointer == "/email"
 
 
 @pytest.mark.parametrize(
@@ -59,36 +59,36 @@ def test_a_text_that_is_not_exactly_an_email_is_refused(email: str) -> None:
         ("ada@office.local", "ada@office.local"),
     ],
 )
-def test_an_email_is_stored_in_the_form_used_for_emails(typed: str, stored: str) -> None:
+def test_email_address_is_stored_in_canonical_form(typed: str, stored: str) -> None:
     assert clean_email(typed) == stored
     assert index_name(typed) == normalise_email(stored)
     assert clean_email(stored) == stored
 
 
-async def test_an_email_never_leads_to_another_mailbox_than_the_checked_one(shop: Shop) -> None:
+async def test_address_with_display_name_cannot_register_or_receive_email(shop: Shop) -> None:
     body = {"email": "x<victim@example.com>", "password": PASSWORD, "name": "Ada", "age": 36}
-    refused = await problem(await shop.users.post("/v1/users", json=body), 422, "invalid_body")
-    assert refused["errors"][0]["pointer"] == "/email"
+    error = await problem(await shop.users.post("/v1/users", json=body), 422, "invalid_body")
+    assert error["errors"][0]["pointer"] == "/email"
     # Even if such an address is already stored, it never reaches the mailer.
-    old = User(7, str(body["email"]), "Ada", 36, Role.CUSTOMER, "", 1)
-    index = await email_key(shop.store, old.email)
-    await shop.store.txn(success=[kvstore.Put(user_key(7), encode(old)), kvstore.Put(index, b"7")])
-    assert (await shop.users.post("/v1/password-resets", json={"email": old.email})).status == 202
+    legacy_user = User(7, str(body["email"]), "Ada", 36, Role.CUSTOMER, "", 1)
+    index = await email_key(shop.store, legacy_user.email)
+    await shop.store.txn(success=[kvstore.Put(user_key(7), encode(legacy_user)), kvstore.Put(index, b"7")])
+    assert (await shop.users.post("/v1/password-resets", json={"email": legacy_user.email})).status == 202
     ada = await shop.register()
     assert (await shop.users.post("/v1/password-resets", json={"email": ada.email})).status == 202
     assert (await shop.outbox.next("password-reset")).to == ada.email
     assert shop.outbox.mails == []
 
 
-async def test_one_mailbox_has_one_account_however_its_domain_is_written(shop: Shop) -> None:
+async def test_unicode_and_punycode_domains_map_to_the_same_account(shop: Shop) -> None:
     body = {"email": "ada@bücher.example", "password": PASSWORD, "name": "Ada", "age": 36}
     assert (await shop.users.post("/v1/users", json=body)).status == 201
-    as_browsers_send_it = {**body, "email": "ADA@xn--bcher-kva.example"}
-    await problem(await shop.users.post("/v1/users", json=as_browsers_send_it), 409, "email_taken")
+    punycode_body = {**body, "email": "ADA@xn--bcher-kva.example"}
+    await problem(await shop.users.post("/v1/users", json=punycode_body), 409, "email_taken")
     assert (await shop.sign_in("ADA@xn--bcher-kva.example")).id
 
 
-async def test_emails_to_one_mailbox_are_counted_together(shop: Shop) -> None:
+async def test_plus_addresses_share_one_email_rate_limit(shop: Shop) -> None:
     people = [await shop.register() for _ in range(EMAIL_ACCOUNT.free + 2)]
     statuses = []
     for number, person in enumerate(people):
@@ -98,7 +98,7 @@ async def test_emails_to_one_mailbox_are_counted_together(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("name", ["O'Brien", "李", "ʻOkina", "👩‍🚀", "x" * 200, "Nguyễn Thị Minh Khai", "محمد"])
-async def test_names_of_people_are_stored_unchanged(shop: Shop, name: str) -> None:
+async def test_personal_names_are_stored_unchanged(shop: Shop, name: str) -> None:
     person = await shop.register()
     headers = {**person.at_users, "If-Match": "*"}
     response = await shop.users.patch("/v1/users/me", json={"name": name}, headers=headers)
@@ -106,25 +106,27 @@ async def test_names_of_people_are_stored_unchanged(shop: Shop, name: str) -> No
 
 
 @pytest.mark.parametrize("name", ["\u200b", "\u3164", "\u2800 \ufeff", "\u3000"])
-async def test_an_invisible_name_is_refused(shop: Shop, name: str) -> None:
-    ghost = await shop.customer()
-    response = await shop.users.patch("/v1/users/me", json={"name": name}, headers={**ghost.at_users, "If-Match": "*"})
+async def test_invisible_name_is_rejected(shop: Shop, name: str) -> None:
+    customer = await shop.customer()
+    response = await shop.users.patch(
+        "/v1/users/me", json={"name": name}, headers={**customer.at_users, "If-Match": "*"}
+    )
     await problem(response, 422, "invalid_body")
 
 
 # --- addresses --------------------------------------------------------------------------------------------------------
 
 
-_PLACES = {
+_POSTAL_CODES_AND_REGIONS = {
     "US": ("10001", "NY"), "GB": ("WC2A 2JR", ""), "DE": ("10115", ""), "FR": ("75001", ""),
     "JP": ("100-0001", "東京都"),
 }  # fmt: skip
 
 
 def address(**fields: str) -> AddressInput:
-    code, region = _PLACES.get(fields.get("country", ""), ("", ""))
-    usual = {"name": "Ada", "line1": "The old mill", "city": "Bray", "country": "IE"}
-    return AddressInput(**{**usual, "postal_code": code, "region": region, **fields})
+    code, region = _POSTAL_CODES_AND_REGIONS.get(fields.get("country", ""), ("", ""))
+    defaults = {"name": "Ada", "line1": "The old mill", "city": "Bray", "country": "IE"}
+    return AddressInput(**{**defaults, "postal_code": code, "region": region, **fields})
 
 
 @pytest.mark.parametrize(
@@ -140,19 +142,19 @@ def address(**fields: str) -> AddressInput:
         ("DE", " ", ""),
     ],
 )
-def test_a_phone_number_can_be_written_as_usual_in_its_country(country: str, typed: str, stored: str) -> None:
+def test_phone_number_is_normalised_from_local_formats(country: str, typed: str, stored: str) -> None:
     assert validate_address(address(country=country, phone=typed)).phone == stored
 
 
 @pytest.mark.parametrize("phone", ["call me", "12", "+999 1234567", "555-0100 or 555-0101 or 555-0102"])
-def test_an_invalid_phone_number_is_refused_with_advice(phone: str) -> None:
-    with pytest.raises(Problem, match="For another country, start with") as refused:
+def test_invalid_phone_number_is_rejected_with_a_hint(phone: str) -> None:
+    with pytest.raises(Problem, match="For another country, start with") as raised:
         validate_address(address(country="US", phone=phone), "/ship_to")
-    assert refused.value.errors[0].pointer == "/ship_to/phone"
+    assert raised.value.errors[0].pointer == "/ship_to/phone"
 
 
 @pytest.mark.parametrize(("country", "phone"), [("US", "555-0100"), ("GB", "7946 0018")])
-def test_a_phone_number_without_its_area_code_is_refused(country: str, phone: str) -> None:
+def test_phone_number_without_area_code_is_rejected(country: str, phone: str) -> None:
     with pytest.raises(Problem, match="is missing its area code"):
         validate_address(address(country=country, phone=phone))
 
@@ -168,15 +170,15 @@ def test_a_phone_number_without_its_area_code_is_refused(country: str, phone: st
         ({"country": "US", "region": "California"}, "/postal_code", "other_region"),
     ],
 )
-def test_an_address_must_follow_the_rules_of_its_country(fields: dict[str, str], pointer: str, code: str) -> None:
-    with pytest.raises(Problem) as refused:
+def test_address_is_validated_against_its_country_rules(fields: dict[str, str], pointer: str, code: str) -> None:
+    with pytest.raises(Problem) as raised:
         validate_address(address(**fields))
-    assert [(one.pointer, one.code) for one in refused.value.errors] == [(pointer, code)]
+    assert [(error.pointer, error.code) for error in raised.value.errors] == [(pointer, code)]
 
 
-def test_the_long_name_of_a_state_is_taken() -> None:
-    given = address(country="US", region="new york")
-    assert validate_address(given) == given
+def test_full_state_name_is_accepted() -> None:
+    new_york = address(country="US", region="new york")
+    assert validate_address(new_york) == new_york
 
 
 def stored_code(country: str, typed: str, region: str = "Somewhere") -> str:
@@ -200,7 +202,7 @@ def stored_code(country: str, typed: str, region: str = "Somewhere") -> str:
         ("HK", "-", ""),
     ],
 )
-def test_a_postal_code_is_stored_as_the_post_writes_it(country: str, typed: str, stored: str) -> None:
+def test_postal_code_is_stored_in_official_format(country: str, typed: str, stored: str) -> None:
     assert stored_code(country, typed) == stored
 
 
@@ -208,41 +210,45 @@ def test_a_postal_code_is_stored_as_the_post_writes_it(country: str, typed: str,
     ("country", "typed"),
     [("CH", "A-1010"), ("DE", "1067"), ("DE", "1O115"), ("DE", "10115/7"), ("IE", "Dublin 4"), ("BM", "12")],
 )
-def test_a_postal_code_is_never_guessed(country: str, typed: str) -> None:
+def test_malformed_postal_code_is_rejected_rather_than_guessed(country: str, typed: str) -> None:
     with pytest.raises(Problem, match="looks like"):
         stored_code(country, typed)
 
 
-def test_the_example_codes_of_all_countries_can_be_typed_in_many_ways() -> None:
-    wide = {sign: sign + 0xFEE0 for sign in range(0x21, 0x7F)} | {0x20: 0x3000}
-    tried = 0
+def test_variants_of_every_example_postal_code_are_normalised() -> None:
+    to_full_width = {code_point: code_point + 0xFEE0 for code_point in range(0x21, 0x7F)} | {0x20: 0x3000}
+    example_count = 0
     for country in sorted(COUNTRIES):
         data = i18naddress.load_validation_data(country.lower())
-        places = [one for key, one in data.items() if key.count("/") == (country in ("US", "CA", "AU"))]
+        places = [place for key, place in data.items() if key.count("/") == (country in ("US", "CA", "AU"))]
         for place in places:
             for example in re.findall(r"[^,:]+", place.get("zipex", "")):
-                signs, region = re.sub("[ -]", "", example), place["key"]
+                compact, region = re.sub("[ -]", "", example), place["key"]
                 if not re.fullmatch(data[country]["zip"], example):  # some regions list only a prefix
                     continue
                 stored = stored_code(country, example, region)
-                assert re.sub("[ -]", "", stored) == signs
-                assert stored == example or signs == example, "normalisation may only add a missing separator"
-                typings = [signs.lower(), example.translate(wide), f" 〒{example} ", f"{country}-{example}"]
-                typings += [signs[:at] + gap + signs[at:] for at in (2, -3) for gap in (" ", "-", ".", " - ")]
-                for typed in typings:
+                assert re.sub("[ -]", "", stored) == compact
+                assert stored == example or compact == example, "normalisation may only add a missing separator"
+                variants = [compact.lower(), example.translate(to_full_width), f" 〒{example} ", f"{country}-{example}"]
+                variants += [
+                    compact[:index] + separator + compact[index:]
+                    for index in (2, -3)
+                    for separator in (" ", "-", ".", " - ")
+                ]
+                for typed in variants:
                     assert stored_code(country, typed, region) == stored, (country, typed)
-                tried += 1
-    assert tried > 400
+                example_count += 1
+    assert example_count > 400
 
 
-def test_an_irish_address_needs_no_postcode_and_no_house_number() -> None:
+def test_irish_address_needs_no_postal_code_or_house_number() -> None:
     assert validate_address(address()) == address()
     japanese = address(country="JP", postal_code="〒１００-０００１")
     assert validate_address(japanese).postal_code == "100-0001"
 
 
 @pytest.mark.parametrize("dash", "\u2010\u2011\u2013\u2212\u30fc\uff70")
-def test_a_postal_code_may_have_any_dash(dash: str) -> None:
+def test_postal_code_accepts_any_unicode_dash(dash: str) -> None:
     assert validate_address(address(country="JP", postal_code=f"100{dash}0001")).postal_code == "100-0001"
 
 
@@ -250,13 +256,13 @@ def test_a_postal_code_may_have_any_dash(dash: str) -> None:
 
 
 @pytest.mark.parametrize("currency", ["ZZZ", "XXX", "DEM", "BTC", "XAU"])
-async def test_a_currency_that_nobody_can_pay_with_is_refused(shop: Shop, currency: str) -> None:
+async def test_currency_that_is_not_legal_tender_is_rejected(shop: Shop, currency: str) -> None:
     body = {"name": "A cup", "price": 100, "currency": currency}
     response = await shop.orders.put("/v1/products/cup", json=body, headers=(await shop.staff()).headers)
     assert (await problem(response, 422, "invalid_body"))["errors"][0]["pointer"] == "/currency"
 
 
-async def test_a_product_keeps_a_currency_that_has_ended(shop: Shop) -> None:
+async def test_existing_product_may_keep_an_obsolete_currency(shop: Shop) -> None:
     old = Product(1, "cup", "A cup", "DEM", (Variant("cup", 100),), 1, 1)
     await shop.store.txn(success=product_write(old, None).operations)
     body = {"name": "A cup", "price": 100, "currency": "DEM", "is_active": False}
@@ -264,7 +270,7 @@ async def test_a_product_keeps_a_currency_that_has_ended(shop: Shop) -> None:
     assert response.status == 200
 
 
-def test_amounts_are_written_with_the_minor_units_of_their_currency() -> None:
+def test_amounts_are_formatted_with_their_currency_precision() -> None:
     assert [amount_text(1250, currency) for currency in ("EUR", "JPY", "KWD", "OLD")] == [
         "12.50 EUR", "1250 JPY", "1.250 KWD", "1250 minor units of OLD",
     ]  # fmt: skip
@@ -274,20 +280,20 @@ def test_amounts_are_written_with_the_minor_units_of_their_currency() -> None:
 # --- SKUs -------------------------------------------------------------------------------------------------------------
 
 
-async def test_capitals_in_a_sku_make_no_difference(shop: Shop) -> None:
+async def test_skus_are_case_insensitive(shop: Shop) -> None:
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "Mug-1", 5)
     await shop.stock(staff, "MUG-1", 5)  # another five of the same product
     assert (await shop.on_hand("Mug-1"), await shop.on_hand("MUG-1")) == (10, 0)
-    shown = await (await shop.orders.get("/v1/products/mug-1")).json()
-    assert (shown["sku"], shown["name"]) == ("Mug-1", "A MUG-1")
+    product = await (await shop.orders.get("/v1/products/mug-1")).json()
+    assert (product["sku"], product["name"]) == ("Mug-1", "A MUG-1")
     assert (await (await shop.orders.get("/v1/products/mUG-1/stock")).json())["sku"] == "Mug-1"
     order = await (await shop.order(ada, {"mug-1": 1, "MUG-1": 2, "Mug-1": 3})).json()
     assert [(line["sku"], line["quantity"]) for line in order["lines"]] == [("Mug-1", 6)]
-    found = await (await shop.orders.get("/v1/orders", params={"sku": "mug-1"}, headers=ada.headers)).json()
-    assert [one["id"] for one in found["data"]] == [order["id"]]
-    short = await problem(await shop.order(ada, {"mug-1": 11}), 409, "insufficient_stock")
-    assert short["errors"][0]["pointer"] == "/lines/0/quantity"
+    page = await (await shop.orders.get("/v1/orders", params={"sku": "mug-1"}, headers=ada.headers)).json()
+    assert [match["id"] for match in page["data"]] == [order["id"]]
+    error = await problem(await shop.order(ada, {"mug-1": 11}), 409, "insufficient_stock")
+    assert error["errors"][0]["pointer"] == "/lines/0/quantity"
 
     cart = await (await shop.orders.post("/v1/carts", headers=ada.once())).json()
     for sku in ("mug-1", "MUG-1"):
@@ -299,12 +305,12 @@ async def test_capitals_in_a_sku_make_no_difference(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("sku", ["mug%20", "%20mug", "blue%0Amug", "mug%E2%80%AE", "x" * 101])
-async def test_an_invalid_sku_is_refused_with_the_rule(shop: Shop, sku: str) -> None:
+async def test_invalid_sku_error_explains_the_format(shop: Shop, sku: str) -> None:
     staff = await shop.staff()
     body = {"name": "A cup", "price": 100, "currency": "EUR"}
     response = await shop.orders.put(f"/v1/products/{sku}", json=body, headers=staff.headers)
-    refused = await problem(response, 400, "invalid_parameter")
-    assert refused["errors"][0]["pointer"] == "/sku"
+    invalid = await problem(response, 400, "invalid_parameter")
+    assert invalid["errors"][0]["pointer"] == "/sku"
     missing = await problem(await shop.orders.get(f"/v1/products/{sku}"), 404, "not_found")
-    for detail in (refused["detail"], missing["detail"]):
+    for detail in (invalid["detail"], missing["detail"]):
         assert "printable characters and 128 bytes of UTF-8, without leading or trailing whitespace" in detail

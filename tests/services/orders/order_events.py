@@ -24,9 +24,9 @@ def checked_operations(draft: Draft) -> list[kvstore.Operation]:
     """Return a draft's operations, asserting that each visible change to the order or its parts has an event."""
     operations, before = draft.operations(), draft.before
     records = (
-        kvstore.Record(unstable.append_key(one.prefix, 1), one.value, 1, 1, 1)
-        for one in operations
-        if isinstance(one, kvstore.Append)
+        kvstore.Record(unstable.append_key(operation.prefix, 1), operation.value, 1, 1, 1)
+        for operation in operations
+        if isinstance(operation, kvstore.Append)
     )
     events = [event for record in records for event in EVENT_LOG.events_of(record)]
     for event in events:
@@ -38,11 +38,15 @@ def checked_operations(draft: Draft) -> list[kvstore.Operation]:
         assert any(event.subject.startswith("orders/") for event in events)
     if draft.order.state is not before.order.state:
         assert f"order.{draft.order.state}" in [event.type for event in events]
-    told = {(event.type.partition(".")[0], event.data.get("attempt", event.data.get("number"))) for event in events}
+    published = {
+        (event.type.partition(".")[0], event.data.get("attempt", event.data.get("number"))) for event in events
+    }
     for kind in DECODERS:
         for number, part in parts_of(draft, kind).items():
             old = parts_of(before, kind).get(number)
-            assert part is old or _seen(part) == _seen(old) or (kind.machine.noun, number) in told, part
+            assert part is old or _public_view(part) == _public_view(old) or (kind.machine.noun, number) in published, (
+                part
+            )
     stock = {
         f"orders/units/{event.data['sku']}/{name}".encode(): delta
         for event in events
@@ -50,9 +54,9 @@ def checked_operations(draft: Draft) -> list[kvstore.Operation]:
         for name, figures in COUNTERS.items()
         if (delta := sum(event.data[figure] for figure in figures))
     }
-    assert stock == {one.key: one.delta for one in operations if isinstance(one, kvstore.Add)}
+    assert stock == {operation.key: operation.delta for operation in operations if isinstance(operation, kvstore.Add)}
     return operations
 
 
-def _seen(part: Part | None) -> Any:
+def _public_view(part: Part | None) -> Any:
     return part and part_body(msgspec.structs.replace(part, updated_ms=0))

@@ -18,43 +18,45 @@ from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET
 from tests.support.shop.shop import problem
 
 
-async def _is_paid_once(paid: PaidShop, order: dict[str, Any]) -> None:
+async def _assert_paid_once(paid: PaidShop, order: dict[str, Any]) -> None:
     await paid.becomes(order, state="confirmed", payment_status="paid", captured=2500, refunded=0)
 
-    async def nothing_is_held() -> bool:
-        return all(one.captured or one.is_voided or not one.authorised for one in await paid.charges())
+    async def holds_are_released() -> bool:
+        return all(charge.captured or charge.is_voided or not charge.authorised for charge in await paid.charges())
 
-    await until(nothing_is_held, PATIENCE_S, "all holds to be released", poll_s=0.02)
-    assert sum(one.captured for one in await paid.charges()) == 2500
+    await until(holds_are_released, PATIENCE_S, "all holds to be released", poll_s=0.02)
+    assert sum(charge.captured for charge in await paid.charges()) == 2500
     report = await audit(paid.shop.store, paid.books)
     assert report.is_clean, report.violations
 
 
-async def _at_the_bank(paid: PaidShop, order: dict[str, Any]) -> dict[str, Any]:
+async def _start_bank_challenge(paid: PaidShop, order: dict[str, Any]) -> dict[str, Any]:
     await paid.paid(order, "tok_requires_action")
     return await paid.payment_becomes(order, "requires_action")
 
 
 async def _approve(paid: PaidShop, payment: dict[str, Any]) -> None:
-    async with paid.session.post(payment["action_url"], data={"decision": "approve"}, allow_redirects=False) as yes:
-        assert yes.status < 400, await yes.text()
+    async with paid.session.post(
+        payment["action_url"], data={"decision": "approve"}, allow_redirects=False
+    ) as response:
+        assert response.status < 400, await response.text()
 
 
-async def test_a_customer_who_closes_the_banks_window_can_use_another_card(paid: PaidShop) -> None:
+async def test_another_card_can_be_used_after_abandoning_bank_challenge(paid: PaidShop) -> None:
     order = await paid.placed()
-    await _at_the_bank(paid, order)
+    await _start_bank_challenge(paid, order)
     second = await paid.paid(order)
     assert (second["attempt"], second["state"]) == (2, "created")
-    await _is_paid_once(paid, order)
+    await _assert_paid_once(paid, order)
     assert (await paid.get(f"/v1/orders/{order['id']}/payments/1"))["state"] == "voided"
 
 
-async def test_a_customer_who_tries_several_cards_pays_with_the_last(paid: PaidShop) -> None:
+async def test_last_of_several_cards_is_charged(paid: PaidShop) -> None:
     order = await paid.placed()
-    await _at_the_bank(paid, order)
+    await _start_bank_challenge(paid, order)
     for token in ("tok_requires_action", "tok_ok"):
         await paid.paid(order, token)
-    await _is_paid_once(paid, order)
+    await _assert_paid_once(paid, order)
     payments = await paid.get(f"/v1/orders/{order['id']}/payments")
     assert [payment["state"] for payment in payments][-1] == "captured"
 
@@ -62,54 +64,54 @@ async def test_a_customer_who_tries_several_cards_pays_with_the_last(paid: PaidS
 @pytest.mark.parametrize(
     "token", ["tok_pending", "tok_timeout_after", "tok_timeout_before", "tok_acts_late", "tok_error_after", "tok_slow"]
 )
-async def test_a_card_that_is_still_being_charged_gives_way_to_another(paid: PaidShop, token: str) -> None:
+async def test_new_card_supersedes_payment_in_progress(paid: PaidShop, token: str) -> None:
     order = await paid.placed()
     await paid.paid(order, token)
     response = await paid.say(paid.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"})
     assert response.status in (201, 409), await response.text()  # 409 if the first payment won the race
-    await _is_paid_once(paid, order)
+    await _assert_paid_once(paid, order)
 
 
-async def test_a_page_that_is_sent_twice_charges_once(paid: PaidShop) -> None:
+async def test_double_submission_charges_once(paid: PaidShop) -> None:
     order = await paid.placed()
     await paid.stop_workers()
     await paid.paid(order)
-    again = await paid.say(paid.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"})
-    await problem(again, 409, "payment_in_progress")
+    duplicate = await paid.say(paid.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"})
+    await problem(duplicate, 409, "payment_in_progress")
     paid._working = [paid.start_worker()]
-    await _is_paid_once(paid, order)
+    await _assert_paid_once(paid, order)
 
 
-async def test_the_bank_accepts_a_card_just_when_another_one_is_tried(paid: PaidShop) -> None:
+async def test_bank_approval_racing_with_another_card_charges_once(paid: PaidShop) -> None:
     for _ in range(5):
         order = await paid.placed({"cup": 1})
-        payment = await _at_the_bank(paid, order)
+        payment = await _start_bank_challenge(paid, order)
         response, _ = await asyncio.gather(
             paid.say(paid.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"}), _approve(paid, payment)
         )
         assert response.status in (201, 409), await response.text()
         await paid.becomes(order, state="confirmed", payment_status="paid", captured=1250, refunded=0)
-    assert sum(one.captured for one in await paid.charges()) == 5 * 1250
+    assert sum(charge.captured for charge in await paid.charges()) == 5 * 1250
     report = await audit(paid.shop.store, paid.books)
     assert report.is_clean, report.violations
 
 
-async def test_if_the_first_card_was_charged_the_second_one_is_not(paid: PaidShop) -> None:
+async def test_second_card_is_not_charged_if_first_was_captured(paid: PaidShop) -> None:
     order = await paid.placed()
-    payment = await _at_the_bank(paid, order)
+    payment = await _start_bank_challenge(paid, order)
     await paid.stop_workers()
     await _approve(paid, payment)
     (charge,) = await paid.charges()
     assert charge.captured == 2500
     await paid.paid(order)
     paid._working = [paid.start_worker()]
-    await _is_paid_once(paid, order)
+    await _assert_paid_once(paid, order)
     first, second = await paid.get(f"/v1/orders/{order['id']}/payments")
     assert (first["state"], second["state"], second["failure"]) == ("captured", "failed", "withdrawn")
     assert len(await paid.charges()) == 1
 
 
-class _Stubborn(SandboxProvider):
+class _VoidRejectingProvider(SandboxProvider):
     """A provider that rejects a void under its original idempotency key, but accepts a retry under a new one."""
 
     async def void(self, request: Void, *, traceparent: str | None = None) -> Result:
@@ -118,33 +120,33 @@ class _Stubborn(SandboxProvider):
         return await super().void(request, traceparent=traceparent)
 
 
-async def test_a_second_card_waits_until_the_first_payment_is_given_up(paid: PaidShop) -> None:
+async def test_second_card_waits_until_first_payment_is_resolved(paid: PaidShop) -> None:
     await paid.stop_workers()
     async with aiohttp.ClientSession() as session:
-        paid.provider = _Stubborn(session, str(paid.psp.make_url("")), API_KEY, [WEBHOOK_SECRET])
+        paid.provider = _VoidRejectingProvider(session, str(paid.psp.make_url("")), API_KEY, [WEBHOOK_SECRET])
         paid._working = [paid.start_worker()]
         order = await paid.placed()
-        payment = await _at_the_bank(paid, order)
+        payment = await _start_bank_challenge(paid, order)
         await paid.paid(order)
 
-        async def parked() -> bool:
+        async def has_dead_letter() -> bool:
             return bool((await paid.get("/v1/parked-jobs", paid.staff))["data"])
 
-        await until(parked, PATIENCE_S, "a dead-lettered job", poll_s=0.02)
+        await until(has_dead_letter, PATIENCE_S, "a dead-lettered job", poll_s=0.02)
         (job,) = (await paid.get("/v1/parked-jobs", paid.staff))["data"]
         assert (job["code"], job["subject"]) == ("void_refused", f"{order['id']}-1")
         assert (await paid.get(f"/v1/orders/{order['id']}/payments/2"))["state"] == "created"
         await _approve(paid, payment)
         await paid.did(paid.staff, f"/v1/parked-jobs/payment/{order['id']}-1/retry")
-        await _is_paid_once(paid, order)
+        await _assert_paid_once(paid, order)
         await paid.stop_workers()
 
 
-async def test_cancelling_an_order_also_ends_a_waiting_payment(paid: PaidShop) -> None:
+async def test_cancelling_an_order_also_ends_its_queued_payment(paid: PaidShop) -> None:
     order = await paid.placed()
-    await _at_the_bank(paid, order)
+    await _start_bank_challenge(paid, order)
     await paid.paid(order)
     await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
     await paid.becomes(order, state="cancelled")
-    assert all(one.captured == one.refunded for one in await paid.charges())
+    assert all(charge.captured == charge.refunded for charge in await paid.charges())
     assert await paid.stock_of("cup") == (10, 0, 0)

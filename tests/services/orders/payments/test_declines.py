@@ -20,19 +20,19 @@ from tests.support.shop.paid_shop import PaidShop
 
 SENT = Payment(1, 1, 7, PaymentState.AUTHORISING, 100, "EUR", "tok", CaptureMode.AUTOMATIC, "key", 0, 0, "sandbox")
 FAILED, PAID = replace(SENT, state=PaymentState.FAILED), replace(SENT, state=PaymentState.CAPTURED, authorised=100)
-ENTRY = record_decline(FAILED)[1].key
+DECLINE_KEY = record_decline(FAILED)[1].key
 _revisions = itertools.count(1)
 
 
-def _ends(declines: DeclineCounter, result: Payment) -> None:
+def _complete_payment(declines: DeclineCounter, result: Payment) -> None:
     declines.open(b"card", 7, 0)
     revision = next(_revisions)
     if not result.authorised:
-        declines.record_decline(ENTRY, revision)
+        declines.record_decline(DECLINE_KEY, revision)
     declines.observe(b"card", result, revision)
 
 
-def test_cards_count_while_they_are_open_and_until_time_or_a_payment_takes_them_off() -> None:
+def test_pending_and_declined_cards_count_until_expiry_or_success() -> None:
     now_s = 0.0
     declines = DeclineCounter(2, lambda: now_s)
     for key in (b"1", b"2"):
@@ -42,37 +42,37 @@ def test_cards_count_while_they_are_open_and_until_time_or_a_payment_takes_them_
     now_s += 3600
     for _ in range(2):
         assert not declines.wait_s(7, 0)
-        _ends(declines, FAILED)
+        _complete_payment(declines, FAILED)
     assert declines.wait_s(7, 0)
-    _ends(declines, PAID)
+    _complete_payment(declines, PAID)
     assert not declines.wait_s(7, 0)
-    _ends(declines, FAILED)
+    _complete_payment(declines, FAILED)
     assert declines.wait_s(7, 0)
     now_s += 1800
     assert not declines.wait_s(7, 0)
 
 
-def test_a_declined_card_counts_also_before_the_watch_of_the_list_has_brought_it() -> None:
+def test_decline_counts_once_even_before_the_watch_delivers_it() -> None:
     declines = DeclineCounter(1, lambda: 0.0)
     declines.open(b"card", 7, 0)
     declines.observe(b"card", FAILED, 5)
     assert declines.wait_s(7, 0) == 3600
-    declines.record_decline(ENTRY, 5)
+    declines.record_decline(DECLINE_KEY, 5)
     declines.observe(b"card", FAILED, 5)
     assert (declines.wait_s(7, 0), declines.open_payments(7, 0)) == (3600, [])
 
 
-def test_a_good_card_between_the_stolen_ones_only_doubles_the_limit() -> None:
+def test_alternating_valid_and_stolen_cards_only_doubles_the_limit() -> None:
     declines, tested = DeclineCounter(10, lambda: 0.0), 0
     for result in (FAILED, PAID) * 100:
         if declines.wait_s(7, 0):
             break
-        _ends(declines, result)
+        _complete_payment(declines, result)
         tested += result is FAILED
     assert tested == 20
 
 
-def test_each_process_takes_one_burst_and_the_wait_afterwards_pays_for_all() -> None:
+def test_each_process_allows_one_burst_then_backs_off_for_the_total() -> None:
     processes = [DeclineCounter(10, lambda: 0.0) for _ in range(4)]
     for declines in processes:
         for number in range(10):
@@ -81,7 +81,7 @@ def test_each_process_takes_one_burst_and_the_wait_afterwards_pays_for_all() -> 
         assert declines.wait_s(7, 0)
     for declines in processes:
         for revision in range(1, 41):
-            declines.record_decline(ENTRY, revision)
+            declines.record_decline(DECLINE_KEY, revision)
         for key in declines.open_payments(7, 0):
             declines.observe(key, FAILED, 40)
         assert declines.wait_s(7, 0) == 3 * 3600 + 360

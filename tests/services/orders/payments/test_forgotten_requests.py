@@ -24,7 +24,7 @@ def _no_webhooks(monkeypatch: pytest.MonkeyPatch) -> None:
     ("name", "forgets_keys", "amount"),
     [("sandbox", False, 500), ("sandbox", True, 300), ("stripe", False, 500), ("stripe", True, 300)],
 )
-async def test_a_forgotten_refund_is_not_taken_for_another_one_and_not_sent_twice(
+async def test_refund_lost_in_restore_is_neither_misattributed_nor_repeated(
     store: kvstore.Client, tmp_path: Path, name: str, forgets_keys: bool, amount: int
 ) -> None:
     async with fake_stripe() as fake, PaidShop(store, tmp_path, others=[fake.provider]) as paid:
@@ -50,18 +50,22 @@ async def test_a_forgotten_refund_is_not_taken_for_another_one_and_not_sent_twic
         await paid.did(paid.staff, f"{path}/refunds", {"amount": amount, "reason": "after the restore"})
         paid.start_workers(1)
         await paid.becomes(order, refunded=300)
-        refunds = [(one["amount"], one["state"], one["failure"]) for one in await paid.get(f"{path}/refunds")]
-        refused = [(500, "failed", "key_reused")] if amount == 500 else []
-        assert refunds == [*refused, (300, "succeeded", None)]
-        assert [one.amount for one in await provider.refunds()] == [300]
+        refunds = [
+            (refund["amount"], refund["state"], refund["failure"]) for refund in await paid.get(f"{path}/refunds")
+        ]
+        rejected = [(500, "failed", "key_reused")] if amount == 500 else []
+        assert refunds == [*rejected, (300, "succeeded", None)]
+        assert [refund.amount for refund in await provider.refunds()] == [300]
 
-        rest = ("grants/1/pay", {"via": "provider"}) if refused else ("refunds", {"amount": 200, "reason": "more"})
-        await paid.did(paid.staff, f"{path}/{rest[0]}", rest[1])
+        follow_up = (
+            ("grants/1/pay", {"via": "provider"}) if rejected else ("refunds", {"amount": 200, "reason": "more"})
+        )
+        await paid.did(paid.staff, f"{path}/{follow_up[0]}", follow_up[1])
         await paid.becomes(order, refunded=500)
         assert (await provider.charges())[0].charge.refunded == 500
 
 
-async def test_a_forgotten_capture_counts_with_its_own_amount(paid: PaidShop) -> None:
+async def test_capture_lost_in_restore_is_recorded_with_its_original_amount(paid: PaidShop) -> None:
     order = await paid.placed()
     await paid.paid(order, capture="manual")
     await paid.becomes(order, payment_status="authorised")

@@ -40,19 +40,19 @@ async def set_coupon(paid: PaidShop, limit: int) -> None:
     assert response.ok, await response.text()
 
 
-async def uses(paid: PaidShop) -> int:
+async def coupon_uses(paid: PaidShop) -> int:
     record = await paid.shop.store.get(uses_key("TEN"))
     return int(record.value) if record else 0
 
 
-async def ordered(paid: PaidShop, **more: Any) -> Body:
-    goods = {} if "cart_id" in more else {"lines": PARCEL["lines"]}
-    return await paid.did(paid.buyer, "/v1/orders", {**goods, "ship_to": ADDRESS, **more})
+async def place_order(paid: PaidShop, **fields: Any) -> Body:
+    goods = {} if "cart_id" in fields else {"lines": PARCEL["lines"]}
+    return await paid.did(paid.buyer, "/v1/orders", {**goods, "ship_to": ADDRESS, **fields})
 
 
-async def ended(paid: PaidShop, how: str = "expired", **more: Any) -> Body:
+async def ended_order(paid: PaidShop, how: str = "expired", **fields: Any) -> Body:
     """Place a bank transfer order and end it. `how` is "expired", or who cancels it: "staff" or "buyer"."""
-    order = await ordered(paid, payment={"provider": "bank_transfer"}, **more)
+    order = await place_order(paid, payment={"provider": "bank_transfer"}, **fields)
     await paid.payment_becomes(order, "requires_action")
     if how == "expired":
         await paid.end_time_to_pay(order)
@@ -67,32 +67,32 @@ async def accept(paid: PaidShop, order: Body) -> ClientResponse:
 
 
 @pytest.mark.parametrize("how", ["expired", "staff"])
-async def test_an_accepted_transfer_confirms_its_order(paid: PaidShop, how: str) -> None:
+async def test_accepting_late_transfer_confirms_the_order(paid: PaidShop, how: str) -> None:
     admin = await paid.shop.admin()
     assert (await paid.shop.orders.put("/v1/invoicing", json=INVOICING, headers=admin.headers)).ok
-    order = await ended(paid, how, coupon="TEN")
-    assert await uses(paid) == 0
+    order = await ended_order(paid, how, coupon="TEN")
+    assert await coupon_uses(paid) == 0
     actions = (await paid.get(path(order, "/overview"), paid.staff))["actions"]
     assert {"name": "accept_late", "number": 1, "amount": 1800} in actions
     assert (await accept(paid, order)).status == 200
     await paid.becomes(order, state="confirmed", payment_status="paid", cancel_reason=None)
     await codes_become(paid, order)
-    assert (await paid.stock_of("cup"), await uses(paid)) == ((98, 0, 2), 1)
+    assert (await paid.stock_of("cup"), await coupon_uses(paid)) == ((98, 0, 2), 1)
     await problem(await accept(paid, order), 409, "order_state")
     await issue_all(paid.shop.store)
-    assert [one["total"] for one in await paid.get(path(order, "/documents"))] == [1800]
+    assert [document["total"] for document in await paid.get(path(order, "/documents"))] == [1800]
     period = f"placed_from={timestamp(now_ms() - 600_000)}&placed_to={timestamp(now_ms() + 600_000)}"
-    (sums,) = (await paid.get(f"/v1/order-statistics?{period}", paid.staff))["intervals"]
-    assert (sums["paid"], sums["lost"], sums["revenue"]) == (1, 0, {"EUR": 1800})
+    (totals,) = (await paid.get(f"/v1/order-statistics?{period}", paid.staff))["intervals"]
+    assert (totals["paid"], totals["lost"], totals["revenue"]) == (1, 0, {"EUR": 1800})
     await paid.did(paid.buyer, path(order, "/cancel"), {"reason": "too late now"})
     await paid.did(paid.staff, path(order, "/grants/1/pay"), {"via": "outside", "note": "by transfer"})
     await paid.becomes(order, state="cancelled")
-    assert await uses(paid) == 1
+    assert await coupon_uses(paid) == 1
 
 
-async def test_a_transfer_is_not_accepted_without_its_goods_or_its_coupon(paid: PaidShop) -> None:
-    order = await ended(paid, coupon="TEN")
-    await ordered(paid, coupon="TEN")
+async def test_late_transfer_is_rejected_if_stock_or_coupon_ran_out(paid: PaidShop) -> None:
+    order = await ended_order(paid, coupon="TEN")
+    await place_order(paid, coupon="TEN")
     await problem(await accept(paid, order), 409, "coupon_used_up")
     await set_coupon(paid, limit=2)
     for delta in (-97, 1):
@@ -104,42 +104,44 @@ async def test_a_transfer_is_not_accepted_without_its_goods_or_its_coupon(paid: 
     assert await paid.stock_of("cup") == (0, 2, 2)
 
 
-async def test_a_transfer_is_not_accepted_if_the_customer_has_cancelled_or_is_erased(paid: PaidShop) -> None:
-    await problem(await accept(paid, await ended(paid, "buyer")), 409, "order_state")
-    order = await ended(paid)
+async def test_late_transfer_is_rejected_if_customer_cancelled_or_was_erased(paid: PaidShop) -> None:
+    await problem(await accept(paid, await ended_order(paid, "buyer")), 409, "order_state")
+    order = await ended_order(paid)
     await OrderStore(paid.shop.store).apply(order["id"], lambda draft: forget(draft, now_ms(), deadline_passed=False))
     await problem(await accept(paid, order), 409, "customer_erased")
 
 
-async def test_the_reopened_order_of_a_blocked_customer_is_on_hold(paid: PaidShop) -> None:
-    order = await ended(paid, contact={"email": paid.buyer.email})
+async def test_reopened_order_of_blocked_customer_is_put_on_hold(paid: PaidShop) -> None:
+    order = await ended_order(paid, contact={"email": paid.buyer.email})
     await paid.did(await paid.shop.admin(), path(order, "/block-email"))
     assert (await accept(paid, order)).status == 200
     await codes_become(paid, order, "customer_blocked")
 
 
-async def test_the_reopened_order_of_a_blocked_account_is_on_hold_whatever_its_contact(paid: PaidShop) -> None:
-    order = await ended(paid)
+async def test_reopened_order_of_blocked_account_is_held_regardless_of_contact(paid: PaidShop) -> None:
+    order = await ended_order(paid)
     (key,) = await block_keys(paid.shop.store, None, mailbox_hash(paid.buyer.email))
     await paid.shop.store.txn(success=block_writes(key, None, paid.buyer.id)[:1])  # as if its job had finished
     assert (await accept(paid, order)).status == 200
     await codes_become(paid, order, "customer_blocked")
 
 
-async def test_a_transfer_is_accepted_though_its_cart_was_ordered_again(paid: PaidShop) -> None:
+async def test_late_transfer_is_accepted_even_if_cart_was_reordered(paid: PaidShop) -> None:
     cart = await paid.did(paid.buyer, "/v1/carts")
     line, headers = f"/v1/carts/{cart['id']}/lines/cup", paid.buyer.headers
     assert (await paid.shop.orders.put(line, json={"quantity": 2}, headers=headers)).ok
-    order = await ended(paid, cart_id=cart["id"])
+    order = await ended_order(paid, cart_id=cart["id"])
     assert (await paid.shop.orders.put(line, json={"quantity": 1}, headers=headers)).ok
-    await ordered(paid, cart_id=cart["id"])
+    await place_order(paid, cart_id=cart["id"])
     assert (await accept(paid, order)).status == 200
 
 
-@pytest.mark.parametrize(("who", "left"), [("staff", 0), ("buyer", 1)])
-async def test_the_coupon_of_a_paid_order_comes_back_if_the_shop_cancels(paid: PaidShop, who: str, left: int) -> None:
-    order = await ordered(paid, coupon="TEN", payment={"token": "tok_ok"})
+@pytest.mark.parametrize(("actor", "expected_uses"), [("staff", 0), ("buyer", 1)])
+async def test_coupon_of_paid_order_is_released_only_if_staff_cancel(
+    paid: PaidShop, actor: str, expected_uses: int
+) -> None:
+    order = await place_order(paid, coupon="TEN", payment={"token": "tok_ok"})
     await paid.becomes(order, payment_status="paid")
-    await paid.did(getattr(paid, who), path(order, "/cancel"), {"reason": "x"})
+    await paid.did(getattr(paid, actor), path(order, "/cancel"), {"reason": "x"})
     await paid.becomes(order, state="cancelled")
-    assert await uses(paid) == left
+    assert await coupon_uses(paid) == expected_uses
