@@ -1,9 +1,10 @@
 """Shared helpers for the consensus tests.
 
 - `FakeEngine`, `FakeLog`: the engine and log attributes that the guard reads, as plain values.
-- `LoneNode`: one node's real engine, guard and write-ahead log, without a network. The test feeds it one message at a time,
-  which it handles as `RaftNode` does. Outgoing messages are recorded once the state that they depend on is durable.
-- `Answer`, `LogRecorder`: recorders for a request's outcome and for log lines.
+- `LoneNode`: one node's real engine, guard and write-ahead log, without a network. The test feeds it one message at a
+  time, which it handles as `RaftNode` does. Outgoing messages are recorded once the state that they depend on is
+  durable.
+- `Outcome`, `LogRecorder`: recorders for a request's outcome and for log lines.
 
 For complete nodes and clusters, see `cluster.py`.
 """
@@ -247,7 +248,7 @@ class LoneNode:
                 self._outbox.add_append(peer, message, 0)
             else:
                 self.snapshot_requests.append(peer)
-                # Or the engine would repeat the request until its clock advances.
+                # Otherwise the engine would repeat the request until its clock advances.
                 self.engine.set_connected(peer, False)
         elif kind == "request_vote":
             vote = messages.RequestVote(message["term"], message["last_log_index"], message["last_log_term"])

@@ -159,7 +159,7 @@ class World:
         leader = self.any_leader()
         if leader is None:
             return
-        # Start no earlier than just below the follower's commit index, to cover the range where the logs may differ.
+        # Pick a start from just below the follower's commit index onwards, where the logs may differ.
         end = len(leader.log)
         previous = self.rng.randint(min(end, max(1, self.commit_index - 2)), end)
         count = self.rng.randint(0, 12)

@@ -26,7 +26,7 @@ from tests.kvstore.raft.fixtures import ELECTION_MAX_S, ELECTION_MIN_S, Answer, 
 
 
 def start_follower() -> tuple[Cluster, ScriptedPeer]:
-    """Start b as a follower of the scripted leader a in term 1, and return the cluster and a."""
+    """Start b as a follower of the scripted leader a in term 1, and return the cluster and the leader."""
     cluster = Cluster()
     cluster.start("b")
     leader = ScriptedPeer(cluster, "a", "b")

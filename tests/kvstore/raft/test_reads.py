@@ -32,7 +32,7 @@ class FakeEngine:
 
 
 class Node:
-    """Leader a of voters a, b and c and learner d, with entry 10 committed in the current term."""
+    """Node a, the leader of voters b and c and learner d. It has committed entry 10 in its current term."""
 
     def __init__(self) -> None:
         self.engine = FakeEngine()

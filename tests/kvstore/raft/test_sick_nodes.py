@@ -31,7 +31,7 @@ class SlowScheduler:
 
     def run_in_thread(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
         result = work()
-        is_sync = isinstance(result, tuple)  # only a sync returns a tuple, of its timings
+        is_sync = isinstance(result, tuple)  # a sync returns its timings as a tuple
         duration_s = self.seconds + self.jitter_s() + (0 if is_sync else self.flush_s)
         self._time.call_later(duration_s, done, (duration_s, duration_s - self.cpu_wait_s) if is_sync else result, None)
 

@@ -34,7 +34,7 @@ def test_flushes_are_staggered_across_nodes() -> None:
         cluster.machine(name).flush_every = 30
     for number in range(65):
         cluster.commit(number)
-    flushes = [cluster.machine(name).flushed_at for name in "abc"]  # recording the node keys causes the first
+    flushes = [cluster.machine(name).flushed_at for name in "abc"]  # the first flush persists the node keys
     assert [[index - first for index in later] for first, *later in flushes] == [[10, 40], [20, 50], [30, 60]]
 
 

@@ -60,7 +60,7 @@ def test_fault_12_ours_keeps_its_leader_and_its_term() -> None:
 
 
 def test_fault_12_ours_isolated_node_only_requests_pre_votes() -> None:
-    """A node never increments its term without a majority of pre-votes."""
+    """Without a majority of pre-votes, an election timeout does not increment the term."""
     lone = LoneNode("c")
     for _ in range(10):
         lone.clock.now_s += 2 * ELECTION_MAX_S

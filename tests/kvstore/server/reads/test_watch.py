@@ -473,7 +473,7 @@ def test_fan_out_to_many_watches_yields_to_event_loop(setup: Setup) -> None:
     for number in range(1, 2001):
         setup.watch(number, b"k", None)
     setup.put(b"k")
-    assert not setup.connection.seen(2000), "the hub should yield before serving every watch"
+    assert not setup.connection.seen(2000), "the hub should yield before it reaches the last watch"
     setup.put(b"k")
     setup.hub.cancel(codec.WatchCancel(1), setup.connection)
     setup.world.turn()

@@ -193,7 +193,7 @@ def test_hoarded_intents_do_not_delay_unrelated_transactions(cluster: Cluster) -
         assert cluster.time.monotonic() - started_s < 1
         await asyncio.gather(*hoarded[:-1])
         await asyncio.sleep(3)
-        await request_intent(admin, 2, A)  # overtakes too, and outlasts eve's intents
+        await request_intent(admin, 2, A)  # also overtakes `with_eve`, and outlasts eve's intents
         await asyncio.sleep(1.5)
         assert not with_eve.done()
         await asyncio.gather(with_eve, *hoarded)
