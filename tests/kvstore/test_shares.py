@@ -21,7 +21,7 @@ from kvstore.shares import ADMINS, Usage
 from kvstore.state import leases, sessions
 from kvstore.state.access.keys import NODE
 from kvstore.work import SLICE_US, pace
-from tests.kvstore.server.access.test_access import ALL, served
+from tests.kvstore.server.access.test_access import ADMIN_KEY, served
 from tests.kvstore.server.fakes import World, time_shares, virtual_environment
 from tests.kvstore.server.listeners import test_native
 from tests.kvstore.server.reads.watch_hub_setup import FakeConnection
@@ -169,7 +169,7 @@ EXPORT = Raw(codec.encode_request(model.Export(0, 0, 1)))
 async def test_the_queues_of_a_node_have_shares(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, frame: Any, expected: list[int]
 ) -> None:
-    async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
+    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         for name in ("first", "second"):
             await ops.access_add(name, read=[b""], write=[b""])
         monkeypatch.setattr(reads, "WAITING_MAX", 16)
@@ -197,7 +197,7 @@ def failures(asker: FakeConnection) -> int:
 
 
 async def test_keys_take_turns_to_read_and_leave_an_export_to_admins(tmp_path: Path) -> None:
-    async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
+    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         for name in ("first", "second"):
             await ops.access_add(name, read=[b""])
             await ops.put(name.encode(), b"")

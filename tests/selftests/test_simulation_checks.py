@@ -43,7 +43,7 @@ from tests.campaigns.simulation.checks.responses import ExactlyOnceCheck
 from tests.campaigns.simulation.checks.rules import DIGEST_ENTRIES
 from tests.campaigns.simulation.report.outcome import Counts
 from tests.kvstore.raft.cluster import PayloadList
-from tests.kvstore.raft.fixtures import Answer, configuration, data
+from tests.kvstore.raft.fixtures import Outcome, configuration, data
 from tests.support.fakes.files import FaultyFile, FaultyFiles, keep_random
 from tests.support.fakes.storage import MemoryDisk
 
@@ -78,7 +78,7 @@ def test_correct_cluster_passes_all_checks_under_faults(seed: int) -> None:
         elif draw < 0.7:
             cluster.network.heal()
         elif draw < 0.8 and cluster.leader is not None:
-            cluster.leader.transfer("", Answer())
+            cluster.leader.transfer("", Outcome())
         else:
             for name, node in cluster.nodes.items():
                 node.machine.flush()
@@ -100,11 +100,11 @@ def test_snapshot_installs_and_membership_changes_are_counted() -> None:
     cluster.commit("after")
     assert cluster.counts.snapshot_installs == 1
     cluster.start("d", members=Configuration(cluster.nodes["a"].members))
-    leader, response = cluster.nodes["a"], Answer()
+    leader, response = cluster.nodes["a"], Outcome()
     leader.add_learner(Member("d", "d:1", "", cluster.nodes["d"].node_id, False), response)
     cluster.wait(response)
     cluster.until(lambda: leader.match_index("d") == leader.machine.applied_index)
-    leader.promote("d", promoted := Answer())
+    leader.promote("d", promoted := Outcome())
     cluster.wait(promoted)
     assert (response.error, promoted.error) == (None, None)
     assert cluster.counts.membership_changes == 2
@@ -527,7 +527,7 @@ def test_uncommitted_configurations_include_crashed_nodes() -> None:
     cluster.network.cut("a", "b")
     cluster.network.cut("a", "c")
     last = cluster.wal("a").last_index
-    cluster.nodes["a"].add_learner(Member("d", "d:1", "d:2", "d" * 16, False), Answer())
+    cluster.nodes["a"].add_learner(Member("d", "d:1", "d:2", "d" * 16, False), Outcome())
     cluster.until(lambda: cluster.wal("a").durable_index == last + 1)
     cluster.crash("a")
     assert before == []
@@ -823,7 +823,7 @@ def test_detects_concurrent_membership_changes(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(Changes, "_is_change_blocked", lambda _self: False)
     cluster.isolate("a")
     for name in ("d", "e"):
-        cluster.nodes["a"].add_learner(Member(name, f"{name}:1", "", f"id-{name}", False), Answer())
+        cluster.nodes["a"].add_learner(Member(name, f"{name}:1", "", f"id-{name}", False), Outcome())
     with expect_violation("configuration", "is not committed"):
         cluster.time.advance(0.1)
 
@@ -862,7 +862,7 @@ def test_detects_member_that_believes_it_was_removed() -> None:
 
 def test_removed_node_may_stop() -> None:
     cluster = start_cluster()
-    cluster.nodes["a"].remove("c", response := Answer())
+    cluster.nodes["a"].remove("c", response := Outcome())
     cluster.wait(response)
     cluster.until(lambda: cluster.nodes["c"].failure is not None)
     cluster.time.advance(0.5)

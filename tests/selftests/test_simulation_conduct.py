@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.raft.wire.messages import RequestVote
 from tests.campaigns.simulation.checks.checked_cluster import expect_violation, send_and_check, start_cluster
-from tests.kvstore.raft.fixtures import Answer
+from tests.kvstore.raft.fixtures import Outcome
 
 pytestmark = pytest.mark.slow
 
@@ -23,7 +23,7 @@ def test_partitions_and_transfers_break_no_rule() -> None:
         else:
             leader = cluster.leader
             assert leader is not None
-            leader.transfer("", Answer())
+            leader.transfer("", Outcome())
         cluster.time.advance(2.5)
         cluster.network.heal()
         cluster.elect()

@@ -15,14 +15,14 @@ from kvstore.console.app import serve_console
 from kvstore.console.pages import PAGES
 from kvstore.console.sessions import Sessions
 from tests.kvstore.console.visitor import ADMIN, console, one_node, open_visitor
-from tests.kvstore.server.access.test_access import ALL
+from tests.kvstore.server.access.test_access import ADMIN_KEY
 from tests.support.fakes.pki import Pki
 from tests.support.patience import PATIENCE_S
 
 
 async def test_session_has_the_key_permissions_until_key_is_removed(tmp_path: Path) -> None:
     async with (
-        one_node(tmp_path, admin_key=ALL) as cluster,
+        one_node(tmp_path, admin_key=ADMIN_KEY) as cluster,
         cluster.client("ops") as ops,
         console(f"kvstore://{ADMIN}@{cluster.address}") as url,  # visitors must not inherit this key
         open_visitor(url) as visitor,
@@ -129,7 +129,7 @@ async def test_sessions_attempts_and_connections_are_bounded(tmp_path: Path, mon
         monkeypatch.setattr(sessions, name, 2)
     monkeypatch.setattr(sessions, "SESSIONS_PER_KEY_MAX", 1)
     async with (
-        one_node(tmp_path, admin_key=ALL) as cluster,
+        one_node(tmp_path, admin_key=ADMIN_KEY) as cluster,
         cluster.client("ops") as ops,
         console(cluster.address) as url,
         open_visitor(url) as admin,

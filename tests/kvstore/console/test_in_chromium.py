@@ -11,7 +11,7 @@ from playwright.async_api import async_playwright, expect
 from kvstore import Put
 from kvstore.console import monitor
 from tests.kvstore.console.visitor import console, one_node
-from tests.kvstore.server.access.test_access import ALL
+from tests.kvstore.server.access.test_access import ADMIN_KEY
 from tests.support.browser import NARROW, NO_CHROMIUM, QUIET, WIDE, chromium
 from tests.support.patience import PATIENCE_S
 
@@ -22,7 +22,7 @@ async def test_console_works_from_sign_in_until_key_is_removed(tmp_path: Path, m
     monkeypatch.setattr(monitor, "SAMPLE_INTERVAL_S", 0.2)  # leaves the CPU to the browser
     expect.set_options(timeout=PATIENCE_S * 1000)
     async with (
-        one_node(tmp_path, admin_key=ALL) as cluster,
+        one_node(tmp_path, admin_key=ADMIN_KEY) as cluster,
         cluster.client("ops") as ops,
         console(cluster.address) as url,
         async_playwright() as playwright,

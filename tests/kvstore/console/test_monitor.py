@@ -14,7 +14,7 @@ from kvstore.console import monitor as monitoring
 from kvstore.console.monitor import ClusterView, Monitor
 from kvstore.console.pages import PAGES
 from tests.kvstore.console.visitor import console, one_node, open_visitor
-from tests.kvstore.server.access.test_access import ALL, SECRET
+from tests.kvstore.server.access.test_access import ADMIN_KEY, SECRET
 from tests.support.patience import PATIENCE_S, until
 from tests.support.rig.cluster import Cluster
 
@@ -68,7 +68,7 @@ async def test_monitor_stops_polling_without_viewers(store: kvstore.Client, monk
 
 async def test_monitor_needs_an_access_key_but_no_permissions(tmp_path: Path) -> None:
     async with (
-        one_node(tmp_path, admin_key=ALL) as cluster,
+        one_node(tmp_path, admin_key=ADMIN_KEY) as cluster,
         cluster.client("ops") as ops,
         cluster.client("pages") as pages,
         run_monitor(pages) as monitor,

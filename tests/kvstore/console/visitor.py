@@ -16,14 +16,14 @@ from kvstore.client.transport.url import parse_cluster
 from kvstore.console.app import serve_console
 from kvstore.console.sessions import Sessions
 from kvstore.protocol.model import Member
-from tests.kvstore.server.access.test_access import ALL, SECRET, Served, served
+from tests.kvstore.server.access.test_access import ADMIN_KEY, SECRET, SingleNodeCluster, served
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import free_ports
 
-ADMIN = f"{ALL.name}:{SECRET}"
+ADMIN = f"{ADMIN_KEY.name}:{SECRET}"
 
 
-def one_node(path: Path, **overrides: Any) -> AbstractAsyncContextManager[Served]:
+def one_node(path: Path, **overrides: Any) -> AbstractAsyncContextManager[SingleNodeCluster]:
     """Run a single-node cluster that advertises its real client address."""
     address = f"127.0.0.1:{free_ports(1)[0]}"
     return served(

@@ -26,7 +26,7 @@ from kvstore.raft.wire import messages
 from kvstore.raft.wire.messages import Message
 from kvstore.raft.wire.transport import Identity, Transport
 from kvstore.system.env import Environment
-from tests.kvstore.raft.fixtures import ELECTION_MAX_S, ELECTION_MIN_S, Answer, LogRecorder, configuration
+from tests.kvstore.raft.fixtures import ELECTION_MAX_S, ELECTION_MIN_S, LogRecorder, Outcome, configuration
 from tests.support.fakes.files import FaultyFiles, Keep, keep_nothing
 from tests.support.fakes.network import FakeNetwork, VirtualTime, run
 
@@ -246,7 +246,7 @@ class Cluster:
         """Transfer leadership to the named node, unless it is already the leader."""
         leader = self.elect()
         if leader.config.name != name:
-            leader.transfer(name, Answer())
+            leader.transfer(name, Outcome())
             self.time.run_until(lambda: self.nodes[name].is_leader)
             self.elect()
         return self.nodes[name]
@@ -254,8 +254,8 @@ class Cluster:
     def followers(self) -> list[RaftNode]:
         return [node for node in self.nodes.values() if not node.is_leader]
 
-    def propose(self, node: RaftNode, text: str | int) -> Answer:
-        response = Answer()
+    def propose(self, node: RaftNode, text: str | int) -> Outcome:
+        response = Outcome()
         node.propose(str(text).encode(), response.with_result)
         return response
 
@@ -300,7 +300,7 @@ class Cluster:
             if other != name:
                 self.network.cut(name, other)
 
-    def wait(self, *responses: Answer) -> None:
+    def wait(self, *responses: Outcome) -> None:
         self.until(lambda: all(response.is_done for response in responses))
 
     def until(self, condition: Callable[[], object], within_s: float = 10.0) -> float:

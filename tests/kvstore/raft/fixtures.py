@@ -272,7 +272,7 @@ class LogRecorder:
     warning = error = info
 
 
-class Answer:
+class Outcome:
     """A callback that records the outcome of a request. `result` and `error` are valid once `is_done` is set."""
 
     def __init__(self) -> None:

@@ -13,7 +13,7 @@ from kvstore.raft.log.wal import Wal
 from kvstore.raft.node import APPLY_BATCH_INTERVAL_S, RaftNode
 from kvstore.raft.wire.connection import Connection
 from tests.kvstore.raft.cluster import Cluster
-from tests.kvstore.raft.fixtures import Answer
+from tests.kvstore.raft.fixtures import Outcome
 from tests.support.fakes.network import VirtualTime
 
 ENTRIES = 100
@@ -99,7 +99,7 @@ def test_skipped_follower_catches_up_after_delay_or_on_read() -> None:
     assert follower.machine.applied_index == leader.committed
 
     cluster, leader, (follower,) = busy_cluster()
-    started_s, read = cluster.time.monotonic(), Answer()
+    started_s, read = cluster.time.monotonic(), Outcome()
     follower.read_index(read)
     cluster.wait(read)
     assert follower.machine.applied_index == leader.committed
@@ -114,7 +114,7 @@ def test_batched_applying_does_not_delay_follower_reads() -> None:
     while follower.machine.applied_index == follower.committed:
         cluster.wait(cluster.propose(leader, "write"))
         assert leader.committed < 20, "the follower should apply entries in batches"
-    committed, read = leader.committed, Answer()
+    committed, read = leader.committed, Outcome()
     follower.read_index(read)
     started_s = cluster.time.monotonic()
     while not read.is_done:

@@ -22,7 +22,7 @@ from kvstore.raft.wire.messages import (
     TermNotice,
 )
 from tests.kvstore.raft.cluster import Cluster, ScriptedPeer, encode_image
-from tests.kvstore.raft.fixtures import ELECTION_MAX_S, ELECTION_MIN_S, Answer, append, configuration, data
+from tests.kvstore.raft.fixtures import ELECTION_MAX_S, ELECTION_MIN_S, Outcome, append, configuration, data
 
 
 def start_follower() -> tuple[Cluster, ScriptedPeer]:
@@ -48,8 +48,8 @@ def test_new_leader_knows_real_time_immediately() -> None:
 # --- reads ------------------------------------------------------------------------------------------------------------
 
 
-def start_read(cluster: Cluster, leader: ScriptedPeer) -> tuple[Answer, ReadRequest]:
-    response, before = Answer(), len(leader.received_messages(ReadRequest))
+def start_read(cluster: Cluster, leader: ScriptedPeer) -> tuple[Outcome, ReadRequest]:
+    response, before = Outcome(), len(leader.received_messages(ReadRequest))
     cluster.nodes["b"].read_index(response)
     cluster.until(lambda: len(leader.received_messages(ReadRequest)) > before)
     return response, leader.received_messages(ReadRequest)[-1]
@@ -92,7 +92,7 @@ def test_read_reply_from_before_snapshot_install_is_ignored() -> None:
 
 def install(cluster: Cluster, index: int) -> None:
     """Install a verified snapshot at `index` and term 1 on node b."""
-    files, outcome = cluster.files["b"], Answer()
+    files, outcome = cluster.files["b"], Outcome()
     path = f"/data/state/state-{index}"
     files.make_dirs(path)
     files.replace(f"{path}/image", encode_image(index, 1, configuration("abc"), [(index, b"from the snapshot")]))

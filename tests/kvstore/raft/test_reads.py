@@ -7,7 +7,7 @@ import pytest
 from kvstore.protocol.errors import Unavailable
 from kvstore.raft.reads import ROUNDS_MAX, ReadIndex
 from kvstore.raft.wire.messages import Message, ReadAck, ReadProbe, ReadReply, ReadRequest
-from tests.kvstore.raft.fixtures import Answer, configuration
+from tests.kvstore.raft.fixtures import Outcome, configuration
 
 
 class ZeroRandom:
@@ -54,8 +54,8 @@ class Node:
         node.engine.leader = leader
         return node
 
-    def read(self) -> Answer:
-        response = Answer()
+    def read(self) -> Outcome:
+        response = Outcome()
         self.reads.request(response)
         return response
 

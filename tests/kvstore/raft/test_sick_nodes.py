@@ -12,7 +12,7 @@ from kvstore.raft.stalls import UNSYNCED_ENTRIES_MAX
 from kvstore.raft.wire import messages
 from kvstore.system.env import Environment
 from tests.kvstore.raft.cluster import Cluster
-from tests.kvstore.raft.fixtures import Answer
+from tests.kvstore.raft.fixtures import Outcome
 from tests.support.fakes.files import FaultyFiles
 from tests.support.fakes.network import VirtualTime
 
@@ -58,7 +58,7 @@ class SickCluster(Cluster):
 
     def write(self, within_s: float) -> float:
         """Retry a write on the current leader until it commits, as a client would. Return the elapsed seconds."""
-        attempts: list[Answer] = []
+        attempts: list[Outcome] = []
 
         def has_committed() -> bool:
             if attempts and (not attempts[-1].is_done or attempts[-1].is_ok):
@@ -171,7 +171,7 @@ def test_follower_with_hung_sync_fails_and_leader_raises_alarm() -> None:
 
 def test_operator_can_transfer_leadership_away_from_hung_disk() -> None:
     cluster = SickCluster()
-    leader, transfer = cluster.nodes["a"], Answer()
+    leader, transfer = cluster.nodes["a"], Outcome()
     cluster.threads["a"].seconds = HANG_S
     cluster.propose(leader, "unsynced")
     cluster.time.advance(0.1)

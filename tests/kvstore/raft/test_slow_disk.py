@@ -8,7 +8,7 @@ from kvstore.raft import flush
 from kvstore.raft.log import wal
 from kvstore.raft.node import RaftNode
 from tests.kvstore.raft.cluster import Cluster
-from tests.kvstore.raft.fixtures import ELECTION_MAX_S, Answer
+from tests.kvstore.raft.fixtures import ELECTION_MAX_S, Outcome
 from tests.support.fakes.network import run
 
 
@@ -42,11 +42,11 @@ def test_flushes_are_staggered_across_nodes() -> None:
 def test_reads_do_not_wait_for_disks(sync_s: float) -> None:
     cluster = start_cluster()
     leader = slow_down_disks(cluster, sync_s)
-    writes: list[Answer] = []
+    writes: list[Outcome] = []
     longest_s = 0.0
     for number in range(200):
         writes.append(cluster.propose(leader, number))
-        read, started_s = Answer(), cluster.time.now_s
+        read, started_s = Outcome(), cluster.time.now_s
         leader.read_index(read)
         cluster.wait(read)
         assert read.is_ok

@@ -154,15 +154,15 @@ class FakeTransport:
 
 
 class FakeRaft:
-    """A Raft node that commits and confirms reads on demand, or immediately if `prompt` is set.
+    """A Raft node that commits and confirms reads on demand, or immediately if `auto_complete` is set.
 
     `calls` records the administrative calls.
     """
 
-    def __init__(self, prompt: bool = False) -> None:
+    def __init__(self, auto_complete: bool = False) -> None:
         self.machine = FakeMachine()
         self.transport = FakeTransport()
-        self.prompt = prompt
+        self.auto_complete = auto_complete
         self.is_leader = True
         self.term = 1
         self.accepting = True
@@ -200,7 +200,7 @@ class FakeRaft:
             done(None, Unavailable("not now", code="not_leader"))
             return
         self.proposed.append((payload, done))
-        if self.prompt:
+        if self.auto_complete:
             self.commit()
 
     def commit(self, count: int = 1) -> None:
@@ -221,7 +221,7 @@ class FakeRaft:
 
     def read_index(self, done: Callable[[KvError | None], None]) -> None:
         self.barriers.append(done)
-        if self.prompt:
+        if self.auto_complete:
             self.confirm()
 
     def confirm(self, error: KvError | None = None) -> None:

@@ -49,7 +49,7 @@ def create_node(path: Path, raft: FakeRaft, log: RecordingLog | None = None, **o
 
 @pytest_asyncio.fixture
 async def served(tmp_path: Path) -> AsyncIterator[tuple[ServerNode, FakeRaft]]:
-    raft = FakeRaft(prompt=True)
+    raft = FakeRaft(auto_complete=True)
     node = create_node(tmp_path, raft)
     await node.start()
     yield node, raft

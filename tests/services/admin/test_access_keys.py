@@ -17,7 +17,7 @@ from services.admin.command import access, audit
 from services.shared.local_shop import EXAMPLES_KEY, MAIN_STORE, SEPARATE_USERS_STORE
 from services.shared.private_files import ADMIN, access_key
 from services.users.command import rotate_master_key
-from tests.kvstore.server.access.test_access import ALL, SECRET, code_of, served
+from tests.kvstore.server.access.test_access import ADMIN_KEY, SECRET, code_of, served
 from tests.support.imports import ROOT
 
 
@@ -56,7 +56,7 @@ def test_commands_default_to_the_make_run_store(tmp_path: Path, monkeypatch: pyt
 
 
 async def test_examples_key_cannot_access_shop_records(tmp_path: Path) -> None:
-    async with served(tmp_path, admin_key=ALL) as cluster:
+    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster:
         await provision_access_keys(f"kvstore://ops:{SECRET}@{cluster.address}", [EXAMPLES_KEY], tmp_path)
         async with kvstore.connect(f"kvstore://{cluster.address}?secret_file={tmp_path / EXAMPLES_KEY}") as client:
             readme = (ROOT / "README.md").read_text(encoding="utf-8")
@@ -73,7 +73,7 @@ async def test_provisioning_requires_an_existing_admin_key(tmp_path: Path) -> No
 
 
 async def test_key_keeps_old_permissions_until_they_are_dropped(tmp_path: Path) -> None:
-    async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
+    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         url, secrets_dir = f"kvstore://ops:{SECRET}@{cluster.address}", tmp_path / "keys"
         messages = await provision_access_keys(url, ["orders", "worker"], secrets_dir)
         assert messages == [f"{name:<6}  new: its secret is in {secrets_dir / name}" for name in ("orders", "worker")]
@@ -97,7 +97,7 @@ async def test_key_keeps_old_permissions_until_they_are_dropped(tmp_path: Path) 
 
 
 async def test_existing_key_with_different_secret_is_not_overwritten(tmp_path: Path) -> None:
-    async with served(tmp_path, admin_key=ALL) as cluster:
+    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster:
         url = f"kvstore://ops:{SECRET}@{cluster.address}"
         await provision_access_keys(url, ["worker"], tmp_path / "here")
         with pytest.raises(kvstore.StartupError, match="kvstore access remove worker"):
@@ -106,7 +106,7 @@ async def test_existing_key_with_different_secret_is_not_overwritten(tmp_path: P
 
 
 async def test_service_option_omits_keys_of_the_other_service(tmp_path: Path) -> None:
-    async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
+    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         arguments = ["--service", "users", "--endpoints", f"kvstore://ops:{SECRET}@{cluster.address}"]
         result = await asyncio.to_thread(CliRunner().invoke, access, arguments)
         assert result.exit_code == 0, result.output

@@ -22,7 +22,7 @@ from kvstore.protocol.errors import InternalError, OutcomeUnknown, StartupError
 from kvstore.raft.wire import messages
 from kvstore.raft.wire.messages import AppendReply, MalformedMessage
 from tests.kvstore.raft.cluster import Cluster, ScriptedPeer
-from tests.kvstore.raft.fixtures import ELECTION_MIN_S, Answer, append, data
+from tests.kvstore.raft.fixtures import ELECTION_MIN_S, Outcome, append, data
 from tests.support.fakes.stock_engine import Stock
 
 # --- 8: a command that raises -----------------------------------------------------------------------------------------
@@ -138,9 +138,9 @@ def test_fault_09_ours_partitioned_leader_serves_no_reads() -> None:
     cluster.commit("old")
     cluster.isolate("a")
     # Keep sending reads until long after the old leader has stepped down.
-    responses: list[Answer] = []
+    responses: list[Outcome] = []
     while cluster.time.now_s < 20.0:
-        responses.append(Answer())
+        responses.append(Outcome())
         old_leader.read_index(responses[-1])
         cluster.time.advance(ELECTION_MIN_S / 10)
         new_leader = cluster.leader
@@ -162,7 +162,7 @@ def test_fault_09_ours_sees_every_acknowledged_write_at_every_node(reader: str) 
     cluster.start("a", "b", "c")
     leader = cluster.lead("a")
     for number in range(20):
-        write, read = cluster.propose(leader, number), Answer()
+        write, read = cluster.propose(leader, number), Outcome()
         cluster.wait(write)
         cluster.nodes[reader].read_index(read)
         cluster.wait(read)

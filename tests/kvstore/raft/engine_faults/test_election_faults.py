@@ -11,7 +11,7 @@ from pysyncobj.config import FAIL_REASON
 
 from kvstore.raft.wire.messages import PreVote, RequestVote, VoteReply
 from tests.kvstore.raft.cluster import Cluster
-from tests.kvstore.raft.fixtures import ELECTION_MAX_S, Answer, LoneNode, ManualClock
+from tests.kvstore.raft.fixtures import ELECTION_MAX_S, LoneNode, ManualClock, Outcome
 from tests.support.fakes.stock_engine import Stock
 
 
@@ -111,7 +111,7 @@ def test_fault_19_ours_transfers_leadership_under_load() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
     leader = cluster.lead("a")
-    responses: list[Answer] = []
+    responses: list[Outcome] = []
 
     def generate_load() -> None:
         """Send two requests every half millisecond, so that something is always in flight."""
@@ -125,7 +125,7 @@ def test_fault_19_ours_transfers_leadership_under_load() -> None:
     cluster.until(lambda: len(responses) >= 50)
     assert any(not response.is_done for response in responses)
     term = leader.term
-    transfer = Answer()
+    transfer = Outcome()
     leader.transfer("b", transfer)
     elapsed_s = cluster.until(lambda: cluster.nodes["b"].is_leader)
     assert elapsed_s < 0.1
@@ -145,7 +145,7 @@ def test_fault_19_ours_remains_leader_if_transfer_fails() -> None:
     leader = cluster.lead("a")
     cluster.network.cut("a", "b")
     cluster.propose(leader, "b does not hold this")
-    transfer = Answer()
+    transfer = Outcome()
     leader.transfer("b", transfer)
     rejected = cluster.propose(leader, "refused during the leadership transfer")
     assert rejected.error is not None

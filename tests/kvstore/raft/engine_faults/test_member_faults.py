@@ -11,7 +11,7 @@ from pysyncobj.node import Node, TCPNode
 from kvstore.protocol.model import Member
 from kvstore.raft.wire.messages import AppendReply, PreVote, PreVoteReply, RequestVote, VoteReply
 from tests.kvstore.raft.cluster import Cluster, ScriptedPeer
-from tests.kvstore.raft.fixtures import NOOP, Answer, LoneNode, append, configuration, data
+from tests.kvstore.raft.fixtures import NOOP, LoneNode, Outcome, append, configuration, data
 from tests.support.fakes.stock_engine import NOOP as STOCK_NOOP
 from tests.support.fakes.stock_engine import Stock, membership_change
 
@@ -37,7 +37,7 @@ def test_fault_07_ours_accepts_one_change_at_a_time() -> None:
     cluster.start("a", "b", "c")
     leader = cluster.elect()
     cluster.time.advance(1.0)  # wait for the node ids to be recorded
-    responses = [Answer(), Answer(), Answer()]
+    responses = [Outcome(), Outcome(), Outcome()]
     for name, response in zip("def", responses, strict=True):
         leader.add_learner(new_learner(name), response)
     assert [response.error and response.error.code for response in responses] == [
@@ -47,7 +47,7 @@ def test_fault_07_ours_accepts_one_change_at_a_time() -> None:
     ]
     cluster.wait(responses[0])
     assert responses[0].is_ok
-    retry = Answer()
+    retry = Outcome()
     leader.add_learner(new_learner("e"), retry)
     cluster.wait(retry)
     assert retry.is_ok
@@ -66,7 +66,7 @@ def test_fault_07_ours_leader_transfers_leadership_and_leaves() -> None:
     cluster.start("a", "b", "c")
     leaving = cluster.lead("a")
     cluster.time.advance(1.0)
-    rejected, transfer, removal = Answer(), Answer(), Answer()
+    rejected, transfer, removal = Outcome(), Outcome(), Outcome()
     leaving.remove("a", rejected)
     assert rejected.error is not None
     assert rejected.error.code == "cannot_remove_leader"
@@ -155,7 +155,7 @@ def test_fault_17_ours_reads_members_from_state_if_log_has_none() -> None:
     cluster.start("a", "b", "c")
     leader = cluster.elect()
     cluster.time.advance(1.0)
-    added = Answer()
+    added = Outcome()
     leader.add_learner(new_learner("d"), added)
     cluster.wait(added)
     cluster.commit("x")
@@ -215,7 +215,7 @@ def test_fault_18_ours_promotes_learner_under_its_own_name() -> None:
     leader = cluster.elect()
     cluster.time.advance(1.0)
     (joining,) = cluster.start("d", members=configuration("abc", "d"))
-    added, promoted = Answer(), Answer()
+    added, promoted = Outcome(), Outcome()
     leader.add_learner(Member("d", "d:1", "", joining.node_id, False), added)
     cluster.wait(added)
     assert added.is_ok

@@ -19,7 +19,7 @@ from kvstore.raft.model.fsm import Checkpoint
 from kvstore.raft.wire.messages import AppendReply
 from kvstore.raft.wire.outbox import PEER_ITERATION_BYTES_MAX
 from tests.kvstore.raft.cluster import Cluster, ScriptedPeer, encode_image
-from tests.kvstore.raft.fixtures import NOOP, Answer, LoneNode, acked, append, configuration, data
+from tests.kvstore.raft.fixtures import NOOP, LoneNode, Outcome, acked, append, configuration, data
 from tests.support.fakes.stock_engine import NOOP as STOCK_NOOP
 from tests.support.fakes.stock_engine import Stock
 
@@ -337,14 +337,14 @@ def test_fault_20_ours_leaks_no_descriptors() -> None:
 
 
 def test_fault_20_ours_resolves_proposals_once_across_leader_changes() -> None:
-    """`Answer` fails if it is called a second time."""
+    """`Outcome` fails if it is called a second time."""
     cluster = Cluster()
     cluster.start("a", "b", "c")
-    responses: list[Answer] = []
+    responses: list[Outcome] = []
     for name in ("a", "b", "c", "a"):
         leader = cluster.lead(name)
         responses += [cluster.propose(leader, number) for number in range(10)]
-        leader.transfer("", Answer())
+        leader.transfer("", Outcome())
         cluster.time.advance(0.2)
     cluster.wait(*responses)
     assert len(responses) == 40

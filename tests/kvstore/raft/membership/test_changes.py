@@ -13,7 +13,7 @@ from kvstore.raft.log.wal import Wal
 from kvstore.raft.membership.changes import PROMOTION_LAG_MAX, RESEND_INTERVAL_S, Changes
 from kvstore.raft.model.members import Configuration
 from kvstore.raft.wire.messages import Message, TimeoutNow
-from tests.kvstore.raft.fixtures import NOOP, SEGMENT_BYTES, Answer, LogRecorder, configuration, data
+from tests.kvstore.raft.fixtures import NOOP, SEGMENT_BYTES, LogRecorder, Outcome, configuration, data
 from tests.support.fakes.files import FaultyFiles
 
 NEW_MEMBER = Member("d", "d:1", "d:2", "id-d", False)
@@ -80,7 +80,7 @@ def harness() -> Harness:
     return Harness()
 
 
-def error_code(response: Answer) -> str:
+def error_code(response: Outcome) -> str:
     assert isinstance(response.error, KvError)
     return response.error.code
 
@@ -89,7 +89,7 @@ def error_code(response: Answer) -> str:
 
 
 def test_change_completes_when_its_entry_commits(harness: Harness) -> None:
-    response = Answer()
+    response = Outcome()
     harness.changes.add_learner(NEW_MEMBER, response)
     assert harness.take_proposal().learners == {"d"}
     assert not response.is_done
@@ -98,31 +98,31 @@ def test_change_completes_when_its_entry_commits(harness: Harness) -> None:
 
 
 def test_change_fails_if_its_proposal_fails(harness: Harness) -> None:
-    response = Answer()
+    response = Outcome()
     harness.changes.add_learner(NEW_MEMBER, response)
     harness.leader.proposed[0][1](None, Unavailable("not now"))
     assert error_code(response) == "unavailable"
-    retry = Answer()
+    retry = Outcome()
     harness.changes.add_learner(NEW_MEMBER, retry)
     assert not retry.is_done
 
 
 def test_second_change_is_rejected_while_first_is_proposed(harness: Harness) -> None:
-    harness.changes.add_learner(NEW_MEMBER, Answer())
-    second = Answer()
+    harness.changes.add_learner(NEW_MEMBER, Outcome())
+    second = Outcome()
     harness.changes.remove("c", second)
     assert error_code(second) == "membership_busy"
 
 
 def test_second_change_is_rejected_until_first_commits(harness: Harness) -> None:
-    harness.changes.add_learner(NEW_MEMBER, Answer())
+    harness.changes.add_learner(NEW_MEMBER, Outcome())
     harness.take_proposal()
     harness.done(None, Unavailable("only the answer was lost, not the entry"))
-    second = Answer()
+    second = Outcome()
     harness.changes.remove("c", second)
     assert error_code(second) == "membership_busy"
     harness.leader.committed = harness.wal.last_index
-    third = Answer()
+    third = Outcome()
     harness.changes.remove("c", third)
     assert harness.take_proposal().voters == {"a", "b"}
 
@@ -132,7 +132,7 @@ def test_uncommitted_change_from_earlier_term_blocks_changes(harness: Harness) -
     harness.wal.append(configuration("abc", "d").entry(), 2, 1)
     harness.wal.append(NOOP, 3, 2)
     harness.leader.committed = 1
-    response = Answer()
+    response = Outcome()
     harness.changes.remove("c", response)
     assert error_code(response) == "membership_busy"
 
@@ -140,23 +140,23 @@ def test_uncommitted_change_from_earlier_term_blocks_changes(harness: Harness) -
 def test_change_requires_committed_entry_in_current_term(harness: Harness) -> None:
     harness.leader.term = 3
     harness.wal.append(NOOP, 3, 3)
-    response = Answer()
+    response = Outcome()
     harness.changes.remove("c", response)
     assert error_code(response) == "membership_busy"
     harness.leader.committed = 3
-    harness.changes.remove("c", Answer())
+    harness.changes.remove("c", Outcome())
     assert len(harness.leader.proposed) == 1
 
 
 def test_uncommitted_data_entries_do_not_block_changes(harness: Harness) -> None:
     harness.wal.append(data("x"), 3, 2)
-    harness.changes.remove("c", Answer())
+    harness.changes.remove("c", Outcome())
     assert len(harness.leader.proposed) == 1
 
 
 def test_only_leader_changes_members(harness: Harness) -> None:
     harness.leader.accepting = False
-    responses = [Answer(), Answer(), Answer()]
+    responses = [Outcome(), Outcome(), Outcome()]
     harness.changes.add_learner(NEW_MEMBER, responses[0])
     harness.changes.promote("d", responses[1])
     harness.changes.remove("c", responses[2])
@@ -164,10 +164,10 @@ def test_only_leader_changes_members(harness: Harness) -> None:
 
 
 def test_rejected_change_does_not_block_next_one(harness: Harness) -> None:
-    response = Answer()
+    response = Outcome()
     harness.changes.remove("stranger", response)
     assert isinstance(response.error, Refused)
-    harness.changes.remove("c", Answer())
+    harness.changes.remove("c", Outcome())
     assert len(harness.leader.proposed) == 1
 
 
@@ -176,7 +176,7 @@ def test_removing_leader_checks_quorum_first(harness: Harness) -> None:
     harness.leader.connected = set("ab")
     harness.changes.step(5.0)
     harness.changes.step(6.0)
-    response, forced = Answer(), Answer()
+    response, forced = Outcome(), Outcome()
     harness.changes.remove("a", response)
     assert error_code(response) == "would_lose_quorum"
     harness.set_members(configuration("a"))
@@ -185,7 +185,7 @@ def test_removing_leader_checks_quorum_first(harness: Harness) -> None:
 
 
 def test_leader_does_not_remove_itself(harness: Harness) -> None:
-    response = Answer()
+    response = Outcome()
     harness.changes.remove("a", response)
     assert error_code(response) == "cannot_remove_leader"
     assert harness.leader.proposed == []
@@ -196,7 +196,7 @@ def test_new_leader_waits_before_treating_silent_members_as_dead(harness: Harnes
     responses = []
     for now in (5.0, 5.9, 6.0):
         harness.changes.step(now)
-        responses.append(Answer())
+        responses.append(Outcome())
         harness.changes.remove("c", responses[-1])
     assert [error_code(response) for response in responses] == [
         "membership_busy",
@@ -205,7 +205,7 @@ def test_new_leader_waits_before_treating_silent_members_as_dead(harness: Harnes
     ]
     harness.changes.leadership_lost()
     harness.changes.step(7.0)
-    retry = Answer()
+    retry = Outcome()
     harness.changes.remove("c", retry)
     assert error_code(retry) == "membership_busy", "the grace period should restart after re-election"
 
@@ -214,13 +214,13 @@ def test_removal_that_would_lose_quorum_is_rejected(harness: Harness) -> None:
     harness.leader.connected = set("ac")
     harness.changes.step(5.0)
     harness.changes.step(6.0)
-    response = Answer()
+    response = Outcome()
     harness.changes.remove("c", response)
     assert error_code(response) == "would_lose_quorum"
-    forced = Answer()
+    forced = Outcome()
     harness.changes.remove("a", forced, True)
     assert error_code(forced) == "cannot_remove_leader", "force must not remove the leader"
-    harness.changes.remove("c", Answer(), True)
+    harness.changes.remove("c", Outcome(), True)
     assert harness.take_proposal().voters == set("ab")
 
 
@@ -229,7 +229,7 @@ def test_learner_is_promoted_when_it_has_caught_up(harness: Harness) -> None:
     harness.leader.connected = set("abcd")
     harness.leader.committed = 2
     harness.leader.matched["d"] = 2
-    harness.changes.promote("d", Answer())
+    harness.changes.promote("d", Outcome())
     assert harness.take_proposal().voters == set("abcd")
 
 
@@ -240,14 +240,14 @@ def test_learner_that_is_far_behind_is_not_promoted(harness: Harness) -> None:
         harness.wal.append(NOOP, index, 2)
     harness.leader.committed = harness.wal.last_index
     harness.leader.matched["d"] = 2
-    response = Answer()
+    response = Outcome()
     harness.changes.promote("d", response)
     assert error_code(response) == "not_caught_up"
 
 
 def test_unreachable_learner_is_not_promoted(harness: Harness) -> None:
     """`member_unreachable` takes precedence over `would_lose_quorum`, because the connection must be fixed first."""
-    early = Answer()
+    early = Outcome()
     harness.set_members(configuration("abc", "d"))
     harness.changes.step(5.0)
     harness.changes.promote("d", early)
@@ -262,7 +262,7 @@ def test_unreachable_learner_is_not_promoted(harness: Harness) -> None:
     ):
         harness.leader.connected = set(connected)
         harness.leader.matched["d"] = matched
-        response = Answer()
+        response = Outcome()
         harness.changes.promote("d", response)
         assert error_code(response) == code
     assert harness.leader.proposed == []
@@ -272,7 +272,7 @@ def test_node_with_older_version_is_neither_added_nor_promoted(harness: Harness)
     """It would stop at the next entry, which could cost the enlarged cluster its quorum."""
     harness.leader.connected = set("abcd")
     harness.leader.matched["d"] = 2
-    added, promoted, early = Answer(), Answer(), Answer()
+    added, promoted, early = Outcome(), Outcome(), Outcome()
     harness.changes.add_learner(NEW_MEMBER, added, 3)
     assert error_code(added) == "data_format_newer"
     harness.set_members(configuration("abc", "d"))
@@ -288,7 +288,7 @@ def test_node_with_older_version_is_neither_added_nor_promoted(harness: Harness)
 
 def test_learner_of_unknown_version_can_be_added(harness: Harness) -> None:
     harness.leader.versions.clear()
-    harness.changes.add_learner(NEW_MEMBER, Answer(), 3)
+    harness.changes.add_learner(NEW_MEMBER, Outcome(), 3)
     assert harness.take_proposal().learners == {"d"}
 
 
@@ -306,7 +306,7 @@ def test_node_ids_are_recorded_once_they_are_known(harness: Harness) -> None:
 
 def test_recording_node_id_waits_for_other_changes(harness: Harness) -> None:
     identities = {"b": Member("b", "b:1", "b:2", "id-b", False)}
-    harness.changes.add_learner(NEW_MEMBER, Answer())
+    harness.changes.add_learner(NEW_MEMBER, Outcome())
     harness.changes.record_identities(identities)
     assert len(harness.leader.proposed) == 1
     harness.leader.proposed.clear()
@@ -320,7 +320,7 @@ def test_recording_node_id_waits_for_other_changes(harness: Harness) -> None:
 
 def test_transfer_target_is_notified_once_caught_up(harness: Harness) -> None:
     harness.wal.append(data("x"), 3, 2)
-    response = Answer()
+    response = Outcome()
     harness.changes.transfer("b", 110.0, response)
     assert harness.changes.is_transferring
     harness.changes.step(100.0)
@@ -339,7 +339,7 @@ def test_transfer_target_is_notified_once_caught_up(harness: Harness) -> None:
 
 def test_transfer_fails_if_leadership_is_lost_before_notification(harness: Harness) -> None:
     harness.wal.append(data("x"), 3, 2)
-    response = Answer()
+    response = Outcome()
     harness.changes.transfer("b", 110.0, response)
     harness.changes.step(100.0)
     harness.changes.leadership_lost()
@@ -348,7 +348,7 @@ def test_transfer_fails_if_leadership_is_lost_before_notification(harness: Harne
 
 
 def test_transfer_fails_at_deadline(harness: Harness) -> None:
-    response = Answer()
+    response = Outcome()
     harness.changes.transfer("b", 110.0, response)
     assert harness.changes.due == 110.0
     harness.changes.step(110.1)
@@ -359,7 +359,7 @@ def test_transfer_fails_at_deadline(harness: Harness) -> None:
 
 def test_transfer_without_target_picks_most_up_to_date_voter(harness: Harness) -> None:
     harness.leader.matched = {"b": 1, "c": 2}
-    harness.changes.transfer("", 110.0, Answer())
+    harness.changes.transfer("", 110.0, Outcome())
     harness.changes.step(100.0)
     assert harness.leader.notified == ["c"]
 
@@ -372,7 +372,7 @@ def test_only_another_reachable_voter_can_take_over(harness: Harness, target: st
     """The error is retryable only if the target is a voter."""
     harness.set_members(configuration("abc", "d"))
     harness.leader.connected = set("abd")
-    response = Answer()
+    response = Outcome()
     harness.changes.transfer(target, 110.0, response)
     assert error_code(response) == code
     assert isinstance(response.error, Unavailable) == (code == "transfer_failed")
@@ -381,14 +381,14 @@ def test_only_another_reachable_voter_can_take_over(harness: Harness, target: st
 
 def test_transfer_fails_if_no_other_voter_is_reachable(harness: Harness) -> None:
     harness.leader.connected = {"a"}
-    response = Answer()
+    response = Outcome()
     harness.changes.transfer("", 110.0, response)
     assert error_code(response) == "transfer_failed"
 
 
 def test_only_leader_can_transfer_leadership(harness: Harness) -> None:
     harness.leader.accepting = False
-    response = Answer()
+    response = Outcome()
     harness.changes.transfer("b", 110.0, response)
     assert error_code(response) == "not_leader"
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from kvstore.protocol.model import Member
 from kvstore.raft.node import RaftNode
 from tests.kvstore.raft.cluster import Cluster
-from tests.kvstore.raft.fixtures import Answer, configuration
+from tests.kvstore.raft.fixtures import Outcome, configuration
 
 
 def start_cluster() -> tuple[Cluster, RaftNode]:
@@ -19,21 +19,21 @@ def start_cluster() -> tuple[Cluster, RaftNode]:
 
 
 def add(cluster: Cluster, leader: RaftNode, host: str) -> None:
-    node, added = cluster.nodes[host], Answer()
+    node, added = cluster.nodes[host], Outcome()
     leader.add_learner(Member(node.config.name, f"{host}:1", "", node.node_id, False), added)
     cluster.wait(added)
     assert added.error is None
 
 
 def promote(cluster: Cluster, leader: RaftNode, name: str) -> None:
-    promoted = Answer()
+    promoted = Outcome()
     leader.promote(name, promoted)
     cluster.wait(promoted)
     assert promoted.error is None
 
 
 def remove(cluster: Cluster, leader: RaftNode, name: str) -> None:
-    removed = Answer()
+    removed = Outcome()
     leader.remove(name, removed)
     cluster.wait(removed)
     assert removed.error is None
@@ -107,7 +107,7 @@ def test_new_leader_counts_only_responsive_members_as_alive() -> None:
     """b is unresponsive but its connections stay open, so removing a would lose the quorum."""
     cluster, leader = start_cluster()
     cluster.isolate("b")
-    transfer, removal = Answer(), Answer()
+    transfer, removal = Outcome(), Outcome()
     leader.transfer("c", transfer)
     cluster.wait(transfer)
     successor = cluster.nodes["c"]
@@ -118,7 +118,7 @@ def test_new_leader_counts_only_responsive_members_as_alive() -> None:
     assert removal.error is not None
     assert removal.error.code == "membership_busy", "a new leader should wait to hear from all members"
     cluster.time.advance(2.0)
-    removal = Answer()
+    removal = Outcome()
     successor.remove("a", removal)
     cluster.wait(removal)
     assert removal.error is not None
@@ -166,7 +166,7 @@ def test_node_replicates_to_members_added_after_snapshot_install() -> None:
     cluster.network.heal()
     cluster.until(lambda: has_caught_up(installed, leader) and installed.leader == "a", within_s=30.0)
     assert cluster.has_logged("c", "installing a snapshot")
-    transfer = Answer()
+    transfer = Outcome()
     leader.transfer("c", transfer)
     cluster.wait(transfer)
     assert transfer.is_ok

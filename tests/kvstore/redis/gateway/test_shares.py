@@ -22,7 +22,7 @@ from kvstore.redis.gateway.gateway import Gateway
 from kvstore.redis.gateway.resp.requests import RequestParser
 from kvstore.redis.gateway.scripts.sandbox import Sandboxes
 from kvstore.system.descriptors import allocate_shares
-from tests.kvstore.server.access.test_access import ALL, SECRET, served
+from tests.kvstore.server.access.test_access import ADMIN_KEY, SECRET, served
 from tests.support.fakes.gateway import OwnSandbox, _encode
 from tests.support.patience import PATIENCE_S, until
 
@@ -85,7 +85,7 @@ class Line(asyncio.Transport):
 async def closed_gateway(path: Path) -> AsyncIterator[tuple[Gateway, Client]]:
     """A gateway of a real node, and an admin's client. The keys `first` and `second` have all of Redis; `none` has no
     right."""
-    async with served(path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
+    async with served(path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         for name, rights in (("first", [b"redis/"]), ("second", [b"redis/"]), ("none", [])):
             await ops.access_add(name, read=rights, write=rights, secret=SECRET)
 

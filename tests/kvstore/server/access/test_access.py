@@ -24,10 +24,10 @@ from tests.support.fakes.server import CLUSTER_ID, FakeCluster, FakeNode
 from tests.support.patience import PATIENCE_S, until
 
 SECRET = "s" * 32
-ALL = model.SetAccess("ops", True, admin=True, secret=hash_secret(SECRET))
+ADMIN_KEY = model.SetAccess("ops", True, admin=True, secret=hash_secret(SECRET))
 
 
-class Served:
+class SingleNodeCluster:
     """A running single-node cluster."""
 
     def __init__(self, node: ServerNode, log: RecordingLog) -> None:
@@ -45,7 +45,7 @@ class Served:
 
 
 @asynccontextmanager
-async def served(path: Path, **overrides: Any) -> AsyncIterator[Served]:
+async def served(path: Path, **overrides: Any) -> AsyncIterator[SingleNodeCluster]:
     env = system_environment(asyncio.get_running_loop())
     log = RecordingLog()
     members = (model.Member("n1", "127.0.0.1:7411", "", "", True),)
@@ -57,7 +57,7 @@ async def served(path: Path, **overrides: Any) -> AsyncIterator[Served]:
     node = build_node(options, env, log)
     await node.start()
     try:
-        yield Served(node, log)
+        yield SingleNodeCluster(node, log)
     finally:
         await node.stop()
         assert isinstance(env.scheduler, LoopScheduler)
@@ -91,7 +91,7 @@ async def test_first_key_makes_authentication_mandatory(tmp_path: Path) -> None:
 
 
 async def test_wrong_secret_is_rejected_counted_and_not_logged(tmp_path: Path) -> None:
-    async with served(tmp_path, admin_key=ALL) as cluster:
+    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster:
         for name, secret in (("ops", "hush" * 8), ("nobody", "hush" * 8)):
             async with cluster.client(name, secret) as client:
                 with pytest.raises(Refused) as caught:
@@ -103,7 +103,7 @@ async def test_wrong_secret_is_rejected_counted_and_not_logged(tmp_path: Path) -
 
 
 async def test_revoking_permissions_ends_watches_and_connections(tmp_path: Path) -> None:
-    async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
+    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         secret = await ops.access_add("shop", read=[b"order/", b"user/"], write=[b"order/"])
         async with cluster.client("shop", secret) as shop:
             orders, users = shop.watch(prefix=b"order/"), shop.watch(prefix=b"user/")
@@ -126,7 +126,7 @@ async def test_revoking_permissions_ends_watches_and_connections(tmp_path: Path)
 
 
 async def test_secret_can_be_rotated_without_downtime(tmp_path: Path) -> None:
-    async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
+    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         old = await ops.access_add("shop", read=[b""], write=[b""])
         new = await ops.access_rotate("shop", overlap_s=3600)
         async with cluster.client("shop", old) as old_client, cluster.client("shop", new) as new_client:
@@ -139,7 +139,7 @@ async def test_secret_can_be_rotated_without_downtime(tmp_path: Path) -> None:
 
 
 async def test_cluster_operations_require_admin_key(tmp_path: Path) -> None:
-    async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
+    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         secret = await ops.access_add("shop", read=[b"a"], write=[b""])
         async with cluster.client("shop", secret) as shop:
             status = await shop.status()
@@ -151,7 +151,7 @@ async def test_cluster_operations_require_admin_key(tmp_path: Path) -> None:
 
 
 async def test_backup_requires_only_full_read_access(tmp_path: Path) -> None:
-    async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
+    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         await ops.put(b"a", b"1", lease=(await ops.grant_lease(60)).lease)
         secret = await ops.access_add("backup", read=[b""])
         async with cluster.client("backup", secret) as client:
@@ -160,19 +160,19 @@ async def test_backup_requires_only_full_read_access(tmp_path: Path) -> None:
 
 
 async def test_initial_admin_key_applies_only_to_new_cluster(tmp_path: Path) -> None:
-    async with served(tmp_path, admin_key=ALL) as cluster:
+    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster:
         async with cluster.client() as anonymous:
             assert await code_of(anonymous.put(b"a", b"")) == "unauthenticated"
         async with cluster.client("ops") as ops:
             await ops.access_add("boss", admin=True, secret=SECRET)
             await ops.access_remove("ops")
-    async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("boss") as boss:
+    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("boss") as boss:
         assert [key.name for key in await boss.access_list()] == ["boss"]
 
 
 async def test_rescue_file_creates_admin_key(tmp_path: Path) -> None:
     path = str(tmp_path / "n1")
-    async with served(tmp_path, admin_key=ALL) as cluster:
+    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster:
         await until(lambda: cluster.node.machine.access.by_name)
         now_ms = SystemClock.wall_ms()
         admin_keys.write_rescue_file(
@@ -203,7 +203,7 @@ async def test_client_reloads_secret_file(tmp_path: Path, monkeypatch: pytest.Mo
     file = tmp_path / "key"
     file.touch(0o600)
     file.write_text(f"ops:{SECRET}")
-    async with served(tmp_path, admin_key=ALL) as cluster:
+    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster:
         listener = cluster.node.listener
         assert listener is not None
         async with kvstore.connect(f"kvstore://{cluster.address}?secret_file={file}", timeout_s=PATIENCE_S) as kv:

@@ -30,7 +30,7 @@ Serve = Callable[..., AbstractAsyncContextManager[ServerNode]]
 def serve(tmp_path: Path) -> Serve:
     @asynccontextmanager
     async def run_node(files: CertificateFiles | None, **options: object) -> AsyncIterator[ServerNode]:
-        raft = FakeRaft(prompt=True)
+        raft = FakeRaft(auto_complete=True)
         node = create_node(tmp_path, raft, certificates=files, **options)
         await node.start()
         assert node.listener is not None

@@ -17,7 +17,7 @@ from kvstore.protocol.model import Add, Block, Put, RunCommands, Txn
 from kvstore.server.writes import admission_control
 from kvstore.server.writes.quota import Quota
 from kvstore.state.access.rights import Rights
-from tests.kvstore.server.access.test_access import ALL, Served, code_of, served
+from tests.kvstore.server.access.test_access import ADMIN_KEY, SingleNodeCluster, code_of, served
 from tests.kvstore.server.reads.watch_hub_setup import FakeConnection
 from tests.kvstore.state.model import error_code as code_in
 from tests.kvstore.state.node import StateNode
@@ -26,7 +26,7 @@ from tests.support.fakes.server import FakeCluster, FakeNode
 LARGE = bytes(500_000)
 
 
-def send(cluster: Served, name: str, request: Any, session: int = 0, seq: int = 0) -> asyncio.Future[Any]:
+def send(cluster: SingleNodeCluster, name: str, request: Any, session: int = 0, seq: int = 0) -> asyncio.Future[Any]:
     """Submit a write as the access key `name`. Return a future for its result or `Failure`."""
     connection, future = FakeConnection(), asyncio.get_running_loop().create_future()
     connection.actor = cluster.node.machine.access.by_name[name].number
@@ -40,7 +40,7 @@ def send(cluster: Served, name: str, request: Any, session: int = 0, seq: int = 
 
 
 async def test_rejected_writes_do_not_reach_log(tmp_path: Path) -> None:
-    async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
+    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         await ops.access_add("none")
         await ops.access_add("narrow", read=[b"redis/0/own"], write=[b"redis/0/own"])
         before = cluster.node.status().last_index
@@ -53,14 +53,14 @@ async def test_rejected_writes_do_not_reach_log(tmp_path: Path) -> None:
 
 async def test_log_writes_by_read_only_key_are_rate_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission_control, "_READER_BYTES_PER_S", 1.5)  # allows a burst of one small request
-    async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
+    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         await ops.access_add("reader", read=[b""])
         responses = [await send(cluster, "reader", model.OpenSession()) for _ in range(3)]
         assert list(map(type, responses)) == [model.SessionResult, codec.Failure, codec.Failure]
 
 
 async def test_leader_rechecks_denied_write_after_read_barrier(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
+    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         await ops.access_add("shop")
         barriers: list[Any] = []
         with monkeypatch.context() as patch:
@@ -72,7 +72,7 @@ async def test_leader_rechecks_denied_write_after_read_barrier(tmp_path: Path, m
 
 
 async def test_leader_decodes_and_authorizes_write_once(tmp_path: Path) -> None:
-    async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
+    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         await ops.access_add("shop", write=[b"a"])
         with (
             mock.patch.object(codec, "decode_batch", side_effect=AssertionError),
@@ -93,7 +93,7 @@ async def test_leader_decodes_and_authorizes_write_once(tmp_path: Path) -> None:
 async def test_revocation_after_admission_applies_equally_on_all_replicas(
     tmp_path: Path, change: model.Mutation, code: str
 ) -> None:
-    async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
+    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         await ops.access_add("shop", read=[b"a"], write=[b"a"])
         await send(cluster, "shop", Add(b"a", 1))
         await send(cluster, "ops", model.NoteBackup(1, 0, False))  # the leader timestamps this request
@@ -112,7 +112,7 @@ async def test_revocation_after_admission_applies_equally_on_all_replicas(
 async def test_retry_gets_original_response_despite_revocation_or_quota(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
+    async with served(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         secret = await ops.access_add("shop", read=[b"n"], write=[b"n"])
         session = (await send(cluster, "shop", model.OpenSession())).session
         first = await send(cluster, "shop", Add(b"n", 1), session, 1)

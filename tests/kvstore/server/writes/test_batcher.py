@@ -42,10 +42,10 @@ def failure(request_id: int, error: KvError) -> codec.Failure:
 
 
 class Setup:
-    def __init__(self, prompt: bool = False) -> None:
+    def __init__(self, auto_complete: bool = False) -> None:
         self.world = World()
         self.env = virtual_environment(self.world)
-        self.raft = FakeRaft(prompt)
+        self.raft = FakeRaft(auto_complete)
         self.log_clock = LogClock(self.world, 0)
         self.log_clock.mark_empty()
         self.time = time_shares(self.world)
@@ -251,7 +251,7 @@ def test_losing_leadership_rejects_only_waiting_requests() -> None:
 
 
 def test_requests_wait_while_leader_briefly_cannot_propose() -> None:
-    setup = Setup(prompt=True)
+    setup = Setup(auto_complete=True)
     setup.raft.accepting = False
     setup.submit(1, 2)
     setup.world.advance(1.0)
@@ -458,7 +458,7 @@ def test_automatic_compaction_waits_for_backup_follower() -> None:
 
 def test_lease_expiry_continues_until_none_are_due() -> None:
     setup = Setup()
-    setup.raft.prompt = True
+    setup.raft.auto_complete = True
     maintenance, _ = start_maintenance(setup)
     setup.raft.machine.leases_due = 3
     setup.world.advance(1.1)

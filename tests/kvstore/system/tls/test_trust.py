@@ -29,7 +29,7 @@ from kvstore.system.tls import certificates, trust
 from kvstore.system.tls.certificates import CertificateFiles, client_context, node_contexts
 from kvstore.system.tls.x509 import verified_certificate
 from tests.kvstore.raft.wire import test_transport_certificates as peers
-from tests.kvstore.server.access.test_access import Served, code_of, served
+from tests.kvstore.server.access.test_access import SingleNodeCluster, code_of, served
 from tests.kvstore.server.listeners.test_certificate import client
 from tests.support.fakes.pki import Pki
 from tests.support.patience import PATIENCE_S, until
@@ -48,7 +48,7 @@ def own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pki:
 
 
 @asynccontextmanager
-async def node(path: Path, files: CertificateFiles) -> AsyncIterator[Served]:
+async def node(path: Path, files: CertificateFiles) -> AsyncIterator[SingleNodeCluster]:
     async with served(path, certificates=files, http_listen="127.0.0.1:0") as cluster:
         yield cluster
 
@@ -70,14 +70,14 @@ async def ends(reader: asyncio.StreamReader) -> None:
         assert await asyncio.wait_for(reader.read(), PATIENCE_S) == b""
 
 
-async def command(cluster: Served, pki: Pki, *arguments: str) -> int:
+async def command(cluster: SingleNodeCluster, pki: Pki, *arguments: str) -> int:
     url = f"kvstore://{cluster.address}?ca={pki.files().ca}&certificate={pki.files('shop').certificate}"
     place = () if arguments[0] == "revoked" else ("--certs", str(pki.path))
     reach = ("--endpoints", url) if arguments[0].startswith("revoke") else ()
     return await asyncio.to_thread(run, ["certs", *arguments, *place, *reach])
 
 
-async def code_for(cluster: Served, files: CertificateFiles) -> str:
+async def code_for(cluster: SingleNodeCluster, files: CertificateFiles) -> str:
     async with client(cluster.node, files) as kv:
         return await code_of(kv.get(b"a"))
 
