@@ -13,7 +13,7 @@ def create_elections(draw: float = 0.5, now: float = 100.0) -> Elections:
 
 
 @pytest.mark.parametrize(("draw", "wait_s"), [(0.0, 0.5), (0.5, 0.75), (0.999, 0.9995)])
-def test_deadline_lies_between_two_timeouts(draw: float, wait_s: float) -> None:
+def test_deadline_lies_between_min_and_max_timeout(draw: float, wait_s: float) -> None:
     elections = create_elections(draw)
     assert elections.deadline == pytest.approx(100.0 + wait_s)
     elections.reset_deadline(200.0)
@@ -96,7 +96,7 @@ def test_starting_pre_vote_resets_deadline() -> None:
     assert elections.deadline == pytest.approx(105.75)
 
 
-def test_each_vote_counts_once_in_term() -> None:
+def test_each_vote_counts_once_per_term() -> None:
     elections = create_elections()
     assert elections.record_vote(3, "a")
     assert not elections.record_vote(3, "a")

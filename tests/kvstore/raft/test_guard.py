@@ -89,7 +89,7 @@ def test_follower_ignores_acks() -> None:
     assert node.guard.receive("a", AppendReply(5, 6, True), NOW) == []
 
 
-def test_acks_of_earlier_term_are_forgotten() -> None:
+def test_acks_from_earlier_term_are_forgotten() -> None:
     node = fake_leader(durable=2)
     node.guard.receive("a", AppendReply(5, 6, True), NOW)
     node.log.durable = 5
@@ -124,7 +124,7 @@ def deliver_append(node: FakeNode, message: AppendEntries) -> tuple[dict[str, ob
     return deliver.message, send.message
 
 
-def test_only_entries_that_do_not_match_reach_engine() -> None:
+def test_matching_entries_are_not_passed_to_engine() -> None:
     node = FakeNode()
     message, reply = deliver_append(node, append(5, (3, 1), (1, NOOP), (1, NOOP), (5, data("new"))))
     assert (message["prevLogIdx"], message["prevLogTerm"]) == (5, 1)
@@ -219,7 +219,7 @@ def test_entry_of_pysyncobj_internal_kind_is_dropped(kind: int) -> None:
     assert node.guard.dropped["malformed"] == 1
 
 
-def test_malformed_append_does_not_make_its_sender_leader() -> None:
+def test_malformed_append_does_not_make_its_sender_the_leader() -> None:
     node = FakeNode()
     node.guard.receive("a", append(9, (5, 3), (2, NOOP)), NOW)
     assert node.guard.receive("c", append(6, (5, 1)), NOW) != []
@@ -337,7 +337,7 @@ def test_ack_from_non_member_is_dropped() -> None:
     assert node.guard.dropped["not_a_member"] == 1
 
 
-def test_old_acks_of_removed_member_do_not_count() -> None:
+def test_old_acks_from_removed_member_do_not_count() -> None:
     node = fake_leader(durable=2)
     node.guard.receive("a", AppendReply(5, 6, True), NOW)
     node.log.durable = 5
@@ -490,7 +490,7 @@ def test_probe_is_acknowledged_in_its_own_term() -> None:
     assert node.elections.sticks_to_leader(NOW)
 
 
-def test_probe_of_higher_term_is_acknowledged_after_term_is_adopted() -> None:
+def test_probe_from_higher_term_is_acknowledged_after_term_is_adopted() -> None:
     assert FakeNode().guard.receive("a", ReadProbe(6, 3), NOW) == [AdoptTerm(6), Send("a", ReadAck(6, 3))]
 
 
@@ -556,7 +556,7 @@ def test_vote_counts_once_per_voter_and_term() -> None:
     assert len(node.guard.receive("a", VoteReply(6), NOW)) == 1
 
 
-def test_vote_of_another_term_does_not_count() -> None:
+def test_vote_from_another_term_does_not_count() -> None:
     node = candidate()
     assert node.guard.receive("a", VoteReply(4), NOW) == []
     assert node.guard.receive("a", VoteReply(6), NOW) == []
@@ -726,7 +726,7 @@ def pre_candidate(voters: str = "abcde") -> FakeNode:
     return node
 
 
-def test_campaign_needs_pre_votes_of_quorum() -> None:
+def test_campaign_needs_quorum_of_pre_votes() -> None:
     node = pre_candidate()
     assert node.guard.receive("a", PreVoteReply(5, 6, True), LATER) == []
     assert node.guard.receive("a", PreVoteReply(5, 6, True), LATER) == []
@@ -918,7 +918,7 @@ def test_transfer_starts_campaign_immediately() -> None:
 
 
 @pytest.mark.parametrize(("peer", "term"), [("c", 5), ("a", 4), ("a", 6)])
-def test_only_leader_of_term_can_transfer_leadership(peer: str, term: int) -> None:
+def test_only_current_leader_can_transfer_leadership(peer: str, term: int) -> None:
     node = FakeNode()
     node.guard.receive("a", append(5, (5, 1)), NOW)
     assert node.guard.receive(peer, TimeoutNow(term), NOW) == []

@@ -96,7 +96,7 @@ def test_state_machine_is_closed_if_disk_fails_during_stop(monkeypatch: pytest.M
     assert cluster.has_logged(follower.config.name, "the disk failed while stopping; unacknowledged writes may be lost")
 
 
-def test_node_that_flushes_or_compacts_syncs_in_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sync_uses_thread_during_flush_or_compaction(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = start_cluster()
     leader = cluster.elect()
     cluster.time.advance(2.0)

@@ -123,7 +123,7 @@ async def test_report_is_filtered_by_permissions(tmp_path: Path, monkeypatch: py
             assert b"value" not in codec.encode_result(report)
 
 
-def test_slow_requests_are_bounded_and_forgotten_after_hour() -> None:
+def test_slow_requests_are_bounded_and_expire_after_one_hour() -> None:
     time = VirtualTime()
     slow = SlowRequests(time, lambda: Access({}, 0))
     puts = [Raw(codec.encode_request(model.Put(key, b""))) for key in (b"small", b"k" * 4000)]

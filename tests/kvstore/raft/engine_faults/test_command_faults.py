@@ -48,7 +48,7 @@ def test_fault_08_stock_stalls_permanently() -> None:
     assert responses == []
 
 
-def test_fault_08_ours_stops_only_node_whose_command_raises() -> None:
+def test_fault_08_ours_stops_only_the_node_whose_command_raises() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
     leader = cluster.lead("a")

@@ -391,7 +391,7 @@ def test_open_completes_interrupted_segment_removal() -> None:
 # --- when the disk fails ----------------------------------------------------------------------------------------------
 
 
-def test_full_disk_fails_log_until_reopened() -> None:
+def test_log_must_be_reopened_after_full_disk() -> None:
     files = FaultyFiles(capacity_bytes=3000)
     wal = open_wal(files, segment_bytes=1000)
     acknowledged = 0

@@ -178,7 +178,7 @@ def test_a_learner_cannot_lead() -> None:
     assert victim.snapshot_offered("a", Checkpoint(1000, victim.term, b"")) is None
 
 
-def test_without_keys_node_with_leader_ignores_non_members() -> None:
+def test_keyless_cluster_with_leader_ignores_non_members() -> None:
     """c runs an older version, so no keys are recorded."""
     cluster = Cluster()
     cluster.start("a", "b")

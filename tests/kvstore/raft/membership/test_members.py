@@ -55,7 +55,7 @@ def test_quorum(voters: str, quorum: int) -> None:
     assert members.has_quorum(voters[:quorum])
 
 
-def test_empty_set_is_not_quorum() -> None:
+def test_empty_set_is_not_a_quorum() -> None:
     assert not Configuration().has_quorum([])
 
 

@@ -115,7 +115,7 @@ def test_snapshot_transfer_does_not_delay_messages() -> None:
     world.stop()
 
 
-def test_progress_of_snapshot_is_reported() -> None:
+def test_snapshot_progress_is_reported() -> None:
     world = World("n1", "n2", bytes_per_s=MIB)
     sender, receiver = world.nodes["n1"], world.nodes["n2"]
     assert receiver.snapshots.receiving_bytes == (0, 0)

@@ -173,7 +173,7 @@ def test_healthy_start_logs_no_warnings(world: World) -> None:
     assert first.lines + second.lines == []
 
 
-def test_peer_of_another_cluster_is_logged_immediately(world: World) -> None:
+def test_peer_from_another_cluster_is_logged_immediately(world: World) -> None:
     (first,) = world.add("n1")
     world.nodes["n2"] = Node(world, "n2", cluster_id="other")
     first.transport.set_peers({"n2": "n2:1"})
@@ -486,7 +486,7 @@ def test_set_peers_updates_connections(world: World) -> None:
     moved.transport.stop()
 
 
-def test_there_are_no_events_after_stop(world: World, pair: tuple[Node, Node]) -> None:
+def test_no_events_are_emitted_after_stop(world: World, pair: tuple[Node, Node]) -> None:
     first, second = pair
     first.transport.send("n2", b"last words")
     first.transport.stop()
@@ -497,7 +497,7 @@ def test_there_are_no_events_after_stop(world: World, pair: tuple[Node, Node]) -
     assert not first.transport.send("n2", b"x")
 
 
-def test_port_in_use_is_error(world: World) -> None:
+def test_port_in_use_raises_startup_error(world: World) -> None:
     world.add("n1")
     with pytest.raises(StartupError) as caught:
         Node(world, "n9", address="n1:1")

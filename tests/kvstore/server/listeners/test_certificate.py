@@ -175,7 +175,7 @@ async def test_certificate_allows_non_loopback_address(pki: Pki, serve: Serve) -
         pass
 
 
-def test_node_warns_once_day_before_its_certificate_expires(pki: Pki) -> None:
+def test_node_warns_daily_before_its_certificate_expires(pki: Pki) -> None:
     world, log = World(), RecordingLog()
     certificate = NodeCertificate("n1", pki.files("n1"), virtual_environment(world), log, accepts_plain=False)
     valid_until_s = certificate.tls.contexts.get().valid_until_s

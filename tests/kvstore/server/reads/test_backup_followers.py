@@ -49,7 +49,7 @@ def test_dead_follower_is_forgotten() -> None:
     assert leader.compaction_delay_s(100) == ALIVE_S
 
 
-def test_new_leader_waits_only_if_there_was_follower() -> None:
+def test_new_leader_waits_only_if_backup_follower_was_recently_active() -> None:
     leader = Leader()
     for followed_ms, wait_s in ((0, 0), (1, 0), (10**9, ALIVE_S)):
         leader.machine.backups = BackupNotes(followed_ms=followed_ms)

@@ -262,7 +262,7 @@ def test_resumed_watches_share_history_reads(setup: Setup, monkeypatch: pytest.M
     assert [frame.id for frame in frames] == list(range(1, 5001)), "watches should resume in FIFO order"
 
 
-def test_watch_can_be_paused_in_middle_of_transaction(setup: Setup) -> None:
+def test_watch_can_be_paused_mid_transaction(setup: Setup) -> None:
     keys = [b"k%02d" % number for number in range(12)]
     big = bytes(WINDOW // 4)
     setup.watch(1, b"k", b"l")
@@ -591,7 +591,7 @@ def test_large_revision_does_not_delay_unrelated_watches(setup: Setup) -> None:
     assert prev_by_revision[base_revision + 3] is None
 
 
-def test_slice_ends_at_a_time_limit(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slice_ends_at_time_limit(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
     """Changes can be slow to process, because each needs a lookup."""
     keys = many_keys(600)
     for key in keys:

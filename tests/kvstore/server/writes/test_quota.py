@@ -39,7 +39,7 @@ def test_alarm_is_raised_at_quota_and_cleared_with_hysteresis() -> None:
     assert setup.log.names() == ["quota_alarm", "quota_alarm_over"]
 
 
-def test_without_quota_there_is_no_alarm() -> None:
+def test_zero_quota_disables_alarm() -> None:
     assert not Setup(0).resize(10**15)
 
 
