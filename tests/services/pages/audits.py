@@ -1,7 +1,7 @@
-"""`python -m tests.services.pages.audits TOOLS`: checks the pages with the Nu validator and with Lighthouse.
+"""Audit the storefront with the Nu HTML validator and Lighthouse.
 
-It needs Java, Node.js, and `npm install --prefix TOOLS vnu-jar lighthouse`. Lighthouse measures times, so run it on a
-quiet machine. The exit status is 1 if a page has invalid HTML, or a score is below 95.
+Requires Java, Node.js and `npm install --prefix TOOLS vnu-jar lighthouse`. Run it on an idle machine, because
+Lighthouse measures timings. Exits with status 1 if a page has invalid HTML or a score is below 95.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ CATEGORIES = ("performance", "accessibility", "best-practices", "seo")
 
 
 def is_valid(shop: Running, tools: Path, directory: Path) -> bool:
-    """Print the errors in the HTML of all pages, and return whether there are none."""
+    """Validate every page, print any errors, and return whether all pages are valid."""
     guest = shop.window()
     for name, (person, address) in journeys.all_pages(shop, Person(shop.window()), Person(shop.window())).items():
         (directory / f"{name}.html").write_bytes((person.page if person else guest).request.get(address).body())
@@ -36,7 +36,7 @@ def is_valid(shop: Running, tools: Path, directory: Path) -> bool:
 
 
 def lowest_score(shop: Running, tools: Path) -> int:
-    """Print the scores and the failed audits of the home page, a category and a product. Return the lowest score."""
+    """Audit the home page, a category and a product, print the results, and return the lowest score."""
     page, scores = shop.window(), list[int]()
     page.goto("/")
     links = (page.locator(f"{part} a").first.get_attribute("href") for part in ("#categories", "#newest .products"))
@@ -58,7 +58,7 @@ def lowest_score(shop: Running, tools: Path) -> int:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.services.pages.audits", description=__doc__)
-    parser.add_argument("tools", type=Path, metavar="TOOLS", help="the directory into which npm has installed")
+    parser.add_argument("tools", type=Path, metavar="TOOLS", help="the prefix passed to npm install")
     tools = parser.parse_args().tools
     if chromium() is None:
         sys.exit(NO_CHROMIUM)

@@ -1,7 +1,7 @@
-"""Brings the catalogues up to date: `python -m tests.services.pages.catalogue [NEW_LANGUAGE]`.
+"""Update the translation catalogues: `python -m tests.services.pages.catalogue [NEW_LANGUAGE]`.
 
-New texts are added without a translation, unused ones are deleted, and each moves to the catalogue of its readers.
-A text is for customers unless this file says that only staff read it.
+Adds new messages untranslated, removes unused ones, and sorts each into the catalogue for its audience. Messages go
+into the customer catalogue unless this module lists them as staff-only.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ STAFF, DEMO = CATALOGUES / "staff", ROOT / "demo/page/locale"
 TEMPLATE = CATALOGUES / "customers.pot"
 _JINJA = ("**.html", "**.txt")
 _STAFF_FILES = re.compile(r"staff/|owner-summary|^test\.txt|second.factor|wrong-codes")
-# The codes of refusals and of errors in fields that only the back office gets.
+# Rejection and field error codes that only occur in the back office.
 _STAFF_CODES = """
     sku_taken handle_taken no_variants product_too_large category_taken category_not_empty too_many_categories
     refund_amount_required invalid_tracking_file nothing_selected
@@ -59,7 +59,7 @@ def _marked(folder: str) -> list[tuple[str, str]]:
 
 @cache
 def messages() -> dict[Path, dict[str, str]]:
-    """Return the texts of each folder of catalogues, each with a file that has it."""
+    """Return the messages for each catalogue directory, each mapped to a file that uses it."""
     marked = _marked("services/pages") + _marked("services/shared/emails/templates")
     marked += [(f"{name}.txt", "the attachments of an email") for name in _ATTACHED]
     marked += [(text, file) for file, texts in _RETIRED.items() for text in texts]
@@ -77,12 +77,12 @@ def messages() -> dict[Path, dict[str, str]]:
 
 
 def files() -> list[Path]:
-    """Return all catalogues, and the template for a new language."""
+    """Return the paths of all catalogues, including the template for new languages."""
     return [TEMPLATE, *(path for folder in (CATALOGUES, STAFF, DEMO) for path in sorted(folder.glob("*.po")))]
 
 
 def translated(path: Path) -> dict[str, str]:
-    """Return the entries of a catalogue, by English text."""
+    """Return a catalogue's translations, keyed by message id."""
     if not path.exists():
         return {}
     with path.open("rb") as file:
@@ -90,17 +90,17 @@ def translated(path: Path) -> dict[str, str]:
 
 
 def faults(path: Path) -> list[str]:
-    """Return a line for each entry that a catalogue lacks, or should not have."""
+    """Describe each missing or obsolete entry in a catalogue."""
     known, wanted, name = translated(path), messages()[path.parent], path.relative_to(ROOT)
     done = {message for message, text in known.items() if text or path == TEMPLATE}
     return [
-        *(f"{name} lacks “{message}” of {file}" for message, file in wanted.items() if message not in done),
-        *(f"{name} should not have “{message}”" for message in known if message not in wanted),
+        *(f"{name} is missing “{message}”, used in {file}" for message, file in wanted.items() if message not in done),
+        *(f"{name} has an obsolete entry “{message}”" for message in known if message not in wanted),
     ]
 
 
 def write(path: Path, known: dict[str, str]) -> None:
-    """Write a catalogue with the texts of its folder."""
+    """Write a catalogue containing the messages that belong in its directory."""
     catalogue = Catalog()
     for message, used_in in messages()[path.parent].items():
         catalogue.add(message, known.get(message, ""), auto_comments=[used_in] if path == TEMPLATE else [])

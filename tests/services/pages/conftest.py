@@ -1,4 +1,4 @@
-"""The pages with both services, a worker and the sandbox provider, all in this process."""
+"""Fixtures that run the storefront, both services, a worker and the sandbox provider in-process."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ SECRET = "a secret that only the tests of the pages have"
 
 
 class Pages:
-    """Makes visitors. `server` is the process that they visit."""
+    """Starts storefront instances, and creates visitors for the latest one (`server`)."""
 
     server: TestServer
 
@@ -50,8 +50,10 @@ class Pages:
         limit: Limit | None = None,
         **settings: Any,
     ) -> None:
-        """Start another process of the pages. New visitors come to this one. It has no cache unless `settings` ask
-        for one, so that a test sees its changes at once."""
+        """Start another storefront instance, which new visitors will use.
+
+        Caching is off unless `settings` enables it, so that tests see their changes immediately.
+        """
         settings.setdefault("has_cache", False)
         urls = {
             f"{name}_url": str(getattr(self.paid.shop, name).make_url("")).rstrip("/") for name in ("users", "orders")
@@ -81,7 +83,7 @@ class Pages:
 @pytest.fixture
 async def pages(store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Pages]:
     monkeypatch.setattr(visit, "OPTIONAL_TIMEOUT_S", PATIENCE_S)  # a busy machine must not look like an outage
-    # A page of an overlay extends ours, so all of ours must also work in the sandbox.
+    # Overlays extend the built-in templates, which must therefore also work in the Jinja sandbox.
     render = OverlaidTemplates.render
     monkeypatch.setattr(
         OverlaidTemplates,

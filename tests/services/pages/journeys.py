@@ -1,4 +1,4 @@
-"""The ways that people take through the pages. The tests in Chromium and `screenshots.py` share them."""
+"""User journeys shared by the Chromium tests and `screenshots.py`."""
 
 from __future__ import annotations
 
@@ -17,32 +17,32 @@ _PASSWORD = "seven quiet herons"
 
 @dataclass
 class Person:
-    """Somebody at a window. With `by_keyboard`, the person has only Tab, Enter, Space, arrows and letters."""
+    """A user with a browser window. With `by_keyboard`, the mouse is never used."""
 
     page: Page
     by_keyboard: bool = False
     has_script: bool = True
 
     def press(self, name: str | re.Pattern[str]) -> None:
-        """Use the first link or button with this name."""
+        """Activate the first link or button with this name, and wait for the navigation."""
         main = self.page.get_by_role("main")
         control = main.get_by_role("button", name=name, exact=True).or_(main.get_by_role("link", name=name, exact=True))
         with self.page.expect_navigation():
             self._use(control.first, "Enter")
 
     def unfold(self, name: str) -> Locator:
-        """Open a form that is behind a button, and return it."""
+        """Expand a collapsed form and return it."""
         details = self.page.locator("details", has=self.page.locator("summary").get_by_text(name, exact=True))
         self._use(details.locator("summary"), "Enter")
         return details
 
     def type(self, values: dict[str, str], within: Locator | None = None) -> None:
-        """Fill in fields, by the beginning of their labels."""
+        """Fill in fields, each identified by a prefix of its label."""
         for label, text in values.items():
             labelled = (within or self.page.get_by_role("main")).get_by_label(re.compile(rf"^\s*{re.escape(label)}"))
             field = labelled.and_(self.page.locator("input, textarea")).first
             if self.by_keyboard:
-                self._tab_to(field)  # this selects its text
+                self._tab_to(field)  # focusing selects the existing text
                 self.page.keyboard.type(text)
             else:
                 field.fill(text)
@@ -58,7 +58,7 @@ class Person:
                 self.page.keyboard.press("ArrowDown")
 
     def sees(self, selector: str, words: str) -> None:
-        """Wait for words. With JavaScript, the page has to change by itself."""
+        """Wait for `text` to appear. With JavaScript enabled, the page must update without a manual refresh."""
         if self.has_script:
             expect(self.page.locator(selector)).to_contain_text(words)
             return
@@ -84,7 +84,7 @@ class Person:
             if target.evaluate("element => element === document.activeElement"):
                 return
             self.page.keyboard.press("Tab")
-        raise AssertionError(f"Tab does not reach {control}")
+        raise AssertionError(f"{control} is not reachable with the Tab key")
 
 
 def register(customer: Person) -> None:
@@ -104,7 +104,7 @@ def sign_in(staff: Person, shop: Running) -> None:
 
 
 def find(customer: Person, words: str, quantity: int) -> None:
-    """Search for a product, and put the first one that is in stock into the cart."""
+    """Search from the home page, and add the first result that is in stock to the cart."""
     customer.page.goto("/")
     customer.type({"Search products": words}, customer.page.get_by_role("banner"))
     with customer.page.expect_navigation():
@@ -113,7 +113,7 @@ def find(customer: Person, words: str, quantity: int) -> None:
 
 
 def _add(customer: Person, words: str, quantity: int) -> None:
-    """Do as `find` does, but without the first page of the shop. Its images cost the browser much time."""
+    """Add a product as `search_and_add` does, but skip the home page, whose images are slow to render."""
     customer.page.goto(f"/?q={words}")
     _take_first(customer, quantity)
 
@@ -143,7 +143,7 @@ def order(customer: Person) -> None:
 def reach_bank(customer: Person) -> None:
     page = customer.page
     block_until(lambda: page.wait_for_load_state() or "/to-bank" not in page.url)
-    if "/orders/" in page.url:  # the provider was slower than the checkout waits
+    if "/orders/" in page.url:  # the checkout timed out waiting for the provider
         customer.sees("main", "Use another payment method")
         customer.press(re.compile("Confirm with your bank|Continue to payment"))
     expect(page.get_by_role("heading")).to_have_text("Sandbox bank")
@@ -156,7 +156,7 @@ def confirm_at_bank(customer: Person) -> None:
 
 
 def open_order(staff: Person, customer: Person) -> None:
-    """Find the order that the customer looks at, by its number."""
+    """Open the order that the customer is viewing in the back office."""
     number = customer.page.get_by_role("heading", level=1).inner_text().split()[-1]
     staff.page.goto("/staff/orders")
     staff.type({"Name, phone, email or number": number})
@@ -178,7 +178,7 @@ def return_one_unit(customer: Person) -> None:
 
 
 def sell_and_kill(visitor: Person) -> int:
-    """Start a flash sale, and kill the leader while the stock falls. Return the term of this leader."""
+    """Start a flash sale, kill the leader partway through, and return that leader's term."""
     page = visitor.page
     page.goto("/demo")
     expect(page.locator("#health")).to_contain_text("All nodes are up")
@@ -191,7 +191,7 @@ def sell_and_kill(visitor: Person) -> int:
 
 
 def all_pages(shop: Running, customer: Person, staff: Person) -> dict[str, tuple[Person | None, str]]:
-    """Give the shop some life, and return each page by name: who may see it, and its address."""
+    """Place sample orders, and map each page's name to its viewer (None if public) and its path."""
     register(customer)
     sign_in(staff, shop)
     _add(customer, "saucepan", 2)
@@ -230,7 +230,7 @@ def all_pages(shop: Running, customer: Person, staff: Person) -> dict[str, tuple
     address = str(customer.page.get_by_role("link", name="Edit", exact=True).get_attribute("href"))
     account = str(staff.page.locator("#customer a").get_attribute("href"))
     for person in (customer, staff, guest):
-        person.page.goto("about:blank")  # ends their streams
+        person.page.goto("about:blank")  # closes their event streams
     of_guest = {
         "shop": "/", "list": "/products", "search": "/?q=nothing", "product": product, "sign-in": "/sign-in",
         "register": "/register", "recovery": "/recovery", "terms": "/terms", "withdraw": "/withdraw",
@@ -253,7 +253,7 @@ def all_pages(shop: Running, customer: Person, staff: Person) -> dict[str, tuple
         "staff-packing": "/staff/packing", "staff-restore": "/staff/restore", "staff-withdrawals": "/staff/withdrawals",
         "staff-slips": f"/staff/packing/slips?order={returning}",
         "demo": "/demo", "mails": "/demo/emails?to=ada@example.com", "staff-invoices": "/staff/invoices",
-        "staff-audit": "/staff/audit?action=ship_order",  # the whole log grows with each look at it
+        "staff-audit": "/staff/audit?action=ship_order",  # filtered, because each view adds to the log
     }  # fmt: skip
     of_buyer = {"guest-checkout": "/checkout", "guest-order": guests_order}
     groups = ((None, of_guest), (customer, of_customer), (guest, of_buyer), (staff, of_staff))

@@ -1,4 +1,4 @@
-"""`make run` on free ports, and Chromium to look at it."""
+"""Run the equivalent of `make run` on free ports, together with a Chromium browser."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.support.rig.process import Process, python
 
 @dataclass(frozen=True)
 class Running:
-    """A running shop and a browser. `email` and `password` are those that the demo prints for the back office."""
+    """A running shop and a browser. `email` and `password` are the back office credentials that the demo prints."""
 
     url: str
     email: str
@@ -38,7 +38,7 @@ class Running:
     audit: Callable[[], subprocess.CompletedProcess[str]]
 
     def window(self, **options: Any) -> Page:
-        """Open a window with its own cookies, unless `storage_state` gives those of another one."""
+        """Open a window with its own cookie jar. Pass `storage_state` to copy another window's cookies."""
         settings = {"base_url": self.url, "viewport": WIDE, "locale": "en-GB", "reduced_motion": "reduce", **options}
         context = self.browser.new_context(**settings)
         context.set_default_timeout(PATIENCE_S * 1000)
@@ -47,7 +47,7 @@ class Running:
 
 @contextmanager
 def running(path: Path) -> Iterator[Running]:
-    """Run the project's Procfile in a directory until the demo is over, and start the browser."""
+    """Run the project's Procfile in `path`, wait for the demo to finish, and launch the browser."""
     (path / "Procfile").write_text(_procfile(path))
     environment = {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
     process = Process(path / "terminal.txt", python("demo", "run"), environment=environment, directory=path).start()
@@ -70,7 +70,7 @@ def running(path: Path) -> Iterator[Running]:
 
 
 def _audit(path: Path) -> subprocess.CompletedProcess[str]:
-    """Run the auditor over the running shop and the books of its provider."""
+    """Audit the running shop, including against its payment provider's records."""
     procfile = (path / "Procfile").read_text()
     nodes, provider = re.findall(r"'kvstore://(\S+)\?", procfile)[0], re.findall(r"SANDBOX_PSP_URL=(\S+)", procfile)[0]
     endpoints = f"kvstore://{nodes}?secret_file={path}/data/access/admin"
@@ -80,7 +80,7 @@ def _audit(path: Path) -> subprocess.CompletedProcess[str]:
 
 
 def _procfile(path: Path) -> str:
-    """Return the Procfile with free ports. Each process is told the addresses that it has as defaults otherwise."""
+    """Return the Procfile rewritten to use free ports, with all default addresses overridden."""
     base = free_base_port()
     ports = dict(zip(map(str, (*range(8000, 8007), 7400)), free_ports(8), strict=True)) | {"7411": base}
     nodes = ",".join(f"127.0.0.1:{base + 10 + node}" for node in range(3))

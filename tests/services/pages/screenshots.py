@@ -1,6 +1,6 @@
-"""`python -m tests.services.pages.screenshots`: takes the screenshots of the README and of the docs again.
+"""Retake the screenshots for the README and the docs.
 
-With `--all`, it also takes one of each page, light and dark, wide and narrow. Look at them after you change a page.
+With `--all`, also capture every page in light and dark mode at two widths. Review these after changing a page.
 """
 
 from __future__ import annotations
@@ -22,11 +22,13 @@ from tests.support.browser import NARROW, NO_CHROMIUM, WIDE, chromium
 from tests.support.rig.cluster import ROOT
 
 PICTURES = ROOT / "docs" / "pictures"
-_OF_README = ("shop", "order", "staff-order")  # and the demo, during a sale
+_OF_README = ("shop", "order", "staff-order")  # the demo page is captured separately, during a sale
 
 
 def take(page: Page, path: Path, *, is_whole: bool = False, height: int | None = None) -> None:
-    page.evaluate("Promise.all([...document.images].map((one) => (one.loading = 'eager') && one.decode()))")
+    page.evaluate(
+        "Promise.all([...document.images].map((one.loading => (one) => (one.loading => (one.loading = 'eager') && one.decode()))"
+    )
     path.parent.mkdir(parents=True, exist_ok=True)
     image = Image.open(io.BytesIO(page.screenshot(full_page=is_whole)))
     image.crop((0, 0, image.width, height or image.height)).save(path, quality=90)
@@ -53,11 +55,11 @@ def take_all(shop: Running, directory: Path | None, locale: str) -> None:
         console.goto(shop.console_url)
         console.get_by_label("Access key").fill(shop.admin_key.strip())
         console.keyboard.press("Enter")
-        # The plots fill for half a minute, and the sale gets the other half.
+        # Let the plots fill for half a minute, leaving the other half for the sale.
         expect(console.locator(".curve").last).to_have_attribute("d", re.compile(r"^M[1-4]\d\d "), timeout=60_000)
         journeys.sell_and_kill(Person(page))
         expect(page.locator("#sale-state")).to_contain_text("The sale is over")
-        take(page, PICTURES / "cluster.webp", height=684)  # below that, there is only the footer
+        take(page, PICTURES / "cluster.webp", height=684)  # crop the footer
         expect(console.locator("#health")).to_contain_text("All nodes are up")
         take(console, PICTURES / "console.webp")
     for name in pages if directory is not None else ():
@@ -72,12 +74,12 @@ def take_all(shop: Running, directory: Path | None, locale: str) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.services.pages.screenshots", description=__doc__)
-    parser.add_argument("--all", type=Path, metavar="DIRECTORY", help="also take all pages, into this directory")
-    parser.add_argument("--locale", default="en-GB", help="of the browser, for --all (default: %(default)s)")
+    parser.add_argument("--all", type=Path, metavar="DIRECTORY", help="also capture every page into this directory")
+    parser.add_argument("--locale", default="en-GB", help="browser locale for --all (default: %(default)s)")
     options = parser.parse_args()
     if chromium() is None:
         sys.exit(NO_CHROMIUM)
-    print("Starting a shop of its own, on free ports", flush=True)
+    print("Starting a temporary shop on free ports", flush=True)
     with tempfile.TemporaryDirectory() as path, running(Path(path)) as shop:
         take_all(shop, options.all, options.locale)
 

@@ -1,4 +1,4 @@
-"""A browser without JavaScript, in a few lines. It sends only the forms and the fields that a page really has."""
+"""A minimal browser without JavaScript, which only submits forms and fields that exist on the page."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class Visitor:
 
     def fields(self, form_id: str, typed: Mapping[str, object] = {}) -> dict[str, str]:
         """Return what a browser would send for a form. A value of None in `typed` clears a checkbox."""
-        controls = self._form(form_id).select("[name]")
+        controls = self._form(form_id).select("form {form_id} is missing one of {list(typed)}")
         assert set(typed) <= {one["name"] for one in controls}, f"the form {form_id} lacks one of {list(typed)}"
         given = {str(one["name"]): value for one in controls if (value := _value(one)) is not None}
         return {name: str(value) for name, value in {**given, **typed}.items() if value is not None}

@@ -1,4 +1,4 @@
-"""The checkout of a shop with tax, shipping, coupons and several ways to pay, without JavaScript."""
+"""Checkout without JavaScript: tax, shipping, coupons and payment methods."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ async def test_cart_checkout_and_order_show_the_same_figures_for_an_address_abro
     await customer.submit("order", {"name": "Ada", "country": "US", "then": "update"})
     assert customer.page.select("select[name=region] [value=CA]")
     assert customer.fields("order")["name"] == "Ada"
-    await customer.submit("order", ADDRESS, 409)  # the figures for this country were not shown yet
+    await customer.submit("order", ADDRESS, 409)  # the customer has not seen the totals for this country yet
     abroad = customer.text("#sums")
     assert "Shipping to United Kingdom" in abroad
     assert "Import taxes" in abroad
@@ -71,7 +71,7 @@ async def test_a_guest_orders_once_and_only_the_link_leads_to_the_order(pages: P
     await guest.submit("order", {**ADDRESS, **billing, "email": "zoe@example.com", "billing_postal_code": "1"}, 422)
     assert [one["name"] for one in guest.page.select("[aria-invalid]")] == ["billing_postal_code"]
     fields, url = guest.fields("order", {"billing_postal_code": "EC1A 1BB"}), guest.url
-    for click in ("first", "second"):  # they differ, so only the idempotency key protects
+    for click in ("first", "second"):  # the bodies differ, so only the idempotency key prevents a duplicate
         await guest.request("POST", url, data={**fields, "click": click})
     await guest.waits_for("Paid €25.00", "#sums")
     assert (len(await pages.paid.charges()), guest.text(".count")) == (1, "")

@@ -1,4 +1,4 @@
-"""A sale in China, from the address book to the packing slip."""
+"""Chinese addresses, from the address book to the packing slip."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ async def test_the_district_reaches_each_document_and_is_stored_encrypted(
         pages = Pages(store, paid, stack)
         await pages.serve()
         admin = await (await pages.staff(Role.ADMIN)).open("/staff/invoices?lang=zh")
-        await admin.submit("save", {**BEIJING, "tax_number": "91110000"})  # the seller needs no phone
+        await admin.submit("save", {**BEIJING, "tax_number": "91110000"})  # no phone number is required for the seller
 
         customer = await (await pages.customer()).open("/account/addresses?lang=zh")
         await customer.submit("add", {"country": "CN", "then": "update"})
         assert customer.text("[name=region]").startswith("– 安徽省 澳门 北京市 重庆市")
         assert {one["name"] for one in customer.page.select("#add [required]")} == {*BEIJING, "phone"}
-        for phone in ("", "1380013", "21234567"):  # the last one is of Hong Kong, and needs +852
+        for phone in ("", "1380013", "21234567"):  # the last is a Hong Kong number without +852
             await customer.submit("add", {**BEIJING, "district": "朝阳区", "phone": phone}, 422)
             assert [one["name"] for one in customer.page.select("[aria-invalid]")] == ["phone"]
         printed = "北京市朝阳区 建国路1号 收件人 中国"

@@ -1,4 +1,4 @@
-"""The confirmation of an order, from the mail server to the pages that it links to."""
+"""The order confirmation email and the pages that it links to."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ async def test_a_buyer_overrides_the_hint_without_retyping_or_queuing_again(page
     typed |= {"has_billing": "on", "email": "zoe@example.com", "note": "Ring twice"}
     assert "house number" not in guest.text()
     with pytest.MonkeyPatch.context() as patch:
-        patch.delattr(WaitingRoom, "enter_new_cart")  # a buyer who lost the pass would need it
+        patch.delattr(WaitingRoom, "enter_new_cart")  # only called if the buyer has lost the checkout pass
         await guest.submit("order", typed, 422)
         assert "house number" in guest.text("#order-line1-says")
         await guest.submit("order", {"no_house_number": "on"}, 422)

@@ -1,5 +1,4 @@
-"""A customer's data is all of it: the export has each text that was typed, no record has one in clear, and erasure
-takes them all."""
+"""All free text about a customer is encrypted at rest, included in exports, and removed on erasure."""
 
 from __future__ import annotations
 
@@ -34,7 +33,7 @@ CUP = [{"sku": "cup", "quantity": 1}]
 
 
 def test_each_text_of_a_command_on_an_order_has_a_name_that_is_encrypted(endpoints: dict[str, Endpoint]) -> None:
-    """If this fails for a new field that people type, add its name to `FREE_TEXT_FIELDS`, and to the test below."""
+    """If this fails for a new free-text field, add the field to `FREE_TEXT_FIELDS` and to the next test."""
     names = {
         field.name
         for one in endpoints.values()
@@ -42,7 +41,7 @@ def test_each_text_of_a_command_on_an_order_has_a_name_that_is_encrypted(endpoin
         for field in msgspec.structs.fields(one.body)
         if "pattern=" in str(field.type) and "tuple" not in str(field.type)
     }
-    names.remove("metadata")  # it is encrypted as a whole: `test_metadata_and_note.py`
+    names.remove("metadata")  # encrypted as a whole; see test_metadata_and_note.py
     # `Draft.seal` encrypts the name in a withdrawal, which test_withdrawals.py checks.
     assert names - {"name", "text", "token", "provider", "return_url", "code"} == set(FREE_TEXT_FIELDS) - {
         "cancel_reason"
@@ -57,7 +56,7 @@ async def test_typed_texts_are_exported_encrypted_and_erased(pages: Pages) -> No
         typed.extend(f'{MARK} "{len(typed) + place}" 茶' for place in range(len(texts)))
         body |= dict(zip(texts, typed[len(typed) - len(texts) :], strict=True))
         headers = paid.staff.once() | {"If-Match": "*"}
-        for _ in range(2):  # the second response is the stored one
+        for _ in range(2):  # the second response is an idempotent replay
             response = await paid.shop.orders.post(
                 f"/v1/orders/{order['id']}/{path}", json=body or None, headers=headers
             )
@@ -79,7 +78,7 @@ async def test_typed_texts_are_exported_encrypted_and_erased(pages: Pages) -> No
     await send(order, "shipments/2/take-back", "reason", restocked=CUP)
     await send(order, "cancel-lines", "reason", lines=[{"sku": "cup", "quantity": 3}])
     await send(order, "refunds", "reason", amount=1, in_addition=True)
-    await send(order, "grants/1/pay", "note", via="outside")  # a refund that is owed would keep the personal data
+    await send(order, "grants/1/pay", "note", via="outside")  # an outstanding refund would block erasure
     await send(order, "grants/2/withdraw", "note")
     await send(order, "returns", "reason", lines=CUP)
     await send(order, "returns/1/reject", "note")
@@ -88,7 +87,8 @@ async def test_typed_texts_are_exported_encrypted_and_erased(pages: Pages) -> No
 
     stored = b"\n".join([one.key + one.value async for one in pages.store.scan(prefix=b"")])
     assert MARK.encode() not in stored
-    assert (await decrypt_strings(pages.store, stored)).count(MARK.encode()) > len(typed)  # with their copies
+    # Some are stored more than once.
+    assert (await decrypt_strings(pages.store, stored)).count(MARK.encode()) > len(typed)
     await (await admin.open(f"/staff/customers/{buyer.id}")).submit("export")
     exported = json.dumps(json.loads(admin.html), ensure_ascii=False)
     assert [text for text in [*typed, MARK] if json.dumps(text, ensure_ascii=False) not in exported] == []
@@ -98,14 +98,14 @@ async def test_typed_texts_are_exported_encrypted_and_erased(pages: Pages) -> No
 
     await (await admin.open(f"/staff/customers/{buyer.id}")).submit("erase", {"password": "not mine"}, 403)
     await admin.submit("erase", {"password": PASSWORD})
-    job = jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(buyer.id), by_ms=now_ms() + 60_000)  # without its ten minutes
+    job = jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(buyer.id), by_ms=now_ms() + 60_000)  # skip the ten-minute delay
     await pages.store.txn(success=[job])
 
     async def is_done() -> bool:
         return await pages.store.get(job.key) is None
 
-    await until(is_done, PATIENCE_S, "the erasure of the orders", poll_s=0.02)
-    await send(order, "returns/2/close", "note")  # typed after the erasure
+    await until(is_done, PATIENCE_S, "the orders to be erased", poll_s=0.02)
+    await send(order, "returns/2/close", "note")  # text entered after erasure
     stored = b"\n".join([one.value async for one in pages.store.scan(prefix=b"")])
     assert MARK.encode() not in await decrypt_strings(pages.store, stored)
     async for response in pages.store.scan(prefix=responses_prefix(Service.ORDERS)):

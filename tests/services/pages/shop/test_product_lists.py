@@ -1,4 +1,4 @@
-"""The lists of products, in the shop and in the back office."""
+"""Product lists in the storefront and the back office."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The tags for search engines, the sitemap, and the redirects from old addresses."""
+"""Search engine metadata, the sitemap, and redirects from old URLs."""
 
 from __future__ import annotations
 
@@ -172,7 +172,7 @@ async def test_the_owner_adds_a_page_that_old_addresses_lead_to(pages: Pages) ->
     await admin.open("/staff/setup/uber-uns/en")
     link = f'<a href="/{"a" * 2000}">'
     for unusable in ("<span><img src=x></span>", "<p><b>" + "<p>x" * 2501, f"<p>{link}" + "<p>x" * 40):
-        await admin.submit("save", {"text": unusable}, 422)  # sanitised, it is empty, has too many tags, or is too long
+        await admin.submit("save", {"text": unusable}, 422)  # after sanitising: empty, too many tags, too long
     await admin.submit("save", {"text": "<b>Tea Ltd</b>\n1 High Street\nLondon"})
     assert len((await guest.open("/pages/uber-uns")).page.select("article br")) == 2
     await (await admin.open("/staff/setup/uber-uns/en")).submit("save", {"text": ""})

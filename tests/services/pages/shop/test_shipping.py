@@ -1,4 +1,4 @@
-"""Shipping methods: from the back office to the checkout, the packing slip and the carrier."""
+"""Shipping methods in the back office, the checkout, packing slips and the carrier export."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ async def test_the_export_has_only_what_a_carrier_may_take(pages: Pages, monkeyp
     response = await paid.shop.orders.get("/v1/shipping-export", headers=paid.staff.headers)
     assert order["number"] not in await response.text()  # a second label would collect the total again
 
-    # Neither another delivery time nor a pickup is ordered unseen.
+    # The order must not silently switch to a different delivery time or to pickup.
     rate = {"countries": ["DE"], "currency": "EUR", "price": 1290, "name": "Express", "days_max": 9}
     for rates, chosen, code in (
         ([rate], {"shipping_method": express}, "shipping_method_unavailable"),

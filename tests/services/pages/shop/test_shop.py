@@ -1,4 +1,4 @@
-"""The shop, as a customer without JavaScript uses it."""
+"""Customer journeys without JavaScript."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def test_a_guests_cart_survives_the_registration_and_a_declined_card_can_b
 
     await guest.submit("order", {**ADDRESS, "phone": "12", "way": "sandbox:tok_declined"}, 422)
     assert [one["name"] for one in guest.page.select("[aria-invalid]")] == ["phone"]
-    await guest.submit("order", {"phone": ""})  # all other fields have kept their values
+    await guest.submit("order", {"phone": ""})  # the other fields keep their values
     await guest.waits_for("The bank declined the card")
     assert "Action required" in guest.text("#waits")
     await guest.submit("pay", {"way": "sandbox:tok_ok"})
@@ -69,7 +69,7 @@ async def test_a_double_click_registers_once_and_adds_to_the_cart_once(pages: Pa
     url = guest.url
     await asyncio.gather(*(guest.request("POST", url, data=fields, allow_redirects=False) for _ in range(2)))
     assert guest.status == 303
-    assert (await guest.request("POST", url, data=fields)).status == 200  # this click already has the new cookie
+    assert (await guest.request("POST", url, data=fields)).status == 200  # this request carries the new cookie
     stranger = await (await pages.guest()).open("/register")
     assert (await stranger.request("POST", url, data=fields)).status == 403
 
@@ -82,7 +82,7 @@ async def test_if_a_service_is_away_the_same_form_can_be_sent_again(pages: Pages
     customer = await (await pages.customer()).put_into_cart("cup")
     await customer.open("/checkout")
     fields, working = customer.fields("order", ADDRESS), customer.url
-    await pages.serve(orders_url="http://127.0.0.1:1")  # the cookie is good for each process
+    await pages.serve(orders_url="http://127.0.0.1:1")  # the cookie is valid on every instance
     await customer.request("POST", pages.server.make_url("/checkout"), data=fields)
     assert customer.status == 503
     again = {str(one["name"]): str(one["value"]) for one in customer.page.select("main input")}
@@ -94,15 +94,13 @@ async def test_if_a_service_is_away_the_same_form_can_be_sent_again(pages: Pages
 async def test_the_fullest_cart_of_a_guest_fits_into_cookies_and_moves_into_the_account(
     pages: Pages, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("aiohttp.cookiejar._MAX_COOKIE_HEADER_LENGTH", 100_000)  # browsers send more than aiohttp does
+    monkeypatch.setattr("aiohttp.cookiejar._MAX_COOKIE_HEADER_LENGTH", 100_000)  # browsers have a higher limit
     await stock_all(pages.store, "A thing", skus=COOKIE_SKUS)
     await (await pages.customer("ada@example.com")).put_into_cart("cup")
-    guest = await (await pages.guest()).open("/sign-in")  # it sets the main cookie
+    guest = await (await pages.guest()).open("/sign-in")  # sets the main cookie
     await guest.open("/products/cup")
     fields, jar = guest.fields("add", {"quantity": 1_000_000}), guest.session.cookie_jar
-    lines = [f"{sku}:1000000" for sku in COOKIE_SKUS[:-1]] + [
-        "../order:1"
-    ]  # a guest can write anything into these cookies
+    lines = [f"{sku}:1000000" for sku in COOKIE_SKUS[:-1]] + ["../order:1"]  # guests can tamper with these cookies
     jar.update_cookies(
         {f"shop-cart-{at // 50}": "|".join(lines[at : at + 50]) for at in range(0, len(COOKIE_SKUS), 50)},
         guest.url.origin(),
@@ -124,7 +122,7 @@ async def test_the_fullest_cart_of_a_guest_fits_into_cookies_and_moves_into_the_
     assert guest.text(".count") == str(1 + 2 * len(COOKIE_SKUS[:-1]))
     await guest.open("/cart", **{"Sec-Fetch-Site": "same-origin"})
     assert guest.headers is not None
-    assert int(guest.headers["Content-Length"]) < 30_000  # it is compressed
+    assert int(guest.headers["Content-Length"]) < 30_000  # compressed
 
 
 async def test_an_account_from_its_addresses_to_its_erasure(pages: Pages) -> None:
@@ -157,7 +155,7 @@ async def test_an_account_from_its_addresses_to_its_erasure(pages: Pages) -> Non
         len(exported["orders"]),
         exported["orders"][0]["contact"]["ship_to"]["city"],
     ) == (True, 1, "London")
-    assert exported["orders"][0]["contact"]["name"], "staff find a gift by the name of the account"
+    assert exported["orders"][0]["contact"]["name"], "staff need the account name to find gift orders"
     await (await customer.open("/account/data")).submit("erase", {"password": PASSWORD})
     assert "Your account has been deleted" in customer.text()
     assert (await customer.open("/account")).url.path == "/sign-in"

@@ -1,4 +1,4 @@
-"""The home page, the shop's colour, compression, and the parts that all pages of the storefront share."""
+"""The home page, branding, compression, and elements common to all storefront pages."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ async def test_the_home_page_has_defaults_and_shows_what_the_owner_chooses(
     async with guest.session.get(f"{guest.url.origin()}{guest.page.select('.hero img')[0]['src']}") as banner:
         assert (banner.content_type, "immutable" in banner.headers["Cache-Control"]) == ("image/webp", True)
     assert (await admin.request("POST", admin.url, data=stale)).status == 412
-    with monkeypatch.context() as patch:  # as while a process starts, or the products are not for sale
+    with monkeypatch.context() as patch:  # simulate a starting process, or products that are not for sale
         patch.setattr(SearchIndex, "for_sale", lambda *_: [])
         await (await admin.open("/staff/home")).submit("save")
     assert (await guest.open("/")).text("#featured .name") == "Blue mug A pot"
@@ -90,7 +90,7 @@ async def test_the_logo_replaces_the_name_and_the_colour_reaches_pages_and_email
         ("#000", "#0000", "000000ff", "ffffffff"),
         ("#fff", "#0000", "000000ff", "ffffffff"),
         ("#e60", "#0000", "ee6600ff", "ee6600ff"),
-        ("#004", "#fff", "000044ff", "efefffff"),  # as 3.0.0 stored a transparent logo
+        ("#004", "#fff", "000044ff", "efefffff"),  # how 3.0.0 stored transparent logos
     ],
 )
 def test_a_logo_is_visible_on_both_backgrounds(ink: str, ground: str, on_light: str, on_dark: str) -> None:
@@ -123,7 +123,7 @@ async def test_pages_are_compressed_unless_that_could_expose_a_secret(pages: Pag
         assert ((guest.headers or {}).get("Content-Encoding"), "</html>" in guest.html) == (encoding, True), address
     token = (await guest.open("/products/cup")).fields("add")["form_token"]
     async with guest.session.get(guest.url, auto_decompress=False) as response:
-        assert token.encode() in await response.read()  # it has not been compressed with anything else
+        assert token.encode() in await response.read()  # the token is stored uncompressed
     assert (
         gzip.decompress(
             gzip_encode(b"abc", [deflate_segment(b"a"), deflate_segment(b"", is_secret=True), deflate_segment(b"bc")])
@@ -135,7 +135,7 @@ async def test_pages_are_compressed_unless_that_could_expose_a_secret(pages: Pag
 async def test_a_quantity_can_be_changed_back_before_the_page_has_a_new_key(pages: Pages) -> None:
     customer = await (await (await pages.customer()).put_into_cart("cup")).open("/cart")
     fields = customer.fields("update") | {"then": "update"}
-    for quantity in "232":  # page.js drops the response to each click but the last
+    for quantity in "232":  # page.js discards every response but the last
         await customer.request("POST", customer.url, data=fields | {"pieces:cup": quantity})
     assert customer.text("header .count") == "2"
 

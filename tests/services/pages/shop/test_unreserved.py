@@ -1,4 +1,4 @@
-"""The pages tell a customer before paying that goods are not reserved, and staff cancel unpaid orders in bulk."""
+"""Orders without a stock reservation, and bulk cancellation of unpaid orders."""
 
 from __future__ import annotations
 

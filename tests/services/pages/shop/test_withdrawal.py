@@ -1,4 +1,4 @@
-"""The pages of the withdrawal function."""
+"""Withdrawing from a contract under EU law."""
 
 from __future__ import annotations
 

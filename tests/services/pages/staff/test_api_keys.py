@@ -1,4 +1,4 @@
-"""Admins manage API keys in the back office."""
+"""API key management in the back office."""
 
 from __future__ import annotations
 

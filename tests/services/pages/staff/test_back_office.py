@@ -1,4 +1,4 @@
-"""The back office, as staff without JavaScript use it. Each form that a page offers must work."""
+"""The back office without JavaScript. Every form that a page offers must work."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ async def test_a_failed_refund_comes_first_and_a_note_stays_private(pages: Pages
     assert "Be kind" in staff.text("#notes")
     assert "Be kind" not in (await customer.open()).html
     await staff.open("/staff")
-    # If a webhook told of the failure, the refund's own job still waits for its next attempt, and ends with that.
+    # If a webhook reported the failure, the refund job lingers until its next attempt.
     await staff.waits_for("No problems to report")
 
     number = customer.text("h1").split()[-1]
@@ -166,7 +166,7 @@ async def test_the_audit_logs_of_both_services_are_one_list(pages: Pages, monkey
     assert whole[:4] == ["address_added", "adjust_stock"] * 2
     monkeypatch.setattr(audit, "_ENTRIES_PER_PAGE", 3)
     assert await actions("") == whole
-    # Now the user service has empty pages, and more to come. They must not hide entries of the order service.
+    # Make the user service return empty intermediate pages, which must not hide the order service's entries.
     monkeypatch.setattr(audit_api, "SCANNED_MAX", 1)
     assert await actions("action=adjust_stock") == ["adjust_stock"] * whole.count("adjust_stock")
     cup = (await admin.open("/staff/variant?sku=cup")).url.name

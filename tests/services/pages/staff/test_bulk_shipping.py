@@ -1,4 +1,4 @@
-"""Shipping many orders from a carrier's file or from the packing list."""
+"""Bulk shipping from a carrier's file or the packing list."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Staff record a transfer, count the shelf, replace an item, and find untaxed goods."""
+"""Routine back office tasks: bank transfers, stocktaking, replacements and untaxed products."""
 
 from __future__ import annotations
 

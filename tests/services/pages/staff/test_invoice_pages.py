@@ -1,4 +1,4 @@
-"""Staff switch invoices on and export them. A customer finds the invoice, and learns how long it is kept."""
+"""Enabling, viewing, reissuing and exporting invoices."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The phone call and the packing table in the back office."""
+"""The packing list, packing slips and order lookup in the back office."""
 
 from __future__ import annotations
 

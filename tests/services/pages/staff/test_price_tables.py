@@ -1,4 +1,4 @@
-"""Staff set tax, shipping and coupons in the back office."""
+"""Tax rates, shipping rates and coupons in the back office."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The page of a product, its editor, and the categories."""
+"""The product page, the product editor and categories."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ODD_SKU = '茶 a/b%2F|c:1;"d"?#&+'
 
 
 def key(staff: Visitor, variant: str) -> str:
-    """Return the end of the names of a variant's fields."""
+    """Return the suffix shared by a variant's field names."""
     return next(str(one["id"])[4:] for one in staff.page.select(".variant strong") if one.get_text() == variant)
 
 
@@ -85,14 +85,15 @@ async def test_a_second_save_neither_undoes_a_colleague_nor_adds_units_twice(pag
     saved = (await staff.submit("save")).fields("save")
     assert [saved.get(name) for name in ("description", *theirs)] == ["Mine", "15.00", None, "Kiln", "11.00"]
 
-    # The response to a save is lost. The form is sent again with a mistake, and then with or without another reason.
+    # Lose the response to a save. Resubmit with an error, then corrected, with or without a different reason.
     for reason in ("", "A delivery"):
         lost = staff.fields("save", {f"delta{small}": 10})
         await staff.request("POST", staff.url, data=lost)
         assert (await staff.request("POST", staff.url, data=lost | {f"price{small}": "x"})).status == 422
         await staff.request("POST", staff.url, data=staff.fields("save", {f"price{small}": "15", "reason": reason}))
         await staff.submit("save")
-    await staff.submit("save", {f"sku{medium}": "shirt-S", f"delta{medium}": 100}, 422)  # not to the other's stock
+    # Must not add to the other variant's stock.
+    await staff.submit("save", {f"sku{medium}": "shirt-S", f"delta{medium}": 100}, 422)
     assert re.findall("Available: ([0-9]+)", staff.text(".variant")) == ["23", "0"]
 
 
