@@ -177,7 +177,7 @@ async def test_orders_gets_no_account_by_what_it_is_sent_or_answers(pages: Pages
         await pages.serve(orders_url=str(orders.make_url("")).rstrip("/"))
         admin = await shop.register(Role.ADMIN)
         browser = await (await pages.guest()).sign_in(admin.email)
-        await browser.put_into_cart("cup")
+        await browser.add_to_cart("cup")
         for path in ("/staff", "/staff/orders", f"/staff/customers/{admin.id}", "/staff/audit", "/account"):
             assert (await browser.open(path)).status == 200
         script = (await browser.open("/pictures/0123456789abcdef/small")).headers

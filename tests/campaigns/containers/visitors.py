@@ -92,13 +92,13 @@ class Visitors:
             address = {"Full name": "Ada", "Street": "Gartenweg 12", "Postal code": "10115", "City": "Berlin"}
             customer.type({"Email": "ada@example.com", **address})
             customer.press(re.compile("Order and pay"))
-            customer.sees("main", "IBAN DE00")
+            customer.wait_for_text("main", "IBAN DE00")
             owner.page.goto("/staff/orders")
             owner.page.locator("main a[href^='/staff/orders/']").first.click()
-            form = owner.unfold("Mark as paid")
+            form = owner.expand("Mark as paid")
             owner.type({"Bank statement or receipt number": "1"}, form)
             form.locator("button", has_text="Mark as paid").click()
-            customer.sees("#waits", "prepared for shipment")
+            customer.wait_for_text("#waits", "prepared for shipment")
 
     def check_internal_paths_are_hidden(self) -> None:
         for service, path in (("orders", INBOX_PATH), ("users", REQUESTS_PATH), ("users", ERASED_CONTACTS_PATH)):

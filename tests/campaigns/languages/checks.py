@@ -23,7 +23,7 @@ from playwright.sync_api import Page, expect, sync_playwright
 
 from services.shared.translations import CATALOGUES
 from tests.services.admin.test_own_shop import GuideReader, open_page, own_shop, ship, sign_in
-from tests.services.pages.catalogue import translated
+from tests.services.pages.catalogue import read_translations
 from tests.services.pages.journeys import Person
 from tests.services.pages.test_overlay import HOME, entry, example, write
 from tests.support.browser import NARROW, QUIET, chromium
@@ -75,7 +75,7 @@ class Customer(Person):
 
     def __init__(self, page: Page, sale: Sale, screenshots: Path) -> None:
         super().__init__(page)
-        self.texts = translated(CATALOGUES / f"{sale.language}.po")
+        self.texts = read_translations(CATALOGUES / f"{sale.language}.po")
         typed = (sale.own_text, sale.welcome, *sale.address.values())
         self._known = words_of(*self.texts.values()) - words_of(*self.texts)
         self._known |= words_of(EVERYWHERE, sale.same_as_english, sale.currency, sale.zone_names, *typed)
@@ -130,7 +130,7 @@ def set_up(owner: GuideReader, sale: Sale, products: Path) -> None:
     owner.save("Add shipping rate", {"Price": "4.90", "Currency": sale.currency})
     owner.save("Add tax rate", {"Rate in percent": "19"})
     owner.press("Invoices")
-    owner.unfold("Seller details")
+    owner.expand("Seller details")
     fill(page, {**sale.address, "name": sale.own_text, "tax_number": "123"})
     owner.press("Save")
     for name in ("terms", "returns", "imprint"):
@@ -150,7 +150,7 @@ def order(customer: Customer, sale: Sale) -> None:
     customer.press("Go to checkout")
     fill(page, {**sale.address, "email": "1"})
     customer.press(re.compile(sale.order_button))
-    customer.sees("main", customer.texts["Enter a valid email address."])
+    customer.wait_for_text("main", customer.texts["Enter a valid email address."])
     fill(page, {"email": BUYER})
     customer.press(re.compile(sale.order_button))
 
@@ -202,10 +202,10 @@ def test_a_customer_sees_no_english_word(sale: Sale, tmp_path: Path) -> None:
         received = text_of(emails(1)[0])
         deadline = re.search(rf"\d\d:\d\d \({sale.zone_names}\)", received)
         assert deadline is not None, received
-        customer.sees("#waits", deadline[0])
+        customer.wait_for_text("#waits", deadline[0])
         customer.open(re.findall(r"http\S+", received)[0])
         ship(owner)
-        customer.sees("#waits", "DHL")
+        customer.wait_for_text("#waits", "DHL")
         customer.look()
         customer.press(re.compile("000001"))
         expect(phone.locator("#document")).to_contain_text(re.compile(f"{first_day}|{today()}"))
@@ -216,7 +216,7 @@ def test_a_customer_sees_no_english_word(sale: Sale, tmp_path: Path) -> None:
         customer.open("/products/1")
         customer.press("Add to cart")
         customer.press("Go to checkout")
-        customer.sees("main", customer.texts["Cash on delivery"])
+        customer.wait_for_text("main", customer.texts["Cash on delivery"])
         for address in ("/account", "/account/addresses", "/account/data", "/recovery"):
             customer.open(address)
         fill(phone, {"email": BUYER})

@@ -144,7 +144,7 @@ class Visitors:
             address = {"Full name": "Ada", "Street": "Gartenweg 12", "Postal code": "10115", "City": "Berlin"}
             person.type({"Email": "ada@example.com", **address})
             person.press(re.compile("Order and pay"))
-            person.sees("main", "IBAN DE00")
+            person.wait_for_text("main", "IBAN DE00")
             page.goto(f"{USERS}/")
             path = "/.well-known/jwks.json"
             page.locator(f".opblock-get [data-path='{path}']").click()

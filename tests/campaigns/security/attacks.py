@@ -218,7 +218,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "lasting-access": (
         "services/test_lasting_access.py::test_a_stolen_session_gets_no_lasting_access",
-        "services/pages/staff/test_api_keys.py::test_an_admin_signs_in_again_for_a_key_and_gets_the_form_back",
+        "services/pages/staff/test_api_keys.py::test_creating_key_requires_recent_sign_in_and_preserves_form",
     ),
     "known-secret": ("services/shared/test_secrets.py",),
     "ended-secret": (

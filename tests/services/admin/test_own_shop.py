@@ -47,14 +47,14 @@ class GuideReader(Person):
         self.take_snapshot()
         super().press(name)
 
-    def unfold(self, name: str) -> Locator:
+    def expand(self, name: str) -> Locator:
         assert name in GUIDE_LABELS
-        return super().unfold(name)
+        return super().expand(name)
 
     def save(self, section: str, values: dict[str, str], button: str = "Save") -> None:
         """Expand a form, fill it in and submit it."""
         assert button in GUIDE_LABELS
-        form = self.unfold(section)
+        form = self.expand(section)
         self.type(values, form)
         with self.page.expect_navigation():
             self._use(form.locator("button", has_text=button), "Enter")
@@ -109,9 +109,9 @@ def test_guide_leads_from_empty_shop_to_shipped_and_invoiced_order(tmp_path: Pat
         buy(customer, email_server)
         ship(owner)
         owner.page.goto("/staff")
-        owner.sees("#backups", "Time since last backup")
-        owner.sees("#backups", "on the same disk as the shop")
-        customer.sees("#waits", "on its way with DHL")
+        owner.wait_for_text("#backups", "Time since last backup")
+        owner.wait_for_text("#backups", "on the same disk as the shop")
+        customer.wait_for_text("#waits", "on its way with DHL")
         customer.press(re.compile("Invoice 000001"))
         customer.take_snapshot()
         invoice = customer.page.locator("#document")
@@ -209,7 +209,7 @@ def buy(customer: GuideReader, email_server: EmailServer) -> None:
     assert text is not None
     assert re.search(r"Please pay .* by .* \(Central European", text.get_content())
     customer.page.goto(re.findall(r"http\S+", text.get_content())[0])
-    customer.sees("main", "IBAN DE00")
+    customer.wait_for_text("main", "IBAN DE00")
 
 
 def ship(owner: GuideReader) -> None:
@@ -217,7 +217,7 @@ def ship(owner: GuideReader) -> None:
     owner.take_snapshot()
     owner.page.locator("main a[href^='/staff/orders/']").first.click()
     owner.save("Mark as paid", {"Bank statement or receipt number": "1"}, "Mark as paid")
-    owner.sees("#waits", "prepared for shipment")
+    owner.wait_for_text("#waits", "prepared for shipment")
     owner.save("Ship", {"Carrier": "DHL", "Tracking number": "4711"}, "Mark as shipped")
     owner.take_snapshot()
 

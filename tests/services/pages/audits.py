@@ -16,14 +16,14 @@ from pathlib import Path
 
 from tests.services.pages import journeys
 from tests.services.pages.journeys import Person
-from tests.services.pages.running import Running, running
+from tests.services.pages.running import RunningShop, run_shop
 from tests.support.browser import NO_CHROMIUM, chromium
 
 SCORE_MIN = 95
 CATEGORIES = ("performance", "accessibility", "best-practices", "seo")
 
 
-def is_valid(shop: Running, tools: Path, directory: Path) -> bool:
+def validate_html(shop: RunningShop, tools: Path, directory: Path) -> bool:
     """Validate every page, print any errors, and return whether all pages are valid."""
     guest = shop.window()
     for name, (person, address) in journeys.all_pages(shop, Person(shop.window()), Person(shop.window())).items():
@@ -35,7 +35,7 @@ def is_valid(shop: Running, tools: Path, directory: Path) -> bool:
     return status == 0
 
 
-def lowest_score(shop: Running, tools: Path) -> int:
+def run_lighthouse(shop: RunningShop, tools: Path) -> int:
     """Audit the home page, a category and a product, print the results, and return the lowest score."""
     page, scores = shop.window(), list[int]()
     page.goto("/")
@@ -47,12 +47,12 @@ def lowest_score(shop: Running, tools: Path) -> int:
         command = [str(tools / "node_modules/.bin/lighthouse"), shop.url + path, "--quiet", "--output=json"]
         command += [f"--only-categories={','.join(CATEGORIES)}", "--chrome-flags=--headless --no-sandbox"]
         report = json.loads(subprocess.check_output(command, env={**os.environ, "CHROME_PATH": str(chromium())}))
-        found = {name: round(100 * (report["categories"][name]["score"] or 0)) for name in CATEGORIES}
+        page_scores = {name: round(100 * (report["categories"][name]["score"] or 0)) for name in CATEGORIES}
         failed = [
             name for name, audit in report["audits"].items() if audit["score"] is not None and audit["score"] < 0.9
         ]
-        print(path, found, "failed audits:", ", ".join(failed) or "none", flush=True)
-        scores += found.values()
+        print(path, page_scores, "failed audits:", ", ".join(failed) or "none", flush=True)
+        scores += page_scores.values()
     return min(scores)
 
 
@@ -62,8 +62,8 @@ def main() -> None:
     tools = parser.parse_args().tools
     if chromium() is None:
         sys.exit(NO_CHROMIUM)
-    with tempfile.TemporaryDirectory() as path, running(Path(path)) as shop:
-        results = is_valid(shop, tools, Path(path)), lowest_score(shop, tools) >= SCORE_MIN
+    with tempfile.TemporaryDirectory() as path, run_shop(Path(path)) as shop:
+        results = validate_html(shop, tools, Path(path)), run_lighthouse(shop, tools) >= SCORE_MIN
     sys.exit(not all(results))
 
 

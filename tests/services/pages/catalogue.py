@@ -50,60 +50,64 @@ _STAFF_WORDING = {
 _RETIRED = json.loads(Path(__file__).with_name("retired_messages.json").read_text(encoding="utf-8"))
 
 
-def _marked(folder: str) -> list[tuple[str, str]]:
-    readers = [("**.py", "python"), *((files, "jinja2.ext:babel_extract") for files in _JINJA)]
-    options = {files: {"silent": "false"} for files in _JINJA}
-    found = extract_from_dir(ROOT / folder, readers, options, {"_": None, "N_": None})
-    return [(str(message), file) for file, _, message, _, _ in found]
+def _extract_messages(directory: str) -> list[tuple[str, str]]:
+    extractors = [("**.py", "python"), *((pattern, "jinja2.ext:babel_extract") for pattern in _JINJA)]
+    options = {pattern: {"silent": "false"} for pattern in _JINJA}
+    extracted = extract_from_dir(ROOT / directory, extractors, options, {"_": None, "N_": None})
+    return [(str(message), file) for file, _, message, _, _ in extracted]
 
 
 @cache
 def messages() -> dict[Path, dict[str, str]]:
     """Return the messages for each catalogue directory, each mapped to a file that uses it."""
-    marked = _marked("services/pages") + _marked("services/shared/emails/templates")
-    marked += [(f"{name}.txt", "the attachments of an email") for name in _ATTACHED]
-    marked += [(text, file) for file, texts in _RETIRED.items() for text in texts]
+    extracted = _extract_messages("services/pages") + _extract_messages("services/shared/emails/templates")
+    extracted += [(f"{name}.txt", "the attachments of an email") for name in _ATTACHED]
+    extracted += [(text, file) for file, texts in _RETIRED.items() for text in texts]
     customers = {
         text: file
-        for text, file in marked
+        for text, file in extracted
         if not (_STAFF_FILES.search(file) or (file == "presentation/wording.py" and text in _STAFF_WORDING))
     }
-    marked += [(text, "contracts/catalogue") for text in (*REASONS.values(), *OBSTACLES.values())]
+    extracted += [(text, "contracts/catalogue") for text in (*REASONS.values(), *OBSTACLES.values())]
     return {
         CATALOGUES: customers,
-        STAFF: {text: file for text, file in marked if text not in customers},
-        DEMO: dict(_marked("demo/page")) | {method.title: "adapter.py" for method in (CARD, PAGE, QR_CODE)},
+        STAFF: {text: file for text, file in extracted if text not in customers},
+        DEMO: dict(_extract_messages("demo/page")) | {method.title: "adapter.py" for method in (CARD, PAGE, QR_CODE)},
     }
 
 
-def files() -> list[Path]:
+def catalogue_paths() -> list[Path]:
     """Return the paths of all catalogues, including the template for new languages."""
-    return [TEMPLATE, *(path for folder in (CATALOGUES, STAFF, DEMO) for path in sorted(folder.glob("*.po")))]
+    return [TEMPLATE, *(path for directory in (CATALOGUES, STAFF, DEMO) for path in sorted(directory.glob("*.po")))]
 
 
-def translated(path: Path) -> dict[str, str]:
+def read_translations(path: Path) -> dict[str, str]:
     """Return a catalogue's translations, keyed by message id."""
     if not path.exists():
         return {}
     with path.open("rb") as file:
-        return {str(one.id): str(one.string) for one in pofile.read_po(file) if one.id}
+        return {str(entry.id): str(entry.string) for entry in pofile.read_po(file) if entry.id}
 
 
-def faults(path: Path) -> list[str]:
+def find_problems(path: Path) -> list[str]:
     """Describe each missing or obsolete entry in a catalogue."""
-    known, wanted, name = translated(path), messages()[path.parent], path.relative_to(ROOT)
-    done = {message for message, text in known.items() if text or path == TEMPLATE}
+    translations, expected, name = read_translations(path), messages()[path.parent], path.relative_to(ROOT)
+    complete = {message for message, text in translations.items() if text or path == TEMPLATE}
     return [
-        *(f"{name} is missing “{message}”, used in {file}" for message, file in wanted.items() if message not in done),
-        *(f"{name} has an obsolete entry “{message}”" for message in known if message not in wanted),
+        *(
+            f"{name} is missing “{message}”, used in {file}"
+            for message, file in expected.items()
+            if message not in complete
+        ),
+        *(f"{name} has an obsolete entry “{message}”" for message in translations if message not in expected),
     ]
 
 
-def write(path: Path, known: dict[str, str]) -> None:
+def write_catalogue(path: Path, translations: dict[str, str]) -> None:
     """Write a catalogue containing the messages that belong in its directory."""
     catalogue = Catalog()
     for message, used_in in messages()[path.parent].items():
-        catalogue.add(message, known.get(message, ""), auto_comments=[used_in] if path == TEMPLATE else [])
+        catalogue.add(message, translations.get(message, ""), auto_comments=[used_in] if path == TEMPLATE else [])
     with path.open("wb") as file:
         file.write(b"# Write each translation as the msgstr below its text. Keep placeholders such as %(number)s.\n")
         file.write(b'msgid ""\nmsgstr "Content-Type: text/plain; charset=utf-8\\n"\n\n')
@@ -111,10 +115,10 @@ def write(path: Path, known: dict[str, str]) -> None:
 
 
 if __name__ == "__main__":
-    before = {
-        path: translated(CATALOGUES / path.name) | translated(STAFF / path.name) | translated(path)
-        for path in (*files(), *(CATALOGUES / f"{language}.po" for language in sys.argv[1:]))
+    existing = {
+        path: read_translations(CATALOGUES / path.name) | read_translations(STAFF / path.name) | read_translations(path)
+        for path in (*catalogue_paths(), *(CATALOGUES / f"{language}.po" for language in sys.argv[1:]))
     }
-    for one, entries in before.items():
-        write(one, entries)
-        sys.stdout.writelines(f"{fault}\n" for fault in faults(one))
+    for catalogue_path, entries in existing.items():
+        write_catalogue(catalogue_path, entries)
+        sys.stdout.writelines(f"{problem}\n" for problem in find_problems(catalogue_path))

@@ -96,6 +96,6 @@ async def pages(store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.Monke
     ):
         await paid.shop.stock(paid.staff, "cup", 10, price=1250)
         await paid.shop.stock(paid.staff, "pot", 5, price=4000)
-        made = Pages(store, paid, stack)
-        await made.serve()
-        yield made
+        pages = Pages(store, paid, stack)
+        await pages.serve()
+        yield pages

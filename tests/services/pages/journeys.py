@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from playwright.sync_api import Locator, Page, expect
 
-from tests.services.pages.running import Running
+from tests.services.pages.running import RunningShop
 from tests.support.patience import block_until
 
 _TABS_MAX = 200  # no page has more controls
@@ -30,7 +30,7 @@ class Person:
         with self.page.expect_navigation():
             self._use(control.first, "Enter")
 
-    def unfold(self, name: str) -> Locator:
+    def expand(self, name: str) -> Locator:
         """Expand a collapsed form and return it."""
         details = self.page.locator("details", has=self.page.locator("summary").get_by_text(name, exact=True))
         self._use(details.locator("summary"), "Enter")
@@ -47,8 +47,8 @@ class Person:
             else:
                 field.fill(text)
 
-    def choose_card(self, words: str) -> None:
-        card = self.page.get_by_role("radio", name=words)
+    def choose_card(self, label: str) -> None:
+        card = self.page.get_by_role("radio", name=label)
         if not self.by_keyboard:
             card.check()
             return
@@ -57,19 +57,19 @@ class Person:
             if not card.is_checked():
                 self.page.keyboard.press("ArrowDown")
 
-    def sees(self, selector: str, words: str) -> None:
+    def wait_for_text(self, selector: str, text: str) -> None:
         """Wait for `text` to appear. With JavaScript enabled, the page must update without a manual refresh."""
         if self.has_script:
-            expect(self.page.locator(selector)).to_contain_text(words)
+            expect(self.page.locator(selector)).to_contain_text(text)
             return
 
-        def has_them() -> bool:
-            if words not in " ".join(self.page.locator(selector).all_inner_texts()):
+        def check_or_refresh() -> bool:
+            if text not in " ".join(self.page.locator(selector).all_inner_texts()):
                 self.press("Refresh")
                 return False
             return True
 
-        block_until(has_them)
+        block_until(check_or_refresh)
 
     def _use(self, control: Locator, key: str) -> None:
         if self.by_keyboard:
@@ -96,29 +96,29 @@ def register(customer: Person) -> None:
     expect(customer.page.get_by_role("status")).to_contain_text("Your account is ready")
 
 
-def sign_in(staff: Person, shop: Running) -> None:
+def sign_in(staff: Person, shop: RunningShop) -> None:
     staff.page.goto("/staff")
     staff.type({"Email": shop.email, "Password": shop.password})
     staff.press("Sign in")
     expect(staff.page.get_by_role("heading", level=1)).to_have_text("Overview")
 
 
-def find(customer: Person, words: str, quantity: int) -> None:
+def search_and_add(customer: Person, query: str, quantity: int) -> None:
     """Search from the home page, and add the first result that is in stock to the cart."""
     customer.page.goto("/")
-    customer.type({"Search products": words}, customer.page.get_by_role("banner"))
+    customer.type({"Search products": query}, customer.page.get_by_role("banner"))
     with customer.page.expect_navigation():
         customer.page.keyboard.press("Enter")
-    _take_first(customer, quantity)
+    _add_first_result(customer, quantity)
 
 
-def _add(customer: Person, words: str, quantity: int) -> None:
+def _add_to_cart(customer: Person, query: str, quantity: int) -> None:
     """Add a product as `search_and_add` does, but skip the home page, whose images are slow to render."""
-    customer.page.goto(f"/?q={words}")
-    _take_first(customer, quantity)
+    customer.page.goto(f"/?q={query}")
+    _add_first_result(customer, quantity)
 
 
-def _take_first(customer: Person, quantity: int) -> None:
+def _add_first_result(customer: Person, quantity: int) -> None:
     name = customer.page.locator(".products li", has_not_text="Sold out").locator(".name").first.inner_text()
     customer.press(re.compile(rf"^\s*{re.escape(name)}"))
     customer.type({"Quantity": str(quantity)})
@@ -136,23 +136,23 @@ def fill_in_checkout(customer: Person, card: str) -> None:
     customer.choose_card(card)
 
 
-def order(customer: Person) -> None:
+def place_order(customer: Person) -> None:
     customer.press(re.compile("Order and pay"))
 
 
-def reach_bank(customer: Person) -> None:
+def go_to_bank(customer: Person) -> None:
     page = customer.page
     block_until(lambda: page.wait_for_load_state() or "/to-bank" not in page.url)
     if "/orders/" in page.url:  # the checkout timed out waiting for the provider
-        customer.sees("main", "Use another payment method")
+        customer.wait_for_text("main", "Use another payment method")
         customer.press(re.compile("Confirm with your bank|Continue to payment"))
     expect(page.get_by_role("heading")).to_have_text("Sandbox bank")
 
 
 def confirm_at_bank(customer: Person) -> None:
-    reach_bank(customer)
+    go_to_bank(customer)
     customer.press("Approve")
-    customer.sees("#state", "Confirmed")
+    customer.wait_for_text("#state", "Confirmed")
 
 
 def open_order(staff: Person, customer: Person) -> None:
@@ -165,19 +165,19 @@ def open_order(staff: Person, customer: Person) -> None:
 
 
 def ship(staff: Person) -> None:
-    staff.sees("#waits", "being prepared for shipment")
-    staff.type({"Carrier": "Royal Mail", "Tracking number": "RM 4711 0815 GB"}, staff.unfold("Ship"))
+    staff.wait_for_text("#waits", "being prepared for shipment")
+    staff.type({"Carrier": "Royal Mail", "Tracking number": "RM 4711 0815 GB"}, staff.expand("Ship"))
     staff.press("Mark as shipped")
 
 
 def return_one_unit(customer: Person) -> None:
-    customer.sees("#goods", "delivered")
-    form = customer.unfold("Return items")
+    customer.wait_for_text("#goods", "delivered")
+    form = customer.expand("Return items")
     customer.type({form.locator(".quantity span").first.inner_text()[:12]: "1", "Reason": "One is enough"}, form)
     customer.press("Request return")
 
 
-def sell_and_kill(visitor: Person) -> int:
+def kill_leader_during_sale(visitor: Person) -> int:
     """Start a flash sale, kill the leader partway through, and return that leader's term."""
     page = visitor.page
     page.goto("/demo")
@@ -190,71 +190,71 @@ def sell_and_kill(visitor: Person) -> int:
     return term
 
 
-def all_pages(shop: Running, customer: Person, staff: Person) -> dict[str, tuple[Person | None, str]]:
+def all_pages(shop: RunningShop, customer: Person, staff: Person) -> dict[str, tuple[Person | None, str]]:
     """Place sample orders, and map each page's name to its viewer (None if public) and its path."""
     register(customer)
     sign_in(staff, shop)
-    _add(customer, "saucepan", 2)
-    _add(customer, "jumper", 1)
+    _add_to_cart(customer, "saucepan", 2)
+    _add_to_cart(customer, "jumper", 1)
     fill_in_checkout(customer, "Payment succeeds")
-    order(customer)
+    place_order(customer)
     open_order(staff, customer)
     ship(staff)
     staff.press("Mark as delivered")
     return_one_unit(customer)
-    returning = customer.page.url.rpartition("/")[2]
+    returned_order_id = customer.page.url.rpartition("/")[2]
     invoice = str(customer.page.locator("#documents a").first.get_attribute("href"))
     guest = Person(shop.window())
-    _add(guest, "towel", 1)
+    _add_to_cart(guest, "towel", 1)
     guest.page.goto("/checkout")
     guest.type({"Email": "ada@example.com"})
     _type_address(guest)
     guest.choose_card("QR code")
-    order(guest)
-    guest.sees("main", "Scan this code")
-    guests_order = guest.page.url.removeprefix(shop.url)
-    _add(guest, "towel", 1)
-    addresses = {}
+    place_order(guest)
+    guest.wait_for_text("main", "Scan this code")
+    guest_order_path = guest.page.url.removeprefix(shop.url)
+    _add_to_cart(guest, "towel", 1)
+    order_paths = {}
     for name, card in (("paid", "Payment succeeds"), ("unpaid", "declined"), ("bank", "3-D Secure")):
-        _add(customer, "toaster", 1)
+        _add_to_cart(customer, "toaster", 1)
         fill_in_checkout(customer, card)
-        order(customer)
+        place_order(customer)
         customer.page.wait_for_url(lambda url: "/to-bank" not in url)
-        addresses[name] = customer.page.url.removeprefix(shop.url)
-    _add(customer, "towel", 2)
-    _add(customer, "jumper", 1)
-    line = str(customer.page.locator(".item a", has_text="Jumper").get_attribute("href"))
-    product = customer.page.request.get(line).url.removeprefix(shop.url)
-    editor = staff.page.request.get(f"/staff{line}").url.removeprefix(shop.url)
+        order_paths[name] = customer.page.url.removeprefix(shop.url)
+    _add_to_cart(customer, "towel", 2)
+    _add_to_cart(customer, "jumper", 1)
+    item_link = str(customer.page.locator(".item a", has_text="Jumper").get_attribute("href"))
+    product = customer.page.request.get(item_link).url.removeprefix(shop.url)
+    editor = staff.page.request.get(f"/staff{item_link}").url.removeprefix(shop.url)
     customer.page.goto("/account/addresses")
     address = str(customer.page.get_by_role("link", name="Edit", exact=True).get_attribute("href"))
     account = str(staff.page.locator("#customer a").get_attribute("href"))
     for person in (customer, staff, guest):
         person.page.goto("about:blank")  # closes their event streams
-    of_guest = {
+    public_pages = {
         "shop": "/", "list": "/products", "search": "/?q=nothing", "product": product, "sign-in": "/sign-in",
         "register": "/register", "recovery": "/recovery", "terms": "/terms", "withdraw": "/withdraw",
         "shipping": "/shipping-and-payment", "guarantee": "/legal-guarantee",
-        "not-found": "/nothing", "bank": addresses["bank"],
+        "not-found": "/nothing", "bank": order_paths["bank"],
     }  # fmt: skip
-    of_customer = {
-        "cart": "/cart", "checkout": "/checkout", "order": f"/orders/{returning}", "unpaid-order": addresses["unpaid"],
+    customer_pages = {
+        "cart": "/cart", "checkout": "/checkout", "order": f"/orders/{returned_order_id}", "unpaid-order": order_paths["unpaid"],
         "account": "/account", "addresses": "/account/addresses", "address": address, "settings": "/account/settings",
         "data": "/account/data", "invoice": invoice, "credit": "/account/credit",
     }  # fmt: skip
-    of_staff = {
-        "staff": "/staff", "staff-orders": "/staff/orders", "staff-order": f"/staff/orders/{returning}",
-        "staff-paid-order": f"/staff{addresses['paid']}", "staff-products": "/staff/products",
+    staff_pages = {
+        "staff": "/staff", "staff-orders": "/staff/orders", "staff-order": f"/staff/orders/{returned_order_id}",
+        "staff-paid-order": f"/staff{order_paths['paid']}", "staff-products": "/staff/products",
         "staff-product": editor, "staff-new-product": "/staff/new-product",
         "staff-categories": "/staff/categories", "staff-home": "/staff/home",
         "staff-customers": "/staff/customers", "staff-customer": account, "staff-jobs": "/staff/jobs",
         "staff-prices": "/staff/prices?change=tax-0", "staff-coupons": "/staff/coupons",
         "staff-coupon": "/staff/coupons/FIVE", "staff-setup": "/staff/setup",
         "staff-packing": "/staff/packing", "staff-restore": "/staff/restore", "staff-withdrawals": "/staff/withdrawals",
-        "staff-slips": f"/staff/packing/slips?order={returning}",
+        "staff-slips": f"/staff/packing/slips?order={returned_order_id}",
         "demo": "/demo", "mails": "/demo/emails?to=ada@example.com", "staff-invoices": "/staff/invoices",
         "staff-audit": "/staff/audit?action=ship_order",  # filtered, because each view adds to the log
     }  # fmt: skip
-    of_buyer = {"guest-checkout": "/checkout", "guest-order": guests_order}
-    groups = ((None, of_guest), (customer, of_customer), (guest, of_buyer), (staff, of_staff))
+    guest_pages = {"guest-checkout": "/checkout", "guest-order": guest_order_path}
+    groups = ((None, public_pages), (customer, customer_pages), (guest, guest_pages), (staff, staff_pages))
     return {name: (person, path) for person, group in groups for name, path in group.items()}

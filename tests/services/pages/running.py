@@ -26,7 +26,7 @@ from tests.support.rig.process import Process, python
 
 
 @dataclass(frozen=True)
-class Running:
+class RunningShop:
     """A running shop and a browser. `email` and `password` are the back office credentials that the demo prints."""
 
     url: str
@@ -46,25 +46,25 @@ class Running:
 
 
 @contextmanager
-def running(path: Path) -> Iterator[Running]:
+def run_shop(path: Path) -> Iterator[RunningShop]:
     """Run the project's Procfile in `path`, wait for the demo to finish, and launch the browser."""
     (path / "Procfile").write_text(_procfile(path))
     environment = {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
     process = Process(path / "terminal.txt", python("demo", "run"), environment=environment, directory=path).start()
     try:
         process.wait_for_log("Open the shop")
-        said = process.log()
-        found = re.search(r"sign in as (\S+) with the password (\S+)\n\nOpen the shop.* (\S+)\n\Z", said)
-        console = re.search(r"(http\S+) +sign in with the line in", said)
-        assert found is not None, said
-        assert console is not None, said
+        output = process.log()
+        match = re.search(r"sign in as (\S+) with the password (\S+)\n\nOpen the shop.* (\S+)\n\Z", output)
+        console = re.search(r"(http\S+) +sign in with the line in", output)
+        assert match is not None, output
+        assert console is not None, output
         expect.set_options(timeout=PATIENCE_S * 1000)
         with (
             sync_playwright() as playwright,
-            playwright.chromium.launch(executable_path=chromium(), args=QUIET) as one,
+            playwright.chromium.launch(executable_path=chromium(), args=QUIET) as browser,
         ):
             admin_key = (path / "data/access/admin").read_text()
-            yield Running(found[3], found[1], found[2], console[1], admin_key, one, partial(_audit, path))
+            yield RunningShop(match[3], match[1], match[2], console[1], admin_key, browser, partial(_audit, path))
     finally:
         process.stop(signal.SIGINT)
 
@@ -85,7 +85,7 @@ def _procfile(path: Path) -> str:
     ports = dict(zip(map(str, (*range(8000, 8007), 7400)), free_ports(8), strict=True)) | {"7411": base}
     nodes = ",".join(f"127.0.0.1:{base + 10 + node}" for node in range(3))
     services = "--users-url http://127.0.0.1:8001 --orders-url http://127.0.0.1:8002"
-    more = {
+    extra_options = {
         "orders": "--users-url http://127.0.0.1:8001",
         "pages": f"{services} --public-url http://127.0.0.1:8000",
         "console": f"--endpoints {nodes}",
@@ -93,7 +93,7 @@ def _procfile(path: Path) -> str:
     }
     lines = []
     for name, command in parse_procfile((ROOT / "Procfile").read_text()).processes.items():
-        command = f"SHOP_URL=http://127.0.0.1:8000 SANDBOX_PSP_URL=http://127.0.0.1:8003 {command} {more.get(name, '')}"
+        command = f"SHOP_URL=http://127.0.0.1:8000 SANDBOX_PSP_URL=http://127.0.0.1:8003 {command} {extra_options.get(name, '')}"
         command = f"STORE_CREDIT_URL=http://127.0.0.1:8001 {command}"
         command = re.sub(r"\b(800[0-6]|7400|7411)\b", lambda port: str(ports[port[0]]), command)
         command = command.replace("--restart-after 5", "--restart-after 2")

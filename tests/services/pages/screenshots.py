@@ -17,25 +17,25 @@ from playwright.sync_api import Page, expect
 
 from tests.services.pages import journeys
 from tests.services.pages.journeys import Person
-from tests.services.pages.running import Running, running
+from tests.services.pages.running import RunningShop, run_shop
 from tests.support.browser import NARROW, NO_CHROMIUM, WIDE, chromium
 from tests.support.rig.cluster import ROOT
 
 PICTURES = ROOT / "docs" / "pictures"
-_OF_README = ("shop", "order", "staff-order")  # the demo page is captured separately, during a sale
+_README_PAGES = ("shop", "order", "staff-order")  # the demo page is captured separately, during a sale
 
 
-def take(page: Page, path: Path, *, is_whole: bool = False, height: int | None = None) -> None:
+def take_screenshot(page: Page, path: Path, *, full_page: bool = False, height: int | None = None) -> None:
     page.evaluate(
         "Promise.all([...document.images].map((one.loading => (one) => (one.loading => (one.loading = 'eager') && one.decode()))"
     )
     path.parent.mkdir(parents=True, exist_ok=True)
-    image = Image.open(io.BytesIO(page.screenshot(full_page=is_whole)))
+    image = Image.open(io.BytesIO(page.screenshot(full_page=full_page)))
     image.crop((0, 0, image.width, height or image.height)).save(path, quality=90)
     print(path, flush=True)
 
 
-def take_all(shop: Running, directory: Path | None, locale: str) -> None:
+def take_all(shop: RunningShop, directory: Path | None, locale: str) -> None:
     pages = journeys.all_pages(shop, Person(shop.window()), Person(shop.window()))
 
     def window(name: str, **options: object) -> Page:
@@ -46,9 +46,9 @@ def take_all(shop: Running, directory: Path | None, locale: str) -> None:
             expect(page.locator(".stream-open")).to_be_visible()
         return page
 
-    for name in _OF_README:
+    for name in _README_PAGES:
         with window(name).context as context:
-            take(context.pages[0], PICTURES / f"{name}.webp")
+            take_screenshot(context.pages[0], PICTURES / f"{name}.webp")
     with window("demo").context as context:
         (page,) = context.pages
         console = shop.window(viewport={**WIDE, "height": 900})
@@ -57,11 +57,11 @@ def take_all(shop: Running, directory: Path | None, locale: str) -> None:
         console.keyboard.press("Enter")
         # Let the plots fill for half a minute, leaving the other half for the sale.
         expect(console.locator(".curve").last).to_have_attribute("d", re.compile(r"^M[1-4]\d\d "), timeout=60_000)
-        journeys.sell_and_kill(Person(page))
+        journeys.kill_leader_during_sale(Person(page))
         expect(page.locator("#sale-state")).to_contain_text("The sale is over")
-        take(page, PICTURES / "cluster.webp", height=684)  # crop the footer
+        take_screenshot(page, PICTURES / "cluster.webp", height=684)  # crop the footer
         expect(console.locator("#health")).to_contain_text("All nodes are up")
-        take(console, PICTURES / "console.webp")
+        take_screenshot(console, PICTURES / "console.webp")
     for name in pages if directory is not None else ():
         with window(name, locale=locale).context as context:
             (page,) = context.pages
@@ -69,7 +69,7 @@ def take_all(shop: Running, directory: Path | None, locale: str) -> None:
                 page.emulate_media(color_scheme=scheme)
                 for width, size in (("wide", WIDE), ("narrow", NARROW)):
                     page.set_viewport_size(size)
-                    take(page, Path(directory or "") / f"{name}-{scheme}-{width}.png", is_whole=True)
+                    take_screenshot(page, Path(directory or "") / f"{name}-{scheme}-{width}.png", full_page=True)
 
 
 def main() -> None:
@@ -80,7 +80,7 @@ def main() -> None:
     if chromium() is None:
         sys.exit(NO_CHROMIUM)
     print("Starting a temporary shop on free ports", flush=True)
-    with tempfile.TemporaryDirectory() as path, running(Path(path)) as shop:
+    with tempfile.TemporaryDirectory() as path, run_shop(Path(path)) as shop:
         take_all(shop, options.all, options.locale)
 
 

@@ -111,7 +111,7 @@ async def test_nothing_of_one_visitor_reaches_another_at_any_cached_address(page
         "starting_after": (await pages.paid.get("/v1/products?limit=1"))["next_cursor"],
         "v": logo_hash(await (await shop.orders.get("/v1/shop/logo")).read()),
     }
-    ada, bob = await (await pages.customer()).put_into_cart("cup", 7), await (await pages.guest()).put_into_cart("pot")
+    ada, bob = await (await pages.customer()).add_to_cart("cup", 7), await (await pages.guest()).add_to_cart("pot")
     own = {id(one): [one.fields("update")[name].encode() for name in ("form_token", "author")] for one in (ada, bob)}
     nobody = await pages.guest()
     hostile = dict.fromkeys(("Host", "X-Forwarded-Host", "Forwarded", "Referer", "User-Agent"), "evil.example")
@@ -155,7 +155,7 @@ async def test_no_text_can_forge_a_personal_part(pages: Pages, cached: Cached) -
     forged = f"{rendering._FRAGMENT_DELIMITER}tokens add{rendering._FRAGMENT_DELIMITER}"  # even with the secret
     product = {"name": forged, "description": forged, "price": 1, "currency": "EUR"}
     await pages.paid.shop.orders.put("/v1/products/cup", json=product, headers=pages.paid.staff.headers)
-    guest = await (await pages.guest()).put_into_cart("pot")
+    guest = await (await pages.guest()).add_to_cart("pot")
     for address, forms in (("/products/cup", 1), (f"/?{urlencode({'q': forged})}", 0)):
         await guest.open(address)
         assert (forged in guest.text("h1"), guest.html.count("form_token")) == (True, forms)
@@ -187,7 +187,7 @@ async def test_only_browsing_is_stale_and_only_for_a_while(pages: Pages, cached:
     await shop.stock(owner, "cup", 0, price=1400)
     await guest.submit("order", {**ADDRESS, "email": "ada@example.com", "way": "sandbox:tok_ok"}, 409)
     assert (guest.text(".summary .total"), await pages.paid.charges()) == ("Total €14.00", [])
-    await (await guest.submit("order")).waits_for("Paid €14.00", "#sums")
+    await (await guest.submit("order")).wait_for_text("Paid €14.00", "#sums")
     assert (await guest.open("/products/a-cup")).text(".price") == "€12.50", "a buyer gets the cached page again"
 
     product = {"name": "A cup", "price": 1, "currency": "EUR", "is_active": False}
@@ -235,7 +235,7 @@ async def test_waiting_for_a_page_takes_nothing_that_an_order_needs(
 ) -> None:
     monkeypatch.setattr(backend, "_VISITS_MAX", 2)
     monkeypatch.setattr(admission, "WAIT_S", PATIENCE_S)
-    ada, crowd = await (await (await pages.guest()).put_into_cart("cup")).open("/checkout"), await pages.guest()
+    ada, crowd = await (await (await pages.guest()).add_to_cart("cup")).open("/checkout"), await pages.guest()
     working, slow = cached.goes_on, asyncio.Event()
     cached.goes_on = slow
     requests = asyncio.gather(*(fetched(crowd, "/terms") for _ in range(12)))

@@ -37,7 +37,7 @@ async def test_the_unit_price_is_imported_edited_shown_and_exported(pages: Pages
     assert remark_codes(await run_import(pages.store, SHOPIFY)) == {(3, "value_left_out")}
     woocommerce = 'SKU,Name,Regular price,Meta: _unit,Meta: _unit_product\nmat,Mat,5,m²,"2,5"\nnut,Nut,5,g,"1,000"\n'
     assert remark_codes(await run_import(pages.store, woocommerce)) == {(3, "value_left_out")}
-    guest = await (await pages.guest(**{"Accept-Language": "de"})).put_into_cart("oil")
+    guest = await (await pages.guest(**{"Accept-Language": "de"})).add_to_cart("oil")
     for address in ("/cart", "/checkout", "/?q=oil", "/products/oil"):
         assert (await guest.open(address)).text(".unit-price").split() == ["750", "ml", "(8,00", "€/l)"]
     offer = json.loads(guest.page.select("[type='application/ld+json']")[0].string)["offers"]
@@ -107,6 +107,6 @@ async def test_a_shop_without_vat_does_not_claim_to_include_it(pages: Pages) -> 
     planned = [{"countries": ["DE"], "tax_class": "standard", "rate": 0}]
     planned.append({**planned[0], "rate": 19_000, "starts_at": "2999-01-01T00:00:00Z"})
     await admin_of(pages, {"home": "DE", "tax_rates": planned, "shipping_rates": TABLES["shipping_rates"][:1]})
-    guest = await (await pages.guest(**{"Accept-Language": "de"})).put_into_cart("cup")
+    guest = await (await pages.guest(**{"Accept-Language": "de"})).add_to_cart("cup")
     for address in ("/", "/products/cup", "/cart", "/checkout"):
         assert "MwSt" not in (await guest.open(address)).text()

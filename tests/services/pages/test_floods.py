@@ -87,7 +87,7 @@ async def guests_buy(pages: Pages) -> None:
         await step("/checkout")
         typed = {**ADDRESS, "email": f"guest-{number}@example.com", "way": "sandbox:tok_ok"}
         await step("/checkout", guest.fields("order", typed))
-        await guest.waits_for("Paid €12.50", "#sums")
+        await guest.wait_for_text("Paid €12.50", "#sums")
 
     async with asyncio.TaskGroup() as group:
         for number in range(8):
@@ -127,7 +127,7 @@ async def test_reloading_unpaid_orders(pages: Pages) -> None:
     await pages.paid.shop.stock(pages.paid.staff, "vase", 1000)
     requests = []
     for number in range(60):
-        bot = await (await (await pages.guest()).put_into_cart("vase")).open("/checkout")
+        bot = await (await (await pages.guest()).add_to_cart("vase")).open("/checkout")
         way = bot.page.select("[name=way][value*=transfer]")[0]["value"]
         await bot.submit("order", {**ADDRESS, "email": f"bot-{number}@example.com", "way": way})
         cookies = "; ".join(f"{morsel.key}={morsel.value}" for morsel in bot.session.cookie_jar)

@@ -187,7 +187,7 @@ async def valid_requests(pages: Pages, node_port: int) -> list[Valid]:
         found += [Valid(cast(int, client.port), "GET", path) for path in ("/docs", "/readyz", "/problems/internal")]
     customer = await (await pages.customer()).buy({"cup": 1})
     own_order = customer.url.path
-    await customer.put_into_cart("pot")
+    await customer.add_to_cart("pot")
     for visitor, addresses in (
         (await pages.guest(), "/sign-in / /products/cup /cart /register /recovery /pictures/cup/small"),
         (customer, f"/cart /checkout {own_order} /account /account/addresses /account/settings"),

@@ -14,7 +14,7 @@ from playwright.sync_api import Page, Response, expect
 
 from tests.services.pages import journeys
 from tests.services.pages.journeys import Person
-from tests.services.pages.running import Running, running
+from tests.services.pages.running import RunningShop, run_shop
 from tests.support.browser import NARROW, NO_CHROMIUM, WIDE, chromium
 from tests.support.patience import block_until
 
@@ -53,13 +53,13 @@ OVERLAPPING_OR_CROPPED = """() => {
 
 
 @pytest.fixture(scope="module")
-def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
-    with running(tmp_path_factory.mktemp("make-run")) as shop:
+def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningShop]:
+    with run_shop(tmp_path_factory.mktemp("make-run")) as shop:
         yield shop
 
 
 @pytest.fixture
-def shop(started: Running) -> Iterator[Running]:
+def shop(started: RunningShop) -> Iterator[RunningShop]:
     yield started
     for context in started.browser.contexts:
         context.close()
@@ -70,33 +70,33 @@ _WAYS = [pytest.param(True, True, id="keyboard"), pytest.param(False, False, id=
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("has_script", "by_keyboard"), _WAYS)
-def test_from_the_registration_to_a_return(shop: Running, has_script: bool, by_keyboard: bool) -> None:
+def test_from_the_registration_to_a_return(shop: RunningShop, has_script: bool, by_keyboard: bool) -> None:
     customer, staff = (Person(shop.window(java_script_enabled=has_script), by_keyboard, has_script) for _ in range(2))
     journeys.register(customer)
-    journeys.find(customer, "demo-cup", 2)
+    journeys.search_and_add(customer, "demo-cup", 2)
     journeys.fill_in_checkout(customer, "3-D Secure")
-    journeys.order(customer)
+    journeys.place_order(customer)
     journeys.confirm_at_bank(customer)
 
     journeys.sign_in(staff, shop)
     journeys.open_order(staff, customer)
     journeys.ship(staff)
-    customer.sees("#waits", "on its way with Royal Mail")
+    customer.wait_for_text("#waits", "on its way with Royal Mail")
     staff.press("Mark as delivered")
     staff.type({"Internal note": "Half a sentence"})
     journeys.return_one_unit(customer)
-    staff.sees("#waits", "is awaiting approval")
+    staff.wait_for_text("#waits", "is awaiting approval")
     if has_script:  # the page has changed around the field
         expect(staff.page.get_by_label("Internal note")).to_have_value("Half a sentence")
         expect(staff.page.get_by_label("Internal note")).to_be_focused()
-    staff.type({"Message": "Please send it"}, staff.unfold("Approve"))
+    staff.type({"Message": "Please send it"}, staff.expand("Approve"))
     staff.press("Approve return")
-    staff.type({"Message": "It is as new"}, staff.unfold("Receive return"))
+    staff.type({"Message": "It is as new"}, staff.expand("Receive return"))
     staff.press("Receive and refund")
-    staff.type({"Or a goodwill refund": "2.50", "Reason": "For the postage"}, staff.unfold("Refund"))
+    staff.type({"Or a goodwill refund": "2.50", "Reason": "For the postage"}, staff.expand("Refund"))
     staff.press("Issue refund")
-    customer.sees("#sums", "€15.00")
-    customer.sees("#waits", "No action needed")
+    customer.wait_for_text("#sums", "€15.00")
+    customer.wait_for_text("#waits", "No action needed")
 
     staff.press("A cup")
     before = int(staff.page.locator("#on-hand").inner_text())
@@ -105,10 +105,10 @@ def test_from_the_registration_to_a_return(shop: Running, has_script: bool, by_k
     expect(staff.page.locator("#on-hand")).to_have_text(str(before + 5))
 
 
-def test_a_guest_buys_with_tax_shipping_and_a_coupon_and_gets_invoice_and_emails(shop: Running) -> None:
+def test_a_guest_buys_with_tax_shipping_and_a_coupon_and_gets_invoice_and_emails(shop: RunningShop) -> None:
     guest = Person(shop.window(java_script_enabled=False), has_script=False)
     page = guest.page
-    journeys.find(guest, "demo-cup", 2)
+    journeys.search_and_add(guest, "demo-cup", 2)
     guest.type({"Coupon": "welcome10"})
     page.get_by_label("Deliver to").select_option("FR")
     guest.press("Apply")
@@ -122,10 +122,10 @@ def test_a_guest_buys_with_tax_shipping_and_a_coupon_and_gets_invoice_and_emails
     address = {"Full name": "Zoé", "Street": "1 rue Cler", "Postal code": "75007", "City": "Paris"}
     guest.type({"Email": "zoe@example.com", **address})
     guest.choose_card("Test payment page")
-    journeys.order(guest)
-    journeys.reach_bank(guest)
+    journeys.place_order(guest)
+    journeys.go_to_bank(guest)
     page.go_back()
-    guest.sees("#waits", "The order is awaiting payment")
+    guest.wait_for_text("#waits", "The order is awaiting payment")
     guest.press("Continue to payment")
     journeys.confirm_at_bank(guest)
     assert page.locator("#sums").inner_text().startswith(figures)
@@ -136,7 +136,7 @@ def test_a_guest_buys_with_tax_shipping_and_a_coupon_and_gets_invoice_and_emails
     block_until(lambda: elsewhere.page.goto("/demo/emails?to=zoe@example.com") and message.count())
     assert total in message.inner_text()
     message.locator("a[href*='token=']").first.click()
-    elsewhere.sees("main", "Invoice 0")
+    elsewhere.wait_for_text("main", "Invoice 0")
     elsewhere.press(re.compile("Invoice 0"))
     assert total in elsewhere.page.locator("#document tfoot").inner_text()
     assert "1 rue Cler" in elsewhere.page.locator("#buyer").inner_text()
@@ -144,7 +144,7 @@ def test_a_guest_buys_with_tax_shipping_and_a_coupon_and_gets_invoice_and_emails
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_script", [True, False], ids=["script", "no-script"])
-def test_a_german_guest_withdraws_from_a_partly_shipped_order(shop: Running, has_script: bool) -> None:
+def test_a_german_guest_withdraws_from_a_partly_shipped_order(shop: RunningShop, has_script: bool) -> None:
     """The controls are found by their names and ids, except for the labels that the law prescribes."""
     page = shop.window(java_script_enabled=has_script, viewport=NARROW, locale="de-DE")
     guest, staff = Person(page, has_script=has_script), Person(shop.window())
@@ -181,7 +181,7 @@ def test_a_german_guest_withdraws_from_a_partly_shipped_order(shop: Running, has
 
     journeys.sign_in(staff, shop)
     journeys.open_order(staff, guest)
-    staff.unfold("Ship").locator("[type=number]").fill("1")
+    staff.expand("Ship").locator("[type=number]").fill("1")
     staff.press("Mark as shipped")
     staff.press("Mark as delivered")
 
@@ -202,8 +202,8 @@ def test_a_german_guest_withdraws_from_a_partly_shipped_order(shop: Running, has
     guest.press("Widerruf bestätigen")
     sees("#sums", "Erstattet 25,00 €")
 
-    staff.sees("#parts", "Receive return")
-    staff.unfold("Receive return")
+    staff.wait_for_text("#parts", "Receive return")
+    staff.expand("Receive return")
     staff.press("Receive and refund")
     sees("#sums", "Erstattet 42,40 €")  # without the surcharge for express
     audit = shop.audit()
@@ -211,7 +211,7 @@ def test_a_german_guest_withdraws_from_a_partly_shipped_order(shop: Running, has
 
 
 @pytest.mark.slow
-def test_staff_ship_20_orders_with_one_file(shop: Running) -> None:
+def test_staff_ship_20_orders_with_one_file(shop: RunningShop) -> None:
     guest, staff = Person(shop.window(java_script_enabled=False), has_script=False), Person(shop.window())
     journeys.sign_in(staff, shop)
     page = staff.page
@@ -225,17 +225,17 @@ def test_staff_ship_20_orders_with_one_file(shop: Running) -> None:
         guest.page.goto("/checkout")
         guest.type({"Email": f"bulk-{index}@example.com", **IN_BERLIN})
         guest.choose_card("Payment succeeds")
-        journeys.order(guest)
-    guest.sees("#state", "Confirmed")
+        journeys.place_order(guest)
+    guest.wait_for_text("#state", "Confirmed")
 
     page.goto("/staff/packing")
     with page.expect_download() as download:
         page.get_by_role("button", name="Export addresses as CSV").click()
     exported = csv.DictReader(download.value.path().read_text("utf-8-sig").splitlines())
     rows = [f"{row['order']};0034{index:016}" for index, row in enumerate(exported) if row["email"].startswith("bulk-")]
-    guest.unfold("Cancel order")
+    guest.expand("Cancel order")
     guest.press("Yes, cancel order")
-    guest.sees("#waits", "whether the parcel can still be stopped")
+    guest.wait_for_text("#waits", "whether the parcel can still be stopped")
     content = "\r\n".join(["Sendungsreferenz;Sendungsnummer", *rows, "Rücksendung;1"]).encode("cp1252")
     for shipped in (20, 0):
         page.goto("/staff/packing")
@@ -243,16 +243,16 @@ def test_staff_ship_20_orders_with_one_file(shop: Running) -> None:
         staff.type({"Carrier": "DHL"}, page.locator("#import"))
         page.locator("#import button").click()
         expect(page.locator("#shipped")).to_contain_text(f": {shipped} of 21")
-    guest.sees("#shipment-1", "DHL")
+    guest.wait_for_text("#shipment-1", "DHL")
     page.goto(guest.page.url.replace("/orders", "/staff/orders"))
     staff.press("Confirm withdrawal")
-    staff.sees("#return-1", "Approved")
+    staff.wait_for_text("#return-1", "Approved")
 
 
 @pytest.mark.slow
-def test_pickup_asks_only_for_a_billing_address_and_keeps_what_was_typed(shop: Running) -> None:
+def test_pickup_asks_only_for_a_billing_address_and_keeps_what_was_typed(shop: RunningShop) -> None:
     guest = Person(shop.window())
-    journeys.find(guest, "demo-cup", 1)
+    journeys.search_and_add(guest, "demo-cup", 1)
     guest.press("Go to checkout")
     guest.type({"Email": "pickup@example.com", **IN_BERLIN})
     guest.choose_card("Test payment page")
@@ -264,27 +264,27 @@ def test_pickup_asks_only_for_a_billing_address_and_keeps_what_was_typed(shop: R
 
 
 @pytest.mark.slow
-def test_back_at_the_bank_leads_to_the_order_also_if_the_checkout_was_the_response_to_a_form(shop: Running) -> None:
+def test_back_at_the_bank_leads_to_the_order_also_if_the_checkout_was_the_response_to_a_form(shop: RunningShop) -> None:
     guest = Person(shop.window())
     guest.page.goto("/products/demo-cup")
     guest.press("Add to cart")
     journeys.fill_in_checkout(guest, "Test payment page")
     guest.type({"Email": "max@example.com", "Coupon": "welcome10"})
     guest.press("Apply")
-    journeys.order(guest)
-    journeys.reach_bank(guest)
+    journeys.place_order(guest)
+    journeys.go_to_bank(guest)
     guest.page.go_back()
-    guest.sees("#waits", "The order is awaiting payment")
+    guest.wait_for_text("#waits", "The order is awaiting payment")
 
 
-def test_a_new_quantity_or_country_updates_the_page_without_a_button(shop: Running) -> None:
+def test_a_new_quantity_or_country_updates_the_page_without_a_button(shop: RunningShop) -> None:
     staff, guest = Person(shop.window()), Person(shop.window(viewport=NARROW))
     journeys.sign_in(staff, shop)
     staff.page.goto("/products/demo-cup")
     staff.press("Edit")
     staff.type({"Quantity to add": "3", "Reason": "Other tests have bought the cups"})
     staff.press("Save")
-    staff.sees("#notice", "saved")
+    staff.wait_for_text("#notice", "saved")
     page = guest.page
     page.goto("/products/demo-cup")
     page.get_by_role("button", name="Enlarge image").click()
@@ -293,24 +293,24 @@ def test_a_new_quantity_or_country_updates_the_page_without_a_button(shop: Runni
     guest.press("Add to cart")
     expect(page.get_by_role("button", name=re.compile("Update|Use this country"))).to_have_count(0)
     page.get_by_label("Increase quantity").click()
-    guest.sees("#sums", "€25.00")
+    guest.wait_for_text("#sums", "€25.00")
     page.get_by_role("spinbutton").press("ArrowUp")
-    guest.sees("#sums", "€37.50")
-    guest.sees("header .count", "3")
+    guest.wait_for_text("#sums", "€37.50")
+    guest.wait_for_text("header .count", "3")
     expect(page.get_by_role("spinbutton")).to_be_focused()
     guest.press("Go to checkout")
     guest.type({"Email": "zoe@example.com", "Full name": "Zoé", "Street": "1 rue Cler", "City": "Paris"})
     key = page.locator("#order [name=key]").input_value()
     page.locator("#order-country").select_option("FR")
-    guest.sees("#sums", "Shipping to France")
+    guest.wait_for_text("#sums", "Shipping to France")
     expect(page.locator("#order [name=key]")).to_have_value(key)
     guest.type({"Postal code": "7"})
-    journeys.order(guest)
+    journeys.place_order(guest)
     expect(page.get_by_role("alert")).to_be_focused()
     page.get_by_role("alert").get_by_role("link").click()
     expect(page.locator("#order-postal_code")).to_be_focused()
     page.locator("#order-country").select_option("AT")  # now the page is the response to a form
-    guest.sees("#sums", "Shipping to Austria")
+    guest.wait_for_text("#sums", "Shipping to Austria")
     expect(page.locator("#order-name")).to_have_value("Zoé")
     # The session is renewed, which redirects to the same address, and then the shop is busy.
     page.evaluate("() => { window.fetch = async () => ({ redirected: true, url: location.href, text: () => '' }) }")
@@ -320,7 +320,7 @@ def test_a_new_quantity_or_country_updates_the_page_without_a_button(shop: Runni
 
 
 @pytest.mark.slow
-def test_a_live_page_keeps_what_was_typed(shop: Running) -> None:
+def test_a_live_page_keeps_what_was_typed(shop: RunningShop) -> None:
     staff = Person(shop.window())
     journeys.sign_in(staff, shop)
     staff.page.goto("/staff/orders")
@@ -340,10 +340,10 @@ def test_a_live_page_keeps_what_was_typed(shop: Running) -> None:
 
 
 @pytest.mark.slow
-def test_a_flash_sale_ends_at_exactly_0_though_the_leader_is_killed(shop: Running) -> None:
+def test_a_flash_sale_ends_at_exactly_0_though_the_leader_is_killed(shop: RunningShop) -> None:
     page = shop.window()
     for _ in range(SALES_MAX):
-        term = journeys.sell_and_kill(Person(page))
+        term = journeys.kill_leader_during_sale(Person(page))
         left_after_the_kill = int(page.locator("#sale-left").inner_text())
         assert page.get_by_role("alert").count() == 0
         expect(page.locator("#sale-state")).to_contain_text(re.compile("over|failed"))
@@ -355,7 +355,7 @@ def test_a_flash_sale_ends_at_exactly_0_though_the_leader_is_killed(shop: Runnin
 
 
 @pytest.mark.slow
-def test_each_page_is_light_accessible_and_complete_without_a_script(shop: Running) -> None:
+def test_each_page_is_light_accessible_and_complete_without_a_script(shop: RunningShop) -> None:
     pages = journeys.all_pages(shop, Person(shop.window()), Person(shop.window()))
     window, plain = shop.window(), shop.window(java_script_enabled=False)
     responses: list[Response] = []
@@ -390,14 +390,14 @@ def test_each_page_is_light_accessible_and_complete_without_a_script(shop: Runni
 
 
 @pytest.mark.slow
-def test_a_wide_logo_overlaps_nothing_and_no_photo_is_cropped(shop: Running) -> None:
+def test_a_wide_logo_overlaps_nothing_and_no_photo_is_cropped(shop: RunningShop) -> None:
     logo, portrait = io.BytesIO(), io.BytesIO()
     Image.new("RGB", (480, 60)).save(logo, "PNG")
     Image.new("RGB", (200, 400)).save(portrait, "PNG")
     page = shop.window(java_script_enabled=False)
     page.route("**/pictures/**", lambda route: route.fulfill(body=portrait.getvalue()))
     journeys.sign_in(owner := Person(page), shop)
-    journeys.find(owner, "demo-cup", 1)
+    journeys.search_and_add(owner, "demo-cup", 1)
     page.goto("/staff/setup")
     page.set_input_files("[name=logo]", {"name": "logo.png", "mimeType": "image/png", "buffer": logo.getvalue()})
     with page.expect_navigation():

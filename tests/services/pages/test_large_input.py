@@ -21,7 +21,7 @@ async def test_a_link_of_a_stranger_cannot_have_a_page_compressed(pages: Pages) 
 
 
 async def test_large_headers_of_a_stranger_cost_little(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
-    guest = await (await pages.guest()).put_into_cart("cup", 3)
+    guest = await (await pages.guest()).add_to_cart("cup", 3)
     ours = "; ".join(f"{cookie.key}={cookie.value}" for cookie in guest.session.cookie_jar)
     other = await pages.guest()
     await other.open("/pictures/0123456789abcdef/small", **{"If-None-Match": "x" * 20_000})
@@ -37,7 +37,7 @@ async def test_full_carts_leave_room_for_the_double_clicks_of_others(
 ) -> None:
     monkeypatch.setattr(sent_forms, "_FORMS_MAX", 12)
     monkeypatch.setattr(sent_forms, "_TTL_S", 600)
-    stranger = await (await pages.guest()).put_into_cart("cup")
+    stranger = await (await pages.guest()).add_to_cart("cup")
     fields = stranger.fields("update")
     cookies = {"shop-cart-0": "|".join(f"{sku}:1" for sku in COOKIE_SKUS[:50])}
     stranger.session.cookie_jar.update_cookies(cookies, stranger.url.origin())
@@ -52,13 +52,13 @@ async def test_full_carts_leave_room_for_the_double_clicks_of_others(
 
 
 async def test_the_form_of_the_largest_cart_is_accepted(pages: Pages) -> None:
-    customer = await (await pages.customer()).put_into_cart("cup")
+    customer = await (await pages.customer()).add_to_cart("cup")
     units = {f"pieces:{sku}": "1000000" for sku in SKUS}
     await customer.request("POST", customer.url, data=customer.fields("update", {"pieces:cup": 2}) | units)
     assert (customer.status, customer.text(".count")) == (200, "2")
 
 
 async def test_a_form_with_a_condition_is_rejected(pages: Pages) -> None:
-    guest = await (await pages.guest()).put_into_cart("cup")
+    guest = await (await pages.guest()).add_to_cart("cup")
     await guest.request("POST", guest.url, data=guest.fields("update"), headers={"If-Match": '"1"'})
     assert guest.status == 400

@@ -79,15 +79,15 @@ async def test_without_users_customers_order_and_staff_ship(
     pages: Pages, cable: Cable, failure: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     customer, staff = await (await pages.customer()).buy({"pot": 1}), await pages.staff()
-    await (await customer.put_into_cart("pot")).open("/checkout")
+    await (await customer.add_to_cart("pot")).open("/checkout")
     cable.set(failure)
     let_pass(monkeypatch, 545)  # the tokens are still good, but each page tries to renew them
     await customer.submit("order")  # with the saved address
     assert "12 Bell Yard" in customer.text("#ship-to")
-    await (await customer.put_into_cart("cup")).open("/checkout")
+    await (await customer.add_to_cart("cup")).open("/checkout")
     assert NO_ACCOUNTS in customer.text("#users-unavailable")
     await customer.submit("order", ADDRESS)
-    await customer.waits_for("Paid €12.50", "#sums")
+    await customer.wait_for_text("Paid €12.50", "#sums")
 
     await staff.open(f"/staff{customer.url.path}")
     assert (NO_ACCOUNTS in staff.text(), "erased" in staff.text()) == (True, False)
@@ -106,7 +106,7 @@ async def test_without_users_customers_order_and_staff_ship(
 
 @pytest.mark.parametrize(("service", "failure"), [("orders", "dead"), ("orders", "hangs")])
 async def test_without_orders_people_register_and_keep_their_cart(pages: Pages, cable: Cable, failure: str) -> None:
-    staff, guest = await pages.staff(), await (await pages.guest()).put_into_cart("cup", 2)
+    staff, guest = await pages.staff(), await (await pages.guest()).add_to_cart("cup", 2)
     cable.set(failure)
     await guest.open("/register?next=/account")
     await guest.submit("register", {"name": "Ada", "email": "ada@example.com", "password": PASSWORD})

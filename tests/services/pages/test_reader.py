@@ -18,9 +18,9 @@ from services.shared.translations import parse_catalogue
 from tests.services.pages import catalogue
 
 
-@pytest.mark.parametrize("path", catalogue.files(), ids=lambda path: "/".join(path.parts[-3:]))
+@pytest.mark.parametrize("path", catalogue.catalogue_paths(), ids=lambda path: "/".join(path.parts[-3:]))
 def test_each_text_is_translated_in_the_catalogue_of_its_readers(path: Path) -> None:
-    faults = catalogue.faults(path) + parse_catalogue(path.read_text(encoding="utf-8"))[1]
+    faults = catalogue.find_problems(path) + parse_catalogue(path.read_text(encoding="utf-8"))[1]
     assert not faults, "\n".join(["Run `python -m tests.services.pages.catalogue`, and translate:", *faults])
 
 

@@ -75,9 +75,9 @@ async def test_the_confirmation_links_to_an_invoice_that_is_not_issued_yet(
 ) -> None:
     monkeypatch.setattr("services.orders.records.invoices._BATCH_WINDOW_MS", 2**42)  # the worker's job is never due
     await load_prices(pages.store)
-    customer = await (await (await pages.customer()).put_into_cart("cup")).open("/checkout")
+    customer = await (await (await pages.customer()).add_to_cart("cup")).open("/checkout")
     await customer.submit("order", {**ADDRESS, "country": "DE", "postal_code": "10115", "way": "sandbox:tok_ok"})
-    await customer.waits_for("Confirmed", "#state")
+    await customer.wait_for_text("Confirmed", "#state")
     order = customer.url.path
     assert not (await pages.store.range(prefix=SUMMARIES)).records
     await customer.open(str(customer.page.select("#documents a")[0]["href"]))

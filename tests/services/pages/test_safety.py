@@ -31,7 +31,7 @@ SCRIPT = '"><script>alert(1)</script>%(x)s{{7*7}}'
 async def test_another_site_cannot_send_a_form(pages: Pages) -> None:
     victim, thief = await pages.customer(), await pages.guest()
     good = (await victim.open("/products/cup")).fields("add")
-    stolen = (await (await thief.put_into_cart("cup")).open("/products/cup")).fields("add")
+    stolen = (await (await thief.add_to_cart("cup")).open("/products/cup")).fields("add")
     url = victim.url
     for fields, site in ((stolen, "same-origin"), ({**good, "form_token": "é"}, "none"), (good, "same-site")):
         assert (await victim.request("POST", url, data=fields, headers={"Sec-Fetch-Site": site})).status == 403
@@ -48,7 +48,7 @@ async def test_another_site_cannot_send_a_form(pages: Pages) -> None:
 
 async def test_the_words_of_a_stranger_never_become_a_script(pages: Pages) -> None:
     customer, staff = await pages.customer(name=SCRIPT), await pages.staff()
-    await (await customer.put_into_cart("cup")).open("/checkout")
+    await (await customer.add_to_cart("cup")).open("/checkout")
     await customer.submit("order", {**ADDRESS, "line1": SCRIPT, "city": "%N %A"})
     await customer.submit("cancel", {"reason": SCRIPT})
     for address in (f"/staff{customer.url.path}", "/staff/customers", str(URL("/").with_query(q=SCRIPT))):
@@ -102,7 +102,7 @@ async def test_the_buttons_of_the_demo_answer_only_under_a_name_of_this_machine(
 
 async def test_only_an_extension_brings_test_cards_and_only_to_this_machine(pages: Pages) -> None:
     await pages.serve(test_cards={})
-    assert "tok_ok" not in (await (await (await pages.customer()).put_into_cart("cup")).open("/checkout")).html
+    assert "tok_ok" not in (await (await (await pages.customer()).add_to_cart("cup")).open("/checkout")).html
     code, output = await command("pages", "--extension=demo.page.page:open_demo", "--host=0.0.0.0", "--insecure")
     assert (code, "requires --host 127.0.0.1" in output) == (2, True)
 
@@ -214,7 +214,7 @@ async def test_the_stream_of_an_order_sends_its_page_once_for_each_change(pages:
         return frame
 
     customer = await (await pages.customer()).buy({"cup": 3})
-    await customer.waits_for("Paid €37.50", "#sums")
+    await customer.wait_for_text("Paid €37.50", "#sums")
     shown = str(customer.page.select("[data-shown-event]")[0]["data-shown-event"])
     url = customer.url.with_query(shown_event="" if start == "reconnected" else shown)
     headers = {"Accept": "text/event-stream"}

@@ -100,9 +100,9 @@ async def test_one_sale_is_one_trace(collector: Collector, store: kvstore.Client
         await (pages := Pages(store, paid, stack)).serve()
         customer = await pages.customer("grace@example.com", "Grace Hopper")
         await customer.buy({"cup": 1}, "tok_declined")
-        await customer.waits_for("The bank declined the card")
+        await customer.wait_for_text("The bank declined the card")
         await customer.submit("pay", {"way": "sandbox:tok_ok"})
-        await customer.waits_for("Paid €12.50", "#sums")
+        await customer.wait_for_text("Paid €12.50", "#sums")
         await customer.open("/grace@example.com?q=Hopper")
         await collector.span("POST /v1/webhooks/{provider}")
         [event, *_] = (await EVENT_LOG.read(store, "", 1, ["order.placed"])).events

@@ -35,7 +35,7 @@ def other_tab(visitor: Visitor) -> Visitor:
 
 
 async def at_checkout(visitor: Visitor) -> Visitor:
-    return await (await visitor.put_into_cart("cup")).open("/checkout")
+    return await (await visitor.add_to_cart("cup")).open("/checkout")
 
 
 async def test_the_checkout_waits_for_its_author_and_for_nobody_else(pages: Pages) -> None:
@@ -91,7 +91,7 @@ async def test_a_copy_of_a_form_does_not_get_the_cookie_of_its_sender(pages: Pag
 
 async def test_a_refund_that_comes_back_is_not_paid_twice(pages: Pages) -> None:
     ada = await (await pages.customer()).buy({"pot": 1})
-    await ada.waits_for("Paid €40.00", "#sums")
+    await ada.wait_for_text("Paid €40.00", "#sums")
     staff = await (await pages.staff()).open(f"/staff{ada.url.path}")
     url, fields = staff.url, staff.fields("refund", {"amount": "5.00", "reason": "A scratch"})
     await staff.request("POST", url, data=fields)  # it is done, but its response is lost
@@ -149,9 +149,9 @@ async def test_bad_values_in_any_form_come_back_without_the_words_of_the_api(
     pages: Pages, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     admin = await (await pages.staff(Role.ADMIN)).buy({"pot": 1})
-    await admin.waits_for("Paid €40.00", "#sums")
+    await admin.wait_for_text("Paid €40.00", "#sums")
     order = admin.url.path
-    await admin.put_into_cart("cup")
+    await admin.add_to_cart("cup")
     words: list[str] = []
     init = Refusal.__init__
 

@@ -143,7 +143,7 @@ async def test_a_flooding_address_is_not_promised_a_place(pages: Pages, clock: S
 async def test_priority_covers_one_order_of_the_admitted_goods(
     pages: Pages, entered: list[tuple[Stage, float]]
 ) -> None:
-    bot = await (await (await pages.guest()).put_into_cart("cup")).open("/checkout")
+    bot = await (await (await pages.guest()).add_to_cart("cup")).open("/checkout")
     form = bot.fields("order") | {"do": "order", **ADDRESS, "email": "bot@example.com", "way": "sandbox:tok_ok"}
     cookies = "; ".join(f"{morsel.key}={morsel.value}" for morsel in bot.session.cookie_jar)
 
@@ -166,7 +166,7 @@ async def test_priority_covers_one_order_of_the_admitted_goods(
 
 async def test_a_buyer_keeps_the_priority_after_signing_in(pages: Pages, entered: list[tuple[Stage, float]]) -> None:
     await pages.customer("ada@example.com")
-    ada = await (await (await pages.guest()).put_into_cart("cup")).sign_in("ada@example.com")
+    ada = await (await (await pages.guest()).add_to_cart("cup")).sign_in("ada@example.com")
     entered.clear()
     await (await ada.open("/checkout")).submit("order", {"then": "update"})
     assert [stage for stage, _ in entered] == [Stage.CART, Stage.ORDER]
@@ -175,8 +175,8 @@ async def test_a_buyer_keeps_the_priority_after_signing_in(pages: Pages, entered
 async def test_a_cart_that_was_changed_elsewhere_loses_its_priority(
     pages: Pages, entered: list[tuple[Stage, float]]
 ) -> None:
-    here = await (await pages.customer("bot@example.com")).put_into_cart("cup")
-    elsewhere = await (await (await pages.guest()).sign_in("bot@example.com")).put_into_cart("pot")
+    here = await (await pages.customer("bot@example.com")).add_to_cart("cup")
+    elsewhere = await (await (await pages.guest()).sign_in("bot@example.com")).add_to_cart("pot")
     for visitor, stage in ((here, Stage.NEW_CART), (elsewhere, Stage.ORDER)):
         await visitor.open("/checkout")
         entered.clear()
@@ -192,7 +192,7 @@ async def test_the_queue_warns_of_scarce_goods_and_reports_sold_out_ones_until_t
     shop = pages.paid.shop
     await shop.stock(pages.paid.staff, "vase", 1)
     product = await (await pages.guest()).open("/products/vase")
-    winner = await (await (await pages.guest()).put_into_cart("vase")).open("/checkout")
+    winner = await (await (await pages.guest()).add_to_cart("vase")).open("/checkout")
 
     async def arrive(status: int) -> str:
         clock.now_s += 0.001
@@ -232,7 +232,7 @@ async def test_no_slot_is_held_for_a_slow_sender_or_the_payment_provider(
     purchases = pages.server.app[GATE]._pools[Stage.ORDER]
     _, slow = await asyncio.open_connection(pages.server.host, pages.server.port)
     slow.write(b"POST /checkout HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\nd")
-    ada = await (await (await pages.guest()).put_into_cart("cup")).open("/checkout")
+    ada = await (await (await pages.guest()).add_to_cart("cup")).open("/checkout")
     send, waits, has_responded = Service.send, asyncio.Event(), asyncio.Event()
 
     async def slow_provider(service: Service, *arguments: Any, **options: Any) -> Reply:

@@ -18,7 +18,7 @@ ADDRESS = {"name": "Zoë O'Neil", "line1": "12 Bell Yard", "city": "London", "po
 
 
 @lru_cache(maxsize=4)  # a test looks at one page many times, and has only a few visitors
-def _parsed(html: str) -> BeautifulSoup:
+def _parse_html(html: str) -> BeautifulSoup:
     return BeautifulSoup(html, "html.parser")
 
 
@@ -34,10 +34,10 @@ class Visitor:
 
     @property
     def page(self) -> BeautifulSoup:
-        return _parsed(self.html)
+        return _parse_html(self.html)
 
     def text(self, selector: str = "main") -> str:
-        return " ".join(" ".join(found.get_text(" ") for found in self.page.select(selector)).split())
+        return " ".join(" ".join(element.get_text(" ") for element in self.page.select(selector)).split())
 
     def forms(self) -> set[str]:
         return {str(form["id"]) for form in self.page.select("main form[id]")}
@@ -45,18 +45,20 @@ class Visitor:
     async def open(self, address: str = "", **headers: str) -> Visitor:
         return await self.request("GET", self.url.join(URL(address)), headers=headers)
 
-    async def request(self, method: str, url: URL, **more: object) -> Visitor:
-        async with self.session.request(method, url, **more) as response:  # type: ignore[arg-type]
+    async def request(self, method: str, url: URL, **options: object) -> Visitor:
+        async with self.session.request(method, url, **options) as response:  # type: ignore[arg-type]
             self.url, self.status, self.headers = response.url, response.status, response.headers
             self.html = await response.text()
         return self
 
-    def fields(self, form_id: str, typed: Mapping[str, object] = {}) -> dict[str, str]:
-        """Return what a browser would send for a form. A value of None in `typed` clears a checkbox."""
+    def fields(self, form_id: str, values: Mapping[str, object] = {}) -> dict[str, str]:
+        """Return what a browser would send for a form. A value of None in `values` clears a checkbox."""
         controls = self._form(form_id).select("form {form_id} is missing one of {list(typed)}")
-        assert set(typed) <= {one["name"] for one in controls}, f"the form {form_id} lacks one of {list(typed)}"
-        given = {str(one["name"]): value for one in controls if (value := _value(one)) is not None}
-        return {name: str(value) for name, value in {**given, **typed}.items() if value is not None}
+        assert set(values) <= {control["name"] for control in controls}, (
+            f"the form {form_id} lacks one of {list(values)}"
+        )
+        defaults = {str(one["name"]): value for one in controls if (value := _value(one)) is not None}
+        return {name: str(value) for name, value in {**defaults, **values}.items() if value is not None}
 
     async def submit(self, form_id: str, typed: Mapping[str, object] = {}, status: int = 200) -> Visitor:
         target = self.url.join(URL(str(self._form(form_id).get("action", ""))))
@@ -65,25 +67,25 @@ class Visitor:
         assert self.status == status, self.text()
         return self
 
-    async def waits_for(self, words: str, selector: str = "main") -> None:
+    async def wait_for_text(self, text: str, selector: str = "main") -> None:
         """Load the page again until it has these words."""
 
-        async def has_them() -> bool:
-            return words in (await self.open()).text(selector)
+        async def contains_text() -> bool:
+            return text in (await self.open()).text(selector)
 
-        await until(has_them, PATIENCE_S, f"{words!r} at {self.url}", poll_s=0.05)
+        await until(contains_text, PATIENCE_S, f"{text!r} at {self.url}", poll_s=0.05)
 
     async def sign_in(self, email: str, password: str = PASSWORD) -> Visitor:
         await self.open("/sign-in")
         return await self.submit("sign-in", {"email": email, "password": password})
 
-    async def put_into_cart(self, sku: str, quantity: int = 1) -> Visitor:
+    async def add_to_cart(self, sku: str, quantity: int = 1) -> Visitor:
         await self.open(f"/products/{sku}")
         return await self.submit("add", {"quantity": quantity})
 
     async def buy(self, lines: Mapping[str, int], card: str = "tok_ok") -> Visitor:
         for sku, quantity in lines.items():
-            await self.put_into_cart(sku, quantity)
+            await self.add_to_cart(sku, quantity)
         await self.open("/checkout")
         return await self.submit("order", {**ADDRESS, "way": f"sandbox:{card}"})
 

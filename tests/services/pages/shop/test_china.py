@@ -19,7 +19,7 @@ BEIJING = {"name": "收件人", "country": "CN", "region": "北京市", "city": 
 PHONE = {"phone": "13800138000"}
 
 
-async def test_the_district_reaches_each_document_and_is_stored_encrypted(
+async def test_district_appears_on_every_document_and_is_stored_encrypted(
     store: kvstore.Client, tmp_path: Path
 ) -> None:
     outbox = Outbox()
@@ -33,17 +33,17 @@ async def test_the_district_reaches_each_document_and_is_stored_encrypted(
         customer = await (await pages.customer()).open("/account/addresses?lang=zh")
         await customer.submit("add", {"country": "CN", "then": "update"})
         assert customer.text("[name=region]").startswith("– 安徽省 澳门 北京市 重庆市")
-        assert {one["name"] for one in customer.page.select("#add [required]")} == {*BEIJING, "phone"}
+        assert {field["name"] for field in customer.page.select("#add [required]")} == {*BEIJING, "phone"}
         for phone in ("", "1380013", "21234567"):  # the last is a Hong Kong number without +852
             await customer.submit("add", {**BEIJING, "district": "朝阳区", "phone": phone}, 422)
-            assert [one["name"] for one in customer.page.select("[aria-invalid]")] == ["phone"]
+            assert [field["name"] for field in customer.page.select("[aria-invalid]")] == ["phone"]
         printed = "北京市朝阳区 建国路1号 收件人 中国"
         assert (await customer.submit("add", PHONE)).text("address") == f"{printed} +86 138 0013 8000"
 
-        await (await customer.put_into_cart("cup")).open("/checkout")
+        await (await customer.add_to_cart("cup")).open("/checkout")
         billing = {f"billing_{name}": value for name, value in {**BEIJING, "district": "海淀区"}.items()}
         await customer.submit("order", {**billing, "has_billing": "on"})
-        await customer.waits_for("¥88.00", "#documents")
+        await customer.wait_for_text("¥88.00", "#documents")
         assert printed in customer.text("#ship-to")
         assert printed in " ".join((await outbox.next("order-paid")).text.split())
         await admin.open(f"/staff/packing/slips?order={customer.url.name}")
@@ -54,20 +54,22 @@ async def test_the_district_reaches_each_document_and_is_stored_encrypted(
         await (await customer.open("/account/data")).submit("export")
         assert customer.html.count('"district": "朝阳区"') == 2  # in the address book, and in the order
         for prefix in (b"orders/", b"users/"):
-            assert not [one.key async for one in store.scan(prefix=prefix) if "朝阳区".encode() in one.value]
+            assert not [record.key async for record in store.scan(prefix=prefix) if "朝阳区".encode() in record.value]
 
 
-async def test_the_checkout_asks_for_the_phone_of_an_old_address(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_checkout_requires_phone_missing_from_saved_address(
+    pages: Pages, monkeypatch: pytest.MonkeyPatch
+) -> None:
     customer = await (await pages.customer()).open("/account/addresses")
-    with monkeypatch.context() as before_the_rule:
-        before_the_rule.setattr(addresses, "PHONE_REQUIRED_COUNTRIES", ())
-        before_the_rule.setattr(addresses, "_country_rules", addresses._country_rules.__wrapped__)
+    with monkeypatch.context() as patch:
+        patch.setattr(addresses, "PHONE_REQUIRED_COUNTRIES", ())
+        patch.setattr(addresses, "_country_rules", addresses._country_rules.__wrapped__)
         await customer.submit("add", {**BEIJING, "region": "北京", "postal_code": "100020"})
     await customer.open(str(customer.page.select("li.card a")[0]["href"]))
     assert customer.fields("save")["region"] == "北京"
-    await (await customer.put_into_cart("cup")).open("/checkout")
+    await (await customer.add_to_cart("cup")).open("/checkout")
     await customer.submit("order", status=422)
-    assert [one["name"] for one in customer.page.select("[aria-invalid]")] == ["phone"]
+    assert [field["name"] for field in customer.page.select("[aria-invalid]")] == ["phone"]
     assert "建国路1号" in (await customer.submit("order", {**PHONE, "region": "北京市"})).text("#ship-to")
 
 
@@ -81,7 +83,7 @@ async def test_the_checkout_asks_for_the_phone_of_an_old_address(pages: Pages, m
         ("吉林省", "吉林市", "吉林省吉林市"),
     ],
 )
-def test_only_a_city_that_is_its_own_province_is_printed_once(region: str, city: str, printed: str) -> None:
+def test_city_that_is_its_own_province_is_printed_once(region: str, city: str, printed: str) -> None:
     assert address_lines(PostalAddress("", "", "", "", city, region, "CN", ""), "", is_latin=False) == [printed]
 
 
@@ -89,6 +91,6 @@ def test_only_a_city_that_is_its_own_province_is_printed_once(region: str, city:
     ("region", "city", "district", "printed"),
     [("北京市", "北京", "北京市", "北京市"), ("广东省", "东莞市", "东莞市", "广东省东莞市")],
 )
-def test_a_district_that_repeats_its_city_is_left_out(region: str, city: str, district: str, printed: str) -> None:
+def test_district_that_repeats_its_city_is_omitted(region: str, city: str, district: str, printed: str) -> None:
     address = PostalAddress("", "", "", "", city, region, "CN", "", district=district)
     assert address_lines(address, "", is_latin=False) == [printed]

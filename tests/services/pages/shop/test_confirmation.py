@@ -18,7 +18,7 @@ from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
 
 
-async def test_the_confirmation_has_address_seller_terms_and_invoice(store: kvstore.Client, tmp_path: Path) -> None:
+async def test_confirmation_includes_address_seller_terms_and_invoice(store: kvstore.Client, tmp_path: Path) -> None:
     async def follow_document_link(count: int) -> EmailMessage:
         async def is_ready() -> bool:
             return len(server.mails) == len(await paid.get(f"{path}/documents", paid.staff)) == count
@@ -44,8 +44,8 @@ async def test_the_confirmation_has_address_seller_terms_and_invoice(store: kvst
         message = await follow_document_link(1)
         assert "Invoice" in guest.text("#document")
         text = message.get_body(("plain",)).get_content()
-        assert all(words in text for words in ("Jackpot", "12345 Town", "Germany", INVOICING["vat_id"]))
-        files = [(one.get_filename(), one.get_content().split()) for one in message.iter_attachments()]
+        assert all(expected in text for expected in ("Jackpot", "12345 Town", "Germany", INVOICING["vat_id"]))
+        files = [(part.get_filename(), part.get_content().split()) for part in message.iter_attachments()]
         assert files == [("terms.txt", ["条款", "--=_file"])]
 
         await paid.did(paid.staff, f"{path}/refunds", {"amount": 500, "reason": "late"})

@@ -10,7 +10,7 @@ from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS
 
 
-def test_which_addresses_get_the_hint() -> None:
+def test_missing_house_number_is_detected() -> None:
     for line2 in ("", "12. OG", "2nd floor", "Wohnung 3"):
         assert lacks_house_number("DE", "Hauptstraße", line2)
     for address in (("DE", "Weg 1", ""), ("DE", "Weg", "12a"), ("DE", "", ""), ("IE", "Mill", ""), ("CN", "一号", "")):
@@ -18,25 +18,25 @@ def test_which_addresses_get_the_hint() -> None:
     assert validate_address(AddressInput(**ADDRESS | {"line1": "Mill"})).line1 == "Mill"  # the API accepts it
 
 
-async def test_a_buyer_overrides_the_hint_without_retyping_or_queuing_again(pages: Pages) -> None:
-    guest = await (await (await pages.guest()).put_into_cart("cup")).open("/checkout")
-    typed = ADDRESS | {"line1": "The Mill"}
-    typed |= {f"billing_{name}": value for name, value in typed.items()}
-    typed |= {"has_billing": "on", "email": "zoe@example.com", "note": "Ring twice"}
+async def test_buyer_overrides_hint_without_retyping_or_queuing_again(pages: Pages) -> None:
+    guest = await (await (await pages.guest()).add_to_cart("cup")).open("/checkout")
+    values = ADDRESS | {"line1": "The Mill"}
+    values |= {f"billing_{name}": value for name, value in values.items()}
+    values |= {"has_billing": "on", "email": "zoe@example.com", "note": "Ring twice"}
     assert "house number" not in guest.text()
     with pytest.MonkeyPatch.context() as patch:
         patch.delattr(WaitingRoom, "enter_new_cart")  # only called if the buyer has lost the checkout pass
-        await guest.submit("order", typed, 422)
+        await guest.submit("order", values, 422)
         assert "house number" in guest.text("#order-line1-says")
         await guest.submit("order", {"no_house_number": "on"}, 422)
-        assert typed.items() <= guest.fields("order").items()
+        assert values.items() <= guest.fields("order").items()
         await guest.submit("order", {"billing_no_house_number": "on"})
     assert "The Mill" in guest.text("#ship-to")
 
 
-async def test_a_saved_address_is_confirmed_only_once(pages: Pages) -> None:
+async def test_saved_address_is_confirmed_only_once(pages: Pages) -> None:
     customer = await (await pages.customer()).open("/account/addresses")
     await customer.submit("add", ADDRESS | {"line1": "The Mill"}, 422)
     await customer.submit("add", {"no_house_number": "on"})
-    await (await (await customer.put_into_cart("cup")).open("/checkout")).submit("order")
+    await (await (await customer.add_to_cart("cup")).open("/checkout")).submit("order")
     assert "The Mill" in customer.text("#ship-to")

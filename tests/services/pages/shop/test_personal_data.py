@@ -28,17 +28,17 @@ from tests.support.shop.paid_shop import ADDRESS
 from tests.support.shop.shop import PASSWORD
 
 __all__ = ["endpoints"]
-MARK = "call-0171"
+MARKER = "call-0171"
 CUP = [{"sku": "cup", "quantity": 1}]
 
 
-def test_each_text_of_a_command_on_an_order_has_a_name_that_is_encrypted(endpoints: dict[str, Endpoint]) -> None:
+def test_every_free_text_field_of_order_commands_is_encrypted(endpoints: dict[str, Endpoint]) -> None:
     """If this fails for a new free-text field, add the field to `FREE_TEXT_FIELDS` and to the next test."""
     names = {
         field.name
-        for one in endpoints.values()
-        if one.path.startswith("/v1/orders/{id}/") and one.body not in (None, AddressInput)
-        for field in msgspec.structs.fields(one.body)
+        for endpoint in endpoints.values()
+        if endpoint.path.startswith("/v1/orders/{id}/") and endpoint.body not in (None, AddressInput)
+        for field in msgspec.structs.fields(endpoint.body)
         if "pattern=" in str(field.type) and "tuple" not in str(field.type)
     }
     names.remove("metadata")  # encrypted as a whole; see test_metadata_and_note.py
@@ -48,29 +48,29 @@ def test_each_text_of_a_command_on_an_order_has_a_name_that_is_encrypted(endpoin
     }
 
 
-async def test_typed_texts_are_exported_encrypted_and_erased(pages: Pages) -> None:
-    paid, admin, typed = pages.paid, await pages.staff(Role.ADMIN), list[str]()
+async def test_free_text_is_encrypted_exported_and_erased(pages: Pages) -> None:
+    paid, admin, sent_texts = pages.paid, await pages.staff(Role.ADMIN), list[str]()
     buyer = paid.buyer = await paid.shop.register()
 
-    async def send(order: dict[str, Any], path: str, *texts: str, **body: Any) -> None:
-        typed.extend(f'{MARK} "{len(typed) + place}" 茶' for place in range(len(texts)))
-        body |= dict(zip(texts, typed[len(typed) - len(texts) :], strict=True))
+    async def send(order: dict[str, Any], path: str, *text_fields: str, **body: Any) -> None:
+        sent_texts.extend(f'{MARKER} "{len(sent_texts) + index}" 茶' for index in range(len(text_fields)))
+        body |= dict(zip(text_fields, sent_texts[len(sent_texts) - len(text_fields) :], strict=True))
         headers = paid.staff.once() | {"If-Match": "*"}
         for _ in range(2):  # the second response is an idempotent replay
             response = await paid.shop.orders.post(
                 f"/v1/orders/{order['id']}/{path}", json=body or None, headers=headers
             )
-            shown = await response.text()
-            assert (response.status < 300, "u0001" in shown) == (True, False), shown
+            response_text = await response.text()
+            assert (response.status < 300, "u0001" in response_text) == (True, False), response_text
 
     cancelled = await paid.placed({"pot": 1})
     await send(cancelled, "cancel", "reason")
-    order = await paid.placed({"cup": 6}, ADDRESS | {"line2": MARK})
+    order = await paid.placed({"cup": 6}, ADDRESS | {"line2": MARKER})
     await paid.did(buyer, f"/v1/orders/{order['id']}/payments", {"provider": "bank_transfer"})
     await paid.payment_becomes(order, "requires_action")
     await send(order, "payments/1/mark-paid", "reference", amount=order["total"])
     await send(order, "notes", "text")
-    await send(order, "ship-to", **ADDRESS | {"line2": MARK})
+    await send(order, "ship-to", **ADDRESS | {"line2": MARKER})
     await send(order, "shipments", "carrier", "tracking", lines=[{"sku": "cup", "quantity": 4}])
     await send(order, "shipments/1/lose", "reason", lines=CUP)
     await send(order, "shipments/1/deliver")
@@ -85,13 +85,13 @@ async def test_typed_texts_are_exported_encrypted_and_erased(pages: Pages) -> No
     await send(order, "returns", "reason", lines=CUP)
     await send(order, "returns/2/approve", "note")
 
-    stored = b"\n".join([one.key + one.value async for one in pages.store.scan(prefix=b"")])
-    assert MARK.encode() not in stored
+    stored = b"\n".join([record.key + record.value async for record in pages.store.scan(prefix=b"")])
+    assert MARKER.encode() not in stored
     # Some are stored more than once.
-    assert (await decrypt_strings(pages.store, stored)).count(MARK.encode()) > len(typed)
+    assert (await decrypt_strings(pages.store, stored)).count(MARKER.encode()) > len(sent_texts)
     await (await admin.open(f"/staff/customers/{buyer.id}")).submit("export")
     exported = json.dumps(json.loads(admin.html), ensure_ascii=False)
-    assert [text for text in [*typed, MARK] if json.dumps(text, ensure_ascii=False) not in exported] == []
+    assert [text for text in [*sent_texts, MARKER] if json.dumps(text, ensure_ascii=False) not in exported] == []
     assert (
         await paid.shop.orders.get(f"/v1/order-exports?user_id={buyer.id}", headers=paid.staff.headers)
     ).status == 403
@@ -106,78 +106,78 @@ async def test_typed_texts_are_exported_encrypted_and_erased(pages: Pages) -> No
 
     await until(is_done, PATIENCE_S, "the orders to be erased", poll_s=0.02)
     await send(order, "returns/2/close", "note")  # text entered after erasure
-    stored = b"\n".join([one.value async for one in pages.store.scan(prefix=b"")])
-    assert MARK.encode() not in await decrypt_strings(pages.store, stored)
+    stored = b"\n".join([record.value async for record in pages.store.scan(prefix=b"")])
+    assert MARKER.encode() not in await decrypt_strings(pages.store, stored)
     async for response in pages.store.scan(prefix=responses_prefix(Service.ORDERS)):
         body = json.dumps(json.loads(response.value).get("body", {})).encode()
-        assert MARK.encode() not in await personal_data(pages.store, Service.ORDERS).open_json(body)
-    assert MARK not in json.dumps(await paid.get(f"/v1/order-exports?user_id={buyer.id}", await paid.shop.admin()))
+        assert MARKER.encode() not in await personal_data(pages.store, Service.ORDERS).open_json(body)
+    assert MARKER not in json.dumps(await paid.get(f"/v1/order-exports?user_id={buyer.id}", await paid.shop.admin()))
     log = await paid.shop.users.get(
         f"/v1/audit?user={buyer.id}", headers=(await paid.shop.register(Role.ADMIN)).at_users
     )
-    by_admin = {one["action"] for one in (await log.json())["data"] if one["actor"] != buyer.id}
-    assert by_admin == {"exported", "erased"}
+    admin_actions = {entry["action"] for entry in (await log.json())["data"] if entry["actor"] != buyer.id}
+    assert admin_actions == {"exported", "erased"}
 
 
-async def test_an_admin_exports_and_erases_a_guest(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_admin_can_export_and_erase_a_guest(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("services.orders.privacy.export._ADDRESSES_PER_SCAN", 1)
     admin, paths = await pages.staff(Role.ADMIN), list[str]()
     for email, is_cancelled in (("Ada@example.com", True), ("bob@example.com", True), ("ada@example.com", False)):
-        guest = await (await (await pages.guest()).put_into_cart("cup")).open("/checkout")
+        guest = await (await (await pages.guest()).add_to_cart("cup")).open("/checkout")
         await guest.submit("order", {**TYPED_ADDRESS, "email": email, "way": "sandbox:tok_ok"})
-        await guest.waits_for("Paid €12.50", "#sums")
+        await guest.wait_for_text("Paid €12.50", "#sums")
         paths.append(guest.url.path)
         if is_cancelled:
-            await guest.submit("cancel", {"reason": MARK})
-            await guest.waits_for("Order cancelled")
+            await guest.submit("cancel", {"reason": MARKER})
+            await guest.wait_for_text("Order cancelled")
 
-    async def reasons(email: str) -> list[str | None]:
+    async def exported_reasons(email: str) -> list[str | None]:
         await (await admin.open("/staff/customers")).submit("export-guest", {"email": email})
-        return [one["order"]["cancel_reason"] for one in json.loads(admin.html)["orders"]]
+        return [entry["order"]["cancel_reason"] for entry in json.loads(admin.html)["orders"]]
 
-    assert await reasons("ADA@example.com") == [MARK, None]
+    assert await exported_reasons("ADA@example.com") == [MARKER, None]
     assert "guest-orders.json" in (admin.headers or {})["Content-Disposition"]
     await admin.open("/staff/customers")
     await admin.submit("erase-guest", {"email": "ada@example.com", "password": "x"}, 403)
-    assert await reasons("ada@example.com") == [MARK, None]
+    assert await exported_reasons("ada@example.com") == [MARKER, None]
     await admin.open("/staff/customers")
     await admin.submit("erase-guest", {"email": "ada@example.com", "password": PASSWORD})
     assert len((await pages.store.range(prefix=ERASED_ORDERS)).records) == 2
     assert "personal data erased: 1. Still open or awaiting a refund: 1." in admin.text()
-    assert (await pages.paid.say(pages.paid.staff, f"/v1{paths[0]}/notes", {"text": MARK})).status == 409
-    assert (await reasons("ada@example.com"), await reasons("bob@example.com")) == ([None], [MARK])
+    assert (await pages.paid.say(pages.paid.staff, f"/v1{paths[0]}/notes", {"text": MARKER})).status == 409
+    assert (await exported_reasons("ada@example.com"), await exported_reasons("bob@example.com")) == ([None], [MARKER])
 
 
-async def test_a_guest_is_told_how_long_the_proof_stays_and_only_admins_open_it(pages: Pages) -> None:
+async def test_proof_of_delivery_survives_erasure_and_shows_its_expiry(pages: Pages) -> None:
     guest, admin = (
-        await (await (await pages.guest()).put_into_cart("cup")).open("/checkout"),
+        await (await (await pages.guest()).add_to_cart("cup")).open("/checkout"),
         await pages.staff(Role.ADMIN),
     )
     await guest.submit("order", {**TYPED_ADDRESS, "email": "ada@example.com", "way": "sandbox:tok_ok"})
-    await guest.waits_for("Paid €12.50", "#sums")
+    await guest.wait_for_text("Paid €12.50", "#sums")
     path, paid = guest.url.path, pages.paid
-    await paid.did(paid.staff, f"/v1{path}/shipments", {"lines": CUP, "carrier": "Post", "tracking": MARK})
+    await paid.did(paid.staff, f"/v1{path}/shipments", {"lines": CUP, "carrier": "Post", "tracking": MARKER})
     await paid.did(paid.staff, f"/v1{path}/shipments/1/deliver")
     assert "deleted 180 days after delivery" in (await guest.open(path)).html
     await guest.submit("erase")
     for page in (guest, await admin.open(f"/staff{path}")):
-        assert ("They will be deleted on" in page.text(), MARK in page.html, "ada@" in page.html) == (
+        assert ("They will be deleted on" in page.text(), MARKER in page.html, "ada@" in page.html) == (
             True,
             False,
             False,
         )
-    assert f"Post · {MARK}" in (await admin.open(f"/staff{path}/proof")).text()
+    assert f"Post · {MARKER}" in (await admin.open(f"/staff{path}/proof")).text()
 
 
-async def test_a_guest_is_not_erased_before_a_refund_by_transfer_is_sent(pages: Pages) -> None:
-    guest, staff = await (await (await pages.guest()).put_into_cart("cup")).open("/checkout"), await pages.staff()
+async def test_guest_cannot_be_erased_until_manual_refund_is_sent(pages: Pages) -> None:
+    guest, staff = await (await (await pages.guest()).add_to_cart("cup")).open("/checkout"), await pages.staff()
     await guest.submit("order", {**TYPED_ADDRESS, "email": "ada@example.com", "way": "bank_transfer"})
     path = guest.url.path
-    await guest.waits_for("IBAN")
+    await guest.wait_for_text("IBAN")
     await guest.submit("cancel")
-    await guest.waits_for("Order cancelled")
+    await guest.wait_for_text("Order cancelled")
     await (await staff.open(f"/staff{path}")).submit("mark-paid-1", {"reference": "statement 7"})
-    await staff.waits_for("Refund the customer manually")
+    await staff.wait_for_text("Refund the customer manually")
     assert "Not sent yet" in staff.text("#grant-1")
     assert "Refund 1 · Not sent yet" in staff.text("#story")
     assert "Processing" not in staff.text("#story")
@@ -189,13 +189,13 @@ async def test_a_guest_is_not_erased_before_a_refund_by_transfer_is_sent(pages: 
 
 
 @pytest.mark.parametrize("is_verified", [True, False])
-async def test_an_account_has_the_guests_orders_of_its_verified_email(pages: Pages, is_verified: bool) -> None:
+async def test_account_data_includes_guest_orders_only_if_email_is_verified(pages: Pages, is_verified: bool) -> None:
     admin, email = await pages.staff(Role.ADMIN), "ada@example.com"
-    guest = await (await (await pages.guest()).put_into_cart("cup")).open("/checkout")
+    guest = await (await (await pages.guest()).add_to_cart("cup")).open("/checkout")
     await guest.submit("order", {**TYPED_ADDRESS, "email": email, "way": "sandbox:tok_ok"})
-    await guest.waits_for("Paid €12.50", "#sums")
-    await guest.submit("cancel", {"reason": MARK})
-    await guest.waits_for("Order cancelled")
+    await guest.wait_for_text("Paid €12.50", "#sums")
+    await guest.submit("cancel", {"reason": MARKER})
+    await guest.wait_for_text("Order cancelled")
     ada = await (await pages.customer(email)).open("/account/settings")
     user_id, personal = (
         int(ada.fields("profile")["author"].partition(":")[2]),
@@ -207,7 +207,7 @@ async def test_an_account_has_the_guests_orders_of_its_verified_email(pages: Pag
     await pages.store.put(stored.key, await personal.encode(user, user_id))
 
     await (await admin.open(f"/staff/customers/{user_id}")).submit("export")
-    assert (MARK in admin.html) == is_verified
+    assert (MARKER in admin.html) == is_verified
     await (await admin.open()).submit("erase", {"password": PASSWORD})
     await (await admin.open("/staff/customers")).submit("export-guest", {"email": email})
-    assert (MARK in admin.html) != is_verified
+    assert (MARKER in admin.html) != is_verified

@@ -13,16 +13,16 @@ from services.orders.catalogue.search.index import SearchIndex
 from services.pages.presentation import product_list
 from tests.services.orders.catalogue.test_product_search import add, seed_catalogue
 from tests.services.pages.conftest import Pages
-from tests.services.pages.staff.test_products import follow
+from tests.services.pages.staff.test_products import follow_link
 
 
-async def test_search_count_order_and_prices(
+async def test_product_lists_can_be_searched_sorted_and_filtered(
     pages: Pages, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ids = await seed_catalogue(store)
     guest = await (await pages.guest()).open("/?q=hoodies")
     assert guest.text("#count, .products") == "1 product Hoodie from €40.00 Regular price €50.00 −20%"
-    assert (await follow(guest, ".products a")).text("h1") == "Hoodie"
+    assert (await follow_link(guest, ".products a")).text("h1") == "Hoodie"
 
     await add(Catalogue(store), "Handspade", VariantInput(sku="h", price=100))
     await guest.open("/?q=spade&sort=price")
@@ -31,18 +31,18 @@ async def test_search_count_order_and_prices(
     assert "Handspade" not in (await guest.open("/")).text("#newest")
 
     monkeypatch.setattr(product_list, "PRODUCTS_PER_PAGE", 1)
-    await follow(await guest.open("/?sort=-price"), ".menu a", "Home")
+    await follow_link(await guest.open("/?sort=-price"), ".menu a", "Home")
     assert guest.text("h1, #count, .products") == "Home 2 products Spade $15.00 Sold out"
     assert guest.text(".menu .depth-1") == "Garden Kitchen"
-    assert (await follow(guest, "[rel=next]")).text(".products .name") == "Cup"
+    assert (await follow_link(guest, "[rel=next]")).text(".products .name") == "Cup"
     assert not guest.page.select("[rel=next]")
 
     await guest.open("/?currency=EUR&min_price=44,5&max_price=much")
     assert guest.text(".products .name, #wrong-price") == "Enter a price such as 12.50. Hoodie"
-    assert [one["value"] for one in guest.page.select("[aria-invalid]")] == ["much"]
+    assert [field["value"] for field in guest.page.select("[aria-invalid]")] == ["much"]
     assert (await guest.open(f"/?currency=EUR&min_price=44,5&max_price={'9' * 20}")).text(".products .name") == "Hoodie"
     await guest.open(f"/?q=hoodie&category={ids['Home']}")
-    assert (await follow(guest, "#results a", "Search in all")).text("#count") == "1 product"
+    assert (await follow_link(guest, "#results a", "Search in all")).text("#count") == "1 product"
     assert (await guest.open("/?category=5")).status == 404
 
     staff = await (await pages.staff()).open("/staff/products?q=hoodie+xs")
@@ -50,7 +50,7 @@ async def test_search_count_order_and_prices(
     assert (await staff.open(f"/staff/products?show=sold_out&category={ids['Home']}")).text("tbody a") == "Spade"
 
 
-async def test_customers_can_search_while_the_index_is_filled(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_search_works_while_the_index_is_being_built(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SearchIndex, "unanalysed", property(lambda _: BitMap([99])), raising=False)
     monkeypatch.setattr(search, "_PARTIAL_AFTER_S", 0)
     guest = await (await pages.guest()).open("/?q=cup")

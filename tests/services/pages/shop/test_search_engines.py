@@ -32,29 +32,29 @@ ID,Type,SKU,Name,Published,Regular price,Categories
 """
 
 
-async def change(pages: Pages, sku: str, **fields: Any) -> None:
+async def update_product(pages: Pages, sku: str, **fields: Any) -> None:
     catalogue = Catalogue(pages.store)
     before = await catalogue.by_sku(sku)
     assert before is not None
     await catalogue.save(replace(to_input(before.product), **fields), before, None)
 
 
-async def response_to(visitor: Visitor, address: str) -> str:
-    async with visitor.session.get(visitor.url.join(URL(address)), allow_redirects=False) as response:
+async def status_and_location(visitor: Visitor, path: str) -> str:
+    async with visitor.session.get(visitor.url.join(URL(path)), allow_redirects=False) as response:
         assert response.status == 200 or response.headers["Cache-Control"] == "no-store"
         return f"{response.status} {URL(response.headers.get('Location', '')).human_repr()}".strip()
 
 
 def read_head(visitor: Visitor) -> tuple[dict[Any, Any], Any]:
-    tags = {one.get("property") or one["name"]: one["content"] for one in visitor.page.select("meta[content]")}
-    assert [one["href"] for one in visitor.page.select("[rel=canonical]")] == [tags["og:url"]]
+    tags = {meta.get("property") or meta["name"]: meta["content"] for meta in visitor.page.select("meta[content]")}
+    assert [link["href"] for link in visitor.page.select("[rel=canonical]")] == [tags["og:url"]]
     (script,) = visitor.page.select("script:not(#page-script)")
     return tags, json.loads(script.get_text())
 
 
-async def test_tags_have_price_and_stock_and_neither_a_text_nor_a_host_breaks_in(pages: Pages) -> None:
+async def test_metadata_includes_price_and_stock_and_resists_injection(pages: Pages) -> None:
     ids = await seed_catalogue(pages.store)
-    await change(
+    await update_product(
         pages, "s", name=HOSTILE, brand=HOSTILE, currency="KRW", description='<p>"A"</p><p>&lt;/script&gt;</p>'
     )
     await pages.serve(public_url=ORIGIN)
@@ -68,42 +68,42 @@ async def test_tags_have_price_and_stock_and_neither_a_text_nor_a_host_breaks_in
     assert (tags["og:url"], data["offers"]["price"]) == (f"{ORIGIN}/products/hoodie", "45.00")
     tags, data = read_head(await guest.open(f"/?category={ids['Home']}&sort=price"))
     assert (tags["description"], tags["og:url"]) == (f"Home · Cup · {HOSTILE}", f"{ORIGIN}/?category={ids['Home']}")
-    cup, spade = (one["item"] for one in data["itemListElement"])
+    cup, spade = (element["item"] for element in data["itemListElement"])
     assert (cup["offers"]["lowPrice"], cup["offers"]["availability"]) == ("5.00", "https://schema.org/InStock")
     assert spade["name"] == HOSTILE
 
 
-async def test_the_summary_reads_only_the_start_of_a_description_and_cuts_no_tag(pages: Pages) -> None:
+async def test_meta_description_is_truncated_without_splitting_a_tag(pages: Pages) -> None:
     link = f'<a href="https://shop.example/{"x" * 1500}">link</a> '
-    await change(pages, "cup", description=link * 20)
+    await update_product(pages, "cup", description=link * 20)
     tags, _ = read_head(await (await pages.guest()).open("/products/a-cup"))
     assert tags["description"] == "link link"
 
 
-async def test_the_sitemap_has_each_product_for_sale_once(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def listed(path: str) -> list[str]:
+async def test_sitemap_lists_each_active_product_once(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def sitemap_paths(path: str) -> list[str]:
         return re.findall(f"<loc>{ORIGIN}(.*)</loc>", (await guest.open(path)).html)
 
     monkeypatch.setattr(search, "_SITEMAP_PART_SIZE", 3)
     ids = await seed_catalogue(pages.store)
-    await change(pages, "pot", handle="<&>")
+    await update_product(pages, "pot", handle="<&>")
     await pages.serve(public_url=ORIGIN)
     guest = await pages.guest()
     assert f"Sitemap: {ORIGIN}/sitemap.xml\n" in (await guest.open("/robots.txt")).html
-    texts, categories, *parts = [await listed(path) for path in await listed("/sitemap.xml")]
+    texts, categories, *parts = [await sitemap_paths(path) for path in await sitemap_paths("/sitemap.xml")]
     assert "/terms" in texts
     assert set(categories) == {
         "/",
         "/products",
         "/shipping-and-payment",
-        *(f"/?category={one}" for one in ids.values()),
+        *(f"/?category={category_id}" for category_id in ids.values()),
     }
     handles = [[path.removeprefix("/products/") for path in part] for part in parts]
     assert handles == [["a-cup", "%3C%26%3E", "cup"], ["spade", "%C3%A9clair-recipe"], ["hoodie"]]
-    assert [await response_to(guest, f"/sitemaps/{part}.xml") for part in ("0", "01", "4")] == ["404"] * 3
+    assert [await status_and_location(guest, f"/sitemaps/{part}.xml") for part in ("0", "01", "4")] == ["404"] * 3
 
 
-async def test_former_addresses_lead_to_the_product_in_one_step(pages: Pages) -> None:
+async def test_former_handles_redirect_to_the_product_in_one_hop(pages: Pages) -> None:
     guest = await pages.guest()
     for sku, fields, expected in (
         ("cup", {"handle": "b"}, ["301 /products/b", "200"]),
@@ -113,50 +113,50 @@ async def test_former_addresses_lead_to_the_product_in_one_step(pages: Pages) ->
         ("pot", {"handle": "d"}, ["200", "301 /products/d"]),
         ("pot", {"is_active": False}, ["200", "404"]),
     ):
-        await change(pages, sku, **fields)
-        assert [await response_to(guest, f"/products/{handle}") for handle in ("a-cup", "b")] == expected
-    assert await response_to(await pages.customer(), "/products/c?sku=cup") == "301 /products/a-cup?sku=cup"
+        await update_product(pages, sku, **fields)
+        assert [await status_and_location(guest, f"/products/{handle}") for handle in ("a-cup", "b")] == expected
+    assert await status_and_location(await pages.customer(), "/products/c?sku=cup") == "301 /products/a-cup?sku=cup"
     assert "product_handle" not in (await audit(pages.store)).counts
 
 
-async def test_the_addresses_of_shopify_and_woocommerce_lead_to_ours(pages: Pages) -> None:
+async def test_shopify_and_woocommerce_urls_are_redirected(pages: Pages) -> None:
     await run_import(pages.store, WOOCOMMERCE)
-    await change(pages, "a", name="Oats", handle="oats")
+    await update_product(pages, "a", name="Oats", handle="oats")
     tree = (await pages.paid.get("/v1/categories"))["data"]
-    category = {"/".join(one["path"]): f"301 /?category={one['id']}" for one in tree}
+    category_redirects = {"/".join(node["path"]): f"301 /?category={node['id']}" for node in tree}
     expected = {
         "/product/musli-15-kg/": "301 /products/oats",
         "/produkt/muesli-15-kg": "301 /products/oats",
         "/shop/men/shirts/mens-t-shirt/": "301 /products/mens-t-shirt",
         f"/product/【新】{'茶' * 19}/": f"301 /products/新-{'茶' * 30}",
         "/product/secret-cafe/": "302 /?q=secret cafe",
-        "/product-category/kueche-bad/page/2/": category["Küche & Bad"],
-        "/product-category/women/shirts/": category["Women/Shirts"],
-        "/product-category/men/shirts-men/": category["Men/Shirts"],
+        "/product-category/kueche-bad/page/2/": category_redirects["Küche & Bad"],
+        "/product-category/women/shirts/": category_redirects["Women/Shirts"],
+        "/product-category/men/shirts-men/": category_redirects["Men/Shirts"],
         "/shop/page/3/": "301 /products",
         "/products/a-cup?variant=1": "200",
         "/products/a-cup/": "301 /products/a-cup",
         "/en-gb/collections/all/products/a-cup": "301 /products/a-cup",
         "/es-419/products/a-cup": "301 /products/a-cup",
         "/index.php/product/a-cup/": "301 /products/a-cup",
-        "/collections/茶具/red": category["茶具"],
+        "/collections/茶具/red": category_redirects["茶具"],
         "/collections/all": "301 /products",
         "/collections/all/red": "301 /products",
         "/zh-hans/product/rug-2x3-for-5e/": "301 /products/rug-2-3-for-5",
-        "/collections/tea-coffee": category["Tea+Coffee"],
-        "/product-category/Women/Shirts/": category["Women/Shirts"],
-        "/shop/women/shirts/": category["Women/Shirts"],
+        "/collections/tea-coffee": category_redirects["Tea+Coffee"],
+        "/product-category/Women/Shirts/": category_redirects["Women/Shirts"],
+        "/shop/women/shirts/": category_redirects["Women/Shirts"],
         "/product/shirts/": "302 /?q=shirts",
         "/collections/summer-sale": "302 /?q=summer sale",
     }
     guest = await pages.guest()
-    assert {address: await response_to(guest, address) for address in expected} == expected
+    assert {path: await status_and_location(guest, path) for path in expected} == expected
     for slug in ("%ff", "%0d%0aA:b", "%2F%2Fevil.example", "%00", "a%20b"):
         for base in ("product", "collections"):
-            assert (await response_to(guest, f"/{base}/{slug}")).startswith("302 /?q=")
+            assert (await status_and_location(guest, f"/{base}/{slug}")).startswith("302 /?q=")
 
 
-async def test_the_owner_adds_a_page_that_old_addresses_lead_to(pages: Pages) -> None:
+async def test_custom_page_is_sanitised_linked_and_reachable_by_old_urls(pages: Pages) -> None:
     admin = await (await pages.staff(Role.ADMIN)).open("/staff/setup")
     await admin.submit("new-page", {"title": "Über <uns>"})
     text = '<h2>Us</h2><ol start="3"><li><a href="/terms" onclick="x()">Terms</a></ol><script>x()</script><form>'
@@ -167,12 +167,16 @@ async def test_the_owner_adds_a_page_that_old_addresses_lead_to(pages: Pages) ->
     assert "x()" not in guest.html
     assert guest.page.select("article form") == []
     assert "/pages/uber-uns<" in (await guest.open("/sitemaps/pages.xml")).html
-    moved = {"/de/pages/uber-uns": "301 /pages/uber-uns", "/policies/refund-policy": "301 /returns", "/pages/no": "404"}
-    assert {path: await response_to(guest, path) for path in moved} == moved
+    redirects = {
+        "/de/pages/uber-uns": "301 /pages/uber-uns",
+        "/policies/refund-policy": "301 /returns",
+        "/pages/no": "404",
+    }
+    assert {path: await status_and_location(guest, path) for path in redirects} == redirects
     await admin.open("/staff/setup/uber-uns/en")
     link = f'<a href="/{"a" * 2000}">'
-    for unusable in ("<span><img src=x></span>", "<p><b>" + "<p>x" * 2501, f"<p>{link}" + "<p>x" * 40):
-        await admin.submit("save", {"text": unusable}, 422)  # after sanitising: empty, too many tags, too long
+    for invalid_html in ("<span><img src=x></span>", "<p><b>" + "<p>x" * 2501, f"<p>{link}" + "<p>x" * 40):
+        await admin.submit("save", {"text": invalid_html}, 422)  # after sanitising: empty, too many tags, too long
     await admin.submit("save", {"text": "<b>Tea Ltd</b>\n1 High Street\nLondon"})
     assert len((await guest.open("/pages/uber-uns")).page.select("article br")) == 2
     await (await admin.open("/staff/setup/uber-uns/en")).submit("save", {"text": ""})

@@ -15,15 +15,15 @@ from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS, Visitor
 from tests.support.shop.shop import problem
 
-IN_BERLIN = {**ADDRESS, "country": "DE", "postal_code": "10115", "city": "Berlin"}
+BERLIN_ADDRESS = {**ADDRESS, "country": "DE", "postal_code": "10115", "city": "Berlin"}
 
 
-def choices(visitor: Visitor) -> list[str]:
-    return [str(one["value"]) for one in visitor.page.select("[name=shipping_method]")]
+def shipping_methods(visitor: Visitor) -> list[str]:
+    return [str(radio["value"]) for radio in visitor.page.select("[name=shipping_method]")]
 
 
 @pytest.mark.slow
-async def test_a_guest_chooses_express_and_pays_only_what_was_shown(pages: Pages) -> None:
+async def test_guest_is_only_charged_the_shipping_price_shown(pages: Pages) -> None:
     await load_prices(pages.store)
     staff, guest = await pages.staff(), await pages.guest(**{"Accept-Language": "de"})
     assert "Lieferzeit: 2–4 Werktage" in (await guest.open("/products/cup")).text("#delivery-time")
@@ -32,26 +32,28 @@ async def test_a_guest_chooses_express_and_pays_only_what_was_shown(pages: Pages
     assert "Nachnahme" in guest.text("#payment-methods")
     assert "/shipping-and-payment" in (await guest.open("/sitemaps/categories.xml")).html
 
-    await (await guest.put_into_cart("cup")).open("/checkout")
-    await guest.submit("order", {**IN_BERLIN, "email": "ada@example.com", "shipping_method": choices(guest)[1]}, 409)
+    await (await guest.add_to_cart("cup")).open("/checkout")
+    await guest.submit(
+        "order", {**BERLIN_ADDRESS, "email": "ada@example.com", "shipping_method": shipping_methods(guest)[1]}, 409
+    )
     assert "· Express 12,90 €" in guest.text("#sums")
     await (await staff.open("/staff/prices?change=shipping-2")).submit("shipping-2", {"price": "14"})
     assert "· Express 14,00 €" in (await guest.submit("order", status=409)).text("#sums")
     await (await staff.open("?change=shipping-2")).submit("remove-shipping-2")
     assert "nicht mehr verfügbar" in (await guest.submit("order", status=409)).text("#refusal")
-    assert (len(choices(guest)), guest.fields("order")["city"]) == (2, "Berlin")
+    assert (len(shipping_methods(guest)), guest.fields("order")["city"]) == (2, "Berlin")
     assert (await pages.paid.get("/v1/orders", pages.paid.staff))["data"] == []
 
     await staff.submit("add-shipping", {"name": "<b>Kurier", "price": "20", "days_min": 2}, 422)
     await staff.submit("add-shipping", {"days_max": 2, "countries": "CH", "is_pickup": "on"}, 422)
     await staff.submit("add-shipping", {"countries": "DE", "is_pickup": None})
     await guest.submit("order", {"then": "update"})
-    await guest.submit("order", {"shipping_method": choices(guest)[1], "then": "update"})
+    await guest.submit("order", {"shipping_method": shipping_methods(guest)[1], "then": "update"})
     await guest.submit("order")
     await (await staff.open("?change=shipping-6")).submit("remove-shipping-6")
-    await guest.waits_for("32,50 €", "#sums")
+    await guest.wait_for_text("32,50 €", "#sums")
     await staff.open("/staff/packing")
-    await staff.waits_for("<b>Kurier", "#to-pack")
+    await staff.wait_for_text("<b>Kurier", "#to-pack")
     assert (await staff.open(f"/staff{guest.url.path}")).text(
         "#shipping-method"
     ) == "<b>Kurier Delivery time: 2 business days"
@@ -60,50 +62,54 @@ async def test_a_guest_chooses_express_and_pays_only_what_was_shown(pages: Pages
     assert "Versandart: <b>Kurier" in slip
 
 
-async def test_the_export_has_only_what_a_carrier_may_take(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_carrier_export_contains_only_shippable_orders(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     await load_prices(pages.store)
     paid, lines = pages.paid, [{"sku": "cup", "quantity": 1}]
     options = (await paid.did(paid.buyer, "/v1/quote", {"lines": lines}))["shipping_options"]
-    _, express, pickup = (one["id"] for one in options)
+    _, express, pickup = (option["id"] for option in options)
 
-    async def sold(method: str, **address: str) -> dict[str, Any]:
-        body = {"lines": lines, "ship_to": IN_BERLIN | address, "shipping_method": method}
+    async def place_paid_order(method: str, **address: str) -> dict[str, Any]:
+        body = {"lines": lines, "ship_to": BERLIN_ADDRESS | address, "shipping_method": method}
         order = await paid.did(paid.buyer, "/v1/orders?wait=10", body | {"payment": {"token": "tok_ok"}})
         return await paid.becomes(order, payment_status="paid")
 
-    collected = await sold(pickup)
-    await paid.did(paid.staff, f"/v1/orders/{(await sold(express))['id']}/hold")
-    order = await sold(express, name="=1+1", line1="Weg 1;@SUM(A1)", phone="+49 30 123456")
+    pickup_order = await place_paid_order(pickup)
+    await paid.did(paid.staff, f"/v1/orders/{(await place_paid_order(express))['id']}/hold")
+    order = await place_paid_order(express, name="=1+1", line1="Weg 1;@SUM(A1)", phone="+49 30 123456")
     assert order["quote"]["shipping_method"] == {"name": "Express", "days_min": 1, "days_max": 1}
     assert order["quote"]["shipping_surcharge"] == 800
     staff = await (await pages.staff()).open("/staff/packing")
-    await staff.waits_for(order["number"])
-    before = (await pages.store.range(prefix=entries_prefix(Service.ORDERS), count_only=True)).count
+    await staff.wait_for_text(order["number"])
+    audit_count = (await pages.store.range(prefix=entries_prefix(Service.ORDERS), count_only=True)).count
     (row,) = csv.DictReader(io.StringIO((await staff.submit("export")).html.removeprefix("\ufeff")))
     assert (row["order"], row["name"], row["line1"]) == (order["number"], "'=1+1", "Weg 1;'@SUM(A1)")
     assert (row["phone"][:4], row["shipping_method"]) == ("0049", "Express")
-    assert (await pages.store.range(prefix=entries_prefix(Service.ORDERS), count_only=True)).count == before + 1
+    assert (await pages.store.range(prefix=entries_prefix(Service.ORDERS), count_only=True)).count == audit_count + 1
     assert (await paid.shop.orders.get("/v1/shipping-export", headers=paid.buyer.headers)).status == 403
 
     monkeypatch.setattr("services.orders.api.staff.SLIPS_MAX", 1)
     monkeypatch.setattr("services.orders.api.staff.EXPORT_ORDERS_MAX", 1)
     response = await paid.shop.orders.get("/v1/shipping-export", headers=paid.staff.headers)
     assert order["number"] not in await response.text()
-    after = {"starting_after": response.headers["Next-Cursor"]}
+    next_page = {"starting_after": response.headers["Next-Cursor"]}
     monkeypatch.setattr("services.orders.api.staff.EXPORT_ORDERS_MAX", 2)
-    response = await paid.shop.orders.get("/v1/shipping-export", params=after, headers=paid.staff.headers)
+    response = await paid.shop.orders.get("/v1/shipping-export", params=next_page, headers=paid.staff.headers)
     assert order["number"] in await response.text()
 
     monkeypatch.undo()
-    await paid.did(paid.staff, f"/v1/orders/{collected['id']}/shipments", {})
-    page = await staff.open(f"/staff/orders/{collected['id']}")
+    await paid.did(paid.staff, f"/v1/orders/{pickup_order['id']}/shipments", {})
+    page = await staff.open(f"/staff/orders/{pickup_order['id']}")
     for part in ("#state", "#progress", "#shipment-1", "#story"):
         assert "Ready for pickup" in page.text(part)
     assert "carrier" not in page.text("#waits")
 
-    body = {"lines": [{"sku": "cup", "quantity": 2}], "ship_to": IN_BERLIN, "payment": {"provider": "cash_on_delivery"}}
+    body = {
+        "lines": [{"sku": "cup", "quantity": 2}],
+        "ship_to": BERLIN_ADDRESS,
+        "payment": {"provider": "cash_on_delivery"},
+    }
     order = await paid.becomes(await paid.did(paid.buyer, "/v1/orders", body), state="confirmed")
-    await (await staff.open("/staff/packing")).waits_for(order["number"])
+    await (await staff.open("/staff/packing")).wait_for_text(order["number"])
     assert '"29.90","EUR"' in (await staff.submit("export")).html
     await paid.did(paid.staff, f"/v1/orders/{order['id']}/shipments", {"lines": lines})
     response = await paid.shop.orders.get("/v1/shipping-export", headers=paid.staff.headers)
@@ -111,11 +117,11 @@ async def test_the_export_has_only_what_a_carrier_may_take(pages: Pages, monkeyp
 
     # The order must not silently switch to a different delivery time or to pickup.
     rate = {"countries": ["DE"], "currency": "EUR", "price": 1290, "name": "Express", "days_max": 9}
-    for rates, chosen, code in (
+    for rates, selection, code in (
         ([rate], {"shipping_method": express}, "shipping_method_unavailable"),
         ([], {"shipping_method": express}, "shipping_method_unavailable"),
         ([rate | {"is_pickup": True}], {}, "no_shipping_rate"),
     ):
         tables = {"home": "DE", "shipping_rates": rates}
         assert (await paid.shop.orders.put("/v1/price-tables", json=tables, headers=paid.staff.headers)).ok
-        await problem(await paid.say(paid.buyer, "/v1/orders", {"lines": lines, **chosen}), 409, code)
+        await problem(await paid.say(paid.buyer, "/v1/orders", {"lines": lines, **selection}), 409, code)

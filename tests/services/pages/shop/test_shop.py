@@ -15,15 +15,15 @@ from tests.support.shop.many_products import COOKIE_SKUS, stock_all
 from tests.support.shop.shop import PASSWORD
 
 
-async def orders_in(pages: Pages) -> list[dict[str, object]]:
+async def list_orders(pages: Pages) -> list[dict[str, object]]:
     return list((await pages.paid.get("/v1/orders", pages.paid.staff))["data"])
 
 
-async def test_a_guests_cart_survives_the_registration_and_a_declined_card_can_be_replaced(pages: Pages) -> None:
+async def test_guest_keeps_cart_on_registering_and_replaces_declined_card(pages: Pages) -> None:
     guest = await pages.guest()
-    await guest.put_into_cart("cup", 2)
-    await guest.put_into_cart("CUP", 1)
-    await guest.put_into_cart("pot", 6)
+    await guest.add_to_cart("cup", 2)
+    await guest.add_to_cart("CUP", 1)
+    await guest.add_to_cart("pot", 6)
     assert "Not enough stock" in guest.text()
     assert not guest.page.select("[value=checkout]")
     await guest.submit("update", {"remove": "pot", "pieces:cup": 1})
@@ -33,76 +33,76 @@ async def test_a_guests_cart_survives_the_registration_and_a_declined_card_can_b
     assert (guest.url.path, guest.text(".summary .total")) == ("/checkout", "Total €37.50")
 
     await guest.submit("order", {**ADDRESS, "phone": "12", "way": "sandbox:tok_declined"}, 422)
-    assert [one["name"] for one in guest.page.select("[aria-invalid]")] == ["phone"]
+    assert [field["name"] for field in guest.page.select("[aria-invalid]")] == ["phone"]
     await guest.submit("order", {"phone": ""})  # the other fields keep their values
-    await guest.waits_for("The bank declined the card")
+    await guest.wait_for_text("The bank declined the card")
     assert "Action required" in guest.text("#waits")
     await guest.submit("pay", {"way": "sandbox:tok_ok"})
-    await guest.waits_for("being prepared for shipment", "#waits")
+    await guest.wait_for_text("being prepared for shipment", "#waits")
     assert "Zoë O'Neil 12 Bell Yard London WC2A 2JR United Kingdom" in guest.text("#ship-to")
     await guest.submit("cancel", {"reason": ""})
-    await guest.waits_for("Cancelled", "#state")
+    await guest.wait_for_text("Cancelled", "#state")
     assert guest.forms() == {"refill"}
     assert "Your cart is empty" in (await guest.open("/cart")).text()
     assert "12 Bell Yard" in (await guest.open("/account/addresses")).text()
 
 
-async def test_a_double_click_orders_once_and_a_new_price_is_not_charged(pages: Pages) -> None:
-    customer = await (await pages.customer()).put_into_cart("cup")
+async def test_checkout_rejects_changed_price_and_ignores_double_click(pages: Pages) -> None:
+    customer = await (await pages.customer()).add_to_cart("cup")
     await customer.open("/checkout")
     await pages.paid.shop.stock(pages.paid.staff, "cup", 1, price=1500)
     await customer.submit("order", ADDRESS, 409)
     assert "review the new total" in customer.text("[role=alert]")
-    assert await orders_in(pages) == []
+    assert await list_orders(pages) == []
 
     fields, url = customer.fields("order"), customer.url
     await asyncio.gather(*(customer.request("POST", url, data=fields) for _ in range(3)))
     await customer.request("POST", url, data={**fields, "late": "so that only the idempotency key protects"})
-    await customer.waits_for("Paid €15.00", "#sums")
-    assert len(await orders_in(pages)) == len(await pages.paid.charges()) == 1
+    await customer.wait_for_text("Paid €15.00", "#sums")
+    assert len(await list_orders(pages)) == len(await pages.paid.charges()) == 1
     assert len((await customer.open("/account/addresses")).page.select("address")) == 1
 
 
-async def test_a_double_click_registers_once_and_adds_to_the_cart_once(pages: Pages) -> None:
+async def test_double_click_registers_once_and_adds_to_cart_once(pages: Pages) -> None:
     guest = await (await pages.guest()).open("/register")
     fields = guest.fields("register", {"name": "Ada", "email": "ada@example.com", "password": PASSWORD})
     url = guest.url
     await asyncio.gather(*(guest.request("POST", url, data=fields, allow_redirects=False) for _ in range(2)))
     assert guest.status == 303
     assert (await guest.request("POST", url, data=fields)).status == 200  # this request carries the new cookie
-    stranger = await (await pages.guest()).open("/register")
-    assert (await stranger.request("POST", url, data=fields)).status == 403
+    attacker = await (await pages.guest()).open("/register")
+    assert (await attacker.request("POST", url, data=fields)).status == 403
 
     fields, url = (await guest.open("/products/cup")).fields("add"), guest.url
     await asyncio.gather(*(guest.request("POST", url, data=fields) for _ in range(2)))
     assert (await guest.open("/cart")).text(".count") == "1"
 
 
-async def test_if_a_service_is_away_the_same_form_can_be_sent_again(pages: Pages) -> None:
-    customer = await (await pages.customer()).put_into_cart("cup")
+async def test_form_can_be_resubmitted_after_service_outage(pages: Pages) -> None:
+    customer = await (await pages.customer()).add_to_cart("cup")
     await customer.open("/checkout")
-    fields, working = customer.fields("order", ADDRESS), customer.url
+    fields, healthy_url = customer.fields("order", ADDRESS), customer.url
     await pages.serve(orders_url="http://127.0.0.1:1")  # the cookie is valid on every instance
     await customer.request("POST", pages.server.make_url("/checkout"), data=fields)
     assert customer.status == 503
-    again = {str(one["name"]): str(one["value"]) for one in customer.page.select("main input")}
-    assert again == fields
-    await customer.request("POST", working, data=again)
-    await customer.waits_for("Confirmed", "#state")
+    retry_fields = {str(field["name"]): str(field["value"]) for field in customer.page.select("main input")}
+    assert retry_fields == fields
+    await customer.request("POST", healthy_url, data=retry_fields)
+    await customer.wait_for_text("Confirmed", "#state")
 
 
-async def test_the_fullest_cart_of_a_guest_fits_into_cookies_and_moves_into_the_account(
+async def test_full_guest_cart_fits_in_cookies_and_merges_into_account(
     pages: Pages, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("aiohttp.cookiejar._MAX_COOKIE_HEADER_LENGTH", 100_000)  # browsers have a higher limit
     await stock_all(pages.store, "A thing", skus=COOKIE_SKUS)
-    await (await pages.customer("ada@example.com")).put_into_cart("cup")
+    await (await pages.customer("ada@example.com")).add_to_cart("cup")
     guest = await (await pages.guest()).open("/sign-in")  # sets the main cookie
     await guest.open("/products/cup")
     fields, jar = guest.fields("add", {"quantity": 1_000_000}), guest.session.cookie_jar
     lines = [f"{sku}:1000000" for sku in COOKIE_SKUS[:-1]] + ["../order:1"]  # guests can tamper with these cookies
     jar.update_cookies(
-        {f"shop-cart-{at // 50}": "|".join(lines[at : at + 50]) for at in range(0, len(COOKIE_SKUS), 50)},
+        {f"shop-cart-{start // 50}": "|".join(lines[start : start + 50]) for start in range(0, len(COOKIE_SKUS), 50)},
         guest.url.origin(),
     )
     await guest.request("POST", guest.url, data=fields | {"sku": COOKIE_SKUS[-1]}, allow_redirects=False)
@@ -111,7 +111,7 @@ async def test_the_fullest_cart_of_a_guest_fits_into_cookies_and_moves_into_the_
     await guest.request("POST", guest.url.with_path("/products/cup"), data=fields)
     assert (guest.status, guest.text("[role=alert]")) == (409, "Your cart is full. Please check out or remove an item.")
 
-    other = await (await pages.guest()).put_into_cart("cup")
+    other = await (await pages.guest()).add_to_cart("cup")
     other.session.cookie_jar.clear(lambda cookie: cookie.key != "shop")
     assert "Some items are no longer available" in (await other.open("/cart")).html
 
@@ -125,7 +125,7 @@ async def test_the_fullest_cart_of_a_guest_fits_into_cookies_and_moves_into_the_
     assert int(guest.headers["Content-Length"]) < 30_000  # compressed
 
 
-async def test_an_account_from_its_addresses_to_its_erasure(pages: Pages) -> None:
+async def test_customer_can_edit_export_and_erase_account(pages: Pages) -> None:
     customer = await (await pages.customer("ada@example.com")).buy({"cup": 1})
     other = await (await pages.guest(**{"User-Agent": "Mozilla/5.0 (X11; Linux) Firefox/140.0"})).sign_in(
         "ada@example.com"
@@ -142,7 +142,7 @@ async def test_an_account_from_its_addresses_to_its_erasure(pages: Pages) -> Non
     await customer.submit("profile", {"name": "Ada L"})
     await customer.submit(next(name for name in customer.forms() if re.fullmatch("end-[0-9a-f]{32}", name)))
     await other.open("/account")
-    await other.waits_for("Forgot your password?")
+    await other.wait_for_text("Forgot your password?")
     await customer.submit("password", {"old_password": "not this one", "new_password": "five red green bicycles"}, 403)
     assert "bicycles" not in customer.html
     await customer.submit("email", {"email": "new@example.com", "password": PASSWORD})
@@ -166,7 +166,7 @@ async def _emailed_link(pages: Pages, kind: str) -> str:
     return (await pages.paid.shop.outbox.next(kind)).text.partition(SHOP_URL)[2].split()[0]
 
 
-async def test_a_new_account_verifies_its_email_in_its_own_language(pages: Pages) -> None:
+async def test_verification_email_is_localised_and_its_link_works_once(pages: Pages) -> None:
     ada = await (await pages.guest(**{"Accept-Language": "zh-CN"})).open("/register")
     await ada.submit("register", {"name": "Ada", "email": "ada@example.com", "password": PASSWORD})
     message = await pages.paid.shop.outbox.next("email-verification")
@@ -179,7 +179,7 @@ async def test_a_new_account_verifies_its_email_in_its_own_language(pages: Pages
     await (await ada.open(link)).submit("confirm", {}, 422)
 
 
-async def test_a_forgotten_password_is_replaced(pages: Pages) -> None:
+async def test_forgotten_password_can_be_reset(pages: Pages) -> None:
     customer = await (await pages.customer("ada@example.com")).submit("sign-out")
     await (await customer.open("/recovery")).submit("ask", {"email": "ada@example.com"})
     await customer.open(await _emailed_link(pages, "password-reset"))
@@ -188,7 +188,7 @@ async def test_a_forgotten_password_is_replaced(pages: Pages) -> None:
     assert (await customer.open("/account")).url.path == "/account"
 
 
-async def test_the_reader_chooses_the_language_and_the_browser_the_formats(pages: Pages) -> None:
+async def test_language_follows_browser_until_visitor_chooses_one(pages: Pages) -> None:
     german = await (await pages.guest(**{"Accept-Language": "de-DE,de;q=0.9,en;q=0.5"})).open("/?q=cup")
     assert (german.text(".products strong"), german.text(".filters button")) == ("12,50 €", "Ergebnisse anzeigen")
     await german.open(str(german.page.select("a[hreflang=zh]")[0]["href"]))

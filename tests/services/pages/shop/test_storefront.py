@@ -20,17 +20,15 @@ from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS, Visitor
 
 
-async def upload(admin: Visitor, form: str, typed: dict[str, str]) -> None:
+async def upload(admin: Visitor, form: str, values: dict[str, str]) -> None:
     file = io.BytesIO()
     Image.new("RGB", (40, 20), "red").save(file, "PNG")
     file.seek(0)
-    await admin.request("POST", admin.url, data=admin.fields(form, typed) | {"file": file})
+    await admin.request("POST", admin.url, data=admin.fields(form, values) | {"file": file})
     assert admin.status == 200, admin.text()
 
 
-async def test_the_home_page_has_defaults_and_shows_what_the_owner_chooses(
-    pages: Pages, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_home_page_has_defaults_and_can_be_customised(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     paid = pages.paid
     mugs = await paid.did(paid.staff, "/v1/categories", {"name": "Mugs"})
     for name in ("Blue mug", "Red mug"):
@@ -59,17 +57,17 @@ async def test_the_home_page_has_defaults_and_shows_what_the_owner_chooses(
 
     await guest.open("/products/blue-mug")
     assert (guest.text("#related .name"), guest.text("#offer .badge")) == ("Red mug", "Available to order")
-    for words, found in (
+    for query, expected in (
         ("bleu mug", "Blue mug Red mug"),
         ("red mgu", "Red mug Blue mug"),
         ("xlue", "Blue mug"),
         ("bxxe", ""),
     ):
-        await guest.open(f"/?q={words}")
-        assert (guest.text(".products .name"), bool(guest.text("#approximate"))) == (found, bool(found))
+        await guest.open(f"/?q={query}")
+        assert (guest.text(".products .name"), bool(guest.text("#approximate"))) == (expected, bool(expected))
 
 
-async def test_the_logo_replaces_the_name_and_the_colour_reaches_pages_and_emails(pages: Pages) -> None:
+async def test_logo_and_brand_colour_appear_in_pages_and_emails(pages: Pages) -> None:
     admin = await (await pages.staff(Role.ADMIN)).open("/staff/setup")
     await admin.submit("name", {"name": "Lamps", "colour": "red}a{"}, 422)
     await upload(admin, "name", {"name": "Lamps", "colour": "#ffee00"})
@@ -85,7 +83,7 @@ async def test_the_logo_replaces_the_name_and_the_colour_reaches_pages_and_email
 
 
 @pytest.mark.parametrize(
-    ("ink", "ground", "on_light", "on_dark"),
+    ("foreground", "canvas", "on_light", "on_dark"),
     [
         ("#000", "#0000", "000000ff", "ffffffff"),
         ("#fff", "#0000", "000000ff", "ffffffff"),
@@ -93,13 +91,15 @@ async def test_the_logo_replaces_the_name_and_the_colour_reaches_pages_and_email
         ("#004", "#fff", "000044ff", "efefffff"),  # how 3.0.0 stored transparent logos
     ],
 )
-def test_a_logo_is_visible_on_both_backgrounds(ink: str, ground: str, on_light: str, on_dark: str) -> None:
-    image, file = Image.new("RGBA", (9, 9), ground), io.BytesIO()
-    image.paste(ink, (3, 3, 6, 6))
+def test_logo_is_visible_on_light_and_dark_backgrounds(
+    foreground: str, canvas: str, on_light: str, on_dark: str
+) -> None:
+    image, file = Image.new("RGBA", (9, 9), canvas), io.BytesIO()
+    image.paste(foreground, (3, 3, 6, 6))
     image.save(file, "PNG")
     logo = resize_logo(file.getvalue())
     light, dark = (Image.open(io.BytesIO(adapt_logo(background, logo))) for background in ("light", "dark"))
-    assert [shown.crop((4, 4, 5, 5)).tobytes().hex() for shown in (light, dark)] == [on_light, on_dark]
+    assert [variant.crop((4, 4, 5, 5)).tobytes().hex() for variant in (light, dark)] == [on_light, on_dark]
     assert dark.getchannel("A").getbbox() == (3, 3, 6, 6)
 
 
@@ -107,11 +107,13 @@ def test_text_is_readable_with_any_colour() -> None:
     for channels in itertools.product((0, 119, 255), repeat=3):
         colour = f"#{bytes(channels).hex()}"
         assert contrast(text_colour_for(colour), colour) >= 4.5
-        assert all(contrast(readable_colour(colour, ground), ground) >= 4.5 for ground in ("#eeeeea", "#262b29"))
+        assert all(
+            contrast(readable_colour(colour, background), background) >= 4.5 for background in ("#eeeeea", "#262b29")
+        )
 
 
 async def test_pages_are_compressed_unless_that_could_expose_a_secret(pages: Pages) -> None:
-    guest = await (await pages.guest()).put_into_cart("cup")
+    guest = await (await pages.guest()).add_to_cart("cup")
     for address, site, accepted, encoding in (
         ("/products/cup", "cross-site", "gzip, br", "gzip"),
         ("/products/cup", "none", "gzip;q=0, br", None),
@@ -132,16 +134,16 @@ async def test_pages_are_compressed_unless_that_could_expose_a_secret(pages: Pag
     )
 
 
-async def test_a_quantity_can_be_changed_back_before_the_page_has_a_new_key(pages: Pages) -> None:
-    customer = await (await (await pages.customer()).put_into_cart("cup")).open("/cart")
+async def test_quantity_can_be_reverted_with_the_same_idempotency_key(pages: Pages) -> None:
+    customer = await (await (await pages.customer()).add_to_cart("cup")).open("/cart")
     fields = customer.fields("update") | {"then": "update"}
     for quantity in "232":  # page.js discards every response but the last
         await customer.request("POST", customer.url, data=fields | {"pieces:cup": quantity})
     assert customer.text("header .count") == "2"
 
 
-async def test_the_summary_of_errors_has_the_focus_and_links_to_each_wrong_field(pages: Pages) -> None:
-    guest = await (await (await pages.guest()).put_into_cart("cup")).open("/checkout")
+async def test_error_summary_is_focused_and_links_to_invalid_fields(pages: Pages) -> None:
+    guest = await (await (await pages.guest()).add_to_cart("cup")).open("/checkout")
     await guest.submit("order", {**ADDRESS, "email": "ada@example.com", "city": ""}, 422)
     links = [link["href"] for link in guest.page.select("#refusal[autofocus] a")]
     assert links == [f"#{field['id']}" for field in guest.page.select("[aria-invalid]")] == ["#order-city"]
@@ -149,17 +151,19 @@ async def test_the_summary_of_errors_has_the_focus_and_links_to_each_wrong_field
 
 
 @pytest.mark.parametrize(
-    ("ink", "plate", "inverted_on"),
+    ("foreground", "backdrop", "inverted_on"),
     [("blue", None, "dark"), ("#484848", None, "dark"), ("yellow", None, "light"), ("black", "yellow", None)],
 )
-def test_a_logo_changes_only_where_it_is_hard_to_see(ink: str, plate: str | None, inverted_on: str | None) -> None:
+def test_logo_is_inverted_only_when_contrast_is_low(
+    foreground: str, backdrop: str | None, inverted_on: str | None
+) -> None:
     image, file = Image.new("RGBA", (120, 40)), io.BytesIO()
-    if plate:
-        ImageDraw.Draw(image).rounded_rectangle((0, 0, 119, 39), 8, plate)
-    ImageDraw.Draw(image).rectangle((30, 15, 90, 25), ink)
+    if backdrop:
+        ImageDraw.Draw(image).rounded_rectangle((0, 0, 119, 39), 8, backdrop)
+    ImageDraw.Draw(image).rectangle((30, 15, 90, 25), foreground)
     image.save(file, "PNG")
     for background, colour in (("light", "#ffffff"), ("dark", "#1c1f1d")):
-        shown = adapt_logo(background, file.getvalue())
-        assert (shown != file.getvalue()) == (background == inverted_on)
-        pixel = Image.open(io.BytesIO(shown)).getpixel((60, 20))
-        assert plate or contrast(f"#{bytes(pixel[:3]).hex()}", colour) > 4.5
+        adapted = adapt_logo(background, file.getvalue())
+        assert (adapted != file.getvalue()) == (background == inverted_on)
+        pixel = Image.open(io.BytesIO(adapted)).getpixel((60, 20))
+        assert backdrop or contrast(f"#{bytes(pixel[:3]).hex()}", colour) > 4.5

@@ -7,7 +7,7 @@ from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS
 
 
-async def test_the_customer_is_told_that_the_goods_are_not_reserved_and_when_they_are_gone(pages: Pages) -> None:
+async def test_customer_is_warned_when_items_are_unreserved_or_sold_out(pages: Pages) -> None:
     paid = pages.paid
     await set_budget(paid)
     guest = await (await pages.guest()).open("/products/cup")
@@ -42,14 +42,14 @@ async def test_staff_accept_unreserved_cash_on_delivery(pages: Pages) -> None:
     assert staff.text("#hold").endswith("or cancel it.")  # neither "Accept order" nor "Put on hold"
 
 
-async def test_staff_cancel_unpaid_orders_in_bulk_but_none_that_was_paid_meanwhile(pages: Pages) -> None:
+async def test_bulk_cancellation_skips_orders_paid_in_the_meantime(pages: Pages) -> None:
     paid = pages.paid
-    honest, *fake = [await place_order(paid, {"cup": 1}, payment) for payment in (TRANSFER, PAGE, None)]
+    genuine, *fake_orders = [await place_order(paid, {"cup": 1}, payment) for payment in (TRANSFER, PAGE, None)]
     staff = await (await pages.staff()).open("/staff/orders?state=pending_payment")
-    await mark_paid(paid, honest)
+    await mark_paid(paid, genuine)
     assert "order-" not in str(staff.fields("cancel-unpaid", {}))
-    await staff.submit("cancel-unpaid", {f"order-{order['id']}": True for order in (honest, *fake)})
+    await staff.submit("cancel-unpaid", {f"order-{order['id']}": True for order in (genuine, *fake_orders)})
     assert "2 of 3" in staff.text("main")
-    for one in fake:
-        await paid.becomes(one, state="cancelled")
+    for order in fake_orders:
+        await paid.becomes(order, state="cancelled")
     assert await paid.stock_of("cup") == (9, 0, 1)

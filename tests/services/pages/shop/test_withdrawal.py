@@ -9,20 +9,20 @@ from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import Visitor
 
 
-async def in_the_eu(pages: Pages) -> Visitor:
+async def visit_eu_shop(pages: Pages) -> Visitor:
     await move_to_the_eu(pages.paid)
     await pages.serve()
     guest = await (await pages.guest()).open("/")
-    await guest.waits_for("Withdraw from contract here", "footer")
+    await guest.wait_for_text("Withdraw from contract here", "footer")
     return guest
 
 
-async def test_a_guest_without_the_link_declares_and_staff_apply_it(pages: Pages) -> None:
+async def test_withdrawal_without_order_link_is_applied_by_staff(pages: Pages) -> None:
     assert (await (await pages.guest()).open("/withdraw")).status == 404
-    guest, staff = await in_the_eu(pages), await pages.staff()
+    guest, staff = await visit_eu_shop(pages), await pages.staff()
     order = (await place_guest_order(pages.paid, payment=CARD))["order"]
-    typed = {"name": "<b>Ada</b>", "order": "of Monday", "email": "ada@"}
-    await (await guest.open("/withdraw")).submit("withdrawal", typed, 422)
+    values = {"name": "<b>Ada</b>", "order": "of Monday", "email": "ada@"}
+    await (await guest.open("/withdraw")).submit("withdrawal", values, 422)
     assert "Enter a valid email address" in guest.text()
     await guest.submit("withdrawal", {"email": "ada@example.com"})
     assert "does not look like one of our order numbers" in guest.text()
@@ -32,21 +32,21 @@ async def test_a_guest_without_the_link_declares_and_staff_apply_it(pages: Pages
     assert "<b>Ada</b> Order number of Monday" in (await staff.open("/staff/withdrawals")).text()
     await staff.submit(staff.forms().pop())
 
-    await (await guest.open("/withdraw")).submit("withdrawal", {**typed, "email": "ada@example.com"})
+    await (await guest.open("/withdraw")).submit("withdrawal", {**values, "email": "ada@example.com"})
     await guest.submit("withdrawal", {"then": "update"})
     await guest.submit("withdrawal", {"order": order["number"].lower()})
     await guest.submit("withdrawal")
     await wait_for_count(pages.store, DECLARATIONS, 0)
-    await (await staff.open(f"/staff/orders/{order['id']}")).waits_for("Paid", "#sums")
+    await (await staff.open(f"/staff/orders/{order['id']}")).wait_for_text("Paid", "#sums")
     await staff.submit("apply-withdrawal-1")
-    await staff.waits_for("Cancelled", "#state")
+    await staff.wait_for_text("Cancelled", "#state")
 
 
-async def test_a_guest_with_the_link_withdraws_a_part(pages: Pages) -> None:
-    guest = await in_the_eu(pages)
-    placed = await place_guest_order(pages.paid, payment=CARD, lines=[{"sku": "cup", "quantity": 3}])
-    path = f"/orders/{placed['order']['id']}"
-    await (await guest.open(f"{path}?token={placed['token']}")).waits_for("Confirmed", "#state")
+async def test_guest_with_order_link_can_withdraw_partially(pages: Pages) -> None:
+    guest = await visit_eu_shop(pages)
+    placement = await place_guest_order(pages.paid, payment=CARD, lines=[{"sku": "cup", "quantity": 3}])
+    path = f"/orders/{placement['order']['id']}"
+    await (await guest.open(f"{path}?token={placement['token']}")).wait_for_text("Confirmed", "#state")
     assert guest.page.select(f"main a[href='{path}/withdraw']")
     for _ in range(2):
         await (await guest.open(f"{path}/withdraw")).submit("withdrawal", {"pieces:cup": "1"})
@@ -56,4 +56,4 @@ async def test_a_guest_with_the_link_withdraws_a_part(pages: Pages) -> None:
     await (await guest.open(f"{path}/withdraw")).submit("withdrawal")
     await guest.submit("withdrawal")
     assert "Entire order" in guest.text("#withdrawal-3")
-    await guest.waits_for("Refunded €37.50", "#sums")
+    await guest.wait_for_text("Refunded €37.50", "#sums")

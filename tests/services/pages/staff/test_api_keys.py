@@ -8,7 +8,7 @@ from tests.services.pages.conftest import Pages
 from tests.support.shop.shop import PASSWORD, Person
 
 
-async def test_a_key_is_shown_once_and_named_in_the_log(pages: Pages) -> None:
+async def test_api_key_is_shown_once_and_named_in_audit_log(pages: Pages) -> None:
     admin = await (await pages.staff(Role.ADMIN)).open("/staff/api-keys")
     assert "at least one" in (await admin.submit("create", {"name": "<b>Depot"}, 422)).text()
     form = admin.fields("create", {"stock:write": "on"})
@@ -26,7 +26,7 @@ async def test_a_key_is_shown_once_and_named_in_the_log(pages: Pages) -> None:
     assert (await pages.paid.say(key, "/v1/products/cup/stock", DELIVERY)).status == 401
 
 
-async def test_an_admin_signs_in_again_for_a_key_and_gets_the_form_back(pages: Pages) -> None:
+async def test_creating_key_requires_recent_sign_in_and_preserves_form(pages: Pages) -> None:
     shop = pages.paid.shop
     shop.clock.ahead_s = -RECENT_SIGN_IN_S - 1
     email = (await shop.register(Role.ADMIN)).email

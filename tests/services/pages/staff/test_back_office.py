@@ -22,16 +22,16 @@ from tests.support.shop.shop import PASSWORD
 PARCEL = {"carrier": "Post", "tracking": "T-1"}
 
 
-async def test_an_order_from_its_capture_to_a_return(pages: Pages) -> None:
+async def test_staff_can_process_an_order_from_capture_to_return(pages: Pages) -> None:
     paid, staff = pages.paid, await pages.staff()
     order = await paid.placed({"cup": 4, "pot": 1})
     await paid.paid(order, capture="manual")
-    await staff.waits_for(order["number"], "#list-capture")
+    await staff.wait_for_text(order["number"], "#list-capture")
     await staff.open(f"/staff/orders/{order['id']}")
     assert staff.forms() == {"capture", "cancel-lines", "cancel", "address", "hold"}
     await staff.submit("address", ADDRESS)
     await staff.submit("capture")
-    await staff.waits_for("being prepared for shipment")
+    await staff.wait_for_text("being prepared for shipment")
     await staff.submit("cancel-lines", {"reason": "broken"}, 422)
     assert "Choose at least one item" in staff.text("[role=alert]")
     assert staff.page.select("details[open] #cancel-lines")
@@ -54,14 +54,14 @@ async def test_an_order_from_its_capture_to_a_return(pages: Pages) -> None:
     await staff.submit("close-1", {"note": "the other one did not"})
     await staff.submit("refund", {"amount": "1,000", "reason": "late"}, 422)
     await staff.submit("refund", {"amount": "2,5"})
-    await staff.waits_for("Total €90.00 Paid €90.00 Refunds approved €55.00 Refunded €55.00", "#sums")
+    await staff.wait_for_text("Total €90.00 Paid €90.00 Refunds approved €55.00 Refunded €55.00", "#sums")
     assert "No action needed" in staff.text("#waits")
     assert await paid.stock_of("cup") == (6, 0, 0)
     await staff.open("/staff")
     assert "Revenue by hour, less refunds €35.00" in staff.text("#statistics")
 
 
-async def test_a_form_counts_only_for_the_order_that_its_page_showed(pages: Pages) -> None:
+async def test_form_is_rejected_if_order_changed_since_page_load(pages: Pages) -> None:
     paid, staff = pages.paid, await pages.staff()
     order = await paid.placed()
     await paid.paid(order)
@@ -75,37 +75,37 @@ async def test_a_form_counts_only_for_the_order_that_its_page_showed(pages: Page
     assert (await paid.get(f"/v1/orders/{order['id']}/grants/2"))["lines"][0]["sku"] == "cup"
 
 
-async def test_a_failed_refund_comes_first_and_a_note_stays_private(pages: Pages) -> None:
+async def test_failed_refund_is_flagged_and_staff_note_stays_private(pages: Pages) -> None:
     customer, staff = (
         await (await pages.customer("ada@example.com")).buy({"cup": 1}, "tok_refund_fails"),
         await pages.staff(),
     )
-    await customer.waits_for("Paid €12.50", "#sums")
+    await customer.wait_for_text("Paid €12.50", "#sums")
     await staff.open(f"/staff{customer.url.path}")
     await staff.submit("note", {"text": "She called.\r\nBe kind."})
     await staff.submit("refund", {"reason": "sorry", "everything": "on"})
     await staff.open("/staff")
-    await staff.waits_for("A refund failed", "#attention")
+    await staff.wait_for_text("A refund failed", "#attention")
     await staff.open(str(staff.page.select("#attention a")[0]["href"]))
     await staff.submit("settle-1", {"note": "by transfer"})
     assert "Be kind" in staff.text("#notes")
     assert "Be kind" not in (await customer.open()).html
     await staff.open("/staff")
     # If a webhook reported the failure, the refund job lingers until its next attempt.
-    await staff.waits_for("No problems to report")
+    await staff.wait_for_text("No problems to report")
 
     number = customer.text("h1").split()[-1]
-    for search, is_found in {
+    for query, should_match in {
         f"q={number.lower()}": True, "q=ada@example.com": True, "q=eve@example.com": False,
         "q=ADA@example.com&state=expired": False, "q=ada@example.com&user_id=1": False, "q=cup": True,
         "q=pot": False, "q=two+words": False, "state=expired": False,
         "from=2001-01-01&to=2999-01-01": True, "to=2001-01-01": False,
     }.items():  # fmt: skip
-        assert (number in (await staff.open(f"/staff/orders?{search}")).text("table")) is is_found, search
+        assert (number in (await staff.open(f"/staff/orders?{query}")).text("table")) is should_match, query
     assert "This search is not valid" in (await staff.open("/staff/orders?state=odd")).text("[role=alert]")
 
 
-async def test_an_order_says_if_it_waits_for_a_worker_or_for_its_cancellation(
+async def test_order_page_shows_pending_cancellation_or_processing(
     pages: Pages, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     paid, staff = pages.paid, await pages.staff()
@@ -125,7 +125,7 @@ async def test_an_order_says_if_it_waits_for_a_worker_or_for_its_cancellation(
     assert "Check that a worker is running" in (await staff.open("/staff")).text("#attention")
 
 
-async def test_only_an_admin_is_offered_to_change_an_account(pages: Pages) -> None:
+async def test_only_admins_can_change_an_account(pages: Pages) -> None:
     customer, staff, admin = await pages.customer("ada@example.com"), await pages.staff(), await pages.staff(Role.ADMIN)
     await admin.open("/staff/customers?email=ada@example.com")
     await admin.open(str(admin.page.select("tbody a")[0]["href"]))
@@ -136,46 +136,46 @@ async def test_only_an_admin_is_offered_to_change_an_account(pages: Pages) -> No
     await admin.submit("block", {"reason": "fraud"})
     assert "Account blocked. The change is now in effect." in admin.text()
     await customer.open("/account")
-    await customer.waits_for("Forgot your password?")
+    await customer.wait_for_text("Forgot your password?")
     await admin.submit("unblock")
     await admin.submit("end-sessions")
 
 
-async def test_the_parked_jobs_of_both_services_are_shown_and_can_be_tried_again(pages: Pages) -> None:
+async def test_dead_lettered_jobs_of_both_services_can_be_retried(pages: Pages) -> None:
     staff = await pages.staff()
     await pages.store.txn(success=[jobs.put(service, "unknown", "password-reset/1/ab_c") for service in Service])
-    await (await staff.open("/staff")).waits_for("Failed jobs: 2", "#attention")
+    await (await staff.open("/staff")).wait_for_text("Failed jobs: 2", "#attention")
     for service in ("users", "orders"):
         await (await staff.open("/staff/jobs")).submit(f"try-{service}-unknown-password-reset/1/ab_c")
         assert "The job is being retried" in staff.text()
 
 
-async def test_the_audit_logs_of_both_services_are_one_list(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_audit_logs_of_both_services_are_merged(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     admin = await pages.staff(Role.ADMIN)
     for _ in range(2):
         await (await admin.open("/staff/variant?sku=cup")).submit("save", {"delta": 1, "reason": "found"})
         await (await admin.open("/account/addresses")).submit("add", ADDRESS)
 
-    async def actions(query: str) -> list[str]:
-        found = (await admin.open(f"/staff/audit?{query}")).text(".action").split()
+    async def list_actions(query: str) -> list[str]:
+        actions = (await admin.open(f"/staff/audit?{query}")).text(".action").split()
         while older := admin.page.select("a[rel=next]"):
-            found += (await admin.open(str(older[0]["href"]))).text(".action").split()
-        return [action for action in found if action != "read_audit"]
+            actions += (await admin.open(str(older[0]["href"]))).text(".action").split()
+        return [action for action in actions if action != "read_audit"]
 
-    whole = await actions("")
-    assert whole[:4] == ["address_added", "adjust_stock"] * 2
+    all_actions = await list_actions("")
+    assert all_actions[:4] == ["address_added", "adjust_stock"] * 2
     monkeypatch.setattr(audit, "_ENTRIES_PER_PAGE", 3)
-    assert await actions("") == whole
+    assert await list_actions("") == all_actions
     # Make the user service return empty intermediate pages, which must not hide the order service's entries.
     monkeypatch.setattr(audit_api, "SCANNED_MAX", 1)
-    assert await actions("action=adjust_stock") == ["adjust_stock"] * whole.count("adjust_stock")
+    assert await list_actions("action=adjust_stock") == ["adjust_stock"] * all_actions.count("adjust_stock")
     cup = (await admin.open("/staff/variant?sku=cup")).url.name
     assert "→ 1" in (await admin.open(f"/staff/audit?about=products/{cup}")).text("#entries")
-    assert "adjust_stock" not in await actions("of=users")
+    assert "adjust_stock" not in await list_actions("of=users")
     assert "This search is not valid" in (await admin.open("/staff/audit?about=cup")).text("[role=alert]")
 
 
-async def test_staff_record_the_money_of_a_bank_transfer(store: kvstore.Client, tmp_path: Path) -> None:
+async def test_staff_can_record_and_refund_a_bank_transfer(store: kvstore.Client, tmp_path: Path) -> None:
     async with PaidShop(store, tmp_path, with_users=True, all_methods=True) as paid, AsyncExitStack() as stack:
         await paid.shop.stock(paid.staff, "cup", 10, price=1250)
         pages = Pages(store, paid, stack)
@@ -183,36 +183,36 @@ async def test_staff_record_the_money_of_a_bank_transfer(store: kvstore.Client, 
         order, staff = await paid.placed(), await pages.staff()
         await paid.did(paid.buyer, f"/v1/orders/{order['id']}/payments", {"provider": "bank_transfer"})
         await staff.open(f"/staff/orders/{order['id']}")
-        await staff.waits_for("The bank transfer has not arrived yet", "#waits")
+        await staff.wait_for_text("The bank transfer has not arrived yet", "#waits")
         await staff.submit("mark-paid-1", {"amount": "24.00", "reference": "statement 7"}, status=409)
         assert "wait for the balance" in staff.text("#actions")
         await staff.submit("mark-paid-1", {"amount": "25.00", "reference": "statement 7"})
         assert "statement 7" in staff.text("#payment-1")
         await staff.submit("cancel", {"reason": "sold out"})
-        await staff.waits_for("A refund of €25.00 is pending", "#waits")
+        await staff.wait_for_text("A refund of €25.00 is pending", "#waits")
         await staff.submit("settle-1", {"note": "sent on Monday"})
         await paid.becomes(order, state="cancelled", refunded=2500)
         await staff.submit("mark-failed-1", {"note": "the account is closed"})
         await paid.becomes(order, refunded=0)
 
 
-async def test_a_refund_to_store_credit_pays_the_next_order(pages: Pages) -> None:
+async def test_refund_to_store_credit_pays_for_the_next_order(pages: Pages) -> None:
     staff, customer = await pages.staff(), await pages.customer()
     await customer.buy({"pot": 1})
     await staff.open(f"/staff{customer.url.path}")
-    await staff.waits_for("Refund to store credit")
+    await staff.wait_for_text("Refund to store credit")
     await staff.submit("refund", {"amount": "20.00", "to_credit": "on", "reason": "a scratch"})
-    await (await customer.open("/account/credit")).waits_for("20.00", "#balances")
-    await (await customer.put_into_cart("cup")).open("/checkout")
+    await (await customer.open("/account/credit")).wait_for_text("20.00", "#balances")
+    await (await customer.add_to_cart("cup")).open("/checkout")
     await customer.submit("order", {**ADDRESS, "way": "store_credit"})
-    await (await customer.open("/account/credit")).waits_for("7.50", "#statement")
+    await (await customer.open("/account/credit")).wait_for_text("7.50", "#statement")
     assert "You still have" in (await customer.open("/account/data")).text()
-    await (await customer.put_into_cart("cup")).open("/checkout")
+    await (await customer.add_to_cart("cup")).open("/checkout")
     assert "Your balance is €7.50. Store credit must cover the whole order." in customer.text()
-    assert [one["value"] for one in customer.page.select("[name=way][disabled]")] == ["store_credit"]
+    assert [radio["value"] for radio in customer.page.select("[name=way][disabled]")] == ["store_credit"]
 
 
-async def test_staff_write_off_cash_and_withdraw_the_link_of_a_guest(pages: Pages) -> None:
+async def test_staff_can_write_off_cash_and_revoke_a_guest_link(pages: Pages) -> None:
     paid, staff = pages.paid, await pages.staff()
     order = await paid.placed()
     await paid.did(paid.buyer, f"/v1/orders/{order['id']}/payments", {"provider": "cash_on_delivery"})
@@ -223,25 +223,25 @@ async def test_staff_write_off_cash_and_withdraw_the_link_of_a_guest(pages: Page
     await staff.submit("write-off", {"reason": "never paid"})
     await paid.becomes(order, state="cancelled", cancel_reason="never paid")
 
-    guest = await (await (await pages.guest()).put_into_cart("cup")).open("/checkout")
+    guest = await (await (await pages.guest()).add_to_cart("cup")).open("/checkout")
     await guest.submit("order", {**ADDRESS, "email": "zoe@example.com", "way": "sandbox:tok_ok"})
-    await guest.waits_for("Paid €12.50", "#sums")
+    await guest.wait_for_text("Paid €12.50", "#sums")
     path, link = guest.url.path, str(guest.page.select("#link a")[0]["href"])
-    stranger = await pages.guest()
-    assert "Bell Yard" in (await stranger.open(link)).html
+    attacker = await pages.guest()
+    assert "Bell Yard" in (await attacker.open(link)).html
     await (await staff.open(f"/staff{path}")).submit("withdraw-link")
     for address in (path, link):
-        assert "Bell Yard" not in (await stranger.open(address)).html
+        assert "Bell Yard" not in (await attacker.open(address)).html
 
 
-async def test_a_colleague_accepts_the_late_transfer_of_a_member_of_staff(pages: Pages) -> None:
+async def test_staff_cannot_accept_late_transfer_for_their_own_order(pages: Pages) -> None:
     buyer, colleague = await pages.staff(), await pages.staff()
-    await buyer.put_into_cart("cup", 2)
+    await buyer.add_to_cart("cup", 2)
     await (await buyer.open("/checkout")).submit("order", {**ADDRESS, "way": "bank_transfer"})
-    await buyer.waits_for("IBAN")
+    await buyer.wait_for_text("IBAN")
     address = f"/staff{buyer.url.path}"
     await pages.paid.end_time_to_pay({"id": buyer.url.name})
-    await (await colleague.open(address)).waits_for("Accept late payment")
+    await (await colleague.open(address)).wait_for_text("Accept late payment")
     assert "your own order" in (await buyer.open(address)).text("#own-order")
     assert not {"accept-late-1", "mark-paid-1"} & buyer.forms()
     await colleague.submit("accept-late-1", {"reference": "statement 9"})

@@ -26,7 +26,7 @@ from tests.support.shop.paid_shop import ADDRESS
         ("备注,快递单号\n订单{},0034\t", "gbk"),
     ],
 )
-def test_the_formats_of_carriers_and_spreadsheets(text: str, encoding: str) -> None:
+def test_carrier_and_spreadsheet_formats_are_parsed(text: str, encoding: str) -> None:
     [parcel] = read_parcels(text.format(order_number(7)).encode(encoding), "DHL")
     assert (parcel.order_id, parcel.carrier, parcel.tracking) == (7, "DHL", "0034")
 
@@ -50,7 +50,7 @@ async def upload(staff: Visitor, rows: list[str]) -> list[str]:
 async def test_bad_rows_are_reported_and_nothing_ships_twice(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     paid, staff = pages.paid, await pages.staff()
     late, held, partial, racing = [await paid_for(paid, {"cup": 2}, ship_to=ADDRESS) for _ in range(4)]
-    await (await staff.open("/staff/packing")).waits_for(racing["number"])
+    await (await staff.open("/staff/packing")).wait_for_text(racing["number"])
     export, cancellation = await asyncio.gather(
         paid.shop.orders.get("/v1/shipping-export", headers=paid.staff.headers),
         paid.say(paid.buyer, f"/v1/orders/{racing['id']}/cancel", {}),
@@ -70,13 +70,13 @@ async def test_bad_rows_are_reported_and_nothing_ships_twice(pages: Pages, monke
     with monkeypatch.context() as patch:
         patch.setattr(bulk_shipping, "_IMPORT_TIMEOUT_S", 0)
         assert "Interrupted" in (await upload(staff, rows))[-1]
-    for more in ([], ["already recorded"]):
-        for entry, reason in zip(await upload(staff, rows), [*reasons.values(), *more], strict=True):
+    for extra_reasons in ([], ["already recorded"]):
+        for entry, reason in zip(await upload(staff, rows), [*reasons.values(), *extra_reasons], strict=True):
             assert reason in entry
     await (await staff.open(f"/staff/orders/{late['id']}")).submit("apply-withdrawal-1")
     assert "Approved" in staff.text("#return-1")
 
-    box = (await staff.open("/staff/packing")).page.select(f"#order-{partial['id']} [type=checkbox]")[0]
-    ticked = {**staff.fields("selected"), str(box["name"]): str(box["value"]), "then": "ship"}
-    await staff.request("POST", staff.url, data=ticked)
+    checkbox = (await staff.open("/staff/packing")).page.select(f"#order-{partial['id']} [type=checkbox]")[0]
+    fields = {**staff.fields("selected"), str(checkbox["name"]): str(checkbox["value"]), "then": "ship"}
+    await staff.request("POST", staff.url, data=fields)
     assert "1 of 1" in staff.text("#shipped")

@@ -8,11 +8,11 @@ from tests.services.orders.emails.test_order_emails import place_guest_order
 from tests.services.pages.conftest import Pages
 
 
-async def test_from_a_transfer_to_a_replacement(pages: Pages) -> None:
-    placed = await place_guest_order(pages.paid, payment={"provider": "bank_transfer"})
-    path, on_hand = f"/staff/orders/{placed['order']['id']}", pages.paid.shop.on_hand
+async def test_staff_can_record_transfer_count_stock_and_send_replacement(pages: Pages) -> None:
+    placement = await place_guest_order(pages.paid, payment={"provider": "bank_transfer"})
+    path, on_hand = f"/staff/orders/{placement['order']['id']}", pages.paid.shop.on_hand
     staff = await (await pages.staff()).open(path)
-    await staff.waits_for("Mark as paid", "#actions > :first-child")
+    await staff.wait_for_text("Mark as paid", "#actions > :first-child")
     await staff.submit("email", {"email": "right@example.com"})
     assert "right@example.com" in staff.text()
     await staff.submit("mark-paid-1", {"reference": "statement 1"})
@@ -26,7 +26,7 @@ async def test_from_a_transfer_to_a_replacement(pages: Pages) -> None:
     assert staff.text("#shipment-1 a[href$='tracking-id=%3Cb%3E1']") == "<b>1"
     assert "replace" not in staff.forms()
     await staff.submit("deliver-1")
-    sums = staff.text("#sums")
+    totals = staff.text("#sums")
     await staff.submit("replace", {"pieces:cup": 1, "carrier": "", "tracking": "javascript:alert(1)"})
     assert not staff.page.select("#shipment-2 a")
     await staff.submit("lose-2", {"reason": "stolen"})
@@ -36,11 +36,11 @@ async def test_from_a_transfer_to_a_replacement(pages: Pages) -> None:
     await staff.submit("replace", {"pieces:cup": 1}, 409)
     await staff.submit("take-back-3", {"reason": "nobody at home"})
     assert "attend-replacement_failed" in staff.forms()
-    assert (await on_hand("cup"), staff.text("#sums")) == (1, sums)
+    assert (await on_hand("cup"), staff.text("#sums")) == (1, totals)
     assert (await audit(pages.store)).violations == []
 
 
-async def test_setup_and_the_import_list_untaxed_goods(pages: Pages) -> None:
+async def test_untaxed_products_are_listed_by_import_and_setup_page(pages: Pages) -> None:
     file = "Handle,Title,Variant SKU,Variant Price,Variant Taxable\na,A,a,9,false\nb,B,b,9,true\nc,C,c,9,false\n"
     obstacles = (await run_import(pages.store, file)).survey.obstacles
     assert [sorted(obstacle.skus) for obstacle in obstacles if obstacle.code == "untaxed"] == [["a", "c"]]

@@ -19,18 +19,18 @@ from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import Visitor
 
 
-async def upload(staff: Visitor, content: str | bytes, **more: str) -> None:
-    form = aiohttp.FormData(staff.fields("import") | more)
+async def upload(staff: Visitor, content: str | bytes, **extra_fields: str) -> None:
+    form = aiohttp.FormData(staff.fields("import") | extra_fields)
     form.add_field("file", content.encode() if isinstance(content, str) else content, filename="products.csv")
     await staff.request("POST", staff.url, data=form)
 
 
-async def test_a_file_is_checked_imported_and_exported(pages: Pages) -> None:
+async def test_file_can_be_checked_imported_and_exported(pages: Pages) -> None:
     staff = await (await pages.staff()).open("/staff/import")
     await upload(staff, "PK")
     assert "Unrecognised file format" in staff.text("[role=alert]")
     await upload(staff, WOOCOMMERCE, dry_run="yes")
-    await staff.waits_for("Check complete")
+    await staff.wait_for_text("Check complete")
     assert "Rows: 5 of 8. Rejected: 3." in staff.text("#counts")
     assert "Row 5: Set" in staff.text("#remarks")
     assert (await (await pages.guest()).open("/products/sale")).status == 404
@@ -42,7 +42,7 @@ async def test_a_file_is_checked_imported_and_exported(pages: Pages) -> None:
     await staff.submit("stop")
     await staff.submit("start")
     pages.paid.start_worker()
-    await staff.waits_for("Import complete")
+    await staff.wait_for_text("Import complete")
     assert "4 new" in staff.text("#counts")
     assert "Refresh" not in (staff.headers or {})
     await staff.open(str(staff.page.select("a[href$='report.csv']")[0]["href"]))
@@ -51,30 +51,30 @@ async def test_a_file_is_checked_imported_and_exported(pages: Pages) -> None:
     assert "cap-co,Cap & Co," in staff.html
 
     await upload(await staff.open("/staff/import"), "SKU,Stock\nsale,2\n", dry_run="yes")
-    await staff.waits_for("Check complete")
+    await staff.wait_for_text("Check complete")
     assert "7 → 2" in staff.text("#changes")
     assert "available to buy: 1 of 1" in staff.text("#survey")
     await staff.open(str(staff.page.select("a[href$='report.csv']")[0]["href"]))
     assert "2,change,stock,sale,,7,2" in staff.html
 
 
-async def test_a_large_export_is_compressed_and_can_be_imported(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_large_export_is_compressed_and_can_be_imported(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(imports, "_CSV_PRODUCTS_MAX", 1)
     await run_import(pages.store, WOOCOMMERCE)
     staff = await (await pages.staff()).open("/staff/import")
     async with staff.session.get(staff.url.with_path("/staff/export")) as response:
         assert "products.zip" in response.headers["Content-Disposition"]
         await upload(staff, await response.read(), dry_run="yes")
-    await staff.waits_for("Check complete")
+    await staff.wait_for_text("Check complete")
     assert "Rejected: 0. Products: 0 new, 0 changed" in staff.text("#counts")
 
 
-async def test_an_export_streams_and_cannot_end_short(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
-    has_arrived = asyncio.Event()
+async def test_interrupted_export_never_looks_complete(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    first_chunk_received = asyncio.Event()
 
     async def export(*_: object) -> AsyncIterator[bytes]:
         yield b"Handle\n"
-        await has_arrived.wait()
+        await first_chunk_received.wait()
         raise kvstore.Unavailable("the store is lost")
 
     monkeypatch.setattr(import_export, "export", export)
@@ -82,10 +82,10 @@ async def test_an_export_streams_and_cannot_end_short(pages: Pages, monkeypatch:
     staff = await pages.staff()
     async with staff.session.get(staff.url.with_path("/staff/export")) as response:
         received = await response.content.readexactly(4)
-        has_arrived.set()
+        first_chunk_received.set()
         with suppress(aiohttp.ClientPayloadError):  # as Caddy 2.6 does
-            async for part in response.content.iter_any():
-                received += part
+            async for chunk in response.content.iter_any():
+                received += chunk
     assert (received[:2], is_zipfile(io.BytesIO(received))) == (b"PK", False)
     monkeypatch.setattr(imports, "_CSV_PRODUCTS_MAX", 2)
     assert (await staff.open("/staff/export")).status == 503

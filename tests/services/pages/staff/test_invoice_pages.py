@@ -7,19 +7,19 @@ from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS
 
 
-async def test_the_invoice_of_a_small_business_has_no_tax_columns(pages: Pages) -> None:
+async def test_small_business_invoice_has_no_tax_columns(pages: Pages) -> None:
     staff, customer = await pages.staff(Role.ADMIN), await pages.customer()
     seller = {**ADDRESS, "tax_number": "12/345", "exemption": "No VAT under § 19 UStG", "keep_years": 8}
     await (await staff.open("/staff/invoices")).submit("save", seller)
     await customer.buy({"cup": 2})
-    await customer.waits_for("Invoice 000001")
+    await customer.wait_for_text("Invoice 000001")
     document = (await customer.open(str(customer.page.select("#documents a")[0]["href"]))).text("#document")
     assert "Total €25.00" in document
     assert "§ 19 UStG" in document
     assert "Tax rate" not in document
 
 
-async def test_from_the_sellers_details_to_the_export(pages: Pages) -> None:
+async def test_invoices_can_be_enabled_viewed_reissued_and_exported(pages: Pages) -> None:
     staff, customer = await pages.staff(Role.ADMIN), await pages.customer()
     assert "save" not in (await (await pages.staff()).open("/staff/invoices")).forms()
     assert "Invoicing is off" in (await staff.open("/staff/invoices")).text()
@@ -28,17 +28,17 @@ async def test_from_the_sellers_details_to_the_export(pages: Pages) -> None:
     assert "Invoicing is off" not in staff.text()
 
     await customer.buy({"cup": 2})
-    await customer.waits_for("Invoice 000001")
-    address = str(customer.page.select("#documents a")[0]["href"])
-    await customer.open(address)
+    await customer.wait_for_text("Invoice 000001")
+    invoice_path = str(customer.page.select("#documents a")[0]["href"])
+    await customer.open(invoice_path)
     assert "DE123456789" in customer.text("#seller")
     assert "€25.00" in customer.text("#taxes tfoot")
     assert "the delivery date is the invoice date" in customer.text("#delivery-date")
-    assert (await customer.open(f"{address}/xml")).status == 200
-    assert (await (await pages.customer()).open(address)).status == 404
+    assert (await customer.open(f"{invoice_path}/xml")).status == 200
+    assert (await (await pages.customer()).open(invoice_path)).status == 404
     assert "8 years" in (await customer.open("/account/data")).text("#invoices-kept")
 
-    assert "Invoice 000001" in (await staff.open(f"/staff{address.partition('/documents')[0]}")).text("#documents")
+    assert "Invoice 000001" in (await staff.open(f"/staff{invoice_path.partition('/documents')[0]}")).text("#documents")
     await staff.submit("reissue", {"billing_postal_code": "x"}, 422)
     assert staff.page.select("[name=billing_postal_code][aria-invalid]")
     await staff.submit("reissue", {"billing_name": "Adah Right", "billing_postal_code": ADDRESS["postal_code"]})

@@ -11,13 +11,13 @@ from tests.services.pages.conftest import Pages
 from tests.support.shop.paid_shop import ADDRESS
 
 
-async def test_from_the_packing_list_to_a_corrected_tracking_number(pages: Pages) -> None:
+async def test_staff_can_ship_from_packing_list_and_correct_tracking_number(pages: Pages) -> None:
     paid, staff = pages.paid, await pages.staff()
     old, new = [await paid_for(paid, ship_to={**ADDRESS, "name": name}) for name in ("Zoë Quill", "张伟")]
-    awaited = await paid.placed()
-    await paid.did(paid.buyer, f"/v1/orders/{awaited['id']}/payments", {"provider": "bank_transfer"})
-    await staff.waits_for(awaited["number"], "#list-transfer")
-    assert "Bank transfer" in (await staff.open(f"/staff/orders/{awaited['id']}")).text("#payments")
+    unpaid = await paid.placed()
+    await paid.did(paid.buyer, f"/v1/orders/{unpaid['id']}/payments", {"provider": "bank_transfer"})
+    await staff.wait_for_text(unpaid["number"], "#list-transfer")
+    assert "Bank transfer" in (await staff.open(f"/staff/orders/{unpaid['id']}")).text("#payments")
 
     await staff.open("/staff/packing")
     assert staff.text("#counts") == "Orders to ship 2 Pending bank transfers 1"
@@ -25,10 +25,10 @@ async def test_from_the_packing_list_to_a_corrected_tracking_number(pages: Pages
     await staff.submit(f"ship-{old['id']}")
     assert staff.text("#to-pack a") == new["number"]
 
-    await staff.open("/staff/packing/slips?" + "&".join(f"order={one['id']}" for one in (old, new, awaited)))
+    await staff.open("/staff/packing/slips?" + "&".join(f"order={order['id']}" for order in (old, new, unpaid)))
     assert "already shipped" in staff.text(f"#slip-{old['id']}")
     assert "张伟" in staff.text(f"#slip-{new['id']}")
-    assert f"{awaited['number']} cannot be shipped" in staff.text()
+    assert f"{unpaid['number']} cannot be shipped" in staff.text()
     assert "Select 1 to 50" in (await staff.open("/staff/packing/slips")).text()
 
     await staff.open(f"/staff/orders/{old['id']}")
@@ -40,7 +40,7 @@ async def test_from_the_packing_list_to_a_corrected_tracking_number(pages: Pages
     assert "No exact matches" in staff.text()
 
 
-async def test_only_the_first_parcel_asks_for_cash_on_delivery(pages: Pages) -> None:
+async def test_split_shipment_slips_say_to_pay_cash_only_once(pages: Pages) -> None:
     paid, staff = pages.paid, await pages.staff()
     for parcels, texts in (([2], ["will collect"] * 2), ([1, 1], ["will collect", "pay it once", "pay it once"])):
         order = await paid.placed({"cup": 2})
@@ -52,16 +52,16 @@ async def test_only_the_first_parcel_asks_for_cash_on_delivery(pages: Pages) -> 
             assert text in (await staff.open(f"/staff/packing/slips?order={order['id']}")).text(".sheet")
 
 
-async def test_an_admin_checks_the_shop_after_a_restore(pages: Pages) -> None:
+async def test_admin_reviews_unshipped_orders_after_restore(pages: Pages) -> None:
     admin = await pages.staff(Role.ADMIN)
-    left, doubtful, waiting = [await paid_for(pages.paid, ship_to=ADDRESS) for _ in range(3)]
+    shipped, uncertain, unshipped = [await paid_for(pages.paid, ship_to=ADDRESS) for _ in range(3)]
     lost = LostInterval(now_ms() - 3_600_000, now_ms() + 1)
     await pages.store.put(RESTORE_KEY, encode(Restore(orders=lost, orders_ms=lost.until_ms)))
     for path in ("/staff", "/staff/packing", "/staff/restore"):
         assert "Orders: all changes between" in (await admin.open(path)).text("#restored")
-    await admin.submit(f"has-left-{left['id']}")
-    await (await admin.open(f"/staff/orders/{doubtful['id']}")).submit("hold")
+    await admin.submit(f"has-left-{shipped['id']}")
+    await (await admin.open(f"/staff/orders/{uncertain['id']}")).submit("hold")
     await (await admin.open("/staff/restore")).submit("confirm")
-    assert admin.text("#to-pack a") == waiting["number"]
-    await (await admin.open(f"/staff/orders/{doubtful['id']}")).submit("release")
+    assert admin.text("#to-pack a") == unshipped["number"]
+    await (await admin.open(f"/staff/orders/{uncertain['id']}")).submit("release")
     assert "ship" in admin.forms()

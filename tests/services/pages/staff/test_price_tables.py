@@ -5,10 +5,10 @@ from __future__ import annotations
 from tests.services.pages.conftest import Pages
 
 
-async def test_staff_set_the_tables_and_a_coupon(pages: Pages) -> None:
+async def test_edited_rates_and_coupons_apply_to_quotes(pages: Pages) -> None:
     staff = await pages.staff()
 
-    async def total(**body: str) -> object:
+    async def quote_total(**body: str) -> object:
         response = await pages.paid.shop.orders.post(
             "/v1/quote", json={"lines": [{"sku": "cup", "quantity": 1}], **body}
         )
@@ -29,21 +29,21 @@ async def test_staff_set_the_tables_and_a_coupon(pages: Pages) -> None:
     await staff.submit("add-shipping", {"countries": "de fi", "price": "9"})
     assert staff.text("#without-rate").endswith(": Finland")
     assert "exclude tax" in (await (await pages.guest()).open("/products/cup")).text("#price-note")
-    outdated = (await staff.open("?change=tax-0")).fields("remove-tax-0")
+    stale_form = (await staff.open("?change=tax-0")).fields("remove-tax-0")
     await (await staff.open("?change=shipping-0")).submit("shipping-0", {"price": "7.50", "weight_max_g": 1000})
-    assert (await staff.request("POST", staff.url, data=outdated)).status == 412
+    assert (await staff.request("POST", staff.url, data=stale_form)).status == 412
     await (await staff.open("?change=tax-1")).submit("remove-tax-1")
     assert "5.5 % · standard · Germany, France" in staff.text("#tax-rates")
     assert "no tax is charged" not in staff.text()
-    assert await total() == 2110  # (12.50 + 7.50) × 1.055
+    assert await quote_total() == 2110  # (12.50 + 7.50) × 1.055
 
     await (await staff.open("/staff/coupons")).submit("create", {"code": "spring"}, 422)
     assert "either a percentage or an amount" in staff.text("#create")
     await staff.submit("create", {"amount": "10", "currency": "eur", "ends_at": "2999-06-01T12:30", "limit": 3})
-    assert await total(coupon="SPRING") == 1055
+    assert await quote_total(coupon="SPRING") == 1055
     assert staff.fields("save")["ends_at"] == "2999-06-01T12:30"
     await staff.submit("save", {"is_active": None})
-    assert await total(coupon="SPRING") == 2110
+    assert await quote_total(coupon="SPRING") == 2110
     await (await staff.open("/staff/coupons")).submit("create", {"code": "Spring", "percent": 5}, 422)
     assert "already exists" in staff.text("#create")
     assert "0 / 3" in staff.text("#coupons")

@@ -18,26 +18,26 @@ from tests.services.pages.visitor import ADDRESS, Visitor
 ODD_SKU = '茶 a/b%2F|c:1;"d"?#&+'
 
 
-def key(staff: Visitor, variant: str) -> str:
+def field_suffix(staff: Visitor, variant: str) -> str:
     """Return the suffix shared by a variant's field names."""
-    return next(str(one["id"])[4:] for one in staff.page.select(".variant strong") if one.get_text() == variant)
+    return next(str(label["id"])[4:] for label in staff.page.select(".variant strong") if label.get_text() == variant)
 
 
-async def follow(visitor: Visitor, selector: str, words: str = "") -> Visitor:
-    link = next(one for one in visitor.page.select(selector) if one.get_text().startswith(words))
+async def follow_link(visitor: Visitor, selector: str, prefix: str = "") -> Visitor:
+    link = next(anchor for anchor in visitor.page.select(selector) if anchor.get_text().startswith(prefix))
     return await visitor.open(str(link["href"]))
 
 
-async def upload(staff: Visitor, typed: Mapping[str, object], *files: bytes) -> int:
+async def upload(staff: Visitor, values: Mapping[str, object], *files: bytes) -> int:
     form = aiohttp.FormData()
     for file in files:
         form.add_field("file", io.BytesIO(file), filename="vase.png")
-    for name, value in staff.fields("save", {**typed, "file": None, "then": "upload"}).items():
+    for name, value in staff.fields("save", {**values, "file": None, "then": "upload"}).items():
         form.add_field(name, value)
     return (await staff.request("POST", staff.url, data=form)).status
 
 
-async def test_no_button_of_the_editor_loses_what_was_typed(pages: Pages) -> None:
+async def test_product_editor_never_loses_input(pages: Pages) -> None:
     staff, guest = await (await pages.staff()).open("/staff/new-product"), await pages.guest()
     await staff.submit("save", {"sku": "cup", "name": "A vase", "price": "1500", "currency": "JPY", "delta": 3}, 409)
     assert staff.page.select("[name=sku][aria-invalid]")
@@ -56,27 +56,27 @@ async def test_no_button_of_the_editor_loses_what_was_typed(pages: Pages) -> Non
     await guest.open("/products/a-vase")
     assert guest.text("#brand, #offer, #description") == "Kiln ¥1,500 Regular price ¥2,000 −25% Only 5 left Tall"
     assert guest.page.select("img")[0]["alt"] == "From above"
-    await follow(guest, "#gallery li:last-child a")
+    await follow_link(guest, "#gallery li:last-child a")
     async with guest.session.get(pages.server.make_url(str(guest.page.select("img")[0]["src"]))) as image:
         assert (first in image.url.path, "immutable" in image.headers["Cache-Control"]) == (True, True)
-    async with aiohttp.request("GET", image.url) as again:
-        assert (again.content_type, again.cookies) == ("image/webp", {})
+    async with aiohttp.request("GET", image.url) as anonymous_response:
+        assert (anonymous_response.content_type, anonymous_response.cookies) == ("image/webp", {})
 
-    older = staff.fields("save", {"description": "Mine"})
+    stale_form = staff.fields("save", {"description": "Mine"})
     await staff.submit("save", {"then": f"remove-image:{first}", "is_active": None})
     assert len(staff.page.select("#images img")) == 1
-    assert (await staff.request("POST", staff.url, data=older)).status == 412
+    assert (await staff.request("POST", staff.url, data=stale_form)).status == 412
     assert staff.fields("save")["description"] == "Mine"
     assert (await guest.open("/products/a-vase")).status == 404
 
 
-async def test_a_second_save_neither_undoes_a_colleague_nor_adds_units_twice(pages: Pages) -> None:
+async def test_resaving_keeps_concurrent_edits_and_adjusts_stock_once(pages: Pages) -> None:
     staff = await (await pages.staff()).open("/staff/new-product")
     await staff.submit(
         "save", {"name": "Shirt", "price": "10", "option-0": "Size", "values-0": "S\nM", "delta": 6}, 422
     )
     await staff.submit("save", {"delta": ""})
-    small, medium = key(staff, "S"), key(staff, "M")
+    small, medium = field_suffix(staff, "S"), field_suffix(staff, "M")
     mine = staff.fields("save", {"description": "Mine", f"price{medium}": "11.00", f"delta{small}": 3})
     theirs = {f"price{small}": "15.00", f"is_active{medium}": None, "brand": "Kiln", f"price{medium}": "12.00"}
     await staff.submit("save", theirs)
@@ -97,29 +97,29 @@ async def test_a_second_save_neither_undoes_a_colleague_nor_adds_units_twice(pag
     assert re.findall("Available: ([0-9]+)", staff.text(".variant")) == ["23", "0"]
 
 
-async def test_a_guest_chooses_a_variant_and_orders_it_whatever_its_sku(pages: Pages) -> None:
+async def test_guest_can_order_variant_with_special_characters_in_sku(pages: Pages) -> None:
     staff, guest = await (await pages.staff()).open("/staff/new-product"), await pages.guest()
     options = {"option-0": "Size", "values-0": "S\r\nM", "option-1": "Colour", "values-1": "Red\r\nBlue"}
     await staff.submit("save", {"name": "Shirt", "price": "10", **options})
-    small, odd, gone = (key(staff, name) for name in ("S / Red", "M / Red", "S / Blue"))
-    typed = {f"sku{odd}": ODD_SKU, f"price{odd}": "12", f"delta{odd}": 4, f"is_counted{small}": None}
-    await staff.submit("save", {**typed, f"remove{gone}": "on"})
+    small, odd, removed = (field_suffix(staff, name) for name in ("S / Red", "M / Red", "S / Blue"))
+    values = {f"sku{odd}": ODD_SKU, f"price{odd}": "12", f"delta{odd}": 4, f"is_counted{small}": None}
+    await staff.submit("save", {**values, f"remove{removed}": "on"})
 
     await guest.open("/products/shirt")
     assert (
         guest.text("#offer, .option li") == "€10.00 Available to order S M Red Blue (Unavailable in this combination)"
     )
-    await follow(guest, ".option a", "Blue")
+    await follow_link(guest, ".option a", "Blue")
     assert (guest.text("#offer, .option strong"), guest.forms()) == ("€10.00 Sold out M Blue", set())
-    await follow(guest, ".option a", "Red")
+    await follow_link(guest, ".option a", "Red")
     assert guest.text(".option .sold-out") == "Blue (Sold out)"
     await guest.submit("add")
     await guest.submit("update", {f"pieces:{ODD_SKU}": 2})
-    assert (await follow(guest, ".item a")).text("#offer") == "€12.00 Only 4 left"
+    assert (await follow_link(guest, ".item a")).text("#offer") == "€12.00 Only 4 left"
     await guest.open("/checkout")
     await guest.submit("order", {**ADDRESS, "email": "ada@example.com", "way": "sandbox:tok_ok"})
     assert "Shirt (M, Red)" in guest.text(".item")
-    await follow(await staff.open(f"/staff{guest.url.path}"), ".item a")
+    await follow_link(await staff.open(f"/staff{guest.url.path}"), ".item a")
     assert "Available: 2" in staff.text(".variant")
 
 
@@ -130,7 +130,7 @@ async def test_an_order_outlives_its_variant_whatever_its_sku(pages: Pages) -> N
     await staff.submit("save", {"name": "<i>Bowl", "sku": sku, "price": "10", "delta": 9})
     editor = staff.url.path
     await customer.buy({"i-bowl": 4})
-    await customer.waits_for("Invoice 000001")
+    await customer.wait_for_text("Invoice 000001")
     order = f"/staff{customer.url.path}"
     await (await staff.open(editor)).submit("save", {"sku": "bowl", "is_counted": None, "is_active": None})
 
@@ -145,12 +145,14 @@ async def test_an_order_outlives_its_variant_whatever_its_sku(pages: Pages) -> N
     await staff.submit("receive-1", {"note": "both came"})
     await staff.submit("refund", {f"reduction:{sku}": "x", "reason": "a scratch"}, 422)
     assert staff.fields("refund")[f"reduction:{sku}"] == "x"
-    await staff.waits_for("Refunded €30.00", "#sums")
-    await (await staff.submit("refund", {f"reduction:{sku}": "1", "reason": "a scratch"})).waits_for("Refunded €31.00")
+    await staff.wait_for_text("Refunded €30.00", "#sums")
+    await (await staff.submit("refund", {f"reduction:{sku}": "1", "reason": "a scratch"})).wait_for_text(
+        "Refunded €31.00"
+    )
     assert not staff.page.select("main i")
     assert (await staff.open(editor)).text("#on-hand") == "8"
 
-    await customer.waits_for("Invoice 000001", "#documents")
+    await customer.wait_for_text("Invoice 000001", "#documents")
     invoice = str(customer.page.select("#documents a")[0]["href"])
     assert sku in (await customer.open(invoice)).text()
     assert sku in ElementTree.fromstring((await customer.open(f"{invoice}/xml")).html).itertext()
@@ -163,9 +165,9 @@ async def test_the_editor_shows_a_few_of_the_most_variants_and_keeps_the_others(
     options = {"option-0": "Size", "values-0": sizes, "option-1": "Colour", "values-1": f"{colours}\nx"}
     await staff.submit("save", {"name": "Shoe", "price": "10", **options}, 422)
     await staff.submit("save", {"values-1": colours})
-    await staff.submit("save", {f"price{key(staff, '0 / 0')}": "11", "then": "variants:shoe-24-0"})
+    await staff.submit("save", {f"price{field_suffix(staff, '0 / 0')}": "11", "then": "variants:shoe-24-0"})
     await staff.submit("save", {"currency": "KWD"}, 422)  # it has three decimals
-    await (await staff.open()).submit("save", {f"price{key(staff, '24 / 9')}": "12"})
+    await (await staff.open()).submit("save", {f"price{field_suffix(staff, '24 / 9')}": "12"})
     for sku, price in (("0-0", "€11.00"), ("9-9", "€10.00"), ("24-9", "€12.00")):
         assert (await staff.open(f"/products/shoe?sku=shoe-{sku}")).text(".price") == price
 
@@ -175,7 +177,7 @@ async def test_categories_are_added_moved_and_removed(pages: Pages) -> None:
     for name in ("茶具", "DVDs & Men's"):
         await staff.submit("add", {"name": name})
     dvds, tea = (str(one["value"]) for one in staff.page.select("option")[1:])
-    await (await follow(staff, "#tree a", "茶具")).submit("save", {"name": "茶 / Tea", "parent_id": dvds})
+    await (await follow_link(staff, "#tree a", "茶具")).submit("save", {"name": "茶 / Tea", "parent_id": dvds})
     await (await staff.open("/staff/variant?sku=cup")).submit("save", {f"in-{tea}": "on"})
     assert (await staff.open("/products/cup")).text("#path") == "DVDs & Men's › 茶 / Tea"
     await (await staff.open(f"/staff/categories?change={tea}")).submit("remove")

@@ -13,7 +13,7 @@ from tests.support.shop.shop import problem
 async def paid_order(pages: Pages, cups: int = 1, card: str = "tok_ok") -> tuple[Visitor, Visitor]:
     """Return a customer and a member of staff, both on the page of a paid order. A cup costs 12.50."""
     customer, staff = await (await pages.customer()).buy({"cup": cups}, card), await pages.staff()
-    await customer.waits_for("Paid", "#sums")
+    await customer.wait_for_text("Paid", "#sums")
     assert "efund" not in customer.text("#sums")
     return customer, await staff.open(f"/staff{customer.url.path}")
 
@@ -21,10 +21,10 @@ async def paid_order(pages: Pages, cups: int = 1, card: str = "tok_ok") -> tuple
 async def test_a_new_refund_needs_a_confirmation_while_one_is_owed(pages: Pages) -> None:
     customer, staff = await paid_order(pages)
     await staff.submit("refund", {"amount": "5", "reason": "late"})
-    await staff.waits_for("Refunded €5.00", "#sums")
+    await staff.wait_for_text("Refunded €5.00", "#sums")
     await pages.paid.fail_refund()
     for visitor in (staff, customer):
-        await visitor.waits_for("Refunds approved €5.00 Refunded €0.00 Still to be refunded €5.00", "#sums")
+        await visitor.wait_for_text("Refunds approved €5.00 Refunded €0.00 Still to be refunded €5.00", "#sums")
         assert "A refund of €5.00 is pending" in visitor.text("#waits")
     assert {"retry-refund-1", "pay-as-credit-1", "settle-1", "withdraw-1"} <= staff.forms()
     assert "€5.00 is still outstanding" in staff.text("#refund")
@@ -32,9 +32,9 @@ async def test_a_new_refund_needs_a_confirmation_while_one_is_owed(pages: Pages)
     await staff.submit("refund", {"amount": "5", "reason": "late"}, 409)
     assert "Pay it, or confirm" in staff.text("[role=alert]")
     await staff.submit("refund", {"amount": "2", "reason": "a scratch", "in_addition": "on"})
-    await staff.waits_for("Refunds approved €7.00 Refunded €2.00 Still to be refunded €5.00", "#sums")
+    await staff.wait_for_text("Refunds approved €7.00 Refunded €2.00 Still to be refunded €5.00", "#sums")
     await staff.submit("retry-refund-1")
-    await staff.waits_for("Refunds approved €7.00 Refunded €7.00 Still to be refunded €0.00", "#sums")
+    await staff.wait_for_text("Refunds approved €7.00 Refunded €7.00 Still to be refunded €0.00", "#sums")
     assert "Payout 1: €5.00 · Failed Payout 3: €5.00 · Sent" in staff.text("#grant-1")
     assert not staff.page.select("#attention-refund_failed, [name=in_addition]")
 
@@ -44,17 +44,17 @@ async def test_failed_goodwill_and_a_failed_return_never_exceed_the_payment(page
     customer, staff = await paid_order(pages, card="tok_refund_fails")
     await staff.submit("ship", {"carrier": "Post", "tracking": "T-1"})
     await staff.submit("refund", {"amount": "2", "reason": "late"})
-    await staff.waits_for("Still to be refunded €2.00", "#sums")
+    await staff.wait_for_text("Still to be refunded €2.00", "#sums")
     await staff.submit("return", {"pieces:cup": 1})
     await staff.submit("approve-1", {"note": "yes"})
     assert "€2.00 is still outstanding" in staff.text("#receive-1")
     await staff.submit("receive-1")
-    await staff.waits_for("Paid €12.50 Refunds approved €12.50 Refunded €0.00 Still to be refunded €12.50", "#sums")
+    await staff.wait_for_text("Paid €12.50 Refunds approved €12.50 Refunded €0.00 Still to be refunded €12.50", "#sums")
     assert "refund" not in staff.forms()
 
     await staff.submit("withdraw-1", {"note": "we agreed on a voucher"})
     await staff.submit("pay-as-credit-2")
-    await customer.waits_for("Refunds approved €10.50 Refunded €10.50 Still to be refunded €0.00", "#sums")
+    await customer.wait_for_text("Refunds approved €10.50 Refunded €10.50 Still to be refunded €0.00", "#sums")
     assert "Withdrawn €2.00 late Message from the shop: we agreed on a voucher" in customer.text("#grant-1")
     assert "As store credit" in customer.text("#grant-2")
 
@@ -63,7 +63,7 @@ async def test_staff_choose_the_amount_of_a_return_after_an_earlier_refund(pages
     customer, staff = await paid_order(pages, cups=2)
     await staff.submit("ship", {"carrier": "Post", "tracking": "T-1"})
     await staff.submit("refund", {"reduction:cup": "3", "reason": "a scratch"})
-    await staff.waits_for("Refunded €3.00", "#sums")
+    await staff.wait_for_text("Refunded €3.00", "#sums")
     await staff.submit("return", {"pieces:cup": 1})
     await staff.submit("approve-1", {"note": "yes"})
     assert "Already included in refund 1 · A cup: €3.00" in staff.text("#receive-1")
@@ -73,7 +73,7 @@ async def test_staff_choose_the_amount_of_a_return_after_an_earlier_refund(pages
     await problem(response, 409, "refund_amount_required")
 
     await staff.submit("receive-1", {"refund_amount": "12.50", "to_credit": "on"})
-    await customer.waits_for("Refunds approved €15.50 Refunded €15.50", "#sums")
+    await customer.wait_for_text("Refunds approved €15.50 Refunded €15.50", "#sums")
     assert "As store credit" in customer.text("#grant-2")
 
 
@@ -88,11 +88,11 @@ async def test_a_dispute_pauses_a_refund_and_is_set_against_it_when_lost(pages: 
             assert response.ok, await response.text()
 
     await bank("chargeback", amount=1000)
-    await staff.waits_for("In dispute €10.00", "#sums")
+    await staff.wait_for_text("In dispute €10.00", "#sums")
     await staff.submit("refund", {"reduction:cup": "3", "reason": "a scratch"})
-    await customer.waits_for("A refund of €3.00 is on hold", "#waits")
+    await customer.wait_for_text("A refund of €3.00 is on hold", "#waits")
     assert "Already included in refund 1 · A cup: €3.00" in staff.text("#cancel-lines")
     await bank("chargeback/end", won=False)
-    await staff.waits_for("already received €7.00", "#refund")
+    await staff.wait_for_text("already received €7.00", "#refund")
     assert "Already refunded by the bank or provider: €3.00" in (await customer.open()).text("#grant-1")
     assert "ispute" not in customer.text("#sums")
