@@ -1,5 +1,5 @@
-"""The code that tests share. Begin with `rig/` for real processes, or `stores.py` for an embedded store.
+"""Shared test helpers. Start with `rig/` for real processes, or `stores.py` for an embedded store.
 
-`shop/` runs the shop inside the test's process. `fakes/` replaces disks, networks and clocks. `workloads/` records
-histories of requests, and `checkers/` judges them.
+`shop/` runs the shop in the test process. `fakes/` replaces disks, networks and clocks. `workloads/` records operation
+histories, and `checkers/` verifies them.
 """

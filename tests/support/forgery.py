@@ -1,4 +1,4 @@
-"""What somebody without a secret can do to the directory of `kvstore backup --follow`."""
+"""Tampering with a `kvstore backup --follow` directory, as an attacker without the secret could."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def split_frames(segment: bytes) -> list[bytes]:
 
 
 class Forger:
-    """Rewrites the last segment and the manifest, with correct hashes. The directory must have a single segment."""
+    """Rewrites a backup's segment and manifest with valid hashes. The directory must contain exactly one segment."""
 
     def __init__(self, path: Path) -> None:
         self._path, (self._segment,) = path, path.glob("*.log")

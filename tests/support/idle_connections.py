@@ -1,4 +1,4 @@
-"""Opens thousands of client connections that send nothing."""
+"""A helper that opens thousands of idle client connections."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from tests.support.patience import PATIENCE_S
 
 @contextlib.contextmanager
 def idle_connections(address: str, count: int) -> Iterator[list[socket.socket]]:
-    """Open `count` connections to `host:port`. This end keeps them open, whatever the other side does."""
+    """Open `count` connections to `host:port`, and keep the sockets open even if the server closes its end."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if hard != resource.RLIM_INFINITY and hard < count + 500:
-        pytest.skip(f"this process may have only {hard} files open")
+        pytest.skip(f"the open file limit ({hard}) is too low")
     if soft != resource.RLIM_INFINITY and soft < count + 500:
         resource.setrlimit(resource.RLIMIT_NOFILE, (count + 500, hard))
     host, _, port = address.rpartition(":")

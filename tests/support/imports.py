@@ -1,4 +1,4 @@
-"""Reads from the sources which module imports which. Imports inside functions count as well."""
+"""Static analysis of the imports between modules, including imports inside functions."""
 
 from __future__ import annotations
 
@@ -21,8 +21,10 @@ def name_of(path: Path) -> str:
 
 @functools.cache
 def imports(path: Path, with_types: bool = False) -> tuple[str, ...]:
-    """Return every module that a file imports when it runs, dotted. `from a import b` gives `a.b` as well as `a`.
-    `with_types` adds the imports under `if TYPE_CHECKING`."""
+    """Return the dotted names that a file imports at runtime. `from a import b` yields both `a` and `a.b`.
+
+    `with_types` includes the imports under `if TYPE_CHECKING`.
+    """
     return tuple(_imports(path, with_types))
 
 
@@ -44,11 +46,7 @@ def _imports(path: Path, with_types: bool) -> Iterator[str]:
         for node in ast.walk(tree):
             if isinstance(node, ast.Call) and ast.unparse(node.func) in {"__import__", "importlib.import_module"}:
                 argument = node.args[0]
-                yield (
-                    str(argument.value)
-                    if isinstance(argument, ast.Constant)
-                    else "an import that only running it tells"
-                )
+                yield (str(argument.value) if isinstance(argument, ast.Constant) else "a dynamic import")
 
 
 def _statements(node: ast.AST, with_types: bool) -> Iterator[ast.AST]:
@@ -66,7 +64,7 @@ def top(module: str) -> str:
 
 
 def modules(*packages: str) -> dict[str, Path]:
-    """Return the files of packages by their dotted names."""
+    """Map the dotted name of each module in `packages` to its file."""
     return {
         ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path
         for path in sources(*packages)
@@ -74,8 +72,7 @@ def modules(*packages: str) -> dict[str, Path]:
 
 
 def imported(path: Path, known: dict[str, Path], *, with_types: bool = False) -> set[str]:
-    """Return the modules of `known` that a file imports. Of `from a import b` it is `a.b` if that is a module,
-    otherwise `a`."""
+    """Return the `known` modules that a file imports. `from a import b` means `a.b` if that is a module, else `a`."""
     named = set(imports(path, with_types))
     found = {module for module in named if module in known and known[module] != path}
     return {

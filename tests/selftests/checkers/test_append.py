@@ -122,7 +122,7 @@ def test_g2_write_skew() -> None:
 def test_a_stale_read_violates_real_time() -> None:
     message = bad("cycle", did(1, 2, "a+1"), did(3, 4, "a?"), did(5, 6, "a?1"))
     assert message.startswith("G-single-realtime:")
-    assert "was answered before the next one was called" in message
+    assert "returned before the next one was called" in message
     # If they were concurrent, the same answers are valid.
     check_append([did(1, 4, "a+1"), did(2, 5, "a?"), did(6, 7, "a?1")])
 

@@ -218,7 +218,7 @@ def test_an_addition_that_was_refused_without_a_reason() -> None:
 def test_a_search_that_is_given_up_decides_nothing() -> None:
     # Sums of different powers of two: every subset of the unknown additions leads to another state.
     maybe = [unknown(number + 1, Add(K, 2**number)) for number in range(24)]
-    with pytest.raises(CheckBudgetExceeded, match="not decided"):
+    with pytest.raises(CheckBudgetExceeded, match="inconclusive"):
         check(RegisterModel(), [*maybe, ok(100, 101, GET, Seen(b"-1"))], steps_max=20_000)
 
 
@@ -235,9 +235,9 @@ def test_the_message_has_the_shortest_contradictory_part() -> None:
     # Later operations cannot help, and are not in the message.
     entries.append(ok(next(events), next(events), put(b"later"), DONE))
     message = bad(*entries)
-    assert "first 81 of 82 operations cannot all be true" in message
+    assert "first 81 of 82 operations are not linearizable" in message
     assert "leaves v39" in message
-    shortest = message.partition("No order explains even these operations:")[2]
+    shortest = message.partition("Minimal counterexample:")[2]
     assert shortest.count("worker") == 3
     assert "put k = v38 -> done" in shortest
     assert "v39" in shortest

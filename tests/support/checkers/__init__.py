@@ -1,1 +1,1 @@
-"""Checks of recorded histories: linearizability, watches, leases, locks and money. Begin with `history.py`."""
+"""Consistency checkers for recorded operation histories. Start with `history.py`."""

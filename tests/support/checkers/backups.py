@@ -1,17 +1,16 @@
-"""Checks backups: a file that was reported as complete is whole, and holds the store's content at its revision.
+"""Backup checker: a successful backup is intact and matches the store at its revision.
 
 Rules:
 
-- `backup_damaged`: `kvstore restore` can read a backup that was reported as complete, and its header
-  agrees with the report;
-- `backup_of_a_failure`: `kvstore restore` refuses the file of a failed backup;
-- `backup_holds_later`: no record has a revision after the backup's, or a mod_revision before its create_revision;
-- `backup_lease`: the file has the lease of every record that is under one;
-- `backup_differs`: a replica that is asked for its records at that revision in another way has the same ones;
-- `backup_misses`: for keys whose changes are all known, the backup has the newest record at that revision.
+- `backup_damaged`: a successful backup can be restored, and matches the reported revision and digest;
+- `backup_of_a_failure`: `kvstore restore` rejects the file left by a failed backup;
+- `backup_holds_later`: every record satisfies 0 < create_revision <= mod_revision <= the backup's revision;
+- `backup_lease`: the file contains every lease that its records refer to;
+- `backup_differs`: an independent read of a replica at that revision returns the same records;
+- `backup_misses`: for keys whose full history is known, the backup contains the latest record as of that revision.
 
-Other checkers see whether the backup shows one moment, and not one before its request: for them it is one more read of
-all their keys (`workloads/backups.py`).
+The other checkers verify that a backup is an atomic, up-to-date snapshot by treating it as one more read of all their
+keys (see `workloads/backups.py`).
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ class TakeBackup(Struct, frozen=True):
 
 
 class Change(Struct, frozen=True):
-    """One transaction: values by key, None for a deletion. A value is written by one change only."""
+    """A transaction. `writes` maps each key to a unique value, or to None for a deletion."""
 
     writes: dict[bytes, bytes | None]
 
@@ -50,7 +49,8 @@ class Backup(Struct):
 
 
 def read_whole(data: bytes, revision: int, digest: bytes) -> Backup:
-    """Read a backup that was reported as complete, with this revision and digest. Raises `Inconsistent`."""
+    """Parse a successful backup and verify it against the reported revision and digest. Raise `Inconsistent` if it is
+    invalid."""
     header: Header | None = None
     records: list[Record] = []
     leases: set[int] = set()
@@ -66,25 +66,23 @@ def read_whole(data: bytes, revision: int, digest: bytes) -> Backup:
             else:
                 end = chunk
     except Refused as refusal:
-        raise Inconsistent(
-            "backup_damaged", f"a backup that was reported as complete cannot be restored: {refusal}"
-        ) from refusal
+        raise Inconsistent("backup_damaged", f"a successful backup cannot be restored: {refusal}") from refusal
     assert header is not None
     assert end is not None
     if (header.revision, end.digest) != (revision, digest):
         raise Inconsistent(
-            "backup_damaged", f"the backup is of revision {header.revision}, but {revision} was reported"
+            "backup_damaged", f"revision or digest mismatch: the backup is at {header.revision}, reported {revision}"
         )
     for record in records:
         if not 0 < record.create_revision <= record.mod_revision <= revision:
-            raise Inconsistent("backup_holds_later", f"a backup of revision {revision} has {record}")
+            raise Inconsistent("backup_holds_later", f"the backup at revision {revision} contains {record}")
         if record.lease and record.lease not in leases:
-            raise Inconsistent("backup_lease", f"the backup lacks the lease of {record}")
+            raise Inconsistent("backup_lease", f"the backup is missing the lease of {record}")
     return Backup(revision, tuple(records), frozenset(leases), digest)
 
 
 def check_failed(data: bytes) -> None:
-    """Check the file of a failed backup. Raises `Inconsistent`."""
+    """Raise `Inconsistent` if the file left by a failed backup can be restored."""
     try:
         for _ in read_backup(io.BytesIO(data)):
             pass
@@ -94,8 +92,7 @@ def check_failed(data: bytes) -> None:
 
 
 def check_same(backup: Backup, records: Sequence[Record], where: str) -> None:
-    """Compare a backup with `records`: all records of the store at the backup's revision, read in another way.
-    Raises `Inconsistent`."""
+    """Raise `Inconsistent` unless the backup equals `records`, an independent read at the same revision."""
     if backup.records == tuple(records):
         return
     ours, theirs = ({record.key: record for record in found} for found in (backup.records, records))
@@ -107,13 +104,13 @@ def check_same(backup: Backup, records: Sequence[Record], where: str) -> None:
 
 
 def check_digest(backup: Backup, digest: bytes, where: str) -> None:
-    """Compare a backup with the digest of all records of a replica at that revision. Raises `Inconsistent`."""
+    """Raise `Inconsistent` unless the backup matches a replica's digest at the same revision."""
     if backup.digest != digest:
-        raise Inconsistent("backup_differs", f"at revision {backup.revision} {where} has other records than the backup")
+        raise Inconsistent("backup_differs", f"{where} differs from the backup at revision {backup.revision}")
 
 
 def check_changes(backup: Backup, keys: Iterable[bytes], entries: Sequence[Entry]) -> None:
-    """Check the records of `keys`, which only `entries` change. Raises `Inconsistent`."""
+    """Check the backed-up records of `keys` against `entries`, which must include every change to those keys."""
     found = {record.key: record for record in backup.records}
     for key in keys:
         record = found.get(key)
@@ -127,7 +124,7 @@ def check_changes(backup: Backup, keys: Iterable[bytes], entries: Sequence[Entry
             is_good = value is None or _unknown(touching, key, None)
         elif record.mod_revision == since:
             is_good = record.value == value
-        else:  # made by a change whose response was lost or is still on its way
+        else:  # written by a change whose response was lost or is still in flight
             is_good = record.mod_revision > since and _unknown(touching, key, record.value)
         if not is_good:
             why = f"at revision {backup.revision} {key!r} is {record}"

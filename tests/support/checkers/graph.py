@@ -1,18 +1,20 @@
-"""A directed graph with named edges, and the search for its shortest cycle."""
+"""A directed graph with labelled edges and a shortest-cycle search."""
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
 
-# In each strongly connected component, the search starts from at most this many nodes, because each search costs all
-# edges of the component. A cycle that avoids all of them may be missed.
+# Start nodes tried per strongly connected component, limited because each search visits all of the component's edges. A
+# shorter cycle that avoids these nodes may be missed.
 STARTS_MAX = 300
 
 
 class Graph:
-    """Nodes are 0 … n-1. If there are several edges from one node to another, the first one counts. The last `helpers`
-    nodes only connect others, and do not make a path longer."""
+    """A graph of `nodes` nodes numbered from 0, followed by `helpers` nodes that add nothing to a path's length.
+
+    Only the first edge from one node to another is kept.
+    """
 
     def __init__(self, nodes: int, helpers: int = 0) -> None:
         self.edges: list[dict[int, str]] = [{} for _ in range(nodes + helpers)]
@@ -23,8 +25,7 @@ class Graph:
             self.edges[source].setdefault(target, name)
 
     def cycle(self) -> list[tuple[int, str]]:
-        """Return a short cycle as (node, name of the edge that leaves it), helpers included.
-        Empty if there is no cycle."""
+        """Return a short cycle as (node, outgoing edge label) pairs, including helpers, or [] if there is none."""
         best: list[tuple[int, str]] = []
         best_length = len(self.edges) + 1
         for tangle in self._tangles():
@@ -36,8 +37,10 @@ class Graph:
         return best
 
     def _round(self, start: int, inside: set[int], shorter_than: int) -> list[tuple[int, str]]:
-        """Return the shortest path from `start` back to it, or nothing if it is not shorter than `shorter_than`. A
-        breadth-first search in which a step to a helper costs nothing."""
+        """Return the shortest cycle through `start`, or [] unless it is shorter than `shorter_than`.
+
+        This is a 0-1 breadth-first search in which edges to helpers have weight 0.
+        """
         came_from: dict[int, int] = {}
         settled: set[int] = set()
         length = {start: 0}
@@ -67,8 +70,7 @@ class Graph:
         raise AssertionError("every node of a strongly connected component is on a cycle")
 
     def _tangles(self) -> Iterable[list[int]]:
-        """Return the strongly connected components with more than one node (Tarjan's algorithm,
-        1972, without recursion)."""
+        """Yield the strongly connected components with more than one node, using Tarjan's algorithm iteratively."""
         index: dict[int, int] = {}
         low: dict[int, int] = {}
         on_stack: set[int] = set()

@@ -1,16 +1,14 @@
-"""The history of a run: the clients' operations and their outcomes, in one common order. All checkers work on it.
+"""The history of client operations and their outcomes, which is the input to every checker.
 
-Every call and every return takes the next number from one counter. So a comparison of two integers tells
-whether one operation returned before another was called, even if both happened at the same virtual time. Clock
-times are only for display.
+Each call and each return takes an event number from a counter shared by the whole run. Comparing event numbers shows
+whether one operation returned before another was called, even if both happened at the same virtual time. Timestamps are
+not used for ordering.
 
 Outcomes:
-- `ok`: answered. Also a response that changed nothing, such as a compare that failed.
-- `failed`: surely without effect (`Refused`, `Unavailable`). If another operation sees an effect, that is a bug.
-- `unknown`: may take effect at any time after its call, once or never. An operation that is still open when the history
-  is checked counts as unknown.
-
-`History.part` gives each workload a history of its own. All histories of a run share the counter.
+- `ok`: the client received a response, even if nothing changed (a failed comparison, for example).
+- `failed`: the operation definitely had no effect (`Refused`, `Unavailable`). Observing an effect is a bug.
+- `unknown`: the operation may take effect at most once, at any time after its call. This includes operations that are
+  still open when the history is checked.
 """
 
 from __future__ import annotations
@@ -22,7 +20,7 @@ from typing import Any
 
 from msgspec import Struct
 
-# The return of an operation of unknown outcome: after everything else.
+# The return event of an operation with an unknown outcome. It sorts after all real events.
 NEVER = 2**62
 
 
@@ -34,23 +32,23 @@ class Outcome(IntEnum):
 
 
 class Entry(Struct, eq=False):
-    """One operation of one worker. `History.begin` makes it; `ok`, `failed` or `unknown` ends it once."""
+    """A worker's operation, created by `History.begin` and completed once by `ok`, `failed` or `unknown`."""
 
     history: History
     worker: int
     operation: Any
     called: int
-    """The place of the call in the order of all events of the run."""
+    """The event number of the call."""
     called_at_s: float
     outcome: Outcome = Outcome.OPEN
     result: Any = None
     returned: int = NEVER
-    """The place of the return; NEVER while the operation may still take effect."""
+    """The event number of the return, or NEVER while the operation may still take effect."""
     returned_at_s: float = -1.0
     revision: int = 0
     """The store's revision in the response, or 0."""
     changed: bool = False
-    """Whether this operation made that revision."""
+    """Whether this operation created that revision."""
     reason: str = ""
     """The error code if there is no response."""
 
@@ -67,7 +65,7 @@ class Entry(Struct, eq=False):
         self.reason = reason
 
     def _end(self, outcome: Outcome, returned: int) -> None:
-        assert self.outcome is Outcome.OPEN, f"ended twice: {self}"
+        assert self.outcome is Outcome.OPEN, f"already completed: {self}"
         self.outcome, self.returned, self.returned_at_s = outcome, returned, self.history.now_s()
 
     @property
@@ -96,25 +94,23 @@ class Entry(Struct, eq=False):
 
 
 class History:
-    """The operations of a run, or of one workload in it (see `part`), in the order of their calls."""
+    """The operations of a run, or of one of its workloads (see `part`), in call order."""
 
     def __init__(self, now_s: Callable[[], float], name: str = "", root: History | None = None) -> None:
-        """`now_s` is only for display."""
         self.name = name
         self.now_s = now_s
         self.entries: list[Entry] = []
         self.wrong_times_s: list[float] = [] if root is None else root.wrong_times_s
-        """The times of log entries that wrong clocks may have stamped, in order. They may end Redis keys early."""
+        """The sorted times at which skewed clocks may have stamped a log entry, expiring Redis keys early."""
         self.root: History = root if root is not None else self
         self.next_event: Callable[[], int] = root.next_event if root is not None else itertools.count(1).__next__
 
     def part(self, name: str) -> History:
-        """Return a history for one workload. Its operations are also in the whole history, in the same order."""
+        """Return a sub-history for one workload. Its operations are also recorded in the root history."""
         return History(self.now_s, name, self.root)
 
     def begin(self, worker: int, operation: Any) -> Entry:
-        """Record a call. `operation` is an object that the workload's checker understands. Its
-        `str` should be one line."""
+        """Record a call. `operation` is interpreted by the workload's checker, and should print as one line."""
         entry = Entry(self, worker, operation, self.next_event(), self.now_s())
         self.entries.append(entry)
         if self.root is not self:
@@ -122,13 +118,13 @@ class History:
         return entry
 
     def count(self, *outcomes: Outcome) -> int:
-        """Return the number of operations with this outcome, or of all."""
+        """Count the operations with one of `outcomes`, or all operations if none is given."""
         return sum(1 for entry in self.entries if not outcomes or entry.outcome in outcomes)
 
 
 def told(entries: Iterable[Entry], most: int = 30) -> str:
-    """Return lines for a message: the last `most` entries, in the order of their calls."""
+    """Format the last `limit` entries in call order, one per line."""
     lines = [f"  {entry}" for entry in sorted(entries, key=lambda entry: entry.called)]
     if len(lines) > most:
-        lines[: len(lines) - most] = [f"  … {len(lines) - most} earlier ones"]
+        lines[: len(lines) - most] = [f"  … {len(lines) - most} earlier entries"]
     return "\n".join(lines)

@@ -1,8 +1,8 @@
-"""Checks leases: a record exists while its lease surely lives, and never comes back after the lease has ended.
+"""Lease checker: a record exists while its lease is guaranteed, and never reappears after the lease has ended.
 
-After each successful grant or keep-alive, a lease lives for its full time. That time begins somewhere between the
-request and its response. Log time may run 1 % faster than real time. So the lease surely lives for `LIVES_SHARE` of its
-time after the request was sent. The leader decides when exactly it ends. The last look checks that it ends at all.
+Each successful grant or keep-alive restarts the TTL at some point between request and response. Because log time may
+run 1 % faster than real time, the lease is guaranteed only for `GUARANTEED_TTL_FRACTION` of its TTL after the request
+was sent. The leader decides exactly when it expires, and a final read checks that it eventually does.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from msgspec import Struct
 from tests.support.checkers.history import Entry
 from tests.support.checkers.verdict import Inconsistent
 
-# A bit less than the 99 % that follow from log time, because the clocks of the machines also differ.
+# Slightly below the 99 % implied by log time, to allow for clock drift between machines.
 LIVES_SHARE = 1 / 1.03
 
 
@@ -36,23 +36,22 @@ class Revoke(Struct, frozen=True):
 
 
 class Look(Struct, frozen=True):
-    """Look whether the record exists. The result is a bool."""
+    """Read the leased record. The result is whether it exists."""
 
     lease: str
 
 
 class LastLook(Struct, frozen=True):
-    """Look whether the record exists after the last keep-alive, when its time has passed. The result is a bool."""
+    """Read the leased record once the lease must have expired. The result is whether it exists."""
 
     lease: str
 
 
-# Error codes of a keep-alive that say that the lease has ended.
 GONE = "lease_not_found"
 
 
 def check_lease(entries: Sequence[Entry]) -> None:
-    """Check all operations on one lease. Raises `Inconsistent`."""
+    """Check the history of one lease, raising `Inconsistent` on a violation."""
     (grant,) = [entry for entry in entries if isinstance(entry.operation, Grant)]
     lives_s = grant.operation.ttl_s * LIVES_SHARE
     renewals = [
@@ -60,7 +59,7 @@ def check_lease(entries: Sequence[Entry]) -> None:
     ]
     revokes = [entry for entry in entries if isinstance(entry.operation, Revoke) and not entry.is_failed]
     attached = [entry for entry in entries if isinstance(entry.operation, Attach) and entry.is_ok]
-    ended: Entry | None = None  # of the operations that found the lease ended, the first to return
+    ended: Entry | None = None  # the earliest response showing that the lease had ended
     for entry in sorted((entry for entry in entries if entry.is_ok), key=lambda entry: entry.returned):
         is_over = _gone(entry) or _saw_nothing(entry, attached)
         if is_over:
@@ -77,7 +76,7 @@ def check_lease(entries: Sequence[Entry]) -> None:
                 raise Inconsistent("lease_came_back", f"{entry}, after {ended}")
     for entry in entries:
         if isinstance(entry.operation, LastLook) and entry.is_ok and entry.result:
-            raise Inconsistent("lease_outlives_its_time", f"{entry}, although nobody keeps the lease alive any more")
+            raise Inconsistent("lease_outlives_its_time", f"{entry}, although the lease is no longer being renewed")
 
 
 def _gone(entry: Entry) -> bool:

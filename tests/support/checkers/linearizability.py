@@ -1,21 +1,21 @@
-"""Checks linearizability: is there an order of the operations that explains every response and respects real time?
+"""Linearizability checker: search for an order of operations that explains every response and respects real time.
 
-The search is that of Wing and Gong, "Testing and verifying concurrent objects" (1993), with the memoisation of Lowe,
-"Testing for linearizability" (2017), as in Porcupine. Calls and returns form a linked list. Each operation that was
-called before the first return may come next. The search places one of them, takes it out of the list, and goes on. It
-remembers each configuration (the placed operations and the resulting state) that led nowhere, and never enters it
-again. Each key is checked by itself, which is enough, because linearizability is local (Herlihy and Wing, 1990).
+The algorithm is from Wing and Gong, "Testing and verifying concurrent objects" (1993), with the memoisation from Lowe,
+"Testing for linearizability" (2017), as in Porcupine. Calls and returns form a linked list, and any operation called
+before the first return may come next. The search picks one, unlinks it and continues, backtracking at dead ends. It
+never revisits a configuration (the set of placed operations and the resulting state). Keys are checked independently,
+because linearizability is a local property (Herlihy and Wing, 1990).
 
-Operations of unknown outcome make the search exponential, because each may take effect at any later time, or never. So
-the search does not place them by themselves. It places a chain of them directly before an operation of known outcome,
-if the chain makes that operation possible or changes its effect. This misses no order:
-- If a chain changes neither the next known operation nor the state after it, the order is also valid without the chain,
-  because an unknown operation need not take effect. The same is true for unknown operations at the end.
-- Take two configurations with the same known operations and the same state, where one has used fewer unknown operations
-  (a subset). It can go on in every way in which the other can. So only the smallest sets are remembered.
-- Of two equal unknown operations, only the one that was called first is tried. It can stand wherever the other can.
+Operations with an unknown outcome would make the search exponential, because each may take effect at any later time or
+not at all. They are therefore only placed in a chain directly before a known operation, and only if the chain enables
+that operation or changes its effect. The search remains complete:
+- An unknown operation need not take effect, so a chain can be dropped if it comes last, or if it affects neither the
+  next known operation nor the resulting state.
+- Of two configurations with the same known operations and state, the one that used a subset of the other's unknown
+  operations allows every continuation that the other does. Supersets can be pruned.
+- Of two identical unknown operations, the earlier can be placed wherever the later can, so only the earlier is tried.
 
-The number of steps is bounded. Past the bound, the search raises `CheckBudgetExceeded` and claims nothing.
+If the search exceeds its step limit, it raises `CheckBudgetExceeded` without reaching a verdict.
 """
 
 from __future__ import annotations
@@ -26,18 +26,18 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 from tests.support.checkers.history import NEVER, Entry, told
 from tests.support.checkers.verdict import CheckBudgetExceeded, Inconsistent
 
-# In the register workload a key has 80 operations. The search needs some hundreds of steps for it, or some thousands if
-# 30 to 90 % of the outcomes are unknown (tests/selftests/checkers/test_property.py allows a tenth of this limit). A
-# million steps take about a second. A longer search would probably never end, so its workload should use more keys.
+# About one second of searching. A key in the register workload has 80 operations and takes hundreds of steps, or
+# thousands if 30 to 90 % of the outcomes are unknown (tests/selftests/checkers/test_property.py allows a tenth of this
+# limit). A longer search would probably never finish, so spread such a workload over more keys instead.
 STEPS_MAX = 1_000_000
-# Finding the shortest contradictory part takes several searches for each operation, each about as long as the first
-# one. After a long first search that is too slow. The message then shows more operations than necessary.
+# Minimising a counterexample takes several searches per operation, each about as long as the original. Once this budget
+# is spent, the counterexample is left larger than necessary.
 SHORTEN_STEPS_MAX = 1_000_000
-# A reader can still follow this many operations.
+# The number of operations listed in each section of a failure message, to keep it readable.
 TAIL = 8
-_LEFT_OUT = "whatever the answer was"
+_LEFT_OUT = "response ignored"
 UNKNOWN: Any = type("Unknown", (), {"__repr__": lambda _: "unknown"})()
-"""The result of an operation whose result is not known."""
+"""The placeholder result of an operation with an unknown outcome."""
 
 _State = TypeVar("_State", bound=Hashable)
 
@@ -51,17 +51,20 @@ class Model(Protocol[_State]):
         """Return the key that the operation reads or changes."""
 
     def step(self, state: _State, operation: Any, result: Any) -> tuple[bool, _State]:
-        """Return whether `operation` can answer `result` in `state`, and the state after it. If the result is UNKNOWN,
-        any response is possible; then return (False, _) if the operation cannot happen here or changes nothing."""
+        """Return whether `operation` can produce `result` in `state`, and the next state.
+
+        An UNKNOWN result matches any response. In that case, return (False, _) if the operation is impossible or has no
+        effect.
+        """
 
     def useful(self, unknown: list[Entry], known: list[Entry]) -> list[Entry]:
-        """Return the operations of unknown outcome on one key that may help to explain the known ones."""
+        """Return the entries of `unknown` that could help to explain the `known` entries of the same key."""
 
     def describe(self, state: _State) -> str: ...
 
 
 class Order(NamedTuple):
-    """The result of a search: a complete order, or the longest order that explains a part of the known operations."""
+    """A search result: a complete linearization, or else the longest partial one."""
 
     complete: bool
     placed: tuple[Entry, ...]
@@ -70,8 +73,11 @@ class Order(NamedTuple):
 
 
 def check(model: Model[Any], entries: Iterable[Entry], steps_max: int = STEPS_MAX) -> int:
-    """Check every key. Returns the number of steps. Raises `Inconsistent("linearizability")` for the first key without
-    a valid order, and `CheckBudgetExceeded` if one key takes more than `steps_max` steps."""
+    """Check every key and return the total number of search steps.
+
+    Raise `Inconsistent` for the first key that is not linearizable, or `CheckBudgetExceeded` if a key takes more than
+    `steps_max` steps.
+    """
     by_key: dict[Hashable, list[Entry]] = {}
     for entry in entries:
         if not entry.is_failed:
@@ -84,14 +90,14 @@ def check(model: Model[Any], entries: Iterable[Entry], steps_max: int = STEPS_MA
             try:
                 story = _story(model, key, of_key, found)
             except CheckBudgetExceeded:
-                # It is certain that no order exists. Only the explanation would take too long.
-                story = f"{key!r}: no order explains its {len(of_key)} operations:\n{told(of_key)}"
+                # The violation is certain, but explaining it would take too long.
+                story = f"{key!r}: {len(of_key)} operations are not linearizable:\n{told(of_key)}"
             raise Inconsistent("linearizability", story)
     return steps
 
 
 def find_order(model: Model[Any], entries: Sequence[Entry], steps_max: int = STEPS_MAX) -> Order:
-    """Search for an order of the operations on one key. Operations that surely failed must not be among them."""
+    """Search for a linearization of one key's operations, which must not include failed ones."""
     known = [entry for entry in entries if entry.is_ok]
     unknown = model.useful([entry for entry in entries if entry.is_unknown], known)
     return _Search(model, known, unknown, steps_max).run()
@@ -101,7 +107,7 @@ class _Move(NamedTuple):
     which: int
     chain: tuple[int, ...]  # unknown operations placed directly before it
     state: Any
-    used: int  # bits of all unknown operations placed so far
+    used: int  # bitmask of the unknown operations placed so far
 
 
 class _Search:
@@ -112,14 +118,15 @@ class _Search:
         self._operations = [(entry.operation, entry.result) for entry in known]
         self._steps = 0
         self._steps_max = steps_max
-        # Of equal unknown operations, only the first unused one is tried. `twins` has the bits of the ones before it.
+        # For each unknown operation, a bitmask of the identical earlier ones, which must be used first.
         groups: dict[Any, int] = {}
         self._twins: list[int] = []
         for number, entry in enumerate(self._unknown):
             before = groups.get(entry.operation, 0)
             self._twins.append(before)
             groups[entry.operation] = before | 1 << number
-        # The linked list of events in their order. Node 0 is the head. A call is +(which+1), a return is -(which+1).
+        # A doubly linked list of events, with node 0 as its head. The call of known operation i is tagged i + 1, and
+        # its return -(i + 1).
         events = sorted(
             [(entry.called, which + 1) for which, entry in enumerate(known)]
             + [(entry.returned, -which - 1) for which, entry in enumerate(known)]
@@ -172,8 +179,7 @@ class _Search:
         return self._order(path, complete=True)
 
     def _moves(self, state: Any, used: int) -> Iterator[_Move]:
-        """Yield the operations that can be placed next. First those that need no unknown operation, then those that a
-        chain of unknown ones makes possible, shorter chains first."""
+        """Yield the possible next moves, ordered by the length of the chain of unknown operations they need."""
         step, operations, says, follows = self._model.step, self._operations, self._says, self._next
         window: list[int] = []
         node = follows[0]
@@ -222,8 +228,8 @@ class _Search:
         self._steps += steps
         if self._steps > self._steps_max:
             raise CheckBudgetExceeded(
-                f"not decided: {len(self._known)} operations of known and {len(self._unknown)} of unknown outcome on "
-                f"one key took more than {self._steps_max} steps"
+                f"inconclusive: a key with {len(self._known)} known and {len(self._unknown)} unknown outcomes took "
+                f"more than {self._steps_max} steps"
             )
 
     def _lift(self, which: int) -> None:
@@ -247,40 +253,39 @@ class _Search:
         return Order(complete, tuple(placed), state, self._steps)
 
 
-# --- the message ------------------------------------------------------------------------------------------------------
+# --- failure messages -------------------------------------------------------------------------------------------------
 
 
 def _story(model: Model[Any], key: Hashable, entries: list[Entry], found: Order) -> str:
-    """Explain the contradiction: the first response that no order explains, a valid order of the operations before it,
-    and the smallest contradictory part if that is short."""
+    """Describe the first invalid response, a valid order leading up to it and, if short, a minimal counterexample."""
     before, culprit = _first_inexplicable(model, entries)
     order = find_order(model, before)
     placed = set(map(id, order.placed))
     beside = [entry for entry in _only_useful(model, before) if id(entry) not in placed]
     lines = [
-        f"{key!r}: the answers to the first {len(before)} of {len(entries)} operations cannot all be true. The "
-        "contradiction comes with this one:",
+        f"{key!r}: the first {len(before)} of {len(entries)} operations are not linearizable. The first invalid "
+        "response is:",
         f"  {culprit}",
-        f"An order of the other operations leaves {model.describe(order.state)}, and ends:",
+        f"A valid order of the other operations leaves {model.describe(order.state)}, and ends with:",
         *(f"  {entry}" for entry in order.placed[-TAIL:]),
     ]
     if beside:
-        lines += ["These had not been answered yet, and that order does not need them:", told(beside, TAIL)]
+        lines += ["Pending operations that this order does not use:", told(beside, TAIL)]
     core = shorten(model, [culprit if _is_same(entry, culprit) else entry for entry in before], max(found.steps, 1))
     if len(core) <= TAIL and not any(entry.reason == _LEFT_OUT for entry in core):
-        lines += ["No order explains even these operations:", told(core)]
+        lines += ["Minimal counterexample:", told(core)]
     return "\n".join(lines)
 
 
 def _first_inexplicable(model: Model[Any], entries: list[Entry]) -> tuple[list[Entry], Entry]:
-    """Return the first response that no order explains together with the earlier ones, and the history up to it.
-    In that history, operations that had not been answered yet have an unknown outcome. Uses bisection, because
-    later answers never help."""
+    """Return the history before the first response that breaks linearizability, and that response's entry.
+
+    Bisection works because later responses can never repair a violation.
+    """
     answered = sorted((entry for entry in entries if entry.is_ok), key=lambda entry: entry.returned)
 
     def until(count: int) -> list[Entry]:
-        """Return the history with only the first `count` answers. Operations called before the next response are in it,
-        without their responses."""
+        """Return the history with only the first `count` responses. Pending operations get an unknown outcome."""
         next_event = answered[count].returned if count < len(answered) else NEVER
         return [
             _without_response(entry) if next_event <= entry.returned != NEVER else entry
@@ -303,12 +308,11 @@ def _is_same(entry: Entry, other: Entry) -> bool:
 
 
 def shorten(model: Model[Any], entries: Sequence[Entry], steps: int) -> list[Entry]:
-    """Return a smallest part of a contradictory history that is still contradictory.
+    """Shrink a non-linearizable history to a minimal counterexample. `steps` is the cost of the original search.
 
-    An operation is left out by removing its response. With an unknown outcome it may take effect whenever that helps,
-    or never. So if the rest is contradictory, the whole history is. `steps` is the cost of the first search.
-
-    First remove the operations that the message need not mention at all. Then reduce others to possible writes.
+    Shrinking discards responses. This only relaxes the history, because an operation with an unknown outcome may take
+    effect at any time or never. The first pass drops operations that then become irrelevant, and the second reduces
+    others to possible writes.
     """
     core = _only_useful(model, list(entries))
     allowance = SHORTEN_STEPS_MAX
@@ -338,8 +342,7 @@ def shorten(model: Model[Any], entries: Sequence[Entry], steps: int) -> list[Ent
 
 
 def _is_inexplicable(model: Model[Any], entries: Sequence[Entry], steps_max: int) -> tuple[int, bool]:
-    """Return the number of steps and whether the history is contradictory. False if that was not
-    found within the limit."""
+    """Return the steps taken and whether the history was proved non-linearizable within `steps_max`."""
     try:
         found = find_order(model, entries, steps_max)
     except CheckBudgetExceeded:

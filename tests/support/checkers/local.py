@@ -1,14 +1,13 @@
-"""Checks reads from a replica's own state: they may be old, but they must be true.
+"""Local read checker: a read from a replica may be stale, but must be correct for its revision.
 
-A local read names the revision R of its replica. The rules for each key are:
+A local read reports its replica's revision R. For each key:
 
-- A client never goes back: R is not older than the newest revision that the client had seen when it asked (`floor`).
-- The record is the one that the key had at R. So no known change lies after the record's mod_revision and up to R.
-  (Otherwise the replica has lost that change, or applied something else.)
-- One mod_revision of a key has one value in all reads.
-- The value was written by an operation that began before the read ended, and that did not surely fail.
+- Reads are monotonic: R is at least the latest revision that the client had seen (`floor`).
+- The record is the one current at R: no known change falls in the interval (mod_revision, R].
+- All reads agree on the value at a given mod_revision.
+- The value was written by an operation that started before the read ended and is not known to have failed.
 
-The rules also apply to linearizable reads, so all reads that show R are checked. The cost is O(n log n).
+The same rules apply to linearizable reads that report a revision. The check takes O(n log n) time.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from tests.support.checkers.verdict import Inconsistent
 
 
 class LocalGet(Struct, frozen=True, gc=False):
-    """Read one key from a replica. `floor` is the newest revision that the client had seen when it asked."""
+    """Read a key from a replica. `floor` is the latest revision that the client had seen at the time."""
 
     key: bytes
     floor: int
@@ -34,7 +33,7 @@ class LocalGet(Struct, frozen=True, gc=False):
 
 
 class LocalSeen(Struct, frozen=True, gc=False):
-    """The result of a `LocalGet`. `at` is the revision of the replica."""
+    """The result of a `LocalGet`."""
 
     seen: Seen
     at: int
@@ -45,17 +44,20 @@ class LocalSeen(Struct, frozen=True, gc=False):
 
 class _Key:
     def __init__(self) -> None:
-        # revision -> value, and the first entry that showed it
+        # revision -> (value, first entry that observed it)
         self.changes: dict[int, tuple[bytes | None, Entry]] = {}
         self.attempts: dict[bytes, Entry] = {}  # value -> the first entry that tried to write it
         self.reads: list[tuple[Seen, int, Entry]] = []
-        self.has_sums = False  # some values are sums, which no operation names
+        self.has_sums = False  # additions produce values that appear in no request
         self.has_unknown_deletes = False
 
 
 def check_reads(entries: Iterable[Entry]) -> int:
-    """Check local and linearizable reads of single keys. Returns the number of reads. Raises `Inconsistent` with the
-    rule `local_read_went_back`, `two_values_of_one_revision`, `replica_lacks_a_change` or `unwritten_value`."""
+    """Check local and linearizable single-key reads, and return how many were checked.
+
+    Raise `Inconsistent` with the rule `local_read_went_back`, `two_values_of_one_revision`, `replica_lacks_a_change` or
+    `unwritten_value`.
+    """
     keys: dict[bytes, _Key] = {}
     for entry in entries:
         if not entry.is_failed:
@@ -130,13 +132,13 @@ def _judge(key: _Key, revisions: list[int], seen: Seen, at: int, entry: Entry) -
         if lacks:
             raise Inconsistent(
                 "replica_lacks_a_change",
-                f"a read at revision {at} lacks the change of revision "
+                f"a read at revision {at} missed the change at revision "
                 f"{revisions[newest]}:\n{told([writer, entry] if writer is not entry else [entry])}",
             )
     if seen.value is None or key.has_sums:
         return
     attempt = key.attempts.get(seen.value)
     if attempt is None:
-        raise Inconsistent("unwritten_value", f"nobody can have written what this read shows:\n{told([entry])}")
+        raise Inconsistent("unwritten_value", f"read a value that was never written:\n{told([entry])}")
     if attempt.called > entry.returned:
-        raise Inconsistent("unwritten_value", f"read before it was written:\n{told([entry, attempt])}")
+        raise Inconsistent("unwritten_value", f"read a value before it was written:\n{told([entry, attempt])}")

@@ -1,25 +1,23 @@
-"""Checks locks: one holder at a time, in the order of the requests, and only the holder can write fenced data.
+"""Lock checker: mutual exclusion, FIFO order and fencing.
 
-A lock is a queue of keys in the store. So one read of the queue shows the holder and the waiting clients at one
-revision. Every fenced write contains such a read in its own transaction. The rules for each lock are:
+A lock is a queue of keys, so a single read shows its holder and waiters at one revision. Every fenced write includes
+such a read in its transaction. For each lock:
 
-- `lock_fence_open`: a fenced write takes effect only while its holder's key exists and is the first in the queue;
-- `lock_fence_shut`: a fenced write is refused only if that key is gone;
-- `lock_fence_order`: in the store's order, the tokens of fenced writes never decrease;
-- `lock_writes`: a read shows the newest fenced write, unchanged, and no write that surely failed;
-- `lock_token`: two holders never have the same token. A client that asks while another holds the
-  lock gets a greater one;
-- `lock_out_of_order`: when a client gets the lock, no earlier request is left in the queue;
-- `lock_held_twice`: no client gets the lock while another surely holds it;
-- `lock_lost_early`: a client that surely holds the lock is the first in the queue;
-- `lock_entered_lost`: a client gets the lock only if it will surely hold it for some time.
+- `lock_fence_open`: a fenced write takes effect only while the writer's key is at the head of the queue;
+- `lock_fence_shut`: a fenced write is rejected only if that key no longer exists;
+- `lock_fence_order`: the tokens of fenced writes never decrease in revision order;
+- `lock_writes`: a read returns the latest fenced write, and never one that is known to have failed;
+- `lock_token`: tokens are unique, and a request made after another client acquired the lock gets a higher one;
+- `lock_out_of_order`: when a client acquires the lock, no earlier request remains in the queue;
+- `lock_held_twice`: no client acquires the lock while another is guaranteed to hold it;
+- `lock_lost_early`: a client that is guaranteed to hold the lock is at the head of the queue;
+- `lock_entered_lost`: a newly acquired lock is guaranteed for a non-zero time.
 
-The first five rules compare revisions, so they are exact. The others need clocks. From the moment when a client
-reads `valid_for_s`, it surely holds the lock for that long, unless it gives the lock up or somebody else ends
-its lease. The times are those of the history, with one clock for all clients. The product must allow for
-differences of the real clocks.
+The last three rules depend on time. A client that reads `valid_for_s` is guaranteed the lock for that long, unless it
+releases the lock or another client revokes its lease. The history uses one clock for all clients, so it is up to the
+product to allow for clock drift.
 
-The cost is O(n log n), except for the pairs of holders.
+The check takes O(n log n) time, apart from the pairwise comparison of holders.
 """
 
 from __future__ import annotations
@@ -34,14 +32,14 @@ from tests.support.checkers.verdict import Inconsistent
 
 
 class Waiting(NamedTuple):
-    """One place in the queue."""
+    """An entry in the lock's queue."""
 
     key: bytes
     create_revision: int
 
 
 class Write(NamedTuple):
-    """A write of the fenced register."""
+    """A write to the fenced register."""
 
     number: int  # unique
     token: int
@@ -52,13 +50,13 @@ class Write(NamedTuple):
 
 
 class Acquire(Struct, frozen=True, gc=False):
-    """Ask for the lock. The result is `Held`."""
+    """Acquire the lock. The result is `Held`."""
 
     lock: str
     ttl_s: float
 
     def __str__(self) -> str:
-        return f"{self.lock}: acquire, with {self.ttl_s:g} s to live"
+        return f"{self.lock}: acquire with a TTL of {self.ttl_s:g} s"
 
 
 class Held(Struct, frozen=True, gc=False):
@@ -71,7 +69,7 @@ class Held(Struct, frozen=True, gc=False):
 
 
 class Fenced(Struct, frozen=True, gc=False):
-    """Write the register if the lock is still held, after reading it. The result is a `Sight`."""
+    """Read the register, then write to it if the lock is still held. The result is an `Observation`."""
 
     lock: str
     key: bytes
@@ -83,22 +81,22 @@ class Fenced(Struct, frozen=True, gc=False):
 
 
 class Look(Struct, frozen=True, gc=False):
-    """Read the queue and the register. The result is a `Sight`."""
+    """Read the queue and the register. The result is an `Observation`."""
 
     lock: str
 
     def __str__(self) -> str:
-        return f"{self.lock}: look"
+        return f"{self.lock}: read"
 
 
 class Sight(Struct, frozen=True):
-    """The queue in its order and the register, before the write."""
+    """The queue and the register, as they were before any write by the same operation."""
 
     queue: tuple[Waiting, ...]
     register: Write | None
     written: bool = False
     valid_for_s: float = 0.0
-    """The holder's `valid_for_s` when it had the response; 0 for reads by others."""
+    """The holder's `valid_for_s` on receiving the response, or 0 for other clients' reads."""
 
     def __str__(self) -> str:
         queue = " ".join(str(place.create_revision) for place in self.queue)
@@ -109,33 +107,33 @@ class Release(Struct, frozen=True, gc=False):
     lock: str
     token: int
     valid_for_s: float
-    """The holder's `valid_for_s` when the release began."""
+    """The holder's `valid_for_s` at the start of the release."""
 
     def __str__(self) -> str:
         return f"{self.lock}: release token {self.token}"
 
 
 class End(Struct, frozen=True, gc=False):
-    """End the lease of a holder or a waiting client, without telling it."""
+    """Revoke the lease of a holder or waiter without notifying it."""
 
     lock: str
     key: bytes
 
     def __str__(self) -> str:
-        return f"{self.lock}: end the lease of {self.key[-16:].decode()} from outside"
+        return f"{self.lock}: revoke the lease of {self.key[-16:].decode()}"
 
 
 class Die(Struct, frozen=True, gc=False):
-    """Ask for the lock, and then die."""
+    """Request the lock, then crash."""
 
     lock: str
 
     def __str__(self) -> str:
-        return f"{self.lock}: ask, and die"
+        return f"{self.lock}: request, then crash"
 
 
 def check_lock(entries: Sequence[Entry]) -> None:
-    """Check all operations on one lock, in the order of their calls. Raises `Inconsistent`."""
+    """Check the history of one lock, given in call order. Raise `Inconsistent` on a violation."""
     sights = [entry for entry in entries if isinstance(entry.operation, (Fenced, Look)) and entry.is_ok]
     holders = [entry for entry in entries if isinstance(entry.operation, Acquire) and entry.is_ok]
     _check_fences(sights)
@@ -152,12 +150,10 @@ def _check_fences(sights: Sequence[Entry]) -> None:
         own = Waiting(entry.operation.key, entry.operation.token)
         queue = entry.result.queue
         if entry.result.written and queue[:1] != (own,):
-            raise Inconsistent(
-                "lock_fence_open", f"the write took effect, but its holder did not hold the lock then:\n{told([entry])}"
-            )
+            raise Inconsistent("lock_fence_open", f"a client wrote without holding the lock:\n{told([entry])}")
         if not entry.result.written and own in queue:
             raise Inconsistent(
-                "lock_fence_shut", f"the write was refused, but its holder's key was there:\n{told([entry])}"
+                "lock_fence_shut", f"the write was rejected although the holder's key existed:\n{told([entry])}"
             )
 
 
@@ -180,7 +176,7 @@ def _check_writes(entries: Sequence[Entry], sights: Sequence[Entry]) -> None:
         )
         if not is_good:
             who = [entry] if writer is None else [writer, entry]
-            raise Inconsistent("lock_writes", f"{seen} cannot be there:\n{told(who)}")
+            raise Inconsistent("lock_writes", f"{seen} should not exist:\n{told(who)}")
         known.setdefault(seen.revision, (seen, entry))
     newest: tuple[Write, Entry] | None = None
     revisions = sorted(known)
@@ -200,30 +196,32 @@ def _check_writes(entries: Sequence[Entry], sights: Sequence[Entry]) -> None:
 
 
 def _looked_at(sight: Entry) -> int:
-    """Return the revision at which the register was read. A fenced write that took effect made the next revision."""
+    """Return the revision at which the register was read, which for a successful write is the one before its own."""
     seen: Sight = sight.result
     return sight.revision - seen.written
 
 
 def _check_tokens(holders: Sequence[Entry]) -> None:
     by_token: dict[int, Entry] = {}
-    greatest: Entry | None = None  # of those that had returned
+    greatest: Entry | None = None  # the highest token among the acquisitions that have returned
     events = [(entry.called, entry) for entry in holders] + [(entry.returned, entry) for entry in holders]
     for event, entry in sorted(events, key=lambda event: event[0]):
         token = entry.result.token
         if event == entry.called:
             other = by_token.setdefault(token, entry)
             if other is not entry:
-                raise Inconsistent("lock_token", f"two holders have one token:\n{told([other, entry])}")
+                raise Inconsistent("lock_token", f"two holders share a token:\n{told([other, entry])}")
             if greatest is not None and token < greatest.result.token:
-                raise Inconsistent("lock_token", f"the second asked later:\n{told([greatest, entry])}")
+                raise Inconsistent("lock_token", f"the later request got a lower token:\n{told([greatest, entry])}")
         elif greatest is None or token > greatest.result.token:
             greatest = entry
 
 
 def _check_order(holders: Sequence[Entry], sights: Sequence[Entry]) -> None:
-    """A key's create revision never changes, and is never used again. So a client that is in the queue later has
-    been in it all the time."""
+    """Check that no holder overtook an earlier request.
+
+    Create revisions are immutable and unique, so a waiter that is seen later must have been queued all along.
+    """
     greatest: Entry | None = None
     events = [(entry.returned, entry) for entry in holders] + [(entry.called, entry) for entry in sights]
     for _, entry in sorted(events, key=lambda event: event[0]):
@@ -233,12 +231,12 @@ def _check_order(holders: Sequence[Entry], sights: Sequence[Entry]) -> None:
         elif greatest is not None:
             for place in entry.result.queue:
                 if place.create_revision < greatest.result.token:
-                    why = f"revision {place.create_revision} asked first, and still waits or holds the lock"
+                    why = f"the earlier request at revision {place.create_revision} is still queued"
                     raise Inconsistent("lock_out_of_order", f"{why}:\n{told([greatest, entry])}")
 
 
 def _surely_until(entries: Sequence[Entry], holders: Sequence[Entry]) -> dict[int, float]:
-    """Return for each token until when its holder surely held the lock, as far as the holder could know."""
+    """Map each token to the time until which its holder was guaranteed the lock."""
     until_s: dict[int, float] = {}
     ends_s: dict[int, float] = {}
     token_of = {entry.result.key: entry.result.token for entry in holders}
@@ -261,16 +259,16 @@ def _surely_until(entries: Sequence[Entry], holders: Sequence[Entry]) -> dict[in
 def _check_exclusion(holders: Sequence[Entry], sights: Sequence[Entry], until_s: dict[int, float]) -> None:
     for entry in holders:
         if not entry.result.valid_for_s:
-            raise Inconsistent("lock_entered_lost", f"its lease was over when it got the lock:\n{told([entry])}")
+            raise Inconsistent("lock_entered_lost", f"the lock was acquired with an expired lease:\n{told([entry])}")
     for one in holders:
         until = until_s[one.result.token]
         for other in holders:
             if other.result.token > one.result.token and other.returned_at_s < until:
-                why = f"the holder of the lower token surely held the lock until {until:.4f} s"
+                why = f"the lower token was guaranteed the lock until {until:.4f} s"
                 raise Inconsistent("lock_held_twice", f"{why}:\n{told([one, other])}")
         for entry in sights:
             if one.returned < entry.called and entry.returned_at_s < until:
                 queue = entry.result.queue
                 if not queue or queue[0].create_revision != one.result.token:
-                    why = f"token {one.result.token} surely held the lock until {until:.4f} s"
+                    why = f"token {one.result.token} was guaranteed the lock until {until:.4f} s"
                     raise Inconsistent("lock_lost_early", f"{why}:\n{told([one, entry])}")

@@ -1,8 +1,7 @@
 """The sequential model of a register: put, get, delete, compare-and-put and bounded addition on one key.
 
-A state is the value and what is known about its mod_revision. The response to a write shows the revision. For a write
-of unknown outcome only a lower bound is known (later than the revision before it), until a read shows the revision.
-Revisions make the model strict: the same value at another revision is another write.
+A state consists of the value and what is known about its mod_revision. After a write with an unknown outcome, only a
+lower bound is known until a read reveals the revision. Tracking revisions distinguishes two writes of the same value.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from kvstore.protocol.model import INT64_MAX, INT64_MIN
 from tests.support.checkers.history import Entry
 from tests.support.checkers.linearizability import UNKNOWN
 
-# The revision in a response that was not asked to show it.
+# Placeholder for a revision that the response did not include.
 UNSEEN = -1
 
 
@@ -46,8 +45,10 @@ class Delete(Struct, frozen=True, gc=False):
 
 
 class Swap(Struct, frozen=True, gc=False):
-    """Put `value` if the key holds `expected` (never true for an absent key). If `expected` is None, put it if the
-    mod_revision is `expected_revision` (0: absent)."""
+    """Put `value` if the key exists and contains `expected`.
+
+    If `expected` is None, compare the mod_revision with `expected_revision` instead, where 0 means absent.
+    """
 
     key: bytes
     value: bytes
@@ -74,8 +75,7 @@ class Add(Struct, frozen=True, gc=False):
 
 
 class Seen(Struct, frozen=True, gc=False):
-    """A record as a response showed it. `value` None: the key is absent. `revision` is its mod_revision, or
-    UNSEEN if it was not shown."""
+    """An observed record. `value` is None for an absent key, and `revision` is the mod_revision or UNSEEN."""
 
     value: bytes | None
     revision: int = UNSEEN
@@ -83,12 +83,14 @@ class Seen(Struct, frozen=True, gc=False):
     def __str__(self) -> str:
         if self.value is None:
             return "absent"
-        return _text(self.value) + (f" of revision {self.revision}" if self.revision != UNSEEN else "")
+        return _text(self.value) + (f" at revision {self.revision}" if self.revision != UNSEEN else "")
 
 
 class Wrote(Struct, frozen=True, gc=False):
-    """The result of a put or delete. `before`: the previous record, if it was requested. `revision` is UNSEEN if it was
-    not shown, or if a delete found nothing."""
+    """The result of a put or delete.
+
+    `before` is the previous record, if requested. `revision` is UNSEEN if it was not reported or nothing was deleted.
+    """
 
     revision: int = UNSEEN
     before: Seen | None = None
@@ -98,8 +100,7 @@ class Wrote(Struct, frozen=True, gc=False):
 
 
 class Swapped(Struct, frozen=True, gc=False):
-    """The result of a swap: whether the comparison held, the previous record if it was
-    requested, and the new revision."""
+    """The result of a swap. `seen` is the previous record, if requested."""
 
     succeeded: bool
     seen: Seen | None = None
@@ -120,8 +121,7 @@ class Sum(Struct, frozen=True, gc=False):
 
 
 class Refusal(Struct, frozen=True, gc=False):
-    """The store looked at the value and refused an addition: `out_of_range`, `overflow` or `not_a_number`. The value
-    did not change, but the response tells something about it."""
+    """An addition rejected with `out_of_range`, `overflow` or `not_a_number`, which constrains the current value."""
 
     code: str
 
@@ -135,14 +135,14 @@ class Refusal(Struct, frozen=True, gc=False):
 class State(NamedTuple):
     value: bytes | None
     revision: int  # the revision of the last change, deletions included, or a lower bound
-    is_exact: bool  # False: `revision` is only a lower bound
+    is_exact: bool  # if False, `revision` is only a lower bound
 
 
 _CANNOT: tuple[bool, State] = (False, State(None, 0, True))
 
 
 class RegisterModel:
-    """The model described in the module's docstring. A key is absent at first."""
+    """A register whose key is initially absent."""
 
     initial = State(None, 0, True)
 
@@ -153,7 +153,7 @@ class RegisterModel:
     def describe(self, state: State) -> str:
         if state.value is None:
             return "an absent record"
-        return f"{_text(state.value)} of {'revision' if state.is_exact else 'a revision after'} {state.revision}"
+        return f"{_text(state.value)} at {'revision' if state.is_exact else 'a revision after'} {state.revision}"
 
     def step(self, state: State, operation: Any, result: Any) -> tuple[bool, State]:
         if result is UNKNOWN:
@@ -209,16 +209,15 @@ class RegisterModel:
         return True, State(value, state.revision, False)
 
     def useful(self, unknown: list[Entry], known: list[Entry]) -> list[Entry]:
-        """Drop the reads. Also drop writes of values that nobody has seen, if each response of a known operation either
-        shows the complete state before it or does not depend on it (a plain put).
+        """Drop unknown reads and, where it is safe, unknown writes of values that were never observed.
 
-        Why no order is missed: take an order that explains the known operations and contains such a write U of value v.
-        Look at the known operations between U and the next effective write. None of them shows v, because nobody has
-        seen v. So the next known operation does not depend on v: it is a put, and that is the next write. Other unknown
-        operations in between can be left out like U, unless a known operation needs them. Such an operation would be a
-        swap that expects v and whose own value is seen, directly or through more such swaps. In that case v counts as
-        seen. So the order without U explains the rest as well. Additions make new values from old ones. So on keys with
-        additions everything is kept.
+        It is safe if every known operation either reveals the full preceding state or ignores it (a plain put). Suppose
+        that a valid order contains a write U of an unobserved value v. The next known operation cannot reveal v, so it
+        must be a put or follow another write. Unknown operations in between can be dropped along with U, unless one is
+        a swap that expects v and whose own value is observed, directly or through further swaps. In that case v counts
+        as observed. The order therefore remains valid without U.
+
+        Additions derive new values from old ones, so no writes are dropped for keys that have any.
         """
         useful = [entry for entry in unknown if type(entry.operation) is not Get]
         shown: set[bytes | None] = set()
@@ -242,12 +241,12 @@ class RegisterModel:
             for entry in found:
                 if type(entry.operation) is Swap:
                     if entry.operation.expected is None and entry.operation.expected_revision:
-                        return useful  # it expects a revision, and nobody knows whose that is
+                        return useful  # any write may have created the expected revision
                     shown.add(entry.operation.expected)
 
 
 def _matched(state: State, seen: Seen) -> State | None:
-    """Return the state with the facts that `seen` adds, or None if `seen` contradicts it."""
+    """Return `state` refined by the observation `seen`, or None if they conflict."""
     if state.value != seen.value:
         return None
     if seen.value is None or seen.revision == UNSEEN:
@@ -260,14 +259,14 @@ def _matched(state: State, seen: Seen) -> State | None:
 def _written(state: State, value: bytes | None, revision: int) -> tuple[bool, State]:
     if revision == UNSEEN:
         return True, State(value, state.revision, False)
-    # Every change increases the revision. After an inexact one, there have been at least two changes since the bound.
+    # Every change increases the revision, so after an inexact state it must exceed the bound by at least two.
     if revision <= state.revision + (0 if state.is_exact else 1):
         return _CANNOT
     return True, State(value, revision, True)
 
 
 def _compare(state: State, swap: Swap) -> bool | None:
-    """Return whether the comparison holds, or None if that depends on a revision that nobody has seen."""
+    """Return whether the comparison holds, or None if that depends on an unobserved revision."""
     if swap.expected is not None:
         return state.value == swap.expected
     if state.value is None or not swap.expected_revision:
@@ -278,7 +277,7 @@ def _compare(state: State, swap: Swap) -> bool | None:
 
 
 def _sum(state: State, add: Add) -> tuple[str, int]:
-    """Return the error code of a refused addition, or "" and the sum."""
+    """Return ("", sum), or (error code, 0) if the addition would be rejected."""
     value = state.value if state.value is not None else b"0"
     if not value.lstrip(b"-").isdigit():
         return "not_a_number", 0
@@ -291,7 +290,7 @@ def _sum(state: State, add: Add) -> tuple[str, int]:
 
 
 def _shown(entry: Entry) -> Seen | None:
-    """Return the complete state that a known operation showed, or None."""
+    """Return the record that a known operation observed, if any."""
     kind = type(entry.operation)
     shown: Seen | None = None
     if kind is Get:

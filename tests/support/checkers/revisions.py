@@ -1,14 +1,12 @@
-"""Checks that the store's revisions agree with real time and with each other.
+"""Revision checker: the store's revisions agree with real time and with each other.
 
-Every response names a revision: the one that a change made, or the one at which a linearizable read was served. So one
-pass over all events of a run, for all keys, tests much of strict serializability:
+Every response carries a revision: either the one that a change created, or the one at which a linearizable read was
+served. A single pass over the events of all keys therefore verifies much of strict serializability:
 
-- No two changes made the same revision.
-- An operation that was called after revision r was acknowledged changes the store at a later revision than r,
-  or reads at r or later.
-- A change makes no revision that was read before the change was called.
+- No two changes create the same revision.
+- Once any response has reported revision r, later changes create revisions above r, and later reads see at least r.
 
-The cost is O(n log n). This checker trusts the revisions that the store reports; the other checkers do not.
+The check takes O(n log n) time, and relies entirely on the revisions that the store reports.
 """
 
 from __future__ import annotations
@@ -20,8 +18,10 @@ from tests.support.checkers.verdict import Inconsistent
 
 
 def check_revisions(entries: Iterable[Entry]) -> None:
-    """Check a history. Raises `Inconsistent("revision_order")`. Do not pass local reads with a revision: they may be
-    old, and `local.py` checks them."""
+    """Raise `Inconsistent` if revisions are out of order.
+
+    Local reads must not carry a revision here, because they may be stale. `local.py` checks them instead.
+    """
     answered = [entry for entry in entries if entry.is_ok and entry.revision]
     made: dict[int, Entry] = {}
     events: list[tuple[int, Entry]] = []
@@ -29,7 +29,7 @@ def check_revisions(entries: Iterable[Entry]) -> None:
         if entry.changed:
             other = made.setdefault(entry.revision, entry)
             if other is not entry:
-                raise Inconsistent("revision_order", f"two changes made one revision:\n{told([other, entry])}")
+                raise Inconsistent("revision_order", f"two changes share a revision:\n{told([other, entry])}")
         events.append((entry.called, entry))
         events.append((entry.returned, entry))
     events.sort(key=lambda event: event[0])
@@ -42,6 +42,6 @@ def check_revisions(entries: Iterable[Entry]) -> None:
             what = "changed" if entry.changed else "read"
             raise Inconsistent(
                 "revision_order",
-                f"the second was called after the first was answered, but {what} at an older "
+                f"the second operation started after the first returned, but {what} the store at an older "
                 f"revision:\n{told([newest, entry])}",
             )

@@ -1,5 +1,4 @@
-"""Helpers to write histories by hand, for tests of the checkers. `ok`, `failed` and `unknown` make
-entries at given events."""
+"""Helpers for writing histories by hand in the checkers' own tests."""
 
 from __future__ import annotations
 

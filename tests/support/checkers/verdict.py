@@ -1,16 +1,13 @@
-"""The two exceptions of the checkers.
-
-`Inconsistent` is a finding: no correct store can have given these responses. `CheckBudgetExceeded` is not a finding:
-the search was given up before it could decide. Then the history is neither good nor bad, and must not be counted as
-good.
-"""
+"""Exceptions raised by the checkers."""
 
 from __future__ import annotations
 
 
 class Inconsistent(Exception):
-    """Raised for a history that no correct store can produce. `rule` is a short, stable name. `message` has the
-    shortest part of the history that proves it."""
+    """No correct store could have produced this history.
+
+    `rule` is a short, stable identifier, and `message` quotes the operations that prove the violation.
+    """
 
     def __init__(self, rule: str, message: str) -> None:
         super().__init__(f"{rule}: {message}")
@@ -19,4 +16,4 @@ class Inconsistent(Exception):
 
 
 class CheckBudgetExceeded(Exception):
-    """Not decided: the search took more steps than allowed."""
+    """The search ran out of steps. The check is inconclusive, and must not be counted as a pass."""

@@ -1,14 +1,12 @@
-"""Checks watches: a watcher sees every change once, in order, and all events of a transaction together.
+"""Watch checker: a watcher sees every change exactly once, in order, with a transaction's events together.
 
-A `Segment` is what one watcher saw without a gap, over any number of connections and nodes: every event from its first
-revision to its end. The rules are:
+A `Segment` is a gapless run of events seen by one watcher, possibly across several connections and nodes. Rules:
 
-- order: revisions increase, and no key comes twice in one revision;
-- completeness: if the acknowledgement of a change names a revision within a segment, the segment
-  has the complete change;
-- truth: every event belongs to a change that did not surely fail, and no two events to the same write;
-- the previous records in events are those that the earlier events show;
-- agreement: two segments show the same events for the revisions that both cover.
+- order: revisions increase, and no key appears twice in one revision;
+- completeness: a segment contains every acknowledged change in its revision range, in full;
+- validity: every event corresponds to a distinct write that is not known to have failed;
+- continuity: an event's previous record matches the preceding event for its key;
+- agreement: overlapping segments contain the same events for their common revisions.
 """
 
 from __future__ import annotations
@@ -23,8 +21,10 @@ from tests.support.checkers.verdict import Inconsistent
 
 
 class Change(Struct, frozen=True):
-    """One transaction: values by key, None for a deletion. Each value is written by only one change. The result has the
-    writes that changed something (deleting an absent key does not)."""
+    """A transaction. `writes` maps each key to a unique value, or to None for a deletion.
+
+    The result contains the effective writes, which exclude deletions of absent keys.
+    """
 
     writes: dict[bytes, bytes | None]
 
@@ -32,7 +32,7 @@ class Change(Struct, frozen=True):
 class Segment(Struct):
     watcher: str
     first: int
-    """The first revision that it covers; 0 until the watch has told it."""
+    """The first revision covered, or 0 until the watch reports it."""
     next: int = 0
     """The first revision after the segment."""
     revisions: list[tuple[Event, ...]] = []
@@ -42,8 +42,7 @@ class Segment(Struct):
 
 
 def check_watches(entries: Iterable[Entry], segments: Sequence[Segment]) -> None:
-    """Check segments against the changes in `entries`, whose revision is noted if it is known.
-    Raises `Inconsistent`."""
+    """Check `segments` against the changes in `entries`, raising `Inconsistent` on a violation."""
     changes = [entry for entry in entries if isinstance(entry.operation, Change)]
     made = {entry.revision: entry for entry in changes if entry.is_ok and entry.changed}
     asked_for = {
@@ -68,7 +67,7 @@ def check_watches(entries: Iterable[Entry], segments: Sequence[Segment]) -> None
                 value = _value(event)
                 if value is None:
                     if event.key not in deletes:
-                        raise Inconsistent("watch_invents", f"{segment}: nobody deletes {event}")
+                        raise Inconsistent("watch_invents", f"{segment}: no change explains the deletion {event}")
                     continue
                 asker = asked_for.get((event.key, value))
                 if asker is None or asker.is_failed or (asker.is_ok and asker.revision != revision):
@@ -97,14 +96,14 @@ def _check_order(segment: Segment) -> None:
             raise Inconsistent("watch_order", f"{segment}: {events} comes after revision {newest}")
         for event in events:
             if event.revision != revision:
-                raise Inconsistent("watch_order", f"{segment}: {event} comes with revision {revision}")
+                raise Inconsistent("watch_order", f"{segment}: {event} was delivered with revision {revision}")
             before = None if event.prev is None else event.prev.value
             if event.key in records and records[event.key] != (before,):
                 raise Inconsistent("watch_prev", f"{segment}: {event}, after {records[event.key]}")
             records[event.key] = (_value(event),)
         newest = revision
     if newest >= segment.next:
-        raise Inconsistent("watch_order", f"{segment} has an event of revision {newest}")
+        raise Inconsistent("watch_order", f"{segment} contains an event at revision {newest}")
 
 
 def _value(event: Event) -> bytes | None:

@@ -1,7 +1,7 @@
-"""A small Stripe of our own: Checkout Sessions, their customer, and signed webhooks.
+"""A minimal fake of Stripe: Checkout Sessions, a paying customer and signed webhooks.
 
-With `upstream`, all other requests go to the Stripe at this address. Without it, `_Ledger` answers them, so that
-`make test` needs no foreign program. `make verify` checks `exchanges` and `events` by Stripe's OpenAPI file.
+Other requests are proxied to `upstream` if it is set. Otherwise `_Ledger` serves them, so that `make test` needs no
+third-party server. `make verify` validates `exchanges` and `events` against Stripe's OpenAPI specification.
 """
 
 from __future__ import annotations
@@ -42,11 +42,11 @@ class Exchange(NamedTuple):
 
 
 class _Refused(Exception):
-    """Its arguments are the status and the message."""
+    """An error response. The arguments are the HTTP status and the message."""
 
 
 def signed(event: Json, secret: str = WEBHOOK_SECRET, at_s: float | None = None) -> tuple[dict[str, str], bytes]:
-    """Return the headers and the body of a webhook. It follows Stripe's manual, and does not use Stripe's package."""
+    """Return a webhook's headers and body, signed as Stripe documents it but without using Stripe's library."""
     body, at = json.dumps(event).encode(), int(at_s or time.time())
     signature = hmac.new(secret.encode(), b"%d.%b" % (at, body), hashlib.sha256).hexdigest()
     return {"Stripe-Signature": f"t={at},v1={signature}"}, body
@@ -57,7 +57,7 @@ def error(message: str, kind: str = "invalid_request_error") -> Json:
 
 
 def _nested(form: str) -> Json:
-    """Return `a[0][b]=1` as `{"a": [{"b": 1}]}`."""
+    """Parse Stripe's form encoding: `a[0][b]=1` becomes `{"a": [{"b": 1}]}`."""
 
     def with_lists(value: Any) -> Any:
         if not isinstance(value, dict):
@@ -94,7 +94,7 @@ def _list(path: str, objects: Iterable[Json], asked: Json, size: int) -> Json:
 
 
 class _Ledger:
-    """Intents, refunds and disputes. An intent always shows its charge."""
+    """Payment intents, refunds and disputes. An intent's charge is always expanded."""
 
     def __init__(self, tell: Callable[[str, Json], None]) -> None:
         self._tell = tell
@@ -146,12 +146,12 @@ class _Ledger:
         return dispute
 
     def warn(self, event_type: str, intent_id: str) -> None:
-        """Tell of a review or an early fraud warning. They move no money."""
+        """Emit a review or early fraud warning event. Neither moves any money."""
         self._tell(event_type, _new(event_type.rpartition(".")[0], "prv", payment_intent=intent_id))
 
 
 class FakeStripe:
-    """`fake_stripe()` starts it. `failures` are the responses to the next requests, which then have no effect."""
+    """The server started by `fake_stripe()`. Responses queued in `failures` are sent instead of handling requests."""
 
     def __init__(self, session: aiohttp.ClientSession, upstream: str) -> None:
         self.session, self.upstream = session, upstream
@@ -163,7 +163,7 @@ class FakeStripe:
         self.headers: list[Mapping[str, str]] = []
         self.failures: list[web.Response] = []
         self.keys: dict[str, tuple[Json, Json]] = {}
-        self.page_size = 3  # so that every list needs several pages
+        self.page_size = 3  # small, to exercise pagination
         self._asked: dict[str, Json] = {}
 
     def provider(self, session: aiohttp.ClientSession | None = None) -> StripeProvider:
@@ -171,7 +171,7 @@ class FakeStripe:
         return StripeProvider(session or self.session, API_KEY, secrets, url=self.url, timeout_s=PATIENCE_S)
 
     async def pay(self, page: str, card: str = GOOD_CARD) -> str:
-        """Pay on the page with this address. Return the id of the intent."""
+        """Complete the checkout as the customer, and return the payment intent's id."""
         session = self.sessions[page.rpartition("/")[2]]
         assert session["status"] == "open"
         amount, currency = session["amount_total"], session["currency"]
@@ -191,7 +191,7 @@ class FakeStripe:
         return str(intent["id"])
 
     async def pay_by_debit(self, page: str) -> Callable[[], None]:
-        """Pay with a method that is confirmed days later. Return the function that confirms it."""
+        """Pay with a delayed payment method, and return a function that confirms the payment."""
         intent = self.ledger.objects["payment_intents"][await self.pay(page)]
         paid = dict(intent)
         intent |= {"status": "processing", "amount_received": 0, "latest_charge": None}
@@ -203,7 +203,7 @@ class FakeStripe:
         return confirm
 
     async def at_upstream(self, path: str, form: Json) -> Json:
-        """Change something at the other Stripe, as a customer or a person in the dashboard does."""
+        """POST directly to the upstream server, to simulate an action by a customer or a dashboard user."""
         headers = {"Authorization": f"Bearer {API_KEY}"}
         async with self.session.post(self.upstream + path, data=form, headers=headers) as response:
             assert response.status == 200, await response.text()
@@ -241,7 +241,7 @@ class FakeStripe:
         key = request.headers["Idempotency-Key"]
         if key not in self.keys:
             self.keys[key] = asked, dict(self._change(request.path, asked))
-        assert self.keys[key][0] == asked, "a key came again with other parameters"
+        assert self.keys[key][0] == asked, "an idempotency key was reused with different parameters"
         return self.keys[key][1]
 
     def _read(self, path: str, asked: Json) -> Json:
@@ -271,11 +271,11 @@ class FakeStripe:
         raise _Refused(404, f"Unrecognized request URL: {path}")
 
     def _open(self, asked: Json) -> Json:
-        if asked.get("managed_payments", {}).get("enabled", True):  # as in a new account
+        if asked.get("managed_payments", {}).get("enabled", True):  # the default for new accounts
             raise _Refused(400, "Unsupported parameter: excluded_payment_method_types. Managed Payments handles it.")
         if not asked.get("success_url"):
             raise _Refused(400, "Missing required param: success_url.")
-        if "payment_method_types" in asked:  # as from the version of 2026-09-30 on
+        if "payment_method_types" in asked:  # rejected since API version 2026-09-30
             raise _Refused(400, "Received unknown parameter: payment_method_types")
         (item,) = asked["line_items"]
         session = _new("checkout.session", "cs_test", status="open", payment_status="unpaid", payment_intent=None)
@@ -332,7 +332,7 @@ def a_payment(*, capture: bool = True) -> Authorise:
 
 
 async def paid_at(fake: FakeStripe, card: str = GOOD_CARD) -> Lookup:
-    """Pay 10.00 EUR. Return the key of the payment, and the id of its intent."""
+    """Pay 10.00 EUR, and return the payment's key and intent id."""
     request = a_payment()
     action = await fake.provider().authorise(request)
     assert isinstance(action, RequiresAction)

@@ -1,30 +1,28 @@
-"""A file system in memory that can fail as disks do: `FaultyFiles`, an `env.Files` for tests and the simulation.
+"""An in-memory `env.Files` with fault injection, for tests and the simulation.
 
-It models a journalling file system on a disk with a volatile cache:
+`FaultyFiles` models a journalling file system on a disk with a volatile cache:
 
-- **Data** is in the page cache until it is synced. In a power loss (`crash`), `keep` decides for each unsynced sector
-  what is left of it: nothing, everything, a part, or a random choice. A lost sector gets the content of its last sync
-  back. The effect of `truncate` and `allocate` is kept or lost as a whole.
-- **Names**: creating, renaming and removing a file can be lost until the directory is synced. A power loss keeps the
-  first few of these changes, in the order in which they were made, as a journal does.
-- **A killed process** (`kill`) loses no written data, but nothing becomes durable either.
-- **A sync in a thread** (`begin_deferred`, `end_deferred`, `commit`) covers the data written before the thread began,
-  and takes effect when the thread ends. If the power fails in between, any number of the thread's syncs may be done,
-  and nothing that the thread wrote after them is on the disk.
-- **A failed sync** (`fail_sync`) writes a random part of the data. Like Linux, it then forgets that the rest is not on
-  the disk: the next sync succeeds without writing it. Data that is written again is synced normally.
-- **A full disk** (`capacity_bytes`): a write or an allocation beyond it raises ENOSPC. A write first
-  writes the part that fits.
-- **A slow disk** (`sync_takes`, `on_slow`): each sync takes `sync_takes()` seconds, and `on_slow` is told.
-- **Bit rot** (`flip`, `flip_somewhere`) in data on the disk.
-- **A stop at any operation** (`stop_after`): the operation with that number raises `Stopped` instead of running.
-- **Moments** (`on_renamed`, `on_removed`): called with the path right after a file was renamed or removed.
+- **Data** stays in the page cache until it is synced. On power loss (`crash`), `keep` decides how much of each unsynced
+  sector survives, and the rest reverts to its last synced content. Size changes are kept or lost atomically.
+- **Directory entries** are volatile until their directory is synced. As with a journal, a power loss preserves a prefix
+  of the pending creations, renames and removals.
+- **Killing the process** (`kill`) loses no written data, but does not make it durable either.
+- **A background sync** (`begin_deferred`, `end_deferred`, `commit`) covers the data written before it, and takes effect
+  when its thread ends. If power is lost first, any prefix of the thread's syncs may have completed, and nothing written
+  after an incomplete sync survives.
+- **A failed sync** (`fail_sync`) writes a random subset of the dirty sectors. Like Linux, it marks the rest clean, so
+  later syncs skip them unless they are rewritten.
+- **A full disk** (`capacity_bytes`) makes writes and allocations raise ENOSPC. A write first stores the part that fits.
+- **A slow disk** reports a delay of `sync_duration_s()` to `on_slow` for each sync.
+- **Bit rot** (`flip`, `flip_random_bit`) corrupts durable data.
+- **A crash point** (`stop_after`) makes the operation with that number raise `Stopped` instead of running.
+- **Hooks** (`on_renamed`, `on_removed`) receive the path right after a file is renamed or removed.
 
-A sector is written completely or not at all, unless `keep` cuts it. After `crash` or `kill`, files that were open raise
-EBADF. All randomness comes from the given `chance`, so a run can be repeated.
+Sector writes are atomic unless `keep` tears them. After `crash` or `kill`, previously opened files raise EBADF. All
+randomness comes from `rng`, so runs are reproducible.
 
-An operation costs only the bytes that it touches. Zeroes at the end of a file need no memory, and large empty parts
-cost nothing. Only renaming or removing a directory, and listing one, look at every name.
+An operation's cost is proportional to the bytes that it touches, and trailing zeroes use no memory. Only renaming,
+removing or listing a directory scans all paths.
 """
 
 from __future__ import annotations
@@ -60,11 +58,11 @@ __all__ = [
 
 
 class Stopped(BaseException):
-    """The machine stopped in the middle of an operation. No caller may catch it; it is not an `Exception`."""
+    """A simulated machine halt. It is not an `Exception`, because the code under test must not catch it."""
 
 
 class FaultyFile:
-    """An open file of a `FaultyFiles`: an `env.File`."""
+    """An `env.File` opened by `FaultyFiles`."""
 
     __slots__ = ("_files", "_generation", "_inode", "_open", "path")
 
@@ -140,7 +138,7 @@ class FaultyFile:
 
 
 class _Change:
-    """A change of names that no directory sync has made durable yet."""
+    """A change to directory entries that is not yet durable."""
 
     __slots__ = ("directories", "names", "number", "work", "work_syncs")
 
@@ -150,7 +148,7 @@ class _Change:
         self.number = number
         self.names = names
         self.directories = directories
-        # If a thread made the change: the number of the thread's syncs before it.
+        # The thread that made the change, if any, and how many syncs it had issued by then.
         self.work = work
         self.work_syncs = len(work.syncs) if work is not None else 0
 
@@ -160,31 +158,31 @@ class _Change:
 
 
 class DeferredWork:
-    """The work of one thread: its syncs, in order, and the sectors that it wrote after the first of them."""
+    """A background thread's syncs, in order, and the sectors that it wrote after its first sync."""
 
     __slots__ = ("late_sectors", "syncs", "writes_late")
 
     def __init__(self) -> None:
-        # Each sync is one of a file, or of a directory's names up to a number.
+        # (inode, pending sync) for a file, or (path, last change number) for a directory.
         self.syncs: list[tuple[Inode, Covered] | tuple[str, int]] = []
         self.late_sectors: dict[Inode, dict[int, int]] = {}  # sector -> number of the thread's syncs before it
         self.writes_late = False
 
 
 class FaultyFiles:
-    """An `env.Files` in memory. The module's docstring describes its faults."""
+    """An in-memory `env.Files`. See the module docstring for the faults that it can inject."""
 
     def __init__(self, chance: RandomBits | None = None, capacity_bytes: int | None = None) -> None:
         self.chance = chance or random.Random(0)
         self.capacity_bytes = capacity_bytes
         self.used_bytes = 0
-        self.generation = 0  # the number of the process that uses the files
+        self.generation = 0  # incremented whenever the process dies
         self.operation_count = 0
         self.sync_count = 0
         self.stop_after: int | None = None
         self.on_renamed: Callable[[str], None] | None = None
         self.on_removed: Callable[[str], None] | None = None
-        self.sync_takes: Callable[[], float] | None = None  # seconds
+        self.sync_takes: Callable[[], float] | None = None
         self.on_slow: Callable[[float], None] | None = None
         self._names: dict[str, Inode] = {}
         self._durable: dict[str, Inode] = {}
@@ -193,18 +191,17 @@ class FaultyFiles:
         self._change_count = 0
         self._sync_failures = 0
         self._locks: set[str] = set()
-        self._work: DeferredWork | None = None  # the thread whose work is being done now
-        self._unended: list[DeferredWork] = []  # threads that have not ended yet, oldest first
+        self._work: DeferredWork | None = None  # the currently executing thread
+        self._unended: list[DeferredWork] = []  # oldest first
 
     # --- faults -------------------------------------------------------------------------------------------------------
 
     def fail_sync(self, times: int = 1) -> None:
-        """Let the next `times` syncs of files fail with EIO."""
+        """Make the next `times` file syncs fail with EIO."""
         self._sync_failures = times
 
     @property
     def sync_failures_due(self) -> int:
-        """The number of the next syncs that will fail."""
         return self._sync_failures
 
     def take_sync_failure(self) -> bool:
@@ -214,9 +211,11 @@ class FaultyFiles:
         return True
 
     def crash(self, keep: Keep = keep_nothing) -> None:
-        """Lose power, and get it back. `keep` decides about unsynced sectors. Of the unsynced name changes, the first
-        few are kept: a random number, none with `keep_nothing`, all with `keep_everything`. The same rule decides how
-        many syncs a running thread has done."""
+        """Simulate a power cycle, in which `keep` decides what survives of each unsynced sector.
+
+        A prefix of the pending directory changes and background syncs also survives: none with `keep_nothing`, all with
+        `keep_everything`, and a random number otherwise.
+        """
         late: dict[Inode, set[int]] = {}
         for work in self._unended:
             ended = self._share(keep, len(work.syncs))
@@ -244,8 +243,10 @@ class FaultyFiles:
         return count if keep is keep_everything else int(self.chance.random() * (count + 1))
 
     def kill(self) -> None:
-        """The process dies, and the machine goes on. If a thread was in its last sync, that sync is undone. If it had
-        written something after it, the thread counts as ended."""
+        """Simulate the death of the process while the machine stays up.
+
+        A background thread's syncs are abandoned, unless it wrote something after one, in which case they all complete.
+        """
         for work in self._unended:
             if work.writes_late:
                 self._sync_ended(work, len(work.syncs))
@@ -258,9 +259,9 @@ class FaultyFiles:
         self._locks.clear()
 
     def step(self, name: str) -> None:
-        """Called before each operation that changes something."""
+        """Count a mutating operation, or raise `Stopped` if the crash point has been reached."""
         if self.stop_after is not None and self.operation_count >= self.stop_after:
-            raise Stopped(f"stopped before operation {self.operation_count}, a {name}")
+            raise Stopped(f"stopped before operation {self.operation_count} ({name})")
         self.operation_count += 1
 
     @property
@@ -268,29 +269,27 @@ class FaultyFiles:
         return 2**62 if self.capacity_bytes is None else max(0, self.capacity_bytes - self.used_bytes)
 
     def takes_time(self) -> None:
-        """Called in each sync."""
         if self.sync_takes is not None and self.on_slow is not None:
             self.on_slow(self.sync_takes())
 
-    # --- work in threads ----------------------------------------------------------------------------------------------
+    # --- background threads -------------------------------------------------------------------------------------------
 
     def begin_deferred(self) -> DeferredWork:
-        """Begin the work of a thread. Everything until `end_deferred` is done at once, but becomes durable only with
-        `commit`, when the thread ends."""
+        """Start a background thread. Operations until `end_deferred` run immediately, but sync only on `commit`."""
         assert self._work is None, "only one thread can work at a time"
         self._work = DeferredWork()
         self._unended.append(self._work)
         return self._work
 
     def end_deferred(self, work: DeferredWork) -> None:
-        """End the work of the thread. Must also be called if the work raised an exception."""
+        """Stop attributing operations to the thread. Call this even if its work raised an exception."""
         if self._work is work:  # otherwise the process ended during the work
             self._work = None
 
     def commit(self, work: DeferredWork) -> None:
-        """The thread ends. Does nothing if its process has ended before."""
+        """Complete the thread's syncs, unless its process has died in the meantime."""
         if work in self._unended:
-            assert self._work is not work, "the work has not ended yet"
+            assert self._work is not work, "call end_deferred() before commit()"
             self._unended.remove(work)
             self._sync_ended(work, len(work.syncs))
             self._let_go(work)
@@ -302,7 +301,7 @@ class FaultyFiles:
             self._work.syncs.append((inode, inode.cover()))
 
     def changes_data(self, inode: Inode, start: int, end: int) -> None:
-        """Called before each change of a file's content."""
+        """Record the sectors that the current thread modifies after a sync. Call this before each modification."""
         work = self._work
         if work is not None and work.syncs:
             work.writes_late = True
@@ -311,7 +310,7 @@ class FaultyFiles:
                 sectors[number] = len(work.syncs)
 
     def _sync_ended(self, work: DeferredWork, count: int) -> None:
-        """The first `count` syncs of a thread have ended."""
+        """Complete the thread's first `count` syncs."""
         for sync in work.syncs[:count]:
             if isinstance(sync[0], str):
                 self._make_names_durable(sync[1], work)
@@ -322,7 +321,7 @@ class FaultyFiles:
                 change.work = None
 
     def _let_go(self, work: DeferredWork) -> None:
-        """From now on, treat the thread's changes like all others."""
+        """Stop tracking the thread, so that its changes are treated like any others."""
         for change in self._changes:
             if change.work is work:
                 change.work = None
@@ -333,15 +332,15 @@ class FaultyFiles:
     # --- reading and damaging the disk --------------------------------------------------------------------------------
 
     def image(self) -> dict[str, bytes]:
-        """Return the present content of all files."""
+        """Return the current content of every file, by path."""
         return {path: inode.read(0, inode.size_bytes) for path, inode in self._names.items()}
 
     def durable_paths(self, prefix: str = "") -> list[str]:
-        """Return the files that would exist after a power loss that keeps nothing unsynced."""
+        """Return the paths that would survive a `crash(keep_nothing)`."""
         return sorted(path for path in self._durable if path.startswith(prefix))
 
     def durable_read(self, path: str, offset: int, size_bytes: int) -> bytes:
-        """Return up to `size_bytes` of the content on the disk, not in the page cache. Costs the size of the result."""
+        """Read up to `size_bytes` from the disk, bypassing the page cache."""
         inode = self._durable[path]
         end = min(offset + size_bytes, inode.durable_bytes)
         if end <= offset:
@@ -357,11 +356,10 @@ class FaultyFiles:
         return bytes(held)
 
     def flip(self, path: str, offset: int, bit: int) -> None:
-        """Flip a bit on the disk. Also flip it in the page cache, unless that has newer data waiting for a sync. The
-        file must be durable and large enough."""
+        """Flip a bit of a durable file on disk, and in the page cache too unless the sector is dirty."""
         inode = self._durable[path]
         assert 0 <= offset < inode.durable_bytes, (
-            f"{path} has {inode.durable_bytes} bytes on the disk, so none at {offset}"
+            f"offset {offset} is outside the {inode.durable_bytes} durable bytes of {path}"
         )
         number, at = divmod(offset, SECTOR_BYTES)
         for differs in (inode.old, inode.forgotten):
@@ -374,9 +372,10 @@ class FaultyFiles:
         inode.data[offset] ^= 1 << bit
 
     def flip_somewhere(self, chance: RandomBits | None = None, prefix: str = "") -> tuple[str, int, int] | None:
-        """Flip a random bit in the durable content of the files whose path begins with `prefix`. All bytes are equally
-        likely. Returns (path, offset, bit), or None if there is no durable content. Leaves alone the reserved zeroes at
-        the end of files, and sectors with newer data that waits for a sync."""
+        """Flip a uniformly chosen durable bit in the files under `prefix`, excluding preallocated trailing zeroes.
+
+        Return (path, offset, bit), or None if there is no durable content or the chosen sector is dirty.
+        """
         draw = (chance or self.chance).random
         inodes = [
             (path, inode, min(len(inode.data), inode.durable_bytes))
@@ -396,7 +395,7 @@ class FaultyFiles:
 
     @classmethod
     def of_image(cls, image: dict[str, bytes], chance: RandomBits | None = None) -> FaultyFiles:
-        """Return a disk that holds just these files, durably."""
+        """Create a file system in which exactly these files exist and are durable."""
         files = cls(chance)
         for path, content in image.items():
             files.make_dirs(_parent(path))
@@ -501,7 +500,7 @@ class FaultyFiles:
         self._need_directory(path)
         self.step("sync_dir")
         self.takes_time()
-        # A journal writes all earlier changes together with the directory's last change.
+        # The journal commits in order, so everything up to this directory's last change becomes durable.
         last = next((change.number for change in reversed(self._changes) if path in change.directories), 0)
         if self._work is not None:
             self._work.syncs.append((path, last))
@@ -522,7 +521,7 @@ class FaultyFiles:
 
         return release
 
-    # --- names --------------------------------------------------------------------------------------------------------
+    # --- directory entries --------------------------------------------------------------------------------------------
 
     def _inode(self, path: str) -> Inode:
         if path in self._directories:
@@ -554,7 +553,7 @@ class FaultyFiles:
         self._changes.append(_Change(self._change_count, names, directories, work))
 
     def _make_names_durable(self, until: int, work: DeferredWork | None) -> None:
-        """Make changes up to this number durable, except changes that other threads made after an unfinished sync."""
+        """Persist the changes up to number `until`, except those that follow another thread's unfinished sync."""
         if until == 0:
             return
         left = []

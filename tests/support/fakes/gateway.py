@@ -1,7 +1,7 @@
-"""The gateway for Redis clients inside a test's process, and a client of it. They use no sockets.
+"""An in-process Redis gateway and client that communicate without sockets.
 
-It is the gateway of the product, on any client of the store: of a simulated cluster, of real nodes, or of an embedded
-store. It deletes expired keys only when it is asked to.
+This is the real gateway, and it works with any store client: simulated, networked or embedded. It deletes expired keys
+only on request.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ from kvstore.redis.gateway.scripts.mirror import Mirror
 from kvstore.redis.gateway.scripts.runs import Outcome, Query, Task, execute_task
 from kvstore.redis.gateway.scripts.sandbox import QueryHandler, Sandboxes
 
-# A simulated second may take many real ones, and a script must not end because of that.
+# A simulated second can take many real seconds, which must not make scripts time out.
 _SCRIPT_SECONDS_MAX = 3600.0
 
 Command = tuple[bytes, ...]
 
 
 class OwnSandbox:
-    """A `Sandbox` in this process. It starts at once, and is never killed."""
+    """A `Sandbox` that starts immediately and is never killed."""
 
     is_open = True
 
@@ -60,7 +60,7 @@ class OwnSandbox:
 
 class OwnGateway(Gateway):
     def __init__(self, client: Client, chance: Random, sandbox: Callable[[], OwnSandbox] = OwnSandbox) -> None:
-        """`client` stays open when the gateway is no longer used."""
+        """Wrap `client`, which the caller remains responsible for closing."""
         super().__init__(lambda _: client, None, sandboxes=Sandboxes(sandbox, 1))
         loop = cache(asyncio.get_running_loop)
         self.backend.time.now = lambda: loop().time()  # a simulation must not depend on the real clock
@@ -68,7 +68,7 @@ class OwnGateway(Gateway):
 
     @contextmanager
     def connected(self) -> Generator[RedisClient, None, None]:
-        """Open a connection for the length of a block."""
+        """Open a connection for the duration of the `with` block."""
         client = RedisClient(self)
         try:
             yield client
@@ -77,7 +77,7 @@ class OwnGateway(Gateway):
 
 
 class RedisClient(asyncio.Transport):
-    """One connection. To the gateway, it is the transport. If the gateway has closed it, `run` connects again."""
+    """A client that doubles as the gateway's transport. `run` reconnects if the gateway closed the connection."""
 
     def __init__(self, gateway: OwnGateway) -> None:
         super().__init__({"peername": ("127.0.0.1", 1), "sockname": ("127.0.0.1", 6379)})
@@ -91,7 +91,7 @@ class RedisClient(asyncio.Transport):
         self._connection.connection_made(self)
 
     async def run(self, *commands: Command) -> list[Any]:
-        """Send some commands together, and return their replies. An error is a reply: a `hiredis.ReplyError`."""
+        """Pipeline `commands` and return their replies. Errors are returned as `hiredis.ReplyError`, not raised."""
         if self._connection.is_closing:
             self._connect()
         loop = asyncio.get_running_loop()
@@ -101,7 +101,7 @@ class RedisClient(asyncio.Transport):
         return [await reply for reply in replies]
 
     async def pushed(self) -> Any:
-        """Return the next message that is not a reply."""
+        """Wait for the next push message."""
         self._waiting.append(message := asyncio.get_running_loop().create_future())
         return await message
 
@@ -111,7 +111,7 @@ class RedisClient(asyncio.Transport):
         self._reader.feed(bytes(data))
         while (reply := self._reader.gets()) is not False:
             waiting = self._waiting.popleft()
-            if not waiting.done():  # the program may be gone
+            if not waiting.done():  # the caller may have been cancelled
                 waiting.set_result(reply)
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""One file of a `FaultyFiles`: its content in the page cache and on the disk, sector by sector."""
+"""The cached and durable content of a file in `FaultyFiles`, tracked per sector."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 SECTOR_BYTES = 512
-# At most this many zeroes at the end of a write are stored. A segment of the log has a mebibyte of them.
+# Store at most this many of a write's trailing zeroes, because each log segment is padded with 1 MiB of them.
 HELD_ZEROES_BYTES = 16 * 1024
 _MANY_ZEROES = bytes(2 * HELD_ZEROES_BYTES)
 
@@ -28,7 +28,7 @@ def keep_everything(path: str, offset: int, old: bytes, new: bytes) -> bytes:
 
 
 def keep_random(chance: RandomBits) -> Keep:
-    """Each sector is kept or lost, and now and then cut somewhere."""
+    """Return a policy that randomly keeps, loses or occasionally tears each sector."""
 
     def keep(path: str, offset: int, old: bytes, new: bytes) -> bytes:
         draw = chance.random()
@@ -56,7 +56,7 @@ def keep_prefix(size_bytes: int) -> Keep:
 
 
 class Covered:
-    """The part of a file that one sync in a thread covers: its size, and its unsynced sectors."""
+    """The file size and dirty sectors that a background sync will make durable."""
 
     __slots__ = ("sectors", "size_bytes")
 
@@ -66,9 +66,9 @@ class Covered:
 
 
 class Inode:
-    """A file's content in the page cache, and the differences to the content on the disk."""
+    """A file's content in the page cache, plus the sectors in which the disk differs from it."""
 
-    __slots__ = ("covered", "data", "durable_bytes", "forgotten", "links", "old", "size_bytes")
+    __slots__ = ("pending_syncs", "data", "durable_bytes", "forgotten", "links", "old", "size_bytes")
 
     def __init__(self) -> None:
         self.data = bytearray()  # without the zeroes at the end of a sparse file
@@ -77,7 +77,7 @@ class Inode:
         self.durable_bytes = 0  # size on the disk
         self.old: dict[int, bytes] = {}  # sector number -> content on the disk, if it differs
         self.forgotten: dict[int, bytes] = {}  # the same, for sectors that a failed sync wrongly marked as written
-        self.covered: list[Covered] = []  # covered by syncs of threads that have not ended, oldest first
+        self.covered: list[Covered] = []  # unfinished background syncs, oldest first
 
     def read(self, offset: int, size_bytes: int) -> bytes:
         end = min(offset + size_bytes, self.size_bytes)
@@ -91,7 +91,7 @@ class Inode:
         return bytes(self.data[at : at + SECTOR_BYTES]).ljust(SECTOR_BYTES, b"\0")
 
     def remember(self, start: int, end: int) -> None:
-        """Called before the bytes from `start` to `end` change."""
+        """Save the on-disk content of the sectors from byte `start` to `end` before they are modified."""
         for sector in range(start // SECTOR_BYTES, -(-end // SECTOR_BYTES)):
             if sector in self.old:
                 continue
@@ -106,12 +106,12 @@ class Inode:
             self.size_bytes = end
         held = len(self.data)
         if end > held and content.endswith(_MANY_ZEROES) and not self.forgotten:
-            # Beyond the stored data, zeroes change nothing. Store some of them for readers of `data`.
+            # Zeroes beyond the stored data are implicit. Keep a few for code that reads `data` directly.
             needed = max(held, offset + len(content.rstrip(b"\0")))
             content = content[: max(0, needed + HELD_ZEROES_BYTES - offset)]
             end = offset + len(content)
         if not content or (self.data[offset:end] == content and not self.forgotten):
-            return  # no difference whether these are lost or kept
+            return  # the content is unchanged
         self.remember(offset, end)
         if held < offset:
             self.data.extend(bytes(offset - held))
@@ -125,7 +125,7 @@ class Inode:
 
     def synced(self) -> None:
         self.old.clear()
-        self.covered.clear()  # this sync covers everything that unfinished ones cover
+        self.covered.clear()  # this sync supersedes the unfinished ones
         self.durable_bytes = self.size_bytes
 
     def sync_failed(self, chance: RandomBits) -> None:
@@ -138,18 +138,18 @@ class Inode:
         self.old.clear()
 
     def cover(self) -> Covered:
-        """Begin a sync in a thread."""
+        """Start a background sync."""
         numbers = dict.fromkeys(self.old)
-        for earlier in self.covered:  # earlier syncs may end later, but they are older
+        for earlier in self.covered:  # these may finish later, so include their sectors
             numbers.update(dict.fromkeys(earlier.sectors))
         covered = Covered(self.size_bytes, {number: self.sector(number) for number in numbers})
         self.covered.append(covered)
         return covered
 
     def sync_ended(self, covered: Covered) -> None:
-        """End a sync in a thread: the covered data is on the disk, data written since then is not."""
+        """Make the data captured by `start_sync` durable. Later writes remain dirty."""
         if covered not in self.covered:
-            return  # a later sync has ended before
+            return  # superseded by a later sync
         del self.covered[: self.covered.index(covered) + 1]
         self.durable_bytes = covered.size_bytes
         for number, content in covered.sectors.items():

@@ -1,4 +1,4 @@
-"""An SMTP server that keeps its emails, and refuses when it is told to."""
+"""An SMTP server that records emails and can simulate failures."""
 
 from __future__ import annotations
 
@@ -18,9 +18,12 @@ PASSWORD = "se/cr?et#%@é"
 
 
 class EmailServer:
-    """`answer` gives the reply to each receiver. `mails` has the receivers and the message of each email.
-    `logins` has each password that it was sent, and whether that was with TLS. Only `PASSWORD` is right.
-    While it `is_down`, it breaks all connections in the middle of each email, and counts that in `turned_away`."""
+    """A recording SMTP server that accepts only `PASSWORD`.
+
+    `mails` lists (recipients, message) pairs, and `logins` lists (password, used TLS) pairs. `rcpt_reply` supplies the
+    reply to each RCPT command. While `is_down` is set, each delivery attempt aborts all connections and increments
+    `aborted_deliveries`.
+    """
 
     def __init__(self) -> None:
         self.mails: list[tuple[list[str], EmailMessage]] = []
@@ -35,7 +38,7 @@ class EmailServer:
     @classmethod
     @asynccontextmanager
     async def open(cls, tls: ssl.SSLContext | None = None, *, starts_tls: bool = False) -> AsyncIterator[EmailServer]:
-        """With `tls`, a connection has TLS from the start, or after STARTTLS. Passwords are welcome also without it."""
+        """Start a server. `tls` enables implicit TLS, or STARTTLS with `starts_tls`. Plaintext logins are allowed."""
         self = cls()
         connections = self.connections
 

@@ -1,22 +1,22 @@
-"""A simulated network: many hosts in one process, in virtual time, with everything that can go wrong between them.
+"""A simulated network of hosts in one process, with virtual time and fault injection.
 
-`FakeNetwork.host(name)` is the `Network` of one host. The clock is `virtual_time.VirtualTime`.
+`FakeNetwork.host(name)` returns the `Network` of one host. The clock is `virtual_time.VirtualTime`.
 
-A stream behaves like TCP. The bytes of one direction arrive in order and unchanged, or not at all. Bytes sent while the
-wire is cut arrive after it heals, if both ends still wait. The last bytes of a closed stream still arrive. If a stream
-is aborted or its host crashes, the other side loses it. A host answers bytes for an unknown stream with a reset.
-`set_link` sets the latency, jitter and bytes per second of one direction between two hosts.
+Streams behave like TCP: bytes arrive in order and unchanged, or not at all. Data sent during a partition is delivered
+after it heals, provided that both ends are still open. Data written before `close` is still delivered, whereas an abort
+or crash breaks the connection. A host replies to data for an unknown stream with a reset. `set_link` sets the latency,
+jitter and bandwidth of one direction between two hosts.
 
-A host is a kernel with a process that may be slow, or die at any moment:
+Each host consists of a kernel and a process, which may stall or die at any moment:
 
-- Every call into the code of a host goes through `enter`, which may decide not to call. The exception is
-  `pause_writing`, which happens within the host's own call of `write`.
-- Before the time `ready_at`, nothing reaches the code of a host, and nothing that it writes departs.
-- `kill` ends the host's process. Its kernel then resets the streams of the other ends. If the power is lost as well,
-  the other ends hear nothing until `revive` starts a kernel, which answers data for the dead streams.
+- Every call into a host's code goes through `enter`, which may drop it. The exception is `pause_writing`, which runs
+  inside the host's own call to `write`.
+- A host neither receives nor sends anything before its `ready_at` time.
+- `kill` ends the process, and the kernel resets its streams. If power is lost too, peers hear nothing until `revive`
+  boots a new kernel.
 
-Not simulated: slow start, reordering, and loss of single packets, because TCP hides these from a process. Also, a
-closed stream is dropped at once, where a real kernel would first send its remaining data.
+Slow start, reordering and packet loss are not simulated, because TCP hides them from applications. A closed stream is
+dropped immediately, whereas a real kernel would first send its remaining data.
 """
 
 from __future__ import annotations
@@ -43,13 +43,13 @@ class _Chance(Protocol):
 
 
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine that never waits, without an event loop. Return its result."""
+    """Run a coroutine that never suspends, without an event loop, and return its result."""
     try:
         coroutine.send(None)
     except StopIteration as stop:
         result: T = stop.value
         return result
-    raise AssertionError("the coroutine waits for something, so it needs a loop")
+    raise AssertionError("the coroutine suspended, so it needs an event loop")
 
 
 def _always_ready(host: str) -> float:
@@ -69,7 +69,7 @@ def _reset() -> ConnectionResetError:
 
 
 class _Mark:
-    """A signal that travels on a wire in order with the bytes."""
+    """A control message, delivered in order with the stream's data."""
 
     __slots__ = ("name",)
 
@@ -77,12 +77,12 @@ class _Mark:
         self.name = name
 
 
-_END: Final = _Mark("end")  # the other side closed
-_RESET: Final = _Mark("reset")  # the process on the other side died; its kernel repeats this until it arrives
+_END: Final = _Mark("end")  # the sender closed the stream
+_RESET: Final = _Mark("reset")  # the sending process died; retransmitted until it arrives
 
 
 class _Link:
-    """The connection from one host to another, in one direction."""
+    """A one-way link between two hosts."""
 
     __slots__ = ("bytes_per_s", "free_at_s", "jitter_s", "latency_s")
 
@@ -90,10 +90,10 @@ class _Link:
         self.latency_s: float | None = None
         self.jitter_s = 0.0
         self.bytes_per_s: float | None = None
-        self.free_at_s = 0.0  # when everything given to the link so far has been put on the wire
+        self.free_at_s = 0.0  # when the link finishes transmitting its backlog
 
     def arrival_s(self, departs_s: float, size_bytes: int, network: FakeNetwork) -> float:
-        """Return when data that departs now arrives. Call it once for each piece of data."""
+        """Reserve bandwidth for a chunk and return its arrival time. Call this once per chunk."""
         if self.bytes_per_s is not None:
             departs_s = max(departs_s, self.free_at_s) + size_bytes / self.bytes_per_s
             self.free_at_s = departs_s
@@ -103,7 +103,7 @@ class _Link:
 
 
 class _Stream(asyncio.Transport):
-    """One end of a stream. Data that it sends waits in `_outbox` until the other end takes it."""
+    """One end of a stream. Outgoing data stays in `_outbox` until the peer receives it."""
 
     def __init__(self, network: FakeNetwork, host: str, there: str) -> None:
         super().__init__()
@@ -113,19 +113,19 @@ class _Stream(asyncio.Transport):
         self.other: _Stream
         self.is_lost = False
         self._link = network.link(host, there)
-        self._outbox: deque[tuple[float, float, bytes | _Mark]] = deque()  # (arrives, departs, what)
-        self._outbox_bytes = 0  # in `_outbox`
+        self._outbox: deque[tuple[float, float, bytes | _Mark]] = deque()  # (arrival, departure, payload)
+        self._outbox_bytes = 0
         self._last_arrival_s = 0.0
-        self._inbox: deque[bytes] = deque()  # data that arrived while its reader paused
+        self._inbox: deque[bytes] = deque()  # data received while reading was paused
         self._inbox_bytes = 0
         self._is_closing = self._is_reading_paused = self._is_writing_paused = False
         self._is_scheduled = False  # a delivery is due
-        self._is_waiting = False  # waits for a wire or a kernel
-        self._is_mute = False  # its kernel is gone, so nothing is sent again
-        self._has_ended = False  # the other side closed; the end comes after the data in the inbox
+        self._is_waiting = False  # waiting for the link to heal or the peer to boot
+        self._is_mute = False  # no kernel is left to retransmit
+        self._has_ended = False  # delivered once the inbox is drained
         self._high, self._low = 64 * 1024, 16 * 1024
 
-    # --- called by its process ----------------------------------------------------------------------------------------
+    # --- asyncio.Transport --------------------------------------------------------------------------------------------
 
     def write(self, data: bytes | bytearray | memoryview[int]) -> None:
         if self._is_closing or not data:
@@ -144,7 +144,7 @@ class _Stream(asyncio.Transport):
             self._is_closing = True
             self._send(_END, 0)
             if self._outbox_bytes <= self._high:
-                self.lose_soon(None)  # otherwise close when the other end has taken enough of the data
+                self.lose_soon(None)  # otherwise wait for the outbox to drain
 
     def can_write_eof(self) -> bool:
         return True
@@ -205,12 +205,12 @@ class _Stream(asyncio.Transport):
             self.network.time.call_at(at_s, self._deliver)
 
     def send_again(self) -> None:
-        """Send the data again that waited for a wire or a kernel."""
+        """Resend data that was held up by a partition or a powered-off peer."""
         self._is_waiting = False
         self.deliver_at(self.network.time.now_s + self.network.latency_of(self._link))
 
     def _deliver(self) -> None:
-        """Give the other end the data that has arrived by now."""
+        """Deliver everything whose arrival time has passed."""
         self._is_scheduled = False
         sent, target, network = self._outbox, self.other, self.network
         here, there, now_s = self.host, target.host, network.time.now_s
@@ -222,13 +222,13 @@ class _Stream(asyncio.Transport):
             return
         while sent and sent[0][0] <= now_s:
             if target.is_lost:
-                if there in network.down:  # the other kernel has just gone
+                if there in network.down:  # the peer has just lost power
                     self._cannot_be_delivered()
                     return
                 self._is_unknown()
                 break
             if target.protocol is None:
-                return  # `accepted` will call this again
+                return  # `accepted` resumes delivery
             if (ready_s := ready_at(there)) > now_s:
                 self.deliver_at(ready_s)
                 return
@@ -241,12 +241,11 @@ class _Stream(asyncio.Transport):
                 else:
                     target.lose(_reset())
             elif target._is_reading_paused or target._inbox:
-                # Deliver only as much as there is room for. If the reader stops, first its window
-                # fills up, then our outbox.
+                # Apply backpressure: the peer's receive window fills up first, then our outbox.
                 if target._inbox_bytes >= network.window_bytes:
                     if self._is_mute:
                         self._drop_sent()
-                    break  # `_read_again` of the other end will call this again
+                    break  # the peer's `_resume_delivery` continues from here
                 sent.popleft()
                 self._outbox_bytes -= len(what)
                 target._inbox.append(what)
@@ -265,7 +264,7 @@ class _Stream(asyncio.Transport):
             self._has_room()
 
     def _has_room(self) -> None:
-        """The other end has taken some data."""
+        """Resume writing or finish closing if the peer has consumed enough data."""
         if self.is_lost:
             if not self._outbox:
                 self.network.lingering.pop(self, None)
@@ -282,8 +281,7 @@ class _Stream(asyncio.Transport):
                 self.lose_soon(None)
 
     def _cannot_be_delivered(self) -> None:
-        """The wire is cut, or the other host is off. If this end has a kernel, that sends the data
-        again until it arrives."""
+        """Queue the data for retransmission, or drop it if this host has lost power."""
         if self._is_mute:
             self._drop_arrived()
             self.deliver_at(self._outbox[0][0] if self._outbox else 0.0)
@@ -292,7 +290,7 @@ class _Stream(asyncio.Transport):
             self.network.waiting.append(self)
 
     def _is_unknown(self) -> None:
-        """The other host does not know this stream. It responds with a reset, unless it was sent only a reset."""
+        """Drop data for a stream that the peer has forgotten. The peer replies with a reset, except to a reset."""
         expects_a_response = any(what is not _RESET for _, _, what in self._outbox)
         self._drop_sent()
         if expects_a_response and not self.is_lost:
@@ -303,7 +301,7 @@ class _Stream(asyncio.Transport):
         self._outbox_bytes = 0
 
     def _drop_arrived(self) -> None:
-        """Drop the data that would have arrived by now. The sending host is gone and cannot repeat it."""
+        """Drop the data that should have arrived by now, because a powered-off host cannot retransmit it."""
         now_s, sent = self.network.time.now_s, self._outbox
         while sent and sent[0][0] <= now_s:
             sent.popleft()
@@ -313,11 +311,11 @@ class _Stream(asyncio.Transport):
     # --- receiving ----------------------------------------------------------------------------------------------------
 
     def accepted(self) -> None:
-        """The process has accepted the stream. Earlier data can be read now."""
+        """Deliver any data that arrived before the process accepted the stream."""
         self.other.deliver_at(0.0)
 
     def _read(self) -> None:
-        """Give the process the data in the inbox, and then the end."""
+        """Pass buffered data to the protocol, followed by any pending EOF."""
         network, here, there = self.network, self.host, self.other.host
         while self._inbox and not self._is_reading_paused and not self.is_lost:
             if (ready_s := network.ready_at(here)) > network.time.now_s:
@@ -332,8 +330,7 @@ class _Stream(asyncio.Transport):
             network.call(here, self._end)
 
     def _end(self) -> None:
-        """The other side has closed. Tell the process, and close this end, unless the protocol
-        objects, as asyncio does."""
+        """Report EOF and, like asyncio, close the stream unless the protocol asks to keep it open."""
         if not self._is_closing and not self.is_lost and not self.protocol.eof_received():
             self.close()
 
@@ -342,7 +339,7 @@ class _Stream(asyncio.Transport):
         if not self._is_reading_paused:
             self.other.deliver_at(0.0)
 
-    # --- the end of a stream ------------------------------------------------------------------------------------------
+    # --- teardown -----------------------------------------------------------------------------------------------------
 
     def lose(self, error: Exception | None) -> None:
         if self.is_lost:
@@ -364,7 +361,7 @@ class _Stream(asyncio.Transport):
         self.network.time.call_soon(self.lose, error)
 
     def vanish(self, silently: bool) -> None:
-        """The process of this end is gone, and perhaps its kernel. Nobody on this host is told."""
+        """Tear down this end without notifying its protocol. With `silently`, the peer gets no reset either."""
         now_s, sent = self.network.time.now_s, self._outbox
         knew_it = not self.is_lost
         self._forget()
@@ -378,7 +375,7 @@ class _Stream(asyncio.Transport):
         self._last_arrival_s = sent[-1][0] if sent else 0.0
         if silently:
             self._is_mute = True
-            # Data that would have to be sent again is lost.
+            # Data that would need retransmission is lost.
             if self.other.host in self.network.down or self.network.is_cut(self.host, self.other.host):
                 self._cannot_be_delivered()
             elif self.other._inbox_bytes >= self.network.window_bytes:
@@ -426,9 +423,18 @@ class _HostNetwork:
 
 
 class _Attempt:
-    """One attempt to connect."""
-
-    __slots__ = ("address", "arrives_s", "ends_s", "factory", "failed", "here", "life", "link_back", "network", "there")
+    __slots__ = (
+        "address",
+        "arrives_s",
+        "deadline_s",
+        "factory",
+        "failed",
+        "source",
+        "generation",
+        "link_back",
+        "network",
+        "target",
+    )
 
     def __init__(
         self, network: FakeNetwork, here: str, address: str, factory: Factory, failed: Failed, timeout_s: float
@@ -464,7 +470,7 @@ class _Attempt:
         ours, theirs = _Stream(network, self.here, host), _Stream(network, host, self.here)
         ours.other, theirs.other = theirs, ours
         network.streams.update({ours: None, theirs: None})
-        # The other kernel accepts at once, whatever its process is doing.
+        # The remote kernel accepts immediately, even if its process is stalled.
         network.call(host, _made, theirs, accept, None)
         network.call(self.here, _made, ours, self.factory, self.failed)
 
@@ -474,7 +480,7 @@ class _Attempt:
 
 
 def _made(stream: _Stream, factory: Factory, failed: Failed | None) -> None:
-    """Tell the process of one end about its new stream."""
+    """Create the protocol for a new stream, or report a reset if the stream is already lost."""
     if not stream.is_lost:
         stream.protocol = factory()
         stream.protocol.connection_made(stream)
@@ -484,7 +490,7 @@ def _made(stream: _Stream, factory: Factory, failed: Failed | None) -> None:
 
 
 class FakeNetwork:
-    """All hosts and the wires between them. `latency_s` is the latency of every wire that has none of its own."""
+    """All hosts and the links between them. `latency_s` is the default link latency."""
 
     def __init__(
         self,
@@ -497,45 +503,45 @@ class FakeNetwork:
         self.latency_s = latency_s
         self.window_bytes = window_bytes
         self.chance: _Chance = chance or Random(0)
-        # Returns when a host's code runs again, in virtual seconds. A time in the past means that it runs.
+        # Returns the virtual time at which a stalled host resumes. A past time means that it is running.
         self.ready_at: Callable[[str], float] = _always_ready
         # Calls into a host's code: (host, callback, *args).
         self.enter: Enter = _just_call
-        # May change the bytes on their way: (from host, to host, bytes) -> bytes.
+        # May alter data in transit: (source, destination, data) -> data.
         self.corrupt: Callable[[str, str, bytes], bytes] = _as_it_is
         self.listeners: dict[str, tuple[str, Factory]] = {}
         self.hosts_of: dict[str, str] = {}  # address -> the last host that listened there
-        self.streams: dict[_Stream, None] = {}  # a dict, because a set would forget the order
-        self.lingering: dict[_Stream, None] = {}  # ends without a process that still have data to deliver
-        self.waiting: list[_Stream] = []  # ends whose data waits for a wire or a kernel
-        self.down: set[str] = set()  # hosts without a kernel
-        self.lives: dict[str, int] = {}  # host -> how often its process was killed
+        self.streams: dict[_Stream, None] = {}  # used as an ordered set
+        self.lingering: dict[_Stream, None] = {}  # closed ends that still have data to deliver
+        self.waiting: list[_Stream] = []  # ends waiting to retransmit
+        self.down: set[str] = set()  # powered-off hosts
+        self.lives: dict[str, int] = {}  # host -> number of times its process was killed
         self._links: dict[tuple[str, str], _Link] = {}
         self._cuts: set[tuple[str, str]] = set()
 
     def host(self, name: str) -> _HostNetwork:
         return _HostNetwork(self, name)
 
-    # --- wires --------------------------------------------------------------------------------------------------------
+    # --- links --------------------------------------------------------------------------------------------------------
 
     def is_cut(self, here: str, there: str) -> bool:
         return bool(self._cuts) and (here, there) in self._cuts
 
     def cut(self, here: str, there: str, one_way: bool = False) -> None:
-        """Cut the wire from `here` to `there`, and the one back unless `one_way`. Neither side is told."""
+        """Silently cut the link from `source` to `target`, and the reverse link unless `one_way` is set."""
         self._cuts.add((here, there))
         if not one_way:
             self._cuts.add((there, here))
 
     def uncut(self, here: str, there: str, one_way: bool = False) -> None:
-        """Mend the wire from `here` to `there`, and the one back unless `one_way`. Deliver the data that waited."""
+        """Undo a `cut` and retransmit the data that it held up."""
         self._cuts.discard((here, there))
         if not one_way:
             self._cuts.discard((there, here))
         self._send_again()
 
     def heal(self) -> None:
-        """Mend all wires, reset their conditions, and deliver the data that waited."""
+        """Restore all links to their default conditions and retransmit pending data."""
         self._cuts.clear()
         for here, there in self._links:
             self.clear_link(here, there)
@@ -550,8 +556,10 @@ class FakeNetwork:
         jitter_s: float | None = None,
         bytes_per_s: float | None = None,
     ) -> None:
-        """Set the conditions from `here` to `there`, for all streams together. None means the default. Each write gets
-        a random extra latency of up to `jitter_s`."""
+        """Configure the link shared by all streams from `source` to `target`. None selects the default.
+
+        Each write is delayed by a random extra amount of up to `jitter_s`.
+        """
         link = self.link(here, there)
         link.latency_s, link.jitter_s, link.bytes_per_s = latency_s, jitter_s or 0.0, bytes_per_s
         link.free_at_s = 0.0
@@ -560,7 +568,7 @@ class FakeNetwork:
         self.set_link(here, there)
 
     def break_streams(self, here: str, there: str) -> int:
-        """Reset every stream between two hosts at both ends. Return their number."""
+        """Reset both ends of every stream between two hosts, and return the number of streams."""
         broken = [stream for stream in self.streams if {stream.host, stream.other.host} == {here, there}]
         for stream in broken:
             stream.lose_soon(_reset())
@@ -569,8 +577,10 @@ class FakeNetwork:
     # --- hosts --------------------------------------------------------------------------------------------------------
 
     def kill(self, host: str, *, silently: bool) -> None:
-        """Kill the process on `host`, with its streams and listeners. The other ends get a reset, or nothing if the
-        power was lost (`silently`). Data that has already departed still arrives."""
+        """Kill the process on `host`, along with its streams and listeners.
+
+        Peers receive a reset unless `silently` is set, which simulates a power loss. Data in flight still arrives.
+        """
         self.lives[host] = self.lives.get(host, 0) + 1
         for address in [address for address, (there, _) in self.listeners.items() if there == host]:
             del self.listeners[address]
@@ -580,14 +590,14 @@ class FakeNetwork:
             stream.vanish(silently)
 
     def revive(self, host: str) -> None:
-        """The machine has booted. It answers data for streams that it does not know with a reset."""
+        """Boot `host`, which then replies to data for its former streams with a reset."""
         self.down.discard(host)
         self._send_again()
         for stream in {**self.streams, **self.lingering}:
-            if stream.other.host == host:  # the other kernels have kept asking whether there is room
+            if stream.other.host == host:  # simulate TCP zero-window probes
                 stream.send_again()
 
-    # --- for streams --------------------------------------------------------------------------------------------------
+    # --- used by streams ----------------------------------------------------------------------------------------------
 
     def link(self, here: str, there: str) -> _Link:
         link = self._links.get((here, there))
@@ -599,7 +609,7 @@ class FakeNetwork:
         return self.latency_s if link.latency_s is None else link.latency_s
 
     def call(self, host: str, callback: Callable[..., object], *args: Any) -> None:
-        """Enter a host's code as soon as it is ready, if the same process still lives."""
+        """Run `callback` on `host` once it is ready, unless its process dies first."""
         if (ready_s := self.ready_at(host)) > self.time.now_s:
             self.time.call_at(ready_s, self._call_if, self.lives.get(host, 0), host, callback, *args)
         else:
@@ -610,8 +620,7 @@ class FakeNetwork:
             self.call(host, callback, *args)
 
     def reset(self, stream: _Stream) -> None:
-        """The host of `stream` says, once, that it does not know the stream. If that arrives,
-        the other end loses it."""
+        """Send a single reset to the peer of `stream`. It is lost if the link is cut."""
         now_s = max(self.time.now_s, self.ready_at(stream.host))
         arrives_s = max(stream._link.arrival_s(now_s, 0, self), stream._last_arrival_s)
         self.time.call_at(arrives_s, self._reset_arrives, stream)

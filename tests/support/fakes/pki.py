@@ -1,4 +1,4 @@
-"""Certificates for tests: a CA, nodes and clients, and certificates with every mistake that one can have."""
+"""Test certificates for a CA, nodes and clients, including invalid ones."""
 
 from __future__ import annotations
 
@@ -20,10 +20,11 @@ _MONTHS = timedelta(days=60)
 
 
 class Pki:
-    """One directory with all files. `shop` is a client, and `proxy` a server with the addresses of n1.
+    """A directory of certificates and keys.
 
-    `n1-expired` and `n1-early` are n1 at another time. `stranger.pem` is another CA, and `n1-stranger` is what it says
-    of n1. `elsewhere` is a server on another host.
+    Besides the CA and the nodes, it contains `shop` (a client), `proxy` (a server with n1's addresses), `elsewhere` (a
+    server on another host), `n1-expired`, `n1-early` (not yet valid) and `n1-stranger` (issued by the untrusted CA in
+    `stranger.pem`).
     """
 
     def __init__(self, path: Path) -> None:
@@ -48,8 +49,11 @@ class Pki:
         key.write_bytes(issued.key)
 
     def write_below_a_root(self, *, root_days: int = 3650) -> None:
-        """Add the PKI of a company: the CAs `issuing` and `sibling` below the CA `root`. Each has issued n1, n2 and
-        shop: `n1-issuing` has its CA after it, and `n1-issuing-alone` has not. `both` has `issuing` and `root`."""
+        """Add a corporate PKI in which the CA `root` signs the intermediate CAs `issuing` and `sibling`.
+
+        Each CA issues certificates for n1, n2 and shop, both with the CA appended (`n1-issuing`) and without
+        (`n1-issuing-alone`). `both.pem` bundles `issuing` and `root`.
+        """
         keys = {name: ec.generate_private_key(ec.SECP256R1()) for name in ("root", "issuing", "sibling")}
         for name, key in keys.items():
             days = root_days if name == "root" else 3650
@@ -72,17 +76,17 @@ class Pki:
         )
 
     def files(self, name: str = "", ca: str = "ca") -> CertificateFiles:
-        """Return the files of a node or a client. Without a name, it only knows the CA."""
+        """Return the certificate files of a node or client, or only the CA's if `name` is empty."""
         own = (str(self.path / f"{name}.pem"), str(self.path / f"{name}.key")) if name else ("", "")
         return CertificateFiles(str(self.path / f"{ca}.pem"), *own)
 
     def tls(self, name: str, ca: str = "ca", *, accepts_plain: bool = False) -> Tls:
-        """Return what a node gets with these files."""
+        """Return the TLS configuration of a node that uses these files."""
         files = self.files(name, ca)
         return Tls(Reloader((), lambda: _contexts(files), _nothing_is_wrong), files, accepts_plain=accepts_plain)
 
     def shown(self, name: str, ca: str = "ca") -> Tls:
-        """Return the same for somebody who does not check the own certificate."""
+        """Return a TLS configuration that presents the certificate without validating it or the peer's."""
         files = self.files(name, ca)
         contexts = [ssl.SSLContext(protocol) for protocol in (ssl.PROTOCOL_TLS_SERVER, ssl.PROTOCOL_TLS_CLIENT)]
         for context in contexts:
@@ -100,4 +104,4 @@ def _contexts(files: CertificateFiles) -> NodeContexts:
 
 
 def _nothing_is_wrong(error: Exception) -> None:
-    raise AssertionError("the files do not change") from error
+    raise AssertionError("unexpected certificate reload") from error

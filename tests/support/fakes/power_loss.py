@@ -1,26 +1,22 @@
-"""Real files for which a SIGKILL is like a power loss: `PowerLossFiles`, an `env.Files` for real processes.
+"""An `env.Files` for real processes that makes SIGKILL behave like a power loss.
 
-Normally a killed process loses nothing that it wrote, because the kernel has the data. Here, written data stays in the
-memory of the process until the program syncs it. Only then does it go to the real file, with a real sync. So a SIGKILL
-discards exactly the unsynced data, and a program that acknowledges too early is caught.
+A killed process normally loses no writes, because they are already in the page cache. `PowerLossFiles` buffers writes
+in process memory until they are synced. SIGKILL then discards exactly the unsynced data, which exposes any program that
+acknowledges too early.
 
-It models this:
-
-- `File.write_at`, `truncate` and `allocate` are held back until `File.sync` **returns**. A kill during the sync
-  leaves a part of them.
-- Creating, renaming and removing a file are held back until `sync_dir` of its directory. They take effect in their
-  order. If the creation of a file is held back, its synced data also stays in memory.
-- Reads, sizes and listings see everything, as in any running process.
+- `File.write_at`, `truncate` and `allocate` are buffered until `File.sync`. A kill during the sync may persist only
+  some of them.
+- File creations, renames and removals are buffered until `sync_dir`, and applied in order. Until a file's creation is
+  synced, even its synced data stays in memory.
+- Reads, sizes and listings include buffered changes.
 - `replace` is durable when it returns.
-- With `sync_does_nothing`, syncs are acknowledged, but nothing ever reaches the disk. This is the
-  control: it must fail.
+- With `sync_does_nothing`, syncs succeed but nothing reaches the disk. This is a negative control, and must fail.
 
-Not modelled: sectors that survive in any order (see `files.FaultyFiles`). Directories, which are made, renamed and
-removed at once. Locks, which are real. Files that other code writes by itself (RocksDB). Space is taken only at the
-sync, so ENOSPC comes from there.
+Sector reordering (see `files.FaultyFiles`) is not modelled. Directory operations, locks and files that RocksDB writes
+itself go straight to the disk. Space is allocated on sync, which is therefore where ENOSPC is raised.
 
-All functions may be called from any thread; one call runs at a time. The memory in use is bounded by what the program
-writes between two syncs. With `sync_does_nothing` it is not bounded, so such runs must be short.
+All methods are thread-safe. Memory use is bounded by the data written between syncs, so runs with `sync_does_nothing`
+must be short.
 """
 
 from __future__ import annotations
@@ -33,7 +29,7 @@ from typing import NamedTuple
 
 from kvstore.system.env import File, SystemFile, SystemFiles
 
-# Suffix of a file that does not have its final name yet. A kill may leave one behind, and readers ignore it.
+# A kill may leave such a temporary file behind. Directory listings ignore it.
 _UNNAMED = ".powerloss"
 
 
@@ -51,13 +47,13 @@ class _Allocate(NamedTuple):
 
 
 class _Inode:
-    """One file: its part on the disk, and its changes that are held back."""
+    """A real file and its buffered changes."""
 
     __slots__ = ("changes", "path", "synced")
 
     def __init__(self, path: str | None) -> None:
-        self.path = path  # the real file; None while its creation is held back, and after its last name is gone
-        self.synced: list[_Write | _Truncate | _Allocate] = []  # synced changes that become real together with the name
+        self.path = path  # None until the creation is synced, and again after the file is unlinked
+        self.synced: list[_Write | _Truncate | _Allocate] = []  # written once the creation is synced
         self.changes: list[_Write | _Truncate | _Allocate] = []
 
     def content(self) -> bytearray:
@@ -88,7 +84,6 @@ class _Inode:
         return size
 
     def sync(self) -> None:
-        """Write all changes that are held back to the disk."""
         if self.path is None:
             self.synced += self.changes
         elif self.changes:
@@ -96,7 +91,7 @@ class _Inode:
         self.changes.clear()
 
     def become_real(self, path: str) -> None:
-        """Give the file a name on the disk, with its synced content. A kill leaves all of that or nothing."""
+        """Atomically create the real file with the content synced so far."""
         unnamed = path + _UNNAMED
         if os.path.exists(unnamed):
             os.remove(unnamed)
@@ -121,7 +116,7 @@ def _write_really(real: SystemFile, changes: Sequence[_Write | _Truncate | _Allo
 
 
 class PowerLossFile:
-    """An `env.File` that holds unsynced changes back."""
+    """An `env.File` that buffers changes until they are synced."""
 
     def __init__(self, files: PowerLossFiles, inode: _Inode) -> None:
         self._files = files
@@ -154,7 +149,7 @@ class PowerLossFile:
             return bytes(self._inode.content()[offset : offset + size_bytes])
 
     def close(self) -> None:
-        """Close the file. Unsynced changes stay held back, because closing makes nothing durable."""
+        """Do nothing, because closing a file does not make its changes durable."""
 
 
 class _NameChange(NamedTuple):
@@ -163,20 +158,20 @@ class _NameChange(NamedTuple):
     inode: _Inode
     old: str | None
     new: str | None
-    replaced: _Inode | None  # the file that had the new name before
+    replaced: _Inode | None  # the file previously at `new`
 
     def touches(self, directory: str) -> bool:
         return any(path is not None and os.path.dirname(path) == directory for path in (self.old, self.new))
 
 
 class PowerLossFiles:
-    """An `env.Files`, described in the module's docstring."""
+    """An `env.Files` that loses unsynced changes when its process is killed."""
 
     def __init__(self, sync_does_nothing: bool = False) -> None:
         self.sync_does_nothing = sync_does_nothing
         self.lock_all = threading.RLock()
         self._system = SystemFiles()
-        self._inodes: dict[str, _Inode | None] = {}  # changed names as the process sees them; None: removed
+        self._inodes: dict[str, _Inode | None] = {}  # the process's view, by path; None if removed
         self._changes: list[_NameChange] = []
 
     # --- files --------------------------------------------------------------------------------------------------------
@@ -291,7 +286,7 @@ class PowerLossFiles:
     def lock(self, path: str) -> Callable[[], None] | None:
         return self._system.lock(path)
 
-    # --- names --------------------------------------------------------------------------------------------------------
+    # --- directory entries --------------------------------------------------------------------------------------------
 
     def _inode(self, path: str) -> _Inode:
         if path not in self._inodes:

@@ -1,8 +1,7 @@
-"""A fake cluster that does what a test tells it. It speaks the native protocol over loopback, in front of one store.
+"""A scriptable fake cluster that speaks the native protocol over loopback.
 
-All its nodes share one store, and one of them leads. A test can tell each node what to do with the next writes or
-reads: answer, refuse, apply but lose the response, hold, or close the connection. `FakeStore` is a simple and slow dict
-with history and sessions. Any other `Store` can take its place.
+The nodes share one `Store`, by default a `FakeStore`. A test can script how each node handles its next reads and
+writes: respond, fail, apply but lose the response, ignore the request, or close the connection.
 """
 
 from __future__ import annotations
@@ -84,7 +83,7 @@ class _Session:
 
 
 class FakeStore:
-    """The state machine in its simplest form: a complete dict for every revision."""
+    """A minimal state machine that keeps a full copy of the records for every revision."""
 
     def __init__(self) -> None:
         self.history: list[dict[bytes, Record]] = [{}]
@@ -115,7 +114,7 @@ class FakeStore:
             for old in [number for number in state.results if number < state.acked_below]:
                 del state.results[old]
             if seq < state.acked_below:
-                return ErrorResult("stale_sequence", "acknowledged already")
+                return ErrorResult("stale_sequence", "already acknowledged")
             if seq in state.results:
                 return state.results[seq]
             if len(state.results) >= 1024:
@@ -149,7 +148,6 @@ class FakeStore:
             return ErrorResult(refusal.code, refusal.message, refusal.path)
         if written:
             self.history.append(after)
-            # A response names the store's revision after the request. If nothing changed, that is known only now.
         return result
 
     def _operate(
@@ -187,7 +185,7 @@ class FakeStore:
         old = after.get(add.key)
         text = old.value if old is not None else b"0"
         if not text.removeprefix(b"-").isdigit():
-            raise _Refusal("not_a_number", "no number")
+            raise _Refusal("not_a_number", "not a number")
         total = int(text) + add.delta
         if not model.INT64_MIN <= total <= model.INT64_MAX:
             raise _Refusal("overflow", "too large")
@@ -205,7 +203,7 @@ class FakeStore:
 
     def _range(self, request: Range, newest: dict[bytes, Record]) -> RangeResult:
         if request.revision > self.revision:
-            raise _Refusal("revision_in_future", "not yet")
+            raise _Refusal("revision_in_future", "the revision does not exist yet")
         if request.revision and request.revision < self.compacted:
             raise _Refusal("revision_compacted", "forgotten")
         state = self.history[request.revision] if request.revision else newest
@@ -262,7 +260,7 @@ def _inside(key: bytes, start: bytes, end: bytes | None) -> bool:
     return key == start if end is None else start <= key and (not end or key < end)
 
 
-# --- what a node can be told to do ------------------------------------------------------------------------------------
+# --- scriptable actions -----------------------------------------------------------------------------------------------
 
 Action = Callable[["FakeNode", "_Connection", "Write | Read"], None]
 
@@ -287,12 +285,12 @@ def close(node: FakeNode, connection: _Connection, frame: Write | Read) -> None:
 
 
 def swallow(node: FakeNode, connection: _Connection, frame: Write | Read) -> None:
-    """Neither apply nor answer the request."""
+    """Drop the request without applying it or responding."""
 
 
 def fail(code: str, leader: str = "") -> Action:
     def action(node: FakeNode, connection: _Connection, frame: Write | Read) -> None:
-        connection.reply(Failure(frame.id, code, f"told to answer {code}", leader))
+        connection.reply(Failure(frame.id, code, f"injected failure: {code}", leader))
 
     return action
 
@@ -300,13 +298,13 @@ def fail(code: str, leader: str = "") -> Action:
 def apply_and_fail(code: str) -> Action:
     def action(node: FakeNode, connection: _Connection, frame: Write | Read) -> None:
         node.execute(frame)
-        connection.reply(Failure(frame.id, code, f"told to answer {code}"))
+        connection.reply(Failure(frame.id, code, f"injected failure: {code}"))
 
     return action
 
 
 class FakeNode:
-    """One node: a listener on loopback, its connections, and its instructions."""
+    """A node that listens on loopback and handles requests as `script` and `always` dictate."""
 
     def __init__(self, cluster: FakeCluster, name: str) -> None:
         self.cluster = cluster
@@ -340,7 +338,7 @@ class FakeNode:
 
     @property
     def writes(self) -> list[Write]:
-        """The writes that arrived here, without requests that open or end sessions."""
+        """The writes that this node received, excluding session management."""
         return [frame for frame in self.frames if isinstance(frame, Write) and not is_session_affair(frame)]
 
     @property
@@ -378,7 +376,7 @@ class FakeNode:
             )
         elif isinstance(frame, StatusRequest):
             connection.reply(StatusAnswer(frame.id, self.status()))
-        elif isinstance(frame, codec.Intent):  # it begins at once, and holds back no write
+        elif isinstance(frame, codec.Intent):  # granted immediately, and never blocks writes
             connection.reply(Answer(frame.id, Raw(codec.encode_result(model.DoneResult(0, 1)))))
         elif isinstance(frame, (Write, Read)):
             if self.script and not (isinstance(frame, Write) and is_session_affair(frame)):
@@ -387,15 +385,15 @@ class FakeNode:
                 self.always(self, connection, frame)
             elif isinstance(frame, Write) and cluster.leader is not self:
                 code = "not_leader" if cluster.leader is not None else "no_leader"
-                connection.reply(Failure(frame.id, code, "another leads", cluster.leader_address))
+                connection.reply(Failure(frame.id, code, "this node is not the leader", cluster.leader_address))
             else:
                 answer(self, connection, frame)
         else:
             cluster.administered.append(frame)
             if cluster.leader is not self:
-                connection.reply(Failure(frame.id, "not_leader", "another leads", cluster.leader_address))
+                connection.reply(Failure(frame.id, "not_leader", "this node is not the leader", cluster.leader_address))
             elif cluster.admin_failure:
-                connection.reply(Failure(frame.id, cluster.admin_failure, "told to answer this"))
+                connection.reply(Failure(frame.id, cluster.admin_failure, "injected failure"))
             else:
                 connection.reply(codec.AdminAnswer(frame.id, cluster.members()))
 
@@ -421,7 +419,7 @@ class FakeNode:
 
 
 class FakeCluster:
-    """Nodes that share a store. `async with FakeCluster(3) as cluster` starts them, and the first one leads."""
+    """Nodes that share a store. Use it as an async context manager. The first node starts as the leader."""
 
     def __init__(self, size: int = 1, store: Store | None = None, cluster_id: str = CLUSTER_ID) -> None:
         self.store: Store = store if store is not None else FakeStore()

@@ -1,6 +1,6 @@
-"""The stock engine (pysyncobj 0.3.17), driven step by step. Only for tests that show its faults.
+"""Unmodified pysyncobj 0.3.17, driven step by step by the tests that demonstrate its bugs.
 
-`peek` and `poke` read and write its private names, those with two underscores.
+`peek` and `poke` read and write its name-mangled private attributes.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from pysyncobj import SyncObj, SyncObjConf, replicated
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
-# The engine logs exceptions that it swallows. The tests provoke such exceptions.
+# Silence the exceptions that the tests provoke, which the engine logs and swallows.
 logging.getLogger("pysyncobj").setLevel(logging.CRITICAL + 1)
 
 NOOP = b"\x01"
@@ -32,7 +32,7 @@ class Wire(Transport):  # type: ignore[misc]  # pysyncobj has no types
 
 
 class Stock(SyncObj):  # type: ignore[misc]
-    """A stock engine with one replicated command. `stored` has the applied values."""
+    """An unmodified engine whose `store` command appends its argument to `stored`."""
 
     def __init__(self, name: str, others: Iterable[str], **conf: Any) -> None:
         self.stored: list[Any] = []
@@ -98,13 +98,13 @@ class Stock(SyncObj):  # type: ignore[misc]
         self.wire.sent.clear()
 
     def campaign(self) -> None:
-        """Raise the term and ask for votes."""
+        """Start an election."""
         self.connect()
         self.poke("raftElectionDeadline", 0)
         self.tick()
 
     def fill(self, last_index: int, term: int) -> None:
-        """Append empty entries to its log, up to an index."""
+        """Pad the log with no-op entries up to `last_index`."""
         for index in range(self.end + 1, last_index + 1):
             self.log.add(NOOP, index, term)
 
@@ -112,7 +112,7 @@ class Stock(SyncObj):  # type: ignore[misc]
         self._onTick(0)
 
     def heartbeat(self) -> None:
-        """Tick once when a leader's next append is due."""
+        """Make the leader send its next append_entries now."""
         self.poke("newAppendEntriesTime", 0)
         self.tick()
 

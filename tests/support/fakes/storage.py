@@ -1,5 +1,4 @@
-"""A storage for a state machine, all in memory. It lives on a `MemoryDisk`, which can crash: then the storage loses
-everything that was not flushed."""
+"""In-memory state machine storage. It loses unflushed writes when its `MemoryDisk` crashes."""
 
 from __future__ import annotations
 
@@ -16,7 +15,7 @@ class MemoryBatch:
     __slots__ = ("steps",)
 
     def __init__(self) -> None:
-        # (key, value) is a put, (key, None) a delete, (begin, end, True) the delete of a range.
+        # (key, value) is a put, (key, None) a deletion, and (begin, end, True) a range deletion.
         self.steps: list[tuple[Any, ...]] = []
 
     def put(self, key: bytes, value: bytes, /) -> None:
@@ -30,7 +29,7 @@ class MemoryBatch:
 
 
 class SortedMap:
-    """A dict with its keys in order. Putting a new key, and deleting a range, costs O(n), in C."""
+    """A dict with sorted keys. Insertions and deletions are O(n), but run in C."""
 
     __slots__ = ("keys", "values")
 
@@ -58,7 +57,7 @@ class SortedMap:
 
 
 class InMemory:
-    """The part of a storage that reads and makes batches. `_check` raises `StorageFailed` if the storage is closed."""
+    """Reads and batch creation. Subclasses implement `_check` to raise `StorageFailed` once closed."""
 
     _map: SortedMap
     damage = ""
@@ -83,7 +82,7 @@ class InMemory:
         return zip(chosen, list(map(values.__getitem__, chosen)), strict=True)
 
     def stage_large_batch(self, batch: MemoryBatch) -> None:
-        """Do nothing: no reader could tell."""
+        """Do nothing, because staging is invisible to readers."""
 
     def batch(self) -> MemoryBatch:
         return MemoryBatch()
@@ -102,7 +101,7 @@ class InMemory:
 
 
 class MemoryDisk:
-    """The disk below memory storages. It outlives a crash. Pass its `open` to a machine as `open_storage`."""
+    """The durable state behind `MemoryStorage`. Pass its `open` method to a state machine as `open_storage`."""
 
     __slots__ = ("_durable", "_failure", "_open")
 
@@ -122,13 +121,13 @@ class MemoryDisk:
         return storage
 
     def crash(self) -> None:
-        """Simulate a power loss: close every storage, and forget what was not flushed."""
+        """Simulate a power loss: close every storage and discard unflushed writes."""
         for storage in list(self._open.values()):
             storage.dead = True
         self._open.clear()
 
     def fail(self, why: str | None) -> None:
-        """Let writes, flushes and checkpoints fail from now on, as on a full disk. `None` ends this."""
+        """Make writes, flushes and checkpoints fail as if the disk were full. Pass None to recover."""
         self._failure = why
 
     def remove(self, path: str) -> None:

@@ -1,7 +1,6 @@
-"""A clock and a scheduler in virtual time: `VirtualTime`.
+"""A deterministic virtual clock and scheduler.
 
-Time passes only in `advance` and `run_until`. Callbacks run in the order of their times. Callbacks for the same time
-run in the order in which they were scheduled. So the same calls always lead to the same run.
+Time passes only in `advance` and `run_until`. Callbacks run in time order, with ties broken by scheduling order.
 """
 
 from __future__ import annotations
@@ -11,12 +10,12 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-# The heap is cleaned when it holds this many cancelled timers, or later if most of its timers are alive.
+# The heap is compacted once cancelled timers exceed both this number and half of its size.
 CANCELLED_MAX = 256
 
 
 class _Timer:
-    __slots__ = ("args", "callback", "count", "heap_of")
+    __slots__ = ("args", "callback", "count", "heap_owner")
 
     def __init__(
         self, callback: Callable[..., object], args: tuple[Any, ...], count: int, heap_of: VirtualTime | None
@@ -34,7 +33,7 @@ class _Timer:
 
 
 class VirtualTime:
-    """A `Clock` and a `Scheduler`. `run_in_thread` does the work at once, and reports it after `thread_s`."""
+    """A `Clock` and `Scheduler`. `run_in_thread` runs its work immediately, and calls back after `thread_s`."""
 
     def __init__(self, wall_ms: int = 1_700_000_000_000, thread_s: float = 0.0) -> None:
         self.now_s = 0.0
@@ -71,7 +70,7 @@ class VirtualTime:
         return timer
 
     def call_at(self, at_s: float, callback: Callable[..., object], *args: Any) -> _Timer:
-        """Run a callback at this time, or now if the time has passed."""
+        """Schedule a callback for `at_s`, or as soon as possible if that time has passed."""
         self._count = count = self._count + 1
         if at_s > self.now_s:
             timer = _Timer(callback, args, count, self)
@@ -89,8 +88,7 @@ class VirtualTime:
         self.call_later(self.thread_s, done, result, error)
 
     def cancelled(self) -> None:
-        """A timer in the heap was cancelled. The cost is O(1) on average, because long runs
-        cancel timers all the time."""
+        """Count a cancelled timer, and compact the heap in amortised O(1) time, because long runs cancel many."""
         self._cancelled += 1
         if self._cancelled > CANCELLED_MAX and 2 * self._cancelled > len(self._later):
             # Change the list in place, because `_step` may be running.
@@ -99,7 +97,7 @@ class VirtualTime:
             self._cancelled = 0
 
     def _step(self, until_s: float) -> bool:
-        """Run the next callback if it is due until `until_s`. Return whether there was one."""
+        """Run the next callback if it is due by `until_s`, and return whether there was one."""
         soon, later = self._soon, self._later
         if soon and (not later or later[0][0] > self.now_s or later[0][1] > soon[0].count):
             if self.now_s > until_s:
@@ -129,7 +127,7 @@ class VirtualTime:
         self.now_s = until_s
 
     def run_until(self, condition: Callable[[], object], within_s: float = 10.0) -> float:
-        """Run callbacks until the condition holds. Return how long that took. Raises AssertionError past the limit."""
+        """Run callbacks until `condition` holds and return the elapsed seconds. Raise AssertionError on timeout."""
         began_s = self.now_s
         until_s = began_s + within_s
         step = self._step

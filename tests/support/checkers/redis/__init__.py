@@ -1,1 +1,1 @@
-"""Checkers of the workloads that use Redis's protocol."""
+"""Checkers for the Redis workloads."""

@@ -1,12 +1,12 @@
-"""Checks raffles: scripts that draw tickets from a bag by chance, and note each of them in a stream.
+"""Raffle checker: scripts draw random tickets from a bag and log each draw to a stream.
 
-A script runs on a copy of the records first, and then on each replica. It must draw the same ticket there, at the same
-time. Otherwise its reply says something else than the records. Rules:
+A script runs first on a copy of the records and then on every replica. All runs must draw the same ticket and see the
+same time, or the reply would disagree with the stored records. Rules:
 
-- `raffle_differs`: at each moment, a ticket is in the bag or in the stream, and not in both. The stream has each ticket
-  once, and the hash of a raffle has the same tickets with the ids of their entries.
-- `lost_draw`: every later look shows an acknowledged draw, with the id that was returned.
-- `read_twice`: the readers of a group get each entry once.
+- `raffle_differs`: every ticket is always either in the bag or in the stream, exactly once. The raffle's hash maps the
+  drawn tickets to their stream entry ids.
+- `lost_draw`: an acknowledged draw appears in every later read, with the id that was returned.
+- `read_twice`: no entry is delivered to the consumer group twice.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.support.checkers.verdict import Inconsistent
 
 
 class Draw(Struct, frozen=True, gc=False):
-    """Draw a ticket. The result is the ticket and the id of its entry, or None if the bag is empty."""
+    """Draw a ticket. The result is (entry id, ticket), or None if the bag is empty."""
 
     raffle: str
 
@@ -29,7 +29,7 @@ class Draw(Struct, frozen=True, gc=False):
 
 
 class ReadNew(Struct, frozen=True, gc=False):
-    """Read what no reader of the group has read. The result has the ids."""
+    """Read the entries not yet delivered to the consumer group. The result is their ids."""
 
     raffle: str
 
@@ -38,16 +38,16 @@ class ReadNew(Struct, frozen=True, gc=False):
 
 
 class LookAtRaffle(Struct, frozen=True, gc=False):
-    """Read everything at one moment. The result is a `Standing`."""
+    """Read the whole raffle atomically. The result is a `RaffleState`."""
 
     raffle: str
 
     def __str__(self) -> str:
-        return f"{self.raffle}: look"
+        return f"{self.raffle}: read all"
 
 
 class Standing(Struct, frozen=True):
-    """`drawn` has the id and the ticket of each entry, in order. `ids` is the hash: the ids by ticket."""
+    """A snapshot of a raffle. `drawn` lists the stream's (id, ticket) pairs, and `ids` maps tickets to entry ids."""
 
     bag: frozenset[bytes]
     drawn: tuple[tuple[bytes, bytes], ...]
@@ -55,7 +55,7 @@ class Standing(Struct, frozen=True):
 
 
 def check_raffle(entries: Sequence[Entry], tickets: frozenset[bytes]) -> None:
-    """Check the operations on one raffle, which began with these tickets. Raises `Inconsistent`."""
+    """Check the history of a raffle that started with `tickets`, raising `Inconsistent` on a violation."""
     acknowledged = [entry for entry in entries if isinstance(entry.operation, Draw) and entry.is_ok and entry.result]
     for entry in entries:
         if isinstance(entry.operation, LookAtRaffle) and entry.is_ok:
@@ -63,7 +63,7 @@ def check_raffle(entries: Sequence[Entry], tickets: frozenset[bytes]) -> None:
             drawn = set(entry.result.drawn)
             for draw in acknowledged:
                 if draw.returned < entry.called and draw.result not in drawn:
-                    raise Inconsistent("lost_draw", f"the draw is not there:\n{told([draw, entry])}")
+                    raise Inconsistent("lost_draw", f"an acknowledged draw is missing:\n{told([draw, entry])}")
     readers: dict[bytes, Entry] = {}
     for entry in entries:
         if isinstance(entry.operation, ReadNew) and entry.is_ok:
@@ -77,6 +77,6 @@ def _check_standing(look: Entry, tickets: frozenset[bytes]) -> None:
     standing: Standing = look.result
     drawn = [ticket for _, ticket in standing.drawn]
     if len(set(drawn)) != len(drawn) or standing.bag & set(drawn) or standing.bag | set(drawn) != tickets:
-        raise Inconsistent("raffle_differs", f"some tickets are missing, or there twice:\n{told([look])}")
+        raise Inconsistent("raffle_differs", f"tickets are missing or duplicated:\n{told([look])}")
     if {ticket: entry_id for entry_id, ticket in standing.drawn} != standing.ids:
-        raise Inconsistent("raffle_differs", f"the hash has other ids than the stream:\n{told([look])}")
+        raise Inconsistent("raffle_differs", f"the ids in the hash and the stream differ:\n{told([look])}")

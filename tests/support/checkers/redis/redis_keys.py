@@ -1,10 +1,10 @@
-"""The sequential model of some Redis keys: strings, hashes, lists and sorted sets.
+"""The sequential model of Redis strings, hashes, lists and sorted sets.
 
-An operation is a block of commands that take effect at one moment: a single command, a transaction, or a script. The
-keys that are used together make a *group*, and each group is checked by itself.
+An operation is an atomic block of commands: a single command, a transaction or a script. Keys that are used together
+form a *group*, and groups are checked independently.
 
-The model knows the replies of the commands in `_COMMANDS`, in version 2 of Redis's protocol. The members of a hash have
-no order, so a reply must have them sorted.
+The model produces RESP2 replies for the commands in `_COMMANDS`. Hash fields are unordered, so callers must sort them
+before recording a reply.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from tests.support.checkers.linearizability import UNKNOWN
 
 Command = tuple[bytes, ...]
 State = tuple[tuple[bytes, Any], ...]
-"""The keys with their values, sorted. A string is bytes, a list a tuple, and a hash a sorted tuple of its pairs. A
-sorted set has pairs of score and member."""
+"""Sorted (key, value) pairs. A string is stored as bytes, a list as a tuple, a hash as sorted (field, value) pairs, and
+a sorted set as (score, member) pairs."""
 _Keys = dict[bytes, Any]
 
 
 class Block(Struct, frozen=True):
-    """Commands on one group of keys. Without their replies, the result is unknown.
+    """Commands that run atomically on one group of keys. The result is the tuple of their replies.
 
-    After a WATCH, `seen` has the replies to the first commands, which the client has sent before. The other commands
-    only take effect if these replies are still the same.
+    With WATCH, the leading commands are reads that the client sent earlier, and `seen` contains their replies. The
+    remaining commands take effect only if those replies still hold.
     """
 
     group: str
@@ -41,7 +41,7 @@ class Block(Struct, frozen=True):
 
 
 class RedisModel:
-    """The model described in the module's docstring. No key exists at first."""
+    """A group of Redis keys, none of which exists initially."""
 
     initial: State = ()
 
@@ -64,7 +64,7 @@ class RedisModel:
 
 
 def _put(keys: _Keys, name: bytes, members: Any) -> None:
-    """Set a key that has members. It goes with its last one."""
+    """Store a collection, or delete its key if the collection is empty."""
     if members:
         keys[name] = members
     else:

@@ -1,14 +1,14 @@
-"""The sequential model of a lock in Redis: a key that holds the token of its owner, and expires.
+"""The sequential model of a Redis lock: an expiring key that contains its owner's token.
 
-A key expires by Redis time, which may fall behind real time. So the model knows until when a key surely lives, unless
-several clocks are wrong. After that, it may be gone at any moment, and then it is gone for good. Each token is used
-once. So if a reader sees a key again that somebody has found expired, no order explains it.
+Expiry follows Redis time, which may lag behind real time, so the model tracks only how long the key is guaranteed to
+live (unless several clocks are skewed). After that, it may expire at any moment. Tokens are never reused, so reading a
+token after it was observed to have expired is a violation.
 
 | operation | result |
 |---|---|
-| `Take` | whether the key was free, and now has the token |
-| `Extend`, `Release` | whether the key had the token |
-| `Look` | the token, or None |
+| `Acquire` | whether the lock was acquired |
+| `Extend`, `Release` | whether the key contained the token |
+| `ReadOwner` | the token, or None |
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from tests.support.checkers.linearizability import UNKNOWN
 
 
 class Take(Struct, frozen=True, gc=False):
-    """Set the key if there is none. `asked_at_s` is the time of the call."""
+    """Set the key unless it exists."""
 
     lock: str
     token: bytes
@@ -33,11 +33,11 @@ class Take(Struct, frozen=True, gc=False):
     asked_at_s: float
 
     def __str__(self) -> str:
-        return f"{self.lock}: take as {self.token.decode()} for {self.ttl_s} s"
+        return f"{self.lock}: acquire as {self.token.decode()} for {self.ttl_s} s"
 
 
 class Extend(Struct, frozen=True, gc=False):
-    """Let the key live for `ttl_s` from now, if it has this token."""
+    """Reset the key's TTL to `ttl_s` if it contains `token`."""
 
     lock: str
     token: bytes
@@ -49,7 +49,7 @@ class Extend(Struct, frozen=True, gc=False):
 
 
 class Release(Struct, frozen=True, gc=False):
-    """Delete the key if it has this token."""
+    """Delete the key if it contains `token`."""
 
     lock: str
     token: bytes
@@ -62,11 +62,11 @@ class Look(Struct, frozen=True, gc=False):
     lock: str
 
     def __str__(self) -> str:
-        return f"{self.lock}: look"
+        return f"{self.lock}: read owner"
 
 
 class Answer(Struct, frozen=True, gc=False):
-    """A result, and the time at which it came."""
+    """A result and its arrival time."""
 
     value: Any
     at_s: float
@@ -77,11 +77,11 @@ class Answer(Struct, frozen=True, gc=False):
 
 class State(NamedTuple):
     token: bytes | None
-    lives_until_s: float  # the key surely lives until then, unless somebody deletes it
-    since_s: float  # this state is not older than this
+    lives_until_s: float  # the earliest time at which the key may expire
+    since_s: float  # the earliest time at which this state can have been reached
 
     def expired(self) -> State:
-        """Return the state after the key has gone by itself."""
+        """Return the state after the key expires."""
         return self if self.token is None else State(None, 0.0, max(self.since_s, self.lives_until_s))
 
 
@@ -89,12 +89,11 @@ _CANNOT = (False, State(None, 0.0, 0.0))
 
 
 class LockModel:
-    """The model described in the module's docstring. The key does not exist at first."""
+    """A Redis lock that is initially free. See `History` for `skewed_times_s`."""
 
     initial = State(None, 0.0, 0.0)
 
     def __init__(self, wrong_times_s: Sequence[float] = ()) -> None:
-        """`wrong_times_s`: see `History`."""
         self._wrong_times_s = wrong_times_s
 
     def key(self, operation: Any) -> Hashable:
@@ -103,8 +102,8 @@ class LockModel:
 
     def describe(self, state: State) -> str:
         if state.token is None:
-            return f"the lock free, not before {state.since_s:.3f} s"
-        return f"the lock with {state.token.decode()}, at least until {state.lives_until_s:.3f} s"
+            return f"the lock free, no earlier than {state.since_s:.3f} s"
+        return f"the lock held by {state.token.decode()} until at least {state.lives_until_s:.3f} s"
 
     def step(self, state: State, operation: Any, result: Any) -> tuple[bool, State]:
         if result is UNKNOWN:
@@ -131,7 +130,7 @@ class LockModel:
         return _CANNOT if after is None else (True, after)
 
     def _changed(self, state: State, operation: Any) -> State | None:
-        """Return the state after the owner has extended or released the lock, or None if it is not the owner."""
+        """Return the next state, or None if the operation does not come from the lock's owner."""
         if type(operation) is Look or state.token != operation.token:
             return None
         return State(None, 0.0, state.since_s) if type(operation) is Release else self._held(operation, state)

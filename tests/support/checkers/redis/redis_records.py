@@ -1,8 +1,8 @@
-"""Checks the records below a root of Redis keys: they fit together, and nothing is left of what is gone.
+"""Integrity checks for the records that store a Redis keyspace.
 
-- `redis_records`: each member record belongs to the table of one key, and the key says how many members there are.
-  Its index of counts agrees with the members, and has no other nodes than those that its root leads to.
-- `redis_leftovers`: when the cleanup is done, no record waits for it.
+- `redis_records`: every member record belongs to exactly one key's table, and that key's member count is correct. The
+  table's count index matches its members and has no unreachable nodes.
+- `redis_leftovers`: no garbage or expiry records remain after cleanup.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ _TIME_BYTES = 8
 
 
 def leftovers(records: Mapping[bytes, bytes], root: bytes) -> list[bytes]:
-    """Return the keys of the records that wait for the cleanup."""
+    """Return the keys of the records that await cleanup."""
     return [key for key in records if key.startswith((root + GARBAGE, root + EXPIRY))]
 
 
 def check_records(records: Mapping[bytes, bytes], root: bytes) -> None:
-    """Raise `Inconsistent` if the records do not fit together. There must be no garbage among them."""
+    """Raise `Inconsistent` if the records contradict each other. Garbage must have been collected first."""
     members_root = root + b"*members/"
     start = len(members_root)
     members = Counter(key[start : start + _ID_BYTES] for key in records if key.startswith(members_root))
@@ -47,11 +47,11 @@ def check_records(records: Mapping[bytes, bytes], root: bytes) -> None:
     if dict(members) != expected:
         wrong = {table.hex(): (members[table], expected.get(table)) for table in sorted({*members, *expected})}
         told = [f"  {table}: {has}, expected {wants}" for table, (has, wants) in wrong.items() if has != wants]
-        raise Inconsistent("redis_records", "\n".join(["the numbers of members in these tables are wrong:", *told]))
+        raise Inconsistent("redis_records", "\n".join(["these tables have wrong member counts:", *told]))
 
 
 def _check_counts(records: Mapping[bytes, bytes], prefix: bytes, top: IndexHeader) -> int:
-    """Raise `Inconsistent` if a count of an index is wrong. Returns how many records the index has."""
+    """Verify a count index, and return the number of records that it occupies."""
     ends = (key[len(prefix) :] for key in records if key.startswith(prefix))
     untagged = (end[TAG_BYTES:] if end < FIRST else end for end in ends)
     names = sorted(name for name in untagged if NODE + b"\xff" < name < top.end)

@@ -1,1 +1,1 @@
-"""Checkers of the workloads that use transactions over several keys."""
+"""Checkers for the multi-key transaction workloads."""

@@ -1,22 +1,21 @@
-"""Checks transactions that append to lists and read lists: are they strictly serializable?
+"""Strict serializability checker for transactions that read and append to lists.
 
-The idea is that of Elle (Kingsbury and Alvaro, "Elle: Inferring Isolation Anomalies from Experimental Observations",
-2020). Every element is appended only once. So a list that was read shows the order of all writes to its key, and which
-transactions made them. These orders give edges between transactions. Every serial order must respect them:
+The approach is Elle's (Kingsbury and Alvaro, "Elle: Inferring Isolation Anomalies from Experimental Observations",
+2020). Elements are unique, so reading a list reveals which transactions wrote to its key and in what order. This yields
+dependency edges that any serial order must respect:
 
-- ww: A wrote the element before B's; wr: A wrote the last element that B read; rw: A read the list without B's element;
-- real time: A returned before B was called. These edges go through one helper node per return, so there are O(n)
-  of them instead of n².
+- ww: A wrote the element before B's;
+- wr: A wrote the last element that B read;
+- rw: A read the list without B's element;
+- real time: A returned before B was called. Routing these through a helper node per return takes O(n) edges, not n².
 
-A cycle of edges is a violation. Its name says which isolation is lost: G0 has only ww edges, G1c has ww and wr,
-G-single has one rw edge, and G2 has more of them (write skew). `-realtime` is added if an edge of real time takes part.
+A cycle is a violation, and is named after its anomaly: G0 (only ww edges), G1c (ww and wr), G-single (one rw edge) or
+G2 (several rw edges, as in write skew). The suffix `-realtime` means that it includes a real-time edge.
 
-Some violations are found before that, because no order could explain them: reads that disagree about the order of a
-key; elements that are lost, doubled, never written, or written by a transaction that surely failed; a transaction that
-was seen half done, or that contradicts its own writes.
+Simpler violations, such as lost, duplicated or partially visible appends, are detected before the graph is built.
 
-A transaction of unknown outcome took effect if one of its elements was seen. Otherwise it is left out, because an
-effect that nobody saw proves nothing. The cost is O(n) and the lengths of the lists read.
+A transaction with an unknown outcome counts as committed if one of its elements was observed, and is otherwise ignored.
+The cost is linear in the number of transactions and the total length of the lists read.
 """
 
 from __future__ import annotations
@@ -51,8 +50,7 @@ class Read(Struct, frozen=True, gc=False):
 
 
 class Steps(Struct, frozen=True):
-    """A transaction: its appends and reads, in order. Each element is unique in the whole history. The result is a
-    tuple with the list for each read, and None for each append."""
+    """A transaction's appends and reads, in order. Elements are unique across the history."""
 
     steps: tuple[Append | Read, ...]
 
@@ -77,13 +75,16 @@ def _list_text(seen: tuple[int, ...]) -> str:
 class _Writer(NamedTuple):
     entry: Entry
     key: str
-    is_last: bool  # the last element of this transaction on that key
-    before: int | None  # the element that this transaction appended to that key before
+    is_last: bool  # whether this is the transaction's last append to the key
+    before: int | None  # the transaction's previous append to the key
 
 
 def check_append(entries: Sequence[Entry]) -> None:
-    """Check a history. Raises `Inconsistent` with one of these rules: `unwritten_element`, `failed_append_seen`,
-    `duplicate_append`, `intermediate_read`, `own_writes`, `incompatible_orders`, `lost_append`, `cycle`."""
+    """Check a history of list transactions.
+
+    Raise `Inconsistent` with the rule `unwritten_element`, `failed_append_seen`, `duplicate_append`,
+    `intermediate_read`, `own_writes`, `incompatible_orders`, `lost_append` or `cycle`.
+    """
     writers = _writers(entries)
     reads: dict[str, list[tuple[Entry, tuple[int, ...]]]] = {}
     for entry in entries:
@@ -110,7 +111,7 @@ def _writers(entries: Sequence[Entry]) -> dict[int, _Writer]:
         last: dict[str, int] = {}
         for step in entry.operation.steps:
             if isinstance(step, Append):
-                assert step.element not in writers, "the workload appends every element once"
+                assert step.element not in writers, "appended elements must be unique"
                 before = last.get(step.key)
                 writers[step.element] = _Writer(entry, step.key, True, before)
                 if before is not None:
@@ -120,8 +121,7 @@ def _writers(entries: Sequence[Entry]) -> dict[int, _Writer]:
 
 
 def _outside_reads(entry: Entry) -> list[tuple[str, tuple[int, ...]]]:
-    """Return the elements that others had written to each key when this transaction read it. Its own elements
-    are checked and removed."""
+    """Return (key, elements) for each key that the transaction read, after verifying and stripping its own appends."""
     base: dict[str, tuple[int, ...]] = {}
     own: dict[str, list[int]] = {}
     for step, seen in zip(entry.operation.steps, entry.result.lists, strict=True):
@@ -132,7 +132,7 @@ def _outside_reads(entry: Entry) -> list[tuple[str, tuple[int, ...]]]:
         outside = seen[: len(seen) - len(mine)]
         if seen[len(outside) :] != tuple(mine) or base.setdefault(step.key, outside) != outside:
             raise Inconsistent(
-                "own_writes", f"its reads of {step.key} contradict what it wrote or read itself:\n{told([entry])}"
+                "own_writes", f"a read of {step.key} contradicts earlier steps of its transaction:\n{told([entry])}"
             )
     return list(base.items())
 
@@ -140,7 +140,7 @@ def _outside_reads(entry: Entry) -> list[tuple[str, tuple[int, ...]]]:
 def _parting(key: str, one: tuple[Entry, tuple[int, ...]], other: tuple[Entry, tuple[int, ...]]) -> str:
     place = next(place for place, pair in enumerate(zip(one[1], other[1], strict=False)) if pair[0] != pair[1])
     return (
-        f"two reads of {key} contradict each other: after {place} common elements they go on with {one[1][place]} and "
+        f"two reads of {key} diverge after {place} elements, continuing with {one[1][place]} and "
         f"{other[1][place]}:\n{told([one[0], other[0]])}"
     )
 
@@ -150,9 +150,9 @@ def _check_elements(key: str, entry: Entry, seen: tuple[int, ...], writers: dict
     for element in seen:
         writer = writers.get(element)
         if writer is None or writer.key != key:
-            raise Inconsistent("unwritten_element", f"nobody appended {element} to {key}:\n{told([entry])}")
+            raise Inconsistent("unwritten_element", f"{element} was never appended to {key}:\n{told([entry])}")
         if element in found:
-            raise Inconsistent("duplicate_append", f"{element} is twice in {key}:\n{told([writer.entry, entry])}")
+            raise Inconsistent("duplicate_append", f"{element} appears twice in {key}:\n{told([writer.entry, entry])}")
         if writer.entry.is_failed:
             raise Inconsistent("failed_append_seen", f"{element} must not be in {key}:\n{told([writer.entry, entry])}")
         if writer.entry.called > entry.returned:
@@ -161,8 +161,7 @@ def _check_elements(key: str, entry: Entry, seen: tuple[int, ...], writers: dict
 
 
 def _check_whole(key: str, entry: Entry, seen: tuple[int, ...], writers: dict[int, _Writer]) -> None:
-    """Check that the last element read was also the last one that its transaction appended. The other elements are a
-    prefix of the longest read, which has been checked."""
+    """Check that a read saw each transaction's appends to `key` either contiguously or not at all."""
     if not seen:
         return
     last = writers[seen[-1]]
@@ -179,8 +178,7 @@ def _check_whole(key: str, entry: Entry, seen: tuple[int, ...], writers: dict[in
 
 
 def _check_none_lost(entries: Sequence[Entry], reads: dict[str, list[tuple[Entry, tuple[int, ...]]]]) -> None:
-    """Check that no acknowledged append is missing. The cycle check would find this as well, but
-    this message is simpler."""
+    """Check that no acknowledged append is missing. The cycle check would catch this too, but less clearly."""
     latest = {key: max(of_key, key=lambda read: read[0].called) for key, of_key in reads.items()}
     for entry in entries:
         if not entry.is_ok:
@@ -217,7 +215,7 @@ def _check_cycles(
                 unseen.setdefault(step.key, []).append(place)
     for key, order in orders.items():
         holders = [number[id(writers[element].entry)] for element in order]
-        # Elements that nobody saw, although they were written, come after all elements that were seen.
+        # Committed elements that were never observed must follow all observed ones.
         after = unseen.get(key, ())
         for one, other in pairwise(holders):
             graph.add(one, other, f"ww on {key}")
@@ -265,5 +263,5 @@ _WHY = {
     "ww": "wrote the element before the next one's",
     "wr": "wrote the last element that the next one read",
     "rw": "read the list before the next one appended to it",
-    "real": "was answered before the next one was called",
+    "real": "returned before the next one was called",
 }

@@ -1,15 +1,14 @@
-"""Checks transfers between accounts: no money appears or disappears.
+"""Bank checker: transfers between accounts never create or destroy money.
 
-A transfer takes from one account, adds to another and writes a ledger entry, in one transaction. Rules:
+A transfer atomically debits one account, credits another and writes a ledger entry. Rules:
 
-- `total`: every read of all accounts at one moment shows the same total.
-- `overdrawn`: no account is below 0.
-- `balances_and_ledger`: if a read also has the ledger, the balances must follow from it. This finds a transfer that was
-  applied twice or in part, but not one that was lost completely. So there are two more rules:
-- `lost_transfer`: the ledger holds every transfer that was acknowledged before the read began, as it was written;
-- `failed_transfer`: the ledger holds no transfer that surely failed, that was not yet called, or that nobody made.
-
-A read from a replica may be old, so `lost_transfer` does not apply to it. All other rules do.
+- `total`: every snapshot of the accounts shows the same total.
+- `overdrawn`: no balance is negative.
+- `balances_and_ledger`: the balances match the ledger in the same snapshot. This catches duplicate and partial
+  transfers.
+- `lost_transfer`: the ledger contains, unaltered, every transfer acknowledged before the read started. Local reads may
+  be stale, so they are allowed to miss transfers.
+- `failed_transfer`: the ledger contains no transfer that is known to have failed or had not been requested.
 """
 
 from __future__ import annotations
@@ -37,11 +36,11 @@ class Transfer(Struct, frozen=True, gc=False):
 
 
 class ReadAccounts(Struct, frozen=True, gc=False):
-    """Read all accounts at one moment, and perhaps the ledger. The result is a `Statement`."""
+    """Atomically read all accounts and, optionally, the ledger. The result is a `Statement`."""
 
     with_ledger: bool = False
     is_local: bool = False
-    way: str = ""  # how the client read them; only for display
+    way: str = ""  # for display only
 
     def __str__(self) -> str:
         return (
@@ -60,7 +59,7 @@ class Statement(Struct, frozen=True):
 
 
 def check_bank(entries: Sequence[Entry], initial: Mapping[str, int]) -> None:
-    """Check a history of `Transfer` and `ReadAccounts`. `initial` has every account. Raises `Inconsistent`."""
+    """Check a history against the `initial` balances of all accounts, raising `Inconsistent` on a violation."""
     transfers = {entry.operation.id: entry for entry in entries if isinstance(entry.operation, Transfer)}
     for entry in entries:
         if isinstance(entry.operation, ReadAccounts) and entry.is_ok:
@@ -72,13 +71,13 @@ def check_bank(entries: Sequence[Entry], initial: Mapping[str, int]) -> None:
 def _check_balances(entry: Entry, initial: Mapping[str, int]) -> None:
     balances: Mapping[str, int] = entry.result.balances
     if sorted(balances) != sorted(initial):
-        raise Inconsistent("total", f"the accounts are {', '.join(sorted(initial))}:\n{told([entry])}")
+        raise Inconsistent("total", f"expected the accounts {', '.join(sorted(initial))}:\n{told([entry])}")
     total, expected = sum(balances.values()), sum(initial.values())
     if total != expected:
         raise Inconsistent("total", f"the total is {total} instead of {expected}:\n{told([entry])}")
     for account, balance in sorted(balances.items()):
         if balance < 0:
-            raise Inconsistent("overdrawn", f"{account} holds {balance}:\n{told([entry])}")
+            raise Inconsistent("overdrawn", f"{account} has a balance of {balance}:\n{told([entry])}")
 
 
 def _check_ledger(reading: Entry, initial: Mapping[str, int], transfers: Mapping[str, Entry]) -> None:
@@ -89,20 +88,20 @@ def _check_ledger(reading: Entry, initial: Mapping[str, int], transfers: Mapping
         transfer = transfers.get(id)
         if transfer is None or transfer.is_failed or transfer.called > reading.returned:
             who = [reading] if transfer is None else [transfer, reading]
-            raise Inconsistent("failed_transfer", f"ledger entry {id} cannot be there:\n{told(who)}")
+            raise Inconsistent("failed_transfer", f"ledger entry {id} should not exist:\n{told(who)}")
         if text != transfer.operation.text():
-            raise Inconsistent("lost_transfer", f"ledger entry {id} holds {text!r}:\n{told([transfer, reading])}")
+            raise Inconsistent("lost_transfer", f"ledger entry {id} contains {text!r}:\n{told([transfer, reading])}")
         made[transfer.operation.source] -= transfer.operation.amount
         made[transfer.operation.target] += transfer.operation.amount
     if not reading.operation.is_local:
         for id, transfer in transfers.items():
             if transfer.called > reading.called:
-                break  # the entries are in the order of their calls
+                break  # entries are in call order
             if transfer.is_ok and transfer.returned < reading.called and id not in statement.ledger:
                 raise Inconsistent(
                     "lost_transfer",
-                    f"transfer {id} was acknowledged, but is missing in the ledger:\n{told([transfer, reading])}",
+                    f"transfer {id} was acknowledged, but is missing from the ledger:\n{told([transfer, reading])}",
                 )
     if made != dict(statement.balances):
         held = " ".join(f"{account}={amount}" for account, amount in sorted(made.items()))
-        raise Inconsistent("balances_and_ledger", f"its ledger makes {held}:\n{told([reading])}")
+        raise Inconsistent("balances_and_ledger", f"the ledger implies {held}:\n{told([reading])}")

@@ -1,16 +1,14 @@
-"""Checks a work queue: every job is done once, and in the right order.
+"""Work queue checker: every job is done exactly once, and in order.
 
-Jobs are put into the queue. A take reads the first (or last) waiting job of the range, deletes it and writes who
-took it, in one transaction. This shows whether a transaction misses a record that appeared in its range or
-vanished from it. Rules:
+A take atomically reads the first (or last) waiting job in a range, deletes it and records the taker. This exposes
+phantoms: records that enter or leave a transaction's range unnoticed. Rules:
 
-- `taken_twice`: only one taker was told that it had the job, and the job's record names the same taker.
-- `lost_job`: an acknowledged job is waiting or done in every later read. A job that was taken is done.
+- `taken_twice`: a job is handed to only one taker, and its record names that taker.
+- `lost_job`: in every later read, an acknowledged job is waiting or done, and a taken job is done.
 - `waiting_and_done`: no job is both.
-- `failed_job`: there is no job whose put surely failed or had not begun. No job is done by a taker
-  whose take surely failed.
-- `out_of_order`: a taker never misses an earlier job that surely waited all the time. A job surely waited if it was
-  acknowledged before the take began, and the later take of that job began only after this one had ended.
+- `failed_job`: a put or take that is known to have failed, or has not started, has no visible effect.
+- `out_of_order`: a take never skips a job that was definitely waiting throughout, that is, a job acknowledged before
+  the take started and not taken until after it ended.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ from tests.support.checkers.verdict import Inconsistent
 
 
 class PutJob(Struct, frozen=True, gc=False):
-    """Put a job. The jobs of one queue are taken in the order of their names."""
+    """Enqueue a job. Jobs are ordered by name."""
 
     queue: str
     job: str
@@ -53,18 +51,18 @@ class LookAtQueue(Struct, frozen=True, gc=False):
 
 
 class Standing(Struct, frozen=True):
-    """The result of a read: the waiting jobs, and who took the others."""
+    """The result of a `ReadQueue`: the waiting jobs, and the taker of each finished job."""
 
     waiting: frozenset[str]
     done: Mapping[str, str]
 
     def __str__(self) -> str:
         taken = ", ".join(f"{job} by {taker}" for job, taker in sorted(self.done.items())[-10:])
-        return f"waiting {', '.join(sorted(self.waiting)) or 'none'}; {len(self.done)} done, the last of them {taken}"
+        return f"waiting {', '.join(sorted(self.waiting)) or 'none'}; {len(self.done)} done, ending with {taken}"
 
 
 def check_queue(entries: Sequence[Entry]) -> None:
-    """Check all operations on one queue. Raises `Inconsistent`."""
+    """Check the history of one queue, raising `Inconsistent` on a violation."""
     puts = {entry.operation.job: entry for entry in entries if isinstance(entry.operation, PutJob)}
     takes = {entry.operation.taker: entry for entry in entries if isinstance(entry.operation, Take)}
     looks = [entry for entry in entries if isinstance(entry.operation, LookAtQueue) and entry.is_ok]
@@ -74,13 +72,11 @@ def check_queue(entries: Sequence[Entry]) -> None:
             continue
         other = takers.setdefault(take.result, take)
         if other is not take:
-            raise Inconsistent(
-                "taken_twice", f"two takers were told that they had {take.result}:\n{told([other, take])}"
-            )
+            raise Inconsistent("taken_twice", f"{take.result} was handed to two takers:\n{told([other, take])}")
         put = puts.get(take.result)
         if put is None or put.is_failed or put.called > take.returned:
             who = [take, *([put] if put else [])]
-            raise Inconsistent("failed_job", f"nobody can have put {take.result}:\n{told(who)}")
+            raise Inconsistent("failed_job", f"{take.result} was never enqueued:\n{told(who)}")
     for look in looks:
         _check_look(look, puts, takes, takers)
     _check_order(puts, takes, takers, looks)
@@ -93,7 +89,7 @@ def _check_look(look: Entry, puts: Mapping[str, Entry], takes: Mapping[str, Entr
     for job in sorted(standing.waiting | standing.done.keys()):
         put = puts.get(job)
         if put is None or put.is_failed or put.called > look.returned:
-            raise Inconsistent("failed_job", f"{job} cannot be there:\n{told([look, *([put] if put else [])])}")
+            raise Inconsistent("failed_job", f"{job} should not exist:\n{told([look, *([put] if put else [])])}")
     for job, taker in sorted(standing.done.items()):
         take = takes.get(taker)
         if take is None or take.is_failed or take.called > look.returned:
@@ -103,7 +99,7 @@ def _check_look(look: Entry, puts: Mapping[str, Entry], takes: Mapping[str, Entr
         other = takers.setdefault(job, take)
         if other is not take or (take.is_ok and take.result != job):
             who = [other, take, look] if other is not take else [take, look]
-            raise Inconsistent("taken_twice", f"{job} is done by {taker}:\n{told(who)}")
+            raise Inconsistent("taken_twice", f"{job} is recorded as taken by {taker}:\n{told(who)}")
     if look.operation.is_local:
         return
     for job, put in puts.items():
@@ -117,8 +113,7 @@ def _check_look(look: Entry, puts: Mapping[str, Entry], takes: Mapping[str, Entr
 def _check_order(
     puts: Mapping[str, Entry], takes: Mapping[str, Entry], takers: Mapping[str, Entry], looks: Sequence[Entry]
 ) -> None:
-    """Needs the taker of every job; the last read shows them. The cost is the number of takes ×
-    the jobs of one queue."""
+    """Check that no take skipped a waiting job, in O(takes × jobs) time. The last read supplies unknown takers."""
     last = max((look for look in looks if not look.operation.is_local), key=lambda look: look.called, default=None)
     if last is None:
         return
@@ -137,5 +132,5 @@ def _check_order(
             if took is None or (job > took if take.operation.newest else job < took):
                 raise Inconsistent(
                     "out_of_order",
-                    f"{job} was waiting all the time:\n{told([puts[job], take, takers.get(job, last)])}",
+                    f"{job} was waiting but was skipped:\n{told([puts[job], take, takers.get(job, last)])}",
                 )

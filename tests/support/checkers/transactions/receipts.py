@@ -1,18 +1,15 @@
-"""Checks a number with receipts. Each transaction adds to the number and writes one receipt, and must
-take effect once or never.
+"""At-most-once checker for transactions that add to a counter and write a receipt.
 
-Used for counters (a receipt for each addition of 1) and for the flash sale (an order for each unit of stock). The
-number starts at `initial` and changes by `delta` with each receipt. Rules:
+It serves the counter workload (a receipt per increment) and the flash sale (an order per unit of stock). The counter
+starts at `initial` and changes by `delta` with each receipt. Rules:
 
-- `number_and_receipts`: whenever both are read at one moment, the number is initial + delta × receipts. This finds an
-  addition that was applied twice, and half a transaction.
-- `lost_receipt`: every later read shows an acknowledged receipt, with its original text.
-- `failed_receipt`: no read shows a receipt that surely failed, that nobody wrote, or that was written only later.
-- `number_given_twice`: no two acknowledged additions got the same sum. If one was called after another had returned,
-  its sum is further from `initial`.
-- `number_out_of_bounds`: no sum lies beyond the number of additions tried by then.
-
-A `Reading` shows one moment. A read from a replica (`is_local`) may be old, so only its own truth is checked.
+- `number_and_receipts`: in every snapshot, the counter equals initial + delta × receipts. This catches duplicate and
+  partial transactions.
+- `lost_receipt`: an acknowledged receipt appears, unaltered, in every later read. Local reads may be stale, so they are
+  allowed to miss receipts.
+- `failed_receipt`: no read shows a receipt whose write is known to have failed or had not started.
+- `number_given_twice`: acknowledged additions return distinct sums, and later ones are further from `initial`.
+- `number_out_of_bounds`: no sum requires more additions than were attempted.
 """
 
 from __future__ import annotations
@@ -26,7 +23,7 @@ from tests.support.checkers.verdict import Inconsistent
 
 
 class Issue(Struct, frozen=True, gc=False):
-    """Add to the number and write the receipt. The result is the sum."""
+    """Add to the counter and write a receipt. The result is the sum."""
 
     number: str
     receipt: str
@@ -36,7 +33,7 @@ class Issue(Struct, frozen=True, gc=False):
 
 
 class Look(Struct, frozen=True, gc=False):
-    """Read the number and all its receipts at one moment. The result is a `Reading`."""
+    """Atomically read the counter and all its receipts. The result is a `Reading`."""
 
     number: str
     is_local: bool = False
@@ -46,7 +43,7 @@ class Look(Struct, frozen=True, gc=False):
 
 
 class Reading(Struct, frozen=True):
-    """The number and its receipts. `broken` names receipts whose text has changed."""
+    """A snapshot of the counter and its receipts. `broken` lists the receipts whose content is wrong."""
 
     value: int
     receipts: frozenset[str]
@@ -54,15 +51,15 @@ class Reading(Struct, frozen=True):
 
     def __str__(self) -> str:
         some = ", ".join(sorted(self.receipts)[:10])
-        more = f", … {len(self.receipts)} in all" if len(self.receipts) > 10 else ""
+        more = f", … {len(self.receipts)} in total" if len(self.receipts) > 10 else ""
         return f"{self.value} and receipts {{{some}{more}}}" + (f", broken: {self.broken}" if self.broken else "")
 
 
 def check_receipts(entries: Sequence[Entry], initial: int, delta: int) -> None:
-    """Check the operations on one number. Raises `Inconsistent` with one of the rules above."""
+    """Check the history of one counter, raising `Inconsistent` on a violation."""
     issues = [entry for entry in entries if isinstance(entry.operation, Issue)]
     by_receipt = {entry.operation.receipt: entry for entry in issues}
-    assert len(by_receipt) == len(issues), "the workload uses every receipt once"
+    assert len(by_receipt) == len(issues), "receipts must be unique"
     _check_sums(issues, initial, delta)
     for entry in entries:
         if isinstance(entry.operation, Look) and entry.is_ok:
@@ -78,7 +75,7 @@ def _check_sums(issues: Sequence[Entry], initial: int, delta: int) -> None:
         if other is not entry:
             raise Inconsistent("number_given_twice", f"two additions got the same sum:\n{told([other, entry])}")
         if not 1 <= (entry.result - initial) * delta <= tried * delta * delta:
-            raise Inconsistent("number_out_of_bounds", f"only {tried} additions had been tried:\n{told([entry])}")
+            raise Inconsistent("number_out_of_bounds", f"only {tried} additions were attempted:\n{told([entry])}")
     events = sorted(
         [(entry.called, entry) for entry in acknowledged] + [(entry.returned, entry) for entry in acknowledged],
         key=lambda event: event[0],
@@ -100,16 +97,16 @@ def _check_reading(look: Entry, by_receipt: dict[str, Entry], initial: int, delt
     if reading.value != expected:
         raise Inconsistent(
             "number_and_receipts",
-            f"with {len(reading.receipts)} receipts the number must be {expected}:\n{told([look])}",
+            f"expected {expected} for {len(reading.receipts)} receipts:\n{told([look])}",
         )
     if reading.broken:
-        raise Inconsistent("lost_receipt", f"some receipts have another text:\n{told([look])}")
-    # Sorted, so that a run always gives the same message.
+        raise Inconsistent("lost_receipt", f"some receipts were altered:\n{told([look])}")
+    # Sort to keep the failure message deterministic.
     for receipt in sorted(reading.receipts):
         issue = by_receipt.get(receipt)
         if issue is None or issue.is_failed or issue.called > look.returned:
             who = [look] if issue is None else [issue, look]
-            raise Inconsistent("failed_receipt", f"receipt {receipt} cannot be there:\n{told(who)}")
+            raise Inconsistent("failed_receipt", f"receipt {receipt} should not exist:\n{told(who)}")
     if look.operation.is_local:
         return
     for receipt, issue in by_receipt.items():

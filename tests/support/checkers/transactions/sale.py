@@ -1,12 +1,12 @@
-"""Checks the flash sale: an order takes one unit of stock, or nothing happens. No overselling, no lost order.
+"""Flash sale checker: nothing is oversold and no order is lost.
 
-An order is one transaction: it takes 1 from the stock if there is one left, and writes the order. The rules of
-`receipts.py` apply (stock + orders == initial at every moment, every acknowledged order exists once), and also:
+An order atomically decrements the stock, if any is left, and writes an order record. In addition to the rules in
+`receipts.py`:
 
-- `oversold`: there are not more acknowledged orders than units of stock, and the stock is never below 0.
-- `refused_too_early`: an order is refused as sold out only if all units may have been sold. That means that at least as
-  many orders as units had been called before the refusal was answered.
-- `sold_again`: an order that was called after a refusal was answered is not acknowledged.
+- `oversold`: acknowledged orders never outnumber the units, and the stock is never negative.
+- `refused_too_early`: an order is rejected as sold out only if enough other orders to exhaust the stock had started by
+  the time it returned.
+- `sold_again`: no order succeeds if it started after a rejection returned.
 """
 
 from __future__ import annotations
@@ -21,23 +21,25 @@ from tests.support.checkers.verdict import Inconsistent
 
 
 class SoldOut(Struct, frozen=True, gc=False):
-    """The result of an order that the store refused with `out_of_range`."""
+    """The result of an order that the store rejected with `out_of_range`."""
 
     def __str__(self) -> str:
         return "sold out"
 
 
 def check_sale(entries: Sequence[Entry], stock: int) -> None:
-    """Check all operations on one product with `stock` units, none of which come back. An order is an `Issue` whose
-    result is the remaining stock, or `SoldOut`. Raises `Inconsistent`."""
+    """Check the history of a product with `stock` units and no restocking, raising `Inconsistent` on a violation.
+
+    An order is an `Issue` whose result is either the remaining stock or `SoldOut`.
+    """
     orders = [entry for entry in entries if isinstance(entry.operation, Issue) and not entry.is_failed]
     refused = [entry for entry in orders if entry.is_ok and isinstance(entry.result, SoldOut)]
     sold = [entry for entry in orders if entry.is_ok and not isinstance(entry.result, SoldOut)]
     if len(sold) > stock:
-        raise Inconsistent("oversold", f"{len(sold)} orders acknowledged of {stock} units:\n{told(sold)}")
+        raise Inconsistent("oversold", f"{len(sold)} orders were acknowledged for {stock} units:\n{told(sold)}")
     for entry in sold:
         if entry.result < 0:
-            raise Inconsistent("oversold", f"an order left less than 0:\n{told([entry])}")
+            raise Inconsistent("oversold", f"an order left the stock negative:\n{told([entry])}")
     for entry in entries:
         if isinstance(entry.operation, Look) and entry.is_ok and entry.result.value < 0:
             raise Inconsistent("oversold", f"the stock is below 0:\n{told([entry])}")
@@ -54,12 +56,12 @@ def check_sale(entries: Sequence[Entry], stock: int) -> None:
                 raise Inconsistent(
                     "sold_again", f"an order was accepted after the product was sold out:\n{told([first, entry])}"
                 )
-    # For the rules of receipts, a refused order is a receipt that must not exist.
+    # `check_receipts` does not understand `SoldOut`, so rejected orders are checked here and left out.
     judged = [entry for entry in entries if not isinstance(entry.operation, Issue)] + sold
     judged += [entry for entry in entries if isinstance(entry.operation, Issue) and not entry.is_ok]
     never = {entry.operation.receipt: entry for entry in refused}
     for entry in entries:
         if isinstance(entry.operation, Look) and entry.is_ok:
             for receipt in sorted(entry.result.receipts & never.keys()):
-                raise Inconsistent("failed_receipt", f"a refused order exists:\n{told([never[receipt], entry])}")
+                raise Inconsistent("failed_receipt", f"a rejected order was stored:\n{told([never[receipt], entry])}")
     check_receipts(sorted(judged, key=lambda entry: entry.called), stock, -1)
