@@ -21,7 +21,7 @@ from typing import Final
 
 import pytest
 
-from tests.support.imports import ROOT, imported, modules, name_of
+from tests.support.imports import ROOT, imported_modules, modules, relative_path
 
 # The rest of the minute is for ruff, mypy and the start of pytest.
 SECONDS: Final = 35
@@ -67,13 +67,13 @@ def near_tests(changed: Iterable[str]) -> dict[str, int]:
     are equally near, the one that imports less comes first, because it says more about the change.
     """
     known = modules("kvstore", "services", "demo", "bench", "tests")
-    needs = {name: imported(path, known) for name, path in known.items()}
+    needs = {name: imported_modules(path, known) for name, path in known.items()}
     for name in known:
         folder = name.rpartition(".")[0]
         while folder:  # a conftest.py serves all tests of its folder and below
             needs[name] |= {f"{folder}.conftest"} & known.keys() - {name}
             folder = folder.rpartition(".")[0]
-    names = {name_of(path): name for name, path in known.items()}
+    names = {relative_path(path): name for name, path in known.items()}
     reached = {names.get(file, file) for file in changed}
     needs[LAYERS] |= reached & known.keys()
     texts = {file.rpartition("/")[2]: file for file in reached - known.keys()}
@@ -88,7 +88,7 @@ def near_tests(changed: Iterable[str]) -> dict[str, int]:
         reached = {name for name in known.keys() - distances.keys() if needs[name] & reached}
     tests = [name for name in distances if name.rpartition(".")[2].startswith("test_")]
     tests.sort(key=lambda name: (distances[name], name == LAYERS, len(needs[name]), name))
-    return {name_of(known[name]): distances[name] for name in tests}
+    return {relative_path(known[name]): distances[name] for name in tests}
 
 
 class Budget:
@@ -102,7 +102,9 @@ class Budget:
         self.left_out: Counter[str] = Counter()
 
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
-        slow = [item for item in items if item.get_closest_marker("slow") and name_of(item.path) not in self._edited]
+        slow = [
+            item for item in items if item.get_closest_marker("slow") and relative_path(item.path) not in self._edited
+        ]
         config.hook.pytest_deselected(items=slow)
         items[:] = [item for item in items if item not in slow]
 
@@ -110,9 +112,9 @@ class Budget:
     def pytest_runtest_protocol(self, item: pytest.Item) -> bool | None:
         if self._ends_s is None:
             self._ends_s = time.monotonic() + self._seconds
-        if time.monotonic() < self._ends_s or name_of(item.path) in self._edited:
+        if time.monotonic() < self._ends_s or relative_path(item.path) in self._edited:
             return None  # pytest runs it
-        self.left_out[name_of(item.path)] += 1
+        self.left_out[relative_path(item.path)] += 1
         return True
 
 

@@ -16,7 +16,7 @@ import structlog
 from hypothesis.internal.conjecture import engine
 
 from kvstore.cli.shared import GC_THRESHOLDS
-from tests.support.environment import SECRETS, work_folder
+from tests.support.environment import SECRETS, working_directory
 from tests.support.in_memory import use_small_stores
 from tests.support.length import length
 from tests.support.loops import CheckedLoop, IdleClockLoop
@@ -94,7 +94,7 @@ def pytest_asyncio_loop_factories(item: pytest.Item) -> dict[str, Callable[[], a
 
 @pytest.fixture(scope="session", autouse=True)
 def _outside_the_checkout() -> Iterator[None]:
-    with contextlib.chdir(work_folder()):
+    with contextlib.chdir(working_directory()):
         yield
 
 

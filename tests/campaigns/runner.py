@@ -47,7 +47,7 @@ from rich.live import Live
 from rich.text import Text
 
 from tests.support.checkers.verdict import Inconsistent
-from tests.support.environment import work_folder
+from tests.support.environment import working_directory
 
 T = TypeVar("T")
 OptionsT = TypeVar("OptionsT", bound=msgspec.Struct)
@@ -168,7 +168,7 @@ class Campaign(ABC, Generic[OptionsT]):
         """Play in an empty directory. Violations are not raised, but collected in `violations`."""
         shutil.rmtree(self.path, ignore_errors=True)
         self.path.mkdir(parents=True)
-        with chdir(work_folder()), self.collecting("the campaign cannot go on"):
+        with chdir(working_directory()), self.collecting("the campaign cannot go on"):
             await self.play()
 
     @property

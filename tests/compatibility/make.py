@@ -37,8 +37,8 @@ from services.users.service import create_staff
 from tests.compatibility.archive import RELEASES, Facts, pack
 from tests.kvstore.backup.test_follow import Site
 from tests.kvstore.cli.test_encrypted_backups import generate_key as new_write_key
-from tests.support.environment import work_folder
-from tests.support.fakes.gateway import OwnGateway
+from tests.support.environment import working_directory
+from tests.support.fakes.gateway import InProcessGateway
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import ROOT, until
 from tests.support.shop.busy_shop import be_busy
@@ -77,7 +77,7 @@ def main(replace: bool) -> None:
         raise click.ClickException(f"{archive} exists. If this version is not released yet, add --replace")
     keys = {name: secrets.token_urlsafe(32) for name in MASTER_KEY.values()}
     os.environ.update(keys)
-    with tempfile.TemporaryDirectory() as directory, chdir(work_folder()), time_machine.travel(_LONG_AGO):
+    with tempfile.TemporaryDirectory() as directory, chdir(working_directory()), time_machine.travel(_LONG_AGO):
         pack(Path(directory), uvloop.run(_make(Path(directory), keys)), archive)
     click.echo(f"{archive.relative_to(ROOT)} has {archive.stat().st_size:,} bytes")
 
@@ -135,7 +135,7 @@ async def _make(directory: Path, keys: dict[str, str]) -> Facts:
         stock = {level.pop("sku"): level for level in levels}
         own = ("/v1/users/me", "/v1/users/me/addresses", "/v1/users/me/credit")
         own_responses = {path: await _at_users(paid, paid.buyer, "GET", path) for path in own}
-        with OwnGateway(store, Random(1)).connected() as redis:
+        with InProcessGateway(store, Random(1)).connected() as redis:
             await redis.run(*(write.encode().split() for write in _REDIS))
             replies = {read: repr(*await redis.run(read.encode().split())) for read in _REDIS.values()}
         report = await audit(store, paid.books)
@@ -149,7 +149,7 @@ async def _make(directory: Path, keys: dict[str, str]) -> Facts:
 async def _sign_backups(directory: Path) -> None:
     """Write a follower's encrypted and signed backups of a store with one record: a base, and a later change."""
     write_key = new_write_key(directory / "age.key")
-    async with embedded_store(work_folder() / "followed") as store:
+    async with embedded_store(working_directory() / "followed") as store:
         for value in (b"in the base", b"in a change"):
             await store.put(b"signed", value)
             await Site(store, directory).catch_up(write_key)

@@ -35,7 +35,7 @@ from services.shared.store.records import revision_of
 from services.shared.work.jobs import queue_of
 from services.shared.work.worker import Worker
 from tests.compatibility.archive import RELEASES, Facts, unpack
-from tests.support.fakes.gateway import OwnGateway
+from tests.support.fakes.gateway import InProcessGateway
 from tests.support.imports import ROOT
 from tests.support.shop.job_runs import run_of
 from tests.support.shop.paid_shop import PaidShop
@@ -89,7 +89,7 @@ async def test_the_shop_of_a_release_goes_on(
         assert result.exit_code == 0, result.output
     async with embedded_store(directory) as store:
         assert {"admin", "users", "orders"} <= {key.name for key in await store.access_list()}
-        with OwnGateway(store, Random(1)).connected() as redis:
+        with InProcessGateway(store, Random(1)).connected() as redis:
             assert {read: repr(*await redis.run(read.encode().split())) for read in facts.redis} == facts.redis
         devices = {kvstore.key_parts(one.key): one.value.decode() async for one in store.scan(prefix=("devices",))}
         assert devices == {("devices", one): name for one, name in facts.devices.items()}

@@ -20,7 +20,7 @@ import pytest
 
 import kvstore
 from examples import tickets
-from tests.support.fakes.gateway import OwnGateway
+from tests.support.fakes.gateway import InProcessGateway
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import ROOT, Cluster, free_ports, until
 from tests.support.rig.process import Process
@@ -152,7 +152,7 @@ async def test_a_program_for_redis_runs_on_a_gateway(tmp_path: Path) -> None:
     redis_port, port = free_ports(2)
     url = f"http://127.0.0.1:{port}"
     async with embedded_store(tmp_path / "data") as kv:
-        gateway = OwnGateway(kv, Random(1))
+        gateway = InProcessGateway(kv, Random(1))
         await gateway.start(f"127.0.0.1:{redis_port}")
         with gateway.connected() as redis:
             await redis.run((b"HSET", b"user:1", b"name", b"Ada", b"city", b"London"))

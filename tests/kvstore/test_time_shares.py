@@ -29,7 +29,7 @@ from kvstore.server.writes import batcher
 from kvstore.system.timing.meters import Meter
 from kvstore.work import _JobGreenlet
 from tests.kvstore.server.listeners.test_relay import NAMES, SECRET, Cluster, running
-from tests.support.fakes.gateway import OwnSandbox, RedisClient
+from tests.support.fakes.gateway import InProcessSandbox, RedisClient
 
 # Work takes this many times as long as it is counted. So small requests are costly, and the tests are short.
 SLOWER = 10
@@ -97,7 +97,9 @@ class Slow(Cluster):
         return kept
 
     def gateway(self) -> Gateway:
-        return Gateway(lambda shown: self.key(shown.name if shown else "ops"), None, sandboxes=Sandboxes(OwnSandbox))
+        return Gateway(
+            lambda shown: self.key(shown.name if shown else "ops"), None, sandboxes=Sandboxes(InProcessSandbox)
+        )
 
     def redis(self, gateway: Gateway, name: str) -> RedisClient:
         client = RedisClient(cast(Any, gateway))
@@ -332,13 +334,13 @@ def test_a_client_that_closes_while_its_key_waits_takes_no_job(cluster: Slow, mo
 
 
 def test_a_key_waits_for_the_time_of_its_scripts(cluster: Slow, monkeypatch: pytest.MonkeyPatch) -> None:
-    run = OwnSandbox.run
+    run = InProcessSandbox.run
 
     async def slowly(*arguments: Any) -> Any:
         cluster.work(0.3)
         return await run(*arguments)
 
-    monkeypatch.setattr(OwnSandbox, "run", slowly)
+    monkeypatch.setattr(InProcessSandbox, "run", slowly)
     gateway = cluster.gateway()
     other, costly = cluster.redis(gateway, "other"), cluster.redis(gateway, "costly")
     assert (

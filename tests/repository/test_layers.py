@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.imports import ROOT, imported, imports, modules, name_of, sources, top
+from tests.support.imports import ROOT, imported_modules, imports, modules, relative_path, sources, top_package
 
 # The packages that each package may import, besides itself. A file directly in kvstore/ or services/ counts as one.
 # A single module of a package can be listed as "package.module".
@@ -87,10 +87,10 @@ def test_a_package_imports_only_from_lower_layers(root: str, layers: dict[str, s
     assert packages - {""} <= set(layers), f"these packages have no layer yet: {sorted(packages - set(layers))}"
     for name, path in known.items():
         package = name.split(".")[1] if "." in name else ""
-        for module in imported(path, known, with_types=True):
+        for module in imported_modules(path, known, with_types=True):
             target = module.removeprefix(root).removeprefix(".")
             allowed = {target, target.split(".")[0]} & (layers.get(package, set()) | {package})
-            assert allowed, f"{name_of(path)} imports {module}, which is not below {package or root}"
+            assert allowed, f"{relative_path(path)} imports {module}, which is not below {package or root}"
 
 
 @pytest.mark.parametrize(("root", "packages"), [("kvstore", KVSTORE), ("services", SERVICES)])
@@ -117,8 +117,8 @@ def circle(root: str, *, of_folders: bool = True) -> list[str]:
     """
     known, graph = modules(root), TopologicalSorter[str]()
     for name, path in known.items():
-        for module in imported(path, known, with_types="tests.campaigns.simulation" not in name):
-            ours, theirs = name_of(path).split("/"), name_of(known[module]).split("/")
+        for module in imported_modules(path, known, with_types="tests.campaigns.simulation" not in name):
+            ours, theirs = relative_path(path).split("/"), relative_path(known[module]).split("/")
             depth = next(n for n in count(1) if ours[:n] != theirs[:n]) if of_folders else None
             graph.add("/".join(ours[:depth]), "/".join(theirs[:depth]))
     try:
@@ -151,11 +151,11 @@ def test_a_circle_is_found(
 def test_no_layer_of_orders_imports_a_higher_one() -> None:
     def layer(module: str) -> int:
         name = module.removeprefix("services.orders.")
-        return ORDERS.get(name, ORDERS.get(top(name), FEATURES))
+        return ORDERS.get(name, ORDERS.get(top_package(name), FEATURES))
 
     known = modules("services/orders")
     for name, path in known.items():
-        for module in imported(path, known, with_types=True):
+        for module in imported_modules(path, known, with_types=True):
             assert layer(module) <= layer(name), f"{name} imports {module}, which is in a higher layer"
 
 
@@ -179,50 +179,56 @@ print([name for name in sys.modules if name.startswith({others})])
     said = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=True).stdout
     assert (said.count("Usage:"), said.splitlines()[-1]) == (2, "[]")
     for path in sources(f"services/{service}", "services/shared", "services/contracts"):
-        assert "an import that only running it tells" not in imports(path), name_of(path)
-        assert not any(f'"{other}' in path.read_text() for other in others), name_of(path)
+        assert "an import that only running it tells" not in imports(path), relative_path(path)
+        assert not any(f'"{other}' in path.read_text() for other in others), relative_path(path)
 
 
 def test_examples_use_only_the_stable_api_and_services_also_kvstore_unstable() -> None:
     for path in sources("services", "examples"):
         for module in imports(path):
-            if top(module) != "kvstore" or module == "kvstore":
+            if top_package(module) != "kvstore" or module == "kvstore":
                 continue
             if module.split(".")[1] == "unstable" and path.is_relative_to(ROOT / "services"):
                 continue
             _, name, *deeper = module.split(".")
             is_module = (ROOT / "kvstore" / name).is_dir() or (ROOT / "kvstore" / f"{name}.py").is_file()
-            assert not deeper, f"{name_of(path)} imports {module}; it may only `import kvstore`"
-            assert not is_module, f"{name_of(path)} imports {module}; it may only `import kvstore`"
+            assert not deeper, f"{relative_path(path)} imports {module}; it may only `import kvstore`"
+            assert not is_module, f"{relative_path(path)} imports {module}; it may only `import kvstore`"
 
 
 def test_kvstore_knows_nothing_of_services_and_neither_knows_demo_tests_or_bench() -> None:
     for path in sources("kvstore", "services"):
         for module in imports(path):
-            assert top(module) not in {"demo", "tests", "bench"}, f"{name_of(path)} imports {module}"
+            assert top_package(module) not in {"demo", "tests", "bench"}, f"{relative_path(path)} imports {module}"
             if path.is_relative_to(ROOT / "kvstore"):
-                assert top(module) != "services", f"{name_of(path)} imports {module}"
+                assert top_package(module) != "services", f"{relative_path(path)} imports {module}"
 
 
 def test_raft_server_and_state_reach_the_outside_only_through_env() -> None:
     for path in sources("kvstore/raft", "kvstore/server", "kvstore/state"):
         for module in imports(path):
-            assert top(module) not in OUTSIDE_WORLD, f"{name_of(path)} imports {module}; use kvstore/system/env.py"
+            assert top_package(module) not in OUTSIDE_WORLD, (
+                f"{relative_path(path)} imports {module}; use kvstore/system/env.py"
+            )
 
 
 def test_raft_and_server_open_no_file_themselves() -> None:
     for path in sources("kvstore/raft", "kvstore/server", "kvstore/state"):
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
-                assert node.func.id != "open", f"{name_of(path)}:{node.lineno} opens a file; use kvstore/system/env.py"
+                assert node.func.id != "open", (
+                    f"{relative_path(path)}:{node.lineno} opens a file; use kvstore/system/env.py"
+                )
 
 
 def test_the_state_machine_is_pure() -> None:
     for path in sources("kvstore/state"):
         for module in imports(path):
-            assert top(module) not in {"asyncio", "uvloop"}, f"{name_of(path)} imports {module}"
+            assert top_package(module) not in {"asyncio", "uvloop"}, f"{relative_path(path)} imports {module}"
             if path.name != "storage.py":
-                assert top(module) != "rocksdict", f"{name_of(path)} imports {module}; only storage.py may"
+                assert top_package(module) != "rocksdict", (
+                    f"{relative_path(path)} imports {module}; only storage.py may"
+                )
 
 
 def test_only_the_engine_meets_pysyncobj() -> None:
@@ -231,14 +237,16 @@ def test_only_the_engine_meets_pysyncobj() -> None:
         if path == engine:
             continue
         for module in imports(path):
-            assert top(module) != "pysyncobj", f"{name_of(path)} imports {module}; only raft/engine.py may"
-        assert "_SyncObj__" not in path.read_text(), f"{name_of(path)} touches a private name of pysyncobj"
+            assert top_package(module) != "pysyncobj", (
+                f"{relative_path(path)} imports {module}; only raft/engine.py may"
+            )
+        assert "_SyncObj__" not in path.read_text(), f"{relative_path(path)} touches a private name of pysyncobj"
 
 
 def test_nothing_is_pickled() -> None:
     for path in sources("kvstore", "services", "demo", "bench"):
         for module in imports(path):
-            assert top(module) not in PICKLES, f"{name_of(path)} imports {module}"
+            assert top_package(module) not in PICKLES, f"{relative_path(path)} imports {module}"
 
 
 def test_redis_is_named_only_where_it_is_plugged_in_and_in_the_types_of_the_wire() -> None:

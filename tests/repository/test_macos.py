@@ -20,7 +20,7 @@ import kvstore
 from kvstore.system.descriptors import raise_limit
 from kvstore.system.files import disk
 from services.shared.private_files import load_secret, sync_file
-from tests.support.imports import name_of, sources
+from tests.support.imports import relative_path, sources
 
 F_FULLFSYNC = 51
 # Prefixes of the names that macOS lacks.
@@ -86,13 +86,15 @@ def test_no_other_file_names_a_call_that_macos_lacks_or_that_is_not_durable_ther
     words = ["fsync", *" ".join(ONLY_LINUX.values()).split()]
     for path in sources("kvstore", "services", "examples"):
         text = path.read_text(encoding="utf-8")
-        if name_of(path) in CHOOSERS or not any(word in text for word in words):
+        if relative_path(path) in CHOOSERS or not any(word in text for word in words):
             continue
         for node in ast.walk(ast.parse(text)):
             if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id in modules:
                 prefixes = tuple(ONLY_LINUX[modules[node.value.id]].split())
                 is_wrong = node.attr == "fsync" or (node.attr.startswith(prefixes) and node.attr != "O_DIRECTORY")
-                assert not is_wrong, f"{name_of(path)}:{node.lineno} uses {node.attr}: see kvstore/system/files/disk.py"
+                assert not is_wrong, (
+                    f"{relative_path(path)}:{node.lineno} uses {node.attr}: see kvstore/system/files/disk.py"
+                )
 
 
 @pytest.mark.parametrize("sync", [disk.sync, disk.sync_data, sync_file])

@@ -23,7 +23,7 @@ from packaging.specifiers import SpecifierSet
 
 import kvstore
 from kvstore.raft.engine import PYSYNCOBJ_VERSION
-from tests.support.imports import ROOT, imports, name_of, sources, top
+from tests.support.imports import ROOT, imports, relative_path, sources, top_package
 
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PROJECT, BACKEND = PYPROJECT["project"], PYPROJECT["build-system"]["build-backend"]
@@ -134,10 +134,10 @@ def test_each_imported_package_is_a_declared_dependency(folder: str, named: list
     comes_from = metadata.packages_distributions()
     for path in sources(folder):
         for module in imports(path):
-            name = top(module)
+            name = top_package(module)
             if name in sys.stdlib_module_names or name in {"kvstore", "services"} or name not in comes_from:
                 continue
-            assert packages(comes_from[name]) & listed, f"{name_of(path)} imports {name}, which is not declared"
+            assert packages(comes_from[name]) & listed, f"{relative_path(path)} imports {name}, which is not declared"
 
 
 def test_the_client_and_its_commands_need_no_extra(tmp_path: Path) -> None:

@@ -54,4 +54,4 @@ def test_no_file_starts_the_shop_in_the_checkout() -> None:
         if path != Path(__file__)
     }
     found = {name for name, text in texts.items() if _HAS_THE_SHOP.search(text) and _IN_THE_CHECKOUT.search(text)}
-    assert found <= _RUN_NO_SHOP, "give the program cwd=work_folder(), from tests/support/environment.py"
+    assert found <= _RUN_NO_SHOP, "give the program cwd=working_directory(), from tests/support/environment.py"

@@ -10,18 +10,20 @@ from playwright.sync_api import ViewportSize
 NO_CHROMIUM = "Chromium was not found. Install it (Debian: apt install chromium), or set CHROMIUM to its path"
 WIDE, NARROW = ViewportSize(width=1280, height=860), ViewportSize(width=360, height=740)
 # Stop Chromium from contacting Google's servers.
-QUIET = ["--disable-background-networking", "--disable-component-update", "--disable-sync", "--disable-quic"]
-QUIET += ["--disable-gpu", "--disable-software-rasterizer"]  # GPU emulation is slow
+CHROMIUM_ARGS = ["--disable-background-networking", "--disable-component-update", "--disable-sync", "--disable-quic"]
+CHROMIUM_ARGS += ["--disable-gpu", "--disable-software-rasterizer"]  # GPU emulation is slow
 # Even headless Chromium renders its toolbar as web pages, which takes over a second per window.
-_TOOLBAR = "WebUIOmniboxPopup,WebUIOmniboxAimPopup,InitialWebUI,WebUIReloadButton,SpareRendererForSitePerProcess"
+_TOOLBAR_FEATURES = (
+    "WebUIOmniboxPopup,WebUIOmniboxAimPopup,InitialWebUI,WebUIReloadButton,SpareRendererForSitePerProcess"
+)
 # Only the last --disable-features flag takes effect, so we must repeat Playwright's list.
-_OF_PLAYWRIGHT = (
+_DISABLED_BY_PLAYWRIGHT = (
     "AimEnabled,AvoidCorsURLLoaderRestartOnRedirect,AvoidUnnecessaryBeforeUnloadCheckSync,DestroyProfileOnBrowserClose,"
     "HttpsFirstBalancedModeAutoEnable,HttpsUpgrades,LensOverlay,MediaRouter,NetworkTimeServiceQuerying,"
     "OptimizationHints,PaintHolding,PreconnectToSearch,ThirdPartyStoragePartitioning"
 )
-QUIET += ["--kiosk", f"--disable-features={_TOOLBAR},{_OF_PLAYWRIGHT}"]
+CHROMIUM_ARGS += ["--kiosk", f"--disable-features={_TOOLBAR_FEATURES},{_DISABLED_BY_PLAYWRIGHT}"]
 
 
-def chromium() -> str | None:
+def find_chromium() -> str | None:
     return os.environ.get("CHROMIUM") or shutil.which("chromium") or shutil.which("chromium-browser")

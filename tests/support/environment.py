@@ -29,13 +29,13 @@ SECRETS: Final = {
 
 
 @functools.cache
-def work_folder() -> Path:
+def working_directory() -> Path:
     """Return a temporary working directory for this process and its children, which is deleted on exit.
 
     The first call also adds the checkout to `PYTHONPATH`, so that child processes can import its code.
     """
     checkout = str(Path(__file__).parents[2])
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (checkout, os.environ.get("PYTHONPATH"))))
-    folder = tempfile.mkdtemp(prefix="kvstore-tests-")
-    atexit.register(shutil.rmtree, folder, ignore_errors=True)
-    return Path(folder)
+    directory = tempfile.mkdtemp(prefix="kvstore-tests-")
+    atexit.register(shutil.rmtree, directory, ignore_errors=True)
+    return Path(directory)

@@ -11,11 +11,11 @@ from typing import Final
 ROOT: Final = Path(__file__).parents[2]
 
 
-def sources(*folders: str) -> list[Path]:
-    return [path for folder in folders for path in sorted((ROOT / folder).rglob("*.py"))]
+def sources(*directories: str) -> list[Path]:
+    return [path for directory in directories for path in sorted((ROOT / directory).rglob("*.py"))]
 
 
-def name_of(path: Path) -> str:
+def relative_path(path: Path) -> str:
     return path.relative_to(ROOT).as_posix()
 
 
@@ -59,7 +59,7 @@ def _statements(node: ast.AST, with_types: bool) -> Iterator[ast.AST]:
             yield from _statements(child, with_types)
 
 
-def top(module: str) -> str:
+def top_package(module: str) -> str:
     return module.split(".")[0]
 
 
@@ -71,13 +71,13 @@ def modules(*packages: str) -> dict[str, Path]:
     }
 
 
-def imported(path: Path, known: dict[str, Path], *, with_types: bool = False) -> set[str]:
+def imported_modules(path: Path, known: dict[str, Path], *, with_types: bool = False) -> set[str]:
     """Return the `known` modules that a file imports. `from a import b` means `a.b` if that is a module, else `a`."""
-    named = set(imports(path, with_types))
-    found = {module for module in named if module in known and known[module] != path}
+    names = set(imports(path, with_types))
+    candidates = {module for module in names if module in known and known[module] != path}
     return {
         module
-        for module in found
+        for module in candidates
         if known[module].name != "__init__.py"
-        or not any(one.startswith(f"{module}.") and one in known for one in named)
+        or not any(name.startswith(f"{module}.") and name in known for name in names)
     }

@@ -60,7 +60,7 @@ from tests.campaigns.chaos_shop.stripe_server import RATES as STRIPE_RATES
 from tests.campaigns.chaos_shop.stripe_server import FailingStripe
 from tests.campaigns.runner import Campaign, Promise, Violation, checking, clock, option, table, together
 from tests.support.fakes.fake_stripe import API_KEY, WEBHOOK_SECRET
-from tests.support.fakes.mail_server import TAKEN, EmailServer
+from tests.support.fakes.mail_server import SMTP_OK, EmailServer
 from tests.support.rig.cluster import run_command, until
 from tests.support.rig.shop import (
     SANDBOX_BOOKS,
@@ -180,7 +180,7 @@ class ShopChaos(Campaign[Options]):
         ):
             provider = ProviderControl(session, shop.url("psp"))
             chance = random.Random(options.seed)
-            messages.answer = lambda: "451 try again later" if chance.random() < _EMAILS_REFUSED else TAKEN
+            messages.answer = lambda: "451 try again later" if chance.random() < _EMAILS_REFUSED else SMTP_OK
             shoppers, staff = self._shoppers(shop), await create_staff_account(shop.clusters[Service.USERS].endpoints)
             stripe.shop_urls = shoppers.orders_urls
             with self.collecting("wrong responses from the services"):
@@ -193,7 +193,7 @@ class ShopChaos(Campaign[Options]):
                     world = World(shop, store, simulation, leavers, provider, stripe, late_money, messages)
                     self.began = time.monotonic()
                     await together(self._shopping(world), beside=[leavers.watch(store), late_money.run()])
-                    messages.answer = lambda: TAKEN
+                    messages.answer = lambda: SMTP_OK
                     await together(self._end(world), beside=[leavers.watch(store)])
                     await self._check_emails(store, messages)
             self.figures.lasted_s = self.now()
@@ -317,12 +317,12 @@ class ShopChaos(Campaign[Options]):
         await asyncio.sleep(_EMAILS_DOWN * lasts_s)
 
         async def was_met() -> bool:
-            return mails.turned_away > 0
+            return mails.aborted_deliveries > 0
 
         with suppress(AssertionError):  # then the report says that this kind never happened
             await until(was_met, lasts_s / 2, "an email meets the server that is down", poll_s=0.25)
         mails.is_down = False
-        self.say(f"the mail server is back. It has turned {mails.turned_away} emails away")
+        self.say(f"the mail server is back. It has turned {mails.aborted_deliveries} emails away")
 
     async def _arrivals(self, leavers: Leavers) -> None:
         """Wait until each erasure and each ended session has arrived at the order service."""
@@ -381,7 +381,7 @@ class ShopChaos(Campaign[Options]):
                 "late money pays an order twice": len(late_money.refunded_at_desk),
                 **{failure: stripe.counts[failure] for failure in STRIPE_RATES},
                 "an email arrives": len(messages.mails),
-                "an email meets a server that is down": messages.turned_away,
+                "an email meets a server that is down": messages.aborted_deliveries,
             }
             self.figures.parked = await _parked(stores)
         unlisted = sorted(set(self.figures.parked) - set(DEAD_LETTER_REASONS))

@@ -18,7 +18,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from services.orders.providers.provider import LIST_MAX
-from tests.support.fakes.fake_stripe import FakeStripe, Json, error, signed
+from tests.support.fakes.fake_stripe import FakeStripe, Json, error_body, signed_webhook
 
 TOO_MANY: Final = "Stripe responds 429"
 FAILS: Final = "Stripe responds 500"
@@ -92,7 +92,7 @@ class FailingStripe(FakeStripe):
         await request.read()
         for failure, status in ((TOO_MANY, 429), (FAILS, 500)):
             if self._happens(failure):
-                return web.json_response(error(failure, "api_error"), status=status)
+                return web.json_response(error_body(failure, "api_error"), status=status)
         if request.path.endswith("/expire"):
             session = self.sessions[request.path.split("/")[-2]]
             if session["status"] == "open" and self._happens(FASTER):
@@ -142,7 +142,7 @@ class FailingStripe(FakeStripe):
         """Send a webhook until a process of the shop takes it."""
         await asyncio.sleep(self._chance.uniform(0.5, 1.0) * after_s)
         while True:
-            url, (headers, body) = f"{self._chance.choice(self.shop_urls)}/v1/webhooks/stripe", signed(event)
+            url, (headers, body) = f"{self._chance.choice(self.shop_urls)}/v1/webhooks/stripe", signed_webhook(event)
             headers["Content-Type"] = "application/json"
             with suppress(aiohttp.ClientError, TimeoutError, OSError):
                 async with self.session.post(url, data=body, headers=headers, timeout=_TIMEOUT) as response:

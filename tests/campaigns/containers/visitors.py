@@ -22,7 +22,7 @@ from services.contracts.credit import REQUESTS_PATH
 from services.contracts.events import INBOX_PATH
 from services.contracts.users import ERASED_CONTACTS_PATH
 from tests.services.pages.journeys import Person
-from tests.support.browser import chromium
+from tests.support.browser import find_chromium
 from tests.support.patience import PATIENCE_S
 
 OWNER: Final = "you@example.com"
@@ -77,7 +77,10 @@ class Visitors:
         expect.set_options(timeout=PATIENCE_S * 1000)
         self.call("pages", "GET", "/readyz")
         options = ["--host-resolver-rules=MAP * 127.0.0.1"]
-        with sync_playwright() as driver, driver.chromium.launch(executable_path=chromium(), args=options) as browser:
+        with (
+            sync_playwright() as driver,
+            driver.chromium.launch(executable_path=find_chromium(), args=options) as browser,
+        ):
             owner, customer = (
                 Person(browser.new_page(base_url=self.url, locale="en-GB", ignore_https_errors=True)) for _ in range(2)
             )

@@ -20,7 +20,7 @@ from pathlib import Path
 from tests.campaigns.damage import template
 from tests.campaigns.damage.cases import COMBINATIONS, FAULTS, FILES, Case
 from tests.campaigns.damage.trial import Trial
-from tests.support.environment import work_folder
+from tests.support.environment import working_directory
 from tests.support.rig import forks, read_errors
 
 _PROGRAM = "python -m tests.campaigns.damage"
@@ -36,7 +36,7 @@ async def run(cases: list[Case], options: argparse.Namespace, path: Path) -> Cou
         host, templates = f"127.{1 + job}.{os.getpid() >> 8 & 255}.{os.getpid() & 255}", {}
         for case in pending:
             if (kind := f"{job}-{case.nodes}-{case.killed}") not in templates:
-                templates[kind] = await template.build(work_folder() / kind, case.nodes, host, killed=case.killed)
+                templates[kind] = await template.build(working_directory() / kind, case.nodes, host, killed=case.killed)
             directory, started_at, details = path / str(case.seed), time.monotonic(), []
             trial = Trial(case, templates[kind], directory, host, options.patience)
             try:

@@ -18,7 +18,7 @@ from typing import Final
 
 from services.admin.own_shop.layout import read_settings
 from tests.campaigns.drill.machines import Machine, Program
-from tests.support.environment import work_folder
+from tests.support.environment import working_directory
 from tests.support.imports import ROOT
 from tests.support.patience import PATIENCE_S, until
 from tests.support.rig.process import Process
@@ -46,7 +46,7 @@ def blocks_of(title: str) -> list[str]:
 async def shell(commands: str, root: Path) -> str:
     """Run commands in the directory of a machine, and return their output. Raises AssertionError if one fails."""
     script = re.sub(rf"(?<=\s){_SYSTEM_PATH}|(?<=cd )/(?= )", "$ROOT/", commands).replace(_DOCUMENTED, _ACTUAL)
-    work_folder()  # this sets PYTHONPATH
+    working_directory()  # this sets PYTHONPATH
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     process = await asyncio.create_subprocess_exec(
         "bash", "-euo", "pipefail", "-c", _STAND_INS + script, cwd=root,

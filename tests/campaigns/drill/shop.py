@@ -31,7 +31,7 @@ from services.shared.store.owners import Service
 from tests.campaigns.drill.machines import Machine, Program
 from tests.campaigns.drill.traces import Traces
 from tests.campaigns.drill.versions import MARK
-from tests.support.environment import work_folder
+from tests.support.environment import working_directory
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import COMMAND, run_command, until
 from tests.support.rig.shop import SANDBOX, SANDBOX_BOOKS, sandbox_variables
@@ -79,7 +79,7 @@ class Deployment:
         self.proxy = Machine("proxy", 10, path)
         self.back = Machine("back", 11, path, reaches=self.proxy)
         self.programs: dict[str, Program] = {}
-        self.versions = dict.fromkeys(Service, work_folder())
+        self.versions = dict.fromkeys(Service, working_directory())
         """The directory from which each service starts."""
         self.stores: dict[Service, kvstore.Client] = {}
         self.secrets = {

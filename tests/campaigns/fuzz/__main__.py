@@ -19,7 +19,7 @@ import uvloop
 from services.admin.audit.command import print_report
 from tests.campaigns.fuzz.campaign import ALL_PHASES, Effort, Outcome, endpoints_by_luck, fuzz_all
 from tests.campaigns.fuzz.shops import SCOPES, SERVICES, WHO, FuzzedShop
-from tests.support.environment import work_folder
+from tests.support.environment import working_directory
 
 
 def main() -> int:
@@ -36,7 +36,7 @@ def main() -> int:
     parser.add_argument("--out", type=Path, default=Path("build/fuzz"), help="directory of the reports")
     arguments = parser.parse_args()
     arguments.out = arguments.out.resolve()
-    with contextlib.chdir(work_folder()):
+    with contextlib.chdir(working_directory()):
         return uvloop.run(run(arguments))
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.campaigns.fuzz.shops import SCOPES, WHO, FuzzedShop
-from tests.support.environment import work_folder
+from tests.support.environment import working_directory
 
 _HERE: Final = Path(__file__).parent
 _KNOWN_SHARE: Final = 0.7
@@ -83,7 +83,7 @@ async def fuzz(shop: FuzzedShop, service: str, who: str, effort: Effort) -> Outc
         command += ["--max-time", str(effort.seconds)]
     process = await asyncio.create_subprocess_exec(
         *command,
-        cwd=work_folder(),
+        cwd=working_directory(),
         env={**os.environ, "SCHEMATHESIS_HOOKS": "tests.campaigns.fuzz.checks", "COLUMNS": "160"},
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE,

@@ -26,7 +26,7 @@ from tests.services.admin.test_own_shop import GuideReader, open_page, own_shop,
 from tests.services.pages.catalogue import read_translations
 from tests.services.pages.journeys import Person
 from tests.services.pages.test_overlay import HOME, entry, example, write
-from tests.support.browser import NARROW, QUIET, chromium
+from tests.support.browser import CHROMIUM_ARGS, NARROW, find_chromium
 from tests.support.fakes.mail_server import EmailServer
 from tests.support.patience import PATIENCE_S, block_until
 from tests.support.rig.cluster import ROOT, free_base_port, free_ports
@@ -191,7 +191,7 @@ def test_a_customer_sees_no_english_word(sale: Sale, tmp_path: Path) -> None:
         stack.callback(server.stop)
         said = stack.enter_context(own_shop(tmp_path, port, free_base_port()))
         playwright = stack.enter_context(sync_playwright())
-        browser = stack.enter_context(playwright.chromium.launch(executable_path=chromium(), args=QUIET))
+        browser = stack.enter_context(playwright.chromium.launch(executable_path=find_chromium(), args=CHROMIUM_ARGS))
         owner = GuideReader(open_page(browser, url, java_script_enabled=False), {})
         sign_in(owner, re.findall(r"with the password (\S+)", said)[0])
         set_up(owner, sale, tmp_path / "products.csv")

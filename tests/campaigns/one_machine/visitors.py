@@ -20,7 +20,7 @@ from services.contracts.events import INBOX_PATH
 from services.contracts.users import ERASED_CONTACTS_PATH
 from tests.campaigns.one_machine.machine import HOST, Machine
 from tests.services.pages.journeys import Person
-from tests.support.browser import chromium
+from tests.support.browser import find_chromium
 from tests.support.patience import PATIENCE_S, block_until
 
 OWNER = "you@example.com"
@@ -163,7 +163,7 @@ class Visitors:
 @contextmanager
 def _browser() -> Iterator[Person]:
     expect.set_options(timeout=PATIENCE_S * 1000)
-    with sync_playwright() as playwright, playwright.chromium.launch(executable_path=chromium()) as browser:
+    with sync_playwright() as playwright, playwright.chromium.launch(executable_path=find_chromium()) as browser:
         page = browser.new_page(base_url=f"https://{HOST}", locale="en-GB", ignore_https_errors=True)
         page.set_default_timeout(PATIENCE_S * 1000)
         yield Person(page)

@@ -17,7 +17,7 @@ from services.orders.providers.contract_tests import CHECKS, Check
 from services.orders.providers.provider import Lookup, Succeeded
 from services.orders.providers.stripe import API_VERSION, EVENTS
 from tests.campaigns.stripe_world.openapi import OpenApi
-from tests.support.fakes.fake_stripe import FakeStripe, StripeRig, fake_stripe, paid_at, signed
+from tests.support.fakes.fake_stripe import FakeStripe, StripeRig, complete_payment, fake_stripe, signed_webhook
 from tests.support.rig.cluster import free_ports
 from tests.support.rig.process import Process
 
@@ -74,14 +74,14 @@ async def test_a_dispute_counts_while_the_bank_has_the_money(
     fake: FakeStripe, card: str, evidence: str, at_first: int, in_the_end: int
 ) -> None:
     provider = fake.provider()
-    lookup = await paid_at(fake, card)
+    lookup = await complete_payment(fake, card)
     assert await _charged_back(fake, lookup) == at_first
     assert ("charge.dispute.created", lookup.key) in {(one.kind, one.key) for one in (await provider.changes(0)).events}
     listed = next(one for one in reversed(fake.exchanges) if one.path == "/v1/events").answer["data"]
     event = next(one for one in listed if one["type"] == "charge.dispute.created")
-    assert [one.key for one in (await provider.verify(*signed(event), time.time())).events] == [lookup.key]
+    assert [one.key for one in (await provider.verify(*signed_webhook(event), time.time())).events] == [lookup.key]
     dispute = event["data"]["object"]["id"]
-    await fake.at_upstream(f"/v1/disputes/{dispute}", {"evidence[uncategorized_text]": evidence, "submit": "true"})
+    await fake.post_upstream(f"/v1/disputes/{dispute}", {"evidence[uncategorized_text]": evidence, "submit": "true"})
     assert await _charged_back(fake, lookup) == in_the_end
 
 
@@ -92,8 +92,8 @@ async def _charged_back(fake: FakeStripe, lookup: Lookup) -> int:
 
 
 async def test_a_refund_in_the_dashboard_is_a_change_of_the_payment(fake: FakeStripe) -> None:
-    lookup = await paid_at(fake)
-    await fake.at_upstream("/v1/refunds", {"payment_intent": lookup.charge, "amount": 300})
+    lookup = await complete_payment(fake)
+    await fake.post_upstream("/v1/refunds", {"payment_intent": lookup.charge, "amount": 300})
     assert {one.key for one in (await fake.provider().changes(0)).events} == {lookup.key}
     found = await fake.provider().find(lookup)
     assert isinstance(found, Succeeded)

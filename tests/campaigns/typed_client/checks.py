@@ -15,7 +15,7 @@ from playwright.async_api import Error, async_playwright
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.inputs import ProductInput, VariantInput
 from services.shared.store.owners import Service
-from tests.support.browser import QUIET, chromium
+from tests.support.browser import CHROMIUM_ARGS, find_chromium
 from tests.support.rig.cluster import Cluster
 from tests.support.rig.shop import SandboxProcess, ServiceProcess, Shop, WorkerProcess, sandbox_variables
 from tests.support.shop.shop import PASSWORD
@@ -58,7 +58,7 @@ async def test_only_a_page_of_the_named_origin_completes_the_sale(tmp_path: Path
             cup = ProductInput("A cup", "EUR", (VariantInput("cup", 1250),))
             await Catalogue(store).save(cup, None, None, stock={"cup": 5}, reason="received")
             await build_storefront(shop)
-            async with await playwright.chromium.launch(executable_path=chromium(), args=QUIET) as browser:
+            async with await playwright.chromium.launch(executable_path=find_chromium(), args=CHROMIUM_ARGS) as browser:
                 page, given = await browser.new_page(), [users.url, orders.url, "ada@example.com", PASSWORD]
                 await page.goto(f"{other}/index.html")
                 with pytest.raises(Error, match="Failed to fetch"):

@@ -16,7 +16,7 @@ from kvstore.cli.main import run
 from kvstore.redis.importer.pages import Command
 from kvstore.redis.importer.transfer import Server, Transfer
 from tests.kvstore.redis.real import needs_redis, redis_server
-from tests.support.fakes.gateway import OwnGateway
+from tests.support.fakes.gateway import InProcessGateway
 from tests.support.stores import embedded_store
 
 pytestmark = needs_redis
@@ -42,7 +42,7 @@ def source(tmp_path: Path) -> Iterator[str]:
 async def target(tmp_path: Path) -> AsyncIterator[str]:
     """Yield the URL of a gateway."""
     async with embedded_store(tmp_path / "data") as kv:
-        gateway = OwnGateway(kv, Random(1))
+        gateway = InProcessGateway(kv, Random(1))
         await gateway.start("127.0.0.1:0")
         yield f"redis://{gateway.address}"
         await gateway.stop()

@@ -12,10 +12,10 @@ from kvstore import Put
 from kvstore.console import monitor
 from tests.kvstore.console.visitor import console, one_node
 from tests.kvstore.server.access.test_access import ADMIN_KEY
-from tests.support.browser import NARROW, NO_CHROMIUM, QUIET, WIDE, chromium
+from tests.support.browser import CHROMIUM_ARGS, NARROW, NO_CHROMIUM, WIDE, find_chromium
 from tests.support.patience import PATIENCE_S
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(chromium() is None, reason=NO_CHROMIUM)]
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(find_chromium() is None, reason=NO_CHROMIUM)]
 
 
 async def test_console_works_from_sign_in_until_key_is_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -26,7 +26,7 @@ async def test_console_works_from_sign_in_until_key_is_removed(tmp_path: Path, m
         cluster.client("ops") as ops,
         console(cluster.address) as url,
         async_playwright() as playwright,
-        await playwright.chromium.launch(executable_path=chromium(), args=QUIET) as browser,
+        await playwright.chromium.launch(executable_path=find_chromium(), args=CHROMIUM_ARGS) as browser,
     ):
         await ops.txn(success=[Put(("orders", 7), '{"note":"<img src=x onerror=alert(1)>"}'), Put("x" * 300, b"\xff")])
         page = await browser.new_page(viewport=NARROW, color_scheme="dark")

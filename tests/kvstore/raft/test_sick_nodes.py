@@ -269,7 +269,7 @@ def test_entries_lost_by_follower_are_resent(loss: str) -> None:
     cluster.crash("c")
     image = cluster.disk("c").image()
     corrupt = {path: content.replace(b"lost and found", b"lost and f0und") for path, content in image.items()}
-    cluster.files["c"] = FaultyFiles.of_image(earlier if loss == "rolled back" else corrupt)
+    cluster.files["c"] = FaultyFiles.from_image(earlier if loss == "rolled back" else corrupt)
     cluster.start("c")
     assert cluster.wal("c").last_index < committed
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from tests.support.fakes.gateway import OwnGateway, RedisClient
+from tests.support.fakes.gateway import InProcessGateway, RedisClient
 from tests.support.rig.cluster import ROOT
 from tests.support.stores import embedded_store
 
@@ -22,7 +22,7 @@ async def there() -> dict[str, bool]:
     found = {}
     with tempfile.TemporaryDirectory() as directory:
         async with embedded_store(directory) as store:
-            gateway = OwnGateway(store, Random(1))
+            gateway = InProcessGateway(store, Random(1))
             with gateway.connected() as client:
                 for name in names():
                     found[name] = await _knows(client, name)

@@ -19,7 +19,7 @@ from services.__main__ import main as services
 from services.admin.supervisor import _Process, _stop
 from services.shared.emails.mailers import EmailMessage, FileMailer
 from tests.kvstore.system.test_paths import options_of
-from tests.support.imports import name_of, sources
+from tests.support.imports import relative_path, sources
 
 HELPERS = {"kvstore/system/files/private.py", "services/shared/private_files.py"}
 PUBLIC = {
@@ -75,9 +75,9 @@ async def test_others_cannot_read_emails_payments_and_logs(working: Path) -> Non
 
 def test_every_file_is_written_by_a_helper_that_keeps_it_private() -> None:
     found = [
-        f"{name_of(path)}:{call.lineno}: {ast.unparse(call)}"
+        f"{relative_path(path)}:{call.lineno}: {ast.unparse(call)}"
         for path in sources("kvstore", "services")
-        if name_of(path) not in HELPERS | PUBLIC and MAKES.search(source := path.read_text())
+        if relative_path(path) not in HELPERS | PUBLIC and MAKES.search(source := path.read_text())
         for call in ast.walk(ast.parse(source))
         if isinstance(call, ast.Call) and makes_an_open_file(call)
     ]

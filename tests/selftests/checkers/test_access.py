@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.checkers.access import Change, Seen, Told, Use, check_access
+from tests.support.checkers.access import Change, Publish, Seen, Use, check_access
 from tests.support.checkers.history import Entry
 from tests.support.checkers.scenario import failed, ok, unknown
 from tests.support.checkers.verdict import Inconsistent
@@ -58,11 +58,11 @@ def test_a_refusal_although_the_right_is_there() -> None:
 
 def test_a_watch_that_shows_a_change_after_the_removal_of_its_right() -> None:
     seen = ok(50, 50, Seen(1, b"x"))
-    check_access([FIRST, SECOND, ok(25, 31, Told(1, b"x")), seen])
+    check_access([FIRST, SECOND, ok(25, 31, Publish(1, b"x")), seen])
     with pytest.raises(Inconsistent, match="access_after_removal"):
-        check_access([FIRST, SECOND, ok(31, 32, Told(1, b"x")), seen])
+        check_access([FIRST, SECOND, ok(31, 32, Publish(1, b"x")), seen])
 
 
 def test_a_watch_that_shows_a_change_without_the_right() -> None:
     with pytest.raises(Inconsistent, match="access_without_right"):
-        check_access([FIRST, ok(11, 12, Told(2, b"x")), ok(13, 13, Seen(2, b"x"))])
+        check_access([FIRST, ok(11, 12, Publish(2, b"x")), ok(13, 13, Seen(2, b"x"))])

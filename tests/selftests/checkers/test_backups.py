@@ -15,7 +15,7 @@ from tests.support.checkers.backups import (
     check_digest,
     check_failed,
     check_same,
-    read_whole,
+    read_verified,
 )
 from tests.support.checkers.history import Entry
 from tests.support.checkers.scenario import failed, ok, unknown
@@ -39,7 +39,7 @@ def whole(*records: Record) -> tuple[bytes, bytes]:
 
 def backup(*records: Record) -> Backup:
     data, digest = whole(*records)
-    return read_whole(data, 6, digest)
+    return read_verified(data, 6, digest)
 
 
 def bad(rule: str) -> pytest.RaisesExc[Inconsistent]:
@@ -56,11 +56,11 @@ def test_a_good_backup() -> None:
 def test_a_damaged_backup_or_one_of_another_revision() -> None:
     data, digest = whole(A, B)
     with bad("backup_damaged"):
-        read_whole(data[:-1], 6, digest)
+        read_verified(data[:-1], 6, digest)
     with bad("backup_damaged"):
-        read_whole(data, 5, digest)
+        read_verified(data, 5, digest)
     with bad("backup_damaged"):
-        read_whole(data, 6, b"another")
+        read_verified(data, 6, b"another")
 
 
 def test_a_failed_backup_that_can_be_restored() -> None:

@@ -8,14 +8,26 @@ import pytest
 
 from tests.support.checkers.history import Entry, History, Outcome
 from tests.support.checkers.linearizability import STEPS_MAX, check, find_order
-from tests.support.checkers.models import Add, Delete, Get, Put, Refusal, RegisterModel, Seen, Sum, Swap, Swapped, Wrote
+from tests.support.checkers.models import (
+    Add,
+    Delete,
+    Get,
+    Put,
+    RegisterModel,
+    Rejection,
+    Seen,
+    Sum,
+    Swap,
+    SwapResult,
+    WriteResult,
+)
 from tests.support.checkers.scenario import failed, ok, unknown
 from tests.support.checkers.verdict import CheckBudgetExceeded, Inconsistent
 
 pytestmark = pytest.mark.slow
 
 K = b"k"
-DONE = Wrote()
+DONE = WriteResult()
 ABSENT = Seen(None)
 
 
@@ -78,9 +90,9 @@ def test_each_key_is_checked_by_itself() -> None:
 
 
 def test_a_write_whose_response_shows_a_wrong_previous_value() -> None:
-    good(ok(1, 2, put(b"a"), Wrote(before=ABSENT)), ok(3, 4, put(b"b"), Wrote(before=Seen(b"a"))))
-    bad(ok(1, 2, put(b"a"), Wrote(before=ABSENT)), ok(3, 4, put(b"b"), Wrote(before=ABSENT)))
-    bad(ok(1, 2, put(b"a"), DONE), ok(3, 4, Delete(K), Wrote(before=Seen(b"b"))))
+    good(ok(1, 2, put(b"a"), WriteResult(before=ABSENT)), ok(3, 4, put(b"b"), WriteResult(before=Seen(b"a"))))
+    bad(ok(1, 2, put(b"a"), WriteResult(before=ABSENT)), ok(3, 4, put(b"b"), WriteResult(before=ABSENT)))
+    bad(ok(1, 2, put(b"a"), DONE), ok(3, 4, Delete(K), WriteResult(before=Seen(b"b"))))
 
 
 # --- unknown outcomes -------------------------------------------------------------------------------------------------
@@ -128,7 +140,7 @@ def test_unknown_swaps_chain() -> None:
 
 def test_an_unknown_write_that_only_a_refused_swap_reveals() -> None:
     swap = Swap(K, b"b", b"a")
-    lines = [ok(1, 2, put(b"a"), DONE), ok(4, 5, swap, Swapped(False))]
+    lines = [ok(1, 2, put(b"a"), DONE), ok(4, 5, swap, SwapResult(False))]
     good(*lines, unknown(3, put(b"x")))
     bad(*lines)
 
@@ -137,49 +149,49 @@ def test_an_unknown_write_that_only_a_refused_swap_reveals() -> None:
 
 
 def test_two_swaps_from_one_value() -> None:
-    first = ok(3, 8, Swap(K, b"b", b"a"), Swapped(True))
-    good(ok(1, 2, put(b"a"), DONE), first, ok(4, 7, Swap(K, b"c", b"a"), Swapped(False)))
-    bad(ok(1, 2, put(b"a"), DONE), first, ok(4, 7, Swap(K, b"c", b"a"), Swapped(True)))
+    first = ok(3, 8, Swap(K, b"b", b"a"), SwapResult(True))
+    good(ok(1, 2, put(b"a"), DONE), first, ok(4, 7, Swap(K, b"c", b"a"), SwapResult(False)))
+    bad(ok(1, 2, put(b"a"), DONE), first, ok(4, 7, Swap(K, b"c", b"a"), SwapResult(True)))
 
 
 def test_a_swap_from_an_absent_record() -> None:
     create = Swap(K, b"a", None, 0)
-    good(ok(1, 2, create, Swapped(True)), ok(3, 4, create, Swapped(False)))
-    bad(ok(1, 2, create, Swapped(True)), ok(3, 4, create, Swapped(True)))
+    good(ok(1, 2, create, SwapResult(True)), ok(3, 4, create, SwapResult(False)))
+    bad(ok(1, 2, create, SwapResult(True)), ok(3, 4, create, SwapResult(True)))
 
 
 def test_a_swap_that_was_refused_without_a_reason() -> None:
-    bad(ok(1, 2, put(b"a"), DONE), ok(3, 4, Swap(K, b"b", b"a"), Swapped(False)))
+    bad(ok(1, 2, put(b"a"), DONE), ok(3, 4, Swap(K, b"b", b"a"), SwapResult(False)))
 
 
 # --- revisions --------------------------------------------------------------------------------------------------------
 
 
 def test_the_same_value_at_another_revision_is_another_write() -> None:
-    write = ok(1, 2, put(b"a"), Wrote(5))
+    write = ok(1, 2, put(b"a"), WriteResult(5))
     good(write, ok(3, 4, GET, Seen(b"a", 5)))
     bad(write, ok(3, 4, GET, Seen(b"a", 6)))
 
 
 def test_revisions_show_the_order_of_concurrent_writes() -> None:
-    writes = [ok(1, 9, put(b"a"), Wrote(5)), ok(2, 8, put(b"b"), Wrote(4))]
+    writes = [ok(1, 9, put(b"a"), WriteResult(5)), ok(2, 8, put(b"b"), WriteResult(4))]
     good(*writes, ok(10, 11, GET, Seen(b"a")))
     bad(*writes, ok(10, 11, GET, Seen(b"b")))
 
 
 def test_a_read_fixes_the_revision_of_an_unknown_write() -> None:
-    lines = [ok(1, 2, put(b"a"), Wrote(5)), unknown(3, put(b"b")), ok(4, 5, GET, Seen(b"b", 7))]
+    lines = [ok(1, 2, put(b"a"), WriteResult(5)), unknown(3, put(b"b")), ok(4, 5, GET, Seen(b"b", 7))]
     good(*lines, ok(6, 7, GET, Seen(b"b", 7)))
     bad(*lines, ok(6, 7, GET, Seen(b"b", 8)))
-    bad(*lines, ok(6, 7, put(b"c"), Wrote(7)))
-    good(*lines, ok(6, 7, Swap(K, b"c", None, 7), Swapped(True, None, 8)))
-    bad(*lines, ok(6, 7, Swap(K, b"c", None, 6), Swapped(True, None, 8)))
+    bad(*lines, ok(6, 7, put(b"c"), WriteResult(7)))
+    good(*lines, ok(6, 7, Swap(K, b"c", None, 7), SwapResult(True, None, 8)))
+    bad(*lines, ok(6, 7, Swap(K, b"c", None, 6), SwapResult(True, None, 8)))
 
 
 def test_a_swap_on_the_revision_of_an_unknown_write() -> None:
-    lines = [ok(1, 2, put(b"a"), Wrote(5)), unknown(3, put(b"b"))]
-    good(*lines, ok(4, 5, Swap(K, b"c", None, 7), Swapped(True, None, 8)))
-    bad(*lines, ok(4, 5, Swap(K, b"c", None, 4), Swapped(True, None, 8)))
+    lines = [ok(1, 2, put(b"a"), WriteResult(5)), unknown(3, put(b"b"))]
+    good(*lines, ok(4, 5, Swap(K, b"c", None, 7), SwapResult(True, None, 8)))
+    bad(*lines, ok(4, 5, Swap(K, b"c", None, 4), SwapResult(True, None, 8)))
 
 
 # --- numbers ----------------------------------------------------------------------------------------------------------
@@ -205,9 +217,9 @@ def test_unknown_additions_explain_a_jump_and_no_more() -> None:
 
 def test_an_addition_that_was_refused_without_a_reason() -> None:
     take = Add(K, -1, 0)
-    good(ok(1, 2, take, Refusal("out_of_range")))
-    bad(ok(1, 2, Add(K, 1), Sum(1)), ok(3, 4, take, Refusal("out_of_range")))
-    good(ok(1, 2, Add(K, 1), Sum(1)), unknown(3, take), ok(4, 5, take, Refusal("out_of_range")))
+    good(ok(1, 2, take, Rejection("out_of_range")))
+    bad(ok(1, 2, Add(K, 1), Sum(1)), ok(3, 4, take, Rejection("out_of_range")))
+    good(ok(1, 2, Add(K, 1), Sum(1)), unknown(3, take), ok(4, 5, take, Rejection("out_of_range")))
     bad(ok(1, 2, take, Sum(-1)))
     bad(ok(1, 2, Add(K, 5, None, 4), Sum(5)))
 

@@ -9,7 +9,18 @@ import pytest
 
 from kvstore import Client, Unavailable
 from tests.support.checkers.history import Entry, History
-from tests.support.checkers.locks import Acquire, End, Fenced, Held, Look, Release, Sight, Waiting, Write, check_lock
+from tests.support.checkers.locks import (
+    Acquire,
+    FencedWrite,
+    Held,
+    Observation,
+    ReadLock,
+    Release,
+    Revoke,
+    Waiter,
+    Write,
+    check_lock,
+)
 from tests.support.checkers.scenario import failed, ok, unknown
 from tests.support.checkers.verdict import Inconsistent
 from tests.support.workloads import locks as workload
@@ -27,8 +38,8 @@ def key(token: int) -> bytes:
     return b"k%015d" % token
 
 
-def place(token: int) -> Waiting:
-    return Waiting(key(token), token)
+def place(token: int) -> Waiter:
+    return Waiter(key(token), token)
 
 
 def acquired(called: int, token: int, valid_for_s: float = 9.9) -> Entry:
@@ -36,18 +47,20 @@ def acquired(called: int, token: int, valid_for_s: float = 9.9) -> Entry:
 
 
 def wrote(called: int, token: int, number: int, revision: int, before: Write | None, *queue: int) -> Entry:
-    sight = Sight(tuple(map(place, queue)), before, True, 9.9)
-    asked = Fenced("l", key(token), token, number)
+    sight = Observation(tuple(map(place, queue)), before, True, 9.9)
+    asked = FencedWrite("l", key(token), token, number)
     return timed(ok(called, called + 1, asked, sight, revision=revision, changed=True))
 
 
 def refused(called: int, token: int, number: int, revision: int, before: Write | None, *queue: int) -> Entry:
-    asked = Fenced("l", key(token), token, number)
-    return timed(ok(called, called + 1, asked, Sight(tuple(map(place, queue)), before), revision=revision))
+    asked = FencedWrite("l", key(token), token, number)
+    return timed(ok(called, called + 1, asked, Observation(tuple(map(place, queue)), before), revision=revision))
 
 
 def looked(called: int, revision: int, before: Write | None, *queue: int) -> Entry:
-    return timed(ok(called, called + 1, Look("l"), Sight(tuple(map(place, queue)), before), revision=revision))
+    return timed(
+        ok(called, called + 1, ReadLock("l"), Observation(tuple(map(place, queue)), before), revision=revision)
+    )
 
 
 def released(called: int, token: int, valid_for_s: float = 9.9) -> Entry:
@@ -87,8 +100,8 @@ def test_a_valid_history() -> None:
     check_lock([FIRST, acquired(10, 8)])
     check_lock([FIRST, looked(20, 7, None)])
     # A write of unknown outcome may have taken effect.
-    check_lock([FIRST, doubtful(2, Fenced("l", key(5), 5, 1)), looked(4, 7, W1, 5)])
-    check_lock([FIRST, doubtful(2, Fenced("l", key(5), 5, 1)), looked(4, 7, None, 5)])
+    check_lock([FIRST, doubtful(2, FencedWrite("l", key(5), 5, 1)), looked(4, 7, W1, 5)])
+    check_lock([FIRST, doubtful(2, FencedWrite("l", key(5), 5, 1)), looked(4, 7, None, 5)])
 
 
 def test_a_fenced_write_by_a_client_without_the_lock() -> None:
@@ -102,7 +115,7 @@ def test_a_refused_write_by_the_holder_of_the_lock() -> None:
 
 
 def test_an_earlier_holder_that_writes_after_a_later_one() -> None:
-    lost = doubtful(2, Fenced("l", key(5), 5, 1))
+    lost = doubtful(2, FencedWrite("l", key(5), 5, 1))
     late = Write(1, 5, 10)
     bad(
         "lock_fence_order",
@@ -118,7 +131,7 @@ def test_an_earlier_holder_that_writes_after_a_later_one() -> None:
 def test_fenced_writes_that_are_lost_or_that_nobody_made() -> None:
     bad("lock_writes", FIRST, WRITTEN, looked(4, 7, None, 5))
     bad("lock_writes", FIRST, looked(4, 7, W1, 5))
-    bad("lock_writes", FIRST, timed(failed(2, 3, Fenced("l", key(5), 5, 1))), looked(4, 7, W1, 5))
+    bad("lock_writes", FIRST, timed(failed(2, 3, FencedWrite("l", key(5), 5, 1))), looked(4, 7, W1, 5))
     bad("lock_writes", FIRST, WRITTEN, looked(4, 7, Write(1, 4, 6), 5))
     bad("lock_writes", FIRST, WRITTEN, looked(4, 7, Write(1, 5, 7), 5))
     bad("lock_writes", FIRST, refused(2, 5, 1, 7, None), looked(4, 7, W1))
@@ -140,9 +153,9 @@ def test_two_clients_that_hold_a_lock_at_once() -> None:
     # The first to ask gets it last.
     bad("lock_held_twice", timed(ok(0, 5, Acquire("l", 10.0), Held(key(5), 5, 9.9))), acquired(2, 8))
     # It is allowed if somebody ended the lease.
-    check_lock([FIRST, timed(ok(2, 3, End("l", key(5)))), acquired(5, 8)])
-    check_lock([FIRST, doubtful(2, End("l", key(5))), acquired(5, 8)])
-    bad("lock_held_twice", FIRST, timed(failed(2, 3, End("l", key(5)))), acquired(5, 8))
+    check_lock([FIRST, timed(ok(2, 3, Revoke("l", key(5)))), acquired(5, 8)])
+    check_lock([FIRST, doubtful(2, Revoke("l", key(5))), acquired(5, 8)])
+    bad("lock_held_twice", FIRST, timed(failed(2, 3, Revoke("l", key(5)))), acquired(5, 8))
 
 
 def test_a_holder_that_is_missing_in_the_queue() -> None:

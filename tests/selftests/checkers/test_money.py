@@ -10,12 +10,12 @@ import pytest
 
 from tests.support.checkers.history import Entry
 from tests.support.checkers.local import LocalGet, LocalSeen, check_reads
-from tests.support.checkers.models import Add, Delete, Get, Put, Seen, Sum, Wrote
+from tests.support.checkers.models import Add, Delete, Get, Put, Seen, Sum, WriteResult
 from tests.support.checkers.revisions import check_revisions
 from tests.support.checkers.scenario import failed, ok, unknown
 from tests.support.checkers.transactions.bank import ReadAccounts, Statement, Transfer, check_bank
-from tests.support.checkers.transactions.queue import LookAtQueue, PutJob, Standing, Take, check_queue
-from tests.support.checkers.transactions.receipts import Issue, Look, Reading, check_receipts
+from tests.support.checkers.transactions.queue import PutJob, QueueState, ReadQueue, Take, check_queue
+from tests.support.checkers.transactions.receipts import Issue, ReadCounter, Reading, check_receipts
 from tests.support.checkers.transactions.sale import SoldOut, check_sale
 from tests.support.checkers.verdict import Inconsistent
 
@@ -88,7 +88,7 @@ def issue(called: int, returned: int, receipt: str, result: Any) -> Entry:
 
 
 def look(called: int, value: int, receipts: str, *, is_local: bool = False, until: int = 0) -> Entry:
-    return ok(called, until or called + 1, Look("c", is_local), Reading(value, frozenset(receipts)))
+    return ok(called, until or called + 1, ReadCounter("c", is_local), Reading(value, frozenset(receipts)))
 
 
 def counter(*entries: Entry) -> tuple[list[Entry], int, int]:
@@ -108,7 +108,7 @@ def test_an_addition_applied_twice_or_in_part() -> None:
 
 def test_a_lost_receipt() -> None:
     bad("lost_receipt", check_receipts, *counter(issue(1, 2, "a", 1), look(3, 0, "")))
-    broken = ok(3, 4, Look("c"), Reading(1, frozenset("a"), ("a",)))
+    broken = ok(3, 4, ReadCounter("c"), Reading(1, frozenset("a"), ("a",)))
     bad("lost_receipt", check_receipts, *counter(issue(1, 2, "a", 1), broken))
 
 
@@ -192,7 +192,7 @@ def take(called: int, returned: int, taker: str, name: str | None, *, newest: bo
 
 
 def queue(called: int, waiting: str, *, is_local: bool = False, **done: str) -> Entry:
-    return ok(called, called + 1, LookAtQueue("q", is_local), Standing(frozenset(waiting), done))
+    return ok(called, called + 1, ReadQueue("q", is_local), QueueState(frozenset(waiting), done))
 
 
 TWO_JOBS = [job(1, 2, "a"), job(3, 4, "b")]
@@ -276,7 +276,7 @@ def local(called: int, floor: int, seen: Seen, revision: int) -> Entry:
     return ok(called, called + 1, LocalGet(K, floor), LocalSeen(seen, revision))
 
 
-WRITES = [ok(1, 2, Put(K, b"a"), Wrote(3)), ok(3, 4, Put(K, b"b"), Wrote(5))]
+WRITES = [ok(1, 2, Put(K, b"a"), WriteResult(3)), ok(3, 4, Put(K, b"b"), WriteResult(5))]
 
 
 def test_good_local_reads() -> None:
@@ -306,4 +306,4 @@ def test_two_values_of_one_revision() -> None:
 def test_a_value_that_nobody_or_only_a_failed_write_wrote() -> None:
     bad("unwritten_value", check_reads, [local(5, 0, Seen(b"x", 5), 5)])
     bad("unwritten_value", check_reads, [failed(1, 2, Put(K, b"x")), local(5, 0, Seen(b"x", 5), 5)])
-    bad("unwritten_value", check_reads, [local(5, 0, Seen(b"x", 5), 5), ok(8, 9, Put(K, b"x"), Wrote(5))])
+    bad("unwritten_value", check_reads, [local(5, 0, Seen(b"x", 5), 5), ok(8, 9, Put(K, b"x"), WriteResult(5))])

@@ -17,7 +17,19 @@ from hypothesis import strategies as st
 
 from tests.support.checkers.history import NEVER, Entry, History, Outcome
 from tests.support.checkers.linearizability import STEPS_MAX, check, find_order, shorten
-from tests.support.checkers.models import Add, Delete, Get, Put, Refusal, RegisterModel, Seen, Sum, Swap, Swapped, Wrote
+from tests.support.checkers.models import (
+    Add,
+    Delete,
+    Get,
+    Put,
+    RegisterModel,
+    Rejection,
+    Seen,
+    Sum,
+    Swap,
+    SwapResult,
+    WriteResult,
+)
 from tests.support.checkers.revisions import check_revisions
 from tests.support.checkers.transactions.append import Append, Lists, Read, Steps, check_append
 from tests.support.checkers.verdict import Inconsistent
@@ -96,21 +108,21 @@ class Happened:
         if isinstance(operation, Get):
             return before
         if isinstance(operation, Put):
-            return Wrote(self._set(operation.value), before if shows else None)
+            return WriteResult(self._set(operation.value), before if shows else None)
         if isinstance(operation, Delete):
             if self.value is None:
-                return Wrote(before=before)
-            return Wrote(self._set(None), before if shows else None)
+                return WriteResult(before=before)
+            return WriteResult(self._set(None), before if shows else None)
         if isinstance(operation, Swap):
             if operation.expected is not None:
                 holds = self.value == operation.expected
             else:
                 holds = before.revision == operation.expected_revision
             seen = before if shows else None
-            return Swapped(True, seen, self._set(operation.value)) if holds else Swapped(False, seen)
+            return SwapResult(True, seen, self._set(operation.value)) if holds else SwapResult(False, seen)
         value = int(self.value or b"0")
         if operation.min is not None and value + operation.delta < operation.min:
-            return Refusal("out_of_range")
+            return Rejection("out_of_range")
         return Sum(value + operation.delta, self._set(b"%d" % (value + operation.delta)))
 
 
@@ -144,11 +156,11 @@ def spoil(chance: Random, entries: list[Entry]) -> None:
     result = entry.result
     if isinstance(result, Seen):
         entry.result = Seen(chance.choice((None, b"1", b"2", b"3")))
-    elif isinstance(result, Swapped):
-        entry.result = Swapped(not result.succeeded)
+    elif isinstance(result, SwapResult):
+        entry.result = SwapResult(not result.succeeded)
     elif isinstance(result, Sum):
         entry.result = Sum(result.value + chance.choice((-1, 1)))
-    elif isinstance(result, Wrote):
+    elif isinstance(result, WriteResult):
         entry.outcome = Outcome.FAILED
 
 
@@ -158,10 +170,10 @@ def without_revisions(entries: list[Entry]) -> None:
         result = entry.result
         if isinstance(result, Seen):
             entry.result = Seen(result.value)
-        elif isinstance(result, Wrote):
-            entry.result = Wrote(before=Seen(result.before.value) if result.before is not None else None)
-        elif isinstance(result, Swapped):
-            entry.result = Swapped(result.succeeded, Seen(result.seen.value) if result.seen is not None else None)
+        elif isinstance(result, WriteResult):
+            entry.result = WriteResult(before=Seen(result.before.value) if result.before is not None else None)
+        elif isinstance(result, SwapResult):
+            entry.result = SwapResult(result.succeeded, Seen(result.seen.value) if result.seen is not None else None)
         elif isinstance(result, Sum):
             entry.result = Sum(result.value)
 
@@ -215,14 +227,14 @@ def explains_register(order: list[Entry]) -> bool:
             continue
         if isinstance(result, Seen) and result.value != before:
             return False
-        if isinstance(result, Wrote) and result.before is not None and result.before.value != before:
+        if isinstance(result, WriteResult) and result.before is not None and result.before.value != before:
             return False
-        if isinstance(result, Swapped):  # noqa: SIM102
+        if isinstance(result, SwapResult):  # noqa: SIM102
             if result.succeeded != response.succeeded or (result.seen is not None and result.seen.value != before):
                 return False
         if isinstance(result, Sum) and (not isinstance(response, Sum) or response.value != result.value):
             return False
-        if isinstance(result, Refusal) and not isinstance(response, Refusal):
+        if isinstance(result, Rejection) and not isinstance(response, Rejection):
             return False
     return True
 

@@ -16,9 +16,9 @@ from kvstore.redis.storage.table import LargeTable
 from tests.campaigns.simulation.faults.mutants import MUTANTS
 from tests.support.checkers.history import Entry, History, Outcome
 from tests.support.checkers.linearizability import check
-from tests.support.checkers.redis.raffle import Draw, LookAtRaffle, ReadNew, Standing, check_raffle
+from tests.support.checkers.redis.raffle import Draw, RaffleState, ReadNew, ReadRaffle, check_raffle
 from tests.support.checkers.redis.redis_keys import Block, RedisModel
-from tests.support.checkers.redis.redis_locks import Answer, Extend, LockModel, Look, Release, Take
+from tests.support.checkers.redis.redis_locks import Acquire, Extend, LockModel, ReadOwner, Release, TimedReply
 from tests.support.checkers.redis.redis_records import check_records, leftovers
 from tests.support.checkers.scenario import ok, unknown
 from tests.support.checkers.verdict import Inconsistent
@@ -95,11 +95,11 @@ def judge_locks(*entries: Entry) -> None:
 
 def take(at: int, token: bytes, value: bool = True) -> Entry:
     """Take the lock for 10 s. Here the number of an event is also its time in seconds."""
-    return ok(at, at + 1, Take("l", token, 10.0, at), Answer(value, at + 1))
+    return ok(at, at + 1, Acquire("l", token, 10.0, at), TimedReply(value, at + 1))
 
 
 def look(at: int, token: bytes | None) -> Entry:
-    return ok(at, at + 1, Look("l"), Answer(token, at + 1))
+    return ok(at, at + 1, ReadOwner("l"), TimedReply(token, at + 1))
 
 
 def test_a_lock_has_one_holder_until_its_time_is_over() -> None:
@@ -114,19 +114,19 @@ def test_a_key_that_was_gone_does_not_come_back() -> None:
 
 
 def test_only_the_holder_extends_and_releases() -> None:
-    extend = ok(3, 4, Extend("l", b"a", 10.0, 3), Answer(True, 4))
+    extend = ok(3, 4, Extend("l", b"a", 10.0, 3), TimedReply(True, 4))
     judge_locks(take(1, b"a"), extend, look(11, b"a"), look(14, None))
     assert broken(lambda: judge_locks(take(1, b"a"), extend, look(11, None))) == "linearizability"
-    other = ok(3, 4, Release("l", b"b"), Answer(False, 4))
-    own = ok(5, 6, Release("l", b"a"), Answer(True, 6))
+    other = ok(3, 4, Release("l", b"b"), TimedReply(False, 4))
+    own = ok(5, 6, Release("l", b"a"), TimedReply(True, 6))
     judge_locks(take(1, b"a"), other, own, take(7, b"b"))
     assert broken(lambda: judge_locks(take(1, b"a"), own, look(7, b"a"))) == "linearizability"
-    wrong = ok(3, 4, Release("l", b"a"), Answer(False, 4))
+    wrong = ok(3, 4, Release("l", b"a"), TimedReply(False, 4))
     assert broken(lambda: judge_locks(take(1, b"a"), wrong)) == "linearizability"
 
 
 def test_a_taker_whose_response_was_lost_may_hold_the_lock_later() -> None:
-    lost = unknown(2, Take("l", b"b", 10.0, 2))
+    lost = unknown(2, Acquire("l", b"b", 10.0, 2))
     judge_locks(take(1, b"a"), lost, look(13, b"b"), look(24, None))
     assert broken(lambda: judge_locks(take(1, b"a"), lost, look(5, b"b"))) == "linearizability"
 
@@ -139,16 +139,16 @@ TICKETS = frozenset({b"a", b"b"})
 @pytest.mark.parametrize(
     ("rule", "standing"),
     [
-        ("", Standing(frozenset({b"b"}), ((b"1-0", b"a"),), {b"a": b"1-0"})),
-        ("raffle_differs", Standing(frozenset({b"a", b"b"}), ((b"1-0", b"a"),), {b"a": b"1-0"})),
-        ("raffle_differs", Standing(frozenset(), ((b"1-0", b"a"),), {b"a": b"1-0"})),
-        ("raffle_differs", Standing(frozenset({b"b"}), ((b"1-0", b"a"),), {b"a": b"2-0"})),
-        ("lost_draw", Standing(frozenset({b"b"}), ((b"2-0", b"a"),), {b"a": b"2-0"})),
-        ("lost_draw", Standing(TICKETS, (), {})),
+        ("", RaffleState(frozenset({b"b"}), ((b"1-0", b"a"),), {b"a": b"1-0"})),
+        ("raffle_differs", RaffleState(frozenset({b"a", b"b"}), ((b"1-0", b"a"),), {b"a": b"1-0"})),
+        ("raffle_differs", RaffleState(frozenset(), ((b"1-0", b"a"),), {b"a": b"1-0"})),
+        ("raffle_differs", RaffleState(frozenset({b"b"}), ((b"1-0", b"a"),), {b"a": b"2-0"})),
+        ("lost_draw", RaffleState(frozenset({b"b"}), ((b"2-0", b"a"),), {b"a": b"2-0"})),
+        ("lost_draw", RaffleState(TICKETS, (), {})),
     ],
 )
-def test_the_standing_of_a_raffle(rule: str, standing: Standing) -> None:
-    entries = [ok(1, 2, Draw("r"), (b"1-0", b"a")), ok(3, 4, LookAtRaffle("r"), standing)]
+def test_the_standing_of_a_raffle(rule: str, standing: RaffleState) -> None:
+    entries = [ok(1, 2, Draw("r"), (b"1-0", b"a")), ok(3, 4, ReadRaffle("r"), standing)]
     if rule:
         assert broken(lambda: check_raffle(entries, TICKETS)) == rule
     else:

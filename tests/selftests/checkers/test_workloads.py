@@ -20,7 +20,7 @@ from kvstore.protocol.codec import Read, Write
 from kvstore.protocol.model import Mutation, Result
 from tests.support.checkers.history import History, Outcome
 from tests.support.checkers.verdict import Inconsistent
-from tests.support.fakes.server import FakeCluster, FakeNode, FakeStore, answer, apply_and_lose, swallow
+from tests.support.fakes.server import FakeCluster, FakeNode, FakeStore, apply_without_reply, respond, swallow
 from tests.support.workloads import Workload, all_workloads
 from tests.support.workloads.base import noted
 from tests.support.workloads.drive import drive
@@ -47,8 +47,8 @@ ALL_KINDS = {
     "Steps",
     *("Transfer", "ReadAccounts"),
     *("Issue", "Look"),
-    *("PutJob", "Take", "LookAtQueue"),
-    *("Grant", "Attach", "Keep", "Revoke", "LastLook"),
+    *("PutJob", "Take", "ReadQueue"),
+    *("Grant", "Attach", "Keep", "Revoke", "FinalRead"),
     "Change",
     *("Acquire", "Fenced", "Release", "Die", "End"),
     "TakeBackup",
@@ -84,7 +84,7 @@ async def test_with_lost_answers_nothing_is_wrong(seed: int) -> None:
 
     def lossy(node: FakeNode, connection: object, frame: Write | Read) -> None:
         kind = chance.random()
-        act = swallow if kind < 0.05 else apply_and_lose if kind < 0.10 else answer
+        act = swallow if kind < 0.05 else apply_without_reply if kind < 0.10 else respond
         act(node, connection, frame)  # type: ignore[arg-type]
 
     async with FakeCluster() as cluster, kvstore.connect(cluster.endpoints) as kv:

@@ -21,7 +21,7 @@ from services.admin.own_shop.layout import read_settings
 from services.shared.serving.serve import CannotServe
 from tests.services.pages.journeys import Person
 from tests.services.pages.test_in_chromium import RUN_AXE
-from tests.support.browser import NO_CHROMIUM, QUIET, WIDE, chromium
+from tests.support.browser import CHROMIUM_ARGS, NO_CHROMIUM, WIDE, find_chromium
 from tests.support.fakes.mail_server import EmailServer
 from tests.support.patience import PATIENCE_S, block_until
 from tests.support.rig.cluster import ROOT, free_base_port, free_ports
@@ -86,7 +86,7 @@ def code_blocks(language: str) -> str:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(chromium() is None, reason=NO_CHROMIUM)
+@pytest.mark.skipif(find_chromium() is None, reason=NO_CHROMIUM)
 def test_guide_leads_from_empty_shop_to_shipped_and_invoiced_order(tmp_path: Path) -> None:
     """The settings are written up front to avoid a restart."""
     port, email_server, (email_port,) = free_base_port(), EmailServer(), free_ports(1)
@@ -101,7 +101,7 @@ def test_guide_leads_from_empty_shop_to_shipped_and_invoiced_order(tmp_path: Pat
         stack.callback(server.stop)
         output = stack.enter_context(own_shop(tmp_path, port, free_base_port()))
         playwright = stack.enter_context(sync_playwright())
-        browser = stack.enter_context(playwright.chromium.launch(executable_path=chromium(), args=QUIET))
+        browser = stack.enter_context(playwright.chromium.launch(executable_path=find_chromium(), args=CHROMIUM_ARGS))
         owner, customer = (GuideReader(open_page(browser, url, java_script_enabled=False), snapshots) for _ in range(2))
 
         sign_in(owner, re.findall(r"with the password (\S+)", output)[0])

@@ -17,7 +17,7 @@ from pathlib import Path
 from tests.services.pages import journeys
 from tests.services.pages.journeys import Person
 from tests.services.pages.running import RunningShop, run_shop
-from tests.support.browser import NO_CHROMIUM, chromium
+from tests.support.browser import NO_CHROMIUM, find_chromium
 
 SCORE_MIN = 95
 CATEGORIES = ("performance", "accessibility", "best-practices", "seo")
@@ -46,7 +46,7 @@ def run_lighthouse(shop: RunningShop, tools: Path) -> int:
     for path in paths:
         command = [str(tools / "node_modules/.bin/lighthouse"), shop.url + path, "--quiet", "--output=json"]
         command += [f"--only-categories={','.join(CATEGORIES)}", "--chrome-flags=--headless --no-sandbox"]
-        report = json.loads(subprocess.check_output(command, env={**os.environ, "CHROME_PATH": str(chromium())}))
+        report = json.loads(subprocess.check_output(command, env={**os.environ, "CHROME_PATH": str(find_chromium())}))
         page_scores = {name: round(100 * (report["categories"][name]["score"] or 0)) for name in CATEGORIES}
         failed = [
             name for name, audit in report["audits"].items() if audit["score"] is not None and audit["score"] < 0.9
@@ -60,7 +60,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.services.pages.audits", description=__doc__)
     parser.add_argument("tools", type=Path, metavar="TOOLS", help="the prefix passed to npm install")
     tools = parser.parse_args().tools
-    if chromium() is None:
+    if find_chromium() is None:
         sys.exit(NO_CHROMIUM)
     with tempfile.TemporaryDirectory() as path, run_shop(Path(path)) as shop:
         results = validate_html(shop, tools, Path(path)), run_lighthouse(shop, tools) >= SCORE_MIN

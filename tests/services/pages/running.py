@@ -19,7 +19,7 @@ from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from demo.sandbox import PROVIDERS
 from services.shared.private_files import access_key
-from tests.support.browser import QUIET, WIDE, chromium
+from tests.support.browser import CHROMIUM_ARGS, WIDE, find_chromium
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import ROOT, free_base_port, free_ports
 from tests.support.rig.process import Process, python
@@ -61,7 +61,7 @@ def run_shop(path: Path) -> Iterator[RunningShop]:
         expect.set_options(timeout=PATIENCE_S * 1000)
         with (
             sync_playwright() as playwright,
-            playwright.chromium.launch(executable_path=chromium(), args=QUIET) as browser,
+            playwright.chromium.launch(executable_path=find_chromium(), args=CHROMIUM_ARGS) as browser,
         ):
             admin_key = (path / "data/access/admin").read_text()
             yield RunningShop(match[3], match[1], match[2], console[1], admin_key, browser, partial(_audit, path))

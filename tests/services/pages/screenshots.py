@@ -18,7 +18,7 @@ from playwright.sync_api import Page, expect
 from tests.services.pages import journeys
 from tests.services.pages.journeys import Person
 from tests.services.pages.running import RunningShop, run_shop
-from tests.support.browser import NARROW, NO_CHROMIUM, WIDE, chromium
+from tests.support.browser import NARROW, NO_CHROMIUM, WIDE, find_chromium
 from tests.support.rig.cluster import ROOT
 
 PICTURES = ROOT / "docs" / "pictures"
@@ -77,7 +77,7 @@ def main() -> None:
     parser.add_argument("--all", type=Path, metavar="DIRECTORY", help="also capture every page into this directory")
     parser.add_argument("--locale", default="en-GB", help="browser locale for --all (default: %(default)s)")
     options = parser.parse_args()
-    if chromium() is None:
+    if find_chromium() is None:
         sys.exit(NO_CHROMIUM)
     print("Starting a temporary shop on free ports", flush=True)
     with tempfile.TemporaryDirectory() as path, run_shop(Path(path)) as shop:

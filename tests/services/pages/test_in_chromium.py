@@ -15,10 +15,10 @@ from playwright.sync_api import Page, Response, expect
 from tests.services.pages import journeys
 from tests.services.pages.journeys import Person
 from tests.services.pages.running import RunningShop, run_shop
-from tests.support.browser import NARROW, NO_CHROMIUM, WIDE, chromium
+from tests.support.browser import NARROW, NO_CHROMIUM, WIDE, find_chromium
 from tests.support.patience import block_until
 
-pytestmark = pytest.mark.skipif(chromium() is None, reason=NO_CHROMIUM)
+pytestmark = pytest.mark.skipif(find_chromium() is None, reason=NO_CHROMIUM)
 
 IN_BERLIN = {"Full name": "Grete Weiß", "Street": "Gartenweg 12", "Postal code": "10115", "City": "Berlin"}
 BYTES_MAX, REQUESTS_MAX = 100_000, 3

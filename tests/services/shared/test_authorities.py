@@ -23,7 +23,7 @@ async def test_an_issuing_ca_is_trusted_and_its_sibling_is_not(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, issuer: str
 ) -> None:
     pki = Pki(tmp_path)
-    pki.write_below_a_root()
+    pki.write_intermediate_cas()
     monkeypatch.setenv("SSL_CERT_FILE", pki.files(ca="issuing").ca)
     tls = server_context(pki.files(f"n1-{issuer}"))
     async with EmailServer.open(tls, starts_tls=False) as messages:

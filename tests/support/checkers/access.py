@@ -27,7 +27,7 @@ class Use(Struct, frozen=True):
     how: str
 
 
-class Told(Struct, frozen=True):
+class Publish(Struct, frozen=True):
     """Another client's write under the prefix `number`, which the access key's watch may see only while permitted."""
 
     number: int
@@ -46,35 +46,35 @@ def check_access(entries: Sequence[Entry]) -> None:
     changes = sorted(
         (entry for entry in entries if isinstance(entry.operation, Change)), key=lambda entry: entry.called
     )
-    given = {entry.operation.number: entry for entry in changes}
-    put = {entry.operation.value: entry for entry in entries if isinstance(entry.operation, Told)}
+    grants = {entry.operation.number: entry for entry in changes}
+    published = {entry.operation.value: entry for entry in entries if isinstance(entry.operation, Publish)}
     for entry in entries:
-        what = entry.operation
-        if not isinstance(what, (Use, Seen)) or not entry.is_ok:
+        operation = entry.operation
+        if not isinstance(operation, (Use, Seen)) or not entry.is_ok:
             continue
-        change = given.get(what.number)
-        if isinstance(what, Seen) or entry.result:
+        change = grants.get(operation.number)
+        if isinstance(operation, Seen) or entry.result:
             if change is None or change.called > entry.returned:
                 raise Inconsistent("access_without_right", f"{entry}, before the permission was granted")
-            began = put[what.value].called if isinstance(what, Seen) else entry.called
-            _check_not_removed(entry, began, change, changes)
+            started = published[operation.value].called if isinstance(operation, Seen) else entry.called
+            _check_not_revoked(entry, started, change, changes)
         elif change is not None:
-            _check_not_given(entry, change, changes)
+            _check_denial(entry, change, changes)
 
 
-def _check_not_removed(entry: Entry, began: int, given: Entry, changes: Sequence[Entry]) -> None:
+def _check_not_revoked(entry: Entry, started: int, grant: Entry, changes: Sequence[Entry]) -> None:
     """Raise `Inconsistent` if the permission was definitely revoked before the event number `started`."""
     for change in changes:
-        if change.is_ok and given.returned < change.called and change.returned < began:
-            raise Inconsistent("access_after_removal", f"{entry}, after {change} revoked {given}")
+        if change.is_ok and grant.returned < change.called and change.returned < started:
+            raise Inconsistent("access_after_removal", f"{entry}, after {change} revoked {grant}")
 
 
-def _check_not_given(entry: Entry, given: Entry, changes: Sequence[Entry]) -> None:
+def _check_denial(entry: Entry, grant: Entry, changes: Sequence[Entry]) -> None:
     """Raise `Inconsistent` if the permission was definitely in force throughout the denied request."""
-    if not given.is_ok or given.returned > entry.called:
+    if not grant.is_ok or grant.returned > entry.called:
         return
     for change in changes:
-        may_be_later = not change.is_failed and (NEVER if change.is_unknown else change.returned) > given.called
-        if change is not given and may_be_later and change.called < entry.returned:
+        may_be_later = not change.is_failed and (NEVER if change.is_unknown else change.returned) > grant.called
+        if change is not grant and may_be_later and change.called < entry.returned:
             return
-    raise Inconsistent("access_refused", f"{entry}, although the permission granted by {given} was not revoked")
+    raise Inconsistent("access_refused", f"{entry}, although the permission granted by {grant} was not revoked")

@@ -22,7 +22,7 @@ from msgspec import Struct
 
 from kvstore import Record, Refused
 from kvstore.backup.format import End, Header, Leases, Records, read_backup
-from tests.support.checkers.history import Entry, told
+from tests.support.checkers.history import Entry, format_entries
 from tests.support.checkers.verdict import Inconsistent
 
 
@@ -48,7 +48,7 @@ class Backup(Struct):
     digest: bytes
 
 
-def read_whole(data: bytes, revision: int, digest: bytes) -> Backup:
+def read_verified(data: bytes, revision: int, digest: bytes) -> Backup:
     """Parse a successful backup and verify it against the reported revision and digest. Raise `Inconsistent` if it is
     invalid."""
     header: Header | None = None
@@ -65,8 +65,8 @@ def read_whole(data: bytes, revision: int, digest: bytes) -> Backup:
                 leases.update(lease.id for lease in chunk.leases)
             else:
                 end = chunk
-    except Refused as refusal:
-        raise Inconsistent("backup_damaged", f"a successful backup cannot be restored: {refusal}") from refusal
+    except Refused as error:
+        raise Inconsistent("backup_damaged", f"a successful backup cannot be restored: {error}") from error
     assert header is not None
     assert end is not None
     if (header.revision, end.digest) != (revision, digest):
@@ -91,45 +91,47 @@ def check_failed(data: bytes) -> None:
     raise Inconsistent("backup_of_a_failure", f"a backup failed, but its {len(data)} bytes can be restored")
 
 
-def check_same(backup: Backup, records: Sequence[Record], where: str) -> None:
+def check_same(backup: Backup, records: Sequence[Record], source: str) -> None:
     """Raise `Inconsistent` unless the backup equals `records`, an independent read at the same revision."""
     if backup.records == tuple(records):
         return
-    ours, theirs = ({record.key: record for record in found} for found in (backup.records, records))
-    key = min(key for key in ours.keys() | theirs.keys() if ours.get(key) != theirs.get(key))
+    actual, expected = ({record.key: record for record in side} for side in (backup.records, records))
+    key = min(key for key in actual.keys() | expected.keys() if actual.get(key) != expected.get(key))
     raise Inconsistent(
         "backup_differs",
-        f"at revision {backup.revision} the backup has {ours.get(key)}, but {where} has {theirs.get(key)}",
+        f"at revision {backup.revision} the backup has {actual.get(key)}, but {source} has {expected.get(key)}",
     )
 
 
-def check_digest(backup: Backup, digest: bytes, where: str) -> None:
+def check_digest(backup: Backup, digest: bytes, source: str) -> None:
     """Raise `Inconsistent` unless the backup matches a replica's digest at the same revision."""
     if backup.digest != digest:
-        raise Inconsistent("backup_differs", f"{where} differs from the backup at revision {backup.revision}")
+        raise Inconsistent("backup_differs", f"{source} differs from the backup at revision {backup.revision}")
 
 
 def check_changes(backup: Backup, keys: Iterable[bytes], entries: Sequence[Entry]) -> None:
     """Check the backed-up records of `keys` against `entries`, which must include every change to those keys."""
-    found = {record.key: record for record in backup.records}
+    records = {record.key: record for record in backup.records}
     for key in keys:
-        record = found.get(key)
-        touching = [entry for entry in entries if key in entry.operation.writes and not entry.is_failed]
-        known = [entry for entry in touching if entry.is_ok and entry.changed and entry.revision <= backup.revision]
-        newest = max(known, key=lambda entry: entry.revision, default=None)
-        since, value = 0, None
+        record = records.get(key)
+        changes = [entry for entry in entries if key in entry.operation.writes and not entry.is_failed]
+        acknowledged = [
+            entry for entry in changes if entry.is_ok and entry.changed and entry.revision <= backup.revision
+        ]
+        newest = max(acknowledged, key=lambda entry: entry.revision, default=None)
+        revision, value = 0, None
         if newest is not None:
-            since, value = newest.revision, newest.operation.writes[key]
+            revision, value = newest.revision, newest.operation.writes[key]
         if record is None:
-            is_good = value is None or _unknown(touching, key, None)
-        elif record.mod_revision == since:
-            is_good = record.value == value
+            is_valid = value is None or _may_have_written(changes, key, None)
+        elif record.mod_revision == revision:
+            is_valid = record.value == value
         else:  # written by a change whose response was lost or is still in flight
-            is_good = record.mod_revision > since and _unknown(touching, key, record.value)
-        if not is_good:
-            why = f"at revision {backup.revision} {key!r} is {record}"
-            raise Inconsistent("backup_misses", f"{why}:\n{told(touching[-10:])}")
+            is_valid = record.mod_revision > revision and _may_have_written(changes, key, record.value)
+        if not is_valid:
+            message = f"at revision {backup.revision} {key!r} is {record}"
+            raise Inconsistent("backup_misses", f"{message}:\n{format_entries(changes[-10:])}")
 
 
-def _unknown(entries: Iterable[Entry], key: bytes, value: bytes | None) -> bool:
+def _may_have_written(entries: Iterable[Entry], key: bytes, value: bytes | None) -> bool:
     return any(entry.is_unknown and entry.operation.writes[key] == value for entry in entries)

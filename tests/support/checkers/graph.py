@@ -20,23 +20,23 @@ class Graph:
         self.edges: list[dict[int, str]] = [{} for _ in range(nodes + helpers)]
         self._nodes = nodes
 
-    def add(self, source: int, target: int, name: str) -> None:
+    def add(self, source: int, target: int, label: str) -> None:
         if source != target:
-            self.edges[source].setdefault(target, name)
+            self.edges[source].setdefault(target, label)
 
     def cycle(self) -> list[tuple[int, str]]:
         """Return a short cycle as (node, outgoing edge label) pairs, including helpers, or [] if there is none."""
         best: list[tuple[int, str]] = []
         best_length = len(self.edges) + 1
-        for tangle in self._tangles():
-            inside = set(tangle)
-            for start in [node for node in tangle if node < self._nodes][:STARTS_MAX]:
-                found = self._round(start, inside, best_length)
-                if found:
-                    best, best_length = found, sum(1 for node, _ in found if node < self._nodes)
+        for component in self._components():
+            members = set(component)
+            for start in [node for node in component if node < self._nodes][:STARTS_MAX]:
+                cycle = self._shortest_cycle_from(start, members, best_length)
+                if cycle:
+                    best, best_length = cycle, sum(1 for node, _ in cycle if node < self._nodes)
         return best
 
-    def _round(self, start: int, inside: set[int], shorter_than: int) -> list[tuple[int, str]]:
+    def _shortest_cycle_from(self, start: int, members: set[int], shorter_than: int) -> list[tuple[int, str]]:
         """Return the shortest cycle through `start`, or [] unless it is shorter than `shorter_than`.
 
         This is a 0-1 breadth-first search in which edges to helpers have weight 0.
@@ -54,13 +54,13 @@ class Graph:
                 return []
             for target in self.edges[node]:
                 if target == start:
-                    way = [node]
-                    while way[-1] != start:
-                        way.append(came_from[way[-1]])
-                    way.reverse()
-                    return [(at, self.edges[at][to]) for at, to in zip(way, [*way[1:], start], strict=True)]
+                    path = [node]
+                    while path[-1] != start:
+                        path.append(came_from[path[-1]])
+                    path.reverse()
+                    return [(tail, self.edges[tail][head]) for tail, head in zip(path, [*path[1:], start], strict=True)]
                 cost = 1 if target < self._nodes else 0
-                if target in inside and length[node] + cost < length.get(target, len(self.edges)):
+                if target in members and length[node] + cost < length.get(target, len(self.edges)):
                     length[target] = length[node] + cost
                     came_from[target] = node
                     if cost:
@@ -69,7 +69,7 @@ class Graph:
                         queue.appendleft(target)
         raise AssertionError("every node of a strongly connected component is on a cycle")
 
-    def _tangles(self) -> Iterable[list[int]]:
+    def _components(self) -> Iterable[list[int]]:
         """Yield the strongly connected components with more than one node, using Tarjan's algorithm iteratively."""
         index: dict[int, int] = {}
         low: dict[int, int] = {}

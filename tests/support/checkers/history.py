@@ -81,16 +81,16 @@ class Entry(Struct, eq=False):
         return self.outcome is Outcome.UNKNOWN or self.outcome is Outcome.OPEN
 
     def __str__(self) -> str:
-        until = "…" if self.returned == NEVER else str(self.returned)
+        returned = "…" if self.returned == NEVER else str(self.returned)
         times = f"{self.called_at_s:.4f}–{'…' if self.returned_at_s < 0 else f'{self.returned_at_s:.4f}'} s"
         if self.is_ok:
-            told = f"-> {self.result}"
+            outcome = f"-> {self.result}"
             if self.revision:
-                told += f" {'made' if self.changed else 'at'} revision {self.revision}"
+                outcome += f" {'made' if self.changed else 'at'} revision {self.revision}"
         else:
-            told = "-> failed" if self.is_failed else "-> unknown"
-            told += f" ({self.reason})" if self.reason else ""
-        return f"[{self.called}–{until}] {times}  worker {self.worker}: {self.operation} {told}"
+            outcome = "-> failed" if self.is_failed else "-> unknown"
+            outcome += f" ({self.reason})" if self.reason else ""
+        return f"[{self.called}–{returned}] {times}  worker {self.worker}: {self.operation} {outcome}"
 
 
 class History:
@@ -100,7 +100,7 @@ class History:
         self.name = name
         self.now_s = now_s
         self.entries: list[Entry] = []
-        self.wrong_times_s: list[float] = [] if root is None else root.wrong_times_s
+        self.skewed_times_s: list[float] = [] if root is None else root.skewed_times_s
         """The sorted times at which skewed clocks may have stamped a log entry, expiring Redis keys early."""
         self.root: History = root if root is not None else self
         self.next_event: Callable[[], int] = root.next_event if root is not None else itertools.count(1).__next__
@@ -122,9 +122,9 @@ class History:
         return sum(1 for entry in self.entries if not outcomes or entry.outcome in outcomes)
 
 
-def told(entries: Iterable[Entry], most: int = 30) -> str:
+def format_entries(entries: Iterable[Entry], limit: int = 30) -> str:
     """Format the last `limit` entries in call order, one per line."""
     lines = [f"  {entry}" for entry in sorted(entries, key=lambda entry: entry.called)]
-    if len(lines) > most:
-        lines[: len(lines) - most] = [f"  … {len(lines) - most} earlier entries"]
+    if len(lines) > limit:
+        lines[: len(lines) - limit] = [f"  … {len(lines) - limit} earlier entries"]
     return "\n".join(lines)

@@ -15,7 +15,7 @@ from tests.support.checkers.history import Entry
 from tests.support.checkers.verdict import Inconsistent
 
 # Slightly below the 99 % implied by log time, to allow for clock drift between machines.
-LIVES_SHARE = 1 / 1.03
+GUARANTEED_TTL_FRACTION = 1 / 1.03
 
 
 class Grant(Struct, frozen=True):
@@ -23,7 +23,7 @@ class Grant(Struct, frozen=True):
     ttl_s: float
 
 
-class Keep(Struct, frozen=True):
+class KeepAlive(Struct, frozen=True):
     lease: str
 
 
@@ -35,58 +35,60 @@ class Revoke(Struct, frozen=True):
     lease: str
 
 
-class Look(Struct, frozen=True):
+class Read(Struct, frozen=True):
     """Read the leased record. The result is whether it exists."""
 
     lease: str
 
 
-class LastLook(Struct, frozen=True):
+class FinalRead(Struct, frozen=True):
     """Read the leased record once the lease must have expired. The result is whether it exists."""
 
     lease: str
 
 
-GONE = "lease_not_found"
+LEASE_NOT_FOUND = "lease_not_found"
 
 
 def check_lease(entries: Sequence[Entry]) -> None:
     """Check the history of one lease, raising `Inconsistent` on a violation."""
     (grant,) = [entry for entry in entries if isinstance(entry.operation, Grant)]
-    lives_s = grant.operation.ttl_s * LIVES_SHARE
+    guaranteed_s = grant.operation.ttl_s * GUARANTEED_TTL_FRACTION
     renewals = [
-        entry for entry in entries if isinstance(entry.operation, (Grant, Keep)) and entry.is_ok and not _gone(entry)
+        entry
+        for entry in entries
+        if isinstance(entry.operation, (Grant, KeepAlive)) and entry.is_ok and not _is_lease_missing(entry)
     ]
     revokes = [entry for entry in entries if isinstance(entry.operation, Revoke) and not entry.is_failed]
     attached = [entry for entry in entries if isinstance(entry.operation, Attach) and entry.is_ok]
     ended: Entry | None = None  # the earliest response showing that the lease had ended
     for entry in sorted((entry for entry in entries if entry.is_ok), key=lambda entry: entry.returned):
-        is_over = _gone(entry) or _saw_nothing(entry, attached)
-        if is_over:
+        has_ended = _is_lease_missing(entry) or _is_record_missing(entry, attached)
+        if has_ended:
             for renewal in renewals:
-                is_alive = entry.returned_at_s < renewal.called_at_s + lives_s
+                is_alive = entry.returned_at_s < renewal.called_at_s + guaranteed_s
                 if renewal.returned < entry.called and is_alive and not _may_be_revoked(revokes, entry):
                     raise Inconsistent("lease_ended_early", f"{entry}, although the lease was renewed: {renewal}")
-        if (is_over or isinstance(entry.operation, Revoke)) and ended is None:
+        if (has_ended or isinstance(entry.operation, Revoke)) and ended is None:
             ended = entry
     if ended is not None:
         for entry in entries:
-            is_seen = isinstance(entry.operation, (Look, LastLook)) and entry.is_ok and entry.result
+            is_seen = isinstance(entry.operation, (Read, FinalRead)) and entry.is_ok and entry.result
             if entry.called > ended.returned and (is_seen or (entry in renewals and entry is not grant)):
                 raise Inconsistent("lease_came_back", f"{entry}, after {ended}")
     for entry in entries:
-        if isinstance(entry.operation, LastLook) and entry.is_ok and entry.result:
+        if isinstance(entry.operation, FinalRead) and entry.is_ok and entry.result:
             raise Inconsistent("lease_outlives_its_time", f"{entry}, although the lease is no longer being renewed")
 
 
-def _gone(entry: Entry) -> bool:
-    return isinstance(entry.operation, (Keep, Attach, Revoke)) and entry.result == GONE
+def _is_lease_missing(entry: Entry) -> bool:
+    return isinstance(entry.operation, (KeepAlive, Attach, Revoke)) and entry.result == LEASE_NOT_FOUND
 
 
-def _saw_nothing(entry: Entry, attached: Sequence[Entry]) -> bool:
-    if not isinstance(entry.operation, (Look, LastLook)) or entry.result:
+def _is_record_missing(entry: Entry, attached: Sequence[Entry]) -> bool:
+    if not isinstance(entry.operation, (Read, FinalRead)) or entry.result:
         return False
-    return any(attach.returned < entry.called and not _gone(attach) for attach in attached)
+    return any(attach.returned < entry.called and not _is_lease_missing(attach) for attach in attached)
 
 
 def _may_be_revoked(revokes: Sequence[Entry], entry: Entry) -> bool:

@@ -23,7 +23,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-from tests.support.checkers.history import NEVER, Entry, told
+from tests.support.checkers.history import NEVER, Entry, format_entries
 from tests.support.checkers.verdict import CheckBudgetExceeded, Inconsistent
 
 # About one second of searching. A key in the register workload has 80 operations and takes hundreds of steps, or
@@ -34,8 +34,8 @@ STEPS_MAX = 1_000_000
 # is spent, the counterexample is left larger than necessary.
 SHORTEN_STEPS_MAX = 1_000_000
 # The number of operations listed in each section of a failure message, to keep it readable.
-TAIL = 8
-_LEFT_OUT = "response ignored"
+LISTED_MAX = 8
+_RESPONSE_IGNORED = "response ignored"
 UNKNOWN: Any = type("Unknown", (), {"__repr__": lambda _: "unknown"})()
 """The placeholder result of an operation with an unknown outcome."""
 
@@ -57,7 +57,7 @@ class Model(Protocol[_State]):
         effect.
         """
 
-    def useful(self, unknown: list[Entry], known: list[Entry]) -> list[Entry]:
+    def filter_relevant(self, unknown: list[Entry], known: list[Entry]) -> list[Entry]:
         """Return the entries of `unknown` that could help to explain the `known` entries of the same key."""
 
     def describe(self, state: _State) -> str: ...
@@ -83,28 +83,28 @@ def check(model: Model[Any], entries: Iterable[Entry], steps_max: int = STEPS_MA
         if not entry.is_failed:
             by_key.setdefault(model.key(entry.operation), []).append(entry)
     steps = 0
-    for key, of_key in by_key.items():
-        found = find_order(model, of_key, steps_max)
-        steps += found.steps
-        if not found.complete:
+    for key, key_entries in by_key.items():
+        order = find_order(model, key_entries, steps_max)
+        steps += order.steps
+        if not order.complete:
             try:
-                story = _story(model, key, of_key, found)
+                message = _explain(model, key, key_entries, order)
             except CheckBudgetExceeded:
                 # The violation is certain, but explaining it would take too long.
-                story = f"{key!r}: {len(of_key)} operations are not linearizable:\n{told(of_key)}"
-            raise Inconsistent("linearizability", story)
+                message = f"{key!r}: {len(key_entries)} operations are not linearizable:\n{format_entries(key_entries)}"
+            raise Inconsistent("linearizability", message)
     return steps
 
 
 def find_order(model: Model[Any], entries: Sequence[Entry], steps_max: int = STEPS_MAX) -> Order:
     """Search for a linearization of one key's operations, which must not include failed ones."""
     known = [entry for entry in entries if entry.is_ok]
-    unknown = model.useful([entry for entry in entries if entry.is_unknown], known)
+    unknown = model.filter_relevant([entry for entry in entries if entry.is_unknown], known)
     return _Search(model, known, unknown, steps_max).run()
 
 
 class _Move(NamedTuple):
-    which: int
+    op_index: int
     chain: tuple[int, ...]  # unknown operations placed directly before it
     state: Any
     used: int  # bitmask of the unknown operations placed so far
@@ -120,33 +120,33 @@ class _Search:
         self._steps_max = steps_max
         # For each unknown operation, a bitmask of the identical earlier ones, which must be used first.
         groups: dict[Any, int] = {}
-        self._twins: list[int] = []
+        self._duplicates: list[int] = []
         for number, entry in enumerate(self._unknown):
-            before = groups.get(entry.operation, 0)
-            self._twins.append(before)
-            groups[entry.operation] = before | 1 << number
+            earlier = groups.get(entry.operation, 0)
+            self._duplicates.append(earlier)
+            groups[entry.operation] = earlier | 1 << number
         # A doubly linked list of events, with node 0 as its head. The call of known operation i is tagged i + 1, and
         # its return -(i + 1).
         events = sorted(
-            [(entry.called, which + 1) for which, entry in enumerate(known)]
-            + [(entry.returned, -which - 1) for which, entry in enumerate(known)]
+            [(entry.called, op_index + 1) for op_index, entry in enumerate(known)]
+            + [(entry.returned, -op_index - 1) for op_index, entry in enumerate(known)]
         )
         self._event = [0, *(number for number, _ in events)]
-        self._says = [0, *(says for _, says in events)]
+        self._tags = [0, *(tag for _, tag in events)]
         length = len(events) + 1
         self._next = [*range(1, length), 0]
-        self._back = [length - 1, *range(length - 1)]
+        self._prev = [length - 1, *range(length - 1)]
         self._call_at = [0] * len(known)
         self._return_at = [0] * len(known)
         for node in range(1, length):
-            says = self._says[node]
-            if says > 0:
-                self._call_at[says - 1] = node
+            tag = self._tags[node]
+            if tag > 0:
+                self._call_at[tag - 1] = node
             else:
-                self._return_at[-says - 1] = node
+                self._return_at[-tag - 1] = node
 
     def run(self) -> Order:
-        failed: dict[tuple[int, Any], list[int]] = {}
+        visited: dict[tuple[int, Any], list[int]] = {}
         state, used, placed = self._model.initial, 0, 0
         moves: list[Iterator[_Move]] = [self._moves(state, used)]
         path: list[_Move] = []
@@ -159,18 +159,18 @@ class _Search:
                 if not path:
                     return self._order(best, complete=False)
                 undone = path.pop()
-                self._unlift(undone.which)
-                placed &= ~(1 << undone.which)
+                self._relink(undone.op_index)
+                placed &= ~(1 << undone.op_index)
                 continue
-            configuration = (placed | 1 << move.which, move.state)
-            seen = failed.get(configuration)
+            configuration = (placed | 1 << move.op_index, move.state)
+            seen = visited.get(configuration)
             if seen is None:
-                failed[configuration] = [move.used]
+                visited[configuration] = [move.used]
             elif any(smaller & move.used == smaller for smaller in seen):
                 continue
             else:
                 seen.append(move.used)
-            self._lift(move.which)
+            self._unlink(move.op_index)
             placed = configuration[0]
             path.append(move)
             if len(path) > len(best):
@@ -180,49 +180,49 @@ class _Search:
 
     def _moves(self, state: Any, used: int) -> Iterator[_Move]:
         """Yield the possible next moves, ordered by the length of the chain of unknown operations they need."""
-        step, operations, says, follows = self._model.step, self._operations, self._says, self._next
+        step, operations, tags, successors = self._model.step, self._operations, self._tags, self._next
         window: list[int] = []
-        node = follows[0]
-        while says[node] > 0:
-            window.append(says[node] - 1)
-            node = follows[node]
+        node = successors[0]
+        while tags[node] > 0:
+            window.append(tags[node] - 1)
+            node = successors[node]
         bound = self._event[node]  # the first return: operations called after it cannot come next
         direct: list[tuple[bool, Any]] = []
         self._spend(len(window))
-        for which in window:
-            response = step(state, *operations[which])
+        for op_index in window:
+            response = step(state, *operations[op_index])
             direct.append(response)
             if response[0]:
-                yield _Move(which, (), response[1], used)
-        unknown, twins = self._unknown, self._twins
+                yield _Move(op_index, (), response[1], used)
+        unknown, duplicates = self._unknown, self._duplicates
         smallest: dict[Any, list[int]] = {state: [used]}
         frontier: list[tuple[Any, int, tuple[int, ...]]] = [(state, used, ())]
         while frontier:
-            longer: list[tuple[Any, int, tuple[int, ...]]] = []
-            for at, at_used, chain in frontier:
+            next_frontier: list[tuple[Any, int, tuple[int, ...]]] = []
+            for chain_state, chain_used, chain in frontier:
                 for number, entry in enumerate(unknown):
                     if entry.called > bound:
                         break
                     bit = 1 << number
-                    if at_used & bit or twins[number] & ~at_used:
+                    if chain_used & bit or duplicates[number] & ~chain_used:
                         continue
                     self._spend(1)
-                    can, after = step(at, entry.operation, UNKNOWN)
-                    if not can:
+                    is_possible, next_state = step(chain_state, entry.operation, UNKNOWN)
+                    if not is_possible:
                         continue
-                    after_used = at_used | bit
-                    known_sets = smallest.setdefault(after, [])
-                    if any(smaller & after_used == smaller for smaller in known_sets):
+                    next_used = chain_used | bit
+                    known_sets = smallest.setdefault(next_state, [])
+                    if any(smaller & next_used == smaller for smaller in known_sets):
                         continue
-                    known_sets.append(after_used)
-                    after_chain = (*chain, number)
-                    longer.append((after, after_used, after_chain))
+                    known_sets.append(next_used)
+                    next_chain = (*chain, number)
+                    next_frontier.append((next_state, next_used, next_chain))
                     self._spend(len(window))
-                    for which, without in zip(window, direct, strict=True):
-                        response = step(after, *operations[which])
-                        if response[0] and response != without:
-                            yield _Move(which, after_chain, response[1], after_used)
-            frontier = longer
+                    for op_index, direct_response in zip(window, direct, strict=True):
+                        response = step(next_state, *operations[op_index])
+                        if response[0] and response != direct_response:
+                            yield _Move(op_index, next_chain, response[1], next_used)
+            frontier = next_frontier
 
     def _spend(self, steps: int) -> None:
         self._steps += steps
@@ -232,23 +232,23 @@ class _Search:
                 f"more than {self._steps_max} steps"
             )
 
-    def _lift(self, which: int) -> None:
-        follows, back = self._next, self._back
-        for node in (self._call_at[which], self._return_at[which]):
-            follows[back[node]] = follows[node]
-            back[follows[node]] = back[node]
+    def _unlink(self, op_index: int) -> None:
+        successors, predecessors = self._next, self._prev
+        for node in (self._call_at[op_index], self._return_at[op_index]):
+            successors[predecessors[node]] = successors[node]
+            predecessors[successors[node]] = predecessors[node]
 
-    def _unlift(self, which: int) -> None:
-        follows, back = self._next, self._back
-        for node in (self._return_at[which], self._call_at[which]):
-            follows[back[node]] = node
-            back[follows[node]] = node
+    def _relink(self, op_index: int) -> None:
+        successors, predecessors = self._next, self._prev
+        for node in (self._return_at[op_index], self._call_at[op_index]):
+            successors[predecessors[node]] = node
+            predecessors[successors[node]] = node
 
     def _order(self, path: list[_Move], *, complete: bool) -> Order:
         placed: list[Entry] = []
         for move in path:
             placed.extend(self._unknown[number] for number in move.chain)
-            placed.append(self._known[move.which])
+            placed.append(self._known[move.op_index])
         state = path[-1].state if path else self._model.initial
         return Order(complete, tuple(placed), state, self._steps)
 
@@ -256,51 +256,53 @@ class _Search:
 # --- failure messages -------------------------------------------------------------------------------------------------
 
 
-def _story(model: Model[Any], key: Hashable, entries: list[Entry], found: Order) -> str:
+def _explain(model: Model[Any], key: Hashable, entries: list[Entry], partial_order: Order) -> str:
     """Describe the first invalid response, a valid order leading up to it and, if short, a minimal counterexample."""
-    before, culprit = _first_inexplicable(model, entries)
+    before, culprit = _first_violation(model, entries)
     order = find_order(model, before)
     placed = set(map(id, order.placed))
-    beside = [entry for entry in _only_useful(model, before) if id(entry) not in placed]
+    pending = [entry for entry in _drop_irrelevant(model, before) if id(entry) not in placed]
     lines = [
         f"{key!r}: the first {len(before)} of {len(entries)} operations are not linearizable. The first invalid "
         "response is:",
         f"  {culprit}",
         f"A valid order of the other operations leaves {model.describe(order.state)}, and ends with:",
-        *(f"  {entry}" for entry in order.placed[-TAIL:]),
+        *(f"  {entry}" for entry in order.placed[-LISTED_MAX:]),
     ]
-    if beside:
-        lines += ["Pending operations that this order does not use:", told(beside, TAIL)]
-    core = shorten(model, [culprit if _is_same(entry, culprit) else entry for entry in before], max(found.steps, 1))
-    if len(core) <= TAIL and not any(entry.reason == _LEFT_OUT for entry in core):
-        lines += ["Minimal counterexample:", told(core)]
+    if pending:
+        lines += ["Pending operations that this order does not use:", format_entries(pending, LISTED_MAX)]
+    core = shorten(
+        model, [culprit if _is_same(entry, culprit) else entry for entry in before], max(partial_order.steps, 1)
+    )
+    if len(core) <= LISTED_MAX and not any(entry.reason == _RESPONSE_IGNORED for entry in core):
+        lines += ["Minimal counterexample:", format_entries(core)]
     return "\n".join(lines)
 
 
-def _first_inexplicable(model: Model[Any], entries: list[Entry]) -> tuple[list[Entry], Entry]:
+def _first_violation(model: Model[Any], entries: list[Entry]) -> tuple[list[Entry], Entry]:
     """Return the history before the first response that breaks linearizability, and that response's entry.
 
     Bisection works because later responses can never repair a violation.
     """
-    answered = sorted((entry for entry in entries if entry.is_ok), key=lambda entry: entry.returned)
+    completed = sorted((entry for entry in entries if entry.is_ok), key=lambda entry: entry.returned)
 
-    def until(count: int) -> list[Entry]:
+    def prefix(count: int) -> list[Entry]:
         """Return the history with only the first `count` responses. Pending operations get an unknown outcome."""
-        next_event = answered[count].returned if count < len(answered) else NEVER
+        next_event = completed[count].returned if count < len(completed) else NEVER
         return [
             _without_response(entry) if next_event <= entry.returned != NEVER else entry
             for entry in entries
             if entry.called < next_event
         ]
 
-    good, bad = 0, len(answered)
+    good, bad = 0, len(completed)
     while bad - good > 1:
         middle = (good + bad) // 2
-        if find_order(model, until(middle)).complete:
+        if find_order(model, prefix(middle)).complete:
             good = middle
         else:
             bad = middle
-    return until(good), answered[good]
+    return prefix(good), completed[good]
 
 
 def _is_same(entry: Entry, other: Entry) -> bool:
@@ -314,47 +316,49 @@ def shorten(model: Model[Any], entries: Sequence[Entry], steps: int) -> list[Ent
     effect at any time or never. The first pass drops operations that then become irrelevant, and the second reduces
     others to possible writes.
     """
-    core = _only_useful(model, list(entries))
-    allowance = SHORTEN_STEPS_MAX
-    for must_vanish in (True, False):
+    core = _drop_irrelevant(model, list(entries))
+    budget = SHORTEN_STEPS_MAX
+    for must_shrink in (True, False):
         size = max(1, len(core) // 2)
         while size:
-            at = 0
-            while at < len(core):
-                chosen = sum(1 for entry in core[at : at + size] if entry.is_ok)
-                if chosen:
-                    if allowance < 4 * steps:
+            start = 0
+            while start < len(core):
+                discarded = sum(1 for entry in core[start : start + size] if entry.is_ok)
+                if discarded:
+                    if budget < 4 * steps:
                         return core
-                    weaker = [
-                        _without_response(entry) if at <= place < at + size and entry.is_ok else entry
-                        for place, entry in enumerate(core)
+                    relaxed = [
+                        _without_response(entry) if start <= index < start + size and entry.is_ok else entry
+                        for index, entry in enumerate(core)
                     ]
-                    weaker = _only_useful(model, weaker)
-                    if not must_vanish or len(weaker) <= len(core) - chosen:
-                        took, still = _is_inexplicable(model, weaker, min(allowance, 4 * steps))
-                        allowance -= took
-                        if still:
-                            core = weaker
+                    relaxed = _drop_irrelevant(model, relaxed)
+                    if not must_shrink or len(relaxed) <= len(core) - discarded:
+                        cost, is_violation = _try_refute(model, relaxed, min(budget, 4 * steps))
+                        budget -= cost
+                        if is_violation:
+                            core = relaxed
                             continue
-                at += size
+                start += size
             size //= 2
     return core
 
 
-def _is_inexplicable(model: Model[Any], entries: Sequence[Entry], steps_max: int) -> tuple[int, bool]:
+def _try_refute(model: Model[Any], entries: Sequence[Entry], steps_max: int) -> tuple[int, bool]:
     """Return the steps taken and whether the history was proved non-linearizable within `steps_max`."""
     try:
-        found = find_order(model, entries, steps_max)
+        order = find_order(model, entries, steps_max)
     except CheckBudgetExceeded:
         return steps_max, False
-    return max(found.steps, 1), not found.complete
+    return max(order.steps, 1), not order.complete
 
 
 def _without_response(entry: Entry) -> Entry:
-    return Entry(entry.history, entry.worker, entry.operation, entry.called, entry.called_at_s, reason=_LEFT_OUT)
+    return Entry(
+        entry.history, entry.worker, entry.operation, entry.called, entry.called_at_s, reason=_RESPONSE_IGNORED
+    )
 
 
-def _only_useful(model: Model[Any], entries: list[Entry]) -> list[Entry]:
+def _drop_irrelevant(model: Model[Any], entries: list[Entry]) -> list[Entry]:
     known = [entry for entry in entries if entry.is_ok]
-    unknown = model.useful([entry for entry in entries if entry.is_unknown], known)
+    unknown = model.filter_relevant([entry for entry in entries if entry.is_unknown], known)
     return sorted(known + unknown, key=lambda entry: entry.called)

@@ -17,8 +17,8 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
-from tests.support.checkers.history import Entry, told
-from tests.support.checkers.models import UNSEEN, Add, Delete, Get, Put, Seen, Sum, Swap, Swapped, Wrote
+from tests.support.checkers.history import Entry, format_entries
+from tests.support.checkers.models import UNSEEN, Add, Delete, Get, Put, Seen, Sum, Swap, SwapResult, WriteResult
 from tests.support.checkers.verdict import Inconsistent
 
 
@@ -36,13 +36,13 @@ class LocalSeen(Struct, frozen=True, gc=False):
     """The result of a `LocalGet`."""
 
     seen: Seen
-    at: int
+    read_revision: int
 
     def __str__(self) -> str:
-        return f"{self.seen} (the replica is at {self.at})"
+        return f"{self.seen} (the replica is at {self.read_revision})"
 
 
-class _Key:
+class _KeyHistory:
     def __init__(self) -> None:
         # revision -> (value, first entry that observed it)
         self.changes: dict[int, tuple[bytes | None, Entry]] = {}
@@ -58,23 +58,23 @@ def check_reads(entries: Iterable[Entry]) -> int:
     Raise `Inconsistent` with the rule `local_read_went_back`, `two_values_of_one_revision`, `replica_lacks_a_change` or
     `unwritten_value`.
     """
-    keys: dict[bytes, _Key] = {}
+    keys: dict[bytes, _KeyHistory] = {}
     for entry in entries:
         if not entry.is_failed:
-            _note(keys, entry)
+            _record_entry(keys, entry)
     count = 0
     for key in keys.values():
         revisions = sorted(key.changes)
-        for seen, at, entry in key.reads:
+        for seen, read_revision, entry in key.reads:
             count += 1
-            _judge(key, revisions, seen, at, entry)
+            _check_read(key, revisions, seen, read_revision, entry)
     return count
 
 
-def _note(keys: dict[bytes, _Key], entry: Entry) -> None:
+def _record_entry(keys: dict[bytes, _KeyHistory], entry: Entry) -> None:
     operation, result = entry.operation, entry.result
     if operation.key not in keys:
-        keys[operation.key] = _Key()
+        keys[operation.key] = _KeyHistory()
     key = keys[operation.key]
     if isinstance(operation, (Put, Swap)):
         first = key.attempts.setdefault(operation.value, entry)
@@ -86,59 +86,63 @@ def _note(keys: dict[bytes, _Key], entry: Entry) -> None:
         key.has_unknown_deletes = True
     if not entry.is_ok:
         return
-    shown: Seen | None = None
+    observed: Seen | None = None
     if isinstance(operation, LocalGet):
         assert isinstance(result, LocalSeen)
-        if result.at < operation.floor:
+        if result.read_revision < operation.floor:
             raise Inconsistent(
                 "local_read_went_back",
-                f"revision {result.at} was read after {operation.floor} had been seen:\n{told([entry])}",
+                f"revision {result.read_revision} was read after {operation.floor} had been seen:\n{format_entries([entry])}",
             )
-        shown = result.seen
-        key.reads.append((shown, result.at, entry))
+        observed = result.seen
+        key.reads.append((observed, result.read_revision, entry))
     elif isinstance(operation, Get):
-        shown = result
+        observed = result
         if entry.revision:
             key.reads.append((result, entry.revision, entry))
-    elif isinstance(result, Wrote):
-        shown = result.before
-        _change(key, result.revision, operation.value if isinstance(operation, Put) else None, entry)
-    elif isinstance(result, Swapped):
-        shown = result.seen
+    elif isinstance(result, WriteResult):
+        observed = result.before
+        _record_change(key, result.revision, operation.value if isinstance(operation, Put) else None, entry)
+    elif isinstance(result, SwapResult):
+        observed = result.seen
         if result.succeeded:
-            _change(key, result.revision, operation.value, entry)
+            _record_change(key, result.revision, operation.value, entry)
     elif isinstance(result, Sum):
-        _change(key, result.revision, b"%d" % result.value, entry)
-    if shown is not None and shown.value is not None:
-        _change(key, shown.revision, shown.value, entry)
+        _record_change(key, result.revision, b"%d" % result.value, entry)
+    if observed is not None and observed.value is not None:
+        _record_change(key, observed.revision, observed.value, entry)
 
 
-def _change(key: _Key, revision: int, value: bytes | None, entry: Entry) -> None:
+def _record_change(key: _KeyHistory, revision: int, value: bytes | None, entry: Entry) -> None:
     if revision == UNSEEN:
         return
     known, first = key.changes.setdefault(revision, (value, entry))
     if known != value:
-        raise Inconsistent("two_values_of_one_revision", f"revision {revision} has two values:\n{told([first, entry])}")
+        raise Inconsistent(
+            "two_values_of_one_revision", f"revision {revision} has two values:\n{format_entries([first, entry])}"
+        )
 
 
-def _judge(key: _Key, revisions: list[int], seen: Seen, at: int, entry: Entry) -> None:
-    newest = bisect_right(revisions, at) - 1
+def _check_read(key: _KeyHistory, revisions: list[int], seen: Seen, read_revision: int, entry: Entry) -> None:
+    newest = bisect_right(revisions, read_revision) - 1
     if newest >= 0:
         value, writer = key.changes[revisions[newest]]
         if seen.value is None:
-            lacks = value is not None and not key.has_unknown_deletes
+            misses_change = value is not None and not key.has_unknown_deletes
         else:
-            lacks = UNSEEN != seen.revision < revisions[newest]
-        if lacks:
+            misses_change = UNSEEN != seen.revision < revisions[newest]
+        if misses_change:
             raise Inconsistent(
                 "replica_lacks_a_change",
-                f"a read at revision {at} missed the change at revision "
-                f"{revisions[newest]}:\n{told([writer, entry] if writer is not entry else [entry])}",
+                f"a read at revision {read_revision} missed the change at revision "
+                f"{revisions[newest]}:\n{format_entries([writer, entry] if writer is not entry else [entry])}",
             )
     if seen.value is None or key.has_sums:
         return
     attempt = key.attempts.get(seen.value)
     if attempt is None:
-        raise Inconsistent("unwritten_value", f"read a value that was never written:\n{told([entry])}")
+        raise Inconsistent("unwritten_value", f"read a value that was never written:\n{format_entries([entry])}")
     if attempt.called > entry.returned:
-        raise Inconsistent("unwritten_value", f"read a value before it was written:\n{told([entry, attempt])}")
+        raise Inconsistent(
+            "unwritten_value", f"read a value before it was written:\n{format_entries([entry, attempt])}"
+        )

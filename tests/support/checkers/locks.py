@@ -27,11 +27,11 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from tests.support.checkers.history import Entry, told
+from tests.support.checkers.history import Entry, format_entries
 from tests.support.checkers.verdict import Inconsistent
 
 
-class Waiting(NamedTuple):
+class Waiter(NamedTuple):
     """An entry in the lock's queue."""
 
     key: bytes
@@ -68,7 +68,7 @@ class Held(Struct, frozen=True, gc=False):
         return f"token {self.token}, valid for at least {self.valid_for_s:.3f} s"
 
 
-class Fenced(Struct, frozen=True, gc=False):
+class FencedWrite(Struct, frozen=True, gc=False):
     """Read the register, then write to it if the lock is still held. The result is an `Observation`."""
 
     lock: str
@@ -80,7 +80,7 @@ class Fenced(Struct, frozen=True, gc=False):
         return f"{self.lock}: write {self.number}, fenced by token {self.token}"
 
 
-class Look(Struct, frozen=True, gc=False):
+class ReadLock(Struct, frozen=True, gc=False):
     """Read the queue and the register. The result is an `Observation`."""
 
     lock: str
@@ -89,17 +89,17 @@ class Look(Struct, frozen=True, gc=False):
         return f"{self.lock}: read"
 
 
-class Sight(Struct, frozen=True):
+class Observation(Struct, frozen=True):
     """The queue and the register, as they were before any write by the same operation."""
 
-    queue: tuple[Waiting, ...]
+    queue: tuple[Waiter, ...]
     register: Write | None
     written: bool = False
     valid_for_s: float = 0.0
     """The holder's `valid_for_s` on receiving the response, or 0 for other clients' reads."""
 
     def __str__(self) -> str:
-        queue = " ".join(str(place.create_revision) for place in self.queue)
+        queue = " ".join(str(waiter.create_revision) for waiter in self.queue)
         return f"{'written; ' if self.written else ''}queue [{queue}], before: {self.register}"
 
 
@@ -113,7 +113,7 @@ class Release(Struct, frozen=True, gc=False):
         return f"{self.lock}: release token {self.token}"
 
 
-class End(Struct, frozen=True, gc=False):
+class Revoke(Struct, frozen=True, gc=False):
     """Revoke the lease of a holder or waiter without notifying it."""
 
     lock: str
@@ -123,7 +123,7 @@ class End(Struct, frozen=True, gc=False):
         return f"{self.lock}: revoke the lease of {self.key[-16:].decode()}"
 
 
-class Die(Struct, frozen=True, gc=False):
+class Abandon(Struct, frozen=True, gc=False):
     """Request the lock, then crash."""
 
     lock: str
@@ -134,71 +134,78 @@ class Die(Struct, frozen=True, gc=False):
 
 def check_lock(entries: Sequence[Entry]) -> None:
     """Check the history of one lock, given in call order. Raise `Inconsistent` on a violation."""
-    sights = [entry for entry in entries if isinstance(entry.operation, (Fenced, Look)) and entry.is_ok]
+    observations = [entry for entry in entries if isinstance(entry.operation, (FencedWrite, ReadLock)) and entry.is_ok]
     holders = [entry for entry in entries if isinstance(entry.operation, Acquire) and entry.is_ok]
-    _check_fences(sights)
-    _check_writes(entries, sights)
+    _check_fences(observations)
+    _check_writes(entries, observations)
     _check_tokens(holders)
-    _check_order(holders, sights)
-    _check_exclusion(holders, sights, _surely_until(entries, holders))
+    _check_order(holders, observations)
+    _check_exclusion(holders, observations, _guaranteed_until(entries, holders))
 
 
-def _check_fences(sights: Sequence[Entry]) -> None:
-    for entry in sights:
-        if not isinstance(entry.operation, Fenced):
+def _check_fences(observations: Sequence[Entry]) -> None:
+    for entry in observations:
+        if not isinstance(entry.operation, FencedWrite):
             continue
-        own = Waiting(entry.operation.key, entry.operation.token)
+        writer = Waiter(entry.operation.key, entry.operation.token)
         queue = entry.result.queue
-        if entry.result.written and queue[:1] != (own,):
-            raise Inconsistent("lock_fence_open", f"a client wrote without holding the lock:\n{told([entry])}")
-        if not entry.result.written and own in queue:
+        if entry.result.written and queue[:1] != (writer,):
             raise Inconsistent(
-                "lock_fence_shut", f"the write was rejected although the holder's key existed:\n{told([entry])}"
+                "lock_fence_open", f"a client wrote without holding the lock:\n{format_entries([entry])}"
+            )
+        if not entry.result.written and writer in queue:
+            raise Inconsistent(
+                "lock_fence_shut",
+                f"the write was rejected although the holder's key existed:\n{format_entries([entry])}",
             )
 
 
-def _check_writes(entries: Sequence[Entry], sights: Sequence[Entry]) -> None:
-    asked = {entry.operation.number: entry for entry in entries if isinstance(entry.operation, Fenced)}
+def _check_writes(entries: Sequence[Entry], observations: Sequence[Entry]) -> None:
+    attempts = {entry.operation.number: entry for entry in entries if isinstance(entry.operation, FencedWrite)}
     known: dict[int, tuple[Write, Entry]] = {}  # by revision
-    for entry in sights:
-        if isinstance(entry.operation, Fenced) and entry.result.written:
+    for entry in observations:
+        if isinstance(entry.operation, FencedWrite) and entry.result.written:
             known[entry.revision] = Write(entry.operation.number, entry.operation.token, entry.revision), entry
-    for entry in sights:
+    for entry in observations:
         seen = entry.result.register
         if seen is None:
             continue
-        writer = asked.get(seen.number)
-        is_good = (
+        writer = attempts.get(seen.number)
+        is_valid = (
             writer is not None
             and not writer.is_failed
             and seen.token == writer.operation.token
             and not (writer.is_ok and (not writer.result.written or writer.revision != seen.revision))
         )
-        if not is_good:
-            who = [entry] if writer is None else [writer, entry]
-            raise Inconsistent("lock_writes", f"{seen} should not exist:\n{told(who)}")
+        if not is_valid:
+            evidence = [entry] if writer is None else [writer, entry]
+            raise Inconsistent("lock_writes", f"{seen} should not exist:\n{format_entries(evidence)}")
         known.setdefault(seen.revision, (seen, entry))
     newest: tuple[Write, Entry] | None = None
     revisions = sorted(known)
     for revision in revisions:
         write, entry = known[revision]
         if newest is not None and write.token < newest[0].token:
-            raise Inconsistent("lock_fence_order", f"{write} comes after {newest[0]}:\n{told([newest[1], entry])}")
+            raise Inconsistent(
+                "lock_fence_order", f"{write} comes after {newest[0]}:\n{format_entries([newest[1], entry])}"
+            )
         newest = write, entry
-    at = 0
-    for entry in sorted(sights, key=_looked_at):
-        while at < len(revisions) and revisions[at] <= _looked_at(entry):
-            at += 1
-        expected = known[revisions[at - 1]] if at else None
+    index = 0
+    for entry in sorted(observations, key=_read_revision):
+        while index < len(revisions) and revisions[index] <= _read_revision(entry):
+            index += 1
+        expected = known[revisions[index - 1]] if index else None
         if entry.result.register != (expected[0] if expected else None):
-            who = [entry, *([expected[1]] if expected else [])]
-            raise Inconsistent("lock_writes", f"the newest write was {expected and expected[0]}:\n{told(who)}")
+            evidence = [entry, *([expected[1]] if expected else [])]
+            raise Inconsistent(
+                "lock_writes", f"the newest write was {expected and expected[0]}:\n{format_entries(evidence)}"
+            )
 
 
-def _looked_at(sight: Entry) -> int:
+def _read_revision(entry: Entry) -> int:
     """Return the revision at which the register was read, which for a successful write is the one before its own."""
-    seen: Sight = sight.result
-    return sight.revision - seen.written
+    seen: Observation = entry.result
+    return entry.revision - seen.written
 
 
 def _check_tokens(holders: Sequence[Entry]) -> None:
@@ -210,65 +217,69 @@ def _check_tokens(holders: Sequence[Entry]) -> None:
         if event == entry.called:
             other = by_token.setdefault(token, entry)
             if other is not entry:
-                raise Inconsistent("lock_token", f"two holders share a token:\n{told([other, entry])}")
+                raise Inconsistent("lock_token", f"two holders share a token:\n{format_entries([other, entry])}")
             if greatest is not None and token < greatest.result.token:
-                raise Inconsistent("lock_token", f"the later request got a lower token:\n{told([greatest, entry])}")
+                raise Inconsistent(
+                    "lock_token", f"the later request got a lower token:\n{format_entries([greatest, entry])}"
+                )
         elif greatest is None or token > greatest.result.token:
             greatest = entry
 
 
-def _check_order(holders: Sequence[Entry], sights: Sequence[Entry]) -> None:
+def _check_order(holders: Sequence[Entry], observations: Sequence[Entry]) -> None:
     """Check that no holder overtook an earlier request.
 
     Create revisions are immutable and unique, so a waiter that is seen later must have been queued all along.
     """
     greatest: Entry | None = None
-    events = [(entry.returned, entry) for entry in holders] + [(entry.called, entry) for entry in sights]
+    events = [(entry.returned, entry) for entry in holders] + [(entry.called, entry) for entry in observations]
     for _, entry in sorted(events, key=lambda event: event[0]):
         if isinstance(entry.operation, Acquire):
             if greatest is None or entry.result.token > greatest.result.token:
                 greatest = entry
         elif greatest is not None:
-            for place in entry.result.queue:
-                if place.create_revision < greatest.result.token:
-                    why = f"the earlier request at revision {place.create_revision} is still queued"
-                    raise Inconsistent("lock_out_of_order", f"{why}:\n{told([greatest, entry])}")
+            for waiter in entry.result.queue:
+                if waiter.create_revision < greatest.result.token:
+                    message = f"the earlier request at revision {waiter.create_revision} is still queued"
+                    raise Inconsistent("lock_out_of_order", f"{message}:\n{format_entries([greatest, entry])}")
 
 
-def _surely_until(entries: Sequence[Entry], holders: Sequence[Entry]) -> dict[int, float]:
+def _guaranteed_until(entries: Sequence[Entry], holders: Sequence[Entry]) -> dict[int, float]:
     """Map each token to the time until which its holder was guaranteed the lock."""
     until_s: dict[int, float] = {}
     ends_s: dict[int, float] = {}
-    token_of = {entry.result.key: entry.result.token for entry in holders}
+    token_by_key = {entry.result.key: entry.result.token for entry in holders}
     for entry in holders:
         token = entry.result.token
         until_s[token] = entry.returned_at_s + entry.result.valid_for_s
     for entry in entries:
         match entry.operation:
-            case Fenced(token=token) if entry.is_ok and entry.result.valid_for_s:
+            case FencedWrite(token=token) if entry.is_ok and entry.result.valid_for_s:
                 until_s[token] = max(until_s[token], entry.returned_at_s + entry.result.valid_for_s)
             case Release(token=token, valid_for_s=valid_for_s):
                 if valid_for_s:
                     until_s[token] = max(until_s[token], entry.called_at_s + valid_for_s)
                 ends_s[token] = min(ends_s.get(token, entry.called_at_s), entry.called_at_s)
-            case End(key=key) if not entry.is_failed and key in token_of:
-                ends_s[token_of[key]] = min(ends_s.get(token_of[key], entry.called_at_s), entry.called_at_s)
+            case Revoke(key=key) if not entry.is_failed and key in token_by_key:
+                ends_s[token_by_key[key]] = min(ends_s.get(token_by_key[key], entry.called_at_s), entry.called_at_s)
     return {token: min(until, ends_s.get(token, until)) for token, until in until_s.items()}
 
 
-def _check_exclusion(holders: Sequence[Entry], sights: Sequence[Entry], until_s: dict[int, float]) -> None:
+def _check_exclusion(holders: Sequence[Entry], observations: Sequence[Entry], until_s: dict[int, float]) -> None:
     for entry in holders:
         if not entry.result.valid_for_s:
-            raise Inconsistent("lock_entered_lost", f"the lock was acquired with an expired lease:\n{told([entry])}")
-    for one in holders:
-        until = until_s[one.result.token]
+            raise Inconsistent(
+                "lock_entered_lost", f"the lock was acquired with an expired lease:\n{format_entries([entry])}"
+            )
+    for holder in holders:
+        until = until_s[holder.result.token]
         for other in holders:
-            if other.result.token > one.result.token and other.returned_at_s < until:
-                why = f"the lower token was guaranteed the lock until {until:.4f} s"
-                raise Inconsistent("lock_held_twice", f"{why}:\n{told([one, other])}")
-        for entry in sights:
-            if one.returned < entry.called and entry.returned_at_s < until:
+            if other.result.token > holder.result.token and other.returned_at_s < until:
+                message = f"the lower token was guaranteed the lock until {until:.4f} s"
+                raise Inconsistent("lock_held_twice", f"{message}:\n{format_entries([holder, other])}")
+        for entry in observations:
+            if holder.returned < entry.called and entry.returned_at_s < until:
                 queue = entry.result.queue
-                if not queue or queue[0].create_revision != one.result.token:
-                    why = f"token {one.result.token} was guaranteed the lock until {until:.4f} s"
-                    raise Inconsistent("lock_lost_early", f"{why}:\n{told([one, entry])}")
+                if not queue or queue[0].create_revision != holder.result.token:
+                    message = f"token {holder.result.token} was guaranteed the lock until {until:.4f} s"
+                    raise Inconsistent("lock_lost_early", f"{message}:\n{format_entries([holder, entry])}")

@@ -26,7 +26,7 @@ class Get(Struct, frozen=True, gc=False):
     key: bytes
 
     def __str__(self) -> str:
-        return f"get {_text(self.key)}"
+        return f"get {_display(self.key)}"
 
 
 class Put(Struct, frozen=True, gc=False):
@@ -34,14 +34,14 @@ class Put(Struct, frozen=True, gc=False):
     value: bytes
 
     def __str__(self) -> str:
-        return f"put {_text(self.key)} = {_text(self.value)}"
+        return f"put {_display(self.key)} = {_display(self.value)}"
 
 
 class Delete(Struct, frozen=True, gc=False):
     key: bytes
 
     def __str__(self) -> str:
-        return f"delete {_text(self.key)}"
+        return f"delete {_display(self.key)}"
 
 
 class Swap(Struct, frozen=True, gc=False):
@@ -56,8 +56,8 @@ class Swap(Struct, frozen=True, gc=False):
     expected_revision: int = 0
 
     def __str__(self) -> str:
-        held = f"revision {self.expected_revision}" if self.expected is None else _text(self.expected)
-        return f"swap {_text(self.key)} from {held} to {_text(self.value)}"
+        expected = f"revision {self.expected_revision}" if self.expected is None else _display(self.expected)
+        return f"swap {_display(self.key)} from {expected} to {_display(self.value)}"
 
 
 class Add(Struct, frozen=True, gc=False):
@@ -68,7 +68,7 @@ class Add(Struct, frozen=True, gc=False):
 
     def __str__(self) -> str:
         bounds = "" if self.min is None and self.max is None else f" within [{self.min}, {self.max}]"
-        return f"add {self.delta} to {_text(self.key)}{bounds}"
+        return f"add {self.delta} to {_display(self.key)}{bounds}"
 
 
 # --- results ----------------------------------------------------------------------------------------------------------
@@ -83,10 +83,10 @@ class Seen(Struct, frozen=True, gc=False):
     def __str__(self) -> str:
         if self.value is None:
             return "absent"
-        return _text(self.value) + (f" at revision {self.revision}" if self.revision != UNSEEN else "")
+        return _display(self.value) + (f" at revision {self.revision}" if self.revision != UNSEEN else "")
 
 
-class Wrote(Struct, frozen=True, gc=False):
+class WriteResult(Struct, frozen=True, gc=False):
     """The result of a put or delete.
 
     `before` is the previous record, if requested. `revision` is UNSEEN if it was not reported or nothing was deleted.
@@ -99,7 +99,7 @@ class Wrote(Struct, frozen=True, gc=False):
         return "done" + (f", before: {self.before}" if self.before is not None else "")
 
 
-class Swapped(Struct, frozen=True, gc=False):
+class SwapResult(Struct, frozen=True, gc=False):
     """The result of a swap. `seen` is the previous record, if requested."""
 
     succeeded: bool
@@ -120,7 +120,7 @@ class Sum(Struct, frozen=True, gc=False):
         return f"now {self.value}"
 
 
-class Refusal(Struct, frozen=True, gc=False):
+class Rejection(Struct, frozen=True, gc=False):
     """An addition rejected with `out_of_range`, `overflow` or `not_a_number`, which constrains the current value."""
 
     code: str
@@ -138,7 +138,7 @@ class State(NamedTuple):
     is_exact: bool  # if False, `revision` is only a lower bound
 
 
-_CANNOT: tuple[bool, State] = (False, State(None, 0, True))
+_IMPOSSIBLE: tuple[bool, State] = (False, State(None, 0, True))
 
 
 class RegisterModel:
@@ -153,45 +153,45 @@ class RegisterModel:
     def describe(self, state: State) -> str:
         if state.value is None:
             return "an absent record"
-        return f"{_text(state.value)} at {'revision' if state.is_exact else 'a revision after'} {state.revision}"
+        return f"{_display(state.value)} at {'revision' if state.is_exact else 'a revision after'} {state.revision}"
 
     def step(self, state: State, operation: Any, result: Any) -> tuple[bool, State]:
         if result is UNKNOWN:
-            return self._attempt(state, operation)
+            return self._step_unknown(state, operation)
         kind = type(operation)
         if kind is Get:
-            seen = _matched(state, result)
-            return (True, seen) if seen is not None else _CANNOT
+            seen = _refine(state, result)
+            return (True, seen) if seen is not None else _IMPOSSIBLE
         if kind is Put or kind is Delete:
             if result.before is not None:
-                met = _matched(state, result.before)
-                if met is None:
-                    return _CANNOT
-                state = met
+                refined = _refine(state, result.before)
+                if refined is None:
+                    return _IMPOSSIBLE
+                state = refined
             if kind is Put:
-                return _written(state, operation.value, result.revision)
+                return _apply_write(state, operation.value, result.revision)
             if state.value is None:
-                return (True, state) if result.revision == UNSEEN else _CANNOT
-            return _written(state, None, result.revision)
+                return (True, state) if result.revision == UNSEEN else _IMPOSSIBLE
+            return _apply_write(state, None, result.revision)
         if kind is Swap:
             if result.seen is not None:
-                met = _matched(state, result.seen)
-                if met is None:
-                    return _CANNOT
-                state = met
+                refined = _refine(state, result.seen)
+                if refined is None:
+                    return _IMPOSSIBLE
+                state = refined
             holds = _compare(state, operation)
             if holds is not None and holds is not result.succeeded:
-                return _CANNOT
-            return _written(state, operation.value, result.revision) if result.succeeded else (True, state)
+                return _IMPOSSIBLE
+            return _apply_write(state, operation.value, result.revision) if result.succeeded else (True, state)
         assert kind is Add
         code, total = _sum(state, operation)
-        if type(result) is Refusal:
-            return (True, state) if code == result.code else _CANNOT
+        if type(result) is Rejection:
+            return (True, state) if code == result.code else _IMPOSSIBLE
         if code or total != result.value:
-            return _CANNOT
-        return _written(state, b"%d" % total, result.revision)
+            return _IMPOSSIBLE
+        return _apply_write(state, b"%d" % total, result.revision)
 
-    def _attempt(self, state: State, operation: Any) -> tuple[bool, State]:
+    def _step_unknown(self, state: State, operation: Any) -> tuple[bool, State]:
         kind = type(operation)
         if kind is Put:
             value = operation.value
@@ -202,13 +202,13 @@ class RegisterModel:
         elif kind is Add:
             code, total = _sum(state, operation)
             if code:
-                return _CANNOT
+                return _IMPOSSIBLE
             value = b"%d" % total
         else:
-            return _CANNOT
+            return _IMPOSSIBLE
         return True, State(value, state.revision, False)
 
-    def useful(self, unknown: list[Entry], known: list[Entry]) -> list[Entry]:
+    def filter_relevant(self, unknown: list[Entry], known: list[Entry]) -> list[Entry]:
         """Drop unknown reads and, where it is safe, unknown writes of values that were never observed.
 
         It is safe if every known operation either reveals the full preceding state or ignores it (a plain put). Suppose
@@ -219,33 +219,33 @@ class RegisterModel:
 
         Additions derive new values from old ones, so no writes are dropped for keys that have any.
         """
-        useful = [entry for entry in unknown if type(entry.operation) is not Get]
-        shown: set[bytes | None] = set()
+        writes = [entry for entry in unknown if type(entry.operation) is not Get]
+        observed: set[bytes | None] = set()
         for entry in known:
             if type(entry.operation) is Put and entry.result.before is None:
                 continue
-            seen = _shown(entry)
+            seen = _observed_record(entry)
             if seen is None:
-                return useful
-            shown.add(seen.value)
-        if any(type(entry.operation) is Add for entry in useful):
-            return useful
-        kept: list[Entry] = []
-        rest = useful
+                return writes
+            observed.add(seen.value)
+        if any(type(entry.operation) is Add for entry in writes):
+            return writes
+        relevant: list[Entry] = []
+        remaining = writes
         while True:
-            found = [entry for entry in rest if _value_of(entry.operation) in shown]
-            if not found:
-                return sorted(kept, key=lambda entry: entry.called)
-            kept += found
-            rest = [entry for entry in rest if _value_of(entry.operation) not in shown]
-            for entry in found:
+            matches = [entry for entry in remaining if _written_value(entry.operation) in observed]
+            if not matches:
+                return sorted(relevant, key=lambda entry: entry.called)
+            relevant += matches
+            remaining = [entry for entry in remaining if _written_value(entry.operation) not in observed]
+            for entry in matches:
                 if type(entry.operation) is Swap:
                     if entry.operation.expected is None and entry.operation.expected_revision:
-                        return useful  # any write may have created the expected revision
-                    shown.add(entry.operation.expected)
+                        return writes  # any write may have created the expected revision
+                    observed.add(entry.operation.expected)
 
 
-def _matched(state: State, seen: Seen) -> State | None:
+def _refine(state: State, seen: Seen) -> State | None:
     """Return `state` refined by the observation `seen`, or None if they conflict."""
     if state.value != seen.value:
         return None
@@ -256,12 +256,12 @@ def _matched(state: State, seen: Seen) -> State | None:
     return State(state.value, seen.revision, True) if seen.revision > state.revision else None
 
 
-def _written(state: State, value: bytes | None, revision: int) -> tuple[bool, State]:
+def _apply_write(state: State, value: bytes | None, revision: int) -> tuple[bool, State]:
     if revision == UNSEEN:
         return True, State(value, state.revision, False)
     # Every change increases the revision, so after an inexact state it must exceed the bound by at least two.
     if revision <= state.revision + (0 if state.is_exact else 1):
-        return _CANNOT
+        return _IMPOSSIBLE
     return True, State(value, revision, True)
 
 
@@ -289,22 +289,22 @@ def _sum(state: State, add: Add) -> tuple[str, int]:
     return "", total
 
 
-def _shown(entry: Entry) -> Seen | None:
+def _observed_record(entry: Entry) -> Seen | None:
     """Return the record that a known operation observed, if any."""
     kind = type(entry.operation)
-    shown: Seen | None = None
+    observed: Seen | None = None
     if kind is Get:
-        shown = entry.result
+        observed = entry.result
     elif kind is Put or kind is Delete:
-        shown = entry.result.before
+        observed = entry.result.before
     elif kind is Swap:
-        shown = entry.result.seen
-    return shown
+        observed = entry.result.seen
+    return observed
 
 
-def _value_of(operation: Any) -> bytes | None:
+def _written_value(operation: Any) -> bytes | None:
     return None if type(operation) is Delete else operation.value
 
 
-def _text(data: bytes) -> str:
+def _display(data: bytes) -> str:
     return data.decode(errors="backslashreplace") or "''"

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from tests.support.checkers.history import Entry, told
+from tests.support.checkers.history import Entry, format_entries
 from tests.support.checkers.verdict import Inconsistent
 
 
@@ -22,14 +22,14 @@ def check_revisions(entries: Iterable[Entry]) -> None:
 
     Local reads must not carry a revision here, because they may be stale. `local.py` checks them instead.
     """
-    answered = [entry for entry in entries if entry.is_ok and entry.revision]
-    made: dict[int, Entry] = {}
+    completed = [entry for entry in entries if entry.is_ok and entry.revision]
+    changes: dict[int, Entry] = {}
     events: list[tuple[int, Entry]] = []
-    for entry in answered:
+    for entry in completed:
         if entry.changed:
-            other = made.setdefault(entry.revision, entry)
+            other = changes.setdefault(entry.revision, entry)
             if other is not entry:
-                raise Inconsistent("revision_order", f"two changes share a revision:\n{told([other, entry])}")
+                raise Inconsistent("revision_order", f"two changes share a revision:\n{format_entries([other, entry])}")
         events.append((entry.called, entry))
         events.append((entry.returned, entry))
     events.sort(key=lambda event: event[0])
@@ -39,9 +39,9 @@ def check_revisions(entries: Iterable[Entry]) -> None:
             if newest is None or entry.revision > newest.revision:
                 newest = entry
         elif newest is not None and entry.revision < newest.revision + entry.changed:
-            what = "changed" if entry.changed else "read"
+            verb = "changed" if entry.changed else "read"
             raise Inconsistent(
                 "revision_order",
-                f"the second operation started after the first returned, but {what} the store at an older "
-                f"revision:\n{told([newest, entry])}",
+                f"the second operation started after the first returned, but {verb} the store at an older "
+                f"revision:\n{format_entries([newest, entry])}",
             )

@@ -44,23 +44,23 @@ class Segment(Struct):
 def check_watches(entries: Iterable[Entry], segments: Sequence[Segment]) -> None:
     """Check `segments` against the changes in `entries`, raising `Inconsistent` on a violation."""
     changes = [entry for entry in entries if isinstance(entry.operation, Change)]
-    made = {entry.revision: entry for entry in changes if entry.is_ok and entry.changed}
-    asked_for = {
+    committed = {entry.revision: entry for entry in changes if entry.is_ok and entry.changed}
+    writers = {
         (key, value): entry for entry in changes for key, value in entry.operation.writes.items() if value is not None
     }
     deletes = {key for entry in changes if not entry.is_failed for key, value in entry.operation.writes.items()
                if value is None}  # fmt: skip
-    seen_by: list[dict[int, tuple[Event, ...]]] = []
+    seen_per_segment: list[dict[int, tuple[Event, ...]]] = []
     for segment in segments:
         _check_order(segment)
         seen = {events[0].revision: events for events in segment.revisions}
-        seen_by.append(seen)
-        for revision, entry in made.items():
+        seen_per_segment.append(seen)
+        for revision, entry in committed.items():
             if segment.first <= revision < segment.next:
-                told = {event.key: _value(event) for event in seen.get(revision, ())}
-                if told != entry.result:
+                observed = {event.key: _value(event) for event in seen.get(revision, ())}
+                if observed != entry.result:
                     raise Inconsistent(
-                        "watch_misses", f"{segment} has {told} at revision {revision}, but the change was {entry}"
+                        "watch_misses", f"{segment} has {observed} at revision {revision}, but the change was {entry}"
                     )
         for revision, events in seen.items():
             for event in events:
@@ -69,21 +69,21 @@ def check_watches(entries: Iterable[Entry], segments: Sequence[Segment]) -> None
                     if event.key not in deletes:
                         raise Inconsistent("watch_invents", f"{segment}: no change explains the deletion {event}")
                     continue
-                asker = asked_for.get((event.key, value))
-                if asker is None or asker.is_failed or (asker.is_ok and asker.revision != revision):
+                writer = writers.get((event.key, value))
+                if writer is None or writer.is_failed or (writer.is_ok and writer.revision != revision):
                     raise Inconsistent(
-                        "watch_invents", f"{segment}: {event} does not match the change that wrote its value: {asker}"
+                        "watch_invents", f"{segment}: {event} does not match the change that wrote its value: {writer}"
                     )
-    everything = {revision: events for seen in seen_by for revision, events in seen.items()}
-    for segment, seen in zip(segments, seen_by, strict=True):
-        for revision, events in everything.items():
-            if segment.first <= revision < segment.next and _told(seen.get(revision, ())) != _told(events):
+    all_events = {revision: events for seen in seen_per_segment for revision, events in seen.items()}
+    for segment, seen in zip(segments, seen_per_segment, strict=True):
+        for revision, events in all_events.items():
+            if segment.first <= revision < segment.next and _key_values(seen.get(revision, ())) != _key_values(events):
                 raise Inconsistent(
                     "watches_disagree", f"{segment} has {seen.get(revision)} at {revision}, but another has {events}"
                 )
 
 
-def _told(events: Iterable[Event]) -> list[tuple[bytes, bytes | None]]:
+def _key_values(events: Iterable[Event]) -> list[tuple[bytes, bytes | None]]:
     return [(event.key, _value(event)) for event in events]
 
 

@@ -33,9 +33,9 @@ from collections.abc import Callable, Sequence
 
 from tests.support.fakes.inode import (
     SECTOR_BYTES,
-    Covered,
     Inode,
     Keep,
+    PendingSync,
     RandomBits,
     keep_everything,
     keep_nothing,
@@ -73,64 +73,64 @@ class FaultyFile:
         self._open = True
         self.path = path
 
-    def _check(self) -> None:
+    def _check_open(self) -> None:
         if not self._open or self._generation != self._files.generation:
             raise OSError(errno.EBADF, "file used after it was closed or its process ended", self.path)
 
     def write_at(self, offset: int, buffers: Sequence[bytes | bytearray | memoryview]) -> None:
-        self._check()
+        self._check_open()
         files, inode = self._files, self._inode
         files.step("write")
         content = b"".join(buffers)
-        missing = offset + len(content) - inode.size_bytes - files.free_bytes
-        if missing > 0:
-            content = content[: max(0, len(content) - missing)]
+        excess = offset + len(content) - inode.size_bytes - files.free_bytes
+        if excess > 0:
+            content = content[: max(0, len(content) - excess)]
         if content:
             end = offset + len(content)
             if inode.links and end > inode.size_bytes:
                 files.used_bytes += end - inode.size_bytes
-            files.changes_data(inode, offset, end)
+            files.track_write(inode, offset, end)
             inode.write(offset, content)
-        if missing > 0:
+        if excess > 0:
             raise OSError(errno.ENOSPC, "No space left on device", self.path)
 
     def sync(self) -> None:
-        self._check()
+        self._check_open()
         self._files.step("sync")
         self._files.sync_count += 1
-        self._files.takes_time()
+        self._files.report_sync_delay()
         if self._files.take_sync_failure():
-            self._inode.sync_failed(self._files.chance)
+            self._inode.sync_failed(self._files.rng)
             raise OSError(errno.EIO, "Input/output error", self.path)
         self._files.sync_inode(self._inode)
 
     def truncate(self, size_bytes: int) -> None:
-        self._check()
+        self._check_open()
         self._files.step("truncate")
         self._resize(size_bytes)
 
     def allocate(self, size_bytes: int) -> None:
-        self._check()
+        self._check_open()
         self._files.step("allocate")
-        grows = size_bytes - self._inode.size_bytes
-        if grows > self._files.free_bytes:
+        growth = size_bytes - self._inode.size_bytes
+        if growth > self._files.free_bytes:
             raise OSError(errno.ENOSPC, "No space left on device", self.path)
-        if grows > 0:
+        if growth > 0:
             self._resize(size_bytes)
 
     def _resize(self, size_bytes: int) -> None:
         files, inode = self._files, self._inode
         if inode.links:
             files.used_bytes += size_bytes - inode.size_bytes
-        files.changes_data(inode, size_bytes, len(inode.data))
+        files.track_write(inode, size_bytes, len(inode.data))
         inode.resize(size_bytes)
 
     def size(self) -> int:
-        self._check()
+        self._check_open()
         return self._inode.size_bytes
 
     def read_at(self, offset: int, size_bytes: int) -> bytes:
-        self._check()
+        self._check_open()
         return self._inode.read(offset, size_bytes)
 
     def close(self) -> None:
@@ -153,7 +153,7 @@ class _Change:
         self.work_syncs = len(work.syncs) if work is not None else 0
 
     @property
-    def may_be_kept(self) -> bool:
+    def may_survive(self) -> bool:
         return self.work is None or self.work_syncs == 0
 
 
@@ -164,7 +164,7 @@ class DeferredWork:
 
     def __init__(self) -> None:
         # (inode, pending sync) for a file, or (path, last change number) for a directory.
-        self.syncs: list[tuple[Inode, Covered] | tuple[str, int]] = []
+        self.syncs: list[tuple[Inode, PendingSync] | tuple[str, int]] = []
         self.late_sectors: dict[Inode, dict[int, int]] = {}  # sector -> number of the thread's syncs before it
         self.writes_late = False
 
@@ -172,8 +172,8 @@ class DeferredWork:
 class FaultyFiles:
     """An in-memory `env.Files`. See the module docstring for the faults that it can inject."""
 
-    def __init__(self, chance: RandomBits | None = None, capacity_bytes: int | None = None) -> None:
-        self.chance = chance or random.Random(0)
+    def __init__(self, rng: RandomBits | None = None, capacity_bytes: int | None = None) -> None:
+        self.rng = rng or random.Random(0)
         self.capacity_bytes = capacity_bytes
         self.used_bytes = 0
         self.generation = 0  # incremented whenever the process dies
@@ -182,7 +182,7 @@ class FaultyFiles:
         self.stop_after: int | None = None
         self.on_renamed: Callable[[str], None] | None = None
         self.on_removed: Callable[[str], None] | None = None
-        self.sync_takes: Callable[[], float] | None = None
+        self.sync_duration_s: Callable[[], float] | None = None
         self.on_slow: Callable[[float], None] | None = None
         self._names: dict[str, Inode] = {}
         self._durable: dict[str, Inode] = {}
@@ -192,7 +192,7 @@ class FaultyFiles:
         self._sync_failures = 0
         self._locks: set[str] = set()
         self._work: DeferredWork | None = None  # the currently executing thread
-        self._unended: list[DeferredWork] = []  # oldest first
+        self._unfinished_work: list[DeferredWork] = []  # oldest first
 
     # --- faults -------------------------------------------------------------------------------------------------------
 
@@ -201,7 +201,7 @@ class FaultyFiles:
         self._sync_failures = times
 
     @property
-    def sync_failures_due(self) -> int:
+    def pending_sync_failures(self) -> int:
         return self._sync_failures
 
     def take_sync_failure(self) -> bool:
@@ -217,41 +217,41 @@ class FaultyFiles:
         `keep_everything`, and a random number otherwise.
         """
         late: dict[Inode, set[int]] = {}
-        for work in self._unended:
-            ended = self._share(keep, len(work.syncs))
-            self._sync_ended(work, ended)
+        for work in self._unfinished_work:
+            completed = self._surviving_count(keep, len(work.syncs))
+            self._complete_syncs(work, completed)
             for inode, sectors in work.late_sectors.items():
-                behind = {number for number, syncs in sectors.items() if syncs > ended}
-                late.setdefault(inode, set()).update(behind)
-        for change in self._changes[: self._share(keep, len(self._changes))]:
-            if change.may_be_kept:
+                unwritten = {number for number, syncs in sectors.items() if syncs > completed}
+                late.setdefault(inode, set()).update(unwritten)
+        for change in self._changes[: self._surviving_count(keep, len(self._changes))]:
+            if change.may_survive:
                 self._make_durable(change)
         self._changes.clear()
-        self._unended.clear()
+        self._unfinished_work.clear()
         self._names = dict(self._durable)
         for path, inode in sorted(self._names.items()):
-            keep_size = keep is keep_everything or (keep is not keep_nothing and self.chance.random() < 0.5)
-            inode.lose(path, keep, keep_size, late.get(inode, set()))
+            keep_size = keep is keep_everything or (keep is not keep_nothing and self.rng.random() < 0.5)
+            inode.crash(path, keep, keep_size, late.get(inode, set()))
             inode.links = 1
             self.make_dirs(_parent(path))  # the removal of its directory may have been undone
         self.used_bytes = sum(inode.size_bytes for inode in self._names.values())
         self.kill()
 
-    def _share(self, keep: Keep, count: int) -> int:
+    def _surviving_count(self, keep: Keep, count: int) -> int:
         if keep is keep_nothing:
             return 0
-        return count if keep is keep_everything else int(self.chance.random() * (count + 1))
+        return count if keep is keep_everything else int(self.rng.random() * (count + 1))
 
     def kill(self) -> None:
         """Simulate the death of the process while the machine stays up.
 
         A background thread's syncs are abandoned, unless it wrote something after one, in which case they all complete.
         """
-        for work in self._unended:
+        for work in self._unfinished_work:
             if work.writes_late:
-                self._sync_ended(work, len(work.syncs))
-            self._let_go(work)
-        self._unended.clear()
+                self._complete_syncs(work, len(work.syncs))
+            self._detach_work(work)
+        self._unfinished_work.clear()
         self._work = None
         self.generation += 1
         self.stop_after = None
@@ -268,9 +268,9 @@ class FaultyFiles:
     def free_bytes(self) -> int:
         return 2**62 if self.capacity_bytes is None else max(0, self.capacity_bytes - self.used_bytes)
 
-    def takes_time(self) -> None:
-        if self.sync_takes is not None and self.on_slow is not None:
-            self.on_slow(self.sync_takes())
+    def report_sync_delay(self) -> None:
+        if self.sync_duration_s is not None and self.on_slow is not None:
+            self.on_slow(self.sync_duration_s())
 
     # --- background threads -------------------------------------------------------------------------------------------
 
@@ -278,7 +278,7 @@ class FaultyFiles:
         """Start a background thread. Operations until `end_deferred` run immediately, but sync only on `commit`."""
         assert self._work is None, "only one thread can work at a time"
         self._work = DeferredWork()
-        self._unended.append(self._work)
+        self._unfinished_work.append(self._work)
         return self._work
 
     def end_deferred(self, work: DeferredWork) -> None:
@@ -288,19 +288,19 @@ class FaultyFiles:
 
     def commit(self, work: DeferredWork) -> None:
         """Complete the thread's syncs, unless its process has died in the meantime."""
-        if work in self._unended:
+        if work in self._unfinished_work:
             assert self._work is not work, "call end_deferred() before commit()"
-            self._unended.remove(work)
-            self._sync_ended(work, len(work.syncs))
-            self._let_go(work)
+            self._unfinished_work.remove(work)
+            self._complete_syncs(work, len(work.syncs))
+            self._detach_work(work)
 
     def sync_inode(self, inode: Inode) -> None:
         if self._work is None:
-            inode.synced()
+            inode.mark_synced()
         else:
-            self._work.syncs.append((inode, inode.cover()))
+            self._work.syncs.append((inode, inode.start_sync()))
 
-    def changes_data(self, inode: Inode, start: int, end: int) -> None:
+    def track_write(self, inode: Inode, start: int, end: int) -> None:
         """Record the sectors that the current thread modifies after a sync. Call this before each modification."""
         work = self._work
         if work is not None and work.syncs:
@@ -309,25 +309,25 @@ class FaultyFiles:
             for number in range(start // SECTOR_BYTES, -(-end // SECTOR_BYTES)):
                 sectors[number] = len(work.syncs)
 
-    def _sync_ended(self, work: DeferredWork, count: int) -> None:
+    def _complete_syncs(self, work: DeferredWork, count: int) -> None:
         """Complete the thread's first `count` syncs."""
         for sync in work.syncs[:count]:
             if isinstance(sync[0], str):
                 self._make_names_durable(sync[1], work)
             else:
-                sync[0].sync_ended(sync[1])
+                sync[0].complete_sync(sync[1])
         for change in self._changes:
             if change.work is work and change.work_syncs <= count:
                 change.work = None
 
-    def _let_go(self, work: DeferredWork) -> None:
+    def _detach_work(self, work: DeferredWork) -> None:
         """Stop tracking the thread, so that its changes are treated like any others."""
         for change in self._changes:
             if change.work is work:
                 change.work = None
         for sync in work.syncs:
-            if not isinstance(sync[0], str) and sync[1] in sync[0].covered:
-                sync[0].covered.remove(sync[1])
+            if not isinstance(sync[0], str) and sync[1] in sync[0].pending_syncs:
+                sync[0].pending_syncs.remove(sync[1])
 
     # --- reading and damaging the disk --------------------------------------------------------------------------------
 
@@ -345,15 +345,17 @@ class FaultyFiles:
         end = min(offset + size_bytes, inode.durable_bytes)
         if end <= offset:
             return b""
-        held = inode.data[offset:end].ljust(end - offset, b"\0")
-        for differs in (inode.forgotten, inode.old):
-            if differs:
+        content = inode.data[offset:end].ljust(end - offset, b"\0")
+        for disk_sectors in (inode.forgotten, inode.old):
+            if disk_sectors:
                 for number in range(offset // SECTOR_BYTES, -(-end // SECTOR_BYTES)):
-                    if number in differs:
-                        at = number * SECTOR_BYTES
-                        begin, until = max(at, offset), min(at + SECTOR_BYTES, end)
-                        held[begin - offset : until - offset] = differs[number][begin - at : until - at]
-        return bytes(held)
+                    if number in disk_sectors:
+                        sector_start = number * SECTOR_BYTES
+                        start, stop = max(sector_start, offset), min(sector_start + SECTOR_BYTES, end)
+                        content[start - offset : stop - offset] = disk_sectors[number][
+                            start - sector_start : stop - sector_start
+                        ]
+        return bytes(content)
 
     def flip(self, path: str, offset: int, bit: int) -> None:
         """Flip a bit of a durable file on disk, and in the page cache too unless the sector is dirty."""
@@ -361,49 +363,49 @@ class FaultyFiles:
         assert 0 <= offset < inode.durable_bytes, (
             f"offset {offset} is outside the {inode.durable_bytes} durable bytes of {path}"
         )
-        number, at = divmod(offset, SECTOR_BYTES)
-        for differs in (inode.old, inode.forgotten):
-            if number in differs:
-                content = bytearray(differs[number])
-                content[at] ^= 1 << bit
-                differs[number] = bytes(content)
+        number, index = divmod(offset, SECTOR_BYTES)
+        for disk_sectors in (inode.old, inode.forgotten):
+            if number in disk_sectors:
+                content = bytearray(disk_sectors[number])
+                content[index] ^= 1 << bit
+                disk_sectors[number] = bytes(content)
                 return
         inode.data.extend(bytes(max(0, offset + 1 - len(inode.data))))
         inode.data[offset] ^= 1 << bit
 
-    def flip_somewhere(self, chance: RandomBits | None = None, prefix: str = "") -> tuple[str, int, int] | None:
+    def flip_random_bit(self, rng: RandomBits | None = None, prefix: str = "") -> tuple[str, int, int] | None:
         """Flip a uniformly chosen durable bit in the files under `prefix`, excluding preallocated trailing zeroes.
 
         Return (path, offset, bit), or None if there is no durable content or the chosen sector is dirty.
         """
-        draw = (chance or self.chance).random
+        draw = (rng or self.rng).random
         inodes = [
             (path, inode, min(len(inode.data), inode.durable_bytes))
             for path, inode in sorted(self._durable.items())
             if path.startswith(prefix) and self._names.get(path) is inode
         ]
-        at = int(draw() * sum(size for _, _, size in inodes))
+        offset = int(draw() * sum(size for _, _, size in inodes))
         for path, inode, size in inodes:
-            if at < size:
-                if at // SECTOR_BYTES in inode.old or at // SECTOR_BYTES in inode.forgotten:
+            if offset < size:
+                if offset // SECTOR_BYTES in inode.old or offset // SECTOR_BYTES in inode.forgotten:
                     return None
                 bit = int(draw() * 8)
-                self.flip(path, at, bit)
-                return path, at, bit
-            at -= size
+                self.flip(path, offset, bit)
+                return path, offset, bit
+            offset -= size
         return None
 
     @classmethod
-    def of_image(cls, image: dict[str, bytes], chance: RandomBits | None = None) -> FaultyFiles:
+    def from_image(cls, image: dict[str, bytes], rng: RandomBits | None = None) -> FaultyFiles:
         """Create a file system in which exactly these files exist and are durable."""
-        files = cls(chance)
+        files = cls(rng)
         for path, content in image.items():
             files.make_dirs(_parent(path))
             inode = Inode()
             inode.data[:] = content
             inode.size_bytes = len(content)
             inode.links = 1
-            inode.synced()
+            inode.mark_synced()
             files.used_bytes += len(content)
             files._names[path] = files._durable[path] = inode
         return files
@@ -414,9 +416,9 @@ class FaultyFiles:
         if create:
             if path in self._names or path in self._directories:
                 raise FileExistsError(errno.EEXIST, "File exists", path)
-            self._need_directory(_parent(path))
+            self._require_directory(_parent(path))
             self.step("create")
-            self._change({path: Inode()})
+            self._update_names({path: Inode()})
         return FaultyFile(self, self._inode(path), path)
 
     def read(self, path: str) -> bytes:
@@ -435,7 +437,7 @@ class FaultyFiles:
         self.sync_dir(_parent(path))
 
     def rename(self, old: str, new: str) -> None:
-        self._need_directory(_parent(new))
+        self._require_directory(_parent(new))
         if old in self._directories:
             self.step("rename")
             moved = {path: inode for path, inode in self._names.items() if path.startswith(old + "/")}
@@ -445,18 +447,18 @@ class FaultyFiles:
             }
             names: dict[str, Inode | None] = dict.fromkeys(moved)
             names.update({new + path[len(old) :]: inode for path, inode in moved.items()})
-            self._change(names, {_parent(old), _parent(new)})
+            self._update_names(names, {_parent(old), _parent(new)})
             return
         inode = self._inode(old)
         self.step("rename")
-        self._change({old: None, new: inode})
+        self._update_names({old: None, new: inode})
         if self.on_renamed is not None:
             self.on_renamed(new)
 
     def remove(self, path: str) -> None:
         self._inode(path)
         self.step("remove")
-        self._change({path: None})
+        self._update_names({path: None})
         if self.on_removed is not None:
             self.on_removed(path)
 
@@ -464,10 +466,10 @@ class FaultyFiles:
         if path not in self._directories:
             return
         self.step("remove_tree")
-        inside = path + "/"
-        names: dict[str, Inode | None] = dict.fromkeys(name for name in self._names if name.startswith(inside))
-        self._change(names, {_parent(path)})
-        self._directories = {name for name in self._directories if name != path and not name.startswith(inside)}
+        prefix = path + "/"
+        names: dict[str, Inode | None] = dict.fromkeys(name for name in self._names if name.startswith(prefix))
+        self._update_names(names, {_parent(path)})
+        self._directories = {name for name in self._directories if name != path and not name.startswith(prefix)}
 
     def make_dirs(self, path: str) -> None:
         if path in self._names:
@@ -477,8 +479,8 @@ class FaultyFiles:
             path = _parent(path)
 
     def list_dir(self, path: str) -> list[str]:
-        inside = "" if path in ("", ".") else path.rstrip("/") + "/"
-        names = [name[len(inside) :] for name in (*self._names, *self._directories) if name.startswith(inside)]
+        prefix = "" if path in ("", ".") else path.rstrip("/") + "/"
+        names = [name[len(prefix) :] for name in (*self._names, *self._directories) if name.startswith(prefix)]
         return sorted({name.split("/")[0] for name in names} - {"", "."})
 
     def space(self, path: str) -> tuple[int, int]:
@@ -497,9 +499,9 @@ class FaultyFiles:
         return self.read(path)
 
     def sync_dir(self, path: str) -> None:
-        self._need_directory(path)
+        self._require_directory(path)
         self.step("sync_dir")
-        self.takes_time()
+        self.report_sync_delay()
         # The journal commits in order, so everything up to this directory's last change becomes durable.
         last = next((change.number for change in reversed(self._changes) if path in change.directories), 0)
         if self._work is not None:
@@ -530,16 +532,16 @@ class FaultyFiles:
             raise FileNotFoundError(errno.ENOENT, "No such file or directory", path)
         return self._names[path]
 
-    def _need_directory(self, path: str) -> None:
+    def _require_directory(self, path: str) -> None:
         if path not in self._directories:
             raise FileNotFoundError(errno.ENOENT, "No such file or directory", path)
 
-    def _change(self, names: dict[str, Inode | None], directories: set[str] | None = None) -> None:
+    def _update_names(self, names: dict[str, Inode | None], directories: set[str] | None = None) -> None:
         for path, inode in names.items():
-            before = self._names.pop(path, None)
-            if before is not None:
-                before.links -= 1
-                self.used_bytes -= 0 if before.links else before.size_bytes
+            previous = self._names.pop(path, None)
+            if previous is not None:
+                previous.links -= 1
+                self.used_bytes -= 0 if previous.links else previous.size_bytes
             if inode is not None:
                 self._names[path] = inode
                 inode.links += 1
@@ -556,16 +558,16 @@ class FaultyFiles:
         """Persist the changes up to number `until`, except those that follow another thread's unfinished sync."""
         if until == 0:
             return
-        left = []
-        for at, change in enumerate(self._changes):
+        remaining = []
+        for index, change in enumerate(self._changes):
             if change.number > until:
-                left += self._changes[at:]
+                remaining += self._changes[index:]
                 break
-            if change.work is work or change.may_be_kept:
+            if change.work is work or change.may_survive:
                 self._make_durable(change)
             else:
-                left.append(change)
-        self._changes = left
+                remaining.append(change)
+        self._changes = remaining
 
     def _make_durable(self, change: _Change) -> None:
         for path, inode in change.names.items():

@@ -32,7 +32,7 @@ _SCRIPT_SECONDS_MAX = 3600.0
 Command = tuple[bytes, ...]
 
 
-class OwnSandbox:
+class InProcessSandbox:
     """A `Sandbox` that starts immediately and is never killed."""
 
     is_open = True
@@ -45,26 +45,26 @@ class OwnSandbox:
     async def start(self) -> None: ...
 
     async def run(self, task: Task, answer: QueryHandler, limit_s: float) -> Outcome:
-        stack = greenlet(execute_task)
+        runner = greenlet(execute_task)
         try:
-            report: Outcome | Query = stack.switch(task, self._scripts, self._hints, self._mirror, getcurrent().switch)
+            report: Outcome | Query = runner.switch(task, self._scripts, self._hints, self._mirror, getcurrent().switch)
             while isinstance(report, Query):
-                report = stack.switch(await answer(report))
+                report = runner.switch(await answer(report))
             return report
         finally:
-            if not stack.dead:
-                stack.throw()
+            if not runner.dead:
+                runner.throw()
 
     def close(self) -> None: ...
 
 
-class OwnGateway(Gateway):
-    def __init__(self, client: Client, chance: Random, sandbox: Callable[[], OwnSandbox] = OwnSandbox) -> None:
+class InProcessGateway(Gateway):
+    def __init__(self, client: Client, rng: Random, sandbox: Callable[[], InProcessSandbox] = InProcessSandbox) -> None:
         """Wrap `client`, which the caller remains responsible for closing."""
         super().__init__(lambda _: client, None, sandboxes=Sandboxes(sandbox, 1))
         loop = cache(asyncio.get_running_loop)
         self.backend.time.now = lambda: loop().time()  # a simulation must not depend on the real clock
-        self.backend.rng.seed(chance.getrandbits(64))
+        self.backend.rng.seed(rng.getrandbits(64))
 
     @contextmanager
     def connected(self) -> Generator[RedisClient, None, None]:
@@ -79,7 +79,7 @@ class OwnGateway(Gateway):
 class RedisClient(asyncio.Transport):
     """A client that doubles as the gateway's transport. `run` reconnects if the gateway closed the connection."""
 
-    def __init__(self, gateway: OwnGateway) -> None:
+    def __init__(self, gateway: InProcessGateway) -> None:
         super().__init__({"peername": ("127.0.0.1", 1), "sockname": ("127.0.0.1", 6379)})
         self._reader = hiredis.Reader()
         self._waiting: deque[asyncio.Future[Any]] = deque()
@@ -110,9 +110,9 @@ class RedisClient(asyncio.Transport):
     def write(self, data: bytes | bytearray | memoryview[int]) -> None:
         self._reader.feed(bytes(data))
         while (reply := self._reader.gets()) is not False:
-            waiting = self._waiting.popleft()
-            if not waiting.done():  # the caller may have been cancelled
-                waiting.set_result(reply)
+            waiter = self._waiting.popleft()
+            if not waiter.done():  # the caller may have been cancelled
+                waiter.set_result(reply)
 
     def close(self) -> None:
         self._connection.connection_lost(None)

@@ -7,8 +7,8 @@ from typing import Protocol
 
 SECTOR_BYTES = 512
 # Store at most this many of a write's trailing zeroes, because each log segment is padded with 1 MiB of them.
-HELD_ZEROES_BYTES = 16 * 1024
-_MANY_ZEROES = bytes(2 * HELD_ZEROES_BYTES)
+STORED_ZEROES_MAX = 16 * 1024
+_MANY_ZEROES = bytes(2 * STORED_ZEROES_MAX)
 
 
 class RandomBits(Protocol):
@@ -27,16 +27,16 @@ def keep_everything(path: str, offset: int, old: bytes, new: bytes) -> bytes:
     return new
 
 
-def keep_random(chance: RandomBits) -> Keep:
+def keep_random(rng: RandomBits) -> Keep:
     """Return a policy that randomly keeps, loses or occasionally tears each sector."""
 
     def keep(path: str, offset: int, old: bytes, new: bytes) -> bytes:
-        draw = chance.random()
+        draw = rng.random()
         if draw < 0.45:
             return new
         if draw < 0.9:
             return old
-        cut = int(chance.random() * len(new))
+        cut = int(rng.random() * len(new))
         return new[:cut] + old[cut:]
 
     return keep
@@ -44,18 +44,18 @@ def keep_random(chance: RandomBits) -> Keep:
 
 def keep_prefix(size_bytes: int) -> Keep:
     """Keep the first `size_bytes` of the unsynced sectors, in the order of path and offset."""
-    left = size_bytes
+    remaining = size_bytes
 
     def keep(path: str, offset: int, old: bytes, new: bytes) -> bytes:
-        nonlocal left
-        cut = min(left, len(new))
-        left -= cut
+        nonlocal remaining
+        cut = min(remaining, len(new))
+        remaining -= cut
         return new[:cut] + old[cut:]
 
     return keep
 
 
-class Covered:
+class PendingSync:
     """The file size and dirty sectors that a background sync will make durable."""
 
     __slots__ = ("sectors", "size_bytes")
@@ -68,7 +68,7 @@ class Covered:
 class Inode:
     """A file's content in the page cache, plus the sectors in which the disk differs from it."""
 
-    __slots__ = ("pending_syncs", "data", "durable_bytes", "forgotten", "links", "old", "size_bytes")
+    __slots__ = ("data", "durable_bytes", "forgotten", "links", "old", "pending_syncs", "size_bytes")
 
     def __init__(self) -> None:
         self.data = bytearray()  # without the zeroes at the end of a sparse file
@@ -77,20 +77,20 @@ class Inode:
         self.durable_bytes = 0  # size on the disk
         self.old: dict[int, bytes] = {}  # sector number -> content on the disk, if it differs
         self.forgotten: dict[int, bytes] = {}  # the same, for sectors that a failed sync wrongly marked as written
-        self.covered: list[Covered] = []  # unfinished background syncs, oldest first
+        self.pending_syncs: list[PendingSync] = []  # unfinished background syncs, oldest first
 
     def read(self, offset: int, size_bytes: int) -> bytes:
         end = min(offset + size_bytes, self.size_bytes)
         if end <= offset:
             return b""
-        held = bytes(self.data[offset:end])
-        return held if len(held) == end - offset else held.ljust(end - offset, b"\0")
+        content = bytes(self.data[offset:end])
+        return content if len(content) == end - offset else content.ljust(end - offset, b"\0")
 
     def sector(self, number: int) -> bytes:
-        at = number * SECTOR_BYTES
-        return bytes(self.data[at : at + SECTOR_BYTES]).ljust(SECTOR_BYTES, b"\0")
+        offset = number * SECTOR_BYTES
+        return bytes(self.data[offset : offset + SECTOR_BYTES]).ljust(SECTOR_BYTES, b"\0")
 
-    def remember(self, start: int, end: int) -> None:
+    def mark_dirty(self, start: int, end: int) -> None:
         """Save the on-disk content of the sectors from byte `start` to `end` before they are modified."""
         for sector in range(start // SECTOR_BYTES, -(-end // SECTOR_BYTES)):
             if sector in self.old:
@@ -104,75 +104,77 @@ class Inode:
         end = offset + len(content)
         if end > self.size_bytes:
             self.size_bytes = end
-        held = len(self.data)
-        if end > held and content.endswith(_MANY_ZEROES) and not self.forgotten:
+        stored = len(self.data)
+        if end > stored and content.endswith(_MANY_ZEROES) and not self.forgotten:
             # Zeroes beyond the stored data are implicit. Keep a few for code that reads `data` directly.
-            needed = max(held, offset + len(content.rstrip(b"\0")))
-            content = content[: max(0, needed + HELD_ZEROES_BYTES - offset)]
+            needed = max(stored, offset + len(content.rstrip(b"\0")))
+            content = content[: max(0, needed + STORED_ZEROES_MAX - offset)]
             end = offset + len(content)
         if not content or (self.data[offset:end] == content and not self.forgotten):
             return  # the content is unchanged
-        self.remember(offset, end)
-        if held < offset:
-            self.data.extend(bytes(offset - held))
+        self.mark_dirty(offset, end)
+        if stored < offset:
+            self.data.extend(bytes(offset - stored))
         self.data[offset:end] = content
 
     def resize(self, size_bytes: int) -> None:
         if size_bytes < len(self.data):
-            self.remember(size_bytes, len(self.data))
+            self.mark_dirty(size_bytes, len(self.data))
             del self.data[size_bytes:]
         self.size_bytes = size_bytes
 
-    def synced(self) -> None:
+    def mark_synced(self) -> None:
         self.old.clear()
-        self.covered.clear()  # this sync supersedes the unfinished ones
+        self.pending_syncs.clear()  # this sync supersedes the unfinished ones
         self.durable_bytes = self.size_bytes
 
-    def sync_failed(self, chance: RandomBits) -> None:
+    def sync_failed(self, rng: RandomBits) -> None:
         for sector, content in self.old.items():
-            if chance.random() < 0.5:
+            if rng.random() < 0.5:
                 self.forgotten[sector] = content
             else:
-                for covered in self.covered:
-                    covered.sectors.pop(sector, None)
+                for sync in self.pending_syncs:
+                    sync.sectors.pop(sector, None)
         self.old.clear()
 
-    def cover(self) -> Covered:
+    def start_sync(self) -> PendingSync:
         """Start a background sync."""
         numbers = dict.fromkeys(self.old)
-        for earlier in self.covered:  # these may finish later, so include their sectors
+        for earlier in self.pending_syncs:  # these may finish later, so include their sectors
             numbers.update(dict.fromkeys(earlier.sectors))
-        covered = Covered(self.size_bytes, {number: self.sector(number) for number in numbers})
-        self.covered.append(covered)
-        return covered
+        sync = PendingSync(self.size_bytes, {number: self.sector(number) for number in numbers})
+        self.pending_syncs.append(sync)
+        return sync
 
-    def sync_ended(self, covered: Covered) -> None:
+    def complete_sync(self, sync: PendingSync) -> None:
         """Make the data captured by `start_sync` durable. Later writes remain dirty."""
-        if covered not in self.covered:
+        if sync not in self.pending_syncs:
             return  # superseded by a later sync
-        del self.covered[: self.covered.index(covered) + 1]
-        self.durable_bytes = covered.size_bytes
-        for number, content in covered.sectors.items():
-            differs = self.forgotten if number in self.forgotten else self.old
+        del self.pending_syncs[: self.pending_syncs.index(sync) + 1]
+        self.durable_bytes = sync.size_bytes
+        for number, content in sync.sectors.items():
+            disk_sectors = self.forgotten if number in self.forgotten else self.old
             if content != self.sector(number):
-                differs[number] = content
+                disk_sectors[number] = content
             else:
-                differs.pop(number, None)
+                disk_sectors.pop(number, None)
 
-    def lose(self, path: str, keep: Keep, keep_size: bool, late: set[int]) -> None:
+    def crash(self, path: str, keep: Keep, keep_size: bool, late: set[int]) -> None:
         """Set the content to what the disk holds after a power loss. Sectors in `late` are always lost."""
-        self.covered.clear()
+        self.pending_syncs.clear()
         if not keep_size:
             self.size_bytes = self.durable_bytes
         size = self.size_bytes
         for number, old in sorted((self.old | self.forgotten).items()):
-            at = number * SECTOR_BYTES
-            left = keep(path, at, old, self.sector(number)) if number in self.old and number not in late else old
-            end = min(at + SECTOR_BYTES, size)
-            if end > at:
-                if len(self.data) < at:
-                    self.data.extend(bytes(at - len(self.data)))
-                self.data[at:end] = left[: end - at]
+            offset = number * SECTOR_BYTES
+            surviving = (
+                keep(path, offset, old, self.sector(number)) if number in self.old and number not in late else old
+            )
+            end = min(offset + SECTOR_BYTES, size)
+            if end > offset:
+                if len(self.data) < offset:
+                    self.data.extend(bytes(offset - len(self.data)))
+                self.data[offset:end] = surviving[: end - offset]
         del self.data[size:]
         self.old.clear()
         self.forgotten.clear()

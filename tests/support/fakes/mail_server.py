@@ -13,7 +13,7 @@ from typing import Any
 
 from aiosmtpd.smtp import SMTP, AuthResult, Envelope, LoginPassword, Session
 
-TAKEN = "250 OK"
+SMTP_OK = "250 OK"
 PASSWORD = "se/cr?et#%@é"
 
 
@@ -27,13 +27,13 @@ class EmailServer:
 
     def __init__(self) -> None:
         self.mails: list[tuple[list[str], EmailMessage]] = []
-        self.answer: Callable[[], str] = lambda: TAKEN
+        self.answer: Callable[[], str] = lambda: SMTP_OK
         self.url = ""
         self.logins: list[tuple[str, bool]] = []
         self.connections: list[SMTP] = []
         self.accepted = 0
         self.is_down = False
-        self.turned_away = 0
+        self.aborted_deliveries = 0
 
     @classmethod
     @asynccontextmanager
@@ -42,8 +42,8 @@ class EmailServer:
         self = cls()
         connections = self.connections
 
-        def connection() -> SMTP:
-            connections[:] = [one for one in connections if one.transport is not None or one.session is None]
+        def create_protocol() -> SMTP:
+            connections[:] = [smtp for smtp in connections if smtp.transport is not None or smtp.session is None]
             options: dict[str, Any] = {"authenticator": self._log_in, "auth_require_tls": False}
             options["tls_context"] = tls if starts_tls else None
             connections.append(SMTP(self, hostname="mail.example", enable_SMTPUTF8=True, **options))
@@ -51,7 +51,7 @@ class EmailServer:
             return connections[-1]
 
         loop = asyncio.get_running_loop()
-        async with await loop.create_server(connection, "127.0.0.1", 0, ssl=None if starts_tls else tls) as server:
+        async with await loop.create_server(create_protocol, "127.0.0.1", 0, ssl=None if starts_tls else tls) as server:
             self.url = f"smtp://127.0.0.1:{server.sockets[0].getsockname()[1]}?from=Lamps <shop@lamps.example>"
             try:
                 yield self
@@ -59,26 +59,26 @@ class EmailServer:
                 self.hang_up()
 
     def hang_up(self) -> None:
-        for one in self.connections:
-            if one.transport is not None:
-                one.transport.abort()
+        for connection in self.connections:
+            if connection.transport is not None:
+                connection.transport.abort()
 
-    def _log_in(self, server: SMTP, _: Session, __: Envelope, ___: str, given: LoginPassword) -> AuthResult:
+    def _log_in(self, server: SMTP, _: Session, __: Envelope, ___: str, credentials: LoginPassword) -> AuthResult:
         assert server.transport is not None
-        self.logins.append((given.password.decode(), server.transport.get_extra_info("ssl_object") is not None))
-        return AuthResult(success=given.password.decode() == PASSWORD, handled=False)
+        self.logins.append((credentials.password.decode(), server.transport.get_extra_info("ssl_object") is not None))
+        return AuthResult(success=credentials.password.decode() == PASSWORD, handled=False)
 
     async def handle_RCPT(self, _: SMTP, __: Session, envelope: Envelope, address: str, ___: list[str]) -> str:
         if self.is_down:
-            self.turned_away += 1
+            self.aborted_deliveries += 1
             self.hang_up()
             return "421 down"
         response = self.answer()
-        if response == TAKEN:
+        if response == SMTP_OK:
             envelope.rcpt_tos.append(address)
         return response
 
     async def handle_DATA(self, _: SMTP, __: Session, envelope: Envelope) -> str:
         message = email.message_from_bytes(envelope.original_content or b"", policy=email.policy.default)
         self.mails.append((envelope.rcpt_tos, message))
-        return TAKEN
+        return SMTP_OK

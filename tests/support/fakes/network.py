@@ -33,12 +33,12 @@ from tests.support.fakes.virtual_time import VirtualTime
 __all__ = ["FakeNetwork", "VirtualTime", "run"]
 
 T = TypeVar("T")
-Failed = Callable[[OSError], None]
+ErrorCallback = Callable[[OSError], None]
 Factory = Callable[[], asyncio.Protocol]
 Enter = Callable[..., None]
 
 
-class _Chance(Protocol):
+class _Rng(Protocol):
     def random(self) -> float: ...
 
 
@@ -56,19 +56,19 @@ def _always_ready(host: str) -> float:
     return 0.0
 
 
-def _just_call(host: str, callback: Callable[..., object], *args: Any) -> None:
+def _call_directly(host: str, callback: Callable[..., object], *args: Any) -> None:
     callback(*args)
 
 
-def _as_it_is(here: str, there: str, data: bytes) -> bytes:
+def _no_corruption(source: str, target: str, data: bytes) -> bytes:
     return data
 
 
-def _reset() -> ConnectionResetError:
+def _reset_error() -> ConnectionResetError:
     return ConnectionResetError(errno.ECONNRESET, "connection reset")
 
 
-class _Mark:
+class _Control:
     """A control message, delivered in order with the stream's data."""
 
     __slots__ = ("name",)
@@ -77,8 +77,8 @@ class _Mark:
         self.name = name
 
 
-_END: Final = _Mark("end")  # the sender closed the stream
-_RESET: Final = _Mark("reset")  # the sending process died; retransmitted until it arrives
+_END: Final = _Control("end")  # the sender closed the stream
+_RESET: Final = _Control("reset")  # the sending process died; retransmitted until it arrives
 
 
 class _Link:
@@ -98,22 +98,22 @@ class _Link:
             departs_s = max(departs_s, self.free_at_s) + size_bytes / self.bytes_per_s
             self.free_at_s = departs_s
         if self.jitter_s:
-            departs_s += self.jitter_s * network.chance.random()
+            departs_s += self.jitter_s * network.rng.random()
         return departs_s + (network.latency_s if self.latency_s is None else self.latency_s)
 
 
 class _Stream(asyncio.Transport):
     """One end of a stream. Outgoing data stays in `_outbox` until the peer receives it."""
 
-    def __init__(self, network: FakeNetwork, host: str, there: str) -> None:
+    def __init__(self, network: FakeNetwork, host: str, target: str) -> None:
         super().__init__()
         self.network = network
         self.host = host
         self.protocol: Any = None  # None until its process has accepted the stream
         self.other: _Stream
         self.is_lost = False
-        self._link = network.link(host, there)
-        self._outbox: deque[tuple[float, float, bytes | _Mark]] = deque()  # (arrival, departure, payload)
+        self._link = network.link(host, target)
+        self._outbox: deque[tuple[float, float, bytes | _Control]] = deque()  # (arrival, departure, payload)
         self._outbox_bytes = 0
         self._last_arrival_s = 0.0
         self._inbox: deque[bytes] = deque()  # data received while reading was paused
@@ -121,8 +121,8 @@ class _Stream(asyncio.Transport):
         self._is_closing = self._is_reading_paused = self._is_writing_paused = False
         self._is_scheduled = False  # a delivery is due
         self._is_waiting = False  # waiting for the link to heal or the peer to boot
-        self._is_mute = False  # no kernel is left to retransmit
-        self._has_ended = False  # delivered once the inbox is drained
+        self._is_powered_off = False  # no kernel is left to retransmit
+        self._is_eof_pending = False  # delivered once the inbox is drained
         self._high, self._low = 64 * 1024, 16 * 1024
 
     # --- asyncio.Transport --------------------------------------------------------------------------------------------
@@ -158,7 +158,7 @@ class _Stream(asyncio.Transport):
 
     def abort(self) -> None:
         if not self.is_lost:
-            self._drop_sent()
+            self._clear_outbox()
             self.network.reset(self)
             self.lose_soon(None)
 
@@ -177,24 +177,24 @@ class _Stream(asyncio.Transport):
 
     def resume_reading(self) -> None:
         self._is_reading_paused = False
-        self.network.time.call_soon(self._read_again)
+        self.network.time.call_soon(self._resume_delivery)
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
-    def _send(self, what: bytes | _Mark, size_bytes: int) -> None:
+    def _send(self, payload: bytes | _Control, size_bytes: int) -> None:
         network = self.network
         departs_s = network.time.now_s
         if (ready_s := network.ready_at(self.host)) > departs_s:
             departs_s = ready_s
-        self._put_on_the_wire(what, size_bytes, departs_s)
+        self._transmit(payload, size_bytes, departs_s)
 
-    def _put_on_the_wire(self, what: bytes | _Mark, size_bytes: int, departs_s: float) -> None:
+    def _transmit(self, payload: bytes | _Control, size_bytes: int, departs_s: float) -> None:
         arrives_s = self._link.arrival_s(departs_s, size_bytes, self.network)
         if arrives_s < self._last_arrival_s:
             arrives_s = self._last_arrival_s
         else:
             self._last_arrival_s = arrives_s
-        self._outbox.append((arrives_s, departs_s, what))
+        self._outbox.append((arrives_s, departs_s, payload))
         if not self._is_scheduled and not self._is_waiting:
             self._is_scheduled = True
             self.network.time.call_at(arrives_s, self._deliver)
@@ -204,7 +204,7 @@ class _Stream(asyncio.Transport):
             self._is_scheduled = True
             self.network.time.call_at(at_s, self._deliver)
 
-    def send_again(self) -> None:
+    def retransmit(self) -> None:
         """Resend data that was held up by a partition or a powered-off peer."""
         self._is_waiting = False
         self.deliver_at(self.network.time.now_s + self.network.latency_of(self._link))
@@ -212,58 +212,58 @@ class _Stream(asyncio.Transport):
     def _deliver(self) -> None:
         """Deliver everything whose arrival time has passed."""
         self._is_scheduled = False
-        sent, target, network = self._outbox, self.other, self.network
-        here, there, now_s = self.host, target.host, network.time.now_s
+        outbox, peer, network = self._outbox, self.other, self.network
+        source, target, now_s = self.host, peer.host, network.time.now_s
         ready_at, enter = network.ready_at, network.enter
-        if not sent:
+        if not outbox:
             return
-        if there in network.down or network.is_cut(here, there):
-            self._cannot_be_delivered()
+        if target in network.down or network.is_cut(source, target):
+            self._on_unreachable()
             return
-        while sent and sent[0][0] <= now_s:
-            if target.is_lost:
-                if there in network.down:  # the peer has just lost power
-                    self._cannot_be_delivered()
+        while outbox and outbox[0][0] <= now_s:
+            if peer.is_lost:
+                if target in network.down:  # the peer has just lost power
+                    self._on_unreachable()
                     return
-                self._is_unknown()
+                self._on_unknown_stream()
                 break
-            if target.protocol is None:
+            if peer.protocol is None:
                 return  # `accepted` resumes delivery
-            if (ready_s := ready_at(there)) > now_s:
+            if (ready_s := ready_at(target)) > now_s:
                 self.deliver_at(ready_s)
                 return
-            what = sent[0][2]
-            if type(what) is not bytes:
-                sent.popleft()
-                if what is _END:
-                    target._has_ended = True
-                    target._read()
+            payload = outbox[0][2]
+            if type(payload) is not bytes:
+                outbox.popleft()
+                if payload is _END:
+                    peer._is_eof_pending = True
+                    peer._read()
                 else:
-                    target.lose(_reset())
-            elif target._is_reading_paused or target._inbox:
+                    peer.lose(_reset_error())
+            elif peer._is_reading_paused or peer._inbox:
                 # Apply backpressure: the peer's receive window fills up first, then our outbox.
-                if target._inbox_bytes >= network.window_bytes:
-                    if self._is_mute:
-                        self._drop_sent()
+                if peer._inbox_bytes >= network.window_bytes:
+                    if self._is_powered_off:
+                        self._clear_outbox()
                     break  # the peer's `_resume_delivery` continues from here
-                sent.popleft()
-                self._outbox_bytes -= len(what)
-                target._inbox.append(what)
-                target._inbox_bytes += len(what)
+                outbox.popleft()
+                self._outbox_bytes -= len(payload)
+                peer._inbox.append(payload)
+                peer._inbox_bytes += len(payload)
             else:
-                sent.popleft()
-                self._outbox_bytes -= len(what)
-                if not target._is_closing:
-                    if network.corrupt is not _as_it_is:
-                        what = network.corrupt(here, there, what)
-                    enter(there, target.protocol.data_received, what)
+                outbox.popleft()
+                self._outbox_bytes -= len(payload)
+                if not peer._is_closing:
+                    if network.corrupt is not _no_corruption:
+                        payload = network.corrupt(source, target, payload)
+                    enter(target, peer.protocol.data_received, payload)
         else:
-            if sent:
-                self.deliver_at(sent[0][0])
+            if outbox:
+                self.deliver_at(outbox[0][0])
         if self._is_closing or self._is_writing_paused:
-            self._has_room()
+            self._on_outbox_drained()
 
-    def _has_room(self) -> None:
+    def _on_outbox_drained(self) -> None:
         """Resume writing or finish closing if the peer has consumed enough data."""
         if self.is_lost:
             if not self._outbox:
@@ -280,32 +280,32 @@ class _Stream(asyncio.Transport):
             if self._is_closing:
                 self.lose_soon(None)
 
-    def _cannot_be_delivered(self) -> None:
+    def _on_unreachable(self) -> None:
         """Queue the data for retransmission, or drop it if this host has lost power."""
-        if self._is_mute:
-            self._drop_arrived()
+        if self._is_powered_off:
+            self._drop_overdue()
             self.deliver_at(self._outbox[0][0] if self._outbox else 0.0)
         elif not self._is_waiting:
             self._is_waiting = True
             self.network.waiting.append(self)
 
-    def _is_unknown(self) -> None:
+    def _on_unknown_stream(self) -> None:
         """Drop data for a stream that the peer has forgotten. The peer replies with a reset, except to a reset."""
-        expects_a_response = any(what is not _RESET for _, _, what in self._outbox)
-        self._drop_sent()
-        if expects_a_response and not self.is_lost:
+        needs_reset = any(payload is not _RESET for _, _, payload in self._outbox)
+        self._clear_outbox()
+        if needs_reset and not self.is_lost:
             self.network.reset(self.other)
 
-    def _drop_sent(self) -> None:
+    def _clear_outbox(self) -> None:
         self._outbox.clear()
         self._outbox_bytes = 0
 
-    def _drop_arrived(self) -> None:
+    def _drop_overdue(self) -> None:
         """Drop the data that should have arrived by now, because a powered-off host cannot retransmit it."""
-        now_s, sent = self.network.time.now_s, self._outbox
-        while sent and sent[0][0] <= now_s:
-            sent.popleft()
-        if not sent:
+        now_s, outbox = self.network.time.now_s, self._outbox
+        while outbox and outbox[0][0] <= now_s:
+            outbox.popleft()
+        if not outbox:
             self.network.lingering.pop(self, None)
 
     # --- receiving ----------------------------------------------------------------------------------------------------
@@ -316,25 +316,25 @@ class _Stream(asyncio.Transport):
 
     def _read(self) -> None:
         """Pass buffered data to the protocol, followed by any pending EOF."""
-        network, here, there = self.network, self.host, self.other.host
+        network, local, remote = self.network, self.host, self.other.host
         while self._inbox and not self._is_reading_paused and not self.is_lost:
-            if (ready_s := network.ready_at(here)) > network.time.now_s:
-                network.time.call_at(ready_s, self._read_again)
+            if (ready_s := network.ready_at(local)) > network.time.now_s:
+                network.time.call_at(ready_s, self._resume_delivery)
                 return
             data = self._inbox.popleft()
             self._inbox_bytes -= len(data)
             if not self._is_closing:
-                network.enter(here, self.protocol.data_received, network.corrupt(there, here, data))
-        if self._has_ended and not self._inbox and not self.is_lost:
-            self._has_ended = False
-            network.call(here, self._end)
+                network.enter(local, self.protocol.data_received, network.corrupt(remote, local, data))
+        if self._is_eof_pending and not self._inbox and not self.is_lost:
+            self._is_eof_pending = False
+            network.call(local, self._end)
 
     def _end(self) -> None:
         """Report EOF and, like asyncio, close the stream unless the protocol asks to keep it open."""
         if not self._is_closing and not self.is_lost and not self.protocol.eof_received():
             self.close()
 
-    def _read_again(self) -> None:
+    def _resume_delivery(self) -> None:
         self._read()
         if not self._is_reading_paused:
             self.other.deliver_at(0.0)
@@ -348,9 +348,9 @@ class _Stream(asyncio.Transport):
         if (ready_s := network.ready_at(self.host)) > network.time.now_s:
             network.time.call_at(ready_s, self.lose, error)
             return
-        self._forget()
+        self._unregister()
         if error is not None:
-            self._drop_sent()
+            self._clear_outbox()
         if self._outbox:
             network.lingering[self] = None
         if self.protocol is not None:
@@ -362,32 +362,32 @@ class _Stream(asyncio.Transport):
 
     def vanish(self, silently: bool) -> None:
         """Tear down this end without notifying its protocol. With `silently`, the peer gets no reset either."""
-        now_s, sent = self.network.time.now_s, self._outbox
-        knew_it = not self.is_lost
-        self._forget()
+        now_s, outbox = self.network.time.now_s, self._outbox
+        needs_reset = not self.is_lost
+        self._unregister()
         self.protocol = None
         self._inbox.clear()
         self._inbox_bytes = 0
-        while sent and sent[-1][1] > now_s:  # this was never sent
-            knew_it = True
-            what = sent.pop()[2]
-            self._outbox_bytes -= len(what) if type(what) is bytes else 0
-        self._last_arrival_s = sent[-1][0] if sent else 0.0
+        while outbox and outbox[-1][1] > now_s:  # this was never sent
+            needs_reset = True
+            payload = outbox.pop()[2]
+            self._outbox_bytes -= len(payload) if type(payload) is bytes else 0
+        self._last_arrival_s = outbox[-1][0] if outbox else 0.0
         if silently:
-            self._is_mute = True
+            self._is_powered_off = True
             # Data that would need retransmission is lost.
             if self.other.host in self.network.down or self.network.is_cut(self.host, self.other.host):
-                self._cannot_be_delivered()
+                self._on_unreachable()
             elif self.other._inbox_bytes >= self.network.window_bytes:
-                self._drop_sent()
-        elif knew_it:
-            self._put_on_the_wire(_RESET, 0, now_s)
-        if sent:
+                self._clear_outbox()
+        elif needs_reset:
+            self._transmit(_RESET, 0, now_s)
+        if outbox:
             self.network.lingering[self] = None
         else:
             self.network.lingering.pop(self, None)
 
-    def _forget(self) -> None:
+    def _unregister(self) -> None:
         self.is_lost = self._is_closing = True
         self.network.streams.pop(self, None)
 
@@ -414,79 +414,81 @@ class _HostNetwork:
         if address in self._network.listeners:
             raise OSError(errno.EADDRINUSE, "address already in use")
         self._network.listeners[address] = (self._host, factory)
-        self._network.hosts_of[address] = self._host
+        self._network.host_by_address[address] = self._host
         return _Listener(self._network, address)
 
-    def connect(self, address: str, factory: Factory, failed: Failed, timeout_s: float) -> None:
-        attempt = _Attempt(self._network, self._host, address, factory, failed, timeout_s)
-        self._network.time.call_at(attempt.arrives_s, attempt.arrived)
+    def connect(self, address: str, factory: Factory, failed: ErrorCallback, timeout_s: float) -> None:
+        attempt = _ConnectAttempt(self._network, self._host, address, factory, failed, timeout_s)
+        self._network.time.call_at(attempt.arrives_s, attempt.on_arrival)
 
 
-class _Attempt:
+class _ConnectAttempt:
     __slots__ = (
         "address",
         "arrives_s",
         "deadline_s",
         "factory",
         "failed",
-        "source",
         "generation",
         "link_back",
         "network",
+        "source",
         "target",
     )
 
     def __init__(
-        self, network: FakeNetwork, here: str, address: str, factory: Factory, failed: Failed, timeout_s: float
+        self, network: FakeNetwork, source: str, address: str, factory: Factory, failed: ErrorCallback, timeout_s: float
     ) -> None:
         self.network = network
-        self.here, self.there = here, network.hosts_of.get(address, address.rpartition(":")[0])
-        self.life = network.lives.get(here, 0)
+        self.source, self.target = source, network.host_by_address.get(address, address.rpartition(":")[0])
+        self.generation = network.generations.get(source, 0)
         self.address = address
         self.factory = factory
         self.failed = failed
-        departs_s = max(network.time.now_s, network.ready_at(here))
-        self.link_back = network.link(self.there, here)
-        self.arrives_s = network.link(here, self.there).arrival_s(departs_s, 0, network)
-        self.ends_s = departs_s + timeout_s
+        departs_s = max(network.time.now_s, network.ready_at(source))
+        self.link_back = network.link(self.target, source)
+        self.arrives_s = network.link(source, self.target).arrival_s(departs_s, 0, network)
+        self.deadline_s = departs_s + timeout_s
 
-    def arrived(self) -> None:
+    def on_arrival(self) -> None:
         network = self.network
-        answered_s = network.time.now_s + network.latency_of(self.link_back)
-        is_heard = not (
-            network.is_cut(self.here, self.there) or network.is_cut(self.there, self.here) or self.there in network.down
+        reply_at_s = network.time.now_s + network.latency_of(self.link_back)
+        is_reachable = not (
+            network.is_cut(self.source, self.target)
+            or network.is_cut(self.target, self.source)
+            or self.target in network.down
         )
-        if not is_heard or answered_s > self.ends_s:
-            network.time.call_at(self.ends_s, self._fail, TimeoutError("the connection attempt timed out"))
+        if not is_reachable or reply_at_s > self.deadline_s:
+            network.time.call_at(self.deadline_s, self._fail, TimeoutError("the connection attempt timed out"))
             return
         host, accept = network.listeners.get(self.address, ("", None))
         if accept is None:
             network.time.call_at(
-                answered_s, self._fail, ConnectionRefusedError(errno.ECONNREFUSED, "connection refused")
+                reply_at_s, self._fail, ConnectionRefusedError(errno.ECONNREFUSED, "connection refused")
             )
             return
-        if self.life != network.lives.get(self.here, 0):
+        if self.generation != network.generations.get(self.source, 0):
             return
-        ours, theirs = _Stream(network, self.here, host), _Stream(network, host, self.here)
-        ours.other, theirs.other = theirs, ours
-        network.streams.update({ours: None, theirs: None})
+        client_end, server_end = _Stream(network, self.source, host), _Stream(network, host, self.source)
+        client_end.other, server_end.other = server_end, client_end
+        network.streams.update({client_end: None, server_end: None})
         # The remote kernel accepts immediately, even if its process is stalled.
-        network.call(host, _made, theirs, accept, None)
-        network.call(self.here, _made, ours, self.factory, self.failed)
+        network.call(host, _attach_protocol, server_end, accept, None)
+        network.call(self.source, _attach_protocol, client_end, self.factory, self.failed)
 
     def _fail(self, error: OSError) -> None:
-        if self.life == self.network.lives.get(self.here, 0):
-            self.network.call(self.here, self.failed, error)
+        if self.generation == self.network.generations.get(self.source, 0):
+            self.network.call(self.source, self.failed, error)
 
 
-def _made(stream: _Stream, factory: Factory, failed: Failed | None) -> None:
+def _attach_protocol(stream: _Stream, factory: Factory, failed: ErrorCallback | None) -> None:
     """Create the protocol for a new stream, or report a reset if the stream is already lost."""
     if not stream.is_lost:
         stream.protocol = factory()
         stream.protocol.connection_made(stream)
         stream.accepted()
     elif failed is not None:
-        failed(_reset())
+        failed(_reset_error())
 
 
 class FakeNetwork:
@@ -497,25 +499,25 @@ class FakeNetwork:
         time: VirtualTime,
         latency_s: float = 0.0005,
         window_bytes: int = 256 * 1024,
-        chance: _Chance | None = None,
+        rng: _Rng | None = None,
     ) -> None:
         self.time = time
         self.latency_s = latency_s
         self.window_bytes = window_bytes
-        self.chance: _Chance = chance or Random(0)
+        self.rng: _Rng = rng or Random(0)
         # Returns the virtual time at which a stalled host resumes. A past time means that it is running.
         self.ready_at: Callable[[str], float] = _always_ready
         # Calls into a host's code: (host, callback, *args).
-        self.enter: Enter = _just_call
+        self.enter: Enter = _call_directly
         # May alter data in transit: (source, destination, data) -> data.
-        self.corrupt: Callable[[str, str, bytes], bytes] = _as_it_is
+        self.corrupt: Callable[[str, str, bytes], bytes] = _no_corruption
         self.listeners: dict[str, tuple[str, Factory]] = {}
-        self.hosts_of: dict[str, str] = {}  # address -> the last host that listened there
+        self.host_by_address: dict[str, str] = {}  # address -> the last host that listened there
         self.streams: dict[_Stream, None] = {}  # used as an ordered set
         self.lingering: dict[_Stream, None] = {}  # closed ends that still have data to deliver
         self.waiting: list[_Stream] = []  # ends waiting to retransmit
         self.down: set[str] = set()  # powered-off hosts
-        self.lives: dict[str, int] = {}  # host -> number of times its process was killed
+        self.generations: dict[str, int] = {}  # host -> number of times its process was killed
         self._links: dict[tuple[str, str], _Link] = {}
         self._cuts: set[tuple[str, str]] = set()
 
@@ -524,33 +526,33 @@ class FakeNetwork:
 
     # --- links --------------------------------------------------------------------------------------------------------
 
-    def is_cut(self, here: str, there: str) -> bool:
-        return bool(self._cuts) and (here, there) in self._cuts
+    def is_cut(self, source: str, target: str) -> bool:
+        return bool(self._cuts) and (source, target) in self._cuts
 
-    def cut(self, here: str, there: str, one_way: bool = False) -> None:
+    def cut(self, source: str, target: str, one_way: bool = False) -> None:
         """Silently cut the link from `source` to `target`, and the reverse link unless `one_way` is set."""
-        self._cuts.add((here, there))
+        self._cuts.add((source, target))
         if not one_way:
-            self._cuts.add((there, here))
+            self._cuts.add((target, source))
 
-    def uncut(self, here: str, there: str, one_way: bool = False) -> None:
+    def uncut(self, source: str, target: str, one_way: bool = False) -> None:
         """Undo a `cut` and retransmit the data that it held up."""
-        self._cuts.discard((here, there))
+        self._cuts.discard((source, target))
         if not one_way:
-            self._cuts.discard((there, here))
-        self._send_again()
+            self._cuts.discard((target, source))
+        self._retransmit_all()
 
     def heal(self) -> None:
         """Restore all links to their default conditions and retransmit pending data."""
         self._cuts.clear()
-        for here, there in self._links:
-            self.clear_link(here, there)
-        self._send_again()
+        for source, target in self._links:
+            self.clear_link(source, target)
+        self._retransmit_all()
 
     def set_link(
         self,
-        here: str,
-        there: str,
+        source: str,
+        target: str,
         *,
         latency_s: float | None = None,
         jitter_s: float | None = None,
@@ -560,18 +562,18 @@ class FakeNetwork:
 
         Each write is delayed by a random extra amount of up to `jitter_s`.
         """
-        link = self.link(here, there)
+        link = self.link(source, target)
         link.latency_s, link.jitter_s, link.bytes_per_s = latency_s, jitter_s or 0.0, bytes_per_s
         link.free_at_s = 0.0
 
-    def clear_link(self, here: str, there: str) -> None:
-        self.set_link(here, there)
+    def clear_link(self, source: str, target: str) -> None:
+        self.set_link(source, target)
 
-    def break_streams(self, here: str, there: str) -> int:
+    def break_streams(self, source: str, target: str) -> int:
         """Reset both ends of every stream between two hosts, and return the number of streams."""
-        broken = [stream for stream in self.streams if {stream.host, stream.other.host} == {here, there}]
+        broken = [stream for stream in self.streams if {stream.host, stream.other.host} == {source, target}]
         for stream in broken:
-            stream.lose_soon(_reset())
+            stream.lose_soon(_reset_error())
         return len(broken) // 2
 
     # --- hosts --------------------------------------------------------------------------------------------------------
@@ -581,8 +583,8 @@ class FakeNetwork:
 
         Peers receive a reset unless `silently` is set, which simulates a power loss. Data in flight still arrives.
         """
-        self.lives[host] = self.lives.get(host, 0) + 1
-        for address in [address for address, (there, _) in self.listeners.items() if there == host]:
+        self.generations[host] = self.generations.get(host, 0) + 1
+        for address in [address for address, (owner, _) in self.listeners.items() if owner == host]:
             del self.listeners[address]
         if silently:
             self.down.add(host)
@@ -592,17 +594,17 @@ class FakeNetwork:
     def revive(self, host: str) -> None:
         """Boot `host`, which then replies to data for its former streams with a reset."""
         self.down.discard(host)
-        self._send_again()
+        self._retransmit_all()
         for stream in {**self.streams, **self.lingering}:
             if stream.other.host == host:  # simulate TCP zero-window probes
-                stream.send_again()
+                stream.retransmit()
 
     # --- used by streams ----------------------------------------------------------------------------------------------
 
-    def link(self, here: str, there: str) -> _Link:
-        link = self._links.get((here, there))
+    def link(self, source: str, target: str) -> _Link:
+        link = self._links.get((source, target))
         if link is None:
-            link = self._links[here, there] = _Link()
+            link = self._links[source, target] = _Link()
         return link
 
     def latency_of(self, link: _Link) -> float:
@@ -611,25 +613,25 @@ class FakeNetwork:
     def call(self, host: str, callback: Callable[..., object], *args: Any) -> None:
         """Run `callback` on `host` once it is ready, unless its process dies first."""
         if (ready_s := self.ready_at(host)) > self.time.now_s:
-            self.time.call_at(ready_s, self._call_if, self.lives.get(host, 0), host, callback, *args)
+            self.time.call_at(ready_s, self._call_if_alive, self.generations.get(host, 0), host, callback, *args)
         else:
             self.enter(host, callback, *args)
 
-    def _call_if(self, life: int, host: str, callback: Callable[..., object], *args: Any) -> None:
-        if life == self.lives.get(host, 0):
+    def _call_if_alive(self, generation: int, host: str, callback: Callable[..., object], *args: Any) -> None:
+        if generation == self.generations.get(host, 0):
             self.call(host, callback, *args)
 
     def reset(self, stream: _Stream) -> None:
         """Send a single reset to the peer of `stream`. It is lost if the link is cut."""
         now_s = max(self.time.now_s, self.ready_at(stream.host))
         arrives_s = max(stream._link.arrival_s(now_s, 0, self), stream._last_arrival_s)
-        self.time.call_at(arrives_s, self._reset_arrives, stream)
+        self.time.call_at(arrives_s, self._deliver_reset, stream)
 
-    def _reset_arrives(self, stream: _Stream) -> None:
+    def _deliver_reset(self, stream: _Stream) -> None:
         if not self.is_cut(stream.host, stream.other.host):
-            stream.other.lose(_reset())
+            stream.other.lose(_reset_error())
 
-    def _send_again(self) -> None:
+    def _retransmit_all(self) -> None:
         waiting, self.waiting = self.waiting, []
         for stream in waiting:
-            stream.send_again()
+            stream.retransmit()

@@ -16,7 +16,7 @@ from kvstore.system.tls.certificates import CertificateFiles, NodeContexts, Relo
 from kvstore.system.tls.transport import Tls
 
 NODES = ("n1", "n2", "n3")
-_MONTHS = timedelta(days=60)
+_TWO_MONTHS = timedelta(days=60)
 
 
 class Pki:
@@ -29,26 +29,26 @@ class Pki:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.authority, stranger = new_authority(), new_authority()
+        self.authority, untrusted = new_authority(), new_authority()
         now = datetime.now(UTC)
         self.write("ca", self.authority)
-        self.write("stranger", stranger)
+        self.write("stranger", untrusted)
         for name in NODES:
             self.write(name, issue(self.authority, name, []))
-        self.write("n1-expired", issue(self.authority, "n1", [], now=now - _MONTHS, days=30))
-        self.write("n1-early", issue(self.authority, "n1", [], now=now + _MONTHS))
-        self.write("n1-stranger", issue(stranger, "n1", []))
+        self.write("n1-expired", issue(self.authority, "n1", [], now=now - _TWO_MONTHS, days=30))
+        self.write("n1-early", issue(self.authority, "n1", [], now=now + _TWO_MONTHS))
+        self.write("n1-stranger", issue(untrusted, "n1", []))
         self.write("proxy", issue(self.authority, "proxy", ["n1", "127.0.0.1", "localhost"], is_server=True))
         self.write("elsewhere", issue(self.authority, "elsewhere", [], is_server=True))
         self.write("shop", issue(self.authority, "shop", None))
 
-    def write(self, name: str, issued: CertificatePair) -> None:
-        (self.path / f"{name}.pem").write_bytes(issued.certificate)
+    def write(self, name: str, pair: CertificatePair) -> None:
+        (self.path / f"{name}.pem").write_bytes(pair.certificate)
         key = self.path / f"{name}.key"
         key.touch(0o600)
-        key.write_bytes(issued.key)
+        key.write_bytes(pair.key)
 
-    def write_below_a_root(self, *, root_days: int = 3650) -> None:
+    def write_intermediate_cas(self, *, root_days: int = 3650) -> None:
         """Add a corporate PKI in which the CA `root` signs the intermediate CAs `issuing` and `sibling`.
 
         Each CA issues certificates for n1, n2 and shop, both with the CA appended (`n1-issuing`) and without
@@ -67,23 +67,23 @@ class Pki:
                 keys["root"],
             )
             self.write(name, ca)
-            for who in ("n1", "n2", "shop"):
-                leaf = issue(ca, who, None if who == "shop" else [])
-                self.write(f"{who}-{name}", CertificatePair(leaf.certificate + ca.certificate, leaf.key))
-                self.write(f"{who}-{name}-alone", leaf)
+            for subject in ("n1", "n2", "shop"):
+                leaf = issue(ca, subject, None if subject == "shop" else [])
+                self.write(f"{subject}-{name}", CertificatePair(leaf.certificate + ca.certificate, leaf.key))
+                self.write(f"{subject}-{name}-alone", leaf)
         (self.path / "both.pem").write_text(
             "".join((self.path / f"{ca}.pem").read_text() for ca in ("issuing", "root"))
         )
 
     def files(self, name: str = "", ca: str = "ca") -> CertificateFiles:
         """Return the certificate files of a node or client, or only the CA's if `name` is empty."""
-        own = (str(self.path / f"{name}.pem"), str(self.path / f"{name}.key")) if name else ("", "")
-        return CertificateFiles(str(self.path / f"{ca}.pem"), *own)
+        identity = (str(self.path / f"{name}.pem"), str(self.path / f"{name}.key")) if name else ("", "")
+        return CertificateFiles(str(self.path / f"{ca}.pem"), *identity)
 
     def tls(self, name: str, ca: str = "ca", *, accepts_plain: bool = False) -> Tls:
         """Return the TLS configuration of a node that uses these files."""
         files = self.files(name, ca)
-        return Tls(Reloader((), lambda: _contexts(files), _nothing_is_wrong), files, accepts_plain=accepts_plain)
+        return Tls(Reloader((), lambda: _contexts(files), _fail_on_reload_error), files, accepts_plain=accepts_plain)
 
     def shown(self, name: str, ca: str = "ca") -> Tls:
         """Return a TLS configuration that presents the certificate without validating it or the peer's."""
@@ -94,7 +94,9 @@ class Pki:
             context.verify_mode = ssl.CERT_NONE
             context.load_cert_chain(files.certificate, files.key)
         return Tls(
-            Reloader((), lambda: NodeContexts(*contexts, 0.0, 0.0, {}), _nothing_is_wrong), files, accepts_plain=False
+            Reloader((), lambda: NodeContexts(*contexts, 0.0, 0.0, {}), _fail_on_reload_error),
+            files,
+            accepts_plain=False,
         )
 
 
@@ -103,5 +105,5 @@ def _contexts(files: CertificateFiles) -> NodeContexts:
     return node_contexts(files, Path(files.certificate).stem.partition("-")[0])
 
 
-def _nothing_is_wrong(error: Exception) -> None:
+def _fail_on_reload_error(error: Exception) -> None:
     raise AssertionError("unexpected certificate reload") from error

@@ -30,7 +30,7 @@ from typing import NamedTuple
 from kvstore.system.env import File, SystemFile, SystemFiles
 
 # A kill may leave such a temporary file behind. Directory listings ignore it.
-_UNNAMED = ".powerloss"
+_TEMP_SUFFIX = ".powerloss"
 
 
 class _Write(NamedTuple):
@@ -60,8 +60,8 @@ class _Inode:
         """Return the content as the running process sees it."""
         data = bytearray()
         if self.path is not None:
-            with open(self.path, "rb") as real:
-                data += real.read()
+            with open(self.path, "rb") as file:
+                data += file.read()
         for change in (*self.synced, *self.changes):
             if isinstance(change, _Write):
                 data.extend(bytes(max(0, change.offset - len(data))))
@@ -87,32 +87,32 @@ class _Inode:
         if self.path is None:
             self.synced += self.changes
         elif self.changes:
-            _write_really(SystemFile(self.path, create=False), self.changes)
+            _write_to_disk(SystemFile(self.path, create=False), self.changes)
         self.changes.clear()
 
-    def become_real(self, path: str) -> None:
+    def materialise(self, path: str) -> None:
         """Atomically create the real file with the content synced so far."""
-        unnamed = path + _UNNAMED
-        if os.path.exists(unnamed):
-            os.remove(unnamed)
-        _write_really(SystemFile(unnamed, create=True), self.synced)
-        os.replace(unnamed, path)
+        temp_path = path + _TEMP_SUFFIX
+        if os.path.exists(temp_path):
+            os.remove(temp_path)
+        _write_to_disk(SystemFile(temp_path, create=True), self.synced)
+        os.replace(temp_path, path)
         self.path = path
         self.synced.clear()
 
 
-def _write_really(real: SystemFile, changes: Sequence[_Write | _Truncate | _Allocate]) -> None:
+def _write_to_disk(file: SystemFile, changes: Sequence[_Write | _Truncate | _Allocate]) -> None:
     try:
         for change in changes:
             if isinstance(change, _Write):
-                real.write_at(change.offset, [change.content])
+                file.write_at(change.offset, [change.content])
             elif isinstance(change, _Truncate):
-                real.truncate(change.size_bytes)
+                file.truncate(change.size_bytes)
             else:
-                real.allocate(change.size_bytes)
-        real.sync()
+                file.allocate(change.size_bytes)
+        file.sync()
     finally:
-        real.close()
+        file.close()
 
 
 class PowerLossFile:
@@ -123,29 +123,29 @@ class PowerLossFile:
         self._inode = inode
 
     def write_at(self, offset: int, buffers: Sequence[bytes | bytearray | memoryview]) -> None:
-        with self._files.lock_all:
+        with self._files.mutex:
             self._inode.changes.append(_Write(offset, b"".join(buffers)))
 
     def sync(self) -> None:
         if self._files.sync_does_nothing:
             return
-        with self._files.lock_all:
+        with self._files.mutex:
             self._inode.sync()
 
     def truncate(self, size_bytes: int) -> None:
-        with self._files.lock_all:
+        with self._files.mutex:
             self._inode.changes.append(_Truncate(size_bytes))
 
     def allocate(self, size_bytes: int) -> None:
-        with self._files.lock_all:
+        with self._files.mutex:
             self._inode.changes.append(_Allocate(size_bytes))
 
     def size(self) -> int:
-        with self._files.lock_all:
+        with self._files.mutex:
             return self._inode.size()
 
     def read_at(self, offset: int, size_bytes: int) -> bytes:
-        with self._files.lock_all:
+        with self._files.mutex:
             return bytes(self._inode.content()[offset : offset + size_bytes])
 
     def close(self) -> None:
@@ -169,7 +169,7 @@ class PowerLossFiles:
 
     def __init__(self, sync_does_nothing: bool = False) -> None:
         self.sync_does_nothing = sync_does_nothing
-        self.lock_all = threading.RLock()
+        self.mutex = threading.RLock()
         self._system = SystemFiles()
         self._inodes: dict[str, _Inode | None] = {}  # the process's view, by path; None if removed
         self._changes: list[_NameChange] = []
@@ -178,55 +178,55 @@ class PowerLossFiles:
 
     def open(self, path: str, create: bool = False) -> File:
         path = os.path.abspath(path)
-        with self.lock_all:
+        with self.mutex:
             if create:
                 if self.exists(path):
                     raise FileExistsError(errno.EEXIST, "File exists", path)
                 if not self.is_dir(os.path.dirname(path)):
                     raise FileNotFoundError(errno.ENOENT, "No such file or directory", path)
-                self._change(_Inode(None), None, path)
+                self._record_name_change(_Inode(None), None, path)
             return PowerLossFile(self, self._inode(path))
 
     def read(self, path: str) -> bytes:
         path = os.path.abspath(path)
-        with self.lock_all:
+        with self.mutex:
             return bytes(self._inode(path).content())
 
     read_uncached = read
 
     def size(self, path: str) -> int:
         path = os.path.abspath(path)
-        with self.lock_all:
+        with self.mutex:
             return self._inode(path).size()
 
     def replace(self, path: str, data: bytes) -> None:
         path = os.path.abspath(path)
-        with self.lock_all:
+        with self.mutex:
             inode = _Inode(None)
             inode.changes.append(_Write(0, data))
             if not self.sync_does_nothing:
                 inode.sync()
-            self._change(inode, None, path)
+            self._record_name_change(inode, None, path)
             self.sync_dir(os.path.dirname(path))
 
     def rename(self, old: str, new: str) -> None:
         old, new = os.path.abspath(old), os.path.abspath(new)
-        with self.lock_all:
+        with self.mutex:
             if self._system.is_dir(old):
-                inside = old + "/"
-                held = {path for change in self._changes for path in (change.old, change.new) if path is not None}
-                held |= {path for path, inode in self._inodes.items() if inode is not None and inode.changes}
-                if any(path.startswith(inside) for path in held):
+                prefix = old + "/"
+                unsynced = {path for change in self._changes for path in (change.old, change.new) if path is not None}
+                unsynced |= {path for path, inode in self._inodes.items() if inode is not None and inode.changes}
+                if any(path.startswith(prefix) for path in unsynced):
                     raise OSError(errno.EBUSY, "renaming a directory with unsynced files is not modelled", old)
-                self._forget(inside)
+                self._forget(prefix)
                 self._system.rename(old, new)
                 return
-            self._change(self._inode(old), old, new)
+            self._record_name_change(self._inode(old), old, new)
 
     def remove(self, path: str) -> None:
         path = os.path.abspath(path)
-        with self.lock_all:
-            self._change(self._inode(path), path, None)
+        with self.mutex:
+            self._record_name_change(self._inode(path), path, None)
 
     # --- directories --------------------------------------------------------------------------------------------------
 
@@ -234,26 +234,26 @@ class PowerLossFiles:
         path = os.path.abspath(path)
         if self.sync_does_nothing:
             return
-        with self.lock_all:
+        with self.mutex:
             last = max((n for n, change in enumerate(self._changes, 1) if change.touches(path)), default=0)
             for change in self._changes[:last]:
                 self._make_durable(change)
             del self._changes[:last]
-            held = {path for change in self._changes for path in (change.old, change.new)}
-            for name in [name for name, inode in self._inodes.items() if inode is None and name not in held]:
+            unsynced = {path for change in self._changes for path in (change.old, change.new)}
+            for name in [name for name, inode in self._inodes.items() if inode is None and name not in unsynced]:
                 del self._inodes[name]
             self._system.sync_dir(path)
 
     def remove_tree(self, path: str) -> None:
         path = os.path.abspath(path)
-        with self.lock_all:
-            inside = path + "/"
+        with self.mutex:
+            prefix = path + "/"
             self._changes = [
                 change
                 for change in self._changes
-                if not any(name and name.startswith(inside) for name in (change.old, change.new))
+                if not any(name and name.startswith(prefix) for name in (change.old, change.new))
             ]
-            self._forget(inside)
+            self._forget(prefix)
             self._system.remove_tree(path)
 
     def make_dirs(self, path: str) -> None:
@@ -261,11 +261,11 @@ class PowerLossFiles:
 
     def list_dir(self, path: str) -> list[str]:
         path = os.path.abspath(path)
-        with self.lock_all:
-            names = {name for name in self._system.list_dir(path) if not name.endswith(_UNNAMED)}
-            for touched, inode in self._inodes.items():
-                if os.path.dirname(touched) == path:
-                    name = touched.rpartition("/")[2]
+        with self.mutex:
+            names = {name for name in self._system.list_dir(path) if not name.endswith(_TEMP_SUFFIX)}
+            for file_path, inode in self._inodes.items():
+                if os.path.dirname(file_path) == path:
+                    name = file_path.rpartition("/")[2]
                     if inode is None:
                         names.discard(name)
                     else:
@@ -274,7 +274,7 @@ class PowerLossFiles:
 
     def exists(self, path: str) -> bool:
         path = os.path.abspath(path)
-        with self.lock_all:
+        with self.mutex:
             if path in self._inodes:
                 return self._inodes[path] is not None
             return self._system.exists(path)
@@ -299,11 +299,11 @@ class PowerLossFiles:
             raise FileNotFoundError(errno.ENOENT, "No such file or directory", path)
         return inode
 
-    def _forget(self, inside: str) -> None:
-        for path in [path for path in self._inodes if path.startswith(inside)]:
+    def _forget(self, prefix: str) -> None:
+        for path in [path for path in self._inodes if path.startswith(prefix)]:
             del self._inodes[path]
 
-    def _change(self, inode: _Inode, old: str | None, new: str | None) -> None:
+    def _record_name_change(self, inode: _Inode, old: str | None, new: str | None) -> None:
         replaced = self._inode(new) if new is not None and self.exists(new) else None
         if old is not None:
             self._inodes[old] = None
@@ -318,7 +318,7 @@ class PowerLossFiles:
             os.remove(change.old)
             inode.path = None
         elif change.old is None:
-            inode.become_real(change.new)
+            inode.materialise(change.new)
         else:
             os.replace(change.old, change.new)
             inode.path = change.new

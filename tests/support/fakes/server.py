@@ -70,7 +70,7 @@ class Store(Protocol):
     def read(self, request: Range | Txn) -> Result: ...
 
 
-class _Refusal(Exception):
+class _Rejection(Exception):
     def __init__(self, code: str, message: str, *path: int) -> None:
         super().__init__(message)
         self.code, self.message, self.path = code, message, path
@@ -140,74 +140,80 @@ class FakeStore:
         return self._guarded(request)
 
     def _guarded(self, request: Operation) -> Result:
-        after = dict(self.records)
+        staged = dict(self.records)
         written: set[bytes] = set()
         try:
-            result = self._operate(request, after, written, self.revision + 1)
-        except _Refusal as refusal:
-            return ErrorResult(refusal.code, refusal.message, refusal.path)
+            result = self._run_operation(request, staged, written, self.revision + 1)
+        except _Rejection as rejection:
+            return ErrorResult(rejection.code, rejection.message, rejection.path)
         if written:
-            self.history.append(after)
+            self.history.append(staged)
         return result
 
-    def _operate(
-        self, request: Operation, after: dict[bytes, Record], written: set[bytes], next_: int
+    def _run_operation(
+        self, request: Operation, staged: dict[bytes, Record], written: set[bytes], next_revision: int
     ) -> OperationResult:
         if isinstance(request, Put):
-            old = after.get(request.key)
-            self._set(after, written, request.key, request.value, next_)
-            return PutResult(next_, old if request.prev else None)
+            old = staged.get(request.key)
+            self._set(staged, written, request.key, request.value, next_revision)
+            return PutResult(next_revision, old if request.prev else None)
         if isinstance(request, Add):
-            return self._add(request, after, written, next_)
+            return self._add(request, staged, written, next_revision)
         if isinstance(request, Delete):
-            gone = [after[key] for key in sorted(after) if _inside(key, request.start, request.end)]
-            for record in gone:
+            deleted = [staged[key] for key in sorted(staged) if _in_range(key, request.start, request.end)]
+            for record in deleted:
                 if record.key in written:
-                    raise _Refusal("duplicate_key", "written twice")
+                    raise _Rejection("duplicate_key", "written twice")
                 written.add(record.key)
-                del after[record.key]
-            return DeleteResult(next_ if gone else self.revision, len(gone), tuple(gone) if request.prev else ())
+                del staged[record.key]
+            return DeleteResult(
+                next_revision if deleted else self.revision, len(deleted), tuple(deleted) if request.prev else ()
+            )
         if isinstance(request, Range):
-            return self._range(request, after if written else self.records)
-        return self._txn(request, after, written, next_)
+            return self._range(request, staged if written else self.records)
+        return self._txn(request, staged, written, next_revision)
 
-    def _txn(self, txn: Txn, after: dict[bytes, Record], written: set[bytes], next_: int) -> TxnResult:
-        succeeded = all(self._holds(compare) for compare in txn.compare)
+    def _txn(self, txn: Txn, staged: dict[bytes, Record], written: set[bytes], next_revision: int) -> TxnResult:
+        succeeded = all(self._evaluate(compare) for compare in txn.compare)
         results: list[OperationResult] = []
         for position, operation in enumerate(txn.success if succeeded else txn.failure):
             try:
-                results.append(self._operate(operation, after, written, next_))
-            except _Refusal as refusal:
-                raise _Refusal(refusal.code, refusal.message, position, *refusal.path) from None
-        return TxnResult(next_ if written else self.revision, succeeded, tuple(results))
+                results.append(self._run_operation(operation, staged, written, next_revision))
+            except _Rejection as rejection:
+                raise _Rejection(rejection.code, rejection.message, position, *rejection.path) from None
+        return TxnResult(next_revision if written else self.revision, succeeded, tuple(results))
 
-    def _add(self, add: Add, after: dict[bytes, Record], written: set[bytes], next_: int) -> AddResult:
-        old = after.get(add.key)
+    def _add(self, add: Add, staged: dict[bytes, Record], written: set[bytes], next_revision: int) -> AddResult:
+        old = staged.get(add.key)
         text = old.value if old is not None else b"0"
         if not text.removeprefix(b"-").isdigit():
-            raise _Refusal("not_a_number", "not a number")
+            raise _Rejection("not_a_number", "not a number")
         total = int(text) + add.delta
         if not model.INT64_MIN <= total <= model.INT64_MAX:
-            raise _Refusal("overflow", "too large")
+            raise _Rejection("overflow", "too large")
         if (add.min is not None and total < add.min) or (add.max is not None and total > add.max):
-            raise _Refusal("out_of_range", f"{total} is out of bounds")
-        self._set(after, written, add.key, str(total).encode(), next_)
-        return AddResult(next_, total)
+            raise _Rejection("out_of_range", f"{total} is out of bounds")
+        self._set(staged, written, add.key, str(total).encode(), next_revision)
+        return AddResult(next_revision, total)
 
-    def _set(self, after: dict[bytes, Record], written: set[bytes], key: bytes, value: bytes, next_: int) -> None:
+    def _set(
+        self, staged: dict[bytes, Record], written: set[bytes], key: bytes, value: bytes, next_revision: int
+    ) -> None:
         if key in written:
-            raise _Refusal("duplicate_key", "written twice")
+            raise _Rejection("duplicate_key", "written twice")
         written.add(key)
-        old = after.get(key)
-        after[key] = Record(key, value, old.create_revision if old else next_, next_, old.version + 1 if old else 1)
+        old = staged.get(key)
+        staged[key] = Record(
+            key, value, old.create_revision if old else next_revision, next_revision, old.version + 1 if old else 1
+        )
 
     def _range(self, request: Range, newest: dict[bytes, Record]) -> RangeResult:
         if request.revision > self.revision:
-            raise _Refusal("revision_in_future", "the revision does not exist yet")
+            raise _Rejection("revision_in_future", "the revision does not exist yet")
         if request.revision and request.revision < self.compacted:
-            raise _Refusal("revision_compacted", "forgotten")
+            raise _Rejection("revision_compacted", "forgotten")
         state = self.history[request.revision] if request.revision else newest
-        found = [state[key] for key in sorted(state) if _inside(key, request.start, request.end)]
+        matches = [state[key] for key in sorted(state) if _in_range(key, request.start, request.end)]
         if request.sort is not SortBy.KEY:
             name = {
                 SortBy.VERSION: "version",
@@ -215,37 +221,37 @@ class FakeStore:
                 SortBy.MOD_REVISION: "mod_revision",
                 SortBy.VALUE: "value",
             }[request.sort]
-            found.sort(key=lambda record: getattr(record, name))
+            matches.sort(key=lambda record: getattr(record, name))
         if request.reverse:
-            found.reverse()
+            matches.reverse()
         if request.count_only:
-            return RangeResult(self.revision, (), len(found))
-        taken: list[Record] = []
+            return RangeResult(self.revision, (), len(matches))
+        page: list[Record] = []
         size = 0
-        for record in found:
+        for record in matches:
             size += len(record.key) + (0 if request.keys_only else len(record.value)) + 32
-            if (request.limit and len(taken) == request.limit) or (taken and size > model.RESULT_BYTES_MAX):
+            if (request.limit and len(page) == request.limit) or (page and size > model.RESULT_BYTES_MAX):
                 break
-            taken.append(
+            page.append(
                 Record(record.key, b"", record.create_revision, record.mod_revision, record.version)
                 if request.keys_only
                 else record
             )
-        return RangeResult(self.revision, tuple(taken), len(found), len(taken) < len(found))
+        return RangeResult(self.revision, tuple(page), len(matches), len(page) < len(matches))
 
-    def _holds(self, compare: Compare) -> bool:
-        found = [record for key, record in self.records.items() if _inside(key, compare.key, compare.end)]
-        relate: Callable[[Any, Any], bool] = {
+    def _evaluate(self, compare: Compare) -> bool:
+        matches = [record for key, record in self.records.items() if _in_range(key, compare.key, compare.end)]
+        relation: Callable[[Any, Any], bool] = {
             Relation.EQUAL: lambda a, b: a == b,
             Relation.NOT_EQUAL: lambda a, b: a != b,
             Relation.LESS: lambda a, b: a < b,
             Relation.GREATER: lambda a, b: a > b,
         }[compare.relation]
         if compare.target is Target.COUNT:
-            return relate(len(found), compare.operand)
-        if compare.end is None and not found:
-            return compare.target is not Target.VALUE and relate(0, compare.operand)
-        look: Callable[[Record], object] = {
+            return relation(len(matches), compare.operand)
+        if compare.end is None and not matches:
+            return compare.target is not Target.VALUE and relation(0, compare.operand)
+        get_target: Callable[[Record], object] = {
             Target.VALUE: lambda record: record.value,
             Target.NUMBER: lambda record: int(record.value),
             Target.VERSION: lambda record: record.version,
@@ -253,10 +259,10 @@ class FakeStore:
             Target.MOD_REVISION: lambda record: record.mod_revision,
             Target.LEASE: lambda record: record.lease,
         }[compare.target]
-        return all(relate(look(record), compare.operand) for record in found)
+        return all(relation(get_target(record), compare.operand) for record in matches)
 
 
-def _inside(key: bytes, start: bytes, end: bytes | None) -> bool:
+def _in_range(key: bytes, start: bytes, end: bytes | None) -> bool:
     return key == start if end is None else start <= key and (not end or key < end)
 
 
@@ -265,11 +271,11 @@ def _inside(key: bytes, start: bytes, end: bytes | None) -> bool:
 Action = Callable[["FakeNode", "_Connection", "Write | Read"], None]
 
 
-def answer(node: FakeNode, connection: _Connection, frame: Write | Read) -> None:
+def respond(node: FakeNode, connection: _Connection, frame: Write | Read) -> None:
     connection.reply(node.execute(frame))
 
 
-def apply_and_lose(node: FakeNode, connection: _Connection, frame: Write | Read) -> None:
+def apply_without_reply(node: FakeNode, connection: _Connection, frame: Write | Read) -> None:
     """Apply the request, but never respond. The connection stays open."""
     node.execute(frame)
 
@@ -339,7 +345,7 @@ class FakeNode:
     @property
     def writes(self) -> list[Write]:
         """The writes that this node received, excluding session management."""
-        return [frame for frame in self.frames if isinstance(frame, Write) and not is_session_affair(frame)]
+        return [frame for frame in self.frames if isinstance(frame, Write) and not is_session_request(frame)]
 
     @property
     def reads(self) -> list[Read]:
@@ -357,8 +363,8 @@ class FakeNode:
                 read = codec.decode_read(frame.request)
                 limits.check_read(read, len(frame.request))
                 result = store.read(read)
-        except Refused as refused:
-            result = ErrorResult(refused.code, refused.message, refused.operation)
+        except Refused as error:
+            result = ErrorResult(error.code, error.message, error.operation)
         return Answer(frame.id, Raw(codec.encode_result(result)))
 
     def received(self, connection: _Connection, frame: ClientFrame) -> None:
@@ -379,17 +385,17 @@ class FakeNode:
         elif isinstance(frame, codec.Intent):  # granted immediately, and never blocks writes
             connection.reply(Answer(frame.id, Raw(codec.encode_result(model.DoneResult(0, 1)))))
         elif isinstance(frame, (Write, Read)):
-            if self.script and not (isinstance(frame, Write) and is_session_affair(frame)):
+            if self.script and not (isinstance(frame, Write) and is_session_request(frame)):
                 self.script.popleft()(self, connection, frame)
-            elif self.always is not None and not (isinstance(frame, Write) and is_session_affair(frame)):
+            elif self.always is not None and not (isinstance(frame, Write) and is_session_request(frame)):
                 self.always(self, connection, frame)
             elif isinstance(frame, Write) and cluster.leader is not self:
                 code = "not_leader" if cluster.leader is not None else "no_leader"
                 connection.reply(Failure(frame.id, code, "this node is not the leader", cluster.leader_address))
             else:
-                answer(self, connection, frame)
+                respond(self, connection, frame)
         else:
-            cluster.administered.append(frame)
+            cluster.admin_requests.append(frame)
             if cluster.leader is not self:
                 connection.reply(Failure(frame.id, "not_leader", "this node is not the leader", cluster.leader_address))
             elif cluster.admin_failure:
@@ -428,7 +434,7 @@ class FakeCluster:
         self.nodes = [FakeNode(self, f"n{number}") for number in range(1, size + 1)]
         self.leader: FakeNode | None = self.nodes[0]
         self.term = 1
-        self.administered: list[ClientFrame] = []
+        self.admin_requests: list[ClientFrame] = []
         self.admin_failure = ""
 
     @property
@@ -451,11 +457,11 @@ class FakeCluster:
         self.term += 1
 
     async def __aenter__(self) -> FakeCluster:
-        async with AsyncExitStack() as unless_started:
+        async with AsyncExitStack() as cleanup:
             for node in self.nodes:
                 await node.start()
-                unless_started.push_async_callback(node.stop)
-            unless_started.pop_all()
+                cleanup.push_async_callback(node.stop)
+            cleanup.pop_all()
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -468,7 +474,7 @@ class _Connection(asyncio.Protocol):
         self.node = node
         self.reader = codec.FrameReader()
         self.transport: asyncio.Transport | None = None
-        self._out: list[bytes] = []
+        self._outbox: list[bytes] = []
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -483,9 +489,9 @@ class _Connection(asyncio.Protocol):
             self.node.received(self, codec.decode_client_frame(body))
 
     def reply(self, frame: ServerFrame) -> None:
-        if not self._out:
+        if not self._outbox:
             asyncio.get_running_loop().call_soon(self._flush)
-        self._out.append(codec.encode_frame(frame))
+        self._outbox.append(codec.encode_frame(frame))
 
     def close(self) -> None:
         self._flush()
@@ -493,10 +499,10 @@ class _Connection(asyncio.Protocol):
             self.transport.close()
 
     def _flush(self) -> None:
-        if self.transport is not None and self._out:
-            self.transport.write(b"".join(self._out))
-        self._out.clear()
+        if self.transport is not None and self._outbox:
+            self.transport.write(b"".join(self._outbox))
+        self._outbox.clear()
 
 
-def is_session_affair(frame: Write) -> bool:
+def is_session_request(frame: Write) -> bool:
     return isinstance(codec.decode_mutation(frame.request), (OpenSession, KeepSession, CloseSession))

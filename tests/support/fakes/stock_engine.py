@@ -19,7 +19,7 @@ logging.getLogger("pysyncobj").setLevel(logging.CRITICAL + 1)
 NOOP = b"\x01"
 
 
-class Wire(Transport):  # type: ignore[misc]  # pysyncobj has no types
+class RecordingTransport(Transport):  # type: ignore[misc]  # pysyncobj has no types
     """A transport that records the engine's messages and delivers nothing."""
 
     def __init__(self) -> None:
@@ -31,12 +31,12 @@ class Wire(Transport):  # type: ignore[misc]  # pysyncobj has no types
         return True
 
 
-class Stock(SyncObj):  # type: ignore[misc]
+class StockEngine(SyncObj):  # type: ignore[misc]
     """An unmodified engine whose `store` command appends its argument to `stored`."""
 
     def __init__(self, name: str, others: Iterable[str], **conf: Any) -> None:
         self.stored: list[Any] = []
-        self.wire = Wire()
+        self.wire = RecordingTransport()
         settings: dict[str, Any] = {"autoTick": False, "dynamicMembershipChange": True}
         super().__init__(
             Node(name),
@@ -77,11 +77,11 @@ class Stock(SyncObj):  # type: ignore[misc]
         self.peek("onMessageReceived")(self.node(name), message)
 
     def append(
-        self, name: str, term: int, previous: tuple[int, int], *entries: tuple[bytes, int, int], **more: Any
+        self, name: str, term: int, previous: tuple[int, int], *entries: tuple[bytes, int, int], **overrides: Any
     ) -> None:
         """Receive an append_entries from `name`."""
         fields = {"commit_index": 1, "prevLogIdx": previous[0], "prevLogTerm": previous[1], "entries": list(entries)}
-        self.receive(name, type="append_entries", term=term, **(fields | more))
+        self.receive(name, type="append_entries", term=term, **(fields | overrides))
 
     def acknowledge(self, name: str, next_index: int, success: bool = True) -> None:
         """Receive an acknowledgement from `name`."""

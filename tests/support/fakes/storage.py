@@ -56,7 +56,7 @@ class SortedMap:
                 del keys[bisect_left(keys, key)]
 
 
-class InMemory:
+class BaseMemoryStorage:
     """Reads and batch creation. Subclasses implement `_check` to raise `StorageFailed` once closed."""
 
     _map: SortedMap
@@ -76,10 +76,10 @@ class InMemory:
     def scan(self, begin: bytes, end: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         self._check("scanning")
         keys, values = self._map.keys, self._map.values
-        chosen = keys[bisect_left(keys, begin) : bisect_left(keys, end)]
+        in_range = keys[bisect_left(keys, begin) : bisect_left(keys, end)]
         if reverse:
-            chosen.reverse()
-        return zip(chosen, list(map(values.__getitem__, chosen)), strict=True)
+            in_range.reverse()
+        return zip(in_range, list(map(values.__getitem__, in_range)), strict=True)
 
     def stage_large_batch(self, batch: MemoryBatch) -> None:
         """Do nothing, because staging is invisible to readers."""
@@ -96,7 +96,7 @@ class InMemory:
     def is_compacting(self) -> bool:
         return False
 
-    def _check(self, what: str) -> None:
+    def _check(self, action: str) -> None:
         raise NotImplementedError
 
 
@@ -126,9 +126,9 @@ class MemoryDisk:
             storage.dead = True
         self._open.clear()
 
-    def fail(self, why: str | None) -> None:
+    def fail(self, reason: str | None) -> None:
         """Make writes, flushes and checkpoints fail as if the disk were full. Pass None to recover."""
-        self._failure = why
+        self._failure = reason
 
     def remove(self, path: str) -> None:
         self._durable.pop(path, None)
@@ -138,9 +138,9 @@ class MemoryDisk:
 
     # The methods below are for MemoryStorage.
 
-    def check(self, what: str) -> None:
+    def check(self, action: str) -> None:
         if self._failure is not None:
-            raise StorageFailed(errno.ENOSPC, f"{what} failed: {self._failure}")
+            raise StorageFailed(errno.ENOSPC, f"{action} failed: {self._failure}")
 
     def make_durable(self, path: str, steps: list[tuple[Any, ...]]) -> None:
         durable = self._durable[path]
@@ -158,11 +158,11 @@ class MemoryDisk:
             raise StorageFailed(errno.EEXIST, f"writing a checkpoint to {path} failed: directory exists")
         self._durable[path] = values
 
-    def closed(self, path: str) -> None:
+    def release(self, path: str) -> None:
         self._open.pop(path, None)
 
 
-class MemoryStorage(InMemory):
+class MemoryStorage(BaseMemoryStorage):
     def __init__(self, disk: MemoryDisk, path: str, values: dict[bytes, bytes], read_only: bool) -> None:
         self._disk = disk
         self._path = path
@@ -192,8 +192,8 @@ class MemoryStorage(InMemory):
         if not self.dead:
             self.dead = True
             if not self._read_only:
-                self._disk.closed(self._path)
+                self._disk.release(self._path)
 
-    def _check(self, what: str) -> None:
+    def _check(self, action: str) -> None:
         if self.dead:
-            raise StorageFailed(errno.EBADF, f"{what} failed: the storage is closed")
+            raise StorageFailed(errno.EBADF, f"{action} failed: the storage is closed")

@@ -18,18 +18,18 @@ class _Timer:
     __slots__ = ("args", "callback", "count", "heap_owner")
 
     def __init__(
-        self, callback: Callable[..., object], args: tuple[Any, ...], count: int, heap_of: VirtualTime | None
+        self, callback: Callable[..., object], args: tuple[Any, ...], count: int, heap_owner: VirtualTime | None
     ) -> None:
         self.callback: Callable[..., object] | None = callback
         self.args = args
         self.count = count
-        self.heap_of = heap_of
+        self.heap_owner = heap_owner
 
     def cancel(self) -> None:
         if self.callback is not None:
             self.callback, self.args = None, ()
-            if self.heap_of is not None:
-                self.heap_of.cancelled()
+            if self.heap_owner is not None:
+                self.heap_owner.on_timer_cancelled()
 
 
 class VirtualTime:
@@ -87,7 +87,7 @@ class VirtualTime:
             result, error = None, raised
         self.call_later(self.thread_s, done, result, error)
 
-    def cancelled(self) -> None:
+    def on_timer_cancelled(self) -> None:
         """Count a cancelled timer, and compact the heap in amortised O(1) time, because long runs cancel many."""
         self._cancelled += 1
         if self._cancelled > CANCELLED_MAX and 2 * self._cancelled > len(self._later):
@@ -128,9 +128,9 @@ class VirtualTime:
 
     def run_until(self, condition: Callable[[], object], within_s: float = 10.0) -> float:
         """Run callbacks until `condition` holds and return the elapsed seconds. Raise AssertionError on timeout."""
-        began_s = self.now_s
-        until_s = began_s + within_s
+        started_s = self.now_s
+        until_s = started_s + within_s
         step = self._step
         while not condition():
             assert step(until_s), f"the condition did not hold within {within_s} virtual seconds"
-        return self.now_s - began_s
+        return self.now_s - started_s

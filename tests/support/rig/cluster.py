@@ -34,7 +34,7 @@ from kvstore.server.identity import read_meta_if_exists
 from kvstore.system.env import SystemFiles
 from kvstore.system.tls.certificates import CertificateFiles, client_context
 from kvstore.unstable import NodeStatus
-from tests.support.environment import work_folder
+from tests.support.environment import working_directory
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.process import Process, launch, python
 
@@ -355,7 +355,7 @@ async def run_command(
         source.seek(0)
         process = launch(
             [*inside, *python(main, *arguments)],
-            cwd=work_folder(), env={**os.environ, "KVSTORE_CLUSTER_TOKEN": TOKEN, **(environment or {})},
+            cwd=working_directory(), env={**os.environ, "KVSTORE_CLUSTER_TOKEN": TOKEN, **(environment or {})},
             stdin=source.fileno(), stdout=out.fileno(), stderr=err.fileno(),
         )  # fmt: skip
         try:

@@ -20,7 +20,7 @@ from pathlib import Path
 from signal import SIGKILL, SIGTERM
 from typing import Any, Self, TypeVar
 
-from tests.support.environment import work_folder
+from tests.support.environment import working_directory
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.forks import Fork, can_fork
 
@@ -58,7 +58,7 @@ class Process:
     """A program that can be started several times. Each start uses the attributes as they are at that moment.
 
     - `environment` is added to ours. A value of None removes a variable.
-    - `directory` is the working directory. The default is `work_folder()`, outside the checkout.
+    - `directory` is the working directory. The default is `working_directory()`, outside the checkout.
     - `descriptors_max`: how many files it may open; 0 means as many as we may.
     - `process` is None before the start, and after `reap`, `stop` or `kill`.
     """
@@ -98,7 +98,7 @@ class Process:
         """Start the process, without waiting until it is ready."""
         assert not self.running, f"{self.name} runs already"
         self.reap()
-        outside = work_folder()  # this also sets PYTHONPATH, so it comes before the environment is read
+        outside = working_directory()  # this also sets PYTHONPATH, so it comes before the environment is read
         environment = {**os.environ, **self.environment}
         with self.log_path.open("ab") as log:
             self._log_from = log.tell()

@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.support.environment import work_folder
+from tests.support.environment import working_directory
 
 IS_SUPPORTED = sys.platform == "linux" and shutil.which("cc") is not None
 
@@ -28,7 +28,7 @@ def preload_environment() -> dict[str, str]:
     """Compile the library, and return the variables that load it. Return none if it is not supported."""
     if not IS_SUPPORTED:
         return {}
-    library, source = work_folder() / "read_errors.so", Path(__file__).with_suffix(".c")
+    library, source = working_directory() / "read_errors.so", Path(__file__).with_suffix(".c")
     subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True)
     return {"LD_PRELOAD": str(library)}
 

@@ -13,7 +13,7 @@ from random import Random
 from kvstore import Client, OutcomeUnknown, Refused, Unavailable
 from kvstore.client.transport.url import Credentials
 from kvstore.protocol.model import ANYBODY
-from tests.support.checkers.access import Change, Seen, Told, Use, check_access
+from tests.support.checkers.access import Change, Publish, Seen, Use, check_access
 from tests.support.checkers.history import Entry, History
 from tests.support.workloads.base import insist, noted
 
@@ -67,7 +67,7 @@ class AccessWorkload:
         if kind < 0.25 and not self._is_changing:
             await self._change(kv, worker, chance)
         elif kind < 0.4:
-            entry = self.history.begin(worker, Told(number, b"%d" % next(self._values)))
+            entry = self.history.begin(worker, Publish(number, b"%d" % next(self._values)))
             key = self._place(number) + b"told"
             put = await noted(entry, kv.put(key, entry.operation.value, timeout=self._timeout_s))
             if put is not None:

@@ -27,7 +27,7 @@ from tests.support.checkers.backups import (
     check_digest,
     check_failed,
     check_same,
-    read_whole,
+    read_verified,
 )
 from tests.support.checkers.history import History
 from tests.support.checkers.revisions import check_revisions
@@ -110,7 +110,7 @@ class BackupWorkload:
                 open_entry.failed(error.code)
             check_failed(file.getvalue())
             return
-        backup = read_whole(file.getvalue(), made.revision, made.digest)
+        backup = read_verified(file.getvalue(), made.revision, made.digest)
         for reading, result_of in readings:
             reading.ok(result_of(backup.records), revision=backup.revision)
         entry.ok(f"{len(backup.records)} records", revision=backup.revision)

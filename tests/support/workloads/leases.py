@@ -13,7 +13,16 @@ from msgspec import Struct
 
 from kvstore import Client, OutcomeUnknown, Refused, Unavailable
 from tests.support.checkers.history import History
-from tests.support.checkers.leases import GONE, Attach, Grant, Keep, LastLook, Look, Revoke, check_lease
+from tests.support.checkers.leases import (
+    LEASE_NOT_FOUND,
+    Attach,
+    FinalRead,
+    Grant,
+    KeepAlive,
+    Read,
+    Revoke,
+    check_lease,
+)
 from tests.support.workloads.base import noted, one_or_several
 
 # Short, so that many end during a run, but long enough to be kept alive through an election.
@@ -53,20 +62,20 @@ class LeaseWorkload:
             return
         lease = chance.choice(self._granted[-self._hot :])
         if kind < 0.5 and lease.id:
-            entry = self.history.begin(worker, Keep(lease.name))
-            result = await noted(entry, kv.keep_lease(lease.id, timeout=self._timeout_s), answers=(GONE,))
+            entry = self.history.begin(worker, KeepAlive(lease.name))
+            result = await noted(entry, kv.keep_lease(lease.id, timeout=self._timeout_s), answers=(LEASE_NOT_FOUND,))
             if result is not None:
-                entry.ok(GONE if isinstance(result, Refused) else None)
+                entry.ok(LEASE_NOT_FOUND if isinstance(result, Refused) else None)
         elif kind < 0.95 or not lease.id:
-            entry = self.history.begin(worker, Look(lease.name))
+            entry = self.history.begin(worker, Read(lease.name))
             record = await noted(entry, kv.range(lease.key, timeout=self._timeout_s))
             if record is not None and not isinstance(record, Refused):
                 entry.ok(bool(record.records))
         else:
             entry = self.history.begin(worker, Revoke(lease.name))
-            revoked = await noted(entry, kv.revoke_lease(lease.id, timeout=self._timeout_s), answers=(GONE,))
+            revoked = await noted(entry, kv.revoke_lease(lease.id, timeout=self._timeout_s), answers=(LEASE_NOT_FOUND,))
             if revoked is not None:
-                entry.ok(GONE if isinstance(revoked, Refused) else None)
+                entry.ok(LEASE_NOT_FOUND if isinstance(revoked, Refused) else None)
 
     async def _grant(self, kv: Client, worker: int, ttl_s: float) -> None:
         name = f"l{next(self._numbers)}"
@@ -78,9 +87,11 @@ class LeaseWorkload:
         lease = _Granted(name, result.lease, self._prefix + name.encode())
         self._granted.append(lease)
         entry = self.history.begin(worker, Attach(name))
-        put = await noted(entry, kv.put(lease.key, b"", lease=lease.id, timeout=self._timeout_s), answers=(GONE,))
+        put = await noted(
+            entry, kv.put(lease.key, b"", lease=lease.id, timeout=self._timeout_s), answers=(LEASE_NOT_FOUND,)
+        )
         if put is not None:
-            entry.ok(GONE if isinstance(put, Refused) else None)
+            entry.ok(LEASE_NOT_FOUND if isinstance(put, Refused) else None)
 
     async def _put_with_ttl(self, kv: Client, worker: int, ttl_s: float) -> None:
         name = f"l{next(self._numbers)}"
@@ -100,7 +111,7 @@ class LeaseWorkload:
                 break
             await asyncio.sleep(LAST_LOOK_EVERY_S)
         for lease in self._granted:
-            self.history.begin(-1, LastLook(lease.name)).ok(lease in left)
+            self.history.begin(-1, FinalRead(lease.name)).ok(lease in left)
 
     async def _is_there(self, kv: Client, lease: _Granted) -> bool:
         try:

@@ -19,15 +19,15 @@ from kvstore.client.coordination.lock import Lock, lock_prefix
 from kvstore.protocol.model import LeaseResult, Operation, Result, SortBy
 from tests.support.checkers.history import History
 from tests.support.checkers.locks import (
+    Abandon,
     Acquire,
-    Die,
-    End,
-    Fenced,
+    FencedWrite,
     Held,
-    Look,
+    Observation,
+    ReadLock,
     Release,
-    Sight,
-    Waiting,
+    Revoke,
+    Waiter,
     Write,
     check_lock,
 )
@@ -173,7 +173,7 @@ class LockWorkload:
 
     async def _die(self, kv: Client, worker: int, name: str) -> None:
         """Ask for the lock as `Lock` does, but keep no lease alive."""
-        entry = self.history.begin(worker, Die(name))
+        entry = self.history.begin(worker, Abandon(name))
 
         async def ask() -> bool:
             lease = (await kv.grant_lease(TTLS_S[0], timeout=self._timeout_s)).lease
@@ -191,20 +191,20 @@ class LockWorkload:
         number = next(self._numbers)
         looks = self._looks(name)
         write = Put(self._register(name), b"%d %d" % (number, token))
-        entry = self.history.begin(worker, Fenced(name, key, token, number))
+        entry = self.history.begin(worker, FencedWrite(name, key, token, number))
         call = kv.txn(compare=[held], success=[*looks, write], failure=looks, timeout=self._timeout_s)
         result = await noted(entry, call)
         if isinstance(result, TxnResult):
             queue, register = _seen(result.results)
-            sight = Sight(queue, register, result.succeeded, lock.valid_for_s)
+            sight = Observation(queue, register, result.succeeded, lock.valid_for_s)
             entry.ok(sight, revision=result.revision, changed=result.succeeded)
 
     async def _look(self, kv: Client, worker: int, name: str) -> None:
-        entry = self.history.begin(worker, Look(name))
+        entry = self.history.begin(worker, ReadLock(name))
         result = await noted(entry, kv.txn(success=self._looks(name), timeout=self._timeout_s))
         if isinstance(result, TxnResult):
             queue, register = _seen(result.results)
-            entry.ok(Sight(queue, register), revision=result.revision)
+            entry.ok(Observation(queue, register), revision=result.revision)
             if queue:
                 self._first[name] = queue[0].key
             else:
@@ -212,7 +212,7 @@ class LockWorkload:
 
     async def _end(self, kv: Client, worker: int, name: str) -> None:
         key = self._first.pop(name)
-        entry = self.history.begin(worker, End(name, key))
+        entry = self.history.begin(worker, Revoke(name, key))
         if await noted(entry, kv.revoke_lease(int(key[-16:], 16), timeout=self._timeout_s)) is not None:
             entry.ok()
 
@@ -238,11 +238,11 @@ async def _left(lock: Lock) -> bool:
     return True
 
 
-def _seen(results: Sequence[Result]) -> tuple[tuple[Waiting, ...], Write | None]:
+def _seen(results: Sequence[Result]) -> tuple[tuple[Waiter, ...], Write | None]:
     queue, register = results[:2]
     assert isinstance(queue, RangeResult)
     assert isinstance(register, RangeResult)
-    waiting = tuple(Waiting(record.key, record.create_revision) for record in queue.records)
+    waiting = tuple(Waiter(record.key, record.create_revision) for record in queue.records)
     if not register.records:
         return waiting, None
     (record,) = register.records

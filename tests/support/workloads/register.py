@@ -30,7 +30,7 @@ from tests.support.checkers import models
 from tests.support.checkers.history import History
 from tests.support.checkers.linearizability import check
 from tests.support.checkers.local import LocalGet, LocalSeen, check_reads
-from tests.support.checkers.models import RegisterModel, Seen, Sum, Swapped, Wrote
+from tests.support.checkers.models import RegisterModel, Seen, Sum, SwapResult, WriteResult
 from tests.support.checkers.revisions import check_revisions
 from tests.support.workloads.base import insist, noted, one_or_several
 
@@ -145,7 +145,7 @@ class RegisterWorkload:
         result = await noted(entry, kv.put(slot.key, value, prev=shows_before, timeout=self._timeout_s))
         if result is not None and not isinstance(result, Refused):
             before = _seen((result.prev,) if result.prev is not None else ()) if shows_before else None
-            entry.ok(Wrote(result.revision, before), revision=result.revision, changed=True)
+            entry.ok(WriteResult(result.revision, before), revision=result.revision, changed=True)
             slot.last = Seen(value, result.revision)
 
     async def _delete(self, kv: Client, worker: int, slot: _Slot, *, shows_before: bool) -> None:
@@ -154,10 +154,10 @@ class RegisterWorkload:
         if result is None or isinstance(result, Refused):
             return
         if not result.deleted:
-            entry.ok(Wrote(before=Seen(None, 0)), revision=result.revision)
+            entry.ok(WriteResult(before=Seen(None, 0)), revision=result.revision)
         else:
             before = _seen(result.prev) if shows_before else None
-            entry.ok(Wrote(result.revision, before), revision=result.revision, changed=True)
+            entry.ok(WriteResult(result.revision, before), revision=result.revision, changed=True)
         slot.last = Seen(None, 0)
 
     async def _swap(self, kv: Client, worker: int, slot: _Slot, *, by_value: bool) -> None:
@@ -176,10 +176,10 @@ class RegisterWorkload:
             assert isinstance(before, RangeResult)
             seen = _seen(before.records)
             if result.succeeded:
-                entry.ok(Swapped(True, seen, result.revision), revision=result.revision, changed=True)
+                entry.ok(SwapResult(True, seen, result.revision), revision=result.revision, changed=True)
                 slot.last = Seen(value, result.revision)
             else:
-                entry.ok(Swapped(False, seen), revision=result.revision)
+                entry.ok(SwapResult(False, seen), revision=result.revision)
                 slot.last = seen
 
     async def _add(self, kv: Client, worker: int, slot: _Slot, delta: int) -> None:
@@ -187,7 +187,7 @@ class RegisterWorkload:
         entry = self.history.begin(worker, models.Add(slot.key, delta, least))
         result = await noted(entry, kv.add(slot.key, delta, min=least, timeout=self._timeout_s), _REFUSALS)
         if isinstance(result, Refused):
-            entry.ok(models.Refusal(result.code))
+            entry.ok(models.Rejection(result.code))
         elif result is not None:
             entry.ok(Sum(result.value, result.revision), revision=result.revision, changed=True)
 

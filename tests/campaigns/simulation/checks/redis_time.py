@@ -35,7 +35,7 @@ class RedisTimeCheck:
         self._proposed[hash(payload)] = (world.time.wall_ms(), clocks_ok)
         if not clocks_ok:
             self._may_be_ahead = True  # permanently, because Redis time never decreases
-            world.history.wrong_times_s.append(world.time.now_s)
+            world.history.skewed_times_s.append(world.time.now_s)
 
     def applied(self, node_name: str, index: int, payload: bytes, time: RedisTime | None) -> None:
         """Check Redis time after a DATA entry is applied for the first time. Raises `RuleBroken`."""

@@ -296,7 +296,7 @@ class _Disk(FaultyFiles):
     def copy(self) -> FaultyFiles:
         """Return a copy of the durable contents, like a volume snapshot."""
         image = {path: self.durable_read(path, 0, inode.durable_bytes) for path, inode in self._durable.items()}
-        copy = FaultyFiles.of_image(image)
+        copy = FaultyFiles.from_image(image)
         copy._directories |= self._directories
         return copy
 
@@ -384,7 +384,7 @@ class _Storage(FileStorage):
 
     def rot(self, chance: Random, damaged_share: float) -> str:
         """Flip a random bit and return its location, or undo the flip and return "" if it missed the live files."""
-        location = self._files.flip_somewhere(chance, f"{self._path}/")
+        location = self._files.flip_random_bit(chance, f"{self._path}/")
         if location is None:
             return ""
         if not self.damaged_files():
@@ -518,7 +518,7 @@ class Machine:
         is_stalled = self.stall.until_s > now_s
         active = {
             "stalled disk": is_stalled,
-            "slow disk": self.files.sync_takes is not None,
+            "slow disk": self.files.sync_duration_s is not None,
             "full disk": self.files.capacity_bytes is not None,
             "slow apply": self.apply_takes_s > 0.0,
             "stall": self.clock.is_stalling,
@@ -672,7 +672,7 @@ class Machine:
 
     def _is_up(self, event: str) -> None:
         assert self.node is not None
-        if self.files.capacity_bytes is None and not self.files.sync_failures_due:
+        if self.files.capacity_bytes is None and not self.files.pending_sync_failures:
             self.expected_failures -= DISK_FAILURES
         self.expected_failures -= {DiskUnresponsive.__name__, StateDamaged.__name__}
         self.has_damaged_state = False  # the storage reads all its files when it is opened

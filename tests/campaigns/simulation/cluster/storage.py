@@ -33,7 +33,7 @@ import msgspec
 from kvstore.protocol.errors import StartupError
 from kvstore.state.storage.storage import OpenStorage, StorageFailed
 from tests.support.fakes.files import FaultyFiles
-from tests.support.fakes.storage import InMemory, MemoryBatch, SortedMap
+from tests.support.fakes.storage import BaseMemoryStorage, MemoryBatch, SortedMap
 
 # Few enough for a fast open, but enough that the whole map is rarely rewritten.
 PARTS_MAX = 8
@@ -56,7 +56,7 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(_Content).decode
 
 
-class FileStorage(InMemory):
+class FileStorage(BaseMemoryStorage):
     """In-memory storage backed by `FaultyFiles`."""
 
     def __init__(self, files: FaultyFiles, path: str, read_only: bool = False) -> None:

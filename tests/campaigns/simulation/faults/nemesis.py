@@ -292,7 +292,7 @@ class Nemesis:
         for machine in world.machines.values():
             if machine.on_empty_disk is not None:
                 machine.switch_off()
-            machine.files.sync_takes = None
+            machine.files.sync_duration_s = None
             machine.files.fail_sync(0)
             machine.files.stop_after = None
             machine.files.on_renamed = machine.files.on_removed = None
@@ -631,11 +631,11 @@ class Nemesis:
             return min(3.0 * mean_s, chance.expovariate(1.0 / mean_s))
 
         def heal() -> None:
-            victim.files.sync_takes = None
+            victim.files.sync_duration_s = None
             self._due.discard((victim, "slow disk"))
 
         self._due.add((victim, "slow disk"))
-        victim.files.sync_takes = sync_duration_s
+        victim.files.sync_duration_s = sync_duration_s
         self.world.later(self._some_time_s(), heal)
         return False
 
@@ -957,7 +957,7 @@ class Nemesis:
         The log's last batch is avoided, because damage there is truncated as a torn write (docs/develop/simulation.md).
         """
         for _ in range(FLIP_ATTEMPTS):
-            location = victim.files.flip_somewhere(self.chance, self.chance.choice(["/data/wal", "/data"]))
+            location = victim.files.flip_random_bit(self.chance, self.chance.choice(["/data/wal", "/data"]))
             if location is None:
                 break
             path, offset, bit = location
@@ -1165,7 +1165,7 @@ class Nemesis:
         if self.chance.random() < 0.5:
             self._propose_many(leader, 1)
         for machine in isolated if slow else []:
-            machine.files.sync_takes = lambda: SLOW_SYNC_S * self.chance.random()
+            machine.files.sync_duration_s = lambda: SLOW_SYNC_S * self.chance.random()
 
         def heal() -> None:
             self._tell("leader reconnected", name=leader.name)
@@ -1180,7 +1180,7 @@ class Nemesis:
 
         def heal_disks() -> None:
             for machine in isolated:
-                machine.files.sync_takes = None
+                machine.files.sync_duration_s = None
 
         if self.chance.random() < 0.5:
             # Change leaders again on the majority side, so that the logs diverge further back.

@@ -132,7 +132,7 @@ def active_faults(world: World) -> list[str]:
         name, files = machine.name, machine.files
         if machine.ready_at_s > world.time.now_s:
             faults.append(f"{name} is paused until {machine.ready_at_s:.4f}")
-        if files.sync_takes is not None:
+        if files.sync_duration_s is not None:
             faults.append(f"{name} syncs slowly")
         if files.capacity_bytes is not None:
             faults.append(f"{name} has {files.capacity_bytes - files.used_bytes} bytes of disk left")

@@ -14,10 +14,10 @@ import pytest
 
 import kvstore
 from kvstore import AddResult, Client, OutcomeUnknown, Unavailable
-from tests.support.fakes.server import FakeCluster, answer, apply_and_close, apply_and_fail, close, fail
+from tests.support.fakes.server import FakeCluster, apply_and_close, apply_and_fail, close, fail, respond
 
 ACTIONS = (
-    *[answer] * 12,
+    *[respond] * 12,
     apply_and_close,
     close,
     apply_and_fail("outcome_unknown"),

@@ -12,7 +12,7 @@ import pytest
 import kvstore
 from kvstore import OutcomeUnknown, Refused
 from kvstore.client.transport.pool import Link, LinkState
-from tests.support.fakes.server import FakeCluster, FakeStore, apply_and_lose
+from tests.support.fakes.server import FakeCluster, FakeStore, apply_without_reply
 from tests.support.patience import PATIENCE_S, until
 
 
@@ -62,7 +62,7 @@ async def test_client_switches_to_new_cluster_and_logs_it_once(
 async def test_only_in_flight_writes_have_unknown_outcome_after_switch(cluster: FakeCluster) -> None:
     async with kvstore.connect(cluster.endpoints, timeout_s=PATIENCE_S) as kv:
         await kv.put(b"a", b"1")
-        cluster.nodes[0].always = apply_and_lose
+        cluster.nodes[0].always = apply_without_reply
         in_flight = asyncio.ensure_future(kv.put(b"doubtful", b""))
         await until(lambda: len(cluster.nodes[0].writes) == 2)
         await stop(cluster)

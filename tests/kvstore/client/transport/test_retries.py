@@ -18,12 +18,12 @@ from tests.support.fakes.server import (
     Action,
     FakeCluster,
     FakeNode,
-    answer,
     apply_and_close,
     apply_and_fail,
-    apply_and_lose,
+    apply_without_reply,
     close,
     fail,
+    respond,
     swallow,
 )
 from tests.support.patience import until
@@ -78,13 +78,13 @@ async def test_in_doubt_write_is_retried_and_applied_once(
 async def test_concurrent_in_doubt_writes_are_each_applied_once(
     kv: Client, cluster: FakeCluster, node: FakeNode
 ) -> None:
-    node.script.extend([apply_and_lose] * 50 + [apply_and_close])
+    node.script.extend([apply_without_reply] * 50 + [apply_and_close])
     results = await asyncio.gather(*(kv.add(b"n", 1) for _ in range(100)))
     assert sorted(result.value for result in results) == list(range(1, 101))
     assert max(cluster.fake.applied.values()) == 1
 
 
-@pytest.mark.parametrize("action", [swallow, apply_and_lose, apply_and_fail("outcome_unknown")])
+@pytest.mark.parametrize("action", [swallow, apply_without_reply, apply_and_fail("outcome_unknown")])
 async def test_in_doubt_write_raises_outcome_unknown_at_deadline(kv: Client, node: FakeNode, action: Action) -> None:
     node.always = action
     with pytest.raises(OutcomeUnknown) as caught:
@@ -191,7 +191,7 @@ async def test_late_response_is_ignored(kv: Client, cluster: FakeCluster, node: 
     held: list[object] = []
 
     def hold(node: FakeNode, connection: object, frame: object) -> None:
-        held.append(lambda: answer(node, connection, frame))  # type: ignore[arg-type]
+        held.append(lambda: respond(node, connection, frame))  # type: ignore[arg-type]
 
     node.script.append(hold)
     with pytest.raises(OutcomeUnknown):
@@ -236,7 +236,7 @@ async def test_membership_changes_go_to_the_leader() -> None:
         await kv.member_promote("n4")
         await kv.transfer_leader()
         await kv.member_remove("n4")
-        kinds = [type(frame).__name__ for frame in cluster.administered]
+        kinds = [type(frame).__name__ for frame in cluster.admin_requests]
         assert kinds == ["MemberAdd", "MemberPromote", "TransferLeader", "MemberRemove"]
 
 
@@ -250,7 +250,7 @@ async def test_failed_membership_change_raises_without_retry(cluster: FakeCluste
         cluster.admin_failure = "outcome_unknown"
         with pytest.raises(OutcomeUnknown):
             await kv.member_remove("n1")
-        assert len(cluster.administered) == 3
+        assert len(cluster.admin_requests) == 3
 
 
 async def test_in_doubt_membership_change_is_not_retried(cluster: FakeCluster) -> None:

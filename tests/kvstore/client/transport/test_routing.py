@@ -17,7 +17,7 @@ from kvstore.client.transport.connection import TcpConnector
 from kvstore.client.transport.pool import LinkState, Route
 from kvstore.client.transport.url import parse_cluster
 from kvstore.protocol import codec
-from tests.support.fakes.server import FakeCluster, FakeNode, answer, fail
+from tests.support.fakes.server import FakeCluster, FakeNode, fail, respond
 from tests.support.patience import PATIENCE_S, until
 
 pytestmark = pytest.mark.idle_clock
@@ -290,7 +290,7 @@ async def test_slow_response_does_not_count_as_silence(cluster: FakeCluster) -> 
         held: list[object] = []
 
         def hold(node: FakeNode, connection: object, frame: object) -> None:
-            held.append(lambda: answer(node, connection, frame))  # type: ignore[arg-type]
+            held.append(lambda: respond(node, connection, frame))  # type: ignore[arg-type]
 
         first.script.append(hold)
         call = asyncio.ensure_future(kv.put(b"a", b"1"))

@@ -18,7 +18,7 @@ from kvstore.protocol import codec
 from kvstore.protocol.codec import Answer, ClientFrame, Failure, Read, Write
 from kvstore.protocol.model import CloseSession, ErrorResult, KeepLease, KeepSession, OpenSession, Put
 from kvstore.state.sessions import RESPONSES_MAX
-from tests.support.fakes.server import FakeCluster, FakeNode, answer, apply_and_close, close, fail, swallow
+from tests.support.fakes.server import FakeCluster, FakeNode, apply_and_close, close, fail, respond, swallow
 from tests.support.patience import PATIENCE_S, until
 
 pytestmark = pytest.mark.idle_clock
@@ -177,7 +177,7 @@ async def test_requests_in_flight_are_not_acknowledged(kv: Client, node: FakeNod
     held: list[object] = []
 
     def hold(node: FakeNode, connection: object, frame: Write | Read) -> None:
-        held.append(lambda: answer(node, connection, frame))  # type: ignore[arg-type]
+        held.append(lambda: respond(node, connection, frame))  # type: ignore[arg-type]
 
     node.script.append(hold)
     slow = asyncio.ensure_future(kv.put(b"slow", b""))
@@ -197,7 +197,7 @@ async def test_abandoned_write_is_acknowledged_and_never_applied_later(
     held: list[object] = []
 
     def hold(node: FakeNode, connection: object, frame: Write | Read) -> None:
-        held.append(lambda: answer(node, connection, frame))  # type: ignore[arg-type]
+        held.append(lambda: respond(node, connection, frame))  # type: ignore[arg-type]
 
     node.script.extend((hold, hold))
     timed_out = asyncio.ensure_future(kv.put(b"late", b"", timeout=0.05))
@@ -218,7 +218,7 @@ async def test_abandoned_write_is_acknowledged_and_never_applied_later(
 async def test_retries_do_not_acknowledge_themselves(kv: Client, node: FakeNode) -> None:
     rng = random.Random(7)
     for _ in range(60):
-        node.script.append(rng.choice((answer, apply_and_close, close, fail("overloaded"), fail("unavailable"))))
+        node.script.append(rng.choice((respond, apply_and_close, close, fail("overloaded"), fail("unavailable"))))
     results = await asyncio.gather(*(kv.add(b"n", 1, timeout=20) for _ in range(200)))
     assert sorted(result.value for result in results) == list(range(1, 201))
     assert all(write.acked_below <= write.seq for write in node.writes)
@@ -249,7 +249,7 @@ async def test_full_window_blocks_callers(kv: Client, node: FakeNode) -> None:
     held: list[object] = []
 
     def hold(node: FakeNode, connection: object, frame: Write | Read) -> None:
-        held.append(lambda: answer(node, connection, frame))  # type: ignore[arg-type]
+        held.append(lambda: respond(node, connection, frame))  # type: ignore[arg-type]
 
     node.always = hold
     calls = [asyncio.ensure_future(kv.put(b"%d" % number, b"")) for number in range(WINDOW + 100)]
@@ -307,7 +307,7 @@ async def test_cancelled_queued_write_is_never_sent(
     held: list[object] = []
 
     def hold(node: FakeNode, connection: object, frame: Write | Read) -> None:
-        held.append(lambda: answer(node, connection, frame))  # type: ignore[arg-type]
+        held.append(lambda: respond(node, connection, frame))  # type: ignore[arg-type]
 
     node.script.append(hold)
     calls = [asyncio.ensure_future(kv.put(b"%d" % number, b"")) for number in range(3)]
@@ -341,7 +341,7 @@ async def test_bytes_in_flight_are_limited(kv: Client, node: FakeNode, monkeypat
     held: list[object] = []
 
     def hold(node: FakeNode, connection: object, frame: Write | Read) -> None:
-        held.append(lambda: answer(node, connection, frame))  # type: ignore[arg-type]
+        held.append(lambda: respond(node, connection, frame))  # type: ignore[arg-type]
 
     node.script.extend([hold] * 3)
     calls = [asyncio.ensure_future(kv.put(b"%d" % number, bytes(400_000))) for number in range(6)]

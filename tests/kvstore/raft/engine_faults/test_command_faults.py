@@ -23,13 +23,13 @@ from kvstore.raft.wire import messages
 from kvstore.raft.wire.messages import AppendReply, MalformedMessage
 from tests.kvstore.raft.cluster import Cluster, ScriptedPeer
 from tests.kvstore.raft.fixtures import ELECTION_MIN_S, Outcome, append, data
-from tests.support.fakes.stock_engine import Stock
+from tests.support.fakes.stock_engine import StockEngine
 
 # --- 8: a command that raises -----------------------------------------------------------------------------------------
 
 
 def test_fault_08_stock_stalls_permanently() -> None:
-    stock = Stock("a", "")
+    stock = StockEngine("a", "")
     stock.campaign()
     stock.tick()
     responses: list[Any] = []
@@ -95,7 +95,7 @@ def test_fault_08_ours_reports_newer_entry_as_data_format_newer() -> None:
 # --- 9: no linearizable read ------------------------------------------------------------------------------------------
 
 
-def deliver(nodes: dict[str, Stock], *links: tuple[str, str]) -> None:
+def deliver(nodes: dict[str, StockEngine], *links: tuple[str, str]) -> None:
     """Deliver the messages of stock nodes over these links until none are left."""
     while any(node.wire.sent for node in nodes.values()):
         for name, node in nodes.items():
@@ -106,7 +106,7 @@ def deliver(nodes: dict[str, Stock], *links: tuple[str, str]) -> None:
 
 
 def test_fault_09_stock_serves_stale_read() -> None:
-    nodes = {name: Stock(name, set("abc") - {name}) for name in "abc"}
+    nodes = {name: StockEngine(name, set("abc") - {name}) for name in "abc"}
     for node in nodes.values():
         node.connect()
     all_links = [("a", "b"), ("a", "c"), ("b", "c")]
@@ -222,7 +222,7 @@ def test_fault_10_stock_executes_code_from_unauthenticated_peer() -> None:
 
 
 def test_fault_10_stock_runs_code_in_log_entry() -> None:
-    stock = Stock("b", "ac")
+    stock = StockEngine("b", "ac")
     entry = b"\x02" + pysyncobj.pickle.dumps(Evil())
     try:
         stock.append("a", 1, (1, 0), (entry, 2, 1))

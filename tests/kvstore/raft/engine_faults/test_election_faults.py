@@ -12,7 +12,7 @@ from pysyncobj.config import FAIL_REASON
 from kvstore.raft.wire.messages import PreVote, RequestVote, VoteReply
 from tests.kvstore.raft.cluster import Cluster
 from tests.kvstore.raft.fixtures import ELECTION_MAX_S, LoneNode, ManualClock, Outcome
-from tests.support.fakes.stock_engine import Stock
+from tests.support.fakes.stock_engine import StockEngine
 
 
 @pytest.fixture
@@ -27,7 +27,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> ManualClock:
 
 
 def test_fault_12_stock_leader_is_deposed_by_rejoining_node(clock: ManualClock) -> None:
-    rejoining, leader = Stock("c", "ab"), Stock("a", "bc")
+    rejoining, leader = StockEngine("c", "ab"), StockEngine("a", "bc")
     leader.lead(1)
     leader.fill(20, 1)
     rejoining.connect()  # it is unaware that its messages are being dropped
@@ -74,7 +74,7 @@ def test_fault_12_ours_isolated_node_only_requests_pre_votes() -> None:
 
 
 def test_fault_13_stock_counts_duplicate_vote_twice() -> None:
-    stock = Stock("a", "bcde")
+    stock = StockEngine("a", "bcde")
     stock.campaign()
     stock.receive("b", type="response_vote", term=1)
     stock.receive("b", type="response_vote", term=1)
@@ -95,7 +95,7 @@ def test_fault_13_ours_counts_each_voter_once() -> None:
 
 
 def test_fault_19_stock_rejects_transfer_while_entry_is_in_flight() -> None:
-    stock = Stock("a", "bc")
+    stock = StockEngine("a", "bc")
     stock.lead(1)
     for peer in "bc":
         stock.acknowledge(peer, stock.end + 1)
@@ -158,7 +158,7 @@ def test_fault_19_ours_remains_leader_if_transfer_fails() -> None:
 
 
 def test_fault_19_stock_increments_term_right_after_stepping_down(clock: ManualClock) -> None:
-    stock = Stock("a", "bc", leaderFallbackTimeout=1.0)
+    stock = StockEngine("a", "bc", leaderFallbackTimeout=1.0)
     stock.lead(1)
     clock.now_s += 10.0
     stock.tick()

@@ -27,7 +27,7 @@ from tests.kvstore.raft.cluster import Cluster, ScriptedPeer
 from tests.kvstore.raft.fixtures import NOOP, LoneNode, acked, append, data
 from tests.support.fakes.files import FaultyFile, FaultyFiles, Stopped, keep_random
 from tests.support.fakes.stock_engine import NOOP as STOCK_NOOP
-from tests.support.fakes.stock_engine import Stock
+from tests.support.fakes.stock_engine import StockEngine
 
 # The stock engine never closes its metadata file.
 pytestmark = pytest.mark.filterwarnings("ignore:unclosed file:ResourceWarning")
@@ -48,7 +48,9 @@ def test_fault_01_stock_acknowledges_and_votes_without_sync(monkeypatch: pytest.
         monkeypatch.setattr(os, name, lambda *_args, name=name: syncs.append(name))
     monkeypatch.setattr(pysyncobj.journal, "mmap", SimpleNamespace(mmap=RecordingMmap))
 
-    stock = Stock("b", "ac", journalFile=str(tmp_path / "journal"), fullDumpFile=str(tmp_path / "dump"), useFork=False)
+    stock = StockEngine(
+        "b", "ac", journalFile=str(tmp_path / "journal"), fullDumpFile=str(tmp_path / "dump"), useFork=False
+    )
     stock.append("a", 1, (1, 0), *[(STOCK_NOOP, index, 1) for index in range(2, 11)], commit_index=10)
     stock.receive("c", type="request_vote", term=2, last_log_index=10, last_log_term=1)
     stock.tick()
@@ -95,7 +97,7 @@ def test_fault_01_ours_sends_no_replies_after_disk_failure() -> None:
 
 
 def test_fault_02_stock_drops_acknowledged_entries() -> None:
-    stock = Stock("b", "ac")
+    stock = StockEngine("b", "ac")
     stock.append("a", 1, (1, 0), *[(STOCK_NOOP, index, 1) for index in range(2, 11)])
     assert stock.said("next_node_idx")[-1] == {
         "type": "next_node_idx", "next_node_idx": 11, "reset": False, "success": True,
@@ -114,7 +116,7 @@ def test_fault_02_ours_keeps_acknowledged_entries() -> None:
 
 
 def test_fault_02_stock_leader_resends_in_flight_entries() -> None:
-    stock = Stock("a", "bc")
+    stock = StockEngine("a", "bc")
     stock.lead(1)
     stock.fill(12, 1)
     stock.peek("sendAppendEntries")()
@@ -143,7 +145,7 @@ def test_fault_02_ours_does_not_resend_in_flight_entries() -> None:
 
 
 def test_fault_03_stock_counts_ack_from_earlier_term() -> None:
-    stock = Stock("a", "bc")
+    stock = StockEngine("a", "bc")
     stock.lead(5)
     stock.fill(10, 5)
     stock.acknowledge("b", 11)  # b's reply dates from term 3, but the message carries no term
@@ -164,7 +166,7 @@ def test_fault_03_ours_ignores_ack_from_earlier_term() -> None:
 
 
 def test_fault_03_stock_does_not_reply_to_deposed_leader() -> None:
-    stock = Stock("b", "ac")
+    stock = StockEngine("b", "ac")
     stock.poke("raftCurrentTerm", 9)
     stock.append("a", 5, (1, 0))
     assert stock.wire.sent == []
@@ -186,7 +188,7 @@ def test_fault_03_ours_makes_deposed_leader_step_down() -> None:
 
 @pytest.mark.parametrize("serialized", [(b"x", True, False), None])
 def test_fault_04_stock_commits_unverified_entries(serialized: Any) -> None:
-    stock = Stock("b", "ac")
+    stock = StockEngine("b", "ac")
     stock.fill(5, 1)  # uncommitted entries from an earlier leader
     stock.receive("a", type="append_entries", term=3, commit_index=100, serialized=serialized)
     assert stock.raftCommitIndex == 5
@@ -214,7 +216,7 @@ def test_fault_05_stock_applies_uncommitted_entries(tmp_path: Path) -> None:
         journal.add(STOCK_NOOP, index, 1 if index > 1 else 0)
     journal._destroy()  # the entries after 6 did not reach the disk, but the commit index did
     MetaStorer(path + ".meta").storeMeta({"raftCommitIndex": 10, "currentTerm": 1, "votedForNodeId": None})
-    stock = Stock("b", "ac", journalFile=path)
+    stock = StockEngine("b", "ac", journalFile=path)
     assert (stock.raftCommitIndex, stock.end) == (10, 6)
     stock.append("a", 2, (6, 1), (STOCK_NOOP, 7, 2), (STOCK_NOOP, 8, 2), commit_index=6)
     stock.tick()
@@ -309,7 +311,7 @@ def test_fault_06_ours_survives_crash_at_any_point_of_compaction() -> None:
 
 def test_fault_16_stock_sole_voter_replies_without_syncing(tmp_path: Path) -> None:
     path = tmp_path / "journal"
-    stock = Stock("a", "", journalFile=str(path))
+    stock = StockEngine("a", "", journalFile=str(path))
     stock.campaign()
     assert stock._isLeader()
     responses: list[Any] = []

@@ -13,7 +13,7 @@ from kvstore.raft.wire.messages import AppendReply, PreVote, PreVoteReply, Reque
 from tests.kvstore.raft.cluster import Cluster, ScriptedPeer
 from tests.kvstore.raft.fixtures import NOOP, LoneNode, Outcome, append, configuration, data
 from tests.support.fakes.stock_engine import NOOP as STOCK_NOOP
-from tests.support.fakes.stock_engine import Stock, membership_change
+from tests.support.fakes.stock_engine import StockEngine, membership_change
 
 
 def new_learner(name: str) -> Member:
@@ -24,7 +24,7 @@ def new_learner(name: str) -> Member:
 
 
 def test_fault_07_stock_accepts_concurrent_membership_changes() -> None:
-    stock = Stock("a", "bc")
+    stock = StockEngine("a", "bc")
     stock.lead(2)
     stock.poke("raftLastApplied", stock.peek("noopIDx"))
     for name in "def":
@@ -55,7 +55,7 @@ def test_fault_07_ours_accepts_one_change_at_a_time() -> None:
 
 
 def test_fault_07_stock_leader_cannot_leave() -> None:
-    stock = Stock("a", "bc")
+    stock = StockEngine("a", "bc")
     stock.lead(2)
     stock.poke("raftLastApplied", stock.peek("noopIDx"))
     assert not stock.peek("changeCluster")(["rem", "a", Node("a")])
@@ -90,7 +90,7 @@ def test_fault_07_ours_leader_transfers_leadership_and_leaves() -> None:
 
 
 def test_fault_17_stock_ignores_logged_members_and_wins_with_minority() -> None:
-    stock = Stock("b", "ac")  # the initial members; the log entries below add d and e
+    stock = StockEngine("b", "ac")  # the initial members; the log entries below add d and e
     for index, entry in enumerate([membership_change("add", "d"), membership_change("add", "e"), STOCK_NOOP], 2):
         stock.log.add(entry, index, 1)
     stock.poke("raftCurrentTerm", 1)
@@ -128,7 +128,7 @@ def test_fault_17_ours_needs_majority_of_logged_members() -> None:
 
 
 def test_fault_17_stock_undoes_removal_by_applying_older_addition() -> None:
-    stock = Stock("b", "ac")
+    stock = StockEngine("b", "ac")
     entries = [(membership_change("add", "d"), 2, 1), (membership_change("rem", "d"), 3, 1)]
     stock.append("a", 1, (1, 0), *entries, commit_index=2)
     assert {node.id for node in stock.otherNodes} == set("ac")
@@ -173,7 +173,7 @@ def test_fault_17_ours_reads_members_from_state_if_log_has_none() -> None:
 
 
 def test_fault_18_stock_raises_on_ack_from_removed_member() -> None:
-    stock = Stock("a", "bc")
+    stock = StockEngine("a", "bc")
     stock.lead(1)
     removed = stock.node("b")
     stock.peek("doChangeCluster")(["rem", "b", removed])
@@ -184,7 +184,7 @@ def test_fault_18_stock_raises_on_ack_from_removed_member() -> None:
 
 
 def test_fault_18_stock_raises_on_every_tick_after_promotion() -> None:
-    stock = Stock("a", "bc")
+    stock = StockEngine("a", "bc")
     stock.lead(1)
     joining = Node("d")
     stock.peek("onReadonlyNodeConnected")(joining)

@@ -21,7 +21,7 @@ from kvstore.raft.wire.outbox import PEER_ITERATION_BYTES_MAX
 from tests.kvstore.raft.cluster import Cluster, ScriptedPeer, encode_image
 from tests.kvstore.raft.fixtures import NOOP, LoneNode, Outcome, acked, append, configuration, data
 from tests.support.fakes.stock_engine import NOOP as STOCK_NOOP
-from tests.support.fakes.stock_engine import Stock
+from tests.support.fakes.stock_engine import StockEngine
 
 MEMBERS = [Node(name) for name in "abc"]
 
@@ -45,7 +45,7 @@ def dump_settings(path: Path, index: int, **conf: Any) -> dict[str, Any]:
     } | conf
 
 
-def install(stock: Stock, term: int, commit_index: int) -> None:
+def install(stock: StockEngine, term: int, commit_index: int) -> None:
     """Deliver the leader's snapshot in two chunks."""
     for chunk in ((b"x", True, False), (b"", False, True)):
         stock.receive("a", type="append_entries", term=term, commit_index=commit_index, serialized=chunk)
@@ -60,7 +60,7 @@ def test_fault_14_stock_discards_entries_after_dump_on_startup(tmp_path: Path) -
         journal.add(STOCK_NOOP, index, 1)
     journal._destroy()
     (tmp_path / "dump").write_bytes(b"x")
-    stock = Stock("b", "ac", journalFile=str(tmp_path / "journal"), **dump_settings(tmp_path, 100))
+    stock = StockEngine("b", "ac", journalFile=str(tmp_path / "journal"), **dump_settings(tmp_path, 100))
     assert stock.end == 120
     stock.tick()
     assert (stock.log[0][1], stock.end) == (99, 100)
@@ -84,7 +84,7 @@ def test_fault_14_stock_acknowledges_whole_log_after_damaged_dump(tmp_path: Path
     def fail_to_load(_path: str) -> Any:
         raise OSError("bad checksum")
 
-    stock = Stock("b", "ac", **dump_settings(tmp_path, 100, deserializer=fail_to_load))
+    stock = StockEngine("b", "ac", **dump_settings(tmp_path, 100, deserializer=fail_to_load))
     stock.fill(50, 1)  # unverified entries
     install(stock, 3, 100)
     assert stock.said("next_node_idx")[-1]["next_node_idx"] == 51
@@ -119,7 +119,7 @@ def test_fault_14_ours_acknowledges_nothing_when_install_fails() -> None:
 
 
 def test_fault_15_stock_discards_acknowledged_entries_after_snapshot(tmp_path: Path) -> None:
-    stock = Stock("b", "ac", **dump_settings(tmp_path, 150))
+    stock = StockEngine("b", "ac", **dump_settings(tmp_path, 150))
     stock.append("a", 1, (1, 0), *[(STOCK_NOOP, index, 1) for index in range(2, 201)])
     assert stock.said("next_node_idx")[-1]["next_node_idx"] == 201
     install(stock, 1, 100)
@@ -174,7 +174,7 @@ def test_fault_15_ours_replaces_conflicting_log() -> None:
 
 
 def test_fault_20_stock_forgets_callbacks_below_installed_snapshot(tmp_path: Path) -> None:
-    stock = Stock("b", "ac", **dump_settings(tmp_path, 100))
+    stock = StockEngine("b", "ac", **dump_settings(tmp_path, 100))
     stock.tick()
     stock.lead(1)
     responses: list[Any] = []
@@ -205,7 +205,7 @@ def test_fault_20_ours_fails_pending_proposals_on_losing_leadership() -> None:
 
 
 def test_fault_20_stock_forwards_old_requests_after_step_down() -> None:
-    stock = Stock("a", "bc", commandsWaitLeader=True)
+    stock = StockEngine("a", "bc", commandsWaitLeader=True)
     stock.lead(1)
     stock.store("x")
     stock.receive("b", type="request_vote", term=2, last_log_index=99, last_log_term=1)
@@ -229,7 +229,7 @@ def test_fault_20_ours_forwards_no_requests() -> None:
 
 
 def test_fault_20_stock_backtracks_one_entry_per_round_trip() -> None:
-    follower = Stock("b", "ac")
+    follower = StockEngine("b", "ac")
     follower.fill(1001, 1)
     previous, round_trips = 1001, 0
     while previous > 990:
@@ -249,7 +249,7 @@ def test_fault_20_ours_finds_common_entry_in_one_round_trip() -> None:
 
 def test_fault_20_stock_queues_whole_log_for_lagging_peer() -> None:
     size = 64 * 1024
-    stock = Stock("a", "bc", appendEntriesBatchSizeBytes=4 * size)
+    stock = StockEngine("a", "bc", appendEntriesBatchSizeBytes=4 * size)
     stock.lead(1)
     for index in range(stock.end + 1, 403):
         stock.log.add(b"\x00" + bytes(size), index, 1)
@@ -317,7 +317,7 @@ def test_fault_20_stock_leaks_two_descriptors_per_engine() -> None:
     before = count_open_fds()
     notifier_attributes = []
     for _ in range(5):
-        stock = Stock("a", "bc", appendEntriesUseBatch=False)
+        stock = StockEngine("a", "bc", appendEntriesUseBatch=False)
         stock.tick()
         stock.destroy()
         notifier_attributes += [stock.peek("pipeNotifier").__dict__.values()]

@@ -382,7 +382,7 @@ def test_open_completes_interrupted_segment_removal() -> None:
     wal.sync()
     after_drop = files.image()
     # The removed segments reappear. One is damaged, which is harmless because it is obsolete.
-    files = FaultyFiles.of_image(before_drop | {sorted(before_drop)[1]: b"junk"} | after_drop)
+    files = FaultyFiles.from_image(before_drop | {sorted(before_drop)[1]: b"junk"} | after_drop)
     assert len(segments(files)) > 2
     assert open_wal(files, segment_bytes=600).last_index == 40
     assert segments(files) == [path.rpartition("/")[2] for path in sorted(after_drop)]
@@ -522,7 +522,7 @@ def test_failed_segment_removal_fails_log_but_keeps_entries(monkeypatch: pytest.
 
 def test_newer_format_is_rejected_with_its_version() -> None:
     header = encode_segment_header(SegmentHeader("n", 0, 0, 0, None, 0, 0, 0), version=FORMAT_VERSION + 1)
-    files = FaultyFiles.of_image({f"{DIRECTORY}/{0:020d}.wal": header + bytes(4096)})
+    files = FaultyFiles.from_image({f"{DIRECTORY}/{0:020d}.wal": header + bytes(4096)})
     with pytest.raises(StartupError, match=f"version {FORMAT_VERSION + 1}.*newer kvstore") as caught:
         open_wal(files)
     assert caught.value.code == "data_format_newer"
@@ -537,7 +537,7 @@ def test_missing_segment_is_reported_as_damage() -> None:
     wal.close()
     image = files.image()
     for missing in sorted(image)[:-1]:
-        remaining = FaultyFiles.of_image({path: data for path, data in image.items() if path != missing})
+        remaining = FaultyFiles.from_image({path: data for path, data in image.items() if path != missing})
         with pytest.raises(StartupError) as caught:
             open_wal(remaining, segment_bytes=600)
         assert caught.value.code == "wal_damaged"
@@ -554,7 +554,7 @@ def test_segment_from_another_log_is_reported_as_damage() -> None:
         images.append(files.image())
     first = min(images[0])
     with pytest.raises(StartupError, match="does not continue") as caught:
-        open_wal(FaultyFiles.of_image(images[0] | {first: images[1][first]}), segment_bytes=600)
+        open_wal(FaultyFiles.from_image(images[0] | {first: images[1][first]}), segment_bytes=600)
     assert caught.value.code == "wal_damaged"
 
 

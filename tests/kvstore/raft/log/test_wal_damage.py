@@ -68,7 +68,7 @@ def try_to_open(files: FaultyFiles, log: list[str] | None = None) -> Wal | Start
 
 def overwrite(image: dict[str, bytes], path: str, offset: int, content: bytes) -> FaultyFiles:
     data = image[path]
-    return FaultyFiles.of_image(image | {path: data[:offset] + content + data[offset + len(content) :]})
+    return FaultyFiles.from_image(image | {path: data[:offset] + content + data[offset + len(content) :]})
 
 
 def end_of_records(image: dict[str, bytes], path: str) -> int:
@@ -304,12 +304,12 @@ def test_truncated_segment_is_rejected() -> None:
     for path in sorted(image)[:-1]:
         for size in range(0, end_of_records(image, path), 7):
             with pytest.raises(StartupError) as caught:
-                open_wal(FaultyFiles.of_image(image | {path: image[path][:size]}))
+                open_wal(FaultyFiles.from_image(image | {path: image[path][:size]}))
             assert caught.value.code == "wal_damaged"
     newest = max(image)
     for size in range(len(image[newest])):
         with pytest.raises(StartupError, match="wal_damaged"):
-            open_wal(FaultyFiles.of_image(image | {newest: image[newest][:size]}))
+            open_wal(FaultyFiles.from_image(image | {newest: image[newest][:size]}))
 
 
 def test_missing_newest_segment_is_rejected() -> None:
@@ -318,14 +318,14 @@ def test_missing_newest_segment_is_rejected() -> None:
     image = files.image()
     del image[newest := max(image)]
     with pytest.raises(StartupError, match=f"{newest} is missing"):
-        open_wal(FaultyFiles.of_image(image))
+        open_wal(FaultyFiles.from_image(image))
 
 
 def with_damaged_payload(index: int) -> FaultyFiles:
     files = FaultyFiles()
     write_log(files).close()
     image, payload = files.image(), entry(index, 1)[0]
-    return FaultyFiles.of_image({path: data.replace(payload, payload.upper()) for path, data in image.items()})
+    return FaultyFiles.from_image({path: data.replace(payload, payload.upper()) for path, data in image.items()})
 
 
 @pytest.mark.parametrize("index", range(1, SYNCED + 1))

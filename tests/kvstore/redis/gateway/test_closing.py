@@ -22,7 +22,7 @@ from kvstore.unstable import accept_tls
 from tests.kvstore.redis.gateway.test_gateway import client, gateway
 from tests.kvstore.redis.gateway.test_shares import Line, closed_gateway, logged_in
 from tests.kvstore.server.access.test_access import SECRET
-from tests.support.fakes.gateway import OwnGateway
+from tests.support.fakes.gateway import InProcessGateway
 from tests.support.fakes.pki import Pki
 from tests.support.patience import PATIENCE_S, until
 from tests.support.stores import embedded_store
@@ -86,7 +86,7 @@ async def test_unread_commands_run_even_if_sending_a_reply_fails(tmp_path: Path,
     files = pki.files("proxy")
     context = ssl.create_default_context(cafile=files.ca) if has_tls else None
     async with embedded_store(tmp_path / "store") as store:
-        opened = OwnGateway(store, Random(1))
+        opened = InProcessGateway(store, Random(1))
         await opened.start("127.0.0.1:0", partial(accept_tls, certificate=files.certificate) if has_tls else None)
         with opened.connected() as redis, closing(socket.create_connection(split_address(opened.address))) as plain:
             sock = await asyncio.to_thread(context.wrap_socket, plain, server_hostname="n1") if context else plain
@@ -163,5 +163,5 @@ async def test_shutdown_runs_pending_commands_of_closed_connections(
         if is_close_seen:
             line._connection.connection_lost(None)
         await opened.stop()
-        with OwnGateway(ops, Random(1)).connected() as redis:
+        with InProcessGateway(ops, Random(1)).connected() as redis:
             assert await redis.run((b"GET", b"n")) == [b"%d" % count]

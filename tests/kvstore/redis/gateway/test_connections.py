@@ -16,7 +16,7 @@ from kvstore.protocol.addresses import split_address
 from kvstore.system.descriptors import allocate_shares
 from tests.kvstore.redis.gateway.test_gateway import client, gateway
 from tests.kvstore.system.test_sockets import keeps_alive
-from tests.support.fakes.gateway import OwnGateway
+from tests.support.fakes.gateway import InProcessGateway
 from tests.support.fakes.pki import Pki
 from tests.support.idle_connections import idle_connections
 from tests.support.patience import PATIENCE_S
@@ -118,7 +118,7 @@ async def test_client_that_half_closes_after_sending_is_served(tmp_path: Path) -
 
 async def test_oversized_cursor_does_not_block_replies_to_other_clients(tmp_path: Path) -> None:
     async with embedded_store(tmp_path / "store") as store:
-        opened = OwnGateway(store, Random(1))
+        opened = InProcessGateway(store, Random(1))
         with opened.connected() as first, opened.connected() as other:
             calls = asyncio.gather(first.run((b"INCR", b"a"), (b"SCAN", b"1" * 5000)), other.run((b"INCR", b"b")))
             replies, other_replies = await asyncio.wait_for(calls, PATIENCE_S)

@@ -20,7 +20,7 @@ from kvstore.protocol.errors import OutcomeUnknown, Refused, Unavailable
 from kvstore.redis.gateway.cluster.store import error_reply
 from kvstore.redis.gateway.gateway import Gateway
 from kvstore.redis.gateway.scripts.sandbox import Sandboxes
-from tests.support.fakes.gateway import Command, OwnGateway, OwnSandbox
+from tests.support.fakes.gateway import Command, InProcessGateway, InProcessSandbox
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.stores import embedded_store
@@ -28,7 +28,9 @@ from tests.support.stores import embedded_store
 
 @asynccontextmanager
 async def gateway(store: kvstore.Client, **options: Any) -> AsyncIterator[Gateway]:
-    options.setdefault("sandboxes", Sandboxes(partial(OwnSandbox, 4.0)))  # a process would take half a second to start
+    options.setdefault(
+        "sandboxes", Sandboxes(partial(InProcessSandbox, 4.0))
+    )  # a process would take half a second to start
     opened = Gateway(lambda credentials: store, None, **options)
     await opened.start("127.0.0.1:0")
     try:
@@ -132,7 +134,7 @@ async def test_disconnected_client_pops_nothing(tmp_path: Path) -> None:
 
 async def test_elements_popped_for_a_disconnected_client_are_put_back(tmp_path: Path) -> None:
     async with embedded_store(tmp_path / "store") as store:
-        opened = OwnGateway(store, Random(1))
+        opened = InProcessGateway(store, Random(1))
         with opened.connected() as redis:
             await redis.run(command("RPUSH l a b c"), command("ZADD z 1 a 2.5 b 3 c"))
             read_all = command("LRANGE l 0 -1"), command("ZRANGE z 0 -1 WITHSCORES")

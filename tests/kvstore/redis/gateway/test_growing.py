@@ -19,7 +19,7 @@ from tests.kvstore.redis.gateway.scripts.test_copy import LUA, numbers, script
 from tests.kvstore.redis.gateway.scripts.test_mirror import Store
 from tests.kvstore.redis.test_state import ROOT, block
 from tests.kvstore.server.listeners.test_relay import NAMES, Cluster, running
-from tests.support.fakes.gateway import Command, OwnGateway, OwnSandbox, RedisClient
+from tests.support.fakes.gateway import Command, InProcessGateway, InProcessSandbox, RedisClient
 
 # --- in the sandbox ---------------------------------------------------------------------------------------------------
 
@@ -127,7 +127,7 @@ class World:
         self._sent: list[asyncio.Task[list[Any]]] = []
         world = self
 
-        class InterceptingSandbox(OwnSandbox):
+        class InterceptingSandbox(InProcessSandbox):
             async def run(self, task: Task, answer: QueryHandler, limit_s: float) -> Outcome:
                 async def intercept(query: Query) -> bytes | MoreParts:
                     if query.kind == "more" and world._scheduled:
@@ -139,7 +139,7 @@ class World:
                 world.batch_sizes += [len(outcome.replies)] if isinstance(outcome, Done) else []
                 return outcome
 
-        self.gateway = OwnGateway(cluster.client(*NAMES), Random(1))
+        self.gateway = InProcessGateway(cluster.client(*NAMES), Random(1))
         self.gateway.backend.sandboxes = Sandboxes(InterceptingSandbox)
         self.first, self.second = (stack.enter_context(self.gateway.connected()) for _ in range(2))
 

@@ -21,7 +21,7 @@ from kvstore.state.access.keys import NODE
 from tests.kvstore.redis.test_state import ROOT, Node, block
 from tests.kvstore.server.writes.test_quota import Setup
 from tests.kvstore.state.model import Call
-from tests.support.fakes.gateway import OwnGateway, RedisClient
+from tests.support.fakes.gateway import InProcessGateway, RedisClient
 from tests.support.stores import embedded_store
 
 Clients = tuple[RedisClient, RedisClient]
@@ -32,7 +32,7 @@ VALUE = b"v" * 10_000
 @pytest.fixture
 async def clients(tmp_path: Path) -> AsyncIterator[Clients]:
     async with embedded_store(tmp_path / "store") as store:
-        gateway = OwnGateway(store, Random(1))
+        gateway = InProcessGateway(store, Random(1))
         with gateway.connected() as first, gateway.connected() as second:
             yield first, second
 

@@ -23,7 +23,7 @@ from kvstore.redis.gateway.resp.requests import RequestParser
 from kvstore.redis.gateway.scripts.sandbox import Sandboxes
 from kvstore.system.descriptors import allocate_shares
 from tests.kvstore.server.access.test_access import ADMIN_KEY, SECRET, served
-from tests.support.fakes.gateway import OwnSandbox, _encode
+from tests.support.fakes.gateway import InProcessSandbox, _encode
 from tests.support.patience import PATIENCE_S, until
 
 READ_BYTES = 256 * 1024
@@ -92,7 +92,7 @@ async def closed_gateway(path: Path) -> AsyncIterator[tuple[Gateway, Client]]:
         def connect(credentials: Credentials | None) -> Client:
             return Client((cluster.address,), timeout_s=PATIENCE_S, credentials=credentials)
 
-        opened = Gateway(connect, Credentials("ops", SECRET), sandboxes=Sandboxes(OwnSandbox))
+        opened = Gateway(connect, Credentials("ops", SECRET), sandboxes=Sandboxes(InProcessSandbox))
         try:
             yield opened, ops
         finally:

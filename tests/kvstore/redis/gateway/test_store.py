@@ -17,7 +17,7 @@ from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.model import Block, CommandsResult, RunCommands
 from kvstore.redis.gateway.cluster.store import IN_FLIGHT_MAX, NO_REVISION, NOT_RUN, Store
 from kvstore.redis.gateway.commands import blocking
-from tests.support.fakes.gateway import OwnGateway
+from tests.support.fakes.gateway import InProcessGateway
 from tests.support.patience import until
 from tests.support.stores import embedded_store
 
@@ -87,7 +87,7 @@ async def test_a_command_with_little_time_does_not_shorten_that_of_others() -> N
 async def test_a_pipeline_is_not_retried_after_a_part_has_run() -> None:
     """redis-py does that after `LOADING`."""
     client = SilentClient()
-    gateway = OwnGateway(cast(Client, cast(Any, client)), Random(1))
+    gateway = InProcessGateway(cast(Client, cast(Any, client)), Random(1))
     pipeline = [(b"INCR", b"n")] * 300  # more than a block may have
 
     async def run_next(replies: bytes) -> None:
@@ -114,7 +114,7 @@ async def test_a_pipeline_is_not_retried_after_a_part_has_run() -> None:
 
 async def test_nothing_runs_that_was_sent_together_with_a_command_that_got_loading() -> None:
     client = SilentClient()
-    gateway = OwnGateway(cast(Client, cast(Any, client)), Random(1))
+    gateway = InProcessGateway(cast(Client, cast(Any, client)), Random(1))
     pipeline = "INCR a | PUBLISH c m | BLPOP l 0 | EVAL return 0 | MULTI | INCR b | EXEC"
     with gateway.connected() as redis:
         running = asyncio.create_task(redis.run(*[tuple(one.encode().split()) for one in pipeline.split("|")]))
@@ -132,7 +132,7 @@ async def test_a_command_of_the_gateway_also_knows_that_a_part_of_its_pipeline_h
             raise Unavailable("no leader")
 
     client = WithoutReads()
-    with OwnGateway(cast(Client, cast(Any, client)), Random(1)).connected() as redis:
+    with InProcessGateway(cast(Client, cast(Any, client)), Random(1)).connected() as redis:
         running = asyncio.create_task(redis.run((b"INCR", b"n"), (b"SCRIPT", b"EXISTS", b"0" * 40)))
         await until(lambda: client.sent)
         client.sent.pop()[2].set_result(CommandsResult(1, (b":1\r\n",)))
@@ -141,7 +141,7 @@ async def test_a_command_of_the_gateway_also_knows_that_a_part_of_its_pipeline_h
 
 async def test_a_job_of_a_client_that_is_gone_goes_back_when_there_is_a_leader_again() -> None:
     client = SilentClient()
-    with OwnGateway(cast(Client, cast(Any, client)), Random(1)).connected() as gone:
+    with InProcessGateway(cast(Client, cast(Any, client)), Random(1)).connected() as gone:
         running = asyncio.create_task(gone.run((b"INCR", b"n"), (b"BLPOP", b"jobs", b"0")))
         await until(lambda: client.sent)
         client.sent.pop()[2].set_result(CommandsResult(1, (b":1\r\n",)))
@@ -176,7 +176,7 @@ async def test_a_job_is_there_once_after_a_pop_whose_outcome_was_unknown(tmp_pat
         asyncio.get_running_loop().call_soon(call.expire)
 
     async with embedded_store(tmp_path / "store") as store:
-        with OwnGateway(store, Random(1)).connected() as redis:
+        with InProcessGateway(store, Random(1)).connected() as redis:
             await redis.run((b"RPUSH", b"jobs", b"a", b"b"))
             before = (await store.range(b"redis/0/jobs")).revision
             with mock.patch.object(Dispatcher, "attempt", lose_the_first):
@@ -193,7 +193,7 @@ async def test_a_job_is_there_once_after_a_pop_whose_outcome_was_unknown(tmp_pat
 async def test_a_message_does_not_overtake_subscriptions_that_were_sent_before_it(tmp_path: Path) -> None:
     """Libraries do not wait for the reply to SUBSCRIBE. While the leader changes, a read may be slower than a write."""
     async with embedded_store(tmp_path / "store") as store:
-        gateway, read, may_read = OwnGateway(store, Random(1)), store.range, asyncio.Event()
+        gateway, read, may_read = InProcessGateway(store, Random(1)), store.range, asyncio.Event()
 
         async def slow_read(key: bytes) -> object:
             await may_read.wait()
@@ -228,7 +228,7 @@ async def respond_to_next(client: SilentClient, reply: bytes) -> None:
 async def test_loading_is_true_however_slowly_a_pipeline_arrives() -> None:
     """The gateway may have answered the first piece of a pipeline before the next one comes."""
     client = SilentClient()
-    gateway = OwnGateway(cast(Client, cast(Any, client)), Random(1))
+    gateway = InProcessGateway(cast(Client, cast(Any, client)), Random(1))
     for first, then in ((b"INCR", "ERR not run"), (b"GET", "LOADING ")):
         with gateway.connected() as redis:
             await asyncio.gather(redis.run((first, b"n")), respond_to_next(client, b":1\r\n"))
@@ -240,7 +240,7 @@ async def test_loading_is_true_however_slowly_a_pipeline_arrives() -> None:
 async def test_a_script_that_has_waited_during_an_outage_does_not_blame_other_scripts() -> None:
     """Libraries repeat a command after `LOADING`, but not after `ERR not run`."""
     client = SilentClient()
-    gateway = OwnGateway(cast(Client, cast(Any, client)), Random(1))
+    gateway = InProcessGateway(cast(Client, cast(Any, client)), Random(1))
     script = (b"EVAL", b"return redis.call('INCR', 'n')", b"0")
     with mock.patch(
         "kvstore.redis.gateway.scripts.runner.REMAINING_MIN_S", 60
@@ -255,7 +255,7 @@ async def test_a_script_that_has_waited_during_an_outage_does_not_blame_other_sc
 
 async def test_a_flush_has_time_for_each_step_and_says_if_it_is_partly_done() -> None:
     client = SilentClient()
-    gateway = OwnGateway(cast(Client, cast(Any, client)), Random(1))
+    gateway = InProcessGateway(cast(Client, cast(Any, client)), Random(1))
     for last, expected in ((b":0\r\n", "b'OK'"), (b"", "ERR partly done")):
         with gateway.connected() as redis:
             running = asyncio.create_task(redis.run((b"FLUSHDB",)))
@@ -272,7 +272,7 @@ async def test_a_flush_has_time_for_each_step_and_says_if_it_is_partly_done() ->
 async def test_a_refused_access_key_does_not_make_a_client_send_its_writes_again() -> None:
     """After `NOAUTH`, redis-py sends its whole pipeline again. By then the gateway may have read a new secret."""
     client = SilentClient()
-    gateway = OwnGateway(cast(Client, cast(Any, client)), Random(1))
+    gateway = InProcessGateway(cast(Client, cast(Any, client)), Random(1))
 
     async def refuse() -> None:
         await until(lambda: client.sent)

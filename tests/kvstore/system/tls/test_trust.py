@@ -289,7 +289,7 @@ def test_a_node_gives_no_ticket_with_which_a_session_could_be_resumed(pki: Pki) 
 
 @pytest.mark.parametrize("form", ["issuing", "issuing-alone"])
 async def test_an_issuing_ca_is_enough_and_its_sibling_is_not_trusted(tmp_path: Path, own: Pki, form: str) -> None:
-    own.write_below_a_root()
+    own.write_intermediate_cas()
     async with node(tmp_path, own.files(f"n1-{form}", "issuing")) as cluster:
         assert await code_for(cluster, own.files(f"shop-{form}", "issuing")) == ""
         for stranger in ("shop-sibling", "shop-sibling-alone", "shop-root"):
@@ -298,7 +298,7 @@ async def test_an_issuing_ca_is_enough_and_its_sibling_is_not_trusted(tmp_path: 
 
 
 def test_nodes_with_an_issuing_ca_accept_each_other_and_no_node_of_its_sibling(own: Pki) -> None:
-    own.write_below_a_root()
+    own.write_intermediate_cas()
     n1, n2 = (node_contexts(own.files(f"{name}-issuing", "issuing"), name) for name in ("n1", "n2"))
     for side in certificates._handshake(n1.accepting, n2.dialling):
         shown = verified_certificate(side)
@@ -314,7 +314,7 @@ def test_nodes_with_an_issuing_ca_accept_each_other_and_no_node_of_its_sibling(o
 
 
 def test_a_root_in_the_file_still_ends_what_is_below_it(own: Pki) -> None:
-    own.write_below_a_root(root_days=2)
+    own.write_intermediate_cas(root_days=2)
     key = ec.generate_private_key(ec.SECP256R1())
     without_root = authority._builder(authority._x509_name("x"), authority._x509_name("y"), key.public_key(), 9, None)
     is_ca = x509.BasicConstraints(ca=True, path_length=None)
@@ -324,7 +324,7 @@ def test_a_root_in_the_file_still_ends_what_is_below_it(own: Pki) -> None:
 
 
 def test_init_does_not_replace_the_ca_of_another_pki(own: Pki, capsys: pytest.CaptureFixture[str]) -> None:
-    own.write_below_a_root()
+    own.write_intermediate_cas()
     for ending in ("pem", "key"):
         shutil.copy(own.path / f"issuing.{ending}", own.path / f"ca.{ending}")
     assert run(["certs", "init", "--certs", str(own.path)]) != 0

@@ -21,7 +21,7 @@ from services.shared.store.personal_data import personal_data
 from services.users.authentication.credentials import read_user
 from services.users.migrations import MIGRATIONS
 from services.users.records import user_key
-from tests.support.fakes.fake_stripe import RETURN_URL, fake_stripe, signed
+from tests.support.fakes.fake_stripe import RETURN_URL, fake_stripe, signed_webhook
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
@@ -127,7 +127,7 @@ async def test_only_a_release_by_somebody_else_ends_a_hold(paid: PaidShop) -> No
 
 async def test_each_warning_of_stripe_holds_the_order_once(store: kvstore.Client, tmp_path: Path) -> None:
     async def send(event: dict[str, Any]) -> None:
-        headers, body = signed(event)
+        headers, body = signed_webhook(event)
         assert (await paid.shop.orders.post("/v1/webhooks/stripe", data=body, headers=headers)).status == 204
 
     async def paid_at_stripe() -> tuple[dict[str, Any], str, dict[str, Any]]:

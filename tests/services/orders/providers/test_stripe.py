@@ -40,11 +40,11 @@ from tests.support.fakes.fake_stripe import (
     RETURN_URL,
     FakeStripe,
     StripeRig,
-    a_payment,
-    error,
+    complete_payment,
+    error_body,
     fake_stripe,
-    paid_at,
-    signed,
+    payment_request,
+    signed_webhook,
 )
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
@@ -70,14 +70,14 @@ async def test_the_adapter_keeps_the_contract_and_sends_no_telemetry(fake: FakeS
 
 
 async def test_only_a_clear_refusal_counts_as_one_and_nothing_is_sent_twice(fake: FakeStripe) -> None:
-    lookup, provider = await paid_at(fake), fake.provider()
+    lookup, provider = await complete_payment(fake), fake.provider()
     for response, is_retryable in (
-        (web.json_response(error("too much"), status=400), False),
-        (web.json_response(error("slow down"), status=429), True),
-        (web.json_response(error("wrong key"), status=401), True),
-        (web.json_response(error("other parameters", "idempotency_error"), status=400), None),
-        (web.json_response(error("in use"), status=409), None),
-        (web.json_response(error("bug", "api_error"), status=500, headers={"Idempotent-Replayed": "true"}), None),
+        (web.json_response(error_body("too much"), status=400), False),
+        (web.json_response(error_body("slow down"), status=429), True),
+        (web.json_response(error_body("wrong key"), status=401), True),
+        (web.json_response(error_body("other parameters", "idempotency_error"), status=400), None),
+        (web.json_response(error_body("in use"), status=409), None),
+        (web.json_response(error_body("bug", "api_error"), status=500, headers={"Idempotent-Replayed": "true"}), None),
         (web.Response(status=403, text="<p>A proxy</p>"), None),
         (web.Response(status=307, headers={"Location": f"{fake.url}/v1/refunds"}), None),
         (web.json_response([]), None),
@@ -88,24 +88,24 @@ async def test_only_a_clear_refusal_counts_as_one_and_nothing_is_sent_twice(fake
         with pytest.raises(ProviderUnknown if is_retryable is None else ProviderRefused) as raised:
             await provider.refund(refund_of(lookup))
         assert (getattr(raised.value, "is_retryable", None), len(fake.headers)) == (is_retryable, before + 1)
-    fake.failures = [web.json_response(error("no such intent"), status=404)]
+    fake.failures = [web.json_response(error_body("no such intent"), status=404)]
     with pytest.raises(ProviderUnknown):
         await provider.find(lookup)
 
 
 async def test_a_page_whose_key_stays_broken_is_given_up(fake: FakeStripe) -> None:
     for replayed, kind in (("false", ProviderUnknown), ("true", ProviderRefused)):
-        fake.failures = [web.json_response(error("bug"), status=500, headers={"Idempotent-Replayed": replayed})]
+        fake.failures = [web.json_response(error_body("bug"), status=500, headers={"Idempotent-Replayed": replayed})]
         with pytest.raises(kind):
-            await fake.provider().authorise(a_payment())
+            await fake.provider().authorise(payment_request())
     for status, kind in ((409, ProviderUnknown), (400, ProviderRefused)):  # in use, or first sent by an earlier release
-        fake.failures = [web.json_response(error("the key", "idempotency_error"), status=status)]
+        fake.failures = [web.json_response(error_body("the key", "idempotency_error"), status=status)]
         with pytest.raises(kind):
-            await fake.provider().authorise(a_payment())
+            await fake.provider().authorise(payment_request())
 
 
 async def test_lost_payments_share_the_list_of_sessions(fake: FakeStripe) -> None:
-    provider, requests, fake.page_size = fake.provider(), [a_payment() for _ in range(20)], 100
+    provider, requests, fake.page_size = fake.provider(), [payment_request() for _ in range(20)], 100
     sent = [await provider.authorise(one) for one in requests[:10]]
     found = await asyncio.gather(*(provider.find(Lookup(one.key, now_ms())) for one in requests))
     assert found == sent + [None] * 10
@@ -120,7 +120,7 @@ async def test_lost_payments_share_the_list_of_sessions(fake: FakeStripe) -> Non
 
 @pytest.mark.parametrize("seen_open", [False, True])
 async def test_a_void_releases_what_the_customer_has_just_authorised(fake: FakeStripe, seen_open: bool) -> None:
-    request = a_payment(capture=False)
+    request = payment_request(capture=False)
     action = await fake.provider().authorise(request)
     assert isinstance(action, RequiresAction)
     fake.failures = [web.json_response(fake.sessions[action.charge_id])] if seen_open else []
@@ -131,35 +131,37 @@ async def test_a_void_releases_what_the_customer_has_just_authorised(fake: FakeS
 
 
 async def test_a_refund_that_fails_later_is_told_and_counts_no_more(fake: FakeStripe) -> None:
-    lookup, provider = await paid_at(fake), fake.provider()
+    lookup, provider = await complete_payment(fake), fake.provider()
     request = refund_of(lookup)
     done = await provider.refund(request)
     assert isinstance(done, Succeeded)
     fake.ledger.fail_refund(done.refund)
-    assert [one.key for one in (await provider.verify(*signed(fake.events[-1]), time.time())).events] == [request.key]
+    assert [one.key for one in (await provider.verify(*signed_webhook(fake.events[-1]), time.time())).events] == [
+        request.key
+    ]
     for known in ("", done.refund):
         assert isinstance(await provider.find(Lookup(request.key, 0, lookup.charge, known)), Declined)
     assert await provider.find(lookup) == Succeeded(replace(done.charge, refunded=0))
 
 
 async def test_a_webhook_must_be_signed_whole_and_fresh(fake: FakeStripe) -> None:
-    await paid_at(fake)
+    await complete_payment(fake)
     event, now_s, provider = fake.events[-1], time.time(), fake.provider()
-    headers, body = signed(event)
+    headers, body = signed_webhook(event)
     for wrong in (
-        signed(event, "whsec_other"),
-        signed(event, at_s=now_s - 302),
-        signed(event, at_s=now_s + 302),
-        signed({"id": "evt_1"}),
+        signed_webhook(event, "whsec_other"),
+        signed_webhook(event, at_s=now_s - 302),
+        signed_webhook(event, at_s=now_s + 302),
+        signed_webhook({"id": "evt_1"}),
         (headers, body + b" "),
         ({"Stripe-Signature": "t=1,v1=\udcff"}, body),
         ({"Stripe-Signature": "t"}, body),
     ):
         with pytest.raises(InvalidWebhook):
             await provider.verify(*wrong, now_s)
-    assert (await provider.verify(*signed(event, "whsec_old"), now_s)).events
+    assert (await provider.verify(*signed_webhook(event, "whsec_old"), now_s)).events
     for foreign in ({"type": "customer.created"}, {"data": {"object": {"id": "cs_1", "metadata": {}}}}):
-        assert not (await provider.verify(*signed(event | foreign), now_s)).events
+        assert not (await provider.verify(*signed_webhook(event | foreign), now_s)).events
 
 
 async def test_two_secrets_are_needed_and_none_is_invented(
@@ -191,7 +193,7 @@ async def test_a_price_of_800_reaches_stripe_in_its_unit(fake: FakeStripe, curre
     amount = Reader("en", "", None).parse_amount("800", currency)
     assert amount is not None
     assert amount in STRIPE.amounts(currency)
-    await fake.provider().authorise(replace(a_payment(), amount=amount, currency=currency))
+    await fake.provider().authorise(replace(payment_request(), amount=amount, currency=currency))
     assert [(one["amount_total"], one["currency"]) for one in fake.sessions.values()] == [(at_stripe, currency.lower())]
 
 
@@ -201,11 +203,11 @@ def test_currencies_whose_unit_is_in_doubt_are_refused() -> None:
 
 async def test_the_dashboard_decides_on_methods_and_a_late_result_is_awaited(fake: FakeStripe) -> None:
     provider, types = fake.provider(), SessionCreateParams.__annotations__
-    fake.failures = [web.json_response(error("Invalid email address: ada@example.com"), status=400)]
+    fake.failures = [web.json_response(error_body("Invalid email address: ada@example.com"), status=400)]
     with pytest.raises(ProviderRefused, match=r"address: \(email\)"):
-        await provider.authorise(replace(a_payment(), email="ada@example.com"))
+        await provider.authorise(replace(payment_request(), email="ada@example.com"))
     for email in ("zoë@example.com", "ada@example.com"):
-        request = replace(a_payment(capture=True), email=email, currency="CNY")
+        request = replace(payment_request(capture=True), email=email, currency="CNY")
         action = await provider.authorise(request)
     unusual, sent = (one.parameters for one in fake.exchanges)
     assert (unusual.get("customer_email"), sent["customer_email"]) == (None, "ada@example.com")
@@ -236,7 +238,7 @@ async def test_a_delayed_payment_ships_nothing_and_is_refunded_if_the_order_has_
     fake: FakeStripe, store: kvstore.Client, tmp_path: Path
 ) -> None:
     async def tell() -> None:
-        headers, body = signed(fake.events[-1])
+        headers, body = signed_webhook(fake.events[-1])
         assert (await paid.shop.orders.post("/v1/webhooks/stripe", data=body, headers=headers)).status == 204
 
     async def was_asked(ending: str) -> bool:
@@ -281,7 +283,7 @@ async def test_a_shop_sells_refunds_and_finds_chargebacks_whose_webhooks_were_lo
         await problem(await paid.say(paid.buyer, payments, {"provider": "stripe"}), 422, "unusable_value")
         await paid.did(paid.buyer, payments, {"provider": "stripe", "return_url": RETURN_URL})
         intent = await fake.pay((await paid.payment_becomes(order, "requires_action"))["action_url"])
-        headers, body = signed(fake.events[-1])
+        headers, body = signed_webhook(fake.events[-1])
         assert (await paid.shop.orders.post("/v1/webhooks/stripe", data=body, headers=headers)).status == 204
         return await paid.becomes(order, state="confirmed", payment_status="paid"), intent
 

@@ -17,7 +17,7 @@ from services.users.email_jobs import RESET
 from tests.services.orders.catalogue.import_export.files import run_import
 from tests.services.orders.catalogue.test_images import RED, encode, solid_image
 from tests.services.pages.conftest import Pages
-from tests.support.fakes.mail_server import TAKEN, EmailServer
+from tests.support.fakes.mail_server import SMTP_OK, EmailServer
 from tests.support.shop.shop import Shop, problem
 
 
@@ -71,7 +71,7 @@ async def test_a_test_email_counts_only_for_the_server_that_took_it(store: kvsto
 
         await shop.orders.put("/v1/shop", json={"name": "Tea"}, headers=admin)
         await shop.orders.put("/v1/shop/logo", data=encode(solid_image(RED)), headers=admin)
-        for response, failure in (("550 no", "the server rejected the recipient with 550"), (TAKEN, "")):
+        for response, failure in (("550 no", "the server rejected the recipient with 550"), (SMTP_OK, "")):
             server.answer = response.__str__
             await shop.orders.post("/v1/shop/test-mail", json={"email": "ada@example.com"}, headers=admin)
             assert (await newest(shop))["failure"] == failure

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from tests.support.checkers.history import Entry, told
+from tests.support.checkers.history import Entry, format_entries
 from tests.support.checkers.verdict import Inconsistent
 
 
@@ -37,7 +37,7 @@ class ReadNew(Struct, frozen=True, gc=False):
         return f"{self.raffle}: read new entries"
 
 
-class LookAtRaffle(Struct, frozen=True, gc=False):
+class ReadRaffle(Struct, frozen=True, gc=False):
     """Read the whole raffle atomically. The result is a `RaffleState`."""
 
     raffle: str
@@ -46,7 +46,7 @@ class LookAtRaffle(Struct, frozen=True, gc=False):
         return f"{self.raffle}: read all"
 
 
-class Standing(Struct, frozen=True):
+class RaffleState(Struct, frozen=True):
     """A snapshot of a raffle. `drawn` lists the stream's (id, ticket) pairs, and `ids` maps tickets to entry ids."""
 
     bag: frozenset[bytes]
@@ -58,25 +58,29 @@ def check_raffle(entries: Sequence[Entry], tickets: frozenset[bytes]) -> None:
     """Check the history of a raffle that started with `tickets`, raising `Inconsistent` on a violation."""
     acknowledged = [entry for entry in entries if isinstance(entry.operation, Draw) and entry.is_ok and entry.result]
     for entry in entries:
-        if isinstance(entry.operation, LookAtRaffle) and entry.is_ok:
-            _check_standing(entry, tickets)
+        if isinstance(entry.operation, ReadRaffle) and entry.is_ok:
+            _check_state(entry, tickets)
             drawn = set(entry.result.drawn)
             for draw in acknowledged:
                 if draw.returned < entry.called and draw.result not in drawn:
-                    raise Inconsistent("lost_draw", f"an acknowledged draw is missing:\n{told([draw, entry])}")
+                    raise Inconsistent(
+                        "lost_draw", f"an acknowledged draw is missing:\n{format_entries([draw, entry])}"
+                    )
     readers: dict[bytes, Entry] = {}
     for entry in entries:
         if isinstance(entry.operation, ReadNew) and entry.is_ok:
             for entry_id in entry.result:
                 other = readers.setdefault(entry_id, entry)
                 if other is not entry:
-                    raise Inconsistent("read_twice", f"two readers got {entry_id.decode()}:\n{told([other, entry])}")
+                    raise Inconsistent(
+                        "read_twice", f"two readers got {entry_id.decode()}:\n{format_entries([other, entry])}"
+                    )
 
 
-def _check_standing(look: Entry, tickets: frozenset[bytes]) -> None:
-    standing: Standing = look.result
-    drawn = [ticket for _, ticket in standing.drawn]
-    if len(set(drawn)) != len(drawn) or standing.bag & set(drawn) or standing.bag | set(drawn) != tickets:
-        raise Inconsistent("raffle_differs", f"tickets are missing or duplicated:\n{told([look])}")
-    if {ticket: entry_id for entry_id, ticket in standing.drawn} != standing.ids:
-        raise Inconsistent("raffle_differs", f"the ids in the hash and the stream differ:\n{told([look])}")
+def _check_state(read: Entry, tickets: frozenset[bytes]) -> None:
+    state: RaffleState = read.result
+    drawn = [ticket for _, ticket in state.drawn]
+    if len(set(drawn)) != len(drawn) or state.bag & set(drawn) or state.bag | set(drawn) != tickets:
+        raise Inconsistent("raffle_differs", f"tickets are missing or duplicated:\n{format_entries([read])}")
+    if {ticket: entry_id for entry_id, ticket in state.drawn} != state.ids:
+        raise Inconsistent("raffle_differs", f"the ids in the hash and the stream differ:\n{format_entries([read])}")

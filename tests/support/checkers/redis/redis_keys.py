@@ -36,8 +36,8 @@ class Block(Struct, frozen=True):
     seen: tuple[Any, ...] = ()
 
     def __str__(self) -> str:
-        told = "; ".join(b" ".join(command).decode() for command in self.commands)
-        return f"{self.group}: {told}{' (watched)' if self.seen else ''}"
+        commands = "; ".join(b" ".join(command).decode() for command in self.commands)
+        return f"{self.group}: {commands}{' (watched)' if self.seen else ''}"
 
 
 class RedisModel:
@@ -59,7 +59,7 @@ class RedisModel:
             return replies[: len(operation.seen)] == operation.seen and after != state, after
         return replies == result, after
 
-    def useful(self, unknown: list[Entry], known: list[Entry]) -> list[Entry]:
+    def filter_relevant(self, unknown: list[Entry], known: list[Entry]) -> list[Entry]:
         return [entry for entry in unknown if not all(command[0] in _READS for command in entry.operation.commands)]
 
 
@@ -112,9 +112,9 @@ def _hincrby(keys: _Keys, name: bytes, field: bytes, delta: bytes) -> int:
 
 def _hdel(keys: _Keys, name: bytes, field: bytes) -> int:
     fields = dict(keys.get(name, ()))
-    found = fields.pop(field, None)
+    removed = fields.pop(field, None)
     _put(keys, name, tuple(sorted(fields.items())))
-    return int(found is not None)
+    return int(removed is not None)
 
 
 def _hgetall(keys: _Keys, name: bytes) -> tuple[Any, ...]:
@@ -168,14 +168,14 @@ def _zadd(keys: _Keys, name: bytes, score: bytes, member: bytes) -> int:
 def _zpopmin(keys: _Keys, name: bytes) -> tuple[bytes, ...]:
     pairs = keys.get(name, ())
     _put(keys, name, pairs[1:])
-    return _flat(pairs[:1])
+    return _flatten(pairs[:1])
 
 
 def _zrange(keys: _Keys, name: bytes, _start: bytes, _stop: bytes, _with_scores: bytes) -> tuple[bytes, ...]:
-    return _flat(keys.get(name, ()))
+    return _flatten(keys.get(name, ()))
 
 
-def _flat(pairs: tuple[tuple[int, bytes], ...]) -> tuple[bytes, ...]:
+def _flatten(pairs: tuple[tuple[int, bytes], ...]) -> tuple[bytes, ...]:
     return tuple([part for score, member in pairs for part in (member, b"%d" % score)])
 
 

@@ -20,17 +20,17 @@ from typing import Any, NamedTuple
 from msgspec import Struct
 
 from tests.support.checkers.history import Entry
-from tests.support.checkers.leases import LIVES_SHARE
+from tests.support.checkers.leases import GUARANTEED_TTL_FRACTION
 from tests.support.checkers.linearizability import UNKNOWN
 
 
-class Take(Struct, frozen=True, gc=False):
+class Acquire(Struct, frozen=True, gc=False):
     """Set the key unless it exists."""
 
     lock: str
     token: bytes
     ttl_s: float
-    asked_at_s: float
+    called_at_s: float
 
     def __str__(self) -> str:
         return f"{self.lock}: acquire as {self.token.decode()} for {self.ttl_s} s"
@@ -42,7 +42,7 @@ class Extend(Struct, frozen=True, gc=False):
     lock: str
     token: bytes
     ttl_s: float
-    asked_at_s: float
+    called_at_s: float
 
     def __str__(self) -> str:
         return f"{self.lock}: {self.token.decode()} extends to {self.ttl_s} s"
@@ -58,14 +58,14 @@ class Release(Struct, frozen=True, gc=False):
         return f"{self.lock}: {self.token.decode()} releases"
 
 
-class Look(Struct, frozen=True, gc=False):
+class ReadOwner(Struct, frozen=True, gc=False):
     lock: str
 
     def __str__(self) -> str:
         return f"{self.lock}: read owner"
 
 
-class Answer(Struct, frozen=True, gc=False):
+class TimedReply(Struct, frozen=True, gc=False):
     """A result and its arrival time."""
 
     value: Any
@@ -85,7 +85,7 @@ class State(NamedTuple):
         return self if self.token is None else State(None, 0.0, max(self.since_s, self.lives_until_s))
 
 
-_CANNOT = (False, State(None, 0.0, 0.0))
+_IMPOSSIBLE = (False, State(None, 0.0, 0.0))
 
 
 class LockModel:
@@ -93,8 +93,8 @@ class LockModel:
 
     initial = State(None, 0.0, 0.0)
 
-    def __init__(self, wrong_times_s: Sequence[float] = ()) -> None:
-        self._wrong_times_s = wrong_times_s
+    def __init__(self, skewed_times_s: Sequence[float] = ()) -> None:
+        self._skewed_times_s = skewed_times_s
 
     def key(self, operation: Any) -> Hashable:
         lock: str = operation.lock
@@ -107,38 +107,42 @@ class LockModel:
 
     def step(self, state: State, operation: Any, result: Any) -> tuple[bool, State]:
         if result is UNKNOWN:
-            return self._attempt(state, operation)
-        after = self._after(state, operation, result.value)
-        return (True, after) if after is not None and after.since_s <= result.at_s else _CANNOT
+            return self._step_unknown(state, operation)
+        after = self._next_state(state, operation, result.value)
+        return (True, after) if after is not None and after.since_s <= result.at_s else _IMPOSSIBLE
 
-    def _after(self, state: State, operation: Any, value: Any) -> State | None:
+    def _next_state(self, state: State, operation: Any, value: Any) -> State | None:
         kind = type(operation)
-        if kind is Look:
+        if kind is ReadOwner:
             if value == state.token:
                 return state
             return state.expired() if value is None else None
-        if kind is Take:
+        if kind is Acquire:
             if not value:
                 return None if state.token is None else state
             return self._held(operation, state.expired())
         if value:
-            return self._changed(state, operation)
+            return self._extend_or_release(state, operation)
         return state.expired() if state.token == operation.token else state
 
-    def _attempt(self, state: State, operation: Any) -> tuple[bool, State]:
-        after = self._held(operation, state.expired()) if type(operation) is Take else self._changed(state, operation)
-        return _CANNOT if after is None else (True, after)
+    def _step_unknown(self, state: State, operation: Any) -> tuple[bool, State]:
+        after = (
+            self._held(operation, state.expired())
+            if type(operation) is Acquire
+            else self._extend_or_release(state, operation)
+        )
+        return _IMPOSSIBLE if after is None else (True, after)
 
-    def _changed(self, state: State, operation: Any) -> State | None:
+    def _extend_or_release(self, state: State, operation: Any) -> State | None:
         """Return the next state, or None if the operation does not come from the lock's owner."""
-        if type(operation) is Look or state.token != operation.token:
+        if type(operation) is ReadOwner or state.token != operation.token:
             return None
         return State(None, 0.0, state.since_s) if type(operation) is Release else self._held(operation, state)
 
-    def useful(self, unknown: list[Entry], known: list[Entry]) -> list[Entry]:
-        return [entry for entry in unknown if type(entry.operation) is not Look]
+    def filter_relevant(self, unknown: list[Entry], known: list[Entry]) -> list[Entry]:
+        return [entry for entry in unknown if type(entry.operation) is not ReadOwner]
 
-    def _held(self, operation: Take | Extend, before: State) -> State:
-        until_s = operation.asked_at_s + operation.ttl_s * LIVES_SHARE
-        wrong = bisect_left(self._wrong_times_s, operation.asked_at_s)
-        return State(operation.token, min([until_s, *self._wrong_times_s[wrong : wrong + 1]]), before.since_s)
+    def _held(self, operation: Acquire | Extend, before: State) -> State:
+        until_s = operation.called_at_s + operation.ttl_s * GUARANTEED_TTL_FRACTION
+        next_skew = bisect_left(self._skewed_times_s, operation.called_at_s)
+        return State(operation.token, min([until_s, *self._skewed_times_s[next_skew : next_skew + 1]]), before.since_s)

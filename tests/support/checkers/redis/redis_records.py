@@ -45,27 +45,31 @@ def check_records(records: Mapping[bytes, bytes], root: bytes) -> None:
             if body.counts is not None:
                 expected[body.id] += _check_counts(records, members_prefix(root, body.id), body.counts)
     if dict(members) != expected:
-        wrong = {table.hex(): (members[table], expected.get(table)) for table in sorted({*members, *expected})}
-        told = [f"  {table}: {has}, expected {wants}" for table, (has, wants) in wrong.items() if has != wants]
-        raise Inconsistent("redis_records", "\n".join(["these tables have wrong member counts:", *told]))
+        counts = {table.hex(): (members[table], expected.get(table)) for table in sorted({*members, *expected})}
+        lines = [
+            f"  {table}: {actual}, expected {declared}"
+            for table, (actual, declared) in counts.items()
+            if actual != declared
+        ]
+        raise Inconsistent("redis_records", "\n".join(["these tables have wrong member counts:", *lines]))
 
 
-def _check_counts(records: Mapping[bytes, bytes], prefix: bytes, top: IndexHeader) -> int:
+def _check_counts(records: Mapping[bytes, bytes], prefix: bytes, header: IndexHeader) -> int:
     """Verify a count index, and return the number of records that it occupies."""
-    ends = (key[len(prefix) :] for key in records if key.startswith(prefix))
-    untagged = (end[TAG_BYTES:] if end < FIRST else end for end in ends)
-    names = sorted(name for name in untagged if NODE + b"\xff" < name < top.end)
+    suffixes = (key[len(prefix) :] for key in records if key.startswith(prefix))
+    untagged = (suffix[TAG_BYTES:] if suffix < FIRST else suffix for suffix in suffixes)
+    names = sorted(name for name in untagged if NODE + b"\xff" < name < header.end)
 
-    def nodes(node: Node, rank: int, count: int) -> Iterator[Node]:
+    def walk(node: Node, rank: int, count: int) -> Iterator[Node]:
         yield node
         if sum(node.counts) != count:
             raise Inconsistent("redis_records", f"a node of {prefix!r} counts {sum(node.counts)} of {count} names")
-        for at, start in enumerate(node.starts):
-            if bisect_left(names, node.common + start if at else start) != rank:
+        for index, start in enumerate(node.starts):
+            if bisect_left(names, node.common + start if index else start) != rank:
                 raise Inconsistent("redis_records", f"the index of {prefix!r} is wrong at rank {rank}")
             if node.children:
-                child = msgspec.msgpack.decode(records[prefix + NODE + b"%d" % node.children[at]], type=Node)
-                yield from nodes(child, rank, node.counts[at])
-            rank += node.counts[at]
+                child = msgspec.msgpack.decode(records[prefix + NODE + b"%d" % node.children[index]], type=Node)
+                yield from walk(child, rank, node.counts[index])
+            rank += node.counts[index]
 
-    return len(list(nodes(top.root, 0, len(names)))) - 1
+    return len(list(walk(header.root, 0, len(names)))) - 1

@@ -27,7 +27,7 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from tests.support.checkers.graph import Graph
-from tests.support.checkers.history import NEVER, Entry, told
+from tests.support.checkers.history import NEVER, Entry, format_entries
 from tests.support.checkers.verdict import Inconsistent
 
 # Print only the end of a long list.
@@ -64,10 +64,10 @@ class Lists(Struct, frozen=True):
     lists: tuple[tuple[int, ...] | None, ...]
 
     def __str__(self) -> str:
-        return "; ".join("…" if seen is None else _list_text(seen) for seen in self.lists)
+        return "; ".join("…" if seen is None else _format_list(seen) for seen in self.lists)
 
 
-def _list_text(seen: tuple[int, ...]) -> str:
+def _format_list(seen: tuple[int, ...]) -> str:
     skipped = f"{len(seen) - LIST_TAIL} more, then " if len(seen) > LIST_TAIL else ""
     return f"[{skipped}{' '.join(map(str, seen[-LIST_TAIL:]))}]"
 
@@ -76,7 +76,7 @@ class _Writer(NamedTuple):
     entry: Entry
     key: str
     is_last: bool  # whether this is the transaction's last append to the key
-    before: int | None  # the transaction's previous append to the key
+    previous: int | None  # the transaction's previous append to the key
 
 
 def check_append(entries: Sequence[Entry]) -> None:
@@ -85,101 +85,115 @@ def check_append(entries: Sequence[Entry]) -> None:
     Raise `Inconsistent` with the rule `unwritten_element`, `failed_append_seen`, `duplicate_append`,
     `intermediate_read`, `own_writes`, `incompatible_orders`, `lost_append` or `cycle`.
     """
-    writers = _writers(entries)
+    writers = _index_writers(entries)
     reads: dict[str, list[tuple[Entry, tuple[int, ...]]]] = {}
     for entry in entries:
         if entry.is_ok:
-            for key, seen in _outside_reads(entry):
+            for key, seen in _external_reads(entry):
                 reads.setdefault(key, []).append((entry, seen))
     orders: dict[str, tuple[int, ...]] = {}
-    for key, of_key in reads.items():
-        longest_entry, longest = max(of_key, key=lambda read: len(read[1]))
+    for key, key_reads in reads.items():
+        longest_entry, longest = max(key_reads, key=lambda read: len(read[1]))
         _check_elements(key, longest_entry, longest, writers)
-        for entry, seen in of_key:
+        for entry, seen in key_reads:
             if seen != longest[: len(seen)]:
                 _check_elements(key, entry, seen, writers)
-                raise Inconsistent("incompatible_orders", _parting(key, (longest_entry, longest), (entry, seen)))
-            _check_whole(key, entry, seen, writers)
+                raise Inconsistent(
+                    "incompatible_orders", _describe_divergence(key, (longest_entry, longest), (entry, seen))
+                )
+            _check_atomic(key, entry, seen, writers)
         orders[key] = longest
     _check_none_lost(entries, reads)
     _check_cycles(entries, writers, reads, orders)
 
 
-def _writers(entries: Sequence[Entry]) -> dict[int, _Writer]:
+def _index_writers(entries: Sequence[Entry]) -> dict[int, _Writer]:
     writers: dict[int, _Writer] = {}
     for entry in entries:
         last: dict[str, int] = {}
         for step in entry.operation.steps:
             if isinstance(step, Append):
                 assert step.element not in writers, "appended elements must be unique"
-                before = last.get(step.key)
-                writers[step.element] = _Writer(entry, step.key, True, before)
-                if before is not None:
-                    writers[before] = writers[before]._replace(is_last=False)
+                previous = last.get(step.key)
+                writers[step.element] = _Writer(entry, step.key, True, previous)
+                if previous is not None:
+                    writers[previous] = writers[previous]._replace(is_last=False)
                 last[step.key] = step.element
     return writers
 
 
-def _outside_reads(entry: Entry) -> list[tuple[str, tuple[int, ...]]]:
+def _external_reads(entry: Entry) -> list[tuple[str, tuple[int, ...]]]:
     """Return (key, elements) for each key that the transaction read, after verifying and stripping its own appends."""
     base: dict[str, tuple[int, ...]] = {}
-    own: dict[str, list[int]] = {}
+    appended_by_key: dict[str, list[int]] = {}
     for step, seen in zip(entry.operation.steps, entry.result.lists, strict=True):
-        mine = own.setdefault(step.key, [])
+        appended = appended_by_key.setdefault(step.key, [])
         if isinstance(step, Append):
-            mine.append(step.element)
+            appended.append(step.element)
             continue
-        outside = seen[: len(seen) - len(mine)]
-        if seen[len(outside) :] != tuple(mine) or base.setdefault(step.key, outside) != outside:
+        external = seen[: len(seen) - len(appended)]
+        if seen[len(external) :] != tuple(appended) or base.setdefault(step.key, external) != external:
             raise Inconsistent(
-                "own_writes", f"a read of {step.key} contradicts earlier steps of its transaction:\n{told([entry])}"
+                "own_writes",
+                f"a read of {step.key} contradicts earlier steps of its transaction:\n{format_entries([entry])}",
             )
     return list(base.items())
 
 
-def _parting(key: str, one: tuple[Entry, tuple[int, ...]], other: tuple[Entry, tuple[int, ...]]) -> str:
-    place = next(place for place, pair in enumerate(zip(one[1], other[1], strict=False)) if pair[0] != pair[1])
+def _describe_divergence(key: str, first: tuple[Entry, tuple[int, ...]], second: tuple[Entry, tuple[int, ...]]) -> str:
+    index = next(index for index, pair in enumerate(zip(first[1], second[1], strict=False)) if pair[0] != pair[1])
     return (
-        f"two reads of {key} diverge after {place} elements, continuing with {one[1][place]} and "
-        f"{other[1][place]}:\n{told([one[0], other[0]])}"
+        f"two reads of {key} diverge after {index} elements, continuing with {first[1][index]} and "
+        f"{second[1][index]}:\n{format_entries([first[0], second[0]])}"
     )
 
 
 def _check_elements(key: str, entry: Entry, seen: tuple[int, ...], writers: dict[int, _Writer]) -> None:
-    found: set[int] = set()
+    checked: set[int] = set()
     for element in seen:
         writer = writers.get(element)
         if writer is None or writer.key != key:
-            raise Inconsistent("unwritten_element", f"{element} was never appended to {key}:\n{told([entry])}")
-        if element in found:
-            raise Inconsistent("duplicate_append", f"{element} appears twice in {key}:\n{told([writer.entry, entry])}")
+            raise Inconsistent(
+                "unwritten_element", f"{element} was never appended to {key}:\n{format_entries([entry])}"
+            )
+        if element in checked:
+            raise Inconsistent(
+                "duplicate_append", f"{element} appears twice in {key}:\n{format_entries([writer.entry, entry])}"
+            )
         if writer.entry.is_failed:
-            raise Inconsistent("failed_append_seen", f"{element} must not be in {key}:\n{told([writer.entry, entry])}")
+            raise Inconsistent(
+                "failed_append_seen", f"{element} must not be in {key}:\n{format_entries([writer.entry, entry])}"
+            )
         if writer.entry.called > entry.returned:
-            raise Inconsistent("unwritten_element", f"{element} was read too early:\n{told([entry, writer.entry])}")
-        found.add(element)
+            raise Inconsistent(
+                "unwritten_element", f"{element} was read too early:\n{format_entries([entry, writer.entry])}"
+            )
+        checked.add(element)
 
 
-def _check_whole(key: str, entry: Entry, seen: tuple[int, ...], writers: dict[int, _Writer]) -> None:
+def _check_atomic(key: str, entry: Entry, seen: tuple[int, ...], writers: dict[int, _Writer]) -> None:
     """Check that a read saw each transaction's appends to `key` either contiguously or not at all."""
     if not seen:
         return
     last = writers[seen[-1]]
     if last.entry is entry or last.entry.called > entry.returned:
-        raise Inconsistent("unwritten_element", f"{seen[-1]} was read too early:\n{told([entry, last.entry])}")
+        raise Inconsistent(
+            "unwritten_element", f"{seen[-1]} was read too early:\n{format_entries([entry, last.entry])}"
+        )
     torn = not last.is_last
-    for place, element in enumerate(seen):
-        before = writers[element].before
-        torn = torn or (before is not None and (place == 0 or seen[place - 1] != before))
+    for index, element in enumerate(seen):
+        previous = writers[element].previous
+        torn = torn or (previous is not None and (index == 0 or seen[index - 1] != previous))
     if torn:
         raise Inconsistent(
-            "intermediate_read", f"{key} was read in the middle of a transaction:\n{told([last.entry, entry])}"
+            "intermediate_read",
+            f"{key} was read in the middle of a transaction:\n{format_entries([last.entry, entry])}",
         )
 
 
 def _check_none_lost(entries: Sequence[Entry], reads: dict[str, list[tuple[Entry, tuple[int, ...]]]]) -> None:
     """Check that no acknowledged append is missing. The cycle check would catch this too, but less clearly."""
-    latest = {key: max(of_key, key=lambda read: read[0].called) for key, of_key in reads.items()}
+    latest = {key: max(key_reads, key=lambda read: read[0].called) for key, key_reads in reads.items()}
     for entry in entries:
         if not entry.is_ok:
             continue
@@ -190,7 +204,7 @@ def _check_none_lost(entries: Sequence[Entry], reads: dict[str, list[tuple[Entry
                     raise Inconsistent(
                         "lost_append",
                         f"{step.element} was acknowledged, but is missing in {step.key} "
-                        f"later:\n{told([entry, reader])}",
+                        f"later:\n{format_entries([entry, reader])}",
                     )
 
 
@@ -202,64 +216,66 @@ def _check_cycles(
 ) -> None:
     observed = {id(writers[element].entry) for order in orders.values() for element in order}
     nodes = [entry for entry in entries if entry.is_ok or id(entry) in observed]
-    number = {id(entry): place for place, entry in enumerate(nodes)}
+    node_by_id = {id(entry): index for index, entry in enumerate(nodes)}
     events = sorted(
-        [(entry.called, place) for place, entry in enumerate(nodes)]
-        + [(entry.returned, ~place) for place, entry in enumerate(nodes) if entry.returned != NEVER]
+        [(entry.called, index) for index, entry in enumerate(nodes)]
+        + [(entry.returned, ~index) for index, entry in enumerate(nodes) if entry.returned != NEVER]
     )
     graph = Graph(len(nodes), len(nodes))
     unseen: dict[str, list[int]] = {}
-    for place, entry in enumerate(nodes):
+    for index, entry in enumerate(nodes):
         for step in entry.operation.steps:
             if isinstance(step, Append) and step.element not in orders.get(step.key, ()):
-                unseen.setdefault(step.key, []).append(place)
+                unseen.setdefault(step.key, []).append(index)
     for key, order in orders.items():
-        holders = [number[id(writers[element].entry)] for element in order]
+        writer_nodes = [node_by_id[id(writers[element].entry)] for element in order]
         # Committed elements that were never observed must follow all observed ones.
-        after = unseen.get(key, ())
-        for one, other in pairwise(holders):
-            graph.add(one, other, f"ww on {key}")
-        for target in after:
-            if holders:
-                graph.add(holders[-1], target, f"ww on {key}")
+        later_writers = unseen.get(key, ())
+        for earlier, later in pairwise(writer_nodes):
+            graph.add(earlier, later, f"ww on {key}")
+        for target in later_writers:
+            if writer_nodes:
+                graph.add(writer_nodes[-1], target, f"ww on {key}")
         for entry, seen in reads[key]:
-            reader = number[id(entry)]
+            reader = node_by_id[id(entry)]
             if seen:
-                graph.add(holders[len(seen) - 1], reader, f"wr on {key}")
+                graph.add(writer_nodes[len(seen) - 1], reader, f"wr on {key}")
             if len(seen) < len(order):
-                graph.add(reader, holders[len(seen)], f"rw on {key}")
+                graph.add(reader, writer_nodes[len(seen)], f"rw on {key}")
             else:
-                for target in after:
+                for target in later_writers:
                     graph.add(reader, target, f"rw on {key}")
     barrier = len(nodes) - 1
-    for _, place in events:
-        if place >= 0:
+    for _, index in events:
+        if index >= 0:
             if barrier >= len(nodes):
-                graph.add(barrier, place, "real time")
+                graph.add(barrier, index, "real time")
         else:
             if barrier >= len(nodes):
                 graph.add(barrier, barrier + 1, "real time")
             barrier += 1
-            graph.add(~place, barrier, "real time")
+            graph.add(~index, barrier, "real time")
     cycle = graph.cycle()
     if cycle:
-        raise Inconsistent("cycle", _story(cycle, nodes))
+        raise Inconsistent("cycle", _describe_cycle(cycle, nodes))
 
 
-def _story(cycle: list[tuple[int, str]], nodes: Sequence[Entry]) -> str:
-    steps = [(nodes[place], name) for place, name in cycle if place < len(nodes)]
+def _describe_cycle(cycle: list[tuple[int, str]], nodes: Sequence[Entry]) -> str:
+    steps = [(nodes[index], name) for index, name in cycle if index < len(nodes)]
     names = [name for _, name in steps]
-    rws = sum(1 for name in names if name.startswith("rw"))
-    anomaly = "G2" if rws > 1 else "G-single" if rws else "G1c" if any(n.startswith("wr") for n in names) else "G0"
+    rw_count = sum(1 for name in names if name.startswith("rw"))
+    anomaly = (
+        "G2" if rw_count > 1 else "G-single" if rw_count else "G1c" if any(n.startswith("wr") for n in names) else "G0"
+    )
     if "real time" in names:
         anomaly += "-realtime"
     lines = [f"{anomaly}: each of these must come before the next, and the last before the first:"]
     for entry, name in steps:
-        lines += [f"  {entry}", f"    {_WHY[name.split()[0]]} ({name})"]
+        lines += [f"  {entry}", f"    {_EDGE_DESCRIPTIONS[name.split()[0]]} ({name})"]
     return "\n".join(lines)
 
 
-_WHY = {
+_EDGE_DESCRIPTIONS = {
     "ww": "wrote the element before the next one's",
     "wr": "wrote the last element that the next one read",
     "rw": "read the list before the next one appended to it",

@@ -17,7 +17,7 @@ from collections.abc import Mapping, Sequence
 
 from msgspec import Struct
 
-from tests.support.checkers.history import Entry, told
+from tests.support.checkers.history import Entry, format_entries
 from tests.support.checkers.verdict import Inconsistent
 
 
@@ -40,12 +40,12 @@ class ReadAccounts(Struct, frozen=True, gc=False):
 
     with_ledger: bool = False
     is_local: bool = False
-    way: str = ""  # for display only
+    method: str = ""  # for display only
 
     def __str__(self) -> str:
         return (
             f"read all accounts{' and the ledger' if self.with_ledger else ''}"
-            f"{' at a replica' if self.is_local else ''}{f' by {self.way}' if self.way else ''}"
+            f"{' at a replica' if self.is_local else ''}{f' by {self.method}' if self.method else ''}"
         )
 
 
@@ -54,8 +54,8 @@ class Statement(Struct, frozen=True):
     ledger: Mapping[str, bytes] | None = None
 
     def __str__(self) -> str:
-        held = " ".join(f"{account}={amount}" for account, amount in sorted(self.balances.items()))
-        return held if self.ledger is None else f"{held}, {len(self.ledger)} ledger entries"
+        balances = " ".join(f"{account}={amount}" for account, amount in sorted(self.balances.items()))
+        return balances if self.ledger is None else f"{balances}, {len(self.ledger)} ledger entries"
 
 
 def check_bank(entries: Sequence[Entry], initial: Mapping[str, int]) -> None:
@@ -71,37 +71,39 @@ def check_bank(entries: Sequence[Entry], initial: Mapping[str, int]) -> None:
 def _check_balances(entry: Entry, initial: Mapping[str, int]) -> None:
     balances: Mapping[str, int] = entry.result.balances
     if sorted(balances) != sorted(initial):
-        raise Inconsistent("total", f"expected the accounts {', '.join(sorted(initial))}:\n{told([entry])}")
+        raise Inconsistent("total", f"expected the accounts {', '.join(sorted(initial))}:\n{format_entries([entry])}")
     total, expected = sum(balances.values()), sum(initial.values())
     if total != expected:
-        raise Inconsistent("total", f"the total is {total} instead of {expected}:\n{told([entry])}")
+        raise Inconsistent("total", f"the total is {total} instead of {expected}:\n{format_entries([entry])}")
     for account, balance in sorted(balances.items()):
         if balance < 0:
-            raise Inconsistent("overdrawn", f"{account} has a balance of {balance}:\n{told([entry])}")
+            raise Inconsistent("overdrawn", f"{account} has a balance of {balance}:\n{format_entries([entry])}")
 
 
-def _check_ledger(reading: Entry, initial: Mapping[str, int], transfers: Mapping[str, Entry]) -> None:
-    statement: Statement = reading.result
+def _check_ledger(read: Entry, initial: Mapping[str, int], transfers: Mapping[str, Entry]) -> None:
+    statement: Statement = read.result
     assert statement.ledger is not None
-    made = dict(initial)
+    expected = dict(initial)
     for id, text in sorted(statement.ledger.items()):
         transfer = transfers.get(id)
-        if transfer is None or transfer.is_failed or transfer.called > reading.returned:
-            who = [reading] if transfer is None else [transfer, reading]
-            raise Inconsistent("failed_transfer", f"ledger entry {id} should not exist:\n{told(who)}")
+        if transfer is None or transfer.is_failed or transfer.called > read.returned:
+            evidence = [read] if transfer is None else [transfer, read]
+            raise Inconsistent("failed_transfer", f"ledger entry {id} should not exist:\n{format_entries(evidence)}")
         if text != transfer.operation.text():
-            raise Inconsistent("lost_transfer", f"ledger entry {id} contains {text!r}:\n{told([transfer, reading])}")
-        made[transfer.operation.source] -= transfer.operation.amount
-        made[transfer.operation.target] += transfer.operation.amount
-    if not reading.operation.is_local:
+            raise Inconsistent(
+                "lost_transfer", f"ledger entry {id} contains {text!r}:\n{format_entries([transfer, read])}"
+            )
+        expected[transfer.operation.source] -= transfer.operation.amount
+        expected[transfer.operation.target] += transfer.operation.amount
+    if not read.operation.is_local:
         for id, transfer in transfers.items():
-            if transfer.called > reading.called:
+            if transfer.called > read.called:
                 break  # entries are in call order
-            if transfer.is_ok and transfer.returned < reading.called and id not in statement.ledger:
+            if transfer.is_ok and transfer.returned < read.called and id not in statement.ledger:
                 raise Inconsistent(
                     "lost_transfer",
-                    f"transfer {id} was acknowledged, but is missing from the ledger:\n{told([transfer, reading])}",
+                    f"transfer {id} was acknowledged, but is missing from the ledger:\n{format_entries([transfer, read])}",
                 )
-    if made != dict(statement.balances):
-        held = " ".join(f"{account}={amount}" for account, amount in sorted(made.items()))
-        raise Inconsistent("balances_and_ledger", f"the ledger implies {held}:\n{told([reading])}")
+    if expected != dict(statement.balances):
+        balances = " ".join(f"{account}={amount}" for account, amount in sorted(expected.items()))
+        raise Inconsistent("balances_and_ledger", f"the ledger implies {balances}:\n{format_entries([read])}")

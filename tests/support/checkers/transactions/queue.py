@@ -17,7 +17,7 @@ from collections.abc import Mapping, Sequence
 
 from msgspec import Struct
 
-from tests.support.checkers.history import Entry, told
+from tests.support.checkers.history import Entry, format_entries
 from tests.support.checkers.verdict import Inconsistent
 
 
@@ -42,7 +42,7 @@ class Take(Struct, frozen=True, gc=False):
         return f"{self.queue}: {self.taker} takes the {'last' if self.newest else 'first'} job"
 
 
-class LookAtQueue(Struct, frozen=True, gc=False):
+class ReadQueue(Struct, frozen=True, gc=False):
     queue: str
     is_local: bool = False
 
@@ -50,7 +50,7 @@ class LookAtQueue(Struct, frozen=True, gc=False):
         return f"{self.queue}: read all{' at a replica' if self.is_local else ''}"
 
 
-class Standing(Struct, frozen=True):
+class QueueState(Struct, frozen=True):
     """The result of a `ReadQueue`: the waiting jobs, and the taker of each finished job."""
 
     waiting: frozenset[str]
@@ -65,72 +65,76 @@ def check_queue(entries: Sequence[Entry]) -> None:
     """Check the history of one queue, raising `Inconsistent` on a violation."""
     puts = {entry.operation.job: entry for entry in entries if isinstance(entry.operation, PutJob)}
     takes = {entry.operation.taker: entry for entry in entries if isinstance(entry.operation, Take)}
-    looks = [entry for entry in entries if isinstance(entry.operation, LookAtQueue) and entry.is_ok]
+    reads = [entry for entry in entries if isinstance(entry.operation, ReadQueue) and entry.is_ok]
     takers: dict[str, Entry] = {}
     for take in takes.values():
         if not take.is_ok or take.result is None:
             continue
         other = takers.setdefault(take.result, take)
         if other is not take:
-            raise Inconsistent("taken_twice", f"{take.result} was handed to two takers:\n{told([other, take])}")
+            raise Inconsistent(
+                "taken_twice", f"{take.result} was handed to two takers:\n{format_entries([other, take])}"
+            )
         put = puts.get(take.result)
         if put is None or put.is_failed or put.called > take.returned:
-            who = [take, *([put] if put else [])]
-            raise Inconsistent("failed_job", f"{take.result} was never enqueued:\n{told(who)}")
-    for look in looks:
-        _check_look(look, puts, takes, takers)
-    _check_order(puts, takes, takers, looks)
+            evidence = [take, *([put] if put else [])]
+            raise Inconsistent("failed_job", f"{take.result} was never enqueued:\n{format_entries(evidence)}")
+    for read in reads:
+        _check_read(read, puts, takes, takers)
+    _check_order(puts, takes, takers, reads)
 
 
-def _check_look(look: Entry, puts: Mapping[str, Entry], takes: Mapping[str, Entry], takers: dict[str, Entry]) -> None:
-    standing: Standing = look.result
-    for job in sorted(standing.waiting & standing.done.keys()):
-        raise Inconsistent("waiting_and_done", f"{job} is both waiting and done:\n{told([look])}")
-    for job in sorted(standing.waiting | standing.done.keys()):
+def _check_read(read: Entry, puts: Mapping[str, Entry], takes: Mapping[str, Entry], takers: dict[str, Entry]) -> None:
+    state: QueueState = read.result
+    for job in sorted(state.waiting & state.done.keys()):
+        raise Inconsistent("waiting_and_done", f"{job} is both waiting and done:\n{format_entries([read])}")
+    for job in sorted(state.waiting | state.done.keys()):
         put = puts.get(job)
-        if put is None or put.is_failed or put.called > look.returned:
-            raise Inconsistent("failed_job", f"{job} should not exist:\n{told([look, *([put] if put else [])])}")
-    for job, taker in sorted(standing.done.items()):
+        if put is None or put.is_failed or put.called > read.returned:
+            raise Inconsistent(
+                "failed_job", f"{job} should not exist:\n{format_entries([read, *([put] if put else [])])}"
+            )
+    for job, taker in sorted(state.done.items()):
         take = takes.get(taker)
-        if take is None or take.is_failed or take.called > look.returned:
-            who = [look, *([take] if take else [])]
-            raise Inconsistent("failed_job", f"{taker} cannot have taken {job}:\n{told(who)}")
+        if take is None or take.is_failed or take.called > read.returned:
+            evidence = [read, *([take] if take else [])]
+            raise Inconsistent("failed_job", f"{taker} cannot have taken {job}:\n{format_entries(evidence)}")
         # The read shows that a take of unknown outcome took effect.
         other = takers.setdefault(job, take)
         if other is not take or (take.is_ok and take.result != job):
-            who = [other, take, look] if other is not take else [take, look]
-            raise Inconsistent("taken_twice", f"{job} is recorded as taken by {taker}:\n{told(who)}")
-    if look.operation.is_local:
+            evidence = [other, take, read] if other is not take else [take, read]
+            raise Inconsistent("taken_twice", f"{job} is recorded as taken by {taker}:\n{format_entries(evidence)}")
+    if read.operation.is_local:
         return
     for job, put in puts.items():
-        if put.is_ok and put.returned < look.called and job not in standing.waiting and job not in standing.done:
-            raise Inconsistent("lost_job", f"{job} was acknowledged, but is missing:\n{told([put, look])}")
+        if put.is_ok and put.returned < read.called and job not in state.waiting and job not in state.done:
+            raise Inconsistent("lost_job", f"{job} was acknowledged, but is missing:\n{format_entries([put, read])}")
     for job, take in takers.items():
-        if take.returned < look.called and job not in standing.done:
-            raise Inconsistent("lost_job", f"{job} was taken, but is not done:\n{told([take, look])}")
+        if take.returned < read.called and job not in state.done:
+            raise Inconsistent("lost_job", f"{job} was taken, but is not done:\n{format_entries([take, read])}")
 
 
 def _check_order(
-    puts: Mapping[str, Entry], takes: Mapping[str, Entry], takers: Mapping[str, Entry], looks: Sequence[Entry]
+    puts: Mapping[str, Entry], takes: Mapping[str, Entry], takers: Mapping[str, Entry], reads: Sequence[Entry]
 ) -> None:
     """Check that no take skipped a waiting job, in O(takes × jobs) time. The last read supplies unknown takers."""
-    last = max((look for look in looks if not look.operation.is_local), key=lambda look: look.called, default=None)
+    last = max((read for read in reads if not read.operation.is_local), key=lambda read: read.called, default=None)
     if last is None:
         return
-    surely: list[tuple[str, int, int]] = []
+    waiting_intervals: list[tuple[str, int, int]] = []
     for job, put in puts.items():
         taker = takers.get(job)
         if put.is_ok and (taker is not None or job in last.result.waiting):
-            surely.append((job, put.returned, taker.called if taker is not None else last.called))
+            waiting_intervals.append((job, put.returned, taker.called if taker is not None else last.called))
     for take in takes.values():
         if not take.is_ok:
             continue
-        took: str | None = take.result
-        for job, since, until in surely:
-            if not since < take.called <= take.returned < until or took == job:
+        taken_job: str | None = take.result
+        for job, since, until in waiting_intervals:
+            if not since < take.called <= take.returned < until or taken_job == job:
                 continue
-            if took is None or (job > took if take.operation.newest else job < took):
+            if taken_job is None or (job > taken_job if take.operation.newest else job < taken_job):
                 raise Inconsistent(
                     "out_of_order",
-                    f"{job} was waiting but was skipped:\n{told([puts[job], take, takers.get(job, last)])}",
+                    f"{job} was waiting but was skipped:\n{format_entries([puts[job], take, takers.get(job, last)])}",
                 )

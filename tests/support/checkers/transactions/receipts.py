@@ -18,7 +18,7 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from tests.support.checkers.history import Entry, told
+from tests.support.checkers.history import Entry, format_entries
 from tests.support.checkers.verdict import Inconsistent
 
 
@@ -32,7 +32,7 @@ class Issue(Struct, frozen=True, gc=False):
         return f"{self.number}: issue {self.receipt}"
 
 
-class Look(Struct, frozen=True, gc=False):
+class ReadCounter(Struct, frozen=True, gc=False):
     """Atomically read the counter and all its receipts. The result is a `Reading`."""
 
     number: str
@@ -50,9 +50,9 @@ class Reading(Struct, frozen=True):
     broken: tuple[str, ...] = ()
 
     def __str__(self) -> str:
-        some = ", ".join(sorted(self.receipts)[:10])
+        sample = ", ".join(sorted(self.receipts)[:10])
         more = f", … {len(self.receipts)} in total" if len(self.receipts) > 10 else ""
-        return f"{self.value} and receipts {{{some}{more}}}" + (f", broken: {self.broken}" if self.broken else "")
+        return f"{self.value} and receipts {{{sample}{more}}}" + (f", broken: {self.broken}" if self.broken else "")
 
 
 def check_receipts(entries: Sequence[Entry], initial: int, delta: int) -> None:
@@ -62,20 +62,24 @@ def check_receipts(entries: Sequence[Entry], initial: int, delta: int) -> None:
     assert len(by_receipt) == len(issues), "receipts must be unique"
     _check_sums(issues, initial, delta)
     for entry in entries:
-        if isinstance(entry.operation, Look) and entry.is_ok:
+        if isinstance(entry.operation, ReadCounter) and entry.is_ok:
             _check_reading(entry, by_receipt, initial, delta)
 
 
 def _check_sums(issues: Sequence[Entry], initial: int, delta: int) -> None:
     acknowledged = [entry for entry in issues if entry.is_ok]
-    tried = sum(1 for entry in issues if not entry.is_failed)
-    told_to: dict[int, Entry] = {}
+    attempts = sum(1 for entry in issues if not entry.is_failed)
+    by_sum: dict[int, Entry] = {}
     for entry in acknowledged:
-        other = told_to.setdefault(entry.result, entry)
+        other = by_sum.setdefault(entry.result, entry)
         if other is not entry:
-            raise Inconsistent("number_given_twice", f"two additions got the same sum:\n{told([other, entry])}")
-        if not 1 <= (entry.result - initial) * delta <= tried * delta * delta:
-            raise Inconsistent("number_out_of_bounds", f"only {tried} additions were attempted:\n{told([entry])}")
+            raise Inconsistent(
+                "number_given_twice", f"two additions got the same sum:\n{format_entries([other, entry])}"
+            )
+        if not 1 <= (entry.result - initial) * delta <= attempts * delta * delta:
+            raise Inconsistent(
+                "number_out_of_bounds", f"only {attempts} additions were attempted:\n{format_entries([entry])}"
+            )
     events = sorted(
         [(entry.called, entry) for entry in acknowledged] + [(entry.returned, entry) for entry in acknowledged],
         key=lambda event: event[0],
@@ -85,32 +89,34 @@ def _check_sums(issues: Sequence[Entry], initial: int, delta: int) -> None:
         if event == entry.called:
             if furthest is not None and (entry.result - furthest.result) * delta < 0:
                 raise Inconsistent(
-                    "number_given_twice", f"the later addition got the earlier sum:\n{told([furthest, entry])}"
+                    "number_given_twice",
+                    f"the later addition got the earlier sum:\n{format_entries([furthest, entry])}",
                 )
         elif furthest is None or (entry.result - furthest.result) * delta > 0:
             furthest = entry
 
 
-def _check_reading(look: Entry, by_receipt: dict[str, Entry], initial: int, delta: int) -> None:
-    reading: Reading = look.result
+def _check_reading(entry: Entry, by_receipt: dict[str, Entry], initial: int, delta: int) -> None:
+    reading: Reading = entry.result
     expected = initial + delta * len(reading.receipts)
     if reading.value != expected:
         raise Inconsistent(
             "number_and_receipts",
-            f"expected {expected} for {len(reading.receipts)} receipts:\n{told([look])}",
+            f"expected {expected} for {len(reading.receipts)} receipts:\n{format_entries([entry])}",
         )
     if reading.broken:
-        raise Inconsistent("lost_receipt", f"some receipts were altered:\n{told([look])}")
+        raise Inconsistent("lost_receipt", f"some receipts were altered:\n{format_entries([entry])}")
     # Sort to keep the failure message deterministic.
     for receipt in sorted(reading.receipts):
         issue = by_receipt.get(receipt)
-        if issue is None or issue.is_failed or issue.called > look.returned:
-            who = [look] if issue is None else [issue, look]
-            raise Inconsistent("failed_receipt", f"receipt {receipt} should not exist:\n{told(who)}")
-    if look.operation.is_local:
+        if issue is None or issue.is_failed or issue.called > entry.returned:
+            evidence = [entry] if issue is None else [issue, entry]
+            raise Inconsistent("failed_receipt", f"receipt {receipt} should not exist:\n{format_entries(evidence)}")
+    if entry.operation.is_local:
         return
     for receipt, issue in by_receipt.items():
-        if issue.is_ok and issue.returned < look.called and receipt not in reading.receipts:
+        if issue.is_ok and issue.returned < entry.called and receipt not in reading.receipts:
             raise Inconsistent(
-                "lost_receipt", f"{receipt} was acknowledged, but is missing afterwards:\n{told([issue, look])}"
+                "lost_receipt",
+                f"{receipt} was acknowledged, but is missing afterwards:\n{format_entries([issue, entry])}",
             )

@@ -15,8 +15,8 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from tests.support.checkers.history import Entry, told
-from tests.support.checkers.transactions.receipts import Issue, Look, check_receipts
+from tests.support.checkers.history import Entry, format_entries
+from tests.support.checkers.transactions.receipts import Issue, ReadCounter, check_receipts
 from tests.support.checkers.verdict import Inconsistent
 
 
@@ -33,35 +33,43 @@ def check_sale(entries: Sequence[Entry], stock: int) -> None:
     An order is an `Issue` whose result is either the remaining stock or `SoldOut`.
     """
     orders = [entry for entry in entries if isinstance(entry.operation, Issue) and not entry.is_failed]
-    refused = [entry for entry in orders if entry.is_ok and isinstance(entry.result, SoldOut)]
+    rejected = [entry for entry in orders if entry.is_ok and isinstance(entry.result, SoldOut)]
     sold = [entry for entry in orders if entry.is_ok and not isinstance(entry.result, SoldOut)]
     if len(sold) > stock:
-        raise Inconsistent("oversold", f"{len(sold)} orders were acknowledged for {stock} units:\n{told(sold)}")
+        raise Inconsistent(
+            "oversold", f"{len(sold)} orders were acknowledged for {stock} units:\n{format_entries(sold)}"
+        )
     for entry in sold:
         if entry.result < 0:
-            raise Inconsistent("oversold", f"an order left the stock negative:\n{told([entry])}")
+            raise Inconsistent("oversold", f"an order left the stock negative:\n{format_entries([entry])}")
     for entry in entries:
-        if isinstance(entry.operation, Look) and entry.is_ok and entry.result.value < 0:
-            raise Inconsistent("oversold", f"the stock is below 0:\n{told([entry])}")
-    if refused:
-        first = min(refused, key=lambda entry: entry.returned)
-        tried = [entry for entry in orders if entry.called < first.returned and not isinstance(entry.result, SoldOut)]
-        if len(tried) < stock:
+        if isinstance(entry.operation, ReadCounter) and entry.is_ok and entry.result.value < 0:
+            raise Inconsistent("oversold", f"the stock is below 0:\n{format_entries([entry])}")
+    if rejected:
+        first = min(rejected, key=lambda entry: entry.returned)
+        attempts = [
+            entry for entry in orders if entry.called < first.returned and not isinstance(entry.result, SoldOut)
+        ]
+        if len(attempts) < stock:
             raise Inconsistent(
                 "refused_too_early",
-                f"sold out, but at most {len(tried)} of {stock} units can have been sold:\n{told([first])}",
+                f"sold out, but at most {len(attempts)} of {stock} units can have been sold:\n{format_entries([first])}",
             )
         for entry in sold:
             if entry.called > first.returned:
                 raise Inconsistent(
-                    "sold_again", f"an order was accepted after the product was sold out:\n{told([first, entry])}"
+                    "sold_again",
+                    f"an order was accepted after the product was sold out:\n{format_entries([first, entry])}",
                 )
     # `check_receipts` does not understand `SoldOut`, so rejected orders are checked here and left out.
-    judged = [entry for entry in entries if not isinstance(entry.operation, Issue)] + sold
-    judged += [entry for entry in entries if isinstance(entry.operation, Issue) and not entry.is_ok]
-    never = {entry.operation.receipt: entry for entry in refused}
+    remaining = [entry for entry in entries if not isinstance(entry.operation, Issue)] + sold
+    remaining += [entry for entry in entries if isinstance(entry.operation, Issue) and not entry.is_ok]
+    rejected_by_receipt = {entry.operation.receipt: entry for entry in rejected}
     for entry in entries:
-        if isinstance(entry.operation, Look) and entry.is_ok:
-            for receipt in sorted(entry.result.receipts & never.keys()):
-                raise Inconsistent("failed_receipt", f"a rejected order was stored:\n{told([never[receipt], entry])}")
-    check_receipts(sorted(judged, key=lambda entry: entry.called), stock, -1)
+        if isinstance(entry.operation, ReadCounter) and entry.is_ok:
+            for receipt in sorted(entry.result.receipts & rejected_by_receipt.keys()):
+                raise Inconsistent(
+                    "failed_receipt",
+                    f"a rejected order was stored:\n{format_entries([rejected_by_receipt[receipt], entry])}",
+                )
+    check_receipts(sorted(remaining, key=lambda entry: entry.called), stock, -1)

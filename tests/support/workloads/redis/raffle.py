@@ -8,7 +8,7 @@ from typing import Any
 
 from kvstore import Client
 from tests.support.checkers.history import History
-from tests.support.checkers.redis.raffle import Draw, LookAtRaffle, ReadNew, Standing, check_raffle
+from tests.support.checkers.redis.raffle import Draw, RaffleState, ReadNew, ReadRaffle, check_raffle
 from tests.support.fakes.gateway import RedisClient
 from tests.support.workloads.redis.redis_calls import Gateways, answered, failure_in, insist
 
@@ -77,7 +77,7 @@ class RaffleWorkload:
     async def finish(self, kv: Client) -> None:
         with self._gateways.of(kv).connected() as redis:
             for name in self._raffles:
-                entry = self.history.begin(-1, LookAtRaffle(name))
+                entry = self.history.begin(-1, ReadRaffle(name))
                 replies = await insist(lambda name=name: self._read(redis, name))  # type: ignore[misc]
                 entry.ok(_standing(replies[0]))
 
@@ -102,7 +102,7 @@ class RaffleWorkload:
             entry.ok(tuple([found[0] for found in replies[0][0][1]]) if replies[0] else ())
 
     async def _look(self, redis: RedisClient, worker: int, name: str) -> None:
-        entry = self.history.begin(worker, LookAtRaffle(name))
+        entry = self.history.begin(worker, ReadRaffle(name))
         replies = await answered(entry, self._read(redis, name))
         if replies is not None:
             entry.ok(_standing(replies[0]))
@@ -117,7 +117,7 @@ class RaffleWorkload:
         return key + b"/stream", key + b"/bag", key + b"/ids"
 
 
-def _standing(replies: list[Any]) -> Standing:
+def _standing(replies: list[Any]) -> RaffleState:
     bag, drawn, ids = replies
     entries = tuple([(entry_id, fields[1]) for entry_id, fields in drawn])
-    return Standing(frozenset(bag), entries, dict(zip(ids[::2], ids[1::2], strict=True)))
+    return RaffleState(frozenset(bag), entries, dict(zip(ids[::2], ids[1::2], strict=True)))

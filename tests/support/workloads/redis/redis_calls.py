@@ -15,7 +15,7 @@ from kvstore import Client
 from kvstore.redis.gateway.scripts.runs import Outcome, Task
 from kvstore.redis.gateway.scripts.sandbox import QueryHandler
 from tests.support.checkers.history import Entry
-from tests.support.fakes.gateway import OwnGateway, OwnSandbox
+from tests.support.fakes.gateway import InProcessGateway, InProcessSandbox
 from tests.support.workloads.base import ATTEMPTS
 
 # The gateway's errors if the store surely did not run a command, and if nobody knows
@@ -28,7 +28,7 @@ _OTHER_CLUSTER = "[wrong_cluster]"
 _STALLS_S = (0.01, 0.04, 0.04, 0.04, 0.1, 1.2)
 
 
-class _StallingSandbox(OwnSandbox):
+class _StallingSandbox(InProcessSandbox):
     """Stands still after this share of its tasks. So time passes between the reads of a script and its commit."""
 
     def __init__(self, chance: Random, share: float) -> None:
@@ -49,13 +49,13 @@ class Gateways:
     def __init__(self, chance: Random, stall_share: float) -> None:
         self._chance = chance
         self._sandbox = partial(_StallingSandbox, chance, stall_share)
-        self._by_client: dict[tuple[Client, int], OwnGateway] = {}
+        self._by_client: dict[tuple[Client, int], InProcessGateway] = {}
 
-    def of(self, kv: Client, number: int = 0) -> OwnGateway:
+    def of(self, kv: Client, number: int = 0) -> InProcessGateway:
         """Return the gateway of a client, or with another `number` a further one."""
         gateway = self._by_client.get((kv, number))
         if gateway is None:
-            gateway = self._by_client[kv, number] = OwnGateway(kv, self._chance, self._sandbox)
+            gateway = self._by_client[kv, number] = InProcessGateway(kv, self._chance, self._sandbox)
         return gateway
 
 

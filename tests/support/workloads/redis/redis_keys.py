@@ -20,7 +20,7 @@ from tests.support.checkers.history import Entry, History
 from tests.support.checkers.linearizability import check
 from tests.support.checkers.redis.redis_keys import Block, Command, RedisModel
 from tests.support.checkers.verdict import Inconsistent
-from tests.support.fakes.gateway import OwnGateway, RedisClient
+from tests.support.fakes.gateway import InProcessGateway, RedisClient
 from tests.support.workloads.base import all_ended
 from tests.support.workloads.redis.redis_calls import Gateways, answered, failure_in, insist
 
@@ -75,7 +75,7 @@ class RedisKeysWorkload:
         self._groups = [_Group(f"g{number}") for number in range(1, hot + 1)]
         self._hot = list(self._groups)
         self._stuck = ""
-        self._observed: set[OwnGateway] = set()
+        self._observed: set[InProcessGateway] = set()
         self._put_back: list[model.Block] = []
 
     async def set_up(self, kv: Client) -> None:
@@ -111,7 +111,7 @@ class RedisKeysWorkload:
             acts = [self._step] * chance.randint(1, TOGETHER_MAX)
         await all_ended(map(use, acts))
 
-    def _observe(self, gateway: OwnGateway) -> None:
+    def _observe(self, gateway: InProcessGateway) -> None:
         """If a BLPOP with an unknown outcome has taken an element, the gateway puts it back. Record that as an
         operation of its own, which may take effect once."""
         if gateway in self._observed:
@@ -148,7 +148,7 @@ class RedisKeysWorkload:
             await self._run_script(redis, worker, group, self._commands(chance), chance)
 
     async def _contend(
-        self, gateway: OwnGateway, worker: int, group: _Group, chance: Random, *, by_script: bool
+        self, gateway: InProcessGateway, worker: int, group: _Group, chance: Random, *, by_script: bool
     ) -> None:
         """Change the list a few times without a pause. Scripts take turns then, and the leader defers the writes."""
         with gateway.connected() as redis:
@@ -170,7 +170,7 @@ class RedisKeysWorkload:
                 entry.ok(_seen(_READS, replies))
         await asyncio.gather(*(self._wait_and_get(gateway, number) for number in range(_WAITERS)))
 
-    async def _wait_and_get(self, gateway: OwnGateway, number: int) -> None:
+    async def _wait_and_get(self, gateway: InProcessGateway, number: int) -> None:
         """Wait for an element that comes soon."""
         key = self._prefix + b"last%d" % number
         with gateway.connected() as redis, gateway.connected() as other:

@@ -16,7 +16,7 @@ from typing import Any
 from kvstore import Client
 from tests.support.checkers.history import History
 from tests.support.checkers.linearizability import check
-from tests.support.checkers.redis.redis_locks import Answer, Extend, LockModel, Look, Release, Take
+from tests.support.checkers.redis.redis_locks import Acquire, Extend, LockModel, ReadOwner, Release, TimedReply
 from tests.support.fakes.gateway import Command, RedisClient
 from tests.support.workloads.base import all_ended
 from tests.support.workloads.redis.redis_calls import Gateways, answered, failure_in, insist
@@ -85,12 +85,12 @@ class RedisLockWorkload:
     async def finish(self, kv: Client) -> None:
         with self._gateways.of(kv).connected() as redis:
             for lock in self._used:
-                entry = self.history.begin(-1, Look(lock))
+                entry = self.history.begin(-1, ReadOwner(lock))
                 (token,) = await insist(lambda lock=lock: redis.run((b"GET", self._key(lock))))  # type: ignore[misc]
                 entry.ok(self._answer(token))
 
     def check(self) -> None:
-        check(LockModel(self.history.wrong_times_s), self.history.entries)
+        check(LockModel(self.history.skewed_times_s), self.history.entries)
 
     # --- operations ---------------------------------------------------------------------------------------------------
 
@@ -101,7 +101,7 @@ class RedisLockWorkload:
         command: Command = (b"SET", self._key(lock), token, b"NX", b"PX", ttl_ms)
         if by_script:
             command = (b"EVAL", TAKE, b"1", self._key(lock), token, ttl_ms)
-        return bool(await self._run(redis, worker, Take(lock, token, ttl_s, self.history.now_s()), command))
+        return bool(await self._run(redis, worker, Acquire(lock, token, ttl_s, self.history.now_s()), command))
 
     async def _change(self, redis: RedisClient, worker: int, operation: Extend | Release) -> None:
         """Extend or release a lock."""
@@ -129,10 +129,10 @@ class RedisLockWorkload:
             await asyncio.sleep(_LOOK_EVERY_S)
 
     async def _look(self, redis: RedisClient, worker: int, lock: str) -> Any:
-        return await self._run(redis, worker, Look(lock), (b"GET", self._key(lock)))
+        return await self._run(redis, worker, ReadOwner(lock), (b"GET", self._key(lock)))
 
     async def _run(
-        self, redis: RedisClient, worker: int, operation: Take | Extend | Release | Look, command: Command
+        self, redis: RedisClient, worker: int, operation: Acquire | Extend | Release | ReadOwner, command: Command
     ) -> Any:
         """Run a command, and record it. Returns the result, or None if it is not known."""
         self._used[operation.lock] += 1
@@ -140,12 +140,12 @@ class RedisLockWorkload:
         replies = await answered(entry, redis.run(command))
         if replies is None:
             return None
-        value = replies[0] if isinstance(operation, Look) else bool(replies[0])
+        value = replies[0] if isinstance(operation, ReadOwner) else bool(replies[0])
         entry.ok(self._answer(value))
         return value
 
-    def _answer(self, value: Any) -> Answer:
-        return Answer(value, self.history.now_s())
+    def _answer(self, value: Any) -> TimedReply:
+        return TimedReply(value, self.history.now_s())
 
     def _key(self, lock: str) -> bytes:
         return self._prefix + lock.encode()

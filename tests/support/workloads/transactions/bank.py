@@ -81,7 +81,7 @@ class BankWorkload:
 
     async def finish(self, kv: Client) -> None:
         async def read_all() -> None:
-            entry = self.history.begin(-1, ReadAccounts(with_ledger=True, way="scan"))
+            entry = self.history.begin(-1, ReadAccounts(with_ledger=True, method="scan"))
             records = [record async for record in kv.scan(prefix=self._prefix, timeout=self._timeout_s)]
             entry.ok(self._statement(records, with_ledger=True))
 
@@ -89,7 +89,7 @@ class BankWorkload:
 
     def begin_reading(self, worker: int) -> tuple[Entry, Callable[[Sequence[Record]], Statement]]:
         """See `base.BackedUp`."""
-        entry = self.history.begin(worker, ReadAccounts(with_ledger=True, way="backup"))
+        entry = self.history.begin(worker, ReadAccounts(with_ledger=True, method="backup"))
         own = self._prefix
 
         def made(records: Sequence[Record]) -> Statement:
@@ -172,7 +172,7 @@ class BankWorkload:
             entry.ok(self._statement(result.records, with_ledger=with_ledger), revision=revision)
 
     async def _read_txn(self, kv: Client, worker: int) -> None:
-        entry = self.history.begin(worker, ReadAccounts(way="txn"))
+        entry = self.history.begin(worker, ReadAccounts(method="txn"))
         looks = [Range(self._account(name)) for name in self._names]
         result = await noted(entry, kv.txn(success=looks, timeout=self._timeout_s))
         if isinstance(result, TxnResult):
@@ -183,7 +183,7 @@ class BankWorkload:
             entry.ok(Statement(balances), revision=result.revision)
 
     async def _read_optimistic(self, kv: Client, worker: int) -> None:
-        entry = self.history.begin(worker, ReadAccounts(way="transaction"))
+        entry = self.history.begin(worker, ReadAccounts(method="transaction"))
 
         async def read() -> tuple[dict[str, int], int]:
             balances: dict[str, int] = {}

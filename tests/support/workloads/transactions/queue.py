@@ -13,7 +13,7 @@ from typing import Any
 from kvstore import Client, RangeResult, Refused, Transaction
 from tests.support.checkers.history import History
 from tests.support.checkers.revisions import check_revisions
-from tests.support.checkers.transactions.queue import LookAtQueue, PutJob, Standing, Take, check_queue
+from tests.support.checkers.transactions.queue import PutJob, QueueState, ReadQueue, Take, check_queue
 from tests.support.workloads.base import insist, noted, one_or_several
 
 # Every read returns all jobs. After this many, the workload goes on with a new queue.
@@ -58,7 +58,7 @@ class QueueWorkload:
         for queue in self._queues:
 
             async def read(queue: str = queue) -> None:
-                entry = self.history.begin(-1, LookAtQueue(queue))
+                entry = self.history.begin(-1, ReadQueue(queue))
                 result = await kv.range(prefix=self._key(queue), timeout=self._timeout_s)
                 entry.ok(self._standing(queue, result), revision=result.revision)
 
@@ -104,7 +104,7 @@ class QueueWorkload:
                 entry.ok(None, revision=txn.revision or 0)
 
     async def _look(self, kv: Client, worker: int, queue: str, *, is_local: bool) -> None:
-        entry = self.history.begin(worker, LookAtQueue(queue, is_local))
+        entry = self.history.begin(worker, ReadQueue(queue, is_local))
         level: Any = "local" if is_local else "linearizable"
         result = await noted(entry, kv.range(prefix=self._key(queue), level=level, timeout=self._timeout_s))
         if isinstance(result, RangeResult):
@@ -115,7 +115,7 @@ class QueueWorkload:
     def _key(self, queue: str, state: str = "", job: str = "") -> bytes:
         return self._prefix + "/".join([queue, state, job] if state else [queue, ""]).encode()
 
-    def _standing(self, queue: str, result: RangeResult) -> Standing:
+    def _standing(self, queue: str, result: RangeResult) -> QueueState:
         assert not result.more, "a queue fits one result"
         prefix, skip = self._key(queue, "waiting", ""), len(self._key(queue, "done", ""))
         waiting: list[str] = []
@@ -125,4 +125,4 @@ class QueueWorkload:
                 waiting.append(record.key[len(prefix) :].decode())
             else:
                 done[record.key[skip:].decode()] = record.value.decode()
-        return Standing(frozenset(waiting), done)
+        return QueueState(frozenset(waiting), done)

@@ -12,7 +12,7 @@ from typing import Any
 
 from kvstore import Add, AddResult, Client, Put, RangeResult, Refused, Transaction, TxnResult
 from tests.support.checkers.history import Entry, History
-from tests.support.checkers.transactions.receipts import Issue, Look, Reading
+from tests.support.checkers.transactions.receipts import Issue, ReadCounter, Reading
 from tests.support.workloads.base import NOT_THERE_YET, insist, noted
 
 # For a transaction that loses against others.
@@ -90,7 +90,7 @@ class Receipts:
             entry.ok(value, revision=result.revision, changed=True)
 
     async def look(self, kv: Client, worker: int, name: str, *, is_local: bool) -> None:
-        entry = self.history.begin(worker, Look(name, is_local))
+        entry = self.history.begin(worker, ReadCounter(name, is_local))
         level: Any = "local" if is_local else "linearizable"
         result = await noted(entry, kv.range(prefix=self._all(name), level=level, timeout=self.timeout_s))
         if isinstance(result, RangeResult):
@@ -101,7 +101,7 @@ class Receipts:
 
     async def last_look(self, kv: Client, name: str) -> None:
         async def read() -> None:
-            entry = self.history.begin(-1, Look(name))
+            entry = self.history.begin(-1, ReadCounter(name))
             result = await kv.range(prefix=self._all(name), timeout=self.timeout_s)
             entry.ok(self._reading(name, result), revision=result.revision)
 

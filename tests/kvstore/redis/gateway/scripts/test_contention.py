@@ -20,7 +20,7 @@ from kvstore.redis.gateway.scripts.runs import Outcome, Task
 from kvstore.redis.gateway.scripts.sandbox import QueryHandler, Sandboxes
 from kvstore.redis.storage import table as tables
 from tests.kvstore.server.listeners.test_relay import NAMES, SECRET, Cluster, running
-from tests.support.fakes.gateway import Command, OwnGateway, OwnSandbox
+from tests.support.fakes.gateway import Command, InProcessGateway, InProcessSandbox
 
 POP = (b"EVAL", b"return redis.call('LPOP', KEYS[1])", b"1", b"jobs")
 POP_UNDECLARED = (b"EVAL", b"return redis.call('LPOP', 'jobs')", b"0")
@@ -32,16 +32,16 @@ class World:
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
         self.done: Counter[str] = Counter()
-        self._gateways: list[OwnGateway] = []
+        self._gateways: list[InProcessGateway] = []
         self._tasks: list[asyncio.Task[None]] = []
 
-    def gateway(self, name: str = "", sandbox: type[OwnSandbox] = OwnSandbox) -> OwnGateway:
-        gateway = OwnGateway(self.cluster.client(*NAMES, name=name), Random(len(self._gateways)))
+    def gateway(self, name: str = "", sandbox: type[InProcessSandbox] = InProcessSandbox) -> InProcessGateway:
+        gateway = InProcessGateway(self.cluster.client(*NAMES, name=name), Random(len(self._gateways)))
         gateway.backend.sandboxes = Sandboxes(sandbox)
         self._gateways.append(gateway)
         return gateway
 
-    async def execute(self, gateway: OwnGateway, *commands: Command) -> Any:
+    async def execute(self, gateway: InProcessGateway, *commands: Command) -> Any:
         """Run the commands, assert that none fails, and return the last reply."""
         with gateway.connected() as redis:
             replies = await redis.run(*commands)
@@ -61,7 +61,7 @@ class World:
             self._tasks.remove(task)
             task.cancel()
 
-    def loop(self, name: str, gateway: OwnGateway, *commands: Command) -> None:
+    def loop(self, name: str, gateway: InProcessGateway, *commands: Command) -> None:
         self.repeat(name, lambda: self.execute(gateway, *commands))
 
     def time_iterations(self, name: str, times: int) -> float:
@@ -259,7 +259,7 @@ def test_contention_queue_lasts_as_long_as_the_contention(world: World, monkeypa
 
 
 def test_endless_script_briefly_delays_only_keys_it_may_write(world: World) -> None:
-    class HangingSandbox(OwnSandbox):
+    class HangingSandbox(InProcessSandbox):
         async def run(self, task: Task, answer: QueryHandler, limit_s: float) -> Outcome:
             if should_hang.is_set():
                 await asyncio.sleep(limit_s)
@@ -288,7 +288,7 @@ def test_endless_script_briefly_delays_only_keys_it_may_write(world: World) -> N
 def test_writes_apply_exactly_once_across_a_leader_change(world: World) -> None:
     primary, other = world.gateway(), world.gateway()
 
-    async def run_repeatedly(gateway: OwnGateway, command: Command) -> list[int]:
+    async def run_repeatedly(gateway: InProcessGateway, command: Command) -> list[int]:
         return [await world.execute(gateway, command) for _ in range(12)]
 
     work = asyncio.gather(

@@ -18,7 +18,7 @@ from kvstore.redis.gateway.cluster.store import Store
 from kvstore.redis.gateway.scripts.libraries import Function, Library, pack_libraries
 from kvstore.redis.storage.database import REDIS_ROOT
 from tests.kvstore.redis.real import needs_redis, redis_server
-from tests.support.fakes.gateway import Command, OwnGateway
+from tests.support.fakes.gateway import Command, InProcessGateway
 from tests.support.stores import embedded_store
 
 CALL = b"FCALL", b"f", b"0"
@@ -26,9 +26,9 @@ FLUSH = b"FUNCTION", b"FLUSH"
 
 
 @pytest.fixture
-async def gateways(tmp_path: Path) -> AsyncIterator[list[OwnGateway]]:
+async def gateways(tmp_path: Path) -> AsyncIterator[list[InProcessGateway]]:
     async with embedded_store(tmp_path / "store") as store:
-        pair = [OwnGateway(store, Random(seed)) for seed in range(2)]
+        pair = [InProcessGateway(store, Random(seed)) for seed in range(2)]
         yield pair
         for gateway in pair:
             await gateway.stop()
@@ -39,14 +39,14 @@ def load(body: str, preamble: str = "", name: str = "lib") -> Command:
     return b"FUNCTION", b"LOAD", b"REPLACE", code.encode()
 
 
-async def execute(gateway: OwnGateway, *commands: Command) -> list[Any]:
+async def execute(gateway: InProcessGateway, *commands: Command) -> list[Any]:
     """Run the commands and return their replies, with errors converted to strings."""
     with gateway.connected() as client:
         return [str(reply) if isinstance(reply, Exception) else reply for reply in await client.run(*commands)]
 
 
 @needs_redis
-async def test_replies_match_redis(gateways: list[OwnGateway], tmp_path: Path) -> None:
+async def test_replies_match_redis(gateways: list[InProcessGateway], tmp_path: Path) -> None:
     commands: list[Command] = []
     for body in ("return ARGV", "x = 1", "rawset(redis, 'a', 1)", "return redis.call('GET')", "again('g', pcall)"):
         commands += [load(body, "local again = redis.register_function"), CALL]
@@ -67,7 +67,7 @@ async def test_replies_match_redis(gateways: list[OwnGateway], tmp_path: Path) -
             assert repr(await client.run(command)) == repr([reader.gets()]), command
 
 
-async def test_other_gateways_see_library_changes_immediately(gateways: list[OwnGateway]) -> None:
+async def test_other_gateways_see_library_changes_immediately(gateways: list[InProcessGateway]) -> None:
     first, second = gateways
     for number in range(2):
         _, dump = await execute(first, load(f"return {number}"), (b"FUNCTION", b"DUMP"))
@@ -76,16 +76,16 @@ async def test_other_gateways_see_library_changes_immediately(gateways: list[Own
     assert await execute(second, CALL, (b"FUNCTION", b"RESTORE", dump), CALL) == ["ERR Function not found", b"OK", 1]
 
 
-async def test_only_one_library_can_claim_a_function_name(gateways: list[OwnGateway]) -> None:
+async def test_only_one_library_can_claim_a_function_name(gateways: list[InProcessGateway]) -> None:
     replies = await asyncio.gather(*[execute(gateways[number % 2], load("", name=f"l{number}")) for number in range(6)])
     assert replies.count(["ERR Function f already exists"]) == 5
 
 
-async def test_library_state_does_not_persist_between_calls(gateways: list[OwnGateway]) -> None:
+async def test_library_state_does_not_persist_between_calls(gateways: list[InProcessGateway]) -> None:
     assert await execute(gateways[0], load("n = n + 1 return n", "local n = 0"), CALL, CALL) == [b"lib", 1, 1]
 
 
-async def test_loading_a_library_is_subject_to_the_memory_limit(gateways: list[OwnGateway]) -> None:
+async def test_loading_a_library_is_subject_to_the_memory_limit(gateways: list[InProcessGateway]) -> None:
     error, *replies = await execute(gateways[0], load("", "local s = 'x' while 1 do s = s .. s end"), load(""), CALL)
     assert "not enough memory" in error
     assert replies == [b"lib", None]
@@ -94,14 +94,14 @@ async def test_loading_a_library_is_subject_to_the_memory_limit(gateways: list[O
 @pytest.mark.parametrize(
     "value", [b"\xc1", pack_libraries([Library(b"l", b"\x1bLua\n\x1bLua", [Function(b"f", None, [])])])]
 )
-async def test_flush_repairs_a_damaged_record(gateways: list[OwnGateway], value: bytes) -> None:
+async def test_flush_repairs_a_damaged_record(gateways: list[InProcessGateway], value: bytes) -> None:
     await gateways[0].backend.default_store.client.put(REDIS_ROOT + b"*functions", value)
     error, *replies = await execute(gateways[0], CALL, FLUSH, load("return 1"), CALL)
     assert error.startswith(("ERR the libraries are damaged", "ERR Error compiling"))
     assert replies == [b"OK", b"lib", 1]
 
 
-async def test_library_changes_use_the_callers_access_key(gateways: list[OwnGateway]) -> None:
+async def test_library_changes_use_the_callers_access_key(gateways: list[InProcessGateway]) -> None:
     gateway, limited = gateways[0], AsyncMock(Client)
     _, dump = await execute(gateway, load("return 1"), (b"FUNCTION", b"DUMP"))
     for method in (limited.get, limited.range, limited.put, limited.delete, limited.delete_prefix, limited.txn):
@@ -113,7 +113,7 @@ async def test_library_changes_use_the_callers_access_key(gateways: list[OwnGate
 
 
 async def test_replies_in_a_transaction_share_a_size_limit(
-    gateways: list[OwnGateway], monkeypatch: pytest.MonkeyPatch
+    gateways: list[InProcessGateway], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.redis.gateway.scripts.runs.REPLY_BYTES_MAX", 150)
     *_, (first, second) = await execute(gateways[0], load("return ('x'):rep(100)"), (b"MULTI",), CALL, CALL, (b"EXEC",))
@@ -122,7 +122,7 @@ async def test_replies_in_a_transaction_share_a_size_limit(
 
 
 async def test_only_writes_report_an_unknown_outcome(
-    gateways: list[OwnGateway], monkeypatch: pytest.MonkeyPatch
+    gateways: list[InProcessGateway], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Client, "txn", AsyncMock(side_effect=OutcomeUnknown("lost")))
     assert (await execute(gateways[0], load("")))[0].startswith("ERR outcome unknown")

@@ -22,7 +22,7 @@ from tests.kvstore.redis.gateway.scripts.test_copy import Sandbox, numbers, scri
 from tests.kvstore.redis.gateway.scripts.test_mirror import Store
 from tests.kvstore.redis.test_state import ROOT, block
 from tests.kvstore.state.model import Call
-from tests.support.fakes.gateway import Command, OwnGateway, RedisClient
+from tests.support.fakes.gateway import Command, InProcessGateway, RedisClient
 from tests.support.stores import embedded_store
 
 SCAN_ALL = "local c = '0' repeat c = call('SCAN', c, 'MATCH', 'p*', 'COUNT', 1)[1] until c == '0'"
@@ -84,7 +84,7 @@ def test_listing_check_requires_read_access_to_the_database() -> None:
 async def clients(tmp_path: Path) -> AsyncIterator[list[RedisClient]]:
     """Yield eight clients, connected alternately to two gateways."""
     async with embedded_store(tmp_path / "store") as store:
-        gateways = [OwnGateway(store, Random(number)) for number in range(2)]
+        gateways = [InProcessGateway(store, Random(number)) for number in range(2)]
         with ExitStack() as stack:
             yield [stack.enter_context(gateways[number % 2].connected()) for number in range(8)]
         for gateway in gateways:

@@ -13,7 +13,7 @@ from kvstore.redis.gateway.scripts.runs import Done, Failed, MoreParts, Part, Qu
 from kvstore.redis.gateway.scripts.sandbox import Sandboxes, SandboxProcess
 from tests.kvstore.redis.gateway.scripts.test_mirror import Store
 from tests.kvstore.redis.gateway.test_gateway import client, gateway
-from tests.support.fakes.gateway import OwnSandbox
+from tests.support.fakes.gateway import InProcessSandbox
 from tests.support.patience import PATIENCE_S, until
 from tests.support.stores import embedded_store
 
@@ -86,7 +86,7 @@ async def test_joining_script_is_limited_by_the_batch_timeout(monkeypatch: pytes
 
 
 async def test_one_access_key_cannot_take_all_sandboxes() -> None:
-    sandboxes, now = Sandboxes(OwnSandbox), asyncio.get_running_loop().time()
+    sandboxes, now = Sandboxes(InProcessSandbox), asyncio.get_running_loop().time()
     async with AsyncExitStack() as stack:
         for _ in range(4):
             await stack.enter_async_context(sandboxes.acquire("first", now))

@@ -17,13 +17,13 @@ from kvstore.redis.gateway.scripts.script_cache import ScriptCache
 from kvstore.redis.protocol import block_replies
 from tests.kvstore.redis.gateway.test_store import SilentClient
 from tests.kvstore.redis.test_state import ROOT
-from tests.support.fakes.gateway import OwnGateway
+from tests.support.fakes.gateway import InProcessGateway
 from tests.support.stores import embedded_store
 
 
 async def test_blocked_client_receives_element_pushed_in_same_request(tmp_path: Path) -> None:
     async with embedded_store(tmp_path / "store") as store:
-        gateway = OwnGateway(store, Random(1))
+        gateway = InProcessGateway(store, Random(1))
         with gateway.connected() as consumer, gateway.connected() as producer:
             popped, length = await asyncio.gather(
                 consumer.run((b"BLPOP", b"q", b"60")), producer.run((b"RPUSH", b"q", b"a"))
@@ -33,7 +33,7 @@ async def test_blocked_client_receives_element_pushed_in_same_request(tmp_path: 
 
 async def test_watch_detects_a_key_that_was_created_and_deleted(tmp_path: Path) -> None:
     async with embedded_store(tmp_path / "store") as store:
-        gateway = OwnGateway(store, Random(1))
+        gateway = InProcessGateway(store, Random(1))
         with gateway.connected() as watcher, gateway.connected() as writer:
             for writes, expected in ([], [b"OK"]), ([(b"SET", b"a", b"1"), (b"DEL", b"a")], None):
                 await watcher.run((b"WATCH", b"a"))
@@ -47,7 +47,7 @@ async def test_watch_detects_a_key_that_was_created_and_deleted(tmp_path: Path) 
 async def test_failed_read_is_always_reported_as_retryable(command: tuple[bytes, ...], failure: KvError) -> None:
     """A read that must go through the log, including a script's first read, is sent as a write but changes nothing."""
     client = SilentClient()
-    gateway = OwnGateway(cast(Client, cast(Any, client)), Random(1))
+    gateway = InProcessGateway(cast(Client, cast(Any, client)), Random(1))
     with gateway.connected() as redis:
         task = asyncio.create_task(redis.run(command))
         for outcome in (CommandsResult(1, (block_replies.NEEDS_LOG,)), failure):
@@ -66,7 +66,7 @@ async def test_failed_read_is_always_reported_as_retryable(command: tuple[bytes,
 async def test_script_in_transaction_keeps_the_selected_database(tmp_path: Path) -> None:
     commands = (b"MULTI", b"SELECT 3", b"EVAL return 0", b"SET a 1", b"EXEC", b"SELECT 3", b"GET a")
     async with embedded_store(tmp_path / "store") as store:
-        with OwnGateway(store, Random(1)).connected() as redis:
+        with InProcessGateway(store, Random(1)).connected() as redis:
             assert (await redis.run(*[tuple(command.split()) for command in commands]))[-1] == b"1"
 
 
