@@ -42,8 +42,8 @@ def test_mutant_is_tried_until_a_seed_catches_it(jobs: int) -> None:
     caught = {trial.mutant.name: trial.caught.options.seed if trial.caught else None for trial in trials}
     assert caught == {"early": 1, "late": 4, "never": None, "raises": None}
     assert sorted(finished) == ["early", "late", "never", "raises"]
-    assert [outcome.rule for outcome in trials[3].odd] == [RAISED] * 6
-    assert [outcome.options.seed for outcome in trials[1].odd] == [FAILING_SEED]
+    assert [outcome.rule for outcome in trials[3].inconclusive] == [RAISED] * 6
+    assert [outcome.options.seed for outcome in trials[1].inconclusive] == [FAILING_SEED]
     assert len(trials[1].tried) <= 4 + jobs, "no new runs should start once the mutant is caught"
     assert [(outcome.options.seed, outcome.options.mutant) for outcome in failed] == [(FAILING_SEED, "")]
 

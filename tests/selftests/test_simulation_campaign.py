@@ -147,7 +147,7 @@ def full_summary(**overrides: object) -> Summary:
         outcome = passing_run(options)
         for name, value in overrides.items():
             setattr(outcome.counts if hasattr(outcome.counts, name) else outcome, name, value)
-        summary.note(outcome)
+        summary.record(outcome)
     return summary
 
 
@@ -183,7 +183,7 @@ def test_one_seed_below_minimum_misses_the_floor() -> None:
     summary = full_summary()
     outcome = passing_run(Options(seed=77))
     outcome.counts.client_operations = 499
-    summary.note(outcome)
+    summary.record(outcome)
     (missed,) = [floor for floor in summary.floors() if not floor.is_met]
     assert (missed.what, missed.seed) == ("client operations in each seed", 77)
 
@@ -256,7 +256,7 @@ def test_each_run_level_rule_can_fail(
 def test_disk_fault_is_counted_only_when_triggered() -> None:
     world = World(Options(seed=1), Random(1))
     machine, nemesis, faults = world.machines["n1"], world.nemesis, world.counts.faults
-    nemesis._victim = lambda: machine  # type: ignore[method-assign]
+    nemesis._pick_victim = lambda: machine  # type: ignore[method-assign]
     file = machine.files.open("/file", create=True)
     nemesis._full_disk()
     nemesis._failing_sync()
@@ -278,7 +278,7 @@ def test_disk_fault_is_counted_only_when_triggered() -> None:
 def test_full_disk_is_freed_if_no_write_fails() -> None:
     world = World(Options(seed=1), Random(1))
     machine, nemesis = world.machines["n1"], world.nemesis
-    nemesis._victim = lambda: machine  # type: ignore[method-assign]
+    nemesis._pick_victim = lambda: machine  # type: ignore[method-assign]
     nemesis._restart_failed = lambda _machine: None  # type: ignore[method-assign,assignment]
     nemesis._full_disk()
     assert machine.files.capacity_bytes is not None

@@ -57,24 +57,24 @@ def test_correct_cluster_passes_all_checks_under_faults(seed: int) -> None:
     """Covers crashes with torn writes, partitions, leadership transfers and snapshots."""
     cluster = CheckedCluster("abc", seed=seed, thread_s=0.003 * (seed % 2))
     cluster.start("a", "b", "c")
-    chance, down = random.Random(seed), []
+    rng, down = random.Random(seed), []
     for round_number in range(40):
-        for number in range(chance.randrange(8)):
+        for number in range(rng.randrange(8)):
             for node in cluster.nodes.values():
                 if node.accepting:
                     cluster.propose(node, f"{round_number}/{number}")
                 node.read_index(lambda _error: None)
-            cluster.time.advance(0.01 * chance.random())
+            cluster.time.advance(0.01 * rng.random())
         names = sorted(cluster.nodes)
-        draw = chance.random()
+        draw = rng.random()
         if draw < 0.2 and len(names) > 1:
-            down.append(chance.choice(names))
+            down.append(rng.choice(names))
             cluster.crash(down[-1], keep_random(cluster.rng))
         elif draw < 0.4 and down:
             cluster.start(down.pop())
         elif draw < 0.5 and len(names) > 1:
-            here, there = chance.sample(names, 2)
-            cluster.network.cut(here, there, one_way=chance.random() < 0.5)
+            source, target = rng.sample(names, 2)
+            cluster.network.cut(source, target, one_way=rng.random() < 0.5)
         elif draw < 0.7:
             cluster.network.heal()
         elif draw < 0.8 and cluster.leader is not None:
@@ -83,7 +83,7 @@ def test_correct_cluster_passes_all_checks_under_faults(seed: int) -> None:
             for name, node in cluster.nodes.items():
                 node.machine.flush()
                 cluster.wal(name).drop_before(node.machine.applied_index, 0)
-        cluster.time.advance(chance.random())
+        cluster.time.advance(rng.random())
     cluster.network.heal()
     cluster.start(*down)
     cluster.elect()
@@ -116,13 +116,13 @@ def test_snapshot_installs_and_membership_changes_are_counted() -> None:
 def test_observe_starts_monitoring_an_unknown_process() -> None:
     cluster = start_cluster()
     cluster.crash("b")
-    cluster.checks.watches.pop("b")
+    cluster.checks.monitors.pop("b")
     cluster.start("b")
     machine = cluster.machines["b"]
-    del cluster.checks.watches["b"]
+    del cluster.checks.monitors["b"]
     cluster.checks.observe(machine)
-    assert cluster.checks.watches["b"].alive
-    cluster.checks.booted(machine)  # idempotent
+    assert cluster.checks.monitors["b"].alive
+    cluster.checks.on_boot(machine)  # idempotent
 
 
 # --- terms, votes, leaders --------------------------------------------------------------------------------------------
@@ -134,7 +134,7 @@ def test_detects_two_leaders_in_one_term() -> None:
     engine._core._SyncObj__raftState = 2
     engine.adopt_term(1)
     with expect_violation("election safety", "b (node", "after node", "a leader"):
-        cluster.look()
+        cluster.run_checks()
 
 
 def test_detects_leader_elected_without_majority() -> None:
@@ -145,7 +145,7 @@ def test_detects_leader_elected_without_majority() -> None:
     engine.deliver("c", {"type": "response_vote", "term": engine.term})
     assert engine.is_leader
     with expect_violation("election safety", "with the votes of ['b']"):
-        cluster.look()
+        cluster.run_checks()
 
 
 def test_detects_second_vote_recorded_in_one_term() -> None:
@@ -154,7 +154,7 @@ def test_detects_second_vote_recorded_in_one_term() -> None:
     wal.set_term(wal.term + 1, "a")
     wal.set_term(wal.term, "c")
     with expect_violation("one vote"):
-        cluster.look()
+        cluster.run_checks()
 
 
 def test_detects_second_vote_sent_in_one_term() -> None:
@@ -172,7 +172,7 @@ def test_detects_decreasing_term() -> None:
     wal = cluster.wal("b")
     wal.set_term(wal.term - 1, None)
     with expect_violation("terms"):
-        cluster.look()
+        cluster.run_checks()
 
 
 def test_detects_leader_missing_a_committed_entry() -> None:
@@ -182,10 +182,10 @@ def test_detects_leader_missing_a_committed_entry() -> None:
     cluster.wait(cluster.propose(leader, "c does not have this"))
     engine = cluster.nodes["c"]._engine
     engine.tick(campaign=True)
-    cluster.checks.ledger.voted("b", cluster.nodes["b"].node_id, engine.term, "c")
+    cluster.checks.ledger.record_vote("b", cluster.nodes["b"].node_id, engine.term, "c")
     engine.deliver("b", {"type": "response_vote", "term": engine.term})
     with expect_violation("leader completeness", "c became leader", "committed"):
-        cluster.look()
+        cluster.run_checks()
 
 
 def test_detects_commit_that_a_later_leader_lacks(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -199,7 +199,7 @@ def test_detects_commit_that_a_later_leader_lacks(monkeypatch: pytest.MonkeyPatc
     core._SyncObj__raftCommitIndex = old._wal.last_index
     old._engine.tick()
     with expect_violation("leader completeness", "leader of the later term"):
-        cluster.look()
+        cluster.run_checks()
 
 
 def test_detects_vote_for_candidate_with_older_log() -> None:
@@ -224,7 +224,7 @@ def test_detects_entry_with_conflicting_payload() -> None:
     del wal.entries[-1], wal._positions[-1]  # bypass the truncation hook
     wal.append(data("other"), index, term)
     with expect_violation("log matching", "four", "other"):
-        cluster.look()
+        cluster.run_checks()
 
 
 def test_detects_entry_that_no_leader_created() -> None:
@@ -232,7 +232,7 @@ def test_detects_entry_that_no_leader_created() -> None:
     wal = cluster.wal("b")
     wal.append(data("other"), wal.last_index + 1, wal.last_term)
     with expect_violation("log matching", "no leader created"):
-        cluster.look()
+        cluster.run_checks()
 
 
 def test_detects_entry_created_twice() -> None:
@@ -242,7 +242,7 @@ def test_detects_entry_created_twice() -> None:
     del wal.entries[-1], wal._positions[-1]
     wal.append(payload, index, term)
     with expect_violation("log matching", "a second time"):
-        cluster.look()
+        cluster.run_checks()
 
 
 def test_detects_leader_appending_in_wrong_term() -> None:
@@ -250,15 +250,15 @@ def test_detects_leader_appending_in_wrong_term() -> None:
     wal = cluster.wal("a")
     wal.append(data("other"), wal.last_index + 1, wal.last_term - 1)
     with expect_violation("log matching", "leads term"):
-        cluster.look()
+        cluster.run_checks()
 
 
 def test_detects_entry_with_conflicting_predecessor() -> None:
     ledger = Ledger(Counts())
-    ledger.appended("a", data(1), 2, 3, 1)
-    assert ledger.appended("b", data(1), 2, 3, None)
+    ledger.record_entry("a", data(1), 2, 3, 1)
+    assert ledger.record_entry("b", data(1), 2, 3, None)
     with expect_broken_rule("log matching"):
-        ledger.appended("b", data(1), 2, 3, 2)
+        ledger.record_entry("b", data(1), 2, 3, 2)
 
 
 def test_detects_entry_that_differs_on_disk(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -289,14 +289,14 @@ def test_detects_leader_removing_entries(method: str) -> None:
     else:
         wal.reset(wal.last_index + 1, wal.term)
     with expect_violation("leader append-only"):
-        cluster.look()
+        cluster.run_checks()
 
 
 def test_detects_truncation_of_entry_that_leader_holds() -> None:
     cluster = cluster_with_uncommitted("four", "five")
     cluster.wal("b").truncate_from(cluster.wal("b").last_index)
     with expect_violation("no needless truncation", "a leader", "five"):
-        cluster.look()
+        cluster.run_checks()
 
 
 def test_detects_snapshot_dropping_matching_entries() -> None:
@@ -304,7 +304,7 @@ def test_detects_snapshot_dropping_matching_entries() -> None:
     committed, wal = cluster.checks.ledger.commit, cluster.wal("b")
     wal.reset(committed, wal.term_at(committed) or 0)
     with expect_violation("no needless truncation", "drops entries"):
-        cluster.look()
+        cluster.run_checks()
 
 
 # --- commit -----------------------------------------------------------------------------------------------------------
@@ -314,7 +314,7 @@ def test_detects_removal_of_committed_entry() -> None:
     cluster = start_cluster()
     cluster.wal("b").truncate_from(cluster.checks.ledger.commit)
     with expect_violation("commit safety", "removes"):
-        cluster.look()
+        cluster.run_checks()
 
 
 def test_detects_follower_committing_ahead_of_leader() -> None:
@@ -323,12 +323,12 @@ def test_detects_follower_committing_ahead_of_leader() -> None:
     engine._core._SyncObj__raftCommitIndex = cluster.wal("b").last_index
     engine.tick()
     with expect_violation("commit safety", "have committed only up to"):
-        cluster.look()
+        cluster.run_checks()
 
 
 def test_detects_follower_committing_conflicting_entry() -> None:
     ledger = Ledger(Counts())
-    ledger.commits([(data(1), 1, 0), (data(2), 2, 5)], 2, 5)
+    ledger.record_commit([(data(1), 1, 0), (data(2), 2, 5)], 2, 5)
     ledger.check_follower_commit("a", 2, 5)
     with expect_broken_rule("commit safety"):
         ledger.check_follower_commit("a", 2, 4)
@@ -340,7 +340,7 @@ def test_detects_decreasing_commit_index() -> None:
     engine._core._SyncObj__raftCommitIndex -= 1
     engine.tick()
     with expect_violation("commit safety", "lowers its commit index"):
-        cluster.look()
+        cluster.run_checks()
 
 
 def test_detects_snapshot_older_than_commit_index() -> None:
@@ -348,7 +348,7 @@ def test_detects_snapshot_older_than_commit_index() -> None:
     committed, wal = cluster.checks.ledger.commit, cluster.wal("b")
     wal.reset(committed - 1, wal.term_at(committed - 1) or 0)
     with expect_violation("commit safety", "by a snapshot"):
-        cluster.look()
+        cluster.run_checks()
 
 
 def test_detects_old_term_entry_committed_by_counting() -> None:
@@ -356,12 +356,12 @@ def test_detects_old_term_entry_committed_by_counting() -> None:
     cluster = cluster_with_uncommitted("four")
     cluster.network.heal()
     cluster.isolate("a")
-    cluster.lead_without("a")
+    cluster.wait_for_leader_other_than("a")
     leader = cluster.leader
     assert leader is not None
-    watch, term = cluster.watch(leader.config.name), leader._wal.term_at(2)
+    monitor, term = cluster.monitor(leader.config.name), leader._wal.term_at(2)
     with expect_broken_rule("commit safety"):
-        watch._check_quorum(2, term)
+        monitor._check_quorum(2, term)
 
 
 def test_detects_commit_of_unsynced_entry(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -431,7 +431,7 @@ def test_detects_acknowledgement_of_conflicting_entry() -> None:
     cluster.time.advance(0.2)
     cluster.start("b", "c")
     cluster.isolate("a")
-    cluster.lead_without("a")
+    cluster.wait_for_leader_other_than("a")
     leader, old = cluster.leader, cluster.nodes["a"]
     assert leader is not None
     old._engine.adopt_term(leader.term)
@@ -447,7 +447,7 @@ def test_detects_match_index_beyond_peer_log() -> None:
     leader = cluster.nodes["a"]
     leader._engine.deliver_ack("c", leader._wal.last_index + 1, True)
     with expect_violation("acknowledged is proven", "a believes that c"):
-        cluster.look()
+        cluster.run_checks()
 
 
 def test_detects_truncation_missing_from_disk(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -491,7 +491,7 @@ def test_only_damage_in_the_last_batch_looks_like_a_torn_tail(in_last_batch: boo
     files, machine = cluster.files["b"], cluster.machines["b"]
     path = files.durable_paths("/data/wal/")[-1]
     offset = files.durable_read(path, 0, 1 << 20).rindex(b"four" if in_last_batch else b"three")
-    assert cluster.checks.is_in_doubt(machine, path, offset) == in_last_batch
+    assert cluster.checks.is_in_last_batch(machine, path, offset) == in_last_batch
     files.flip(path, offset, 0)
     if in_last_batch:
         with expect_violation("nothing durable is lost"):
@@ -552,14 +552,14 @@ def test_detects_applying_uncommitted_entry() -> None:
     payload, index, term = wal.entries[-1]
     machine.apply(index, term, EntryKind.DATA, memoryview(payload)[1:])
     with expect_violation("state machine safety", "nothing is committed"):
-        cluster.look()
+        cluster.run_checks()
 
 
 def test_detects_applying_wrong_payload() -> None:
     cluster = start_cluster()
     committed = cluster.checks.ledger.commit
     with expect_broken_rule("state machine safety"):
-        cluster.watch("b").applying(
+        cluster.monitor("b").before_apply(
             committed, cluster.wal("b").last_term, EntryKind.DATA, memoryview(data("other"))[1:]
         )
 
@@ -572,7 +572,7 @@ def test_detects_installing_uncommitted_state() -> None:
     machine._write("/data/other")
     machine.restore("/data/other")
     with expect_violation("state machine safety", "the state of b"):
-        cluster.look()
+        cluster.run_checks()
 
 
 def test_detects_uncommitted_state_at_startup() -> None:
@@ -604,7 +604,7 @@ def test_detects_state_ahead_of_log() -> None:
     cluster = start_cluster()
     del cluster.wal("b").entries[-1]
     with expect_broken_rule("state machine safety"):
-        cluster.watch("b")._check_state_at_start()
+        cluster.monitor("b")._check_state_at_start()
 
 
 def test_detects_diverging_results(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -646,13 +646,13 @@ def test_detects_state_diverging_after_snapshot_install(monkeypatch: pytest.Monk
 
 def test_detects_log_time_running_ahead_or_backwards() -> None:
     ledger = Ledger(Counts())
-    ledger.stamped("a", 3, 5_000, 1.0)
-    ledger.stamped("a", 4, 5_000, 2.0)
-    ledger.stamped("b", 5, 15_200, 11.0)
+    ledger.record_log_time("a", 3, 5_000, 1.0)
+    ledger.record_log_time("a", 4, 5_000, 2.0)
+    ledger.record_log_time("b", 5, 15_200, 11.0)
     with expect_broken_rule("log time"):
-        ledger.stamped("b", 6, 18_300, 12.0)
+        ledger.record_log_time("b", 6, 18_300, 12.0)
     with expect_broken_rule("log time"):
-        Ledger.stamped(ledger, "c", 7, 15_199, 13.0)
+        Ledger.record_log_time(ledger, "c", 7, 15_199, 13.0)
 
 
 # --- requests ---------------------------------------------------------------------------------------------------------
@@ -672,7 +672,7 @@ class RequestRunner:
         item = codec.RawBatchItem(session, seq, acked_below, Raw(codec.encode_request(request)))
         payload = codec.encode_batch(self.now_ms, [item], versions.VERSION)
         results = self.machine.apply(self.index, 1, EntryKind.DATA, payload)
-        self.responses.applied(self.index, payload, results)
+        self.responses.on_applied(self.index, payload, results)
         return codec.decode_result(results[0])
 
     def open(self) -> int:
@@ -752,7 +752,7 @@ def test_detects_missing_response() -> None:
         1, [codec.RawBatchItem(1, 1, 1, Raw(codec.encode_request(model.Put(b"k", b"v"))))], versions.VERSION
     )
     with expect_broken_rule("exactly once"):
-        ExactlyOnceCheck().applied(2, payload, [])
+        ExactlyOnceCheck().on_applied(2, payload, [])
 
 
 # --- responses --------------------------------------------------------------------------------------------------------
@@ -782,11 +782,11 @@ def test_detects_append_of_rejected_entry() -> None:
     cluster = start_cluster()
     leader = cluster.nodes["a"]
     entry = data("four")
-    cluster.watch("a").answered(entry, None, Unavailable("no"))
-    cluster.watch("a").answered(data("five"), None, OutcomeUnknown("who knows"))
+    cluster.monitor("a").check_response(entry, None, Unavailable("no"))
+    cluster.monitor("a").check_response(data("five"), None, OutcomeUnknown("who knows"))
     leader._wal.append(entry, leader._wal.last_index + 1, leader.term)
     with expect_violation("responses", "after definitively rejecting"):
-        cluster.look()
+        cluster.run_checks()
 
 
 def test_detects_stale_linearizable_read(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -797,7 +797,7 @@ def test_detects_stale_linearizable_read(monkeypatch: pytest.MonkeyPatch) -> Non
     errors: list[KvError | None] = []
     cluster.nodes["b"].read_index(errors.append)
     with expect_violation("linearizable reads"):
-        cluster.look()
+        cluster.run_checks()
     assert errors == [None]
 
 
@@ -808,14 +808,14 @@ def test_detects_configuration_that_differs_from_log() -> None:
     cluster = start_cluster()
     cluster.nodes["b"]._members = Configuration(cluster.nodes["b"].members[:2])
     with expect_violation("configuration", "its log says a b c"):
-        cluster.look()
+        cluster.run_checks()
 
 
 def test_detects_engine_with_wrong_voters() -> None:
     cluster = start_cluster()
     cluster.nodes["b"]._engine.set_members({"a", "b"}, {"c"})
     with expect_violation("configuration", "the engine of b"):
-        cluster.look()
+        cluster.run_checks()
 
 
 def test_detects_concurrent_membership_changes(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -841,14 +841,14 @@ def test_detects_unexpected_node_failure() -> None:
     cluster = start_cluster()
     cluster.nodes["b"]._fail(InternalError("two and two made five"))
     with expect_violation("node stopped", "two and two"):
-        cluster.look()
+        cluster.run_checks()
 
 
 def test_expected_failure_is_tolerated_until_final_check() -> None:
     cluster = start_cluster()
     cluster.machines["b"].expected_failures.add("storage_failed")
     cluster.nodes["b"]._fail_storage(OSError(errno.EIO, "Input/output error"))
-    cluster.look()
+    cluster.run_checks()
     with expect_violation("whole at the end", "is not participating"):
         cluster.checks.at_end()
 
@@ -857,7 +857,7 @@ def test_detects_member_that_believes_it_was_removed() -> None:
     cluster = start_cluster()
     cluster.nodes["b"]._fail(StartupError("this node was removed", code="removed_from_cluster"))
     with expect_violation("node stopped", "is a member"):
-        cluster.look()
+        cluster.run_checks()
 
 
 def test_removed_node_may_stop() -> None:

@@ -37,7 +37,7 @@ def test_detects_vote_while_leader_is_alive() -> None:
         term = cluster.nodes["b"].term + 1
         actions = cluster.nodes["b"]._guard.receive("c", RequestVote(term, 100, term - 1), cluster.time.now_s)
         assert actions
-        cluster.look()
+        cluster.run_checks()
 
 
 def test_detects_pre_vote_while_leader_is_alive() -> None:

@@ -79,7 +79,7 @@ async def roll_back(world: World, _leader: Machine, follower: Machine, _other: M
     log = world.nemesis._crash_and_read_log(follower)
     assert lost_tails.has_same_vote(log, copy)
     follower.files.roll_back(copy)
-    world.nemesis._note_loss(log, "the disk is rolled back")
+    world.nemesis._record_tail_loss(log, "the disk is rolled back")
     follower.boot()
 
 
@@ -94,7 +94,7 @@ def test_unsafe_tail_loss_is_not_injected(play: Play) -> None:
         copy = follower.files.copy()
         other.kill()
         await asyncio.sleep(1.0)
-        assert world.nemesis._crash_for_a_loss(follower) is None, "only the leader has a copy of its last entries"
+        assert world.nemesis._crash_for_tail_loss(follower) is None, "only the leader has a copy of its last entries"
         follower.boot()
         leader.kill()
         other.boot()
@@ -116,9 +116,9 @@ def test_unexplained_lost_entries_are_a_false_alarm(play: Play) -> None:
 
 def damage_state(machine: Machine) -> None:
     machine.storage.flush()
-    while not machine.storage.rot(machine.chance, 0.0):
+    while not machine.storage.corrupt(machine.rng, 0.0):
         pass
-    machine.note_damaged_state()
+    machine.mark_state_damaged()
     machine.storage.damage = "a read has failed"
 
 

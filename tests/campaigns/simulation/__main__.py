@@ -132,7 +132,7 @@ def run_campaign(options: argparse.Namespace, console: Console) -> int:
             _load_runner(),
             runs,
             options.jobs,
-            on_outcome=display.noted,
+            on_outcome=display.on_outcome,
             tick=display.tick,
             fail_fast=options.fail_fast,
         )
@@ -147,7 +147,7 @@ def replay(options: argparse.Namespace, console: Console) -> int:
     from tests.campaigns.simulation.report.tap import tracing
 
     run_options = _run_options(options, options.seed)
-    began_s = time.perf_counter()
+    start_s = time.perf_counter()
 
     def print_line(line: str) -> None:
         if console.is_terminal:
@@ -157,7 +157,7 @@ def replay(options: argparse.Namespace, console: Console) -> int:
 
     with tracing(print_line, every_message=options.verbose):
         outcome = run(run_options, print_line)
-    print_outcome(console, outcome, time.perf_counter() - began_s)
+    print_outcome(console, outcome, time.perf_counter() - start_s)
     return 1 if outcome.rule else 0
 
 

@@ -35,8 +35,8 @@ from tests.campaigns.simulation.report.campaign import campaign
 from tests.campaigns.simulation.report.outcome import Options
 from tests.campaigns.simulation.cluster.world import run
 
-todo = msgspec.json.decode(sys.stdin.buffer.read(), type=list[Options])
-sys.stdout.buffer.write(campaign(run, todo, len(os.sched_getaffinity(0))).to_json())
+runs = msgspec.json.decode(sys.stdin.buffer.read(), type=list[Options])
+sys.stdout.buffer.write(campaign(run, runs, len(os.sched_getaffinity(0))).to_json())
 """
 _SEQUENTIAL_SCRIPT = """
 import gc, sys

@@ -35,12 +35,12 @@ class CheckedCluster(Cluster):
 
         def step_and_check(until_s: float) -> bool:
             stepped = step(until_s)
-            self.look()
+            self.run_checks()
             return stepped
 
         self.time._step = step_and_check  # type: ignore[method-assign]
 
-    def look(self) -> None:
+    def run_checks(self) -> None:
         for machine in self.machines.values():
             if machine.node is not None:
                 self.checks.observe(machine)
@@ -51,18 +51,18 @@ class CheckedCluster(Cluster):
         for name, node in zip(names, nodes, strict=True):
             machine = self.machines.setdefault(name, SimpleNamespace(name=name, expected_failures=set()))
             machine.files, machine.node = self.disk(name), SimpleNamespace(raft=node)
-            self.checks.booted(machine)
+            self.checks.on_boot(machine)
         return nodes
 
     def crash(self, name: str, *args: Any, **kwargs: Any) -> None:
-        self.checks.crashed(self.machines[name])
+        self.checks.on_crash(self.machines[name])
         self.machines[name].node = None
         super().crash(name, *args, **kwargs)
 
-    def watch(self, name: str) -> ProcessMonitor:
-        return self.checks.watches[name]
+    def monitor(self, name: str) -> ProcessMonitor:
+        return self.checks.monitors[name]
 
-    def lead_without(self, name: str) -> None:
+    def wait_for_leader_other_than(self, name: str) -> None:
         """Advance time until a node other than `name` is the leader."""
         self.until(lambda: any(node.is_leader for other, node in self.nodes.items() if other != name))
 
@@ -115,4 +115,4 @@ def expect_broken_rule(rule: str) -> Iterator[None]:
 
 def send_and_check(cluster: CheckedCluster, name: str, peer: str, message: messages.Message) -> None:
     cluster.nodes[name]._transport.send(peer, messages.encode(message))
-    cluster.look()
+    cluster.run_checks()

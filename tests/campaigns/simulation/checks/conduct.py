@@ -54,64 +54,64 @@ _BLOCKED_S = 0.25
 class ConductMonitor:
     """Checks `RULES` for one process. Must be created after its `ProcessMonitor` has started."""
 
-    def __init__(self, watch: ProcessMonitor) -> None:
-        self._watch = watch
-        raft: Any = watch.raft
+    def __init__(self, monitor: ProcessMonitor) -> None:
+        self._monitor = monitor
+        raft: Any = monitor.raft
         self._raft = raft
-        self._min_s = raft.config.election_min_ms / 1000
-        self._max_s = raft.config.election_max_ms / 1000
-        self._heard_leader_at = -math.inf
+        self._election_min_s = raft.config.election_min_ms / 1000
+        self._election_max_s = raft.config.election_max_ms / 1000
+        self._leader_contact_at = -math.inf
         self._leader = ""
         # term -> peers that granted a pre-vote for it (recent terms only)
         self._grants: dict[int, set[str]] = {}
-        self._asked_for = 0  # the term in which the leader asked this node to take over
+        self._transfer_term = 0  # the term in which the leader asked this node to take over
         # The term of the latest election that this node started, and the configuration at that time.
         self._campaign: tuple[int, Configuration] | None = None
-        self._answered_at: dict[str, float] = {}  # peer -> time of its last current-term reply
-        self._led_term = 0
-        self._led_from = 0.0
-        self._quorum_of: object = None
+        self._replied_at: dict[str, float] = {}  # peer -> time of its last current-term reply
+        self._leader_term = 0
+        self._quorum_timer_start = 0.0
+        self._last_configuration: object = None
         # peer -> (term, last index sent). A peer is removed when messages to it may have been lost.
         self._sent: dict[str, tuple[int, int]] = {}
         # peer -> last index actually sent, if acknowledgements have since advanced `_sent` beyond it
-        self._unnoted: dict[str, int] = {}
+        self._actually_sent: dict[str, int] = {}
         # (peer, term) -> lowest index that the peer has rejected on this connection since its last acknowledgement
-        self._refused: dict[tuple[str, int], int] = {}
-        self._listen(raft)
-        self._listen_to_appends(raft)
+        self._rejected: dict[tuple[str, int], int] = {}
+        self._hook_node(raft)
+        self._hook_appends(raft)
 
-    def _listen(self, raft: Any) -> None:
+    def _hook_node(self, raft: Any) -> None:
         build_engine, tick, peer_down, send = raft._build_engine, raft._tick, raft.peer_down, raft._transport.send
         run_actions, extend_timeouts = raft._run_actions, raft._extend_peer_timeouts
 
         def extend_timeouts_hook(blocked_at: float) -> None:
             if (now := raft._env.clock.monotonic()) - blocked_at > _BLOCKED_S:
-                self._led_from = now
+                self._quorum_timer_start = now
             extend_timeouts(blocked_at)
 
         def run_actions_hook(actions: list[Action], now: float) -> None:
             if any(isinstance(action, Campaign) for action in actions):
-                self._campaign = (raft._engine.term + 1, self._watch.configuration())
+                self._campaign = (raft._engine.term + 1, self._monitor.configuration())
             run_actions(actions, now)
 
         def build_engine_hook() -> None:
             build_engine()
-            self._listen_to_guard()
-            self._listen_to_replicas()
+            self._hook_guard()
+            self._hook_replicas()
 
         def tick_hook(now: float) -> None:
             tick(now)
             if raft._engine.is_leader:
-                self._watch._judge(self._leads, now)
+                self._monitor._run_check(self._check_quorum_contact, now)
 
         def peer_down_hook(name: str) -> None:
             if name in (self._leader, raft._engine.leader):
-                self._heard_leader_at = -math.inf
+                self._leader_contact_at = -math.inf
             peer_down(name)
 
         def send_hook(peer: str, body: bytes) -> bool:
             if body[1] == _REQUEST_VOTE:
-                self._watch._judge(self._asks_for_votes, messages.decode(body))
+                self._monitor._run_check(self._check_vote_request, messages.decode(body))
             return send(peer, body)  # type: ignore[no-any-return]
 
         raft._run_actions, raft._extend_peer_timeouts = run_actions_hook, extend_timeouts_hook
@@ -121,35 +121,35 @@ class ConductMonitor:
             peer_down_hook,
             send_hook,
         )
-        self._listen_to_guard()
+        self._hook_guard()
 
-    def _listen_to_guard(self) -> None:
+    def _hook_guard(self) -> None:
         guard = self._raft._guard
         receive = guard.receive
 
         def receive_hook(peer: str, message: Message, now: float) -> list[Action]:
             term = self._raft._engine.term
             actions: list[Action] = receive(peer, message, now)
-            self._watch._judge(self._received, peer, message, term, now, actions)
+            self._monitor._run_check(self._check_received, peer, message, term, now, actions)
             return actions
 
         guard.receive = receive_hook
 
-    def _listen_to_appends(self, raft: Any) -> None:
+    def _hook_appends(self, raft: Any) -> None:
         outbox = raft._outbox
         add_append, peer_up, peer_down = outbox.add_append, raft.peer_up, raft.peer_down
 
         def add_append_hook(peer: str, append: dict[str, Any], position: int) -> bool:
             if append["entries"]:
-                self._watch._judge(
-                    self._appends, peer, append["term"], append["prevLogIdx"] + 1, len(append["entries"])
+                self._monitor._run_check(
+                    self._check_append_order, peer, append["term"], append["prevLogIdx"] + 1, len(append["entries"])
                 )
             return add_append(peer, append, position)  # type: ignore[no-any-return]
 
         def peer_up_hook(name: str) -> None:
             self._sent.pop(name, None)
-            for key in [key for key in self._refused if key[0] == name]:
-                del self._refused[key]
+            for key in [key for key in self._rejected if key[0] == name]:
+                del self._rejected[key]
             peer_up(name)
 
         def peer_down_hook(name: str) -> None:
@@ -157,9 +157,9 @@ class ConductMonitor:
             peer_down(name)
 
         outbox.add_append, raft.peer_up, raft.peer_down = add_append_hook, peer_up_hook, peer_down_hook
-        self._listen_to_replicas()
+        self._hook_replicas()
 
-    def _listen_to_replicas(self) -> None:
+    def _hook_replicas(self) -> None:
         replicas = self._raft._replicas
         append_dropped, snapshot_sent = replicas.on_append_dropped, replicas._on_snapshot_sent
 
@@ -175,49 +175,49 @@ class ConductMonitor:
 
     # --- received messages --------------------------------------------------------------------------------------------
 
-    def _received(self, peer: str, message: Message, term: int, now: float, actions: list[Action]) -> None:
+    def _check_received(self, peer: str, message: Message, term: int, now: float, actions: list[Action]) -> None:
         """Check the guard's `actions` for a message that arrived while this node was in `term`."""
         if isinstance(message, (AppendReply, ReadAck)):
             if message.term == term:
-                self._answered_at[peer] = now
+                self._replied_at[peer] = now
             if isinstance(message, AppendReply) and message.term == term:
                 if ForgetAcks(peer) in actions:  # the "false alarm" rule verifies the loss
-                    self._refused.pop((peer, term), None)
-                self._answered(peer, message)
+                    self._rejected.pop((peer, term), None)
+                self._record_append_reply(peer, message)
         elif isinstance(message, (AppendEntries, ReadProbe)):
             if message.term >= term and actions:
-                self._heard_leader_at, self._leader = now, peer
+                self._leader_contact_at, self._leader = now, peer
         elif isinstance(message, PreVoteReply):
             if message.granted:
                 self._grants.setdefault(message.next_term, set()).add(peer)
         elif isinstance(message, TimeoutNow):
             if message.term == term:
-                self._asked_for = term + 1
+                self._transfer_term = term + 1
         elif isinstance(message, PreVote):
             for action in actions:
                 if isinstance(action, Send) and isinstance(action.message, PreVoteReply) and action.message.granted:
-                    self._grants_a_vote(peer, "a pre-vote", message.next_term, now)
+                    self._check_stickiness(peer, "a pre-vote", message.next_term, now)
         elif (
             isinstance(message, RequestVote)
             and not message.transfer
             and any(isinstance(action, Deliver) for action in actions)
         ):
-            self._grants_a_vote(peer, "a vote", message.term, now)
+            self._check_stickiness(peer, "a vote", message.term, now)
 
     # --- rules --------------------------------------------------------------------------------------------------------
 
-    def _grants_a_vote(self, candidate: str, vote_kind: str, term: int, now: float) -> None:
-        elapsed_s = now - self._heard_leader_at
-        if elapsed_s < self._min_s:
+    def _check_stickiness(self, candidate: str, vote_kind: str, term: int, now: float) -> None:
+        elapsed_s = now - self._leader_contact_at
+        if elapsed_s < self._election_min_s:
             message = (
-                f"{self._watch.name} considers {vote_kind} for {candidate} in term {term}, but heard from the leader"
+                f"{self._monitor.name} considers {vote_kind} for {candidate} in term {term}, but heard from the leader"
             )
             raise RuleBroken("leader stickiness", f"{message} {self._leader} {elapsed_s:.3f} s ago")
 
-    def _asks_for_votes(self, request: RequestVote) -> None:
-        name = self._watch.name
+    def _check_vote_request(self, request: RequestVote) -> None:
+        name = self._monitor.name
         if request.transfer:
-            if request.term != self._asked_for:
+            if request.term != self._transfer_term:
                 raise RuleBroken(
                     "pre-vote",
                     f"{name} claims that its leader asked it to take over in term {request.term}, but got no such request",
@@ -227,9 +227,9 @@ class ConductMonitor:
         for term in [term for term in self._grants if term < request.term]:
             del self._grants[term]
         # The message may have been delayed by a sync, so use the configuration from the start of the election.
-        campaign_term, configuration = self._campaign or (0, self._watch.configuration())
+        campaign_term, configuration = self._campaign or (0, self._monitor.configuration())
         if campaign_term != request.term:
-            configuration = self._watch.configuration()
+            configuration = self._monitor.configuration()
         if len(granted & configuration.voters) < configuration.quorum:
             supporters = ", ".join(sorted(granted - {name})) or "nobody"
             raise RuleBroken(
@@ -237,7 +237,7 @@ class ConductMonitor:
                 f"{name} raises its term to {request.term} without a majority: {supporters} granted a pre-vote",
             )
 
-    def _answered(self, peer: str, reply: AppendReply) -> None:
+    def _record_append_reply(self, peer: str, reply: AppendReply) -> None:
         """Record where the next append to `peer` must start: after the last entry sent, or at the lowest rejected one.
 
         A rejection that is no lower than an earlier one is ignored, because it refers to an append that was already in
@@ -246,44 +246,44 @@ class ConductMonitor:
         sent_term, last = self._sent.get(peer, (0, 0))
         is_known = sent_term == reply.term
         if reply.success:
-            self._refused.pop((peer, reply.term), None)
+            self._rejected.pop((peer, reply.term), None)
             if is_known and reply.next_index - 1 > last:
                 # The leader may resume after the acknowledged entry. If that entry is not yet on its own disk, the
                 # acknowledgement is clamped, so any index between the old and the new position is valid.
                 self._sent[peer] = (reply.term, reply.next_index - 1)
-                self._unnoted.setdefault(peer, last)
-        elif reply.next_index < self._refused.get((peer, reply.term), math.inf):
-            self._refused[peer, reply.term] = reply.next_index
+                self._actually_sent.setdefault(peer, last)
+        elif reply.next_index < self._rejected.get((peer, reply.term), math.inf):
+            self._rejected[peer, reply.term] = reply.next_index
             resume_index = max(reply.next_index, self._raft._guard._acked.get(peer, 0) + 1)
             self._sent[peer] = (reply.term, min(last, resume_index - 1) if is_known else resume_index - 1)
 
-    def _appends(self, peer: str, term: int, first: int, count: int) -> None:
+    def _check_append_order(self, peer: str, term: int, first: int, count: int) -> None:
         sent_term, last = self._sent.get(peer, (0, 0))
-        last_sent = self._unnoted.pop(peer, last)
+        last_sent = self._actually_sent.pop(peer, last)
         if sent_term == term and not min(last_sent, last) < first <= last + 1:
             problem = "they cannot have been lost" if first <= last else "the gap was rejected or never sent"
-            message = f"{self._watch.name} sends entries starting at {first} to {peer} in term {term}, after {last}"
+            message = f"{self._monitor.name} sends entries starting at {first} to {peer} in term {term}, after {last}"
             raise RuleBroken("appends in order", f"{message}; {problem}", first, last)
         self._sent[peer] = (term, first + count - 1)
 
-    def _leads(self, now: float) -> None:
+    def _check_quorum_contact(self, now: float) -> None:
         """Check after a tick that a node which is still leading has recently heard from a quorum."""
         term = self._raft._engine.term
         configuration = self._raft._members
-        if term != self._led_term or configuration is not self._quorum_of:
+        if term != self._leader_term or configuration is not self._last_configuration:
             # The timeout restarts after an election or a configuration change.
-            self._led_term, self._quorum_of, self._led_from = term, configuration, now
-        if now - self._led_from <= self._max_s + _SLACK_S:
+            self._leader_term, self._last_configuration, self._quorum_timer_start = term, configuration, now
+        if now - self._quorum_timer_start <= self._election_max_s + _SLACK_S:
             return
-        cutoff = now - self._max_s - _SLACK_S
+        cutoff = now - self._election_max_s - _SLACK_S
         responsive = sum(
             1
             for member in configuration.members
             if member.voter
-            and (member.name == self._watch.name or self._answered_at.get(member.name, -math.inf) >= cutoff)
+            and (member.name == self._monitor.name or self._replied_at.get(member.name, -math.inf) >= cutoff)
         )
         if responsive < configuration.quorum:
             message = (
-                f"{self._watch.name} leads term {term}, but heard from only {responsive} voters (including itself) in"
+                f"{self._monitor.name} leads term {term}, but heard from only {responsive} voters (including itself) in"
             )
-            raise RuleBroken("deaf leader", f"{message} the last {self._max_s + _SLACK_S:.1f} s")
+            raise RuleBroken("deaf leader", f"{message} the last {self._election_max_s + _SLACK_S:.1f} s")

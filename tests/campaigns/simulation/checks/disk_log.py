@@ -46,9 +46,27 @@ class DurableLog:
     """The durable log of one node: its entries (`first`, `terms`), and its recorded vote (`term`, `voted_for`)."""
 
     __slots__ = (
-        "_before_losses", "_configurations", "_entries_from", "_found", "_offset", "_path", "_position", "_seed",
-        "_testified", "directory", "files", "first", "is_frozen", "must_hold", "name", "node_id", "removals",
-        "removals_made", "term", "terms", "voted_for",
+        "_before_losses",
+        "_configurations",
+        "_entries_from",
+        "_offset",
+        "_on_entry",
+        "_path",
+        "_position",
+        "_proven_synced",
+        "_seed",
+        "directory",
+        "files",
+        "first",
+        "is_frozen",
+        "name",
+        "node_id",
+        "removals_in_memory",
+        "removals_on_disk",
+        "required_entry",
+        "term",
+        "terms",
+        "voted_for",
     )  # fmt: skip
 
     def __init__(self, files: FaultyFiles, directory: str, name: str, node_id: str, on_entry: EntryCallback) -> None:
@@ -57,24 +75,24 @@ class DurableLog:
         self.name = name
         self.node_id = node_id
         # (index, term) of the last durable entry when the previous process exited. It must survive any crash.
-        self.must_hold: tuple[int, int] | None = None
+        self.required_entry: tuple[int, int] | None = None
         # Truncations and resets seen on disk and in memory. While the disk lags, the next sync may remove entries.
-        self.removals = self.removals_made = 0
+        self.removals_on_disk = self.removals_in_memory = 0
         # True while no process is using the disk.
         self.is_frozen = False
         self._before_losses: list[tuple[int, list[int]]] = []  # `first` and `terms` before each injected loss
-        self._found = on_entry
+        self._on_entry = on_entry
         self._seed = checksum_seed(node_id)
-        self._begin()
+        self._reset()
 
-    def _begin(self) -> None:
+    def _reset(self) -> None:
         self.first = 0
         self.terms: list[int] = []
         self._configurations: dict[int, bytes] = {}
         self.term = 0
         self.voted_for: str | None = None
         self._path = ""
-        self._position = self._offset = self._testified = 0
+        self._position = self._offset = self._proven_synced = 0
         self._entries_from = 0  # the position after the last record that is not an entry
 
     @property
@@ -92,7 +110,7 @@ class DurableLog:
         self.refresh()
         return bool(self.terms) and (index < self.first or self.term_at(index) == term)
 
-    def reaches(self, index: int) -> int | None:
+    def durable_term_at(self, index: int) -> int | None:
         """Return the durable term at `index`: None if the disk has no such entry, 0 if only the state covers it."""
         if not self._is_current(index):
             self.refresh()
@@ -109,52 +127,54 @@ class DurableLog:
             if entry_index > index
         ]
 
-    def is_in_doubt(self, path: str, offset_bytes: int) -> bool:
+    def is_in_last_batch(self, path: str, offset_bytes: int) -> bool:
         """Return whether an offset is in the log's last batch.
 
         Nothing on disk proves that this batch was synced, so damage to it is indistinguishable from a torn write.
         """
-        return path == self._path and self._offset - (self._position - self._testified) <= offset_bytes < self._offset
+        return (
+            path == self._path and self._offset - (self._position - self._proven_synced) <= offset_bytes < self._offset
+        )
 
     def last_entries(self) -> tuple[str, range]:
         """Return the last segment's path and the byte range of the trailing entries in its last batch.
 
         Damage in this range destroys only entries, never a term, a vote or another record.
         """
-        size_bytes = self._position - max(self._testified, self._entries_from)
+        size_bytes = self._position - max(self._proven_synced, self._entries_from)
         return self._path, range(self._offset - size_bytes, self._offset)
 
     def locate(self, position: int) -> tuple[str, int] | None:
         """Return the segment and the offset of a position, or None unless a later record proves that it was synced."""
         self.refresh()
-        if position >= self._testified:
+        if position >= self._proven_synced:
             return None
         name = f"{self.directory}/{position:020d}{_SUFFIX}"
         path = max(path for path in self.files.durable_paths(self.directory + "/") if path <= name)
         header, body_start = decode_segment_header(self.files.durable_read(path, 0, _CHUNK_BYTES))
         return path, body_start + position - header.start_position
 
-    def read_again(self) -> None:
+    def reload(self) -> None:
         """Reread a stopped node's disk from scratch, and require it to restart with every entry found."""
-        self._begin()
+        self._reset()
         self.is_frozen = False
         self.refresh()
         self.is_frozen = True
-        self.must_hold = (self.last, self.terms[-1]) if self.terms else None
+        self.required_entry = (self.last, self.terms[-1]) if self.terms else None
 
-    def note_loss(self) -> None:
+    def record_loss(self) -> None:
         """Record that a fault removed the tail of the log while the node was down."""
         self._before_losses.append((self.first, self.terms))
-        self.read_again()
+        self.reload()
 
-    def held_before_a_loss(self, index: int, term: int) -> bool:
+    def held_before_loss(self, index: int, term: int) -> bool:
         """Return whether an entry was durable just before an injected tail loss."""
         return any(
             index < first or terms[index - first : index - first + 1] == [term] for first, terms in self._before_losses
         )
 
     def _is_current(self, index: int) -> bool:
-        return bool(self.terms) and index <= self.last and self.removals == self.removals_made
+        return bool(self.terms) and index <= self.last and self.removals_on_disk == self.removals_in_memory
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
@@ -163,7 +183,7 @@ class DurableLog:
         if self.is_frozen:
             return
         if not self._is_durable(self._path):
-            self._begin()  # first read, or the current segment has been dropped
+            self._reset()  # first read, or the current segment has been dropped
             segments = [path for path in self.files.durable_paths(self.directory + "/") if path.endswith(_SUFFIX)]
             if not segments:
                 return
@@ -183,7 +203,7 @@ class DurableLog:
         if not self._path:
             self.term, self.voted_for = header.term, header.voted_for
         self._path, self._position = path, header.start_position
-        self._testified = header.start_position + header.first_batch_bytes
+        self._proven_synced = header.start_position + header.first_batch_bytes
 
     def _read_segment(self) -> bool:
         """Read all new records of the current segment. Return True at its end."""
@@ -217,7 +237,7 @@ class DurableLog:
             if crc32c(0, payload) != payload_checksum:
                 return offset, 0
             self._replay(kind, index, term, payload)
-            self._testified = max(self._testified, self._position - batch_offset)
+            self._proven_synced = max(self._proven_synced, self._position - batch_offset)
             self._position += end - offset
             self._offset += end - offset
             if kind != RecordKind.ENTRY:
@@ -235,7 +255,7 @@ class DurableLog:
             if payload[0] == EntryKind.MEMBERS:
                 self._configurations[index] = payload[1:]
             if index > self.first or payload != RESET_PAYLOAD:  # a rewritten log may start with a placeholder
-                self._found(index, term, payload)
+                self._on_entry(index, term, payload)
         elif kind == RecordKind.TERM:
             self.term, self.voted_for = term, payload.decode() if index else None
         elif kind == RecordKind.TRUNCATE:
@@ -243,7 +263,7 @@ class DurableLog:
             self._configurations = {
                 entry_index: members for entry_index, members in self._configurations.items() if entry_index < index
             }
-            self.removals += 1
+            self.removals_on_disk += 1
         elif kind == RecordKind.RESET:
             self.first, self.terms, self._configurations = index, [term], {}
-            self.removals += 1
+            self.removals_on_disk += 1

@@ -35,21 +35,21 @@ PAUSE_S, WRITE_TIMEOUT_S = 8.0, 4.5
 MISSED_ROUNDS, MISSED_VALUE = 20, bytes(100)
 
 
-async def check_final_transfer(world: World, chance: Random) -> None:
+async def check_final_transfer(world: World, rng: Random) -> None:
     """Run one scenario. Requires that all faults are healed, all members are up and the clients have stopped."""
     leader = await _wait_for_stable_leader(world)
     others = [name for name in world.machines if name != leader.name]
     if not others:
         return
-    draw = chance.random() if len(others) > 1 else 0.0  # the other scenarios need at least three nodes
+    draw = rng.random() if len(others) > 1 else 0.0  # the other scenarios need at least three nodes
     if draw < 0.4:
         await _transfer_to_each(world, others)
     elif draw < 0.6:
-        await _transfer_to_lagging_node(world, chance.choice(others))
+        await _transfer_to_lagging_node(world, rng.choice(others))
     elif draw < 0.8 and len(others) > 3:  # a quorum must remain with two nodes down
-        await _replace_while_node_is_down(world, *chance.sample(others, 2))
+        await _replace_while_node_is_down(world, *rng.sample(others, 2))
     else:
-        await _transfer_to_paused_node(world, leader, chance.choice(others))
+        await _transfer_to_paused_node(world, leader, rng.choice(others))
 
 
 async def _wait_for_stable_leader(world: World) -> Machine:
@@ -96,26 +96,24 @@ async def _transfer_to_each(world: World, names: list[str]) -> None:
 
     writers = [world.loop.create_task(write(number)) for number in range(WRITERS)]
     for name in names:
-        world.story.tell("final", "transfer leadership under load", name=name)
+        world.story.log("final", "transfer leadership under load", name=name)
         await _transfer(world, name)
     stopping = True
     await asyncio.wait(writers)
     for writer in writers:
         if writer.exception() is not None:
-            world.violation(
-                "leadership transfer", f"a write during the leadership transfers failed: {writer.exception()!r}"
-            )
+            world.fail("leadership transfer", f"a write during the leadership transfers failed: {writer.exception()!r}")
 
 
 async def _transfer_to_lagging_node(world: World, name: str) -> None:
-    world.story.tell("final", "transfer leadership to a lagging node", name=name)
+    world.story.log("final", "transfer leadership to a lagging node", name=name)
     machine, put = world.machines[name], world.operator.client.put
     machine.kill()
     for _ in range(MISSED_ROUNDS):
         writes = [put(b"last/%d" % number, MISSED_VALUE, timeout=TRANSFER_TIMEOUT_S) for number in range(WRITERS)]
         for outcome in await asyncio.gather(*writes, return_exceptions=True):
             if isinstance(outcome, BaseException):
-                world.violation(
+                world.fail(
                     "liveness", f"only one of {len(world.machines)} nodes is down, but a write failed: {outcome!r}"
                 )
     _boot(machine)
@@ -123,12 +121,12 @@ async def _transfer_to_lagging_node(world: World, name: str) -> None:
 
 
 async def _replace_while_node_is_down(world: World, absent: str, replaced: str) -> None:
-    world.story.tell("final", "replacement while another node is down", name=absent, replaced=replaced)
+    world.story.log("final", "replacement while another node is down", name=absent, replaced=replaced)
     absent_machine = world.machines[absent]
     await _wait_until_reachable(world, set(world.machines))
     absent_machine.kill()
     world.machines[replaced].switch_off()
-    await world.operator.replace_under_its_name(replaced)
+    await world.operator.replace_with_same_name(replaced)
     await _transfer(world, replaced, reachable=set(world.machines) - {absent})
     _boot(absent_machine)
 
@@ -160,7 +158,7 @@ async def _transfer(world: World, name: str, reachable: set[str] | None = None) 
     try:
         await world.operator.client.transfer_leader(name, timeout=TRANSFER_TIMEOUT_S)
     except KvError as error:
-        world.violation("leadership transfer", f"the transfer to {name} failed in a healthy cluster: {error!r}")
+        world.fail("leadership transfer", f"the transfer to {name} failed in a healthy cluster: {error!r}")
 
     def is_leader() -> bool:
         leader = world.leader()
@@ -171,7 +169,7 @@ async def _transfer(world: World, name: str, reachable: set[str] | None = None) 
         if world.time.now_s > deadline_s:
             leader = world.leader()
             leader_name = leader.name if leader is not None else "nobody"
-            world.violation(
+            world.fail(
                 "leadership transfer",
                 f"the leadership transfer to {name} reported success, but {ELECTION_S} s later {leader_name} is the leader",
             )
@@ -179,15 +177,15 @@ async def _transfer(world: World, name: str, reachable: set[str] | None = None) 
 
 
 async def _transfer_to_paused_node(world: World, leader: Machine, name: str) -> None:
-    world.story.tell("final", "transfer leadership to a paused node", name=name)
+    world.story.log("final", "transfer leadership to a paused node", name=name)
     world.machines[name].block(PAUSE_S)
     try:
         await world.operator.client.transfer_leader(name, timeout=TRANSFER_TIMEOUT_S)
     except KvError as error:
-        world.story.tell("final", "leadership transfer ended", code=error.code)
+        world.story.log("final", "leadership transfer ended", code=error.code)
     try:
         await world.operator.client.put(b"last", b"%f" % world.time.now_s, timeout=WRITE_TIMEOUT_S)
     except KvError as error:
         message = f"writes still fail {WRITE_TIMEOUT_S} s after {leader.name} tried to hand over to the paused {name}"
-        world.violation("leadership transfer", f"{message}: {error!r}")
+        world.fail("leadership transfer", f"{message}: {error!r}")
     world.machines[name].ready_at_s = world.time.now_s

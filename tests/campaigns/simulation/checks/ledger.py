@@ -27,7 +27,7 @@ class RuleBroken(Exception):
         super().__init__(f"{rule}: {message}")
         self.rule = rule
         self.message = message
-        self.at = indexes
+        self.indexes = indexes
 
 
 class Entry(NamedTuple):
@@ -50,13 +50,13 @@ class Ledger:
         self.committed: list[int] = [0, 0]
         self.configuration: Configuration | None = None  # the newest committed one
         self.configuration_index = 0
-        self._commit_in: dict[int, int] = {}  # term -> the last entry that its leader has committed
+        self._commit_by_term: dict[int, int] = {}  # term -> the last entry that its leader has committed
         self.removed: set[str] = set()  # ids of nodes whose removal was committed at least once
         self.leaders: dict[int, str] = {}  # term -> node id
         self.votes: dict[tuple[str, int], str] = {}  # (node id, term) -> the name voted for
         self.applied: dict[int, Applied] = {}
         self.acknowledged = 0  # the highest index whose result was returned to a client
-        self.log_time: tuple[int, int, float] | None = None  # the first DATA entry: index, log time, real time
+        self.log_time_origin: tuple[int, int, float] | None = None  # the first DATA entry: index, log time, real time
         self.log_time_ms = 0
         self.digests: dict[int, tuple[str, str]] = {}  # index -> (digest, name of the node)
 
@@ -66,7 +66,7 @@ class Ledger:
 
     # --- log matching -------------------------------------------------------------------------------------------------
 
-    def appended(self, node_name: str, payload: bytes, index: int, term: int, previous_term: int | None) -> bool:
+    def record_entry(self, node_name: str, payload: bytes, index: int, term: int, previous_term: int | None) -> bool:
         """Record that a node's log contains an entry, and return whether it was already known."""
         known = self.entries.get((index, term))
         if known is None:
@@ -88,12 +88,12 @@ class Ledger:
 
     # --- terms, votes, leaders ----------------------------------------------------------------------------------------
 
-    def voted(self, node_name: str, node_id: str, term: int, candidate: str) -> None:
+    def record_vote(self, node_name: str, node_id: str, term: int, candidate: str) -> None:
         previous = self.votes.setdefault((node_id, term), candidate)
         if previous != candidate:
             raise RuleBroken("one vote", f"{node_name} voted for {previous} and for {candidate} in term {term}")
 
-    def elected(self, node_name: str, node_id: str, term: int) -> None:
+    def record_leader(self, node_name: str, node_id: str, term: int) -> None:
         previous = self.leaders.get(term)
         if previous is not None:
             detail = "a second time" if previous == node_id else f"after node {previous}"
@@ -108,11 +108,11 @@ class Ledger:
 
     def committed_before(self, term: int) -> int:
         """Return the highest index committed by a leader of an earlier term."""
-        return max((index for earlier, index in self._commit_in.items() if earlier < term), default=0)
+        return max((index for earlier, index in self._commit_by_term.items() if earlier < term), default=0)
 
-    def commits(self, log: list[tuple[bytes, int, int]], commit_index: int, term: int) -> None:
+    def record_commit(self, log: list[tuple[bytes, int, int]], commit_index: int, term: int) -> None:
         """Record that the leader of `term` committed its log up to `commit_index`. The caller verifies the quorum."""
-        self._commit_in[term] = commit_index
+        self._commit_by_term[term] = commit_index
         committed = self.committed
         start = len(committed)
         first = log[0][1]
@@ -120,10 +120,10 @@ class Ledger:
             assert index == len(committed)
             committed.append(term)
             if payload[0] == EntryKind.MEMBERS:
-                self._configuration_committed(index, Configuration.decode(payload[1:]))
+                self._record_configuration(index, Configuration.decode(payload[1:]))
         self.counts.entries += len(committed) - start
 
-    def _configuration_committed(self, index: int, configuration: Configuration) -> None:
+    def _record_configuration(self, index: int, configuration: Configuration) -> None:
         before, self.configuration, self.configuration_index = self.configuration, configuration, index
         # Updates to node ids and addresses also produce configurations, but are not membership changes.
         if before is not None and _roles(before) != _roles(configuration):
@@ -165,7 +165,7 @@ class Ledger:
             message = f"the state of {node_name} contains entry {index} of term {term}, but {detail}"
             raise RuleBroken("state machine safety", message, index)
 
-    def has_applied(self, node_name: str, index: int, result: Any) -> bool:
+    def record_result(self, node_name: str, index: int, result: Any) -> bool:
         """Record the result of applying an entry, and return whether it had been applied before."""
         known = self.applied.get(index)
         if known is None:
@@ -178,24 +178,24 @@ class Ledger:
             raise RuleBroken("replicas equal", message, index)
         return True
 
-    def stamped(self, node_name: str, index: int, log_time_ms: int, now_s: float) -> None:
+    def record_log_time(self, node_name: str, index: int, log_time_ms: int, now_s: float) -> None:
         """Check the state's log time after a DATA entry is applied for the first time."""
         if log_time_ms < self.log_time_ms:
             message = f"entry {index} sets log time back from {self.log_time_ms} to {log_time_ms} ms on {node_name}"
             raise RuleBroken("log time", message, index)
         self.log_time_ms = log_time_ms
-        if self.log_time is None:
-            self.log_time = (index, log_time_ms, now_s)
+        if self.log_time_origin is None:
+            self.log_time_origin = (index, log_time_ms, now_s)
             return
-        first, start_ms, began_s = self.log_time
-        ahead_ms = log_time_ms - start_ms - (now_s - began_s) * 1000
-        if ahead_ms > (now_s - began_s) * 1000 * (LOG_TIME_RATE - 1) + LOG_TIME_SLACK_MS:
+        first, start_ms, start_s = self.log_time_origin
+        ahead_ms = log_time_ms - start_ms - (now_s - start_s) * 1000
+        if ahead_ms > (now_s - start_s) * 1000 * (LOG_TIME_RATE - 1) + LOG_TIME_SLACK_MS:
             message = (
-                f"log time ran {ahead_ms:.0f} ms ahead of real time in the {now_s - began_s:.3f} s from entry {first}"
+                f"log time ran {ahead_ms:.0f} ms ahead of real time in the {now_s - start_s:.3f} s from entry {first}"
             )
             raise RuleBroken("log time", f"{message} to {index}, on {node_name}", index)
 
-    def digested(self, node_name: str, index: int, digest: str) -> None:
+    def record_digest(self, node_name: str, index: int, digest: str) -> None:
         known = self.digests.setdefault(index, (digest, node_name))
         if known[0] != digest:
             message = f"after entry {index}, {node_name} has state digest {digest}, but {known[1]} has {known[0]}"

@@ -59,18 +59,18 @@ class ProcessMonitor:
         self.entries = raft._wal.entries  # the log mutates this list in place
         self.engine: Engine
         self.core: Any  # the underlying pysyncobj object
-        self.led_term = 0  # the last term in which this node led
+        self.leader_term = 0  # the last term in which this node led
         self.engine_commit = 0
         self.commit = 0
         self.flushed = raft.machine.applied_index  # a lower bound on the durable state's index
         self.members_seen: Configuration | None = None  # the last one that `check_members` saw
-        self.before_tick: Configuration | None = None  # the configuration at the start of the current tick
-        self.voting_seen: object = None
+        self.tick_configuration: Configuration | None = None  # the configuration at the start of the current tick
+        self.voters_seen: object = None
         self.changes: list[tuple[int, Configuration]] = []  # MEMBERS entries in the log
         self.failure_seen: KvError | None = None
-        self._refused: dict[int, bytes] = {}  # definitively rejected entries, by id()
+        self._rejected: dict[int, bytes] = {}  # definitively rejected entries, by id()
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Check the node's initial state and install the hooks."""
         try:
             self._check_log_at_start()
@@ -78,18 +78,18 @@ class ProcessMonitor:
             self._check_state_at_start()
             self._forget_unseen_term()
         finally:
-            self._listen_to_log()
-            self._listen_to_engine()
-            self._listen_to_transport()
-            self._listen_to_machine()
-            self._listen_to_node()
-            self.stepped()
+            self._hook_log()
+            self._hook_engine()
+            self._hook_transport()
+            self._hook_machine()
+            self._hook_node()
+            self.after_step()
 
-    def _judge(self, check: Callable[..., None], *args: Any) -> None:
+    def _run_check(self, check: Callable[..., None], *args: Any) -> None:
         try:
             check(*args)
         except RuleBroken as broken:
-            self.checks.note(broken)
+            self.checks.record_violation(broken)
 
     # --- startup ------------------------------------------------------------------------------------------------------
 
@@ -101,7 +101,7 @@ class ProcessMonitor:
         ledger, term = self.ledger, self.wal.term + 1
         if ledger.leaders.get(term) != self.node_id or term in ledger.committed:
             return
-        if all(watch.wal.term < term for watch in self.checks.watches.values()):
+        if all(monitor.wal.term < term for monitor in self.checks.monitors.values()):
             del ledger.leaders[term]
             for key in [key for key in ledger.entries if key[1] == term]:
                 del ledger.entries[key]
@@ -117,7 +117,7 @@ class ProcessMonitor:
                 message = f"{self.name} starts with entry {index} of term {term}, which no leader created"
                 raise RuleBroken("log matching", f"{message}: {describe_payload(payload)}", index)
             else:
-                self.ledger.appended(self.name, payload, index, term, previous_term)
+                self.ledger.record_entry(self.name, payload, index, term, previous_term)
             if payload[0] == _MEMBERS:
                 self.changes.append((index, Configuration.decode(payload[1:])))
             previous_term = term
@@ -132,14 +132,14 @@ class ProcessMonitor:
                 "nothing durable is lost",
                 f"{self.name} had term and vote {durable} on disk, but starts with {recovered}",
             )
-        must_hold, disk.must_hold = disk.must_hold, None
+        must_hold, disk.required_entry = disk.required_entry, None
         if must_hold is not None:
             index, term = must_hold
-            if wal.term_at(index) != term and not self._may_miss(index, term):
+            if wal.term_at(index) != term and not self._may_lack_entry(index, term):
                 message = f"entry {index} of term {term} was on the disk of {self.name}, but is not in its log after a"
                 raise RuleBroken("nothing durable is lost", f"{message} restart", index)
         disk.refresh()
-        disk.removals_made = disk.removals
+        disk.removals_in_memory = disk.removals_on_disk
 
     def _check_state_at_start(self) -> None:
         """Check that the state ends at a committed entry that is in the log, and that the commit index is valid."""
@@ -152,7 +152,7 @@ class ProcessMonitor:
         if committed_at_start := self.raft.committed:  # 0 for a sole voter that has synced nothing yet
             self.ledger.check_follower_commit(self.name, committed_at_start, wal.term_at(committed_at_start))
 
-    def _may_miss(self, index: int, term: int) -> bool:
+    def _may_lack_entry(self, index: int, term: int) -> bool:
         """Return whether the log may lack this entry: the state covers it, or it conflicts with a committed one."""
         ledger = self.ledger
         if self.raft.machine.applied_index >= index and ledger.is_committed(index, term):
@@ -163,26 +163,26 @@ class ProcessMonitor:
 
     # --- the log ------------------------------------------------------------------------------------------------------
 
-    def _listen_to_log(self) -> None:
+    def _hook_log(self) -> None:
         wal: Any = self.wal
         append, truncate, reset, set_term = wal.append, wal.truncate_from, wal.reset, wal.set_term
         rewrite, unload = wal.rewrite, wal.unload_before
 
         def append_hook(payload: bytes, index: int, term: int) -> None:
             append(payload, index, term)
-            self._judge(self.appended, payload, index, term)
+            self._run_check(self.after_append, payload, index, term)
 
         def truncate_hook(index: int) -> None:
             if self.entries and index <= self.entries[-1][1]:
-                self._judge(self.truncating, index)
+                self._run_check(self.before_truncate, index)
             truncate(index)
 
         def reset_hook(index: int, term: int) -> None:
-            self._judge(self.resetting, index, term)
+            self._run_check(self.before_reset, index, term)
             reset(index, term)
 
         def set_term_hook(term: int, voted_for: str | None) -> None:
-            self._judge(self.setting_term, term, voted_for)
+            self._run_check(self.before_set_term, term, voted_for)
             set_term(term, voted_for)
 
         def unload_hook(index: int) -> None:
@@ -192,37 +192,37 @@ class ProcessMonitor:
         def rewrite_hook() -> None:
             before, hooks = list(self.entries), (wal.append, wal.truncate_from)
             wal.append, wal.truncate_from = append, truncate  # a rewrite is atomic, so check only its result
-            self.disk.removals_made += 1
+            self.disk.removals_in_memory += 1
             try:
                 rewrite()
             finally:
                 wal.append, wal.truncate_from = hooks
-                self._judge(self.rewritten, before)
+                self._run_check(self.after_rewrite, before)
 
         wal.append, wal.truncate_from, wal.reset, wal.set_term = append_hook, truncate_hook, reset_hook, set_term_hook
         wal.rewrite, wal.unload_before = rewrite_hook, unload_hook
 
-    def rewritten(self, before: list[tuple[bytes, int, int]]) -> None:
+    def after_rewrite(self, before: list[tuple[bytes, int, int]]) -> None:
         """Check that a rewrite changed no entries and dropped only applied ones."""
         first = min(self.wal.first_index, self.raft.machine.applied_index)
         if self.entries != [entry for entry in before if entry[1] >= first]:
             raise RuleBroken("nothing durable is lost", f"{self.name} has lost or changed entries by rewriting its log")
 
-    def appended(self, payload: bytes, index: int, term: int) -> None:
+    def after_append(self, payload: bytes, index: int, term: int) -> None:
         entries = self.entries
         previous_term = entries[-2][2] if len(entries) > 1 else None
         if self.core._SyncObj__raftState == _LEADER:
-            if self.led_term != self.core._SyncObj__raftCurrentTerm:
-                self._elected(first_own_index=index)  # this entry is appended during the election itself
-            if term != self.led_term:
+            if self.leader_term != self.core._SyncObj__raftCurrentTerm:
+                self._check_new_leader(first_own_index=index)  # this entry is appended during the election itself
+            if term != self.leader_term:
                 raise RuleBroken(
-                    "log matching", f"{self.name} leads term {self.led_term} but appends in term {term}", index
+                    "log matching", f"{self.name} leads term {self.leader_term} but appends in term {term}", index
                 )
-            if self._refused and id(payload) in self._refused:
+            if self._rejected and id(payload) in self._rejected:
                 raise RuleBroken(
                     "responses", f"{self.name} appends entry {index} after definitively rejecting it", index
                 )
-            if self.ledger.appended(self.name, payload, index, term, previous_term):
+            if self.ledger.record_entry(self.name, payload, index, term, previous_term):
                 raise RuleBroken(
                     "log matching", f"{self.name} creates entry {index} of term {term} a second time", index
                 )
@@ -234,7 +234,7 @@ class ProcessMonitor:
             if payload[0] == _MEMBERS and self.changes and self.changes[-1][0] > self.raft.committed:
                 message = f"{self.name} appends configuration {index} while {self.changes[-1][0]} is not committed"
                 raise RuleBroken("configuration", message, self.changes[-1][0], index)
-        elif not self.ledger.appended(self.name, payload, index, term, previous_term):
+        elif not self.ledger.record_entry(self.name, payload, index, term, previous_term):
             message = f"{self.name} accepts entry {index} of term {term}, which no leader created: {describe_payload(payload)}"
             raise RuleBroken("log matching", message, index)
         if payload[0] == _MEMBERS:
@@ -249,8 +249,8 @@ class ProcessMonitor:
             if has_joined or self.core._SyncObj__raftState == _LEADER:
                 check_change(self.name, before, after, index)
 
-    def truncating(self, index: int) -> None:
-        self.disk.removals_made += 1
+    def before_truncate(self, index: int) -> None:
+        self.disk.removals_in_memory += 1
         self._forget_changes(index)
         if self.core._SyncObj__raftState == _LEADER:
             raise RuleBroken("leader append-only", f"leader {self.name} truncates its log at entry {index}", index)
@@ -267,9 +267,9 @@ class ProcessMonitor:
             message = f"{self.name} removes entry {index} of term {term}, which its leader {leader.name} also holds"
             raise RuleBroken("no needless truncation", message, index)
 
-    def resetting(self, index: int, term: int) -> None:
+    def before_reset(self, index: int, term: int) -> None:
         """Check the log reset that accompanies a snapshot install."""
-        self.disk.removals_made += 1
+        self.disk.removals_in_memory += 1
         self.changes.clear()
         self.members_seen = None
         wal = self.wal
@@ -294,7 +294,7 @@ class ProcessMonitor:
             self.changes.pop()
             self.members_seen = None
 
-    def setting_term(self, term: int, voted_for: str | None) -> None:
+    def before_set_term(self, term: int, voted_for: str | None) -> None:
         wal = self.wal
         if term < wal.term:
             raise RuleBroken("terms", f"{self.name} lowers its term from {wal.term} to {term}")
@@ -305,20 +305,20 @@ class ProcessMonitor:
 
     # --- the engine ---------------------------------------------------------------------------------------------------
 
-    def _listen_to_engine(self) -> None:
+    def _hook_engine(self) -> None:
         engine: Any = self.raft._engine
         self.engine, self.core = engine, engine._core
         self.engine_commit = 0
         self.commit = self.raft.committed
-        tick, deliver, adopt_term, after_step = engine.tick, engine.deliver, engine.adopt_term, self.stepped
+        tick, deliver, adopt_term, after_step = engine.tick, engine.deliver, engine.adopt_term, self.after_step
         deliver_ack = engine.deliver_ack
         matched: dict[str, tuple[int, int]] = {}  # peer -> last checked (term, match index)
 
         def tick_hook(*, campaign: bool = False) -> None:
-            self.before_tick = self.configuration()
+            self.tick_configuration = self.configuration()
             tick(campaign=campaign)
             after_step()
-            self.before_tick = None
+            self.tick_configuration = None
 
         def deliver_hook(peer: str, message: dict[str, Any]) -> None:
             deliver(peer, message)
@@ -326,10 +326,10 @@ class ProcessMonitor:
 
         def deliver_ack_hook(peer: str, next_index: int, success: bool, is_new: bool = True) -> None:
             deliver_ack(peer, next_index, success, is_new)
-            match = (self.led_term, engine.match_index(peer))
+            match = (self.leader_term, engine.match_index(peer))
             if match != matched.get(peer):
                 matched[peer] = match
-                self._judge(self.matches, peer, match[1])
+                self._run_check(self.check_match_index, peer, match[1])
 
         def adopt_term_hook(term: int) -> None:
             adopt_term(term)
@@ -338,20 +338,20 @@ class ProcessMonitor:
         engine.tick, engine.deliver, engine.deliver_ack = tick_hook, deliver_hook, deliver_ack_hook
         engine.adopt_term = adopt_term_hook
 
-    def stepped(self) -> None:
+    def after_step(self) -> None:
         """Check any election or commit that the engine's last step caused."""
         core = self.core
-        if core._SyncObj__raftState == _LEADER and self.led_term != core._SyncObj__raftCurrentTerm:
-            self._judge(self._elected)
+        if core._SyncObj__raftState == _LEADER and self.leader_term != core._SyncObj__raftCurrentTerm:
+            self._run_check(self._check_new_leader)
         if core._SyncObj__raftCommitIndex != self.engine_commit:
             self.engine_commit = core._SyncObj__raftCommitIndex
-            self._judge(self.commit_moved)
+            self._run_check(self.check_commit)
 
-    def _elected(self, first_own_index: int = 0) -> None:
+    def _check_new_leader(self, first_own_index: int = 0) -> None:
         """Check a new leader. `first_own_index` is the entry, if any, that it has already appended in its term."""
         ledger, term = self.ledger, self.core._SyncObj__raftCurrentTerm
-        self.led_term = term
-        ledger.elected(self.name, self.node_id, term)
+        self.leader_term = term
+        ledger.record_leader(self.name, self.node_id, term)
         if self.raft._elections.transfer_term == term:
             ledger.counts.transfers += 1
         configuration = self.configuration()
@@ -374,7 +374,7 @@ class ProcessMonitor:
             )
             raise RuleBroken("leader completeness", f"{message}, which is committed; it holds {log_term} there", index)
 
-    def commit_moved(self) -> None:
+    def check_commit(self) -> None:
         """Check the node's commit index if it has changed."""
         commit = self.raft.committed
         if commit in (self.commit, 0):
@@ -386,10 +386,10 @@ class ProcessMonitor:
         self.commit = commit
         ledger, term = self.ledger, self.wal.term_at(commit)
         # The leader may have committed and then stepped down in the same step.
-        if commit > ledger.commit and self.led_term == self.core._SyncObj__raftCurrentTerm:
+        if commit > ledger.commit and self.leader_term == self.core._SyncObj__raftCurrentTerm:
             self._check_quorum(commit, term)
-            ledger.commits(self.entries, commit, self.led_term)
-            self.checks.committed(self, commit)
+            ledger.record_commit(self.entries, commit, self.leader_term)
+            self.checks.check_later_leaders(self, commit)
         ledger.check_follower_commit(self.name, commit, term)
 
     def _check_quorum(self, commit: int, term: int | None) -> None:
@@ -397,13 +397,15 @@ class ProcessMonitor:
         if term is None or self.wal.first_index > self.ledger.commit + 1:
             raise RuleBroken("commit safety", f"{self.name} commits entry {commit}, which it does not hold", commit)
         configuration = self.configuration()
-        if self.before_tick is not None and self.changes and self.changes[-1][0] > commit:
+        if self.tick_configuration is not None and self.changes and self.changes[-1][0] > commit:
             # A leader that appends a configuration during this tick still counted with the previous one. That is safe,
             # because their majorities overlap.
-            configuration = self.before_tick
+            configuration = self.tick_configuration
         voters = [member for member in configuration.members if member.voter]
-        if term != self.led_term and len(voters) > 1:
-            message = f"{self.name} commits entry {commit} of term {term} by counting replicas in term {self.led_term}"
+        if term != self.leader_term and len(voters) > 1:
+            message = (
+                f"{self.name} commits entry {commit} of term {term} by counting replicas in term {self.leader_term}"
+            )
             raise RuleBroken("commit safety", f"{message} (figure 8 of the Raft paper)", commit)
         holders = []
         for member in voters:
@@ -414,7 +416,7 @@ class ProcessMonitor:
             message = f"{self.name} commits entry {commit} of term {term}, which is only on the disks of {holders}"
             raise RuleBroken("commit durability", f"{message}; voters are {describe_members(configuration)}", commit)
 
-    def matches(self, peer: str, index: int) -> None:
+    def check_match_index(self, peer: str, index: int) -> None:
         """Check a leader's match index for `peer` against the peer's disk.
 
         A peer in a later term is exempt, because it may legitimately have removed the entry. A valid acknowledgement
@@ -423,10 +425,10 @@ class ProcessMonitor:
         term, member = self.wal.term_at(index), self.configuration().get(peer)
         if term is None or member is None or self.core._SyncObj__raftState != _LEADER:
             return
-        disk, peer_monitor = self.checks.disk_of(peer, member.node_id), self.checks.watch_of(peer)
-        if disk is None or (disk.term if peer_monitor is None else peer_monitor.wal.term) > self.led_term:
+        disk, peer_monitor = self.checks.disk_of(peer, member.node_id), self.checks.monitor_of(peer)
+        if disk is None or (disk.term if peer_monitor is None else peer_monitor.wal.term) > self.leader_term:
             return
-        if not disk.holds(index, term) and not disk.held_before_a_loss(index, term):
+        if not disk.holds(index, term) and not disk.held_before_loss(index, term):
             message = (
                 f"{self.name} believes that {peer} holds entry {index} of term {term}, but the disk of {peer} does not"
             )
@@ -434,26 +436,26 @@ class ProcessMonitor:
 
     # --- promises to peers --------------------------------------------------------------------------------------------
 
-    def _listen_to_transport(self) -> None:
+    def _hook_transport(self) -> None:
         transport: Any = self.raft._transport
         send = transport.send
         last: tuple[str, bytes, int] = ("", b"", 0)
 
         def send_hook(peer: str, body: bytes) -> bool:
             nonlocal last
-            if body[1] in _PROMISES and last != (promise := (peer, body, self.disk.removals_made)):
+            if body[1] in _PROMISES and last != (promise := (peer, body, self.disk.removals_in_memory)):
                 last = promise  # heartbeat replies are identical, so check only the first
-                self._judge(self.promising, peer, messages.decode(body))
+                self._run_check(self.check_promise, peer, messages.decode(body))
             return send(peer, body)  # type: ignore[no-any-return]
 
         transport.send = send_hook
 
-    def promising(self, peer: str, message: messages.Message) -> None:
+    def check_promise(self, peer: str, message: messages.Message) -> None:
         """Check a message that the node is about to send."""
         disk, term = self.disk, message.term
         if isinstance(message, RequestVote | VoteReply):
             candidate = peer if isinstance(message, VoteReply) else self.name
-            self.ledger.voted(self.name, self.node_id, term, candidate)
+            self.ledger.record_vote(self.name, self.node_id, term, candidate)
             if disk.term < term or (disk.term == term and disk.voted_for != candidate):
                 disk.refresh()
             if disk.term < term or (disk.term == term and disk.voted_for != candidate):
@@ -473,7 +475,7 @@ class ProcessMonitor:
             assert isinstance(message, AppendReply | ReadAck)
 
     def _check_acknowledged(self, peer: str, term: int, index: int) -> None:
-        disk_term = self.disk.reaches(index)
+        disk_term = self.disk.durable_term_at(index)
         if disk_term is None:
             message = (
                 f"{self.name} acknowledges up to entry {index} to {peer}, but its durable log ends at {self.disk.last}"
@@ -494,7 +496,7 @@ class ProcessMonitor:
             )
 
     def _check_up_to_date(self, candidate: str, term: int) -> None:
-        requester = self.checks.watch_of(candidate)
+        requester = self.checks.monitor_of(candidate)
         if requester is None or not requester.engine.is_candidate or requester.engine.term != term:
             return
         if self.wal.last_term == term:
@@ -508,9 +510,9 @@ class ProcessMonitor:
 
     # --- state --------------------------------------------------------------------------------------------------------
 
-    def _listen_to_machine(self) -> None:
+    def _hook_machine(self) -> None:
         """Hook into the state machine by swapping its class, because slots prevent patching the instance."""
-        watch = self
+        monitor = self
         machine: Any = self.raft.machine
         base_class: Any = type(machine)
         is_store = isinstance(machine, StoreMachine)
@@ -519,26 +521,26 @@ class ProcessMonitor:
             __slots__ = ()
 
             def apply(self, index: int, term: int, kind: EntryKind, payload: Any) -> Any:
-                watch._judge(watch.applying, index, term, kind, payload)
+                monitor._run_check(monitor.before_apply, index, term, kind, payload)
                 result = base_class.apply(self, index, term, kind, payload)
-                watch._judge(watch.applied, self, index, kind, payload, result, is_store)
+                monitor._run_check(monitor.after_apply, self, index, kind, payload, result, is_store)
                 return result
 
             def restore(self, path: str) -> None:
                 base_class.restore(self, path)
-                watch._judge(watch.restored, self)
+                monitor._run_check(monitor.after_restore, self)
 
             def checkpoint(self, path: str) -> Checkpoint:
                 checkpoint: Checkpoint = base_class.checkpoint(self, path)
                 if checkpoint.index == self.applied_index and not getattr(self, "is_applying", False):
-                    watch._judge(watch.digest, self, checkpoint.index)
+                    monitor._run_check(monitor.check_digest, self, checkpoint.index)
                 return checkpoint
 
         machine.__class__ = MonitoredMachine
 
-    def applying(self, index: int, term: int, kind: EntryKind, payload: Any) -> None:
+    def before_apply(self, index: int, term: int, kind: EntryKind, payload: Any) -> None:
         if index > self.ledger.commit:
-            self.commit_moved()  # the commit index of a sole voter follows its disk, not its engine
+            self.check_commit()  # the commit index of a sole voter follows its disk, not its engine
         self.ledger.check_applied(self.name, index, term)
         actual: Any = payload.obj if isinstance(payload, memoryview) else bytes([kind]) + payload
         expected = self.ledger.entries[index, term][0]
@@ -546,37 +548,37 @@ class ProcessMonitor:
             message = f"{self.name} applies {describe_payload(actual)} as entry {index} of term {term}, but that entry is {describe_payload(expected)}"
             raise RuleBroken("state machine safety", message, index)
 
-    def applied(self, machine: Any, index: int, kind: EntryKind, payload: Any, result: Any, is_store: bool) -> None:
-        if not self.ledger.has_applied(self.name, index, result) and is_store and kind == _DATA:
-            self.checks.responses.applied(index, payload, result)
-            self.ledger.stamped(self.name, index, machine.log_time_ms, self.checks.world.time.now_s)
-            self.checks.redis_time.applied(self.name, index, bytes(payload), machine.command_time)
+    def after_apply(self, machine: Any, index: int, kind: EntryKind, payload: Any, result: Any, is_store: bool) -> None:
+        if not self.ledger.record_result(self.name, index, result) and is_store and kind == _DATA:
+            self.checks.responses.on_applied(index, payload, result)
+            self.ledger.record_log_time(self.name, index, machine.log_time_ms, self.checks.world.time.now_s)
+            self.checks.redis_time.on_applied(self.name, index, bytes(payload), machine.command_time)
         if self.checks.is_digest_due(index):
-            self.digest(machine, index)
+            self.check_digest(machine, index)
 
-    def restored(self, machine: Any) -> None:
+    def after_restore(self, machine: Any) -> None:
         self.ledger.counts.snapshot_installs += 1
         self.ledger.check_applied(self.name, machine.applied_index, machine.applied_term)
-        self.digest(machine, machine.applied_index)
+        self.check_digest(machine, machine.applied_index)
 
-    def digest(self, machine: Any, index: int) -> None:
+    def check_digest(self, machine: Any, index: int) -> None:
         if hasattr(machine, "digest"):
             # Use a separate greenlet, so that hashing cannot suspend the entry that has just been applied.
-            self.ledger.digested(self.name, index, greenlet(machine.digest).switch())
+            self.ledger.record_digest(self.name, index, greenlet(machine.digest).switch())
 
     # --- responses ----------------------------------------------------------------------------------------------------
 
-    def _listen_to_node(self) -> None:
+    def _hook_node(self) -> None:
         raft: Any = self.raft
         propose, read_index, build_engine = raft.propose_entry, raft.read_index, raft._build_engine
 
         def propose_hook(entry: bytes, done: Callable[[Any, KvError | None], None]) -> None:
             def on_response(result: Any, error: KvError | None) -> None:
-                self._judge(self.answered, entry, result, error)
+                self._run_check(self.check_response, entry, result, error)
                 done(result, error)
 
             if entry[0] == _DATA and isinstance(raft.machine, StoreMachine):
-                self.checks.redis_time.proposed(entry[1:], len(raft._members.voters))
+                self.checks.redis_time.on_proposed(entry[1:], len(raft._members.voters))
             propose(entry, on_response)
 
         def read_index_hook(done: Callable[[KvError | None], None]) -> None:
@@ -584,19 +586,19 @@ class ProcessMonitor:
 
             def on_ready(error: KvError | None) -> None:
                 if error is None and raft.machine.applied_index < min_index:
-                    self._judge(self.read_too_early, min_index)
+                    self._run_check(self.report_stale_read, min_index)
                 done(error)
 
             read_index(on_ready)
 
         def build_engine_hook() -> None:
             build_engine()
-            self._listen_to_engine()
-            self.stepped()
+            self._hook_engine()
+            self.after_step()
 
         raft.propose_entry, raft.read_index, raft._build_engine = propose_hook, read_index_hook, build_engine_hook
 
-    def answered(self, entry: bytes, result: Any, error: KvError | None) -> None:
+    def check_response(self, entry: bytes, result: Any, error: KvError | None) -> None:
         """Check the response to an entry that was proposed on this node."""
         if error is None:
             ledger, index = self.ledger, self.raft.machine.applied_index
@@ -606,16 +608,16 @@ class ProcessMonitor:
             if known is None or (known[0] is not entry and known[0] != entry):
                 message = f"{self.name} responds with the result of entry {index}, which belongs to another request"
                 raise RuleBroken("responses", f"{message}; expected {describe_payload(entry)}", index)
-            ledger.has_applied(self.name, index, result)
+            ledger.record_result(self.name, index, result)
         elif not isinstance(error, OutcomeUnknown):
             # The entry must never reach the log. Keep a reference so that its id() is not reused.
-            self._refused[id(entry)] = entry
+            self._rejected[id(entry)] = entry
             if any(logged[0] is entry for logged in self.entries[-16:]):
                 raise RuleBroken(
                     "responses", f"{self.name} rejects an entry that is in its log: {describe_payload(entry)}"
                 )
 
-    def read_too_early(self, min_index: int) -> None:
+    def report_stale_read(self, min_index: int) -> None:
         applied = self.raft.machine.applied_index
         message = f"{self.name} serves a read at entry {applied}, but {min_index} was acknowledged before it started"
         raise RuleBroken("linearizable reads", message, min_index)
@@ -633,7 +635,7 @@ class ProcessMonitor:
     def check_members(self) -> None:
         """Check the configuration after a callback that may have changed it."""
         raft, core = self.raft, self.core
-        self.members_seen, self.voting_seen = raft._members, core._SyncObj__otherNodes
+        self.members_seen, self.voters_seen = raft._members, core._SyncObj__otherNodes
         expected = self.configuration()
         if raft._members.members != expected.members:
             message = (

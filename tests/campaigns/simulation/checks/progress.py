@@ -55,19 +55,19 @@ class ProgressCheck:
         # (leader, term, member) -> (deadline, index that the member must have applied by then)
         self._targets: dict[tuple[str, int, str], tuple[float, int]] = {}
 
-    def begin(self) -> None:
-        self._note_health(since_s=-math.inf)  # there are no earlier faults to recover from
+    def start(self) -> None:
+        self._update_health(since_s=-math.inf)  # there are no earlier faults to recover from
         self._waiting_since = self._world.time.now_s
-        self._world.spawn(self._write())
+        self._world.spawn(self._write_loop())
 
-    async def _write(self) -> None:
+    async def _write_loop(self) -> None:
         world = self._world
         client = world.client(SimulatedConnector(world, "progress"))
         while not world.is_over:
             try:
                 await client.put(b"progress", b"", timeout=WRITE_S)
             except KvError as error:
-                world.story.tell("checks", "a write failed", code=error.code)
+                world.story.log("checks", "a write failed", code=error.code)
             else:
                 self._waiting_since = world.time.now_s
             await asyncio.sleep(_WRITE_INTERVAL_S)
@@ -75,12 +75,12 @@ class ProgressCheck:
 
     def sample(self, elapsed_s: float) -> None:
         """Run both checks. `elapsed_s` is the time since the previous call."""
-        self._note_health(self._world.time.now_s)
-        self._note_leader()
+        self._update_health(self._world.time.now_s)
+        self._update_leader()
         self._check_writes(elapsed_s)
         self._check_catching_up()
 
-    def _note_health(self, since_s: float) -> None:
+    def _update_health(self, since_s: float) -> None:
         world, before = self._world, self._healthy_since
         rafts = {
             name: machine.node.raft for name, machine in world.machines.items() if machine.node and not machine.faults()
@@ -103,23 +103,23 @@ class ProgressCheck:
                 faults.add(f"slow {source}>{target}")
         return faults
 
-    def _faults_around(self, machine: Machine) -> set[str]:
+    def _faults_affecting(self, machine: Machine) -> set[str]:
         return machine.faults().union(*(self._link_faults(machine.name, other) for other in self._world.machines))
 
-    def _note_leader(self) -> None:
+    def _update_leader(self) -> None:
         """Restart the write deadline if a new fault affects the last known leader."""
         world = self._world
-        if self._leader is not None and self._faults_around(self._leader) - self._leader_faults:
+        if self._leader is not None and self._faults_affecting(self._leader) - self._leader_faults:
             self._waiting_since = world.time.now_s
         self._leader = world.leader()
-        self._leader_faults = set() if self._leader is None else self._faults_around(self._leader)
+        self._leader_faults = set() if self._leader is None else self._faults_affecting(self._leader)
 
     def _has_been_healthy(self, names: Collection[str], duration_s: float) -> bool:
         now_s = self._world.time.now_s
         pairs = combinations_with_replacement(sorted(names), 2)
         return all(now_s - self._healthy_since.get(pair, math.inf) >= duration_s for pair in pairs)
 
-    def _members(self, configuration: Configuration) -> set[str]:
+    def _healthy_members(self, configuration: Configuration) -> set[str]:
         """Return the currently healthy members, excluding nodes that merely share a member's name."""
         newest_id = self._world.checks.newest_id
         return {name for name in self._rafts if configuration.has_member(name, newest_id(name))}
@@ -132,11 +132,11 @@ class ProgressCheck:
         checks = self._world.checks
         newer = [
             configuration
-            for watch in checks.watches.values()
-            for index, configuration in watch.changes
-            if watch.alive and index > checks.ledger.configuration_index
+            for monitor in checks.monitors.values()
+            for index, configuration in monitor.changes
+            if monitor.alive and index > checks.ledger.configuration_index
         ]
-        names = [name for name in sorted(self._members(committed)) if self._has_been_healthy([name], HEALTHY_S)]
+        names = [name for name in sorted(self._healthy_members(committed)) if self._has_been_healthy([name], HEALTHY_S)]
         for size in range(committed.quorum, len(names) + 1):
             for group in combinations(names, size):
                 is_majority = all(config.has_quorum(set(group)) for config in (committed, *newer))
@@ -156,10 +156,10 @@ class ProgressCheck:
             unhealthy = {
                 name: sorted(faults) for name, machine in world.machines.items() if (faults := machine.faults())
             }
-            world.violation(
+            world.fail(
                 "writes during faults",
                 f"{' '.join(majority)} have been healthy and connected for {HEALTHY_S:.0f} s, but no write has "
-                f"succeeded for {WRITE_S:.0f} s; faults: {unhealthy}; {world.states()}",
+                f"succeeded for {WRITE_S:.0f} s; faults: {unhealthy}; {world.describe_nodes()}",
             )
 
     def _check_catching_up(self) -> None:
@@ -168,7 +168,7 @@ class ProgressCheck:
         if leader is None or leader.node is None or ledger.configuration is None:
             return
         now_s, raft = world.time.now_s, leader.node.raft
-        for name in sorted(self._members(ledger.configuration) & {member.name for member in raft.members}):
+        for name in sorted(self._healthy_members(ledger.configuration) & {member.name for member in raft.members}):
             node, key = world.machines[name].node, (leader.name, raft.term, name)
             if node is None or not self._has_been_healthy([leader.name, name], 0.0):
                 continue
@@ -176,9 +176,9 @@ class ProgressCheck:
             if node.machine.applied_index >= index:
                 deadline_s, index = now_s + CATCH_UP_S, raft.committed
             elif now_s > deadline_s and self._has_been_healthy([leader.name, name], CATCH_UP_S):
-                world.violation(
+                world.fail(
                     "catching up",
                     f"{name} and its leader {leader.name} have been healthy and connected for {CATCH_UP_S:.0f} s, "
-                    f"but {name} has not applied entry {index}, which was committed earlier; {world.states()}",
+                    f"but {name} has not applied entry {index}, which was committed earlier; {world.describe_nodes()}",
                 )
             self._targets[key] = deadline_s, index

@@ -26,7 +26,7 @@ class RedisTimeCheck:
         self._last: RedisTime | None = None
         self._may_be_ahead = False
 
-    def proposed(self, payload: bytes, voters: int) -> None:
+    def on_proposed(self, payload: bytes, voters: int) -> None:
         """Record that a leader has just stamped an entry."""
         world = self._world
         machines = *world.machines.values(), *world.retired  # a clock sample can outlive its machine
@@ -37,7 +37,7 @@ class RedisTimeCheck:
             self._may_be_ahead = True  # permanently, because Redis time never decreases
             world.history.skewed_times_s.append(world.time.now_s)
 
-    def applied(self, node_name: str, index: int, payload: bytes, time: RedisTime | None) -> None:
+    def on_applied(self, node_name: str, index: int, payload: bytes, time: RedisTime | None) -> None:
         """Check Redis time after a DATA entry is applied for the first time. Raises `RuleBroken`."""
         last, self._last = self._last, time
         real_ms, clocks_ok = self._proposed.pop(hash(payload), (0, False))

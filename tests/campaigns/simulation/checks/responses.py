@@ -25,9 +25,9 @@ class ExactlyOnceCheck:
         # lower and upper bounds on the session's actual value.
         self._acked_below: dict[int, int] = {}
         self._sent_acked_below: dict[int, int] = {}
-        self._gone: dict[int, int] = {}  # session -> index of the first entry that returned `session_expired`
+        self._expired_at: dict[int, int] = {}  # session -> index of the first entry that returned `session_expired`
 
-    def applied(self, index: int, payload: bytes, responses: list[bytes]) -> None:
+    def on_applied(self, index: int, payload: bytes, responses: list[bytes]) -> None:
         """Check a DATA entry that was applied for the first time. `payload` excludes the kind byte."""
         items = codec.decode_batch(payload).items
         if len(items) != len(responses):
@@ -36,22 +36,22 @@ class ExactlyOnceCheck:
             )
         for item, response in zip(items, responses, strict=True):
             if item.session:
-                self._item(index, item, response)
+                self._check_item(index, item, response)
 
-    def _item(self, index: int, item: codec.BatchItem, response: bytes) -> None:
+    def _check_item(self, index: int, item: codec.BatchItem, response: bytes) -> None:
         session, seq = item.session, item.seq
         error_code = _error_code(response) if response[1] == _ERROR_TAG else ""
         if error_code == "unauthenticated":
             return  # the access key was rejected before the session was consulted
         if error_code == "session_expired":
-            self._gone.setdefault(session, index)
+            self._expired_at.setdefault(session, index)
             return
         sent = self._sent_acked_below[session] = max(self._sent_acked_below.get(session, 1), item.acked_below)
         if error_code == "overloaded":
             return
-        if session in self._gone:
-            message = f"session {session} expired at entry {self._gone[session]}, but is alive again at {index}"
-            raise RuleBroken("exactly once", message, self._gone[session], index)
+        if session in self._expired_at:
+            message = f"session {session} expired at entry {self._expired_at[session]}, but is alive again at {index}"
+            raise RuleBroken("exactly once", message, self._expired_at[session], index)
         acked = self._acked_below.get(session, 1)
         if item.acked_below > acked:
             self._acked_below[session] = acked = item.acked_below

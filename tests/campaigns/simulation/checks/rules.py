@@ -100,129 +100,136 @@ class Checks:
         self.ledger = Ledger(world.counts)
         self.responses = ExactlyOnceCheck()
         self.redis_time = RedisTimeCheck(world)
-        self.watches: dict[str, ProcessMonitor] = {}  # by machine name, including exited processes
+        self.monitors: dict[str, ProcessMonitor] = {}  # by machine name, including exited processes
         self._disks: dict[str, DurableLog] = {}  # by node id
-        self._newest: dict[str, str] = {}  # name -> node id of the newest node with that name
+        self._newest_ids: dict[str, str] = {}  # name -> node id of the newest node with that name
         self._next_digest = DIGEST_ENTRIES
-        self._found: Violation | None = None
+        self._violation: Violation | None = None
 
     # --- called by the world ------------------------------------------------------------------------------------------
 
-    def booted(self, machine: Machine) -> None:
+    def on_boot(self, machine: Machine) -> None:
         """Start monitoring a node that has booted or reopened its storage. Safe to call late or repeatedly."""
-        watch = self.watches.get(machine.name)
-        if machine.node is None or (watch is not None and watch.raft is machine.node.raft):
+        monitor = self.monitors.get(machine.name)
+        if machine.node is None or (monitor is not None and monitor.raft is machine.node.raft):
             return
-        if watch is not None and watch.alive:
-            self._gone(watch)
+        if monitor is not None and monitor.alive:
+            self._detach(monitor)
         raft: Any = machine.node.raft
         assert isinstance(raft, RaftNode)
         name, node_id = raft.config.name, raft.node_id
         disk = self._disks.get(node_id)
         if disk is None:
-            disk = DurableLog(machine.files, f"{raft._data_dir}/wal", name, node_id, self._found_on_disk)
+            disk = DurableLog(machine.files, f"{raft._data_dir}/wal", name, node_id, self._check_disk_entry)
             self._disks[node_id] = disk
         disk.is_frozen = False
-        self._newest[name] = node_id
-        watch = self.watches[machine.name] = ProcessMonitor(self, machine, machine.node, raft, disk)
+        self._newest_ids[name] = node_id
+        monitor = self.monitors[machine.name] = ProcessMonitor(self, machine, machine.node, raft, disk)
         try:
-            watch.begin()
-            ConductMonitor(watch)
+            monitor.start()
+            ConductMonitor(monitor)
         except RuleBroken as broken:
-            self.note(broken)
-        self._raise_found()
+            self.record_violation(broken)
+        self._raise_pending()
 
     def observe(self, machine: Machine) -> None:
         """Check a machine after one of its callbacks, and raise any pending violation."""
-        if self._found is not None:
-            raise self._found
-        watch = self.watches.get(machine.name)
+        if self._violation is not None:
+            raise self._violation
+        monitor = self.monitors.get(machine.name)
         if machine.node is None:
             return
-        if watch is None or watch.raft is not machine.node.raft:
-            self.booted(machine)
-            watch = self.watches[machine.name]
-        raft = watch.raft
-        if raft._failure is not watch.failure_seen:
-            self._check_failure(watch)
-        if raft._members is not watch.members_seen or watch.core._SyncObj__otherNodes is not watch.voting_seen:
+        if monitor is None or monitor.raft is not machine.node.raft:
+            self.on_boot(machine)
+            monitor = self.monitors[machine.name]
+        raft = monitor.raft
+        if raft._failure is not monitor.failure_seen:
+            self._check_failure(monitor)
+        if raft._members is not monitor.members_seen or monitor.core._SyncObj__otherNodes is not monitor.voters_seen:
             try:
-                watch.check_members()
+                monitor.check_members()
             except RuleBroken as broken:
-                self.note(broken)
-            self._raise_found()
+                self.record_violation(broken)
+            self._raise_pending()
 
-    def crashed(self, machine: Machine) -> None:
+    def on_crash(self, machine: Machine) -> None:
         """Stop monitoring a process that has exited. Its disk must be as the process left it."""
-        watch = self.watches.get(machine.name)
-        if watch is not None and watch.alive:
-            self._gone(watch)
-        self._raise_found()
+        monitor = self.monitors.get(machine.name)
+        if monitor is not None and monitor.alive:
+            self._detach(monitor)
+        self._raise_pending()
 
     def at_end(self) -> None:
         """Run the final checks, once the cluster is healed and idle."""
-        self._raise_found()
+        self._raise_pending()
         try:
             self._check_end()
         except RuleBroken as broken:
-            self.note(broken)
-        self._raise_found()
+            self.record_violation(broken)
+        self._raise_pending()
 
-    def is_in_doubt(self, machine: Machine, path: str, offset_bytes: int) -> bool:
+    def is_in_last_batch(self, machine: Machine, path: str, offset_bytes: int) -> bool:
         """Return whether the node would mistake damage at this offset for a torn tail. The machine must be down."""
-        watch = self.watches.get(machine.name)
-        return watch is not None and watch.disk.is_in_doubt(path, offset_bytes)
+        monitor = self.monitors.get(machine.name)
+        return monitor is not None and monitor.disk.is_in_last_batch(path, offset_bytes)
 
     def uncommitted_configurations(self) -> list[Configuration]:
         """Return the uncommitted configurations on the disks of all nodes, running or not."""
         configurations: list[Configuration] = []
         try:
-            for node_id in self._newest.values():
+            for node_id in self._newest_ids.values():
                 configurations += self._disks[node_id].configurations_after(self.ledger.configuration_index)
         except RuleBroken as broken:
-            self.note(broken)
-        self._raise_found()
+            self.record_violation(broken)
+        self._raise_pending()
         return configurations
 
     # --- called by monitors -------------------------------------------------------------------------------------------
 
-    def note(self, broken: RuleBroken) -> None:
+    def record_violation(self, broken: RuleBroken) -> None:
         """Record the first violation, to be raised after the node's current callback returns."""
-        if self._found is None:
-            message = "\n".join([broken.message, *self._entries_at(broken.at), *self._nodes_at(broken.at)])
-            self._found = Violation(broken.rule, message)
+        if self._violation is None:
+            message = "\n".join(
+                [broken.message, *self._describe_entries(broken.indexes), *self._describe_nodes(broken.indexes)]
+            )
+            self._violation = Violation(broken.rule, message)
 
     def leader_of(self, term: int) -> ProcessMonitor | None:
         """Return the monitor of the running leader of `term`, if there is one."""
-        for watch in self.watches.values():
-            if watch.alive and watch.led_term == term and watch.engine.is_leader and watch.engine.term == term:
-                return watch
+        for monitor in self.monitors.values():
+            if (
+                monitor.alive
+                and monitor.leader_term == term
+                and monitor.engine.is_leader
+                and monitor.engine.term == term
+            ):
+                return monitor
         return None
 
-    def watch_of(self, name: str) -> ProcessMonitor | None:
+    def monitor_of(self, name: str) -> ProcessMonitor | None:
         """Return the monitor of the named node, or None if it is down."""
-        for watch in self.watches.values():
-            if watch.alive and watch.name == name:
-                return watch
+        for monitor in self.monitors.values():
+            if monitor.alive and monitor.name == name:
+                return monitor
         return None
 
     def disk_of(self, name: str, node_id: str) -> DurableLog | None:
-        return self._disks.get(node_id or self._newest.get(name, ""))
+        return self._disks.get(node_id or self._newest_ids.get(name, ""))
 
     def newest_id(self, name: str) -> str:
-        return self._newest.get(name, "")
+        return self._newest_ids.get(name, "")
 
-    def committed(self, leader: ProcessMonitor, index: int) -> None:
+    def check_later_leaders(self, leader: ProcessMonitor, index: int) -> None:
         """Check that leaders of later terms already hold an entry that has just been committed."""
         term = self.ledger.committed[index]
-        for watch in self.watches.values():
-            if watch.alive and watch.led_term > leader.led_term and watch.engine.is_leader:
-                log_term = watch.wal.term_at(index)
-                if log_term != term and index >= watch.wal.first_index:
+        for monitor in self.monitors.values():
+            if monitor.alive and monitor.leader_term > leader.leader_term and monitor.engine.is_leader:
+                log_term = monitor.wal.term_at(index)
+                if log_term != term and index >= monitor.wal.first_index:
                     message = (
-                        f"{leader.name} commits entry {index} of term {term}; {watch.name}, leader of the later term"
+                        f"{leader.name} commits entry {index} of term {term}; {monitor.name}, leader of the later term"
                     )
-                    message = f"{message} {watch.led_term}, holds {log_term} there"
+                    message = f"{message} {monitor.leader_term}, holds {log_term} there"
                     raise RuleBroken("leader completeness", message, index)
 
     def is_digest_due(self, index: int) -> bool:
@@ -233,73 +240,75 @@ class Checks:
 
     # --- internals ----------------------------------------------------------------------------------------------------
 
-    def _raise_found(self) -> None:
-        if self._found is not None:
-            raise self._found
+    def _raise_pending(self) -> None:
+        if self._violation is not None:
+            raise self._violation
 
-    def _gone(self, watch: ProcessMonitor) -> None:
-        watch.alive = False
-        disk, wal = watch.disk, watch.wal
+    def _detach(self, monitor: ProcessMonitor) -> None:
+        monitor.alive = False
+        disk, wal = monitor.disk, monitor.wal
         try:
             disk.refresh()
         except RuleBroken as broken:
-            self.note(broken)
+            self.record_violation(broken)
         disk.is_frozen = True
         # The prefix on which disk and memory agree must survive, whatever happens to unsynced writes.
         index = min(disk.last, wal.last_index)
         while index >= max(disk.first, wal.first_index, 1) and disk.term_at(index) != wal.term_at(index):
             index -= 1
         term = disk.term_at(index)
-        disk.must_hold = (index, term) if index and term is not None else None
+        disk.required_entry = (index, term) if index and term is not None else None
 
-    def _found_on_disk(self, index: int, term: int, payload: bytes) -> None:
+    def _check_disk_entry(self, index: int, term: int, payload: bytes) -> None:
         known = self.ledger.entries.get((index, term))
         if known is None or known[0] != payload:
             expected = "nothing" if known is None else describe_payload(known[0])
             message = f"entry {index} of term {term} is stored on disk as {describe_payload(payload)}, but the ledger has {expected}"
             raise RuleBroken("log matching", message, index)
 
-    def _check_failure(self, watch: ProcessMonitor) -> None:
-        watch.failure_seen = failure = watch.raft._failure
+    def _check_failure(self, monitor: ProcessMonitor) -> None:
+        monitor.failure_seen = failure = monitor.raft._failure
         if failure is None:
             return
-        expected: set[str] = getattr(watch.machine, "expected_failures", set())
-        segment: str = getattr(watch.machine, "damaged_segment", "")  # rereading an unloaded entry from it may fail
+        expected: set[str] = getattr(monitor.machine, "expected_failures", set())
+        segment: str = getattr(monitor.machine, "damaged_segment", "")  # rereading an unloaded entry from it may fail
         if failure.code == _REMOVED:
             # The node may not know yet that it was re-added.
-            should_know = watch.node_id not in self.ledger.removed or watch.configuration().has_member(
-                watch.name, watch.node_id
+            should_know = monitor.node_id not in self.ledger.removed or monitor.configuration().has_member(
+                monitor.name, monitor.node_id
             )
-            if should_know and self.ledger.is_member(watch.name, watch.node_id):
-                message = f"{watch.name} believes that it was removed, but it is a member: {failure.message}"
-                self.note(RuleBroken("node stopped", message, self.ledger.configuration_index))
+            if should_know and self.ledger.is_member(monitor.name, monitor.node_id):
+                message = f"{monitor.name} believes that it was removed, but it is a member: {failure.message}"
+                self.record_violation(RuleBroken("node stopped", message, self.ledger.configuration_index))
         elif _cause(failure) not in expected and not (segment and f"{segment} is damaged" in failure.message):
-            self.note(RuleBroken("node stopped", f"{watch.name} left consensus: {failure.code}: {failure.message}"))
-        self._raise_found()
+            self.record_violation(
+                RuleBroken("node stopped", f"{monitor.name} left consensus: {failure.code}: {failure.message}")
+            )
+        self._raise_pending()
 
     def _check_end(self) -> None:
         ledger = self.ledger
         applied: dict[str, int] = {}
         for machine in self.world.machines.values():
-            watch = self.watches.get(machine.name)
-            if watch is None or not ledger.is_member(watch.name, watch.node_id):
+            monitor = self.monitors.get(machine.name)
+            if monitor is None or not ledger.is_member(monitor.name, monitor.node_id):
                 continue
-            if not watch.alive or watch.raft.failure is not None:
-                raise RuleBroken("whole at the end", f"{watch.name} is a member, but is not participating")
-            applied[watch.name] = watch.raft.machine.applied_index
+            if not monitor.alive or monitor.raft.failure is not None:
+                raise RuleBroken("whole at the end", f"{monitor.name} is a member, but is not participating")
+            applied[monitor.name] = monitor.raft.machine.applied_index
         indexes = sorted(set(applied.values()))
         if len(indexes) != 1:
             raise RuleBroken("whole at the end", f"members have not applied the same entries: {applied}", *indexes)
         if indexes[0] < ledger.acknowledged:
             message = f"all members have applied up to {indexes[0]}, but {ledger.acknowledged} was acknowledged"
             raise RuleBroken("whole at the end", message, ledger.acknowledged)
-        for watch in self.watches.values():
-            if watch.alive and watch.name in applied:
-                watch.digest(watch.raft.machine, indexes[0])
+        for monitor in self.monitors.values():
+            if monitor.alive and monitor.name in applied:
+                monitor.check_digest(monitor.raft.machine, indexes[0])
 
     # --- reporting ----------------------------------------------------------------------------------------------------
 
-    def _entries_at(self, indexes: tuple[int, ...]) -> list[str]:
+    def _describe_entries(self, indexes: tuple[int, ...]) -> list[str]:
         """Describe every entry that was ever created at these indexes."""
         lines = []
         for index in sorted(set(indexes)):
@@ -310,20 +319,20 @@ class Checks:
                 lines.append(f"    entry {index} of term {term}: {short_repr(describe_payload(payload))}{committed}")
         return lines
 
-    def _nodes_at(self, indexes: tuple[int, ...]) -> list[str]:
+    def _describe_nodes(self, indexes: tuple[int, ...]) -> list[str]:
         """Return one line per node, past or present, with its status and its entries at these indexes."""
         lines = []
-        for watch in self.watches.values():
-            raft, wal, disk = watch.raft, watch.wal, watch.disk
-            role = "down" if not watch.alive else "leader" if watch.engine.is_leader else "follower"
-            if watch.alive and raft._failure is not None:
+        for monitor in self.monitors.values():
+            raft, wal, disk = monitor.raft, monitor.wal, monitor.disk
+            role = "down" if not monitor.alive else "leader" if monitor.engine.is_leader else "follower"
+            if monitor.alive and raft._failure is not None:
                 role = f"failed ({raft._failure.code})"
             terms = "".join(
                 f"; at {index} {_describe_term(wal.term_at(index), disk.term_at(index))}"
                 for index in sorted(set(indexes))
             )
             lines.append(
-                f"    {watch.name} {role}, term {watch.engine.term}, log {wal.first_index} to {wal.last_index} "
+                f"    {monitor.name} {role}, term {monitor.engine.term}, log {wal.first_index} to {wal.last_index} "
                 f"(on disk {disk.first} to {disk.last}), commit {raft.committed}, applied {raft.machine.applied_index}"
                 f"{terms}"
             )

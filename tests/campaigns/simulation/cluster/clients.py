@@ -31,10 +31,10 @@ class SimulatedConnector:
     def __init__(self, world: World, host: str, on_open: Callable[[str, ClientProtocol], None] | None = None) -> None:
         self._world = world
         self._host = host
-        self._opened = on_open
+        self._on_open = on_open
         self._network = world.network.host(host)
         self._next_id = itertools.count(_FIRST_PROBE_ID).__next__
-        self._open: dict[ClientProtocol, None] = {}
+        self._protocols: dict[ClientProtocol, None] = {}
         self._is_closed = False
 
     def endpoints(self) -> list[str]:
@@ -46,13 +46,13 @@ class SimulatedConnector:
             return
 
         def on_connected(protocol: ClientProtocol) -> None:
-            self._open[protocol] = None
-            if self._opened is not None:
-                self._opened(self._host, protocol)
+            self._protocols[protocol] = None
+            if self._on_open is not None:
+                self._on_open(self._host, protocol)
             events.on_open(protocol)
 
         def on_lost(protocol: ClientProtocol, reason: str, code: str) -> None:
-            self._open.pop(protocol, None)
+            self._protocols.pop(protocol, None)
             events.on_closed(reason, code)
 
         def on_failed(error: OSError) -> None:
@@ -64,13 +64,13 @@ class SimulatedConnector:
 
         self._network.connect(address, create_protocol, on_failed, CONNECT_TIMEOUT_S)
 
-    def die(self) -> None:
+    def kill(self) -> None:
         """Simulate a client crash by ignoring further connection attempts from its remaining tasks."""
         self._is_closed = True
 
     async def close(self) -> None:
         self._is_closed = True
-        for protocol in list(self._open):
+        for protocol in list(self._protocols):
             protocol.close("closed by this client")
 
 
@@ -101,44 +101,44 @@ class Worker:
         self.number = number
         self.host = f"c{number}"
         self._workloads = workloads
-        self._pause_s = delay_s
+        self._delay_s = delay_s
         self._is_balanced = is_balanced
-        self._chance = Random(world.chance.getrandbits(64))
+        self._rng = Random(world.rng.getrandbits(64))
         self._task: asyncio.Task[None]
-        self._lives = 0
+        self._incarnation = 0
         self.start()
 
     def start(self) -> None:
-        self._lives += 1
+        self._incarnation += 1
         connector_class = BalancedConnector if self._is_balanced else SimulatedConnector
-        self._connector = connector_class(self.world, self.host, self.world.nemesis.opened)
+        self._connector = connector_class(self.world, self.host, self.world.nemesis.on_client_connected)
         self.client = self.world.client(self._connector)
-        self._task = self.world.loop.create_task(self._work(self.client))
+        self._task = self.world.loop.create_task(self._run(self.client))
 
     def crash(self) -> None:
         """Kill and restart the client. A call in flight may or may not take effect."""
-        self.world.story.tell(self.host, "killed")
+        self.world.story.log(self.host, "killed")
         self._task.cancel()
-        self._connector.die()
+        self._connector.kill()
         self.world.network.kill(self.host, silently=False)
         self.world.network.revive(self.host)
         self.start()
 
-    async def ended(self) -> None:
+    async def wait_closed(self) -> None:
         await asyncio.wait((self._task,))
         if not self._task.cancelled() and self._task.exception() is not None:
             error = self._task.exception()
-            self.world.violation("client", f"a call raised {error!r}", error)
+            self.world.fail("client", f"a call raised {error!r}", error)
         await self.client.close()
 
-    async def _work(self, client: Client) -> None:
-        world, chance = self.world, self._chance
-        worker = self.number * 1000 + self._lives
+    async def _run(self, client: Client) -> None:
+        world, rng = self.world, self._rng
+        worker = self.number * 1000 + self._incarnation
         while not world.is_over:
-            workload = chance.choice(self._workloads)
-            await workload.step(client, worker, chance)
+            workload = rng.choice(self._workloads)
+            await workload.step(client, worker, rng)
             # Mix zero delays, which make operations race, with longer ones.
-            await asyncio.sleep(self._pause_s * 2.0 * chance.random() ** 2 if chance.random() < 0.8 else 0.0)
+            await asyncio.sleep(self._delay_s * 2.0 * rng.random() ** 2 if rng.random() < 0.8 else 0.0)
 
 
 class Operator:
@@ -148,11 +148,11 @@ class Operator:
     """
 
     # Twice as long as a promotion takes when it requires a snapshot over a slow link.
-    PATIENCE_S = 20.0
+    TIMEOUT_S = 20.0
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self._chance = Random(world.chance.getrandbits(64))
+        self._rng = Random(world.rng.getrandbits(64))
         self.client = world.client(SimulatedConnector(world, "op"))
         self.task: asyncio.Task[None] | None = None
 
@@ -160,23 +160,23 @@ class Operator:
     def is_busy(self) -> bool:
         return self.task is not None and not self.task.done()
 
-    def begin(self, operation: str, name: str) -> None:
+    def start(self, operation: str, name: str) -> None:
         """Start an operation: "join", "leave", "replace" or "graceful transfer"."""
         assert not self.is_busy
-        self._world.story.tell("operator", operation, name=name)
+        self._world.story.log("operator", operation, name=name)
         methods = {"join": self.join, "leave": self.leave, "replace": self.replace, "graceful transfer": self.transfer}
         method = methods[operation]
-        self.task = self._world.spawn(self._bounded(operation, name, method(name)))
+        self.task = self._world.spawn(self._run_with_timeout(operation, name, method(name)))
 
-    async def _bounded(self, operation: str, name: str, coroutine: object) -> None:
+    async def _run_with_timeout(self, operation: str, name: str, coroutine: object) -> None:
         try:
-            async with asyncio.timeout(self.PATIENCE_S):
+            async with asyncio.timeout(self.TIMEOUT_S):
                 await coroutine  # type: ignore[misc]
-            self._world.story.tell("operator", f"{operation}: done", name=name)
+            self._world.story.log("operator", f"{operation}: done", name=name)
         except TimeoutError:
-            self._world.story.tell("operator", f"{operation}: timed out", name=name)
+            self._world.story.log("operator", f"{operation}: timed out", name=name)
         except KvError as error:
-            self._world.story.tell("operator", f"{operation}: rejected", name=name, code=error.code)
+            self._world.story.log("operator", f"{operation}: rejected", name=name, code=error.code)
 
     async def transfer(self, name: str) -> None:
         await self.client.transfer_leader(name)
@@ -191,9 +191,9 @@ class Operator:
             except KvError as error:
                 if error.code == "member_unknown":
                     break
-                self._world.story.tell("operator", "not removed", name=name, code=error.code)
+                self._world.story.log("operator", "not removed", name=name, code=error.code)
                 if error.code == "cannot_remove_leader":
-                    await self._quietly(self.client.transfer_leader(""))
+                    await self._ignore_rejection(self.client.transfer_leader(""))
                 elif error.code == "would_lose_quorum":
                     raise
             await asyncio.sleep(0.2)
@@ -207,11 +207,11 @@ class Operator:
         world = self._world
         machine = world.machines[name]
         # Sometimes leave the node as a learner for a while.
-        promote_after_s = world.time.now_s + (0.0 if world.is_over else self._chance.choice([0.0, 3.0]))
+        promote_after_s = world.time.now_s + (0.0 if world.is_over else self._rng.choice([0.0, 3.0]))
         while True:
             status = await self.client.status()
             if machine.process is None:
-                if machine.is_broken:
+                if machine.broken_reason:
                     return
                 others = tuple(member for member in status.members if member.name != name)
                 machine.boot(others)
@@ -229,14 +229,14 @@ class Operator:
                 elif node.status().applied_index >= status.commit_index and world.time.now_s >= promote_after_s:
                     await self.client.member_promote(name)
             except KvError as error:
-                world.story.tell("operator", "join: retrying", name=name, code=error.code)
+                world.story.log("operator", "join: retrying", name=name, code=error.code)
             await asyncio.sleep(0.1)
 
     async def replace(self, name: str) -> None:
         """Replace a permanently lost machine with a new one, sometimes under the same name."""
-        await self._replace(name, name if self._chance.random() < 0.5 else "")
+        await self._replace(name, name if self._rng.random() < 0.5 else "")
 
-    async def replace_under_its_name(self, name: str) -> None:
+    async def replace_with_same_name(self, name: str) -> None:
         await self._replace(name, name)
 
     async def _replace(self, name: str, new_name: str) -> None:
@@ -246,8 +246,8 @@ class Operator:
         replacement = world.add_machine(new_name)
         await self.join(replacement.name)
 
-    async def _quietly(self, call: object) -> None:
+    async def _ignore_rejection(self, call: object) -> None:
         try:
             await call  # type: ignore[misc]
         except KvError as error:
-            self._world.story.tell("operator", "rejected", code=error.code)
+            self._world.story.log("operator", "rejected", code=error.code)

@@ -31,7 +31,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 
     def __init__(self, post: Post, now_s: Callable[[], float], on_error: Callable[[dict[str, Any]], None]) -> None:
         self._post = post
-        self._failed = on_error
+        self._on_error = on_error
         self.time = now_s  # saves a call for every deadline
 
     def call_soon(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Any:
@@ -56,7 +56,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         return asyncio.Task(coro, loop=self, name=name)
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        self._failed(context)
+        self._on_error(context)
 
     def get_debug(self) -> bool:
         return False

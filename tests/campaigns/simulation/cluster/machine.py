@@ -72,12 +72,12 @@ class MachineClock:
         self._jump_ms = 0
         self._wrong_until_s = -math.inf
         self._stall_readings = 0
-        self._stall_share = self._stall_s = 0.0
+        self._stall_probability = self._stall_s = 0.0
         self._has_stalled = False
 
-    def stalls(self, readings: int, probability: float, seconds: float) -> None:
+    def set_stalls(self, readings: int, probability: float, seconds: float) -> None:
         """Freeze the process for `seconds`, with the given probability, at each of the next `readings` clock reads."""
-        self._stall_readings, self._stall_share, self._stall_s = readings, probability, seconds
+        self._stall_readings, self._stall_probability, self._stall_s = readings, probability, seconds
         self._has_stalled = False
 
     @property
@@ -88,11 +88,11 @@ class MachineClock:
         machine = self._machine
         if self._stall_readings:
             self._stall_readings -= 1
-            if machine.chance.random() < self._stall_share:
+            if machine.rng.random() < self._stall_probability:
                 machine.block(self._stall_s)
                 if not self._has_stalled:
                     self._has_stalled = True
-                    machine.world.nemesis.stalled()
+                    machine.world.nemesis.on_stall()
         now_s = self._time.now_s
         if machine.ready_at_s > now_s:
             now_s = machine.ready_at_s
@@ -119,7 +119,7 @@ class MachineClock:
     def cpu_wait_s(self) -> float:
         return 0.0
 
-    def elapse_s(self, delay_s: float) -> float:
+    def to_virtual_s(self, delay_s: float) -> float:
         """Convert a delay on this clock to virtual time."""
         return delay_s / self._rate
 
@@ -147,14 +147,14 @@ class _ProcessLoop(VirtualLoop):
 
     def create_task(self, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:
         task = super().create_task(coro, **options)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
         self.machine.tasks[task] = None
         return task
 
-    def _ended(self, task: asyncio.Task[Any]) -> None:
+    def _on_task_done(self, task: asyncio.Task[Any]) -> None:
         del self.machine.tasks[task]
         if not task.cancelled() and isinstance(task.exception(), Stopped):
-            self.machine.stopped_inside()
+            self.machine.crash_in_file_operation()
 
 
 class Process:
@@ -165,9 +165,9 @@ class Process:
         self.is_alive = True
         self._time = machine.world.time
         self._clock = machine.clock
-        self.loop = _ProcessLoop(self.call_later, machine.clock.monotonic, self._loop_failed)
+        self.loop = _ProcessLoop(self.call_later, machine.clock.monotonic, self._on_loop_error)
         self.loop.machine = machine
-        self.env = Environment(machine.clock, machine.chance, self, machine.world.network.host(machine.name), files)
+        self.env = Environment(machine.clock, machine.rng, self, machine.world.network.host(machine.name), files)
 
     # --- env.Scheduler ------------------------------------------------------------------------------------------------
 
@@ -177,19 +177,19 @@ class Process:
 
     def call_later(self, delay_s: float, callback: Callable[..., object], *args: Any) -> _Handle:
         lag_s = self.machine.ready_at_s - self._time.now_s
-        return self._call_later((lag_s if lag_s > 0.0 else 0.0) + self._clock.elapse_s(delay_s), callback, args)
+        return self._call_later((lag_s if lag_s > 0.0 else 0.0) + self._clock.to_virtual_s(delay_s), callback, args)
 
     def _call_later(self, delay_s: float, callback: Callable[..., object], args: tuple[Any, ...]) -> _Handle:
         handle = _Handle(callback, args)
-        handle.timer = self._time.call_later(delay_s, self._due, handle)
+        handle.timer = self._time.call_later(delay_s, self._dispatch, handle)
         return handle
 
-    def _due(self, handle: _Handle) -> None:
+    def _dispatch(self, handle: _Handle) -> None:
         machine, callback = self.machine, handle.callback
         if callback is None or not self.is_alive:
             return
         if machine.ready_at_s > self._time.now_s:
-            handle.timer = self._time.call_at(machine.ready_at_s, self._due, handle)
+            handle.timer = self._time.call_at(machine.ready_at_s, self._dispatch, handle)
         else:
             self.enter(callback, *handle.args)
 
@@ -217,15 +217,15 @@ class Process:
             machine.files.commit(token)
             done(result, error)
 
-        chance = machine.chance
-        duration_s += THREAD_MIN_S + (THREAD_MAX_S - THREAD_MIN_S) * chance.random() ** 4
+        rng = machine.rng
+        duration_s += THREAD_MIN_S + (THREAD_MAX_S - THREAD_MIN_S) * rng.random() ** 4
         self._time.call_later(duration_s, self.run, complete)
 
     # --- running callbacks --------------------------------------------------------------------------------------------
 
     def run(self, callback: Callable[..., object], *args: Any) -> None:
         """Run a callback of this process as soon as its machine is not blocked."""
-        self._due(_Handle(callback, args))
+        self._dispatch(_Handle(callback, args))
 
     def enter(self, callback: Callable[..., object], *args: Any) -> None:
         machine = self.machine
@@ -236,24 +236,24 @@ class Process:
         try:
             callback(*args)
         except Stopped:
-            machine.stopped_inside()
+            machine.crash_in_file_operation()
             return
         except Violation:
             raise
         except Exception as error:
-            machine.world.violation("no exception", f"a callback of {machine.name} raised {error!r}", error)
+            machine.world.fail("no exception", f"a callback of {machine.name} raised {error!r}", error)
         finally:
             asyncio._set_running_loop(outer_loop)
         if self.is_alive:
             machine.world.checks.observe(machine)
 
-    def _loop_failed(self, context: dict[str, Any]) -> None:
+    def _on_loop_error(self, context: dict[str, Any]) -> None:
         if self.is_alive:
             error = context.get("exception")
             if isinstance(error, Stopped):
-                self.machine.stopped_inside()
+                self.machine.crash_in_file_operation()
                 return
-            self.machine.world.violation("no exception", f"in a task of {self.machine.name}: {context}", error)
+            self.machine.world.fail("no exception", f"in a task of {self.machine.name}: {context}", error)
 
 
 class StoryLog:
@@ -264,9 +264,9 @@ class StoryLog:
 
     def info(self, event: str, /, **fields: Any) -> None:
         machine = self._machine
-        machine.world.story.tell(machine.name, event, **fields)
+        machine.world.story.log(machine.name, event, **fields)
         alarms.check_event(machine, event, fields)
-        machine.world.heard(machine, event)
+        machine.world.trigger_ambushes(machine, event)
 
     warning = error = info
 
@@ -327,13 +327,13 @@ class _Disk(FaultyFiles):
     def take_sync_failure(self) -> bool:
         fails = super().take_sync_failure()
         if fails:
-            self.fails("failing sync")
+            self.report_failure("failing sync")
         return fails
 
-    def fails(self, kind: str) -> None:
+    def report_failure(self, kind: str) -> None:
         machine = self.machine
         machine.expected_failures |= DISK_FAILURES
-        machine.world.nemesis.met(machine, kind)
+        machine.world.nemesis.on_triggered(machine, kind)
 
 
 class _DiskFile(FaultyFile):
@@ -343,7 +343,7 @@ class _DiskFile(FaultyFile):
         try:
             super().write_at(*arguments)
         except OSError as error:
-            self._failed(error)
+            self._on_error(error)
             raise
 
     def sync(self) -> None:
@@ -354,23 +354,23 @@ class _DiskFile(FaultyFile):
         try:
             super().allocate(size_bytes)
         except OSError as error:
-            self._failed(error)
+            self._on_error(error)
             raise
 
-    def _failed(self, error: OSError) -> None:
+    def _on_error(self, error: OSError) -> None:
         if error.errno == errno.ENOSPC:
-            self._files.fails("full disk")
+            self._files.report_failure("full disk")
 
 
 class _Storage(FileStorage):
     """Storage with injectable latency and corruption. Like RocksDB, it may flush spontaneously after any batch."""
 
     machine: Machine
-    damaged_share = 0.0  # probability that a read hits a damaged block
+    damage_probability = 0.0  # probability that a read hits a damaged block
     _last_flush: DeferredWork | None = None
 
     def get(self, key: bytes, /) -> bytes | None:
-        if self.damaged_share and self.machine.chance.random() < self.damaged_share:
+        if self.damage_probability and self.machine.rng.random() < self.damage_probability:
             self.verify()
         return super().get(key)
 
@@ -382,24 +382,24 @@ class _Storage(FileStorage):
         self._last_flush = files._work
         super().flush()
 
-    def rot(self, chance: Random, damaged_share: float) -> str:
+    def corrupt(self, rng: Random, damage_probability: float) -> str:
         """Flip a random bit and return its location, or undo the flip and return "" if it missed the live files."""
-        location = self._files.flip_random_bit(chance, f"{self._path}/")
+        location = self._files.flip_random_bit(rng, f"{self._path}/")
         if location is None:
             return ""
         if not self.damaged_files():
             self._files.flip(*location)
             return ""
-        self.damaged_share = damaged_share
+        self.damage_probability = damage_probability
         return "{}:{}.{}".format(*location)
 
     def write(self, batch: Any) -> None:
         super().write(batch)
         machine = self.machine
-        if machine.apply_takes_s:
-            machine.block(machine.apply_takes_s)
-            machine.world.nemesis.met(machine, "slow apply")
-        if machine.chance.random() < AUTO_FLUSH_PROBABILITY and machine.may_flush:
+        if machine.apply_delay_s:
+            machine.block(machine.apply_delay_s)
+            machine.world.nemesis.on_triggered(machine, "slow apply")
+        if machine.rng.random() < AUTO_FLUSH_PROBABILITY and machine.may_flush:
             self.flush()
 
 
@@ -409,32 +409,32 @@ class Machine:
     def __init__(self, world: World, name: str, number: int) -> None:
         self.world = world
         self.name = name
-        self.chance = Random(world.chance.getrandbits(64))
-        self.files = self._new_disk(Random(world.chance.getrandbits(64)))
+        self.rng = Random(world.rng.getrandbits(64))
+        self.files = self._new_disk(Random(world.rng.getrandbits(64)))
         self.peer_address = f"127.0.0.{number}:7410"
         self.client_address = f"127.0.0.{number}:7420"
         self.ready_at_s = 0.0
         self.in_thread = False
         self.thread_lag_s = 0.0
-        self.apply_takes_s = 0.0
+        self.apply_delay_s = 0.0
         self.stall = Stall()
-        self.clock = MachineClock(self, 1.0 + DRIFT_MAX * (2.0 * self.chance.random() - 1.0))
+        self.clock = MachineClock(self, 1.0 + DRIFT_MAX * (2.0 * self.rng.random() - 1.0))
         self.process: Process | None = None
         self.node: ServerNode | None = None
         self.starting: ServerNode | None = None
         # Whether the node starts as with `serve --peers`, even on an empty disk.
         self.is_initial_member = False
         # The node that runs while the real disk is unavailable (see `nemesis.py`). It is not monitored.
-        self.on_empty_disk: ServerNode | None = None
+        self.empty_disk_node: ServerNode | None = None
         # Unfinished tasks of all past and present processes. Garbage-collecting one would run a dead process's code.
         self.tasks: dict[asyncio.Task[Any], None] = {}
         self.storage: _Storage  # the one most recently opened for writing
         # Error codes with which the node may legitimately fail. Faults add them when they take effect.
         self.expected_failures: set[str] = set()
         # Why the disk is permanently lost, or "". A broken machine must be replaced.
-        self.is_broken = ""
+        self.broken_reason = ""
         # Whether the disk has damage, possibly undetected, that the node cannot repair.
-        self.is_rotten = False
+        self.is_irreparable = False
         # Whether a fault has damaged the state since the node last opened it. The node must repair it.
         self.has_damaged_state = False
         # The segment last damaged by `log rot`, and whether the state makes the damaged bytes redundant.
@@ -453,7 +453,7 @@ class Machine:
     @property
     def is_intact(self) -> bool:
         """Whether no fault has destroyed or damaged anything on the disk."""
-        return not (self.is_broken or self.is_rotten or self.has_damaged_state or self.has_damaged_log)
+        return not (self.broken_reason or self.is_irreparable or self.has_damaged_state or self.has_damaged_log)
 
     @property
     def has_damaged_log(self) -> bool:
@@ -462,14 +462,14 @@ class Machine:
 
     def explains_damage(self, report: str) -> bool:
         """Return whether a fault explains a report of damage outside the state."""
-        return self.is_rotten or bool(self.damaged_segment and self.damaged_segment in report)
+        return self.is_irreparable or bool(self.damaged_segment and self.damaged_segment in report)
 
     @property
-    def awaits_repair(self) -> bool:
+    def needs_repair(self) -> bool:
         """Whether the log or state is still damaged. Compaction or an ordinary snapshot may also clear the damage."""
-        if not self.is_broken and self.has_damaged_log and self.files.exists(self.damaged_segment):
+        if not self.broken_reason and self.has_damaged_log and self.files.exists(self.damaged_segment):
             return True
-        if self.is_broken or not self.has_damaged_state:
+        if self.broken_reason or not self.has_damaged_state:
             return False
         return self.node is None or self.node.raft.failure is not None or bool(self.storage.damaged_files())
 
@@ -500,19 +500,19 @@ class Machine:
             self.block(min(stall.sync_s, remaining_s))
             if self.in_thread:
                 self.expected_failures.add(DiskUnresponsive.__name__)
-            self.world.nemesis.met(self, stall.kind)
+            self.world.nemesis.on_triggered(self, stall.kind)
 
-    def note_damaged_state(self) -> None:
+    def mark_state_damaged(self) -> None:
         self.has_damaged_state = True
         self.expected_failures.add(StateDamaged.__name__)
 
-    def quarantined(self) -> list[str]:
+    def quarantine_dirs(self) -> list[str]:
         """Return the directories to which repairs have moved damaged files."""
         return [f"{STATE_DIR}/{name}" for name in self.files.list_dir(STATE_DIR) if name.startswith("damaged-")]
 
     def faults(self) -> set[str]:
         """Return the faults that currently affect this machine."""
-        if self.node is None or self.node.raft.failure is not None or self.is_broken:
+        if self.node is None or self.node.raft.failure is not None or self.broken_reason:
             return {"down"}
         now_s = self.world.time.now_s
         is_stalled = self.stall.until_s > now_s
@@ -520,7 +520,7 @@ class Machine:
             "stalled disk": is_stalled,
             "slow disk": self.files.sync_duration_s is not None,
             "full disk": self.files.capacity_bytes is not None,
-            "slow apply": self.apply_takes_s > 0.0,
+            "slow apply": self.apply_delay_s > 0.0,
             "stall": self.clock.is_stalling,
             "pause": self.ready_at_s > now_s and not is_stalled,
         }
@@ -538,11 +538,11 @@ class Machine:
             self.members = members
         world = self.world
         process, options = self._new_process(self.files)
-        world.nemesis.booting(self)
+        world.nemesis.before_boot(self)
         node = build_node(options, process.env, StoryLog(self), self._open_storage)
-        self._listen_to_recovery(node)
+        self._hook_recovery(node)
         if self.has_damaged_state or (self.is_initial_member and not self.files.exists(f"{DATA_DIR}/META")):
-            self._start_in_task(process, node, partial(self._started, node))
+            self._start_in_task(process, node, partial(self._on_started, node))
             return True
         self.starting = node
         outer_loop = asyncio._get_running_loop()
@@ -550,44 +550,44 @@ class Machine:
         try:
             run(node.start())
         except Stopped:
-            self.stopped_inside()
+            self.crash_in_file_operation()
             return False
         except StartupError as error:
-            self._refused(error)
+            self._on_startup_error(error)
             return False
         except Exception as error:
             if not isinstance(error, Violation):
-                world.violation("no exception", f"{self.name} raised {error!r} during startup", error)
+                world.fail("no exception", f"{self.name} raised {error!r} during startup", error)
             raise
         finally:
             asyncio._set_running_loop(outer_loop)
             self.starting = None
-        self._started(node)
+        self._on_started(node)
         return True
 
-    def _refused(self, error: StartupError) -> None:
+    def _on_startup_error(self, error: StartupError) -> None:
         """Terminate a process that cannot open its data, and report a violation unless a fault explains it."""
         world = self.world
-        world.story.tell(self.name, "refused to start", code=error.code, message=error.message)
+        world.story.log(self.name, "refused to start", code=error.code, message=error.message)
         may_give_up = {
-            "state_damaged": sum(directory[-1].isdigit() for directory in self.quarantined()) >= REPAIRS_MAX,
+            "state_damaged": sum(directory[-1].isdigit() for directory in self.quarantine_dirs()) >= REPAIRS_MAX,
             "removed_from_cluster": world.checks.newest_id(self.name) in world.checks.ledger.removed,
         }
         is_log_lost = self.has_damaged_log and (self.has_damaged_state or not self.is_damage_redundant)
         is_expected = error.code in self.expected_failures or (error.code == "wal_damaged" and is_log_lost)
         if not is_expected and not (self.has_damaged_state and may_give_up.get(error.code)):
-            world.violation("starts again", f"{self.name} refuses to start: {error} [{error.code}]", error)
-        self._gone(silently=False)
+            world.fail("starts again", f"{self.name} refuses to start: {error} [{error.code}]", error)
+        self._end_process(silently=False)
         self.files.kill()
         if error.code != "startup_failed":  # `startup_failed` is a transient disk error
-            self.is_broken = self.is_broken or error.code
+            self.broken_reason = self.broken_reason or error.code
 
     def boot_with_empty_disk(self) -> None:
         """Start the node on a temporary empty disk, leaving the real one untouched for the next `boot`."""
-        files = FaultyFiles(Random(self.chance.getrandbits(64)))
+        files = FaultyFiles(Random(self.rng.getrandbits(64)))
         process, options = self._new_process(files)
-        self.on_empty_disk = build_node(options, process.env, _NullLog(), partial(FileStorage, files))
-        self._start_in_task(process, self.on_empty_disk, lambda: None)
+        self.empty_disk_node = build_node(options, process.env, _NullLog(), partial(FileStorage, files))
+        self._start_in_task(process, self.empty_disk_node, lambda: None)
 
     def _new_process(self, files: FaultyFiles) -> tuple[Process, ServerOptions]:
         world = self.world
@@ -616,12 +616,12 @@ class Machine:
             except Exception as error:
                 if not process.is_alive:  # closed by `abandon`, so its cleanup failed for lack of a loop
                     return
-                if isinstance(error, StartupError) and self.has_damaged_state and self.on_empty_disk is None:
-                    self._refused(error)
-                    self.world.nemesis.did_not_start(self)
+                if isinstance(error, StartupError) and self.has_damaged_state and self.empty_disk_node is None:
+                    self._on_startup_error(error)
+                    self.world.nemesis.on_boot_failed(self)
                 else:
                     rule = "starts again" if isinstance(error, StartupError) else "no exception"
-                    self.world.violation(rule, f"{self.name} raised {error!r} during startup", error)
+                    self.world.fail(rule, f"{self.name} raised {error!r} during startup", error)
             else:
                 on_started()
 
@@ -636,48 +636,48 @@ class Machine:
             with suppress(RuntimeError):  # raised if the coroutine awaits during cleanup
                 task.get_coro().close()
 
-    def _started(self, node: ServerNode) -> None:
+    def _on_started(self, node: ServerNode) -> None:
         self.node = node
-        self._is_up("up")
+        self._mark_up("up")
 
-    def _listen_to_recovery(self, node: ServerNode) -> None:
+    def _hook_recovery(self, node: ServerNode) -> None:
         """Detect when the node reopens its log and state, which the checks treat as a restart."""
         open_raft = node._open_raft
 
         def open_raft_hook(*arguments: Any) -> Any:
             if self.node is node:
-                self.world.checks.crashed(self)
+                self.world.checks.on_crash(self)
             return open_raft(*arguments)
 
         def on_recovered() -> None:
             self.world.counts.recoveries += 1
-            self._is_up("back")
+            self._mark_up("back")
 
         def on_fatal(error: KvError) -> None:
             if error is node._reopen_error:
-                self.world.later(0.0, on_reopen_failed, error)
+                self.world.call_later(0.0, on_reopen_failed, error)
             elif isinstance(error, StateDamaged) and error.replacement:
                 self.world.counts.online_repairs += 1
-                self.world.heard(self, "replacing the state")
+                self.world.trigger_ambushes(self, "replacing the state")
 
         def on_reopen_failed(error: KvError) -> None:
             if self.node is not node:
                 return
             if not isinstance(error, StartupError):
-                self.world.violation("no exception", f"{self.name} could not reopen its data: {error}", error)
-            self._refused(error)
-            self.world.nemesis.did_not_start(self)
+                self.world.fail("no exception", f"{self.name} could not reopen its data: {error}", error)
+            self._on_startup_error(error)
+            self.world.nemesis.on_boot_failed(self)
 
         node._open_raft, node.on_recovered, node.on_fatal = open_raft_hook, on_recovered, on_fatal
 
-    def _is_up(self, event: str) -> None:
+    def _mark_up(self, event: str) -> None:
         assert self.node is not None
         if self.files.capacity_bytes is None and not self.files.pending_sync_failures:
             self.expected_failures -= DISK_FAILURES
         self.expected_failures -= {DiskUnresponsive.__name__, StateDamaged.__name__}
         self.has_damaged_state = False  # the storage reads all its files when it is opened
-        self.world.story.tell(self.name, event, term=self.node.raft.term, applied=self.node.machine.applied_index)
-        self.world.booted(self)
+        self.world.story.log(self.name, event, term=self.node.raft.term, applied=self.node.machine.applied_index)
+        self.world.on_boot(self)
 
     def _open_storage(self, path: str, read_only: bool = False) -> Any:
         storage = _Storage(self.files, path, read_only)
@@ -689,41 +689,41 @@ class Machine:
     def wipe(self) -> None:
         """Erase the disk and mark the machine as broken."""
         assert self.process is None
-        self.files = self._new_disk(Random(self.chance.getrandbits(64)))
-        self.is_broken, self.has_damaged_state = "wiped", False
+        self.files = self._new_disk(Random(self.rng.getrandbits(64)))
+        self.broken_reason, self.has_damaged_state = "wiped", False
         self.is_initial_member = False  # it starts with the cluster id, so only its node id differs
 
-    def _new_disk(self, chance: Random) -> _Disk:
-        disk = _Disk(chance)
+    def _new_disk(self, rng: Random) -> _Disk:
+        disk = _Disk(rng)
         disk.machine = self
         disk.on_slow = self.block
         return disk
 
     def kill(self) -> None:
         """Kill the process as with SIGKILL. Unsynced writes survive."""
-        self._died("killed", power_loss=False)
+        self._crash("killed", power_loss=False)
 
     def switch_off(self) -> None:
         """Kill the process on the operator's behalf, without counting it as a crash."""
         if self.process is not None:
-            self.world.story.tell(self.name, "switched off")
-            self._gone(silently=False)
+            self.world.story.log(self.name, "switched off")
+            self._end_process(silently=False)
             self.files.kill()
 
     def lose_power(self) -> None:
         """Cut the power. Each unsynced sector is kept, lost or torn."""
-        self._died("power lost", power_loss=True)
+        self._crash("power lost", power_loss=True)
 
-    def stopped_inside(self) -> None:
-        self._died("stopped inside a file operation", power_loss=self.stops_by_power_loss)
-        self.world.nemesis.stopped_inside(self)
+    def crash_in_file_operation(self) -> None:
+        self._crash("stopped inside a file operation", power_loss=self.stops_by_power_loss)
+        self.world.nemesis.on_file_operation_crash(self)
 
-    def _died(self, event: str, *, power_loss: bool) -> None:
+    def _crash(self, event: str, *, power_loss: bool) -> None:
         if self.process is None:
             return
-        self.world.story.tell(self.name, event)
+        self.world.story.log(self.name, event)
         self.world.counts.crashes += 1
-        self._gone(silently=power_loss)
+        self._end_process(silently=power_loss)
         if power_loss:
             self.files.crash(keep_random(self.files.chance))
         else:
@@ -739,7 +739,7 @@ class Machine:
         def on_done(task: asyncio.Task[None]) -> None:
             error = task.exception()
             if error is not None and not isinstance(error, Stopped):
-                self.world.violation("no exception", f"{self.name} raised {error!r} during shutdown", error)
+                self.world.fail("no exception", f"{self.name} raised {error!r} during shutdown", error)
             if not stopped.done():
                 stopped.set_result(None)
 
@@ -748,17 +748,17 @@ class Machine:
             lambda: stopped.done() or not process.is_alive, within_s=30.0, what=f"{self.name} to stop"
         )
         if process.is_alive:
-            self.world.story.tell(self.name, "stopped")
-            self._gone(silently=False)
+            self.world.story.log(self.name, "stopped")
+            self._end_process(silently=False)
             self.files.kill()
 
-    def _gone(self, *, silently: bool) -> None:
+    def _end_process(self, *, silently: bool) -> None:
         process = self.process
         assert process is not None
         if self.node is not None:
-            self.world.checks.crashed(self)
+            self.world.checks.on_crash(self)
         process.is_alive = False
-        self.process = self.node = self.on_empty_disk = None
+        self.process = self.node = self.empty_disk_node = None
         self.world.network.kill(self.name, silently=silently)
         self.ready_at_s = 0.0
         self.thread_lag_s = 0.0

@@ -47,8 +47,8 @@ _PART = re.compile(r"(\d{1,15})\.part")
 
 class _Content(msgspec.Struct, array_like=True):
     number: int
-    begins: bool  # supersedes all earlier files
-    more: int  # files remaining in the same copy of the map
+    is_base: bool  # supersedes all earlier files
+    remaining: int  # files remaining in the same copy of the map
     steps: list[tuple[Any, ...]]
 
 
@@ -101,13 +101,13 @@ class FileStorage(BaseMemoryStorage):
         return self._map.values.get(key)
 
     def write(self, batch: MemoryBatch) -> None:
-        self._check("writing")
+        self._check_open("writing")
         assert not self._read_only
         self._map.apply(batch.steps)
         self._unflushed += batch.steps
 
     def flush(self) -> None:
-        self._check("flushing")
+        self._check_open("flushing")
         if not self._unflushed:
             return
         is_compaction = self._next - self._first >= PARTS_MAX and not self.damage  # known damage pauses compactions
@@ -129,7 +129,7 @@ class FileStorage(BaseMemoryStorage):
             self._remove([f"{number}.part" for number in obsolete])
 
     def checkpoint(self, path: str) -> None:
-        self._check("writing a checkpoint")
+        self._check_open("writing a checkpoint")
         files = self._files
         try:
             if files.exists(path):
@@ -147,7 +147,7 @@ class FileStorage(BaseMemoryStorage):
             raise _io_error(f"writing a checkpoint to {path}", error) from error
 
     def verify(self, is_cancelled: Callable[[], bool] = lambda: False) -> None:
-        self._check("verifying")
+        self._check_open("verifying")
         if damaged := self.damaged_files():
             self.damage = self.damage or f"the checksum of {damaged[0]} is wrong"
             raise StorageFailed(errno.EIO, self.damage)
@@ -196,18 +196,18 @@ class FileStorage(BaseMemoryStorage):
             raise _damage_error(path, "it contains no files")
         contents = [self._read_part(number) for number in numbers]
         # An interrupted flush may not have removed the files that it replaced.
-        base = max((index for index, content in enumerate(contents) if content.begins), default=0)
+        base = max((index for index, content in enumerate(contents) if content.is_base), default=0)
         remaining = 0
         for content, expected in zip(contents[base:], range(numbers[base] if numbers else 0, 2**62), strict=False):
             if content.number != expected:
                 raise _damage_error(path, f"{expected}.part is missing")
-            if remaining and content.more != remaining - 1:
+            if remaining and content.remaining != remaining - 1:
                 raise _damage_error(path, f"{expected}.part does not continue the preceding copy")
-            remaining = content.more
+            remaining = content.remaining
             self._map.apply(content.steps)
         if remaining:
             raise _damage_error(path, f"{remaining} files are missing at the end")
-        if numbers and not contents[base].begins and numbers[base] != 0:
+        if numbers and not contents[base].is_base and numbers[base] != 0:
             raise _damage_error(path, "the first files are missing")
         if numbers:
             self._first, self._next = numbers[base], numbers[-1] + 1
@@ -238,7 +238,7 @@ class FileStorage(BaseMemoryStorage):
         for name in names:
             self._files.remove(f"{self._path}/{name}")
 
-    def _check(self, operation: str) -> None:
+    def _check_open(self, operation: str) -> None:
         if not self._is_open or self._generation != self._files.generation:
             raise _closed_error(operation)
 

@@ -104,13 +104,13 @@ def run(options: Options, print_line: Callable[[str], None] | None = None) -> Ou
         mutation: Any = MUTANTS[options.mutant].applied()
     else:
         mutation = nullcontext()
-    chance = Random(f"{options.seed}/{options.nodes}")
-    with mutation, _small_limits(Random(chance.getrandbits(64)), AIMS[options.aim].limits):
-        world = World(options, chance, print_line)
+    rng = Random(f"{options.seed}/{options.nodes}")
+    with mutation, _small_limits(Random(rng.getrandbits(64)), AIMS[options.aim].limits):
+        world = World(options, rng, print_line)
         outer_loop = asyncio._get_running_loop()
         asyncio._set_running_loop(world.loop)
         try:
-            violation = world.live()
+            violation = world.run()
         finally:
             asyncio._set_running_loop(outer_loop)
     outcome = Outcome(options=options, counts=world.counts, at_s=world.time.now_s, story_digest=world.story.digest())
@@ -122,49 +122,49 @@ def run(options: Options, print_line: Callable[[str], None] | None = None) -> Ou
 
 
 @contextmanager
-def _small_limits(chance: Random, overrides: Mapping[str, int]) -> Iterator[None]:
+def _small_limits(rng: Random, overrides: Mapping[str, int]) -> Iterator[None]:
     """Patch the product's limits to small random values so that runs reach them. `overrides` pins limits by name."""
-    segment_bytes = overrides.get("SEGMENT_BYTES", chance.choice([16, 32, 64]) * 1024)
+    segment_bytes = overrides.get("SEGMENT_BYTES", rng.choice([16, 32, 64]) * 1024)
 
     class SmallWal(Wal):
         @classmethod
         def open(cls, *args: Any, **kwargs: Any) -> Wal:
             return super().open(*args, segment_bytes=segment_bytes, **kwargs)
 
-    ttl_ms = chance.choice([1_500, 5_000, 60_000])
+    ttl_ms = rng.choice([1_500, 5_000, 60_000])
     values: list[tuple[ModuleType, str, object]] = [
         (sessions, "TTL_MS", ttl_ms),
         (state_machine, "TTL_MS", ttl_ms),
         # Larger than any workload's entry, which the engine would otherwise split.
-        (engine, "APPEND_BYTES_MAX", chance.choice([4, 4, 64, 2048]) * 1024),
+        (engine, "APPEND_BYTES_MAX", rng.choice([4, 4, 64, 2048]) * 1024),
         (raft_node, "Wal", SmallWal),
         (preflight, "Wal", SmallWal),
         (repair, "Wal", SmallWal),
         (write_ahead_log, "SEGMENT_BYTES", segment_bytes),
         (write_ahead_log, "MEMORY_BYTES_MAX", segment_bytes // 8),
         (write_ahead_log, "_ZERO_AHEAD_BYTES", segment_bytes // 4),
-        (write_ahead_log, "DROP_BATCH_MAX", chance.choice([8, 8192])),
-        (flush, "LOG_TAIL_BYTES", chance.choice([1, 4, 16]) * 1024),
-        (state_machine, "FLUSH_REQUESTS", chance.choice([10, 40, 120, 2000])),
-        (batcher, "ENTRY_OPERATIONS_MAX", chance.choice([4, 512, 512])),
+        (write_ahead_log, "DROP_BATCH_MAX", rng.choice([8, 8192])),
+        (flush, "LOG_TAIL_BYTES", rng.choice([1, 4, 16]) * 1024),
+        (state_machine, "FLUSH_REQUESTS", rng.choice([10, 40, 120, 2000])),
+        (batcher, "ENTRY_OPERATIONS_MAX", rng.choice([4, 512, 512])),
         # Tiny frames and windows, so that watches fall behind.
-        (watch_hub, "FRAME_BYTES", chance.choice([40, 200, 65536])),
-        (watch_hub, "SLICE_CHANGES", chance.choice([1, 10, 512])),
-        (feed, "_RECENT_BATCHES_MAX", chance.choice([1, 8])),
+        (watch_hub, "FRAME_BYTES", rng.choice([40, 200, 65536])),
+        (watch_hub, "SLICE_CHANGES", rng.choice([1, 10, 512])),
+        (feed, "_RECENT_BATCHES_MAX", rng.choice([1, 8])),
         (model, "WATCH_WINDOW_BYTES_MIN", 1),
-        (client_watch, "WINDOW_BYTES", chance.choice([100, 2000, 1024 * 1024])),
+        (client_watch, "WINDOW_BYTES", rng.choice([100, 2000, 1024 * 1024])),
         # Snapshot sessions often, so that a restart can happen partway through.
-        (sessions, "_DIRTY_ENTRIES_MAX", chance.choice([3, 30, 4096])),
-        (sessions, "_SNAPSHOTS_PER_ENTRY_MAX", chance.choice([1, 64])),
-        (sessions, "_TRIM_ENTRIES", chance.choice([4, 64])),
+        (sessions, "_DIRTY_ENTRIES_MAX", rng.choice([3, 30, 4096])),
+        (sessions, "_SNAPSHOTS_PER_ENTRY_MAX", rng.choice([1, 64])),
+        (sessions, "_TRIM_ENTRIES", rng.choice([4, 64])),
         # Store the members of even small Redis collections in separate records.
-        (redis_table, "SMALL_MEMBERS_MAX", chance.choice([2, 4, 20])),
+        (redis_table, "SMALL_MEMBERS_MAX", rng.choice([2, 4, 20])),
         # Give their count indexes several levels.
         (redis_counts, "BUCKET_NAMES", 1),
         (redis_counts, "CHILDREN_MAX", 3),
         (redis_elements, "UNINDEXED_LENGTH_MAX", 4),
         # Make gateways trust their scripts' guesses sooner, leaving validation to the commit.
-        (mirror, "_TRUSTED_AFTER", chance.choice([0, 1])),
+        (mirror, "_TRUSTED_AFTER", rng.choice([0, 1])),
         # Send even short TTLs as effects, and reject late effects only if something else is wrong.
         (mirror, "_TTL_MS_MIN", 0),
         (mirror, "_COMMIT_DELAY_MS_MAX", 5_000),
@@ -183,26 +183,26 @@ def _small_limits(chance: Random, overrides: Mapping[str, int]) -> Iterator[None
 class World:
     """A simulated cluster with its clients, faults and checks."""
 
-    def __init__(self, options: Options, chance: Random, print_line: Callable[[str], None] | None = None) -> None:
+    def __init__(self, options: Options, rng: Random, print_line: Callable[[str], None] | None = None) -> None:
         self.options = options
         self.aim = AIMS[options.aim]
-        self.chance = chance
+        self.rng = rng
         self.time = VirtualTime()
-        self.network = FakeNetwork(self.time, chance=Random(chance.getrandbits(64)))
+        self.network = FakeNetwork(self.time, chance=Random(rng.getrandbits(64)))
         self.network.enter = self._enter
         self.network.ready_at = self._ready_at
-        self.loop = VirtualLoop(self.time.call_later, lambda: self.time.now_s, self._loop_failed)
+        self.loop = VirtualLoop(self.time.call_later, lambda: self.time.now_s, self._on_loop_error)
         self.story = Story(lambda: self.time.now_s, print_line)
         self.counts = Counts(runs=1)
-        self.found: Violation | None = None
+        self.first_violation: Violation | None = None
         self.cluster_id = ""  # empty until the cluster is bootstrapped
         # Some runs use a long timeout, so that a session can expire while its client is still retrying.
-        self.call_timeout_s = chance.choice([CALL_TIMEOUT_S, 4.0 * CALL_TIMEOUT_S])
-        self.scrub_interval_s = chance.choice(SCRUB_INTERVALS_S)
+        self.call_timeout_s = rng.choice([CALL_TIMEOUT_S, 4.0 * CALL_TIMEOUT_S])
+        self.scrub_interval_s = rng.choice(SCRUB_INTERVALS_S)
         self.is_over = False  # tells the clients and the nemesis to stop
         # Election counts at the start and end of fault injection. Only the elections in between are reported.
-        self._elections_before = 0
-        self._elections_until: int | None = None
+        self._elections_at_start = 0
+        self._elections_at_end: int | None = None
         self.machines: dict[str, Machine] = {}
         self.retired: list[Machine] = []
         self._machine_count = 0
@@ -220,25 +220,25 @@ class World:
 
     # --- the run ------------------------------------------------------------------------------------------------------
 
-    def live(self) -> Violation | None:
+    def run(self) -> Violation | None:
         main = self.loop.create_task(self._main())
         try:
-            self.time.run_until(lambda: main.done() or self.found is not None, within_s=RUN_TIMEOUT_S)
-            if self.found is None:
+            self.time.run_until(lambda: main.done() or self.first_violation is not None, within_s=RUN_TIMEOUT_S)
+            if self.first_violation is None:
                 main.result()
         except Violation as violation:
-            self.found = self.found or violation
+            self.first_violation = self.first_violation or violation
         finally:
             self._abandon(main)
-        elections = self.counts.elections if self._elections_until is None else self._elections_until
-        self.counts.elections = elections - self._elections_before
+        elections = self.counts.elections if self._elections_at_end is None else self._elections_at_end
+        self.counts.elections = elections - self._elections_at_start
         history = self.history
         self.counts.client_operations = len(history.entries)
         self.counts.acknowledged = history.count(Answered.OK)
         self.counts.unknown = history.count(Answered.UNKNOWN, Answered.OPEN)
         self.counts.virtual_s = self.time.now_s
         self.counts.node_s = self.time.now_s * self.options.nodes
-        return self.found
+        return self.first_violation
 
     def _abandon(self, main: asyncio.Task[None]) -> None:
         """Abandon all running tasks, suppressing asyncio's warnings about them."""
@@ -255,7 +255,7 @@ class World:
             machine.is_initial_member = True
             machine.boot(initial)
         await asyncio.sleep(0.0)  # let each initial member create its log
-        self.nemesis.disturb_bootstrap()
+        self.nemesis.disrupt_bootstrap()
         await self.wait(
             lambda: all(machine.is_up for machine in self.machines.values()),
             BOOTSTRAP_TIMEOUT_S,
@@ -267,12 +267,12 @@ class World:
         self.operator = Operator(self)
         workloads = all_workloads(
             self.history,
-            Random(self.chance.getrandbits(64)),
+            Random(self.rng.getrandbits(64)),
             int(self.options.duration_s * STEPS_PER_S),
             timeout_s=self.call_timeout_s,
             connect=lambda credentials: self.client(SimulatedConnector(self, "keyed"), credentials),
         )
-        self.workloads = selected = self._aimed_at(workloads)
+        self.workloads = selected = self._select_workloads(workloads)
         for workload in selected:
             await workload.set_up(self.operator.client)
         if selected:
@@ -281,11 +281,11 @@ class World:
                 for number in range(1, WORKERS + 1)
             ]
         if len(selected) < len(self.aim.workloads) if self.aim.workloads else has_redis(self.options.seed):
-            await self._begin_redis()
+            await self._start_redis()
         min_operations = len(self.history.entries) + self.options.duration_s * OPERATIONS_PER_S
-        self._elections_before = self.counts.elections
-        self.nemesis.begin()
-        self._progress.begin()
+        self._elections_at_start = self.counts.elections
+        self.nemesis.start()
+        self._progress.start()
         self._sample()
         await asyncio.sleep(self.options.duration_s)
         # If faults starved the clients, extend the run until they have started enough operations.
@@ -295,41 +295,39 @@ class World:
         ):
             await asyncio.sleep(1.0)
         self.is_over = True
-        self.story.tell("world", "healing all faults")
-        await self.nemesis.end()
-        self._elections_until = self.counts.elections
+        self.story.log("world", "healing all faults")
+        await self.nemesis.stop()
+        self._elections_at_end = self.counts.elections
         await self._settle()
         for worker in self.workers:
-            await worker.ended()
+            await worker.wait_closed()
         for workload in self.workloads:
             await workload.finish(self.operator.client)
         await self.operator.client.close()
         await asyncio.sleep(0.0)  # let the callbacks of the closed client's calls run
-        await self._quiet()
+        await self._wait_for_convergence()
         self.checks.at_end()
         for workload in self.workloads:
             try:
                 workload.check()
             except Inconsistent as inconsistency:
-                self.violation(inconsistency.rule, inconsistency.message)
+                self.fail(inconsistency.rule, inconsistency.message)
             except CheckBudgetExceeded as undecided:
-                self.violation("undecided", f"{workload.name}: {undecided}")
+                self.fail("undecided", f"{workload.name}: {undecided}")
 
-    async def _begin_redis(self) -> None:
+    async def _start_redis(self) -> None:
         """Set up the Redis workloads and start their workers."""
-        workloads = redis_workloads(
-            self.history, Random(self.chance.getrandbits(64)), stall_share=REDIS_STALL_PROBABILITY
-        )
+        workloads = redis_workloads(self.history, Random(self.rng.getrandbits(64)), stall_share=REDIS_STALL_PROBABILITY)
         for workload in workloads:
             await workload.set_up(self.operator.client)
         self.workloads = [*self.workloads, *workloads]
         # If the aim excludes all native workloads, the Redis workers generate the full load.
         count, delay_s = (REDIS_WORKERS, REDIS_STEP_DELAY_S) if self.workers else (WORKERS, STEP_DELAY_S)
-        selected = self._aimed_at(workloads)
+        selected = self._select_workloads(workloads)
         for number in range(1, count + 1):
             self.workers.append(Worker(self, WORKERS + number, selected, delay_s, is_balanced=number == count))
 
-    def _aimed_at(self, workloads: list[Workload]) -> list[Workload]:
+    def _select_workloads(self, workloads: list[Workload]) -> list[Workload]:
         return [workload for workload in workloads if workload.name in self.aim.workloads or not self.aim.workloads]
 
     def _sample(self) -> None:
@@ -337,20 +335,20 @@ class World:
             self.counts.faulty_s += SAMPLE_INTERVAL_S
             self.counts.led_s += SAMPLE_INTERVAL_S if self.leader() is not None else 0.0
             self._progress.sample(SAMPLE_INTERVAL_S)
-            self.later(SAMPLE_INTERVAL_S, self._sample)
+            self.call_later(SAMPLE_INTERVAL_S, self._sample)
 
     async def _settle(self) -> None:
         """Restart all members, replace lost nodes, and check that the cluster makes progress."""
-        began_s = self.time.now_s
+        start_s = self.time.now_s
         await self.wait(lambda: not self.operator.is_busy, REPAIR_S, "the operator to finish")
         removed = [machine for machine in self.machines.values() if machine.is_removed]
         self._revive_all()
-        broken = [machine for machine in self.machines.values() if machine.is_broken]
-        self.story.tell("world", "repair", broken=[machine.name for machine in broken])
+        broken = [machine for machine in self.machines.values() if machine.broken_reason]
+        self.story.log("world", "repair", broken=[machine.name for machine in broken])
         if len(broken) < len(self.machines):
-            await self.wait(self._revived_leader, PROGRESS_S, "a leader after healing")
+            await self.wait(self._revive_and_find_leader, PROGRESS_S, "a leader after healing")
             # A wiped node has a new id that was never a member, so it is not notified.
-            to_notify = [machine for machine in removed if not machine.is_broken]
+            to_notify = [machine for machine in removed if not machine.broken_reason]
             await self.wait(
                 lambda: not any(map(_is_unaware_of_removal, to_notify)),
                 PROGRESS_S,
@@ -358,31 +356,31 @@ class World:
             )
         for machine in removed:
             self.retire(machine.name)
-        damaged = " ".join(machine.name for machine in self.machines.values() if machine.awaits_repair)
+        damaged = " ".join(machine.name for machine in self.machines.values() if machine.needs_repair)
         repair_start_s = self.time.now_s
         await self.wait(self._are_repaired, REPAIR_S, f"{damaged} to repair their damaged files")
-        began_s += self.time.now_s - repair_start_s
+        start_s += self.time.now_s - repair_start_s
         while True:
-            if self.time.now_s > began_s + REPAIR_S:
-                self.violation("liveness", f"the cluster has not fully recovered {REPAIR_S:.0f} s after healing")
+            if self.time.now_s > start_s + REPAIR_S:
+                self.fail("liveness", f"the cluster has not fully recovered {REPAIR_S:.0f} s after healing")
             next_repair = await self._next_repair()
             if next_repair is None:
                 break
-            self.operator.begin(*next_repair)
+            self.operator.start(*next_repair)
             await self.wait(lambda: not self.operator.is_busy, REPAIR_S, "the operator to finish")
             self._revive_all()
         try:
             await self.operator.client.put(b"probe", b"%f" % self.time.now_s, timeout=PROGRESS_S)
         except KvError as error:
-            self.violation("liveness", f"no write succeeded within {PROGRESS_S:.0f} s after healing: {error!r}")
-        await check_final_transfer(self, Random(self.chance.getrandbits(64)))
+            self.fail("liveness", f"no write succeeded within {PROGRESS_S:.0f} s after healing: {error!r}")
+        await check_final_transfer(self, Random(self.rng.getrandbits(64)))
 
     async def _next_repair(self) -> tuple[str, str] | None:
         """Return the next repair as (operation, name), or None if the voters match the existing machines."""
         try:
             status = await self.operator.client.status(timeout=PROGRESS_S)
         except KvError as error:
-            self.violation("liveness", f"no status response within {PROGRESS_S:.0f} s after healing: {error!r}")
+            self.fail("liveness", f"no status response within {PROGRESS_S:.0f} s after healing: {error!r}")
         # The status may come from a lagging node, so prefer the leader's member list.
         leader = self.leader()
         member_list = status.members if leader is None or leader.node is None else leader.node.raft.members
@@ -391,17 +389,17 @@ class World:
             machine = self.machines.get(name)
             if machine is None:
                 return "leave", name
-            if machine.is_broken:
+            if machine.broken_reason:
                 return "replace", name
         for name, machine in list(self.machines.items()):
             member = members.get(name)
-            if member is None and machine.is_broken:
+            if member is None and machine.broken_reason:
                 self.retire(name)
             elif member is None or not member.voter:
                 return "join", name
         return None
 
-    def _revived_leader(self) -> Machine | None:
+    def _revive_and_find_leader(self) -> Machine | None:
         """Restart any nodes that have failed in the meantime, and return the leader, if any."""
         self._revive_all()
         return self.leader()
@@ -410,10 +408,10 @@ class World:
         """Return whether all damage is repaired. Damaged non-members get no snapshot, so they are marked as broken."""
         self._revive_all()
         for name, machine in self.machines.items():
-            if machine.awaits_repair and not self.checks.ledger.is_member(name, self.checks.newest_id(name)):
+            if machine.needs_repair and not self.checks.ledger.is_member(name, self.checks.newest_id(name)):
                 machine.switch_off()
-                machine.is_broken = "state_damaged"
-        return not any(machine.awaits_repair for machine in self.machines.values())
+                machine.broken_reason = "state_damaged"
+        return not any(machine.needs_repair for machine in self.machines.values())
 
     def _revive_all(self) -> None:
         for machine in self.machines.values():
@@ -421,10 +419,10 @@ class World:
             # Nodes recover from storage failures without a restart.
             if failure is not None and not isinstance(failure, StorageFailure):
                 machine.switch_off()
-            if machine.process is None and not machine.is_broken:
+            if machine.process is None and not machine.broken_reason:
                 machine.boot()
 
-    async def _quiet(self) -> None:
+    async def _wait_for_convergence(self) -> None:
         """Wait until all members have applied the same entries."""
 
         def have_converged() -> bool:
@@ -437,15 +435,15 @@ class World:
 
     # --- used by faults, clients and checks ---------------------------------------------------------------------------
 
-    def violation(self, rule: str, message: str, error: BaseException | None = None) -> NoReturn:
+    def fail(self, rule: str, message: str, error: BaseException | None = None) -> NoReturn:
         """Report that a rule was broken. This ends the run, even if product code swallows the exception."""
         if error is not None:
             lines = traceback.format_exception(error)
             message = f"{message}\n{''.join(lines[-6:])}"
         violation = Violation(rule, message)
-        if self.found is None:
-            self.found = violation
-            self.story.tell("checks", "VIOLATION", rule=rule)
+        if self.first_violation is None:
+            self.first_violation = violation
+            self.story.log("checks", "VIOLATION", rule=rule)
         raise violation
 
     def leader(self) -> Machine | None:
@@ -468,7 +466,7 @@ class World:
             cluster_id=self.cluster_id,
             credentials=credentials,
             connector=connector,
-            chance=Random(self.chance.getrandbits(64)),
+            chance=Random(self.rng.getrandbits(64)),
         )
 
     def add_machine(self, name: str = "") -> Machine:
@@ -483,17 +481,17 @@ class World:
         machine = self.machines.pop(name, None)
         if machine is not None:
             machine.switch_off()
-            machine.is_broken = machine.is_broken or "retired"
+            machine.broken_reason = machine.broken_reason or "retired"
             machine.clock.jump_ms = 0  # its clock no longer matters
             self.retired.append(machine)
 
-    def booted(self, machine: Machine) -> None:
+    def on_boot(self, machine: Machine) -> None:
         assert machine.node is not None
         self.cluster_id = self.cluster_id or machine.node.options.cluster_id
         if machine.node.options.cluster_id != self.cluster_id:
-            self.violation("one identity", f"{machine.name} has a different cluster id from the first initial member")
-        self.checks.booted(machine)
-        self.nemesis.booted(machine)
+            self.fail("one identity", f"{machine.name} has a different cluster id from the first initial member")
+        self.checks.on_boot(machine)
+        self.nemesis.on_boot(machine)
 
     def spawn(self, coroutine: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         """Run a background task, and report any exception as a violation."""
@@ -501,13 +499,13 @@ class World:
         def on_done(task: asyncio.Task[Any]) -> None:
             error = None if task.cancelled() else task.exception()
             if error is not None and not isinstance(error, Violation):
-                self.violation("client", f"a background task raised {error!r}", error)
+                self.fail("client", f"a background task raised {error!r}", error)
 
         task = self.loop.create_task(coroutine)
         task.add_done_callback(on_done)
         return task
 
-    def later(self, delay_s: float, callback: Callable[..., object], *args: Any) -> None:
+    def call_later(self, delay_s: float, callback: Callable[..., object], *args: Any) -> None:
         self.time.call_later(delay_s, callback, *args)
 
     def ambush(self, event: str, action: Callable[[Machine], None]) -> None:
@@ -518,7 +516,7 @@ class World:
     def clear_ambushes(self) -> None:
         self._ambushes.clear()
 
-    def heard(self, machine: Machine, event: str) -> None:
+    def trigger_ambushes(self, machine: Machine, event: str) -> None:
         for number, (awaited, action) in list(self._ambushes.items()):
             if awaited in event:
                 del self._ambushes[number]
@@ -529,18 +527,19 @@ class World:
         deadline_s = self.time.now_s + within_s
         while not condition():
             if self.time.now_s > deadline_s:
-                self.violation(
-                    "liveness", f"timed out after {within_s:.0f} virtual seconds waiting for {what}; {self.states()}"
+                self.fail(
+                    "liveness",
+                    f"timed out after {within_s:.0f} virtual seconds waiting for {what}; {self.describe_nodes()}",
                 )
             await asyncio.sleep(0.01)
 
-    def states(self) -> str:
+    def describe_nodes(self) -> str:
         """Describe all nodes in one line."""
         lines = []
         for machine in self.machines.values():
             node = machine.node
             if node is None:
-                lines.append(f"{machine.name} down {machine.is_broken}")
+                lines.append(f"{machine.name} down {machine.broken_reason}")
             else:
                 status = node.raft.status()
                 lines.append(
@@ -562,10 +561,10 @@ class World:
         machine = self.machines.get(host)
         return 0.0 if machine is None else machine.ready_at_s
 
-    def _loop_failed(self, context: dict[str, Any]) -> None:
+    def _on_loop_error(self, context: dict[str, Any]) -> None:
         error = context.get("exception")
-        if self.found is None and not isinstance(error, Violation):
-            self.violation("client", f"in a client's task: {context}", error)
+        if self.first_violation is None and not isinstance(error, Violation):
+            self.fail("client", f"in a client's task: {context}", error)
 
 
 def _is_unaware_of_removal(machine: Machine) -> bool:

@@ -23,7 +23,7 @@ class Aim(NamedTuple):
     faults: tuple[str, ...] = tuple(FAULTS)
     nodes: tuple[int, ...] = (3, 5)  # the seed chooses one of these sizes
     duration_s: float = 60.0  # virtual seconds of faults and load
-    pause_s: float | None = None  # mean time between faults; None lets the seed choose
+    interval_s: float | None = None  # mean time between faults; None lets the seed choose
     workloads: tuple[str, ...] = ()  # names of the workloads to run; empty means all
     weights: Mapping[str, float] = {}  # overrides for the weights in `FAULTS`
     limits: Mapping[str, int] = {}  # overrides for the random limits in `cluster/world.py`

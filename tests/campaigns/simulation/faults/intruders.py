@@ -29,14 +29,14 @@ _ATTACKER_KEY = NodeKey(bytes(32))
 class Intruders:
     """Implements the `intruder` fault."""
 
-    def __init__(self, world: World, chance: Random) -> None:
-        self._world, self._chance = world, chance
-        self._stolen: dict[str, tuple[Any, NodeKey]] = {}  # node id -> (latest roster, key)
+    def __init__(self, world: World, rng: Random) -> None:
+        self._world, self._rng = world, rng
+        self._stolen_credentials: dict[str, tuple[Any, NodeKey]] = {}  # node id -> (latest roster, key)
 
-    def booted(self, machine: Machine) -> None:
+    def on_boot(self, machine: Machine) -> None:
         if machine.node is not None:
             raft = cast("Any", machine.node.raft)
-            self._stolen[raft.node_id] = raft._roster, raft._key
+            self._stolen_credentials[raft.node_id] = raft._roster, raft._key
 
     def attack(self, victim: Machine) -> None:
         """Run every attack. Must be called as a callback of the victim's process."""
@@ -49,21 +49,21 @@ class Intruders:
         applied = Configuration.decode(raft.machine.members)
         if not applied.number:
             return
-        for identity, key in self._strangers(raft, applied) + self._former_members(raft):
+        for identity, key in self._outsiders(raft, applied) + self._former_members(raft):
             if raft.accept(key.sign_identity(replace(identity, key=key.public), victim.name)) is None:
-                self._lie(raft, identity.name)
+                self._send_forgeries(raft, identity.name)
         for learner in sorted(applied.learners - raft._roster.voters - {victim.name}):
-            self._lie(raft, learner)
+            self._send_forgeries(raft, learner)
         if voters := sorted(applied.voters - {victim.name}):
             # The first term is too high. The second is the highest that earlier versions accepted, and is survivable.
-            term = messages.NUMBER_MAX - 1 if self._chance.random() < 0.9 else (1 << 62) - 1
-            raft.received(self._chance.choice(voters), messages.encode(messages.TermNotice(term)))
+            term = messages.NUMBER_MAX - 1 if self._rng.random() < 0.9 else (1 << 62) - 1
+            raft.received(self._rng.choice(voters), messages.encode(messages.TermNotice(term)))
         raft._iterate()
 
-    def _strangers(self, raft: Any, applied: Configuration) -> list[tuple[Identity, NodeKey]]:
+    def _outsiders(self, raft: Any, applied: Configuration) -> list[tuple[Identity, NodeKey]]:
         """Return an identity with a forged admission and, if possible, one with a member's name and id."""
         cluster_id = raft.config.cluster_id
-        credential = self._chance.choice(applied.credentials)
+        credential = self._rng.choice(applied.credentials)
         member = applied.get(credential.name)
         assert member is not None
         forged = replace(_ATTACKER_KEY.admit(cluster_id, _ATTACKER_KEY.public, _HUGE), signer=credential.key)
@@ -78,14 +78,14 @@ class Intruders:
         if raft.machine.applied_index < ledger.configuration_index:
             return []
         identities = []
-        for node_id, (roster, key) in self._stolen.items():
+        for node_id, (roster, key) in self._stolen_credentials.items():
             identity = roster.own
             is_member = ledger.is_member(identity.name, node_id) or raft._members.has_member(identity.name, node_id)
             if node_id in ledger.removed and not is_member and identity.name != raft.config.name:
                 identities.append((replace(identity, member_at=(_HUGE, _HUGE)), key))
         return identities
 
-    def _lie(self, raft: Any, name: str) -> None:
+    def _send_forgeries(self, raft: Any, name: str) -> None:
         wal = raft._wal
         term, entry = wal.term + 1000, bytes([EntryKind.NOOP]) + b"forged"
         for message in (

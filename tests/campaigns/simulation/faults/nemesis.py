@@ -223,7 +223,7 @@ class _CutReceivers:
 
     def __init__(self, receivers: Any, try_cut: Callable[[], bool]) -> None:
         self._receivers = receivers
-        self._may_cut = try_cut
+        self._try_cut = try_cut
         self._is_cut = False
 
     def __getattr__(self, name: str) -> Any:
@@ -233,7 +233,7 @@ class _CutReceivers:
         if self._is_cut:
             return True
         is_known: bool = self._receivers.deliver(frame)
-        self._is_cut = isinstance(frame, codec.WatchEvents) and frame.more and self._may_cut()
+        self._is_cut = isinstance(frame, codec.WatchEvents) and frame.more and self._try_cut()
         return is_known
 
 
@@ -248,133 +248,133 @@ class Nemesis:
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self.chance = chance = Random(world.chance.getrandbits(64))
+        self.rng = rng = Random(world.rng.getrandbits(64))
         excluded = {*world.options.without, *(MULTI_NODE_FAULTS if world.options.nodes == 1 else ())}
         kinds = [kind for kind in FAULTS if kind not in excluded]
-        self.kinds = sorted(chance.sample(kinds, chance.randint(min(KINDS_MIN, len(kinds)), len(kinds))))
-        self._mean_pause_s = world.aim.pause_s or chance.choice([0.5, 1.0, 2.0])
+        self.kinds = sorted(rng.sample(kinds, rng.randint(min(KINDS_MIN, len(kinds)), len(kinds))))
+        self._mean_interval_s = world.aim.interval_s or rng.choice([0.5, 1.0, 2.0])
         self._methods: dict[str, Callable[[], object]] = {
             kind: getattr(self, "_" + kind.replace(" ", "_")) for kind in FAULTS
         }
         self._weights = [world.aim.weights.get(kind, FAULTS[kind]) for kind in self.kinds]
-        self._intruders = Intruders(world, chance)
+        self._intruders = Intruders(world, rng)
         self._ends_at_s = 0.0
         self._task: asyncio.Task[None] | None = None
-        self._kept: dict[tuple[str, str], list[bytes]] = {}
-        self._stops: dict[str, str] = {}  # machine -> fault that will crash it in a file operation
-        self._due: set[tuple[Machine, str]] = set()  # faults waiting for a machine to trigger them
-        self._echoes_until_s = 0.0
-        self._requests: list[tuple[codec.Write, Any]] = []  # (request, connection)
-        self._flips_due = 0
-        self._doomed: set[str] = set()  # machines that will lose power soon after restarting
-        self._stops_due: dict[str, int] = {}  # machine -> file operations before its next startup crashes
-        self._ghosts = 0
-        self._revision_read = 0  # the highest revision returned by a burst read
-        self._heard: dict[str, deque[tuple[str, bytes]]] = {}
-        self._calm_until_s = 0.0  # no new fault starts before this time
+        self._saved_messages: dict[tuple[str, str], list[bytes]] = {}
+        self._crash_causes: dict[str, str] = {}  # machine -> fault that will crash it in a file operation
+        self._armed: set[tuple[Machine, str]] = set()  # faults waiting for a machine to trigger them
+        self._echo_until_s = 0.0
+        self._saved_requests: list[tuple[codec.Write, Any]] = []  # (request, connection)
+        self._pending_flips = 0
+        self._pending_power_losses: set[str] = set()  # machines that will lose power soon after restarting
+        self._startup_crashes: dict[str, int] = {}  # machine -> file operations before its next startup crashes
+        self._ghost_count = 0
+        self._highest_read_revision = 0  # the highest revision returned by a burst read
+        self._recent_messages: dict[str, deque[tuple[str, bytes]]] = {}
+        self._quiet_until_s = 0.0  # no new fault starts before this time
         self._truncated: set[Machine] = set()
-        self._cuts_due = 0  # streams still to be cut partway through a revision
+        self._pending_cuts = 0  # streams still to be cut partway through a revision
 
-    def begin(self) -> None:
-        self.world.story.tell("faults", "enabled faults", kinds=", ".join(self.kinds))
+    def start(self) -> None:
+        self.world.story.log("faults", "enabled faults", kinds=", ".join(self.kinds))
         self._task = self.world.spawn(self._run())
 
-    async def end(self) -> None:
+    async def stop(self) -> None:
         """Heal everything that can be healed."""
         assert self._task is not None
         await asyncio.wait((self._task,))
         self._task.result()
         world = self.world
-        self._flips_due = self._cuts_due = 0
-        self._due.clear()
+        self._pending_flips = self._pending_cuts = 0
+        self._armed.clear()
         world.clear_ambushes()
         world.network.heal()
         for machine in world.machines.values():
-            if machine.on_empty_disk is not None:
+            if machine.empty_disk_node is not None:
                 machine.switch_off()
             machine.files.sync_duration_s = None
             machine.files.fail_sync(0)
             machine.files.stop_after = None
             machine.files.on_renamed = machine.files.on_removed = None
             machine.files.capacity_bytes = None
-            machine.apply_takes_s = 0.0
+            machine.apply_delay_s = 0.0
             machine.clock.jump_ms = 0
-            machine.clock.stalls(0, 0.0, 0.0)
+            machine.clock.set_stalls(0, 0.0, 0.0)
         # A hung sync's completion is already scheduled, so stalls have to be waited out.
         await asyncio.sleep(max(machine.stall.until_s for machine in world.machines.values()) - world.time.now_s)
 
     async def _run(self) -> None:
-        world, chance = self.world, self.chance
+        world, rng = self.world, self.rng
         while True:
             # A run is extended when its clients were starved, so back off.
             is_overtime = world.time.now_s > world.options.duration_s
             await asyncio.sleep(
-                chance.expovariate(1.0 / self._mean_pause_s) * (OVERTIME_BACKOFF if is_overtime else 1.0)
+                rng.expovariate(1.0 / self._mean_interval_s) * (OVERTIME_BACKOFF if is_overtime else 1.0)
             )
             if world.is_over:
                 return
-            if world.time.now_s < self._calm_until_s:
+            if world.time.now_s < self._quiet_until_s:
                 continue
-            kind = chance.choices(self.kinds, self._weights)[0]
+            kind = rng.choices(self.kinds, self._weights)[0]
             if self._methods[kind]() is not False and kind not in COUNTED_LATER:
-                self._struck(kind)
+                self._count_fault(kind)
 
-    def _struck(self, kind: str) -> None:
+    def _count_fault(self, kind: str) -> None:
         """Count a fault. A deferred fault's method returns False, and calls this when it takes effect."""
         self.world.counts.faults[kind] += 1
 
-    def met(self, machine: Machine, kind: str) -> None:
+    def on_triggered(self, machine: Machine, kind: str) -> None:
         """Handle a machine running into an armed fault. Only the first occurrence counts."""
-        if (machine, kind) not in self._due:
+        if (machine, kind) not in self._armed:
             return
-        self._due.discard((machine, kind))
-        self._struck(kind)
+        self._armed.discard((machine, kind))
+        self._count_fault(kind)
         if kind == "full disk":
-            self._tell("out of space", name=machine.name)
-            self.world.later(self._some_time_s(), self._free_space, machine)
-        elif kind == "failing sync" and self.chance.random() < 0.3:  # otherwise the node reopens its files by itself
+            self._log("out of space", name=machine.name)
+            self.world.call_later(self._random_duration_s(), self._free_space, machine)
+        elif kind == "failing sync" and self.rng.random() < 0.3:  # otherwise the node reopens its files by itself
             self._restart_failed(machine)
 
     # --- helpers ------------------------------------------------------------------------------------------------------
 
-    def _tell(self, event: str, **fields: Any) -> None:
-        self.world.story.tell("faults", event, **fields)
+    def _log(self, event: str, **fields: Any) -> None:
+        self.world.story.log("faults", event, **fields)
 
-    def _up(self) -> list[Machine]:
+    def _running_machines(self) -> list[Machine]:
         return [machine for machine in self.world.machines.values() if machine.is_up]
 
-    def _victim(self) -> Machine | None:
+    def _pick_victim(self) -> Machine | None:
         """Return a running machine, biased towards the leader, or None if all are down."""
         leader = self.world.leader()
-        if leader is not None and self.chance.random() < 0.4:
+        if leader is not None and self.rng.random() < 0.4:
             return leader
-        running = self._up()
-        return self.chance.choice(running) if running else None
+        running = self._running_machines()
+        return self.rng.choice(running) if running else None
 
-    def _pair(self) -> tuple[str, str]:
-        first, second = self.chance.sample(list(self.world.machines), 2)
+    def _pick_pair(self) -> tuple[str, str]:
+        first, second = self.rng.sample(list(self.world.machines), 2)
         return first, second
 
-    def _some_time_s(self) -> float:
+    def _random_duration_s(self) -> float:
         """Return a random duration, from a few milliseconds to long enough to require a snapshot."""
-        return self.chance.choice([0.02, 0.2, 1.0, 2.0, 5.0]) * (0.5 + self.chance.random())
+        return self.rng.choice([0.02, 0.2, 1.0, 2.0, 5.0]) * (0.5 + self.rng.random())
 
     def _boot_later(self, machine: Machine, delay_s: float) -> None:
-        self.world.later(delay_s, self._boot, machine)
+        self.world.call_later(delay_s, self._boot, machine)
 
     def _boot(self, machine: Machine) -> None:
         present = self.world.machines.get(machine.name) is machine
-        if not present or machine.process is not None or machine.is_broken or machine.boot():
+        if not present or machine.process is not None or machine.broken_reason or machine.boot():
             return
-        self.did_not_start(machine)
+        self.on_boot_failed(machine)
 
-    def did_not_start(self, machine: Machine) -> None:
-        if machine.is_broken:
-            self.world.later(self._some_time_s(), self._replaced, machine)
+    def on_boot_failed(self, machine: Machine) -> None:
+        if machine.broken_reason:
+            self.world.call_later(self._random_duration_s(), self._request_replacement, machine)
         else:
-            self._boot_later(machine, self._some_time_s())  # it crashed or its disk failed during startup
+            self._boot_later(machine, self._random_duration_s())  # it crashed or its disk failed during startup
 
-    def _may_break(self, victim: Machine) -> bool:
+    def _can_lose_disk(self, victim: Machine) -> bool:
         """Return whether the cluster can survive losing `victim`'s disk.
 
         A majority must remain intact in the latest committed configuration, and in every other one that a node uses or
@@ -387,9 +387,9 @@ class Nemesis:
             return False
         in_use = [machine.node.raft.members for machine in world.machines.values() if machine.node is not None]
         on_disks = [configuration.members for configuration in world.checks.uncommitted_configurations()]
-        return all(self._could_lose(victim, members) for members in (committed.members, *in_use, *on_disks))
+        return all(self._has_quorum_without(victim, members) for members in (committed.members, *in_use, *on_disks))
 
-    def _could_lose(self, victim: Machine, members: Collection[Member]) -> bool:
+    def _has_quorum_without(self, victim: Machine, members: Collection[Member]) -> bool:
         world = self.world
         voters = [member for member in members if member.voter]
         survivors = [
@@ -405,26 +405,26 @@ class Nemesis:
     # --- the network --------------------------------------------------------------------------------------------------
 
     def _delay(self) -> None:
-        here, there = self._pair()
-        latency_s, jitter_s = self.chance.choice([(0.005, 0.02), (0.05, 0.1), (0.2, 0.4)])
-        self._link(here, there, latency_s=latency_s, jitter_s=jitter_s)
+        source, target = self._pick_pair()
+        latency_s, jitter_s = self.rng.choice([(0.005, 0.02), (0.05, 0.1), (0.2, 0.4)])
+        self._degrade_link(source, target, latency_s=latency_s, jitter_s=jitter_s)
 
     def _slow_link(self) -> None:
-        here, there = self._pair()
-        self._link(here, there, bytes_per_s=self.chance.choice([2_000, 20_000]))
+        source, target = self._pick_pair()
+        self._degrade_link(source, target, bytes_per_s=self.rng.choice([2_000, 20_000]))
 
-    def _link(self, here: str, there: str, **settings: float) -> None:
-        self._tell("link", here=here, there=there, **settings)
-        self.world.network.set_link(here, there, **settings)
-        self.world.later(self._some_time_s(), self.world.network.clear_link, here, there)
+    def _degrade_link(self, source: str, target: str, **settings: float) -> None:
+        self._log("link", source=source, target=target, **settings)
+        self.world.network.set_link(source, target, **settings)
+        self.world.call_later(self._random_duration_s(), self.world.network.clear_link, source, target)
 
     def _reset(self) -> None:
-        here, there = self._pair()
-        self._tell("reset", here=here, there=there)
-        self.world.network.break_streams(here, there)
+        source, target = self._pick_pair()
+        self._log("reset", source=source, target=target)
+        self.world.network.break_streams(source, target)
 
     def _isolate(self) -> bool:
-        victim = self._victim()
+        victim = self._pick_victim()
         if victim is None:
             return False
         self._cut([(victim.name, other) for other in self._hosts() if other != victim.name])
@@ -432,58 +432,60 @@ class Nemesis:
 
     def _partition(self) -> None:
         hosts = self._hosts()
-        side = set(self.chance.sample(hosts, self.chance.randint(1, len(hosts) - 1)))
-        self._cut([(here, there) for here in hosts for there in hosts if here in side and there not in side])
+        side = set(self.rng.sample(hosts, self.rng.randint(1, len(hosts) - 1)))
+        self._cut([(source, target) for source in hosts for target in hosts if source in side and target not in side])
 
     def _one_way(self) -> bool:
-        victim = self._victim()
+        victim = self._pick_victim()
         if victim is None:
             return False
         others = [name for name in self.world.machines if name != victim.name]
-        chosen = self.chance.sample(others, self.chance.randint(1, len(others)))
-        pairs = [(victim.name, other) if self.chance.random() < 0.5 else (other, victim.name) for other in chosen]
+        chosen = self.rng.sample(others, self.rng.randint(1, len(others)))
+        pairs = [(victim.name, other) if self.rng.random() < 0.5 else (other, victim.name) for other in chosen]
         self._cut(pairs, one_way=True)
         return True
 
     def _client_cut(self) -> None:
         """Partition a client from some nodes, or drop only its responses so that outcomes are unknown."""
-        client = self.chance.choice(self.world.workers).host
+        client = self.rng.choice(self.world.workers).host
         names = list(self.world.machines)
-        if self.chance.random() < 0.4:
-            self._cut([(name, client) for name in names], one_way=True, for_s=3.0 + 4.0 * self.chance.random())
+        if self.rng.random() < 0.4:
+            self._cut([(name, client) for name in names], one_way=True, duration_s=3.0 + 4.0 * self.rng.random())
             return
-        chosen = self.chance.sample(names, self.chance.randint(1, len(names)))
-        self._cut([(client, name) for name in chosen], one_way=self.chance.random() < 0.3)
+        chosen = self.rng.sample(names, self.rng.randint(1, len(names)))
+        self._cut([(client, name) for name in chosen], one_way=self.rng.random() < 0.3)
 
     def _hosts(self) -> list[str]:
         return [*self.world.machines, *(worker.host for worker in self.world.workers)]
 
-    def _cut(self, pairs: list[tuple[str, str]], one_way: bool = False, for_s: float | None = None) -> None:
+    def _cut(self, pairs: list[tuple[str, str]], one_way: bool = False, duration_s: float | None = None) -> None:
         network = self.world.network
-        peer_links = [f"{here}{'>' if one_way else '-'}{there}" for here, there in pairs if here[0] == there[0] == "n"]
-        self._tell("cut", links=" ".join(peer_links) or pairs[0][0])
-        for here, there in pairs:
-            network.cut(here, there, one_way=one_way)
+        peer_links = [
+            f"{source}{'>' if one_way else '-'}{target}" for source, target in pairs if source[0] == target[0] == "n"
+        ]
+        self._log("cut", links=" ".join(peer_links) or pairs[0][0])
+        for source, target in pairs:
+            network.cut(source, target, one_way=one_way)
 
         def heal() -> None:
-            self._tell("healed", links=" ".join(peer_links) or pairs[0][0])
-            for here, there in pairs:
-                network.uncut(here, there, one_way=one_way)
+            self._log("healed", links=" ".join(peer_links) or pairs[0][0])
+            for source, target in pairs:
+                network.uncut(source, target, one_way=one_way)
 
-        self.world.later(self._some_time_s() if for_s is None else for_s, heal)
+        self.world.call_later(self._random_duration_s() if duration_s is None else duration_s, heal)
 
     # --- duplicate messages -------------------------------------------------------------------------------------------
 
     def _duplicate(self) -> None:
-        here, there = self._pair()
-        self._tell("reset with duplicates", here=here, there=there)
-        self.world.network.break_streams(here, there)
-        for sender, receiver in ((here, there), (there, here)):
-            for body in self._kept.get((sender, receiver), []):
-                if self.chance.random() < 0.5:
-                    self.world.later(2.0 * self.chance.random() ** 3, self._again, sender, receiver, body)
+        source, target = self._pick_pair()
+        self._log("reset with duplicates", source=source, target=target)
+        self.world.network.break_streams(source, target)
+        for sender, receiver in ((source, target), (target, source)):
+            for body in self._saved_messages.get((sender, receiver), []):
+                if self.rng.random() < 0.5:
+                    self.world.call_later(2.0 * self.rng.random() ** 3, self._redeliver, sender, receiver, body)
 
-    def _again(self, sender: str, receiver: str, body: bytes) -> None:
+    def _redeliver(self, sender: str, receiver: str, body: bytes) -> None:
         machine = self.world.machines.get(receiver)
         if machine is not None and machine.process is not None and machine.node is not None:
             if sender in self.world.machines and (term := _rejection_term(body)):
@@ -491,25 +493,25 @@ class Nemesis:
                 self.world.machines[sender].terms_with_losses.add(term)
             machine.process.run(machine.node.raft.received, sender, body)
 
-    def booted(self, machine: Machine) -> None:
+    def on_boot(self, machine: Machine) -> None:
         """Install the hooks that this run's faults need on a node that has just started."""
         if machine in self._truncated:
-            self.world.violation("starts again", f"{machine.name} started with a truncated or missing segment")
+            self.world.fail("starts again", f"{machine.name} started with a truncated or missing segment")
         node = machine.node
         if node is not None:
-            self.booted_rare(machine)
-            self._intruders.booted(machine)
+            self._prepare_targeted_faults(machine)
+            self._intruders.on_boot(machine)
         if "duplicate" not in self.kinds or node is None:
             return
         raft, receiver = node.raft, machine.name
         received = raft.received
 
         def received_hook(sender: str, body: bytes) -> None:
-            saved = self._kept.setdefault((sender, receiver), [])
+            saved = self._saved_messages.setdefault((sender, receiver), [])
             saved.append(body)
             if len(saved) > SAVED_MESSAGES_MAX:
                 # Evict at random, so that some very old messages survive.
-                del saved[self.chance.randrange(SAVED_MESSAGES_MAX)]
+                del saved[self.rng.randrange(SAVED_MESSAGES_MAX)]
             received(sender, body)
 
         raft.received = received_hook
@@ -517,153 +519,153 @@ class Nemesis:
     # --- processes ----------------------------------------------------------------------------------------------------
 
     def _kill(self) -> bool:
-        victim = self._victim()
+        victim = self._pick_victim()
         if victim is None:
             return False
         victim.kill()
-        self._boot_later(victim, self._some_time_s())
+        self._boot_later(victim, self._random_duration_s())
         return True
 
     def _power_loss(self) -> bool:
-        victim = self._victim()
+        victim = self._pick_victim()
         if victim is None:
             return False
         victim.lose_power()
-        self._boot_later(victim, self._some_time_s())
+        self._boot_later(victim, self._random_duration_s())
         return True
 
     def _power_loss_of_all(self) -> None:
-        ahead = self.chance.random() < 0.4
-        self._tell("power loss of all", clocks_ahead=ahead)
-        for machine in self._up():
+        ahead = self.rng.random() < 0.4
+        self._log("power loss of all", clocks_ahead=ahead)
+        for machine in self._running_machines():
             machine.lose_power()
             if ahead:  # as with a failing clock battery
-                machine.clock.jump_ms += int(1000 * 10 ** (4 * self.chance.random()))
-            self._boot_later(machine, self.chance.random())
+                machine.clock.jump_ms += int(1000 * 10 ** (4 * self.rng.random()))
+            self._boot_later(machine, self.rng.random())
 
     def _stop_in_a_file_operation(self) -> bool:
-        victim = self._victim()
+        victim = self._pick_victim()
         if victim is None:
             return False
-        self._stop_soon(victim, self.chance.choice([1, 3, 10, 40]), "stop in a file operation")
+        self._arm_crash(victim, self.rng.choice([1, 3, 10, 40]), "stop in a file operation")
         return False
 
-    def _stop_soon(self, victim: Machine, operations_max: int, kind: str) -> None:
-        operations = self.chance.randrange(operations_max)
-        self._stops[victim.name] = kind
-        victim.stops_by_power_loss = self.chance.random() < 0.6
-        self._tell("will stop in a file operation", name=victim.name, operations=operations)
+    def _arm_crash(self, victim: Machine, operations_max: int, kind: str) -> None:
+        operations = self.rng.randrange(operations_max)
+        self._crash_causes[victim.name] = kind
+        victim.stops_by_power_loss = self.rng.random() < 0.6
+        self._log("will stop in a file operation", name=victim.name, operations=operations)
         victim.files.stop_after = victim.files.operation_count + operations
 
-    def stopped_inside(self, machine: Machine) -> None:
+    def on_file_operation_crash(self, machine: Machine) -> None:
         """Count an injected crash inside a file operation, and schedule the restart."""
-        kind = self._stops.pop(machine.name, "")
+        kind = self._crash_causes.pop(machine.name, "")
         if kind:
-            self._struck(kind)
+            self._count_fault(kind)
         if not self.world.is_over:
-            self._boot_later(machine, self._some_time_s())
+            self._boot_later(machine, self._random_duration_s())
 
     def _ambush(self) -> bool:
         """Inject a fault at, or just after, a randomly chosen log event."""
-        event = self.chance.choice(AMBUSH_EVENTS)
-        action = self.chance.choice(["lose power", "kill", "stop", "isolate", "pause"])
-        delay_s = self.chance.choice([0.0, 0.001, 0.005, 0.03, 0.1]) * self.chance.random()
+        event = self.rng.choice(AMBUSH_EVENTS)
+        action = self.rng.choice(["lose power", "kill", "stop", "isolate", "pause"])
+        delay_s = self.rng.choice([0.0, 0.001, 0.005, 0.03, 0.1]) * self.rng.random()
 
         def on_event(machine: Machine) -> None:
-            self.world.later(delay_s, self._strike, machine, action)
+            self.world.call_later(delay_s, self._run_ambush, machine, action)
 
-        self._tell("ambush set", moment=event, how=action)
+        self._log("ambush set", trigger=event, action=action)
         self.world.ambush(event, on_event)
         return False
 
-    def _strike(self, machine: Machine, action: str) -> None:
+    def _run_ambush(self, machine: Machine, action: str) -> None:
         if not machine.is_up or self.world.is_over:
             return
-        self._tell("ambush triggered", name=machine.name, how=action)
-        self._struck("ambush")
+        self._log("ambush triggered", name=machine.name, action=action)
+        self._count_fault("ambush")
         if action == "stop":
-            self._stop_soon(machine, 8, "")
+            self._arm_crash(machine, 8, "")
         elif action == "isolate":
             self._cut([(machine.name, other) for other in self._hosts() if other != machine.name])
         elif action == "pause":
-            machine.block(self._some_time_s())
+            machine.block(self._random_duration_s())
         else:
             machine.lose_power() if action == "lose power" else machine.kill()
-            self._boot_later(machine, self._some_time_s())
+            self._boot_later(machine, self._random_duration_s())
 
     def _restart(self) -> bool:
-        victim = self._victim()
+        victim = self._pick_victim()
         if victim is None or victim.process is None:
             return False
-        self._tell("restart", name=victim.name)
+        self._log("restart", name=victim.name)
         self.world.spawn(self._stop_and_boot(victim))
         return True
 
     async def _stop_and_boot(self, victim: Machine) -> None:
         await victim.stop()
-        await asyncio.sleep(self._some_time_s())
+        await asyncio.sleep(self._random_duration_s())
         self._boot(victim)
 
     def _pause(self) -> bool:
-        victim = self._victim()
+        victim = self._pick_victim()
         if victim is None:
             return False
-        seconds = self._some_time_s()
-        self._tell("pause", name=victim.name, seconds=f"{seconds:.3f}")
+        seconds = self._random_duration_s()
+        self._log("pause", name=victim.name, seconds=f"{seconds:.3f}")
         victim.block(seconds)
         return True
 
     def _client_crash(self) -> None:
-        self.chance.choice(self.world.workers).crash()
+        self.rng.choice(self.world.workers).crash()
 
     # --- disks --------------------------------------------------------------------------------------------------------
 
     def _slow_disk(self) -> bool:
-        victim = self._victim()
+        victim = self._pick_victim()
         if victim is None:
             return False
-        mean_s = self.chance.choice([0.002, 0.02, 0.2])
-        self._tell("slow disk", name=victim.name, mean_s=mean_s)
-        chance = self.chance
+        mean_s = self.rng.choice([0.002, 0.02, 0.2])
+        self._log("slow disk", name=victim.name, mean_s=mean_s)
+        rng = self.rng
 
         def sync_duration_s() -> float:
-            self.met(victim, "slow disk")
-            return min(3.0 * mean_s, chance.expovariate(1.0 / mean_s))
+            self.on_triggered(victim, "slow disk")
+            return min(3.0 * mean_s, rng.expovariate(1.0 / mean_s))
 
         def heal() -> None:
             victim.files.sync_duration_s = None
-            self._due.discard((victim, "slow disk"))
+            self._armed.discard((victim, "slow disk"))
 
-        self._due.add((victim, "slow disk"))
+        self._armed.add((victim, "slow disk"))
         victim.files.sync_duration_s = sync_duration_s
-        self.world.later(self._some_time_s(), heal)
+        self.world.call_later(self._random_duration_s(), heal)
         return False
 
     def _stalled_disk(self) -> bool:
         """Make one node's syncs hang or take seconds, sometimes only in its state directory."""
-        victim = self._victim()
+        victim = self._pick_victim()
         if victim is not None:
-            path = self.chance.choice([DATA_DIR, DATA_DIR, STATE_DIR])
-            for_s, is_gradual = self.chance.uniform(*DISK_STALL_RANGE_S), self.chance.random() < 0.5
-            self._stall_disk(victim, "stalled disk", for_s, self._stalled_sync_s(), path, is_gradual=is_gradual)
+            path = self.rng.choice([DATA_DIR, DATA_DIR, STATE_DIR])
+            duration_s, is_gradual = self.rng.uniform(*DISK_STALL_RANGE_S), self.rng.random() < 0.5
+            self._stall_disk(victim, "stalled disk", duration_s, self._stalled_sync_s(), path, is_gradual=is_gradual)
         return False
 
     def _stalled_leader(self) -> bool:
         def inject(leader: Machine) -> None:
-            for_s = self.chance.uniform(FAILOVER_S, DISK_STALL_RANGE_S[1])
-            self._stall_disk(leader, "stalled leader", for_s, self._stalled_sync_s(), is_gradual=True)
+            duration_s = self.rng.uniform(FAILOVER_S, DISK_STALL_RANGE_S[1])
+            self._stall_disk(leader, "stalled leader", duration_s, self._stalled_sync_s(), is_gradual=True)
 
-        self._put_on_trial(inject)
+        self._test_failover(inject)
         return False
 
     def _lost_minority(self) -> bool:
         """Crash, pause or partition the largest possible minority, including the leader."""
 
         def inject(leader: Machine) -> None:
-            others = [machine for machine in self._up() if machine is not leader]
-            for victim in (leader, *self.chance.sample(others, max(0, len(others) // 2 - 1))):
-                action = self.chance.choice(["lose power", "pause", "isolate", "mute", "deaf"])
-                self._tell("temporary outage", name=victim.name, how=action)
+            others = [machine for machine in self._running_machines() if machine is not leader]
+            for victim in (leader, *self.rng.sample(others, max(0, len(others) // 2 - 1))):
+                action = self.rng.choice(["lose power", "pause", "isolate", "mute", "deaf"])
+                self._log("temporary outage", name=victim.name, action=action)
                 links = [(victim.name, other) for other in self.world.machines if other != victim.name]
                 if action == "lose power":
                     victim.lose_power()
@@ -671,14 +673,14 @@ class Nemesis:
                 elif action == "pause":
                     victim.block(FAILOVER_S)
                 elif links:
-                    links = [(there, here) for here, there in links] if action == "deaf" else links
-                    self._cut(links, one_way=action != "isolate", for_s=FAILOVER_S)
-            self._struck("lost minority")
+                    links = [(target, source) for source, target in links] if action == "deaf" else links
+                    self._cut(links, one_way=action != "isolate", duration_s=FAILOVER_S)
+            self._count_fault("lost minority")
 
-        self._put_on_trial(inject)
+        self._test_failover(inject)
         return False
 
-    def _put_on_trial(self, inject: Callable[[Machine], None]) -> None:
+    def _test_failover(self, inject: Callable[[Machine], None]) -> None:
         """Let the cluster recover, then call `inject` on its leader.
 
         No other fault starts for a further `FAILOVER_S`, so the remaining nodes form a healthy majority that must take
@@ -690,93 +692,95 @@ class Nemesis:
             if (leader := world.leader()) is not None:
                 inject(leader)
 
-        if world.time.now_s + recover_s + FAILOVER_S < world.options.duration_s and self._keep_calm(
+        if world.time.now_s + recover_s + FAILOVER_S < world.options.duration_s and self._start_quiet_period(
             recover_s + FAILOVER_S
         ):
-            world.later(recover_s, inject_on_leader)
+            world.call_later(recover_s, inject_on_leader)
 
-    def _keep_calm(self, for_s: float) -> bool:
+    def _start_quiet_period(self, duration_s: float) -> bool:
         """Suspend new faults for `duration_s`, so that the liveness checks can reach a verdict.
 
         Return False if the run has already had a quiet period. It gets only one, which takes a fifth of its time.
         """
-        if self._calm_until_s:
+        if self._quiet_until_s:
             return False
-        self._calm_until_s = self.world.time.now_s + for_s
+        self._quiet_until_s = self.world.time.now_s + duration_s
         return True
 
     def _slow_disks_everywhere(self) -> bool:
-        for_s, sync_s = self.chance.uniform(*DISK_STALL_RANGE_S), self.chance.choice([0.3, 1.2, 4.0])
+        duration_s, sync_s = self.rng.uniform(*DISK_STALL_RANGE_S), self.rng.choice([0.3, 1.2, 4.0])
         for machine in self.world.machines.values():
-            self._stall_disk(machine, "slow disks everywhere", for_s, sync_s, is_gradual=self.chance.random() < 0.5)
+            self._stall_disk(machine, "slow disks everywhere", duration_s, sync_s, is_gradual=self.rng.random() < 0.5)
         return False
 
     def _stalled_sync_s(self) -> float:
-        return self.chance.choice([math.inf, math.inf, 4.0, 1.5])
+        return self.rng.choice([math.inf, math.inf, 4.0, 1.5])
 
     def _stall_disk(
-        self, victim: Machine, kind: str, for_s: float, sync_s: float, path: str = DATA_DIR, *, is_gradual: bool
+        self, victim: Machine, kind: str, duration_s: float, sync_s: float, path: str = DATA_DIR, *, is_gradual: bool
     ) -> None:
         world = self.world
         if world.is_over or victim.stall.until_s > world.time.now_s:
             return
-        stall = Stall(world.time.now_s + for_s, sync_s, path, kind)
-        self._tell("disk stalls", name=victim.name, for_s=f"{for_s:.1f}", sync_s=sync_s, path=path, gradual=is_gradual)
-        self._due.add((victim, kind))
+        stall = Stall(world.time.now_s + duration_s, sync_s, path, kind)
+        self._log(
+            "disk stalls", name=victim.name, for_s=f"{duration_s:.1f}", sync_s=sync_s, path=path, gradual=is_gradual
+        )
+        self._armed.add((victim, kind))
         victim.stall = stall._replace(sync_s=ONSET_SYNC_S)
-        world.later(ONSET_S if is_gradual else 0.0, setattr, victim, "stall", stall)
+        world.call_later(ONSET_S if is_gradual else 0.0, setattr, victim, "stall", stall)
 
     def _slow_apply(self) -> bool:
-        victim = self._victim()
+        victim = self._pick_victim()
         if victim is None:
             return False
-        victim.apply_takes_s = self.chance.choice([0.005, 0.03, 0.1])
-        self._tell("slow apply", name=victim.name, seconds=victim.apply_takes_s)
+        victim.apply_delay_s = self.rng.choice([0.005, 0.03, 0.1])
+        self._log("slow apply", name=victim.name, seconds=victim.apply_delay_s)
 
         def heal() -> None:
-            victim.apply_takes_s = 0.0
-            self._due.discard((victim, "slow apply"))
+            victim.apply_delay_s = 0.0
+            self._armed.discard((victim, "slow apply"))
 
-        self._due.add((victim, "slow apply"))
-        self.world.later(self._some_time_s(), heal)
+        self._armed.add((victim, "slow apply"))
+        self.world.call_later(self._random_duration_s(), heal)
         return False
 
     def _failing_sync(self) -> bool:
-        victim = self._victim()
+        victim = self._pick_victim()
         if victim is None:
             return False
-        self._tell("the next sync fails", name=victim.name)
-        self._due.add((victim, "failing sync"))
+        self._log("the next sync fails", name=victim.name)
+        self._armed.add((victim, "failing sync"))
         victim.files.fail_sync()
         return False
 
     def _full_disk(self) -> bool:
         """Keep the disk full until a write fails. Then free the space, and sometimes restart the node."""
-        victim = self._victim()
+        victim = self._pick_victim()
         if victim is None or victim.files.capacity_bytes is not None:
             return False
-        free_bytes = self.chance.choice([0, 200, 5_000, 40_000])
-        self._tell("disk fills", name=victim.name, free_bytes=free_bytes)
-        self._due.add((victim, "full disk"))
+        free_bytes = self.rng.choice([0, 200, 5_000, 40_000])
+        self._log("disk fills", name=victim.name, free_bytes=free_bytes)
+        self._armed.add((victim, "full disk"))
         self._fill(victim, free_bytes, self.world.time.now_s + FULL_MAX_S)
         return False
 
     def _fill(self, victim: Machine, free_bytes: int, until_s: float) -> None:
-        if (victim, "full disk") not in self._due:
+        if (victim, "full disk") not in self._armed:
             return
-        if self.world.time.now_s > until_s or victim.is_broken:
-            self._due.discard((victim, "full disk"))
+        if self.world.time.now_s > until_s or victim.broken_reason:
+            self._armed.discard((victim, "full disk"))
             self._free_space(victim)
             return
         files = victim.files  # a wiped machine has new files
         capacity_bytes = files.used_bytes + free_bytes
         if files.capacity_bytes is None or files.capacity_bytes > capacity_bytes:
             files.capacity_bytes = capacity_bytes
-        self.world.later(REFILL_INTERVAL_S, self._fill, victim, free_bytes, until_s)
+        self.world.call_later(REFILL_INTERVAL_S, self._fill, victim, free_bytes, until_s)
 
     def _free_space(self, machine: Machine) -> None:
         machine.files.capacity_bytes = None
-        if self.chance.random() < 0.3:
+        if self.rng.random() < 0.3:
             self._restart_failed(machine)
 
     def _restart_failed(self, machine: Machine) -> None:
@@ -788,115 +792,121 @@ class Nemesis:
                 machine.switch_off()
             self._boot(machine)
 
-        self.world.later(self._some_time_s(), restart)
+        self.world.call_later(self._random_duration_s(), restart)
 
     def _flipped_byte(self) -> bool:
         """Flip a bit in a stopped node's synced file. If it needs the file, it must repair it or refuse to start."""
-        victim = self._victim()
-        if victim is None or not self._may_break(victim):
+        victim = self._pick_victim()
+        if victim is None or not self._can_lose_disk(victim):
             return False
         victim.kill()
-        location = self._flip(victim)
-        self._tell("a bit flips", name=victim.name, where=location or "nowhere")
+        location = self._flip_random_bit(victim)
+        self._log("a bit flips", name=victim.name, location=location or "nowhere")
         if location.startswith(f"{STATE_DIR}/"):
             self._expect_repair(victim)
         elif location:
-            victim.is_rotten = True
+            victim.is_irreparable = True
             victim.expected_failures |= {"wal_damaged", "state_damaged", "data_format_newer"}
-        self._boot_later(victim, self._some_time_s())
+        self._boot_later(victim, self._random_duration_s())
         return bool(location)
 
     def _bit_rot(self) -> bool:
         """Flip a bit in a running node's state, to be found by a read, a snapshot or a scrub."""
-        victim = self._victim()
-        if victim is None or "down" in victim.faults() or not victim.is_intact or not self._may_break(victim):
+        victim = self._pick_victim()
+        if victim is None or "down" in victim.faults() or not victim.is_intact or not self._can_lose_disk(victim):
             return False
-        location = victim.storage.rot(self.chance, self.chance.choice([0.0, 0.0, 0.01, 0.3]))
+        location = victim.storage.corrupt(self.rng, self.rng.choice([0.0, 0.0, 0.01, 0.3]))
         if location:
-            self._tell("a bit flips while the node runs", name=victim.name, where=location)
+            self._log("a bit flips while the node runs", name=victim.name, location=location)
             self._expect_repair(victim)
         return bool(location)
 
     def _expect_repair(self, victim: Machine) -> None:
         """Mark the state as damaged. Usually delete earlier quarantined files, and sometimes interrupt the repair."""
-        victim.note_damaged_state()
-        if self.chance.random() < 0.8:
-            victim.files.remove_durably(victim.quarantined())
-        if self.chance.random() < 0.3:
-            self.world.ambush("repairing", lambda machine: self._stop_soon(machine, REPAIR_OPERATIONS, ""))
-        if self.chance.random() < 0.5:
-            self.world.ambush("replacing the state", lambda machine: self._stop_soon(machine, SWAP_OPERATIONS, ""))
+        victim.mark_state_damaged()
+        if self.rng.random() < 0.8:
+            victim.files.remove_durably(victim.quarantine_dirs())
+        if self.rng.random() < 0.3:
+            self.world.ambush("repairing", lambda machine: self._arm_crash(machine, REPAIR_OPERATIONS, ""))
+        if self.rng.random() < 0.5:
+            self.world.ambush("replacing the state", lambda machine: self._arm_crash(machine, SWAP_OPERATIONS, ""))
 
     def _log_rot(self) -> bool:
         """Flip a bit in a synced entry of a running node, which must then rewrite or compact its log.
 
         If the node restarts first, it may refuse to start, unless the bit is in the payload of a flushed entry.
         """
-        victim, chance = self._victim(), self.chance
+        victim, rng = self._pick_victim(), self.rng
         if victim is None or "down" in victim.faults() or not victim.is_intact:
             return False
-        watch = self.world.checks.watches[victim.name]
-        if not watch.alive or len(watch.entries) < 2:
+        monitor = self.world.checks.monitors[victim.name]
+        if not monitor.alive or len(monitor.entries) < 2:
             return False
-        slot = chance.randrange(1, len(watch.entries))  # the first entry may be a placeholder
-        payload, index, _ = watch.entries[slot]
-        payload_offset = chance.randrange(-record_format.RECORD_HEADER_BYTES, len(payload))
-        is_redundant = payload_offset >= 0 and index <= watch.flushed
-        location = watch.disk.locate(watch.wal._positions[slot] + record_format.RECORD_HEADER_BYTES + payload_offset)
-        if location is None or not (is_redundant or self._may_break(victim)):
+        slot = rng.randrange(1, len(monitor.entries))  # the first entry may be a placeholder
+        payload, index, _ = monitor.entries[slot]
+        payload_offset = rng.randrange(-record_format.RECORD_HEADER_BYTES, len(payload))
+        is_redundant = payload_offset >= 0 and index <= monitor.flushed
+        location = monitor.disk.locate(
+            monitor.wal._positions[slot] + record_format.RECORD_HEADER_BYTES + payload_offset
+        )
+        if location is None or not (is_redundant or self._can_lose_disk(victim)):
             return False
-        (path, offset), bit = location, chance.randrange(8)
+        (path, offset), bit = location, rng.randrange(8)
         before = victim.files.read(path)
         victim.files.flip(path, offset, bit)
         if victim.files.read(path) == before:  # the next sync would overwrite this sector
             victim.files.flip(path, offset, bit)
             return False
         victim.damaged_segment, victim.is_damage_redundant = path, is_redundant
-        self._tell("a bit flips in the log", name=victim.name, path=path, index=index, redundant=is_redundant)
-        if chance.random() < 0.5:
-            self.world.ambush("rewriting", lambda machine: self._stop_soon(machine, REWRITE_OPERATIONS, ""))
-        if is_redundant and chance.random() < 0.5:
+        self._log("a bit flips in the log", name=victim.name, path=path, index=index, redundant=is_redundant)
+        if rng.random() < 0.5:
+            self.world.ambush("rewriting", lambda machine: self._arm_crash(machine, REWRITE_OPERATIONS, ""))
+        if is_redundant and rng.random() < 0.5:
             self._lose_power(victim)
         return True
 
     def _corrupt_last_batch(self) -> bool:
         """Flip a bit in a node's last synced entries, which it will truncate as a torn write."""
-        victim = self._victim()
-        if victim is None or (log := self._crash_for_a_loss(victim)) is None:
+        victim = self._pick_victim()
+        if victim is None or (log := self._crash_for_tail_loss(victim)) is None:
             return False
         path, offsets = log.last_entries()
         if not offsets:
             return False
-        victim.files.flip(path, self.chance.choice(offsets), self.chance.randrange(8))
-        self._note_loss(log, "the last batch is corrupt")
+        victim.files.flip(path, self.rng.choice(offsets), self.rng.randrange(8))
+        self._record_tail_loss(log, "the last batch is corrupt")
         return True
 
     def _disk_rollback(self) -> bool:
         """Copy a running node's disk, and restore the copy a little later."""
-        victim = self._victim()
+        victim = self._pick_victim()
         if victim is None or not victim.is_intact:
             return False
         process, copy = victim.process, victim.files.copy()
 
         def roll_back() -> None:
-            if victim.process is not process or self.world.is_over or (log := self._crash_for_a_loss(victim)) is None:
+            if (
+                victim.process is not process
+                or self.world.is_over
+                or (log := self._crash_for_tail_loss(victim)) is None
+            ):
                 return
             if lost_tails.has_same_vote(log, copy):
                 victim.files.roll_back(copy)
-                self._note_loss(log, "the disk is rolled back")
-                self._struck("disk rollback")
+                self._record_tail_loss(log, "the disk is rolled back")
+                self._count_fault("disk rollback")
 
-        self.world.later(self._some_time_s(), roll_back)
+        self.world.call_later(self._random_duration_s(), roll_back)
         return False
 
-    def _note_loss(self, log: DurableLog, event: str) -> None:
-        log.note_loss()
+    def _record_tail_loss(self, log: DurableLog, event: str) -> None:
+        log.record_loss()
         self.world.machines[log.name].terms_with_losses.add(log.term)
-        self._tell(event, name=log.name, last=log.last)
-        if self.world.leader() is not None and self.chance.random() < QUIET_PROBABILITY:
-            self._keep_calm(progress.CATCH_UP_S + 3.0)  # most crashed nodes are back within 3 s
+        self._log(event, name=log.name, last=log.last)
+        if self.world.leader() is not None and self.rng.random() < QUIET_PROBABILITY:
+            self._start_quiet_period(progress.CATCH_UP_S + 3.0)  # most crashed nodes are back within 3 s
 
-    def _crash_for_a_loss(self, victim: Machine) -> DurableLog | None:
+    def _crash_for_tail_loss(self, victim: Machine) -> DurableLog | None:
         """Crash a node and schedule its restart. Return its log if the cluster can afford to lose the tail."""
         if not victim.is_up or not victim.is_intact:
             return None
@@ -906,29 +916,29 @@ class Nemesis:
     def _crash_and_read_log(self, victim: Machine) -> DurableLog:
         victim.kill()
         victim.files.crash()
-        self._boot_later(victim, self._some_time_s())
-        log = self.world.checks.watches[victim.name].disk
-        log.read_again()
+        self._boot_later(victim, self._random_duration_s())
+        log = self.world.checks.monitors[victim.name].disk
+        log.reload()
         return log
 
     def _truncated_segment(self) -> bool:
         """Truncate the last log segment, within or after its records. The node must refuse to start."""
-        victim = self._victim()
-        if victim is None or not victim.is_intact or not self._may_break(victim):
+        victim = self._pick_victim()
+        if victim is None or not victim.is_intact or not self._can_lose_disk(victim):
             return False
         path, offsets = self._crash_and_read_log(victim).last_entries()
-        size_bytes = self.chance.randrange(min(offsets.stop + offsets.stop // 4, victim.files.size(path)))
-        self._tell("a segment is truncated", name=victim.name, path=path, size_bytes=size_bytes)
+        size_bytes = self.rng.randrange(min(offsets.stop + offsets.stop // 4, victim.files.size(path)))
+        self._log("a segment is truncated", name=victim.name, path=path, size_bytes=size_bytes)
         victim.files.truncate_durably(path, size_bytes)
-        self._expect_refusal(victim)
+        self._expect_startup_failure(victim)
         return True
 
     def _lost_segment(self) -> bool:
         """Delete the newest segment once the mark that announces it is durable. The node must refuse to start."""
-        victim = self._victim()
-        if victim is None or not victim.is_intact or not self._may_break(victim):
+        victim = self._pick_victim()
+        if victim is None or not victim.is_intact or not self._can_lose_disk(victim):
             return False
-        log, files = self.world.checks.watches[victim.name].disk, victim.files
+        log, files = self.world.checks.monitors[victim.name].disk, victim.files
         paths = [f"{log.directory}/{name}" for name in sorted(files.list_dir(log.directory)) if name.endswith(".wal")]
         start = record_format.decode_segment_header(files.read(paths[-1]))[0].start_position
         seed, kind = record_format.checksum_seed(log.node_id), record_format.RecordKind.MARK
@@ -936,49 +946,49 @@ class Nemesis:
         if len(paths) < 2 or paths[-1] not in files._durable or mark not in files.read(paths[-2]):
             return False
         victim.kill()
-        self._tell("a segment is lost", name=victim.name, path=paths[-1])
+        self._log("a segment is lost", name=victim.name, path=paths[-1])
         files._durable[paths[-2]].synced()
         files.crash()
         files.remove_durably(paths[-1:])
-        self._expect_refusal(victim)
-        self._boot_later(victim, self._some_time_s())
+        self._expect_startup_failure(victim)
+        self._boot_later(victim, self._random_duration_s())
         return True
 
-    def _expect_refusal(self, victim: Machine) -> None:
-        victim.is_rotten = True
+    def _expect_startup_failure(self, victim: Machine) -> None:
+        victim.is_irreparable = True
         victim.expected_failures.add("wal_damaged")
         self._truncated.add(victim)
 
     # --- clocks, history ----------------------------------------------------------------------------------------------
 
-    def _flip(self, victim: Machine) -> str:
+    def _flip_random_bit(self, victim: Machine) -> str:
         """Flip a bit and return its location, or "" if no suitable one was found.
 
         The log's last batch is avoided, because damage there is truncated as a torn write (docs/develop/simulation.md).
         """
         for _ in range(FLIP_ATTEMPTS):
-            location = victim.files.flip_random_bit(self.chance, self.chance.choice(["/data/wal", "/data"]))
+            location = victim.files.flip_random_bit(self.rng, self.rng.choice(["/data/wal", "/data"]))
             if location is None:
                 break
             path, offset, bit = location
             is_eligible = not self.world.aim.flips_headers or _is_in_header(victim.files.read(path), offset)
-            if is_eligible and not self.world.checks.is_in_doubt(victim, path, offset):
+            if is_eligible and not self.world.checks.is_in_last_batch(victim, path, offset):
                 return f"{path}:{offset}.{bit}"
             victim.files.flip(path, offset, bit)
         return ""
 
     def _clock_jump(self) -> None:
-        machine = self.chance.choice(list(self.world.machines.values()))
-        machine.clock.jump_ms += self.chance.choice([-1, 1]) * int(1000 * 10 ** (4 * self.chance.random()))
-        self._tell("clock jumps", name=machine.name, ahead_ms=machine.clock.jump_ms)
+        machine = self.rng.choice(list(self.world.machines.values()))
+        machine.clock.jump_ms += self.rng.choice([-1, 1]) * int(1000 * 10 ** (4 * self.rng.random()))
+        self._log("clock jumps", name=machine.name, ahead_ms=machine.clock.jump_ms)
 
     def _compaction(self) -> bool:
         """Compact the history up to, or slightly before, the latest revision that the operator has seen."""
         operator = self.world.operator
         if operator.client.revision == 0:
             return False
-        revision = max(1, operator.client.revision - self.chance.randrange(20))
-        self._tell("compaction", revision=revision)
+        revision = max(1, operator.client.revision - self.rng.randrange(20))
+        self._log("compaction", revision=revision)
         self.world.spawn(self._compact(revision))
         return False
 
@@ -986,29 +996,29 @@ class Nemesis:
         try:
             await self.world.operator.client.compact(revision)
         except KvError as error:  # already compacted, or no node responded
-            self.world.story.tell("operator", "rejected", code=error.code)
+            self.world.story.log("operator", "rejected", code=error.code)
         else:
-            self._struck("compaction")
+            self._count_fault("compaction")
 
-    def stalled(self) -> None:
+    def on_stall(self) -> None:
         """Count a `stall` fault when it first freezes the process."""
-        self._struck("stall")
+        self._count_fault("stall")
 
     # --- the cluster --------------------------------------------------------------------------------------------------
 
     def _intruder(self) -> bool:
-        victim = self._victim()
+        victim = self._pick_victim()
         if victim is None or victim.process is None:
             return False
-        self._tell("intruders", name=victim.name)
+        self._log("intruders", name=victim.name)
         victim.process.run(self._intruders.attack, victim)
         return True
 
     def _graceful_transfer(self) -> bool:
-        running = self._up()
+        running = self._running_machines()
         if self.world.operator.is_busy or not running:
             return False
-        self.world.operator.begin("graceful transfer", self.chance.choice(["", self.chance.choice(running).name]))
+        self.world.operator.start("graceful transfer", self.rng.choice(["", self.rng.choice(running).name]))
         return True
 
     def _join_and_leave(self) -> bool:
@@ -1018,9 +1028,9 @@ class Nemesis:
             return False
         members = [machine for machine in world.machines.values() if not machine.is_removed]
         if len(members) > world.options.nodes:
-            world.operator.begin("leave", self.chance.choice(members).name)
+            world.operator.start("leave", self.rng.choice(members).name)
         else:
-            world.operator.begin("join", world.add_machine().name)
+            world.operator.start("join", world.add_machine().name)
         for machine in list(world.machines.values()):
             if machine.is_removed and machine not in members:
                 world.retire(machine.name)
@@ -1028,72 +1038,72 @@ class Nemesis:
 
     def _replace(self) -> bool:
         """Wipe a disk. The node may restart empty under its old name before the operator replaces it."""
-        victim = self._victim()
-        if victim is None or not self._may_break(victim):
+        victim = self._pick_victim()
+        if victim is None or not self._can_lose_disk(victim):
             return False
-        self._tell("the disk is lost", name=victim.name)
+        self._log("the disk is lost", name=victim.name)
         victim.kill()
         victim.wipe()
-        if self.chance.random() < 0.5:
+        if self.rng.random() < 0.5:
             victim.expected_failures.add("node_identity_changed")
             victim.boot()
-        self.world.later(self._some_time_s(), self._replaced, victim)
+        self.world.call_later(self._random_duration_s(), self._request_replacement, victim)
         return True
 
-    def _replaced(self, victim: Machine) -> None:
+    def _request_replacement(self, victim: Machine) -> None:
         """Have the operator replace a machine once it is idle."""
         world = self.world
         if world.is_over or world.machines.get(victim.name) is not victim:
             return
         if world.operator.is_busy:
-            world.later(1.0, self._replaced, victim)
+            world.call_later(1.0, self._request_replacement, victim)
         else:
-            world.operator.begin("replace", victim.name)
+            world.operator.start("replace", victim.name)
 
     # --- targeted faults ----------------------------------------------------------------------------------------------
     # Some rules in docs/develop/raft.md matter only in a narrow window, such as startup, a snapshot install or the gap
     # between two clock reads. Random faults would rarely hit those windows, so the following ones target them.
 
-    def booted_rare(self, machine: Machine) -> None:
+    def _prepare_targeted_faults(self, machine: Machine) -> None:
         """Prepare a newly started node for the targeted faults that are enabled."""
-        if machine.name in self._doomed:
-            self._doomed.discard(machine.name)
-            self.world.later(LOSS_AFTER_BOOT_S * self.chance.random(), self._lose_power, machine)
+        if machine.name in self._pending_power_losses:
+            self._pending_power_losses.discard(machine.name)
+            self.world.call_later(LOSS_AFTER_BOOT_S * self.rng.random(), self._lose_power, machine)
         if "echo" in self.kinds or "deposed and back" in self.kinds:
-            self._listen_for_messages(machine)
+            self._hook_messages(machine)
         if {"late request", "deposed and back", "lonely leader"} & set(self.kinds):
-            self._listen_for_requests(machine)
+            self._hook_requests(machine)
         if "flip in a snapshot" in self.kinds:
-            self._listen_for_snapshots(machine)
+            self._hook_snapshots(machine)
 
     # --- replayed messages and requests -------------------------------------------------------------------------------
 
     def _echo(self) -> None:
         """Temporarily add jitter and duplicates to all peer links, and isolate the leader to force an election."""
         world, until_s = self.world, self.world.time.now_s + ECHO_S
-        self._echoes_until_s = until_s
-        self._tell("messages arrive twice", until_s=f"{until_s:.2f}")
+        self._echo_until_s = until_s
+        self._log("messages arrive twice", until_s=f"{until_s:.2f}")
         names = list(world.machines)
-        for here in names:
-            for there in names:
-                if here != there:
-                    world.network.set_link(here, there, jitter_s=ECHO_JITTER_S)
-                    world.later(ECHO_S, world.network.clear_link, here, there)
+        for source in names:
+            for target in names:
+                if source != target:
+                    world.network.set_link(source, target, jitter_s=ECHO_JITTER_S)
+                    world.call_later(ECHO_S, world.network.clear_link, source, target)
         leader = world.leader()
         if leader is not None:
-            self._maroon(leader, ECHO_S, 0)
+            self._partition_leader(leader, ECHO_S, 0)
 
-    def _listen_for_messages(self, machine: Machine) -> None:
+    def _hook_messages(self, machine: Machine) -> None:
         assert machine.node is not None
         raft: Any = machine.node.raft
         received, world, name = raft.received, self.world, machine.name
-        recent = self._heard[name] = deque(maxlen=RECENT_MESSAGES_MAX)
+        recent = self._recent_messages[name] = deque(maxlen=RECENT_MESSAGES_MAX)
 
         def received_hook(sender: str, body: bytes) -> None:
             received(sender, body)
             recent.append((sender, body))
-            if world.time.now_s < self._echoes_until_s and self.chance.random() < 0.5:
-                world.later(0.003 * self.chance.random(), self._again, sender, name, body)
+            if world.time.now_s < self._echo_until_s and self.rng.random() < 0.5:
+                world.call_later(0.003 * self.rng.random(), self._redeliver, sender, name, body)
 
         raft.received = received_hook
 
@@ -1103,19 +1113,19 @@ class Nemesis:
         Definitively rejected requests are never resent, because their clients rely on them having no effect.
         """
         leader = self.world.leader()
-        if leader is None or leader.process is None or leader.node is None or not self._requests:
+        if leader is None or leader.process is None or leader.node is None or not self._saved_requests:
             return False
-        frame, sender = self.chance.choice(self._requests)
-        self._tell("replaying a request", name=leader.name, session=frame.session, seq=frame.seq)
+        frame, sender = self.rng.choice(self._saved_requests)
+        self._log("replaying a request", name=leader.name, session=frame.session, seq=frame.seq)
         leader.process.run(leader.node.handle, frame, lambda _response: None, sender)
         return True
 
-    def _listen_for_requests(self, machine: Machine) -> None:
+    def _hook_requests(self, machine: Machine) -> None:
         assert machine.node is not None
         listener: Any = machine.node.listener
         if listener is None:
             return
-        handle, saved = listener.handle, self._requests
+        handle, saved = listener.handle, self._saved_requests
 
         def handle_hook(frame: codec.ClientFrame, reply: Callable[[codec.ServerFrame], None], *rest: Any) -> None:
             def on_response(response: codec.ServerFrame) -> None:
@@ -1123,7 +1133,7 @@ class Nemesis:
                 if isinstance(response, codec.Answer) or getattr(response, "code", "") == "outcome_unknown":
                     saved.append((write, _StubConnection(actor)))
                     if len(saved) > SAVED_REQUESTS_MAX:
-                        del saved[self.chance.randrange(SAVED_REQUESTS_MAX)]
+                        del saved[self.rng.randrange(SAVED_REQUESTS_MAX)]
 
             if type(frame) is codec.Write and frame.session:
                 write, actor = frame, rest[0].actor
@@ -1140,35 +1150,37 @@ class Nemesis:
         leader = self.world.leader()
         if leader is None:
             return False
-        self._maroon(leader, self._some_time_s(), self.chance.choice([0, 1, 1]))
+        self._partition_leader(leader, self._random_duration_s(), self.rng.choice([0, 1, 1]))
         return True
 
-    def _maroon(self, leader: Machine, for_s: float, companion_count: int) -> list[str]:
+    def _partition_leader(self, leader: Machine, duration_s: float, companion_count: int) -> list[str]:
         """Partition the leader and `companion_count` followers from the other nodes. Return the followers' names."""
         world = self.world
         others = [name for name in world.machines if name != leader.name]
-        companions = self.chance.sample(others, companion_count if len(others) > 2 else 0)
+        companions = self.rng.sample(others, companion_count if len(others) > 2 else 0)
         minority = [leader.name, *companions]
         pairs = [(name, other) for name in minority for other in others if other not in companions]
-        self._tell("leader partitioned", name=leader.name, company=companions)
+        self._log("leader partitioned", name=leader.name, companions=companions)
         for name, other in pairs:
             world.network.cut(name, other)
 
         isolated = [world.machines[name] for name in minority]
-        slow = self.chance.random() < 0.5
-        restart = not slow and self.chance.random() < 0.7
-        if self.chance.random() < 0.5 and leader.process is not None and leader.node is not None:
+        slow = self.rng.random() < 0.5
+        restart = not slow and self.rng.random() < 0.7
+        if self.rng.random() < 0.5 and leader.process is not None and leader.node is not None:
             # Append a configuration change that cannot be committed during the partition.
-            self._ghosts += 1
-            ghost = Member(f"ghost{self._ghosts}", "127.0.1.9:7410", "127.0.1.9:7420", f"{self._ghosts}", voter=False)
+            self._ghost_count += 1
+            ghost = Member(
+                f"ghost{self._ghost_count}", "127.0.1.9:7410", "127.0.1.9:7420", f"{self._ghost_count}", voter=False
+            )
             leader.process.run(leader.node.raft.add_learner, ghost, lambda _error: None)
-        if self.chance.random() < 0.5:
+        if self.rng.random() < 0.5:
             self._propose_many(leader, 1)
         for machine in isolated if slow else []:
-            machine.files.sync_duration_s = lambda: SLOW_SYNC_S * self.chance.random()
+            machine.files.sync_duration_s = lambda: SLOW_SYNC_S * self.rng.random()
 
         def heal() -> None:
-            self._tell("leader reconnected", name=leader.name)
+            self._log("leader reconnected", name=leader.name)
             for name, other in pairs:
                 world.network.uncut(name, other)
                 world.network.break_streams(name, other)  # otherwise they would take seconds to redial
@@ -1176,18 +1188,18 @@ class Nemesis:
                 # A restart makes the node forget its commit index.
                 if machine.is_up and not world.is_over:
                     machine.kill()
-                    world.later(0.05, self._boot, machine)
+                    world.call_later(0.05, self._boot, machine)
 
         def heal_disks() -> None:
             for machine in isolated:
                 machine.files.sync_duration_s = None
 
-        if self.chance.random() < 0.5:
+        if self.rng.random() < 0.5:
             # Change leaders again on the majority side, so that the logs diverge further back.
-            world.later((0.3 + 0.6 * self.chance.random()) * for_s, self._transfer_among_others, leader)
-        world.later(for_s, heal)
+            world.call_later((0.3 + 0.6 * self.rng.random()) * duration_s, self._transfer_among_others, leader)
+        world.call_later(duration_s, heal)
         if slow:
-            world.later(for_s + SLOW_AFTER_HEAL_S, heal_disks)
+            world.call_later(duration_s + SLOW_AFTER_HEAL_S, heal_disks)
         return companions
 
     def _transfer_among_others(self, old_leader: Machine) -> None:
@@ -1201,10 +1213,12 @@ class Nemesis:
         if process is None or node is None:
             return
         raft: Any = node.raft
-        for frame, sender in self._requests * times:
+        for frame, sender in self._saved_requests * times:
             item = codec.RawActorItem(frame.session, frame.seq, frame.acked_below, frame.request, sender.actor)
             entry = codec.encode_batch(0, [item], versions.VERSION)  # does not change log time
-            self.world.later(0.3 * self.chance.random(), process.run, raft.propose, entry, lambda _result, _error: None)
+            self.world.call_later(
+                0.3 * self.rng.random(), process.run, raft.propose, entry, lambda _result, _error: None
+            )
 
     def _deposed_and_back(self) -> bool:
         """Depose a leader that has many uncommitted entries, then reinstate it and replay its old messages.
@@ -1214,12 +1228,12 @@ class Nemesis:
         world, leader = self.world, self.world.leader()
         if leader is None or leader.process is None or leader.node is None or len(world.machines) < 4:
             return False
-        companions = self._maroon(leader, LEADER_PARTITION_S, 1)
+        companions = self._partition_leader(leader, LEADER_PARTITION_S, 1)
         self._propose_many(leader, 4)
         name, old_messages = leader.name, []
 
         def collect() -> None:
-            old_messages.extend((sender, body) for sender, body in self._heard.get(name, ()))
+            old_messages.extend((sender, body) for sender, body in self._recent_messages.get(name, ()))
 
         def reinstate(attempts_left: int) -> None:
             successor = world.leader()
@@ -1228,7 +1242,7 @@ class Nemesis:
             raft: Any = successor.node.raft if successor is not None and successor.node is not None else None
             if successor is not None and successor.process is not None and raft is not None and name in raft.alive():
                 successor.process.run(raft.transfer, name, lambda _error: None)
-            world.later(REINSTATE_INTERVAL_S, reinstate, attempts_left - 1)
+            world.call_later(REINSTATE_INTERVAL_S, reinstate, attempts_left - 1)
 
         def replay(machine: Machine) -> None:
             if machine is leader:
@@ -1236,12 +1250,12 @@ class Nemesis:
                     if companion in world.machines:
                         world.machines[companion].block(COMPANION_PAUSE_S)
                 for sender, body in old_messages:
-                    world.later(COMPANION_PAUSE_S * self.chance.random(), self._again, sender, name, body)
+                    world.call_later(COMPANION_PAUSE_S * self.rng.random(), self._redeliver, sender, name, body)
 
-        world.later(LEADER_PARTITION_S * 0.9, collect)
-        world.later(LEADER_PARTITION_S + REINSTATE_INTERVAL_S, reinstate, REINSTATE_ATTEMPTS_MAX)
-        world.later(LEADER_PARTITION_S, world.ambush, "became leader", replay)
-        self._tell("deposing and reinstating the leader", name=name)
+        world.call_later(LEADER_PARTITION_S * 0.9, collect)
+        world.call_later(LEADER_PARTITION_S + REINSTATE_INTERVAL_S, reinstate, REINSTATE_ATTEMPTS_MAX)
+        world.call_later(LEADER_PARTITION_S, world.ambush, "became leader", replay)
+        self._log("deposing and reinstating the leader", name=name)
         return True
 
     def _mute_successor(self) -> bool:
@@ -1250,9 +1264,9 @@ class Nemesis:
         others = [machine for machine in world.machines.values() if machine.is_up and machine is not leader]
         if leader is None or leader.process is None or leader.node is None or not others:
             return False
-        name = self.chance.choice(others).name
+        name = self.rng.choice(others).name
         names = [other for other in world.machines if other != name]
-        self._tell("transfer to a muted node", name=leader.name, to=name)
+        self._log("transfer to a muted node", name=leader.name, to=name)
         for other in names:
             world.network.cut(name, other, one_way=True)
         raft: Any = leader.node.raft
@@ -1263,7 +1277,7 @@ class Nemesis:
                 world.network.uncut(name, other, one_way=True)
                 world.network.break_streams(name, other)  # drop its messages instead of delaying them
 
-        world.later(0.5 + self.chance.random(), heal)
+        world.call_later(0.5 + self.rng.random(), heal)
         return True
 
     # --- malformed messages -------------------------------------------------------------------------------------------
@@ -1274,34 +1288,36 @@ class Nemesis:
         Acknowledgements, votes and terms are not forged, because nodes trust any plausible message from a peer.
         """
         world = self.world
-        sender = self._victim()
+        sender = self._pick_victim()
         others = [machine for machine in world.machines.values() if machine.is_up and machine is not sender]
         if sender is None or not others:
             return False
-        receiver = self.chance.choice(others)
-        self._tell("junk", sender=sender.name, to=receiver.name, messages=JUNK_MESSAGES)
+        receiver = self.rng.choice(others)
+        self._log("junk", sender=sender.name, to=receiver.name, messages=JUNK_MESSAGES)
         for _ in range(JUNK_MESSAGES):
-            world.later(JUNK_S * self.chance.random(), self._send_junk, sender, receiver)
+            world.call_later(JUNK_S * self.rng.random(), self._send_junk, sender, receiver)
         return True
 
     def _send_junk(self, sender: Machine, receiver: Machine) -> None:
         if sender.process is None or sender.node is None or receiver.node is None or self.world.is_over:
             return
         sender_raft, receiver_raft = cast("Any", sender.node.raft), cast("Any", receiver.node.raft)
-        if self.chance.random() < 0.5:
-            body = self.chance.choice(MALFORMED_FRAMES)
+        if self.rng.random() < 0.5:
+            body = self.rng.choice(MALFORMED_FRAMES)
         else:
             wal = receiver_raft._wal
-            body = messages.encode(self._forged(max(sender_raft._engine.term, 1), wal.last_index, wal.last_term))
+            body = messages.encode(
+                self._invalid_append(max(sender_raft._engine.term, 1), wal.last_index, wal.last_term)
+            )
         # Bypass the hook on `transport.send`, or the checks would treat the junk as the node's own message.
         transport = sender_raft._transport
         sender.process.run(type(transport).send, transport, receiver.name, body)
 
-    def _forged(self, term: int, last_index: int, last_term: int) -> messages.AppendEntries:
+    def _invalid_append(self, term: int, last_index: int, last_term: int) -> messages.AppendEntries:
         """Return an append that continues the receiver's log, but contains an invalid entry."""
-        chance = self.chance
+        rng = self.rng
         valid = (term, bytes([EntryKind.NOOP]))
-        entries = chance.choice(
+        entries = rng.choice(
             [
                 [(term, b"")],
                 *([(term, bytes([kind]) + b"junk")] for kind in (0, 2, 3, 255)),
@@ -1311,28 +1327,28 @@ class Nemesis:
                 [valid, (max(term - 1, 0), valid[1])],  # term lower than the previous entry's
             ]
         )
-        return messages.AppendEntries(term, last_index + chance.randrange(3), last_index, last_term, tuple(entries))
+        return messages.AppendEntries(term, last_index + rng.randrange(3), last_index, last_term, tuple(entries))
 
     # --- watches ------------------------------------------------------------------------------------------------------
 
     def _cut_in_a_revision(self) -> bool:
         """Disconnect the next few clients that receive part of a watched revision."""
-        self._cuts_due += STREAM_CUTS
+        self._pending_cuts += STREAM_CUTS
         return False
 
-    def opened(self, host: str, protocol: ClientProtocol) -> None:
+    def on_client_connected(self, host: str, protocol: ClientProtocol) -> None:
         """Hook into a new client connection if `cut in a revision` is enabled."""
         if "cut in a revision" not in self.kinds:
             return
         receivers: Any = protocol._receivers
-        protocol._receivers = cast("Any", _CutReceivers(receivers, lambda: self._may_cut(host, protocol)))
+        protocol._receivers = cast("Any", _CutReceivers(receivers, lambda: self._try_cut(host, protocol)))
 
-    def _may_cut(self, host: str, protocol: ClientProtocol) -> bool:
-        if not self._cuts_due or self.world.is_over:
+    def _try_cut(self, host: str, protocol: ClientProtocol) -> bool:
+        if not self._pending_cuts or self.world.is_over:
             return False
-        self._cuts_due -= 1
-        self._tell("cut in a revision", client=host)
-        self._struck("cut in a revision")
+        self._pending_cuts -= 1
+        self._log("cut in a revision", client=host)
+        self._count_fault("cut in a revision")
         protocol.close("cut in a revision")
         return True
 
@@ -1340,18 +1356,18 @@ class Nemesis:
 
     def _burst_of_reads(self) -> None:
         """Send a burst of linearizable reads to random nodes, and check that revisions never go backwards."""
-        self._tell("burst of reads")
+        self._log("burst of reads")
         for _ in range(BURST_READS):
-            self.world.later(BURST_S * self.chance.random(), self._read_somewhere)
+            self.world.call_later(BURST_S * self.rng.random(), self._read_from_random_node)
 
-    def _read_somewhere(self) -> None:
+    def _read_from_random_node(self) -> None:
         world = self.world
         running = [
             machine for machine in world.machines.values() if machine.process is not None and machine.node is not None
         ]
         if not running:
             return
-        machine, min_revision = self.chance.choice(running), self._revision_read
+        machine, min_revision = self.rng.choice(running), self._highest_read_revision
         assert machine.process is not None
         assert machine.node is not None
 
@@ -1360,8 +1376,8 @@ class Nemesis:
             if isinstance(result, RangeResult):
                 if result.revision < min_revision:
                     message = f"a read at {machine.name} returned revision {result.revision} after an earlier one saw"
-                    world.violation("linearizable reads", f"{message} {min_revision}")
-                self._revision_read = max(self._revision_read, result.revision)
+                    world.fail("linearizable reads", f"{message} {min_revision}")
+                self._highest_read_revision = max(self._highest_read_revision, result.revision)
 
         frame = codec.Read(0, codec.ReadLevel.LINEARIZABLE, 0, Raw(codec.encode_request(Range(b"probe"))))
         machine.process.run(machine.node.handle, frame, on_response)
@@ -1370,43 +1386,43 @@ class Nemesis:
 
     def _stall(self) -> bool:
         """Occasionally freeze a process between two clock reads within one callback."""
-        victim = self._victim()
+        victim = self._pick_victim()
         if victim is None:
             return False
-        victim.clock.stalls(STALL_READINGS, STALL_PROBABILITY, STALL_S)
-        self._tell("intermittent stalls", name=victim.name, readings=STALL_READINGS)
+        victim.clock.set_stalls(STALL_READINGS, STALL_PROBABILITY, STALL_S)
+        self._log("intermittent stalls", name=victim.name, readings=STALL_READINGS)
         return True
 
     def _stop_in_its_start(self) -> bool:
         """Kill a node, then crash it again during startup."""
-        victim = self._victim()
+        victim = self._pick_victim()
         if victim is None:
             return False
-        self._stops_due[victim.name] = self.chance.randrange(START_OPERATIONS)
-        if self.chance.random() < 0.5:
+        self._startup_crashes[victim.name] = self.rng.randrange(START_OPERATIONS)
+        if self.rng.random() < 0.5:
             victim.lose_power()
         else:
             victim.kill()
-        self.world.later(self._some_time_s(), self._boot, victim)
+        self.world.call_later(self._random_duration_s(), self._boot, victim)
         return False
 
-    def booting(self, machine: Machine) -> None:
+    def before_boot(self, machine: Machine) -> None:
         """Arm a crash during the startup that is about to happen, if one is due."""
-        operations = self._stops_due.pop(machine.name, None)
+        operations = self._startup_crashes.pop(machine.name, None)
         if operations is None and "stop in its start" in self.kinds and not machine.files.exists("/data/META"):
-            operations = self.chance.randrange(START_OPERATIONS)  # the first start of a new machine
+            operations = self.rng.randrange(START_OPERATIONS)  # the first start of a new machine
         if operations is None or self.world.is_over or self._task is None:
             return
-        machine.stops_by_power_loss = self.chance.random() < 0.6
-        self._stops[machine.name] = "stop in its start"
-        self._tell("will stop during startup", name=machine.name, operations=operations)
+        machine.stops_by_power_loss = self.rng.random() < 0.6
+        self._crash_causes[machine.name] = "stop in its start"
+        self._log("will stop during startup", name=machine.name, operations=operations)
         machine.files.stop_after = machine.files.operation_count + operations
 
     def _stop_in_an_install(self) -> bool:
         """Crash the next node that installs a snapshot, partway through the install."""
-        self._tell("ambush set", moment="installing a snapshot", how="stop inside")
+        self._log("ambush set", trigger="installing a snapshot", action="stop inside")
         kind = "stop in an install"
-        self.world.ambush("installing a snapshot", lambda machine: self._stop_soon(machine, INSTALL_OPERATIONS, kind))
+        self.world.ambush("installing a snapshot", lambda machine: self._arm_crash(machine, INSTALL_OPERATIONS, kind))
         return False
 
     def _stop_behind_a_rename(self) -> bool:
@@ -1420,16 +1436,16 @@ class Nemesis:
                 machine.files.on_renamed = None
                 if self.world.is_over:
                     return
-                self._tell("stops after a rename", name=machine.name, path=path)
-                self._struck("stop behind a rename")
+                self._log("stops after a rename", name=machine.name, path=path)
+                self._count_fault("stop behind a rename")
                 machine.stops_by_power_loss = False
                 machine.files.stop_after = machine.files.operation_count
-                self._doomed.add(machine.name)
+                self._pending_power_losses.add(machine.name)
 
             machine.files.on_renamed = on_renamed
 
-        if self.chance.random() < 0.3:
-            victim = self._victim()
+        if self.rng.random() < 0.3:
+            victim = self._pick_victim()
             if victim is None:
                 return False
             arm(victim)
@@ -1439,15 +1455,15 @@ class Nemesis:
 
     def _loss_behind_a_removal(self) -> bool:
         """Cut the power of a machine that has just removed a segment of its log."""
-        victim = self._victim()
+        victim = self._pick_victim()
         if victim is None:
             return False
 
         def on_removed(path: str) -> None:
             if path.endswith(".wal") and not self.world.is_over:
                 victim.files.on_removed = None
-                self._struck("loss behind a removal")
-                self.world.later(LOSS_AFTER_REMOVAL_S * self.chance.random(), self._lose_power, victim)
+                self._count_fault("loss behind a removal")
+                self.world.call_later(LOSS_AFTER_REMOVAL_S * self.rng.random(), self._lose_power, victim)
 
         victim.files.on_removed = on_removed
         return False
@@ -1455,23 +1471,23 @@ class Nemesis:
     def _lose_power(self, machine: Machine) -> None:
         if machine.is_up and not self.world.is_over:
             machine.lose_power()
-            self.world.later(self._some_time_s(), self._boot, machine)
+            self.world.call_later(self._random_duration_s(), self._boot, machine)
 
     def _flip_in_a_snapshot(self) -> bool:
         """Flip a bit in the next snapshot that a node receives, before the node reads it back."""
-        self._flips_due += 1
+        self._pending_flips += 1
         return False
 
-    def _listen_for_snapshots(self, machine: Machine) -> None:
+    def _hook_snapshots(self, machine: Machine) -> None:
         assert machine.node is not None
         receiver: Any = machine.node.raft._snapshots.receiver  # type: ignore[attr-defined]
         verify = receiver._verify
 
         def verify_hook(transfer: Any) -> list[int]:
-            if self._flips_due:
-                self._flips_due -= 1
+            if self._pending_flips:
+                self._pending_flips -= 1
                 self._flip_received(machine, transfer)
-                self._struck("flip in a snapshot")
+                self._count_fault("flip in a snapshot")
             damaged: list[int] = verify(transfer)
             return damaged
 
@@ -1479,12 +1495,12 @@ class Nemesis:
 
     def _flip_received(self, machine: Machine, transfer: Any) -> None:
         sizes = [info.size_bytes for info in transfer.offer.files]
-        number = self.chance.choices(range(len(sizes)), sizes)[0]
-        path, offset = f"{transfer.path}/{transfer.offer.files[number].name}", self.chance.randrange(sizes[number])
-        self._tell("a bit flips in a received snapshot", name=machine.name, path=path, offset=offset)
+        number = self.rng.choices(range(len(sizes)), sizes)[0]
+        path, offset = f"{transfer.path}/{transfer.offer.files[number].name}", self.rng.randrange(sizes[number])
+        self._log("a bit flips in a received snapshot", name=machine.name, path=path, offset=offset)
         file = machine.files.open(path)
         (byte,) = file.read_at(offset, 1)
-        file.write_at(offset, [bytes([byte ^ 1 << self.chance.randrange(8)])])
+        file.write_at(offset, [bytes([byte ^ 1 << self.rng.randrange(8)])])
         file.close()
 
     # --- operator mistakes --------------------------------------------------------------------------------------------
@@ -1492,34 +1508,34 @@ class Nemesis:
     def _hasty_removal(self) -> bool:
         """Wipe a disk, then try to remove a live member before the wiped node is replaced."""
         world = self.world
-        victim = self._victim()
-        if victim is None or not self._may_break(victim):
+        victim = self._pick_victim()
+        if victim is None or not self._can_lose_disk(victim):
             return False
-        self._tell("the disk is lost", name=victim.name)
+        self._log("the disk is lost", name=victim.name)
         victim.kill()
         victim.wipe()
         victim.expected_failures.add("node_identity_changed")
-        if self.chance.random() < 0.5:
+        if self.rng.random() < 0.5:
             victim.boot()
         # The leader needs an election timeout to detect the loss, and cannot guard against an earlier removal.
-        world.later(1.5, self._remove_a_living_member)
-        world.later(3.5 + self._some_time_s(), self._replaced, victim)
+        world.call_later(1.5, self._remove_live_member)
+        world.call_later(3.5 + self._random_duration_s(), self._request_replacement, victim)
         return True
 
-    def _remove_a_living_member(self) -> None:
+    def _remove_live_member(self) -> None:
         """Try to remove a live member, and count the fault if that succeeds."""
         world, operator, machines = self.world, self.world.operator, list(self.world.machines.values())
         live = [machine for machine in machines if machine.is_up and not machine.is_removed]
         if not live or operator.is_busy or world.is_over:
             return
         removed = [machine for machine in machines if machine.is_removed]
-        operator.begin("leave", self.chance.choice(live).name)
+        operator.start("leave", self.rng.choice(live).name)
 
         def poll() -> None:
             if operator.is_busy:
-                world.later(0.1, poll)
+                world.call_later(0.1, poll)
             elif any(machine.is_removed and machine not in removed for machine in machines):
-                self._struck("hasty removal")
+                self._count_fault("hasty removal")
 
         poll()
 
@@ -1527,13 +1543,13 @@ class Nemesis:
         """Concurrently add two learners that have no machine, then remove them."""
         if self.world.operator.client.revision == 0:
             return False
-        self._ghosts += 2
-        names = [f"ghost{self._ghosts - 1}", f"ghost{self._ghosts}"]
-        self._tell("concurrent membership changes", names=names)
-        self.world.spawn(self._haunt(names))
+        self._ghost_count += 2
+        names = [f"ghost{self._ghost_count - 1}", f"ghost{self._ghost_count}"]
+        self._log("concurrent membership changes", names=names)
+        self.world.spawn(self._add_and_remove_learners(names))
         return True
 
-    async def _haunt(self, names: list[str]) -> None:
+    async def _add_and_remove_learners(self, names: list[str]) -> None:
         client, world = self.world.operator.client, self.world
         await asyncio.gather(
             *(
@@ -1546,7 +1562,7 @@ class Nemesis:
             try:
                 await client.member_remove(name)
             except KvError as error:
-                world.story.tell("operator", "ghost not removed", name=name, code=error.code)
+                world.story.log("operator", "ghost not removed", name=name, code=error.code)
 
     def _needless_snapshot(self) -> bool:
         """Make the leader send a snapshot to a follower that does not need one."""
@@ -1557,8 +1573,8 @@ class Nemesis:
         others = [member.name for member in raft.members if member.name != leader.name]
         if not others:
             return False
-        peer = self.chance.choice(others)
-        self._tell("forcing a snapshot", name=leader.name, peer=peer)
+        peer = self.rng.choice(others)
+        self._log("forcing a snapshot", name=leader.name, peer=peer)
 
         def force_snapshot() -> None:
             if raft.is_leader:
@@ -1573,54 +1589,54 @@ class Nemesis:
     # lost their data, so the real disks return one by one, like volumes that had failed to mount. Nodes with the real
     # data then meet nodes that are empty or have formed a new cluster.
 
-    def disturb_bootstrap(self) -> None:
+    def disrupt_bootstrap(self) -> None:
         """In about half of the runs, crash an initial member during the bootstrap."""
-        machine = self.chance.choice(list(self.world.machines.values()))
-        if self.chance.random() < 0.25:
-            self.world.later(BOOTSTRAP_S * self.chance.random() ** 2, self._kill_initial_member, machine)
-        elif self.chance.random() < 0.33 and not machine.is_up:
-            machine.stops_by_power_loss = self.chance.random() < 0.6
-            machine.files.stop_after = machine.files.operation_count + self.chance.randrange(3)  # while it writes META
+        machine = self.rng.choice(list(self.world.machines.values()))
+        if self.rng.random() < 0.25:
+            self.world.call_later(BOOTSTRAP_S * self.rng.random() ** 2, self._kill_initial_member, machine)
+        elif self.rng.random() < 0.33 and not machine.is_up:
+            machine.stops_by_power_loss = self.rng.random() < 0.6
+            machine.files.stop_after = machine.files.operation_count + self.rng.randrange(3)  # while it writes META
 
     def _kill_initial_member(self, machine: Machine) -> None:
         machine.lose_power()
-        self._boot_later(machine, 0.3 * self.chance.random())
+        self._boot_later(machine, 0.3 * self.rng.random())
 
     def _empty_disks(self) -> bool:
         world = self.world
-        machines = [machine for machine in world.machines.values() if not machine.is_broken]
-        if world.operator.is_busy or not machines or any(machine.on_empty_disk for machine in machines):
+        machines = [machine for machine in world.machines.values() if not machine.broken_reason]
+        if world.operator.is_busy or not machines or any(machine.empty_disk_node for machine in machines):
             return False
-        victims = self.chance.sample(machines, self.chance.randint(1, len(machines)))
-        self._tell("restarting with empty disks", names=" ".join(machine.name for machine in victims))
+        victims = self.rng.sample(machines, self.rng.randint(1, len(machines)))
+        self._log("restarting with empty disks", names=" ".join(machine.name for machine in victims))
         for machine in victims:
             machine.kill()
         for machine in victims:
             if machine.is_initial_member:  # a node that joined later cannot start on an empty disk
                 machine.boot_with_empty_disk()
-            world.later(0.3 + self._some_time_s(), self.return_disk, machine)
+            world.call_later(0.3 + self._random_duration_s(), self.restore_disk, machine)
         initial_members = {
             member.name for machine in victims if machine.is_initial_member for member in machine.members
         }
-        self._look_at_empty(
+        self._check_empty_nodes(
             victims, initial_members <= {machine.name for machine in victims if machine.is_initial_member}
         )
         return True
 
-    def return_disk(self, machine: Machine) -> None:
-        if machine.on_empty_disk is not None:
-            self._tell("the real disk returns", name=machine.name)
+    def restore_disk(self, machine: Machine) -> None:
+        if machine.empty_disk_node is not None:
+            self._log("the real disk returns", name=machine.name)
             machine.switch_off()
         self._boot_later(machine, 0.0)
 
-    def _look_at_empty(self, victims: list[Machine], are_all_empty: bool) -> None:
+    def _check_empty_nodes(self, victims: list[Machine], are_all_empty: bool) -> None:
         world = self.world
-        nodes = {machine.name: machine.on_empty_disk for machine in victims if machine.on_empty_disk is not None}
+        nodes = {machine.name: machine.empty_disk_node for machine in victims if machine.empty_disk_node is not None}
         for name, node in nodes.items():
             if node.options.cluster_id == world.cluster_id:
-                world.violation(IDENTITY_RULE, f"{name} has an empty disk, but adopted the original cluster's id")
+                world.fail(IDENTITY_RULE, f"{name} has an empty disk, but adopted the original cluster's id")
             if node.options.cluster_id and not are_all_empty:
-                world.violation(
+                world.fail(
                     IDENTITY_RULE, f"{name} bootstrapped a new cluster, although not all initial members were empty"
                 )
             for other in world.machines.values():
@@ -1628,8 +1644,8 @@ class Nemesis:
                 if raft is not None and raft.transport.connected(name) and node.options.cluster_id:
                     peer = raft.transport._links[name].connection.peer_identity
                     if peer.cluster_id != world.cluster_id:
-                        world.violation(
+                        world.fail(
                             IDENTITY_RULE, f"{other.name} is connected to {name}, which belongs to another cluster"
                         )
         if nodes:
-            world.later(_POLL_INTERVAL_S, self._look_at_empty, victims, are_all_empty)
+            world.call_later(_POLL_INTERVAL_S, self._check_empty_nodes, victims, are_all_empty)

@@ -59,7 +59,7 @@ def capture_state(machine: Machine) -> NodeState:
     """Return the current state of a machine, which may be down."""
     node = machine.node
     if node is None:
-        return NodeState(name=machine.name, failure=machine.is_broken)
+        return NodeState(name=machine.name, failure=machine.broken_reason)
     raft = node.raft
     status = raft.status()
     wal = raft._wal  # type: ignore[attr-defined]  # the interface does not expose the log
@@ -136,12 +136,12 @@ def active_faults(world: World) -> list[str]:
             faults.append(f"{name} syncs slowly")
         if files.capacity_bytes is not None:
             faults.append(f"{name} has {files.capacity_bytes - files.used_bytes} bytes of disk left")
-        if machine.apply_takes_s:
+        if machine.apply_delay_s:
             faults.append(f"{name} applies slowly")
         if machine.clock.jump_ms:
             faults.append(f"{name}'s wall clock is off by {machine.clock.jump_ms / 1000:+.1f} s")
-        if machine.is_broken:
-            faults.append(f"{name} is broken ({machine.is_broken})")
+        if machine.broken_reason:
+            faults.append(f"{name} is broken ({machine.broken_reason})")
     return faults
 
 
@@ -197,9 +197,9 @@ def _log_table(states: Sequence[NodeState], message: str) -> list[str]:
 
 def _last_events(story: Story, nodes: Sequence[str]) -> list[Event]:
     events: list[list[Event]] = []
-    for who in story.tellers:
-        is_client = who not in nodes and who[:1] == "c" and who[1:2].isdigit()
-        events.append(story.last(who, EVENTS_PER_CLIENT if is_client else EVENTS_PER_NODE))
+    for source in story.sources:
+        is_client = source not in nodes and source[:1] == "c" and source[1:2].isdigit()
+        events.append(story.last(source, EVENTS_PER_CLIENT if is_client else EVENTS_PER_NODE))
     return merge_events(events)[-EVENTS_MAX:]
 
 

@@ -46,7 +46,7 @@ class Minimum(Struct):
     value: float = float("inf")
     seed: int = 0
 
-    def note(self, value: float, seed: int) -> None:
+    def record(self, value: float, seed: int) -> None:
         if value < self.value:
             self.value, self.seed = value, seed
 
@@ -70,11 +70,11 @@ class Summary(Struct, kw_only=True):
     seeds: int
     duration_s: float = FULL_DURATION_S
     jobs: int = 1
-    is_product: bool = True  # no mutant, aim or excluded fault, and both cluster sizes
+    is_standard: bool = True  # no mutant, aim or excluded fault, and both cluster sizes
     counts: dict[int, Counts] = field(default_factory=dict)  # nodes -> sum of the counts
     real_s: dict[int, float] = field(default_factory=dict)  # nodes -> real seconds, summed over the processes
     cpu_s: dict[int, float] = field(default_factory=dict)  # nodes -> CPU seconds
-    runs_with: Counter[str] = field(default_factory=Counter)  # kind of fault -> runs in which it happened
+    runs_with_fault: Counter[str] = field(default_factory=Counter)  # kind of fault -> runs in which it happened
     virtual_s: Minimum = field(default_factory=Minimum)
     operations: Minimum = field(default_factory=Minimum)
     kinds: Minimum = field(default_factory=Minimum)
@@ -82,19 +82,19 @@ class Summary(Struct, kw_only=True):
     elapsed_s: float = 0.0
     is_interrupted: bool = False
 
-    def note(self, outcome: Outcome) -> None:
+    def record(self, outcome: Outcome) -> None:
         counts, nodes, seed = outcome.counts, outcome.options.nodes, outcome.options.seed
         self.counts.setdefault(nodes, Counts()).add(counts)
         self.real_s[nodes] = self.real_s.get(nodes, 0.0) + outcome.real_s
         self.cpu_s[nodes] = self.cpu_s.get(nodes, 0.0) + outcome.cpu_s
         kinds = [kind for kind, count in counts.faults.items() if count]
-        self.runs_with.update(kinds)
+        self.runs_with_fault.update(kinds)
         if outcome.rule:
             self.violations.append(outcome)
             return  # an aborted run would distort the minimums
-        self.virtual_s.note(counts.virtual_s, seed)
-        self.operations.note(counts.client_operations, seed)
-        self.kinds.note(len(kinds), seed)
+        self.virtual_s.record(counts.virtual_s, seed)
+        self.operations.record(counts.client_operations, seed)
+        self.kinds.record(len(kinds), seed)
 
     @property
     def total(self) -> Counts:
@@ -107,21 +107,21 @@ class Summary(Struct, kw_only=True):
     def runs(self) -> int:
         return sum(counts.runs for counts in self.counts.values())
 
-    def pace(self, nodes: int | None = None, *, of_processor: bool = False) -> float:
+    def speed(self, nodes: int | None = None, *, cpu_time: bool = False) -> float:
         """Return virtual seconds per real second on one core, or per CPU second if `cpu_time` is set.
 
         `nodes` restricts the result to one cluster size.
         """
         sizes = [nodes] if nodes is not None else list(self.counts)
         virtual_s = sum(self.counts[size].virtual_s for size in sizes if size in self.counts)
-        spent_s = self.cpu_s if of_processor else self.real_s
+        spent_s = self.cpu_s if cpu_time else self.real_s
         seconds = sum(spent_s.get(size, 0.0) for size in sizes)
         return virtual_s / seconds if seconds else 0.0
 
     @property
     def is_full(self) -> bool:
         """Whether the floors are enforced for this campaign."""
-        return self.is_product and self.seeds >= FULL_SEEDS and self.duration_s >= FULL_DURATION_S
+        return self.is_standard and self.seeds >= FULL_SEEDS and self.duration_s >= FULL_DURATION_S
 
     def floors(self) -> list[Floor]:
         """Return each floor with its measured value. Totals are scaled to a thousand seeds."""
@@ -139,7 +139,7 @@ class Summary(Struct, kw_only=True):
         floors.append(Floor("percent of the fault phase with a leader", with_leader, LEADER_PERCENT_MIN))
         floors.append(Floor("percent of operations acknowledged", acknowledged, ACKNOWLEDGED_PERCENT_MIN))
         if 3 in self.counts:
-            floors.append(Floor("cluster-seconds per core-second, 3 nodes", self.pace(3), SPEED_MIN))
+            floors.append(Floor("cluster-seconds per core-second, 3 nodes", self.speed(3), SPEED_MIN))
         return floors
 
     @property
@@ -161,9 +161,9 @@ class Summary(Struct, kw_only=True):
             "interrupted": self.is_interrupted,
             "total": self.total,
             "by_nodes": {str(nodes): counts for nodes, counts in sorted(self.counts.items())},
-            "cluster_s_per_core_s": {str(nodes): self.pace(nodes) for nodes in sorted(self.counts)},
-            "cluster_s_per_cpu_s": {str(nodes): self.pace(nodes, of_processor=True) for nodes in sorted(self.counts)},
-            "runs_with_fault": dict(self.runs_with),
+            "cluster_s_per_core_s": {str(nodes): self.speed(nodes) for nodes in sorted(self.counts)},
+            "cluster_s_per_cpu_s": {str(nodes): self.speed(nodes, cpu_time=True) for nodes in sorted(self.counts)},
+            "runs_with_fault": dict(self.runs_with_fault),
             # Minimums are infinite until a run completes, which JSON cannot represent.
             "floors": [floor for floor in self.floors() if floor.value != float("inf")],
             "violations": self.violations,
@@ -187,25 +187,25 @@ def campaign(
         seeds=len(runs),
         duration_s=first.duration_s,
         jobs=jobs,
-        is_product=not (first.mutant or first.without or first.aim)
+        is_standard=not (first.mutant or first.without or first.aim)
         and {options.nodes for options in runs} >= set(NODES),
     )
-    began_s = time.monotonic()
+    start_s = time.monotonic()
 
     def on_tick() -> None:
-        summary.elapsed_s = time.monotonic() - began_s
+        summary.elapsed_s = time.monotonic() - start_s
         tick(summary)
 
     try:
         with closing(run_in_pool(run, runs, jobs, tick=on_tick)) as results:
             for outcome in results:
-                summary.note(outcome)
-                summary.elapsed_s = time.monotonic() - began_s
+                summary.record(outcome)
+                summary.elapsed_s = time.monotonic() - start_s
                 on_outcome(summary, outcome)
                 if fail_fast and outcome.rule:
                     summary.is_interrupted = summary.runs < len(runs)
                     break
     except KeyboardInterrupt:
         summary.is_interrupted = True
-    summary.elapsed_s = time.monotonic() - began_s
+    summary.elapsed_s = time.monotonic() - start_s
     return summary

@@ -45,9 +45,9 @@ class Trial(Struct):
     mutant: Mutant
     recorded: int = 0  # its seed in the table; 0 if it has none
     tried: list[int] = field(default_factory=list)  # seeds, in the order started
-    under_way: set[int] = field(default_factory=set)  # seeds that are running
+    in_flight: set[int] = field(default_factory=set)  # seeds that are running
     caught: Outcome | None = None  # the run with the lowest seed that caught it so far
-    odd: list[Outcome] = field(default_factory=list)  # runs that failed for reasons unrelated to the mutant
+    inconclusive: list[Outcome] = field(default_factory=list)  # runs that failed for reasons unrelated to the mutant
 
     @property
     def is_stale(self) -> bool:
@@ -58,47 +58,47 @@ class Trial(Struct):
         """Return the recorded seed first, then 1 to `seeds`, then 0."""
         return next((seed for seed in (self.recorded, *range(1, seeds + 1)) if seed and seed not in self.tried), 0)
 
-    def wants_run(self, seeds: int) -> bool:
-        return self.caught is None and self.recorded not in self.under_way and self._next_seed(seeds) > 0
+    def needs_run(self, seeds: int) -> bool:
+        return self.caught is None and self.recorded not in self.in_flight and self._next_seed(seeds) > 0
 
     def next_options(self, seeds: int) -> Options:
         seed = self._next_seed(seeds)
         self.tried.append(seed)
-        self.under_way.add(seed)
+        self.in_flight.add(seed)
         return options_for_aim(self.mutant.aim, seed, self.mutant.name)
 
-    def note(self, outcome: Outcome, control_passed: bool) -> None:
+    def record(self, outcome: Outcome, control_passed: bool) -> None:
         """Record a run's outcome, and whether the same run passed without the mutant."""
         seed = outcome.options.seed
-        self.under_way.discard(seed)
+        self.in_flight.discard(seed)
         if outcome.rule and (outcome.rule in _HARNESS_FAILURES or not control_passed):
-            self.odd.append(outcome)
+            self.inconclusive.append(outcome)
         elif outcome.rule and (self.caught is None or seed < self.caught.options.seed):
             self.caught = outcome
 
-    def is_over(self, seeds: int) -> bool:
-        return not self.under_way and not self.wants_run(seeds)
+    def is_finished(self, seeds: int) -> bool:
+        return not self.in_flight and not self.needs_run(seeds)
 
 
 class Controls:
     """Control runs of the unmodified product, one for each mutant run that found a violation."""
 
     def __init__(self) -> None:
-        self.wanted: list[Options] = []
+        self.queued: list[Options] = []
         self.failed: list[Outcome] = []
-        self._is_sound: dict[Options, bool | None] = {}  # None while pending
+        self._passed: dict[Options, bool | None] = {}  # None while pending
         self._waiting: list[Outcome] = []
 
-    def judge(self, outcome: Outcome) -> list[tuple[Outcome, bool]]:
+    def record(self, outcome: Outcome) -> list[tuple[Outcome, bool]]:
         """Record an outcome. Return (outcome, control passed) for each mutant run that is now decided."""
         if outcome.options.mutant:
             self._waiting.append(outcome)
             control = _without_mutant(outcome.options)
-            if outcome.rule and control not in self._is_sound:
-                self._is_sound[control] = None
-                self.wanted.append(control)
+            if outcome.rule and control not in self._passed:
+                self._passed[control] = None
+                self.queued.append(control)
         else:
-            self._is_sound[outcome.options] = not outcome.rule
+            self._passed[outcome.options] = not outcome.rule
             if outcome.rule:
                 self.failed.append(outcome)
         verdicts = [(run, self._verdict(run)) for run in self._waiting]
@@ -106,7 +106,7 @@ class Controls:
         return [(run, verdict) for run, verdict in verdicts if verdict is not None]
 
     def _verdict(self, outcome: Outcome) -> bool | None:
-        return self._is_sound[_without_mutant(outcome.options)] if outcome.rule else True
+        return self._passed[_without_mutant(outcome.options)] if outcome.rule else True
 
 
 def _without_mutant(options: Options) -> Options:
@@ -127,26 +127,26 @@ def run_trials(
         # The pool consumes this lazily, so each choice reflects the latest results. Mutants with no run in flight go
         # first, because a run in flight may make another unnecessary.
         while True:
-            if controls.wanted:
-                yield controls.wanted.pop()
+            if controls.queued:
+                yield controls.queued.pop()
                 continue
-            waiting = [trial for trial in trials.values() if trial.wants_run(seeds)]
-            idle = next((trial for trial in waiting if not trial.under_way), None)
+            waiting = [trial for trial in trials.values() if trial.needs_run(seeds)]
+            idle = next((trial for trial in waiting if not trial.in_flight), None)
             if idle is None and not waiting:
                 return
             yield (idle or waiting[0]).next_options(seeds)
 
     def rounds() -> Iterator[Outcome]:
         # If a control run was requested after the pool had asked for its last run, another round is needed.
-        while controls.wanted or any(trial.wants_run(seeds) for trial in trials.values()):
+        while controls.queued or any(trial.needs_run(seeds) for trial in trials.values()):
             with closing(run_in_pool(run, next_runs(), jobs)) as results:
                 yield from results
 
     for outcome in rounds():
-        for decided, control_passed in controls.judge(outcome):
+        for decided, control_passed in controls.record(outcome):
             trial = trials[decided.options.mutant]
-            trial.note(decided, control_passed)
-            if trial.is_over(seeds):
+            trial.record(decided, control_passed)
+            if trial.is_finished(seeds):
                 on_finished(trial)
     return controls.failed
 
@@ -212,7 +212,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     recorded = recorded_seeds(PAGE.read_text(encoding="utf-8"))
     trials = [Trial(mutant, recorded.get(mutant.name, 0)) for mutant in mutants]
     seeds = 0 if options.check else options.seeds
-    began_s = time.monotonic()
+    start_s = time.monotonic()
     done = 0
 
     def on_finished(trial: Trial) -> None:
@@ -226,12 +226,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
             status += f" (seed {trial.recorded} is stale)" if trial.recorded else " (no seed was recorded)"
         if not options.check:
             PAGE.write_text(update_table(PAGE.read_text(encoding="utf-8"), [trial], seeds), encoding="utf-8")
-        elapsed_s = time.monotonic() - began_s
+        elapsed_s = time.monotonic() - start_s
         print(
             f"{elapsed_s:6.0f} s {done:3}/{len(mutants)}  {trial.mutant.rule:5} {trial.mutant.name}: {status}",
             flush=True,
         )
-        for outcome in trial.odd:
+        for outcome in trial.inconclusive:
             first_line = outcome.violation.splitlines()[0]
             print(f"        seed {outcome.options.seed} is inconclusive: {outcome.rule}: {first_line}", flush=True)
 

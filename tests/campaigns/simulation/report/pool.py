@@ -57,29 +57,29 @@ def run_in_pool(
     try:
         for options in pending:
             pool.append(_Worker(run, pool, timeout_for))
-            pool[-1].give(options)
+            pool[-1].submit(options)
             if len(pool) == workers:
                 break
         while pool:
             wait([worker.pipe for worker in pool], TICK_S)
             tick()
             for index, worker in enumerate(list(pool)):
-                outcome = worker.look()
+                outcome = worker.poll()
                 if outcome is None:
                     continue
                 next_options = next(pending, None)
                 if next_options is None:
                     pool.remove(worker)
-                    worker.end()
+                    worker.kill()
                 else:
-                    if worker.is_lost:
-                        worker.end()
+                    if worker.is_dead:
+                        worker.kill()
                         worker = pool[index] = _Worker(run, pool, timeout_for)
-                    worker.give(next_options)
+                    worker.submit(next_options)
                 yield outcome
     finally:
         for worker in pool:
-            worker.end()
+            worker.kill()
 
 
 class _Worker:
@@ -88,10 +88,10 @@ class _Worker:
     def __init__(self, run: Run, siblings: Iterable[_Worker], timeout_for: Callable[[Options], float]) -> None:
         context = multiprocessing.get_context("fork")
         self.pipe, child_pipe = context.Pipe()
-        self.is_lost = False
-        self._bound = timeout_for
+        self.is_dead = False
+        self._timeout_for = timeout_for
         self._options: Options | None = None
-        self._ends_at_s = 0.0
+        self._deadline_s = 0.0
         self._traces: IO[str] = tempfile.TemporaryFile("w+")  # noqa: SIM115  (closed in `kill`)
         parent_pipes = [sibling.pipe for sibling in siblings] + [self.pipe]
         self._process = context.Process(
@@ -100,13 +100,13 @@ class _Worker:
         self._process.start()
         child_pipe.close()
 
-    def give(self, options: Options) -> None:
+    def submit(self, options: Options) -> None:
         self._options = options
-        self._ends_at_s = time.monotonic() + self._bound(options)
+        self._deadline_s = time.monotonic() + self._timeout_for(options)
         with contextlib.suppress(BrokenPipeError):  # the worker has died, which `poll` will report
             self.pipe.send(options)
 
-    def look(self) -> Outcome | None:
+    def poll(self) -> Outcome | None:
         """Return the outcome if the run has finished, crashed or timed out, or else None."""
         options = self._options
         assert options is not None
@@ -117,27 +117,31 @@ class _Worker:
         except (EOFError, ConnectionResetError):
             self._process.join(10.0)
             status = _describe_exit(self._process.exitcode)
-            return self._lost(options, DIED, f"while running seed {options.seed}, {options.nodes} nodes: {status}")
-        if time.monotonic() > self._ends_at_s:
-            return self._hangs(options)
+            return self._failure_outcome(
+                options, DIED, f"while running seed {options.seed}, {options.nodes} nodes: {status}"
+            )
+        if time.monotonic() > self._deadline_s:
+            return self._report_hang(options)
         return None
 
-    def _hangs(self, options: Options) -> Outcome:
+    def _report_hang(self, options: Options) -> Outcome:
         pid = self._process.pid
         assert pid is not None
         # Ask the worker to dump its stack, and give it a second to do so.
         os.kill(pid, signal.SIGUSR1)
         self._process.join(1.0)
-        message = f"seed {options.seed}, {options.nodes} nodes: timed out after {self._bound(options):.0f} real seconds"
-        return self._lost(options, HANGS, message)
+        message = (
+            f"seed {options.seed}, {options.nodes} nodes: timed out after {self._timeout_for(options):.0f} real seconds"
+        )
+        return self._failure_outcome(options, HANGS, message)
 
-    def _lost(self, options: Options, rule: str, message: str) -> Outcome:
-        self.is_lost = True
+    def _failure_outcome(self, options: Options, rule: str, message: str) -> Outcome:
+        self.is_dead = True
         self._traces.seek(0)
         stack = self._traces.read().strip()
         return Outcome(options=options, counts=Counts(runs=1), rule=rule, violation=message, story=stack)
 
-    def end(self) -> None:
+    def kill(self) -> None:
         """Kill the process and release its resources."""
         self.pipe.close()
         self._process.kill()
@@ -176,10 +180,10 @@ def _worker_main(run: Run, pipe: Connection, parent_pipes: list[Connection], tra
 
 
 def _run_safely(run: Run, options: Options) -> Outcome:
-    began_s = time.process_time()
+    start_s = time.process_time()
     try:
         outcome = run(options)
-        outcome.cpu_s = time.process_time() - began_s
+        outcome.cpu_s = time.process_time() - start_s
         return outcome
     except Exception as error:
         return Outcome(

@@ -29,14 +29,14 @@ VALUE_MAX = 400
 class Event(NamedTuple):
     number: int
     at_s: float
-    who: str
-    what: str
+    source: str
+    message: str
     fields: dict[str, Any]
 
     def line(self) -> str:
         """Return the event as a line of the story."""
         fields = "".join(f"  {name}={_format_value(value)}" for name, value in self.fields.items())
-        return f"{self.at_s:9.4f}  {self.who:<9} {self.what}{fields}"
+        return f"{self.at_s:9.4f}  {self.source:<9} {self.message}{fields}"
 
 
 class Story:
@@ -51,19 +51,19 @@ class Story:
         self._last: dict[str, deque[Event]] = {}
         self._count = 0
 
-    def tell(self, who: str, message: str, /, **fields: Any) -> None:
+    def log(self, source: str, message: str, /, **fields: Any) -> None:
         """Add an event. `source` is a node, a client, `faults`, `operator`, `world` or `checks`."""
         self._count = count = self._count + 1
-        event = _make_event((count, self._now_s(), who, message, fields))
+        event = _make_event((count, self._now_s(), source, message, fields))
         buffer = self._buffer
         self._encode_into(event, buffer, -1)
         if len(buffer) > BUFFER_BYTES:
             self._hash.update(buffer)
             buffer.clear()
         try:
-            self._last[who].append(event)
+            self._last[source].append(event)
         except KeyError:
-            self._last[who] = deque((event,), maxlen=EVENTS_PER_SOURCE)
+            self._last[source] = deque((event,), maxlen=EVENTS_PER_SOURCE)
         if self._print_line is not None:
             self._print_line(event.line())
 
@@ -78,12 +78,12 @@ class Story:
         self._buffer.clear()
         return self._hash.hexdigest()
 
-    def last(self, who: str, limit: int = EVENTS_PER_SOURCE) -> list[Event]:
+    def last(self, source: str, limit: int = EVENTS_PER_SOURCE) -> list[Event]:
         """Return a source's most recent events, oldest first."""
-        return list(self._last.get(who, ()))[-limit:]
+        return list(self._last.get(source, ()))[-limit:]
 
     @property
-    def tellers(self) -> list[str]:
+    def sources(self) -> list[str]:
         """The names of all sources, in order of first appearance."""
         return list(self._last)
 

@@ -75,5 +75,5 @@ def _now_s(clock: Any) -> float:
     return clock._time.now_s
 
 
-def _print(print_line: PrintLine, now_s: float, who: str, event: str, **fields: Any) -> None:
-    print_line(Event(0, now_s, who, event, fields).line())
+def _print(print_line: PrintLine, now_s: float, source: str, event: str, **fields: Any) -> None:
+    print_line(Event(0, now_s, source, event, fields).line())

@@ -52,8 +52,8 @@ class Display:
 
     def __init__(self, console: Console, seeds: int) -> None:
         self._console = console
-        self._told = 0
-        self._shown_at_s = time.monotonic()
+        self._reported = 0
+        self._printed_at_s = time.monotonic()
         self._bar = Progress(
             TextColumn("seeds"),
             BarColumn(),
@@ -78,22 +78,22 @@ class Display:
         state = (
             f"{_pluralise(len(summary.violations), 'violation')}, "
             f"{summary.runs / max(summary.elapsed_s, 0.001):.2f} seeds/s, "
-            f"{summary.pace():.1f} cluster-seconds per core-second"
+            f"{summary.speed():.1f} cluster-seconds per core-second"
         )
         if self._console.is_terminal:
             self._bar.update(self._task, completed=summary.runs, description=state)
             self._bar.refresh()
-        elif time.monotonic() - self._shown_at_s >= PROGRESS_INTERVAL_S:
-            self._shown_at_s = time.monotonic()
+        elif time.monotonic() - self._printed_at_s >= PROGRESS_INTERVAL_S:
+            self._printed_at_s = time.monotonic()
             remaining_s = summary.elapsed_s * (summary.seeds - summary.runs) / max(1, summary.runs)
             eta = f", about {remaining_s / 60:.0f} min left" if summary.runs else ""
             self._console.print(f"{summary.runs}/{summary.seeds} seeds, {state}{eta}", highlight=False)
 
-    def noted(self, summary: Summary, outcome: Outcome) -> None:
+    def on_outcome(self, summary: Summary, outcome: Outcome) -> None:
         self.tick(summary)
         if outcome.rule:
-            self._told += 1
-            print_violation(self._console, outcome, with_story=self._told <= FULL_REPORTS_MAX)
+            self._reported += 1
+            print_violation(self._console, outcome, with_story=self._reported <= FULL_REPORTS_MAX)
 
 
 def print_violation(console: Console, outcome: Outcome, *, with_story: bool) -> None:
@@ -128,8 +128,8 @@ def print_summary(console: Console, summary: Summary) -> None:
     for name, label in ROWS:
         values = [getattr(summary.counts[nodes], name) for nodes in sizes] + [getattr(total, name)]
         table.add_row(label, *(f"{value:,.0f}" for value in values))
-    for unit, of_processor in (("core-second", False), ("CPU second", True)):
-        speeds = [summary.pace(nodes, of_processor=of_processor) for nodes in (*sizes, None)]
+    for unit, cpu_time in (("core-second", False), ("CPU second", True)):
+        speeds = [summary.speed(nodes, cpu_time=cpu_time) for nodes in (*sizes, None)]
         table.add_row(f"cluster-seconds per {unit}", *(f"{value:.1f}" for value in speeds))
     console.print(table)
     print_faults(console, total, summary)
@@ -144,7 +144,7 @@ def print_summary(console: Console, summary: Summary) -> None:
 def print_faults(console: Console, counts: Counts, summary: Summary | None = None) -> None:
     table = _table("fault", "count", *(["in runs"] if summary else []))
     for kind, count in sorted(counts.faults.items(), key=lambda item: (-item[1], item[0])):
-        table.add_row(kind, f"{count:,}", *([f"{summary.runs_with[kind]:,}"] if summary else []))
+        table.add_row(kind, f"{count:,}", *([f"{summary.runs_with_fault[kind]:,}"] if summary else []))
     console.print(table)
 
 
@@ -205,7 +205,7 @@ def print_outcome(console: Console, outcome: Outcome, seconds: float) -> None:
 
 # --- story highlighting -----------------------------------------------------------------------------------------------
 
-_LINE = re.compile(r"(?P<time> *[\d.]+)  (?P<who>\S+) +(?P<what>.*?)(?P<fields>  \w+=.*)?$", re.DOTALL)
+_LINE = re.compile(r"(?P<time> *[\d.]+)  (?P<source>\S+) +(?P<what>.*?)(?P<fields>  \w+=.*)?$", re.DOTALL)
 _NODE_STYLES = ("cyan", "magenta", "yellow", "blue", "green", "bright_cyan", "bright_magenta")
 _SOURCE_STYLES = {"faults": "red", "checks": "bold red", "operator": "bold", "world": "bold"}
 _IMPORTANT = re.compile(r"VIOLATION|became leader|killed|power lost|stopped|refused to start|healing|removed|installed")
@@ -216,21 +216,21 @@ def highlight_line(line: str) -> Text:
     match = _LINE.match(line)
     if match is None:
         return Text(line)
-    who, message = match["who"], match["what"]
+    source, message = match["source"], match["what"]
     return Text.assemble(
         (match["time"], "dim"),
         "  ",
-        (f"{who:<9}", _source_style(who)),
+        (f"{source:<9}", _source_style(source)),
         " ",
         (message, "bold" if _IMPORTANT.search(message) else ""),
         (match["fields"] or "", "dim"),
     )
 
 
-def _source_style(who: str) -> str:
-    if who[:1] == "n" and who[1:].isdigit():
-        return _NODE_STYLES[int(who[1:]) % len(_NODE_STYLES)]
-    return _SOURCE_STYLES.get(who, "dim")
+def _source_style(source: str) -> str:
+    if source[:1] == "n" and source[1:].isdigit():
+        return _NODE_STYLES[int(source[1:]) % len(_NODE_STYLES)]
+    return _SOURCE_STYLES.get(source, "dim")
 
 
 # --- formatting -------------------------------------------------------------------------------------------------------
