@@ -1,4 +1,4 @@
-"""The commands of Redis: all of them (`commands.txt`), those that a gateway knows, and those in docs/store/redis.md."""
+"""Lists of Redis commands: all of them, those that the gateway supports, and those in docs/store/redis.md."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from tests.support.stores import embedded_store
 
 PAGE: Final = ROOT / "docs/store/redis.md"
 LIST: Final = Path(__file__).with_name("commands.txt")
-_ARGUMENTS_MAX = 4  # of a subcommand, until the gateway says something else than that it does not know it
+_ARGUMENTS_MAX = 4  # the most arguments with which a subcommand is probed
 
 
 async def there() -> dict[str, bool]:
-    """Return for each command and subcommand of Redis whether the gateway knows it."""
+    """Map each Redis command and subcommand to whether the gateway supports it."""
     found = {}
     with tempfile.TemporaryDirectory() as directory:
         async with embedded_store(directory) as store:
@@ -31,7 +31,7 @@ async def there() -> dict[str, bool]:
 
 
 async def _knows(client: RedisClient, name: str) -> bool:
-    """Return whether the gateway knows a command. A subcommand is tried with more and more arguments."""
+    """Return whether the gateway supports a command, trying subcommands with increasing numbers of arguments."""
     words = tuple(word.encode() for word in name.split("|"))
     if len(words) == 1:
         (reply,) = await client.run((b"COMMAND", b"INFO", *words))
@@ -44,12 +44,12 @@ async def _knows(client: RedisClient, name: str) -> bool:
 
 
 def names() -> dict[str, str]:
-    """Return all commands and subcommands of Redis, with their groups."""
+    """Map each Redis command and subcommand to its group."""
     groups = (line.split(": ") for line in LIST.read_text().splitlines() if line[0] != "#")
     return {name: group for group, found in groups for name in found.split()}
 
 
 def listed(heading: str) -> set[str]:
-    """Return the commands in the first column of the page's table below this heading, in lower case."""
+    """Return the lower-cased commands in the first column of the table under `heading`."""
     table = PAGE.read_text(encoding="utf-8").partition(f"### {heading}\n")[2].partition("\n#")[0]
     return {name.strip("`").lower() for cell in re.findall(r"(?m)^\| (`.*?`) \|", table) for name in cell.split()}

@@ -1,4 +1,4 @@
-"""A real `redis-server`, to compare with. Tests that need it are skipped where it is not installed."""
+"""A real `redis-server` as a reference implementation. Tests that need it are skipped if it is not installed."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ needs_redis = pytest.mark.skipif(SERVER is None, reason="redis-server is not ins
 
 
 class Redis:
-    """A connection with RESP3."""
+    """A minimal RESP3 client."""
 
     def __init__(self, path: Path) -> None:
         self._socket = socket.socket(socket.AF_UNIX)
@@ -29,7 +29,7 @@ class Redis:
         self.call(b"HELLO", b"3")
 
     def call(self, *args: bytes) -> Any:
-        """Return the bytes of the reply."""
+        """Run a command and return its raw reply."""
         self._socket.sendall(b"*%d\r\n" % len(args) + b"".join(b"$%d\r\n%b\r\n" % (len(arg), arg) for arg in args))
         return self._read()
 
@@ -47,7 +47,7 @@ class Redis:
 
 @contextmanager
 def redis_server(directory: Path) -> Iterator[Redis]:
-    """Run a server without files and ports."""
+    """Run a server on a Unix socket without persistence, and yield a connection to it."""
     path = directory / "redis.sock"
     command = [str(SERVER), "--port", "0", "--unixsocket", str(path), "--save", "", "--dir", str(directory)]
     process = subprocess.Popen(command, stdout=subprocess.DEVNULL)
@@ -62,7 +62,7 @@ def redis_server(directory: Path) -> Iterator[Redis]:
 
 
 def _listens(path: Path) -> bool:
-    """Return whether the server takes connections. Its socket is there a moment before that."""
+    """Return whether the server accepts connections. Its socket file appears slightly earlier."""
     with socket.socket(socket.AF_UNIX) as probe:
         return probe.connect_ex(str(path)) == 0
 

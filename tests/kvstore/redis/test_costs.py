@@ -1,4 +1,4 @@
-"""Short requests cannot take the memory or the time of the nodes."""
+"""Small requests cannot exhaust a node's memory or CPU time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The index of counts: it gives the same answers as a sorted list, and its costs do not grow with the set."""
+"""The count index gives the same results as a sorted list, without scanning the whole set."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def zadd(members: dict[bytes, int], key: str = "z") -> list[bytes]:
 
 
 def run_without_index(store: Store | Node, *commands: Any) -> None:
-    """Write sorted sets without an index of counts. A data directory of 1.0.0 may have such sets."""
+    """Run commands without building a count index, like some sets in data directories from 1.0.0."""
     with mock.patch.dict(INDEXED_KINDS, clear=True):
         store.run(*commands)
 
@@ -58,7 +58,7 @@ def small_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def questions(rng: Random, model: dict[bytes, int]) -> list[tuple[list[bytes], bytes]]:
-    """Return commands that need ranks, each with its reply."""
+    """Return random rank queries with their expected replies."""
     order = sorted(model, key=lambda member: (model[member], member))
     if not order:
         return [(words("ZCARD", "z"), encode(0))]
@@ -84,7 +84,7 @@ def questions(rng: Random, model: dict[bytes, int]) -> list[tuple[list[bytes], b
 
 
 def change(rng: Random, model: dict[bytes, int], start: bytes, highest: int) -> list[bytes]:
-    """Change the model, and return the command that does the same."""
+    """Apply a random change to the model, and return the equivalent command."""
     order = sorted(model, key=lambda member: (model[member], member))
     size, kind = rng.choice([1, 1, 3, 40]), rng.randrange(8) if model else 0
     if kind < 4:
@@ -116,7 +116,7 @@ def test_ranks_are_those_of_a_sorted_list(start: bytes, highest: int) -> None:
         if rng.random() < 0.05:
             commands += [words("COPY", "z", "other"), words("RENAME", "other", "z")]
         asked = questions(rng, model)
-        # Within the request, the changes have not reached the nodes yet.
+        # Within the same request, the changes have not yet been applied to the index nodes.
         within = asked if rng.random() < 0.3 else []
         replies = store.run(*commands, *[command for command, _ in within])
         assert replies[len(commands) :] == [reply for _, reply in within]
@@ -142,7 +142,7 @@ def work_us(store: Store, command: list[bytes]) -> int:
 
 
 class CountingView(FakeView):
-    """Counts a record that is scanned as work, as a node does."""
+    """Charges work for each scanned record, as a node does."""
 
     def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         for record in super().scan(start, end, reverse):
@@ -167,7 +167,7 @@ def test_a_set_from_before_the_index_gets_it_in_steps() -> None:
     assert min(work_us(store, command) for command in asked) > size
     for number in range(5):
         assert work_us(store, zadd({b"0%d" % number: 0})) < 8_000
-        # Commands that were cheap without the index stay cheap meanwhile.
+        # Commands that were cheap without the index stay cheap while it is being built.
         assert work_us(store, words("ZREVRANK", "z", b"%05d" % (size - 3))) < 700
         assert work_us(store, words("ZREVRANGEBYSCORE", "z", 0, 0, "LIMIT", 150, 1)) < 1_500
     assert max(work_us(store, command) for command in asked) < 1_500

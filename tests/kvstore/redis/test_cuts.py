@@ -1,4 +1,4 @@
-"""Ranges of any size are removed at once, and the sweep deletes their records later."""
+"""Ranges of any size are removed immediately, and their records are swept later."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.support.checkers.redis.redis_records import check_records
 
 @pytest.fixture
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make every table large, cut nearly every range, and let the sweep be slow."""
+    """Lower the limits so that all tables are large, most ranges are deleted lazily, and sweeps take many steps."""
     for module, name, value in (
         (table, "SMALL_MEMBERS_MAX", 0),
         (table, "EAGER_DELETE_MAX", 1),
@@ -109,7 +109,7 @@ FORMS = {
 
 
 @needs_redis
-@pytest.mark.usefixtures("small")
+@pytest.mark.usefixtures("small_limits")
 @pytest.mark.parametrize("kind", FORMS)
 def test_random_commands_reply_like_redis_and_leave_no_records(kind: str, tmp_path: Path) -> None:
     rng, last_id, most_parts = Random(kind), 40, 0
@@ -128,7 +128,7 @@ def test_random_commands_reply_like_redis_and_leave_no_records(kind: str, tmp_pa
     assert most_parts >= 3
 
 
-@pytest.mark.usefixtures("small")
+@pytest.mark.usefixtures("small_limits")
 def test_removed_members_are_not_scanned_or_chosen() -> None:
     store = Store()
     long = "x" * 5000
@@ -140,7 +140,7 @@ def test_removed_members_are_not_scanned_or_chosen() -> None:
     assert run(store, f"ZSCORE z {long}3", "ZCARD z") == [b",3\r\n", b":2\r\n"]
 
 
-@pytest.mark.usefixtures("small")
+@pytest.mark.usefixtures("small_limits")
 def test_a_key_that_is_cut_again_and_again_keeps_few_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cuts, "PARTS_SOFT_MAX", 8)
     store = Store()
@@ -197,7 +197,7 @@ def test_neither_a_removal_nor_a_read_after_it_meets_all_records(
 
 
 def test_large_linked_records_do_not_stop_the_sweep(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each pending entry holds the name of its consumer. A step that is refused would be refused for ever."""
+    """Each pending entry contains its consumer's name. A sweep step that exceeded the limit would fail forever."""
     monkeypatch.setattr(table, "EAGER_DELETE_MAX", 10)
     node, name = Node(), "c" * 100_000
     node.run(block(*ADDED[:30], "XGROUP CREATE k g 0", f"XREADGROUP GROUP g {name} STREAMS k >"))
@@ -219,7 +219,7 @@ def test_an_old_set_of_any_size_can_be_cut_down(is_changed: bool, monkeypatch: p
     assert node.run(block(f"ZREMRANGEBYSCORE k 5 {SIZE - 6}", "ZRANK k 2999")) == [b":2990\r\n:9\r\n"]
 
 
-@pytest.mark.usefixtures("small")
+@pytest.mark.usefixtures("small_limits")
 def test_a_request_may_drop_nodes_of_the_index_that_it_has_made(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(elements, "UNINDEXED_LENGTH_MAX", 10)
     store = Store()

@@ -1,4 +1,4 @@
-"""Keys, their members and their times, as records."""
+"""Tests for how keys, members and expiry times are stored as records."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`_EFFECTS` and `_CHANGES` on a node, also from clients that mean harm."""
+"""Tests for `_EFFECTS` and `_CHANGES` on a node, including malicious requests."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ DENIED = block_replies.REFUSED + NO_PERMISSION.encode()
 
 
 class SureNode(Node):
-    """A node at the newest version. Its Redis time is sure."""
+    """A node at the latest cluster version, whose Redis time has no uncertainty."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -45,7 +45,7 @@ class SureNode(Node):
         return list(result.answers)
 
     def changed(self, after: int, *first: str) -> list[dict[bytes, bytes | None]] | None:
-        """Return the records that each entry after a revision has changed, or None if the node does not tell."""
+        """Return the records changed by each entry after revision `after`, or None if they are unavailable."""
         reader = hiredis.Reader()
         reader.feed(*self.look(block(*first, f"_CHANGES {after}")))
         reply = reader.gets()
@@ -64,7 +64,7 @@ def test_effects_are_written_only_if_all_conditions_hold() -> None:
         writing({A: b"0"}, from_ms=now_ms + 1),
         writing({A: b"0"}, until_ms=now_ms),
         writing({A: b"1"}, both, now_ms, now_ms + 1),
-        writing({B: b"2"}, both),  # the storage does not have the record of the block before yet
+        writing({B: b"2"}, both),  # the previous block's write has not reached storage yet
         writing({A: None, B: b"3"}, {A: 1, B: 0}),
         writing({A: b"4"}, {A: 1}),
     ) == [block_replies.CHANGED, block_replies.CHANGED, b"", block_replies.CHANGED, b"", block_replies.CHANGED]
@@ -148,7 +148,7 @@ def test_a_mirror_does_not_take_the_records_of_one_cluster_for_those_of_the_next
 
 
 def test_effects_that_fail_cannot_make_a_node_read_without_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The first condition of each block fails. So the records that were read ahead for it count as no work."""
+    """Each block fails on its first condition, so the records prefetched for it are not charged as work."""
     monkeypatch.setattr(mvcc, "CACHE_GENERATION_BYTES", 10_000)
     monkeypatch.setattr(mvcc, "_PREFETCHED_BYTES_MAX", 10_000)
     node = SureNode()

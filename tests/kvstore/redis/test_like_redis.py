@@ -1,4 +1,4 @@
-"""Random commands get the same answers as from a real Redis server, and leave the same records."""
+"""Differential tests of the string and key commands against a real Redis server."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ NUMBERS = (b"0", b"1", b"-1", b"2", b"-2", b"5", b"100", b"-100", b"x", b"922337
 TIMES = (b"0", b"-1", b"10000", b"100000", b"x", b"9223372036854775807")
 PATTERNS = (b"*", b"a*", b"[a-b]", b"?", b"[^a]", b"\\a", b"**b", b"*a*")
 OPTIONS = (b"NX", b"xx", b"GET", b"KEEPTTL", b"EX", b"100", b"PXAT", b"99999999999999", b"GT", b"LT", b"REPLACE")
-# The kinds of arguments of each command. Those in `OPEN` also get options.
+# Each letter stands for an argument drawn from `KINDS`.
 COMMANDS = {
     "GET": "k", "SET": "kv", "SETNX": "kv", "GETSET": "kv", "GETDEL": "k", "GETEX": "k", "MGET": "kk", "MSET": "kvkv",
     "MSETNX": "kvkv", "APPEND": "kv", "STRLEN": "k", "GETRANGE": "kii", "SETRANGE": "kiv", "SETEX": "ktv",
@@ -42,7 +42,7 @@ def test_strings_and_keys(tmp_path: Path) -> None:
             (response,) = ours.run(args)
             if name == "KEYS":  # in any order
                 assert sorted(response.split()) == sorted(theirs.split())
-            elif name != "INCRBYFLOAT":  # Redis rounds to 64 bits, and this store to 17 decimals
+            elif name != "INCRBYFLOAT":  # Redis rounds to 64 bits, and kvstore to 17 decimal places
                 assert response == theirs, args
             for key in KEYS:
                 if name == "INCRBYFLOAT":

@@ -22,5 +22,5 @@ async def test_the_page_explains_each_missing_command() -> None:
 def test_the_list_has_all_commands_of_redis(tmp_path: Path) -> None:
     with redis_server(tmp_path) as redis:
         if VERSION not in redis.call(b"INFO", b"server"):
-            pytest.skip("this is another version of Redis")
+            pytest.skip("a different version of Redis is installed")
         assert set(redis.call(b"COMMAND", b"LIST").decode().split("\r\n")[2::2]) == set(names())

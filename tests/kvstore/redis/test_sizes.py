@@ -1,4 +1,4 @@
-"""The sizes that docs/store/redis.md promises. Work grows with the size, so a small part of both is tried."""
+"""Checks the sizes promised in docs/store/redis.md, scaling down both the data and the work limit for speed."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from kvstore.protocol.model import Block
 from tests.kvstore.redis.test_state import Node, block
 
 PART = 40
-# In parentheses is what is repeated, with # for its number. Without them, the whole command is repeated.
+# The text in parentheses, or else the whole command, is repeated with # replaced by a counter.
 _SET, _SORTED = "SADD s (m#)", "ZADD z (# m#)"
 
 

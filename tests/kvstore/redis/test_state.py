@@ -1,4 +1,4 @@
-"""Redis commands inside `apply`, and as reads."""
+"""Tests for Redis commands in the state machine, both through the log and as reads."""
 
 from __future__ import annotations
 
@@ -24,21 +24,21 @@ class Node(StateNode):
     now_ms = 1_000_000
 
     def run(self, *blocks: Block) -> list[bytes]:
-        """Run blocks as one request of a log entry, and return their responses."""
+        """Apply the blocks as one request through the log, and return their responses."""
         result = self.do(RunCommands(ROOT, blocks))
         assert isinstance(result, CommandsResult), result
         assert result.revision == self.machine.revision
         return list(result.answers)
 
     def look(self, *blocks: Block, now_ms: int = 0) -> list[bytes]:
-        """Run blocks as one read."""
+        """Run the blocks as one read-only request, and return their responses."""
         result: Any = codec.decode_result(self.machine.run_commands(RunCommands(ROOT, blocks), 0, now_ms))
         assert isinstance(result, CommandsResult), result
         return list(result.answers)
 
 
 def block(*commands: str, **more: Any) -> Block:
-    """Return a block of commands, whose words have spaces in between."""
+    """Build a block from commands whose arguments are separated by spaces."""
     return Block(0, 3, tuple(tuple(word.encode() for word in command.split(" ")) for command in commands), **more)
 
 
@@ -52,7 +52,7 @@ def test_calls_of_time_in_one_entry_differ_within_their_millisecond() -> None:
     node.do(Call(model.RaiseVersion(versions.VERSION), actor=NODE))
     microseconds = [int(reply.split()[4]) for reply in node.run(*[block("TIME")] * 1002)]
     assert microseconds == [*range(1000), 999, 999]
-    assert node.look(block("TIME"), now_ms=node.now_ms) == [block_replies.NEEDS_LOG]  # a read would begin at 0 again
+    assert node.look(block("TIME"), now_ms=node.now_ms) == [block_replies.NEEDS_LOG]  # a read would restart at 0
 
 
 def test_a_script_whose_time_the_log_has_never_had_runs_again() -> None:
@@ -67,7 +67,7 @@ def test_each_block_is_a_request_of_its_own() -> None:
     replies = node.run(block("SET a 1", "INCR a", "NOPE"), block("GET a"), block("INCR a"))
     assert replies[0].startswith(b"+OK\r\n:2\r\n-ERR unknown command 'NOPE'")
     assert replies[1:] == [b"$1\r\n2\r\n", b":3\r\n"]
-    assert node.machine.revision == 2  # one for each block that has changed something
+    assert node.machine.revision == 2  # one per block that wrote
     node.restart()
     assert node.look(block("GET a")) == [b"$1\r\n3\r\n"]
 
@@ -101,7 +101,7 @@ def test_a_watched_key_that_expires_has_changed() -> None:
 
 
 def test_a_watched_key_may_not_come_and_go() -> None:
-    """A client that watches a missing key may have read it while it was there."""
+    """A client watching a missing key may have read it while it existed."""
     node = Node()
     node.run(block("SET other 1"))
     watched = (WatchedKey(0, b"a", -node.machine.revision),)
@@ -120,7 +120,7 @@ def test_a_watched_key_may_not_come_and_go() -> None:
 
 
 def test_a_script_runs_again_if_a_key_expired_while_it_read() -> None:
-    """The script began before the end of the key, and has read it later. Its commands would still find the key."""
+    """The script saw the key as expired, but its commands, replayed at its start time, would still find it."""
     node = Node()
     began_ms = node.now_ms
     node.run(block("SET a 5 PX 10"))
@@ -131,7 +131,7 @@ def test_a_script_runs_again_if_a_key_expired_while_it_read() -> None:
 
 
 def test_a_time_to_live_counts_from_the_moment_when_a_script_takes_effect() -> None:
-    """The node that the script has read from may be behind. A lock must not end early because of that."""
+    """The script may have read from a lagging node, which must not make a lock expire early."""
     node = Node()
     began_ms = node.now_ms - 5_000
     node.run(block("SET a 1 PX 100", "SET b 1", "PEXPIRE b 100", "SET c 1", "EXPIRE c 0", "INCR c", at_ms=began_ms))
@@ -142,7 +142,7 @@ def test_a_time_to_live_counts_from_the_moment_when_a_script_takes_effect() -> N
 
 
 def test_a_quiet_log_gets_regular_entries_with_the_time_while_commands_are_used() -> None:
-    """Otherwise a node that restarts would show expired keys again for as long as the log was quiet."""
+    """A restarted node would otherwise revive keys that expired while the log was idle."""
     node = Node()
     node.run(block("SET a 1 PX 10"))
     late_ms = node.now_ms + LOG_TIME_INTERVAL_MS
@@ -179,12 +179,12 @@ def test_a_read_cannot_write() -> None:
 
 
 def test_commands_of_a_script_do_again_what_they_did_before() -> None:
-    """A gateway has run the same commands with this time and seed, and has told its client what came out."""
+    """The gateway has already run these commands with the same time and seed, and replies with those results."""
     chosen = set()
     for _ in range(2):
         node = Node()
         node.run(block("SADD s " + " ".join(map(str, range(100)))))
-        node.now_ms += 5000  # the script has waited for a while
+        node.now_ms += 5000  # the commit is delayed
         node.run(block("SPOP s", "SPOP s", "XADD x * f v", at_ms=1_000_007, seed=42))
         chosen.add(node.run(block("SMEMBERS s", "XRANGE x - +"))[0])
     assert len(chosen) == 1
@@ -269,7 +269,7 @@ def test_a_malformed_request_is_refused(wrong: RunCommands) -> None:
     "junk", [b"", b"hello", codec.encode_request(Put(b"a", b"b")), b"\x95\x02\x93\x01\x02\x03\x00\x00\xc4\x00"]
 )
 def test_records_of_others_do_not_stop_a_node(junk: bytes) -> None:
-    """A client that may write `redis/` can put anything there, by the native protocol."""
+    """A client with write access to `redis/` can store anything there through the native protocol."""
     node = Node()
     node.apply(Put(ROOT + b"0/a", junk), Put(ROOT + b"*settings", junk))
     for reply in (*node.look(block("GET a")), *node.run(block("SET b 1", "INCR a"), block("DEL a"))):
@@ -279,7 +279,7 @@ def test_records_of_others_do_not_stop_a_node(junk: bytes) -> None:
 
 
 def test_a_key_that_others_have_deleted_leaves_nothing_to_do() -> None:
-    """The cleanup came back for its time again and again, and each time wrote to the log."""
+    """Regression test: the cleanup used to revisit the record forever, writing to the log each time."""
     node = Node()
     node.run(block("SET a 1 PX 10"))
     node.apply(model.Delete(ROOT + b"0/a"))
@@ -291,7 +291,7 @@ def test_a_key_that_others_have_deleted_leaves_nothing_to_do() -> None:
 
 def test_the_largest_records_fit_into_the_reply_that_a_script_gets() -> None:
     node = Node()
-    node.now_ms = 1_800_000_000_000  # the time and the revision are parts of the reply
+    node.now_ms = 1_800_000_000_000  # the reply includes the time and the revision
     node.run(*[block("INCR n")] * 100)
     node.run(block("SET a " + "x" * STRING_BYTES_MAX + " EX 100"))
     (reply,) = node.look(block("_RECORDS a"))
@@ -331,7 +331,7 @@ def test_short_commands_cannot_take_the_memory_or_the_time_of_all_nodes(command:
 
 
 def test_an_access_key_for_some_redis_keys_cannot_forge_their_records() -> None:
-    """With the record of another key, it could read and change the members of that key."""
+    """A copy of another key's record would give it access to that key's members."""
     node = Node()
     node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
     own = (b"redis/0/user:", b"own/")

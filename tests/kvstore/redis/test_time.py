@@ -1,4 +1,4 @@
-"""Redis time, from the clocks of three voters to the keys in a state. The leader is `a`."""
+"""Tests for Redis time and key expiry with three voters whose clocks may be skewed. The leader is `a`."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class Cluster:
             self.ask()
 
     def write(self, command: str) -> Any:
-        """Return the encoded result of a command that goes through the log."""
+        """Apply a command through the log and return its result."""
         item = codec.RawBatchItem(0, 0, 0, Raw(codec.encode_request(request(command))))
         machine = self.node.machine
         payload = codec.encode_batch(self.log_time_ms, [item], versions.VERSION, self.clock.stamp())
@@ -66,7 +66,7 @@ class Cluster:
         return codec.decode_result(result)
 
     def read(self, command: str) -> bytes:
-        """Return the response to a read, as a gateway gets it."""
+        """Run a read as a gateway would, falling back to the log if necessary."""
         result: Any = codec.decode_result(self.node.machine.run_commands(request(command), 0, self.clock.now_ms()))
         return bytes((self.write(command) if result.answers == (block_replies.NEEDS_LOG,) else result).answers[0])
 
@@ -84,7 +84,7 @@ def request(command: str) -> RunCommands:
 WRONG = [{name: sign * HOUR_MS} for name in "ab" for sign in (1, -1)]
 
 
-@pytest.mark.parametrize("wrong_ms", [{}, *WRONG], ids=str)
+@pytest.mark.parametrize("skew_ms", [{}, *WRONG], ids=str)
 def test_an_outage_counts_for_the_first_read_even_with_one_wrong_clock(wrong_ms: dict[str, int]) -> None:
     cluster = Cluster(**wrong_ms)
     cluster.write("SET lock 1 EX 15")
@@ -96,7 +96,7 @@ def test_an_outage_counts_for_the_first_read_even_with_one_wrong_clock(wrong_ms:
     assert cluster.ttl("soon") == 5
 
 
-@pytest.mark.parametrize("wrong_ms", WRONG, ids=str)
+@pytest.mark.parametrize("skew_ms", WRONG, ids=str)
 @pytest.mark.parametrize("outage_s", [0, 33])
 def test_one_wrong_clock_of_two_ends_nothing_early(wrong_ms: dict[str, int], outage_s: int) -> None:
     cluster = Cluster("ab")
@@ -149,7 +149,7 @@ def test_keys_from_before_the_first_clock_stamp_keep_the_time_that_they_have_lef
     cluster.up = "abc"
     cluster.wait(10)
     assert (cluster.ttl("old"), cluster.time_s()) == (90, cluster.real_ms // 1000)
-    # A script gets the record, and must not find it expired.
+    # A script that fetches the record must not see it as expired.
     record = cluster.read("_RECORDS old").split(b"\r\n")[3]
     assert decode_record(record).deadline_ms == cluster.real_ms + 90_000
     cluster.write("_EXPIRE")
@@ -160,7 +160,7 @@ def test_keys_from_before_the_first_clock_stamp_keep_the_time_that_they_have_lef
 
 
 def test_a_read_takes_no_leap_that_the_log_has_not_taken() -> None:
-    """A follower may reach other clocks than the leader. A script would count its times to live from their time."""
+    """A follower may reach different clocks than the leader, and a script would base its TTLs on them."""
     cluster = Cluster(up="ab", b=HOUR_MS, c=HOUR_MS)
     cluster.write("SET k 1")
     assert cluster.clock.now_ms() is not None

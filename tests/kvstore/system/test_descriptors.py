@@ -1,4 +1,4 @@
-"""How a node divides the files that it may open among its parts."""
+"""Tests for how a node allocates its file descriptors."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Connections to names that are slow to look up, or have dead addresses before living ones. Uses
-real loopback sockets."""
+"""Tests for connecting to hosts with slow DNS or dead addresses, using real loopback sockets."""
 
 from __future__ import annotations
 
@@ -25,7 +24,7 @@ from tests.support.patience import PATIENCE_S
 
 
 class Greeter(asyncio.Protocol):
-    """Accepts a connection, sends its own address, and closes."""
+    """Sends a greeting and closes the connection."""
 
     def __init__(self, greeting: bytes) -> None:
         self._greeting = greeting
@@ -54,7 +53,7 @@ def info(host: str, port: int) -> AddressInfo:
 
 @asynccontextmanager
 async def greeting(*hosts: str) -> AsyncIterator[int]:
-    """Returns a function that listens on these loopback addresses, all at the same port. Each sends its own name."""
+    """Listen on each of `hosts` and yield their common port. Each server sends its own address."""
     loop = asyncio.get_running_loop()
     port = 0
     async with AsyncExitStack() as stack:
@@ -67,7 +66,7 @@ async def greeting(*hosts: str) -> AsyncIterator[int]:
 
 @contextmanager
 def deaf(port: int = 0) -> Iterator[int]:
-    """127.0.0.2 never answers at this port: its queue is full, so the system drops further attempts."""
+    """Listen on 127.0.0.2 with a full backlog, so that the kernel drops new connections, and yield the port."""
     with ExitStack() as stack:
         full = stack.enter_context(socket.socket())
         full.bind(("127.0.0.2", port))
@@ -80,7 +79,7 @@ def deaf(port: int = 0) -> Iterator[int]:
 
 
 async def reached(dialler: Dialler, port: int, timeout_s: float = PATIENCE_S) -> str:
-    """Return the address to which a connection to the name `shop` leads."""
+    """Connect to the host `shop` and return the address that was reached."""
     caller = Caller()
     await dialler.connect(lambda: caller, "shop", port, timeout_s)
     return (await caller.heard).decode()
@@ -118,7 +117,7 @@ def test_an_address_that_does_not_answer_is_skipped(on_uvloop: bool) -> None:
 
 
 async def test_the_next_connection_begins_with_the_next_address() -> None:
-    """An address may accept connections and never respond, such as that of a stopped process."""
+    """An address may accept connections but never respond, for example if its process is stopped."""
     async with greeting("127.0.0.2", "127.0.0.3") as port:
         dialler = Dialler(asyncio.get_running_loop(), two)
         assert [await reached(dialler, port) for _ in range(3)] == ["127.0.0.2", "127.0.0.3", "127.0.0.2"]
@@ -158,7 +157,7 @@ async def test_simultaneous_connections_share_one_look_up_of_the_name(
     async with greeting("127.0.0.2", "127.0.0.3") as port:
         dialler = Dialler(asyncio.get_running_loop(), look_up)
         assert await asyncio.gather(*(reached(dialler, port) for _ in range(5))) == ["127.0.0.2"] * 5
-        assert await reached(dialler, port) == "127.0.0.3", "the address behind the name has changed"
+        assert await reached(dialler, port) == "127.0.0.3", "the name now resolves to a different address"
 
 
 async def test_a_failed_look_up_is_reported_and_can_be_repeated() -> None:
@@ -204,11 +203,11 @@ async def test_connecting_ends_at_its_timeout() -> None:
 
 @pytest.mark.parametrize("on_uvloop", [False, True])
 def test_a_node_listens_only_on_its_machine_s_own_addresses_of_a_name(on_uvloop: bool) -> None:
-    """In many /etc/hosts files, `localhost` is also ::1, even if IPv6 is switched off."""
+    """Many /etc/hosts files map `localhost` to ::1 even if IPv6 is disabled."""
 
     async def main() -> None:
         loop = asyncio.get_running_loop()
-        elsewhere = info("192.0.2.1", 0)  # an address for documentation, which no machine has
+        elsewhere = info("192.0.2.1", 0)  # reserved for documentation, so never local
         here = [info("127.0.0.2", 0), info("127.0.0.3", 0), info("127.0.0.2", 0)]
         network = TcpNetwork(loop, Dialler(loop, lambda _host, _port: [elsewhere, *here]))
         listener = await network.listen("shop:0", lambda: Greeter(b"here"))
@@ -229,8 +228,7 @@ def test_a_node_listens_only_on_its_machine_s_own_addresses_of_a_name(on_uvloop:
 
 @pytest.mark.parametrize("on_uvloop", [False, True])
 def test_a_connection_that_is_ended_as_it_begins_leaves_no_socket_behind(on_uvloop: bool) -> None:
-    """uvloop closed the descriptor, and then Python's object closed the same number again, which by then
-    belonged to another file."""
+    """Regression test: the socket object closed a descriptor that uvloop had closed and another file had reused."""
 
     class Unwanted(asyncio.Protocol):
         def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -239,7 +237,7 @@ def test_a_connection_that_is_ended_as_it_begins_leaves_no_socket_behind(on_uvlo
     async def main() -> None:
         async with greeting("127.0.0.3") as port:
             await Dialler(asyncio.get_running_loop()).connect(Unwanted, "127.0.0.3", port, PATIENCE_S)
-            await asyncio.sleep(0)  # asyncio closes it in the next turn of the loop
+            await asyncio.sleep(0)  # asyncio closes it in the next loop iteration
             with warnings.catch_warnings(record=True) as caught:
                 warnings.simplefilter("always")
                 gc.collect()
@@ -249,18 +247,18 @@ def test_a_connection_that_is_ended_as_it_begins_leaves_no_socket_behind(on_uvlo
 
 
 def test_the_timeout_never_ends_a_connection_that_its_protocol_has_got() -> None:
-    """uvloop would close it without `connection_lost`, and a client would never connect to that node again."""
+    """In that case uvloop would not call `connection_lost`, and a client would never reconnect to the node."""
     transports: list[asyncio.BaseTransport] = []
 
     class Busy(asyncio.Protocol):
         def connection_made(self, transport: asyncio.BaseTransport) -> None:
             transports.append(transport)
-            time.sleep(0.3)  # the process gets no CPU, and the time runs out
+            time.sleep(0.3)  # stall until the timeout has passed
 
     async def connect(port: int) -> None:
         try:
             await Dialler(asyncio.get_running_loop()).connect(Busy, "127.0.0.1", port, 0.25)
-        except TimeoutError:  # on a busy machine, the time may be over before there is a connection
+        except TimeoutError:  # a busy machine may time out before connecting
             assert not transports
         else:
             transports[0].close()

@@ -19,7 +19,7 @@ from services.shared.emails.mailers import EmailMessage, FileMailer
 
 @pytest.fixture
 def elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Work in `a`. Returns another directory to change to."""
+    """Change to the directory `a`, and return its sibling `b`."""
     for name in ("a", "b"):
         (tmp_path / name).mkdir()
     monkeypatch.chdir(tmp_path / "a")
@@ -27,7 +27,6 @@ def elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 async def test_a_store_stays_in_its_directory(elsewhere: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Two stores with the same relative path in two directories must not mix."""
     async with kvstore.open_embedded(elsewhere / "shop.data") as theirs:
         await theirs.put(b"whose", b"theirs")
     store = kvstore.open_embedded("shop.data")
@@ -75,7 +74,7 @@ def test_a_tilde_is_the_home_directory_unless_something_has_that_name(
 ) -> None:
     monkeypatch.setenv("HOME", str(elsewhere))
     assert absolute_path("~/shop.data") == str(elsewhere / "shop.data")
-    here = Path("~/shop.data")  # made by a program from before `~` had a meaning
+    here = Path("~/shop.data")  # created by a version that did not expand `~`
     here.mkdir(parents=True)
     assert absolute_path("~/shop.data") == str(here.absolute())
 

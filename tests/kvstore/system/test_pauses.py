@@ -1,4 +1,4 @@
-"""The pauses of a loop are counted by their cause."""
+"""Tests for attributing event loop pauses to their causes."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ class Thread(VirtualTime):
 
 
 @pytest.mark.parametrize(
-    ("late_s", "computed_s", "waited_s", "expected"),
+    ("late_s", "cpu_s", "waited_s", "expected"),
     [
         (0.1, 0.0, 0.0, [0.1, 0.0, 0.0]),
         (0.1, 0.03, 0.02, [0.05, 0.03, 0.02]),
-        (0.1, 0.09, 0.03, [0.0, 0.075, 0.025]),  # it was also busy before the timer was due
+        (0.1, 0.09, 0.03, [0.0, 0.075, 0.025]),  # the thread was already busy before the timer was due
         (0.005, 0.025, 0.0, [0.0, 0.0, 0.0]),
     ],
 )

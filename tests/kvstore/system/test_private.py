@@ -1,4 +1,4 @@
-"""Other users of the machine can neither read nor change data and secrets, whatever the umask is."""
+"""Other users of the machine cannot read or modify data and secrets, regardless of the umask."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ MAKES = re.compile(r"open\(|mkdir\(|makedirs\(|touch\(|write_text\(|write_bytes\
 
 @pytest.fixture
 def working(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """Work in an empty directory, without a umask."""
+    """Change to an empty directory and clear the umask."""
     monkeypatch.chdir(tmp_path)
     before = os.umask(0)
     yield tmp_path
@@ -38,7 +38,7 @@ def working(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 
 def exposed(directory: Path) -> list[str]:
-    """Return the files and directories that others can use. They cannot reach what is in a private directory."""
+    """Return the entries of `directory` that other users can access, without recursing."""
     return sorted(path.name for path in directory.iterdir() if path.stat().st_mode & 0o077)
 
 
@@ -54,7 +54,7 @@ async def test_others_cannot_read_a_store_its_backup_or_what_is_restored_from_it
         async with kvstore.open_embedded("new/below/it"):
             assert exposed(working / "data") == []
     assert exposed(working) == ["data"]
-    Path("file").chmod(0o644)  # by somebody who has copied it
+    Path("file").chmod(0o644)  # as after a careless copy
     assert await asyncio.to_thread(run, ["restore", "file", "--data-dir", "restored"]) == 0
     assert exposed(working) == ["data", "file"]
     assert "warning: other users of this machine can read" in capsys.readouterr().err
@@ -85,7 +85,7 @@ def test_every_file_is_written_by_a_helper_that_keeps_it_private() -> None:
 
 
 def makes_an_open_file(call: ast.Call) -> bool:
-    """Return whether the umask decides who can read the file or directory that this call makes."""
+    """Return whether the call creates a file or directory whose permissions depend on the umask."""
     name = call.func.attr if isinstance(call.func, ast.Attribute) else getattr(call.func, "id", "")
     if name in {"mkdir", "makedirs", "touch", "copyfile", "copy2", "copytree"}:
         return [ast.unparse(mode) for mode in call.args[1:]] != [str(0o700)]
@@ -100,13 +100,15 @@ def makes_an_open_file(call: ast.Call) -> bool:
 
 
 def is_mode(value: ast.expr) -> bool:
-    """Return whether this is a mode of `open` that makes a file."""
+    """Return whether `value` is a literal `open` mode that allows writing."""
     return isinstance(value, ast.Constant) and re.fullmatch(r"[rbt]*[wax+][rbt+]*", str(value.value)) is not None
 
 
 def test_no_command_takes_a_secret_as_an_argument() -> None:
-    """Everybody on the machine can read the arguments of a process. The cluster token is not a secret: it only keeps
-    clusters apart, and any client can read the id that is made of it."""
+    """Process arguments are visible to all local users.
+
+    The cluster token is not a secret: it only distinguishes clusters, and any client can read the id derived from it.
+    """
     found = [
         name
         for command, program in ((cli, "kvstore"), (services, "services"))

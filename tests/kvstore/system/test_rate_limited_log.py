@@ -1,4 +1,4 @@
-"""Warnings that anybody can cause: only one line in a while, with the number of the others."""
+"""Tests for rate-limiting warnings that any client can trigger."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Connections whose other end has vanished: both sides let the operating system find out."""
+"""Both ends of a connection use TCP keepalive to detect dead peers."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class End(asyncio.Protocol):
 
 
 class Events:
-    """Events of one connection of a client."""
+    """Receives the events of one client connection."""
 
     def __init__(self) -> None:
         self.open: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
@@ -68,7 +68,7 @@ async def until_it_keeps_alive(sock: Any) -> None:
 
 
 async def connected_ends() -> None:
-    """All connections of a node go through `TcpNetwork`, and those of a client through its connector."""
+    """Check `TcpNetwork` and `TcpConnector`, which create all node and client connections."""
     loop = asyncio.get_running_loop()
     network = TcpNetwork(loop)
     accepted: list[End] = []

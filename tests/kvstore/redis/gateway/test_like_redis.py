@@ -1,7 +1,7 @@
-"""Random commands of all types get the same answers from a gateway as from a real Redis server.
+"""Differential tests of the gateway against a real Redis server.
 
-They come in pipelines, in transactions and in scripts, with both versions of the protocol. After some commands, all of
-a key is compared.
+Random commands of all types are sent in pipelines, transactions and scripts, over both RESP2 and RESP3. Each pipeline
+ends by reading a few keys in full.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.kvstore.redis.gateway.test_gateway import gateway
 from tests.kvstore.redis.real import needs_redis, redis_server
 from tests.support.stores import embedded_store
 
-# Each letter is a random argument. A capital is a key, which mostly has the type that the command needs.
+# Placeholders for random arguments. Those in `KEYS` usually expand to a key of the type that the command expects.
 KEYS = {
     "S": (b"string", b"number"), "H": (b"hash", b"hash:2"), "L": (b"list", b"list:2"), "E": (b"set", b"set:2"),
     "Z": (b"zset", b"zset:2"), "X": (b"stream",),
@@ -65,18 +65,18 @@ XGROUP CREATE X g 0 | XREADGROUP GROUP g ann COUNT 2 STREAMS X > | XREADGROUP GR
 XPENDING X g | XGROUP DESTROY X g | PUBLISH v v | NOPE S v | CLIENT GETNAME | CLIENT SETNAME m | PING | PING v
 """
 COMMANDS = [form.split() for form in FORMS.replace("\n", "|").split("|") if form.strip()]
-# For each type of key, a command that shows all of it. The others return an error.
+# One command per type that reads a whole value. On a key of another type, it returns an error.
 SHOWN = ("GET {}", "HGETALL {}", "LRANGE {} 0 -1", "SMEMBERS {}", "ZRANGE {} 0 -1 WITHSCORES", "XRANGE {} - +")
 IN_ANY_ORDER = frozenset(
     b"HGETALL HKEYS HRANDFIELD HSCAN HVALS KEYS SCAN SDIFF SINTER SMEMBERS SPOP SSCAN SUNION".split()
 )
-# These always have all arguments. Otherwise, some choose a member at random, and Redis finds fault with the others in
-# other words if they are in a script or a transaction.
+# Without their last argument, these either pick a random member, or fail with a message that Redis words differently in
+# scripts and transactions.
 NEVER_CUT = ("CLIENT", "HRANDFIELD", "SPOP", "XGROUP", "XREAD")
 MANY = [b"%d" % number for number in range(150)]
 SCRIPT = b"return redis.call(unpack(ARGV))"
 END = b"the end"
-# Each line is what one client sends at once.
+# Each line is one client's pipeline.
 CONVERSATIONS = """
 CLIENT REPLY SKIP | ECHO a | ECHO b | CLIENT REPLY SKIP | CLIENT REPLY SKIP | ECHO c | ECHO d | CLIENT REPLY x
 CLIENT REPLY OFF | ECHO a | CLIENT REPLY SKIP | ECHO b | CLIENT REPLY ON | ECHO c | CLIENT REPLY OFF | RESET | ECHO d
@@ -106,7 +106,7 @@ Command = Sequence[bytes]
 
 
 class Chance(Random):
-    """Makes random commands. `newest` is the time in the newest id of a stream."""
+    """Generates random commands. `newest` is the timestamp of the latest stream entry id."""
 
     newest = 0
 
@@ -132,7 +132,7 @@ class Chance(Random):
         return [(name if self.random() < 0.8 else name.lower()).encode(), *args]
 
     def commands(self) -> list[Command]:
-        """Return what a client sends at once."""
+        """Return a random pipeline."""
         found = [self.command() for _ in range(self.choice((1, 3, 10, 30)))]
         way = self.random()
         if way < 0.2:
@@ -150,7 +150,7 @@ Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 @asynccontextmanager
 async def both(directory: Path) -> AsyncIterator[Callable[[], Awaitable[list[Streams]]]]:
-    """Yield a function that connects to a gateway and to a Redis server, in this order."""
+    """Yield a function that opens two connections: the first to a gateway, the second to a Redis server."""
     opened: list[Streams] = []
     with redis_server(directory):
         async with embedded_store(directory / "store") as store, gateway(store) as ours:
@@ -169,7 +169,7 @@ async def both(directory: Path) -> AsyncIterator[Callable[[], Awaitable[list[Str
 
 
 async def run(streams: Streams, commands: Sequence[Command]) -> list[bytes]:
-    """Send commands together, and return the bytes of each reply."""
+    """Send the commands as a pipeline and return their raw replies."""
     reader, writer = streams
     sent = [part for args in (*commands, [b"ECHO", END]) for part in (b"*%d\r\n" % len(args), *map(_string, args))]
     writer.write(b"".join(sent))
@@ -181,8 +181,7 @@ def _string(text: bytes) -> bytes:
 
 
 def answered(commands: Sequence[Command], replies: Sequence[bytes]) -> Iterator[tuple[Command, object]]:
-    """Yield each command with its reply, also those of a transaction. If a reply has no certain order, its lines are
-    sorted."""
+    """Yield each command with its reply, unpacking transactions and sorting the lines of unordered replies."""
     queued = []
     for args, reply in zip(commands, replies, strict=True):
         if reply == b"+QUEUED\r\n":

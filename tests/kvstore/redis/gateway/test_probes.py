@@ -1,4 +1,4 @@
-"""The probes of an orchestrator."""
+"""Tests for the gateway's liveness and readiness probes."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def test_a_gateway_is_ready_while_it_can_use_its_cluster(tmp_path: Path) -
         idle = [await asyncio.open_connection("127.0.0.1", port) for _ in range(20)]
         await opened.delete_expired()
         assert [await status(path) for path in ("/livez", "/readyz", "/metrics")] == [200, 200, 200]
-        assert await idle[0][0].read() == b"", "the oldest connection has made room"
+        assert await idle[0][0].read() == b"", "the oldest connection should have been evicted"
         for _, writer in idle:
             writer.close()
         with (

@@ -1,4 +1,4 @@
-"""How the gateway cuts the bytes of a client into commands."""
+"""Tests for the gateway's incremental command parser."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_commands_are_the_same_however_the_bytes_arrive() -> None:
     ("data", "error"),
     [
         (b"*3000000000\r\n", "invalid multibulk length"),
-        (b"*300000000\r\n", "invalid multibulk length"),  # a list with room for all of them would take 2.4 GB
+        (b"*300000000\r\n", "invalid multibulk length"),  # preallocating this list would take 2.4 GB
         (b"*x\r\n", "invalid multibulk length"),
         (b"*" + b"9" * 5000 + b"\r\n", "invalid multibulk length"),
         (b"*1\r\nfoo\r\n", "expected '$', got 'f'"),
@@ -74,5 +74,6 @@ def test_a_command_that_is_too_large_is_not_kept(
             found += requests.feed(data[begin:end])
             assert requests.held_bytes < held_max or isinstance(cuts, tuple)
         assert found[::2] == [[b"PING"]] * 2
-        assert isinstance(found[1], Oversized) or (isinstance(cuts, tuple) and len(args) > 5)  # `uploads` refuses it
+        # In the second case, `uploads` rejects the command later.
+        assert isinstance(found[1], Oversized) or (isinstance(cuts, tuple) and len(args) > 5)
         assert not requests.error

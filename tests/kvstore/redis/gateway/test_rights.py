@@ -1,4 +1,4 @@
-"""An access key for some Redis keys cannot reach the others, whatever it sends."""
+"""An access key that is limited to some Redis keys cannot reach any others."""
 
 from __future__ import annotations
 
@@ -59,7 +59,8 @@ def test_a_key_writes_nothing_outside_of_its_prefix_under_a_root_of_its_choice()
 
 def test_a_key_that_may_write_all_redis_keys_cannot_forge_one_to_read_another(node: Node) -> None:
     node.apply(Call(SetAccess(ANYBODY, is_new=False, write=(ROOT,)), actor=NODE))
-    forged = Put(ROOT + b"0/own", node.value(ROOT + b"0/other") or b"")  # a client can guess it: it names a revision
+    # guessable, because it is derived from a revision.
+    forged = Put(ROOT + b"0/own", node.value(ROOT + b"0/other") or b"")
     assert node.do(forged).code == "access_denied"
     node.do(Call(forged, actor=NODE))
     assert b"secret" in node.look(block("HGETALL own"))[0]

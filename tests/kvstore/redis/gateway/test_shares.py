@@ -1,4 +1,4 @@
-"""A stranger, or the holder of one access key, cannot use up a gateway or harm its other clients."""
+"""Neither an unauthenticated client nor a single access key can exhaust a gateway's resources."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ READ_BYTES = 256 * 1024
 
 
 class Line(asyncio.Transport):
-    """A connection of a client. It hands over its bytes as a socket does: in pieces, and only while they are read."""
+    """A client connection that delivers data like a socket: in chunks, and only while reading is not paused."""
 
     def __init__(self, gateway: Gateway) -> None:
         super().__init__({"peername": ("10.0.0.9", 1), "sockname": ("10.0.0.1", 6379)})
@@ -43,7 +43,7 @@ class Line(asyncio.Transport):
         self._connection.connection_made(self)
 
     def offer(self, data: bytes) -> bytes:
-        """Hand over as much as the gateway takes now, and return the rest."""
+        """Deliver as much data as the gateway currently accepts, and return the rest."""
         at = 0
         while at < len(data) and self._is_read and not self.is_closed:
             self._connection.data_received(data[at : at + READ_BYTES])
@@ -52,7 +52,7 @@ class Line(asyncio.Transport):
         return data[at:]
 
     async def run(self, *command: bytes | str) -> Any:
-        """Return the reply, as text if it is an error. Returns None if the connection is closed."""
+        """Run a command and return its reply, an error as a string, or None if the connection has closed."""
         count = len(self.replies)
         self.offer(_encode(tuple(part.encode() if isinstance(part, str) else part for part in command)))
         await until(lambda: len(self.replies) > count or self.is_closed)
@@ -83,8 +83,10 @@ class Line(asyncio.Transport):
 
 @asynccontextmanager
 async def closed_gateway(path: Path) -> AsyncIterator[tuple[Gateway, Client]]:
-    """A gateway of a real node, and an admin's client. The keys `first` and `second` have all of Redis; `none` has no
-    right."""
+    """Yield a gateway and an admin client for a real node.
+
+    The access keys `first` and `second` may read and write all Redis keys, and `none` has no permissions.
+    """
     async with served(path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         for name, rights in (("first", [b"redis/"]), ("second", [b"redis/"]), ("none", [])):
             await ops.access_add(name, read=rights, write=rights, secret=SECRET)

@@ -1,4 +1,4 @@
-"""INFO and DBSIZE tell the truth, cheaply, and only to those who may know it."""
+"""INFO and DBSIZE are accurate, avoid scans, and respect permissions."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ async def test_info_counts_keys_clients_commands_errors_and_bytes(tmp_path: Path
         assert 10_000 < info["total_net_output_bytes"] < 12_000
 
         with mock.patch.object(store, "run_commands", side_effect=Unavailable("no leader")):
-            assert (await redis.info())["db0"] == info["db0"], "it answers with the last counts"
+            assert (await redis.info())["db0"] == info["db0"], "INFO should fall back to the last known counts"
 
 
 async def test_an_access_key_with_few_rights_sees_only_its_own_statistics(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""How the gateway waits for the cluster."""
+"""Tests for how the gateway handles cluster timeouts and failures."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.stores import embedded_store
 
 
 class SilentClient:
-    """Answers when the test says so."""
+    """A cluster client whose requests stay pending until the test resolves them."""
 
     def __init__(self) -> None:
         self.sent: list[tuple[RunCommands, float, asyncio.Future[CommandsResult]]] = []
@@ -57,7 +57,7 @@ async def test_a_command_is_not_sent_when_its_client_has_nearly_given_up() -> No
     client.sent[0][2].set_result(CommandsResult(1, (b":1\r\n",)))
     assert await first == (b":1\r\n", 1)
     response, revision = await late
-    assert response.startswith(NOT_RUN), "the store has answered at once, so it is not to blame"
+    assert response.startswith(NOT_RUN), "the store replied promptly, so the error must not blame it"
     assert b"store" not in response
     assert revision == NO_REVISION
     request, timeout_s, future = client.sent[-1]
@@ -85,13 +85,13 @@ async def test_a_command_with_little_time_does_not_shorten_that_of_others() -> N
 
 
 async def test_a_pipeline_is_not_retried_after_a_part_has_run() -> None:
-    """redis-py does that after `LOADING`."""
+    """After `LOADING`, redis-py resends the whole pipeline."""
     client = SilentClient()
     gateway = InProcessGateway(cast(Client, cast(Any, client)), Random(1))
-    pipeline = [(b"INCR", b"n")] * 300  # more than a block may have
+    pipeline = [(b"INCR", b"n")] * 300  # more than fit in one block
 
     async def run_next(replies: bytes) -> None:
-        """QueryHandler the next request, or refuse it if there are no replies."""
+        """Reply to the next request, or fail it if `replies` is empty."""
         while not client.sent:
             await asyncio.sleep(0)
         request, _, future = client.sent.pop()
@@ -104,7 +104,7 @@ async def test_a_pipeline_is_not_retried_after_a_part_has_run() -> None:
         running = asyncio.create_task(redis.run(*pipeline))
         await run_next(b"")
         await until(lambda: running.done() or client.sent)
-        assert not client.sent, "the client sends the rest again, so it would run twice"
+        assert not client.sent, "the client resends the rest, which would then run twice"
         assert all(str(reply).startswith("LOADING ") for reply in await running)
         running = asyncio.create_task(redis.run(*pipeline))
         await run_next(b":1\r\n")
@@ -164,7 +164,7 @@ async def test_a_job_is_there_once_after_a_pop_whose_outcome_was_unknown(tmp_pat
     attempt, calls = Dispatcher.attempt, list[Call]()
 
     def lose_the_first(dispatcher: Dispatcher, call: Call) -> None:
-        """Let the deadline of the pop pass, after its request has arrived or was lost."""
+        """Expire the first pop, after either delivering or dropping its request."""
         if calls or not isinstance(call, LateResultCall):
             attempt(dispatcher, call)
             return
@@ -186,12 +186,12 @@ async def test_a_job_is_there_once_after_a_pop_whose_outcome_was_unknown(tmp_pat
             await until(calls[0].future.done)
             if arrives:
                 async with store.watch(b"redis/0/jobs", from_revision=before + 1) as changes:
-                    await anext(changes), await anext(changes)  # it is taken, and put back
+                    await anext(changes), await anext(changes)  # popped, then pushed back
             assert await redis.run((b"LRANGE", b"jobs", b"0", b"-1")) == [[b"a", b"b"]]
 
 
 async def test_a_message_does_not_overtake_subscriptions_that_were_sent_before_it(tmp_path: Path) -> None:
-    """Libraries do not wait for the reply to SUBSCRIBE. While the leader changes, a read may be slower than a write."""
+    """Clients do not wait for SUBSCRIBE's reply, and during a leader change a read may be slower than a write."""
     async with embedded_store(tmp_path / "store") as store:
         gateway, read, may_read = InProcessGateway(store, Random(1)), store.range, asyncio.Event()
 
@@ -206,7 +206,7 @@ async def test_a_message_does_not_overtake_subscriptions_that_were_sent_before_i
                     subscriber.run(*[(b"SUBSCRIBE", name) for name in (b"a", b"b", b"c")])
                 )
                 publishing = asyncio.create_task(publisher.run((b"PUBLISH", b"c", b"hello")))
-                for _ in range(3):  # enough for a message that does not wait
+                for _ in range(3):  # gives a premature PUBLISH time to complete
                     await store.put(b"later", b"")
                 message = asyncio.create_task(subscriber.pushed())
                 may_read.set()
@@ -216,7 +216,7 @@ async def test_a_message_does_not_overtake_subscriptions_that_were_sent_before_i
 
 
 async def respond_to_next(client: SilentClient, reply: bytes) -> None:
-    """QueryHandler the next request, or refuse it if `reply` is empty."""
+    """Reply to the next request, or fail it if `reply` is empty."""
     await until(lambda: client.sent)
     future = client.sent.pop()[2]
     if reply:
@@ -226,7 +226,7 @@ async def respond_to_next(client: SilentClient, reply: bytes) -> None:
 
 
 async def test_loading_is_true_however_slowly_a_pipeline_arrives() -> None:
-    """The gateway may have answered the first piece of a pipeline before the next one comes."""
+    """The gateway may reply to the first chunk of a pipeline before the next one arrives."""
     client = SilentClient()
     gateway = InProcessGateway(cast(Client, cast(Any, client)), Random(1))
     for first, then in ((b"INCR", "ERR not run"), (b"GET", "LOADING ")):
@@ -234,17 +234,17 @@ async def test_loading_is_true_however_slowly_a_pipeline_arrives() -> None:
             await asyncio.gather(redis.run((first, b"n")), respond_to_next(client, b":1\r\n"))
             replies, _ = await asyncio.gather(redis.run((b"INCR", b"n")), respond_to_next(client, b""))
             assert str(replies[0]).startswith(then)
-            assert len(gateway.connections.by_id) == (first == b"INCR"), "after LOADING, no further piece may run"
+            assert len(gateway.connections.by_id) == (first == b"INCR"), "LOADING must close the connection"
 
 
 async def test_a_script_that_has_waited_during_an_outage_does_not_blame_other_scripts() -> None:
-    """Libraries repeat a command after `LOADING`, but not after `ERR not run`."""
+    """Client libraries retry after `LOADING`, but not after `ERR not run`."""
     client = SilentClient()
     gateway = InProcessGateway(cast(Client, cast(Any, client)), Random(1))
     script = (b"EVAL", b"return redis.call('INCR', 'n')", b"0")
     with mock.patch(
         "kvstore.redis.gateway.scripts.runner.REMAINING_MIN_S", 60
-    ):  # as if each script had waited for all its time
+    ):  # as if every script had been queued until its deadline
         with gateway.connected() as redis:
             assert str((await redis.run(script))[0]).startswith("ERR not run"), "the store is healthy"
         with gateway.connected() as other:
@@ -261,7 +261,7 @@ async def test_a_flush_has_time_for_each_step_and_says_if_it_is_partly_done() ->
             running = asyncio.create_task(redis.run((b"FLUSHDB",)))
             await until(lambda: client.sent)
             for connection in gateway.connections.by_id.values():
-                connection.until = 0.0  # as if the first step took all the time
+                connection.until = 0.0  # as if the first step had used up the timeout
             await respond_to_next(client, b":1\r\n")
             await until(lambda running=running: client.sent or running.done())  # type: ignore[misc]
             assert not running.done()
@@ -270,7 +270,7 @@ async def test_a_flush_has_time_for_each_step_and_says_if_it_is_partly_done() ->
 
 
 async def test_a_refused_access_key_does_not_make_a_client_send_its_writes_again() -> None:
-    """After `NOAUTH`, redis-py sends its whole pipeline again. By then the gateway may have read a new secret."""
+    """After `NOAUTH`, redis-py resends its whole pipeline, by which time the gateway may have loaded a new secret."""
     client = SilentClient()
     gateway = InProcessGateway(cast(Client, cast(Any, client)), Random(1))
 

@@ -1,4 +1,4 @@
-"""Clients that wait for a key, when the key becomes something else."""
+"""Tests for blocked clients whose key is deleted, renamed or replaced by another type."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ async def test_a_key_changes_its_type(tmp_path: Path, waiting: str, changes: lis
         async def is_blocked() -> bool:
             return any(one.cancel_wait is not None for one in opened.connections.by_id.values())
 
-        await until(is_blocked, PATIENCE_S, "the client waits", poll_s=0.005)
+        await until(is_blocked, PATIENCE_S, "the client is blocked", poll_s=0.005)
         for change in changes:
             await other.execute_command(*change.split())
         found = await asyncio.wait_for(waits, PATIENCE_S)
@@ -55,9 +55,9 @@ async def test_a_key_changes_its_type(tmp_path: Path, waiting: str, changes: lis
 
 
 async def _reply(redis: Any, command: str) -> object:
-    """Return the reply, or the text of the error."""
+    """Run a command and return its reply or its error message."""
     name, *args = command.split()
-    # Without a callback for the command, redis-py returns the reply as it is.
+    # Without a response callback, redis-py returns the reply unparsed.
     redis.response_callbacks.pop(name, None)
     try:
         return await redis.execute_command(name, *args)

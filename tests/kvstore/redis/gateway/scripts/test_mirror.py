@@ -301,7 +301,7 @@ def test_random_commands_leave_the_same_records_as_on_a_node(
     kind: str, seed: int, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if seed != 1:  # seed 1 uses the production limits
-        request.getfixturevalue("small")
+        request.getfixturevalue("small_limits")
         monkeypatch.setattr(tables, "SMALL_MEMBERS_MAX", seed)
         monkeypatch.setattr(counts, "CHILDREN_MAX", 4)
         if kind == "all":  # these commands produce hundreds of garbage records at a time
