@@ -20,13 +20,13 @@ from kvstore.redis.gateway.resp.requests import ARGUMENT_BYTES_MAX
 from kvstore.redis.protocol.reply import REPLY_BYTES_MAX
 from kvstore.redis.storage.database import KEY_NAME_BYTES_MAX, STRING_BYTES_MAX
 from kvstore.work import WORK_US_MAX
-from tests.kvstore.redis.page import listed, names, there
+from tests.kvstore.redis.page import command_groups, documented_commands, probe_support
 from tests.support.imports import ROOT
 
 
 def commands() -> str:
     """Return two tables: the commands that are the same as in Redis, and those that lack subcommands."""
-    groups, known, different = names(), asyncio.run(there()), listed("A little different")
+    groups, known, different = command_groups(), asyncio.run(probe_support()), documented_commands("A little different")
     same: dict[str, list[str]] = {group: [] for group in groups.values()}
     incomplete = []
     for name in sorted(name for name in groups if "|" not in name and known[name]):

@@ -182,7 +182,7 @@ def test_nobody_sees_half_of_an_entry() -> None:
 
     def look() -> None:
         assert node.machine.is_applying
-        assert node.look(block("EXISTS a set")) == [b":0\r\n"]
+        assert node.run_read(block("EXISTS a set")) == [b":0\r\n"]
         assert node.machine.flush() == 0
         assert node.keys() == []
 

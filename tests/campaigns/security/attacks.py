@@ -51,15 +51,15 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "costly-key": ("kvstore/test_time_shares.py",),
     "endless-script": ("kvstore/redis/gateway/scripts/test_sandbox.py",),
     "greedy-redis-client": (
-        "kvstore/redis/gateway/test_shares.py::test_a_stranger_gets_next_to_no_memory",
-        "kvstore/redis/gateway/test_shares.py::test_a_command_of_many_large_arguments_is_refused_early",
-        "kvstore/redis/gateway/test_shares.py::test_each_key_has_a_share_of_the_memory",
-        "kvstore/redis/gateway/test_shares.py::test_each_key_has_a_share_of_the_connections",
-        "kvstore/redis/gateway/test_shares.py::test_patterns_are_bounded",
+        "kvstore/redis/gateway/test_shares.py::test_unauthenticated_clients_get_minimal_memory",
+        "kvstore/redis/gateway/test_shares.py::test_command_with_many_large_arguments_is_rejected_early",
+        "kvstore/redis/gateway/test_shares.py::test_each_access_key_gets_a_share_of_memory",
+        "kvstore/redis/gateway/test_shares.py::test_each_access_key_gets_a_share_of_connections",
+        "kvstore/redis/gateway/test_shares.py::test_pattern_matching_cost_is_bounded",
     ),
     "false-script": (
-        "kvstore/redis/gateway/test_shares.py::test_a_key_without_rights_runs_no_script",
-        "kvstore/redis/gateway/test_shares.py::test_other_text_under_the_name_of_a_script_does_not_run",
+        "kvstore/redis/gateway/test_shares.py::test_key_without_permissions_cannot_run_scripts",
+        "kvstore/redis/gateway/test_shares.py::test_stored_script_with_mismatched_sha_does_not_run",
     ),
     "curious-redis-client": ("kvstore/redis/gateway/test_declared_rights.py",),
     "filled-log": ("kvstore/server/writes/test_admission_control.py",),
@@ -96,8 +96,8 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "unknown-keys": ("services/shared/http/test_tokens.py::test_forged_key_ids_cause_one_fetch_a_second",),
     "endless-work": ("kvstore/test_work.py", "campaigns/costs/test_slice.py"),
     "own-root": (
-        "kvstore/redis/gateway/test_rights.py::test_a_key_writes_nothing_outside_of_its_prefix_under_a_root_of_its_choice",
-        "kvstore/redis/gateway/test_rights.py::test_a_key_that_may_write_all_redis_keys_cannot_forge_one_to_read_another",
+        "kvstore/redis/gateway/test_rights.py::test_custom_root_does_not_allow_writes_outside_the_prefix",
+        "kvstore/redis/gateway/test_rights.py::test_write_only_access_cannot_forge_a_key_to_read_another",
     ),
     "many-addresses": (
         "services/shared/http/test_clients.py::test_no_proxy_is_believed_unless_the_operator_names_it",

@@ -13,24 +13,24 @@ from tests.support.rig.cluster import ROOT
 from tests.support.stores import embedded_store
 
 PAGE: Final = ROOT / "docs/store/redis.md"
-LIST: Final = Path(__file__).with_name("commands.txt")
+COMMANDS_FILE: Final = Path(__file__).with_name("commands.txt")
 _ARGUMENTS_MAX = 4  # the most arguments with which a subcommand is probed
 
 
-async def there() -> dict[str, bool]:
+async def probe_support() -> dict[str, bool]:
     """Map each Redis command and subcommand to whether the gateway supports it."""
-    found = {}
+    support = {}
     with tempfile.TemporaryDirectory() as directory:
         async with embedded_store(directory) as store:
             gateway = InProcessGateway(store, Random(1))
             with gateway.connected() as client:
-                for name in names():
-                    found[name] = await _knows(client, name)
+                for name in command_groups():
+                    support[name] = await _is_supported(client, name)
             await gateway.stop()
-    return found
+    return support
 
 
-async def _knows(client: RedisClient, name: str) -> bool:
+async def _is_supported(client: RedisClient, name: str) -> bool:
     """Return whether the gateway supports a command, trying subcommands with increasing numbers of arguments."""
     words = tuple(word.encode() for word in name.split("|"))
     if len(words) == 1:
@@ -43,13 +43,13 @@ async def _knows(client: RedisClient, name: str) -> bool:
     return False
 
 
-def names() -> dict[str, str]:
+def command_groups() -> dict[str, str]:
     """Map each Redis command and subcommand to its group."""
-    groups = (line.split(": ") for line in LIST.read_text().splitlines() if line[0] != "#")
-    return {name: group for group, found in groups for name in found.split()}
+    groups = (line.split(": ") for line in COMMANDS_FILE.read_text().splitlines() if line[0] != "#")
+    return {name: group for group, commands in groups for name in commands.split()}
 
 
-def listed(heading: str) -> set[str]:
+def documented_commands(heading: str) -> set[str]:
     """Return the lower-cased commands in the first column of the table under `heading`."""
     table = PAGE.read_text(encoding="utf-8").partition(f"### {heading}\n")[2].partition("\n#")[0]
     return {name.strip("`").lower() for cell in re.findall(r"(?m)^\| (`.*?`) \|", table) for name in cell.split()}

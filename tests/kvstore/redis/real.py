@@ -52,7 +52,7 @@ def redis_server(directory: Path) -> Iterator[Redis]:
     command = [str(SERVER), "--port", "0", "--unixsocket", str(path), "--save", "", "--dir", str(directory)]
     process = subprocess.Popen(command, stdout=subprocess.DEVNULL)
     try:
-        block_until(lambda: _listens(path))
+        block_until(lambda: _is_listening(path))
         connection = Redis(path)
         yield connection
         connection.close()
@@ -61,7 +61,7 @@ def redis_server(directory: Path) -> Iterator[Redis]:
         process.wait()
 
 
-def _listens(path: Path) -> bool:
+def _is_listening(path: Path) -> bool:
     """Return whether the server accepts connections. Its socket file appears slightly earlier."""
     with socket.socket(socket.AF_UNIX) as probe:
         return probe.connect_ex(str(path)) == 0

@@ -26,7 +26,7 @@ NUMBERS = " ".join(map(str, range(200)))
     ],
     ids=lambda commands: commands[0].split()[0],
 )
-def test_a_large_value_is_not_copied_without_limit(commands: list[str]) -> None:
+def test_repeated_copies_of_a_large_value_use_bounded_memory(commands: list[str]) -> None:
     node = Node()
     node.run(block(f"SET string {LARGE}"), block(f"HSET hash field {LARGE}"), block(f"RPUSH list {LARGE}"))
     tracemalloc.start()
@@ -51,21 +51,21 @@ def test_a_large_value_is_not_copied_without_limit(commands: list[str]) -> None:
     ],
     ids=lambda commands: commands[1].split()[0],
 )
-def test_work_in_memory_counts(commands: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    refusal = block_replies.REFUSED + b"ERR this needs too much time"
+def test_in_memory_work_counts_towards_the_limit(commands: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    expected = block_replies.REFUSED + b"ERR this needs too much time"
     monkeypatch.setattr(work, "WORK_US_MAX", 1000 * STEP_US)
-    assert Node().run(block(*commands))[0].startswith(refusal)
+    assert Node().run(block(*commands))[0].startswith(expected)
 
 
-def test_the_blocks_of_a_read_share_a_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_blocks_in_one_read_share_a_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(model, "SCANNED_MAX", 400)
     node = Node()
     node.run(block("SETBIT a 8000000 1"))
     for _ in range(2):
-        assert node.look(*[block("BITCOUNT a")] * 3) == [b":1\r\n", b":1\r\n", block_replies.AGAIN]
+        assert node.run_read(*[block("BITCOUNT a")] * 3) == [b":1\r\n", b":1\r\n", block_replies.AGAIN]
 
 
-def test_replies_that_were_too_large_count() -> None:
+def test_oversized_replies_count_towards_the_budget() -> None:
     node = Node()
     node.run(block(f"SET a {LARGE}"))
     assert node.run(*[block("MGET a a")] * 2) == [block_replies.TOO_LARGE, block_replies.AGAIN]

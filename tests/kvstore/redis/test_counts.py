@@ -37,7 +37,7 @@ def run_without_index(store: Store | Node, *commands: Any) -> None:
         store.run(*commands)
 
 
-def top_of(store: Store, key: bytes = b"z") -> counts.IndexHeader | None:
+def index_header(store: Store, key: bytes = b"z") -> counts.IndexHeader | None:
     body = decode_record(store.view.records[ROOT + b"0/" + key]).body
     assert isinstance(body, LargeTable)
     return body.counts
@@ -57,75 +57,77 @@ def small_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(table, "SMALL_MEMBERS_MAX", 4)
 
 
-def questions(rng: Random, model: dict[bytes, int]) -> list[tuple[list[bytes], bytes]]:
+def rank_queries(rng: Random, model: dict[bytes, int]) -> list[tuple[list[bytes], bytes]]:
     """Return random rank queries with their expected replies."""
     order = sorted(model, key=lambda member: (model[member], member))
     if not order:
         return [(words("ZCARD", "z"), encode(0))]
-    at, other, size = rng.randrange(len(order)), rng.choice(order), rng.randint(1, 9)
-    low, high = model[other] - rng.randint(0, 300), model[other] + rng.randint(-2, 300)
-    scored = [member for member in order if low <= model[member] <= high]
-    named = sorted(member for member in order if member > other)
+    rank, pivot, size = rng.randrange(len(order)), rng.choice(order), rng.randint(1, 9)
+    low, high = model[pivot] - rng.randint(0, 300), model[pivot] + rng.randint(-2, 300)
+    by_score = [member for member in order if low <= model[member] <= high]
+    by_name = sorted(member for member in order if member > pivot)
     skipped = rng.randrange(30)
     page = slice(skipped, skipped + size)
-    asked = [
-        (words("ZRANK", "z", order[at]), at),
-        (words("ZREVRANK", "z", order[at]), len(order) - 1 - at),
-        (words("ZRANGE", "z", at, at + size), order[at : at + size + 1]),
-        (words("ZREVRANGE", "z", at, at + size), order[::-1][at : at + size + 1]),
-        (words("ZCOUNT", "z", low, high), len(scored)),
-        (words("ZRANGEBYSCORE", "z", low, high, "LIMIT", skipped, size), scored[page]),
-        (words("ZREVRANGEBYSCORE", "z", high, low, "LIMIT", skipped, -1), scored[::-1][skipped:]),
-        (words("ZLEXCOUNT", "z", b"(" + other, "+"), len(named)),
-        (words("ZRANGEBYLEX", "z", b"(" + other, "+", "LIMIT", skipped, size), named[page]),
-        (words("ZREVRANGEBYLEX", "z", "+", b"(" + other, "LIMIT", skipped, size), named[::-1][page]),
+    queries = [
+        (words("ZRANK", "z", order[rank]), rank),
+        (words("ZREVRANK", "z", order[rank]), len(order) - 1 - rank),
+        (words("ZRANGE", "z", rank, rank + size), order[rank : rank + size + 1]),
+        (words("ZREVRANGE", "z", rank, rank + size), order[::-1][rank : rank + size + 1]),
+        (words("ZCOUNT", "z", low, high), len(by_score)),
+        (words("ZRANGEBYSCORE", "z", low, high, "LIMIT", skipped, size), by_score[page]),
+        (words("ZREVRANGEBYSCORE", "z", high, low, "LIMIT", skipped, -1), by_score[::-1][skipped:]),
+        (words("ZLEXCOUNT", "z", b"(" + pivot, "+"), len(by_name)),
+        (words("ZRANGEBYLEX", "z", b"(" + pivot, "+", "LIMIT", skipped, size), by_name[page]),
+        (words("ZREVRANGEBYLEX", "z", "+", b"(" + pivot, "LIMIT", skipped, size), by_name[::-1][page]),
     ]
-    return [(command, encode(reply)) for command, reply in asked]
+    return [(command, encode(reply)) for command, reply in queries]
 
 
-def change(rng: Random, model: dict[bytes, int], start: bytes, highest: int) -> list[bytes]:
+def mutate(rng: Random, model: dict[bytes, int], prefix: bytes, score_max: int) -> list[bytes]:
     """Apply a random change to the model, and return the equivalent command."""
     order = sorted(model, key=lambda member: (model[member], member))
     size, kind = rng.choice([1, 1, 3, 40]), rng.randrange(8) if model else 0
     if kind < 4:
-        added = {start + b"%d" % rng.randrange(500): rng.randint(0, highest) for _ in range(size)}
+        added = {prefix + b"%d" % rng.randrange(500): rng.randint(0, score_max) for _ in range(size)}
         model.update(added)
         return zadd(added)
-    at = rng.randrange(len(order))
-    some = rng.sample(order, min(size, len(order)))
-    command, gone = [
-        (words("ZREM", "z", *some), some),
+    rank = rng.randrange(len(order))
+    sample = rng.sample(order, min(size, len(order)))
+    command, removed = [
+        (words("ZREM", "z", *sample), sample),
         (words("ZPOPMIN", "z", size), order[:size]),
         (words("ZPOPMAX", "z", size), order[-size:]),
-        (words("ZREMRANGEBYRANK", "z", at, at + size - 1), order[at : at + size]),
+        (words("ZREMRANGEBYRANK", "z", rank, rank + size - 1), order[rank : rank + size]),
     ][kind - 4]
-    for member in gone:
+    for member in removed:
         del model[member]
     return command
 
 
 @pytest.mark.usefixtures("small_nodes")
-@pytest.mark.parametrize(("start", "highest"), [(b"", 1000), (b"", 0), (b"x" * 600, 3), (b"x" * 40, 0)], ids=range(4))
-def test_ranks_are_those_of_a_sorted_list(start: bytes, highest: int) -> None:
-    rng, store = Random(len(start) + highest), Store()
-    model = {start + b"%d" % number: rng.randint(0, highest) for number in range(200)}
+@pytest.mark.parametrize(
+    ("prefix", "score_max"), [(b"", 1000), (b"", 0), (b"x" * 600, 3), (b"x" * 40, 0)], ids=range(4)
+)
+def test_ranks_match_a_sorted_list(prefix: bytes, score_max: int) -> None:
+    rng, store = Random(len(prefix) + score_max), Store()
+    model = {prefix + b"%d" % number: rng.randint(0, score_max) for number in range(200)}
     run_without_index(store, zadd(model))
-    assert top_of(store) is None
+    assert index_header(store) is None
     for _ in range(60):
-        commands = [change(rng, model, start, highest) for _ in range(rng.randint(1, 3))]
+        commands = [mutate(rng, model, prefix, score_max) for _ in range(rng.randint(1, 3))]
         if rng.random() < 0.05:
             commands += [words("COPY", "z", "other"), words("RENAME", "other", "z")]
-        asked = questions(rng, model)
+        queries = rank_queries(rng, model)
         # Within the same request, the changes have not yet been applied to the index nodes.
-        within = asked if rng.random() < 0.3 else []
-        replies = store.run(*commands, *[command for command, _ in within])
-        assert replies[len(commands) :] == [reply for _, reply in within]
-        assert store.run(*[command for command, _ in asked]) == [reply for _, reply in asked]
+        inline_queries = queries if rng.random() < 0.3 else []
+        replies = store.run(*commands, *[command for command, _ in inline_queries])
+        assert replies[len(commands) :] == [reply for _, reply in inline_queries]
+        assert store.run(*[command for command, _ in queries]) == [reply for _, reply in queries]
         sweep_and_check(store)
 
 
 @pytest.mark.usefixtures("small_nodes")
-def test_members_whose_names_are_cut_have_ranks() -> None:
+def test_members_with_truncated_names_have_correct_ranks() -> None:
     store = Store()
     for number in range(40):
         store.run(zadd({b"x" * NAME_BYTES_MAX + b"%d" % number: 0}))
@@ -150,12 +152,12 @@ class CountingView(FakeView):
             yield record
 
 
-def test_a_set_from_before_the_index_gets_it_in_steps() -> None:
+def test_unindexed_set_is_indexed_incrementally() -> None:
     store, size = Store(), 9_000
     store.view = CountingView()
     run_without_index(store, zadd({b"%05d" % number: 0 for number in range(size)}))
     middle = b"%05d" % (size // 2)
-    asked = [
+    queries = [
         words("ZRANK", "z", middle),
         words("ZREVRANK", "z", middle),
         words("ZCOUNT", "z", 0, 0),
@@ -164,64 +166,68 @@ def test_a_set_from_before_the_index_gets_it_in_steps() -> None:
         words("ZRANGEBYSCORE", "z", 0, 0, "LIMIT", size // 2, 10),
         words("ZREVRANGEBYLEX", "z", "+", "-", "LIMIT", size // 2, 10),
     ]
-    assert min(work_us(store, command) for command in asked) > size
+    assert min(work_us(store, command) for command in queries) > size
     for number in range(5):
         assert work_us(store, zadd({b"0%d" % number: 0})) < 8_000
         # Commands that were cheap without the index stay cheap while it is being built.
         assert work_us(store, words("ZREVRANK", "z", b"%05d" % (size - 3))) < 700
         assert work_us(store, words("ZREVRANGEBYSCORE", "z", 0, 0, "LIMIT", 150, 1)) < 1_500
-    assert max(work_us(store, command) for command in asked) < 1_500
+    assert max(work_us(store, command) for command in queries) < 1_500
 
 
-def test_a_write_is_not_refused_for_the_buckets_that_it_fills(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bucket_splits_do_not_cause_a_write_to_be_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "SCANNED_MAX", 2_400)
     node, keys = Node(), [f"z{number}" for number in range(25)]
     for key in keys:
         node.run(block(f"ZADD {key} " + " ".join(f"0 {number}" for number in range(100))))
         node.run(block(f"ZADD {key} " + " ".join(f"1 a{number}" for number in range(100))))
     assert node.run(block(*[f"ZADD {key} 2 b 2 c" for key in keys])) == [b":2\r\n" * len(keys)]
-    assert node.look(block(f"ZRANK {keys[0]} c", f"ZRANK {keys[-1]} c")) == [b":201\r\n" * 2]
+    assert node.run_read(block(f"ZRANK {keys[0]} c", f"ZRANK {keys[-1]} c")) == [b":201\r\n" * 2]
 
 
 @pytest.mark.usefixtures("small_nodes")
 @pytest.mark.parametrize("first_size", [3, 150])
-def test_an_uneven_list_has_the_indexes_of_a_python_list(first_size: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_list_with_gaps_is_indexed_like_a_python_list(first_size: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(elements, "UNINDEXED_LENGTH_MAX", 10)
     monkeypatch.setattr(elements, "_COMPUTED_NAMES_MAX", 100)
     monkeypatch.setattr(table, "EAGER_DELETE_MAX", 8)
-    rng, store, fresh = Random(first_size), Store(), (b"%d" % number for number in range(10_000))
-    model = list(islice(fresh, first_size))
+    rng, store, values = Random(first_size), Store(), (b"%d" % number for number in range(10_000))
+    model = list(islice(values, first_size))
     store.run(words("RPUSH", "z", *model))
-    for turn in range(150):
-        at, new = rng.randrange(1, len(model) - 1), list(islice(fresh, rng.choice([1, 30])))
+    for step in range(150):
+        index, new = rng.randrange(1, len(model) - 1), list(islice(values, rng.choice([1, 30])))
         left, right = (rng.choice([0, 1, len(model) // 4]) for _ in range(2))
         command, model = [
-            (words("LINSERT", "z", "BEFORE", model[at], new[0]), [*model[:at], new[0], *model[at:]]),
+            (words("LINSERT", "z", "BEFORE", model[index], new[0]), [*model[:index], new[0], *model[index:]]),
             (words("RPUSH", "z", *new), model + new),
             (words("LPUSH", "z", *new), new[::-1] + model),
-            (words("LSET", "z", at, new[0]), [*model[:at], new[0], *model[at + 1 :]]),
-            (words("LREM", "z", 1, model[at]), model[:at] + model[at + 1 :]),
+            (words("LSET", "z", index, new[0]), [*model[:index], new[0], *model[index + 1 :]]),
+            (words("LREM", "z", 1, model[index]), model[:index] + model[index + 1 :]),
             (words("LTRIM", "z", left, -1 - right), model[left : len(model) - right]),
             (words("LPOP", "z"), model[1:]),
-        ][rng.randrange(7 if len(model) > 20 else 4) if turn else 0]
-        at = rng.randrange(len(model))
-        asked = [words("LINDEX", "z", at), words("LRANGE", "z", at, at + 5)]
-        assert store.run(command, *asked)[1:] == store.run(*asked) == [encode(model[at]), encode(model[at : at + 6])]
+        ][rng.randrange(7 if len(model) > 20 else 4) if step else 0]
+        index = rng.randrange(len(model))
+        queries = [words("LINDEX", "z", index), words("LRANGE", "z", index, index + 5)]
+        assert (
+            store.run(command, *queries)[1:]
+            == store.run(*queries)
+            == [encode(model[index]), encode(model[index : index + 6])]
+        )
         sweep_and_check(store)
-    assert top_of(store) is not None
+    assert index_header(store) is not None
 
 
-def test_a_long_list_gets_its_whole_index_with_its_first_gap() -> None:
+def test_long_list_is_fully_indexed_on_its_first_gap() -> None:
     store = Store()
     store.view = CountingView()
     store.run(words("RPUSH", "z", *range(10_000)))
     store.run(words("LREM", "z", 1, 0))
-    assert top_of(store) is None
+    assert index_header(store) is None
     store.run(words("LREM", "z", 1, 5))
     assert work_us(store, words("LINDEX", "z", 5_000)) < 700
 
 
-def test_a_node_with_a_start_that_is_longer_than_any_name_is_damaged() -> None:
+def test_index_node_with_oversized_start_is_reported_as_damaged() -> None:
     node, key = Node(), ROOT + b"0/z"
     node.run(block("ZADD z " + " ".join(f"{number} m{number}" for number in range(300))))
     stored = decode_record(node.read(limits.Range(key)).records[0].value)

@@ -15,16 +15,16 @@ def database(view: FakeView, now_ms: int = 1000, *, writes: bool = True, committ
     return SharedState(view, ROOT, now_ms, committed_ms or now_ms, 1, writes=writes).database(0)
 
 
-def names(view: FakeView) -> list[bytes]:
+def record_keys(view: FakeView) -> list[bytes]:
     return [name.removeprefix(ROOT) for name in sorted(view.records)]
 
 
-def test_members_get_records_of_their_own_if_there_are_many() -> None:
+def test_large_table_stores_each_member_in_its_own_record() -> None:
     view = FakeView()
     db = database(view)
     db.get_or_create(b"h", Kind.HASH).table.put(b"f", b"v")
     db.save()
-    assert names(view) == [b"0/h"]
+    assert record_keys(view) == [b"0/h"]
     table = db.get_or_create(b"h", Kind.HASH).table
     for number in range(SMALL_MEMBERS_MAX):
         assert table.put(b"%03d" % number, b"")
@@ -32,25 +32,25 @@ def test_members_get_records_of_their_own_if_there_are_many() -> None:
     db.save()
     assert len(view.records) == SMALL_MEMBERS_MAX + 2
 
-    again = database(view).get_or_create(b"h", Kind.HASH).table
-    assert again.count == SMALL_MEMBERS_MAX + 1
-    assert again.get(b"f") == b"w"
-    assert [name for name, _ in again.scan(b"001", b"003")] == [b"001", b"002"]
-    assert [name for name, _ in again.scan(b"126", reverse=True)] == [b"f", b"127", b"126"]
+    reloaded = database(view).get_or_create(b"h", Kind.HASH).table
+    assert reloaded.count == SMALL_MEMBERS_MAX + 1
+    assert reloaded.get(b"f") == b"w"
+    assert [name for name, _ in reloaded.scan(b"001", b"003")] == [b"001", b"002"]
+    assert [name for name, _ in reloaded.scan(b"126", reverse=True)] == [b"f", b"127", b"126"]
 
 
-def test_each_change_of_a_member_changes_the_record_of_its_key() -> None:
+def test_changing_a_member_updates_the_revision_of_its_key() -> None:
     view = FakeView()
-    for turn in range(2):
-        view.current_revision = turn + 1
+    for step in range(2):
+        view.current_revision = step + 1
         db = database(view)
         for number in range(SMALL_MEMBERS_MAX + 1):
-            db.get_or_create(b"h", Kind.HASH).table.put(b"%d" % number, b"%d" % turn)
+            db.get_or_create(b"h", Kind.HASH).table.put(b"%d" % number, b"%d" % step)
         db.save()
-        assert view.revision(ROOT + b"0/h") == turn + 1
+        assert view.revision(ROOT + b"0/h") == step + 1
 
 
-def test_taking_from_the_front_does_not_meet_what_was_taken_before() -> None:
+def test_pop_first_returns_members_in_order_after_reinsertion() -> None:
     view = FakeView()
     table = database(view).get_or_create(b"h", Kind.HASH).table
     for number in range(200):
@@ -62,7 +62,7 @@ def test_taking_from_the_front_does_not_meet_what_was_taken_before() -> None:
     assert table.pop_first(2) == [(b"001", b"new"), (b"004", b"")]
 
 
-def test_an_emptied_key_goes_with_its_time() -> None:
+def test_emptied_key_is_deleted_with_its_expiry_record() -> None:
     view = FakeView()
     db = database(view)
     key = db.get_or_create(b"h", Kind.HASH)
@@ -78,7 +78,7 @@ def test_an_emptied_key_goes_with_its_time() -> None:
     assert not view.records
 
 
-def test_a_deleted_large_key_leaves_its_members_to_be_swept() -> None:
+def test_deleted_large_key_leaves_its_members_to_be_swept() -> None:
     view = FakeView()
     db = database(view)
     for number in range(SMALL_MEMBERS_MAX + 1):
@@ -87,11 +87,11 @@ def test_a_deleted_large_key_leaves_its_members_to_be_swept() -> None:
     store = Store()
     store.view = view
     assert store.run([b"RENAME", b"h", b"g"], [b"DEL", b"g"]) == [b"+OK\r\n", b":1\r\n"]
-    assert names(view)[0].startswith(b"*garbage/")
-    assert all(name.startswith(b"*members/") for name in names(view)[1:])
+    assert record_keys(view)[0].startswith(b"*garbage/")
+    assert all(name.startswith(b"*members/") for name in record_keys(view)[1:])
 
 
-def test_a_read_hides_a_key_only_if_its_time_is_committed() -> None:
+def test_read_hides_a_key_only_if_its_expiry_time_is_committed() -> None:
     store = Store()
     store.run([b"SET", b"k", b"v", b"PX", b"10"])
     end_ms = store.now_ms + 10
@@ -105,33 +105,37 @@ def test_a_read_hides_a_key_only_if_its_time_is_committed() -> None:
     assert not store.view.records
 
 
-def test_a_later_time_needs_no_new_record_in_the_expiry_index() -> None:
+def test_extending_a_ttl_does_not_change_the_expiry_index() -> None:
     store = Store()
     store.run([b"SET", b"k", b"v", b"PX", b"1000"])
-    before = names(store.view)
+    before = record_keys(store.view)
     store.run([b"PEXPIRE", b"k", b"2000"])
-    assert names(store.view) == before
+    assert record_keys(store.view) == before
     store.run([b"PEXPIRE", b"k", b"500"])
-    assert names(store.view) != before
+    assert record_keys(store.view) != before
     store.run([b"PERSIST", b"k"])
-    assert names(store.view) == [b"0/k"]
+    assert record_keys(store.view) == [b"0/k"]
 
 
-def test_what_is_too_long_changes_nothing() -> None:
+def test_oversized_key_or_value_changes_nothing() -> None:
     store = Store()
     store.run([b"SET", b"k", b"v"])
-    long = bytes(STRING_BYTES_MAX + 1)
-    for args in ([b"SET", b"k", long], [b"APPEND", b"k", long], [b"SETRANGE", b"k", b"%d" % STRING_BYTES_MAX, b"v"]):
+    oversized = bytes(STRING_BYTES_MAX + 1)
+    for args in (
+        [b"SET", b"k", oversized],
+        [b"APPEND", b"k", oversized],
+        [b"SETRANGE", b"k", b"%d" % STRING_BYTES_MAX, b"v"],
+    ):
         (reply,) = store.run(args)
         assert reply.startswith(b"-ERR string exceeds")
     (reply,) = store.run([b"SET", bytes(KEY_NAME_BYTES_MAX + 1), b"v"])
     assert reply.startswith(b"-ERR a key may have")
-    (reply,) = store.run([b"MSET", b"k", b"w", b"l", long])
+    (reply,) = store.run([b"MSET", b"k", b"w", b"l", oversized])
     assert reply.startswith(b"-ERR string exceeds")
     assert store.run([b"GET", b"k"]) == [b"$1\r\nv\r\n"]
     assert NAME_BYTES_MAX > 3_000
 
 
-def test_a_subcommand_refuses_a_wrong_number_of_arguments() -> None:
+def test_subcommand_rejects_wrong_number_of_arguments() -> None:
     (reply,) = Store().run([b"OBJECT", b"encoding"])
     assert reply == b"-ERR wrong number of arguments for 'object|encoding' command\r\n"

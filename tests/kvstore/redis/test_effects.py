@@ -29,7 +29,7 @@ A, B = ROOT + b"0/a", ROOT + b"0/b"
 DENIED = block_replies.REFUSED + NO_PERMISSION.encode()
 
 
-class SureNode(Node):
+class ExactClockNode(Node):
     """A node at the latest cluster version, whose Redis time has no uncertainty."""
 
     def __init__(self) -> None:
@@ -44,50 +44,50 @@ class SureNode(Node):
         (result,) = decode_results(self.machine.apply(self.machine.applied_index + 1, 1, DATA, payload))
         return list(result.answers)
 
-    def changed(self, after: int, *first: str) -> list[dict[bytes, bytes | None]] | None:
+    def changed(self, after: int, *preamble: str) -> list[dict[bytes, bytes | None]] | None:
         """Return the records changed by each entry after revision `after`, or None if they are unavailable."""
         reader = hiredis.Reader()
-        reader.feed(*self.look(block(*first, f"_CHANGES {after}")))
+        reader.feed(*self.run_read(block(*preamble, f"_CHANGES {after}")))
         reply = reader.gets()
         changed = None if reply is None else decode_changes(reply).changed
-        return None if changed is None else [decode_raw(one).records for one in changed]
+        return None if changed is None else [decode_raw(entry).records for entry in changed]
 
 
-def writing(written: Any, read: Any = None, from_ms: int = 0, until_ms: int = INT64_MAX) -> Block:
+def effects_block(written: Any, read: Any = None, from_ms: int = 0, until_ms: int = INT64_MAX) -> Block:
     return Block(0, 3, ((EFFECTS, msgpack.encode(effects.Effects(read or {}, written, from_ms, until_ms))),))
 
 
 def test_effects_are_written_only_if_all_conditions_hold() -> None:
-    node = SureNode()
-    both, now_ms = {A: 0, B: 0}, node.now_ms
+    node = ExactClockNode()
+    both_absent, now_ms = {A: 0, B: 0}, node.now_ms
     assert node.run(
-        writing({A: b"0"}, from_ms=now_ms + 1),
-        writing({A: b"0"}, until_ms=now_ms),
-        writing({A: b"1"}, both, now_ms, now_ms + 1),
-        writing({B: b"2"}, both),  # the previous block's write has not reached storage yet
-        writing({A: None, B: b"3"}, {A: 1, B: 0}),
-        writing({A: b"4"}, {A: 1}),
+        effects_block({A: b"0"}, from_ms=now_ms + 1),
+        effects_block({A: b"0"}, until_ms=now_ms),
+        effects_block({A: b"1"}, both_absent, now_ms, now_ms + 1),
+        effects_block({B: b"2"}, both_absent),  # the previous block's write has not reached storage yet
+        effects_block({A: None, B: b"3"}, {A: 1, B: 0}),
+        effects_block({A: b"4"}, {A: 1}),
     ) == [block_replies.CHANGED, block_replies.CHANGED, b"", block_replies.CHANGED, b"", block_replies.CHANGED]
     node.restart()
     assert (node.keys(), node.value(B)) == ([B], b"3")
 
 
 @pytest.mark.parametrize(
-    "wrong",
+    "invalid",
     [
-        writing({A: b"", b"redis0": b""}),
-        writing({A: b"", b"redis": b""}),
-        writing({A: b""}, {b"secret": 1}),
-        writing({A + b"a" * 5000: b""}),
-        writing({A: bytes(effects.PACKED_BYTES_MAX)}),
-        writing({A + b"%d" % number: b"" for number in range(effects.RECORDS_MAX + 1)}),
-        writing({A: 1}),
+        effects_block({A: b"", b"redis0": b""}),
+        effects_block({A: b"", b"redis": b""}),
+        effects_block({A: b""}, {b"secret": 1}),
+        effects_block({A + b"a" * 5000: b""}),
+        effects_block({A: bytes(effects.PACKED_BYTES_MAX)}),
+        effects_block({A + b"%d" % number: b"" for number in range(effects.RECORDS_MAX + 1)}),
+        effects_block({A: 1}),
         Block(0, 3, ((EFFECTS,),)),
     ],
 )
-def test_wrong_effects_are_refused(wrong: Block) -> None:
-    node = SureNode()
-    assert node.run(wrong)[0].startswith(block_replies.REFUSED)
+def test_invalid_effects_are_rejected(invalid: Block) -> None:
+    node = ExactClockNode()
+    assert node.run(invalid)[0].startswith(block_replies.REFUSED)
     assert not node.keys()
 
 
@@ -99,25 +99,25 @@ def test_wrong_effects_are_refused(wrong: Block) -> None:
         SetAccess(ANYBODY, True, read=(ROOT + b"0/",), write=(ROOT,)),
     ],
 )
-def test_both_commands_need_all_rights_to_all_redis_keys(access: SetAccess) -> None:
-    node = SureNode()
+def test_effects_and_changes_require_full_access_to_redis_keys(access: SetAccess) -> None:
+    node = ExactClockNode()
     node.run(block("SET a 1"))
     node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)), Call(access, actor=NODE))
-    assert node.run(writing({A: None})) == [DENIED]
-    assert node.look(block("_CHANGES 0 a")) == [b"_\r\n"]
+    assert node.run(effects_block({A: None})) == [DENIED]
+    assert node.run_read(block("_CHANGES 0 a")) == [b"_\r\n"]
 
 
-def test_a_full_store_refuses_effects() -> None:
-    node = SureNode()
+def test_full_store_rejects_effects() -> None:
+    node = ExactClockNode()
     node.run(block("SET a 1"))
     quota = Quota(node.machine.size_bytes, lambda: node.machine, None)  # type: ignore[arg-type]
     quota.exceeded = True
     with pytest.raises(Refused, match="quota"):
-        quota.check(RunCommands(ROOT, (writing({B: b""}),)))
+        quota.check(RunCommands(ROOT, (effects_block({B: b""}),)))
 
 
-def test_changes_have_only_redis_records_and_only_whole_entries() -> None:
-    node = SureNode()
+def test_changes_contain_only_redis_records_and_whole_entries() -> None:
+    node = ExactClockNode()
     node.apply(Put(A, b"1"), Put(b"secret", b"1"))
     node.apply(Put(B, b"1"), model.Delete(A))
     assert node.changed(0) == [{A: b"1"}, {B: b"1", A: None}]
@@ -129,13 +129,13 @@ def test_changes_have_only_redis_records_and_only_whole_entries() -> None:
     assert node.changed(2) is None
 
 
-def test_a_mirror_does_not_take_the_records_of_one_cluster_for_those_of_the_next() -> None:
+def test_mirror_is_reset_when_the_cluster_id_changes() -> None:
     mirror = Mirror()
     for name in ("old", "new"):
-        node = SureNode()
+        node = ExactClockNode()
         node.run(block(f"SET a {name}"))
 
-        def ask(database: int, commands: list[Any], node: Node = node, name: str = name) -> list[Any]:
+        def execute(database: int, commands: list[Any], node: Node = node, name: str = name) -> list[Any]:
             request = RunCommands(ROOT, (Block(database, 3, tuple(map(tuple, commands))),))
             result: Any = codec.decode_result(node.machine.run_commands(request, 0, node.now_ms, None, name))
             reader = hiredis.Reader()
@@ -143,20 +143,20 @@ def test_a_mirror_does_not_take_the_records_of_one_cluster_for_those_of_the_next
             return [reader.gets() for _ in commands]
 
         for _ in range(2):
-            assert mirror.follow(ask, 0, [b"a"], 1)
+            assert mirror.follow(execute, 0, [b"a"], 1)
             assert mirror.records[A] == node.value(A)
 
 
-def test_effects_that_fail_cannot_make_a_node_read_without_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failing_effects_cannot_cause_unbounded_prefetching(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each block fails on its first condition, so the records prefetched for it are not charged as work."""
     monkeypatch.setattr(mvcc, "CACHE_GENERATION_BYTES", 10_000)
     monkeypatch.setattr(mvcc, "_PREFETCHED_BYTES_MAX", 10_000)
-    node = SureNode()
+    node = ExactClockNode()
     groups = [[A + b"%d/%d" % (group, number) for number in range(16)] for group in range(4)]
     node.apply(*[Put(key, bytes(1000)) for keys in groups for key in keys])
     node.machine.close()
-    counted = Counted(node.disk.open("state"))
-    node.machine = open_machine(lambda *_: counted, "state")
-    blocks = [writing(dict.fromkeys(keys), {B: 1}) for keys in groups] * 10
+    storage = Counted(node.disk.open("state"))
+    node.machine = open_machine(lambda *_: storage, "state")
+    blocks = [effects_block(dict.fromkeys(keys), {B: 1}) for keys in groups] * 10
     assert node.run(*blocks) == [block_replies.CHANGED] * 40
-    assert sum(map(len, counted.together)) < 64
+    assert sum(map(len, storage.together)) < 64

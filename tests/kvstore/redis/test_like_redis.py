@@ -22,18 +22,18 @@ COMMANDS = {
     "EXISTS": "kk", "TYPE": "k", "EXPIRE": "kt", "PERSIST": "k", "RENAME": "kk", "RENAMENX": "kk", "COPY": "kk",
     "DBSIZE": "", "KEYS": "p", "NOPE": "kk",
 }  # fmt: skip
-OPEN = ("SET", "GETEX", "EXPIRE", "COPY")
+COMMANDS_WITH_OPTIONS = ("SET", "GETEX", "EXPIRE", "COPY")
 KINDS = {"k": KEYS, "v": VALUES, "i": NUMBERS, "t": TIMES, "p": PATTERNS}
 
 
 @needs_redis
-def test_strings_and_keys(tmp_path: Path) -> None:
+def test_random_commands_match_redis(tmp_path: Path) -> None:
     rng, ours = Random(1), Store()
     with redis_server(tmp_path) as redis:
         for _ in range(2_000):
             name = rng.choice(list(COMMANDS))
             args = [name.encode(), *(rng.choice(KINDS[kind]) for kind in COMMANDS[name])]
-            if name in OPEN:
+            if name in COMMANDS_WITH_OPTIONS:
                 args += rng.choices(OPTIONS, k=rng.choice((0, 0, 1, 2, 3)))
             if rng.random() < 0.02:
                 args = args[:-1] or args

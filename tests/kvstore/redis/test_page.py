@@ -6,21 +6,21 @@ from pathlib import Path
 
 import pytest
 
-from tests.kvstore.redis.page import listed, names, there
+from tests.kvstore.redis.page import command_groups, documented_commands, probe_support
 from tests.kvstore.redis.real import needs_redis, redis_server
 
 VERSION = b"redis_version:7.0.15"
 
 
-async def test_the_page_explains_each_missing_command() -> None:
-    known = {name: is_there for name, is_there in (await there()).items() if "|" not in name}
-    assert listed("Not there") == {name for name, is_there in known.items() if not is_there}
-    assert {known.get(name) for name in listed("A little different")} == {True}
+async def test_docs_list_every_unsupported_command() -> None:
+    support = {name: is_supported for name, is_supported in (await probe_support()).items() if "|" not in name}
+    assert documented_commands("Not there") == {name for name, is_supported in support.items() if not is_supported}
+    assert {support.get(name) for name in documented_commands("A little different")} == {True}
 
 
 @needs_redis
-def test_the_list_has_all_commands_of_redis(tmp_path: Path) -> None:
+def test_command_list_matches_redis(tmp_path: Path) -> None:
     with redis_server(tmp_path) as redis:
         if VERSION not in redis.call(b"INFO", b"server"):
             pytest.skip("a different version of Redis is installed")
-        assert set(redis.call(b"COMMAND", b"LIST").decode().split("\r\n")[2::2]) == set(names())
+        assert set(redis.call(b"COMMAND", b"LIST").decode().split("\r\n")[2::2]) == set(command_groups())

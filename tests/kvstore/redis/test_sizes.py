@@ -8,19 +8,19 @@ from kvstore import work
 from kvstore.protocol.model import Block
 from tests.kvstore.redis.test_state import Node, block
 
-PART = 40
+SCALE = 40
 # The text in parentheses, or else the whole command, is repeated with # replaced by a counter.
 _SET, _SORTED = "SADD s (m#)", "ZADD z (# m#)"
 
 
-def _block(text: str, count: int) -> Block:
-    head, _, repeated = text.rstrip(")").partition("(")
-    each = [(repeated or text).replace("#", str(number)) for number in range(count if "#" in text else 1)]
-    return block(head + " ".join(each)) if repeated else block(*each)
+def _block(template: str, count: int) -> Block:
+    head, _, repeated = template.rstrip(")").partition("(")
+    parts = [(repeated or template).replace("#", str(number)) for number in range(count if "#" in template else 1)]
+    return block(head + " ".join(parts)) if repeated else block(*parts)
 
 
 @pytest.mark.parametrize(
-    ("size", "before", "command"),
+    ("size", "setup", "command"),
     [
         *[(120_000, "PING", command) for command in (_SET, "RPUSH l (m#)")],
         *[(120_000, _SET, command) for command in ("SUNIONSTORE t s", "SDIFFSTORE t s no", "COPY s t")],
@@ -31,13 +31,16 @@ def _block(text: str, count: int) -> Block:
         *[(50_000, _SORTED, command) for command in ("ZUNIONSTORE t 1 z", "ZINTERSTORE t 1 z")],
         (50_000, "SET k# v EX 9", "DEL (k#)"),
         (30_000, _SORTED, "ZREM z (m#)"),
-        *[(50_000, "PING", one) for one in ("SET k# v EX 9", "HSET k# f v", "RPUSH l #", "XADD x * f #", "ZADD z # #")],
+        *[
+            (50_000, "PING", command)
+            for command in ("SET k# v EX 9", "HSET k# f v", "RPUSH l #", "XADD x * f #", "ZADD z # #")
+        ],
     ],
 )
-def test_it_fits_into_the_work_of_a_request(
-    size: int, before: str, command: str, monkeypatch: pytest.MonkeyPatch
+def test_documented_size_fits_the_work_limit(
+    size: int, setup: str, command: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = Node()
-    node.run(_block(before, size // PART))
-    monkeypatch.setattr(work, "WORK_US_MAX", work.WORK_US_MAX // PART)
-    assert node.run(_block(command, size // PART))[0][:1] in (b"+", b":", b"$")
+    node.run(_block(setup, size // SCALE))
+    monkeypatch.setattr(work, "WORK_US_MAX", work.WORK_US_MAX // SCALE)
+    assert node.run(_block(command, size // SCALE))[0][:1] in (b"+", b":", b"$")

@@ -30,16 +30,16 @@ class Node(StateNode):
         assert result.revision == self.machine.revision
         return list(result.answers)
 
-    def look(self, *blocks: Block, now_ms: int = 0) -> list[bytes]:
+    def run_read(self, *blocks: Block, now_ms: int = 0) -> list[bytes]:
         """Run the blocks as one read-only request, and return their responses."""
         result: Any = codec.decode_result(self.machine.run_commands(RunCommands(ROOT, blocks), 0, now_ms))
         assert isinstance(result, CommandsResult), result
         return list(result.answers)
 
 
-def block(*commands: str, **more: Any) -> Block:
+def block(*commands: str, **options: Any) -> Block:
     """Build a block from commands whose arguments are separated by spaces."""
-    return Block(0, 3, tuple(tuple(word.encode() for word in command.split(" ")) for command in commands), **more)
+    return Block(0, 3, tuple(tuple(word.encode() for word in command.split(" ")) for command in commands), **options)
 
 
 def revision_of(node: Node, key: bytes) -> int:
@@ -47,51 +47,51 @@ def revision_of(node: Node, key: bytes) -> int:
     return int(record.mod_revision)
 
 
-def test_calls_of_time_in_one_entry_differ_within_their_millisecond() -> None:
+def test_time_calls_in_one_entry_return_increasing_microseconds() -> None:
     node = Node()
     node.do(Call(model.RaiseVersion(versions.VERSION), actor=NODE))
     microseconds = [int(reply.split()[4]) for reply in node.run(*[block("TIME")] * 1002)]
     assert microseconds == [*range(1000), 999, 999]
-    assert node.look(block("TIME"), now_ms=node.now_ms) == [block_replies.NEEDS_LOG]  # a read would restart at 0
+    assert node.run_read(block("TIME"), now_ms=node.now_ms) == [block_replies.NEEDS_LOG]  # a read would restart at 0
 
 
-def test_a_script_whose_time_the_log_has_never_had_runs_again() -> None:
+def test_script_with_a_time_far_ahead_of_the_log_is_retried() -> None:
     node = Node()
     node.do(Call(model.RaiseVersion(versions.VERSION), actor=NODE))
     assert node.run(block("SET lock 1 PX 200", at_ms=node.now_ms + 3_600_000)) == [block_replies.CHANGED]
     assert node.run(block("SET lock 1 NX PX 200", at_ms=node.now_ms + 100), block("EXISTS lock")) == [b"", b":1\r\n"]
 
 
-def test_each_block_is_a_request_of_its_own() -> None:
+def test_blocks_in_a_request_run_independently() -> None:
     node = Node()
     replies = node.run(block("SET a 1", "INCR a", "NOPE"), block("GET a"), block("INCR a"))
     assert replies[0].startswith(b"+OK\r\n:2\r\n-ERR unknown command 'NOPE'")
     assert replies[1:] == [b"$1\r\n2\r\n", b":3\r\n"]
     assert node.machine.revision == 2  # one per block that wrote
     node.restart()
-    assert node.look(block("GET a")) == [b"$1\r\n3\r\n"]
+    assert node.run_read(block("GET a")) == [b"$1\r\n3\r\n"]
 
 
-def test_replies_have_the_form_that_the_client_has_chosen() -> None:
+def test_replies_use_the_requested_protocol_version() -> None:
     node = Node()
     assert node.run(Block(3, 2, ((b"HSET", b"h", b"f", b"v"), (b"HGETALL", b"h"), (b"GET", b"no")))) == [
         b":1\r\n*2\r\n$1\r\nf\r\n$1\r\nv\r\n$-1\r\n"
     ]
-    assert node.look(block("SELECT 3", "HGETALL h", "GET no")) == [b"+OK\r\n%1\r\n$1\r\nf\r\n$1\r\nv\r\n_\r\n"]
+    assert node.run_read(block("SELECT 3", "HGETALL h", "GET no")) == [b"+OK\r\n%1\r\n$1\r\nf\r\n$1\r\nv\r\n_\r\n"]
 
 
-def test_a_block_runs_only_if_its_watched_keys_are_unchanged() -> None:
+def test_block_runs_only_if_its_watched_keys_are_unchanged() -> None:
     node = Node()
     node.run(block("SET a 1"))
     watched = (WatchedKey(0, b"a", revision_of(node, b"a")), WatchedKey(0, b"b", 0))
     assert node.run(block("SET c 1", watched=watched)) == [b"+OK\r\n"]
     node.run(block("SET b 1"))
     assert node.run(block("SET c 2", watched=watched)) == [block_replies.CHANGED]
-    assert node.look(block("GET c", watched=watched)) == [block_replies.CHANGED]
-    assert node.look(block("GET c")) == [b"$1\r\n1\r\n"]
+    assert node.run_read(block("GET c", watched=watched)) == [block_replies.CHANGED]
+    assert node.run_read(block("GET c")) == [b"$1\r\n1\r\n"]
 
 
-def test_a_watched_key_that_expires_has_changed() -> None:
+def test_expiry_of_a_watched_key_counts_as_a_change() -> None:
     node = Node()
     node.run(block("SET a 1 PX 10"))
     watched = (WatchedKey(0, b"a", revision_of(node, b"a")),)
@@ -100,7 +100,7 @@ def test_a_watched_key_that_expires_has_changed() -> None:
     assert node.run(block("SET b 1", watched=(WatchedKey(0, b"a", 0),))) == [b"+OK\r\n"]
 
 
-def test_a_watched_key_may_not_come_and_go() -> None:
+def test_watched_key_created_and_deleted_counts_as_changed() -> None:
     """A client watching a missing key may have read it while it existed."""
     node = Node()
     node.run(block("SET other 1"))
@@ -111,114 +111,114 @@ def test_a_watched_key_may_not_come_and_go() -> None:
         block_replies.CHANGED,
         b":1\r\n",
     ]
-    assert node.look(block("GET b", watched=watched)) == [block_replies.CHANGED]
+    assert node.run_read(block("GET b", watched=watched)) == [block_replies.CHANGED]
     watched = (WatchedKey(0, b"a", -node.machine.revision),)
-    assert node.look(block("GET b", watched=watched)) == [b"$1\r\n1\r\n"]
+    assert node.run_read(block("GET b", watched=watched)) == [b"$1\r\n1\r\n"]
     assert node.run(block("SET a 1"), block("DEL a"), block("SET b 2", watched=watched))[2] == block_replies.CHANGED
     node.restart()
-    assert node.look(block("GET b", watched=watched)) == [block_replies.CHANGED]
+    assert node.run_read(block("GET b", watched=watched)) == [block_replies.CHANGED]
 
 
-def test_a_script_runs_again_if_a_key_expired_while_it_read() -> None:
+def test_script_is_retried_if_a_key_expired_while_it_ran() -> None:
     """The script saw the key as expired, but its commands, replayed at its start time, would still find it."""
     node = Node()
-    began_ms = node.now_ms
+    start_ms = node.now_ms
     node.run(block("SET a 5 PX 10"))
     node.now_ms += 20
     watched = (WatchedKey(0, b"a", 0),)
-    assert node.run(block("INCR a", watched=watched, at_ms=began_ms)) == [block_replies.CHANGED]
+    assert node.run(block("INCR a", watched=watched, at_ms=start_ms)) == [block_replies.CHANGED]
     assert node.run(block("INCR a", watched=watched, at_ms=node.now_ms), block("GET a")) == [b"", b"$1\r\n1\r\n"]
 
 
-def test_a_time_to_live_counts_from_the_moment_when_a_script_takes_effect() -> None:
+def test_ttl_set_by_a_script_counts_from_its_commit() -> None:
     """The script may have read from a lagging node, which must not make a lock expire early."""
     node = Node()
-    began_ms = node.now_ms - 5_000
-    node.run(block("SET a 1 PX 100", "SET b 1", "PEXPIRE b 100", "SET c 1", "EXPIRE c 0", "INCR c", at_ms=began_ms))
+    start_ms = node.now_ms - 5_000
+    node.run(block("SET a 1 PX 100", "SET b 1", "PEXPIRE b 100", "SET c 1", "EXPIRE c 0", "INCR c", at_ms=start_ms))
     node.now_ms += 99
     assert node.run(block("GET a", "GET b", "GET c")) == [b"$1\r\n1\r\n$1\r\n1\r\n$1\r\n1\r\n"]
     node.now_ms += 1
     assert node.run(block("GET a", "GET b", "GET c")) == [b"_\r\n_\r\n$1\r\n1\r\n"]
 
 
-def test_a_quiet_log_gets_regular_entries_with_the_time_while_commands_are_used() -> None:
+def test_idle_log_records_the_time_while_redis_commands_are_used() -> None:
     """A restarted node would otherwise revive keys that expired while the log was idle."""
     node = Node()
     node.run(block("SET a 1 PX 10"))
     late_ms = node.now_ms + LOG_TIME_INTERVAL_MS
     assert not node.machine.log_time_due(late_ms)
-    node.look(block("GET b"))
+    node.run_read(block("GET b"))
     assert node.machine.log_time_due(late_ms)
     assert not node.machine.log_time_due(late_ms - 1)
 
 
-def test_a_watched_key_is_hidden_only_when_the_log_has_its_time() -> None:
+def test_watched_key_expires_only_once_the_log_reaches_its_expiry() -> None:
     node = Node()
     node.run(block("SET a 1 PX 10"))
-    look = block("GET b", watched=(WatchedKey(0, b"a", 0),))
-    assert node.look(look, now_ms=node.now_ms + 10) == [block_replies.NEEDS_LOG]
+    request = block("GET b", watched=(WatchedKey(0, b"a", 0),))
+    assert node.run_read(request, now_ms=node.now_ms + 10) == [block_replies.NEEDS_LOG]
 
 
-def test_a_read_hides_a_key_only_when_the_log_has_its_time() -> None:
+def test_read_hides_a_key_only_once_the_log_reaches_its_expiry() -> None:
     node = Node()
     node.run(block("SET a 1 PX 10"))
-    late = node.now_ms + 10
-    assert node.look(block("GET a"), now_ms=late - 1) == [b"$1\r\n1\r\n"]
-    assert node.look(block("GET a"), block("GET b"), now_ms=late) == [block_replies.NEEDS_LOG, b"_\r\n"]
-    node.now_ms = late
+    expiry_ms = node.now_ms + 10
+    assert node.run_read(block("GET a"), now_ms=expiry_ms - 1) == [b"$1\r\n1\r\n"]
+    assert node.run_read(block("GET a"), block("GET b"), now_ms=expiry_ms) == [block_replies.NEEDS_LOG, b"_\r\n"]
+    node.now_ms = expiry_ms
     assert node.run(block("GET a")) == [b"_\r\n"]
-    assert node.look(block("GET a"), now_ms=late - 5) == [b"_\r\n"]  # this node's clock is behind
+    assert node.run_read(block("GET a"), now_ms=expiry_ms - 5) == [b"_\r\n"]  # this node's clock is behind
 
 
-def test_a_read_cannot_write() -> None:
+def test_read_request_cannot_write() -> None:
     node = Node()
-    (response,) = node.look(block("GET a", "SET a 1"))
+    (response,) = node.run_read(block("GET a", "SET a 1"))
     assert response == block_replies.REFUSED + b"ERR SET is not allowed in a read-only request"
-    assert node.look(block("EXISTS a")) == [b":0\r\n"]
+    assert node.run_read(block("EXISTS a")) == [b":0\r\n"]
     assert node.machine.revision == 0
 
 
-def test_commands_of_a_script_do_again_what_they_did_before() -> None:
+def test_script_commands_replay_deterministically() -> None:
     """The gateway has already run these commands with the same time and seed, and replies with those results."""
-    chosen = set()
+    results = set()
     for _ in range(2):
         node = Node()
         node.run(block("SADD s " + " ".join(map(str, range(100)))))
         node.now_ms += 5000  # the commit is delayed
         node.run(block("SPOP s", "SPOP s", "XADD x * f v", at_ms=1_000_007, seed=42))
-        chosen.add(node.run(block("SMEMBERS s", "XRANGE x - +"))[0])
-    assert len(chosen) == 1
-    assert b"$9\r\n1000007-0\r\n" in chosen.pop()
+        results.add(node.run(block("SMEMBERS s", "XRANGE x - +"))[0])
+    assert len(results) == 1
+    assert b"$9\r\n1000007-0\r\n" in results.pop()
 
 
-def test_replies_that_are_too_large_change_nothing() -> None:
+def test_block_with_an_oversized_reply_changes_nothing() -> None:
     node = Node()
     value = "x" * 600_000
     node.run(block(f"SET a {value}"), block(f"RPUSH l {value}"))
     node.run(block(f"RPUSH l {value}"))
     assert node.run(block("LPOP l 2")) == [block_replies.TOO_LARGE]
     assert node.run(block("INCR n", "GET a", "GET a")) == [block_replies.TOO_LARGE]
-    assert node.look(block("MGET" + " a" * 1000)) == [block_replies.TOO_LARGE]
-    assert node.look(block("LLEN l"), block("EXISTS n")) == [b":2\r\n", b":0\r\n"]
+    assert node.run_read(block("MGET" + " a" * 1000)) == [block_replies.TOO_LARGE]
+    assert node.run_read(block("LLEN l"), block("EXISTS n")) == [b":2\r\n", b":0\r\n"]
 
 
-def test_blocks_that_find_no_room_in_the_result_are_retried() -> None:
+def test_blocks_that_do_not_fit_in_the_result_are_retried() -> None:
     node = Node()
     node.run(block("SET a " + "x" * 600_000))
     replies = node.run(block("GET a"), block("GET a"), block("INCR n"))
     assert replies[2] == block_replies.AGAIN
-    assert node.look(block("EXISTS n")) == [b":0\r\n"]
+    assert node.run_read(block("EXISTS n")) == [b":0\r\n"]
 
 
-def test_a_block_may_not_touch_too_many_records(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_block_that_writes_too_many_records_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     node = Node()
     node.run(block(*[f"SET {number} v" for number in range(2000)]))
     monkeypatch.setattr(model, "BLOCK_RECORDS_MAX", 1999)
     assert b"may write and delete" in node.run(block("FLUSHDB"))[0]
-    assert node.look(block("DBSIZE")) == [b":2000\r\n"]
+    assert node.run_read(block("DBSIZE")) == [b":2000\r\n"]
 
 
-def test_access_keys_count_for_each_block() -> None:
+def test_permissions_are_checked_for_each_block() -> None:
     node = Node()
     node.run(block("SET user:1 a", "SET order:1 b"))
     node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
@@ -233,7 +233,7 @@ def test_access_keys_count_for_each_block() -> None:
         block("MGET user:1 order:1"),
     )
     assert replies == [b"+OK\r\n", denied, denied, denied, denied]
-    assert node.look(block("GET user:2"), block("SCAN 0"), block("SELECT 1", "GET user:1")) == [
+    assert node.run_read(block("GET user:2"), block("SCAN 0"), block("SELECT 1", "GET user:1")) == [
         b"_\r\n",
         denied,
         denied,
@@ -241,7 +241,7 @@ def test_access_keys_count_for_each_block() -> None:
     assert node.run(block("COPY user:1 user:1 DB 2 REPLACE"), block("PUBLISH c m")) == [denied, denied]
 
 
-def test_records_of_commands_and_of_others_live_side_by_side() -> None:
+def test_redis_commands_leave_native_records_untouched() -> None:
     node = Node()
     node.apply(Put(b"redis", b"1"), Put(b"redis0", b"2"))
     node.run(block("SET a 1"))
@@ -250,7 +250,7 @@ def test_records_of_commands_and_of_others_live_side_by_side() -> None:
 
 
 @pytest.mark.parametrize(
-    "wrong",
+    "malformed",
     [
         RunCommands(b"", (block("GET a"),)),
         RunCommands(ROOT, (Block(16, 3, ((b"GET", b"a"),)),)),
@@ -260,25 +260,25 @@ def test_records_of_commands_and_of_others_live_side_by_side() -> None:
         RunCommands(ROOT, (Block(0, 3, ((b"PING",),) * (model.COMMANDS_MAX + 1)),)),
     ],
 )
-def test_a_malformed_request_is_refused(wrong: RunCommands) -> None:
+def test_malformed_request_is_rejected(malformed: RunCommands) -> None:
     with pytest.raises(Refused):
-        limits.check_mutation(wrong, 100)
+        limits.check_mutation(malformed, 100)
 
 
 @pytest.mark.parametrize(
     "junk", [b"", b"hello", codec.encode_request(Put(b"a", b"b")), b"\x95\x02\x93\x01\x02\x03\x00\x00\xc4\x00"]
 )
-def test_records_of_others_do_not_stop_a_node(junk: bytes) -> None:
+def test_junk_under_the_redis_prefix_does_not_crash_a_node(junk: bytes) -> None:
     """A client with write access to `redis/` can store anything there through the native protocol."""
     node = Node()
     node.apply(Put(ROOT + b"0/a", junk), Put(ROOT + b"*settings", junk))
-    for reply in (*node.look(block("GET a")), *node.run(block("SET b 1", "INCR a"), block("DEL a"))):
+    for reply in (*node.run_read(block("GET a")), *node.run(block("SET b 1", "INCR a"), block("DEL a"))):
         assert reply.startswith(block_replies.REFUSED + b"ERR the records of a key are damaged"), reply
     node.apply(model.Delete(ROOT, model.prefix_end(ROOT)))
     assert node.run(block("INCR a")) == [b":1\r\n"]
 
 
-def test_a_key_that_others_have_deleted_leaves_nothing_to_do() -> None:
+def test_expiry_record_of_a_natively_deleted_key_is_cleaned_up() -> None:
     """Regression test: the cleanup used to revisit the record forever, writing to the log each time."""
     node = Node()
     node.run(block("SET a 1 PX 10"))
@@ -289,25 +289,25 @@ def test_a_key_that_others_have_deleted_leaves_nothing_to_do() -> None:
     assert not node.keys()
 
 
-def test_the_largest_records_fit_into_the_reply_that_a_script_gets() -> None:
+def test_largest_record_fits_in_a_records_reply() -> None:
     node = Node()
     node.now_ms = 1_800_000_000_000  # the reply includes the time and the revision
     node.run(*[block("INCR n")] * 100)
     node.run(block("SET a " + "x" * STRING_BYTES_MAX + " EX 100"))
-    (reply,) = node.look(block("_RECORDS a"))
+    (reply,) = node.run_read(block("_RECORDS a"))
     assert reply.startswith(b"*3\r\n:")
 
 
-def test_scripts_without_keys_need_no_right() -> None:
+def test_scripts_without_keys_need_no_permissions() -> None:
     node = Node()
     node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
     node.apply(Call(SetAccess(model.ANYBODY, is_new=True, read=(b"redis/0/user:",)), actor=NODE))
-    assert node.look(block("_RECORDS"))[0].startswith(b"*1\r\n:")
-    (reply,) = node.look(block("PING", watched=(WatchedKey(0, b"order:1", 0),)))
+    assert node.run_read(block("_RECORDS"))[0].startswith(b"*1\r\n:")
+    (reply,) = node.run_read(block("PING", watched=(WatchedKey(0, b"order:1", 0),)))
     assert reply.startswith(block_replies.REFUSED + b"NOPERM")
 
 
-def test_each_new_command_has_a_version() -> None:
+def test_new_command_requires_a_new_cluster_version() -> None:
     assert len(COMMANDS) == 196, "a new command needs a new version: see kvstore/protocol/versions.py"
 
 
@@ -322,7 +322,7 @@ def test_each_new_command_has_a_version() -> None:
         "INCRBYFLOAT large 1",
     ],
 )
-def test_short_commands_cannot_take_the_memory_or_the_time_of_all_nodes(command: str) -> None:
+def test_short_commands_cannot_exhaust_memory_or_cpu_time(command: str) -> None:
     node = Node()
     node.run(block("SETRANGE large 1000000 x"))
     (response,) = node.run(block(*[command.format(number) for number in range(300)]))
@@ -330,12 +330,12 @@ def test_short_commands_cannot_take_the_memory_or_the_time_of_all_nodes(command:
     assert node.machine.revision == 1
 
 
-def test_an_access_key_for_some_redis_keys_cannot_forge_their_records() -> None:
+def test_restricted_access_key_cannot_forge_redis_records() -> None:
     """A copy of another key's record would give it access to that key's members."""
     node = Node()
     node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
-    own = (b"redis/0/user:", b"own/")
-    node.apply(Call(SetAccess(model.ANYBODY, is_new=True, read=own, write=own), actor=NODE))
+    prefixes = (b"redis/0/user:", b"own/")
+    node.apply(Call(SetAccess(model.ANYBODY, is_new=True, read=prefixes, write=prefixes), actor=NODE))
     put = Put(b"redis/0/user:1", b"made up")
     for request in (put, model.Txn(failure=(put,)), RunCommands(b"redis/0/user:", (block("SET a 1"),))):
         assert node.do(request).code == "access_denied"

@@ -21,17 +21,17 @@ HOUR_MS = 3_600_000
 
 
 class Cluster:
-    def __init__(self, up: str = "abc", **wrong_ms: int) -> None:
+    def __init__(self, up: str = "abc", **skew_ms: int) -> None:
         self.node = StateNode()
         self.real_ms = self.log_time_ms = START_MS
-        self.up, self.wrong_ms = up, wrong_ms
+        self.up, self.skew_ms = up, skew_ms
         self.outage(0)
 
     def monotonic(self) -> float:
         return (self.real_ms - START_MS) / 1000
 
     def wall_ms(self, name: str = "a") -> int:
-        return self.real_ms + self.wrong_ms.get(name, 0)
+        return self.real_ms + self.skew_ms.get(name, 0)
 
     def real_time(self) -> Bounds | None:
         return self.clocks.bounds(self.monotonic(), self.wall_ms())
@@ -43,9 +43,9 @@ class Cluster:
         self.clocks.voters = set("abc")
         self.clock = RedisClock(self.monotonic, self.real_time)
         self.clock.observe(self.node.machine.command_time)
-        self.ask()
+        self.poll_clocks()
 
-    def ask(self) -> None:
+    def poll_clocks(self) -> None:
         round_id = self.clocks.start_round(self.monotonic(), self.wall_ms())
         for name in self.up:
             self.clocks.record_reply(name, round_id, self.wall_ms(name), self.monotonic())
@@ -54,7 +54,7 @@ class Cluster:
         for _ in range(seconds):
             self.real_ms += 1000
             self.log_time_ms += 1000
-            self.ask()
+            self.poll_clocks()
 
     def write(self, command: str) -> Any:
         """Apply a command through the log and return its result."""
@@ -81,12 +81,12 @@ def request(command: str) -> RunCommands:
     return RunCommands(REDIS_ROOT, (Block(0, 3, (tuple(command.encode().split()),)),))
 
 
-WRONG = [{name: sign * HOUR_MS} for name in "ab" for sign in (1, -1)]
+SKEWS = [{name: sign * HOUR_MS} for name in "ab" for sign in (1, -1)]
 
 
-@pytest.mark.parametrize("skew_ms", [{}, *WRONG], ids=str)
-def test_an_outage_counts_for_the_first_read_even_with_one_wrong_clock(wrong_ms: dict[str, int]) -> None:
-    cluster = Cluster(**wrong_ms)
+@pytest.mark.parametrize("skew_ms", [{}, *SKEWS], ids=str)
+def test_first_read_after_outage_is_right_despite_one_skewed_clock(skew_ms: dict[str, int]) -> None:
+    cluster = Cluster(**skew_ms)
     cluster.write("SET lock 1 EX 15")
     cluster.write("SET other 1 EX 100")
     cluster.outage(33)
@@ -96,12 +96,12 @@ def test_an_outage_counts_for_the_first_read_even_with_one_wrong_clock(wrong_ms:
     assert cluster.ttl("soon") == 5
 
 
-@pytest.mark.parametrize("skew_ms", WRONG, ids=str)
+@pytest.mark.parametrize("skew_ms", SKEWS, ids=str)
 @pytest.mark.parametrize("outage_s", [0, 33])
-def test_one_wrong_clock_of_two_ends_nothing_early(wrong_ms: dict[str, int], outage_s: int) -> None:
+def test_one_skewed_clock_out_of_two_expires_nothing_early(skew_ms: dict[str, int], outage_s: int) -> None:
     cluster = Cluster("ab")
     cluster.write("SET before 1 EX 100")
-    cluster.wrong_ms = wrong_ms
+    cluster.skew_ms = skew_ms
     cluster.outage(outage_s)
     cluster.write("SET meanwhile 1 EX 20")
     cluster.write("SET short 1 EX 2")
@@ -115,10 +115,10 @@ def test_one_wrong_clock_of_two_ends_nothing_early(wrong_ms: dict[str, int], out
     assert (cluster.ttl("meanwhile"), cluster.ttl("before"), cluster.ttl("short")) == (16, 96 - outage_s, -2)
 
 
-def test_clocks_that_are_wrong_one_after_the_other_are_not_a_majority() -> None:
+def test_clocks_skewed_at_different_times_do_not_form_a_majority() -> None:
     cluster = Cluster(b=HOUR_MS)
     cluster.write("SET lock 1 EX 15")
-    cluster.wrong_ms = {"a": HOUR_MS}
+    cluster.skew_ms = {"a": HOUR_MS}
     assert cluster.ttl("lock") == 15
     cluster.up = "ac"
     cluster.wait(4)
@@ -128,12 +128,12 @@ def test_clocks_that_are_wrong_one_after_the_other_are_not_a_majority() -> None:
 def test_keys_still_expire_after_all_clocks_have_gone_back() -> None:
     cluster = Cluster(a=HOUR_MS, b=HOUR_MS, c=HOUR_MS)
     cluster.write("SET lock 1 EX 5")
-    ahead_s, cluster.wrong_ms = cluster.time_s(), {}
+    ahead_s, cluster.skew_ms = cluster.time_s(), {}
     cluster.wait(6)
     assert (cluster.ttl("lock"), cluster.time_s()) == (-2, ahead_s + 5)
 
 
-def test_commands_wait_until_a_majority_has_shown_its_clocks() -> None:
+def test_commands_wait_until_a_majority_has_reported_its_clocks() -> None:
     cluster = Cluster()
     cluster.write("SET lock 1 EX 15")
     cluster.up = "a"
@@ -142,7 +142,7 @@ def test_commands_wait_until_a_majority_has_shown_its_clocks() -> None:
     assert cluster.write("GET lock").code == "overloaded"
 
 
-def test_keys_from_before_the_first_clock_stamp_keep_the_time_that_they_have_left() -> None:
+def test_keys_set_before_the_first_clock_stamp_keep_their_ttl() -> None:
     cluster = Cluster("a")
     cluster.outage(3600)
     cluster.write("SET old 1 EX 100")
@@ -159,7 +159,7 @@ def test_keys_from_before_the_first_clock_stamp_keep_the_time_that_they_have_lef
     assert cluster.write("_EXPIRE").answers == (b":1\r\n",)
 
 
-def test_a_read_takes_no_leap_that_the_log_has_not_taken() -> None:
+def test_read_does_not_follow_a_clock_jump_before_the_log_does() -> None:
     """A follower may reach different clocks than the leader, and a script would base its TTLs on them."""
     cluster = Cluster(up="ab", b=HOUR_MS, c=HOUR_MS)
     cluster.write("SET k 1")

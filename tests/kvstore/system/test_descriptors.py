@@ -19,12 +19,12 @@ def test_clients_leave_some_descriptors_for_the_log_and_peers(limit: int) -> Non
     assert min(shares) >= 10
 
 
-def test_with_many_descriptors_the_usual_limits_apply() -> None:
+def test_default_shares_are_the_full_limits() -> None:
     assert tuple(DEFAULT_SHARES) == (512, 10_000, 100)
 
 
-@pytest.mark.parametrize(("soft", "expected"), [("-Sn 200", 300), ("-n 250", 250)])
-def test_a_node_raises_its_limit_to_what_the_system_allows(soft: str, expected: int) -> None:
+@pytest.mark.parametrize(("ulimit_args", "expected"), [("-Sn 200", 300), ("-n 250", 250)])
+def test_soft_limit_is_raised_to_the_hard_limit(ulimit_args: str, expected: int) -> None:
     program = "from kvstore.system.descriptors import *; raise_limit(); print(current_limit())"
-    command = limited(["sh", "-c", f'ulimit {soft}; exec "$@"', "sh", sys.executable, "-c", program], 300)
+    command = limited(["sh", "-c", f'ulimit {ulimit_args}; exec "$@"', "sh", sys.executable, "-c", program], 300)
     assert subprocess.run(command, cwd=ROOT, check=True, capture_output=True, text=True).stdout == f"{expected}\n"

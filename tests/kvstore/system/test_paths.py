@@ -18,7 +18,7 @@ from services.shared.emails.mailers import EmailMessage, FileMailer
 
 
 @pytest.fixture
-def elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def other_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Change to the directory `a`, and return its sibling `b`."""
     for name in ("a", "b"):
         (tmp_path / name).mkdir()
@@ -26,66 +26,62 @@ def elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "b"
 
 
-async def test_a_store_stays_in_its_directory(elsewhere: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with kvstore.open_embedded(elsewhere / "shop.data") as theirs:
+async def test_store_keeps_its_directory_after_chdir(other_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with kvstore.open_embedded(other_dir / "shop.data") as theirs:
         await theirs.put(b"whose", b"theirs")
     store = kvstore.open_embedded("shop.data")
-    monkeypatch.chdir(elsewhere)
+    monkeypatch.chdir(other_dir)
     async with store:
         await store.put(b"whose", b"ours")
     async with kvstore.open_embedded("shop.data") as theirs:
-        found = await theirs.get(b"whose")
-        assert found is not None
-        assert found.value == b"theirs"
-    assert (elsewhere.parent / "a" / "shop.data" / "META").is_file()
+        record = await theirs.get(b"whose")
+        assert record is not None
+        assert record.value == b"theirs"
+    assert (other_dir.parent / "a" / "shop.data" / "META").is_file()
 
 
-async def test_emails_and_the_sandbox_s_books_stay_in_their_directories(
-    elsewhere: Path, monkeypatch: pytest.MonkeyPatch
+async def test_mailer_and_payment_sandbox_keep_directories_after_chdir(
+    other_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mailer = FileMailer("mail")
     books = Books(Path("books"))
-    monkeypatch.chdir(elsewhere)
+    monkeypatch.chdir(other_dir)
     await mailer.send(EmailMessage("1", "notice", "ada@example.com", "", "Subject", "Text"))
     await books.close()
-    assert list(elsewhere.iterdir()) == []
-    assert sorted(path.name for path in (elsewhere.parent / "a").iterdir()) == ["books", "mail"]
+    assert list(other_dir.iterdir()) == []
+    assert sorted(path.name for path in (other_dir.parent / "a").iterdir()) == ["books", "mail"]
 
 
-def options_of(command: click.Command, name: str) -> Iterator[tuple[str, click.Parameter]]:
+def walk_options(command: click.Command, name: str) -> Iterator[tuple[str, click.Parameter]]:
     if isinstance(command, click.Group):
         context = click.Context(command)
-        for inner in command.list_commands(context):
-            subcommand = command.get_command(context, inner)
+        for subcommand_name in command.list_commands(context):
+            subcommand = command.get_command(context, subcommand_name)
             assert subcommand is not None
-            yield from options_of(subcommand, f"{name} {inner}")
+            yield from walk_options(subcommand, f"{name} {subcommand_name}")
     for parameter in command.params:
         yield f"{name} {parameter.name}", parameter
 
 
-def test_every_path_that_a_command_takes_is_made_absolute() -> None:
-    paths = {name: option.type for name, option in options_of(cli, "kvstore") if isinstance(option.type, click.Path)}
+def test_every_cli_path_is_made_absolute() -> None:
+    paths = {name: option.type for name, option in walk_options(cli, "kvstore") if isinstance(option.type, click.Path)}
     assert "kvstore serve data_dir" in paths
     assert [name for name, type in paths.items() if not isinstance(type, AbsolutePath)] == []
 
 
-def test_a_tilde_is_the_home_directory_unless_something_has_that_name(
-    elsewhere: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("HOME", str(elsewhere))
-    assert absolute_path("~/shop.data") == str(elsewhere / "shop.data")
-    here = Path("~/shop.data")  # created by a version that did not expand `~`
-    here.mkdir(parents=True)
-    assert absolute_path("~/shop.data") == str(here.absolute())
+def test_tilde_is_expanded_unless_the_literal_path_exists(other_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(other_dir))
+    assert absolute_path("~/shop.data") == str(other_dir / "shop.data")
+    literal = Path("~/shop.data")  # created by a version that did not expand `~`
+    literal.mkdir(parents=True)
+    assert absolute_path("~/shop.data") == str(literal.absolute())
 
 
-def test_an_empty_path_or_a_deleted_working_directory_is_refused(
-    elsewhere: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_empty_path_or_deleted_working_directory_is_rejected(other_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(StartupError, match="the path is empty"):
         kvstore.open_embedded("")
-    monkeypatch.chdir(elsewhere)
-    elsewhere.rmdir()
+    monkeypatch.chdir(other_dir)
+    other_dir.rmdir()
     with pytest.raises(StartupError, match="the working directory was deleted"):
         absolute_path("shop.data")
     assert absolute_path("/shop.data") == "/shop.data"

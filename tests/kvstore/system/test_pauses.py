@@ -8,8 +8,8 @@ from kvstore.system.pauses import TICK_S, LoopPauses
 from tests.support.fakes.virtual_time import VirtualTime
 
 
-class Thread(VirtualTime):
-    late_s = computed_s = waited_s = 0.0
+class FakeThread(VirtualTime):
+    late_s = cpu_s = waited_s = 0.0
 
     def monotonic(self) -> float:
         return self.now_s + self.late_s
@@ -27,12 +27,12 @@ class Thread(VirtualTime):
         (0.005, 0.025, 0.0, [0.0, 0.0, 0.0]),
     ],
 )
-def test_a_pause_is_divided_by_cause(late_s: float, computed_s: float, waited_s: float, expected: list[float]) -> None:
-    thread = Thread()
-    pauses = LoopPauses(thread, thread, lambda: thread.computed_s)
+def test_pause_is_split_by_cause(late_s: float, cpu_s: float, waited_s: float, expected: list[float]) -> None:
+    thread = FakeThread()
+    pauses = LoopPauses(thread, thread, lambda: thread.cpu_s)
     pauses.start()
     thread.advance(10.5 * TICK_S)
-    thread.late_s, thread.computed_s, thread.waited_s = late_s, computed_s, waited_s
+    thread.late_s, thread.cpu_s, thread.waited_s = late_s, cpu_s, waited_s
     thread.advance(10 * TICK_S)
     assert list(pauses.by_cause_s.values()) == pytest.approx(expected)
     assert sum(pauses.lengths.counts) == any(expected)

@@ -29,19 +29,19 @@ OPTIONS = {
 }
 
 
-def keeps_alive(sock: Any) -> bool:
-    known = {getattr(socket, name): value for name, value in OPTIONS.items() if hasattr(socket, name)}
+def has_keepalive(sock: Any) -> bool:
+    supported = {getattr(socket, name): value for name, value in OPTIONS.items() if hasattr(socket, name)}
     return bool(sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)) and all(
-        sock.getsockopt(socket.IPPROTO_TCP, option) == value for option, value in known.items()
+        sock.getsockopt(socket.IPPROTO_TCP, option) == value for option, value in supported.items()
     )
 
 
-class End(asyncio.Protocol):
+class Endpoint(asyncio.Protocol):
     def __init__(self) -> None:
-        self.made: asyncio.Future[asyncio.BaseTransport] = asyncio.get_running_loop().create_future()
+        self.connected: asyncio.Future[asyncio.BaseTransport] = asyncio.get_running_loop().create_future()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.made.set_result(transport)
+        self.connected.set_result(transport)
 
 
 class Events:
@@ -61,50 +61,50 @@ class Events:
     def on_closed(self, reason: str, code: str) -> None: ...
 
 
-async def until_it_keeps_alive(sock: Any) -> None:
+async def wait_for_keepalive(sock: Any) -> None:
     async with asyncio.timeout(PATIENCE_S):
-        while not keeps_alive(sock):
+        while not has_keepalive(sock):
             await asyncio.sleep(0)
 
 
-async def connected_ends() -> None:
+async def check_both_ends() -> None:
     """Check `TcpNetwork` and `TcpConnector`, which create all node and client connections."""
     loop = asyncio.get_running_loop()
     network = TcpNetwork(loop)
-    accepted: list[End] = []
+    accepted: list[Endpoint] = []
 
-    def accept() -> End:
-        accepted.append(End())
+    def accept() -> Endpoint:
+        accepted.append(Endpoint())
         return accepted[-1]
 
     listener = await network.listen("127.0.0.1:0", accept)
-    peer = End()
+    peer = Endpoint()
     network.connect(listener.address, lambda: peer, lambda error: pytest.fail(str(error)), PATIENCE_S)
     connector, events = TcpConnector(loop, lambda: 1), Events()
     connector.connect(listener.address, events)
-    transports = [await peer.made, await accepted[0].made]
+    transports = [await peer.connected, await accepted[0].connected]
     channel = await events.open
     assert isinstance(channel, ClientProtocol)
     assert channel._transport is not None
-    transports += [channel._transport, await accepted[1].made]
+    transports += [channel._transport, await accepted[1].connected]
     for transport in transports:
-        await until_it_keeps_alive(transport.get_extra_info("socket"))
+        await wait_for_keepalive(transport.get_extra_info("socket"))
         transport.close()  # type: ignore[attr-defined]
     await connector.close()
     listener.close()
 
 
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop])
-def test_both_ends_of_each_connection_ask_for_signs_of_life(new_loop: Any) -> None:
+def test_both_ends_of_each_connection_enable_keepalive(new_loop: Any) -> None:
     with asyncio.Runner(loop_factory=new_loop) as runner:
-        runner.run(connected_ends())
+        runner.run(check_both_ends())
 
 
-def test_a_socket_that_is_closed_or_not_tcp_is_left_alone() -> None:
+def test_closed_or_non_tcp_socket_is_ignored() -> None:
     sock = socket.socket()
     sock.close()
     enable_keepalive(sock)
-    one, other = socket.socketpair()
-    with one, other:
-        enable_keepalive(one)
-        assert not one.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+    left, right = socket.socketpair()
+    with left, right:
+        enable_keepalive(left)
+        assert not left.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)

@@ -20,7 +20,7 @@ from kvstore.protocol.addresses import split_address
 from kvstore.redis.gateway.gateway import Gateway
 from kvstore.unstable import accept_tls
 from tests.kvstore.redis.gateway.test_gateway import client, gateway
-from tests.kvstore.redis.gateway.test_shares import Line, closed_gateway, logged_in
+from tests.kvstore.redis.gateway.test_shares import FakeConnection, log_in, secured_gateway
 from tests.kvstore.server.access.test_access import SECRET
 from tests.support.fakes.gateway import InProcessGateway
 from tests.support.fakes.pki import Pki
@@ -45,16 +45,16 @@ def short_queues(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @asynccontextmanager
 async def gateway_and_client(path: Path) -> AsyncIterator[tuple[Gateway, Any]]:
-    async with embedded_store(path / "store") as store, gateway(store) as opened, client(opened) as redis:
+    async with embedded_store(path / "store") as store, gateway(store) as server, client(server) as redis:
         await redis.ping()
-        yield opened, redis
+        yield server, redis
 
 
-async def send_and_close(opened: Gateway, data: bytes, *, resets: bool = False) -> None:
+async def send_and_close(server: Gateway, data: bytes, *, resets: bool = False) -> None:
     """Send `data` and close before the gateway accepts, then wait until it has released the connection."""
-    connections = opened.connections
+    connections = server.connections
     count, accepted = len(connections.by_id), connections.accepted
-    with socket.create_connection(split_address(opened.address)) as sock:
+    with socket.create_connection(split_address(server.address)) as sock:
         sock.sendall(data)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", resets, 0))
     await until(lambda: connections.accepted > accepted and len(connections.by_id) == count)
@@ -75,8 +75,8 @@ async def send_and_close(opened: Gateway, data: bytes, *, resets: bool = False) 
     ids=["no replies", "replies", "transactions", "scripts", "quit", "protocol error", "half a command"],
 )
 async def test_received_commands_run_after_disconnect(tmp_path: Path, commands: bytes, resets: bool) -> None:
-    async with gateway_and_client(tmp_path) as (opened, redis):
-        await send_and_close(opened, commands, resets=resets)
+    async with gateway_and_client(tmp_path) as (server, redis):
+        await send_and_close(server, commands, resets=resets)
         assert await redis.get("n") == "200"
 
 
@@ -86,45 +86,45 @@ async def test_unread_commands_run_even_if_sending_a_reply_fails(tmp_path: Path,
     files = pki.files("proxy")
     context = ssl.create_default_context(cafile=files.ca) if has_tls else None
     async with embedded_store(tmp_path / "store") as store:
-        opened = InProcessGateway(store, Random(1))
-        await opened.start("127.0.0.1:0", partial(accept_tls, certificate=files.certificate) if has_tls else None)
-        with opened.connected() as redis, closing(socket.create_connection(split_address(opened.address))) as plain:
+        server = InProcessGateway(store, Random(1))
+        await server.start("127.0.0.1:0", partial(accept_tls, certificate=files.certificate) if has_tls else None)
+        with server.connected() as redis, closing(socket.create_connection(split_address(server.address))) as plain:
             sock = await asyncio.to_thread(context.wrap_socket, plain, server_hostname="n1") if context else plain
             with sock:
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                await until(lambda: len(opened.connections.by_id) == 2)
-                *_, connection = opened.connections.by_id.values()
+                await until(lambda: len(server.connections.by_id) == 2)
+                *_, connection = server.connections.by_id.values()
                 assert connection._transport is not None
                 connection._transport.pause_reading()  # as if the command queue were full
                 sock.sendall(INCR * 200)
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             connection.push(b"+a reply\r\n")
-            await until(lambda: len(opened.connections.by_id) == 1)
+            await until(lambda: len(server.connections.by_id) == 1)
             assert await redis.run((b"GET", b"n")) == [b"200"]
-        await opened.stop()
+        await server.stop()
 
 
 @pytest.mark.parametrize(
     "blocking", [b"BLPOP jobs 0", b"BLMOVE jobs taken LEFT LEFT 0", b"XREADGROUP GROUP g c BLOCK 0 STREAMS s >"]
 )
 async def test_blocking_command_pops_nothing_and_ends_the_pipeline(tmp_path: Path, blocking: bytes) -> None:
-    async with gateway_and_client(tmp_path) as (opened, redis):
+    async with gateway_and_client(tmp_path) as (server, redis):
         await redis.pipeline().rpush("jobs", "a").xadd("s", {"f": "v"}).xgroup_create("s", "g", 0).execute()
-        await send_and_close(opened, INCR * 200 + blocking + b"\r\n" + INCR)
+        await send_and_close(server, INCR * 200 + blocking + b"\r\n" + INCR)
         assert await redis.get("n") == "200"
         assert (await redis.llen("jobs"), (await redis.xpending("s", "g"))["pending"]) == (1, 0)
 
 
 async def test_blocked_client_disconnect_is_detected_behind_a_pipeline(tmp_path: Path) -> None:
-    async with gateway_and_client(tmp_path) as (opened, redis):
-        await send_and_close(opened, b"BLPOP jobs 0\r\n" + INCR * 200)
+    async with gateway_and_client(tmp_path) as (server, redis):
+        await send_and_close(server, b"BLPOP jobs 0\r\n" + INCR * 200)
         await redis.rpush("jobs", "a")
         assert (await redis.llen("jobs"), await redis.get("n")) == (1, None)
 
 
 async def test_client_that_half_closes_late_receives_all_replies(tmp_path: Path) -> None:
-    async with gateway_and_client(tmp_path) as (opened, _):
-        reader, writer = await asyncio.open_connection(*split_address(opened.address))
+    async with gateway_and_client(tmp_path) as (server, _):
+        reader, writer = await asyncio.open_connection(*split_address(server.address))
         with closing(writer):
             writer.write(INCR * 200)
             writer.write_eof()
@@ -132,20 +132,20 @@ async def test_client_that_half_closes_late_receives_all_replies(tmp_path: Path)
 
 
 async def test_nothing_runs_after_quit_even_in_the_same_loop_iteration(tmp_path: Path) -> None:
-    async with closed_gateway(tmp_path) as (opened, _):
-        line, other = [await logged_in(opened, "first") for _ in range(2)]
-        line.offer(b"QUIT\r\n")
-        line.offer(INCR)
+    async with secured_gateway(tmp_path) as (server, _):
+        conn, other = [await log_in(server, "first") for _ in range(2)]
+        conn.send(b"QUIT\r\n")
+        conn.send(INCR)
         assert await other.run("INCR", "n") == 1
 
 
 async def test_closed_connections_hold_slots_until_their_commands_finish(tmp_path: Path) -> None:
-    async with closed_gateway(tmp_path) as (opened, _):
-        connections, other = opened.connections, await logged_in(opened, "second")
-        conns = [Line(opened) for _ in range(3)]
-        for line in conns:
-            line.offer(b"AUTH first %b\r\n" % SECRET.encode() + INCR * 100)
-            line.close()
+    async with secured_gateway(tmp_path) as (server, _):
+        connections, other = server.connections, await log_in(server, "second")
+        conns = [FakeConnection(server) for _ in range(3)]
+        for conn in conns:
+            conn.send(b"AUTH first %b\r\n" % SECRET.encode() + INCR * 100)
+            conn.close()
         await until(lambda: connections.slots.total == 4)
         await until(lambda: len(connections.by_id) == 1)
         assert await other.run("GET", "n") == b"300"
@@ -157,11 +157,11 @@ async def test_closed_connections_hold_slots_until_their_commands_finish(tmp_pat
 async def test_shutdown_runs_pending_commands_of_closed_connections(
     tmp_path: Path, is_close_seen: bool, count: int
 ) -> None:
-    async with closed_gateway(tmp_path) as (opened, ops):
-        line = await logged_in(opened, "first")
-        line.offer(INCR * count)
+    async with secured_gateway(tmp_path) as (server, ops):
+        conn = await log_in(server, "first")
+        conn.send(INCR * count)
         if is_close_seen:
-            line._connection.connection_lost(None)
-        await opened.stop()
+            conn._connection.connection_lost(None)
+        await server.stop()
         with InProcessGateway(ops, Random(1)).connected() as redis:
             assert await redis.run((b"GET", b"n")) == [b"%d" % count]

@@ -15,7 +15,7 @@ from redis import Redis
 from kvstore.protocol.addresses import split_address
 from kvstore.system.descriptors import allocate_shares
 from tests.kvstore.redis.gateway.test_gateway import client, gateway
-from tests.kvstore.system.test_sockets import keeps_alive
+from tests.kvstore.system.test_sockets import has_keepalive
 from tests.support.fakes.gateway import InProcessGateway
 from tests.support.fakes.pki import Pki
 from tests.support.idle_connections import idle_connections
@@ -25,21 +25,21 @@ from tests.support.stores import embedded_store
 
 async def test_gateway_enables_tcp_keepalive(tmp_path: Path) -> None:
     """A worker that died during BLPOP would otherwise stay connected and swallow the next job."""
-    async with embedded_store(tmp_path / "store") as store, gateway(store) as opened, client(opened) as redis:
+    async with embedded_store(tmp_path / "store") as store, gateway(store) as server, client(server) as redis:
         await redis.ping()
-        (connection,) = opened.connections.by_id.values()
+        (connection,) = server.connections.by_id.values()
         assert connection._transport is not None
-        assert keeps_alive(connection._transport.get_extra_info("socket"))
+        assert has_keepalive(connection._transport.get_extra_info("socket"))
 
 
 async def test_only_unauthenticated_connections_are_evicted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.redis.gateway.connections.connection.current_limit", lambda: 100)
     slots = allocate_shares(100).clients
-    async with embedded_store(tmp_path / "store") as store, gateway(store, needs_auth=True) as opened:
+    async with embedded_store(tmp_path / "store") as store, gateway(store, needs_auth=True) as server:
         with ExitStack() as stack:
 
             async def reply_to(command: bytes) -> bytes:
-                reader, writer = await asyncio.open_connection(*split_address(opened.address))
+                reader, writer = await asyncio.open_connection(*split_address(server.address))
                 stack.enter_context(closing(writer))
                 writer.write(command)
                 return await asyncio.wait_for(reader.readline(), PATIENCE_S)
@@ -91,16 +91,16 @@ async def test_client_can_send_a_large_pipeline_before_reading(
                 pipe.get(key)
             return pipe.execute()
 
-    async with embedded_store(tmp_path / "store") as store, gateway(store) as opened:
-        replies = await asyncio.to_thread(send_and_read, split_address(opened.address)[1])
+    async with embedded_store(tmp_path / "store") as store, gateway(store) as server:
+        replies = await asyncio.to_thread(send_and_read, split_address(server.address)[1])
         assert replies.count(value) == count
 
 
 async def test_commands_resume_after_output_buffer_drains(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.redis.gateway.connections.connection.UNREAD_BYTES_MAX", 1000)
-    async with embedded_store(tmp_path / "store") as store, gateway(store) as opened, client(opened) as redis:
+    async with embedded_store(tmp_path / "store") as store, gateway(store) as server, client(server) as redis:
         await redis.set("a", "v" * 1_000_000)
-        reader, writer = await asyncio.open_connection(*split_address(opened.address), limit=2**25)
+        reader, writer = await asyncio.open_connection(*split_address(server.address), limit=2**25)
         with closing(writer):
             writer.write(b"MGET" + b" a" * 20 + b"\r\nSELECT 0\r\nSET b 1\r\nECHO end\r\nQUIT\r\n")
             assert (await asyncio.wait_for(reader.read(), PATIENCE_S)).endswith(b"end\r\n+OK\r\n")
@@ -108,8 +108,8 @@ async def test_commands_resume_after_output_buffer_drains(tmp_path: Path, monkey
 
 async def test_client_that_half_closes_after_sending_is_served(tmp_path: Path) -> None:
     """This is how `nc -N` and `socat` behave."""
-    async with embedded_store(tmp_path / "store") as store, gateway(store) as opened:
-        reader, writer = await asyncio.open_connection(*split_address(opened.address))
+    async with embedded_store(tmp_path / "store") as store, gateway(store) as server:
+        reader, writer = await asyncio.open_connection(*split_address(server.address))
         with closing(writer):
             writer.write(b"INCR n\r\n" * 600 + b"BLPOP l 0\r\n")
             writer.write_eof()
@@ -118,8 +118,8 @@ async def test_client_that_half_closes_after_sending_is_served(tmp_path: Path) -
 
 async def test_oversized_cursor_does_not_block_replies_to_other_clients(tmp_path: Path) -> None:
     async with embedded_store(tmp_path / "store") as store:
-        opened = InProcessGateway(store, Random(1))
-        with opened.connected() as first, opened.connected() as other:
+        server = InProcessGateway(store, Random(1))
+        with server.connected() as first, server.connected() as other:
             calls = asyncio.gather(first.run((b"INCR", b"a"), (b"SCAN", b"1" * 5000)), other.run((b"INCR", b"b")))
             replies, other_replies = await asyncio.wait_for(calls, PATIENCE_S)
             assert (str(replies[1]), other_replies) == ("ERR invalid cursor", [1])

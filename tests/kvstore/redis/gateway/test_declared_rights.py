@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.redis.gateway.connections.connection import HANDLERS, Connection, handler
 from kvstore.redis.gateway.connections.permissions import Permission
-from tests.kvstore.redis.gateway.test_shares import Line, closed_gateway, logged_in
+from tests.kvstore.redis.gateway.test_shares import FakeConnection, log_in, secured_gateway
 from tests.kvstore.server.access.test_access import SECRET
 
 # The commands that need no permissions, listed explicitly so that none is added by accident.
@@ -42,16 +42,16 @@ async def test_clients_without_permissions_run_only_harmless_commands(tmp_path: 
         if permission in (Permission.NONE, Permission.LOGIN)
     }
     assert harmless == set(HARMLESS.split())
-    async with closed_gateway(tmp_path) as (gateway, _):
-        anonymous, line = Line(gateway), await logged_in(gateway, "none")
+    async with secured_gateway(tmp_path) as (gateway, _):
+        anonymous, conn = FakeConnection(gateway), await log_in(gateway, "none")
         for args, permission in declared_permissions():
             if permission is not Permission.NONE:
                 assert (await anonymous.run(*args)).startswith("NOAUTH"), args
             if args == [b"EXEC"]:
-                await line.run("MULTI")
-                await line.run("GET", "a")
+                await conn.run("MULTI")
+                await conn.run("GET", "a")
             if permission not in (Permission.NONE, Permission.LOGIN):
-                assert str(await line.run(*args)).startswith("NOPERM"), args
+                assert str(await conn.run(*args)).startswith("NOPERM"), args
         assert not gateway.backend.script_cache.count
 
 
@@ -63,38 +63,38 @@ async def test_undeclared_subcommand_is_rejected(tmp_path: Path, monkeypatch: py
     with pytest.raises(TypeError, match="needs"):
         handler("NEW", -1)  # type: ignore[call-arg]
     handler("NEW", -1, {b"KNOWN": Permission.LOGIN})(run)
-    async with closed_gateway(tmp_path) as (gateway, _):
-        line = await logged_in(gateway, "ops")
-        assert await line.run("NEW", "known") == b"ran"
+    async with secured_gateway(tmp_path) as (gateway, _):
+        conn = await log_in(gateway, "ops")
+        assert await conn.run("NEW", "known") == b"ran"
         for args in (["NEW"], ["NEW", "other"]):
-            assert (await line.run(*args)).startswith("ERR unknown subcommand")
+            assert (await conn.run(*args)).startswith("ERR unknown subcommand")
 
 
 async def test_pubsub_requires_message_permission_even_in_a_transaction(tmp_path: Path) -> None:
-    async with closed_gateway(tmp_path) as (gateway, ops):
-        subscriber, line = await logged_in(gateway, "first"), await logged_in(gateway, "second")
+    async with secured_gateway(tmp_path) as (gateway, ops):
+        subscriber, conn = await log_in(gateway, "first"), await log_in(gateway, "second")
         await subscriber.run("SUBSCRIBE", "secret")
-        assert await line.run("PUBSUB", "CHANNELS") == [b"secret"]
-        await line.run("MULTI")
-        await line.run("PUBSUB", "CHANNELS")
+        assert await conn.run("PUBSUB", "CHANNELS") == [b"secret"]
+        await conn.run("MULTI")
+        await conn.run("PUBSUB", "CHANNELS")
         await ops.access_change("second", read=[b"redis/0/"], write=[b"redis/0/"])
-        assert str(await line.run("EXEC")).startswith("NOPERM")
-        assert str(await line.run("PUBSUB", "NUMSUB", "secret")).startswith("NOPERM")
+        assert str(await conn.run("EXEC")).startswith("NOPERM")
+        assert str(await conn.run("PUBSUB", "NUMSUB", "secret")).startswith("NOPERM")
 
 
 async def test_config_set_is_private_to_each_access_key(tmp_path: Path) -> None:
-    async with closed_gateway(tmp_path) as (gateway, _):
-        first, second = await logged_in(gateway, "first"), await logged_in(gateway, "second")
+    async with secured_gateway(tmp_path) as (gateway, _):
+        first, second = await log_in(gateway, "first"), await log_in(gateway, "second")
         assert await first.run("CONFIG", "SET", "lua-time-limit", "7") == b"OK"
         assert [await conn.run("CONFIG", "GET", "lua-*") for conn in (first, second)] == [[b"lua-time-limit", b"7"], []]
         assert "limited to 64" in await first.run("CONFIG", "SET", "lua-time-limit", "7" * 65)
 
 
 async def test_key_named_default_is_isolated_from_passwordless_clients(tmp_path: Path) -> None:
-    async with closed_gateway(tmp_path) as (gateway, ops):
+    async with secured_gateway(tmp_path) as (gateway, ops):
         await ops.access_add("default", secret=SECRET)
-        local, line = Line(gateway), await logged_in(gateway, "default")
+        local, conn = FakeConnection(gateway), await log_in(gateway, "default")
         local._connection.admit(gateway.backend.default_store, "default")
         await local.run("SET", "a", "1")
-        assert await line.run("CLIENT", "KILL", "USER", "default") == 0
-        assert b"cmdstat_set" not in await line.run("INFO", "commandstats")
+        assert await conn.run("CLIENT", "KILL", "USER", "default") == 0
+        assert b"cmdstat_set" not in await conn.run("INFO", "commandstats")

@@ -22,18 +22,18 @@ async def gateway(path: Path) -> AsyncIterator[tuple[Gateway, Client]]:
     """Yield a gateway and an admin client for a real node that also has the access key `shop`."""
     async with served(path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         await ops.access_add("shop", read=[b"redis/"], write=[b"redis/"], secret=SECRET)
-        opened = Gateway(connect_to(Cluster(addresses=(cluster.address,))), Credentials("ops", SECRET))
-        await opened.start("127.0.0.1:0")
+        server = Gateway(connect_to(Cluster(addresses=(cluster.address,))), Credentials("ops", SECRET))
+        await server.start("127.0.0.1:0")
         try:
-            yield opened, ops
+            yield server, ops
         finally:
-            await opened.stop()
+            await server.stop()
 
 
 @asynccontextmanager
-async def send_as(opened: Gateway, name: str, command: bytes, reply: bytes) -> AsyncIterator[asyncio.StreamReader]:
+async def send_as(server: Gateway, name: str, command: bytes, reply: bytes) -> AsyncIterator[asyncio.StreamReader]:
     """Log in, send a command, and read up to the end of `reply`."""
-    reader, writer = await asyncio.open_connection(*split_address(opened.address))
+    reader, writer = await asyncio.open_connection(*split_address(server.address))
     try:
         writer.write(f"AUTH {name} {SECRET}\r\n".encode() + command + b"\r\n")
         await asyncio.wait_for(reader.readuntil(reply), PATIENCE_S)
@@ -52,10 +52,10 @@ async def read_next(reader: asyncio.StreamReader) -> bytes:
 @pytest.mark.parametrize("revocation", ["removed", "narrowed", "secret ended"])
 async def test_subscriber_receives_nothing_after_revocation(tmp_path: Path, revocation: str) -> None:
     async with (
-        gateway(tmp_path) as (opened, ops),
-        send_as(opened, "shop", b"SUBSCRIBE news", b":1\r\n") as by_name,
-        send_as(opened, "shop", b"PSUBSCRIBE n*", b":1\r\n") as by_pattern,
-        send_as(opened, "ops", b"SUBSCRIBE news", b":1\r\n") as other,
+        gateway(tmp_path) as (server, ops),
+        send_as(server, "shop", b"SUBSCRIBE news", b":1\r\n") as by_name,
+        send_as(server, "shop", b"PSUBSCRIBE n*", b":1\r\n") as by_pattern,
+        send_as(server, "ops", b"SUBSCRIBE news", b":1\r\n") as other,
     ):
         if revocation == "removed":
             await ops.access_remove("shop")
@@ -64,14 +64,14 @@ async def test_subscriber_receives_nothing_after_revocation(tmp_path: Path, revo
         else:
             await ops.access_rotate("shop", overlap_s=3600)
             await ops.access_end_secret("shop", (await ops.access_list())[1].secrets[0].number)
-        async with send_as(opened, "ops", b"PUBLISH news secret", b":"):
+        async with send_as(server, "ops", b"PUBLISH news secret", b":"):
             assert b"secret" in await read_next(other)
             assert (await read_next(by_name), await read_next(by_pattern)) == (b"", b"")
 
 
 async def test_blocked_command_fails_when_its_permission_is_revoked(tmp_path: Path) -> None:
-    async with gateway(tmp_path) as (opened, ops), send_as(opened, "shop", b"BLPOP jobs 0", b"+OK\r\n") as blocked:
-        await until(lambda: any(watches._keys for watches in opened.backend._watches.values()))
+    async with gateway(tmp_path) as (server, ops), send_as(server, "shop", b"BLPOP jobs 0", b"+OK\r\n") as blocked:
+        await until(lambda: any(watches._keys for watches in server.backend._watches.values()))
         await ops.access_change("shop", read=[b"other/"])
         assert (await read_next(blocked)).startswith(b"-NOPERM")
 
@@ -81,6 +81,6 @@ async def test_idle_connection_is_closed_when_its_key_is_removed(
 ) -> None:
     """It could otherwise still list channels, and list or kill the connections of a new key with the same name."""
     monkeypatch.setattr("kvstore.redis.gateway.gateway._CHECK_KEYS_S", 0.02, raising=False)
-    async with gateway(tmp_path) as (opened, ops), send_as(opened, "shop", b"PING", b"+PONG\r\n") as idle:
+    async with gateway(tmp_path) as (server, ops), send_as(server, "shop", b"PING", b"+PONG\r\n") as idle:
         await ops.access_remove("shop")
         assert await read_next(idle) == b""

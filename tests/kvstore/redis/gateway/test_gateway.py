@@ -31,12 +31,12 @@ async def gateway(store: kvstore.Client, **options: Any) -> AsyncIterator[Gatewa
     options.setdefault(
         "sandboxes", Sandboxes(partial(InProcessSandbox, 4.0))
     )  # a process would take half a second to start
-    opened = Gateway(lambda credentials: store, None, **options)
-    await opened.start("127.0.0.1:0")
+    server = Gateway(lambda credentials: store, None, **options)
+    await server.start("127.0.0.1:0")
     try:
-        yield opened
+        yield server
     finally:
-        await opened.stop()
+        await server.stop()
 
 
 def client(server: Gateway, **options: Any) -> Any:
@@ -46,7 +46,7 @@ def client(server: Gateway, **options: Any) -> Any:
 
 @asynccontextmanager
 async def connected_client(directory: Path, **options: Any) -> AsyncIterator[Any]:
-    async with embedded_store(directory) as store, gateway(store) as opened, client(opened, **options) as redis:
+    async with embedded_store(directory) as store, gateway(store) as server, client(server, **options) as redis:
         yield redis
 
 
@@ -94,12 +94,12 @@ async def test_transaction_with_an_unknown_command_has_no_effect(tmp_path: Path)
 
 
 async def test_blocked_clients_are_served_in_order(tmp_path: Path) -> None:
-    async with embedded_store(tmp_path / "store") as store, gateway(store) as opened, client(opened) as redis:
+    async with embedded_store(tmp_path / "store") as store, gateway(store) as server, client(server) as redis:
         pops = []
         for number in range(3):
             pops.append(asyncio.ensure_future(redis.blpop(["empty", "queue"], 0)))
-            await _until_blocked(opened, number + 1)
-        async with client(opened) as other:
+            await _until_blocked(server, number + 1)
+        async with client(server) as other:
             await other.rpush("queue", "a", "b")
             await other.rpush("queue", "c")
         assert list(map(list, await asyncio.gather(*pops))) == [["queue", "a"], ["queue", "b"], ["queue", "c"]]
@@ -110,32 +110,32 @@ async def test_blocked_clients_are_served_in_order(tmp_path: Path) -> None:
 async def test_client_can_block_for_longer_than_the_command_timeout(
     tmp_path: Path,
 ) -> None:
-    async with embedded_store(tmp_path / "store") as store, gateway(store) as opened, client(opened) as redis:
+    async with embedded_store(tmp_path / "store") as store, gateway(store) as server, client(server) as redis:
         pop = asyncio.ensure_future(redis.blpop(["queue"], 0))
-        await _until_blocked(opened, 1)
-        for connection in opened.connections.by_id.values():
+        await _until_blocked(server, 1)
+        for connection in server.connections.by_id.values():
             connection.until = 0.0  # as if the command timeout had passed
-        async with client(opened) as other:
+        async with client(server) as other:
             await other.rpush("queue", "a")
         assert list(await pop) == ["queue", "a"]
 
 
 async def test_disconnected_client_pops_nothing(tmp_path: Path) -> None:
-    async with embedded_store(tmp_path / "store") as store, gateway(store) as opened, client(opened) as redis:
+    async with embedded_store(tmp_path / "store") as store, gateway(store) as server, client(server) as redis:
         # Avoid redis-py here: it can miss a cancellation, and then reconnects and blocks again.
-        _, writer = await asyncio.open_connection(*split_address(opened.address))
+        _, writer = await asyncio.open_connection(*split_address(server.address))
         writer.write(b"BLPOP queue 0\r\n")
-        await _until_blocked(opened, 1)
+        await _until_blocked(server, 1)
         writer.close()
-        await _until_blocked(opened, 0)
+        await _until_blocked(server, 0)
         await redis.rpush("queue", "a")
         assert await redis.lrange("queue", 0, -1) == ["a"]
 
 
 async def test_elements_popped_for_a_disconnected_client_are_put_back(tmp_path: Path) -> None:
     async with embedded_store(tmp_path / "store") as store:
-        opened = InProcessGateway(store, Random(1))
-        with opened.connected() as redis:
+        server = InProcessGateway(store, Random(1))
+        with server.connected() as redis:
             await redis.run(command("RPUSH l a b c"), command("ZADD z 1 a 2.5 b 3 c"))
             read_all = command("LRANGE l 0 -1"), command("ZRANGE z 0 -1 WITHSCORES")
             before = await redis.run(*read_all)
@@ -147,7 +147,7 @@ async def test_elements_popped_for_a_disconnected_client_are_put_back(tmp_path: 
                 "BZPOPMIN z 0",
                 "BZMPOP 0 1 z MAX COUNT 2",
             ):
-                with opened.connected() as consumer:
+                with server.connected() as consumer:
                     task = asyncio.ensure_future(consumer.run(command(pop)))
                     await asyncio.sleep(0)  # the command is now in flight
                 task.cancel()
@@ -164,10 +164,10 @@ def command(text: str) -> Command:
 
 
 async def test_new_stream_entry_reaches_all_blocked_readers(tmp_path: Path) -> None:
-    async with embedded_store(tmp_path / "store") as store, gateway(store) as opened, client(opened) as redis:
+    async with embedded_store(tmp_path / "store") as store, gateway(store) as server, client(server) as redis:
         await redis.xadd("s", {"old": 1})
         readers = [asyncio.ensure_future(redis.xread({"s": "$"}, block=0)) for _ in range(3)]
-        await _until_blocked(opened, 3)
+        await _until_blocked(server, 3)
         await redis.xadd("s", {"new": 2}, id="9999999999999-1")
         for entries in await asyncio.gather(*readers):
             assert "new" in str(entries)
@@ -274,7 +274,7 @@ async def test_scans_return_all_keys_and_members(tmp_path: Path) -> None:
 
 
 async def test_expired_keys_are_deleted_in_the_background(tmp_path: Path) -> None:
-    async with embedded_store(tmp_path / "store") as store, gateway(store) as opened, client(opened) as redis:
+    async with embedded_store(tmp_path / "store") as store, gateway(store) as server, client(server) as redis:
         await redis.hset("h", mapping={f"f{number}": number for number in range(500)})
         await redis.pexpire("h", 1)
 
@@ -285,14 +285,14 @@ async def test_expired_keys_are_deleted_in_the_background(tmp_path: Path) -> Non
 
 
 async def test_unauthenticated_client_can_only_log_in(tmp_path: Path) -> None:
-    async with embedded_store(tmp_path / "store") as store, gateway(store, needs_auth=True) as opened:
-        host, _, port = opened.address.rpartition(":")
+    async with embedded_store(tmp_path / "store") as store, gateway(store, needs_auth=True) as server:
+        host, _, port = server.address.rpartition(":")
         reader, writer = await asyncio.open_connection(host, int(port))
         writer.write(b"GET a\r\nMULTI\r\nSUBSCRIBE c\r\nHELLO 3\r\n")
         for _ in range(4):
             assert (await reader.readline()).startswith(b"-NOAUTH ")
         writer.close()
-        async with client(opened, username="shop", password="s" * 32) as redis:  # an embedded store accepts any key
+        async with client(server, username="shop", password="s" * 32) as redis:  # an embedded store accepts any key
             assert await redis.set("a", 1)
             assert await redis.acl_whoami() == "shop"
 
@@ -300,7 +300,7 @@ async def test_unauthenticated_client_can_only_log_in(tmp_path: Path) -> None:
 async def test_client_sees_only_connections_with_its_own_access_key(tmp_path: Path) -> None:
     async with embedded_store(tmp_path / "store") as store:
         shop: dict[str, Any] = {"username": "shop", "password": "s" * 32}
-        async with gateway(store) as opened, client(opened) as local, client(opened, **shop) as redis:
+        async with gateway(store) as server, client(server) as local, client(server, **shop) as redis:
             await local.ping()
             own_id, other_id = await redis.client_id(), await local.client_id()
             assert [info["id"] for info in await redis.client_list()] == [str(own_id)]
@@ -309,8 +309,8 @@ async def test_client_sees_only_connections_with_its_own_access_key(tmp_path: Pa
 
 
 async def test_inline_commands_are_accepted(tmp_path: Path) -> None:
-    async with embedded_store(tmp_path / "store") as store, gateway(store) as opened:
-        host, _, port = opened.address.rpartition(":")
+    async with embedded_store(tmp_path / "store") as store, gateway(store) as server:
+        host, _, port = server.address.rpartition(":")
         reader, writer = await asyncio.open_connection(host, int(port))
         writer.write(b'SET a "b c"\r\nget a\r\n_RECORDS a\r\n*1\r\n')
         assert await reader.readuntil(b"c\r\n") == b"+OK\r\n$3\r\nb c\r\n"
@@ -328,8 +328,8 @@ def test_store_errors_map_to_redis_error_prefixes() -> None:
     assert error_reply(Refused("", code="access_denied")).startswith(b"-NOPERM ")
 
 
-async def _until_blocked(opened: Gateway, count: int) -> None:
+async def _until_blocked(server: Gateway, count: int) -> None:
     async def are_blocked() -> bool:
-        return sum(connection.cancel_wait is not None for connection in opened.connections.by_id.values()) == count
+        return sum(connection.cancel_wait is not None for connection in server.connections.by_id.values()) == count
 
     await until(are_blocked, PATIENCE_S, f"{count} clients are blocked", poll_s=0.005)

@@ -195,7 +195,7 @@ def test_upload_falsely_marked_as_adding_nothing_is_rejected() -> None:
     for command, _, *rest in uploads.build_commands(block("SET b 1"), b"a"):
         (response,) = node.run(Block(0, 2, ((command, ADDS_NOTHING + b"a", *rest),)))
     assert b"the mark that fits" in response
-    assert node.look(block("DBSIZE")) == [b":0\r\n"]
+    assert node.run_read(block("DBSIZE")) == [b":0\r\n"]
 
 
 def test_snapshot_page_is_read_without_a_clock() -> None:

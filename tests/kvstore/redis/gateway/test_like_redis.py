@@ -41,7 +41,7 @@ KINDS = {
     "+": (b"+", b"+", b"9", b"(12-1"),
     "*": (b"*", b"*", b"s*", b"[hl]*", b"none"),
 }
-FORMS = """
+TEMPLATES = """
 GET S | SET S v | SET S v o | SET S v o o | SET S v EXAT T | SETNX S v | GETSET S v | GETDEL S | GETEX S o | MGET S S H
 MSET S v S v | MSETNX S v none v | APPEND S v | STRLEN S | GETRANGE S i i | SETRANGE S 3 v | INCR S | DECRBY S i
 INCRBY S i | DEL ? | DEL ? ? | UNLINK ? | EXISTS ? ? ? | TYPE ? | TOUCH ? ? | EXPIREAT ? t | PEXPIREAT ? t o | PERSIST ?
@@ -64,16 +64,16 @@ XREAD BLOCK 10 STREAMS X $ | XREAD BLOCK 10 COUNT 1 STREAMS X none 5 0 | XDEL X 
 XGROUP CREATE X g 0 | XREADGROUP GROUP g ann COUNT 2 STREAMS X > | XREADGROUP GROUP g bob STREAMS X 0 | XACK X g 1-0 2-0
 XPENDING X g | XGROUP DESTROY X g | PUBLISH v v | NOPE S v | CLIENT GETNAME | CLIENT SETNAME m | PING | PING v
 """
-COMMANDS = [form.split() for form in FORMS.replace("\n", "|").split("|") if form.strip()]
+COMMANDS = [template.split() for template in TEMPLATES.replace("\n", "|").split("|") if template.strip()]
 # One command per type that reads a whole value. On a key of another type, it returns an error.
-SHOWN = ("GET {}", "HGETALL {}", "LRANGE {} 0 -1", "SMEMBERS {}", "ZRANGE {} 0 -1 WITHSCORES", "XRANGE {} - +")
+READ_COMMANDS = ("GET {}", "HGETALL {}", "LRANGE {} 0 -1", "SMEMBERS {}", "ZRANGE {} 0 -1 WITHSCORES", "XRANGE {} - +")
 IN_ANY_ORDER = frozenset(
     b"HGETALL HKEYS HRANDFIELD HSCAN HVALS KEYS SCAN SDIFF SINTER SMEMBERS SPOP SSCAN SUNION".split()
 )
 # Without their last argument, these either pick a random member, or fail with a message that Redis words differently in
 # scripts and transactions.
-NEVER_CUT = ("CLIENT", "HRANDFIELD", "SPOP", "XGROUP", "XREAD")
-MANY = [b"%d" % number for number in range(150)]
+NEVER_TRUNCATED = ("CLIENT", "HRANDFIELD", "SPOP", "XGROUP", "XREAD")
+MANY_MEMBERS = [b"%d" % number for number in range(150)]
 SCRIPT = b"return redis.call(unpack(ARGV))"
 END = b"the end"
 # Each line is one client's pipeline.
@@ -105,7 +105,7 @@ REPLIES_BYTES_MAX = 2**26
 Command = Sequence[bytes]
 
 
-class Chance(Random):
+class CommandGenerator(Random):
     """Generates random commands. `newest` is the timestamp of the latest stream entry id."""
 
     newest = 0
@@ -126,68 +126,78 @@ class Chance(Random):
         name, *letters = self.choice(COMMANDS)
         args = [self.argument(letter) for letter in letters if letter != "@"]
         if "@" in letters:
-            args += [part for number in MANY for part in (number, number)] if name in ("HSET", "ZADD") else MANY
-        if self.random() < 0.02 and name not in NEVER_CUT:
+            args += (
+                [part for number in MANY_MEMBERS for part in (number, number)]
+                if name in ("HSET", "ZADD")
+                else MANY_MEMBERS
+            )
+        if self.random() < 0.02 and name not in NEVER_TRUNCATED:
             args = args[:-1]
         return [(name if self.random() < 0.8 else name.lower()).encode(), *args]
 
     def commands(self) -> list[Command]:
         """Return a random pipeline."""
-        found = [self.command() for _ in range(self.choice((1, 3, 10, 30)))]
-        way = self.random()
-        if way < 0.2:
-            found = [[b"MULTI"], *found, [b"EXEC" if self.random() < 0.9 else b"DISCARD"]]
+        pipeline = [self.command() for _ in range(self.choice((1, 3, 10, 30)))]
+        roll = self.random()
+        if roll < 0.2:
+            pipeline = [[b"MULTI"], *pipeline, [b"EXEC" if self.random() < 0.9 else b"DISCARD"]]
             if self.random() < 0.3:
-                found = [[b"WATCH", self.choice(ALL_KEYS)], self.command(), *found]
-        elif way < 0.4:
-            found = [[b"EVAL", SCRIPT, b"0", *args] for args in found if not args[0].upper().startswith(b"SELECT")]
-        shown = [command.format(self.choice(ALL_KEYS).decode()).encode().split() for command in SHOWN]
-        return [*found, *shown]
+                pipeline = [[b"WATCH", self.choice(ALL_KEYS)], self.command(), *pipeline]
+        elif roll < 0.4:
+            pipeline = [
+                [b"EVAL", SCRIPT, b"0", *args] for args in pipeline if not args[0].upper().startswith(b"SELECT")
+            ]
+        reads = [command.format(self.choice(ALL_KEYS).decode()).encode().split() for command in READ_COMMANDS]
+        return [*pipeline, *reads]
 
 
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 @asynccontextmanager
-async def both(directory: Path) -> AsyncIterator[Callable[[], Awaitable[list[Streams]]]]:
+async def gateway_and_redis(directory: Path) -> AsyncIterator[Callable[[], Awaitable[list[Streams]]]]:
     """Yield a function that opens two connections: the first to a gateway, the second to a Redis server."""
-    opened: list[Streams] = []
+    connections: list[Streams] = []
     with redis_server(directory):
         async with embedded_store(directory / "store") as store, gateway(store) as ours:
             port = int(ours.address.rpartition(":")[2])
 
             async def connect() -> list[Streams]:
-                opened.append(await asyncio.open_connection("127.0.0.1", port, limit=REPLIES_BYTES_MAX))
-                opened.append(await asyncio.open_unix_connection(directory / "redis.sock", limit=REPLIES_BYTES_MAX))
-                return opened[-2:]
+                connections.append(await asyncio.open_connection("127.0.0.1", port, limit=REPLIES_BYTES_MAX))
+                connections.append(
+                    await asyncio.open_unix_connection(directory / "redis.sock", limit=REPLIES_BYTES_MAX)
+                )
+                return connections[-2:]
 
             try:
                 yield connect
             finally:
-                for _, writer in opened:
+                for _, writer in connections:
                     writer.close()
 
 
 async def run(streams: Streams, commands: Sequence[Command]) -> list[bytes]:
     """Send the commands as a pipeline and return their raw replies."""
     reader, writer = streams
-    sent = [part for args in (*commands, [b"ECHO", END]) for part in (b"*%d\r\n" % len(args), *map(_string, args))]
-    writer.write(b"".join(sent))
-    return split(await reader.readuntil(_string(END)))[:-1]
+    parts = [
+        part for args in (*commands, [b"ECHO", END]) for part in (b"*%d\r\n" % len(args), *map(_bulk_string, args))
+    ]
+    writer.write(b"".join(parts))
+    return split(await reader.readuntil(_bulk_string(END)))[:-1]
 
 
-def _string(text: bytes) -> bytes:
-    return b"$%d\r\n%b\r\n" % (len(text), text)
+def _bulk_string(value: bytes) -> bytes:
+    return b"$%d\r\n%b\r\n" % (len(value), value)
 
 
-def answered(commands: Sequence[Command], replies: Sequence[bytes]) -> Iterator[tuple[Command, object]]:
+def pair_with_replies(commands: Sequence[Command], replies: Sequence[bytes]) -> Iterator[tuple[Command, object]]:
     """Yield each command with its reply, unpacking transactions and sorting the lines of unordered replies."""
     queued = []
     for args, reply in zip(commands, replies, strict=True):
         if reply == b"+QUEUED\r\n":
             queued.append(args)
         elif args[0] == b"EXEC" and queued and reply[:2] not in (b"*-", b"_\r", b"-E"):
-            yield from answered(queued, split(reply[reply.index(b"\n") + 1 :]))
+            yield from pair_with_replies(queued, split(reply[reply.index(b"\n") + 1 :]))
         else:
             name = args[3 if args[0] == b"EVAL" else 0].upper()
             yield args, sorted(reply.split(b"\r\n")) if name in IN_ANY_ORDER else reply
@@ -195,23 +205,25 @@ def answered(commands: Sequence[Command], replies: Sequence[bytes]) -> Iterator[
 
 @needs_redis
 @pytest.mark.parametrize("protocol", [2, 3])
-async def test_random_commands(tmp_path: Path, protocol: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_random_commands_match_redis(tmp_path: Path, protocol: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(keys, "FLUSH_BATCH_MAX", 5)  # so that FLUSHDB takes several requests
-    rng = Chance(protocol)
-    async with both(tmp_path) as connect:
+    rng = CommandGenerator(protocol)
+    async with gateway_and_redis(tmp_path) as connect:
         connections = await connect()
         for connection in connections:
             await run(connection, [[b"HELLO", b"%d" % protocol]])
         for _ in range(60):
             commands = rng.commands()
             replies = [await run(connection, commands) for connection in connections]
-            for (args, ours), (_, theirs) in zip(*[answered(commands, found) for found in replies], strict=True):
+            for (args, ours), (_, theirs) in zip(
+                *[pair_with_replies(commands, batch) for batch in replies], strict=True
+            ):
                 assert ours == theirs, args
 
 
 @needs_redis
-async def test_conversations(tmp_path: Path) -> None:
-    async with both(tmp_path) as connect:
+async def test_scripted_conversations_match_redis(tmp_path: Path) -> None:
+    async with gateway_and_redis(tmp_path) as connect:
         for line in CONVERSATIONS.strip().split("\n"):
             received = []
             for reader, writer in await connect():

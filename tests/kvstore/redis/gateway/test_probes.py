@@ -13,9 +13,9 @@ from tests.kvstore.redis.gateway.test_gateway import gateway
 from tests.support.stores import embedded_store
 
 
-async def test_a_gateway_is_ready_while_it_can_use_its_cluster(tmp_path: Path) -> None:
-    async with embedded_store(tmp_path / "store") as store, gateway(store) as opened:
-        port = await opened.serve_probes("127.0.0.1:0")
+async def test_gateway_is_ready_only_while_its_cluster_is_available(tmp_path: Path) -> None:
+    async with embedded_store(tmp_path / "store") as store, gateway(store) as server:
+        port = await server.serve_probes("127.0.0.1:0")
 
         async def status(path: str) -> int:
             async with aiohttp.request("GET", f"http://127.0.0.1:{port}{path}") as response:
@@ -23,7 +23,7 @@ async def test_a_gateway_is_ready_while_it_can_use_its_cluster(tmp_path: Path) -
                 return response.status
 
         idle = [await asyncio.open_connection("127.0.0.1", port) for _ in range(20)]
-        await opened.delete_expired()
+        await server.delete_expired()
         assert [await status(path) for path in ("/livez", "/readyz", "/metrics")] == [200, 200, 200]
         assert await idle[0][0].read() == b"", "the oldest connection should have been evicted"
         for _, writer in idle:

@@ -14,18 +14,18 @@ def _array(*args: bytes) -> bytes:
     return b"*%d\r\n" % len(args) + b"".join(b"$%d\r\n%b\r\n" % (len(arg), arg) for arg in args)
 
 
-def test_commands_are_the_same_however_the_bytes_arrive() -> None:
+def test_parsing_is_independent_of_chunk_boundaries() -> None:
     rng = Random(1)
     commands: list[Command] = [[b"SET", b"a", rng.randbytes(size)] for size in (0, 1, 2, 70, 5000) for _ in range(3)]
     data = b"\r\n*0\r\n*-10\r\n" + b"".join(_array(*args) for args in commands) + b"GET 'a b'\r\n" + _array(b"PING")
-    for most in (1, 7, 100, 4000, len(data)):
-        requests, found, at = RequestParser(), list[Command](), 0
-        while at < len(data):
-            size = rng.randint(1, most)
-            found += requests.feed(data[at : at + size])
-            at += size
-        assert found == [*commands, [b"GET", b"a b"], [b"PING"]]
-        assert not requests.error
+    for chunk_max in (1, 7, 100, 4000, len(data)):
+        parser, parsed, offset = RequestParser(), list[Command](), 0
+        while offset < len(data):
+            size = rng.randint(1, chunk_max)
+            parsed += parser.feed(data[offset : offset + size])
+            offset += size
+        assert parsed == [*commands, [b"GET", b"a b"], [b"PING"]]
+        assert not parser.error
 
 
 @pytest.mark.parametrize(
@@ -46,11 +46,11 @@ def test_commands_are_the_same_however_the_bytes_arrive() -> None:
         (b"POST / HTTP/1.1\r\nHost: localhost:6379\r\n\r\n", "unexpected HTTP request, possibly from a browser"),
     ],
 )
-def test_what_is_no_command_ends_the_connection(data: bytes, error: str) -> None:
-    requests = RequestParser()
-    assert requests.feed(_array(b"PING") + data) == [[b"PING"]]
-    assert requests.error == f"ERR Protocol error: {error}"
-    assert requests.feed(_array(b"FLUSHALL")) == []
+def test_protocol_error_stops_the_parser(data: bytes, error: str) -> None:
+    parser = RequestParser()
+    assert parser.feed(_array(b"PING") + data) == [[b"PING"]]
+    assert parser.error == f"ERR Protocol error: {error}"
+    assert parser.feed(_array(b"FLUSHALL")) == []
 
 
 @pytest.mark.parametrize(
@@ -62,18 +62,18 @@ def test_what_is_no_command_ends_the_connection(data: bytes, error: str) -> None
     ],
     ids=["last", "middle", "sum"],
 )
-def test_a_command_that_is_too_large_is_not_kept(
+def test_oversized_command_is_discarded_without_buffering(
     args: tuple[bytes, ...], held_max: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.redis.gateway.resp.requests.BLOCK_BYTES_MAX", 1_000_000)
-    whole = _array(b"PING") + _array(*args)
-    data = whole + _array(b"PING")
-    for cuts in (range(0, len(data), 250_001), *[(0, 100, len(whole) + more) for more in (-2, -1, 0, 1)]):
-        requests, found = RequestParser(), list[Command]()
-        for begin, end in pairwise([*cuts, len(data)]):
-            found += requests.feed(data[begin:end])
-            assert requests.held_bytes < held_max or isinstance(cuts, tuple)
-        assert found[::2] == [[b"PING"]] * 2
+    head = _array(b"PING") + _array(*args)
+    data = head + _array(b"PING")
+    for offsets in (range(0, len(data), 250_001), *[(0, 100, len(head) + shift) for shift in (-2, -1, 0, 1)]):
+        parser, parsed = RequestParser(), list[Command]()
+        for start, end in pairwise([*offsets, len(data)]):
+            parsed += parser.feed(data[start:end])
+            assert parser.held_bytes < held_max or isinstance(offsets, tuple)
+        assert parsed[::2] == [[b"PING"]] * 2
         # In the second case, `uploads` rejects the command later.
-        assert isinstance(found[1], Oversized) or (isinstance(cuts, tuple) and len(args) > 5)
-        assert not requests.error
+        assert isinstance(parsed[1], Oversized) or (isinstance(offsets, tuple) and len(args) > 5)
+        assert not parser.error

@@ -15,39 +15,39 @@ DENIED = block_replies.REFUSED + b"NOPERM"
 
 @pytest.fixture
 def node() -> Node:
-    """Return a node whose clients own database 1 and the key `own`, and may read the key `lock`."""
-    node, own = Node(), (b"redis/1/", b"redis/0/own")
+    """Return a node whose clients own database 1 and the key `prefixes`, and may read the key `lock`."""
+    node, prefixes = Node(), (b"redis/1/", b"redis/0/own")
     node.run(block("SET own 1", "SET lock 1 EX 100", "HSET other field " + "secret" * 500))
     node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
-    node.apply(Call(SetAccess(ANYBODY, is_new=True, read=(*own, b"redis/0/lock"), write=own), actor=NODE))
+    node.apply(Call(SetAccess(ANYBODY, is_new=True, read=(*prefixes, b"redis/0/lock"), write=prefixes), actor=NODE))
     return node
 
 
-def test_a_select_that_fails_does_not_bring_the_rights_of_its_database(node: Node) -> None:
-    assert node.look(block("SELECT 01", "HGETALL other"))[0].startswith(DENIED)
+def test_failed_select_does_not_grant_that_databases_permissions(node: Node) -> None:
+    assert node.run_read(block("SELECT 01", "HGETALL other"))[0].startswith(DENIED)
     assert node.run(block("select 01", "DEL other"))[0].startswith(DENIED)
     assert node.run(block("SELECT 1", "DEL other")) == [b"+OK\r\n:0\r\n"]
 
 
-def test_a_small_key_does_not_show_the_members_of_all_large_ones(node: Node) -> None:
-    asked = block(f"_MEMBERS own {revision_of(node, b'own')}   0 10")
-    assert node.look(asked) == node.run(asked) == [b"_\r\n"]
+def test_members_of_a_small_key_do_not_expose_other_keys(node: Node) -> None:
+    request = block(f"_MEMBERS own {revision_of(node, b'own')}   0 10")
+    assert node.run_read(request) == node.run(request) == [b"_\r\n"]
 
 
-def test_a_reader_cannot_expire_a_key_with_a_time_of_its_own(node: Node) -> None:
+def test_reader_cannot_expire_a_key_by_forging_the_time(node: Node) -> None:
     node.run(block("GET lock", at_ms=2 * node.now_ms))
-    assert node.look(block("EXISTS lock")) == [b":1\r\n"]
+    assert node.run_read(block("EXISTS lock")) == [b":1\r\n"]
 
 
-def test_a_native_counter_cannot_take_the_place_of_a_key(node: Node) -> None:
+def test_native_counter_cannot_be_written_as_a_redis_key(node: Node) -> None:
     """Such a record would make SCAN and the cleanup fail for all clients."""
     assert node.do(Add(b"redis/1/a", 1)).code == "access_denied"
 
 
-def test_a_key_writes_nothing_outside_of_its_prefix_under_a_root_of_its_choice() -> None:
-    node, own = Node(), (b"tenant/7/", b"cart/")
+def test_custom_root_does_not_allow_writes_outside_the_prefix() -> None:
+    node, prefixes = Node(), (b"tenant/7/", b"cart/")
     node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
-    node.apply(Call(SetAccess(ANYBODY, is_new=True, read=own, write=own), actor=NODE))
+    node.apply(Call(SetAccess(ANYBODY, is_new=True, read=prefixes, write=prefixes), actor=NODE))
     commands = block("SELECT 7", "SADD a " + "b" * 3000, "EXPIRE a 9")
     for root in (b"tenant/", b"cart/"):
         assert node.do(RunCommands(root, (commands,))).answers[0].startswith(DENIED)
@@ -57,10 +57,10 @@ def test_a_key_writes_nothing_outside_of_its_prefix_under_a_root_of_its_choice()
     assert [key[:10] for key in written] == [b"tenant/*ex", b"tenant/*me", b"tenant/7/a"]
 
 
-def test_a_key_that_may_write_all_redis_keys_cannot_forge_one_to_read_another(node: Node) -> None:
+def test_write_only_access_cannot_forge_a_key_to_read_another(node: Node) -> None:
     node.apply(Call(SetAccess(ANYBODY, is_new=False, write=(ROOT,)), actor=NODE))
     # guessable, because it is derived from a revision.
     forged = Put(ROOT + b"0/own", node.value(ROOT + b"0/other") or b"")
     assert node.do(forged).code == "access_denied"
     node.do(Call(forged, actor=NODE))
-    assert b"secret" in node.look(block("HGETALL own"))[0]
+    assert b"secret" in node.run_read(block("HGETALL own"))[0]

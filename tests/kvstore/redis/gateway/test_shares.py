@@ -29,32 +29,32 @@ from tests.support.patience import PATIENCE_S, until
 READ_BYTES = 256 * 1024
 
 
-class Line(asyncio.Transport):
+class FakeConnection(asyncio.Transport):
     """A client connection that delivers data like a socket: in chunks, and only while reading is not paused."""
 
     def __init__(self, gateway: Gateway) -> None:
         super().__init__({"peername": ("10.0.0.9", 1), "sockname": ("10.0.0.1", 6379)})
         self.replies: list[Any] = []
         self.is_closed = False
-        self.taken_bytes = 0
-        self._is_read = True
+        self.delivered_bytes = 0
+        self._is_reading = True
         self._reader = hiredis.Reader()
         self._connection = Connection(gateway.connections)
         self._connection.connection_made(self)
 
-    def offer(self, data: bytes) -> bytes:
+    def send(self, data: bytes) -> bytes:
         """Deliver as much data as the gateway currently accepts, and return the rest."""
-        at = 0
-        while at < len(data) and self._is_read and not self.is_closed:
-            self._connection.data_received(data[at : at + READ_BYTES])
-            at += READ_BYTES
-        self.taken_bytes += min(at, len(data))
-        return data[at:]
+        offset = 0
+        while offset < len(data) and self._is_reading and not self.is_closed:
+            self._connection.data_received(data[offset : offset + READ_BYTES])
+            offset += READ_BYTES
+        self.delivered_bytes += min(offset, len(data))
+        return data[offset:]
 
     async def run(self, *command: bytes | str) -> Any:
         """Run a command and return its reply, an error as a string, or None if the connection has closed."""
         count = len(self.replies)
-        self.offer(_encode(tuple(part.encode() if isinstance(part, str) else part for part in command)))
+        self.send(_encode(tuple(part.encode() if isinstance(part, str) else part for part in command)))
         await until(lambda: len(self.replies) > count or self.is_closed)
         reply = self.replies[count] if len(self.replies) > count else None
         return str(reply) if isinstance(reply, hiredis.ReplyError) else reply
@@ -75,147 +75,147 @@ class Line(asyncio.Transport):
         return 0
 
     def pause_reading(self) -> None:
-        self._is_read = False
+        self._is_reading = False
 
     def resume_reading(self) -> None:
-        self._is_read = True
+        self._is_reading = True
 
 
 @asynccontextmanager
-async def closed_gateway(path: Path) -> AsyncIterator[tuple[Gateway, Client]]:
+async def secured_gateway(path: Path) -> AsyncIterator[tuple[Gateway, Client]]:
     """Yield a gateway and an admin client for a real node.
 
     The access keys `first` and `second` may read and write all Redis keys, and `none` has no permissions.
     """
     async with served(path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
-        for name, rights in (("first", [b"redis/"]), ("second", [b"redis/"]), ("none", [])):
-            await ops.access_add(name, read=rights, write=rights, secret=SECRET)
+        for name, prefixes in (("first", [b"redis/"]), ("second", [b"redis/"]), ("none", [])):
+            await ops.access_add(name, read=prefixes, write=prefixes, secret=SECRET)
 
         def connect(credentials: Credentials | None) -> Client:
             return Client((cluster.address,), timeout_s=PATIENCE_S, credentials=credentials)
 
-        opened = Gateway(connect, Credentials("ops", SECRET), sandboxes=Sandboxes(InProcessSandbox))
+        server = Gateway(connect, Credentials("ops", SECRET), sandboxes=Sandboxes(InProcessSandbox))
         try:
-            yield opened, ops
+            yield server, ops
         finally:
-            await opened.stop()
+            await server.stop()
 
 
-async def logged_in(gateway: Gateway, name: str) -> Line:
-    line = Line(gateway)
-    assert await line.run("AUTH", name, SECRET) == b"OK"
-    return line
+async def log_in(gateway: Gateway, name: str) -> FakeConnection:
+    conn = FakeConnection(gateway)
+    assert await conn.run("AUTH", name, SECRET) == b"OK"
+    return conn
 
 
-async def test_a_stranger_gets_next_to_no_memory(tmp_path: Path) -> None:
-    async with closed_gateway(tmp_path) as (gateway, _):
+async def test_unauthenticated_clients_get_minimal_memory(tmp_path: Path) -> None:
+    async with secured_gateway(tmp_path) as (gateway, _):
         large = _encode((b"SET", b"k", bytes(1_000_000)))
-        line = Line(gateway)
-        rest = line.offer(b"AUTH first wrong\r\n" + large * 3)
-        await until(lambda: line.is_closed)
-        line.offer(rest)
-        assert line.taken_bytes <= READ_BYTES
-        assert [str(reply).split()[0] for reply in line.replies] == ["WRONGPASS", "ERR"]
+        conn = FakeConnection(gateway)
+        rest = conn.send(b"AUTH first wrong\r\n" + large * 3)
+        await until(lambda: conn.is_closed)
+        conn.send(rest)
+        assert conn.delivered_bytes <= READ_BYTES
+        assert [str(reply).split()[0] for reply in conn.replies] == ["WRONGPASS", "ERR"]
 
-        lines = [Line(gateway) for _ in range(100)]
-        for line in lines:
-            line.offer(b"AUTH first wrong\r\n" + large)
-        assert sum(not line.is_closed for line in lines) <= 60
-        await logged_in(gateway, "first")
-        await until(lambda: all(line.is_closed for line in lines) and not gateway.connections.anonymous_memory.total)
+        conns = [FakeConnection(gateway) for _ in range(100)]
+        for conn in conns:
+            conn.send(b"AUTH first wrong\r\n" + large)
+        assert sum(not conn.is_closed for conn in conns) <= 60
+        await log_in(gateway, "first")
+        await until(lambda: all(conn.is_closed for conn in conns) and not gateway.connections.anonymous_memory.total)
 
-        line = Line(gateway)
-        rest = line.offer(_encode((b"AUTH", b"first", SECRET.encode())) + large)
-        await until(lambda: line.replies)
-        line.offer(rest)
-        await until(lambda: line.replies == [b"OK", b"OK"])
+        conn = FakeConnection(gateway)
+        rest = conn.send(_encode((b"AUTH", b"first", SECRET.encode())) + large)
+        await until(lambda: conn.replies)
+        conn.send(rest)
+        await until(lambda: conn.replies == [b"OK", b"OK"])
 
 
 @pytest.mark.parametrize("line", [b"\n", b"*0\r\n", b"PING 'abcdefgh'\r\n"])
-async def test_countless_short_lines_take_several_loop_iterations(
+async def test_many_short_lines_are_parsed_over_several_loop_iterations(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: bytes
 ) -> None:
     monkeypatch.setattr("kvstore.redis.gateway.resp.requests._HEADERS_PER_FEED_MAX", 20)
-    async with closed_gateway(tmp_path) as (gateway, _):
-        client = await logged_in(gateway, "first")
-        client.offer(line * 100 + b"ECHO end\r\n")
+    async with secured_gateway(tmp_path) as (gateway, _):
+        client = await log_in(gateway, "first")
+        client.send(line * 100 + b"ECHO end\r\n")
         assert len(client.replies) < 10
-        assert client.offer(b"PING\r\n")
+        assert client.send(b"PING\r\n")
         await until(lambda: client.replies[-1] == b"end")
         assert len(client.replies) == 2 + 100 * line.startswith(b"PING")
         assert await client.run("PING") == b"PONG"
 
 
-async def test_a_command_cannot_ask_for_countless_replies(tmp_path: Path) -> None:
-    async with closed_gateway(tmp_path) as (gateway, _):
-        client = await logged_in(gateway, "none")
+async def test_number_of_replies_per_command_is_limited(tmp_path: Path) -> None:
+    async with secured_gateway(tmp_path) as (gateway, _):
+        client = await log_in(gateway, "none")
         assert "send fewer" in await client.run("COMMAND", "INFO", *["GET"] * 10_000)
         for command in ("SUBSCRIBE", "UNSUBSCRIBE"):
             assert "send fewer" in await client.run(command, *[b"a"] * 50_001)
 
 
-def test_a_command_of_many_large_arguments_is_refused_early() -> None:
-    requests, argument = RequestParser(), b"$1000000\r\n" + bytes(1_000_000) + b"\r\n"
+def test_command_with_many_large_arguments_is_rejected_early() -> None:
+    parser, argument = RequestParser(), b"$1000000\r\n" + bytes(1_000_000) + b"\r\n"
     data = b"*100\r\n" + argument * (BLOCK_BYTES_MAX // 1_000_000 + 1)
-    for at in range(0, len(data), 1000):
-        requests.feed(data[at : at + 1000])
-    assert "may have 32 MiB" in requests.oversized
-    assert not requests.held_bytes
+    for offset in range(0, len(data), 1000):
+        parser.feed(data[offset : offset + 1000])
+    assert "may have 32 MiB" in parser.oversized
+    assert not parser.held_bytes
 
 
-@pytest.mark.parametrize("holding", ["MULTI", "WATCH", "SUBSCRIBE"])
-async def test_each_key_has_a_share_of_the_memory(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, holding: str
+@pytest.mark.parametrize("command", ["MULTI", "WATCH", "SUBSCRIBE"])
+async def test_each_access_key_gets_a_share_of_memory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
     monkeypatch.setattr("kvstore.redis.gateway.connections.connection.MEMORY_BYTES_MAX", 1_000_000)
-    async with closed_gateway(tmp_path) as (gateway, _):
-        first, second = await logged_in(gateway, "first"), await logged_in(gateway, "second")
-        if holding == "MULTI":
+    async with secured_gateway(tmp_path) as (gateway, _):
+        first, second = await log_in(gateway, "first"), await log_in(gateway, "second")
+        if command == "MULTI":
             await first.run("MULTI")
         for number in range(20):
-            names = [b"%3000d" % (20 * number + one) for one in range(20)]
-            reply = await first.run("MGET" if holding == "MULTI" else holding, *names)
+            names = [b"%3000d" % (20 * number + index) for index in range(20)]
+            reply = await first.run("MGET" if command == "MULTI" else command, *names)
             if reply is None or isinstance(reply, str):
                 break
         assert 3 <= number <= 8
         assert await second.run("SET", "k", bytes(100_000)) == b"OK"
-        assert (await second.run("BLPOP", *[b"%d" % one for one in range(100)], "0")).startswith("OOM")
+        assert (await second.run("BLPOP", *[b"%d" % index for index in range(100)], "0")).startswith("OOM")
         first.close()
         await until(lambda: not gateway.connections.memory.total)
 
 
-async def test_each_key_has_a_share_of_the_connections(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_each_access_key_gets_a_share_of_connections(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.redis.gateway.connections.connection.current_limit", lambda: 100)
     assert allocate_shares(100).clients == 16
-    async with closed_gateway(tmp_path) as (gateway, _):
+    async with secured_gateway(tmp_path) as (gateway, _):
         for name, expected in (("first", 7), ("second", 4), ("ops", 5)):
-            assert [await Line(gateway).run("AUTH", name, SECRET) for _ in range(8)].count(b"OK") == expected
+            assert [await FakeConnection(gateway).run("AUTH", name, SECRET) for _ in range(8)].count(b"OK") == expected
 
 
-async def test_a_key_without_rights_runs_no_script(tmp_path: Path) -> None:
-    async with closed_gateway(tmp_path) as (gateway, ops):
-        line = await logged_in(gateway, "none")
+async def test_key_without_permissions_cannot_run_scripts(tmp_path: Path) -> None:
+    async with secured_gateway(tmp_path) as (gateway, ops):
+        conn = await log_in(gateway, "none")
         for command in ("EVAL|return 1|0", "SCRIPT|LOAD|return 1", "FUNCTION|LOAD|#!lua name=l\nx()", "FCALL|f|0"):
-            assert (await line.run(*command.split("|"))).startswith("NOPERM")
+            assert (await conn.run(*command.split("|"))).startswith("NOPERM")
         assert not (await ops.range(prefix=b"redis/")).records
 
 
-async def test_other_text_under_the_name_of_a_script_does_not_run(tmp_path: Path) -> None:
-    async with closed_gateway(tmp_path) as (gateway, ops):
+async def test_stored_script_with_mismatched_sha_does_not_run(tmp_path: Path) -> None:
+    async with secured_gateway(tmp_path) as (gateway, ops):
         sha = sha1(b"return 1", usedforsecurity=False).hexdigest()
         await ops.put(b"redis/*scripts/" + sha.encode(), b"return redis.call('flushall')")
-        line = await logged_in(gateway, "first")
-        assert (await line.run("EVALSHA", sha, "0")).startswith("NOSCRIPT")
-        assert await line.run("SCRIPT", "EXISTS", sha) == [0]
+        conn = await log_in(gateway, "first")
+        assert (await conn.run("EVALSHA", sha, "0")).startswith("NOSCRIPT")
+        assert await conn.run("SCRIPT", "EXISTS", sha) == [0]
 
 
-async def test_patterns_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pattern_matching_cost_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.redis.gateway.cluster.channels.PATTERNS_WEIGHT_MAX", 3000)
-    async with closed_gateway(tmp_path) as (gateway, _):
-        first, second, other = [await logged_in(gateway, name) for name in ("first", "second", "first")]
-        endless, costly = b"*" + b"a" * 100_000 + b"b*", b"*" + b"a" * 1000 + b"b*"
+    async with secured_gateway(tmp_path) as (gateway, _):
+        first, second, other = [await log_in(gateway, name) for name in ("first", "second", "first")]
+        oversized, costly = b"*" + b"a" * 100_000 + b"b*", b"*" + b"a" * 1000 + b"b*"
         for command in ("PSUBSCRIBE", "PUBSUB CHANNELS", "CONFIG GET", "FUNCTION LIST LIBRARYNAME"):
-            assert "limit of 1024 bytes" in await first.run(*command.split(), endless)
+            assert "limit of 1024 bytes" in await first.run(*command.split(), oversized)
         assert await first.run("PSUBSCRIBE", costly) == [b"psubscribe", costly, 1]
         assert "too many patterns" in await first.run("PSUBSCRIBE", costly + b"c")
         assert await second.run("PSUBSCRIBE", "a*") == [b"psubscribe", b"a*", 1]
@@ -225,7 +225,7 @@ async def test_patterns_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         assert "too many names" in await other.run("PUBSUB", "CHANNELS", costly)
 
 
-def test_the_cursors_of_one_key_do_not_push_out_those_of_others() -> None:
+def test_cursors_of_one_access_key_do_not_evict_others() -> None:
     cursors = Cursors(count(1).__next__)
     number = cursors.to_number("first", b"name")
     for _ in range(100):

@@ -33,39 +33,39 @@ _COMMANDS = (
 ).split(" | ")
 
 
-def counts_of(node: Node) -> Any:
+def reported_counts(node: Node) -> Any:
     reader = hiredis.Reader()
-    reader.feed(node.look(Block(0, 2, block_replies.STATISTICS))[0])
+    reader.feed(node.run_read(Block(0, 2, block_replies.STATISTICS))[0])
     return reader.gets()
 
 
-def counted_slowly(node: Node) -> Any:
+def scanned_counts(node: Node) -> Any:
     records = {key: node.value(key) or b"" for key in filter(lambda key: key.startswith(ROOT), node.keys())}
     databases = []
     for number in (0, 11):
-        found = [decode_record(value) for key, value in records.items() if key.startswith(ROOT + b"%d/" % number)]
-        databases += [[number, len(found), sum(one.deadline_ms > 0 for one in found)]] if found else []
+        entries = [decode_record(value) for key, value in records.items() if key.startswith(ROOT + b"%d/" % number)]
+        databases += [[number, len(entries), sum(entry.deadline_ms > 0 for entry in entries)]] if entries else []
     return [sum(len(key) + len(value) + layout.HEADER_BYTES for key, value in records.items()), databases]
 
 
-def test_the_counts_are_those_of_the_records_after_any_commands() -> None:
+def test_counts_match_the_records_after_random_commands() -> None:
     node, rng = Node(), Random(1)
     node.do(Put(b"shop/0/k", b"not a key of Redis"))
     for _ in range(150):
         node.now_ms += rng.randrange(10)
         blocks = [
-            block(*[one.replace(" k", f" {rng.choice('kjihg')}") for one in rng.choices(_COMMANDS, k=3)])
+            block(*[command.replace(" k", f" {rng.choice('kjihg')}") for command in rng.choices(_COMMANDS, k=3)])
             for _ in range(2)
         ]
         sizes = node.run(*blocks, block("SET new 1", "DEL g", "DBSIZE"))[-1]
-        assert counts_of(node) == counted_slowly(node)
-        assert sizes.endswith(b":%d\r\n" % counts_of(node)[1][0][1])
+        assert reported_counts(node) == scanned_counts(node)
+        assert sizes.endswith(b":%d\r\n" % reported_counts(node)[1][0][1])
     node.do(Delete(ROOT + b"0/new"))
     node.restart()
-    assert counts_of(node) == counted_slowly(node)
+    assert reported_counts(node) == scanned_counts(node)
 
 
-def test_keys_are_only_read_if_the_state_was_written_without_counts() -> None:
+def test_keys_are_scanned_only_if_the_state_lacks_counts() -> None:
     node, decode = Node(), layout.decode_position
     node.run(block("SET a 1", "SET b 1 EX 9"))
     with mock.patch.object(layout, "decode_position", lambda packed: replace(decode(packed), command_counts=None)):
@@ -74,39 +74,39 @@ def test_keys_are_only_read_if_the_state_was_written_without_counts() -> None:
     with mock.patch("kvstore.redis.node.counts.apply_changes", side_effect=AssertionError):
         node.restart()
     with mock.patch.object(Records, "scan", side_effect=AssertionError):
-        assert counts_of(node)[1] == [[0, 3, 1]]
-        assert node.look(block("DBSIZE")) == node.run(block("DBSIZE")) == [b":3\r\n"]
+        assert reported_counts(node)[1] == [[0, 3, 1]]
+        assert node.run_read(block("DBSIZE")) == node.run(block("DBSIZE")) == [b":3\r\n"]
 
 
-def test_an_access_key_gets_only_the_counts_of_what_it_may_read() -> None:
+def test_access_key_sees_counts_only_for_readable_databases() -> None:
     node = Node()
     node.run(block("SET own 1", "SET other 1", "SELECT 1", "SET a 1", "SELECT 10", "SET a 1"))
     node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
     node.apply(Call(SetAccess(ANYBODY, is_new=True, read=(b"redis/1/", b"redis/0/own")), actor=NODE))
-    assert counts_of(node) == [None, [[1, 1, 0]]]
+    assert reported_counts(node) == [None, [[1, 1, 0]]]
 
 
 async def test_info_counts_keys_clients_commands_errors_and_bytes(tmp_path: Path) -> None:
-    async with embedded_store(tmp_path / "store") as store, gateway(store) as opened, client(opened) as redis:
+    async with embedded_store(tmp_path / "store") as store, gateway(store) as server, client(server) as redis:
         await redis.config_resetstat()
         for is_transaction in (False, True):
             pipe = redis.pipeline(transaction=is_transaction)
             pipe.set("a", "\r\n-NO error" + "x" * 5000, ex=100).get("a").llen("a").execute_command("sEt", "b", 1)
-            *_, inside = await pipe.info("keyspace").execute(raise_on_error=False)
-            assert inside == {"db0": {"keys": 2, "expires": 1, "avg_ttl": 0}}
+            *_, keyspace = await pipe.info("keyspace").execute(raise_on_error=False)
+            assert keyspace == {"db0": {"keys": 2, "expires": 1, "avg_ttl": 0}}
             await redis.delete("b")
         await redis.pipeline(False).execute_command("NOPE").execute_command("GET").execute(raise_on_error=False)
-        waiting = asyncio.create_task(redis.blpop(["jobs"], 0))
-        await until(lambda: any(one.cancel_wait for one in opened.connections.by_id.values()))
+        pop = asyncio.create_task(redis.blpop(["jobs"], 0))
+        await until(lambda: any(connection.cancel_wait for connection in server.connections.by_id.values()))
         info = await redis.info("all")
         await redis.rpush("jobs", 1)
-        await waiting
-        calls = {name[8:]: one for name, one in info.items() if name.startswith("cmdstat_")}
+        await pop
+        calls = {name[8:]: stats for name, stats in info.items() if name.startswith("cmdstat_")}
         assert [calls["set"]["calls"], calls["get"]["calls"], calls["get"]["rejected_calls"]] == [4, 2, 1]
         assert calls["llen"]["failed_calls"] == info["errorstat_WRONGTYPE"]["count"] == 2
         assert "nope" not in calls
         assert "errorstat_NO" not in info
-        assert info["total_commands_processed"] == sum(one["calls"] for one in calls.values())
+        assert info["total_commands_processed"] == sum(stats["calls"] for stats in calls.values())
         assert (info["connected_clients"], info["blocked_clients"]) == (2, 1)
         assert 5000 < info["used_memory"] < 5300
         assert 10_000 < info["total_net_input_bytes"] < 12_000
@@ -116,15 +116,15 @@ async def test_info_counts_keys_clients_commands_errors_and_bytes(tmp_path: Path
             assert (await redis.info())["db0"] == info["db0"], "INFO should fall back to the last known counts"
 
 
-async def test_an_access_key_with_few_rights_sees_only_its_own_statistics(tmp_path: Path) -> None:
+async def test_restricted_access_key_sees_only_its_own_statistics(tmp_path: Path) -> None:
     async with (
         embedded_store(tmp_path / "store") as store,
-        gateway(store) as opened,
-        client(opened) as other,
-        client(opened) as redis,
+        gateway(store) as server,
+        client(server) as other,
+        client(server) as redis,
     ):
         await other.set("a", 1)
-        opened.connections.by_id[await redis.client_id()].admit(Store(store, ROOT, Random(1), "shop"), "shop")
+        server.connections.by_id[await redis.client_id()].admit(Store(store, ROOT, Random(1), "shop"), "shop")
         await redis.get("a")
         with mock.patch("kvstore.redis.node.counts.statistics_reply", return_value=b"*2\r\n$-1\r\n*0\r\n"):
             info = await redis.info("all")
@@ -135,7 +135,7 @@ async def test_an_access_key_with_few_rights_sees_only_its_own_statistics(tmp_pa
         assert {"cmdstat_get", "cmdstat_set"} <= set(await other.info("commandstats"))
 
 
-def test_made_up_names_and_codes_take_no_memory() -> None:
+def test_unknown_commands_and_error_codes_use_bounded_memory() -> None:
     statistics = Statistics({b"EVAL"})
     for number in range(1000):
         statistics.count([[b"C%d" % number], [b"eval"]], b"-ERR unknown\r\n-E%d made up\r\n" % number, 0)

@@ -22,7 +22,7 @@ from tests.support.patience import until
 from tests.support.stores import embedded_store
 
 
-class SilentClient:
+class ManualClient:
     """A cluster client whose requests stay pending until the test resolves them."""
 
     def __init__(self) -> None:
@@ -40,19 +40,19 @@ def block(name: bytes) -> Block:
     return Block(0, 3, ((b"INCR", name),))
 
 
-async def test_a_command_is_not_sent_when_its_client_has_nearly_given_up() -> None:
-    client = SilentClient()
+async def test_command_is_not_sent_close_to_its_deadline() -> None:
+    client = ManualClient()
     store = Store(cast(Client, cast(Any, client)), b"", Random(1))
     now = asyncio.get_running_loop().time()
 
-    async def ask(name: bytes, seconds: float) -> asyncio.Task[tuple[bytes, int]]:
+    async def submit(name: bytes, seconds: float) -> asyncio.Task[tuple[bytes, int]]:
         task = asyncio.create_task(store.execute(block(name), writes=True, until=now + seconds))
         await asyncio.sleep(0)
         await asyncio.sleep(0)
         return task
 
-    first, *_ = [await ask(b"%d" % number, 60) for number in range(IN_FLIGHT_MAX)]
-    late, in_time = await ask(b"late", 0.1), await ask(b"in time", 30)
+    first, *_ = [await submit(b"%d" % number, 60) for number in range(IN_FLIGHT_MAX)]
+    late, in_time = await submit(b"late", 0.1), await submit(b"in time", 30)
     assert len(client.sent) == IN_FLIGHT_MAX
     client.sent[0][2].set_result(CommandsResult(1, (b":1\r\n",)))
     assert await first == (b":1\r\n", 1)
@@ -65,13 +65,13 @@ async def test_a_command_is_not_sent_when_its_client_has_nearly_given_up() -> No
     assert timeout_s <= 30
     future.set_result(CommandsResult(2, (b":2\r\n",)))
     assert await in_time == (b":2\r\n", 2)
-    _, late = await ask(b"under way", 60), await ask(b"late", 0.1)
+    _, late = await submit(b"under way", 60), await submit(b"late", 0.1)
     client.sent[-1][2].set_exception(Unavailable("no leader"))
     assert (await late)[0].startswith(b"-LOADING the command was not sent: no leader")
 
 
-async def test_a_command_with_little_time_does_not_shorten_that_of_others() -> None:
-    client = SilentClient()
+async def test_short_deadline_does_not_shorten_other_commands_timeouts() -> None:
+    client = ManualClient()
     store = Store(cast(Client, cast(Any, client)), b"", Random(1))
     now, replies = asyncio.get_running_loop().time(), []
     for seconds in (1.4, 60):
@@ -84,9 +84,9 @@ async def test_a_command_with_little_time_does_not_shorten_that_of_others() -> N
     assert sorted(reply[:8] for reply in replies) == [b"-ERR not", b"-LOADING"], "only one gave the store its time"
 
 
-async def test_a_pipeline_is_not_retried_after_a_part_has_run() -> None:
+async def test_partly_run_pipeline_does_not_get_a_retryable_error() -> None:
     """After `LOADING`, redis-py resends the whole pipeline."""
-    client = SilentClient()
+    client = ManualClient()
     gateway = InProcessGateway(cast(Client, cast(Any, client)), Random(1))
     pipeline = [(b"INCR", b"n")] * 300  # more than fit in one block
 
@@ -101,52 +101,52 @@ async def test_a_pipeline_is_not_retried_after_a_part_has_run() -> None:
             future.set_exception(Unavailable("no leader"))
 
     with gateway.connected() as redis:
-        running = asyncio.create_task(redis.run(*pipeline))
+        task = asyncio.create_task(redis.run(*pipeline))
         await run_next(b"")
-        await until(lambda: running.done() or client.sent)
+        await until(lambda: task.done() or client.sent)
         assert not client.sent, "the client resends the rest, which would then run twice"
-        assert all(str(reply).startswith("LOADING ") for reply in await running)
-        running = asyncio.create_task(redis.run(*pipeline))
+        assert all(str(reply).startswith("LOADING ") for reply in await task)
+        task = asyncio.create_task(redis.run(*pipeline))
         await run_next(b":1\r\n")
         await run_next(b"")
-        assert str((await running)[-1]).startswith("ERR not run")
+        assert str((await task)[-1]).startswith("ERR not run")
 
 
-async def test_nothing_runs_that_was_sent_together_with_a_command_that_got_loading() -> None:
-    client = SilentClient()
+async def test_rest_of_pipeline_does_not_run_after_loading_error() -> None:
+    client = ManualClient()
     gateway = InProcessGateway(cast(Client, cast(Any, client)), Random(1))
     pipeline = "INCR a | PUBLISH c m | BLPOP l 0 | EVAL return 0 | MULTI | INCR b | EXEC"
     with gateway.connected() as redis:
-        running = asyncio.create_task(redis.run(*[tuple(one.encode().split()) for one in pipeline.split("|")]))
+        task = asyncio.create_task(redis.run(*[tuple(command.encode().split()) for command in pipeline.split("|")]))
         await until(lambda: client.sent)
         client.sent.pop()[2].set_exception(Unavailable("no leader"))
-        await until(lambda: running.done() or client.sent)
+        await until(lambda: task.done() or client.sent)
         assert not client.sent
-        replies = await running
+        replies = await task
         assert all(str(reply).startswith("LOADING ") for reply in (*replies[:4], replies[-1]))
 
 
-async def test_a_command_of_the_gateway_also_knows_that_a_part_of_its_pipeline_has_run() -> None:
-    class WithoutReads(SilentClient):
+async def test_gateway_command_in_partly_run_pipeline_is_not_retryable() -> None:
+    class FailingReadsClient(ManualClient):
         async def get(self, key: bytes) -> None:
             raise Unavailable("no leader")
 
-    client = WithoutReads()
+    client = FailingReadsClient()
     with InProcessGateway(cast(Client, cast(Any, client)), Random(1)).connected() as redis:
-        running = asyncio.create_task(redis.run((b"INCR", b"n"), (b"SCRIPT", b"EXISTS", b"0" * 40)))
+        task = asyncio.create_task(redis.run((b"INCR", b"n"), (b"SCRIPT", b"EXISTS", b"0" * 40)))
         await until(lambda: client.sent)
         client.sent.pop()[2].set_result(CommandsResult(1, (b":1\r\n",)))
-        assert str((await running)[-1]).startswith("ERR not run")
+        assert str((await task)[-1]).startswith("ERR not run")
 
 
-async def test_a_job_of_a_client_that_is_gone_goes_back_when_there_is_a_leader_again() -> None:
-    client = SilentClient()
-    with InProcessGateway(cast(Client, cast(Any, client)), Random(1)).connected() as gone:
-        running = asyncio.create_task(gone.run((b"INCR", b"n"), (b"BLPOP", b"jobs", b"0")))
+async def test_putting_back_a_popped_job_is_retried_after_an_outage() -> None:
+    client = ManualClient()
+    with InProcessGateway(cast(Client, cast(Any, client)), Random(1)).connected() as consumer:
+        task = asyncio.create_task(consumer.run((b"INCR", b"n"), (b"BLPOP", b"jobs", b"0")))
         await until(lambda: client.sent)
         client.sent.pop()[2].set_result(CommandsResult(1, (b":1\r\n",)))
         await until(lambda: client.sent)
-    running.cancel()
+    task.cancel()
     client.sent.pop()[2].set_result(CommandsResult(2, (b"*2\r\n$4\r\njobs\r\n$1\r\nj\r\n",)))
     await until(lambda: client.sent)
     client.sent.pop()[2].set_exception(Unavailable("no leader"))
@@ -155,15 +155,15 @@ async def test_a_job_of_a_client_that_is_gone_goes_back_when_there_is_a_leader_a
 
 
 @pytest.mark.parametrize("null", [b"*-1\r\n", b"_\r\n"])
-def test_a_late_pop_that_found_nothing_has_nothing_to_put_back(null: bytes) -> None:
+def test_late_empty_pop_needs_no_undo(null: bytes) -> None:
     assert blocking._undo_command([b"BLPOP", b"jobs", b"0"], null) == []
 
 
 @pytest.mark.parametrize("arrives", [True, False])
-async def test_a_job_is_there_once_after_a_pop_whose_outcome_was_unknown(tmp_path: Path, arrives: bool) -> None:
+async def test_pop_with_unknown_outcome_neither_loses_nor_duplicates_job(tmp_path: Path, arrives: bool) -> None:
     attempt, calls = Dispatcher.attempt, list[Call]()
 
-    def lose_the_first(dispatcher: Dispatcher, call: Call) -> None:
+    def expire_first_pop(dispatcher: Dispatcher, call: Call) -> None:
         """Expire the first pop, after either delivering or dropping its request."""
         if calls or not isinstance(call, LateResultCall):
             attempt(dispatcher, call)
@@ -179,7 +179,7 @@ async def test_a_job_is_there_once_after_a_pop_whose_outcome_was_unknown(tmp_pat
         with InProcessGateway(store, Random(1)).connected() as redis:
             await redis.run((b"RPUSH", b"jobs", b"a", b"b"))
             before = (await store.range(b"redis/0/jobs")).revision
-            with mock.patch.object(Dispatcher, "attempt", lose_the_first):
+            with mock.patch.object(Dispatcher, "attempt", expire_first_pop):
                 assert str(*await redis.run((b"BLPOP", b"jobs", b"0"))).startswith("ERR outcome unknown")
             if not arrives:
                 calls[0].wake()
@@ -190,7 +190,7 @@ async def test_a_job_is_there_once_after_a_pop_whose_outcome_was_unknown(tmp_pat
             assert await redis.run((b"LRANGE", b"jobs", b"0", b"-1")) == [[b"a", b"b"]]
 
 
-async def test_a_message_does_not_overtake_subscriptions_that_were_sent_before_it(tmp_path: Path) -> None:
+async def test_publish_does_not_overtake_earlier_subscriptions(tmp_path: Path) -> None:
     """Clients do not wait for SUBSCRIBE's reply, and during a leader change a read may be slower than a write."""
     async with embedded_store(tmp_path / "store") as store:
         gateway, read, may_read = InProcessGateway(store, Random(1)), store.range, asyncio.Event()
@@ -215,7 +215,7 @@ async def test_a_message_does_not_overtake_subscriptions_that_were_sent_before_i
                 assert await message == [b"message", b"c", b"hello"]
 
 
-async def respond_to_next(client: SilentClient, reply: bytes) -> None:
+async def respond_to_next(client: ManualClient, reply: bytes) -> None:
     """Reply to the next request, or fail it if `reply` is empty."""
     await until(lambda: client.sent)
     future = client.sent.pop()[2]
@@ -225,21 +225,21 @@ async def respond_to_next(client: SilentClient, reply: bytes) -> None:
         future.set_exception(Unavailable("no leader"))
 
 
-async def test_loading_is_true_however_slowly_a_pipeline_arrives() -> None:
+async def test_loading_is_safe_to_retry_if_pipeline_arrives_in_chunks() -> None:
     """The gateway may reply to the first chunk of a pipeline before the next one arrives."""
-    client = SilentClient()
+    client = ManualClient()
     gateway = InProcessGateway(cast(Client, cast(Any, client)), Random(1))
-    for first, then in ((b"INCR", "ERR not run"), (b"GET", "LOADING ")):
+    for first, expected in ((b"INCR", "ERR not run"), (b"GET", "LOADING ")):
         with gateway.connected() as redis:
             await asyncio.gather(redis.run((first, b"n")), respond_to_next(client, b":1\r\n"))
             replies, _ = await asyncio.gather(redis.run((b"INCR", b"n")), respond_to_next(client, b""))
-            assert str(replies[0]).startswith(then)
+            assert str(replies[0]).startswith(expected)
             assert len(gateway.connections.by_id) == (first == b"INCR"), "LOADING must close the connection"
 
 
-async def test_a_script_that_has_waited_during_an_outage_does_not_blame_other_scripts() -> None:
+async def test_script_that_times_out_during_an_outage_gets_loading() -> None:
     """Client libraries retry after `LOADING`, but not after `ERR not run`."""
-    client = SilentClient()
+    client = ManualClient()
     gateway = InProcessGateway(cast(Client, cast(Any, client)), Random(1))
     script = (b"EVAL", b"return redis.call('INCR', 'n')", b"0")
     with mock.patch(
@@ -253,32 +253,32 @@ async def test_a_script_that_has_waited_during_an_outage_does_not_blame_other_sc
             assert str((await redis.run(script))[0]).startswith("LOADING the command has not run: no leader")
 
 
-async def test_a_flush_has_time_for_each_step_and_says_if_it_is_partly_done() -> None:
-    client = SilentClient()
+async def test_flush_has_a_timeout_per_step_and_reports_partial_success() -> None:
+    client = ManualClient()
     gateway = InProcessGateway(cast(Client, cast(Any, client)), Random(1))
     for last, expected in ((b":0\r\n", "b'OK'"), (b"", "ERR partly done")):
         with gateway.connected() as redis:
-            running = asyncio.create_task(redis.run((b"FLUSHDB",)))
+            task = asyncio.create_task(redis.run((b"FLUSHDB",)))
             await until(lambda: client.sent)
             for connection in gateway.connections.by_id.values():
                 connection.until = 0.0  # as if the first step had used up the timeout
             await respond_to_next(client, b":1\r\n")
-            await until(lambda running=running: client.sent or running.done())  # type: ignore[misc]
-            assert not running.done()
+            await until(lambda task=task: client.sent or task.done())  # type: ignore[misc]
+            assert not task.done()
             await respond_to_next(client, last)
-            assert str((await running)[0]).startswith(expected)
+            assert str((await task)[0]).startswith(expected)
 
 
-async def test_a_refused_access_key_does_not_make_a_client_send_its_writes_again() -> None:
+async def test_rejected_access_key_does_not_cause_writes_to_be_resent() -> None:
     """After `NOAUTH`, redis-py resends its whole pipeline, by which time the gateway may have loaded a new secret."""
-    client = SilentClient()
+    client = ManualClient()
     gateway = InProcessGateway(cast(Client, cast(Any, client)), Random(1))
 
-    async def refuse() -> None:
+    async def reject() -> None:
         await until(lambda: client.sent)
         client.sent.pop()[2].set_exception(Refused("the secret has ended", code="unauthenticated"))
 
-    for has_key, first, then in (
+    for has_key, first, expected in (
         (True, b"INCR", "ERR not run"),
         (True, b"GET", "LOADING "),
         (False, b"INCR", "ERR not run"),
@@ -288,6 +288,6 @@ async def test_a_refused_access_key_does_not_make_a_client_send_its_writes_again
         with gateway.connected() as redis:
             await asyncio.gather(redis.run((first, b"n")), respond_to_next(client, b":1\r\n"))
             for _ in range(2):
-                replies, _ = await asyncio.gather(redis.run((b"INCR", b"n")), refuse())
-                assert str(replies[0]).startswith(then)
-                assert len(gateway.connections.by_id) == (then != "LOADING ")
+                replies, _ = await asyncio.gather(redis.run((b"INCR", b"n")), reject())
+                assert str(replies[0]).startswith(expected)
+                assert len(gateway.connections.by_id) == (expected != "LOADING ")

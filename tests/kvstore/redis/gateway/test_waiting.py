@@ -14,47 +14,49 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.stores import embedded_store
 
-READS = "XREADGROUP GROUP g me BLOCK 0 STREAMS s >"
+READ_GROUP = "XREADGROUP GROUP g me BLOCK 0 STREAMS s >"
 
 
 @pytest.mark.parametrize(
-    ("waiting", "changes", "reply"),
+    ("command", "changes", "expected"),
     [
         ("BLPOP a b 0", ["SET a text", "RPUSH b x"], ["b", "x"]),
         ("BZPOPMIN a b 0", ["SET a text", "ZADD b 1 x"], ["b", "x", 1.0]),
         ("BLMOVE a b LEFT LEFT 0", ["SET a text", "DEL a", "RPUSH a x"], "x"),
         ("BLMOVE a b LEFT LEFT 0", ["SET b text", "RPUSH a x"], "WRONGTYPE Operation against"),
         ("XREAD BLOCK 0 STREAMS s t $ $", ["SET s text", "XADD t 7 f v"], {"t": [["7-0", ["f", "v"]]]}),
-        (READS, ["DEL s"], "UNBLOCKED the stream key no longer exists"),
-        (READS, ["SET s text"], "UNBLOCKED the stream key no longer exists"),
-        (READS, ["XGROUP DESTROY s g"], "NOGROUP the consumer group this client was blocked on no longer exists"),
-        (READS, ["RENAME s t"], "UNBLOCKED the stream key no longer exists"),
+        (READ_GROUP, ["DEL s"], "UNBLOCKED the stream key no longer exists"),
+        (READ_GROUP, ["SET s text"], "UNBLOCKED the stream key no longer exists"),
+        (READ_GROUP, ["XGROUP DESTROY s g"], "NOGROUP the consumer group this client was blocked on no longer exists"),
+        (READ_GROUP, ["RENAME s t"], "UNBLOCKED the stream key no longer exists"),
     ],
 )
-async def test_a_key_changes_its_type(tmp_path: Path, waiting: str, changes: list[str], reply: object) -> None:
+async def test_blocked_command_handles_its_key_being_replaced(
+    tmp_path: Path, command: str, changes: list[str], expected: object
+) -> None:
     async with (
         embedded_store(tmp_path / "store") as store,
-        gateway(store) as opened,
-        client(opened) as redis,
-        client(opened) as other,
+        gateway(store) as server,
+        client(server) as redis,
+        client(server) as other,
     ):
-        if waiting == READS:
+        if command == READ_GROUP:
             await other.xgroup_create("s", "g", mkstream=True)
-        waits = asyncio.ensure_future(_reply(redis, waiting))
+        task = asyncio.ensure_future(_execute(redis, command))
 
         async def is_blocked() -> bool:
-            return any(one.cancel_wait is not None for one in opened.connections.by_id.values())
+            return any(connection.cancel_wait is not None for connection in server.connections.by_id.values())
 
         await until(is_blocked, PATIENCE_S, "the client is blocked", poll_s=0.005)
         for change in changes:
             await other.execute_command(*change.split())
-        found = await asyncio.wait_for(waits, PATIENCE_S)
-        assert found == reply or (isinstance(reply, str) and str(found).startswith(reply))
-        if str(found).startswith("WRONGTYPE"):
+        actual = await asyncio.wait_for(task, PATIENCE_S)
+        assert actual == expected or (isinstance(expected, str) and str(actual).startswith(expected))
+        if str(actual).startswith("WRONGTYPE"):
             assert await other.lrange("a", 0, -1) == ["x"]
 
 
-async def _reply(redis: Any, command: str) -> object:
+async def _execute(redis: Any, command: str) -> object:
     """Run a command and return its reply or its error message."""
     name, *args = command.split()
     # Without a response callback, redis-py returns the reply unparsed.

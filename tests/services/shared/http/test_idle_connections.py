@@ -14,7 +14,7 @@ from aiohttp import web
 from services.shared.http import connections
 from services.shared.http.connections import BoundedRunner, create_connector
 from services.shared.serving.serve import listening
-from tests.kvstore.system.test_sockets import keeps_alive
+from tests.kvstore.system.test_sockets import has_keepalive
 from tests.support.idle_connections import idle_connections
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import free_ports
@@ -49,7 +49,7 @@ class Held:
 
     async def handle(self, request: web.Request) -> web.Response:
         assert request.transport is not None
-        self.accepted.append(keeps_alive(request.transport.get_extra_info("socket")))
+        self.accepted.append(has_keepalive(request.transport.get_extra_info("socket")))
         if request.path == "/held":
             self.asked.set()
             await self.release.wait()

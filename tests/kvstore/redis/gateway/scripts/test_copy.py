@@ -15,7 +15,7 @@ from kvstore.redis.protocol import block_replies
 from kvstore.redis.storage import counts
 from kvstore.redis.storage import table as tables
 from kvstore.state.access.keys import NODE
-from tests.kvstore.redis.gateway.test_like_redis import IN_ANY_ORDER, Chance
+from tests.kvstore.redis.gateway.test_like_redis import IN_ANY_ORDER, CommandGenerator
 from tests.kvstore.redis.test_state import ROOT, Node, block
 from tests.kvstore.state.model import Call
 
@@ -30,7 +30,7 @@ class Sandbox:
         self.node.run(block(*commands))
         self.hints = Hints()
         self.between_requests: Callable[[], object] = lambda: None
-        self.look = self.node.look
+        self.run_read = self.node.run_read
         self.requests = 0
 
     def run(self, *parts: Part, may_follow: bool = False) -> Outcome:
@@ -51,7 +51,7 @@ class Sandbox:
         if self.requests:
             self.between_requests()
         self.requests += 1
-        return self.look(Block(query.database, 3, tuple(map(tuple, query.commands))))[0]
+        return self.run_read(Block(query.database, 3, tuple(map(tuple, query.commands))))[0]
 
 
 def script(source: str, *keys: str) -> Part:
@@ -93,7 +93,7 @@ def test_script_with_many_keys_or_members_needs_few_requests(body: str, requests
 
 
 @pytest.mark.usefixtures("tiny_tables")
-def test_pages_of_many_tables_come_together() -> None:
+def test_pages_of_many_tables_are_fetched_together() -> None:
     sandbox = Sandbox(*[f"SADD set{number} a b c" for number in range(200)])
     done = sandbox.run_to_completion(
         script("local n = 0 for i = 0, 199 do n = n + #call('SMEMBERS', 'set' .. i) end return n")
@@ -142,7 +142,7 @@ def test_wrong_guess_has_no_side_effects(source: str) -> None:
     sandbox.node.apply(Call(SetAccess(ANYBODY, is_new=True, read=readable), actor=NODE))
     done = sandbox.run_to_completion(script(source))
     assert (done.replies, done.commands) == ([b":1\r\n"], [])
-    assert sandbox.node.look(Block(0, 3, (), done.watched)) == [b""]
+    assert sandbox.node.run_read(Block(0, 3, (), done.watched)) == [b""]
     for forbidden in ("call('GET', 'a') return redis.pcall('GET', 'secret')", "return call('EXISTS', 'none')"):
         failed = sandbox.run(script(forbidden))
         assert isinstance(failed, Failed)
@@ -173,7 +173,7 @@ def test_commit_pops_the_same_random_member_as_the_script() -> None:
     sandbox = Sandbox(f"SADD s {numbers(100)}")
     done = sandbox.run_to_completion(script("call('SRANDMEMBER', 's') return call('SPOP', 's') + 0"))
     sandbox.commit(done)
-    assert sandbox.node.look(block(f"SISMEMBER s {int(done.replies[0][1:])}", "SCARD s")) == [b":0\r\n:99\r\n"]
+    assert sandbox.node.run_read(block(f"SISMEMBER s {int(done.replies[0][1:])}", "SCARD s")) == [b":0\r\n:99\r\n"]
 
 
 def test_guessed_key_is_watched_like_a_read() -> None:
@@ -184,7 +184,7 @@ def test_guessed_key_is_watched_like_a_read() -> None:
 
 
 @pytest.mark.usefixtures("tiny_tables")
-def test_a_script_never_sees_half_a_change() -> None:
+def test_script_never_sees_a_partial_change() -> None:
     """A large key may change or be renamed between the reads of the key and of its members."""
     sandbox = Sandbox("SADD s a b c d", "RPUSH l a b c d")
     sandbox.between_requests = lambda: sandbox.node.run(block("SPOP s"))
@@ -208,7 +208,7 @@ def test_listed_key_is_watched_only_if_the_script_reads_it() -> None:
 def test_random_commands_get_the_same_replies_on_a_copy(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.redis.gateway.scripts.copy._PAGE_MIN", 2)
     monkeypatch.setattr("kvstore.redis.gateway.scripts.copy._PAGES_BEFORE_GUESSING", 1)
-    rng, sandbox = Chance(seed), Sandbox("PING")
+    rng, sandbox = CommandGenerator(seed), Sandbox("PING")
 
     def is_comparable(command: Sequence[bytes]) -> bool:
         """Exclude replies whose order changes when a table becomes large, as well as flushes and SELECT."""
@@ -242,7 +242,7 @@ def test_script_sees_its_writes_into_a_large_removed_range() -> None:
     done = sandbox.run_to_completion(script(source, "z", "l", "s"))
     assert done.replies == [b"*8\r\n:1000\r\n$-1\r\n:1\r\n:501\r\n+OK\r\n:1001\r\n$4\r\n1000\r\n:1000\r\n"]
     sandbox.commit(done)
-    assert sandbox.node.look(block("ZCARD z", "LLEN l", "XLEN s")) == [b":1001\r\n:1001\r\n:1000\r\n"]
+    assert sandbox.node.run_read(block("ZCARD z", "LLEN l", "XLEN s")) == [b":1001\r\n:1001\r\n:1000\r\n"]
 
 
 def test_repeated_command_is_sent_only_if_it_changes_something() -> None:
@@ -259,11 +259,11 @@ def test_repeated_command_is_sent_only_if_it_changes_something() -> None:
     ]  # fmt: skip
     assert sandbox.commit(done) == b""
     popped = done.replies[0].split()[1].decode()
-    assert sandbox.look(block(f"SISMEMBER s {popped}")) == [b":0\r\n"]
+    assert sandbox.run_read(block(f"SISMEMBER s {popped}")) == [b":0\r\n"]
 
 
 @pytest.mark.usefixtures("tiny_tables")
-def test_a_push_and_a_new_entry_of_a_stream_need_no_second_request() -> None:
+def test_list_push_and_xadd_need_only_one_request() -> None:
     sandbox = Sandbox("RPUSH l 1 2 3", *[f"XADD x {number} a b" for number in (1, 2, 3)])
     source = "return {call('LPUSH', 'l', 0), call('RPUSH', 'l', 4), call('XADD', 'x', 4, 'a', 'b'), call('XLEN', 'x')}"
     assert sandbox.run_to_completion(script(source, "l", "x")).replies == [b"*4\r\n:4\r\n:5\r\n$3\r\n4-0\r\n:4\r\n"]

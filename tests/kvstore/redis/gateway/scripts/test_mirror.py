@@ -23,8 +23,8 @@ from kvstore.state.access.keys import NODE
 from kvstore.state.machine import DATA
 from tests.kvstore.redis.alike import random_commands
 from tests.kvstore.redis.gateway.scripts.test_copy import LUA, numbers, script
-from tests.kvstore.redis.gateway.test_like_redis import ALL_KEYS, Chance
-from tests.kvstore.redis.test_cuts import FORMS, WORDS, small  # noqa: F401  # a fixture
+from tests.kvstore.redis.gateway.test_like_redis import ALL_KEYS, CommandGenerator
+from tests.kvstore.redis.test_cuts import TEMPLATES, WORDS, small_limits  # noqa: F401  # a fixture
 from tests.kvstore.redis.test_state import ROOT, Node, block
 from tests.kvstore.state.model import Call, encode_entry
 from tests.support.length import length
@@ -222,14 +222,14 @@ class NodePair:
 
     def __init__(self, kind: str, seed: int) -> None:
         self.mirrored, self.plain = Store(), Store()
-        self.rng = Chance(f"{kind} {seed}")
+        self.rng = CommandGenerator(f"{kind} {seed}")
         self.keys = list(ALL_KEYS) if kind == "all" else [b"k", b"copy"]
         self.commands = self._commands(kind)
         self.outcomes: Counter[str] = Counter()
 
     def _commands(self, kind: str) -> Iterator[Command]:
         rng, last_id = self.rng, 40
-        for args in iter(rng.command, None) if kind == "all" else random_commands(rng, FORMS[kind], WORDS):
+        for args in iter(rng.command, None) if kind == "all" else random_commands(rng, TEMPLATES[kind], WORDS):
             last_id += b"next" in args
             ids = {b"next": last_id, b"id": last_id - rng.randrange(40)}
             if args[0].upper() not in EXCLUDED and (args[0].upper() not in LISTING or rng.random() < 0.2):
@@ -296,7 +296,7 @@ class NodePair:
 
 
 @pytest.mark.parametrize("seed", range(length(short=1, long=4)))
-@pytest.mark.parametrize("kind", ["all", *FORMS])
+@pytest.mark.parametrize("kind", ["all", *TEMPLATES])
 def test_random_commands_leave_the_same_records_as_on_a_node(
     kind: str, seed: int, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:

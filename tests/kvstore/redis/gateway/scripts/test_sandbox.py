@@ -33,12 +33,12 @@ async def test_endless_call_blocks_neither_other_scripts_nor_shutdown(
 
     async with (
         embedded_store(tmp_path / "store") as store,
-        gateway(store, sandboxes=Sandboxes(create_sandbox)) as opened,
+        gateway(store, sandboxes=Sandboxes(create_sandbox)) as server,
     ):
-        _, writer = await asyncio.open_connection("127.0.0.1", int(opened.address.rpartition(":")[2]))
+        _, writer = await asyncio.open_connection("127.0.0.1", int(server.address.rpartition(":")[2]))
         writer.write(b'EVAL "%b" 0\r\n' % ENDLESS.encode())
         await until(lambda: sandboxes)
-        async with client(opened, socket_timeout=PATIENCE_S) as redis:
+        async with client(server, socket_timeout=PATIENCE_S) as redis:
             await redis.function_load("#!lua name=l\nredis.register_function('f', function(keys) return keys end)")
             assert await redis.fcall("f", 1, "k") == ["k"]
             script = "redis.call('sadd', KEYS[1], 'a', 'b') return redis.call('sscan', KEYS[1], 0, 'count', 1)[2]"

@@ -15,7 +15,7 @@ from kvstore.protocol.errors import KvError, OutcomeUnknown, Unavailable
 from kvstore.protocol.model import CommandsResult
 from kvstore.redis.gateway.scripts.script_cache import ScriptCache
 from kvstore.redis.protocol import block_replies
-from tests.kvstore.redis.gateway.test_store import SilentClient
+from tests.kvstore.redis.gateway.test_store import ManualClient
 from tests.kvstore.redis.test_state import ROOT
 from tests.support.fakes.gateway import InProcessGateway
 from tests.support.stores import embedded_store
@@ -46,7 +46,7 @@ async def test_watch_detects_a_key_that_was_created_and_deleted(tmp_path: Path) 
 @pytest.mark.parametrize("failure", [Unavailable("no leader"), OutcomeUnknown("lost")])
 async def test_failed_read_is_always_reported_as_retryable(command: tuple[bytes, ...], failure: KvError) -> None:
     """A read that must go through the log, including a script's first read, is sent as a write but changes nothing."""
-    client = SilentClient()
+    client = ManualClient()
     gateway = InProcessGateway(cast(Client, cast(Any, client)), Random(1))
     with gateway.connected() as redis:
         task = asyncio.create_task(redis.run(command))
