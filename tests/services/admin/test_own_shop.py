@@ -233,7 +233,7 @@ def accessibility_violations(page: Page, snapshots: dict[str, str]) -> Iterator[
         page.evaluate(
             """(html) => {
               const copy = new DOMParser().parseFromString(html, "text/html");
-              copy.querySelectorAll("details").forEach(one.open => (details) => details.open => one.open = true);
+              copy.querySelectorAll("details").forEach((details) => details.open = true);
               document.title = copy.title;
               document.body.replaceChildren(...copy.body.childNodes);
             }""",
