@@ -1,4 +1,4 @@
-"""Each sign of fraud puts an order on hold, and only a person releases it."""
+"""Any fraud signal puts an order on hold until staff release it."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ async def to_pack(paid: PaidShop) -> list[int]:
 
 
 async def is_held(paid: PaidShop, order: dict[str, Any], reason: str) -> None:
-    """Wait for the hold, and check that the order cannot leave."""
+    """Wait for the hold, then assert that the order cannot be packed or shipped."""
 
     async def has_reason() -> bool:
         return await codes_of(paid, order) == [reason]
@@ -64,9 +64,9 @@ async def is_held(paid: PaidShop, order: dict[str, Any], reason: str) -> None:
     await problem(await paid.say(paid.staff, f"/v1/orders/{order['id']}/shipments", {}), 409, "order_held")
 
 
-@pytest.mark.parametrize("is_of_2_0_0", [False, True])
+@pytest.mark.parametrize("is_from_2_0_0", [False, True])
 async def test_a_new_address_holds_a_released_order_again(paid: PaidShop, is_of_2_0_0: bool) -> None:
-    editor = paid.staff if is_of_2_0_0 else paid.buyer  # an upgraded order may be at the warehouse
+    editor = paid.staff if is_of_2_0_0 else paid.buyer  # an order from 2.0.0 may already be at the warehouse
     order, store = await sold(paid, paid.buyer), paid.shop.store
     path = f"/v1/orders/{order['id']}"
     await paid.did(paid.buyer, f"{path}/ship-to", ADDRESS | {"name": "Bob"})
@@ -142,7 +142,7 @@ async def test_each_warning_of_stripe_holds_the_order_once(store: kvstore.Client
         await paid.shop.stock(paid.staff, "cup", 100)
         order, intent, result = await paid_at_stripe()
         fake.ledger.warn("review.opened", intent)
-        await send(fake.events[-1])  # before the result of the payment
+        await send(fake.events[-1])  # the warning arrives before the payment result
         await send(result)
         await paid.becomes(order, state="confirmed")
         await is_held(paid, order, "payment_risky")
@@ -156,7 +156,7 @@ async def test_each_warning_of_stripe_holds_the_order_once(store: kvstore.Client
         fake.ledger.warn("radar.early_fraud_warning.created", intent)
         await lost_webhooks.ensure_polling_jobs(
             store, [fake.provider()]
-        )  # the list also has the two that were released
+        )  # polling also returns the two earlier warnings
         await is_held(paid, order, "fraud_warning")
 
         order, intent, result = await paid_at_stripe()

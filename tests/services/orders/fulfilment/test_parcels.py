@@ -1,4 +1,4 @@
-"""Parcels that get lost or come back. Their goods are shipped again or refunded."""
+"""Reshipping and refunding parcels that are lost or returned to sender."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def goods(quantity: int, sku: str = "cup") -> list[dict[str, Any]]:
 
 
 async def shipped(paid: PaidShop, ordered: int = 2) -> tuple[dict[str, Any], str]:
-    """Return a paid order of cups whose only parcel is on its way, and its path."""
+    """Place, pay for and ship an order of cups in one parcel. Return the order and its URL path."""
     order = await paid.placed({"cup": ordered})
     await paid.paid(order)
     await paid.becomes(order, payment_status="paid")
@@ -40,7 +40,7 @@ async def test_a_lost_parcel_is_shipped_again(paid: PaidShop) -> None:
     assert (lost["state"], lost["reason"], lost["restocked"]) == ("lost", "nobody has seen it", [])
     found = await paid.get(path)
     assert (found["state"], found["fulfilment_status"], found["lines"][0]["shipped"]) == ("confirmed", "none", 0)
-    assert await paid.stock_of("cup") == (8, 0, 0)  # lost units are not sold again
+    assert await paid.stock_of("cup") == (8, 0, 0)  # lost units are not restocked
     await ship(paid, path, 2)
     assert await paid.stock_of("cup") == (6, 0, 0)
     await paid.did(paid.staff, f"{path}/shipments/2/deliver")
@@ -82,10 +82,10 @@ async def test_a_parcel_that_came_back_is_sent_to_another_address(paid: PaidShop
     for tail in ("shipments", f"shipments/{taken['number']}", "overview"):
         seen = [str(await paid.get(f"/v1/orders/{taken['order_id']}/{tail}", one)) for one in (paid.staff, paid.buyer)]
         assert ["'restocked': [{" in one for one in seen] == [True, False]
-    assert await paid.stock_of("cup") == (7, 0, 2)  # two cups are kept for this order
+    assert await paid.stock_of("cup") == (7, 0, 2)  # two cups stay allocated to this order
     await paid.did(paid.buyer, f"{path}/ship-to", corrected)
     await ship(paid, path, 3)
-    assert await paid.stock_of("cup") == (6, 0, 0)  # the third cup is taken from the shelf
+    assert await paid.stock_of("cup") == (6, 0, 0)  # the third cup comes from stock on hand
     await problem(await paid.say(paid.buyer, f"{path}/ship-to", ADDRESS), 409, "order_state")
     await paid.did(paid.staff, f"{path}/shipments/2/deliver")
     await paid.becomes(order, state="completed", refunded=0)
@@ -146,14 +146,14 @@ async def test_a_parcel_cannot_be_both_lost_and_delivered(paid: PaidShop) -> Non
         paid.say(paid.staff, f"{path}/shipments/1/lose", {"reason": "lost"}),
         paid.say(paid.staff, f"{path}/shipments/1/deliver"),
     )
-    # If it was lost first, it has arrived after all. If it was delivered first, it cannot be lost any more.
+    # Delivery succeeds in either order: a lost parcel can turn up, but a delivered one cannot be marked as lost.
     assert delivered.status == 200
     assert lost.status in (200, 409)
     await paid.becomes(order, state="completed")
     assert await paid.stock_of("cup") == (8, 0, 0)
 
 
-@pytest.mark.parametrize("ending", ["lose", "take-back"])
+@pytest.mark.parametrize("action", ["lose", "take-back"])
 async def test_a_delivered_or_closed_shipment_cannot_end_again(paid: PaidShop, ending: str) -> None:
     _, path = await shipped(paid)
     await paid.did(paid.staff, f"{path}/shipments/1/take-back", {"reason": "moved", "restocked": goods(2)})
@@ -175,7 +175,7 @@ async def test_a_free_sample_is_shipped_even_if_the_paid_line_is_cancelled(paid:
     await paid.becomes(order, state="confirmed", payment_status="paid" if capture == "automatic" else "authorised")
     path = f"/v1/orders/{order['id']}"
     await paid.did(paid.staff, f"{path}/cancel-lines", {"lines": goods(1), "reason": "broken"})
-    # Staff who pack paid and refunded orders find it.
+    # The packing list includes orders in either payment status.
     await paid.becomes(order, payment_status="refunded" if capture == "automatic" else "paid")
     sample = {"lines": goods(1, "sample"), "carrier": "Post", "tracking": "P"}
     await paid.did(paid.staff, f"{path}/shipments", sample)

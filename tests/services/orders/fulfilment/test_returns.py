@@ -1,4 +1,4 @@
-"""Returns that come back only in part. Only the received units are refunded."""
+"""Partially received returns, in which only the units received are refunded."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def cups(quantity: int, sku: str = "cup") -> list[dict[str, Any]]:
 
 
 async def delivered(paid: PaidShop, lines: dict[str, int]) -> tuple[dict[str, Any], str]:
-    """Return a delivered order and its path."""
+    """Create a delivered order, and return it with its URL path."""
     order = await paid.placed(lines)
     await paid.paid(order)
     await paid.becomes(order, payment_status="paid")
@@ -27,7 +27,7 @@ async def delivered(paid: PaidShop, lines: dict[str, int]) -> tuple[dict[str, An
 
 
 async def approved(paid: PaidShop, path: str, lines: list[dict[str, Any]], number: int = 1) -> str:
-    """Request and approve a return. Return its path."""
+    """Request and approve a return, and return its URL path."""
     await paid.did(paid.buyer, f"{path}/returns", {"lines": lines, "reason": "too blue"})
     await paid.did(paid.staff, f"{path}/returns/{number}/approve", {"note": "send it"})
     return f"{path}/returns/{number}"
@@ -42,7 +42,7 @@ async def test_only_the_units_that_arrived_are_refunded_and_the_rest_can_come_la
     line = (await paid.becomes(order, refunded=2 * 1250, return_status="partially_received"))["lines"][0]
     assert line["returned"] == 2
     assert await paid.stock_of("cup") == (8, 0, 0)
-    # The third cup still belongs to this return, so it cannot be in another one.
+    # The third cup still belongs to this return, so another return cannot include it.
     again = {"lines": cups(1), "reason": "too blue"}
     await problem(await paid.say(paid.buyer, f"{path}/returns", again), 422, "not_in_order")
     found = await paid.did(paid.staff, f"{back}/receive", {"note": "the last one", "restocked": cups(1)})
@@ -57,7 +57,7 @@ async def test_only_the_units_that_arrived_are_refunded_and_the_rest_can_come_la
     ]  # fmt: skip
 
 
-@pytest.mark.parametrize("came", [0, 1])
+@pytest.mark.parametrize("received", [0, 1])
 async def test_the_goods_of_a_closed_return_can_be_returned_again(paid: PaidShop, came: int) -> None:
     order, path = await delivered(paid, {"cup": 2})
     back = await approved(paid, path, cups(2))

@@ -1,4 +1,4 @@
-"""The withdrawal function: its rules, and its endpoints under attack."""
+"""The EU right of withdrawal: its rules, and the protection of its endpoints against abuse."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def test_two_equal_partial_withdrawals_are_both_recorded() -> None:
     assert (declare(sale, ONE_CUP), declare(sale, ONE_CUP), sale.balance.granted) == ("applied", "applied", 2000)
 
 
-@pytest.mark.parametrize(("has_left", "granted"), [(0, 3490), (1, 2000), (3, 0)])
+@pytest.mark.parametrize(("shipped", "granted"), [(0, 3490), (1, 2000), (3, 0)])
 @pytest.mark.parametrize("is_known", [True, False])
 def test_after_the_handover_staff_decide_whether_the_parcel_has_left(
     has_left: int, granted: int, is_known: bool
@@ -225,7 +225,7 @@ async def paid(store: kvstore.Client, tmp_path: Path, outbox: Outbox) -> AsyncIt
 
 async def move_to_the_eu(paid: PaidShop) -> None:
     admin = await paid.shop.admin()
-    for path, body in (("/v1/price-tables", EU_TABLES), ("/v1/shop", {"name": "Cups"})):  # the name renews the cache
+    for path, body in (("/v1/price-tables", EU_TABLES), ("/v1/shop", {"name": "Cups"})):  # renaming clears the cache
         response = await paid.shop.orders.put(path, json=body, headers=admin.headers)
         assert response.status == 200, await response.text()
 

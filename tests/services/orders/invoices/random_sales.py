@@ -1,4 +1,4 @@
-"""Random sales with their documents, without a store."""
+"""Generate random sales and their accounting documents in memory."""
 
 from __future__ import annotations
 
@@ -44,8 +44,11 @@ def _order(chance: Random) -> Order:
 
 
 def documents_of_a_sale(chance: Random) -> tuple[Order, list[DocumentBody]]:
-    """Return an order and its documents. It is paid at once, in parts, or without a cancelled unit. Then a line may be
-    refunded, and that grant may be withdrawn."""
+    """Generate an order and its documents.
+
+    The order is paid in full, in instalments, or after one unit has been cancelled. One unit may then be refunded, and
+    that grant may be withdrawn.
+    """
     order, settings = _order(chance), Invoicing(chance.choice(SELLERS), True, "Europe/Berlin", 10)
     country = chance.choice(("DE", "CH", "XK", ""))
     buyer = PostalAddress("Ada", "1 Street", "Flat 2", "", "Town", "North", country, "") if country else None

@@ -1,4 +1,4 @@
-"""Checks random documents against the schema and the official schematron of EN 16931: `make verify NAME=invoices`."""
+"""Validate random documents against the EN 16931 schema and Schematron rules: `make verify NAME=invoices`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _SVRL = "{http://purl.oclc.org/dsdl/svrl}"
 
 
 def main(count: int, seed: int) -> int:
-    """Check all documents of `count` random sales. Return the number of findings."""
+    """Validate the documents of `count` random sales, and return the number of findings."""
     processor = PySaxonProcessor(license=False)
     rules = processor.new_xslt30_processor().compile_stylesheet(stylesheet_file=str(_RULES))
 
@@ -36,7 +36,7 @@ def main(count: int, seed: int) -> int:
             xml_check_xsd(xml, flavor="factur-x", level="en16931")
             if not kinds:
                 assert findings(xml.decode().replace("GrandTotalAmount>", "GrandTotalAmount>1", 1)), (
-                    "the rules do not run"
+                    "the Schematron rules missed a deliberately wrong total"
                 )
             kinds[document.summary.kind.value] += 1
             for finding in findings(xml.decode()):

@@ -1,4 +1,4 @@
-"""The documents of an order always have the tax of the goods that the customer has paid for."""
+"""The tax on an order's documents always matches the goods that the customer paid for."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ from tests.services.orders.invoices.random_sales import SELLERS
 from tests.services.orders.rules.order_rules import ORDER_ID, SKUS, OrderRules
 from tests.support.length import length
 
-_RATES: Final = (100_000, 50_000, 0)  # the amounts of these orders are a few cents
+_RATES: Final = (100_000, 50_000, 0)  # high, because these orders are worth only a few cents
 
 
 class InvoicedRules(OrderRules):
-    """Orders with tax and invoices. Each document is written at once."""
+    """Extend the order state machine with tax, and with documents that are issued immediately."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -70,7 +70,7 @@ class InvoicedRules(OrderRules):
 
     @property
     def books(self) -> tuple[Taxed, ...]:
-        """The sum of the customer's documents, without the rates at which nothing is left."""
+        """The totals of the customer's documents by tax rate, omitting rates that sum to zero."""
         signed = (
             Taxed(one.rate, *(document.summary.kind.sign * part for part in (one.net, one.tax, one.gross)))
             for document in self.documents
@@ -98,7 +98,7 @@ def test_no_life_of_an_order_gives_back_tax_that_was_not_invoiced() -> None:
 
 @pytest.fixture
 def rules() -> Iterator[InvoicedRules]:
-    """A cup for 600 with a tax of 300, and a pot for 600 with a tax of 200. Nothing is captured yet."""
+    """An authorised but uncaptured order for a cup (600, including 300 tax) and a pot (600, including 200 tax)."""
     rules = InvoicedRules()
     try:
         rules.begin([1, 1], [600, 600], CaptureMode.MANUAL, 2)

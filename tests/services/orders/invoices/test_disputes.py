@@ -1,4 +1,4 @@
-"""A dispute is not a refund: what the customer, staff and the accountant see of it."""
+"""How disputes, as distinct from refunds, appear to customers, staff and accountants."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A wrong invoice is issued again, and a faulty document or record stops only its own order."""
+"""Reissuing invoices, and confining a failed document or damaged record to its own order."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ async def test_a_document_that_fails_stops_only_its_own_order(paid: PaidShop, mo
         assert not (await audit(store)).violations
     monkeypatch.setattr(issuing, "now_ms", lambda: 2**42)
     await run_failed(store)
-    assert [row["date"][:4] for row in await exported(paid)][1:] == ["2109"] * 2, "an earlier export lacks them"
+    assert [row["date"][:4] for row in await exported(paid)][1:] == ["2109"] * 2, 'must not be backdated"'
     found = [(row["number"], row["kind"], row["refers_to"]) for row in await exported(paid)]
     assert found == [("000001", "invoice", ""), ("000002", "invoice", ""), ("000003", "credit_note", "000002")]
     assert await codes() == []

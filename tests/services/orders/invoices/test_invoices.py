@@ -1,4 +1,4 @@
-"""Invoices and credit notes: their figures, their numbers, the export, and erasure."""
+"""Invoices and credit notes: amounts, numbering, export and erasure."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]
 
 
 async def sold(paid: PaidShop, charge: str = "ch_1") -> int:
-    """Place an order for 28.70, and record its money as a worker would. Return its id."""
+    """Place an order for 28.70 EUR, record its payment as a worker would, and return its id."""
     order_id: int = (await paid.placed(ship_to=ADDRESS))["id"]
     await record_money(paid, order_id, charge)
     return order_id
@@ -195,7 +195,7 @@ async def test_no_number_is_given_again_after_a_restore(
     await sold(paid), await sold(paid)
     await paid.shop.store.backup(tmp_path / "backup")
     monkeypatch.setattr(issuing, "BATCH_SIZE", 1)
-    for second in (1_900_000_000, 1_900_000_060):  # the same backup twice
+    for second in (1_900_000_000, 1_900_000_060):  # restore the same backup twice
         monkeypatch.setattr(issuing, "now_ms", partial(int, second * 1000))
         async with embedded_store(await restored(tmp_path / "backup")) as store:
             await issuing.issue_all(store)
@@ -221,7 +221,7 @@ async def test_money_that_comes_back_or_goes_twice_has_its_document(
         slow.setattr(issuing, "_BATCHES_MAX", 1)
         response = await paid.shop.orders.get(f"/v1/document-export?{ALWAYS}", headers=paid.staff.headers)
         await problem(response, 409, "documents_waiting")
-    assert len(await exported(paid)) == 5, "no worker runs, and the period has not ended"
+    assert len(await exported(paid)) == 5, "the export must issue pending documents when no worker is running"
     assert [one["number"] for one in await paid.get(f"/v1/orders/{order_id}/documents")] == [1, 2, 3, 4]
     assert [(row["kind"], row["refers_to"], row["gross"], row["charge"]) for row in await exported(paid)] == [
         ("invoice", "", "28.70", "'=cmd()"),
@@ -370,7 +370,7 @@ async def test_a_guest_reads_the_invoice_with_the_billing_address_also_after_era
     invoice = await (await paid.shop.orders.get(f"{path}/documents/1", headers=guest)).json()
     record = await paid.shop.store.get(buyer_key(placed["order"]["id"]))
     assert record is not None
-    kept = await personal_data(paid.shop.store, Service.ORDERS).decode(ShipTo, record.value)  # with any further field
+    kept = await personal_data(paid.shop.store, Service.ORDERS).decode(ShipTo, record.value)  # keeps any extra fields
     assert kept == ShipTo("Ada Ltd", "1 Street", "", "10115", "Berlin", "", "DE", "")
     assert invoice["buyer"]["name"] == "Ada Ltd"
     assert any(b"/forget-buyer/" in one.key for one in await all_jobs(paid.shop.store))

@@ -1,4 +1,4 @@
-"""An order can be read and changed however large its parts are, and the limits keep it from growing without need."""
+"""Limits keep orders small, but an oversized order can still be read and updated."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ async def test_the_number_of_undecided_returns_is_bounded(store: kvstore.Client)
 
 
 async def test_an_order_larger_than_one_result_can_be_read_and_changed(store: kvstore.Client) -> None:
-    """Older versions had weaker limits, and may have left such orders."""
+    """Earlier versions had looser limits, and may have stored such orders."""
     async with Shop(store, with_users=False) as shop:
         staff, buyer = await shop.staff(), await shop.customer()
         path, lines = await _delivered(shop, staff, buyer)

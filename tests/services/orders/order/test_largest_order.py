@@ -1,5 +1,4 @@
-"""The largest order goes through its whole life. The store refuses a transaction that passes one of its limits, so each
-step shows that no order gets stuck there."""
+"""Take the largest possible order through its life cycle, to show that no step exceeds the store's limits."""
 
 from __future__ import annotations
 
@@ -36,7 +35,10 @@ def _all(quantity: int) -> tuple[LineItem, ...]:
 
 
 def _parcels(draft: Draft) -> None:
-    """Ship one more parcel, but not the last one. It loses units. The first arrives, and the others come back."""
+    """Add a shipment with missing units, unless it would be the last one allowed.
+
+    The first shipment is delivered, and later ones are returned to sender.
+    """
     for number in range(draft.order.shipments + 1, SHIPMENTS_MAX)[:1]:
         rules.ship(draft, _all(40_000), LONGEST_NAME, LONGEST_NAME)
         rules.mark_lost(draft, number, _all(10_000), WHY)
@@ -47,7 +49,7 @@ def _parcels(draft: Draft) -> None:
 
 
 def _returns(draft: Draft) -> None:
-    """Receive one more return, but not the last one."""
+    """Add a received return, unless it would be the last one allowed."""
     for number in range(draft.order.returns + 1, RETURNS_MAX)[:1]:
         rules.request_return(draft, _all(1000), WHY)
         rules.approve_return(draft, number, WHY)
@@ -63,7 +65,7 @@ async def test_the_largest_order_with_the_most_parts(
         more = await paid.say(buyer, "/v1/orders", {"lines": [*each(1), {"sku": "cup", "quantity": 1}]})
         assert f"send at most {LINES_MAX}" in (await problem(more, 422, "invalid_body"))["detail"]
 
-        # A cart with other capitals. The first attempt to order it fails, because a price has changed.
+        # The cart spells the SKUs in lower case. Ordering it needs an internal retry, because a price changes first.
         cart = await paid.did(buyer, "/v1/carts")
         lines = [{"sku": sku.lower(), "quantity": QUANTITY_MAX} for sku in SKUS]
         as_json = {**buyer.headers, "Content-Type": "application/json"}
@@ -76,7 +78,7 @@ async def test_the_largest_order_with_the_most_parts(
         )
         assert response.status == 201, await response.text()
         order = await response.json()
-        catalogue = Catalogue(store)  # that of another process
+        catalogue = Catalogue(store)  # stands in for another process
         before = await catalogue.by_sku(SKUS[-1])
         assert before is not None
         await catalogue.save(
@@ -88,14 +90,14 @@ async def test_the_largest_order_with_the_most_parts(
         await paid.paid(order)
         for one in (order, other):
             await paid.becomes(one, state="confirmed")
-        monkeypatch.setattr(search, "_LINES_SHOWN_MAX", LINES_MAX)  # a page of large orders ends early
+        monkeypatch.setattr(search, "_LINES_SHOWN_MAX", LINES_MAX)  # each of these orders fills a page
         first = await paid.get("/v1/orders")
         second = await paid.get(f"/v1/orders?starting_after={first['next_cursor']}")
         assert [[one["id"] for one in page["data"]] for page in (first, second)] == [[other["id"]], [order["id"]]]
         await paid.did(buyer, f"/v1/orders/{other['id']}/cancel", {"reason": WHY})
         await paid.becomes(other, state="cancelled")
 
-        # All parts but the last are made by the rules alone, because that is quicker.
+        # For speed, create all but the last shipment and return by applying the rules directly.
         for rule, count in ((_parcels, SHIPMENTS_MAX), (_returns, RETURNS_MAX)):
             for _ in range(count - 1):
                 await OrderStore(store).apply(order["id"], rule)
@@ -106,7 +108,7 @@ async def test_the_largest_order_with_the_most_parts(
         await paid.did(staff, f"{last}/lose", {"lines": each(10_000), "reason": WHY})
         found = await OrderStore(store).read(order["id"])
         assert found is not None
-        draft = Draft(found, 0)  # a return that would also mark this parcel as delivered does not fit
+        draft = Draft(found, 0)  # receiving a return and delivering this parcel do not fit in one transaction
         rules.approve_return(draft, rules.request_return(draft, _all(30_000), WHY).number, WHY)
         with pytest.raises(Problem, match=f"mark shipment {SHIPMENTS_MAX} as delivered first"):
             rules.receive_return(draft, RETURNS_MAX, None, (), None, WHY)

@@ -1,4 +1,4 @@
-"""The first response and the first event of an order are not stored. Clients cannot tell."""
+"""To save space, an order's first response and first event are rebuilt on demand instead of being stored."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ async def test_the_first_event_comes_once(paid: PaidShop) -> None:
 
 
 async def test_the_size_of_an_order_in_the_store(paid: PaidShop) -> None:
-    """docs/store/performance.md has this figure. Each node keeps these bytes."""
+    """Check the size per node that docs/store/performance.md quotes."""
     order = await paid.placed()
     (placed,) = (await paid.shop.store.range(order_key(order["id"]))).records
     written = [one async for one in paid.shop.store.scan(b"", b"") if one.mod_revision == placed.mod_revision]
@@ -62,8 +62,7 @@ async def test_the_size_of_an_order_in_the_store(paid: PaidShop) -> None:
 
 
 async def test_the_size_of_a_completed_order(paid: PaidShop) -> None:
-    """docs/store/performance.md has this figure. Records under a lease and the log of events are left out, because they
-    end."""
+    """Check the size that docs/store/performance.md quotes, excluding leased records and the event log, which expire."""
 
     async def size_after_an_order() -> int:
         order = await paid.placed({"cup": 2})
@@ -77,5 +76,5 @@ async def test_the_size_of_a_completed_order(paid: PaidShop) -> None:
 
     before = await size_after_an_order()
     size_bytes = await size_after_an_order() - before
-    print(f"a completed order keeps {size_bytes} bytes")
+    print(f"a completed order occupies {size_bytes} bytes")
     assert size_bytes < 6000

@@ -1,5 +1,7 @@
-"""The rules of docs/shop/prices.md in exact fractions. It was written before the product's calculation, and shares no
-code with it. Input and output have the form of `quotes.json`: amounts in minor units, rates in percent as text."""
+"""An independent reference implementation of docs/shop/prices.md, using exact fractions.
+
+Input and output follow the format of `quotes.json`: amounts in minor units, and rates as percentage strings.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,7 @@ def half_up(exact: Fraction) -> int:
 
 
 def largest_remainder(amount: int, weights: list[int]) -> list[int]:
-    """Give each its whole share. Then give single units to those who are furthest from their exact share."""
+    """Split `amount` by weight: round each share down, then give the leftover units to the largest remainders."""
     exact = [Fraction(amount * weight, sum(weights) or 1) for weight in weights]
     given = [floor(share) for share in exact]
     while sum(given) < amount:
@@ -70,6 +72,6 @@ def quote(given: Json) -> Json:
 
 
 def first_units(line: Json, pieces: int, quantity: int) -> Json:
-    """Rule 6: return what the first `pieces` of a line give back."""
+    """Return the refund for the first `units` units of a line (rule 6)."""
     gross = half_up(Fraction(line["gross"] * pieces, quantity))
     return {"gross": gross, "tax": half_up(Fraction(line["tax"] * gross, line["gross"] or 1))}

@@ -1,4 +1,7 @@
-"""The calculation against known cases, and against the rules in fractions. `make verify` tries 10,000 quotes."""
+"""Compare the price calculation with known cases and a reference implementation.
+
+`make verify` checks 10,000 random quotes.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +55,7 @@ def as_json(priced: Priced) -> Json:
 
 
 def random_input(random: Random) -> Json:
-    most = random.choice((0, 3, 30, 5000, 5000, 10**12))  # small amounts make ties, and large ones would break floats
+    most = random.choice((0, 3, 30, 5000, 5000, 10**12))  # small amounts cause ties; large ones expose floats
     rates = random.sample(RATES, random.randint(1, 3))
     lines = [
         {"price": random.randint(0, most), "quantity": random.choice((1, 1, 2, 3, 7, 12)), "rate": random.choice(rates)}

@@ -1,4 +1,4 @@
-"""Tax, shipping and coupons over HTTP: from the tables to the order."""
+"""Tax, shipping and coupons, tested over HTTP from configuration to the placed order."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ async def seller(shop: Shop) -> Seller:
 
 async def test_quote_cart_and_order_have_the_same_figures_and_the_order_keeps_them(seller: Seller) -> None:
     shop, ada = seller.shop, await seller.shop.customer()
-    await seller.set("coupons/Odd", amount=101, currency="EUR")  # the odd cent is a tie between the lines
+    await seller.set("coupons/Odd", amount=101, currency="EUR")  # the two lines tie for the odd cent
     goods = lines(tea=1, cup=1)
     quoted = await seller.quote(lines=goods, coupon="odd")
     assert quoted["total"] == 2 * 1190 - 101 + 600
@@ -168,9 +168,9 @@ async def test_goods_without_a_parcel_pay_no_shipping_and_bear_none_of_its_tax(s
     await seller.set("price-tables", **TABLES | {"shipping_rates": shipping})
     book = {"name": "E-book", "price": 1070, "currency": "EUR", "tax_class": "reduced", "weight_g": 9000}
     await seller.set("products/book", **book, is_counted=False, needs_shipping=False)
-    for country, total in (("DE", 1070), ("AT", 1070), ("NO", 1000)):  # no parcel goes to the last two
+    for country, total in (("DE", 1070), ("AT", 1070), ("NO", 1000)):  # the shop does not ship to AT or NO
         assert (await (await seller.order(ada, country, lines=lines(book=1))).json())["total"] == total
-    await problem(await seller.order(ada, "FR", lines=lines(book=1)), 409, "country_not_served")  # its tax is unknown
+    await problem(await seller.order(ada, "FR", lines=lines(book=1)), 409, "country_not_served")  # no tax rate for FR
     await problem(await seller.order(ada, "AT", lines=lines(book=1, cup=1)), 409, "country_not_served")
     mixed = await (await seller.order(ada, lines=lines(book=1, cup=1))).json()
     assert mixed["quote"]["shipping"] == [{"rate": 19000, "net": 504, "tax": 96, "gross": 600}]
@@ -247,7 +247,7 @@ async def test_500_buyers_at_once_get_exactly_100_of_100_coupons(
     await seller.shop.store.txn(success=[NO_BUDGET])
     await seller.set("coupons/HUNDRED", percent=10, limit=100, customer_limit=1)
     buyers = [await seller.shop.customer() for _ in range(500)]
-    await seller.quote(coupon="HUNDRED")  # the process now knows the tables
+    await seller.quote(coupon="HUNDRED")  # warms the cache of price tables
     store, conflicts = seller.shop.orders_store, []
     txn = store.txn
 
@@ -257,7 +257,7 @@ async def test_500_buyers_at_once_get_exactly_100_of_100_coupons(
             conflicts.append(result)
         return result
 
-    assert (await seller.order(buyers[0])).ok  # the first order of a process also creates its keys
+    assert (await seller.order(buyers[0])).ok  # a process's first order also creates its keys
     monkeypatch.setattr(store, "txn", counting)
     responses = await asyncio.gather(*(seller.order(buyer, coupon="HUNDRED") for buyer in buyers))
     assert Counter([(await one.json()).get("code") for one in responses]) == {None: 100, "coupon_used_up": 400}

@@ -1,4 +1,4 @@
-"""API keys: what they may do, and when they stop working."""
+"""Scopes and revocation of API keys."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ async def test_a_forged_key_costs_no_read(shop: Shop) -> None:
     forged = ["kvapi_", "kvapi_é_é", key.token[:-1], key.token.replace("_9", "_8", 1), "kvapi_" + "9" * 5000]
     with patch.object(ApiKeys, "_read", side_effect=AssertionError):
         assert set(await statuses(shop, *(Person(0, "", one) for one in forged))) == {401}
-    # A thief of the shop's keys can make the HMAC, but does not know the random part.
+    # An attacker who steals the shop's keys can compute the HMAC, but does not know the random part.
     keys = ApiKeys(shop.store, None)  # type: ignore[arg-type]
     assert await statuses(shop, Person(0, "", await keys._sign(f"kvapi_{key.id}_00"))) == [401]
 
@@ -160,7 +160,7 @@ async def test_a_restore_of_the_accounts_disables_the_keys_of_the_lost_period(sh
     with patch.object(api_keys, "now_ms", side_effect=[now - 30, now - 15, now]):
         keys = [await new_key(shop, admin) for _ in range(3)]
     await tell(shop, events.ALL_SESSIONS_ENDED, known_until_ms=now - 20, ended_ms=now - 10)
-    assert await statuses(shop, *keys) == [200, 401, 401], "until the event came, the old tokens were accepted"
+    assert await statuses(shop, *keys) == [200, 401, 401], "old tokens could create keys until the event arrived"
     later = await new_key(shop, await shop.admin())
     await tell(shop, events.ALL_SESSIONS_ENDED, known_until_ms=now - 20, ended_ms=now - 10)
     assert await statuses(shop, later) == [200]
@@ -176,7 +176,7 @@ async def test_a_former_admin_keeps_no_key(shop: Shop) -> None:
     assert await states(shop, admin) == {kept.id: "active", lost.id: "admin_left"}
     leaver = await shop.sign_in(leaver.email)
     await new_key(shop, leaver)
-    await tell(shop, events.ROLE_CHANGED, user_id=leaver.id, role="staff")  # `session.ended` is still on its way
+    await tell(shop, events.ROLE_CHANGED, user_id=leaver.id, role="staff")  # `session.ended` has not arrived yet
     await problem(await shop.orders.post("/v1/api-keys", json=WANTED, headers=leaver.once()), 401, "invalid_token")
 
 
@@ -211,7 +211,7 @@ async def test_a_damaged_key_is_reported_and_holds_up_no_event(shop: Shop) -> No
 
 @asynccontextmanager
 async def warehouse(shop: Shop, key: Person) -> AsyncIterator[asyncio.StreamReader]:
-    """Run the example, and yield its output. Then kill it."""
+    """Run examples/warehouse.py, yield its output stream, and kill it on exit."""
     process = await asyncio.create_subprocess_exec(
         sys.executable, ROOT / "examples/warehouse.py", str(shop.orders.make_url("")),
         env={"API_KEY": key.token}, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT,
@@ -227,7 +227,7 @@ async def warehouse(shop: Shop, key: Person) -> AsyncIterator[asyncio.StreamRead
 
 
 async def test_the_warehouse_ships_and_cannot_refund(paid: PaidShop) -> None:
-    """No user service runs here."""
+    """The key must work without the user service, which is not running here."""
     admin = await paid.shop.admin()
     key = await new_key(paid.shop, admin, Scope.READ_EVENTS, Scope.READ_ORDERS, Scope.SHIP_ORDERS)
     held, first, second = [await sold(paid, paid.buyer) for _ in range(3)]

@@ -1,4 +1,4 @@
-"""The reasons why staff must look at an order. Each different reason is kept until somebody has dealt with it."""
+"""Attention codes flag an order for staff review. Each distinct code remains until it is cleared."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def draft() -> Draft:
 
 
 def written(draft: Draft) -> dict[bytes, bytes | None]:
-    """Return the records that the draft writes, with None for deleted ones."""
+    """Return the draft's writes by key, with None for a deletion."""
     found: dict[bytes, bytes | None] = {}
     for write in draft.operations():
         if isinstance(write, kvstore.Put):
@@ -51,7 +51,7 @@ def test_only_the_reason_that_was_dealt_with_is_removed(draft: Draft) -> None:
     events = draft.order.events
     draft.clear_flags("void_refused", "contended")
     assert draft.order.events == events
-    draft.flag_for_review("void_refused")  # the same reason again
+    draft.flag_for_review("void_refused")  # a cleared code can be set again
     assert draft.order.attention_codes == ("refund_failed", "late_capture", "void_refused")
     after = Draft(full_order(draft.order), 3)
     after.clear_flags(*after.order.attention_codes)
@@ -87,7 +87,7 @@ async def test_staff_can_see_search_and_remove_reasons_for_attention(shop: Shop)
     old = await order_with(shop, ada)
     record = await shop.store.get(order_key(old))
     assert record is not None
-    before = {**json.loads(record.value), "needs_attention": "late_capture"}  # in the form of an older version
+    before = {**json.loads(record.value), "needs_attention": "late_capture"}  # the format of an earlier version
     entry = kvstore.Put(attention_key(old), b"late_capture")
     await shop.store.txn(success=[kvstore.Put(order_key(old), json.dumps(before).encode()), entry])
     none = await order_with(shop, ada)
@@ -123,19 +123,19 @@ async def test_staff_can_see_search_and_remove_reasons_for_attention(shop: Shop)
     assert await found("attention_code=refund") == await found("attention_code=contended") == []
     assert await found("attention_code=void_refused&needs_attention=true") == [one, both]
     assert await found("attention_code=void_refused&needs_attention=false") == []
-    # One reason is dealt with. The order still needs attention because of the other one.
+    # After one code is cleared, the other keeps the order flagged.
     assert await say("/void_refused", "k") == 200
     assert await details(both) == ("refund_failed", ["refund_failed"])
     assert await found("attention_code=void_refused") == [one]
     assert await found("needs_attention=true") == [old, one, both]
     await OrderStore(shop.store).apply(both, lambda draft: draft.flag_for_review("void_refused"))
-    assert await say("/void_refused", "k") == 200  # the same request, sent again later, does not remove newer reasons
+    assert await say("/void_refused", "k") == 200  # a replayed request does not clear a code that was set since
     assert await details(both) == ("void_refused", ["refund_failed", "void_refused"])
     assert await say("/contended") == 200
     assert await details(both) == ("void_refused", ["refund_failed", "void_refused"])
     report = await audit(shop.store)
     assert report.is_clean, report.violations
-    # Now all reasons are dealt with.
+    # Clear all codes.
     assert await say("") == 200
     assert await details(both) == (None, [])
     assert await found("needs_attention=true") == [old, one]

@@ -1,4 +1,4 @@
-"""Correcting a guest's email address ends all access through the old one."""
+"""Correcting a guest's email address revokes all access through the old address."""
 
 from __future__ import annotations
 

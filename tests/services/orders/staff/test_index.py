@@ -1,4 +1,4 @@
-"""The index for staff follows the orders, and forgets people."""
+"""The staff search index stays in sync with orders, and drops personal data on erasure."""
 
 from __future__ import annotations
 
@@ -58,9 +58,9 @@ async def test_processes_share_the_work_and_recover_from_lost_events(
             assert found == list(range(3, count, 10))
             assert await seen.find("smith", None, range(5, 30), 2, oldest_first=False) == [29, 28]
 
-    await write_orders(store, range(1, 41, 2))  # before there is an index
+    await write_orders(store, range(1, 41, 2))  # before the index exists
     assert await one.catch_up()
-    await write_orders(store, range(2, 41, 2))  # between the others, in many blocks
+    await write_orders(store, range(2, 41, 2))  # interleaved with the first ids, across many blocks
     await check(40)
     await write_orders(store, range(41, 51))
     await EVENT_LOG.sweep(store, now_ms() * 2)

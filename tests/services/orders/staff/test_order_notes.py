@@ -1,4 +1,4 @@
-"""Notes of staff on an order: who sees them, their limits, and their end with the customer's account."""
+"""Staff notes on orders: visibility, limits and erasure."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ async def test_the_audit_log_tells_who_wrote_and_who_read_but_not_the_text(shop:
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 1)
     path = path_of(await (await shop.order(ada, {"cup": 1})).json()) + "/notes"
-    assert (await shop.orders.get(path, headers=staff.headers)).status == 200  # this look shows nothing
+    assert (await shop.orders.get(path, headers=staff.headers)).status == 200  # no notes yet, so not audited
     assert (await shop.orders.post(path, json={"text": TEXT}, headers=staff.once())).status == 201
     assert (await shop.orders.get(path, headers=staff.headers)).status == 200
     entries = await log(shop, await shop.admin(), about=f"users/{ada.id}")

@@ -1,4 +1,4 @@
-"""The search for orders by time, product and customer's email, and its limits."""
+"""Searching orders by time, product and customer."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def moment(text: str) -> int:
 
 
 async def keep(store: kvstore.Client, user_id: int, at_ms: list[int], sku: str = "cup") -> list[int]:
-    """Write orders placed at these moments, as far as the search looks at them. Return their ids."""
+    """Store a minimal searchable order for each timestamp, and return the ids."""
     ids: list[int] = []
     for start in range(0, len(at_ms), 200):
         puts: list[kvstore.Operation] = []
@@ -47,7 +47,7 @@ async def keep(store: kvstore.Client, user_id: int, at_ms: list[int], sku: str =
 
 
 class Search:
-    """Searches as `who`, page by page. `pages` has the number of orders on each page."""
+    """Run a search as `person` and follow all its pages. `pages` records the size of each page."""
 
     def __init__(self, shop: Shop, who: Person) -> None:
         self._shop, self._who = shop, who
@@ -74,17 +74,16 @@ async def refused(shop: Shop, who: Person, query: str, pointer: str, code: str) 
     assert [(error["in"], error["pointer"], error["code"]) for error in found["errors"]] == [("query", pointer, code)]
 
 
-# --- when -------------------------------------------------------------------------------------------------------------
+# --- by time ----------------------------------------------------------------------------------------------------------
 
 
 async def test_orders_are_found_from_a_moment_on_and_before_another(shop: Shop) -> None:
-    """If one period ends where another begins, each order is in exactly one of them. This holds to the millisecond,
-    even if the id was drawn just before."""
+    """Adjacent periods partition orders to the millisecond, even if an id was generated just before the boundary."""
     staff = await shop.staff()
     noon = moment(NOON)
     ada = await keep(shop.store, 7, [noon - 1, noon, noon + 1, noon + DAY_MS])
     eve = await keep(shop.store, 8, [noon - DAY_MS, noon + 2])
-    late = first_id(noon) - 1  # its id is from the millisecond before
+    late = first_id(noon) - 1  # generated one millisecond earlier
     order = Order(late, order_number(late), 7, OrderState.EXPIRED, "EUR", (), 5, noon)
     await shop.store.txn(
         success=[
@@ -98,7 +97,7 @@ async def test_orders_are_found_from_a_moment_on_and_before_another(shop: Shop) 
     for limit in (1, 2, 100):
         assert await found(limit=limit, placed_from=NOON) == newest[:5]
         assert await found(limit=limit, placed_to=NOON) == newest[5:]
-        assert found.pages == ([1, 1] if limit == 1 else [2])  # the orders of just after noon were also looked at
+        assert found.pages == ([1, 1] if limit == 1 else [2])  # orders from just after noon are scanned too
         assert await found(limit=limit, placed_from=NOON, placed_to=timestamp(noon + 2)) == newest[2:5]
         assert await found(limit=limit, placed_from=NOON, placed_to=NOON) == []
         assert await found(limit=limit, placed_from=NOON, placed_to=timestamp(noon + 2), user_id=8) == []
@@ -117,9 +116,9 @@ async def test_orders_are_found_from_a_moment_on_and_before_another(shop: Shop) 
     assert await Search(shop, Person(8, "", (await shop.customer()).token))(placed_from=NOON) == []
 
 
-@pytest.mark.parametrize("apart_ms", [-3000, 3000])
+@pytest.mark.parametrize("skew_ms", [-3000, 3000])
 async def test_orders_are_found_by_their_shown_time_not_by_that_of_their_id(shop: Shop, apart_ms: int) -> None:
-    """They differ if the process paused between the two, or its clock was set back."""
+    """The two differ if the process stalled in between, or if its clock was set back."""
     noon = moment(NOON)
     order_id, state = first_id(noon + apart_ms), OrderState.CONFIRMED
     order = Order(order_id, order_number(order_id), 7, state, "EUR", (), 5, noon)
@@ -156,7 +155,7 @@ async def test_customers_find_their_own_by_time_and_product(shop: Shop) -> None:
 
 
 async def test_a_search_of_an_old_period_reads_only_that_part_of_the_index(shop: Shop) -> None:
-    """Its first page is full, although there are more newer orders than a page may look at."""
+    """The first page is full even though there are more than `SCANNED_MAX` newer orders."""
     staff = await shop.staff()
     noon = moment(NOON)
     old = await keep(shop.store, 7, [noon + number for number in range(5)])
@@ -177,7 +176,7 @@ async def test_a_search_of_an_old_period_reads_only_that_part_of_the_index(shop:
         ("1970-01-01T00:00:00Z", 0),
         ("2026-03-01T13:00:00+01:00", 1_772_366_400_000),
         ("2026-03-01t12:00:00.5z", 1_772_366_400_500),
-        ("2026-03-01T12:00:00.0001-00:00", 1_772_366_400_001),  # the first millisecond that is not earlier
+        ("2026-03-01T12:00:00.0001-00:00", 1_772_366_400_001),  # rounded up to a whole millisecond
         ("2026-03-01T12:00:00.000000000Z", 1_772_366_400_000),
         ("1969-12-31T23:59:59.9995Z", 0),
         ("2026-02-29T00:00:00Z", None),
@@ -215,7 +214,7 @@ async def test_a_period_that_ends_before_it_begins_is_refused(shop: Shop) -> Non
     )  # fmt: skip
 
 
-# --- what -------------------------------------------------------------------------------------------------------------
+# --- by product -------------------------------------------------------------------------------------------------------
 
 
 async def test_a_page_looks_at_a_bounded_number_of_orders(shop: Shop) -> None:
@@ -231,7 +230,7 @@ async def test_a_page_looks_at_a_bounded_number_of_orders(shop: Shop) -> None:
         assert await found(sku="pan", **more) == []
         assert found.pages == [0, 0]
         assert await found(sku="pot", placed_to=timestamp(noon + 2), **more) == pots[:1]
-        # an id is exact only to some seconds, a user's key is exact
+        # The per-user index has exact timestamps, whereas an id is accurate only to a few seconds.
         assert found.pages == ([1] if "user_id" in more else [0, 1])
 
 
@@ -240,7 +239,7 @@ async def test_invalid_skus(shop: Shop, sku: str) -> None:
     await refused(shop, await shop.staff(), f"sku={quote(sku, safe='')}", "/sku", "invalid_value")
 
 
-# --- who --------------------------------------------------------------------------------------------------------------
+# --- by customer ------------------------------------------------------------------------------------------------------
 
 
 async def test_orders_are_found_by_their_customer(shop: Shop) -> None:
@@ -251,7 +250,7 @@ async def test_orders_are_found_by_their_customer(shop: Shop) -> None:
     found = Search(shop, staff)
     assert await found(user_id=ada.id, limit=1) == [placed[2]["id"], placed[0]["id"]]
     assert await found(user_id=eve.id) == [placed[1]["id"]]
-    # If there are other conditions, all of them must hold.
+    # Filters are combined with AND.
     assert await found(user_id=ada.id, number=placed[0]["number"]) == [placed[0]["id"]]
     assert await found(user_id=ada.id, number=placed[1]["number"]) == []
     assert await found(user_id=ada.id, state="cancelled") == []

@@ -1,4 +1,4 @@
-"""The statistics of orders: what counts in which interval, and the limits of one request."""
+"""Order statistics: grouping into intervals, and per-request limits."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ HOUR_MS = 3_600_000
 
 
 def order_at(after_ms: int, state: str, currency: str = "EUR", **money: Any) -> list[kvstore.Operation]:
-    """Return the writes of an order of the afternoon. Its id was drawn a second earlier."""
+    """Return the writes for an order placed `after_ms` after noon, with an id generated a second earlier."""
     order_id = first_id(NOON_MS + after_ms - 1000)
     order = Order(order_id, order_number(order_id), 7, OrderState(state), currency, (), 5, NOON_MS + after_ms, **money)
     return [kvstore.Put(order_key(order_id), encode(order)), kvstore.Put(order_state_key(order.state, order_id), b"")]
@@ -49,7 +49,7 @@ async def test_everything_counts_in_the_interval_in_which_it_happened(shop: Shop
 
     sold = {"state": OrderState.CONFIRMED, "captured": 5}
     cancelling = {"state": OrderState.CANCELLING, "refunded": 5, "refunds_pending": 5}
-    assert not change(9, {}, sold | {"paid_ms": NOON_MS + 9}), "the usual sale has no record"
+    assert not change(9, {}, sold | {"paid_ms": NOON_MS + 9}), "an ordinary sale needs no movement record"
     for writes in (
         order_at(-2, "completed", captured=5, paid_ms=NOON_MS - 1),
         order_at(-1, "completed", "JPY", captured=5, paid_ms=NOON_MS),

@@ -1,4 +1,4 @@
-"""One member of staff tries to make money alone."""
+"""Separation of duties: a member of staff acting alone cannot defraud the shop through their own orders."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]
 
 
 async def ordered(paid: PaidShop, who: Person, provider: str = "bank_transfer", **more: Any) -> Body:
-    """Return an order whose payment is made, or waits for staff."""
+    """Place an order, and wait until its payment is captured or ready to be marked as paid."""
     payment = {"token": "tok_ok"} if provider == "sandbox" else {"provider": provider}
     body = {"lines": PARCEL["lines"], "ship_to": ADDRESS, "payment": payment, **more}
     order, paid.buyer = await paid.did(who, "/v1/orders", body), who

@@ -1,4 +1,4 @@
-"""The ways in which staff type what a customer says."""
+"""Order search must accept the many ways of typing a name, postcode, phone number or order number."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The lists of orders that wait for staff, and the index of open returns behind two of them."""
+"""Work lists of orders awaiting staff action, and the index of open returns that backs two of them."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ def cups(quantity: int) -> list[dict[str, Any]]:
 
 
 async def lists_of(paid: PaidShop, order: dict[str, Any], **more: Any) -> set[str]:
-    """Return the lists that have the order."""
+    """Return the names of the work lists that contain the order."""
     found = Search(paid.shop, paid.staff)
     return {wait for wait in WaitsFor if order["id"] in await found(waits_for=wait, **more)}
 
 
 async def with_a_return(paid: PaidShop) -> dict[str, Any]:
-    """Return a completed order of three cups. The customer has asked to return two."""
+    """Create a completed order of three cups, with a return requested for two."""
     order = await paid_for(paid, {"cup": 3})
     await paid.did(paid.staff, f"{path_of(order)}/shipments", parcel(3))
     await paid.did(paid.staff, f"{path_of(order)}/shipments/1/deliver")
@@ -59,7 +59,7 @@ async def test_each_open_return_counts_whichever_index_is_searched(paid: PaidSho
     for tail, body, lists in (
         ("", {"lines": cups(1), "reason": "also"}, {"return_decision"}),
         ("/2/approve", {"note": "yes"}, {"return_decision", "return_goods"}),
-        ("/2/close", {"note": "never came"}, {"return_decision"}),  # the newest return has ended, the first one has not
+        ("/2/close", {"note": "never came"}, {"return_decision"}),  # the first return is still open
         ("/1/approve", {"note": "yes"}, {"return_goods"}),
         ("/1/receive", {"note": "one", "received": cups(1)}, {"return_goods"}),
         ("/1/receive", {"note": "the other"}, set()),
