@@ -19,7 +19,7 @@ from services.shared.auth.tokens import RECENT_SIGN_IN_S, Role
 from services.shared.events.records import SubscriberKeys, subscriptions_prefix
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
-from tests.services.orders.staff.test_api_keys import WANTED, tell
+from tests.services.orders.staff.test_api_keys import KEY_REQUEST, publish_user_event
 from tests.services.test_between_services import restored
 from tests.services.users.test_administration import give
 from tests.support.imports import ROOT
@@ -68,7 +68,7 @@ async def test_a_stolen_session_gets_no_lasting_access(shop: Shop) -> None:
     thief = Person(admin.id, "", new["access_token"], new["account_token"])
     without_claim = Person(7, "", signed(await shop.signing_key()).removeprefix("Bearer "))
     for who in (thief, without_claim):
-        refused = await shop.orders.post("/v1/api-keys", json=WANTED, headers=who.once())
+        refused = await shop.orders.post("/v1/api-keys", json=KEY_REQUEST, headers=who.once())
         await problem(refused, 401, "sign_in_too_old")
         assert "insufficient_user_authentication" in refused.headers["WWW-Authenticate"]
     redirected = await shop.orders.put("/v1/shop/owner-mails", json={"email": "a@example.com"}, headers=thief.headers)
@@ -151,7 +151,7 @@ async def test_a_restore_removes_the_owners_address_only_if_it_is_newer_than_the
         assert (await shop.orders.put("/v1/shop/owner-mails", json={"email": "a@b.example"}, headers=admin.headers)).ok
 
     async def address_after_restore(shop: Shop) -> str:
-        await tell(shop, events.ALL_SESSIONS_ENDED, known_until_ms=0, ended_ms=now_ms() + 1)
+        await publish_user_event(shop, events.ALL_SESSIONS_ENDED, known_until_ms=0, ended_ms=now_ms() + 1)
         return (await read_owner(shop.store)).email
 
     async with embedded_store(tmp_path / "store") as store, Shop(store) as shop:
@@ -165,21 +165,23 @@ async def test_a_restore_removes_the_owners_address_only_if_it_is_newer_than_the
 async def test_the_order_service_suspends_subscriptions_as_it_disables_keys(shop: Shop) -> None:
     at, admin, erased = Subscriptions(shop), await shop.admin(), await shop.admin()
     kept, of_erased = await at.create(admin), await at.create(erased)
-    await tell(shop, events.ACCOUNT_ERASED, user_id=erased.id, tokens_gone_ms=1, addresses_until_ms=1)
+    await publish_user_event(shop, events.ACCOUNT_ERASED, user_id=erased.id, tokens_gone_ms=1, addresses_until_ms=1)
     known_until_ms = now_ms()
     lost, ended_ms = await at.create(stayer := await shop.admin(), **URL), now_ms() + 1
     await until(lambda: now_ms() > ended_ms)
     before_the_event = await at.create(admin)
-    await tell(shop, events.ALL_SESSIONS_ENDED, known_until_ms=known_until_ms, ended_ms=ended_ms)
+    await publish_user_event(shop, events.ALL_SESSIONS_ENDED, known_until_ms=known_until_ms, ended_ms=ended_ms)
     assert await at.statuses(kept, of_erased, lost, before_the_event) == [200, 401, 401, 401]
     resumed = await at.rotate(await shop.admin(), lost)
-    await tell(shop, events.ALL_SESSIONS_ENDED, known_until_ms=known_until_ms, ended_ms=ended_ms)
+    await publish_user_event(shop, events.ALL_SESSIONS_ENDED, known_until_ms=known_until_ms, ended_ms=ended_ms)
     assert await at.statuses(resumed) == [200]
-    await tell(shop, events.ROLE_CHANGED, user_id=stayer.id, role="staff")  # the URL is still theirs
+    await publish_user_event(shop, events.ROLE_CHANGED, user_id=stayer.id, role="staff")  # the URL is still theirs
     assert await at.statuses(resumed) == [401]
 
     leaver = await shop.admin()
-    await tell(shop, events.ROLE_CHANGED, user_id=leaver.id, role="staff")  # `session.ended` is still on its way
+    await publish_user_event(
+        shop, events.ROLE_CHANGED, user_id=leaver.id, role="staff"
+    )  # `session.ended` is still on its way
     await problem(await at.ask(leaver, "POST", f"/{kept['id']}/rotate", {}), 401, "invalid_token")
 
 

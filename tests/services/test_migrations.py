@@ -29,7 +29,7 @@ from services.shared.store.records import encode
 from services.shared.work import jobs
 from services.users.migrations import MIGRATIONS as USER_MIGRATIONS
 from services.users.records import User, user_key
-from tests.services.orders.fulfilment.test_holds import sold, to_pack
+from tests.services.orders.fulfilment.test_holds import ids_to_pack, place_paid_order
 from tests.services.orders.payments.test_money_moved import _at_the_desk
 from tests.services.shared.store.test_full_store import QUOTA_BYTES, fill, make_room
 from tests.services.test_between_services import restored
@@ -338,12 +338,12 @@ async def test_underpaid_returns_of_3_0_0_are_flagged_unless_the_order_is_closed
 
 
 async def test_staff_decide_on_cancellations_of_orders_that_3_0_0_may_have_handed_over(paid: PaidShop) -> None:
-    confirmed, paid_later = await sold(paid, paid.buyer), await paid.placed({"cup": 1})
+    confirmed, paid_later = await place_paid_order(paid, paid.buyer), await paid.placed({"cup": 1})
     await paid.shop.store.put(MIGRATIONS.position_key, encode(Position(9)))
     await MIGRATIONS.run(paid.shop.store)
     await paid.paid(paid_later)
     await paid.becomes(paid_later, payment_status="paid")
-    assert await to_pack(paid) == [confirmed["id"], paid_later["id"]]
+    assert await ids_to_pack(paid) == [confirmed["id"], paid_later["id"]]
     for order, status in (confirmed, 202), (paid_later, 200):
         response = await paid.say(paid.buyer, f"/v1/orders/{order['id']}/cancel", {})
         assert (response.status, (await response.json())["is_handed_over"]) == (status, False)

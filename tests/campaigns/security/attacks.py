@@ -244,19 +244,19 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "old-subscriber": ("kvstore/redis/gateway/test_ended_rights.py",),
     "narrow-api-key": (
-        "services/orders/staff/test_api_keys.py::test_a_key_opens_only_the_operations_that_the_docs_list",
-        "services/orders/staff/test_api_keys.py::test_the_warehouse_ships_and_cannot_refund",
+        "services/orders/staff/test_api_keys.py::test_each_scope_allows_only_its_documented_operations",
+        "services/orders/staff/test_api_keys.py::test_warehouse_example_can_ship_but_not_refund",
     ),
     "revoked-api-key": (
-        "services/orders/staff/test_api_keys.py::test_a_revocation_stops_what_runs_in_another_process",
+        "services/orders/staff/test_api_keys.py::test_revocation_stops_in_flight_requests_in_another_process",
     ),
     "restored-api-key": (
-        "services/orders/staff/test_api_keys.py::test_a_restore_revives_no_key",
-        "services/orders/staff/test_api_keys.py::test_a_restore_of_the_accounts_disables_the_keys_of_the_lost_period",
+        "services/orders/staff/test_api_keys.py::test_restore_does_not_revive_a_revoked_key",
+        "services/orders/staff/test_api_keys.py::test_restoring_accounts_disables_keys_created_since_the_backup",
     ),
     "forged-api-key": (
-        "services/orders/staff/test_api_keys.py::test_the_secret_is_shown_once_and_kept_nowhere",
-        "services/orders/staff/test_api_keys.py::test_a_forged_key_costs_no_read",
+        "services/orders/staff/test_api_keys.py::test_secret_is_shown_once_and_never_stored_or_logged",
+        "services/orders/staff/test_api_keys.py::test_forged_key_is_rejected_without_reading_its_record",
     ),
     "replaced-file": (
         "services/shared/test_renewed_secrets.py",
@@ -274,8 +274,8 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/test_lost_rights.py::test_a_repeated_command_of_former_staff_is_not_answered",
     ),
     "kept-api-key": (
-        "services/orders/staff/test_api_keys.py::test_a_former_admin_keeps_no_key",
-        "services/orders/staff/test_api_keys.py::test_only_admins_create_keys_and_not_too_many",
+        "services/orders/staff/test_api_keys.py::test_demoting_an_admin_permanently_disables_their_keys",
+        "services/orders/staff/test_api_keys.py::test_key_creation_requires_an_admin_and_is_limited",
     ),
     "kept-subscription": (
         "services/test_lasting_access.py::test_a_former_admin_keeps_no_subscription",
@@ -283,8 +283,8 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "promotion": ("services/users/test_administration.py::test_each_role_has_its_rights",),
     "coupons": (
-        "services/orders/prices/test_selling.py::test_guessing_codes_is_limited",
-        "services/orders/prices/test_selling.py::test_500_buyers_at_once_get_exactly_100_of_100_coupons",
+        "services/orders/prices/test_selling.py::test_guessing_coupon_codes_is_rate_limited",
+        "services/orders/prices/test_selling.py::test_500_concurrent_buyers_redeem_exactly_100_coupons",
     ),
     "unpaid-stock": ("services/orders/checkout/test_budget.py",),
     "unpaid-mails": (
@@ -296,8 +296,8 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/shared/emails/test_mail.py::test_an_email_arrives_as_text_and_html_at_one_receiver",
     ),
     "false-withdrawal": (
-        "services/orders/fulfilment/test_withdrawals.py::test_strangers_use_up_nothing_of_the_customer",
-        "services/orders/fulfilment/test_withdrawals.py::test_without_the_link_it_is_only_recorded",
+        "services/orders/fulfilment/test_withdrawals.py::test_unconfirmed_withdrawals_block_neither_shipping_nor_the_customer",
+        "services/orders/fulfilment/test_withdrawals.py::test_withdrawal_without_the_order_link_is_recorded_but_not_applied",
         "services/orders/fulfilment/test_withdrawals.py::test_spam_and_floods_are_limited",
     ),
     "distributed-abuse": (
@@ -306,21 +306,21 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/users/test_mails.py::test_dotted_spellings_of_a_gmail_address_are_one_mailbox",
     ),
     "changed-after-release": (
-        "services/orders/fulfilment/test_holds.py::test_a_new_address_holds_a_released_order_again",
-        "services/orders/fulfilment/test_holds.py::test_another_card_holds_a_released_order_again",
+        "services/orders/fulfilment/test_holds.py::test_address_change_puts_a_released_order_back_on_hold",
+        "services/orders/fulfilment/test_holds.py::test_new_card_puts_a_released_order_back_on_hold",
     ),
     "free-cup": ("services/shared/store/test_audit_log.py::test_a_price_that_was_0_for_a_moment_leaves_a_trace",),
     "own-order": (
-        "services/orders/staff/test_own_orders.py::test_staff_decide_nothing_on_the_money_of_their_own_order",
-        "services/orders/staff/test_own_orders.py::test_staff_who_ship_their_own_order_are_flagged_and_cannot_write_it_off",
-        "services/orders/staff/test_own_orders.py::test_an_order_with_their_mailbox_is_their_own",
-        "services/orders/staff/test_own_orders.py::test_the_decision_of_an_admin_on_their_own_order_is_flagged",
+        "services/orders/staff/test_own_orders.py::test_staff_cannot_make_financial_decisions_on_their_own_order",
+        "services/orders/staff/test_own_orders.py::test_shipping_own_order_is_flagged_and_writing_it_off_is_denied",
+        "services/orders/staff/test_own_orders.py::test_order_with_a_staff_members_email_counts_as_their_own",
+        "services/orders/staff/test_own_orders.py::test_admin_decision_on_their_own_order_is_flagged",
     ),
     "credit-from-nothing": (
-        "services/orders/staff/test_own_orders.py::test_money_that_was_marked_by_hand_becomes_credit_only_by_an_admin",
-        "services/orders/staff/test_own_orders.py::test_the_auditor_finds_staff_who_got_around_these_rules",
+        "services/orders/staff/test_own_orders.py::test_only_an_admin_can_refund_a_manual_payment_as_credit",
+        "services/orders/staff/test_own_orders.py::test_auditor_detects_staff_who_bypass_the_permission_check",
     ),
-    "false-seller": ("services/orders/staff/test_own_orders.py::test_only_admins_change_the_sellers_details",),
+    "false-seller": ("services/orders/staff/test_own_orders.py::test_only_admins_can_change_the_sellers_details",),
     "curiosity": (
         "services/shared/store/test_audit_log.py::test_the_log_tells_who_touched_an_order_and_who_looked_at_its_customer",
         "services/test_lost_rights.py::test_each_look_at_a_person_is_recorded",

@@ -24,7 +24,14 @@ from services.shared.store.ids import now_ms, parse_timestamp
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.work import jobs
-from tests.services.orders.fulfilment.test_holds import SALE, codes_of, guest_order, is_held, sold, to_pack
+from tests.services.orders.fulfilment.test_holds import (
+    SALE,
+    assert_held,
+    attention_codes,
+    guest_order,
+    ids_to_pack,
+    place_paid_order,
+)
 from tests.services.test_between_services import restored
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
@@ -69,20 +76,20 @@ async def test_after_a_restore_nothing_ships_or_expires_until_an_admin_has_check
     by_transfer: dict[str, Any] = SALE | {"payment": {"provider": "bank_transfer"}}
     async with embedded_store(tmp_path / "store") as store, PaidShop(store, tmp_path, all_methods=True) as paid:
         await paid.shop.stock(paid.staff, "cup", 100)
-        left, waiting = await sold(paid, paid.buyer), await sold(paid, paid.buyer)
+        left, waiting = await place_paid_order(paid, paid.buyer), await place_paid_order(paid, paid.buyer)
         transfer = await paid.did(paid.buyer, "/v1/orders?wait=10", by_transfer)
         assert not (await paid.get("/v1/restore", paid.staff))["is_open"]
         await store.backup(tmp_path / "first")
         backed_up_ms = now_ms()
         await paid.did(paid.staff, f"/v1/orders/{left['id']}/shipments", {})
-        lost = await sold(paid, paid.buyer)
+        lost = await place_paid_order(paid, paid.buyer)
 
     async with shop_from(tmp_path / "first") as paid:
         first = await paid.get("/v1/restore", paid.staff)
         assert parse_timestamp(transfer["created_at"]) <= parse_timestamp(first["orders"]["since"]) <= backed_up_ms  # type: ignore[operator]
         assert "restored" in str(await paid.get("/v1/shop/alarms", paid.staff))
-        await sold(paid, paid.buyer)
-        assert await to_pack(paid) == []
+        await place_paid_order(paid, paid.buyer)
+        assert await ids_to_pack(paid) == []
         await paid.shop.store.backup(tmp_path / "second")  # nobody has confirmed the first restore
 
     async with shop_from(tmp_path / "second") as paid:
@@ -95,7 +102,7 @@ async def test_after_a_restore_nothing_ships_or_expires_until_an_admin_has_check
         await problem(await paid.say(owner, f"/v1/orders/{left['id']}/cancel", {"reason": "no"}), 409, "order_in_doubt")
         url = paid.psp.make_url(f"/control/charges/{(await paid.charges())[0].id}/chargeback")
         async with paid.session.post(url, json={}, headers={"Authorization": f"Bearer {API_KEY}"}):
-            await is_held(paid, left, "charged_back")
+            await assert_held(paid, left, "charged_back")
         await paid.did(admin, ship, {"has_left": True})
 
         async def are_listed() -> bool:
@@ -118,13 +125,13 @@ async def test_after_a_restore_nothing_ships_or_expires_until_an_admin_has_check
         assert (overview["payments"][0]["state"], overview["shipping_hold"]) == ("requires_action", "restored")
         received = {"amount": transfer["total"], "reference": "statement 1"}
         await paid.did(admin, f"/v1/orders/{transfer['id']}/payments/1/mark-paid", received)
-        assert await to_pack(paid) == []
+        assert await ids_to_pack(paid) == []
 
         seen = {"noticed_at": first["noticed_at"]}
         await problem(await paid.say(paid.staff, "/v1/restore/confirm", seen), 403, "forbidden")
         await problem(await paid.say(admin, "/v1/restore/confirm", seen), 409, "restore_changed")
         await confirm(paid, admin)
-        assert (await to_pack(paid))[:-1] == [waiting["id"], transfer["id"]]
+        assert (await ids_to_pack(paid))[:-1] == [waiting["id"], transfer["id"]]
         await paid.did(paid.staff, f"/v1/orders/{waiting['id']}/shipments", {})
         await paid.stop_workers()
         assert (await audit(store)).violations == []
@@ -143,7 +150,7 @@ async def test_a_failed_refund_is_not_paid_twice_if_a_restore_has_lost_its_repet
 
     async with embedded_store(tmp_path / "store") as store, PaidShop(store, tmp_path, all_methods=True) as paid:
         await paid.shop.stock(paid.staff, "cup", 100)
-        order = await sold(paid, paid.buyer)
+        order = await place_paid_order(paid, paid.buyer)
         refunds = f"/v1/orders/{order['id']}/refunds"
         await paid.did(paid.staff, refunds, goodwill)
         await refund_becomes(1, "succeeded")
@@ -224,7 +231,7 @@ async def test_staff_decide_on_cancellations_of_restored_orders(tmp_path: Path, 
     by_transfer: dict[str, Any] = SALE | {"payment": {"provider": "bank_transfer"}}
     async with embedded_store(tmp_path / "store") as store, PaidShop(store, tmp_path, all_methods=True) as paid:
         await paid.shop.stock(paid.staff, "cup", 100)
-        left = await sold(paid, paid.buyer)
+        left = await place_paid_order(paid, paid.buyer)
         transfer, unpaid = [await paid.did(paid.buyer, "/v1/orders?wait=10", by_transfer) for _ in range(2)]
         await store.backup(tmp_path / "backup")
         await paid.did(paid.staff, f"/v1/orders/{left['id']}/hand-over")
@@ -232,11 +239,11 @@ async def test_staff_decide_on_cancellations_of_restored_orders(tmp_path: Path, 
     async with shop_from(tmp_path / "backup") as paid:
         owner = Person(left["user_id"], "", (await paid.shop.signing_key()).sign(left["user_id"], Role.CUSTOMER))
         assert (await paid.get("/v1/restore", paid.staff))["is_open"]
-        new = await sold(paid, paid.buyer)
+        new = await place_paid_order(paid, paid.buyer)
         await confirm(paid, await paid.shop.admin())
         received = {"amount": transfer["total"], "reference": "statement 1"}
         await paid.did(paid.staff, f"/v1/orders/{transfer['id']}/payments/1/mark-paid", received)
-        assert await to_pack(paid) == [left["id"], transfer["id"], new["id"]]
+        assert await ids_to_pack(paid) == [left["id"], transfer["id"], new["id"]]
         for customer, order, status in (owner, left, 202), (owner, unpaid, 200), (paid.buyer, new, 200):
             response = await paid.say(customer, f"/v1/orders/{order['id']}/cancel", {})
             assert (response.status, (await response.json())["is_handed_over"]) == (status, False)
@@ -277,7 +284,10 @@ async def test_a_mistyped_address_that_a_restore_brings_back_gets_no_link(
             await problem(await paid.shop.orders.get(path, headers=stranger), 401, "invalid_token")
             await paid.shop.told_orders()
             await until(is_checked, PATIENCE_S, "the replayed corrections", poll_s=0.02)
-            assert [await codes_of(paid, placed["order"]) for placed in (lost, kept)] == [["email_correction_lost"], []]
+            assert [await attention_codes(paid, placed["order"]) for placed in (lost, kept)] == [
+                ["email_correction_lost"],
+                [],
+            ]
             await confirm(paid, await paid.shop.admin())
             for order_path in (path, kept_path):
                 await paid.did(paid.staff, f"{order_path}/shipments", {})
@@ -286,7 +296,7 @@ async def test_a_mistyped_address_that_a_restore_brings_back_gets_no_link(
             while (email := await outbox.next("order-new-link")).to != "right@example.com":
                 assert email.to == "kept@example.com"
             assert ("order-shipped", "typo@example.com") not in [(email.kind, email.to) for email in outbox.mails]
-            assert await codes_of(paid, lost["order"]) == []
+            assert await attention_codes(paid, lost["order"]) == []
             await paid.stop_workers()
             assert (await audit(store)).violations == []
 

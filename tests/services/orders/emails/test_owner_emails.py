@@ -16,7 +16,7 @@ from services.orders.records.settings import StoredOwner, alert_key, owner_write
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from tests.services.orders.emails.test_order_emails import CARD, QUEUE, place_guest_order
-from tests.services.orders.fulfilment.test_holds import sold
+from tests.services.orders.fulfilment.test_holds import place_paid_order
 from tests.support.shop.job_runs import decode_job
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Outbox, problem
@@ -60,7 +60,7 @@ async def test_owner_is_notified_of_orders_returns_and_holds(
 
 async def test_summary_omits_orders_that_staff_have_since_handled(paid: PaidShop) -> None:
     await paid.shop.stock(paid.staff, "cup", 100)
-    shipped, waiting = await sold(paid, paid.buyer), await sold(paid, paid.buyer)
+    shipped, waiting = await place_paid_order(paid, paid.buyer), await place_paid_order(paid, paid.buyer)
     await paid.did(paid.staff, f"/v1/orders/{shipped['id']}/shipments", {})
     news = {"ship": {"count": 12, "ids": [shipped["id"], waiting["id"]]}, "held": {"count": 1, "ids": [waiting["id"]]}}
     job = decode_job(jobs.put(Service.ORDERS, jobs.EMAIL_JOB, "1", news=news, alarms=[]).value)

@@ -31,62 +31,62 @@ from tests.support.shop.shop import Person, problem
 SALE: dict[str, Any] = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": ADDRESS, "payment": {"token": "tok_ok"}}
 
 
-async def sold(paid: PaidShop, buyer: Person) -> dict[str, Any]:
+async def place_paid_order(paid: PaidShop, buyer: Person) -> dict[str, Any]:
     return await paid.did(buyer, "/v1/orders?wait=10", SALE)
 
 
 async def guest_order(paid: PaidShop, email: str) -> dict[str, Any]:
-    body, key = SALE | {"contact": {"email": email}}, {"Idempotency-Key": uuid.uuid4().hex}
-    response = await paid.shop.orders.post("/v1/guest-orders?wait=10", json=body, headers=key)
+    body, headers = SALE | {"contact": {"email": email}}, {"Idempotency-Key": uuid.uuid4().hex}
+    response = await paid.shop.orders.post("/v1/guest-orders?wait=10", json=body, headers=headers)
     assert response.status == 201, await response.text()
     return dict(await response.json())
 
 
-async def codes_of(paid: PaidShop, order: dict[str, Any]) -> list[str]:
+async def attention_codes(paid: PaidShop, order: dict[str, Any]) -> list[str]:
     return list((await paid.get(f"/v1/orders/{order['id']}/details", paid.staff))["attention_codes"])
 
 
-async def to_pack(paid: PaidShop) -> list[int]:
+async def ids_to_pack(paid: PaidShop) -> list[int]:
     page = await paid.get("/v1/staff-orders?waits_for=shipment&oldest_first=true", paid.staff)
     assert page["counts"]["shipment"] == len(page["data"])
-    return [one["order"]["id"] for one in page["data"]]
+    return [row["order"]["id"] for row in page["data"]]
 
 
-async def is_held(paid: PaidShop, order: dict[str, Any], reason: str) -> None:
+async def assert_held(paid: PaidShop, order: dict[str, Any], reason: str) -> None:
     """Wait for the hold, then assert that the order cannot be packed or shipped."""
 
     async def has_reason() -> bool:
-        return await codes_of(paid, order) == [reason]
+        return await attention_codes(paid, order) == [reason]
 
     await until(has_reason, PATIENCE_S, f"a hold for {reason}", poll_s=0.02)
-    assert order["id"] not in await to_pack(paid)
+    assert order["id"] not in await ids_to_pack(paid)
     assert (await paid.get(f"/v1/packing-slips?orders={order['id']}", paid.staff))[0]["lines"] == []
     await problem(await paid.say(paid.staff, f"/v1/orders/{order['id']}/shipments", {}), 409, "order_held")
 
 
 @pytest.mark.parametrize("is_from_2_0_0", [False, True])
-async def test_a_new_address_holds_a_released_order_again(paid: PaidShop, is_of_2_0_0: bool) -> None:
-    editor = paid.staff if is_of_2_0_0 else paid.buyer  # an order from 2.0.0 may already be at the warehouse
-    order, store = await sold(paid, paid.buyer), paid.shop.store
+async def test_address_change_puts_a_released_order_back_on_hold(paid: PaidShop, is_from_2_0_0: bool) -> None:
+    editor = paid.staff if is_from_2_0_0 else paid.buyer  # an order from 2.0.0 may already be at the warehouse
+    order, store = await place_paid_order(paid, paid.buyer), paid.shop.store
     path = f"/v1/orders/{order['id']}"
     await paid.did(paid.buyer, f"{path}/ship-to", ADDRESS | {"name": "Bob"})
-    assert await codes_of(paid, order) == []
+    assert await attention_codes(paid, order) == []
     await paid.did(paid.staff, f"{path}/hold")
     for name in ("Eve", "Mallory"):
         await paid.did(paid.staff, f"{path}/release")
-        assert await to_pack(paid) == [order["id"]]
-        if is_of_2_0_0:
+        assert await ids_to_pack(paid) == [order["id"]]
+        if is_from_2_0_0:
             stored = await store.get(order_key(order["id"]))
             assert stored is not None
             await store.put(stored.key, stored.value.replace(b',"was_released":true', b""))
             await store.delete(ORDER_MIGRATIONS.position_key)
             await ORDER_MIGRATIONS.run(store)
         await paid.did(editor, f"{path}/ship-to", ADDRESS | {"name": name})
-        await is_held(paid, order, "changed_after_release")
+        await assert_held(paid, order, "changed_after_release")
     assert (await audit(store, paid.books)).violations == []
 
 
-async def test_another_card_holds_a_released_order_again(paid: PaidShop) -> None:
+async def test_new_card_puts_a_released_order_back_on_hold(paid: PaidShop) -> None:
     order = await paid.placed()
     await paid.paid(order, "tok_declined")
     await paid.payment_becomes(order, "failed")
@@ -94,43 +94,45 @@ async def test_another_card_holds_a_released_order_again(paid: PaidShop) -> None
         await paid.did(paid.staff, f"/v1/orders/{order['id']}/{verb}")
     await paid.paid(order)
     await paid.becomes(order, state="confirmed")
-    await is_held(paid, order, "changed_after_release")
+    await assert_held(paid, order, "changed_after_release")
 
 
-async def test_only_a_release_by_somebody_else_ends_a_hold(paid: PaidShop) -> None:
+async def test_hold_ends_only_when_released_by_staff_other_than_the_buyer(paid: PaidShop) -> None:
     clerk = await paid.shop.staff()
-    order, other = await sold(paid, clerk), await sold(paid, paid.buyer)
+    order, other = await place_paid_order(paid, clerk), await place_paid_order(paid, paid.buyer)
     path = f"/v1/orders/{order['id']}"
-    seen = (await paid.get(f"{path}/overview", paid.staff))["version"]
+    old_version = (await paid.get(f"{path}/overview", paid.staff))["version"]
     await paid.did(paid.staff, f"{path}/hold")
     await paid.did(paid.staff, f"{path}/attended")
     await problem(await paid.say(paid.staff, f"{path}/attended/held_by_staff"), 409, "order_state")
     await problem(await paid.say(clerk, f"{path}/release"), 403, "forbidden")
-    unseen = await paid.shop.orders.post(f"{path}/release", headers=paid.staff.once() | {"If-Match": seen})
-    await problem(unseen, 412, "precondition_failed")
-    await is_held(paid, order, "held_by_staff")
+    stale_release = await paid.shop.orders.post(
+        f"{path}/release", headers=paid.staff.once() | {"If-Match": old_version}
+    )
+    await problem(stale_release, 412, "precondition_failed")
+    await assert_held(paid, order, "held_by_staff")
     await paid.did(paid.staff, f"{path}/release")
-    assert await to_pack(paid) == [order["id"], other["id"]]
+    assert await ids_to_pack(paid) == [order["id"], other["id"]]
     [entry] = (await paid.get("/v1/audit?action=release_order", await paid.shop.admin()))["data"]
     assert "held_by_staff" in str(entry)
 
     url = paid.psp.make_url(f"/control/charges/{(await paid.charges())[-1].id}/fraud-warning")
     async with paid.session.post(url, headers={"Authorization": f"Bearer {API_KEY}"}) as response:
         assert response.status == 200
-    await is_held(paid, other, "fraud_warning")
+    await assert_held(paid, other, "fraud_warning")
     for part in ("/overview", "/events"):
-        shown = str(await paid.get(f"/v1/orders/{other['id']}{part}"))
-        assert "fraud" not in shown
-        assert "held" not in shown
+        customer_view = str(await paid.get(f"/v1/orders/{other['id']}{part}"))
+        assert "fraud" not in customer_view
+        assert "held" not in customer_view
     assert (await audit(paid.shop.store, paid.books)).violations == []
 
 
-async def test_each_warning_of_stripe_holds_the_order_once(store: kvstore.Client, tmp_path: Path) -> None:
+async def test_each_stripe_warning_holds_the_order_once(store: kvstore.Client, tmp_path: Path) -> None:
     async def send(event: dict[str, Any]) -> None:
         headers, body = signed_webhook(event)
         assert (await paid.shop.orders.post("/v1/webhooks/stripe", data=body, headers=headers)).status == 204
 
-    async def paid_at_stripe() -> tuple[dict[str, Any], str, dict[str, Any]]:
+    async def pay_with_stripe() -> tuple[dict[str, Any], str, dict[str, Any]]:
         order = await paid.placed()
         await paid.did(
             paid.buyer, f"/v1/orders/{order['id']}/payments", {"provider": "stripe", "return_url": RETURN_URL}
@@ -140,36 +142,36 @@ async def test_each_warning_of_stripe_holds_the_order_once(store: kvstore.Client
 
     async with fake_stripe() as fake, PaidShop(store, tmp_path, others=[fake.provider]) as paid:
         await paid.shop.stock(paid.staff, "cup", 100)
-        order, intent, result = await paid_at_stripe()
+        order, intent, result = await pay_with_stripe()
         fake.ledger.warn("review.opened", intent)
         await send(fake.events[-1])  # the warning arrives before the payment result
         await send(result)
         await paid.becomes(order, state="confirmed")
-        await is_held(paid, order, "payment_risky")
+        await assert_held(paid, order, "payment_risky")
         await paid.did(paid.staff, f"/v1/orders/{order['id']}/release")
 
         fake.ledger.dispute(intent, 2500, "warning_needs_response")
         await send(fake.events[-1])
-        await is_held(paid, order, "payment_inquiry")
+        await assert_held(paid, order, "payment_inquiry")
         await paid.did(paid.staff, f"/v1/orders/{order['id']}/release")
 
         fake.ledger.warn("radar.early_fraud_warning.created", intent)
         await lost_webhooks.ensure_polling_jobs(
             store, [fake.provider()]
         )  # polling also returns the two earlier warnings
-        await is_held(paid, order, "fraud_warning")
+        await assert_held(paid, order, "fraud_warning")
 
-        order, intent, result = await paid_at_stripe()
+        order, intent, result = await pay_with_stripe()
         fake.ledger.objects["payment_intents"][intent]["latest_charge"]["outcome"] = {"risk_level": "elevated"}
         await send(result)
         await paid.becomes(order, state="confirmed")
-        await is_held(paid, order, "payment_risky")
+        await assert_held(paid, order, "payment_risky")
 
 
-async def test_a_block_holds_all_orders_of_the_mailbox_until_they_are_released(
+async def test_blocking_a_customer_holds_all_orders_from_their_mailbox(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def as_guest(email: str) -> dict[str, Any]:
+    async def order_as_guest(email: str) -> dict[str, Any]:
         return dict((await guest_order(paid, email))["order"])
 
     async def change_block(method: str, body: dict[str, str] | None = None) -> None:
@@ -184,33 +186,37 @@ async def test_a_block_holds_all_orders_of_the_mailbox_until_they_are_released(
         await paid.shop.stock(paid.staff, "cup", 100)
         thief, admin = await paid.shop.register(), await paid.shop.admin()
         alias = thief.email.upper().replace("@", "+2@")
-        earlier, own, honest = await as_guest(alias), await sold(paid, thief), await as_guest("ada@example.com")
+        earlier, own, unrelated = (
+            await order_as_guest(alias),
+            await place_paid_order(paid, thief),
+            await order_as_guest("ada@example.com"),
+        )
         await paid.did(paid.staff, f"/v1/orders/{own['id']}/shipments", {})
         await change_block("PUT", {"reason": "stolen cards"})
-        await is_held(paid, earlier, "customer_blocked")
+        await assert_held(paid, earlier, "customer_blocked")
         await paid.did(paid.staff, f"/v1/orders/{own['id']}/shipments/1/lose", {"reason": "it never came"})
-        await is_held(paid, own, "customer_blocked")
+        await assert_held(paid, own, "customer_blocked")
         hashed = mailbox_hash(thief.email).encode()
-        assert [one.key async for one in store.scan(prefix=b"") if hashed in one.value] == []
+        assert [record.key async for record in store.scan(prefix=b"") if hashed in record.value] == []
         sign = (await paid.shop.signing_key()).sign
         second_account = Person(7, alias, sign(7, Role.CUSTOMER, email=alias))
-        for later in (await as_guest(thief.email), await sold(paid, second_account)):
+        for later in (await order_as_guest(thief.email), await place_paid_order(paid, second_account)):
             assert later["state"] == "confirmed"
-            await is_held(paid, later, "customer_blocked")
+            await assert_held(paid, later, "customer_blocked")
         await change_block("DELETE")
-        free = await as_guest(thief.email)
-        assert await to_pack(paid) == [honest["id"], free["id"]]
+        after_unblock = await order_as_guest(thief.email)
+        assert await ids_to_pack(paid) == [unrelated["id"], after_unblock["id"]]
 
-        await paid.did(admin, f"/v1/orders/{honest['id']}/block-email")
-        await is_held(paid, honest, "customer_blocked")
-        await is_held(paid, await as_guest("Ada@example.com"), "customer_blocked")
-        await paid.did(admin, f"/v1/orders/{honest['id']}/unblock-email")
-        assert await codes_of(paid, await as_guest("ada@example.com")) == []
+        await paid.did(admin, f"/v1/orders/{unrelated['id']}/block-email")
+        await assert_held(paid, unrelated, "customer_blocked")
+        await assert_held(paid, await order_as_guest("Ada@example.com"), "customer_blocked")
+        await paid.did(admin, f"/v1/orders/{unrelated['id']}/unblock-email")
+        assert await attention_codes(paid, await order_as_guest("ada@example.com")) == []
         await paid.stop_workers()
         assert (await audit(store)).violations == []
 
 
-async def test_a_block_of_the_release_before_holds_orders_once(
+async def test_block_from_an_earlier_version_is_migrated_once(
     store: kvstore.Client, tmp_path: Path, cheap_hashes: None
 ) -> None:
     async def block_without_event(txn: kvstore.Transaction) -> None:
@@ -221,11 +227,11 @@ async def test_a_block_of_the_release_before_holds_orders_once(
     async with PaidShop(store, tmp_path, with_users=True) as paid:
         await paid.shop.stock(paid.staff, "cup", 100)
         thief = await paid.shop.register()
-        order = await sold(paid, thief)
+        order = await place_paid_order(paid, thief)
         await store.run_transaction(block_without_event)
         await MIGRATIONS.run(store)
-        await is_held(paid, order, "customer_blocked")
-        await is_held(paid, (await guest_order(paid, thief.email))["order"], "customer_blocked")
+        await assert_held(paid, order, "customer_blocked")
+        await assert_held(paid, (await guest_order(paid, thief.email))["order"], "customer_blocked")
         logged = await store.range(prefix=b"users/events/")
         await MIGRATIONS.run(store)
         assert (await store.range(prefix=b"users/events/")).records == logged.records

@@ -15,13 +15,13 @@ def goods(quantity: int, sku: str = "cup") -> list[dict[str, Any]]:
     return [{"sku": sku, "quantity": quantity}]
 
 
-async def shipped(paid: PaidShop, ordered: int = 2) -> tuple[dict[str, Any], str]:
+async def shipped_order(paid: PaidShop, quantity: int = 2) -> tuple[dict[str, Any], str]:
     """Place, pay for and ship an order of cups in one parcel. Return the order and its URL path."""
-    order = await paid.placed({"cup": ordered})
+    order = await paid.placed({"cup": quantity})
     await paid.paid(order)
     await paid.becomes(order, payment_status="paid")
     path = f"/v1/orders/{order['id']}"
-    await ship(paid, path, ordered)
+    await ship(paid, path, quantity)
     return order, path
 
 
@@ -33,13 +33,13 @@ def parcel(quantity: int) -> dict[str, Any]:
     return {"lines": goods(quantity), "carrier": "Post", "tracking": "P"}
 
 
-async def test_a_lost_parcel_is_shipped_again(paid: PaidShop) -> None:
-    order, path = await shipped(paid)
+async def test_lost_parcel_can_be_reshipped(paid: PaidShop) -> None:
+    order, path = await shipped_order(paid)
     assert await paid.stock_of("cup") == (8, 0, 0)
     lost = await paid.did(paid.staff, f"{path}/shipments/1/lose", {"reason": "nobody has seen it"})
     assert (lost["state"], lost["reason"], lost["restocked"]) == ("lost", "nobody has seen it", [])
-    found = await paid.get(path)
-    assert (found["state"], found["fulfilment_status"], found["lines"][0]["shipped"]) == ("confirmed", "none", 0)
+    current = await paid.get(path)
+    assert (current["state"], current["fulfilment_status"], current["lines"][0]["shipped"]) == ("confirmed", "none", 0)
     assert await paid.stock_of("cup") == (8, 0, 0)  # lost units are not restocked
     await ship(paid, path, 2)
     assert await paid.stock_of("cup") == (6, 0, 0)
@@ -50,12 +50,12 @@ async def test_a_lost_parcel_is_shipped_again(paid: PaidShop) -> None:
     ]  # fmt: skip
 
 
-async def test_a_lost_parcel_is_refunded_if_there_is_no_more_stock(paid: PaidShop) -> None:
-    order, path = await shipped(paid)
+async def test_lost_parcel_can_be_refunded_when_out_of_stock(paid: PaidShop) -> None:
+    order, path = await shipped_order(paid)
     await paid.did(paid.staff, f"{path}/shipments/1/lose", {"reason": "lost"})
     await paid.did(paid.staff, "/v1/products/cup/stock", {"delta": -7, "reason": "broken"})
-    told = await problem(await paid.say(paid.staff, f"{path}/shipments", parcel(2)), 409, "insufficient_stock")
-    assert "2 units of cup" in told["detail"]
+    error = await problem(await paid.say(paid.staff, f"{path}/shipments", parcel(2)), 409, "insufficient_stock")
+    assert "2 units of cup" in error["detail"]
     assert (await paid.get(path))["lines"][0]["shipped"] == 0
     await ship(paid, path, 1)
     await paid.did(paid.staff, f"{path}/cancel-lines", {"lines": goods(1), "reason": "sold out"})
@@ -65,23 +65,26 @@ async def test_a_lost_parcel_is_refunded_if_there_is_no_more_stock(paid: PaidSho
 
 
 async def test_an_order_whose_only_parcel_is_lost_can_be_cancelled(paid: PaidShop) -> None:
-    order, path = await shipped(paid)
+    order, path = await shipped_order(paid)
     await paid.did(paid.staff, f"{path}/shipments/1/lose", {"reason": "lost"})
     await paid.did(paid.buyer, f"{path}/cancel", {"reason": "I do not wait any longer"})
     await paid.becomes(order, state="cancelled", payment_status="refunded")
     assert await paid.stock_of("cup") == (8, 0, 0)
 
 
-async def test_a_parcel_that_came_back_is_sent_to_another_address(paid: PaidShop) -> None:
-    order, path = await shipped(paid, 3)
+async def test_parcel_returned_to_sender_can_be_reshipped_to_a_new_address(paid: PaidShop) -> None:
+    order, path = await shipped_order(paid, 3)
     corrected = {**ADDRESS, "line1": "11 Street"}
     await problem(await paid.say(paid.buyer, f"{path}/ship-to", corrected), 409, "order_state")
-    back = {"reason": "no such house; one cup is broken", "restocked": goods(2)}
-    taken = await paid.did(paid.staff, f"{path}/shipments/1/take-back", back)
-    assert (taken["state"], taken["restocked"]) == ("returned_to_sender", goods(2))
-    for tail in ("shipments", f"shipments/{taken['number']}", "overview"):
-        seen = [str(await paid.get(f"/v1/orders/{taken['order_id']}/{tail}", one)) for one in (paid.staff, paid.buyer)]
-        assert ["'restocked': [{" in one for one in seen] == [True, False]
+    body = {"reason": "no such house; one cup is broken", "restocked": goods(2)}
+    shipment = await paid.did(paid.staff, f"{path}/shipments/1/take-back", body)
+    assert (shipment["state"], shipment["restocked"]) == ("returned_to_sender", goods(2))
+    for suffix in ("shipments", f"shipments/{shipment['number']}", "overview"):
+        views = [
+            str(await paid.get(f"/v1/orders/{shipment['order_id']}/{suffix}", person))
+            for person in (paid.staff, paid.buyer)
+        ]
+        assert ["'restocked': [{" in view for view in views] == [True, False]
     assert await paid.stock_of("cup") == (7, 0, 2)  # two cups stay allocated to this order
     await paid.did(paid.buyer, f"{path}/ship-to", corrected)
     await ship(paid, path, 3)
@@ -91,16 +94,16 @@ async def test_a_parcel_that_came_back_is_sent_to_another_address(paid: PaidShop
     await paid.becomes(order, state="completed", refunded=0)
 
 
-async def test_a_unit_that_is_missing_from_a_parcel_is_shipped_again(paid: PaidShop) -> None:
-    order, path = await shipped(paid, 3)
+async def test_unit_missing_from_a_parcel_can_be_reshipped(paid: PaidShop) -> None:
+    order, path = await shipped_order(paid, 3)
     missing = {"reason": "the box was open", "lines": goods(1)}
-    for wrong, pointer in ((goods(4), "/lines/0/quantity"), (goods(1, "pot"), "/lines/0/sku")):
-        refused = await paid.say(paid.staff, f"{path}/shipments/1/lose", {**missing, "lines": wrong})
-        assert (await problem(refused, 422, "not_in_order"))["errors"][0]["pointer"] == pointer
-    found = await paid.did(paid.staff, f"{path}/shipments/1/lose", missing)
-    assert (found["state"], found["missing"]) == ("shipped", goods(1))
-    found = await paid.did(paid.staff, f"{path}/shipments/1/deliver")
-    assert (found["state"], found["reason"]) == ("delivered", "the box was open")
+    for invalid_lines, pointer in ((goods(4), "/lines/0/quantity"), (goods(1, "pot"), "/lines/0/sku")):
+        response = await paid.say(paid.staff, f"{path}/shipments/1/lose", {**missing, "lines": invalid_lines})
+        assert (await problem(response, 422, "not_in_order"))["errors"][0]["pointer"] == pointer
+    shipment = await paid.did(paid.staff, f"{path}/shipments/1/lose", missing)
+    assert (shipment["state"], shipment["missing"]) == ("shipped", goods(1))
+    shipment = await paid.did(paid.staff, f"{path}/shipments/1/deliver")
+    assert (shipment["state"], shipment["reason"]) == ("delivered", "the box was open")
     line = (await paid.get(path))["lines"][0]
     assert (line["shipped"], line["delivered"]) == (2, 2)
     await problem(await paid.say(paid.staff, f"{path}/shipments", parcel(2)), 422, "not_in_order")
@@ -110,38 +113,38 @@ async def test_a_unit_that_is_missing_from_a_parcel_is_shipped_again(paid: PaidS
     await paid.becomes(order, state="completed", refunded=0)
 
 
-async def test_a_lost_parcel_that_arrives_after_all(paid: PaidShop) -> None:
-    order, path = await shipped(paid)
+async def test_lost_parcel_can_still_be_marked_as_delivered(paid: PaidShop) -> None:
+    order, path = await shipped_order(paid)
     await paid.did(paid.staff, f"{path}/shipments/1/lose", {"reason": "lost"})
-    found = await paid.did(paid.staff, f"{path}/shipments/1/deliver")
-    assert (found["state"], found["reason"]) == ("delivered", None)
+    shipment = await paid.did(paid.staff, f"{path}/shipments/1/deliver")
+    assert (shipment["state"], shipment["reason"]) == ("delivered", None)
     await paid.becomes(order, state="completed")
     assert await paid.stock_of("cup") == (8, 0, 0)
 
 
-async def test_a_lost_parcel_that_arrives_beside_its_replacement(paid: PaidShop) -> None:
-    order, path = await shipped(paid)
+async def test_lost_parcel_that_arrives_after_reshipping_must_be_taken_back(paid: PaidShop) -> None:
+    order, path = await shipped_order(paid)
     await paid.did(paid.staff, f"{path}/shipments/1/lose", {"reason": "lost"})
     await ship(paid, path, 2)
-    told = await problem(await paid.say(paid.staff, f"{path}/shipments/1/deliver"), 409, "order_state")
-    assert "take" in told["detail"]
+    error = await problem(await paid.say(paid.staff, f"{path}/shipments/1/deliver"), 409, "order_state")
+    assert "take" in error["detail"]
     await paid.did(paid.staff, f"{path}/shipments/2/deliver")
     await paid.becomes(order, state="completed")
     await paid.did(paid.staff, f"{path}/shipments/1/take-back", {"reason": "sent back", "restocked": goods(2)})
     assert await paid.stock_of("cup") == (8, 0, 0)
-    found = await paid.get(path)
-    assert (found["state"], found["refunded"], found["lines"][0]["delivered"]) == ("completed", 0, 2)
+    current = await paid.get(path)
+    assert (current["state"], current["refunded"], current["lines"][0]["delivered"]) == ("completed", 0, 2)
 
 
-async def test_nothing_of_a_lost_parcel_can_be_returned(paid: PaidShop) -> None:
-    _, path = await shipped(paid)
+async def test_items_in_a_lost_parcel_cannot_be_returned(paid: PaidShop) -> None:
+    _, path = await shipped_order(paid)
     await paid.did(paid.staff, f"{path}/shipments/1/lose", {"reason": "lost"})
-    asked = {"lines": goods(1), "reason": "too blue"}
-    await problem(await paid.say(paid.buyer, f"{path}/returns", asked), 422, "not_in_order")
+    body = {"lines": goods(1), "reason": "too blue"}
+    await problem(await paid.say(paid.buyer, f"{path}/returns", body), 422, "not_in_order")
 
 
 async def test_a_parcel_cannot_be_both_lost_and_delivered(paid: PaidShop) -> None:
-    order, path = await shipped(paid)
+    order, path = await shipped_order(paid)
     lost, delivered = await asyncio.gather(
         paid.say(paid.staff, f"{path}/shipments/1/lose", {"reason": "lost"}),
         paid.say(paid.staff, f"{path}/shipments/1/deliver"),
@@ -154,17 +157,17 @@ async def test_a_parcel_cannot_be_both_lost_and_delivered(paid: PaidShop) -> Non
 
 
 @pytest.mark.parametrize("action", ["lose", "take-back"])
-async def test_a_delivered_or_closed_shipment_cannot_end_again(paid: PaidShop, ending: str) -> None:
-    _, path = await shipped(paid)
+async def test_finished_shipment_cannot_be_lost_or_taken_back(paid: PaidShop, action: str) -> None:
+    _, path = await shipped_order(paid)
     await paid.did(paid.staff, f"{path}/shipments/1/take-back", {"reason": "moved", "restocked": goods(2)})
     await ship(paid, path, 2)
     await paid.did(paid.staff, f"{path}/shipments/2/deliver")
     for number in (1, 2):
         await problem(
-            await paid.say(paid.staff, f"{path}/shipments/{number}/{ending}", {"reason": "late"}), 409, "order_state"
+            await paid.say(paid.staff, f"{path}/shipments/{number}/{action}", {"reason": "late"}), 409, "order_state"
         )
-    await problem(await paid.say(paid.staff, f"{path}/shipments/3/{ending}", {"reason": "late"}), 404, "not_found")
-    await problem(await paid.say(paid.buyer, f"{path}/shipments/2/{ending}", {"reason": "late"}), 403, "forbidden")
+    await problem(await paid.say(paid.staff, f"{path}/shipments/3/{action}", {"reason": "late"}), 404, "not_found")
+    await problem(await paid.say(paid.buyer, f"{path}/shipments/2/{action}", {"reason": "late"}), 403, "forbidden")
 
 
 @pytest.mark.parametrize("capture", ["automatic", "manual"])
@@ -183,7 +186,7 @@ async def test_a_free_sample_is_shipped_even_if_the_paid_line_is_cancelled(paid:
     await paid.becomes(order, state="completed")
 
 
-async def test_an_order_that_was_refunded_as_goodwill_is_shipped(paid: PaidShop) -> None:
+async def test_order_can_be_shipped_after_a_full_goodwill_refund(paid: PaidShop) -> None:
     order = await paid.placed({"cup": 2})
     await paid.paid(order)
     await paid.becomes(order, payment_status="paid")

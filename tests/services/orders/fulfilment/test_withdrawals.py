@@ -40,7 +40,7 @@ ONE_CUP = (LineItem("cup", 1),)
 EU_TABLES = {"home": "DE", "tax_rates": [{"countries": ["DE"], "rate": 19000}]}
 
 
-def cups(**options: Any) -> Sale:
+def cup_sale(**options: Any) -> Sale:
     return Sale({"cup": Item(1000, 3, 19000)}, shipping=490, **options)
 
 
@@ -52,8 +52,8 @@ def declare(sale: Sale, items: tuple[LineItem, ...] = (), needs_staff: bool = Fa
 
 @pytest.mark.parametrize("by_transfer", [False, True])
 @pytest.mark.parametrize("shipped", [0, 1, 3])
-def test_a_complete_withdrawal_ends_with_all_money_granted(shipped: int, by_transfer: bool) -> None:
-    sale = cups(by_transfer=by_transfer)
+def test_full_withdrawal_grants_a_full_refund(shipped: int, by_transfer: bool) -> None:
+    sale = cup_sale(by_transfer=by_transfer)
     if shipped:
         sale.deliver(cup=shipped)
     assert (declare(sale), declare(sale), len(sale.found.order.withdrawals)) == ("applied", "applied", 1)
@@ -64,8 +64,8 @@ def test_a_complete_withdrawal_ends_with_all_money_granted(shipped: int, by_tran
     sale.audit()
 
 
-def test_a_partial_withdrawal_takes_unshipped_units_first_and_the_rest_can_follow() -> None:
-    sale = cups()
+def test_partial_withdrawal_cancels_unshipped_units_first() -> None:
+    sale = cup_sale()
     sale.deliver(cup=2)
     declare(sale, (LineItem("cup", 2),))
     [line] = sale.found.order.lines
@@ -74,36 +74,34 @@ def test_a_partial_withdrawal_takes_unshipped_units_first_and_the_rest_can_follo
         declare(sale, (LineItem("cup", 3),))
     sale.do(fulfilment_rules.request_return, ONE_CUP, "too blue")
     declare(sale)
-    assert [one.state for one in sale.found.returns.values()] == ["approved", "approved"]
+    assert [return_.state for return_ in sale.found.returns.values()] == ["approved", "approved"]
 
 
 def test_two_equal_partial_withdrawals_are_both_recorded() -> None:
-    sale = cups()
+    sale = cup_sale()
     assert (declare(sale, ONE_CUP), declare(sale, ONE_CUP), sale.balance.granted) == ("applied", "applied", 2000)
 
 
 @pytest.mark.parametrize(("shipped", "granted"), [(0, 3490), (1, 2000), (3, 0)])
 @pytest.mark.parametrize("is_known", [True, False])
-def test_after_the_handover_staff_decide_whether_the_parcel_has_left(
-    has_left: int, granted: int, is_known: bool
-) -> None:
-    sale = cups()
+def test_withdrawal_after_warehouse_handover_is_left_to_staff(shipped: int, granted: int, is_known: bool) -> None:
+    sale = cup_sale()
     if is_known:
         sale.do(fulfilment_rules.hand_over)
     else:
         sale.do(lambda draft: draft.set(is_handover_unknown=True))
     assert not sale.accepts(fulfilment_rules.change_address, b"", is_staff=False)
     assert (declare(sale), sale.balance.granted) == ("open", 0)
-    if has_left:
-        sale.do(fulfilment_rules.ship, (LineItem("cup", has_left),), "Post", "P")
+    if shipped:
+        sale.do(fulfilment_rules.ship, (LineItem("cup", shipped),), "Post", "P")
     sale.do(withdrawal_rules.apply, 1, ())
     order = sale.found.order
-    assert (sale.balance.granted, order.lines[0].returning, order.attention_codes) == (granted, has_left, ())
+    assert (sale.balance.granted, order.lines[0].returning, order.attention_codes) == (granted, shipped, ())
     sale.audit()
 
 
-def test_an_uncollected_pickup_needs_attention_until_it_is_back_on_the_shelf() -> None:
-    sale = cups()
+def test_withdrawn_pickup_needs_attention_until_the_return_is_received() -> None:
+    sale = cup_sale()
     sale.do(Draft.set, quote=replace(sale.found.order.quote, shipping_method=ShippingMethod(is_pickup=True)))
     sale.do(fulfilment_rules.ship, (LineItem("cup", 3),), "", "")
     assert (declare(sale), sale.found.order.attention_codes) == ("applied", ("pickup_withdrawn",))
@@ -111,8 +109,8 @@ def test_an_uncollected_pickup_needs_attention_until_it_is_back_on_the_shelf() -
     assert not sale.found.order.needs_attention
 
 
-def test_cash_on_delivery_is_due_only_for_the_shipped_units_and_goes_back_with_them() -> None:
-    sale = cups(on_delivery=True)
+def test_cash_on_delivery_is_due_for_shipped_units_and_refunded_on_return() -> None:
+    sale = cup_sale(on_delivery=True)
     sale.deliver(cup=1)
     assert (declare(sale), sale.found.order.owed, sale.found.grants) == ("applied", 1490, {})
     sale.do(payment_rules.mark_paid, 1, 1490, "receipt")
@@ -121,22 +119,22 @@ def test_cash_on_delivery_is_due_only_for_the_shipped_units_and_goes_back_with_t
     sale.audit()
 
 
-def test_a_withdrawal_during_a_dispute_pays_nothing_twice() -> None:
-    sale = cups()
+def test_withdrawal_during_a_dispute_does_not_refund_twice() -> None:
+    sale = cup_sale()
     sale.deliver(cup=1)
     sale.at_provider(disputed=3490)
     assert (declare(sale), sale.found.refunds, sale.found.order.holds) == ("applied", {}, ("charged_back",))
 
 
 def test_a_late_withdrawal_is_recorded_and_left_to_staff() -> None:
-    sale = cups()
+    sale = cup_sale()
     sale.deliver(cup=3)
 
-    def later(draft: Draft) -> None:
+    def declare_late(draft: Draft) -> None:
         draft.now_ms += 15 * 24 * 3600_000
         withdrawal_rules.declare(draft, "Ada", (), needs_staff=False)
 
-    sale.do(later)
+    sale.do(declare_late)
     sale.do(payment_rules.dismiss_flags)
     assert not sale.accepts(payment_rules.dismiss_flags, "withdrawal")
     assert (sale.found.order.attention_codes, sale.found.returns) == (("withdrawal",), {})
@@ -149,10 +147,10 @@ def test_a_late_withdrawal_is_recorded_and_left_to_staff() -> None:
 
 
 @pytest.mark.parametrize(("rules", "limit"), [(fulfilment_rules, "RETURNS_MAX"), (withdrawal_rules, "LINES_MAX")])
-def test_a_withdrawal_that_a_rule_refuses_holds_the_goods(
+def test_withdrawal_that_exceeds_a_limit_holds_the_order(
     rules: object, limit: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sale = cups()
+    sale = cup_sale()
     sale.deliver(cup=1)
     with monkeypatch.context() as patch:
         patch.setattr(rules, limit, 0)
@@ -165,10 +163,10 @@ def test_a_withdrawal_that_a_rule_refuses_holds_the_goods(
 
 
 @pytest.mark.parametrize(("items", "holds"), [((), ("withdrawn_by_customer",)), (ONE_CUP, ())])
-def test_withdrawn_goods_of_a_refused_parcel_are_not_shipped_again(
+def test_withdrawn_goods_returned_to_sender_are_not_reshipped(
     items: tuple[LineItem, ...], holds: tuple[str, ...]
 ) -> None:
-    sale, parcel = cups(), (LineItem("cup", 2),)
+    sale, parcel = cup_sale(), (LineItem("cup", 2),)
     sale.do(fulfilment_rules.ship, parcel, "Post", "P")
     declare(sale, items)
     for number in sale.found.returns:
@@ -179,7 +177,7 @@ def test_withdrawn_goods_of_a_refused_parcel_are_not_shipped_again(
 
 
 def test_a_late_transfer_does_not_reopen_a_withdrawn_order() -> None:
-    sale = cups(by_transfer=True, is_paid=False)
+    sale = cup_sale(by_transfer=True, is_paid=False)
     sale.do(Draft.set, is_cancelled_by_shop=True)
     sale.do(cancellation_rules.cancel, "not paid")
     sale.do(payment_rules.on_voided, 1)
@@ -188,13 +186,13 @@ def test_a_late_transfer_does_not_reopen_a_withdrawn_order() -> None:
     assert not sale.accepts(payment_rules.accept_late, 1, None, "statement 2")
 
 
-def test_no_limit_drops_the_acknowledgement_for_free_goods_that_were_shipped() -> None:
-    sale = cups()
+def test_acknowledgement_for_shipped_free_goods_is_not_rate_limited() -> None:
+    sale = cup_sale()
     sale.deliver(cup=1)
     assert not is_rate_limited(replace(sale.found, payments={}), OrderEmail.WITHDRAWAL)
 
 
-def test_the_limit_of_partial_withdrawals_never_stops_a_complete_one() -> None:
+def test_partial_withdrawal_limit_does_not_block_a_full_withdrawal() -> None:
     sale = Sale({"cup": Item(1000, 30, 19000)})
     accepted = [
         sale.accepts(withdrawal_rules.declare, "Ada", (LineItem("cup", n),), needs_staff=False) for n in range(1, 7)
@@ -202,10 +200,10 @@ def test_the_limit_of_partial_withdrawals_never_stops_a_complete_one() -> None:
     assert (accepted, declare(sale), sale.balance.granted) == ([True] * 5 + [False], "applied", 30_000)
 
 
-def test_strangers_use_up_nothing_of_the_customer() -> None:
-    sale, record = cups(), withdrawal_rules.record_unconfirmed
-    for source, most in ((WithdrawalSource.NUMBER, 1), (WithdrawalSource.NUMBER_AND_EMAIL, 3)):
-        assert sum(sale.accepts(record, source, 1, f"{source} {n}", "e@example.com", "") for n in range(5)) == most
+def test_unconfirmed_withdrawals_block_neither_shipping_nor_the_customer() -> None:
+    sale, record = cup_sale(), withdrawal_rules.record_unconfirmed
+    for source, limit in ((WithdrawalSource.NUMBER, 1), (WithdrawalSource.NUMBER_AND_EMAIL, 3)):
+        assert sum(sale.accepts(record, source, 1, f"{source} {n}", "e@example.com", "") for n in range(5)) == limit
     assert exportable_lines(sale.found, now_ms(), Restore()) == [LineItem("cup", 3)]
     sale.deliver(cup=1)
     assert (sale.found.grants, declare(sale)) == ({}, "applied")
@@ -230,45 +228,49 @@ async def move_to_the_eu(paid: PaidShop) -> None:
         assert response.status == 200, await response.text()
 
 
-async def send(paid: PaidShop, order: str, email: str = "ada@example.com", **more: str) -> ClientResponse:
+async def submit_withdrawal(
+    paid: PaidShop, order: str, email: str = "ada@example.com", **fields: str
+) -> ClientResponse:
     headers = {"Idempotency-Key": secrets.token_hex(16), "X-Forwarded-For": "192.0.2.1"}
-    body = {"order": order, "name": "Ada Byron", "email": email, **more}
+    body = {"order": order, "name": "Ada Byron", "email": email, **fields}
     return await paid.shop.orders.post("/v1/withdrawals", json=body, headers=headers)
 
 
-async def test_without_the_link_it_is_only_recorded(
+async def test_withdrawal_without_the_order_link_is_recorded_but_not_applied(
     paid: PaidShop, store: kvstore.Client, outbox: Outbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await problem(await send(paid, "1"), 404, "not_found")
+    await problem(await submit_withdrawal(paid, "1"), 404, "not_found")
     await move_to_the_eu(paid)
     placed = await place_guest_order(paid, language="de", payment=CARD)
     order, guest = placed["order"], Person(placed["order"]["user_id"], "", placed["token"])
     path = f"/v1/orders/{order['id']}"
     await outbox.next("order-paid")
 
-    async def is_used_up(*_: object) -> bool:
+    async def deny_all(*_: object) -> bool:
         return False
 
-    monkeypatch.setattr(EmailBudget, "take", is_used_up)
-    responses = [await send(paid, number, "eve@example.com") for number in (order["number"], order_number(7))]
-    assert [(one.status, list(await one.json())) for one in responses] == [(202, ["received_at"])] * 2
+    monkeypatch.setattr(EmailBudget, "take", deny_all)
+    responses = [
+        await submit_withdrawal(paid, number, "eve@example.com") for number in (order["number"], order_number(7))
+    ]
+    assert [(response.status, list(await response.json())) for response in responses] == [(202, ["received_at"])] * 2
     message = await outbox.next("order-withdrawal")
     assert message.to == "ada@example.com"
     for part in ("widerrufe", "Gesamte Bestellung", "Eingegangen am", placed["token"]):
         assert part in message.text
     assert ("Byron" in message.text, "eve@" in message.text) == (False, False)
 
-    await send(paid, order["number"], "eve@example.com", items="spam")  # over the limit
+    await submit_withdrawal(paid, order["number"], "eve@example.com", items="spam")  # over the limit
     await wait_for_count(store, DECLARATIONS, 2)
 
-    async def is_told() -> bool:
+    async def is_alerted() -> bool:
         return Alarm.UNMATCHED_WITHDRAWAL in await recent_alerts(store)
 
-    await until(is_told, PATIENCE_S, "an alert", poll_s=0.01)
+    await until(is_alerted, PATIENCE_S, "an alert", poll_s=0.01)
     await drain_emails(store)
     overview = await paid.get(f"{path}/overview", guest)
     assert (outbox.mails, overview["order"]["state"], len(overview["withdrawals"])) == ([], "confirmed", 1)
-    await send(paid, order["number"])
+    await submit_withdrawal(paid, order["number"])
     assert "Byron" not in (await outbox.next("order-withdrawal")).text  # paying does not verify the mailbox
     assert "Byron" not in str(await paid.get(f"{path}/overview", guest))
     assert "Byron" in str(await paid.get(f"{path}/overview", paid.staff))
@@ -278,9 +280,9 @@ async def test_without_the_link_it_is_only_recorded(
     await outbox.next("order-refunded")
 
     unmatched = (await paid.get("/v1/withdrawals", paid.staff))["data"]
-    assert [one["order"] for one in unmatched] == [order_number(7), order["number"]]
-    for one in unmatched:
-        await paid.did(paid.staff, f"/v1/withdrawals/{one['id']}/attended")
+    assert [withdrawal["order"] for withdrawal in unmatched] == [order_number(7), order["number"]]
+    for withdrawal in unmatched:
+        await paid.did(paid.staff, f"/v1/withdrawals/{withdrawal['id']}/attended")
     exports = await paid.get("/v1/order-exports?guest_email=ada@example.com", await paid.shop.admin())
     assert exports["data"][0]["withdrawals"][0]["name"] == "Ada Byron"
     assert not [record.key async for record in store.scan(prefix=b"orders/") if b"Byron" in record.value]
@@ -289,7 +291,7 @@ async def test_without_the_link_it_is_only_recorded(
     assert (await audit(store)).is_clean
 
 
-async def test_after_a_restore_staff_decide(paid: PaidShop, store: kvstore.Client) -> None:
+async def test_withdrawal_after_a_restore_is_left_to_staff(paid: PaidShop, store: kvstore.Client) -> None:
     await move_to_the_eu(paid)
     order = await paid.placed()
     await paid.paid(order)
@@ -304,10 +306,10 @@ async def test_after_a_restore_staff_decide(paid: PaidShop, store: kvstore.Clien
 
 async def test_spam_and_floods_are_limited(paid: PaidShop, outbox: Outbox) -> None:
     await move_to_the_eu(paid)
-    await send(paid, (await place_guest_order(paid))["order"]["number"], items="Visit evil.example")
+    await submit_withdrawal(paid, (await place_guest_order(paid))["order"]["number"], items="Visit evil.example")
     text = (await outbox.next("order-withdrawal")).text
     assert ("evil" in text, "Byron" in text) == (False, False)
     await paid.stop_workers()
     for _ in range(withdrawals.WITHDRAWALS_PER_DAY - 1):
-        assert (await send(paid, "a guess")).status == 202
-    await problem(await send(paid, "a guess"), 429, "rate_limited")
+        assert (await submit_withdrawal(paid, "a guess")).status == 202
+    await problem(await submit_withdrawal(paid, "a guess"), 429, "rate_limited")

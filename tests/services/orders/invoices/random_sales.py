@@ -27,30 +27,30 @@ SELLERS = (
 _NOW_MS = 1_800_000_000_000
 
 
-def _order(chance: Random) -> Order:
-    count = chance.choice((1, 2, 3, 12))
-    items = [Item(chance.randint(10, 30_000), chance.randint(1, 7), chance.choice(_RATES)) for _ in range(count)]
-    off = chance.choice((Discount(), Discount("TEN", percent=10), Discount("FEW", amount=3)))
-    shipping, is_export = chance.choice((0, 495)), chance.random() < 0.2
+def _random_order(rng: Random) -> Order:
+    count = rng.choice((1, 2, 3, 12))
+    items = [Item(rng.randint(10, 30_000), rng.randint(1, 7), rng.choice(_RATES)) for _ in range(count)]
+    discount = rng.choice((Discount(), Discount("TEN", percent=10), Discount("FEW", amount=3)))
+    shipping, is_export = rng.choice((0, 495)), rng.random() < 0.2
     priced = calculate(
-        items, chance.choice(list(PriceMode)), off, lambda _: shipping, "CH" if is_export else "DE", is_export
+        items, rng.choice(list(PriceMode)), discount, lambda _: shipping, "CH" if is_export else "DE", is_export
     )
     lines = tuple(
-        OrderLine(f"sku-{place}", chance.choice(_NAMES), item.quantity, **asdict(line))
-        for place, (item, line) in enumerate(zip(items, priced.lines, strict=True))
+        OrderLine(f"sku-{index}", rng.choice(_NAMES), item.quantity, **asdict(line))
+        for index, (item, line) in enumerate(zip(items, priced.lines, strict=True))
     )
-    currency = chance.choice(("EUR", "EUR", "USD", "JPY"))
+    currency = rng.choice(("EUR", "EUR", "USD", "JPY"))
     return Order(1, "A-1", 7, OrderState.CONFIRMED, currency, lines, priced.total, _NOW_MS, quote=priced.quote)
 
 
-def documents_of_a_sale(chance: Random) -> tuple[Order, list[DocumentBody]]:
+def random_sale(rng: Random) -> tuple[Order, list[DocumentBody]]:
     """Generate an order and its documents.
 
     The order is paid in full, in instalments, or after one unit has been cancelled. One unit may then be refunded, and
     that grant may be withdrawn.
     """
-    order, settings = _order(chance), Invoicing(chance.choice(SELLERS), True, "Europe/Berlin", 10)
-    country = chance.choice(("DE", "CH", "XK", ""))
+    order, settings = _random_order(rng), Invoicing(rng.choice(SELLERS), True, "Europe/Berlin", 10)
+    country = rng.choice(("DE", "CH", "XK", ""))
     buyer = PostalAddress("Ada", "1 Street", "Flat 2", "", "Town", "North", country, "") if country else None
     documents: list[DocumentBody] = []
 
@@ -66,28 +66,32 @@ def documents_of_a_sale(chance: Random) -> tuple[Order, list[DocumentBody]]:
             cancelled=cancelled,
             uncharged=uncharged,
         )
-        earlier = [one.summary for one in documents]
+        earlier = [issued.summary for issued in documents]
         document = build_document(cause, Counter(len(documents) + 1, _NOW_MS), settings, order, refund, earlier)
         documents.append(DocumentBody(**asdict(document), buyer=buyer))
 
-    way, line = chance.random(), order.lines[-1]
-    if way < 0.2 and len(order.lines) > 1:
-        gone = (1, *[0] * (len(order.lines) - 1))
-        issue(DocumentKind.INVOICE, remaining_total(order.total, zip(order.lines, gone, strict=True)), cancelled=gone)
+    roll, line = rng.random(), order.lines[-1]
+    if roll < 0.2 and len(order.lines) > 1:
+        cancelled_units = (1, *[0] * (len(order.lines) - 1))
+        issue(
+            DocumentKind.INVOICE,
+            remaining_total(order.total, zip(order.lines, cancelled_units, strict=True)),
+            cancelled=cancelled_units,
+        )
     else:
-        if way < 0.4:
-            first, both = sorted(chance.sample(range(1, order.total), 2))
+        if roll < 0.4:
+            first, first_two = sorted(rng.sample(range(1, order.total), 2))
             issue(DocumentKind.INVOICE, first)
-            issue(DocumentKind.INVOICE, both - first)
-            issue(DocumentKind.CANCELLATION, both)
+            issue(DocumentKind.INVOICE, first_two - first)
+            issue(DocumentKind.CANCELLATION, first_two)
         issue(DocumentKind.INVOICE, order.total)
-    if chance.random() < 0.7:
+    if rng.random() < 0.7:
         unit = prorate_units(line, 0, 1)
-        named = (RefundLine(line.sku, 1, unit.gross),)
+        refund_lines = (RefundLine(line.sku, 1, unit.gross),)
         refund = Grant(
-            1, 1, GrantState.SETTLED, GrantOrigin.STAFF, unit.gross, order.currency, "", 0, 0, named, (), (unit,)
+            1, 1, GrantState.SETTLED, GrantOrigin.STAFF, unit.gross, order.currency, "", 0, 0, refund_lines, (), (unit,)
         )
         issue(DocumentKind.CREDIT_NOTE, refund.amount, refund)
-        if chance.random() < 0.3:
+        if rng.random() < 0.3:
             issue(DocumentKind.CORRECTION, refund.amount, refund)
     return order, documents

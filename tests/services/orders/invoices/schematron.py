@@ -12,7 +12,7 @@ from facturx import xml_check_xsd
 from saxonche import PySaxonProcessor
 
 from services.orders.invoices.e_invoice import render_xml
-from tests.services.orders.invoices.random_sales import documents_of_a_sale
+from tests.services.orders.invoices.random_sales import random_sale
 
 _RULES = files("facturx") / "xsd_and_schematron/facturx-en16931/FACTUR-X_EN16931.xslt"
 _SVRL = "{http://purl.oclc.org/dsdl/svrl}"
@@ -23,27 +23,27 @@ def main(count: int, seed: int) -> int:
     processor = PySaxonProcessor(license=False)
     rules = processor.new_xslt30_processor().compile_stylesheet(stylesheet_file=str(_RULES))
 
-    def findings(xml: str) -> list[str]:
+    def validate(xml: str) -> list[str]:
         report = ElementTree.fromstring(rules.transform_to_string(xdm_node=processor.parse_xml(xml_text=xml)))
-        found = [*report.iter(f"{_SVRL}failed-assert"), *report.iter(f"{_SVRL}successful-report")]
-        return [" ".join("".join(one.itertext()).split()) for one in found]
+        elements = [*report.iter(f"{_SVRL}failed-assert"), *report.iter(f"{_SVRL}successful-report")]
+        return [" ".join("".join(element.itertext()).split()) for element in elements]
 
     kinds: Counter[str] = Counter()
-    wrong = 0
-    for sale in range(seed, seed + count):
-        for document in documents_of_a_sale(Random(sale))[1]:
+    finding_count = 0
+    for sale_seed in range(seed, seed + count):
+        for document in random_sale(Random(sale_seed))[1]:
             xml = render_xml(document)
             xml_check_xsd(xml, flavor="factur-x", level="en16931")
             if not kinds:
-                assert findings(xml.decode().replace("GrandTotalAmount>", "GrandTotalAmount>1", 1)), (
+                assert validate(xml.decode().replace("GrandTotalAmount>", "GrandTotalAmount>1", 1)), (
                     "the Schematron rules missed a deliberately wrong total"
                 )
             kinds[document.summary.kind.value] += 1
-            for finding in findings(xml.decode()):
-                wrong += 1
-                print(f"SEED={sale}, document {document.summary.number}: {finding}")
-    print(f"{wrong} findings in {kinds.total()} documents: {dict(kinds)}")
-    return wrong
+            for finding in validate(xml.decode()):
+                finding_count += 1
+                print(f"SEED={sale_seed}, document {document.summary.number}: {finding}")
+    print(f"{finding_count} findings in {kinds.total()} documents: {dict(kinds)}")
+    return finding_count
 
 
 if __name__ == "__main__":

@@ -37,31 +37,31 @@ class InvoicedRules(OrderRules):
         self.documents: list[Document] = []
         operations = Draft.operations
 
-        def issuing(draft: Draft) -> list[kvstore.Operation]:
-            others = []
-            for one in operations(draft):
-                if isinstance(one, kvstore.Append) and one.prefix == WAITING:
-                    self.issue(draft, one.value)
-                elif not (isinstance(one, kvstore.Put) and ISSUE_JOB.encode() in one.key):
-                    others.append(one)
-            return others
+        def issue_immediately(draft: Draft) -> list[kvstore.Operation]:
+            remaining = []
+            for operation in operations(draft):
+                if isinstance(operation, kvstore.Append) and operation.prefix == WAITING:
+                    self.issue(draft, operation.value)
+                elif not (isinstance(operation, kvstore.Put) and ISSUE_JOB.encode() in operation.key):
+                    remaining.append(operation)
+            return remaining
 
-        self.issuing = patch.object(Draft, "operations", issuing)
-        self.issuing.start()
+        self.patcher = patch.object(Draft, "operations", issue_immediately)
+        self.patcher.start()
 
     def teardown(self) -> None:
         try:
             super().teardown()
         finally:
-            self.issuing.stop()
+            self.patcher.stop()
 
     def issue(self, draft: Draft, stored: bytes) -> None:
-        cause, earlier = decode_cause(stored), [one.summary for one in self.documents]
+        cause, earlier = decode_cause(stored), [document.summary for document in self.documents]
         invoicing, refund = Invoicing(SELLERS[0], True, "UTC", 10), draft.grants.get(cause.refund)
         self.documents.append(build_document(cause, Counter(cause.place, 0), invoicing, draft.order, refund, earlier))
 
     def place(self, quantities: list[int], prices: list[int]) -> None:
-        items = [Item(*one) for one in zip(prices, quantities, _RATES, strict=False)]
+        items = [Item(*fields) for fields in zip(prices, quantities, _RATES, strict=False)]
         priced = calculate(items)
         goods = zip(SKUS, items, priced.lines, strict=False)
         lines = tuple(OrderLine(sku, sku, item.quantity, **asdict(line)) for sku, item, line in goods)
@@ -72,28 +72,28 @@ class InvoicedRules(OrderRules):
     def books(self) -> tuple[Taxed, ...]:
         """The totals of the customer's documents by tax rate, omitting rates that sum to zero."""
         signed = (
-            Taxed(one.rate, *(document.summary.kind.sign * part for part in (one.net, one.tax, one.gross)))
+            Taxed(taxed.rate, *(document.summary.kind.sign * part for part in (taxed.net, taxed.tax, taxed.gross)))
             for document in self.documents
-            for one in document.summary.by_rate
+            for taxed in document.summary.by_rate
             if document.summary.kind.is_for_customer
         )
-        return tuple(one for one in by_rate(signed) if one.net or one.tax)
+        return tuple(taxed for taxed in by_rate(signed) if taxed.net or taxed.tax)
 
     def let_it_end(self) -> None:
         super().let_it_end()
         assert not list(check_documents(self.case(), self.documents, []))
-        assert all(one.net >= 0 and one.tax >= 0 for one in self.books), self.books
+        assert all(taxed.net >= 0 and taxed.tax >= 0 for taxed in self.books), self.books
         if self.order.state == "completed" and self.order.captured:
-            invoice = [one for one in self.documents if one.summary.kind == "invoice"][-1]
+            invoice = [document for document in self.documents if document.summary.kind == "invoice"][-1]
             assert {line.kind for line in invoice.lines} == {"goods"}
 
 
-def test_no_life_of_an_order_gives_back_tax_that_was_not_invoiced() -> None:
+def test_refunded_tax_never_exceeds_invoiced_tax() -> None:
     examples = length(short=6, long=100)
-    chosen = settings(
+    config = settings(
         max_examples=examples, stateful_step_count=30, deadline=None, suppress_health_check=list(HealthCheck)
     )
-    run_state_machine_as_test(InvoicedRules, settings=chosen)
+    run_state_machine_as_test(InvoicedRules, settings=config)
 
 
 @pytest.fixture
@@ -108,7 +108,7 @@ def rules() -> Iterator[InvoicedRules]:
 
 
 @pytest.mark.parametrize("first", [600, 250])
-def test_a_part_payment_has_no_tax_of_goods_that_are_cancelled_later(rules: InvoicedRules, first: int) -> None:
+def test_partial_payment_keeps_no_tax_for_goods_cancelled_later(rules: InvoicedRules, first: int) -> None:
     rules.capture(1, first)
     rules.work_off()
     rules.cancel_line("pot", 1)
@@ -118,7 +118,7 @@ def test_a_part_payment_has_no_tax_of_goods_that_are_cancelled_later(rules: Invo
     assert [line.sku for line in rules.documents[-1].lines] == ["cup"]
 
 
-def test_the_refund_of_a_part_payment_gives_back_the_tax_of_its_invoice(rules: InvoicedRules) -> None:
+def test_refunding_a_partial_payment_reverses_the_invoiced_tax(rules: InvoicedRules) -> None:
     rules.capture(1, 600)
     rules.work_off()
     rules.cancel(0)
@@ -127,7 +127,7 @@ def test_the_refund_of_a_part_payment_gives_back_the_tax_of_its_invoice(rules: I
     assert rules.full_order().grants[1].by_rate == rules.documents[0].summary.by_rate
 
 
-def test_a_part_payment_takes_no_refund_until_its_goods_are_known(rules: InvoicedRules) -> None:
+def test_partial_payment_cannot_be_refunded_until_its_goods_are_known(rules: InvoicedRules) -> None:
     rules.capture(1, 600)
     rules.work_off()
     for _ in range(2):
@@ -137,12 +137,12 @@ def test_a_part_payment_takes_no_refund_until_its_goods_are_known(rules: Invoice
     assert rules.books == (Taxed(100_000, 250, 250, 500),)
 
 
-def test_a_credit_note_of_a_part_payment_has_no_tax_of_goods_that_are_cancelled_later(rules: InvoicedRules) -> None:
+def test_partial_payment_credit_note_is_reissued_after_a_cancellation(rules: InvoicedRules) -> None:
     rules.capture(1, 600)
     rules.work_off()
     rules.money_moves_without_us(100, "refund")
     rules.work_off()
     rules.cancel_line("pot", 1)
     assert rules.books == (Taxed(100_000, 250, 250, 500),)
-    *_, invoice, credit_note = (one.summary for one in rules.documents)
+    *_, invoice, credit_note = (document.summary for document in rules.documents)
     assert credit_note.refers_to == Reference(invoice.number, invoice.issued_on)

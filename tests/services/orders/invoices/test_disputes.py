@@ -13,40 +13,40 @@ from services.orders.migrations import MIGRATIONS
 from services.orders.order.order_store import OrderStore
 from services.orders.providers.provider import Charge
 from services.orders.rules import reconciliation_rules
-from tests.services.orders.invoices.test_invoices import exported, paid, sold
+from tests.services.orders.invoices.test_invoices import export_rows, paid, record_sale
 from tests.support.shop.old_releases import charge_back_as_in_1_0_0
 from tests.support.shop.paid_shop import PaidShop
 
 __all__ = ["paid"]
 
 
-async def bank_has(paid: PaidShop, order_id: int, charged_back: int, **more: Any) -> None:
-    charge = Charge("ch_1", "EUR", 2870, 2870, 0, charged_back=charged_back, **more)
+async def report_chargeback(paid: PaidShop, order_id: int, charged_back: int, **fields: Any) -> None:
+    charge = Charge("ch_1", "EUR", 2870, 2870, 0, charged_back=charged_back, **fields)
     await OrderStore(paid.shop.store).apply(order_id, lambda draft: reconciliation_rules.reconcile(draft, 1, charge))
     assert not (await audit(paid.shop.store)).violations
 
 
-async def entries(paid: PaidShop) -> list[tuple[str, str, str]]:
-    return [(row["kind"], row["tax"], row["gross"]) for row in await exported(paid)]
+async def export_entries(paid: PaidShop) -> list[tuple[str, str, str]]:
+    return [(row["kind"], row["tax"], row["gross"]) for row in await export_rows(paid)]
 
 
-async def test_a_dispute_is_an_entry_for_staff_and_the_accountant(paid: PaidShop) -> None:
-    order_id = await sold(paid)
+async def test_dispute_is_visible_only_to_staff_and_in_the_export(paid: PaidShop) -> None:
+    order_id = await record_sale(paid)
     path = f"/v1/orders/{order_id}"
     before = await paid.get(path)
-    await bank_has(paid, order_id, 2870)
-    assert [one["kind"] for one in await paid.get(f"{path}/documents")] == ["invoice"]
-    await bank_has(paid, order_id, 0)
+    await report_chargeback(paid, order_id, 2870)
+    assert [document["kind"] for document in await paid.get(f"{path}/documents")] == ["invoice"]
+    await report_chargeback(paid, order_id, 0)
     assert await paid.get(path) == before
-    await bank_has(paid, order_id, 1000)
-    await bank_has(paid, order_id, 1000, lost=1000)
+    await report_chargeback(paid, order_id, 1000)
+    await report_chargeback(paid, order_id, 1000, lost=1000)
 
     overview = await paid.get(f"{path}/overview")
     assert (overview["order"], overview["refunds"], overview["disputes"]) == (before, [], None)
     assert "refund" not in json.dumps(await paid.get(f"{path}/events"))
     assert (await paid.get(f"{path}/overview", paid.staff))["disputes"] == {"won": 2870, "lost": 1000}
     assert (await paid.did(paid.staff, f"{path}/refunds", {"reason": "everything"}))["paid_out"] == 1870
-    assert await entries(paid) == [
+    assert await export_entries(paid) == [
         ("invoice", "4.58", "28.70"),
         ("dispute_opened", "0.00", "-28.70"),
         ("dispute_won", "0.00", "28.70"),
@@ -58,33 +58,33 @@ async def test_a_dispute_is_an_entry_for_staff_and_the_accountant(paid: PaidShop
 
 
 @pytest.mark.parametrize("is_cancelled_first", [True, False])
-async def test_an_unshipped_order_with_a_lost_dispute_keeps_no_tax(paid: PaidShop, is_cancelled_first: bool) -> None:
-    order_id = await sold(paid)
-    await bank_has(paid, order_id, 2870, lost=0 if is_cancelled_first else 2870)
+async def test_cancelled_order_with_a_lost_dispute_nets_to_zero(paid: PaidShop, is_cancelled_first: bool) -> None:
+    order_id = await record_sale(paid)
+    await report_chargeback(paid, order_id, 2870, lost=0 if is_cancelled_first else 2870)
     await paid.did(paid.staff, f"/v1/orders/{order_id}/cancel", {"reason": "stolen card"})
-    await bank_has(paid, order_id, 2870, lost=2870)
-    rows = await entries(paid)
+    await report_chargeback(paid, order_id, 2870, lost=2870)
+    rows = await export_entries(paid)
     assert [sum(Decimal(row[column]) for row in rows) for column in (1, 2)] == [0, 0]
     assert await paid.get(f"/v1/orders/{order_id}/refunds") == []
 
 
-async def test_a_cancellation_refunds_the_disputed_money_only_when_the_dispute_is_won(paid: PaidShop) -> None:
-    order_id = await sold(paid)
+async def test_cancellation_refunds_disputed_money_only_once_the_dispute_is_won(paid: PaidShop) -> None:
+    order_id = await record_sale(paid)
     path = f"/v1/orders/{order_id}"
-    await bank_has(paid, order_id, 2870)
+    await report_chargeback(paid, order_id, 2870)
     assert (await paid.did(paid.buyer, f"{path}/cancel", {"reason": "no"}))["state"] == "cancelled"
     assert await paid.get(f"{path}/refunds") == []
-    await bank_has(paid, order_id, 0)
-    assert [(one["state"], one["amount"]) for one in await paid.get(f"{path}/refunds")] == [("pending", 2870)]
+    await report_chargeback(paid, order_id, 0)
+    assert [(refund["state"], refund["amount"]) for refund in await paid.get(f"{path}/refunds")] == [("pending", 2870)]
 
 
-async def test_a_chargeback_of_version_1_becomes_a_dispute(paid: PaidShop) -> None:
-    order_id = await sold(paid)
+async def test_chargeback_from_1_0_0_is_migrated_to_a_dispute(paid: PaidShop) -> None:
+    order_id = await record_sale(paid)
     path = f"/v1/orders/{order_id}"
     await charge_back_as_in_1_0_0(paid.shop.store, order_id, 2870)
     await MIGRATIONS.run(paid.shop.store)
-    await bank_has(paid, order_id, 2870)
-    assert await entries(paid) == [
+    await report_chargeback(paid, order_id, 2870)
+    assert await export_entries(paid) == [
         ("invoice", "4.58", "28.70"),
         ("credit_note", "-4.58", "-28.70"),
         ("correction", "4.58", "28.70"),

@@ -21,7 +21,7 @@ from services.orders.records.orders import address_key, order_key
 from services.orders.rules import refund_rules
 from services.shared.store.owners import Service
 from services.shared.work import jobs
-from tests.services.orders.invoices.test_invoices import ADDRESS, all_jobs, exported, paid, run_job, sold
+from tests.services.orders.invoices.test_invoices import ADDRESS, all_jobs, export_rows, paid, record_sale, run_job
 from tests.support.shop.job_runs import decode_job, run_of
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import problem
@@ -29,27 +29,27 @@ from tests.support.shop.shop import problem
 __all__ = ["paid"]
 
 
-async def refunded(paid: PaidShop, order_id: int, amount: int) -> None:
+async def record_refund(paid: PaidShop, order_id: int, amount: int) -> None:
     await OrderStore(paid.shop.store).apply(
         order_id,
         lambda draft: refund_rules.refund_succeeded(draft, refund_rules.refund(draft, amount, "").number, "re"),
     )
 
 
-async def run_failed(store: kvstore.Client) -> None:
+async def retry_failed_documents(store: kvstore.Client) -> None:
     for record in await all_jobs(store):
         if b"/failed-documents/" in record.key:
             await OrderJobs(store).handlers["failed-documents"](run_of(store, Service.ORDERS, record))
 
 
-async def test_an_invoice_with_a_wrong_name_is_issued_again(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
-    store, order_id = paid.shop.store, await sold(paid)
-    path, right = f"/v1/orders/{order_id}", {**ADDRESS, "name": "Adah"}
-    await refunded(paid, order_id, 1190)
-    await problem(await paid.say(paid.buyer, f"{path}/reissue-invoice", right), 403, "forbidden")
-    await paid.did(paid.staff, f"{path}/reissue-invoice", right)
-    await refunded(paid, order_id, 119)
-    assert [(row["kind"], row["refers_to"], row["tax"]) for row in await exported(paid)] == [
+async def test_invoice_can_be_reissued_with_a_corrected_name(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
+    store, order_id = paid.shop.store, await record_sale(paid)
+    path, corrected = f"/v1/orders/{order_id}", {**ADDRESS, "name": "Adah"}
+    await record_refund(paid, order_id, 1190)
+    await problem(await paid.say(paid.buyer, f"{path}/reissue-invoice", corrected), 403, "forbidden")
+    await paid.did(paid.staff, f"{path}/reissue-invoice", corrected)
+    await record_refund(paid, order_id, 119)
+    assert [(row["kind"], row["refers_to"], row["tax"]) for row in await export_rows(paid)] == [
         ("invoice", "", "4.58"),
         ("credit_note", "000001", "-1.90"),
         ("correction", "000002", "1.90"),
@@ -59,15 +59,15 @@ async def test_an_invoice_with_a_wrong_name_is_issued_again(paid: PaidShop, monk
         ("credit_note", "000005", "-0.19"),
     ]
     documents = [await paid.get(f"{path}/documents/{number}") for number in range(1, 8)]
-    assert [one["buyer"]["name"] for one in documents] == ["Ada"] * 4 + ["Adah"] * 3
+    assert [document["buyer"]["name"] for document in documents] == ["Ada"] * 4 + ["Adah"] * 3
     assert documents[4]["lines"] == documents[0]["lines"]
     xml = await (await paid.shop.orders.get(f"{path}/documents/5/xml", headers=paid.buyer.headers)).text()
     assert ">Adah<" in xml
     assert ">000001</ram:IssuerAssignedID>" in xml
 
     for _ in range(4):
-        await paid.did(paid.staff, f"{path}/reissue-invoice", right)
-    await problem(await paid.say(paid.staff, f"{path}/reissue-invoice", right), 409, "too_many_reissues")
+        await paid.did(paid.staff, f"{path}/reissue-invoice", corrected)
+    await problem(await paid.say(paid.staff, f"{path}/reissue-invoice", corrected), 409, "too_many_reissues")
     assert await issuing.issue_all(store)
     assert not (await audit(store)).violations
     monkeypatch.setattr(issuing, "now_ms", lambda: 2**42)
@@ -75,38 +75,38 @@ async def test_an_invoice_with_a_wrong_name_is_issued_again(paid: PaidShop, monk
     assert not (await store.range(prefix=BUYERS)).records
 
 
-async def test_a_document_that_fails_stops_only_its_own_order(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
-    store, faulty, following = paid.shop.store, await sold(paid), await sold(paid, "ch_2")
+async def test_failed_document_blocks_only_its_own_order(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
+    store, faulty, healthy = paid.shop.store, await record_sale(paid), await record_sale(paid, "ch_2")
 
-    def with_a_bug(cause: Cause, *more: Any) -> Any:
+    def buggy_build(cause: Cause, *args: Any) -> Any:
         assert (cause.order_id, cause.place) != (faulty, 1)
-        return build_document(cause, *more)
+        return build_document(cause, *args)
 
-    async def codes() -> Any:
+    async def attention_codes() -> Any:
         return (await paid.get(f"/v1/orders/{faulty}/details", paid.staff))["attention_codes"]
 
-    with monkeypatch.context() as broken:
-        broken.setattr(issuing, "build_document", with_a_bug)
-        assert [one["number"] for one in await paid.get(f"/v1/orders/{following}/documents")] == [1]
-        await refunded(paid, faulty, 119)
+    with monkeypatch.context() as patch:
+        patch.setattr(issuing, "build_document", buggy_build)
+        assert [document["number"] for document in await paid.get(f"/v1/orders/{healthy}/documents")] == [1]
+        await record_refund(paid, faulty, 119)
         assert await paid.get(f"/v1/orders/{faulty}/documents") == []
         with pytest.raises(kvstore.Again):
-            await run_failed(store)
-        assert await codes() == ["document_failed"]
-        assert len(await exported(paid)) == 1
+            await retry_failed_documents(store)
+        assert await attention_codes() == ["document_failed"]
+        assert len(await export_rows(paid)) == 1
         assert not (await audit(store)).violations
     monkeypatch.setattr(issuing, "now_ms", lambda: 2**42)
-    await run_failed(store)
-    assert [row["date"][:4] for row in await exported(paid)][1:] == ["2109"] * 2, 'must not be backdated"'
-    found = [(row["number"], row["kind"], row["refers_to"]) for row in await exported(paid)]
-    assert found == [("000001", "invoice", ""), ("000002", "invoice", ""), ("000003", "credit_note", "000002")]
-    assert await codes() == []
+    await retry_failed_documents(store)
+    assert [row["date"][:4] for row in await export_rows(paid)][1:] == ["2109"] * 2, 'must not be backdated"'
+    rows = [(row["number"], row["kind"], row["refers_to"]) for row in await export_rows(paid)]
+    assert rows == [("000001", "invoice", ""), ("000002", "invoice", ""), ("000003", "credit_note", "000002")]
+    assert await attention_codes() == []
     assert not (await audit(store)).violations
 
 
-async def test_a_damaged_record_stops_no_list_and_no_batch(paid: PaidShop) -> None:
+async def test_damaged_records_do_not_break_lists_or_batch_jobs(paid: PaidShop) -> None:
     store = paid.shop.store
-    ids = [await sold(paid, f"ch_{number}") for number in range(4)]
+    ids = [await record_sale(paid, f"ch_{number}") for number in range(4)]
     await paid.get("/v1/staff-orders", paid.staff)
     await store.put((await store.range(prefix=WAITING)).records[0].key, b"{")
     assert await issuing.issue_all(store)
@@ -116,18 +116,18 @@ async def test_a_damaged_record_stops_no_list_and_no_batch(paid: PaidShop) -> No
 
     others = [ids[0], *ids[2:]]
     listed = await paid.get("/v1/staff-orders?waits_for=shipment&oldest_first=true", paid.staff)
-    assert [one["order"]["id"] for one in listed["data"]] == others
+    assert [row["order"]["id"] for row in listed["data"]] == others
     slips = await paid.get(f"/v1/packing-slips?orders={','.join(map(str, ids))}", paid.staff)
-    assert [one["order"]["id"] for one in slips] == others
-    assert [one["number"] for one in (await paid.get("/v1/documents", paid.staff))["data"]] == [3, 1]
-    assert [row["kind"] for row in await exported(paid)] == ["invoice", "damaged", "invoice"]
-    begin, end = (f"{datetime.now(UTC) + timedelta(hours=hours):%FT%TZ}" for hours in (-1, 1))
-    statistics = await paid.get(f"/v1/order-statistics?placed_from={begin}&placed_to={end}", paid.staff)
-    assert sum(one["placed"] for one in statistics["intervals"]) == 3
+    assert [slip["order"]["id"] for slip in slips] == others
+    assert [document["number"] for document in (await paid.get("/v1/documents", paid.staff))["data"]] == [3, 1]
+    assert [row["kind"] for row in await export_rows(paid)] == ["invoice", "damaged", "invoice"]
+    start, end = (f"{datetime.now(UTC) + timedelta(hours=hours):%FT%TZ}" for hours in (-1, 1))
+    statistics = await paid.get(f"/v1/order-statistics?placed_from={start}&placed_to={end}", paid.staff)
+    assert sum(interval["placed"] for interval in statistics["intervals"]) == 3
     await run_job(
         store, jobs.put(Service.ORDERS, "reconcile", "confirmed"), partial(reconciliation_rounds.reconcile_page, store)
     )
     job = jobs.put(Service.ORDERS, jobs.EMAIL_JOB, "1", news={"ship": {"count": 4, "ids": ids}}, alarms=[])
     (topic,) = (await summary_values(store, decode_job(job.value), "en", ""))["topics"]
     assert (topic["count"], len(topic["orders"])) == (4, 3)
-    assert [one["alarm"] for one in await paid.get("/v1/shop/alarms", paid.staff)] == ["damaged_record"]
+    assert [alert["alarm"] for alert in await paid.get("/v1/shop/alarms", paid.staff)] == ["damaged_record"]

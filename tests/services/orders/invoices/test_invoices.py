@@ -41,7 +41,7 @@ from services.shared.store.personal_data import personal_data
 from services.shared.store.records import encode
 from services.shared.work import jobs
 from services.shared.work.worker import Handler
-from tests.services.orders.invoices.random_sales import documents_of_a_sale
+from tests.services.orders.invoices.random_sales import random_sale
 from tests.services.test_between_services import restored
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
@@ -51,31 +51,31 @@ from tests.support.stores import embedded_store
 
 ADDRESS = {"name": "Ada", "line1": "1 Street", "postal_code": "10115", "city": "Berlin", "country": "DE"}
 CUPS = [{"sku": "cup", "quantity": 2}]
-ALWAYS = "issued_from=2000-01-01T00:00:00Z&issued_to=2999-01-01T00:00:00Z"
+ALL_TIME = "issued_from=2000-01-01T00:00:00Z&issued_to=2999-01-01T00:00:00Z"
 
 
-async def put(paid: PaidShop, path: str, body: dict[str, Any]) -> None:
+async def put_as_admin(paid: PaidShop, path: str, body: dict[str, Any]) -> None:
     response = await paid.shop.orders.put(path, json=body, headers=(await paid.shop.admin()).headers)
     assert response.ok, await response.text()
 
 
 @pytest.fixture
 async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]:
-    async with PaidShop(store, tmp_path, workers=0, all_methods=True) as it:
-        await it.shop.stock(it.staff, "cup", 1000, price=1190)
-        await put(it, "/v1/price-tables", TABLES)
-        await put(it, "/v1/invoicing", INVOICING)
-        yield it
+    async with PaidShop(store, tmp_path, workers=0, all_methods=True) as paid:
+        await paid.shop.stock(paid.staff, "cup", 1000, price=1190)
+        await put_as_admin(paid, "/v1/price-tables", TABLES)
+        await put_as_admin(paid, "/v1/invoicing", INVOICING)
+        yield paid
 
 
-async def sold(paid: PaidShop, charge: str = "ch_1") -> int:
+async def record_sale(paid: PaidShop, charge: str = "ch_1") -> int:
     """Place an order for 28.70 EUR, record its payment as a worker would, and return its id."""
     order_id: int = (await paid.placed(ship_to=ADDRESS))["id"]
-    await record_money(paid, order_id, charge)
+    await record_payment(paid, order_id, charge)
     return order_id
 
 
-async def record_money(paid: PaidShop, order_id: int, charge: str = "ch_1") -> None:
+async def record_payment(paid: PaidShop, order_id: int, charge: str = "ch_1") -> None:
     def pay(draft: Draft) -> None:
         payment_rules.pay(draft, CARD, "tok_ok", CaptureMode.AUTOMATIC)
         payment_rules.on_authorised(draft, 1, Charge(charge, "EUR", 2870, 2870, 0))
@@ -83,46 +83,46 @@ async def record_money(paid: PaidShop, order_id: int, charge: str = "ch_1") -> N
     await OrderStore(paid.shop.store).apply(order_id, pay)
 
 
-async def exported(paid: PaidShop, period: str = ALWAYS) -> list[dict[str, str]]:
+async def export_rows(paid: PaidShop, period: str = ALL_TIME) -> list[dict[str, str]]:
     response = await paid.shop.orders.get(f"/v1/document-export?{period}", headers=paid.staff.headers)
     assert response.status == 200, await response.text()
     return list(csv.DictReader(io.StringIO(await response.text())))
 
 
-def test_the_invoices_of_a_sale_have_the_tax_of_its_quote_however_it_is_paid() -> None:
+def test_invoiced_tax_matches_the_quote_however_the_order_is_paid() -> None:
     for seed in range(300):
-        order, documents = documents_of_a_sale(Random(seed))
-        invoiced = [one.summary.by_rate for one in documents if one.summary.kind == "invoice"][-1]
-        assert invoiced == order.quote.by_rate or sum(one.gross for one in invoiced) < order.total, seed
+        order, documents = random_sale(Random(seed))
+        invoiced = [document.summary.by_rate for document in documents if document.summary.kind == "invoice"][-1]
+        assert invoiced == order.quote.by_rate or sum(taxed.gross for taxed in invoiced) < order.total, seed
 
 
-def test_money_beyond_the_total_does_not_stop_the_invoices() -> None:
-    order, (first, *_) = documents_of_a_sale(Random(1))
+def test_overpayment_can_be_invoiced() -> None:
+    order, (first, *_) = random_sale(Random(1))
     cause = Cause(DocumentKind.INVOICE, order.id, 3 * order.total + 1, "sandbox", "ch_2")
     settings = Invoicing(first.seller, True, "UTC", 10)
     assert build_document(cause, Counter(2, 0), settings, order, None, [first.summary]).summary.total == cause.amount
 
 
-async def test_an_invoice_has_the_day_of_the_first_parcel(paid: PaidShop) -> None:
-    waiting, shipped = await sold(paid), await sold(paid, "ch_2")
+async def test_invoice_delivery_date_is_that_of_the_first_shipment(paid: PaidShop) -> None:
+    unshipped, shipped = await record_sale(paid), await record_sale(paid, "ch_2")
     parcel = Shipment(shipped, 1, next(iter(ShipmentState)), (), "dhl", "", 10**12, 10**12)
     await paid.shop.store.put(part_key("shipment", shipped, 1), encode(parcel))
     assert await issuing.issue_all(paid.shop.store)
-    invoice = await paid.get(f"/v1/orders/{waiting}/documents/1")
+    invoice = await paid.get(f"/v1/orders/{unshipped}/documents/1")
     assert invoice["delivered_on"] == invoice["summary"]["issued_on"]
     assert (await paid.get(f"/v1/orders/{shipped}/documents/2"))["delivered_on"] == "2001-09-09"
     xml = await paid.shop.orders.get(f"/v1/orders/{shipped}/documents/2/xml", headers=paid.buyer.headers)
     assert ">20010909<" in await xml.text()
 
 
-async def test_staff_find_an_order_by_its_invoice(paid: PaidShop) -> None:
-    _, second = await sold(paid), await sold(paid, "ch_2")
+async def test_staff_can_find_an_order_by_invoice_number(paid: PaidShop) -> None:
+    _, second = await record_sale(paid), await record_sale(paid, "ch_2")
     assert await issuing.issue_all(paid.shop.store)
-    found = await paid.get("/v1/staff-orders?q=000002", paid.staff)
-    assert [one["order"]["id"] for one in found["data"]] == [second]
+    page = await paid.get("/v1/staff-orders?q=000002", paid.staff)
+    assert [row["order"]["id"] for row in page["data"]] == [second]
 
 
-async def test_a_sale_and_its_refund_get_documents_whose_sum_is_that_of_the_provider(paid: PaidShop) -> None:
+async def test_invoice_and_credit_note_sum_to_the_providers_balance(paid: PaidShop) -> None:
     paid.start_workers(2)
     order = await paid.placed(ship_to=ADDRESS)
     path = f"/v1/orders/{order['id']}"
@@ -131,7 +131,7 @@ async def test_a_sale_and_its_refund_get_documents_whose_sum_is_that_of_the_prov
     await paid.did(paid.staff, f"{path}/refunds", {"lines": [{"sku": "cup", "amount": 1190}], "reason": "broken"})
 
     async def has_both() -> bool:
-        return len(await exported(paid)) == 2
+        return len(await export_rows(paid)) == 2
 
     await until(has_both, PATIENCE_S, "two documents", poll_s=0.02)
     invoice = await paid.get(f"{path}/documents/1")
@@ -142,7 +142,7 @@ async def test_a_sale_and_its_refund_get_documents_whose_sum_is_that_of_the_prov
     ]
     assert (invoice["buyer"]["name"], invoice["seller"]["vat_id"]) == ("Ada", "DE123456789")
     await paid.becomes(order, refunded=1190)  # The credit note is issued for the grant, so it can precede the payout.
-    rows, (charge,) = await exported(paid), await paid.charges()
+    rows, (charge,) = await export_rows(paid), await paid.charges()
     assert [(row["kind"], row["refers_to"], row["tax"]) for row in rows] == [
         ("invoice", "", "4.58"),
         ("credit_note", "000001", "-1.90"),
@@ -153,77 +153,81 @@ async def test_a_sale_and_its_refund_get_documents_whose_sum_is_that_of_the_prov
     assert ">381</ram:TypeCode>" in xml
     assert ">11.90</ram:GrandTotalAmount>" in xml
 
-    await put(paid, "/v1/invoicing", {**INVOICING, "vat_id": "DE999999999", "is_on": False})
+    await put_as_admin(paid, "/v1/invoicing", {**INVOICING, "vat_id": "DE999999999", "is_on": False})
     assert await paid.get(f"{path}/documents/1") == invoice
-    stranger = await paid.shop.customer()
-    for rest in ("", "/1", "/1/xml"):
-        await problem(await paid.shop.orders.get(f"{path}/documents{rest}", headers=stranger.headers), 404, "not_found")
-    later = await paid.placed(ship_to=ADDRESS)
-    await paid.paid(later)
-    await paid.becomes(later, state="confirmed")
-    assert await paid.get(f"/v1/orders/{later['id']}/documents") == []
+    other_customer = await paid.shop.customer()
+    for suffix in ("", "/1", "/1/xml"):
+        await problem(
+            await paid.shop.orders.get(f"{path}/documents{suffix}", headers=other_customer.headers), 404, "not_found"
+        )
+    uninvoiced = await paid.placed(ship_to=ADDRESS)
+    await paid.paid(uninvoiced)
+    await paid.becomes(uninvoiced, state="confirmed")
+    assert await paid.get(f"/v1/orders/{uninvoiced['id']}/documents") == []
     await problem(
-        await paid.shop.orders.get(f"/v1/orders/{later['id']}/documents/1", headers=paid.buyer.headers),
+        await paid.shop.orders.get(f"/v1/orders/{uninvoiced['id']}/documents/1", headers=paid.buyer.headers),
         404,
         "not_found",
     )
     assert not (await audit(paid.shop.store, paid.books)).violations
 
 
-async def test_many_who_number_at_once_leave_no_gap(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrent_issuers_leave_no_gaps_in_numbering(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
     store = paid.shop.store
     monkeypatch.setattr(issuing, "BATCH_SIZE", 3)
-    ids = [await sold(paid) for _ in range(10)]
+    ids = [await record_sale(paid) for _ in range(10)]
     assert not (await audit(store)).violations
     await asyncio.gather(*(issuing.issue_all(store) for _ in range(4)))
     listed = (await paid.get("/v1/documents", paid.staff))["data"]
-    assert [(one["number"], one["order_id"]) for one in reversed(listed)] == list(enumerate(ids, 1))
+    assert [(document["number"], document["order_id"]) for document in reversed(listed)] == list(enumerate(ids, 1))
     assert not (await store.range(prefix=WAITING)).records
     assert not (await audit(store)).violations
     middle = listed[5]["issued_at"]
-    rows = await exported(paid, f"issued_from={middle}&issued_to=2999-01-01T00:00:00Z")
-    assert [int(row["number"]) for row in rows] == sorted(one["number"] for one in listed if one["issued_at"] >= middle)
+    rows = await export_rows(paid, f"issued_from={middle}&issued_to=2999-01-01T00:00:00Z")
+    assert [int(row["number"]) for row in rows] == sorted(
+        document["number"] for document in listed if document["issued_at"] >= middle
+    )
 
 
 @pytest.mark.parametrize("in_backup", [0, 2])
-async def test_no_number_is_given_again_after_a_restore(
+async def test_numbers_are_not_reused_after_a_restore(
     paid: PaidShop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, in_backup: int
 ) -> None:
     for _ in range(in_backup):
-        await sold(paid)
+        await record_sale(paid)
     await issuing.issue_all(paid.shop.store)
-    await sold(paid), await sold(paid)
+    await record_sale(paid), await record_sale(paid)
     await paid.shop.store.backup(tmp_path / "backup")
     monkeypatch.setattr(issuing, "BATCH_SIZE", 1)
-    for second in (1_900_000_000, 1_900_000_060):  # restore the same backup twice
-        monkeypatch.setattr(issuing, "now_ms", partial(int, second * 1000))
+    for now_s in (1_900_000_000, 1_900_000_060):  # restore the same backup twice
+        monkeypatch.setattr(issuing, "now_ms", partial(int, now_s * 1000))
         async with embedded_store(await restored(tmp_path / "backup")) as store:
             await issuing.issue_all(store)
             rows = csv.DictReader(io.StringIO((await export(store, 0, 2**50)).decode()))
-            expected = [*["000001", "000002"][:in_backup], f"{second}-000001", f"{second}-000002"]
+            expected = [*["000001", "000002"][:in_backup], f"{now_s}-000001", f"{now_s}-000002"]
             assert [row["number"] for row in rows] == expected
             assert not (await audit(store)).violations
 
 
-async def test_money_that_comes_back_or_goes_twice_has_its_document(
+async def test_reversed_refund_and_chargeback_after_refund_get_documents(
     paid: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    order_id, orders = await sold(paid, "=cmd()"), OrderStore(paid.shop.store)
+    order_id, orders = await record_sale(paid, "=cmd()"), OrderStore(paid.shop.store)
 
-    async def provider_says(refunded: int, charged_back: int) -> None:
+    async def reconcile_charge(refunded: int, charged_back: int) -> None:
         charge = Charge("=cmd()", "EUR", 2870, 2870, refunded, charged_back=charged_back)
         await orders.apply(order_id, lambda draft: reconciliation_rules.reconcile(draft, 1, charge))
 
     for refunded, charged_back in ((1000, 0), (0, 0), (2870, 0), (2870, 500)):
-        await provider_says(refunded, charged_back)
-    with monkeypatch.context() as slow:
-        slow.setattr(issuing, "BATCH_SIZE", 1)
-        slow.setattr(issuing, "_BATCHES_MAX", 1)
-        response = await paid.shop.orders.get(f"/v1/document-export?{ALWAYS}", headers=paid.staff.headers)
+        await reconcile_charge(refunded, charged_back)
+    with monkeypatch.context() as patch:
+        patch.setattr(issuing, "BATCH_SIZE", 1)
+        patch.setattr(issuing, "_BATCHES_MAX", 1)
+        response = await paid.shop.orders.get(f"/v1/document-export?{ALL_TIME}", headers=paid.staff.headers)
         await problem(response, 409, "documents_waiting")
-    assert len(await exported(paid)) == 5, "the export must issue pending documents when no worker is running"
-    assert [one["number"] for one in await paid.get(f"/v1/orders/{order_id}/documents")] == [1, 2, 3, 4]
-    assert [(row["kind"], row["refers_to"], row["gross"], row["charge"]) for row in await exported(paid)] == [
+    assert len(await export_rows(paid)) == 5, "the export must issue pending documents when no worker is running"
+    assert [document["number"] for document in await paid.get(f"/v1/orders/{order_id}/documents")] == [1, 2, 3, 4]
+    assert [(row["kind"], row["refers_to"], row["gross"], row["charge"]) for row in await export_rows(paid)] == [
         ("invoice", "", "28.70", "'=cmd()"),
         ("credit_note", "000001", "-10.00", "'=cmd()"),
         ("correction", "000002", "10.00", "'=cmd()"),
@@ -233,56 +237,60 @@ async def test_money_that_comes_back_or_goes_twice_has_its_document(
     assert not (await audit(paid.shop.store)).violations
 
 
-async def test_one_invoice_replaces_the_parts_also_if_two_number_them_at_once(
+async def test_final_invoice_replaces_partial_ones_when_two_issuers_race(
     paid: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store, order_id = paid.shop.store, (await paid.placed(ship_to=ADDRESS))["id"]
 
-    def pay_a_part(draft: Draft) -> None:
+    def pay_partially(draft: Draft) -> None:
         payment_rules.pay(draft, CARD, "tok_ok", CaptureMode.AUTOMATIC)
         payment_rules.on_authorised(draft, 1, Charge("ch_1", "EUR", 2870, 1000, 0))
 
-    await OrderStore(store).apply(order_id, pay_a_part)
+    await OrderStore(store).apply(order_id, pay_partially)
     assert await issuing.issue_batch(store)
-    rest = Charge("ch_1", "EUR", 2870, 2870, 0)
-    await OrderStore(store).apply(order_id, lambda draft: reconcile(draft, 1, rest))
-    summaries_of = issuing.read_summaries
+    full_charge = Charge("ch_1", "EUR", 2870, 2870, 0)
+    await OrderStore(store).apply(order_id, lambda draft: reconcile(draft, 1, full_charge))
+    read_summaries = issuing.read_summaries
 
-    async def overtaken(*arguments: Any) -> Any:
-        monkeypatch.setattr(issuing, "read_summaries", summaries_of)
+    async def read_after_rival(*arguments: Any) -> Any:
+        monkeypatch.setattr(issuing, "read_summaries", read_summaries)
         assert await issuing.issue_batch(store)
-        return await summaries_of(*arguments)
+        return await read_summaries(*arguments)
 
-    monkeypatch.setattr(issuing, "read_summaries", overtaken)
+    monkeypatch.setattr(issuing, "read_summaries", read_after_rival)
     assert not await issuing.issue_batch(store)
-    found = [(row["kind"], row["gross"]) for row in await exported(paid)]
-    assert found == [("invoice", "10.00"), ("cancellation", "-10.00"), ("invoice", "28.70")]
+    rows = [(row["kind"], row["gross"]) for row in await export_rows(paid)]
+    assert rows == [("invoice", "10.00"), ("cancellation", "-10.00"), ("invoice", "28.70")]
     assert not (await audit(store)).violations
 
 
-async def test_erasure_spares_the_buyer_until_the_shops_date(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_invoice_buyer_survives_erasure_until_retention_ends(
+    paid: PaidShop, monkeypatch: pytest.MonkeyPatch
+) -> None:
     store = paid.shop.store
-    order_id = await sold(paid)
+    order_id = await record_sale(paid)
     path = f"/v1/orders/{order_id}/documents/1"
     forget = jobs.put(Service.ORDERS, erasure.FORGET_CUSTOMER, str(paid.buyer.id), by_ms=now_ms())
     await run_job(store, forget, partial(erasure.forget_customer, store, OrderStore(store)))
     assert await store.get(address_key(order_id)) is None
     assert await issuing.issue_all(store)
-    kept = await paid.get(path, paid.staff)
-    assert kept["buyer"]["name"] == "Ada"
+    invoice = await paid.get(path, paid.staff)
+    assert invoice["buyer"]["name"] == "Ada"
 
     log = await paid.get("/v1/audit", await paid.shop.admin())
     assert "read_document" in {entry["action"] for entry in log["data"]}
 
-    free = datetime(int(kept["summary"]["issued_on"][:4]) + 11, 1, 1, tzinfo=UTC)
-    for late_ms, is_kept in ((-1, True), (0, False)):
-        monkeypatch.setattr(issuing, "now_ms", lambda late_ms=late_ms: int(free.timestamp()) * 1000 + late_ms)
-        (record,) = [one for one in await all_jobs(store) if b"/forget-buyer/" in one.key]
+    retention_end = datetime(int(invoice["summary"]["issued_on"][:4]) + 11, 1, 1, tzinfo=UTC)
+    for offset_ms, is_kept in ((-1, True), (0, False)):
+        monkeypatch.setattr(
+            issuing, "now_ms", lambda offset_ms=offset_ms: int(retention_end.timestamp()) * 1000 + offset_ms
+        )
+        (record,) = [job for job in await all_jobs(store) if b"/forget-buyer/" in job.key]
         await run_job(store, kvstore.Put(record.key, record.value), partial(issuing.forget_buyer, store))
-        assert await paid.get(path, paid.staff) == (kept if is_kept else {**kept, "buyer": None})
+        assert await paid.get(path, paid.staff) == (invoice if is_kept else {**invoice, "buyer": None})
 
 
-async def test_cash_that_comes_after_an_erasure_gets_an_invoice_with_its_buyer(paid: PaidShop) -> None:
+async def test_invoice_for_cash_received_after_erasure_names_the_buyer(paid: PaidShop) -> None:
     store = paid.shop.store
     order = await paid.placed(ship_to=ADDRESS)
     path = f"/v1/orders/{order['id']}"
@@ -300,29 +308,29 @@ async def test_cash_that_comes_after_an_erasure_gets_an_invoice_with_its_buyer(p
     assert (await paid.get(f"{path}/documents/1", paid.staff))["buyer"]["name"] == "Ada"
 
 
-async def test_the_buyer_follows_the_address_until_the_first_invoice_and_goes_if_there_is_none(paid: PaidShop) -> None:
+async def test_buyer_is_frozen_at_the_first_invoice_and_erased_without_one(paid: PaidShop) -> None:
     store = paid.shop.store
     unpaid, order = [await paid.placed(ship_to=ADDRESS) for _ in range(2)]
     path = f"/v1/orders/{order['id']}"
     await paid.did(paid.buyer, f"{path}/ship-to", {**ADDRESS, "name": "Before"})
-    await record_money(paid, order["id"])
+    await record_payment(paid, order["id"])
     await paid.did(paid.buyer, f"{path}/ship-to", {**ADDRESS, "name": "After"})
     await paid.did(paid.buyer, f"/v1/orders/{unpaid['id']}/cancel", {"reason": "no"})
     forget = jobs.put(Service.ORDERS, erasure.FORGET_CUSTOMER, str(paid.buyer.id), by_ms=now_ms())
     await run_job(store, forget, partial(erasure.forget_customer, store, OrderStore(store)))
-    for record in [one for one in await all_jobs(store) if b"/forget-buyer/" in one.key]:
+    for record in [job for job in await all_jobs(store) if b"/forget-buyer/" in job.key]:
         await run_job(store, kvstore.Put(record.key, record.value), partial(issuing.forget_buyer, store))
     assert (await paid.get(f"{path}/documents/1", paid.staff))["buyer"]["name"] == "Before"
     assert await store.get(buyer_key(unpaid["id"])) is None
 
 
 @pytest.mark.parametrize("ship_to", [ADDRESS, None])
-async def test_a_sale_writes_no_buyer_and_a_later_address_changes_no_invoice(
+async def test_address_change_does_not_alter_an_invoice_without_a_buyer_record(
     paid: PaidShop, ship_to: dict[str, str] | None
 ) -> None:
     order = await paid.placed(ship_to=ship_to)
     path = f"/v1/orders/{order['id']}"
-    await record_money(paid, order["id"])
+    await record_payment(paid, order["id"])
     assert await issuing.issue_all(paid.shop.store)
     assert await paid.shop.store.get(buyer_key(order["id"])) is None
     invoice = await paid.get(f"{path}/documents/1", paid.staff)
@@ -342,7 +350,7 @@ async def run_job(store: kvstore.Client, job: kvstore.Put, handler: Handler) -> 
     await handler(unstable.JobRun(store, jobs.queue_of(Service.ORDERS), record, kvstore.absent(b"orders/no-worker")))
 
 
-async def test_a_guest_reads_the_invoice_with_the_billing_address_also_after_erasure(paid: PaidShop) -> None:
+async def test_guest_invoice_keeps_the_billing_address_after_erasure(paid: PaidShop) -> None:
     paid.start_workers(1)
     body = {
         "lines": [{"sku": "cup", "quantity": 1}],
@@ -358,19 +366,19 @@ async def test_a_guest_reads_the_invoice_with_the_billing_address_also_after_era
     placed = await response.json()
     path, guest = f"/v1/orders/{placed['order']['id']}", {"Authorization": f"Bearer {placed['token']}"}
 
-    async def is_in(state: str) -> bool:
+    async def has_state(state: str) -> bool:
         return bool((await paid.get(path, paid.staff))["state"] == state)
 
-    await until(partial(is_in, "confirmed"), PATIENCE_S, "a paid order", poll_s=0.02)
+    await until(partial(has_state, "confirmed"), PATIENCE_S, "a paid order", poll_s=0.02)
     await paid.did(paid.staff, f"{path}/cancel", {"reason": "no"})
-    await until(partial(is_in, "cancelled"), PATIENCE_S, "a cancelled order", poll_s=0.02)
+    await until(partial(has_state, "cancelled"), PATIENCE_S, "a cancelled order", poll_s=0.02)
     await paid.stop_workers()
     await paid.did(paid.staff, f"{path}/erase-contact")
     assert await issuing.issue_all(paid.shop.store)
     invoice = await (await paid.shop.orders.get(f"{path}/documents/1", headers=guest)).json()
     record = await paid.shop.store.get(buyer_key(placed["order"]["id"]))
     assert record is not None
-    kept = await personal_data(paid.shop.store, Service.ORDERS).decode(ShipTo, record.value)  # keeps any extra fields
-    assert kept == ShipTo("Ada Ltd", "1 Street", "", "10115", "Berlin", "", "DE", "")
+    buyer = await personal_data(paid.shop.store, Service.ORDERS).decode(ShipTo, record.value)  # keeps any extra fields
+    assert buyer == ShipTo("Ada Ltd", "1 Street", "", "10115", "Berlin", "", "DE", "")
     assert invoice["buyer"]["name"] == "Ada Ltd"
-    assert any(b"/forget-buyer/" in one.key for one in await all_jobs(paid.shop.store))
+    assert any(b"/forget-buyer/" in job.key for job in await all_jobs(paid.shop.store))

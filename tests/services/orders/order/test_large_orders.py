@@ -14,52 +14,52 @@ from services.shared.store.records import encode
 from tests.support.shop.paid_shop import ADDRESS
 from tests.support.shop.shop import Person, Shop, problem
 
-SKUS = 20
-RETURNS = 3
+SKU_COUNT = 20
+RETURN_COUNT = 3
 
 
-async def _delivered(shop: Shop, staff: Person, buyer: Person) -> tuple[str, list[dict[str, Any]]]:
-    skus = [f"prod-{number:03d}-{'x' * 50}" for number in range(SKUS)]
+async def _delivered_order(shop: Shop, staff: Person, buyer: Person) -> tuple[str, list[dict[str, Any]]]:
+    skus = [f"prod-{number:03d}-{'x' * 50}" for number in range(SKU_COUNT)]
     for sku in skus:
         await shop.stock(staff, sku, 100, price=0)
     order = await (await shop.order(buyer, dict.fromkeys(skus, 100), ship_to=ADDRESS)).json()
     path = f"/v1/orders/{order['id']}"
     lines = [{"sku": sku, "quantity": 100} for sku in skus]
     parcel = {"lines": lines, "carrier": "Post", "tracking": "P"}
-    for tail, body in (("/shipments", parcel), ("/shipments/1/deliver", None)):
-        response = await shop.orders.post(path + tail, json=body, headers=staff.once())
+    for suffix, body in (("/shipments", parcel), ("/shipments/1/deliver", None)):
+        response = await shop.orders.post(path + suffix, json=body, headers=staff.once())
         assert response.status < 300, await response.text()
     return path, [{"sku": sku, "quantity": 1} for sku in skus]
 
 
-async def test_the_number_of_undecided_returns_is_bounded(store: kvstore.Client) -> None:
+async def test_open_returns_per_order_are_limited(store: kvstore.Client) -> None:
     async with Shop(store, with_users=False) as shop:
         staff, buyer = await shop.staff(), await shop.customer()
-        path, lines = await _delivered(shop, staff, buyer)
-        asked = {"lines": lines, "reason": "😀" * 500}
+        path, lines = await _delivered_order(shop, staff, buyer)
+        body = {"lines": lines, "reason": "😀" * 500}
         for _ in range(fulfilment_rules.OPEN_RETURNS_MAX):
-            response = await shop.orders.post(f"{path}/returns", json=asked, headers=buyer.once())
+            response = await shop.orders.post(f"{path}/returns", json=body, headers=buyer.once())
             assert response.status == 201, await response.text()
-        more = await shop.orders.post(f"{path}/returns", json=asked, headers=buyer.once())
-        await problem(more, 409, "order_state")
+        extra = await shop.orders.post(f"{path}/returns", json=body, headers=buyer.once())
+        await problem(extra, 409, "order_state")
         rejected = await shop.orders.post(f"{path}/returns/1/reject", json={"note": "no"}, headers=staff.once())
         assert rejected.status == 200
-        more = await shop.orders.post(f"{path}/returns", json=asked, headers=buyer.once())
-        assert more.status == 201
+        extra = await shop.orders.post(f"{path}/returns", json=body, headers=buyer.once())
+        assert extra.status == 201
 
 
-async def test_an_order_larger_than_one_result_can_be_read_and_changed(store: kvstore.Client) -> None:
+async def test_order_over_the_result_size_limit_can_be_read_and_updated(store: kvstore.Client) -> None:
     """Earlier versions had looser limits, and may have stored such orders."""
     async with Shop(store, with_users=False) as shop:
         staff, buyer = await shop.staff(), await shop.customer()
-        path, lines = await _delivered(shop, staff, buyer)
-        for _ in range(RETURNS):
+        path, lines = await _delivered_order(shop, staff, buyer)
+        for _ in range(RETURN_COUNT):
             response = await shop.orders.post(
                 f"{path}/returns", json={"lines": lines, "reason": "r"}, headers=buyer.once()
             )
             assert response.status == 201
         order_id = int(path.rpartition("/")[2])
-        for number in range(1, RETURNS + 1):
+        for number in range(1, RETURN_COUNT + 1):
             key = part_key("return", order_id, number)
             record = await store.get(key)
             assert record is not None
@@ -67,7 +67,7 @@ async def test_an_order_larger_than_one_result_can_be_read_and_changed(store: kv
         with pytest.raises(kvstore.Refused, match="result"):
             await store.txn(success=[kvstore.Range(order_key(order_id)), kvstore.Range(b"orders/return/", b"return0")])
         returns = await shop.orders.get(f"{path}/returns", headers=buyer.headers)
-        assert [one["number"] for one in await returns.json()] == [1, 2, 3]
+        assert [return_["number"] for return_ in await returns.json()] == [1, 2, 3]
         rejected = await shop.orders.post(f"{path}/returns/2/reject", json={"note": "no"}, headers=staff.once())
         assert (rejected.status, (await rejected.json())["state"]) == (200, "rejected")
 
@@ -86,7 +86,7 @@ async def test_large_events_are_all_listed_and_streamed(store: kvstore.Client) -
         while True:
             url = f"/v1/orders/{order['id']}/events?limit=100{cursor}"
             page = await (await shop.orders.get(url, headers=buyer.headers)).json()
-            listed += [one["seq"] for one in page["data"]]
+            listed += [entry["seq"] for entry in page["data"]]
             if not page["has_more"]:
                 break
             cursor = f"&starting_after={page['next_cursor']}"
@@ -97,6 +97,6 @@ async def test_large_events_are_all_listed_and_streamed(store: kvstore.Client) -
             buffer = b""
             while len(streamed) < last:
                 buffer += await response.content.readany()
-                *whole, buffer = buffer.split(b"\n\n")
-                streamed += [int(one[4 : one.index(b"\n")]) for one in whole if one.startswith(b"id: ")]
+                *frames, buffer = buffer.split(b"\n\n")
+                streamed += [int(frame[4 : frame.index(b"\n")]) for frame in frames if frame.startswith(b"id: ")]
         assert streamed == list(range(1, last + 1))

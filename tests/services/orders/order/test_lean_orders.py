@@ -15,21 +15,21 @@ CUPS = {"lines": [{"sku": "cup", "quantity": 2}]}
 
 
 @pytest.mark.parametrize("price", [0, 1250])
-async def test_a_copy_gets_the_first_response_after_the_order_has_changed(shop: Shop, price: int) -> None:
+async def test_retry_replays_the_original_response_after_the_order_changes(shop: Shop, price: int) -> None:
     buyer = await shop.customer()
     await shop.stock(await shop.staff(), "cup", 100, price=price)
-    once = buyer.once()
-    first = await shop.orders.post("/v1/orders", json=CUPS, headers=once)
+    headers = buyer.once()
+    first = await shop.orders.post("/v1/orders", json=CUPS, headers=headers)
     path, key = first.headers["Location"], order_key((await first.json())["id"])
     assert await (await shop.orders.get(path, headers=buyer.headers)).read() == await first.read()
     assert (await shop.orders.post(f"{path}/cancel", json={"reason": "no"}, headers=buyer.once())).status == 200
     (record,) = (await shop.store.range(key)).records
     await shop.store.put(key, encode(msgspec.structs.replace(decode_order(record.value), expires_ms=1)))
-    copy = await shop.orders.post("/v1/orders", json=CUPS, headers=once)
-    assert (copy.status, copy.headers["Location"], await copy.read()) == (201, path, await first.read())
+    retry = await shop.orders.post("/v1/orders", json=CUPS, headers=headers)
+    assert (retry.status, retry.headers["Location"], await retry.read()) == (201, path, await first.read())
 
 
-async def test_the_first_event_comes_once(paid: PaidShop) -> None:
+async def test_first_event_is_listed_and_streamed_exactly_once(paid: PaidShop) -> None:
     order = await paid.placed()
     path = f"/v1/orders/{order['id']}"
     (first,) = (await paid.get(f"{path}/events"))["data"]
@@ -48,20 +48,22 @@ async def test_the_first_event_comes_once(paid: PaidShop) -> None:
         assert [int(line[4:]) for line in lines if line.startswith(b"id: ")] == expected
 
 
-async def test_the_size_of_an_order_in_the_store(paid: PaidShop) -> None:
+async def test_new_order_stays_within_its_storage_budget(paid: PaidShop) -> None:
     """Check the size per node that docs/store/performance.md quotes."""
     order = await paid.placed()
     (placed,) = (await paid.shop.store.range(order_key(order["id"]))).records
-    written = [one async for one in paid.shop.store.scan(b"", b"") if one.mod_revision == placed.mod_revision]
-    size_bytes = sum(len(one.key) + len(one.value) for one in written)
+    written = [record async for record in paid.shop.store.scan(b"", b"") if record.mod_revision == placed.mod_revision]
+    size_bytes = sum(len(record.key) + len(record.value) for record in written)
     print(f"{len(written)} records, {size_bytes} bytes")
-    [event_bytes] = [len(one.key) + len(one.value) for one in written if one.key.startswith(EVENT_LOG.prefix)]
+    [event_bytes] = [
+        len(record.key) + len(record.value) for record in written if record.key.startswith(EVENT_LOG.prefix)
+    ]
     assert len(written) == 9
     assert event_bytes < 150
     assert size_bytes - event_bytes < 1400
 
 
-async def test_the_size_of_a_completed_order(paid: PaidShop) -> None:
+async def test_completed_order_stays_within_its_storage_budget(paid: PaidShop) -> None:
     """Check the size that docs/store/performance.md quotes, excluding leased records and the event log, which expire."""
 
     async def size_after_an_order() -> int:
@@ -71,8 +73,10 @@ async def test_the_size_of_a_completed_order(paid: PaidShop) -> None:
         await paid.did(paid.staff, f"/v1/orders/{order['id']}/shipments", CUPS | {"carrier": "Post", "tracking": "1"})
         await paid.did(paid.staff, f"/v1/orders/{order['id']}/shipments/1/deliver")
         await paid.becomes(order, state="completed")
-        records = [one async for one in paid.shop.store.scan(b"", b"") if not one.key.startswith(EVENT_LOG.prefix)]
-        return sum(len(one.key) + len(one.value) for one in records if not one.lease)
+        records = [
+            record async for record in paid.shop.store.scan(b"", b"") if not record.key.startswith(EVENT_LOG.prefix)
+        ]
+        return sum(len(record.key) + len(record.value) for record in records if not record.lease)
 
     before = await size_after_an_order()
     size_bytes = await size_after_an_order() - before

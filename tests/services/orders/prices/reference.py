@@ -19,36 +19,38 @@ def half_up(exact: Fraction) -> int:
 def largest_remainder(amount: int, weights: list[int]) -> list[int]:
     """Split `amount` by weight: round each share down, then give the leftover units to the largest remainders."""
     exact = [Fraction(amount * weight, sum(weights) or 1) for weight in weights]
-    given = [floor(share) for share in exact]
-    while sum(given) < amount:
-        missing = [share - has for share, has in zip(exact, given, strict=True)]
-        given[missing.index(max(missing))] += 1
-    return given
+    shares = [floor(share) for share in exact]
+    while sum(shares) < amount:
+        remainders = [share - allocated for share, allocated in zip(exact, shares, strict=True)]
+        shares[remainders.index(max(remainders))] += 1
+    return shares
 
 
-def quote(given: Json) -> Json:
-    is_gross = given["prices"] == "gross"
+def quote(inputs: Json) -> Json:
+    is_gross = inputs["prices"] == "gross"
     amounts, rates = [], []
-    for line in given["lines"]:  # rules 1 and 5
+    for line in inputs["lines"]:  # rules 1 and 5
         price, rate = line["price"], line["rate"]
-        if given.get("tax_free"):
-            home = Fraction(rate) / 100
-            price, rate = price - half_up(price * home / (1 + home)) if is_gross else price, "0"
+        if inputs.get("tax_free"):
+            home_rate = Fraction(rate) / 100
+            price, rate = price - half_up(price * home_rate / (1 + home_rate)) if is_gross else price, "0"
         amounts.append(price * line["quantity"])
         rates.append(rate)
 
-    coupon = given.get("coupon", {})  # rule 2
-    wanted = coupon.get("amount", 0) + half_up(Fraction(coupon.get("percent", 0), 100) * sum(amounts))
-    discounts = largest_remainder(min(wanted, sum(amounts)), amounts)
+    coupon = inputs.get("coupon", {})  # rule 2
+    requested = coupon.get("amount", 0) + half_up(Fraction(coupon.get("percent", 0), 100) * sum(amounts))
+    discounts = largest_remainder(min(requested, sum(amounts)), amounts)
     discounted = [amount - discount for amount, discount in zip(amounts, discounts, strict=True)]
 
     groups = sorted(set(rates), key=Fraction, reverse=True)  # rule 3
-    is_shipped = [line.get("needs_shipping", True) for line in given["lines"]]
-    for each in (discounted, amounts, [line["quantity"] for line in given["lines"]]):
-        if any(basis := [amount if counts else 0 for amount, counts in zip(each, is_shipped, strict=True)]):
+    is_shipped = [line.get("needs_shipping", True) for line in inputs["lines"]]
+    for candidate in (discounted, amounts, [line["quantity"] for line in inputs["lines"]]):
+        if any(basis := [amount if shipped else 0 for amount, shipped in zip(candidate, is_shipped, strict=True)]):
             break
-    weights = [sum(amount for amount, its in zip(basis, rates, strict=True) if its == rate) for rate in groups]
-    shares = largest_remainder(given.get("shipping", 0), weights)
+    weights = [
+        sum(amount for amount, line_rate in zip(basis, rates, strict=True) if line_rate == rate) for rate in groups
+    ]
+    shares = largest_remainder(inputs.get("shipping", 0), weights)
 
     def figures(amount: int, tax: int) -> Json:
         net = amount - tax if is_gross else amount
@@ -57,13 +59,13 @@ def quote(given: Json) -> Json:
     lines: list[Json] = [{"discount": discount} for discount in discounts]
     shipping, by_rate = [], []
     for rate, share in zip(groups, shares, strict=True):  # rule 4
-        members = [place for place, its in enumerate(rates) if its == rate]
-        parts = [discounted[place] for place in members] + [share]
-        r = Fraction(rate) / 100
-        tax = half_up(sum(parts) * r / (1 + r) if is_gross else sum(parts) * r)
+        members = [index for index, line_rate in enumerate(rates) if line_rate == rate]
+        parts = [discounted[index] for index in members] + [share]
+        ratio = Fraction(rate) / 100
+        tax = half_up(sum(parts) * ratio / (1 + ratio) if is_gross else sum(parts) * ratio)
         *taxes, shipping_tax = largest_remainder(tax, parts)
-        for place, its_tax in zip(members, taxes, strict=True):
-            lines[place] |= figures(discounted[place], its_tax)
+        for index, line_tax in zip(members, taxes, strict=True):
+            lines[index] |= figures(discounted[index], line_tax)
         if share:
             shipping.append({"rate": rate} | figures(share, shipping_tax))
         by_rate.append({"rate": rate} | figures(sum(parts), tax))
@@ -71,7 +73,7 @@ def quote(given: Json) -> Json:
     return {"lines": lines, "shipping": shipping, "by_rate": by_rate, "discount": sum(discounts), "total": total}
 
 
-def first_units(line: Json, pieces: int, quantity: int) -> Json:
+def refund_for_units(line: Json, units: int, quantity: int) -> Json:
     """Return the refund for the first `units` units of a line (rule 6)."""
-    gross = half_up(Fraction(line["gross"] * pieces, quantity))
+    gross = half_up(Fraction(line["gross"] * units, quantity))
     return {"gross": gross, "tax": half_up(Fraction(line["tax"] * gross, line["gross"] or 1))}

@@ -61,11 +61,11 @@ class Seller:
     async def quote(self, **body: Any) -> Any:
         return await (await self.shop.orders.post("/v1/quote", json={"lines": lines(cup=1), **body})).json()
 
-    async def order(self, buyer: Person, country: str = "DE", key: str | None = None, **more: Any) -> ClientResponse:
-        body = {"lines": lines(cup=1), "ship_to": address(country), **more}
+    async def order(self, buyer: Person, country: str = "DE", key: str | None = None, **fields: Any) -> ClientResponse:
+        body = {"lines": lines(cup=1), "ship_to": address(country), **fields}
         return await self.shop.orders.post("/v1/orders", json=body, headers=buyer.once(key))
 
-    async def used(self, code: str) -> int:
+    async def coupon_uses(self, code: str) -> int:
         return int(
             (await (await self.shop.orders.get(f"/v1/coupons/{code}", headers=self.staff.headers)).json())["used"]
         )
@@ -78,15 +78,15 @@ class Seller:
 
 @pytest.fixture
 async def seller(shop: Shop) -> Seller:
-    it = Seller(shop, await shop.staff())
-    await shop.stock(it.staff, "cup", 10_000, price=1190)
-    await shop.stock(it.staff, "tea", 100)
-    await it.set("products/tea", name="Tea", price=1190, currency="EUR", tax_class="reduced", weight_g=500)
-    await it.set("price-tables", **TABLES)
-    return it
+    seller = Seller(shop, await shop.staff())
+    await shop.stock(seller.staff, "cup", 10_000, price=1190)
+    await shop.stock(seller.staff, "tea", 100)
+    await seller.set("products/tea", name="Tea", price=1190, currency="EUR", tax_class="reduced", weight_g=500)
+    await seller.set("price-tables", **TABLES)
+    return seller
 
 
-async def test_quote_cart_and_order_have_the_same_figures_and_the_order_keeps_them(seller: Seller) -> None:
+async def test_quote_cart_and_order_agree_and_order_amounts_are_frozen(seller: Seller) -> None:
     shop, ada = seller.shop, await seller.shop.customer()
     await seller.set("coupons/Odd", amount=101, currency="EUR")  # the two lines tie for the odd cent
     goods = lines(tea=1, cup=1)
@@ -104,19 +104,19 @@ async def test_quote_cart_and_order_have_the_same_figures_and_the_order_keeps_th
 
     await seller.set("price-tables", **TABLES | {"prices": "net"})
     await seller.set("coupons/ODD", percent=50, is_active=False)
-    again = await seller.order(ada, key="k", lines=goods, coupon="oDD", expected_total=quoted["total"])
+    retry = await seller.order(ada, key="k", lines=goods, coupon="oDD", expected_total=quoted["total"])
     assert (
-        await again.json()
+        await retry.json()
         == order
-        == await (await shop.orders.get(again.headers["Location"], headers=ada.headers)).json()
+        == await (await shop.orders.get(retry.headers["Location"], headers=ada.headers)).json()
     )
-    move = partial(shop.orders.post, f"/v1/orders/{order['id']}/ship-to")
-    await problem(await move(json=address("AT"), headers=ada.once()), 409, "country_fixed")
-    assert (await move(json=address("DE"), headers=ada.once())).ok
+    change_address = partial(shop.orders.post, f"/v1/orders/{order['id']}/ship-to")
+    await problem(await change_address(json=address("AT"), headers=ada.once()), 409, "country_fixed")
+    assert (await change_address(json=address("DE"), headers=ada.once())).ok
     assert await seller.is_clean()
 
 
-async def test_an_order_never_uses_tables_or_a_coupon_from_the_cache_that_have_changed(seller: Seller) -> None:
+async def test_order_never_uses_stale_price_tables_or_coupons(seller: Seller) -> None:
     ada = await seller.shop.customer()
     await seller.set("coupons/TEN", percent=10)
     assert (await (await seller.order(ada, coupon="TEN")).json())["total"] == 1071 + 600
@@ -129,8 +129,12 @@ async def test_an_order_never_uses_tables_or_a_coupon_from_the_cache_that_have_c
     await problem(await seller.order(ada, "AT"), 409, "country_not_served")
     await seller.set("price-tables", **TABLES)
     assert (await seller.order(ada, "AT")).ok
-    exported = await (await seller.order(ada, "NO")).json()
-    assert (exported["total"], exported["lines"][0]["unit_price"], exported["quote"]["is_export"]) == (1600, 1000, True)
+    export_order = await (await seller.order(ada, "NO")).json()
+    assert (export_order["total"], export_order["lines"][0]["unit_price"], export_order["quote"]["is_export"]) == (
+        1600,
+        1000,
+        True,
+    )
     assert (await seller.quote(country="NO"))["lines"][0]["total"] == 1000
     admin = await seller.shop.admin()
     for about, change in (
@@ -140,7 +144,7 @@ async def test_an_order_never_uses_tables_or_a_coupon_from_the_cache_that_have_c
         assert change in await (await seller.shop.orders.get(f"/v1/audit?about={about}", headers=admin.headers)).text()
 
 
-async def test_quote_and_order_name_the_same_problem(seller: Seller) -> None:
+async def test_quote_and_order_report_the_same_problem(seller: Seller) -> None:
     ada = await seller.shop.customer()
     await seller.set("coupons/OVER", percent=5, ends_at="2020-01-01T00:00:00Z")
     await seller.set("coupons/SOON", percent=5, starts_at="2999-01-01T00:00:00Z")
@@ -163,7 +167,7 @@ async def test_quote_and_order_name_the_same_problem(seller: Seller) -> None:
         await problem(await seller.order(ada, **body), 422 if code == "coupon_unknown" else 409, code)
 
 
-async def test_goods_without_a_parcel_pay_no_shipping_and_bear_none_of_its_tax(seller: Seller) -> None:
+async def test_digital_goods_incur_no_shipping_or_shipping_tax(seller: Seller) -> None:
     ada, shipping = await seller.shop.customer(), [TABLES["shipping_rates"][0] | {"countries": ["DE"]}]
     await seller.set("price-tables", **TABLES | {"shipping_rates": shipping})
     book = {"name": "E-book", "price": 1070, "currency": "EUR", "tax_class": "reduced", "weight_g": 9000}
@@ -177,7 +181,7 @@ async def test_goods_without_a_parcel_pay_no_shipping_and_bear_none_of_its_tax(s
     assert await seller.is_clean()
 
 
-async def test_tables_and_coupons_that_contradict_themselves_are_refused(seller: Seller) -> None:
+async def test_inconsistent_tables_and_coupons_are_rejected(seller: Seller) -> None:
     rate = {"countries": ["DE"], "rate": 1}
     cases: list[tuple[str, str, dict[str, Any]]] = [
         ("price-tables", "/home", {"tax_rates": [rate]}),
@@ -198,7 +202,7 @@ async def test_tables_and_coupons_that_contradict_themselves_are_refused(seller:
         await problem(await seller.put(path), 403, "forbidden")
 
 
-def test_the_latest_tax_rate_that_has_begun_and_the_cheapest_shipping_that_fits_count() -> None:
+def test_current_tax_rate_and_cheapest_eligible_shipping_apply() -> None:
     rate = partial(TaxRate, ("DE",), "standard")
     taxes = (rate(16000, timestamp(2000)), rate(19000), rate(21000, timestamp(3000)))
     row = partial(ShippingRate, ("DE",), "EUR")
@@ -207,7 +211,7 @@ def test_the_latest_tax_rate_that_has_begun_and_the_cheapest_shipping_that_fits_
         Tables(PriceTables(PriceMode.NET, "DE", taxes, (), shipping), 1),
         Item("c", 1, "", 1000, "EUR", weight_g=100),
     )
-    assert [tables.price([(cup, 1)], "", NO_DISCOUNT, at).lines[0].rate for at in (1999, 2000, 3000)] == [
+    assert [tables.price([(cup, 1)], "", NO_DISCOUNT, at_ms).lines[0].rate for at_ms in (1999, 2000, 3000)] == [
         19000,
         16000,
         21000,
@@ -216,7 +220,7 @@ def test_the_latest_tax_rate_that_has_begun_and_the_cheapest_shipping_that_fits_
     assert costs == [400, 900, 900, 0]
 
 
-async def test_a_coupon_comes_back_once_when_its_order_ends(seller: Seller) -> None:
+async def test_cancellation_or_expiry_releases_a_coupon_exactly_once(seller: Seller) -> None:
     shop, ada, bob = seller.shop, await seller.shop.customer(), await seller.shop.customer()
     await shop.store.txn(success=[NO_BUDGET])
     await seller.set("coupons/ONCE", percent=10, limit=2, customer_limit=1)
@@ -234,14 +238,14 @@ async def test_a_coupon_comes_back_once_when_its_order_ends(seller: Seller) -> N
     cancel = partial(shop.orders.post, f"/v1/orders/{first['id']}/cancel", json={"reason": "no"})
     orders = OrderStore(shop.store)
     await asyncio.gather(cancel(headers=ada.once()), cancel(headers=ada.once()), orders.apply(first["id"], expire))
-    assert await seller.used("ONCE") == 1
+    assert await seller.coupon_uses("ONCE") == 1
     await asyncio.gather(orders.apply(second["id"], expire), orders.apply(second["id"], expire))
-    assert await seller.used("ONCE") == 0
+    assert await seller.coupon_uses("ONCE") == 0
     assert (await seller.order(ada, coupon="ONCE")).ok
     assert await seller.is_clean()
 
 
-async def test_500_buyers_at_once_get_exactly_100_of_100_coupons(
+async def test_500_concurrent_buyers_redeem_exactly_100_coupons(
     seller: Seller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await seller.shop.store.txn(success=[NO_BUDGET])
@@ -251,23 +255,26 @@ async def test_500_buyers_at_once_get_exactly_100_of_100_coupons(
     store, conflicts = seller.shop.orders_store, []
     txn = store.txn
 
-    async def counting(*arguments: Any, **options: Any) -> kvstore.TxnResult:
+    async def recording_txn(*arguments: Any, **options: Any) -> kvstore.TxnResult:
         result = await txn(*arguments, **options)
         if not result.succeeded:
             conflicts.append(result)
         return result
 
     assert (await seller.order(buyers[0])).ok  # a process's first order also creates its keys
-    monkeypatch.setattr(store, "txn", counting)
+    monkeypatch.setattr(store, "txn", recording_txn)
     responses = await asyncio.gather(*(seller.order(buyer, coupon="HUNDRED") for buyer in buyers))
-    assert Counter([(await one.json()).get("code") for one in responses]) == {None: 100, "coupon_used_up": 400}
+    assert Counter([(await response.json()).get("code") for response in responses]) == {
+        None: 100,
+        "coupon_used_up": 400,
+    }
     assert not conflicts
-    assert await seller.used("HUNDRED") == 100
+    assert await seller.coupon_uses("HUNDRED") == 100
     assert await seller.shop.reserved("cup") == 101
     assert await seller.is_clean()
 
 
-async def test_guessing_codes_is_limited(seller: Seller) -> None:
+async def test_guessing_coupon_codes_is_rate_limited(seller: Seller) -> None:
     await seller.set("coupons/RIGHT", percent=10)
     now_s = 0.0
     pricing = Pricing(seller.shop.store, lambda: now_s)
@@ -276,7 +283,7 @@ async def test_guessing_codes_is_limited(seller: Seller) -> None:
         guesses = await asyncio.gather(
             *(pricing.terms(f"G{n}", shopper) for n in range(quota + 9)), return_exceptions=True
         )
-        assert sum(isinstance(one, Problem) for one in guesses) == 9
+        assert sum(isinstance(result, Problem) for result in guesses) == 9
         with pytest.raises(Problem, match="Wait"):
             await pricing.terms("RIGHT", shopper, may_be_stale=True)
         assert await pricing.terms("", shopper)

@@ -23,7 +23,7 @@ from services.shared.auth.tokens import Caller, Role, Scope
 from services.shared.http import streams
 from services.shared.store.ids import now_ms
 from services.users.records import EVENTS
-from tests.services.orders.fulfilment.test_holds import sold
+from tests.services.orders.fulfilment.test_holds import place_paid_order
 from tests.services.orders.test_restores import confirm, shop_from
 from tests.services.users.test_administration import give
 from tests.support.imports import ROOT
@@ -32,59 +32,63 @@ from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Person, Shop, problem
 from tests.support.stores import embedded_store
 
-WANTED = {"name": "Warehouse", "scopes": list(Scope)}
+KEY_REQUEST = {"name": "Warehouse", "scopes": list(Scope)}
 DELIVERY = {"delta": 1, "reason": "delivery"}
 
 
 async def new_key(shop: Shop, admin: Person, *scopes: Scope) -> Person:
-    body = WANTED | {"scopes": list(scopes or Scope)}
+    body = KEY_REQUEST | {"scopes": list(scopes or Scope)}
     response = await shop.orders.post("/v1/api-keys", json=body, headers=admin.once())
     assert response.status == 201, await response.text()
-    made = await response.json()
-    return Person(made["id"], "", made["secret"])
+    created = await response.json()
+    return Person(created["id"], "", created["secret"])
 
 
 async def revoke(shop: Shop, admin: Person, key: Person) -> None:
     assert (await shop.orders.post(f"/v1/api-keys/{key.id}/revoke", headers=admin.once())).status == 200
 
 
-async def statuses(shop: Shop, *keys: Person) -> list[int]:
+async def request_statuses(shop: Shop, *keys: Person) -> list[int]:
     return [(await shop.orders.get("/v1/orders", headers=key.headers)).status for key in keys]
 
 
-async def states(shop: Shop, admin: Person) -> dict[int, str]:
+async def key_states(shop: Shop, admin: Person) -> dict[int, str]:
     response = await shop.orders.get("/v1/api-keys", headers=admin.headers)
     return {key["id"]: key["state"] for key in await response.json()}
 
 
-async def test_a_key_opens_only_the_operations_that_the_docs_list(shop: Shop) -> None:
+async def test_each_scope_allows_only_its_documented_operations(shop: Shop) -> None:
     admin, page = await shop.admin(), (ROOT / "docs/shop/programs.md").read_text(encoding="utf-8")
     paths = (await (await shop.orders.get("/openapi.json")).json())["paths"]
-    operations = [(method, path, one) for path, methods in paths.items() for method, one in methods.items()]
+    operations = [(method, path, spec) for path, methods in paths.items() for method, spec in methods.items()]
     await shop.stock(admin, "cup", 1)
     for scope in Scope:
         key = await new_key(shop, admin, scope)
-        listed = re.findall(r"`(\w+)`", page.partition(f"| `{scope}` |")[2].partition("\n")[0])
-        assert {one["operationId"] for *_, one in operations if {"apiKey": [scope]} in one["security"]} == set(listed)
-        for method, path, one in operations:
-            if one["security"] and {} not in one["security"]:
+        documented = re.findall(r"`(\w+)`", page.partition(f"| `{scope}` |")[2].partition("\n")[0])
+        assert {spec["operationId"] for *_, spec in operations if {"apiKey": [scope]} in spec["security"]} == set(
+            documented
+        )
+        for method, path, spec in operations:
+            if spec["security"] and {} not in spec["security"]:
                 async with shop.orders.request(method, re.sub(r"{\w+}", "1", path), headers=key.once()) as response:
                     assert response.status != 401
-                    assert (response.status != 403) == (one["operationId"] in listed), (scope, method, path)
+                    assert (response.status != 403) == (spec["operationId"] in documented), (scope, method, path)
         stock = await (await shop.orders.get("/v1/products/cup/stock", headers=key.headers)).json()
         assert ("reserved" in stock) == (scope is Scope.WRITE_STOCK)
         await problem(await shop.users.get("/v1/users", headers=key.headers), 401, "invalid_token")
 
 
-async def test_the_secret_is_shown_once_and_kept_nowhere(shop: Shop) -> None:
+async def test_secret_is_shown_once_and_never_stored_or_logged(shop: Shop) -> None:
     admin = await shop.admin()
-    once = admin.once()
-    first, again = [await (await shop.orders.post("/v1/api-keys", json=WANTED, headers=once)).json() for _ in range(2)]
-    assert again == first | {"secret": None}
-    assert await (await shop.orders.get("/v1/api-keys", headers=admin.headers)).json() == [again]
-    assert await statuses(shop, Person(0, "", first["secret"])) == [200]
-    kept = b"".join([record.key + record.value async for record in shop.store.scan(prefix=b"orders/")])
-    assert first["secret"].split("_")[2].encode() not in kept + shop.access_log()
+    headers = admin.once()
+    first, replay = [
+        await (await shop.orders.post("/v1/api-keys", json=KEY_REQUEST, headers=headers)).json() for _ in range(2)
+    ]
+    assert replay == first | {"secret": None}
+    assert await (await shop.orders.get("/v1/api-keys", headers=admin.headers)).json() == [replay]
+    assert await request_statuses(shop, Person(0, "", first["secret"])) == [200]
+    stored = b"".join([record.key + record.value async for record in shop.store.scan(prefix=b"orders/")])
+    assert first["secret"].split("_")[2].encode() not in stored + shop.access_log()
 
 
 async def test_a_new_key_alerts_the_owner(shop: Shop) -> None:
@@ -92,125 +96,131 @@ async def test_a_new_key_alerts_the_owner(shop: Shop) -> None:
     assert list(await recent_alerts(shop.store)) == [Alarm.API_KEY_CREATED]
 
 
-async def test_only_admins_create_keys_and_not_too_many(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_key_creation_requires_an_admin_and_is_limited(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     admin, staff = await shop.admin(), await shop.staff()
-    await problem(await shop.orders.post("/v1/api-keys", json=WANTED, headers=staff.once()), 403, "forbidden")
+    await problem(await shop.orders.post("/v1/api-keys", json=KEY_REQUEST, headers=staff.once()), 403, "forbidden")
     monkeypatch.setattr(api_keys, "KEYS_MAX", 2)
-    sent = [shop.orders.post("/v1/api-keys", json=WANTED, headers=admin.once()) for _ in range(4)]
-    assert sorted(one.status for one in await asyncio.gather(*sent)) == [201, 201, 409, 409]
+    requests = [shop.orders.post("/v1/api-keys", json=KEY_REQUEST, headers=admin.once()) for _ in range(4)]
+    assert sorted(response.status for response in await asyncio.gather(*requests)) == [201, 201, 409, 409]
 
 
-async def test_a_forged_key_costs_no_read(shop: Shop) -> None:
+async def test_forged_key_is_rejected_without_reading_its_record(shop: Shop) -> None:
     key = await new_key(shop, await shop.admin())
     forged = ["kvapi_", "kvapi_é_é", key.token[:-1], key.token.replace("_9", "_8", 1), "kvapi_" + "9" * 5000]
     with patch.object(ApiKeys, "_read", side_effect=AssertionError):
-        assert set(await statuses(shop, *(Person(0, "", one) for one in forged))) == {401}
+        assert set(await request_statuses(shop, *(Person(0, "", token) for token in forged))) == {401}
     # An attacker who steals the shop's keys can compute the HMAC, but does not know the random part.
     keys = ApiKeys(shop.store, None)  # type: ignore[arg-type]
-    assert await statuses(shop, Person(0, "", await keys._sign(f"kvapi_{key.id}_00"))) == [401]
+    assert await request_statuses(shop, Person(0, "", await keys._sign(f"kvapi_{key.id}_00"))) == [401]
 
 
-async def test_a_revocation_stops_what_runs_in_another_process(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_revocation_stops_in_flight_requests_in_another_process(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(ended_sessions, "POLL_EVERY_S", 0.02)
     monkeypatch.setattr(streams, "POLL_EVERY_S", 0.02)
     admin, verify = await shop.admin(), ApiKeys.verify
     key, is_armed = await new_key(shop, admin), False
 
-    async def revoked_after_check(self: ApiKeys, secret: str) -> Caller:
+    async def verify_then_revoke(self: ApiKeys, secret: str) -> Caller:
         caller = await verify(self, secret)
         if is_armed:
             await revoke(shop, admin, key)
         return caller
 
-    monkeypatch.setattr(ApiKeys, "verify", revoked_after_check)
+    monkeypatch.setattr(ApiKeys, "verify", verify_then_revoke)
     async with Shop(shop.store, with_users=False) as other, asyncio.timeout(PATIENCE_S):
         stream = await other.orders.get("/v1/events/stream", headers=key.headers)
         await shop.stock(admin, "cup", 5)
         assert b"stock.changed" in await stream.content.readuntil(b"stock.changed")
         is_armed = True
-        late = await other.orders.post("/v1/products/cup/stock", json=DELIVERY, headers=key.once())
-        await problem(late, 401, "invalid_token")
+        response = await other.orders.post("/v1/products/cup/stock", json=DELIVERY, headers=key.once())
+        await problem(response, 401, "invalid_token")
         assert await shop.on_hand("cup") == 5
-        assert await statuses(other, key) == [401]
+        assert await request_statuses(other, key) == [401]
         await stream.read()
 
 
-async def test_a_restore_revives_no_key(tmp_path: Path) -> None:
+async def test_restore_does_not_revive_a_revoked_key(tmp_path: Path) -> None:
     async with embedded_store(tmp_path / "store") as store, Shop(store, with_users=False) as shop:
         admin = await shop.admin()
         key = await new_key(shop, admin)
         await store.backup(tmp_path / "backup")
         await revoke(shop, admin, key)
     async with shop_from(tmp_path / "backup") as paid:
-        assert await statuses(paid.shop, key) == [401]
+        assert await request_statuses(paid.shop, key) == [401]
         admin = await paid.shop.admin()
         fresh = await new_key(paid.shop, admin)
         await confirm(paid, admin)
-        assert await statuses(paid.shop, key, fresh) == [401, 200]
-        assert await states(paid.shop, admin) == {key.id: "restored", fresh.id: "active"}
+        assert await request_statuses(paid.shop, key, fresh) == [401, 200]
+        assert await key_states(paid.shop, admin) == {key.id: "restored", fresh.id: "active"}
 
 
-async def tell(shop: Shop, type_: str, **data: Any) -> None:
+async def publish_user_event(shop: Shop, type_: str, **data: Any) -> None:
     await shop.store.txn(success=[EVENTS.append((type_, "users", data))])
     await shop.told_orders()
 
 
-async def test_a_restore_of_the_accounts_disables_the_keys_of_the_lost_period(shop: Shop) -> None:
+async def test_restoring_accounts_disables_keys_created_since_the_backup(shop: Shop) -> None:
     admin, now = await shop.admin(), now_ms()
     with patch.object(api_keys, "now_ms", side_effect=[now - 30, now - 15, now]):
         keys = [await new_key(shop, admin) for _ in range(3)]
-    await tell(shop, events.ALL_SESSIONS_ENDED, known_until_ms=now - 20, ended_ms=now - 10)
-    assert await statuses(shop, *keys) == [200, 401, 401], "old tokens could create keys until the event arrived"
+    await publish_user_event(shop, events.ALL_SESSIONS_ENDED, known_until_ms=now - 20, ended_ms=now - 10)
+    assert await request_statuses(shop, *keys) == [200, 401, 401], (
+        "old tokens could create keys until the event arrived"
+    )
     later = await new_key(shop, await shop.admin())
-    await tell(shop, events.ALL_SESSIONS_ENDED, known_until_ms=now - 20, ended_ms=now - 10)
-    assert await statuses(shop, later) == [200]
+    await publish_user_event(shop, events.ALL_SESSIONS_ENDED, known_until_ms=now - 20, ended_ms=now - 10)
+    assert await request_statuses(shop, later) == [200]
 
 
-async def test_a_former_admin_keeps_no_key(shop: Shop) -> None:
+async def test_demoting_an_admin_permanently_disables_their_keys(shop: Shop) -> None:
     admin, leaver = await shop.register(Role.ADMIN), await shop.register(Role.ADMIN)
-    kept, lost = await new_key(shop, admin), await new_key(shop, leaver)
+    admin_key, leaver_key = await new_key(shop, admin), await new_key(shop, leaver)
     for role in ("staff", "admin"):
         assert (await give(shop, admin, leaver.id, role)).status == 200
         await shop.told_orders()
-        assert await statuses(shop, kept, lost) == [200, 401]
-    assert await states(shop, admin) == {kept.id: "active", lost.id: "admin_left"}
+        assert await request_statuses(shop, admin_key, leaver_key) == [200, 401]
+    assert await key_states(shop, admin) == {admin_key.id: "active", leaver_key.id: "admin_left"}
     leaver = await shop.sign_in(leaver.email)
     await new_key(shop, leaver)
-    await tell(shop, events.ROLE_CHANGED, user_id=leaver.id, role="staff")  # `session.ended` has not arrived yet
-    await problem(await shop.orders.post("/v1/api-keys", json=WANTED, headers=leaver.once()), 401, "invalid_token")
+    await publish_user_event(
+        shop, events.ROLE_CHANGED, user_id=leaver.id, role="staff"
+    )  # `session.ended` has not arrived yet
+    await problem(await shop.orders.post("/v1/api-keys", json=KEY_REQUEST, headers=leaver.once()), 401, "invalid_token")
 
 
-async def test_an_erasure_disables_keys_also_if_a_restore_has_lost_the_change_of_role(shop: Shop) -> None:
+async def test_erasing_an_admin_disables_their_keys_without_a_role_change(shop: Shop) -> None:
     leaver = await shop.admin()
-    kept, lost = await new_key(shop, await shop.admin()), await new_key(shop, leaver)
-    await tell(shop, events.ACCOUNT_ERASED, user_id=leaver.id, tokens_gone_ms=1, addresses_until_ms=1)
-    assert await statuses(shop, kept, lost) == [200, 401]
+    admin_key, leaver_key = await new_key(shop, await shop.admin()), await new_key(shop, leaver)
+    await publish_user_event(shop, events.ACCOUNT_ERASED, user_id=leaver.id, tokens_gone_ms=1, addresses_until_ms=1)
+    assert await request_statuses(shop, admin_key, leaver_key) == [200, 401]
 
 
-async def test_a_key_that_only_writes_learns_no_personal_data(paid: PaidShop) -> None:
-    admin, path = await paid.shop.admin(), f"/v1/orders/{(await sold(paid, paid.buyer))['id']}"
+async def test_write_only_key_cannot_read_personal_data(paid: PaidShop) -> None:
+    admin, path = await paid.shop.admin(), f"/v1/orders/{(await place_paid_order(paid, paid.buyer))['id']}"
     key = await new_key(paid.shop, admin, Scope.SHIP_ORDERS, Scope.WRITE_STOCK)
     await paid.did(paid.staff, f"{path}/shipments", {"carrier": "Ada's neighbour", "tracking": "Ada-1"})
     assert "Ada" not in str(await paid.did(key, f"{path}/shipments/1/deliver"))
     assert (await paid.get(f"{path}/shipments/1", paid.staff))["tracking"] == "Ada-1"
-    reasons = await paid.shop.orders.get("/v1/products/cup/stock/adjustments", headers=key.headers)
-    await problem(reasons, 403, "forbidden")
+    response = await paid.shop.orders.get("/v1/products/cup/stock/adjustments", headers=key.headers)
+    await problem(response, 403, "forbidden")
     key, metadata = await new_key(paid.shop, admin, Scope.WRITE_METADATA), {"metadata": {"erp_id": "A-17"}}
     assert await paid.did(key, f"{path}/metadata", metadata) == metadata
 
 
-async def test_a_damaged_key_is_reported_and_holds_up_no_event(shop: Shop) -> None:
+async def test_damaged_key_is_reported_and_does_not_block_events(shop: Shop) -> None:
     admin = await shop.admin()
     damaged, good = await new_key(shop, admin), await new_key(shop, admin)
     await shop.store.put(API_KEYS + b"%d" % damaged.id, b"{")
     assert str(damaged.id) in str((await audit(shop.store)).violations)
-    assert await statuses(shop, damaged, good) == [401, 200]
-    await tell(shop, events.ROLE_CHANGED, user_id=admin.id, role="staff")
-    assert await states(shop, await shop.admin()) == {good.id: "admin_left"}
+    assert await request_statuses(shop, damaged, good) == [401, 200]
+    await publish_user_event(shop, events.ROLE_CHANGED, user_id=admin.id, role="staff")
+    assert await key_states(shop, await shop.admin()) == {good.id: "admin_left"}
 
 
 @asynccontextmanager
-async def warehouse(shop: Shop, key: Person) -> AsyncIterator[asyncio.StreamReader]:
+async def run_warehouse(shop: Shop, key: Person) -> AsyncIterator[asyncio.StreamReader]:
     """Run examples/warehouse.py, yield its output stream, and kill it on exit."""
     process = await asyncio.create_subprocess_exec(
         sys.executable, ROOT / "examples/warehouse.py", str(shop.orders.make_url("")),
@@ -226,18 +236,18 @@ async def warehouse(shop: Shop, key: Person) -> AsyncIterator[asyncio.StreamRead
         await process.communicate()
 
 
-async def test_the_warehouse_ships_and_cannot_refund(paid: PaidShop) -> None:
+async def test_warehouse_example_can_ship_but_not_refund(paid: PaidShop) -> None:
     """The key must work without the user service, which is not running here."""
     admin = await paid.shop.admin()
     key = await new_key(paid.shop, admin, Scope.READ_EVENTS, Scope.READ_ORDERS, Scope.SHIP_ORDERS)
-    held, first, second = [await sold(paid, paid.buyer) for _ in range(3)]
+    held, first, second = [await place_paid_order(paid, paid.buyer) for _ in range(3)]
     for order in (held, second):
         await paid.did(paid.staff, f"/v1/orders/{order['id']}/hold")
     charges = await paid.charges()
-    async with warehouse(paid.shop, key) as output:
+    async with run_warehouse(paid.shop, key) as output:
         assert await output.readline() == f"shipped {first['number']} to Town\n".encode()
     await paid.did(paid.staff, f"/v1/orders/{second['id']}/release")
-    async with warehouse(paid.shop, key) as output:
+    async with run_warehouse(paid.shop, key) as output:
         assert second["number"].encode() in await output.readline()
         await paid.did(paid.staff, f"/v1/orders/{held['id']}/release")
         assert held["number"].encode() in await output.readline()
@@ -248,12 +258,12 @@ async def test_the_warehouse_ships_and_cannot_refund(paid: PaidShop) -> None:
         assert b"invalid_token" in await output.read()
     assert await paid.charges() == charges
     entries = (await paid.get(f"/v1/audit?about=staff/{key.id}&limit=100", admin))["data"]
-    assert {one["action"] for one in entries} == {
+    assert {entry["action"] for entry in entries} == {
         "search_orders",
         "list_packing_slips",
         "ship_order",
         "deliver_shipment",
     }
-    assert {(one["details"]["api_key"], one["subject"]) for one in entries} == {("Warehouse", paid.buyer.id)}
+    assert {(entry["details"]["api_key"], entry["subject"]) for entry in entries} == {("Warehouse", paid.buyer.id)}
     await paid.stop_workers()
     assert (await audit(paid.shop.store)).violations == []

@@ -24,26 +24,26 @@ def draft() -> Draft:
     return Draft(full_order(Order(12, "n", 7, OrderState.CONFIRMED, "EUR", (), 5, 1)), 2)
 
 
-def written(draft: Draft) -> dict[bytes, bytes | None]:
+def draft_writes(draft: Draft) -> dict[bytes, bytes | None]:
     """Return the draft's writes by key, with None for a deletion."""
-    found: dict[bytes, bytes | None] = {}
+    writes: dict[bytes, bytes | None] = {}
     for write in draft.operations():
         if isinstance(write, kvstore.Put):
-            found[write.key] = write.value
+            writes[write.key] = write.value
         elif isinstance(write, kvstore.Delete):
-            found[write.start] = None
-    return found
+            writes[write.start] = None
+    return writes
 
 
-def test_each_reason_for_attention_is_kept_once(draft: Draft) -> None:
+def test_duplicate_attention_codes_are_ignored(draft: Draft) -> None:
     for code in ("refund_failed", "void_refused", "refund_failed", "void_refused"):
         draft.flag_for_review(code)
     assert draft.order.attention_codes == ("refund_failed", "void_refused")
     assert draft.order.events == 2
-    assert written(draft)[attention_key(12)] == b"refund_failed void_refused"
+    assert draft_writes(draft)[attention_key(12)] == b"refund_failed void_refused"
 
 
-def test_only_the_reason_that_was_dealt_with_is_removed(draft: Draft) -> None:
+def test_clearing_a_code_leaves_the_others(draft: Draft) -> None:
     for code in ("refund_failed", "void_refused", "late_capture"):
         draft.flag_for_review(code)
     draft.clear_flags("void_refused")
@@ -56,48 +56,48 @@ def test_only_the_reason_that_was_dealt_with_is_removed(draft: Draft) -> None:
     after = Draft(full_order(draft.order), 3)
     after.clear_flags(*after.order.attention_codes)
     assert after.order.attention_codes == ()
-    assert written(after)[attention_key(12)] is None
+    assert draft_writes(after)[attention_key(12)] is None
 
 
-def test_the_number_of_reasons_is_bounded_and_the_newest_stays(draft: Draft) -> None:
+def test_oldest_codes_are_dropped_at_the_limit(draft: Draft) -> None:
     codes = [f"code_{number}" for number in range(ATTENTION_CODES_MAX + 3)]
     for code in codes:
         draft.flag_for_review(code)
     assert draft.order.attention_codes == tuple(codes[3:])
-    for no_code in ("", "two codes"):
+    for invalid_code in ("", "two codes"):
         with pytest.raises(AssertionError):
-            draft.flag_for_review(no_code)
+            draft.flag_for_review(invalid_code)
 
 
 # --- over HTTP --------------------------------------------------------------------------------------------------------
 
 
-async def order_with(shop: Shop, buyer: Person, *codes: str) -> int:
+async def flagged_order(shop: Shop, buyer: Person, *codes: str) -> int:
     order_id: int = (await (await shop.order(buyer, {"cup": 1})).json())["id"]
     for code in codes:
         assert await OrderStore(shop.store).apply(order_id, lambda draft, code=code: draft.flag_for_review(code))  # type: ignore[misc]
     return order_id
 
 
-async def test_staff_can_see_search_and_remove_reasons_for_attention(shop: Shop) -> None:
+async def test_staff_can_view_search_and_clear_attention_codes(shop: Shop) -> None:
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 9)
-    both = await order_with(shop, ada, "refund_failed", "void_refused")
-    one = await order_with(shop, ada, "void_refused")
-    old = await order_with(shop, ada)
-    record = await shop.store.get(order_key(old))
+    two_codes = await flagged_order(shop, ada, "refund_failed", "void_refused")
+    one_code = await flagged_order(shop, ada, "void_refused")
+    legacy = await flagged_order(shop, ada)
+    record = await shop.store.get(order_key(legacy))
     assert record is not None
-    before = {**json.loads(record.value), "needs_attention": "late_capture"}  # the format of an earlier version
-    entry = kvstore.Put(attention_key(old), b"late_capture")
-    await shop.store.txn(success=[kvstore.Put(order_key(old), json.dumps(before).encode()), entry])
-    none = await order_with(shop, ada)
+    legacy_value = {**json.loads(record.value), "needs_attention": "late_capture"}  # the format of an earlier version
+    entry = kvstore.Put(attention_key(legacy), b"late_capture")
+    await shop.store.txn(success=[kvstore.Put(order_key(legacy), json.dumps(legacy_value).encode()), entry])
+    unflagged = await flagged_order(shop, ada)
 
     async def details(order_id: int) -> tuple[str | None, list[str]]:
         response = await shop.orders.get(f"/v1/orders/{order_id}/details", headers=staff.headers)
-        found = await response.json()
-        return found["needs_attention"], found["attention_codes"]
+        body = await response.json()
+        return body["needs_attention"], body["attention_codes"]
 
-    async def found(query: str) -> list[int]:
+    async def search(query: str) -> list[int]:
         ids: list[int] = []
         cursor = ""
         while True:
@@ -108,50 +108,50 @@ async def test_staff_can_see_search_and_remove_reasons_for_attention(shop: Shop)
                 return ids
             cursor = f"&starting_after={page['next_cursor']}"
 
-    async def say(tail: str, key: str | None = None) -> int:
-        response = await shop.orders.post(f"/v1/orders/{both}/attended{tail}", headers=staff.once(key))
+    async def attend(suffix: str, key: str | None = None) -> int:
+        response = await shop.orders.post(f"/v1/orders/{two_codes}/attended{suffix}", headers=staff.once(key))
         return response.status
 
-    assert await details(both) == ("void_refused", ["refund_failed", "void_refused"])
-    assert await details(old) == ("late_capture", ["late_capture"])
-    assert await details(none) == (None, [])
-    assert await found("needs_attention=true") == [old, one, both]
-    assert await found("needs_attention=false") == [none]
-    assert await found("attention_code=void_refused") == [one, both]
-    assert await found("attention_code=refund_failed") == [both]
-    assert await found("attention_code=late_capture&state=pending_payment&sku=cup") == [old]
-    assert await found("attention_code=refund") == await found("attention_code=contended") == []
-    assert await found("attention_code=void_refused&needs_attention=true") == [one, both]
-    assert await found("attention_code=void_refused&needs_attention=false") == []
+    assert await details(two_codes) == ("void_refused", ["refund_failed", "void_refused"])
+    assert await details(legacy) == ("late_capture", ["late_capture"])
+    assert await details(unflagged) == (None, [])
+    assert await search("needs_attention=true") == [legacy, one_code, two_codes]
+    assert await search("needs_attention=false") == [unflagged]
+    assert await search("attention_code=void_refused") == [one_code, two_codes]
+    assert await search("attention_code=refund_failed") == [two_codes]
+    assert await search("attention_code=late_capture&state=pending_payment&sku=cup") == [legacy]
+    assert await search("attention_code=refund") == await search("attention_code=contended") == []
+    assert await search("attention_code=void_refused&needs_attention=true") == [one_code, two_codes]
+    assert await search("attention_code=void_refused&needs_attention=false") == []
     # After one code is cleared, the other keeps the order flagged.
-    assert await say("/void_refused", "k") == 200
-    assert await details(both) == ("refund_failed", ["refund_failed"])
-    assert await found("attention_code=void_refused") == [one]
-    assert await found("needs_attention=true") == [old, one, both]
-    await OrderStore(shop.store).apply(both, lambda draft: draft.flag_for_review("void_refused"))
-    assert await say("/void_refused", "k") == 200  # a replayed request does not clear a code that was set since
-    assert await details(both) == ("void_refused", ["refund_failed", "void_refused"])
-    assert await say("/contended") == 200
-    assert await details(both) == ("void_refused", ["refund_failed", "void_refused"])
+    assert await attend("/void_refused", "k") == 200
+    assert await details(two_codes) == ("refund_failed", ["refund_failed"])
+    assert await search("attention_code=void_refused") == [one_code]
+    assert await search("needs_attention=true") == [legacy, one_code, two_codes]
+    await OrderStore(shop.store).apply(two_codes, lambda draft: draft.flag_for_review("void_refused"))
+    assert await attend("/void_refused", "k") == 200  # a replayed request does not clear a code that was set since
+    assert await details(two_codes) == ("void_refused", ["refund_failed", "void_refused"])
+    assert await attend("/contended") == 200
+    assert await details(two_codes) == ("void_refused", ["refund_failed", "void_refused"])
     report = await audit(shop.store)
     assert report.is_clean, report.violations
     # Clear all codes.
-    assert await say("") == 200
-    assert await details(both) == (None, [])
-    assert await found("needs_attention=true") == [old, one]
-    assert await shop.store.get(attention_key(both)) is None
-    for who, tail in ((ada, ""), (ada, "/void_refused")):
-        response = await shop.orders.post(f"/v1/orders/{both}/attended{tail}", headers=who.once())
+    assert await attend("") == 200
+    assert await details(two_codes) == (None, [])
+    assert await search("needs_attention=true") == [legacy, one_code]
+    assert await shop.store.get(attention_key(two_codes)) is None
+    for person, suffix in ((ada, ""), (ada, "/void_refused")):
+        response = await shop.orders.post(f"/v1/orders/{two_codes}/attended{suffix}", headers=person.once())
         await problem(response, 403, "forbidden")
-    for tail in ("/Void", "/a%20b", "/" + "a" * 65):
-        assert await say(tail) == 404
+    for suffix in ("/Void", "/a%20b", "/" + "a" * 65):
+        assert await attend(suffix) == 404
 
 
-async def test_only_staff_can_use_reasons_and_unknown_ones_are_refused(shop: Shop) -> None:
+async def test_attention_filter_requires_staff_and_a_well_formed_code(shop: Shop) -> None:
     ada, staff = await shop.customer(), await shop.staff()
     response = await shop.orders.get("/v1/orders?attention_code=refund_failed", headers=ada.headers)
     await problem(response, 403, "forbidden")
-    for wrong in ("", "Refund", "refund%20failed", "_", "a" * 65):
-        response = await shop.orders.get(f"/v1/orders?attention_code={wrong}", headers=staff.headers)
-        found = await problem(response, 400, "invalid_parameter")
-        assert [error["pointer"] for error in found["errors"]] == ["/attention_code"]
+    for invalid_code in ("", "Refund", "refund%20failed", "_", "a" * 65):
+        response = await shop.orders.get(f"/v1/orders?attention_code={invalid_code}", headers=staff.headers)
+        body = await problem(response, 400, "invalid_parameter")
+        assert [error["pointer"] for error in body["errors"]] == ["/attention_code"]

@@ -26,38 +26,38 @@ async def test_the_old_address_loses_all_access(store: kvstore.Client, tmp_path:
     outbox, orders, key = Outbox(), OrderStore(store), uuid.uuid4().hex
     async with PaidShop(store, tmp_path, all_methods=True, mailer=outbox) as paid:
         await paid.shop.stock(paid.staff, "cup", 10)
-        old, path = await order_as_guest(paid, key=key, **MISTYPED)
+        old_guest, path = await order_as_guest(paid, key=key, **MISTYPED)
         old_code = {"code": re.findall(r"confirm=(\w+)", (await outbox.next("order-payment-due")).text)[0]}
-        await paid.did(old, f"{path}/confirm-email", old_code)
-        in_flight = await verify_guest(store, orders.apply, old.token)
-        await problem(await paid.say(old, f"{path}/email", CORRECT), 401, "invalid_token")
-        async with paid.shop.orders.get(f"{path}/events/stream", headers=old.headers) as stream:
+        await paid.did(old_guest, f"{path}/confirm-email", old_code)
+        in_flight = await verify_guest(store, orders.apply, old_guest.token)
+        await problem(await paid.say(old_guest, f"{path}/email", CORRECT), 401, "invalid_token")
+        async with paid.shop.orders.get(f"{path}/events/stream", headers=old_guest.headers) as stream:
             await paid.did(paid.staff, f"{path}/email", CORRECT)
             assert stream.status == 200
             assert "email_changed" not in await stream.text()
-        await problem(await paid.shop.orders.get(path, headers=old.headers), 401, "invalid_token")
+        await problem(await paid.shop.orders.get(path, headers=old_guest.headers), 401, "invalid_token")
         with pytest.raises(Problem, match="order does not exist"):
             await orders.read_for(*in_flight)
 
         email = await outbox.next("order-payment-due")
         assert email.to == CORRECT["email"]
         token, code = re.findall(r"token=(\S+)&confirm=(\w+)", email.text)[0]
-        new = Person(old.id, "", token)
-        await problem(await paid.say(new, f"{path}/confirm-email", old_code), 422, "unusable_value")
-        await paid.did(new, f"{path}/confirm-email", {"code": code})
-        for words, count in (("typo@", 0), ("right@", 1)):
-            assert len((await paid.get(f"/v1/staff-orders?q={words}", paid.staff))["data"]) == count
+        new_guest = Person(old_guest.id, "", token)
+        await problem(await paid.say(new_guest, f"{path}/confirm-email", old_code), 422, "unusable_value")
+        await paid.did(new_guest, f"{path}/confirm-email", {"code": code})
+        for query, count in (("typo@", 0), ("right@", 1)):
+            assert len((await paid.get(f"/v1/staff-orders?q={query}", paid.staff))["data"]) == count
 
-        await paid.did(new, f"{path}/cancel", {})
+        await paid.did(new_guest, f"{path}/cancel", {})
         replay = await (await submit_order(paid, key=key, **MISTYPED)).json()
-        assert (replay["token"], replay["order"]["state"]) == (old.token, "pending_payment")
+        assert (replay["token"], replay["order"]["state"]) == (old_guest.token, "pending_payment")
         stored = b"".join([record.value async for record in store.scan(prefix=b"orders/")])
         assert b"correct_email" in stored  # in the audit log
         assert b"right@" not in stored
         assert (await audit(store)).violations == []
 
 
-async def test_a_correction_bypasses_no_block_hold_or_erasure(store: kvstore.Client, tmp_path: Path) -> None:
+async def test_correction_does_not_bypass_a_block_hold_or_erasure(store: kvstore.Client, tmp_path: Path) -> None:
     async with PaidShop(store, tmp_path, with_users=True) as paid:
         await paid.shop.stock(paid.staff, "cup", 10)
         (_, blocked), (_, path) = await order_as_guest(paid), await order_as_guest(paid, contact=CORRECT)

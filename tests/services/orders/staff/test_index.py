@@ -36,10 +36,12 @@ from tests.support.shop.shop import problem
 
 async def write_orders(store: kvstore.Client, ids: range) -> None:
     writes = []
-    for one in ids:
+    for order_id in ids:
         lines = (OrderLine("cup", "Cup", 1, 5, 5),)
-        order = Order(one, order_number(one), 7, OrderState.CONFIRMED, "EUR", lines, 5, 0, captured=one % 2 * 5)
-        ship_to = ShipTo(f"Name{one % 10} Smith", "", "", "", "", "", "GB", "")
+        order = Order(
+            order_id, order_number(order_id), 7, OrderState.CONFIRMED, "EUR", lines, 5, 0, captured=order_id % 2 * 5
+        )
+        ship_to = ShipTo(f"Name{order_id % 10} Smith", "", "", "", "", "", "GB", "")
         writes += new_order_writes(order, await personal_data(store, Service.ORDERS).encode(ship_to, SHOP))
     await store.txn(success=writes)
 
@@ -48,18 +50,18 @@ async def test_processes_share_the_work_and_recover_from_lost_events(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(index, "BLOCK_BYTES", 200)
-    one, other = OrderIndex(store), OrderIndex(store)
+    first, second = OrderIndex(store), OrderIndex(store)
 
     async def check(count: int) -> None:
-        for seen in await asyncio.gather(one.snapshot(), other.snapshot()):
-            assert seen.is_complete
-            assert seen.counts()[WaitsFor.SHIPMENT] == seen.counts()[WaitsFor.CAPTURE] == count // 2
-            found = await seen.find("smith name3", WaitsFor.SHIPMENT, range(ID_MAX), 99, oldest_first=True)
-            assert found == list(range(3, count, 10))
-            assert await seen.find("smith", None, range(5, 30), 2, oldest_first=False) == [29, 28]
+        for snapshot in await asyncio.gather(first.snapshot(), second.snapshot()):
+            assert snapshot.is_complete
+            assert snapshot.counts()[WaitsFor.SHIPMENT] == snapshot.counts()[WaitsFor.CAPTURE] == count // 2
+            ids = await snapshot.find("smith name3", WaitsFor.SHIPMENT, range(ID_MAX), 99, oldest_first=True)
+            assert ids == list(range(3, count, 10))
+            assert await snapshot.find("smith", None, range(5, 30), 2, oldest_first=False) == [29, 28]
 
     await write_orders(store, range(1, 41, 2))  # before the index exists
-    assert await one.catch_up()
+    assert await first.catch_up()
     await write_orders(store, range(2, 41, 2))  # interleaved with the first ids, across many blocks
     await check(40)
     await write_orders(store, range(41, 51))
@@ -71,26 +73,26 @@ async def test_processes_share_the_work_and_recover_from_lost_events(
     await check(60)
     await store.delete(POSITION_KEY)
     monkeypatch.setattr(index, "_STEPS_MAX", 1)
-    assert not (await one.snapshot()).is_complete
+    assert not (await first.snapshot()).is_complete
 
 
-async def test_a_damaged_record_keeps_no_other_order_from_the_packing_list(store: kvstore.Client) -> None:
+async def test_damaged_record_does_not_hide_other_orders_to_pack(store: kvstore.Client) -> None:
     await write_orders(store, range(1, 8))
     await store.put(order_key(3), b"damaged")
     await store.put(address_key(6), b"damaged")
-    seen = await OrderIndex(store).snapshot()
-    assert await seen.find(None, WaitsFor.SHIPMENT, range(ID_MAX), 9, oldest_first=True) == [1, 5, 7]
+    snapshot = await OrderIndex(store).snapshot()
+    assert await snapshot.find(None, WaitsFor.SHIPMENT, range(ID_MAX), 9, oldest_first=True) == [1, 5, 7]
 
 
-async def test_erasure_takes_the_person_out_of_a_damaged_order_and_of_all_others(store: kvstore.Client) -> None:
+async def test_erasure_clears_the_index_even_if_an_order_is_damaged(store: kvstore.Client) -> None:
     await write_orders(store, range(1, 4))
-    kept = OrderIndex(store)
-    assert await (await kept.snapshot()).has_match("name2")
+    order_index = OrderIndex(store)
+    assert await (await order_index.snapshot()).has_match("name2")
     await store.put(order_key(2), b"damaged")
     job = jobs.put(Service.ORDERS, FORGET_CUSTOMER, "7", by_ms=1)
     with pytest.raises(msgspec.DecodeError):
         await run_job(store, job, partial(forget_customer, store, OrderStore(store)))
-    assert not await (await kept.snapshot()).has_match("smith")
+    assert not await (await order_index.snapshot()).has_match("smith")
     assert await store.get(address_key(2)) is None
 
 
@@ -100,86 +102,86 @@ async def test_a_refunded_order_leaves_the_packing_list(paid: PaidShop) -> None:
     await paid.did(paid.staff, f"{path_of(goodwill)}/refunds", {"reason": "late", "amount": 100})
     await problem(await paid.say(paid.staff, f"{path_of(refunded)}/shipments", parcel(1)), 409, "not_paid")
     page = await paid.get("/v1/staff-orders?waits_for=shipment", paid.staff)
-    assert ([one["order"]["id"] for one in page["data"]], page["counts"]["shipment"]) == ([goodwill["id"]], 1)
+    assert ([row["order"]["id"] for row in page["data"]], page["counts"]["shipment"]) == ([goodwill["id"]], 1)
     to_cancel = "/v1/staff-orders?waits_for=cancellation"
-    assert [one["order"]["id"] for one in (await paid.get(to_cancel, paid.staff))["data"]] == [refunded["id"]]
+    assert [row["order"]["id"] for row in (await paid.get(to_cancel, paid.staff))["data"]] == [refunded["id"]]
     await paid.did(paid.staff, f"{path_of(refunded)}/cancel", {"reason": "sold out"})
     assert (await paid.get(to_cancel, paid.staff))["counts"]["cancellation"] == 0
 
 
-async def test_words_that_no_order_has_do_not_hide_the_others(paid: PaidShop) -> None:
+async def test_unmatched_words_fall_back_to_approximate_results(paid: PaidShop) -> None:
     names = ("Anna Müller", "Frauke Smith", "张伟", "Jo Smith", "Al Schmidtke")
     orders = [await paid.placed(ship_to={**ADDRESS, "name": name}) for name in names]
 
-    async def found(typed: str, more: str = "") -> tuple[list[int], bool]:
-        page = await paid.get(f"/v1/staff-orders?q={quote(typed)}{more}", paid.staff)
-        ids = [one["order"]["id"] for one in page["data"]]
-        return [place for place, order in enumerate(orders) if order["id"] in ids], page["is_approximate"]
+    async def search(query: str, filters: str = "") -> tuple[list[int], bool]:
+        page = await paid.get(f"/v1/staff-orders?q={quote(query)}{filters}", paid.staff)
+        ids = [row["order"]["id"] for row in page["data"]]
+        return [position for position, order in enumerate(orders) if order["id"] in ids], page["is_approximate"]
 
-    end = orders[0]["number"][-9:]
+    suffix = orders[0]["number"][-9:]
     expected = {
         "Herr Dr. Müller": ([0], True), "Frau Müller": ([0, 1], True), "Mrs Smith": ([1, 3], True),
-        "Mr Jo Smith": ([3], True), "张先生": ([2], True), f"order {end}": ([0], True), f"#{end}": ([0], False),
+        "Mr Jo Smith": ([3], True), "张先生": ([2], True), f"order {suffix}": ([0], True), f"#{suffix}": ([0], False),
         "Mrs Schmidtke": ([4], True), "Jo Smith": ([3], False), "Mrs Nobody": ([], False),
     }  # fmt: skip
-    assert {typed: await found(typed) for typed in expected} == expected
-    assert await found("Jo Smith", "&waits_for=delivery") == ([], False)
+    assert {query: await search(query) for query in expected} == expected
+    assert await search("Jo Smith", "&waits_for=delivery") == ([], False)
 
 
-async def test_a_restored_index_goes_on(store: kvstore.Client, tmp_path: Path) -> None:
+async def test_index_catches_up_after_a_restore(store: kvstore.Client, tmp_path: Path) -> None:
     await write_orders(store, range(1, 3))
     assert await OrderIndex(store).catch_up()
     await write_orders(store, range(3, 5))
     await personal_data(store, Service.ORDERS).rewrap()
     await store.backup(tmp_path / "backup")
-    async with kvstore.open_embedded(await restored(tmp_path / "backup")) as again:
-        await write_orders(again, range(5, 7))
-        seen = await OrderIndex(again).snapshot()
-        assert await seen.find("smith", None, range(ID_MAX), 9, oldest_first=True) == [1, 2, 3, 4, 5, 6]
+    async with kvstore.open_embedded(await restored(tmp_path / "backup")) as restored_store:
+        await write_orders(restored_store, range(5, 7))
+        snapshot = await OrderIndex(restored_store).snapshot()
+        assert await snapshot.find("smith", None, range(ID_MAX), 9, oldest_first=True) == [1, 2, 3, 4, 5, 6]
 
 
-async def test_a_call_is_audited_and_erasure_empties_the_index(paid: PaidShop) -> None:
+async def test_searches_are_audited_and_erasure_removes_personal_terms(paid: PaidShop) -> None:
     store = paid.shop.store
 
-    async def found(query: str) -> list[int]:
-        return [one["order"]["id"] for one in (await paid.get(f"/v1/staff-orders?{query}", paid.staff))["data"]]
+    async def search(query: str) -> list[int]:
+        return [row["order"]["id"] for row in (await paid.get(f"/v1/staff-orders?{query}", paid.staff))["data"]]
 
-    async def stored() -> str:
+    async def indexed_text() -> str:
         values = [record.value for record in (await store.range(prefix=BLOCKS)).records]
         assert b"quill" not in b"".join(values)
-        return "".join(one.text for one in await personal_data(store, Service.ORDERS).decode_all(Block, values))
+        return "".join(block.text for block in await personal_data(store, Service.ORDERS).decode_all(Block, values))
 
     gift = {"ship_to": {**ADDRESS, "name": "Zoë Quill"}, "contact": {"email": "gone@example.com", "name": "Ida Giver"}}
     body = {"lines": [{"sku": "cup", "quantity": 2}], "payment": {"token": "tok_ok"}, **gift}
-    ended, on_its_way = [await paid.did(paid.buyer, "/v1/orders", body) for _ in range(2)]
-    for order in (ended, on_its_way):
+    delivered, in_transit = [await paid.did(paid.buyer, "/v1/orders", body) for _ in range(2)]
+    for order in (delivered, in_transit):
         await paid.becomes(order, state="confirmed")
-    both = [ended["id"], on_its_way["id"]]
-    assert await found("q=quill+zoe+giver+gone@example.com") == both[::-1]
+    both = [delivered["id"], in_transit["id"]]
+    assert await search("q=quill+zoe+giver+gone@example.com") == both[::-1]
     first = await paid.get("/v1/staff-orders?waits_for=shipment&oldest_first=true&limit=1", paid.staff)
     assert (first["counts"]["shipment"], first["data"][0]["contact"]["ship_to"]["name"]) == (2, "Zoë Quill")
-    assert await found(f"waits_for=shipment&oldest_first=true&starting_after={first['next_cursor']}") == both[1:]
-    assert await found(f"q=old@example.com&or_user_id={paid.buyer.id}") == both[::-1]
+    assert await search(f"waits_for=shipment&oldest_first=true&starting_after={first['next_cursor']}") == both[1:]
+    assert await search(f"q=old@example.com&or_user_id={paid.buyer.id}") == both[::-1]
     entries = b"".join(record.value for record in (await store.range(prefix=entries_prefix(Service.ORDERS))).records)
     assert entries.count(b"search_orders") == 4
     assert b"quill" not in entries.lower()
     await problem(await paid.shop.orders.get("/v1/staff-orders", headers=paid.buyer.headers), 403, "forbidden")
 
-    for order in (ended, on_its_way):
+    for order in (delivered, in_transit):
         await paid.did(paid.staff, f"{path_of(order)}/shipments", {})
     for tracking in ("JJD 0001 2345", "JJD 0001 2399"):
-        await paid.did(paid.staff, f"{path_of(ended)}/shipments/1/tracking", {"tracking": tracking})
-    assert (await found("q=JJD00012399"), await found("q=JJD00012345")) == (both[:1], [])
-    await paid.did(paid.staff, f"{path_of(ended)}/shipments/1/deliver")
+        await paid.did(paid.staff, f"{path_of(delivered)}/shipments/1/tracking", {"tracking": tracking})
+    assert (await search("q=JJD00012399"), await search("q=JJD00012345")) == (both[:1], [])
+    await paid.did(paid.staff, f"{path_of(delivered)}/shipments/1/deliver")
     await erased(paid)
-    assert await found("q=quill") == both[1:]
-    await paid.did(paid.staff, f"{path_of(on_its_way)}/shipments/1/deliver")
-    assert await found("q=quill") == []
-    assert not re.search("quill|giver|jjd0", await stored())
-    assert await found(f"q={ended['number'][-4:]}") == both[:1]
+    assert await search("q=quill") == both[1:]
+    await paid.did(paid.staff, f"{path_of(in_transit)}/shipments/1/deliver")
+    assert await search("q=quill") == []
+    assert not re.search("quill|giver|jjd0", await indexed_text())
+    assert await search(f"q={delivered['number'][-4:]}") == both[:1]
 
 
-async def test_a_return_needs_no_delivery_and_proves_it(paid: PaidShop) -> None:
+async def test_receiving_a_return_marks_its_shipment_as_delivered(paid: PaidShop) -> None:
     order = await paid_for(paid, {"cup": 3})
     path = path_of(order)
     for _ in range(3):
@@ -190,5 +192,5 @@ async def test_a_return_needs_no_delivery_and_proves_it(paid: PaidShop) -> None:
     await paid.did(paid.staff, f"{path}/returns/1/approve", {"note": "yes"})
     receipt: dict[str, Any] = {"note": "one", "received": [{"sku": "cup", "quantity": 1}]}
     await paid.did(paid.staff, f"{path}/returns/1/receive", receipt)
-    assert [one["state"] for one in await paid.get(f"{path}/shipments")] == ["lost", "delivered", "shipped"]
+    assert [shipment["state"] for shipment in await paid.get(f"{path}/shipments")] == ["lost", "delivered", "shipped"]
     await paid.becomes(order, refunded=1250)

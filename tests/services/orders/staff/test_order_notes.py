@@ -21,31 +21,31 @@ from tests.support.shop.shop import Shop, problem
 TEXT = "Mrs Lovelace called.\nShe is in hospital until May."
 
 
-async def test_staff_read_their_notes_and_the_customer_sees_nothing(paid: PaidShop) -> None:
-    order, other = await paid.placed(), await paid.shop.staff()
+async def test_notes_are_visible_to_staff_but_not_to_the_customer(paid: PaidShop) -> None:
+    order, colleague = await paid.placed(), await paid.shop.staff()
     path, orders = f"{path_of(order)}/notes", paid.shop.orders
 
-    async def seen_by_customer() -> list[Any]:
+    async def customer_view() -> list[Any]:
         response = await orders.get(path_of(order), headers=paid.buyer.headers)
         return [response.headers["ETag"], await response.json(), await paid.types_of(order)]
 
-    before, once = await seen_by_customer(), paid.staff.once()
+    before, headers = await customer_view(), paid.staff.once()
     assert await paid.get(path, paid.staff) == []
-    responses = [await orders.post(path, json={"text": TEXT}, headers=once) for _ in range(2)]
+    responses = [await orders.post(path, json={"text": TEXT}, headers=headers) for _ in range(2)]
     assert [response.status for response in responses] == [201, 201]
     first, repeated = [await response.json() for response in responses]
     assert first == repeated == {"number": 1, "text": TEXT, "user_id": paid.staff.id, "created_at": first["created_at"]}
-    at_once = await asyncio.gather(*(paid.did(other, path, {"text": text}) for text in "abc"))
-    assert await paid.get(path, other) == [first, *sorted(at_once, key=lambda note: note["number"])]
-    assert await seen_by_customer() == before
+    concurrent = await asyncio.gather(*(paid.did(colleague, path, {"text": text}) for text in "abc"))
+    assert await paid.get(path, colleague) == [first, *sorted(concurrent, key=lambda note: note["number"])]
+    assert await customer_view() == before
     await problem(await orders.get(path, headers=paid.buyer.headers), 403, "forbidden")
     await problem(await paid.say(paid.buyer, path, {"text": "mine"}), 403, "forbidden")
-    await problem(await orders.get("/v1/orders/1/notes", headers=other.headers), 404, "not_found")
-    await problem(await paid.say(other, "/v1/orders/1/notes", {"text": "a"}), 404, "not_found")
+    await problem(await orders.get("/v1/orders/1/notes", headers=colleague.headers), 404, "not_found")
+    await problem(await paid.say(colleague, "/v1/orders/1/notes", {"text": "a"}), 404, "not_found")
     assert b"lovelace" not in (await everything(paid.shop)).lower()
 
 
-async def test_the_audit_log_tells_who_wrote_and_who_read_but_not_the_text(shop: Shop) -> None:
+async def test_audit_log_records_note_access_but_not_the_text(shop: Shop) -> None:
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 1)
     path = path_of(await (await shop.order(ada, {"cup": 1})).json()) + "/notes"
@@ -57,7 +57,7 @@ async def test_the_audit_log_tells_who_wrote_and_who_read_but_not_the_text(shop:
     assert "Lovelace" not in str(entries)
 
 
-async def test_texts_and_their_number_are_bounded(paid: PaidShop) -> None:
+async def test_note_text_is_validated_and_note_count_is_limited(paid: PaidShop) -> None:
     order, store = await paid.placed(), paid.shop.store
     path, longest = f"{path_of(order)}/notes", "\U0001f600" * 2000
     for text in ("", " \n", "a\r\nb", "a\x00", "a\u202eb", longest + "a"):
@@ -70,29 +70,29 @@ async def test_texts_and_their_number_are_bounded(paid: PaidShop) -> None:
     assert [note["text"] for note in await paid.get(path, paid.staff)] == [longest] * NOTES_MAX
 
 
-async def test_notes_end_with_the_customers_account(paid: PaidShop) -> None:
-    under_way, ended = await paid.placed(), await paid.placed()
-    await paid.did(paid.buyer, f"{path_of(ended)}/cancel", {"reason": "no"})
-    of_another = await (await paid.shop.order(await paid.shop.customer(), {"cup": 1})).json()
-    for order in (under_way, under_way, ended, of_another):
+async def test_notes_are_erased_with_the_customers_account(paid: PaidShop) -> None:
+    pending, cancelled = await paid.placed(), await paid.placed()
+    await paid.did(paid.buyer, f"{path_of(cancelled)}/cancel", {"reason": "no"})
+    unrelated = await (await paid.shop.order(await paid.shop.customer(), {"cup": 1})).json()
+    for order in (pending, pending, cancelled, unrelated):
         await paid.did(paid.staff, f"{path_of(order)}/notes", {"text": TEXT})
     await paid.shop.store.put(erased_key(Service.ORDERS, paid.buyer.id), b"{}")
     await erased(paid)
-    left = await paid.shop.store.range(prefix=NOTES)
-    assert [record.key for record in left.records] == [note_key(of_another["id"], 1)]
-    await problem(await paid.say(paid.staff, f"{path_of(ended)}/notes", {"text": TEXT}), 409, "customer_erased")
+    remaining = await paid.shop.store.range(prefix=NOTES)
+    assert [record.key for record in remaining.records] == [note_key(unrelated["id"], 1)]
+    await problem(await paid.say(paid.staff, f"{path_of(cancelled)}/notes", {"text": TEXT}), 409, "customer_erased")
     assert (await audit(paid.shop.store)).is_clean
 
 
-async def test_a_note_that_is_overtaken_by_the_erasure_is_refused(
+async def test_note_is_rejected_if_the_customer_is_erased_concurrently(
     paid: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     order, encode = await paid.placed(), PersonalData.encode
 
-    async def encode_slowly(self: PersonalData, record: Any, owner: int) -> bytes:
+    async def erase_then_encode(self: PersonalData, record: Any, owner: int) -> bytes:
         await paid.shop.store.put(erased_key(Service.ORDERS, paid.buyer.id), b"{}")
         return await encode(self, record, owner)
 
-    monkeypatch.setattr(PersonalData, "encode", encode_slowly)
+    monkeypatch.setattr(PersonalData, "encode", erase_then_encode)
     await problem(await paid.say(paid.staff, f"{path_of(order)}/notes", {"text": TEXT}), 409, "customer_erased")
     assert not (await paid.shop.store.range(prefix=NOTES)).records

@@ -14,33 +14,33 @@ from services.orders.records.orders import Order, order_key, order_state_key
 from services.orders.staff import statistics
 from services.shared.store.ids import first_id, order_number, timestamp
 from services.shared.store.records import encode, read_ranges
-from tests.services.orders.staff.test_order_search import NOON, keep, moment
+from tests.services.orders.staff.test_order_search import NOON, store_orders, to_ms
 from tests.support.shop.shop import Shop, problem
 
 PATH = "/v1/order-statistics"
-NOON_MS = moment(NOON)
+NOON_MS = to_ms(NOON)
 HOUR_MS = 3_600_000
 
 
-def order_at(after_ms: int, state: str, currency: str = "EUR", **money: Any) -> list[kvstore.Operation]:
+def order_at(after_ms: int, state: str, currency: str = "EUR", **fields: Any) -> list[kvstore.Operation]:
     """Return the writes for an order placed `after_ms` after noon, with an id generated a second earlier."""
     order_id = first_id(NOON_MS + after_ms - 1000)
-    order = Order(order_id, order_number(order_id), 7, OrderState(state), currency, (), 5, NOON_MS + after_ms, **money)
+    order = Order(order_id, order_number(order_id), 7, OrderState(state), currency, (), 5, NOON_MS + after_ms, **fields)
     return [kvstore.Put(order_key(order_id), encode(order)), kvstore.Put(order_state_key(order.state, order_id), b"")]
 
 
-async def ask(shop: Shop, length_ms: int, **more: Any) -> Any:
-    query = {"placed_from": NOON, "placed_to": timestamp(NOON_MS + length_ms), **more}
+async def request_statistics(shop: Shop, length_ms: int, **params: Any) -> Any:
+    query = {"placed_from": NOON, "placed_to": timestamp(NOON_MS + length_ms), **params}
     return await shop.orders.get(PATH, params=query, headers=(await shop.staff()).headers)
 
 
-async def read(shop: Shop, length_ms: int, **more: Any) -> Any:
-    response = await ask(shop, length_ms, **more)
+async def get_statistics(shop: Shop, length_ms: int, **params: Any) -> Any:
+    response = await request_statistics(shop, length_ms, **params)
     assert response.status == 200, await response.text()
     return await response.json()
 
 
-async def test_everything_counts_in_the_interval_in_which_it_happened(shop: Shop) -> None:
+async def test_each_event_counts_in_the_interval_when_it_happened(shop: Shop) -> None:
     length_ms = 2 * HOUR_MS + 10
 
     def change(after_ms: int, before: dict[str, Any], after: dict[str, Any]) -> list[kvstore.Put]:
@@ -63,7 +63,7 @@ async def test_everything_counts_in_the_interval_in_which_it_happened(shop: Shop
         change(length_ms, {}, {"state": OrderState.EXPIRED}),
     ):
         await shop.store.txn(success=writes)
-    assert await read(shop, length_ms) == {
+    assert await get_statistics(shop, length_ms) == {
         "intervals": [
             {"begins_at": timestamp(NOON_MS), "placed": 2, "paid": 2, "lost": 0, "revenue": {"EUR": 5, "JPY": 5}},
             {"begins_at": timestamp(NOON_MS + HOUR_MS), "placed": 0, "paid": 1, "lost": 1, "revenue": {"EUR": 5}},
@@ -71,34 +71,36 @@ async def test_everything_counts_in_the_interval_in_which_it_happened(shop: Shop
         ],
         "is_complete": True,
     }
-    assert [one["placed"] for one in (await read(shop, length_ms, interval_minutes=45))["intervals"]] == [2, 0, 1]
-    assert await read(shop, 0) == {"intervals": [], "is_complete": True}
+    assert [
+        interval["placed"] for interval in (await get_statistics(shop, length_ms, interval_minutes=45))["intervals"]
+    ] == [2, 0, 1]
+    assert await get_statistics(shop, 0) == {"intervals": [], "is_complete": True}
 
 
-async def test_beyond_the_limit_the_oldest_movements_are_left_out(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_oldest_movements_are_omitted_over_the_limit(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(5):
         await shop.store.put(movements_from(NOON_MS + number), encode(Movement(NOON_MS + number, "EUR", 10**number)))
     monkeypatch.setattr(statistics, "_PAGE_SIZE", 3)
-    for most, revenue in ((5, 11111), (4, 11110)):
-        monkeypatch.setattr(statistics, "MOVEMENTS_MAX", most)
-        found = await read(shop, HOUR_MS)
-        assert (found["intervals"][0]["revenue"], found["is_complete"]) == ({"EUR": revenue}, most == 5)
+    for limit, revenue in ((5, 11111), (4, 11110)):
+        monkeypatch.setattr(statistics, "MOVEMENTS_MAX", limit)
+        body = await get_statistics(shop, HOUR_MS)
+        assert (body["intervals"][0]["revenue"], body["is_complete"]) == ({"EUR": revenue}, limit == 5)
 
 
-async def test_beyond_the_limits_the_oldest_orders_are_left_out(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    await keep(shop.store, 7, [NOON_MS + hour * HOUR_MS + number for hour in (0, 1) for number in range(5)])
+async def test_oldest_orders_are_omitted_over_the_limit(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    await store_orders(shop.store, 7, [NOON_MS + hour * HOUR_MS + number for hour in (0, 1) for number in range(5)])
     monkeypatch.setattr(statistics, "_PAGE_SIZE", 3)
     monkeypatch.setattr(statistics, "_ORDERS_PER_READ", 2)
     for limit, value, placed in (("ORDERS_MAX", 10, [5, 5]), ("ORDERS_MAX", 9, [4, 5]), ("BYTES_MAX", 300, [0, 1])):
         monkeypatch.setattr(statistics, limit, value)
-        found = await read(shop, 2 * HOUR_MS)
-        assert ([interval["placed"] for interval in found["intervals"]], found["is_complete"]) == (
+        body = await get_statistics(shop, 2 * HOUR_MS)
+        assert ([interval["placed"] for interval in body["intervals"]], body["is_complete"]) == (
             placed,
             placed == [5, 5],
         )
 
 
-async def test_the_statistics_are_those_of_one_revision(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_statistics_are_read_at_a_single_revision(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     paid_ms = NOON_MS + 9
     await shop.store.txn(
         success=[*order_at(5, "confirmed", paid_ms=paid_ms), *order_at(6, "confirmed", paid_ms=paid_ms)]
@@ -111,24 +113,26 @@ async def test_the_statistics_are_those_of_one_revision(shop: Shop, monkeypatch:
         return await read_ranges(store, ranges)
 
     monkeypatch.setattr(statistics, "read_ranges", read_after_a_change)
-    (interval,) = (await read(shop, HOUR_MS))["intervals"]
+    (interval,) = (await get_statistics(shop, HOUR_MS))["intervals"]
     assert (interval["placed"], interval["paid"], interval["lost"]) == (2, 2, 0)
 
 
-async def test_who_may_ask_and_for_which_periods(shop: Shop) -> None:
-    most_ms = statistics.INTERVALS_MAX * HOUR_MS
-    assert len((await read(shop, most_ms))["intervals"]) == statistics.INTERVALS_MAX
+async def test_statistics_require_staff_and_a_valid_period(shop: Shop) -> None:
+    longest_ms = statistics.INTERVALS_MAX * HOUR_MS
+    assert len((await get_statistics(shop, longest_ms))["intervals"]) == statistics.INTERVALS_MAX
     for length_ms, minutes, name in (
-        (most_ms + 1, 60, "interval_minutes"),
+        (longest_ms + 1, 60, "interval_minutes"),
         (1, 0, "interval_minutes"),
         (-1, 60, "placed_to"),
     ):
-        found = await problem(await ask(shop, length_ms, interval_minutes=minutes), 400, "invalid_parameter")
-        assert found["errors"][0]["pointer"] == f"/{name}"
+        body = await problem(
+            await request_statistics(shop, length_ms, interval_minutes=minutes), 400, "invalid_parameter"
+        )
+        assert body["errors"][0]["pointer"] == f"/{name}"
     for start, end in (
         ("0001-01-01T00:00:00Z", "1970-01-01T01:00:00Z"),
         ("9999-12-31T23:00:00Z", "9999-12-31T23:00:00-09:00"),
     ):
-        assert len((await read(shop, 0, placed_from=start, placed_to=end))["intervals"]) == 1
+        assert len((await get_statistics(shop, 0, placed_from=start, placed_to=end))["intervals"]) == 1
     await problem(await shop.orders.get(PATH, headers=(await shop.staff()).headers), 400, "invalid_parameter")
     await problem(await shop.orders.get(PATH, headers=(await shop.customer()).headers), 403, "forbidden")

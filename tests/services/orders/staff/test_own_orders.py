@@ -16,7 +16,7 @@ from tests.services.orders.providers.test_methods import PARCEL, TOTAL, Body, pa
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import Person, problem
 
-MONEY = {"amount": TOTAL, "reference": "statement 1"}
+RECEIPT = {"amount": TOTAL, "reference": "statement 1"}
 AS_CREDIT = {"reason": "x", "to_credit": True}
 CUP = [{"sku": "cup", "quantity": 1}]
 
@@ -28,122 +28,122 @@ async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]
         yield paid
 
 
-async def ordered(paid: PaidShop, who: Person, provider: str = "bank_transfer", **more: Any) -> Body:
+async def place_order(paid: PaidShop, buyer: Person, provider: str = "bank_transfer", **fields: Any) -> Body:
     """Place an order, and wait until its payment is captured or ready to be marked as paid."""
     payment = {"token": "tok_ok"} if provider == "sandbox" else {"provider": provider}
-    body = {"lines": PARCEL["lines"], "ship_to": ADDRESS, "payment": payment, **more}
-    order, paid.buyer = await paid.did(who, "/v1/orders", body), who
+    body = {"lines": PARCEL["lines"], "ship_to": ADDRESS, "payment": payment, **fields}
+    order, paid.buyer = await paid.did(buyer, "/v1/orders", body), buyer
     states = {"sandbox": "captured", "bank_transfer": "requires_action", "cash_on_delivery": "authorised"}
     await paid.payment_becomes(order, states[provider])
     return order
 
 
-async def codes(paid: PaidShop, order: Body) -> list[str]:
+async def attention_codes(paid: PaidShop, order: Body) -> list[str]:
     return list((await paid.get(path(order, "/details"), paid.staff))["attention_codes"])
 
 
-async def only_for_a_colleague(paid: PaidShop, order: Body, rest: str, body: Body | None = None) -> None:
-    await problem(await paid.say(paid.buyer, path(order, rest), body), 403, "forbidden")
-    await paid.did(paid.staff, path(order, rest), body)
+async def assert_needs_colleague(paid: PaidShop, order: Body, action: str, body: Body | None = None) -> None:
+    await problem(await paid.say(paid.buyer, path(order, action), body), 403, "forbidden")
+    await paid.did(paid.staff, path(order, action), body)
 
 
-async def test_staff_decide_nothing_on_the_money_of_their_own_order(paid: PaidShop) -> None:
+async def test_staff_cannot_make_financial_decisions_on_their_own_order(paid: PaidShop) -> None:
     thief = await paid.shop.staff()
-    order = await ordered(paid, thief)
-    seen = await paid.get(path(order, "/overview"))
-    assert seen["needs_colleague"]
-    assert "mark_paid" not in [one["name"] for one in seen["actions"]]
-    await only_for_a_colleague(paid, order, "/payments/1/mark-paid", MONEY)
-    await only_for_a_colleague(paid, order, "/refunds", {"amount": 1, "reason": "x"})
-    await only_for_a_colleague(paid, order, "/grants/1/pay", {"via": "outside", "note": "x"})
-    await only_for_a_colleague(paid, order, "/refunds/1/mark-failed", {"note": "x"})
-    await only_for_a_colleague(paid, order, "/grants/1/withdraw", {"note": "x"})
-    await only_for_a_colleague(paid, order, "/cancel-lines", {"lines": CUP, "reason": "x"})
+    order = await place_order(paid, thief)
+    overview = await paid.get(path(order, "/overview"))
+    assert overview["needs_colleague"]
+    assert "mark_paid" not in [action["name"] for action in overview["actions"]]
+    await assert_needs_colleague(paid, order, "/payments/1/mark-paid", RECEIPT)
+    await assert_needs_colleague(paid, order, "/refunds", {"amount": 1, "reason": "x"})
+    await assert_needs_colleague(paid, order, "/grants/1/pay", {"via": "outside", "note": "x"})
+    await assert_needs_colleague(paid, order, "/refunds/1/mark-failed", {"note": "x"})
+    await assert_needs_colleague(paid, order, "/grants/1/withdraw", {"note": "x"})
+    await assert_needs_colleague(paid, order, "/cancel-lines", {"lines": CUP, "reason": "x"})
     await paid.did(thief, path(order, "/hold"))
-    await only_for_a_colleague(paid, order, "/release")
+    await assert_needs_colleague(paid, order, "/release")
     await paid.did(paid.staff, path(order, "/shipments"), {"lines": CUP})
-    await only_for_a_colleague(paid, order, "/shipments/1/lose", {"reason": "x"})
+    await assert_needs_colleague(paid, order, "/shipments/1/lose", {"reason": "x"})
     await paid.did(paid.staff, path(order, "/shipments"), {"lines": CUP})
     await paid.did(thief, path(order, "/returns"), {"lines": CUP, "reason": "x"})
     await paid.did(paid.staff, path(order, "/returns/1/approve"), {"note": "x"})
-    await only_for_a_colleague(paid, order, "/returns/1/receive", {"note": "x", "restocked": CUP, "refund_amount": 0})
-    assert "own_order" not in await codes(paid, order)
+    await assert_needs_colleague(paid, order, "/returns/1/receive", {"note": "x", "restocked": CUP, "refund_amount": 0})
+    assert "own_order" not in await attention_codes(paid, order)
 
-    order = await ordered(paid, thief)
+    order = await place_order(paid, thief)
     await paid.end_time_to_pay(order)
     await paid.becomes(order, state="expired")
-    await only_for_a_colleague(paid, order, "/payments/1/accept-late", MONEY)
+    await assert_needs_colleague(paid, order, "/payments/1/accept-late", RECEIPT)
 
 
-async def test_staff_who_ship_their_own_order_are_flagged_and_cannot_write_it_off(paid: PaidShop) -> None:
+async def test_shipping_own_order_is_flagged_and_writing_it_off_is_denied(paid: PaidShop) -> None:
     thief = await paid.shop.staff()
-    order = await ordered(paid, thief, "cash_on_delivery")
+    order = await place_order(paid, thief, "cash_on_delivery")
     await paid.did(thief, path(order, "/shipments"), PARCEL)
     await paid.did(thief, path(order, "/shipments/1/deliver"))
-    assert await codes(paid, order) == ["own_order"]
+    assert await attention_codes(paid, order) == ["own_order"]
     await problem(await paid.say(thief, path(order, "/attended")), 403, "forbidden")
-    await only_for_a_colleague(paid, order, "/write-off", {"reason": "x"})
+    await assert_needs_colleague(paid, order, "/write-off", {"reason": "x"})
 
 
 async def test_staff_who_order_with_a_coupon_are_flagged(paid: PaidShop) -> None:
     assert (await paid.shop.orders.put("/v1/coupons/ALL", json={"percent": 100}, headers=paid.staff.headers)).ok
     paid.buyer = await paid.shop.staff()
     order = await paid.did(paid.buyer, "/v1/orders", {"lines": [{"sku": "cup", "quantity": 1}], "coupon": "ALL"})
-    assert await codes(paid, order) == ["own_order"]
-    await only_for_a_colleague(paid, order, "/attended")
+    assert await attention_codes(paid, order) == ["own_order"]
+    await assert_needs_colleague(paid, order, "/attended")
 
 
-async def test_staff_cancel_their_own_order_as_any_customer_does(paid: PaidShop) -> None:
-    order = await ordered(paid, await paid.shop.staff(), "sandbox")
-    broken = {"reason": "x", "written_off": CUP}
-    await problem(await paid.say(paid.buyer, path(order, "/cancel"), broken), 403, "forbidden")
+async def test_staff_can_cancel_their_own_order_like_any_customer(paid: PaidShop) -> None:
+    order = await place_order(paid, await paid.shop.staff(), "sandbox")
+    write_off = {"reason": "x", "written_off": CUP}
+    await problem(await paid.say(paid.buyer, path(order, "/cancel"), write_off), 403, "forbidden")
     await paid.did(paid.buyer, path(order, "/cancel"), {"reason": "x"})
     await paid.becomes(order, state="cancelled", refunded=TOTAL)
-    assert not await codes(paid, order)
+    assert not await attention_codes(paid, order)
 
 
-async def test_an_order_with_their_mailbox_is_their_own(paid: PaidShop) -> None:
+async def test_order_with_a_staff_members_email_counts_as_their_own(paid: PaidShop) -> None:
     thief = await paid.shop.staff()
     contact = {"email": thief.email.upper().replace("@", "+other@")}
-    order = await ordered(paid, await paid.shop.customer(), "sandbox", contact=contact)
+    order = await place_order(paid, await paid.shop.customer(), "sandbox", contact=contact)
     paid.buyer = thief
-    await only_for_a_colleague(paid, order, "/refunds", {"amount": 1, "reason": "x"})
-    await only_for_a_colleague(paid, order, "/cancel", {"reason": "the coupon shall come back"})
+    await assert_needs_colleague(paid, order, "/refunds", {"amount": 1, "reason": "x"})
+    await assert_needs_colleague(paid, order, "/cancel", {"reason": "the coupon shall come back"})
 
 
-async def test_money_that_was_marked_by_hand_becomes_credit_only_by_an_admin(paid: PaidShop) -> None:
-    order = await ordered(paid, await paid.shop.register())
-    await paid.did(paid.staff, path(order, "/payments/1/mark-paid"), MONEY)
+async def test_only_an_admin_can_refund_a_manual_payment_as_credit(paid: PaidShop) -> None:
+    order = await place_order(paid, await paid.shop.register())
+    await paid.did(paid.staff, path(order, "/payments/1/mark-paid"), RECEIPT)
     await problem(await paid.say(paid.staff, path(order, "/refunds"), AS_CREDIT), 403, "forbidden")
     await paid.did(await paid.shop.admin(), path(order, "/refunds"), AS_CREDIT)
-    await paid.did(paid.staff, path(await ordered(paid, paid.buyer, "sandbox"), "/refunds"), AS_CREDIT)
+    await paid.did(paid.staff, path(await place_order(paid, paid.buyer, "sandbox"), "/refunds"), AS_CREDIT)
 
 
-async def test_the_decision_of_an_admin_on_their_own_order_is_flagged(paid: PaidShop) -> None:
+async def test_admin_decision_on_their_own_order_is_flagged(paid: PaidShop) -> None:
     admin = await paid.shop.register(Role.ADMIN)
-    order = await ordered(paid, admin)
-    await paid.did(admin, path(order, "/payments/1/mark-paid"), MONEY)
-    assert await codes(paid, order) == ["own_order"]
+    order = await place_order(paid, admin)
+    await paid.did(admin, path(order, "/payments/1/mark-paid"), RECEIPT)
+    assert await attention_codes(paid, order) == ["own_order"]
     await paid.did(admin, path(order, "/attended"))
-    assert not await codes(paid, order)
+    assert not await attention_codes(paid, order)
     entries = (await paid.get(f"/v1/audit?about=orders/{order['id']}", admin))["data"]
-    assert {one["action"] for one in entries if one["after"].get("own_order")} == {"mark_paid", "attend_order"}
+    assert {entry["action"] for entry in entries if entry["after"].get("own_order")} == {"mark_paid", "attend_order"}
     assert not (await audit(paid.shop.store)).violations
 
 
-async def test_the_auditor_finds_staff_who_got_around_these_rules(
+async def test_auditor_detects_staff_who_bypass_the_permission_check(
     paid: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("services.orders.rules.staff_permissions.check", lambda *_, **__: False)
     thief = await paid.shop.register(Role.STAFF)
-    await paid.did(thief, path(await ordered(paid, thief), "/payments/1/mark-paid"), MONEY)
-    order = await ordered(paid, await paid.shop.register())
-    await paid.did(paid.staff, path(order, "/payments/1/mark-paid"), MONEY)
+    await paid.did(thief, path(await place_order(paid, thief), "/payments/1/mark-paid"), RECEIPT)
+    order = await place_order(paid, await paid.shop.register())
+    await paid.did(paid.staff, path(order, "/payments/1/mark-paid"), RECEIPT)
     await paid.did(await paid.shop.register(Role.STAFF), path(order, "/refunds"), AS_CREDIT)
     await paid.becomes(order, refunded=TOTAL)
-    assert [one.code for one in (await audit(paid.shop.store)).violations] == ["admins_decision"] * 2
+    assert [violation.code for violation in (await audit(paid.shop.store)).violations] == ["admins_decision"] * 2
 
 
-async def test_only_admins_change_the_sellers_details(paid: PaidShop) -> None:
-    for who, status in ((paid.staff, 403), (await paid.shop.admin(), 200)):
-        assert (await paid.shop.orders.put("/v1/invoicing", json=INVOICING, headers=who.headers)).status == status
+async def test_only_admins_can_change_the_sellers_details(paid: PaidShop) -> None:
+    for person, status in ((paid.staff, 403), (await paid.shop.admin(), 200)):
+        assert (await paid.shop.orders.put("/v1/invoicing", json=INVOICING, headers=person.headers)).status == status

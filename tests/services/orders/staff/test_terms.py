@@ -13,21 +13,25 @@ from services.orders.staff.index import Snapshot, _CachedBlock
 from services.orders.staff.search_terms import LINE_BYTES_MAX, Terms, index_line
 
 
-def line(name: str, code: str, phone: str, email: str, number: str, sku: str = "cup", billed: str = "") -> str:
+def build_line(
+    name: str, postcode: str, phone: str, email: str, number: str, sku: str = "cup", billing_name: str = ""
+) -> str:
     order = Order(1, number, 1, OrderState.CONFIRMED, "EUR", (OrderLine(sku, sku, 1, 5, 5),), 5, 0)
-    bill_to = PostalAddress(billed, "", "", "99999", "", "", "", "") if billed else None
-    ship_to = ShipTo(name, "", "", code, "", "", "", phone, email=email, bill_to=bill_to)
+    bill_to = PostalAddress(billing_name, "", "", "99999", "", "", "", "") if billing_name else None
+    ship_to = ShipTo(name, "", "", postcode, "", "", "", phone, email=email, bill_to=bill_to)
     return index_line(order, ship_to, [f"RM {number[:4]} 77 GB"])
 
 
 LINES = [
-    line("Ada Lovelace", "WC2A 2JR", "+44 20 7946 0018", "a.lovelace+shop@example.com", "0A2C-4E6G-8H01"),
-    line("Anne-Marie Müller", "01067", "+49 351 123456", "amm@bücher.de", "0B2C-4E6H-9XYZ", billed="Engines Ltd"),
-    line("张伟", "100080", "+86 138 0013 8000", "88123@qq.com", "0C2C-4E6J-2345", "茶/7"),
-    line("Seán O'Brien", "1011AB", "+33 6 12 34 56 78", "", "0D2C-4E6K-7777", "MUG-1 XL"),
-    line("Ада Schroeder", "100-0001", "+7 916 123-45-67", "x@mail.ru", "0E2C-4E6M-6666"),
+    build_line("Ada Lovelace", "WC2A 2JR", "+44 20 7946 0018", "a.lovelace+shop@example.com", "0A2C-4E6G-8H01"),
+    build_line(
+        "Anne-Marie Müller", "01067", "+49 351 123456", "amm@bücher.de", "0B2C-4E6H-9XYZ", billing_name="Engines Ltd"
+    ),
+    build_line("张伟", "100080", "+86 138 0013 8000", "88123@qq.com", "0C2C-4E6J-2345", "茶/7"),
+    build_line("Seán O'Brien", "1011AB", "+33 6 12 34 56 78", "", "0D2C-4E6K-7777", "MUG-1 XL"),
+    build_line("Ада Schroeder", "100-0001", "+7 916 123-45-67", "x@mail.ru", "0E2C-4E6M-6666"),
 ]
-FOUND_BY = {
+QUERIES_BY_RESULT = {
     (0,): "lovelace, LOVELACE Ada, love, wc2a2jr, WC2A 2JR, wc2a, 020 7946 0018, +44 (0)20 7946 0018, 00442079460018, "
     "(020) 7946-0018, 0018, 7946 0018, a.lovelace, a.lovelace+shop@example.com, @example.com, example.com, velac, "
     "8h01, 8HO1, 4E6G-8H01, #8H01, ada 0018, lovelace wc2a 2jr, wc2a 020 7946 0018, RM0A2C77GB, "
@@ -42,13 +46,13 @@ FOUND_BY = {
 }
 
 
-def test_each_way_finds_its_orders_and_no_others() -> None:
-    lines = "".join(f"{one}\n" for one in LINES).encode()
-    expected = {typed: places for places, ways in FOUND_BY.items() for typed in ways.split(", ")}
-    assert {typed: tuple(Terms(typed, [lines]).matching_lines(lines)) for typed in expected} == expected
+def test_each_query_matches_exactly_the_expected_orders() -> None:
+    lines = "".join(f"{line}\n" for line in LINES).encode()
+    expected = {query: positions for positions, queries in QUERIES_BY_RESULT.items() for query in queries.split(", ")}
+    assert {query: tuple(Terms(query, [lines]).matching_lines(lines)) for query in expected} == expected
 
 
-async def test_a_phone_number_of_each_country_is_found_however_it_is_typed() -> None:
+async def test_phone_numbers_match_in_every_country_and_format() -> None:
     missed = []
     for country in sorted(phonenumbers.SUPPORTED_REGIONS):
         for kind in (PhoneNumberType.MOBILE, PhoneNumberType.FIXED_LINE):
@@ -56,22 +60,22 @@ async def test_a_phone_number_of_each_country_is_found_however_it_is_typed() -> 
                 continue
             stored = phonenumbers.format_number(number, PhoneNumberFormat.INTERNATIONAL)
             national = phonenumbers.format_number(number, PhoneNumberFormat.NATIONAL)
-            digits, at_home = map(phonenumbers.normalize_digits_only, (stored, national))
-            lines = f"{line('Ada', '', stored, '', 'AAAA-AAAA-AAAA')}\n".encode()
+            digits, national_digits = map(phonenumbers.normalize_digits_only, (stored, national))
+            lines = f"{build_line('Ada', '', stored, '', 'AAAA-AAAA-AAAA')}\n".encode()
             index = Snapshot([0], [_CachedBlock(1, [1], b"\0", lines, ())], True)
-            for typed in (stored, national, at_home, f"+{digits}", f"00{digits}", digits[-4:]):
-                if not await index.has_match(typed) and not await index.fallback_queries(typed):
-                    missed.append((stored, typed))
+            for query in (stored, national, national_digits, f"+{digits}", f"00{digits}", digits[-4:]):
+                if not await index.has_match(query) and not await index.fallback_queries(query):
+                    missed.append((stored, query))
     assert missed == []
 
 
-def test_short_terms_check_only_the_lines_that_may_have_them(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_short_terms_skip_lines_that_cannot_match(monkeypatch: pytest.MonkeyPatch) -> None:
     lines = f"{LINES[0]}\n".encode() * 200
     monkeypatch.delattr(Terms, "_matches")
     assert list(Terms("e x 1", [lines]).matching_lines(lines)) == []
 
 
-def test_the_longest_texts_fit_into_a_line() -> None:
-    longest = line("𠀀 " * 100, "1" * 20, "1" * 20, "𠀀" * 254, "0A2C-4E6G-8H01", "x" * 3000, "ü-" * 100)
+def test_longest_fields_fit_in_an_index_line() -> None:
+    longest = build_line("𠀀 " * 100, "1" * 20, "1" * 20, "𠀀" * 254, "0A2C-4E6G-8H01", "x" * 3000, "ü-" * 100)
     assert len(longest.encode()) <= LINE_BYTES_MAX
     assert list(Terms("8h01").matching_lines(f"{longest}\n".encode())) == [0]

@@ -7,7 +7,7 @@ from typing import Any
 from services.orders.records.orders import OPEN_RETURNS
 from services.orders.staff.search import SCANNED_MAX, WaitsFor
 from services.shared.store.ids import now_ms
-from tests.services.orders.staff.test_order_search import Search, keep, refused
+from tests.services.orders.staff.test_order_search import Search, assert_query_rejected, store_orders
 from tests.services.orders.test_delivery_addresses import paid_for, parcel, path_of
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Shop, problem
@@ -17,13 +17,13 @@ def cups(quantity: int) -> list[dict[str, Any]]:
     return [{"sku": "cup", "quantity": quantity}]
 
 
-async def lists_of(paid: PaidShop, order: dict[str, Any], **more: Any) -> set[str]:
+async def lists_containing(paid: PaidShop, order: dict[str, Any], **filters: Any) -> set[str]:
     """Return the names of the work lists that contain the order."""
-    found = Search(paid.shop, paid.staff)
-    return {wait for wait in WaitsFor if order["id"] in await found(waits_for=wait, **more)}
+    search = Search(paid.shop, paid.staff)
+    return {name for name in WaitsFor if order["id"] in await search(waits_for=name, **filters)}
 
 
-async def with_a_return(paid: PaidShop) -> dict[str, Any]:
+async def order_with_return(paid: PaidShop) -> dict[str, Any]:
     """Create a completed order of three cups, with a return requested for two."""
     order = await paid_for(paid, {"cup": 3})
     await paid.did(paid.staff, f"{path_of(order)}/shipments", parcel(3))
@@ -32,31 +32,31 @@ async def with_a_return(paid: PaidShop) -> dict[str, Any]:
     return order
 
 
-async def test_an_order_goes_from_list_to_list_until_it_has_arrived(paid: PaidShop) -> None:
+async def test_order_moves_between_work_lists_until_delivered(paid: PaidShop) -> None:
     order = await paid.placed({"cup": 2})
     path = path_of(order)
-    assert await lists_of(paid, order) == set()
+    assert await lists_containing(paid, order) == set()
     await paid.paid(order, capture="manual")
     await paid.becomes(order, state="confirmed")
-    assert await lists_of(paid, order) == {"capture"}
+    assert await lists_containing(paid, order) == {"capture"}
     await paid.did(paid.staff, f"{path}/payments/1/capture", {})
     await paid.becomes(order, captured=2500)
-    assert await lists_of(paid, order) == {"shipment"}
-    assert await lists_of(paid, order, state="completed") == set()
-    for tail, body, lists in (
+    assert await lists_containing(paid, order) == {"shipment"}
+    assert await lists_containing(paid, order, state="completed") == set()
+    for action, body, lists in (
         ("shipments", parcel(1), {"shipment", "delivery"}),
         ("shipments", parcel(1), {"delivery"}),
         ("shipments/1/deliver", None, {"delivery"}),
         ("shipments/2/lose", {"reason": "gone"}, {"shipment"}),
         ("shipments/2/deliver", None, set()),
     ):
-        await paid.did(paid.staff, f"{path}/{tail}", body)
-        assert await lists_of(paid, order) == lists, tail
+        await paid.did(paid.staff, f"{path}/{action}", body)
+        assert await lists_containing(paid, order) == lists, action
 
 
-async def test_each_open_return_counts_whichever_index_is_searched(paid: PaidShop) -> None:
-    order = await with_a_return(paid)
-    for tail, body, lists in (
+async def test_open_returns_are_listed_whichever_index_is_searched(paid: PaidShop) -> None:
+    order = await order_with_return(paid)
+    for action, body, lists in (
         ("", {"lines": cups(1), "reason": "also"}, {"return_decision"}),
         ("/2/approve", {"note": "yes"}, {"return_decision", "return_goods"}),
         ("/2/close", {"note": "never came"}, {"return_decision"}),  # the first return is still open
@@ -64,23 +64,28 @@ async def test_each_open_return_counts_whichever_index_is_searched(paid: PaidSho
         ("/1/receive", {"note": "one", "received": cups(1)}, {"return_goods"}),
         ("/1/receive", {"note": "the other"}, set()),
     ):
-        await paid.did(paid.staff, f"{path_of(order)}/returns{tail}", body)
-        for more in ({}, {"user_id": paid.buyer.id}, {"number": order["number"]}, {"state": "completed", "sku": "cup"}):
-            assert await lists_of(paid, order, **more) == lists, (tail, more)
-        assert await lists_of(paid, order, sku="pot") == set()
+        await paid.did(paid.staff, f"{path_of(order)}/returns{action}", body)
+        for filters in (
+            {},
+            {"user_id": paid.buyer.id},
+            {"number": order["number"]},
+            {"state": "completed", "sku": "cup"},
+        ):
+            assert await lists_containing(paid, order, **filters) == lists, (action, filters)
+        assert await lists_containing(paid, order, sku="pot") == set()
     assert not (await paid.shop.store.range(prefix=OPEN_RETURNS)).records
 
 
 async def test_a_return_on_an_old_order_is_on_the_first_page(paid: PaidShop) -> None:
-    older, newer = await with_a_return(paid), await with_a_return(paid)
-    await keep(paid.shop.store, 7, [now_ms() + 1000 + number for number in range(SCANNED_MAX + 10)])
-    found = Search(paid.shop, paid.staff)
+    older, newer = await order_with_return(paid), await order_with_return(paid)
+    await store_orders(paid.shop.store, 7, [now_ms() + 1000 + number for number in range(SCANNED_MAX + 10)])
+    search = Search(paid.shop, paid.staff)
     for limit, pages in ((5, [2]), (1, [1, 1])):
-        assert await found(waits_for="return_decision", limit=limit) == [newer["id"], older["id"]]
-        assert found.pages == pages
+        assert await search(waits_for="return_decision", limit=limit) == [newer["id"], older["id"]]
+        assert search.pages == pages
 
 
-async def test_the_lists_are_for_staff(shop: Shop) -> None:
+async def test_work_lists_require_staff_and_a_known_name(shop: Shop) -> None:
     response = await shop.orders.get("/v1/orders?waits_for=shipment", headers=(await shop.customer()).headers)
     await problem(response, 403, "forbidden")
-    await refused(shop, await shop.staff(), "waits_for=godot", "/waits_for", "invalid_value")
+    await assert_query_rejected(shop, await shop.staff(), "waits_for=godot", "/waits_for", "invalid_value")

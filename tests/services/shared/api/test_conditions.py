@@ -8,7 +8,7 @@ from typing import Any
 
 import kvstore
 from services.shared.auth.tokens import Role
-from tests.services.orders.fulfilment.test_holds import sold
+from tests.services.orders.fulfilment.test_holds import place_paid_order
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import problem
 
@@ -40,7 +40,7 @@ async def test_no_write_ignores_a_condition(store: kvstore.Client, tmp_path: Pat
         await shop.stock(admin, "cup", 10)
         address = await shop.users.post("/v1/users/me/addresses", json=ADDRESS, headers=admin.once() | admin.at_users)
         ids = {
-            "/v1/orders": (await sold(paid, paid.buyer))["id"],
+            "/v1/orders": (await place_paid_order(paid, paid.buyer))["id"],
             "/v1/carts": (await paid.did(admin, "/v1/carts"))["id"],
             "/v1/catalogue/products": await shop.product_id("cup"),
             "/v1/users/me/addresses": (await address.json())["id"],
