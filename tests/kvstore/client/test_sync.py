@@ -284,7 +284,7 @@ def test_exception_from_signal_handler_cancels_call(kv: SyncClient, alarm: Calla
 
 
 def test_dropping_iterators_on_two_threads_does_not_deadlock(kv: SyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Garbage collection can make a submitting thread wait for the loop, so the loop must never wait for that thread."""
+    """Garbage collection can make a submitting thread wait for the loop, so the loop must never wait for it."""
     kv.txn(success=[Put(b"%d" % number, b"") for number in range(3)])
     caller_refs, loop_refs = ([kv.scan(prefix=b"", page_records=1)] for _ in range(2))
     next(caller_refs[0]), next(loop_refs[0])

@@ -171,7 +171,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=1)
     options = parser.parse_args()
     allowed, denied = check_against_model(options.seed, options.requests)
-    print(f"{options.requests} requests, {allowed} allowed and {denied} refused: no decision differs from the model")
+    print(f"{options.requests} requests, {allowed} allowed and {denied} denied: all match the model")
 
 
 if __name__ == "__main__":

@@ -327,7 +327,7 @@ def test_ended_leases_and_sessions_do_not_wait_in_memory_for_their_deadline() ->
 
 
 def test_compactions_of_a_quiet_store_do_not_pile_up_in_the_memtable() -> None:
-    """Each one deletes ranges that cover those before it. RocksDB's work grows with the square of their number."""
+    """Compactions write overlapping range tombstones, whose cost in RocksDB's memtable is quadratic."""
     node = StateNode()
     for _ in range(64):
         node.do(Put(b"key", b"value"))

@@ -1,4 +1,4 @@
-"""`RocksStorage.verify` finds every flipped bit that a read or a compaction would meet."""
+"""`RocksStorage.verify` detects any corruption that a read or a compaction would hit."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from kvstore.state.storage.storage import RocksStorage, StorageFailed
 
 @pytest.fixture
 def checkpoint(tmp_path: Path) -> Path:
-    """A database whose second table deletes most of the first one as a range."""
+    """A database with two tables, where a range tombstone in the second covers most of the first."""
     with closing(RocksStorage(str(tmp_path / "state"))) as storage:
         batch = storage.batch()
         for number in range(100):

@@ -1,5 +1,7 @@
-"""A process with the state machine is killed at random points. The state must be that after a whole entry, and entries
-that are applied again must give the same answers."""
+"""Kill the state machine's process at random points.
+
+It must recover to an entry boundary, and replayed entries must produce the same results.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,7 @@ from tests.support.length import length
 
 ROOT = Path(__file__).parents[4]
 KILLS = length(short=4, long=10)
-ENTRIES = 30_000  # more than any process applies in its time
+ENTRIES = 30_000  # more than the process can apply before it is killed
 LIFE_MAX_S = 0.6
 
 
@@ -51,7 +53,7 @@ def test_the_state_after_a_kill_is_that_of_a_whole_entry(tmp_path: Path) -> None
         while witness.applied_index < machine.applied_index:
             index = witness.applied_index + 1
             witness.apply(index, 1, DATA, payload_of(seed, index))
-        assert witness.applied_index == machine.applied_index, "the state is older than it was found before"
+        assert witness.applied_index == machine.applied_index, "the applied index went backwards"
         assert machine.digest() == witness.digest()
         for index in range(machine.applied_index + 1, machine.applied_index + 21):
             payload = payload_of(seed, index)

@@ -13,13 +13,13 @@ from kvstore.state.storage.storage import RocksStorage
 
 
 def options_in(directory: Path) -> str:
-    """The options that RocksDB recorded at its last open."""
+    """Return the options that RocksDB recorded when it was last opened."""
     newest = max(directory.glob("OPTIONS-*"), key=lambda path: int(path.name.removeprefix("OPTIONS-")))
     return newest.read_text()
 
 
 def test_an_existing_store_is_opened_with_the_present_options(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """RocksDB stores options beside the data. Without our setting, rocksdict would use the stored ones for the data."""
+    """By default, rocksdict reuses the options that are stored in the data directory."""
     with monkeypatch.context() as before:
         before.setattr(storage, "_WRITE_BUFFER_BYTES", 1024 * 1024)
         RocksStorage(str(tmp_path / "state")).close()

@@ -1,6 +1,8 @@
-"""RocksDB, the storage in memory and the simulation's file storage behave as the same map. Each step is done on all of
-them and on a dict, and all must agree. A crash of RocksDB is a copy of its directory at that moment, opened elsewhere,
-because a killed process leaves exactly that. The file storage loses power, sometimes during a flush or a checkpoint."""
+"""Check the RocksDB, in-memory and simulated file storages against a dict.
+
+A RocksDB crash is simulated by opening a copy of its live directory, which is what a killed process leaves behind. The
+file storage also loses power, sometimes during a flush or a checkpoint.
+"""
 
 from __future__ import annotations
 
@@ -33,13 +35,13 @@ END = b"\xff\xff\xff\xff"
 
 
 def copy_of_a_moment(directory: str, path: str) -> None:
-    """Copy a directory while RocksDB may remove or rename files by compaction. The copy must be complete."""
+    """Copy a RocksDB directory, retrying if a background compaction changes its files meanwhile."""
     while True:
         names = sorted(os.listdir(directory))
         try:
             shutil.copytree(directory, path)
         except shutil.Error:
-            assert sorted(os.listdir(directory)) != names  # otherwise something else is wrong
+            assert sorted(os.listdir(directory)) != names  # a concurrent change is the only expected cause
         else:
             if sorted(os.listdir(directory)) == names:
                 return
@@ -120,7 +122,7 @@ class Storages(RuleBasedStateMachine):
 
     @rule(operations=st.integers(0, 8), flushes=st.booleans())
     def crash_within(self, operations: int, flushes: bool) -> None:
-        """An interrupted flush counts completely or not at all. An interrupted checkpoint does not count."""
+        """An interrupted flush is atomic, and an interrupted checkpoint has no effect."""
         self.files.stop_after = self.files.operation_count + operations
         work = self.files.begin_deferred()
         try:

@@ -1,4 +1,4 @@
-"""A large batch is written in steps. Nobody may see that."""
+"""A large batch is written in several steps, but must appear atomic."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_steps_are_hidden_until_the_last_one_and_undone_after_a_crash(
                 else:
                     batch.put(key, state.setdefault(key, b"%d" % turn))
             slices, scans = Slices(), []
-            slices.start(lambda: storage.stage_large_batch(batch))  # noqa: B023  # it ends in this turn
+            slices.start(lambda: storage.stage_large_batch(batch))  # noqa: B023  # finishes within this iteration
             while slices.is_paused:
                 _check(storage, before)
                 scan = storage.scan(b"", b"\xff")

@@ -1,7 +1,6 @@
-"""The process that test_kill.py kills. It opens the state machine, reports its position, and applies
-entries until it dies.
+"""The subprocess for `test_kill.py`: prints its applied index, then applies entries until it is killed.
 
-python -m tests.kvstore.state.storage.victim PATH SEED ENTRIES
+Usage: python -m tests.kvstore.state.storage.victim PATH SEED ENTRIES
 """
 
 from __future__ import annotations
@@ -19,11 +18,11 @@ from kvstore.state.storage.storage import RocksStorage
 from tests.kvstore.state.model import Call, encode_entry
 
 SESSIONS = 8
-_OPENING = encode_entry(1000, [OpenSession()] * SESSIONS)  # the ids of the sessions depend on its checksum
+_OPENING = encode_entry(1000, [OpenSession()] * SESSIONS)  # session ids are derived from its checksum
 
 
 def payload_of(seed: int, index: int) -> bytes:
-    """Return the entry at an index. It depends only on the seed and the index."""
+    """Return a pseudorandom entry that depends only on `seed` and `index`."""
     chance = Random(seed << 32 | index)
     if index == 1:
         return _OPENING
@@ -39,7 +38,7 @@ def payload_of(seed: int, index: int) -> bytes:
                 Range(b"key/1", b"key/2", limit=5),
             ]
         )
-        # Sequence numbers are sometimes repeated, and run ahead of the acknowledged ones.
+        # Sequence numbers sometimes repeat, and stay ahead of the acknowledged ones.
         seq = index * 20 + chance.randrange(30)
         calls.append(
             Call(
