@@ -322,17 +322,17 @@ def test_ranges_at_older_revisions_use_up_more_of_the_budget(store: Store, limit
 
 @pytest.mark.parametrize("seed", range(20))
 def test_a_sorted_range_returns_the_first_records_in_that_order(limits: Any, seed: int) -> None:
-    chance = Random(seed)
+    rng = Random(seed)
     store = Store()
     limits(RESULT_BYTES_MAX=3000)
-    for _ in range(chance.choice([3, 40, 120])):
-        key, size = b"%d" % chance.randrange(100), chance.choice([0, 1, 50, 1000, 3500])
-        store.do(Put(key, chance.randbytes(size)))
+    for _ in range(rng.choice([3, 40, 120])):
+        key, size = b"%d" % rng.randrange(100), rng.choice([0, 1, 50, 1000, 3500])
+        store.do(Put(key, rng.randbytes(size)))
     records = [store.read(Range(key)).records[0] for key in _all_keys(store)]
     for _ in range(30):
-        sort = chance.choice([SortBy.VERSION, SortBy.CREATE_REVISION, SortBy.MOD_REVISION, SortBy.VALUE])
-        reverse, keys_only = chance.random() < 0.5, chance.random() < 0.5
-        limit = chance.choice([0, 1, 2, 7, 100])
+        sort = rng.choice([SortBy.VERSION, SortBy.CREATE_REVISION, SortBy.MOD_REVISION, SortBy.VALUE])
+        reverse, keys_only = rng.random() < 0.5, rng.random() < 0.5
+        limit = rng.choice([0, 1, 2, 7, 100])
         request = Range(*ALL, limit, 0, keys_only, False, reverse, sort)
         records.sort(key=lambda record: (sort_value(record, sort), record.key), reverse=reverse)
         expected, size_bytes = [], 0

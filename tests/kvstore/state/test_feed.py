@@ -51,16 +51,16 @@ def told(
     return found
 
 
-def random_batches(machine: Machine, chance: Random) -> None:
+def random_batches(machine: Machine, rng: Random) -> None:
     """Uses only a few keys, so that a batch changes most of them several times."""
     for _ in range(8):
         requests: list[model.Mutation] = []
-        for _ in range(chance.randint(1, 5)):
-            keys = sorted({b"%d" % chance.randrange(8) for _ in range(chance.randint(1, 4))})
-            if chance.random() < 0.3:
+        for _ in range(rng.randint(1, 5)):
+            keys = sorted({b"%d" % rng.randrange(8) for _ in range(rng.randint(1, 4))})
+            if rng.random() < 0.3:
                 requests.append(Delete(keys[0], keys[-1]))
             else:
-                requests.append(Txn((), tuple(Put(key, b"%f" % chance.random()) for key in keys)))
+                requests.append(Txn((), tuple(Put(key, b"%f" % rng.random()) for key in keys)))
         apply(machine, *requests)
 
 

@@ -258,7 +258,7 @@ class Replica(RuleBasedStateMachine):
         self.flushed = len(self.entries)
 
     @rule()
-    def move_to_a_checkpoint(self) -> None:
+    def switch_to_checkpoint(self) -> None:
         path = self.new_path()
         checkpoint = self.machine.checkpoint(path)
         assert checkpoint == (len(self.entries), self.machine.applied_term, self.model.members)
@@ -348,18 +348,18 @@ class OnMemory(Replica):
 
 class OnRocks(Replica):
     def __init__(self) -> None:
-        self.folder = tempfile.mkdtemp(prefix="kvstore-state-")
+        self.directory = tempfile.mkdtemp(prefix="kvstore-state-")
         super().__init__()
 
     def open_storage(self, path: str, read_only: bool = False, /) -> Any:
         return RocksStorage(path, read_only)
 
     def new_path(self) -> str:
-        return str(Path(self.folder) / super().new_path())
+        return str(Path(self.directory) / super().new_path())
 
     def teardown(self) -> None:
         super().teardown()
-        shutil.rmtree(self.folder)
+        shutil.rmtree(self.directory)
 
 
 def run(replica: type[Replica], examples: int) -> None:

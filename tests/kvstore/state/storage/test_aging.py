@@ -304,29 +304,29 @@ def test_range_at_recent_revision_does_not_read_all_history(monkeypatch: pytest.
     expected = node.read(Range(b"q/", b"q0", revision=revision, reverse=reverse)).records
     assert [record.value for record in expected if record.value != b"old"] == [b"first"] * 2
     node.apply(Delete(waiting[0]), Put(waiting[3], b"new"), Put(jobs[350], b"new"), Delete(waiting[-1]))
-    read, scan = [], MemoryStorage.scan
+    scanned, scan = [], MemoryStorage.scan
 
-    def counted(*arguments: Any, **options: Any) -> Iterator[tuple[bytes, bytes]]:
+    def recording_scan(*arguments: Any, **options: Any) -> Iterator[tuple[bytes, bytes]]:
         for pair in scan(*arguments, **options):
-            read.append(pair)
+            scanned.append(pair)
             yield pair
 
-    monkeypatch.setattr(MemoryStorage, "scan", counted)
+    monkeypatch.setattr(MemoryStorage, "scan", recording_scan)
     assert node.read(Range(b"q/", b"q0", revision=revision, reverse=reverse)).records == expected
     assert [record.key for record in expected] == sorted(waiting, reverse=reverse)
-    assert len(read) < 50
+    assert len(scanned) < 50
 
 
-def test_ended_leases_and_sessions_do_not_wait_in_memory_for_their_deadline() -> None:
+def test_stale_deadlines_are_purged_from_heap() -> None:
     deadlines = Deadlines({7: 2000}.get)
     deadlines.add(2000, 7)
-    for ended in range(100, 10_000):
-        deadlines.add(1000, ended)
+    for stale_id in range(100, 10_000):
+        deadlines.add(1000, stale_id)
     assert len(deadlines._heap) < 2000
     assert deadlines.due(2000) == 7
 
 
-def test_compactions_of_a_quiet_store_do_not_pile_up_in_the_memtable() -> None:
+def test_repeated_compactions_trigger_flush() -> None:
     """Compactions write overlapping range tombstones, whose cost in RocksDB's memtable is quadratic."""
     node = StateNode()
     for _ in range(64):

@@ -31,7 +31,7 @@ def checkpoint(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("value", [b"value 005", b"value 050"], ids=["live", "deleted"])
-def test_a_flipped_bit_in_a_table_is_found(checkpoint: Path, value: bytes) -> None:
+def test_flipped_bit_in_table_is_detected(checkpoint: Path, value: bytes) -> None:
     files = sorted(checkpoint.iterdir())
     with closing(RocksStorage(str(checkpoint), True)) as storage:
         storage.verify()
@@ -45,7 +45,7 @@ def test_a_flipped_bit_in_a_table_is_found(checkpoint: Path, value: bytes) -> No
 
 
 @pytest.mark.parametrize("read_only", [True, False])
-def test_a_flipped_record_type_in_the_manifest_does_not_hang_rocksdb(checkpoint: Path, read_only: bool) -> None:
+def test_corrupt_manifest_record_type_does_not_hang_rocksdb(checkpoint: Path, read_only: bool) -> None:
     (manifest,) = checkpoint.glob("MANIFEST-*")
     content = bytearray(manifest.read_bytes())
     second_record = 7 + int.from_bytes(content[4:6], "little")
@@ -57,7 +57,7 @@ def test_a_flipped_record_type_in_the_manifest_does_not_hang_rocksdb(checkpoint:
 
 @pytest.mark.parametrize("pattern", ["*.sst", "MANIFEST-*", "CURRENT"])
 @pytest.mark.parametrize("fault", ["deleted", "truncated"])
-def test_verification_finds_a_file_lost_by_an_open_database(tmp_path: Path, pattern: str, fault: str) -> None:
+def test_verify_detects_file_lost_while_database_is_open(tmp_path: Path, pattern: str, fault: str) -> None:
     with closing(open_machine(RocksStorage, str(tmp_path / "state"))) as machine:
         machine.apply(1, 1, NOOP, b"")
         machine.flush()
@@ -72,7 +72,7 @@ def test_verification_finds_a_file_lost_by_an_open_database(tmp_path: Path, patt
         assert not machine.damage
 
 
-def test_a_reverse_scan_returns_the_records_above_the_damage(checkpoint: Path) -> None:
+def test_reverse_scan_returns_records_until_it_reaches_damage(checkpoint: Path) -> None:
     table = min(checkpoint.glob("*.sst"))
     table.write_bytes(table.read_bytes().replace(b"value 000", b"walue 000"))
     with closing(RocksStorage(str(checkpoint))) as storage:
@@ -82,12 +82,12 @@ def test_a_reverse_scan_returns_the_records_above_the_damage(checkpoint: Path) -
             list(pairs)
 
 
-def test_verification_finds_damage_that_the_page_cache_hides(checkpoint: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def reveal_the_disk(descriptor: int, offset: int, length: int, advice: int) -> None:
+def test_verify_bypasses_page_cache(checkpoint: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def corrupt_on_eviction(descriptor: int, offset: int, length: int, advice: int) -> None:
         assert (offset, length, advice) == (0, 0, os.POSIX_FADV_DONTNEED)
         table = Path(f"/proc/self/fd/{descriptor}")
         table.write_bytes(table.read_bytes().replace(b"value 005", b"walue 005"))
 
-    monkeypatch.setattr(os, "posix_fadvise", reveal_the_disk)
+    monkeypatch.setattr(os, "posix_fadvise", corrupt_on_eviction)
     with closing(RocksStorage(str(checkpoint), True)) as storage, pytest.raises(StorageFailed, match="checksum"):
         storage.verify()

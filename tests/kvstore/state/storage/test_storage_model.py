@@ -34,7 +34,7 @@ steps = st.lists(
 END = b"\xff\xff\xff\xff"
 
 
-def copy_of_a_moment(directory: str, path: str) -> None:
+def copy_live_directory(directory: str, path: str) -> None:
     """Copy a RocksDB directory, retrying if a background compaction changes its files meanwhile."""
     while True:
         names = sorted(os.listdir(directory))
@@ -48,31 +48,31 @@ def copy_of_a_moment(directory: str, path: str) -> None:
         shutil.rmtree(path)
 
 
-class Storages(RuleBasedStateMachine):
+class StorageMachine(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
-        self.folder = Path(tempfile.mkdtemp(prefix="kvstore-storage-"))
+        self.directory = Path(tempfile.mkdtemp(prefix="kvstore-storage-"))
         self.disk = MemoryDisk()
-        self.number = 0
+        self.path_count = 0
         self.path = self.new_path()
         self.rocks = RocksStorage(self.path)
         self.memory = self.disk.open(self.path)
         self.files = FaultyFiles()
-        self.in_files = FileStorage(self.files, self.path)
+        self.file_storage = FileStorage(self.files, self.path)
         self.expected: dict[bytes, bytes] = {}
         self.flushed: dict[bytes, bytes] = {}
 
     @property
     def storages(self) -> list[Any]:
-        return [self.rocks, self.memory, self.in_files]
+        return [self.rocks, self.memory, self.file_storage]
 
     @property
     def openers(self) -> list[Any]:
         return [RocksStorage, self.disk.open, FileStorage.opener(self.files)]
 
     def new_path(self) -> str:
-        self.number += 1
-        return str(self.folder / f"storage-{self.number}")
+        self.path_count += 1
+        return str(self.directory / f"storage-{self.path_count}")
 
     @rule(steps=steps)
     def write(self, steps: list[Any]) -> None:
@@ -98,12 +98,12 @@ class Storages(RuleBasedStateMachine):
             assert list(storage.scan(begin, end, reverse)) == expected
 
     @rule(steps=steps, reverse=st.booleans())
-    def a_scan_sees_the_moment_it_began(self, steps: list[Any], reverse: bool) -> None:
+    def scan_ignores_later_writes(self, steps: list[Any], reverse: bool) -> None:
         before = sorted(self.expected.items(), reverse=reverse)
         scans = [storage.scan(b"", END, reverse) for storage in self.storages]
-        firsts = [next(scan, None) for scan in scans]
+        first_pairs = [next(scan, None) for scan in scans]
         self.write(steps)
-        for first, scan in zip(firsts, scans, strict=True):
+        for first, scan in zip(first_pairs, scans, strict=True):
             assert ([] if first is None else [first, *scan]) == before
 
     @rule()
@@ -112,41 +112,41 @@ class Storages(RuleBasedStateMachine):
             storage.flush()
         self.flushed = dict(self.expected)
 
-    @rule(power=st.booleans())
-    def crash(self, power: bool) -> None:
-        if power:
-            self.files.crash(keep_random(self.files.chance))
+    @rule(power_loss=st.booleans())
+    def crash(self, power_loss: bool) -> None:
+        if power_loss:
+            self.files.crash(keep_random(self.files.rng))
         else:
             self.files.kill()
-        self.crash_the_others()
+        self.recover_all()
 
     @rule(operations=st.integers(0, 8), flushes=st.booleans())
-    def crash_within(self, operations: int, flushes: bool) -> None:
+    def crash_during_flush_or_checkpoint(self, operations: int, flushes: bool) -> None:
         """An interrupted flush is atomic, and an interrupted checkpoint has no effect."""
         self.files.stop_after = self.files.operation_count + operations
         work = self.files.begin_deferred()
         try:
             if flushes:
-                self.in_files.flush()
+                self.file_storage.flush()
             else:
-                self.in_files.checkpoint(self.new_path())
+                self.file_storage.checkpoint(self.new_path())
         except Stopped:
             pass
         finally:
             self.files.end_deferred(work)
-        self.files.crash(keep_random(self.files.chance))
-        self.in_files = FileStorage(self.files, self.path)
-        found = dict(self.in_files.scan(b"", END))
-        assert found == self.flushed or (flushes and found == self.expected)
-        self.in_files.close()
-        if found == self.expected:
+        self.files.crash(keep_random(self.files.rng))
+        self.file_storage = FileStorage(self.files, self.path)
+        recovered = dict(self.file_storage.scan(b"", END))
+        assert recovered == self.flushed or (flushes and recovered == self.expected)
+        self.file_storage.close()
+        if recovered == self.expected:
             self.rocks.flush()
-            self.flushed = found
-        self.crash_the_others()
+            self.flushed = recovered
+        self.recover_all()
 
-    def crash_the_others(self) -> None:
+    def recover_all(self) -> None:
         path = self.new_path()
-        copy_of_a_moment(self.path, path)
+        copy_live_directory(self.path, path)
         self.rocks.close()
         self.rocks = RocksStorage(path)
         self.disk.crash()
@@ -155,12 +155,12 @@ class Storages(RuleBasedStateMachine):
         self.memory.close()
         self.memory = self.disk.open(path)
         self.files.rename(self.path, path)
-        self.files.sync_dir(str(self.folder))
-        self.in_files = FileStorage(self.files, path)
+        self.files.sync_dir(str(self.directory))
+        self.file_storage = FileStorage(self.files, path)
         self.path, self.expected = path, dict(self.flushed)
 
     @rule()
-    def move_to_a_checkpoint(self) -> None:
+    def switch_to_checkpoint(self) -> None:
         path = self.new_path()
         for storage in self.storages:
             storage.checkpoint(path)
@@ -169,25 +169,25 @@ class Storages(RuleBasedStateMachine):
             storage = open_storage(path, True)
             assert dict(storage.scan(b"", END)) == self.expected
             storage.close()
-        self.rocks, self.memory, self.in_files = [open_storage(path) for open_storage in self.openers]
+        self.rocks, self.memory, self.file_storage = [open_storage(path) for open_storage in self.openers]
         self.path, self.flushed = path, dict(self.expected)
 
     @rule()
-    def is_in_use(self) -> None:
+    def second_open_fails(self) -> None:
         for open_storage in self.openers:
             with pytest.raises(StartupError) as caught:
                 open_storage(self.path)
             assert caught.value.code == "data_dir_in_use"
 
     @rule()
-    def is_not_there(self) -> None:
+    def opening_missing_directory_fails(self) -> None:
         for open_storage in self.openers:
             with pytest.raises(StartupError) as caught:
-                open_storage(str(self.folder / "nowhere"), True)
+                open_storage(str(self.directory / "nowhere"), True)
             assert caught.value.code == "state_damaged"
 
     @invariant()
-    def every_key_is_there(self) -> None:
+    def gets_match_model(self) -> None:
         for key in (b"\x00", b"\x01\x80", b"\x83", *self.expected):
             assert [storage.get(key) for storage in self.storages] == [self.expected.get(key)] * 3
 
@@ -199,12 +199,12 @@ class Storages(RuleBasedStateMachine):
     def teardown(self) -> None:
         for storage in self.storages:
             storage.close()
-        shutil.rmtree(self.folder)
+        shutil.rmtree(self.directory)
 
 
-def test_all_storages_are_the_same_map() -> None:
+def test_all_storages_behave_like_dict() -> None:
     run_state_machine_as_test(
-        Storages,
+        StorageMachine,
         settings=settings(
             max_examples=12, stateful_step_count=25, deadline=None, suppress_health_check=list(HealthCheck)
         ),

@@ -15,7 +15,7 @@ from kvstore.work import SLICE_US, Slices
 KEYS = [b"%03d" % number for number in range(300)]
 
 
-def _check(storage: RocksStorage, expected: dict[bytes, bytes]) -> None:
+def _assert_contents(storage: RocksStorage, expected: dict[bytes, bytes]) -> None:
     assert storage.get_many(KEYS) == [storage.get(key) for key in KEYS] == [expected.get(key) for key in KEYS]
     for begin, end in ((b"", b"\xff"), (b"050", b"170")):
         pairs = sorted(pair for pair in expected.items() if begin <= pair[0] < end)
@@ -24,39 +24,39 @@ def _check(storage: RocksStorage, expected: dict[bytes, bytes]) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_steps_are_hidden_until_the_last_one_and_undone_after_a_crash(
+def test_partial_batch_is_invisible_and_rolled_back_after_crash(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     for name, value in (("UNSTAGED_KEYS_MAX", 10), ("_STEP_KEYS", 40), ("_STEP_US_PER_KEY", SLICE_US)):
         monkeypatch.setattr(module, name, value)
-    chance, state, crashed = Random(seed), dict[bytes, bytes](), str(tmp_path / "crashed")
+    rng, state, crashed = Random(seed), dict[bytes, bytes](), str(tmp_path / "crashed")
     with closing(RocksStorage(str(tmp_path / "state"))) as storage:
-        for turn in range(3):
+        for iteration in range(3):
             before, batch = dict(state), storage.batch()
-            for number, key in enumerate(chance.choices(KEYS, k=500)):
+            for number, key in enumerate(rng.choices(KEYS, k=500)):
                 if number == 250:
                     batch.delete_range(b"200", b"220")
                     state = {key: value for key, value in state.items() if not b"200" <= key < b"220"}
-                elif chance.random() < 0.4 or (turn == 1 and key < b"100"):
+                elif rng.random() < 0.4 or (iteration == 1 and key < b"100"):
                     batch.delete(key)
                     state.pop(key, None)
                 else:
-                    batch.put(key, state.setdefault(key, b"%d" % turn))
+                    batch.put(key, state.setdefault(key, b"%d" % iteration))
             slices, scans = Slices(), []
             slices.start(lambda: storage.stage_large_batch(batch))  # noqa: B023  # finishes within this iteration
             while slices.is_paused:
-                _check(storage, before)
+                _assert_contents(storage, before)
                 scan = storage.scan(b"", b"\xff")
                 scans.append((next(scan, None), scan))
-                if turn == 2 and len(scans) == 3:
+                if iteration == 2 and len(scans) == 3:
                     storage.checkpoint(crashed)
                 slices.resume()
             storage.write(batch)
-            _check(storage, state)
+            _assert_contents(storage, state)
             assert len(scans) > 3
             assert all(dict([first, *rest] if first else []) == before for first, rest in scans)
-        storage.checkpoint(whole := str(tmp_path / "whole"))
-    for path, expected in ((crashed, before), (whole, state)):
+        storage.checkpoint(complete := str(tmp_path / "whole"))
+    for path, expected in ((crashed, before), (complete, state)):
         for read_only in (True, False, False):
             with closing(RocksStorage(path, read_only)) as storage:
-                _check(storage, expected)
+                _assert_contents(storage, expected)

@@ -18,32 +18,32 @@ from kvstore.state.storage.storage import RocksStorage
 from tests.kvstore.state.model import Call, encode_entry
 
 SESSIONS = 8
-_OPENING = encode_entry(1000, [OpenSession()] * SESSIONS)  # session ids are derived from its checksum
+_FIRST_ENTRY = encode_entry(1000, [OpenSession()] * SESSIONS)  # session ids are derived from its checksum
 
 
-def payload_of(seed: int, index: int) -> bytes:
+def generate_entry(seed: int, index: int) -> bytes:
     """Return a pseudorandom entry that depends only on `seed` and `index`."""
-    chance = Random(seed << 32 | index)
+    rng = Random(seed << 32 | index)
     if index == 1:
-        return _OPENING
+        return _FIRST_ENTRY
     calls: list[Any] = []
-    for _ in range(chance.randrange(1, 40)):
-        key = b"key/%d" % chance.randrange(200)
-        request: Any = chance.choice(
+    for _ in range(rng.randrange(1, 40)):
+        key = b"key/%d" % rng.randrange(200)
+        request: Any = rng.choice(
             [
-                Put(key, chance.randbytes(chance.randrange(300))),
-                Put(key, b"%d" % chance.randrange(1000), prev=True),
+                Put(key, rng.randbytes(rng.randrange(300))),
+                Put(key, b"%d" % rng.randrange(1000), prev=True),
                 Delete(key, key + b"5"),
-                Txn(success=(Add(b"stock", chance.choice([-1, 5]), min=0), Put(key, chance.randbytes(50)))),
+                Txn(success=(Add(b"stock", rng.choice([-1, 5]), min=0), Put(key, rng.randbytes(50)))),
                 Range(b"key/1", b"key/2", limit=5),
             ]
         )
         # Sequence numbers sometimes repeat, and stay ahead of the acknowledged ones.
-        seq = index * 20 + chance.randrange(30)
+        seq = index * 20 + rng.randrange(30)
         calls.append(
             Call(
                 request,
-                1 << 16 | (zlib.crc32(_OPENING) + chance.randrange(SESSIONS)) % (1 << 16),
+                1 << 16 | (zlib.crc32(_FIRST_ENTRY) + rng.randrange(SESSIONS)) % (1 << 16),
                 seq,
                 max(1, index * 20 - 40),
             )
@@ -55,14 +55,14 @@ def main() -> None:
     path, seed, entries = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
     machine = open_machine(RocksStorage, path)
     print(machine.applied_index, flush=True)
-    flushing = Thread(target=lambda: None)
-    flushing.start()
+    flush_thread = Thread(target=lambda: None)
+    flush_thread.start()
     for index in range(machine.applied_index + 1, entries + 1):
-        machine.apply(index, 1, DATA, payload_of(seed, index))
-        if index % 7 == 0 and not flushing.is_alive():
-            flushing = Thread(target=lambda: print(f"flushed {machine.flush()}", flush=True))
-            flushing.start()
-    flushing.join()
+        machine.apply(index, 1, DATA, generate_entry(seed, index))
+        if index % 7 == 0 and not flush_thread.is_alive():
+            flush_thread = Thread(target=lambda: print(f"flushed {machine.flush()}", flush=True))
+            flush_thread.start()
+    flush_thread.join()
     print("done", flush=True)
 
 
