@@ -1,5 +1,4 @@
-"""The cache of shared pages and files: what it saves, how old it gets, and what neither visitors nor strangers can do
-to each other through it."""
+"""The page and file cache: hits, staleness, isolation between visitors, and resistance to poisoning."""
 
 from __future__ import annotations
 
@@ -35,8 +34,11 @@ from tests.support.shop.shop import PASSWORD
 
 
 class Cached:
-    """Controls pages with a cache. Its clock stands at `now_s`. `calls` are the paths that they have asked a service
-    for. The calls wait while `goes_on` is not set, and each of `refusals` is raised once."""
+    """Controls the cache's clock (`now_s`), and intercepts the storefront's calls to the services.
+
+    Each call records its path in `calls` and waits for `unblocked`. It then pops and raises one of `refusals`, if there
+    are any.
+    """
 
     def __init__(self) -> None:
         self.now_s = 0.0
@@ -70,7 +72,7 @@ async def fetched(visitor: Visitor, address: str, **headers: str) -> tuple[int, 
 
 
 def cached_addresses(values: dict[str, str]) -> Iterator[tuple[str, bool]]:
-    """Yield the address of each cached page, also with each of its parameters, and whether it is a file."""
+    """Yield `(url, is_file)` for every cacheable route, and for each of its query parameters."""
     parts = [part for part in app._PAGE_MODULES if part is not redirects]  # a redirect is never cached
     for page in (page for part in parts for page in part.PAGES if page.shared is not None or page.is_file):
         path = re.sub(r"\{(\w+)[^{}]*(\{[^}]*\})?\}", lambda found: values[found[1]], page.path)
@@ -116,7 +118,7 @@ async def test_nothing_of_one_visitor_reaches_another_at_any_cached_address(page
     nobody = await pages.guest()
     hostile = dict.fromkeys(("Host", "X-Forwarded-Host", "Forwarded", "Referer", "User-Agent"), "evil.example")
     for listed, is_file in cached_addresses(values):
-        address = banner if listed.startswith("/banner") else listed  # its `v` is not that of the logo
+        address = banner if listed.startswith("/banner") else listed  # the banner has its own `v`
         await fetched(admin, address)
         cached.now_s += 3600
         _, expected, headers = await fetched(nobody, address)
@@ -152,7 +154,7 @@ async def test_each_language_and_each_locale_has_its_own_page(pages: Pages, cach
 
 
 async def test_no_text_can_forge_a_personal_part(pages: Pages, cached: Cached) -> None:
-    forged = f"{rendering._FRAGMENT_DELIMITER}tokens add{rendering._FRAGMENT_DELIMITER}"  # even with the secret
+    forged = f"{rendering._FRAGMENT_DELIMITER}tokens add{rendering._FRAGMENT_DELIMITER}"  # uses the real delimiter
     product = {"name": forged, "description": forged, "price": 1, "currency": "EUR"}
     await pages.paid.shop.orders.put("/v1/products/cup", json=product, headers=pages.paid.staff.headers)
     guest = await (await pages.guest()).add_to_cart("pot")
@@ -165,7 +167,7 @@ async def test_no_text_can_forge_a_personal_part(pages: Pages, cached: Cached) -
 @pytest.mark.parametrize("target", ["/#evil", "/?utm_source=1#evil", "http://evil.example/#evil"])
 async def test_a_forged_request_line_does_not_poison_a_page(pages: Pages, cached: Cached, target: str) -> None:
     guest = await pages.guest()
-    reader, writer = await asyncio.open_connection(guest.url.host, guest.url.port)  # a client would drop the fragment
+    reader, writer = await asyncio.open_connection(guest.url.host, guest.url.port)  # HTTP clients strip the fragment
     writer.write(f"GET {target} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n".encode())
     assert (await reader.read()).startswith(b"HTTP/1.1 200")
     writer.close()
@@ -188,7 +190,7 @@ async def test_only_browsing_is_stale_and_only_for_a_while(pages: Pages, cached:
     await guest.submit("order", {**ADDRESS, "email": "ada@example.com", "way": "sandbox:tok_ok"}, 409)
     assert (guest.text(".summary .total"), await pages.paid.charges()) == ("Total €14.00", [])
     await (await guest.submit("order")).wait_for_text("Paid €14.00", "#sums")
-    assert (await guest.open("/products/a-cup")).text(".price") == "€12.50", "a buyer gets the cached page again"
+    assert (await guest.open("/products/a-cup")).text(".price") == "€12.50", "expected the cached page after checkout"
 
     product = {"name": "A cup", "price": 1, "currency": "EUR", "is_active": False}
     await shop.orders.put("/v1/products/cup", json=product, headers=owner.headers)
@@ -320,7 +322,7 @@ async def test_the_first_add_to_cart_needs_the_origin_headers_of_our_own_page(pa
     other = await (await pages.guest()).request(
         "POST", url.with_path("/sign-in"), data=sign_in, headers={"Origin": ours}
     )
-    assert other.status == 403, "no other form does without its token"
+    assert other.status == 403, "every other form must require a token"
 
     for visitor, headers in ((guest, {"Origin": ours}), (victim, {"Sec-Fetch-Site": "same-origin", "Origin": "null"})):
         for _ in range(2):  # a double click

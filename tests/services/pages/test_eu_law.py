@@ -1,4 +1,4 @@
-"""The duties of a shop in the EU, from the back office and an import to the storefront."""
+"""EU compliance features in the back office, imports and the storefront."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ async def test_the_unit_price_is_imported_edited_shown_and_exported(pages: Pages
         )
     await staff.submit("save", {"net_quantity": "1,5L", "safety_information": f"Hot\n{SCRIPT}"})
     assert SCRIPT in (await staff.open("/products/oil")).text("#product-safety")
-    body = {"name": "Oil", "price": 700, "currency": "EUR"}  # from a program that does not know the new field
+    body = {"name": "Oil", "price": 700, "currency": "EUR"}  # from a client that predates the new field
     assert (await pages.paid.shop.orders.put("/v1/products/oil", json=body, headers=pages.paid.staff.headers)).ok
     path = f"/v1/catalogue/products/{(await pages.paid.get('/v1/catalogue/handles/oil'))['id']}"
     body = {"name": "Oil", "currency": "EUR", "variants": [{"sku": "oil", "price": 800}]}
@@ -78,7 +78,8 @@ async def test_setup_lists_the_open_duties_until_they_are_done(pages: Pages, mon
     assert not (await guest.open("/products/oil")).page.select("s") + (await guest.open("/?q=oil")).page.select("s")
 
     await admin.open("/staff/eu-law")
-    await run_import(pages.store, "Variant SKU,Variant Compare At Price\nrope,30\n")  # the owner has not seen this one
+    # Changed after the page was loaded.
+    await run_import(pages.store, "Variant SKU,Variant Compare At Price\nrope,30\n")
     assert "confirmed: 2" in (await admin.submit("confirm")).text("#notice")
     assert [one.text for one in admin.page.select("#prior-prices s")] == ["€30.00"]
     await admin.submit("confirm")

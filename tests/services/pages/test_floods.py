@@ -1,4 +1,7 @@
-"""Eight guests buy while one address floods the shop. The flood shares their event loop, so it slows down with them."""
+"""Eight guests must be able to buy while a single IP address floods the shop.
+
+The flood shares the guests' event loop, so both slow down equally on a busy machine.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +42,7 @@ def raw(target: str, *headers: str, body: bytes = b"", sender: str = ATTACKER) -
 
 @asynccontextmanager
 async def flood(url: URL, requests: list[bytes]) -> AsyncIterator[None]:
-    """Repeat each request on its own connection during the block."""
+    """Send each request repeatedly on its own connection until the block exits."""
 
     started = asyncio.Event()
 
@@ -61,7 +64,7 @@ async def flood(url: URL, requests: list[bytes]) -> AsyncIterator[None]:
 
     async with asyncio.timeout(BUYING_S), asyncio.TaskGroup() as group:
         tasks = []
-        for request in requests:  # one at a time, because the listen backlog would overflow
+        for request in requests:  # connect one at a time, or the listen backlog would overflow
             tasks.append(group.create_task(repeat(request, connected := asyncio.Event())))
             await connected.wait()
         started.set()

@@ -1,4 +1,4 @@
-"""No request causes work before it is admitted, in the pages or in the APIs."""
+"""Neither the storefront nor the APIs do any work for a request before admitting it."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ async def test_uploads_are_parsed_only_for_browsers_of_staff(pages: Pages, monke
     staff.url, staff.html = editor
     form = FormData(staff.fields("save", {"name": "A vase"}), default_to_multipart=True)
     assert (await staff.request("POST", staff.url, data=form)).status == 403
-    assert staff.page.select("[name=held]"), "what was typed survives the end of the session"
+    assert staff.page.select("[name=held]"), "form input must survive the end of the session"
     monkeypatch.setattr(web.BaseRequest, "multipart", parse := Mock())
     headers = {"Content-Type": "multipart/form-data; boundary=x"}
     guest, customer = await pages.guest(), await pages.customer()

@@ -1,8 +1,8 @@
-"""No request of a stranger gets a status of 500 or more, or stays without a response, at any HTTP port.
+"""Fuzz every HTTP port. No request may cause a 5xx response or go unanswered.
 
-Each case takes a request that would be valid, and puts a hostile value into its path, its query, a header or its body.
-The requests come from the routes, the API documents and the forms, so new ones are tried without a change here.
-`python -m tests.campaigns.security hostile-input --minutes 1` tries many more.
+Each case injects a hostile value into the path, query, headers or body of a valid request. Requests are derived from
+the routes, OpenAPI documents and forms, so new ones are covered automatically. For a longer run, use `python -m
+tests.campaigns.security hostile-input --minutes 1`.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ TEXTS = [
     *(b"9999-12-31T23:59:59-23:59", b"Bearer \xff", b"shop=\xff", b'W/"\xff"', b"zh;q=nan,\xff;q=1e999", b"gzip", b"*"),
     *(b"text/event-stream;", b"multipart/form-data", b"multipart/form-data; boundary=x", b"bytes=9-1"),
     b"application/x-www-form-urlencoded; charset=nothing",
-    b"Bearer " + b"W1tb" * 1000 + b".e30.",  # the header of this token is nested deeply
+    b"Bearer " + b"W1tb" * 1000 + b".e30.",  # a token with a deeply nested header
 ]
 JSON = [
     *(b"[" * 30_000, b"[" * 7000 + b"]" * 7000, b'{"a":' * 2500 + b"1" + b"}" * 2500, b"9" * 5000, b"1e999", b"NaN"),
@@ -70,7 +70,7 @@ EVENT = {"id": "evt_1", "type": "charge.updated", "key": "1:1:authorise", "charg
 
 @dataclass
 class Valid:
-    """A request that has a good chance to be accepted. Its body is `fields`: as a form, or as JSON."""
+    """A request that is likely to be accepted. `fields` is sent as a form or as JSON."""
 
     port: int
     method: str
@@ -81,7 +81,7 @@ class Valid:
     is_form: bool = False
 
     def spoiled(self, chance: Random) -> bytes:
-        """Return the bytes of this request, with one hostile value."""
+        """Serialise the request with one hostile value injected."""
         part = chance.choice(["path", "query", "header", "header", *(["field"] * 4 + ["body"]) * bool(self.fields)])
         text, path = chance.choice(TEXTS), self.path.encode()
         in_url = quote_from_bytes(text, "").encode() if chance.random() < 0.8 else text
@@ -118,7 +118,7 @@ class Valid:
 
 
 async def status_of(port: int, request: bytes) -> int:
-    """Return the status of the response, or 0 if there is none."""
+    """Send a request and return the response status, or 0 if the server closes without responding."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     try:
         writer.write(request)
@@ -150,7 +150,7 @@ def of_api(port: int, document: dict[str, Any], callers: list[dict[str, str]], o
             names = [one["name"] for one in operation.get("parameters", ()) if one.get("in") == "query"]
             body = operation.get("requestBody", {}).get("content", {}).get("application/json")
             fields = EVENT if "/webhooks/" in path else body and example_of(body["schema"], document)
-            if not (method == "delete" and "/sessions" in path) and "erasure" not in path:  # the callers must stay
+            if not (method == "delete" and "/sessions" in path) and "erasure" not in path:  # keep the callers signed in
                 yield from (Valid(port, method.upper(), path, headers, names, fields) for headers in callers)
 
 
@@ -201,7 +201,7 @@ async def valid_requests(pages: Pages, node_port: int) -> list[Valid]:
 
 @pytest.fixture(autouse=True)
 def runner_of_the_product(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It refuses some requests before the application sees them."""
+    """Use the production runner, which rejects some requests before they reach the application."""
 
     async def make_runner(server: TestServer, **options: Any) -> BoundedRunner:
         return BoundedRunner(server.app, auto_decompress=False, **options)
@@ -211,7 +211,7 @@ def runner_of_the_product(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 async def node_port(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[int]:
-    """The HTTP port of a node, without the node."""
+    """Start a node's HTTP listener without a node behind it, and yield its port."""
     monkeypatch.setattr(node_http, "create_registry", lambda _node, _pauses: None)
     listener = node_http.HttpListener(system_environment(asyncio.get_running_loop()), cast(Any, None), RecordingLog())
     await listener.start("127.0.0.1:0")

@@ -1,4 +1,4 @@
-"""The pages of `make run` in a real browser."""
+"""End-to-end tests of the `make run` shop in a real browser."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ pytestmark = pytest.mark.skipif(find_chromium() is None, reason=NO_CHROMIUM)
 
 IN_BERLIN = {"Full name": "Grete Weiß", "Street": "Gartenweg 12", "Postal code": "10115", "City": "Berlin"}
 BYTES_MAX, REQUESTS_MAX = 100_000, 3
-SALES_MAX = 5  # on a very busy machine, the units may be gone before the browser has pressed the button
-# Only the faults come back from the browser: the whole result of axe is large.
+SALES_MAX = 5  # on a very busy machine, a sale may end before the browser kills the leader
+# Returns only the violations, because axe's full result is large.
 RUN_AXE = """async (options) => (await axe.run({ resultTypes: ["violations"], ...options })).violations.map(
   (found) => `${found.impact}: ${found.id} at ${found.nodes.slice(0, 3).map((node) => node.html)}`)"""
 FRAME = "[...document.querySelectorAll('body > :not(main, script)')].map((one) => one.innerText).join()"
 CONTROLS = """() => [...document.querySelectorAll("a[href], button, summary")].filter(
   (one) => one.checkVisibility() && one.innerText !== "Refresh").map((one) => one.innerText)"""
-# Marks the controls that a mouse can use. The mark goes when the control gets the focus and shows that.
+# Collects the usable controls in `window.unreached`, and removes each when it receives visible focus.
 MARK_CONTROLS = """(part) => {
   if (part === "main") document.querySelector(part).focus();
   const controls = [...document.querySelectorAll(`${part} :is(a, button, summary, input, select, textarea)`)].filter(
@@ -38,7 +38,7 @@ MARK_CONTROLS = """(part) => {
   document.addEventListener("focusin", ({ target }) => {
     if (getComputedStyle(target).outlineStyle !== "none") window.unreached.delete(target);
   });
-  const count = (type) => document.querySelectorAll(`[type=${type}]`).length;  // each part of a date is a stop
+  const count = (type) => document.querySelectorAll(`[type=${type}]`).length;  // each date part is a tab stop
   return controls.length + 3 * count("date") + 6 * count("datetime-local");
 }"""
 OVERLAPPING_OR_CROPPED = """() => {
@@ -86,7 +86,7 @@ def test_from_the_registration_to_a_return(shop: RunningShop, has_script: bool, 
     staff.type({"Internal note": "Half a sentence"})
     journeys.return_one_unit(customer)
     staff.wait_for_text("#waits", "is awaiting approval")
-    if has_script:  # the page has changed around the field
+    if has_script:  # the live update must not disturb the field
         expect(staff.page.get_by_label("Internal note")).to_have_value("Half a sentence")
         expect(staff.page.get_by_label("Internal note")).to_be_focused()
     staff.type({"Message": "Please send it"}, staff.expand("Approve"))
@@ -131,7 +131,7 @@ def test_a_guest_buys_with_tax_shipping_and_a_coupon_and_gets_invoice_and_emails
     assert page.locator("#sums").inner_text().startswith(figures)
     heading, total = page.get_by_role("heading", level=1).inner_text(), page.locator("#sums .total dd").inner_text()
 
-    elsewhere = Person(shop.window(java_script_enabled=False), has_script=False)  # it has no cookie of the guest
+    elsewhere = Person(shop.window(java_script_enabled=False), has_script=False)  # without the guest's cookies
     message = elsewhere.page.locator("article", has_text=f"Payment confirmed for {heading}")
     block_until(lambda: elsewhere.page.goto("/demo/emails?to=zoe@example.com") and message.count())
     assert total in message.inner_text()
@@ -145,7 +145,7 @@ def test_a_guest_buys_with_tax_shipping_and_a_coupon_and_gets_invoice_and_emails
 @pytest.mark.slow
 @pytest.mark.parametrize("has_script", [True, False], ids=["script", "no-script"])
 def test_a_german_guest_withdraws_from_a_partly_shipped_order(shop: RunningShop, has_script: bool) -> None:
-    """The controls are found by their names and ids, except for the labels that the law prescribes."""
+    """Locate controls by name or id, except where the law prescribes the label."""
     page = shop.window(java_script_enabled=has_script, viewport=NARROW, locale="de-DE")
     guest, staff = Person(page, has_script=has_script), Person(shop.window())
     email = f"grete-{has_script}@example.com".lower()
@@ -205,7 +205,7 @@ def test_a_german_guest_withdraws_from_a_partly_shipped_order(shop: RunningShop,
     staff.wait_for_text("#parts", "Receive return")
     staff.expand("Receive return")
     staff.press("Receive and refund")
-    sees("#sums", "Erstattet 42,40 €")  # without the surcharge for express
+    sees("#sums", "Erstattet 42,40 €")  # excludes the express surcharge
     audit = shop.audit()
     assert audit.returncode == 0, audit.stdout + audit.stderr
 
@@ -309,10 +309,10 @@ def test_a_new_quantity_or_country_updates_the_page_without_a_button(shop: Runni
     expect(page.get_by_role("alert")).to_be_focused()
     page.get_by_role("alert").get_by_role("link").click()
     expect(page.locator("#order-postal_code")).to_be_focused()
-    page.locator("#order-country").select_option("AT")  # now the page is the response to a form
+    page.locator("#order-country").select_option("AT")  # the current page is now a POST response
     guest.wait_for_text("#sums", "Shipping to Austria")
     expect(page.locator("#order-name")).to_have_value("Zoé")
-    # The session is renewed, which redirects to the same address, and then the shop is busy.
+    # Simulate a session renewal, which redirects to the same URL, followed by an overloaded shop.
     page.evaluate("() => { window.fetch = async () => ({ redirected: true, url: location.href, text: () => '' }) }")
     with page.expect_navigation():
         page.locator("#order-country").select_option("FR")
@@ -351,7 +351,7 @@ def test_a_flash_sale_ends_at_exactly_0_though_the_leader_is_killed(shop: Runnin
         expect(page.locator("#health")).to_contain_text("All nodes are up")
         if left_after_the_kill and int(page.locator(".leader .term").inner_text()) > term:
             return
-    pytest.fail("the leader never died during a sale")
+    pytest.fail("every sale ended without a change of leader")
 
 
 @pytest.mark.slow
@@ -368,7 +368,7 @@ def test_each_page_is_light_accessible_and_complete_without_a_script(shop: Runni
     )
     network = window.context.new_cdp_session(window)
     network.send("Network.enable")
-    network.send("Network.setCacheDisabled", {"cacheDisabled": True})  # each page is a first sight
+    network.send("Network.setCacheDisabled", {"cacheDisabled": True})  # measure each page as a first visit
     for name, (person, address) in pages.items():
         for one in (window, plain):
             one.context.clear_cookies()
@@ -376,15 +376,15 @@ def test_each_page_is_light_accessible_and_complete_without_a_script(shop: Runni
         responses.clear()
         window.goto(address)
         first_event = 0
-        if window.locator("script[type=module]").count():  # any other page is the same without JavaScript
+        if window.locator("script[type=module]").count():  # other pages look the same without JavaScript
             expect(window.get_by_text("Live", exact=True)).to_be_visible()
-            first_event = len(responses[0].body())  # the stream begins with the same page
+            first_event = len(responses[0].body())  # the stream starts by resending the page
             plain.goto(address)
             if plain.evaluate(CONTROLS) != window.evaluate(CONTROLS):
-                faults.append(f"{name} has other controls without JavaScript")
+                faults.append(f"{name} has different controls without JavaScript")
         weight = first_event + sum(len(answer.body()) for answer in responses[:2])
         if len(responses) > REQUESTS_MAX or weight >= BYTES_MAX:
-            faults.append(f"{name} has {weight} bytes in {[answer.url for answer in responses]}")
+            faults.append(f"{name} loads {weight} bytes from {[answer.url for answer in responses]}")
         faults += [f"{name}: {fault}" for fault in faults_of(window, frames)]
     assert faults == []
 
@@ -419,8 +419,10 @@ def test_a_wide_logo_overlaps_nothing_and_no_photo_is_cropped(shop: RunningShop)
 
 
 def faults_of(page: Page, frames: set[str]) -> Iterator[str]:
-    """Open all forms of a page. Yield what the keyboard cannot reach, what does not fit, and what axe finds.
-    `frames` has the words of the headers and footers through which the keyboard has gone already."""
+    """Expand all forms, then report unreachable controls, horizontal overflow and axe violations.
+
+    `checked_layouts` holds the text of the headers and footers that have already been tabbed through.
+    """
     frame = page.evaluate(FRAME)
     part = "main" if frame in frames and page.evaluate("!!document.querySelector('main[tabindex]')") else "body"
     frames.add(frame)
@@ -428,13 +430,13 @@ def faults_of(page: Page, frames: set[str]) -> Iterator[str]:
     for _ in range(page.evaluate(MARK_CONTROLS, part)):
         page.keyboard.press("Tab")
     for control in page.evaluate("[...window.unreached].map((one) => one.outerHTML)"):
-        yield f"Tab does not reach {control}"
-    # The dark colours and the narrow layout change only what these rules look at.
+        yield f"{control} is not reachable with the Tab key"
+    # Dark mode and the narrow layout only affect these rules.
     again = {"runOnly": ["color-contrast", "link-in-text-block", "scrollable-region-focusable", "target-size"]}
     page.evaluate(Axe().axe_script)
     for scheme, size, rules in (("dark", NARROW, again), ("light", WIDE, {})):
         page.emulate_media(color_scheme=scheme)  # type: ignore[arg-type]
         page.set_viewport_size(size)
         if page.evaluate("document.documentElement.scrollWidth > innerWidth"):
-            yield f"it is wider than {size['width']} pixels"
+            yield f"the page is wider than {size['width']} pixels"
         yield from (f"{scheme}: {found}" for found in page.evaluate(RUN_AXE, rules))

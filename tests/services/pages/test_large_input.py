@@ -1,4 +1,4 @@
-"""The pages allow large cookies, headers and pages for the largest cart. A stranger gains nothing by them."""
+"""The size limits that accommodate the largest cart must not give an attacker an advantage."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.shop.many_products import COOKIE_SKUS, SKUS
 
 
 async def test_a_link_of_a_stranger_cannot_have_a_page_compressed(pages: Pages) -> None:
-    """A page repeats its address. If it were compressed, its size would tell whether the address has a secret of it."""
+    """Pages reflect their URL, so the compressed size would reveal whether it matches a secret (BREACH)."""
     customer = await pages.customer()
     for start in ("/cart?q=", "/"):
         await customer.request("GET", URL(f"{customer.url.origin()}{start}{chr(39) * 8000}", encoded=True))
@@ -25,9 +25,9 @@ async def test_large_headers_of_a_stranger_cost_little(pages: Pages, monkeypatch
     ours = "; ".join(f"{cookie.key}={cookie.value}" for cookie in guest.session.cookie_jar)
     other = await pages.guest()
     await other.open("/pictures/0123456789abcdef/small", **{"If-None-Match": "x" * 20_000})
-    assert other.status == 404  # the order service takes no such header, and would seem to be unavailable
+    assert other.status == 404  # the order service would reject this header, which would look like an outage
 
-    monkeypatch.delattr(web.BaseRequest, "cookies")  # it would need almost 100 ms for the next header
+    monkeypatch.delattr(web.BaseRequest, "cookies")  # would take almost 100 ms to parse the next header
     await other.request("GET", guest.url, headers={"Cookie": "a;" * 10_000 + f"not-shop=1; {ours}; shop-cart=2"})
     assert (other.status, other.text(".count")) == (200, "3")
 

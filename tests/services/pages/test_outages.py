@@ -1,4 +1,4 @@
-"""While one service is dead or hangs, the pages go on with the other one, and say what is unavailable."""
+"""When one service is down or hung, the storefront keeps using the other and says what is unavailable."""
 
 from __future__ import annotations
 
@@ -24,8 +24,12 @@ NO_ACCOUNTS, NO_ORDERS = "Accounts are temporarily unavailable", "carts and orde
 
 
 class Cable:
-    """Stands between the pages and a service. While it is `dead`, it closes each connection. While it `hangs`, it holds
-    the responses back, though the service gets the requests. Otherwise it `works`."""
+    """A TCP proxy between the storefront and a service, with three states.
+
+    - "works": forwards everything.
+    - "dead": closes every connection.
+    - "hangs": forwards requests but withholds responses.
+    """
 
     def __init__(self, port: int, monkeypatch: pytest.MonkeyPatch) -> None:
         self._port, self._monkeypatch, self._state = port, monkeypatch, "works"
@@ -70,7 +74,7 @@ async def cable(pages: Pages, service: str, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def let_pass(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
-    """Set the clock by which the pages judge a token this far ahead."""
+    """Set the clock that the storefront uses for token expiry `seconds` ahead of real time."""
     monkeypatch.setattr(visit, "time", SimpleNamespace(time=lambda: time.time() + seconds))
 
 
@@ -81,7 +85,7 @@ async def test_without_users_customers_order_and_staff_ship(
     customer, staff = await (await pages.customer()).buy({"pot": 1}), await pages.staff()
     await (await customer.add_to_cart("pot")).open("/checkout")
     cable.set(failure)
-    let_pass(monkeypatch, 545)  # the tokens are still good, but each page tries to renew them
+    let_pass(monkeypatch, 545)  # the tokens are still valid, but every request tries to renew them
     await customer.submit("order")  # with the saved address
     assert "12 Bell Yard" in customer.text("#ship-to")
     await (await customer.add_to_cart("cup")).open("/checkout")
@@ -94,11 +98,11 @@ async def test_without_users_customers_order_and_staff_ship(
     await staff.submit("ship", {"carrier": "Post", "tracking": "1"})
     assert (await staff.open("/staff")).status == 200
 
-    let_pass(monkeypatch, 700)  # the tokens have ended
+    let_pass(monkeypatch, 700)  # the tokens have expired
     assert "A cup" in (await customer.open("/")).text()
     if failure == "dead":
         assert (NO_ACCOUNTS in (await customer.open("/cart")).text(), customer.status) == (True, 503)
-    else:  # the user service has replaced the refresh token, and no longer forgives a second use of the old one
+    else:  # the user service has rotated the refresh token; let the old one's grace period expire
         pages.paid.shop.clock.ahead_s = 60
     cable.set("works")
     assert "12 Bell Yard" in (await customer.open("/account/addresses")).text()
@@ -155,14 +159,14 @@ async def test_the_pages_need_no_cluster(pages: Pages) -> None:
         assert (await guest.open("/readyz")).status == (await guest.open("/")).status == 200
 
 
-# --- the check of a load balancer -------------------------------------------------------------------------------------
+# --- load balancer health checks --------------------------------------------------------------------------------------
 
 CHECK = "/readyz?exclude=writes"
 
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
-    """Let the background checks run without a pause, by a clock that the test sets."""
+    """Run the background checks continuously, against a fake clock."""
     clock = SimpleNamespace(now_s=0.0)
     monkeypatch.setattr(monitor, "CHECK_EVERY_S", 0.002)
     monkeypatch.setattr(monitor, "monotonic", lambda: clock.now_s)
@@ -173,7 +177,7 @@ async def check_becomes(balancer: Visitor, status: int) -> None:
     async def has_status() -> bool:
         return (await balancer.open(CHECK)).status == status
 
-    await eventually(has_status, PATIENCE_S, f"the check returns {status}")
+    await eventually(has_status, PATIENCE_S, f"the readiness check to return {status}")
 
 
 @pytest.mark.parametrize(("service", "failure"), [("orders", "dead"), ("orders", "hangs")])
@@ -221,7 +225,7 @@ async def test_an_election_takes_no_machine_out_but_a_longer_outage_does(
         await until(lambda: len(failures) >= 60)
         assert await statuses() == {200}
         clock.now_s = 10.0
-        await eventually(all_are_out, PATIENCE_S, "all checks return 503")
+        await eventually(all_are_out, PATIENCE_S, "all readiness checks to return 503")
     await check_becomes(balancer, 200)
 
 

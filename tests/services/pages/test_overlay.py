@@ -1,4 +1,4 @@
-"""The owner's folder: the examples of the docs, and each kind of mistake."""
+"""Overlay directories: the documented examples, validation, sandboxing and fallbacks."""
 
 from __future__ import annotations
 
@@ -185,7 +185,7 @@ async def test_a_link_that_appears_after_the_start_publishes_nothing(pages: Page
     (static / "fonts").rename(tmp_path / "fonts")
     (static / "fonts").symlink_to(tmp_path / "secrets")
     await get(pages, "/static/fonts/key", 404)
-    os.link(tmp_path / "secrets/key", static / "a.css.gz")  # aiohttp prefers a compressed file with such a name
+    os.link(tmp_path / "secrets/key", static / "a.css.gz")  # aiohttp would prefer a precompressed sibling
     url = pages.server.make_url("/static/a.css")
     async with aiohttp.request("GET", url) as response:
         assert (await response.text(), response.content_type) == ("ours", "text/css")
@@ -275,7 +275,7 @@ async def test_a_personal_part_that_fails_is_left_out(pages: Pages, tmp_path: Pa
         "templates/base.html": '{% extends "original/base.html" %}' + footer,
     }
     await pages.serve(overlay=Overlay(write(tmp_path / "overlay", files)), has_cache=True)
-    customer = await (await pages.customer()).open("/")  # a page with a notice is not shared
+    customer = await (await pages.customer()).open("/")  # clears the notice, which bypasses the cache
     with capture_logs() as logs:
         await customer.open("/")
     assert (customer.status, "Sign out" in customer.html) == (200, True)

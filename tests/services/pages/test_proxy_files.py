@@ -1,4 +1,4 @@
-"""Caddy, with the shipped configuration, serves the images and the stylesheet that the pages have copied for it."""
+"""The shipped Caddy configuration serves the images and stylesheet that the storefront copies to disk."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def caddy(pages: Pages, files: Path, *wrapper: str) -> AsyncIterator[int]:
 
 
 async def get(port: int | None, path: str, method: str = "GET", **headers: str) -> tuple[int, bytes, dict[str, Any]]:
-    """Return the status, the body and the headers. Only a response of the pages has an `X-Request-Id`."""
+    """Return the status, body and headers. Only responses from the storefront carry `X-Request-Id`."""
     url = URL(f"http://127.0.0.1:{port}{path}", encoded=True)
     async with aiohttp.request(method, url, headers=headers, allow_redirects=False) as got:
         return got.status, await got.read(), {name.title(): got.headers.getall(name) for name in got.headers}
@@ -70,7 +70,7 @@ async def test_caddy_serves_current_copies_as_the_pages_would(pages: Pages, tmp_
         for path in await public_paths(pages):
             status, body, headers = await get(port, path)
             assert (status, "X-Request-Id" in headers) == (200, True)
-            # A new period may begin between two requests, but not twice.
+            # Try twice, because the period may roll over once between requests.
             hostile = {"If-Match": '"x"', "Range": "bytes=999999-"}
             responses = [await get(port, path, **hostile) for _ in range(2)]
             copy = next(one for one in responses if "X-Request-Id" not in one[2])
@@ -92,10 +92,12 @@ async def test_caddy_serves_current_copies_as_the_pages_would(pages: Pages, tmp_
 
 @pytest.mark.may_skip
 @needs_caddy
-@pytest.mark.skipif(os.geteuid() != 0 or sys.platform != "linux", reason="it mounts a file system")
+@pytest.mark.skipif(
+    os.geteuid() != 0 or sys.platform != "linux", reason="mounting a file system requires root on Linux"
+)
 async def test_caddy_follows_no_link_on_the_shipped_file_system(pages: Pages, tmp_path: Path) -> None:
     if subprocess.run(["unshare", "--mount", "true"]).returncode:
-        pytest.skip("root may not mount here")
+        pytest.skip("mounting is not permitted in this environment")
     keys = write(tmp_path / "keys", {"small": "secret"})
     (files := tmp_path / "files").mkdir()
     options = re.findall(r"^Options=(.*),uid=", _MOUNT.read_text(), re.M)[0]

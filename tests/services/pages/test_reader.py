@@ -1,4 +1,4 @@
-"""Texts, money, addresses and plots, without a server."""
+"""Unit tests for translations, amounts, addresses, dates and plots."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_clients_can_load_only_some_locales(monkeypatch: pytest.MonkeyPatch) -> 
     languages, tags = frozenset({"en", "az"}), [name.replace("_", "-") for name in localedata.locale_identifiers()]
     locales = {str(negotiate(tag, "", languages)[1]) for tag in tags}
     assert (len(locales) < 450, {"az", "fr_CH"} <= locales) == (True, True)
-    monkeypatch.delattr(localedata, "exists")  # it remembers every name
+    monkeypatch.delattr(localedata, "exists")  # it caches every name it is given
     assert str(negotiate("qqq-QQ, zh-tw", "", languages)[1]) == "zh_Hant_TW"
 
 

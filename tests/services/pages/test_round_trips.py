@@ -1,4 +1,4 @@
-"""The sequential round trips to the store that a purchase needs. With `-s`, the test prints them."""
+"""Limits on the sequential store round trips in a purchase. Run with `-s` to print the counts."""
 
 from __future__ import annotations
 
@@ -15,8 +15,9 @@ from tests.services.pages.visitor import ADDRESS
 from tests.support.shop.programs import as_program
 from tests.support.shop.round_trips import round_trips
 
-# "add" includes the cart that follows. "order" includes the worker's payment and the confirmation. It needs one round
-# trip less if the invoice is not issued yet. "product" includes the related products, which are usually cached.
+# "product" includes the related products, which are usually cached. "add" includes loading the cart afterwards. "order"
+# includes the worker's payment and the confirmation page, and takes one round trip fewer if the invoice has not been
+# issued yet.
 BOUNDS = {
     "guest": {"product": 4, "add": 1, "checkout": 2, "order": 7},
     "customer": {"product": 4, "add": 9, "checkout": 5, "order": 7},
@@ -46,7 +47,7 @@ async def test_a_purchase_stays_within_its_round_trips(pages: Pages, buyer: str)
             await work
         fewest[step] = min(len(trips), fewest.get(step, len(trips)))
 
-    for _ in range(3):  # the first purchase fills caches, and a periodic task may add a round trip to another one
+    for _ in range(3):  # the first purchase warms the caches, and a periodic task may disturb another
         await count("product", visitor.open("/products/blue-mug"))
         await count("add", visitor.submit("add"))
         await count("checkout", visitor.open("/checkout"))
@@ -60,7 +61,7 @@ async def test_a_guests_purchase_needs_four_calls(pages: Pages, monkeypatch: pyt
     monkeypatch.setattr("services.pages.visitor.visit.SHARED_TTL_S", 600)
     monkeypatch.setattr("services.pages.shop.paying._RESULT_TIMEOUT_S", 14)
     await pages.serve(has_cache=True)
-    for _ in range(2):  # the first purchase fills the caches
+    for _ in range(2):  # the first purchase warms the caches
         guest = await (await pages.guest()).open("/variant?sku=cup")
         with patch.object(Service, "send", autospec=True, side_effect=Service.send) as send:
             await (await guest.submit("add")).open("/checkout")

@@ -1,4 +1,4 @@
-"""Attacks on the pages, and the life of the cookie."""
+"""Storefront security: CSRF, XSS, access control and session cookies."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ async def test_the_cookie_hides_its_tokens_and_renews_them(pages: Pages, monkeyp
     assert (await customer.open("/account")).url.path == "/account"
     fields = (await customer.open("/products/cup")).fields("add")
     monkeypatch.setattr(visit, "time", SimpleNamespace(time=lambda: time.time() + 590))
-    # The new cookie comes before any other work is done.
+    # A redirect delivers the new cookie before the request does any other work.
     async with customer.session.get(customer.url) as first, customer.session.get(customer.url) as second:
         assert ([one.status for one in first.history], second.history) == ([307], ())
     monkeypatch.setattr(visit, "time", SimpleNamespace(time=lambda: time.time() + 1180))
@@ -154,7 +154,7 @@ async def test_cookies_are_secure_unless_the_browser_is_on_this_machine(
             cookie = {"Cookie": first.headers["Set-Cookie"].partition(";")[0]}
         fields = (await browser.open(**cookie)).fields("add")
         async with session.post(url, data=fields, headers=cookie, allow_redirects=False) as added:
-            assert [bool(one["secure"]) for one in added.cookies.values()] == [is_secure] * 2, "also the cart"
+            assert [bool(one["secure"]) for one in added.cookies.values()] == [is_secure] * 2, "session and cart"
         if is_warned:
             origin = {"Origin": f"http://{headers['Host']}"}
             await pages.serve()
@@ -197,7 +197,7 @@ async def test_strange_addresses_and_forms_get_a_page_and_no_internal_error(page
     fields = (await admin.open("/products/cup")).fields("add")
     for change in ({"quantity": "1e3"}, {"quantity": "-1"}, {"quantity": "9" * 16}, {"key": "a\nb"}, {"do": ""}):
         assert (await admin.request("POST", admin.url, data=fields | change)).status in (400, 422), change
-    for visitor, size in ((await pages.guest(), 70_000), (admin, 260_000)):  # a user can have a larger cart
+    for visitor, size in ((await pages.guest(), 70_000), (admin, 260_000)):  # signed-in users have a higher limit
         assert (await visitor.request("POST", admin.url, data=fields | {"quantity": "1" * size})).status == 413
 
 

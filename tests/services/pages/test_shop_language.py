@@ -1,4 +1,4 @@
-"""SHOP_LANGUAGE as the default of pages, texts and emails."""
+"""SHOP_LANGUAGE sets the default language for pages, legal texts and emails."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Spans, as a collector gets them: one sale is one trace, and nobody pays for them who has not asked."""
+"""Tracing as seen by an OTLP collector. A sale forms a single trace, and disabled tracing costs nothing."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ Record = Callable[..., None]
 
 
 class Collector(NamedTuple):
-    """An OTLP/HTTP receiver. It keeps the bodies that it gets, and their spans."""
+    """An OTLP/HTTP receiver that stores request bodies and the spans in them."""
 
     bodies: list[bytes]
     spans: list[Any]
@@ -52,7 +52,7 @@ class Collector(NamedTuple):
         return next(span for span in self.spans if span.name == name)
 
     async def all_arrived(self) -> None:
-        """Wait for the spans that have ended so far."""
+        """Wait until all spans that have ended so far have arrived."""
         with tracing.work_span(name := f"mark {len(self.spans)}", "SERVER", None, {}):
             pass
         await self.span(name)
@@ -70,7 +70,7 @@ class Collector(NamedTuple):
 
 @pytest.fixture
 def record(monkeypatch: pytest.MonkeyPatch) -> Iterator[Record]:
-    """Return a function that starts to record with these variables."""
+    """Yield a function that starts recording spans with the given environment variables."""
 
     def start(**variables: str) -> None:
         for name, value in {ADDRESS: "http://127.0.0.1:1", **variables}.items():
@@ -115,10 +115,10 @@ async def test_one_sale_is_one_trace(collector: Collector, store: kvstore.Client
     placed = "POST /checkout > POST > POST /v1/orders"
     charged = "job payment > provider authorise > POST /v1/charges"
     assert {f"{placed} > Txn", f"{placed} > {charged}"} <= paths
-    assert f"{placed} > POST /v1/orders/{{id}}/payments > {charged}" in paths, "the second card"
+    assert f"{placed} > POST /v1/orders/{{id}}/payments > {charged}" in paths, "second payment missing"
     assert {f"{placed} > POST /v1/orders/{{id}}/payments > Txn", f"{placed} > job payment > Txn"} <= paths
     assert f"{placed} > webhook order.placed > POST /v1/tokens" in paths
-    assert all(path.startswith("POST /checkout") for path in paths), "every span has its parent"
+    assert all(path.startswith("POST /checkout") for path in paths), "found an orphaned span"
     assert {span.trace_id for span in collector.spans if span.name == "POST /v1/charges"} == {sale.trace_id}
     assert any(path.endswith("POST /v1/charges > POST > POST /v1/webhooks/{provider}") for path in paths)
     second = await collector.span("POST /orders/{id}")
@@ -213,4 +213,4 @@ def test_without_an_address_nothing_is_loaded_and_a_silent_collector_holds_up_no
         plain = {name: value for name, value in os.environ.items() if not name.startswith("OTEL_")}
         ran = subprocess.run(command, env=plain, capture_output=True, text=True, timeout=PATIENCE_S)
     assert (ran.returncode, ran.stderr) == (0, "")
-    assert 1 <= len(ran.stdout.splitlines()) <= 5, "the log says that spans are dropped, but not for each of them"
+    assert 1 <= len(ran.stdout.splitlines()) <= 5, "dropped spans must be logged, but not individually"

@@ -1,4 +1,4 @@
-"""Typing is never lost, nobody else gets it, and no page shows the words of the API."""
+"""Form input is never lost or shown to another user, and pages never show raw API errors."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.shop.shop import PASSWORD
 
 ADA, BOB = "ada@example.com", "bob@example.com"
 FROM_OUR_PAGE = {"Sec-Fetch-Site": "same-origin"}
-# No page sends a request that gets one of these, or the router answers it by itself.
+# Problem codes that no page can trigger, or that the router handles itself.
 NEVER_SHOWN = {
     *("malformed_json", "unsupported_media_type", "method_not_allowed", "precondition_required", "too_many_streams"),
     *("authentication_required", "invalid_token", "token_expired", "invalid_refresh_token", "refresh_token_reused"),
@@ -49,7 +49,7 @@ async def test_the_checkout_waits_for_its_author_and_for_nobody_else(pages: Page
     assert (ada.forms(), "Bell Yard" in ada.html) == ({"sign-in"}, False)
     await ada.submit("sign-in", {"email": ADA, "password": PASSWORD})
     assert (ada.fields("order").items() >= ADDRESS.items(), PASSWORD in ada.html) == (True, False)
-    assert await pages.paid.stock_of("cup") == (10, 0, 0)  # nothing was ordered yet
+    assert await pages.paid.stock_of("cup") == (10, 0, 0)  # nothing has been ordered yet
     assert "Your order has been placed" in (await ada.submit("order")).text()
 
 
@@ -71,7 +71,7 @@ async def test_a_sign_in_in_another_tab_keeps_the_form_and_its_version(pages: Pa
     await ada.open("/account/settings")
     await (await (await other_tab(ada).sign_in(ADA)).open("/account/settings")).submit("profile", {"name": "First"})
     await ada.submit("profile", {"name": "Second"}, 403)
-    await ada.submit("profile", status=412)  # the other change is not overwritten unseen
+    await ada.submit("profile", status=412)  # the other tab's change is not silently overwritten
     assert (await ada.submit("profile")).fields("profile")["name"] == "Second"
 
 
@@ -94,9 +94,9 @@ async def test_a_refund_that_comes_back_is_not_paid_twice(pages: Pages) -> None:
     await ada.wait_for_text("Paid €40.00", "#sums")
     staff = await (await pages.staff()).open(f"/staff{ada.url.path}")
     url, fields = staff.url, staff.fields("refund", {"amount": "5.00", "reason": "A scratch"})
-    await staff.request("POST", url, data=fields)  # it is done, but its response is lost
+    await staff.request("POST", url, data=fields)  # succeeds, but the response is lost
     await (await other_tab(staff).open("/")).submit("sign-out")
-    await staff.request("POST", url, data=fields | {"reason": "A scratch "})  # not taken for a double click
+    await staff.request("POST", url, data=fields | {"reason": "A scratch "})  # bypasses double-click detection
     await staff.submit("sign-in", {"email": "staff-2@example.com", "password": PASSWORD})
     await staff.request("POST", url, data=staff.fields("refund"))
     assert len(await pages.paid.get(f"/v1{ada.url.path}/refunds", pages.paid.staff)) == 1

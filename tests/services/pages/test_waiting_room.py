@@ -1,4 +1,4 @@
-"""The waiting page, its ticket, and the rate limit of the pages."""
+"""The waiting room, its tickets, and the storefront's rate limit."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ ADA = {"X-Forwarded-For": "192.0.2.1"}
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
-    """Let no request wait. Return the clock of the tickets, which stands still until its `now_s` is changed."""
+    """Disable queueing, and return a fake clock for tickets. Set `now_s` to advance it."""
     for module, name in (
         (admission, "WAIT_S"),
         (admission, "_FRONT_OF_QUEUE_MAX"),
@@ -42,7 +42,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
 
 @pytest.fixture
 def entered(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Stage, float]]:
-    """Return the stage and the arrival of each request that has asked the pages for a slot."""
+    """Record the stage and arrival time of each storefront request that asks for a slot."""
     found, enter = [], Gate.enter
 
     async def record(gate: Gate, request: object, stage: Stage, arrived_s: float, *units: int | None) -> None:

@@ -166,7 +166,7 @@ async def test_the_editor_shows_a_few_of_the_most_variants_and_keeps_the_others(
     await staff.submit("save", {"name": "Shoe", "price": "10", **options}, 422)
     await staff.submit("save", {"values-1": colours})
     await staff.submit("save", {f"price{field_suffix(staff, '0 / 0')}": "11", "then": "variants:shoe-24-0"})
-    await staff.submit("save", {"currency": "KWD"}, 422)  # it has three decimals
+    await staff.submit("save", {"currency": "KWD"}, 422)  # KWD has three decimal places
     await (await staff.open()).submit("save", {f"price{field_suffix(staff, '24 / 9')}": "12"})
     for sku, price in (("0-0", "€11.00"), ("9-9", "€10.00"), ("24-9", "€12.00")):
         assert (await staff.open(f"/products/shoe?sku=shoe-{sku}")).text(".price") == price

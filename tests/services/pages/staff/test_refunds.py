@@ -1,4 +1,4 @@
-"""The order's page says what the shop owes, and keeps staff from paying it twice."""
+"""The order page shows outstanding refunds and prevents staff from paying them twice."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.shop.shop import problem
 
 
 async def paid_order(pages: Pages, cups: int = 1, card: str = "tok_ok") -> tuple[Visitor, Visitor]:
-    """Return a customer and a member of staff, both on the page of a paid order. A cup costs 12.50."""
+    """Return a customer and a staff member, both viewing a paid order. Each cup costs €12.50."""
     customer, staff = await (await pages.customer()).buy({"cup": cups}, card), await pages.staff()
     await customer.wait_for_text("Paid", "#sums")
     assert "efund" not in customer.text("#sums")

@@ -1,4 +1,4 @@
-"""Staff set up a second factor and sign in with it, and a new password renews the cookie."""
+"""Two-factor authentication for staff, and cookie rotation on password change."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The shop's name, logo and legal texts, and the state of its first steps."""
+"""The setup page: the shop's name, logo, legal texts and checklist."""
 
 from __future__ import annotations
 
@@ -125,7 +125,7 @@ async def test_imported_variants_can_be_bought_or_setup_says_why_not(pages: Page
     assert survey["variants"] - survey["buyable"] == 3
     await admin.open("/staff/setup")
     assert admin.text("#step-tax .badge") == admin.text("#step-shipping .badge") == "To do"
-    while buttons := admin.page.select("#survey a.button"):  # each one opens a form that lacks only its figure
+    while buttons := admin.page.select("#survey a.button"):  # each opens a form that only needs a rate or a price
         await admin.open(str(buttons[0]["href"]).partition("#")[0])
         form = str(admin.page.select("details[open]")[0]["id"]).removeprefix("open-")
         await admin.submit(form, {"rate" if form == "add-tax" else "price": "7"})
@@ -150,7 +150,7 @@ async def test_a_large_shop_is_sampled_with_its_extreme_variants(pages: Pages, m
     shipping = {"countries": ["DE"], "currency": "EUR", "price": 500, "weight_max_g": 5000, "goods_min": 2}
     tables = {"home": "DE", "tax_rates": [{"countries": ["DE"], "rate": 25_000}], "shipping_rates": [shipping]}
     assert (await orders.put("/v1/price-tables", json=tables, headers=headers)).ok
-    assert (await orders.get("/v1/products")).ok  # it waits until the index has the import
+    assert (await orders.get("/v1/products")).ok  # blocks until the import is indexed
     survey = (await (await orders.get("/v1/shop/setup", headers=headers)).json())["survey"]
     assert survey["variants"] < 20
     assert {one["sku"]: one["code"] for one in survey["obstacles"] if one["code"] != "sold_out"} == {
