@@ -70,10 +70,10 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "front-door-flood": ("services/pages/test_floods.py",),
     "skipped-admission": (
         "services/pages/test_front_door.py",
-        "services/pages/test_cache.py::test_waiting_for_a_page_takes_nothing_that_an_order_needs",
+        "services/pages/test_cache.py::test_requests_waiting_for_a_render_do_not_block_orders",
     ),
     "false-pages": ("services/shared/http/test_admission.py::test_the_mark_of_the_pages_does_not_pass_a_proxy",),
-    "many-locales": ("services/pages/test_reader.py::test_clients_can_load_only_some_locales",),
+    "many-locales": ("services/pages/test_reader.py::test_number_of_locales_clients_can_load_is_bounded",),
     "queue-jumping": (
         "services/pages/test_waiting_room.py::test_a_ticket_that_is_forged_old_used_or_from_another_address_gives_no_priority",
         "services/pages/test_waiting_room.py::test_priority_covers_one_order_of_the_admitted_goods",
@@ -170,17 +170,17 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "planted-files": ("services/admin/test_forged_backups.py::test_only_the_newest_archive_is_restored",),
     # the author of a theme
     "linked-secret": (
-        "services/pages/test_overlay.py::test_a_link_is_refused_or_never_used",
-        "services/pages/test_overlay.py::test_a_named_pipe_is_refused",
-        "services/pages/test_overlay.py::test_a_link_that_appears_after_the_start_publishes_nothing",
+        "services/pages/test_overlay.py::test_links_are_rejected_or_ignored",
+        "services/pages/test_overlay.py::test_named_pipe_is_rejected",
+        "services/pages/test_overlay.py::test_link_created_after_startup_is_not_served",
         "services/admin/test_root.py::test_link_in_overlay_is_neither_installed_nor_moved",
         "services/admin/test_root.py::test_move_follows_only_the_owners_links",
         "services/admin/test_backups.py::test_links_in_overlay_are_not_backed_up",
         "services/admin/test_backups.py::test_file_replaced_by_link_after_listing_is_rejected",
     ),
     "template-code": (
-        "services/pages/test_overlay.py::test_a_page_reaches_no_secret_and_no_file",
-        "services/pages/test_overlay.py::test_an_email_runs_no_program",
+        "services/pages/test_overlay.py::test_page_template_cannot_access_secrets_or_files",
+        "services/pages/test_overlay.py::test_email_template_cannot_execute_code",
     ),
     "root-code": (
         "services/admin/test_root.py::test_owner_code_and_settings_are_loaded_only_without_privileges",
@@ -196,7 +196,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/users/test_throttle.py::test_simultaneous_attempts_do_not_get_around_the_throttle",
     ),
     "copied-cookie": (
-        "services/pages/staff/test_second_factor.py::test_a_copied_cookie_ends_with_the_password",
+        "services/pages/staff/test_second_factor.py::test_password_change_invalidates_stolen_cookie",
         "services/users/test_recovery.py::test_a_password_change_ends_all_sessions_and_begins_a_new_one",
     ),
     "staff-password": (
@@ -347,17 +347,17 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/users/test_recovery.py::test_a_reset_request_does_not_reveal_whether_an_account_exists",
     ),
     "shared-cache": (
-        "services/pages/test_cache.py::test_nothing_of_one_visitor_reaches_another_at_any_cached_address",
-        "services/pages/test_cache.py::test_no_text_can_forge_a_personal_part",
-        "services/pages/test_cache.py::test_invented_addresses_neither_evict_the_catalogue_nor_fill_the_memory",
+        "services/pages/test_cache.py::test_cached_responses_never_leak_data_between_visitors",
+        "services/pages/test_cache.py::test_user_content_cannot_forge_a_personal_fragment",
+        "services/pages/test_cache.py::test_junk_urls_neither_evict_real_pages_nor_exhaust_memory",
     ),
     "foreign-form": (
-        "services/pages/test_cache.py::test_the_first_add_to_cart_needs_the_origin_headers_of_our_own_page",
-        "services/pages/test_safety.py::test_another_site_cannot_send_a_form",
-        "services/pages/test_safety.py::test_the_buttons_of_the_demo_answer_only_under_a_name_of_this_machine",
+        "services/pages/test_cache.py::test_add_to_cart_without_token_requires_same_origin_headers",
+        "services/pages/test_safety.py::test_cross_site_forms_and_open_redirects_are_blocked",
+        "services/pages/test_safety.py::test_demo_controls_reject_non_local_requests",
     ),
-    "planted-script": ("services/pages/test_safety.py::test_the_words_of_a_stranger_never_become_a_script",),
-    "closed-pages": ("services/pages/test_safety.py::test_each_visitor_gets_only_the_pages_of_the_role",),
+    "planted-script": ("services/pages/test_safety.py::test_user_input_is_escaped",),
+    "closed-pages": ("services/pages/test_safety.py::test_page_access_depends_on_role",),
     "false-payment": ("services/orders/test_around_orders.py::test_a_forged_webhook_changes_nothing",),
     "hostile-receiver": (
         "services/shared/events/test_delivery.py::test_no_spelling_of_an_internal_address_is_reached",

@@ -57,9 +57,9 @@ class GuideReader(Person):
         form = self.expand(section)
         self.type(values, form)
         with self.page.expect_navigation():
-            self._use(form.locator("button", has_text=button), "Enter")
+            self._activate(form.locator("button", has_text=button), "Enter")
 
-    def _use(self, control: Locator, key: str) -> None:
+    def _activate(self, control: Locator, key: str) -> None:
         control.press(key)  # faster than a click, which waits for two frames
 
     def take_snapshot(self) -> None:

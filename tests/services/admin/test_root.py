@@ -18,7 +18,7 @@ from click.testing import CliRunner
 
 from services.admin.own_shop import layout, server
 from services.admin.own_shop.backup import require_disk
-from tests.services.pages.test_overlay import write
+from tests.services.pages.test_overlay import write_files
 from tests.support.imports import ROOT
 
 needs_root = pytest.mark.skipif(
@@ -34,7 +34,7 @@ def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     Instead of switching users, commands append the user name to the sibling file `users`.
     """
     files = {"settings.env": "SHOP_URL=https://a.example\n", "overlay/static/a.png": "ours", "data/key": "secret"}
-    path = write(tmp_path / "shop", files)
+    path = write_files(tmp_path / "shop", files)
     monkeypatch.setattr(server, "SERVER_DIR", path)
     monkeypatch.setattr(server, "_STAGED", tmp_path / "staged")
     monkeypatch.setattr(
@@ -51,7 +51,9 @@ def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 def test_owner_code_and_settings_are_loaded_only_without_privileges(shop: Path) -> None:
     provider = "import os, sys\nopen(os.environ['REPORT'], 'w').write(f'{os.getpid()} {os.getcwd()}')\nsys.exit(7)"
     settings = f"SHOP_URL=https://a.example PAYMENT_PROVIDERS=own:open REPORT={shop}/report"
-    write(shop, {"own.py": provider, "settings.env": settings, "overlay/static/old~/b.png": "", "overlay/.git/a": ""})
+    write_files(
+        shop, {"own.py": provider, "settings.env": settings, "overlay/static/old~/b.png": "", "overlay/.git/a": ""}
+    )
     assert CliRunner().invoke(server.main, ["check"]).exit_code == 7
     pid, directory = (shop / "report").read_text().split()
     assert int(pid) != os.getpid()
@@ -93,15 +95,15 @@ def test_move_follows_only_the_owners_links(shop: Path) -> None:
 
 @pytest.mark.parametrize("plant", [os.symlink, os.link])
 def test_linked_mount_point_list_does_not_expose_its_target(tmp_path: Path, plant: CreateLink) -> None:
-    write(tmp_path, {"shadow": "secret", "local/a": "", "disk/a": ""})
+    write_files(tmp_path, {"shadow": "secret", "local/a": "", "disk/a": ""})
     plant(tmp_path / "shadow", mount_points := tmp_path / "local/mount-points")
     require_disk(tmp_path / "disk", tmp_path / "local")
     assert ("secret" in mount_points.read_text(), (tmp_path / "shadow").read_text()) == (False, "secret")
 
 
 def test_restore_does_not_delete_through_a_link(shop: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    state = write(shop.parent / "lib", {"shop/users/data/users-cluster-id": "", "kvstore-backup/a": ""})
-    (state / "kvstore-backup/data").symlink_to(other := write(shop.parent / "other", {"own-cluster-id": ""}))
+    state = write_files(shop.parent / "lib", {"shop/users/data/users-cluster-id": "", "kvstore-backup/a": ""})
+    (state / "kvstore-backup/data").symlink_to(other := write_files(shop.parent / "other", {"own-cluster-id": ""}))
     run = server._run
     monkeypatch.setattr(server, "_run", lambda *args: "" if args[0] == "systemctl" else run(*args))
     monkeypatch.setattr(server, "_STATE", state)
@@ -114,7 +116,7 @@ def test_restore_does_not_delete_through_a_link(shop: Path, monkeypatch: pytest.
 @needs_root
 @pytest.mark.parametrize("plant", [os.symlink, os.link])
 def test_chown_tree_rejects_links(tmp_path: Path, plant: CreateLink) -> None:
-    write(tmp_path, {"shadow": "", "share/own/store/a": ""})
+    write_files(tmp_path, {"shadow": "", "share/own/store/a": ""})
     plant(tmp_path / "shadow", link := tmp_path / "share/own/store/link")
     with pytest.raises(OSError, match="store/link"):
         server._chown_tree("daemon", tmp_path / "share/own")

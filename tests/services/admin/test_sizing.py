@@ -10,7 +10,7 @@ import pytest
 import kvstore
 from services.admin.own_shop import sizing
 from services.admin.own_shop.server import build_environments
-from tests.services.pages.test_overlay import write
+from tests.services.pages.test_overlay import write_files
 
 
 def options(**settings: str) -> tuple[str, str]:
@@ -39,7 +39,7 @@ def test_default_process_counts_depend_on_cpu_and_memory(
 ) -> None:  # fmt: skip
     monkeypatch.setattr(os, "cpu_count", lambda: cores)
     monkeypatch.setattr(os, "sysconf", {"SC_PHYS_PAGES": int(memory_gib * 2**18), "SC_PAGE_SIZE": 4096}.get)
-    monkeypatch.setattr(sizing, "_CGROUPS", (write(tmp_path, limits), tmp_path / "slice"))
+    monkeypatch.setattr(sizing, "_CGROUPS", (write_files(tmp_path, limits), tmp_path / "slice"))
     assert options() == (f"--workers {pages}", f"--workers {orders}")
 
 

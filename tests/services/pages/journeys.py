@@ -28,12 +28,12 @@ class Person:
         main = self.page.get_by_role("main")
         control = main.get_by_role("button", name=name, exact=True).or_(main.get_by_role("link", name=name, exact=True))
         with self.page.expect_navigation():
-            self._use(control.first, "Enter")
+            self._activate(control.first, "Enter")
 
     def expand(self, name: str) -> Locator:
         """Expand a collapsed form and return it."""
         details = self.page.locator("details", has=self.page.locator("summary").get_by_text(name, exact=True))
-        self._use(details.locator("summary"), "Enter")
+        self._activate(details.locator("summary"), "Enter")
         return details
 
     def type(self, values: dict[str, str], within: Locator | None = None) -> None:
@@ -71,7 +71,7 @@ class Person:
 
         block_until(check_or_refresh)
 
-    def _use(self, control: Locator, key: str) -> None:
+    def _activate(self, control: Locator, key: str) -> None:
         if self.by_keyboard:
             self._tab_to(control)
             self.page.keyboard.press(key)

@@ -26,14 +26,14 @@ SHOPIFY = (
 SCRIPT = "<script>alert(1)</script>"
 
 
-async def admin_of(pages: Pages, tables: dict[str, object]) -> Visitor:
+async def configure_shop(pages: Pages, tables: dict[str, object]) -> Visitor:
     shop = pages.paid.shop
     assert (await shop.orders.put("/v1/price-tables", json=tables, headers=(await shop.admin()).headers)).ok
     return await (await pages.staff(Role.ADMIN)).open("/staff/setup")  # this page refreshes `visit.shop`
 
 
 @pytest.mark.slow
-async def test_the_unit_price_is_imported_edited_shown_and_exported(pages: Pages) -> None:
+async def test_unit_price_is_imported_edited_shown_and_exported(pages: Pages) -> None:
     assert remark_codes(await run_import(pages.store, SHOPIFY)) == {(3, "value_left_out")}
     woocommerce = 'SKU,Name,Regular price,Meta: _unit,Meta: _unit_product\nmat,Mat,5,m²,"2,5"\nnut,Nut,5,g,"1,000"\n'
     assert remark_codes(await run_import(pages.store, woocommerce)) == {(3, "value_left_out")}
@@ -43,8 +43,8 @@ async def test_the_unit_price_is_imported_edited_shown_and_exported(pages: Pages
     offer = json.loads(guest.page.select("[type='application/ld+json']")[0].string)["offers"]
     assert offer["priceSpecification"]["referenceQuantity"]["value"] == "0.75"
     staff = await (await pages.staff()).open("/staff/variant?sku=oil")
-    for wrong in ("1,000 g", "0 g", "3 cups"):
-        assert (await staff.submit("save", {"net_quantity": wrong}, 422)).page.select(
+    for invalid in ("1,000 g", "0 g", "3 cups"):
+        assert (await staff.submit("save", {"net_quantity": invalid}, 422)).page.select(
             "#save-net_quantity[aria-invalid]"
         )
     await staff.submit("save", {"net_quantity": "1,5L", "safety_information": f"Hot\n{SCRIPT}"})
@@ -55,7 +55,7 @@ async def test_the_unit_price_is_imported_edited_shown_and_exported(pages: Pages
     body = {"name": "Oil", "currency": "EUR", "variants": [{"sku": "oil", "price": 800}]}
     replaced = await pages.paid.shop.orders.put(path, json=body, headers=pages.paid.staff.headers)
     assert SCRIPT in (await replaced.json())["safety_information"]
-    file = b"".join([part async for part in export(pages.store, str)])
+    file = b"".join([chunk async for chunk in export(pages.store, str)])
     assert b"1.5,l,1,l" in file
     assert b"2.5,m2,1,m2" in file
     before = await read_products(pages.store)
@@ -66,22 +66,22 @@ async def test_the_unit_price_is_imported_edited_shown_and_exported(pages: Pages
     assert not (await audit(pages.store)).is_clean
 
 
-async def test_setup_lists_the_open_duties_until_they_are_done(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_setup_lists_eu_obligations_until_they_are_met(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compliance, "_CONFIRM_BATCH_SIZE", 1)
     await run_import(pages.store, SHOPIFY)
     swiss = {**TABLES, "home": "CH", "export_countries": [], "shipping_rates": []}
-    admin, guest = await admin_of(pages, swiss), await pages.guest()
+    admin, guest = await configure_shop(pages, swiss), await pages.guest()
     assert "fapiao" in admin.text("#limits")
     assert (await guest.open("/products/oil")).text("s") == "€9.00"
-    admin = await admin_of(pages, TABLES)
-    assert [one.text for one in admin.page.select("#step-eu .badge")] == ["To do"] * 3
+    admin = await configure_shop(pages, TABLES)
+    assert [badge.text for badge in admin.page.select("#step-eu .badge")] == ["To do"] * 3
     assert not (await guest.open("/products/oil")).page.select("s") + (await guest.open("/?q=oil")).page.select("s")
 
     await admin.open("/staff/eu-law")
     # Changed after the page was loaded.
     await run_import(pages.store, "Variant SKU,Variant Compare At Price\nrope,30\n")
     assert "confirmed: 2" in (await admin.submit("confirm")).text("#notice")
-    assert [one.text for one in admin.page.select("#prior-prices s")] == ["€30.00"]
+    assert [price.text for price in admin.page.select("#prior-prices s")] == ["€30.00"]
     await admin.submit("confirm")
     await run_import(pages.store, "Variant SKU,Variant Price,Variant Compare At Price\noil,5,20\n")
     assert (await guest.open("/products/oil")).text("s") == "€9.00"
@@ -89,25 +89,25 @@ async def test_setup_lists_the_open_duties_until_they_are_done(pages: Pages, mon
     form = aiohttp.FormData(admin.fields("upload", {"language": "de", "file": None}))
     form.add_field("file", encode(solid_image(RED)), filename="notice.png")
     await admin.request("POST", admin.url, data=form)
-    maker = {"name": SCRIPT, "address": "1 Road, Ningbo", "country": "CN", "electronic_address": "a@b.example"}
-    person = {f"eu_{name}": value for name, value in maker.items()} | {"eu_country": "DE"}
+    manufacturer = {"name": SCRIPT, "address": "1 Road, Ningbo", "country": "CN", "electronic_address": "a@b.example"}
+    responsible_person = {f"eu_{name}": value for name, value in manufacturer.items()} | {"eu_country": "DE"}
     for link in admin.page.select("#manufacturers a"):
-        await (await admin.open(f"/staff/eu-law{link['href']}")).submit("manufacturer", maker, 422)
+        await (await admin.open(f"/staff/eu-law{link['href']}")).submit("manufacturer", manufacturer, 422)
         assert admin.page.select("#manufacturer-eu_country[aria-invalid]")
-        await admin.submit("manufacturer", maker | person)
+        await admin.submit("manufacturer", manufacturer | responsible_person)
     assert (await guest.open("/products/salt")).text("#product-safety").count(SCRIPT) == 2
     assert guest.page.select("a[href='/legal-guarantee']")
     source = (await guest.open("/legal-guarantee")).page.select("#guarantee-notice")[0]["src"]
     async with guest.session.get(f"{guest.url.origin()}{source}") as image:
         assert (await image.read())[8:12] == b"WEBP"
-    assert [one.text for one in (await admin.open("/staff/setup")).page.select("#step-eu .badge")] == ["Done"] * 3
+    assert [badge.text for badge in (await admin.open("/staff/setup")).page.select("#step-eu .badge")] == ["Done"] * 3
     assert (await audit(pages.store)).is_clean
 
 
-async def test_a_shop_without_vat_does_not_claim_to_include_it(pages: Pages) -> None:
-    planned = [{"countries": ["DE"], "tax_class": "standard", "rate": 0}]
-    planned.append({**planned[0], "rate": 19_000, "starts_at": "2999-01-01T00:00:00Z"})
-    await admin_of(pages, {"home": "DE", "tax_rates": planned, "shipping_rates": TABLES["shipping_rates"][:1]})
+async def test_shop_without_vat_does_not_claim_to_include_it(pages: Pages) -> None:
+    tax_rates = [{"countries": ["DE"], "tax_class": "standard", "rate": 0}]
+    tax_rates.append({**tax_rates[0], "rate": 19_000, "starts_at": "2999-01-01T00:00:00Z"})
+    await configure_shop(pages, {"home": "DE", "tax_rates": tax_rates, "shipping_rates": TABLES["shipping_rates"][:1]})
     guest = await (await pages.guest(**{"Accept-Language": "de"})).add_to_cart("cup")
     for address in ("/", "/products/cup", "/cart", "/checkout"):
         assert "MwSt" not in (await guest.open(address)).text()

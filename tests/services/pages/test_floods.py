@@ -25,7 +25,7 @@ from tests.services.pages.visitor import ADDRESS
 pytestmark = pytest.mark.slow
 
 ATTACKER = "203.0.113.66"
-BUYING_S = 100  # leaves room for a busy machine
+PURCHASE_TIMEOUT_S = 100  # leaves room for a busy machine
 
 
 @pytest.fixture(autouse=True)
@@ -35,7 +35,7 @@ async def production_settings(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> 
     await pages.serve(limit=Limit("pages", 1200), has_cache=True)
 
 
-def raw(target: str, *headers: str, body: bytes = b"", sender: str = ATTACKER) -> bytes:
+def raw_request(target: str, *headers: str, body: bytes = b"", sender: str = ATTACKER) -> bytes:
     lines = f"{target} HTTP/1.1", "Host: localhost", f"X-Forwarded-For: {sender}", f"Content-Length: {len(body)}"
     return "\r\n".join([*lines, *headers, "", ""]).encode() + body
 
@@ -62,7 +62,7 @@ async def flood(url: URL, requests: list[bytes]) -> AsyncIterator[None]:
                 finally:
                     writer.transport.abort()
 
-    async with asyncio.timeout(BUYING_S), asyncio.TaskGroup() as group:
+    async with asyncio.timeout(PURCHASE_TIMEOUT_S), asyncio.TaskGroup() as group:
         tasks = []
         for request in requests:  # connect one at a time, or the listen backlog would overflow
             tasks.append(group.create_task(repeat(request, connected := asyncio.Event())))
@@ -73,7 +73,7 @@ async def flood(url: URL, requests: list[bytes]) -> AsyncIterator[None]:
             task.cancel()
 
 
-async def guests_buy(pages: Pages) -> None:
+async def assert_guests_can_buy(pages: Pages) -> None:
     async def buy(number: int) -> None:
         guest = await pages.guest(**{"X-Forwarded-For": f"192.0.2.{number}"})
 
@@ -88,8 +88,8 @@ async def guests_buy(pages: Pages) -> None:
         await step("/products/a-cup")
         await step("/products/a-cup", guest.fields("add"))
         await step("/checkout")
-        typed = {**ADDRESS, "email": f"guest-{number}@example.com", "way": "sandbox:tok_ok"}
-        await step("/checkout", guest.fields("order", typed))
+        values = {**ADDRESS, "email": f"guest-{number}@example.com", "way": "sandbox:tok_ok"}
+        await step("/checkout", guest.fields("order", values))
         await guest.wait_for_text("Paid €12.50", "#sums")
 
     async with asyncio.TaskGroup() as group:
@@ -97,52 +97,52 @@ async def guests_buy(pages: Pages) -> None:
             group.create_task(buy(number))
 
 
-async def test_anonymous_uploads(pages: Pages) -> None:
-    request = raw("POST /staff/import", "Content-Type: multipart/form-data; boundary=x", body=b"\n" * 10**6)
+async def test_guests_can_buy_during_flood_of_anonymous_uploads(pages: Pages) -> None:
+    request = raw_request("POST /staff/import", "Content-Type: multipart/form-data; boundary=x", body=b"\n" * 10**6)
     async with flood(pages.server.make_url("/"), [request] * 8):
-        await guests_buy(pages)
+        await assert_guests_can_buy(pages)
 
 
-async def test_large_forged_forms(pages: Pages) -> None:
-    requests = [raw("POST /cart", body=text * 21_000) for text in (b"%%%", b"%41")]
+async def test_guests_can_buy_during_flood_of_large_forged_forms(pages: Pages) -> None:
+    requests = [raw_request("POST /cart", body=text * 21_000) for text in (b"%%%", b"%41")]
     async with flood(pages.server.make_url("/"), requests * 50):
-        await guests_buy(pages)
+        await assert_guests_can_buy(pages)
 
 
-async def test_waiting_for_one_slow_page(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_guests_can_buy_during_flood_on_one_slow_page(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     await (await pages.guest()).open("/products/a-cup")
-    send, is_over = Service.send, asyncio.Event()
+    send, finished = Service.send, asyncio.Event()
 
     async def slow_search(service: Service, *arguments: Any, **options: Any) -> Reply:
         if "slow" in (options.get("parameters") or {}).values():
-            await is_over.wait()
+            await finished.wait()
         return await send(service, *arguments, **options)
 
     monkeypatch.setattr(Service, "send", slow_search)
     try:
-        async with flood(pages.server.make_url("/"), [raw("GET /?q=slow")] * 600):
-            await guests_buy(pages)
+        async with flood(pages.server.make_url("/"), [raw_request("GET /?q=slow")] * 600):
+            await assert_guests_can_buy(pages)
     finally:
-        is_over.set()
+        finished.set()
 
 
-async def test_reloading_unpaid_orders(pages: Pages) -> None:
+async def test_guests_can_buy_during_flood_of_unpaid_order_reloads(pages: Pages) -> None:
     await pages.paid.shop.stock(pages.paid.staff, "vase", 1000)
     requests = []
     for number in range(60):
         bot = await (await (await pages.guest()).add_to_cart("vase")).open("/checkout")
-        way = bot.page.select("[name=way][value*=transfer]")[0]["value"]
-        await bot.submit("order", {**ADDRESS, "email": f"bot-{number}@example.com", "way": way})
+        method = bot.page.select("[name=way][value*=transfer]")[0]["value"]
+        await bot.submit("order", {**ADDRESS, "email": f"bot-{number}@example.com", "way": method})
         cookies = "; ".join(f"{morsel.key}={morsel.value}" for morsel in bot.session.cookie_jar)
-        requests.append(raw(f"GET {bot.url.path}", f"Cookie: {cookies}"))
+        requests.append(raw_request(f"GET {bot.url.path}", f"Cookie: {cookies}"))
     async with flood(pages.server.make_url("/"), (requests * 2)[:100]):
-        await guests_buy(pages)
+        await assert_guests_can_buy(pages)
 
 
-async def test_forged_marks_of_the_pages(pages: Pages) -> None:
-    request = raw("GET /v1/products", sender=f"{ATTACKER}%pages=999, 127.0.0.1")
+async def test_guests_can_buy_during_flood_that_impersonates_the_storefront(pages: Pages) -> None:
+    request = raw_request("GET /v1/products", sender=f"{ATTACKER}%pages=999, 127.0.0.1")
     async with flood(pages.paid.shop.orders.make_url("/"), [request] * 100):
-        await guests_buy(pages)
+        await assert_guests_can_buy(pages)
         customer = await pages.paid.shop.customer()
         order = {"lines": [{"sku": "pot", "quantity": 1}]}
         assert (await pages.paid.shop.orders.post("/v1/orders", json=order, headers=customer.once())).status == 201

@@ -19,7 +19,7 @@ from services.users.app import create_app
 from tests.services.pages.conftest import Pages
 
 
-async def test_uploads_are_parsed_only_for_browsers_of_staff(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_uploads_are_parsed_only_for_staff_browsers(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     staff = await (await pages.staff()).open("/staff/new-product")
     editor = staff.url, staff.html
     await (await staff.open("/account")).submit("sign-out")
@@ -35,7 +35,7 @@ async def test_uploads_are_parsed_only_for_browsers_of_staff(pages: Pages, monke
     assert (parse.called, guest.url.path, customer.status) == (False, "/sign-in", 403)
 
 
-async def test_only_probes_and_staff_pass_a_closed_gate(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_only_probes_and_staff_bypass_admission_control(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     shop, guest = pages.paid.shop, await pages.guest()
     monkeypatch.setattr(Gate, "enter", Mock(side_effect=Overloaded(0)))
     monkeypatch.setattr(routing, "parse_qsl", parse := Mock())
@@ -61,7 +61,7 @@ async def test_only_probes_and_staff_pass_a_closed_gate(pages: Pages, monkeypatc
     assert (await shop.orders.get("/v1/products", headers=pages.paid.staff.headers)).status == 200
 
 
-async def test_webhooks_queue_once_their_address_has_sent_too_many_forgeries(
+async def test_webhooks_queue_after_too_many_forgeries_from_one_address(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Gate, "enter", enter := Mock(side_effect=Overloaded(0)))
@@ -73,7 +73,7 @@ async def test_webhooks_queue_once_their_address_has_sent_too_many_forgeries(
             assert enter.call_count == queued
 
 
-def test_a_query_with_too_many_parameters_is_not_parsed() -> None:
+def test_query_with_too_many_parameters_is_rejected() -> None:
     assert [bool(rejection_reason(make_mocked_request("GET", "/?" + "a&" * count))) for count in (99, 100)] == [
         False,
         True,

@@ -33,7 +33,7 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import ROOT
 from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET
 
-TEXTS = [
+HOSTILE_STRINGS = [
     *(b"", b" ", b"\0", b"\xff", b"\xed\xa0\x80", b"..", b"/", b"%", b"{}", b"[", b'"', b"a\r\nb", b"-1", b"0", b"nan"),
     *(
         b"inf",
@@ -53,11 +53,11 @@ TEXTS = [
     b"application/x-www-form-urlencoded; charset=nothing",
     b"Bearer " + b"W1tb" * 1000 + b".e30.",  # a token with a deeply nested header
 ]
-JSON = [
+HOSTILE_JSON = [
     *(b"[" * 30_000, b"[" * 7000 + b"]" * 7000, b'{"a":' * 2500 + b"1" + b"}" * 2500, b"9" * 5000, b"1e999", b"NaN"),
     *(b'"\\ud800"', b'"\\u0000"', b'"\xff"', b'"' + b"x" * 60_000 + b'"', b"null", b"[]", b"{}", b'""', b"-1", b"0"),
     *(b"%d" % 2**power for power in (31, 53, 63, 64)),
-    *(json.dumps(text.decode(errors="replace")).encode() for text in TEXTS),
+    *(json.dumps(text.decode(errors="replace")).encode() for text in HOSTILE_STRINGS),
 ]
 _SOURCE = "".join(file.read_text() for file in sorted((ROOT / "services").rglob("*.py")))
 HEADERS = sorted(
@@ -69,7 +69,7 @@ EVENT = {"id": "evt_1", "type": "charge.updated", "key": "1:1:authorise", "charg
 
 
 @dataclass
-class Valid:
+class ValidRequest:
     """A request that is likely to be accepted. `fields` is sent as a form or as JSON."""
 
     port: int
@@ -80,44 +80,46 @@ class Valid:
     fields: dict[str, Any] | None = None
     is_form: bool = False
 
-    def spoiled(self, chance: Random) -> bytes:
+    def fuzz(self, rng: Random) -> bytes:
         """Serialise the request with one hostile value injected."""
-        part = chance.choice(["path", "query", "header", "header", *(["field"] * 4 + ["body"]) * bool(self.fields)])
-        text, path = chance.choice(TEXTS), self.path.encode()
-        in_url = quote_from_bytes(text, "").encode() if chance.random() < 0.8 else text
-        headers = {"Host": "localhost", "Idempotency-Key": chance.randbytes(8).hex(), **self.headers}
-        body = b"" if self.fields is None else self._body(chance if part == "field" else None)
+        part = rng.choice(["path", "query", "header", "header", *(["field"] * 4 + ["body"]) * bool(self.fields)])
+        text, path = rng.choice(HOSTILE_STRINGS), self.path.encode()
+        url_value = quote_from_bytes(text, "").encode() if rng.random() < 0.8 else text
+        headers = {"Host": "localhost", "Idempotency-Key": rng.randbytes(8).hex(), **self.headers}
+        body = b"" if self.fields is None else self._body(rng if part == "field" else None)
         if part == "path":
             parts = path.split(b"/")
-            parts[chance.randrange(1, len(parts))] = in_url
+            parts[rng.randrange(1, len(parts))] = url_value
             path = b"/".join(parts)
         elif part == "query":
-            path += b"?%b=%b" % (chance.choice([*(name.encode() for name in self.parameters), in_url]), in_url)
+            path += b"?%b=%b" % (rng.choice([*(name.encode() for name in self.parameters), url_value]), url_value)
         elif part == "body":
-            body = chance.choice(JSON + TEXTS)
+            body = rng.choice(HOSTILE_JSON + HOSTILE_STRINGS)
         if self.fields is not None:
             headers["Content-Type"] = "application/x-www-form-urlencoded" if self.is_form else "application/json"
         if "/webhooks/" in self.path:
             headers |= sign([WEBHOOK_SECRET], "evt_1", body, time.time())
         lines = {name: value.encode() for name, value in headers.items()} | {"Content-Length": b"%d" % len(body)}
         if part == "header":
-            lines[chance.choice(HEADERS)] = text
+            lines[rng.choice(HEADERS)] = text
         head = b"".join(b"%b: %b\r\n" % (name.encode(), value) for name, value in lines.items())
         return b"%b %b HTTP/1.1\r\n%b\r\n%b" % (self.method.encode(), path, head, body)
 
-    def _body(self, chance: Random | None) -> bytes:
+    def _body(self, rng: Random | None) -> bytes:
         assert self.fields is not None
-        written = (lambda value: quote_from_bytes(value.encode())) if self.is_form else json.dumps
-        values = {name: written(value).encode() for name, value in self.fields.items()}
-        if chance is not None:
-            hostile = quote_from_bytes(chance.choice(TEXTS)).encode() if self.is_form else chance.choice(JSON)
-            values[chance.choice([*values, "unknown"])] = hostile
+        serialise = (lambda value: quote_from_bytes(value.encode())) if self.is_form else json.dumps
+        values = {name: serialise(value).encode() for name, value in self.fields.items()}
+        if rng is not None:
+            hostile = (
+                quote_from_bytes(rng.choice(HOSTILE_STRINGS)).encode() if self.is_form else rng.choice(HOSTILE_JSON)
+            )
+            values[rng.choice([*values, "unknown"])] = hostile
         if self.is_form:
             return b"&".join(b"%b=%b" % (name.encode(), value) for name, value in values.items())
         return b"{%b}" % b",".join(b'"%b":%b' % (name.encode(), value) for name, value in values.items())
 
 
-async def status_of(port: int, request: bytes) -> int:
+async def send_raw(port: int, request: bytes) -> int:
     """Send a request and return the response status, or 0 if the server closes without responding."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     try:
@@ -128,33 +130,37 @@ async def status_of(port: int, request: bytes) -> int:
         writer.transport.abort()
 
 
-def example_of(schema: dict[str, Any], document: dict[str, Any]) -> Any:
+def example_value(schema: dict[str, Any], document: dict[str, Any]) -> Any:
     if "$ref" in schema:
         schema = document["components"]["schemas"][schema["$ref"].rpartition("/")[2]]
-    if given := schema.get("examples") or schema.get("enum"):
-        return given[0]
+    if examples := schema.get("examples") or schema.get("enum"):
+        return examples[0]
     if "anyOf" in schema:
-        return example_of(schema["anyOf"][0], document)
+        return example_value(schema["anyOf"][0], document)
     if "properties" in schema:
-        return {name: example_of(one, document) for name, one in schema["properties"].items()}
+        return {name: example_value(subschema, document) for name, subschema in schema["properties"].items()}
     if "items" in schema:
-        return [example_of(schema["items"], document)]
+        return [example_value(schema["items"], document)]
     return {"integer": 1, "boolean": True}.get(schema.get("type", ""), "text")
 
 
-def of_api(port: int, document: dict[str, Any], callers: list[dict[str, str]], order_id: str) -> Iterator[Valid]:
+def api_requests(
+    port: int, document: dict[str, Any], callers: list[dict[str, str]], order_id: str
+) -> Iterator[ValidRequest]:
     for template, methods in document["paths"].items():
         path = template.replace("orders/{id}", f"orders/{order_id}").replace("{sku}", "cup")
         path = re.sub(r"\{\w+\}", "1", path.replace("{provider}", "sandbox"))
         for method, operation in methods.items():
-            names = [one["name"] for one in operation.get("parameters", ()) if one.get("in") == "query"]
+            names = [
+                parameter["name"] for parameter in operation.get("parameters", ()) if parameter.get("in") == "query"
+            ]
             body = operation.get("requestBody", {}).get("content", {}).get("application/json")
-            fields = EVENT if "/webhooks/" in path else body and example_of(body["schema"], document)
+            fields = EVENT if "/webhooks/" in path else body and example_value(body["schema"], document)
             if not (method == "delete" and "/sessions" in path) and "erasure" not in path:  # keep the callers signed in
-                yield from (Valid(port, method.upper(), path, headers, names, fields) for headers in callers)
+                yield from (ValidRequest(port, method.upper(), path, headers, names, fields) for headers in callers)
 
 
-def of_sandbox(server: TestServer, action: str, charge: str) -> Iterator[Valid]:
+def sandbox_requests(server: TestServer, action: str, charge: str) -> Iterator[ValidRequest]:
     bodies = {"/v1/charges": {"amount": 1, "currency": "EUR", "token": "tok_ok", "reference": "r", "return_url": ""}}
     bodies |= {"/v1/tokens": {"card": "4242"}, action: {"decision": "refuse"}}
     for route in server.app.router.routes():
@@ -162,29 +168,36 @@ def of_sandbox(server: TestServer, action: str, charge: str) -> Iterator[Valid]:
         path = re.sub(r"\{\w+\}", charge, route.resource.canonical.replace("/actions/{action}", action))
         fields = bodies.get(path, {"amount": 1, "currency": "EUR"}) if route.method in ("POST", "PUT") else None
         names, key = ["key", "limit", "starting_after"], {"Authorization": f"Bearer {API_KEY}"}
-        yield Valid(cast(int, server.port), route.method, path, key, names, fields, is_form=path == action)
+        yield ValidRequest(cast(int, server.port), route.method, path, key, names, fields, is_form=path == action)
 
 
-async def of_pages(visitor: Visitor, *addresses: str) -> AsyncIterator[Valid]:
+async def page_requests(visitor: Visitor, *addresses: str) -> AsyncIterator[ValidRequest]:
     for address in addresses:
         await visitor.open(address)
         port, cookie = cast(int, visitor.url.port), {"Cookie": f"shop={next(iter(visitor.session.cookie_jar)).value}"}
-        yield Valid(port, "GET", address, cookie, [*PAGE_PARAMETERS, "prefix", "key", "after"])
+        yield ValidRequest(port, "GET", address, cookie, [*PAGE_PARAMETERS, "prefix", "key", "after"])
         for form in sorted(visitor.forms() - {"erase", "sign-out"}):
-            yield Valid(port, "POST", visitor.url.path, cookie, PAGE_PARAMETERS, visitor.fields(form), is_form=True)
+            yield ValidRequest(
+                port, "POST", visitor.url.path, cookie, PAGE_PARAMETERS, visitor.fields(form), is_form=True
+            )
 
 
-async def valid_requests(pages: Pages, node_port: int) -> list[Valid]:
+async def valid_requests(pages: Pages, node_port: int) -> list[ValidRequest]:
     paid, shop = pages.paid, pages.paid.shop
     order = await paid.placed()
     await paid.paid(order, "tok_requires_action")
     action = "/actions/" + (await paid.payment_becomes(order, "requires_action"))["action_url"].rpartition("/")[2]
-    found = [*of_sandbox(paid.psp, action, (await paid.charges())[0].id), Valid(node_port, "GET", "/livez")]
+    requests = [
+        *sandbox_requests(paid.psp, action, (await paid.charges())[0].id),
+        ValidRequest(node_port, "GET", "/livez"),
+    ]
     callers = [(await shop.register()).headers, paid.buyer.headers, (await shop.register(Role.ADMIN)).headers]
     for client in (shop.users, shop.orders):
         document = await (await client.get("/openapi.json")).json()
-        found += of_api(cast(int, client.port), document, callers, order["id"])
-        found += [Valid(cast(int, client.port), "GET", path) for path in ("/docs", "/readyz", "/problems/internal")]
+        requests += api_requests(cast(int, client.port), document, callers, order["id"])
+        requests += [
+            ValidRequest(cast(int, client.port), "GET", path) for path in ("/docs", "/readyz", "/problems/internal")
+        ]
     customer = await (await pages.customer()).buy({"cup": 1})
     own_order = customer.url.path
     await customer.add_to_cart("pot")
@@ -195,12 +208,12 @@ async def valid_requests(pages: Pages, node_port: int) -> list[Valid]:
          "/staff/new-product /staff/categories /staff/prices /staff/coupons /staff/invoices "
          "/staff/customers /staff/jobs /staff/packing /staff/packing/slips"),
     ):  # fmt: skip
-        found += [one async for one in of_pages(visitor, *addresses.split())]
-    return found
+        requests += [request async for request in page_requests(visitor, *addresses.split())]
+    return requests
 
 
 @pytest.fixture(autouse=True)
-def runner_of_the_product(monkeypatch: pytest.MonkeyPatch) -> None:
+def production_runner(monkeypatch: pytest.MonkeyPatch) -> None:
     """Use the production runner, which rejects some requests before they reach the application."""
 
     async def make_runner(server: TestServer, **options: Any) -> BoundedRunner:
@@ -219,16 +232,18 @@ async def node_port(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[int]:
     await listener.stop()
 
 
-async def test_no_request_gets_an_internal_error(pages: Pages, node_port: int, request: pytest.FixtureRequest) -> None:
-    valid = await valid_requests(pages, node_port)
-    ports = sorted({one.port for one in valid})
+async def test_no_request_causes_an_internal_error(
+    pages: Pages, node_port: int, request: pytest.FixtureRequest
+) -> None:
+    candidates = await valid_requests(pages, node_port)
+    ports = sorted({candidate.port for candidate in candidates})
     failures = []
-    for seed, chance in effort_of(request.config).cases(1000):
-        port = chance.choice(ports)
-        sent = chance.choice([one for one in valid if one.port == port]).spoiled(chance)
-        status = await status_of(port, sent)
+    for seed, rng in effort_of(request.config).cases(1000):
+        port = rng.choice(ports)
+        payload = rng.choice([candidate for candidate in candidates if candidate.port == port]).fuzz(rng)
+        status = await send_raw(port, payload)
         if not 200 <= status < 500:
-            failures.append(f"case --seed {seed}: {status} for {re.sub(rb'[!-~]{200,}', b'(long)', sent)[:500]!r}")
+            failures.append(f"case --seed {seed}: {status} for {re.sub(rb'[!-~]{200,}', b'(long)', payload)[:500]!r}")
     assert not failures, "\n".join(failures[:20])
 
 
@@ -240,7 +255,7 @@ async def test_no_request_gets_an_internal_error(pages: Pages, node_port: int, r
     ],
     ids=["long", "empty", "twice", "deep"],
 )  # fmt: skip
-async def test_a_signed_webhook_with_a_hostile_body_is_refused(pages: Pages, members: bytes) -> None:
+async def test_signed_webhook_with_hostile_body_is_rejected(pages: Pages, members: bytes) -> None:
     body = b'{%b,"type":"charge.updated","key":"1:1:authorise","charge":"ch_1","created_ms":1}' % members
     headers = sign([WEBHOOK_SECRET], "evt_1", body, time.time())
     response = await pages.paid.shop.orders.post("/v1/webhooks/sandbox", data=body, headers=headers)

@@ -20,13 +20,15 @@ from tests.support.patience import block_until
 
 pytestmark = pytest.mark.skipif(find_chromium() is None, reason=NO_CHROMIUM)
 
-IN_BERLIN = {"Full name": "Grete Weiß", "Street": "Gartenweg 12", "Postal code": "10115", "City": "Berlin"}
+BERLIN_ADDRESS = {"Full name": "Grete Weiß", "Street": "Gartenweg 12", "Postal code": "10115", "City": "Berlin"}
 BYTES_MAX, REQUESTS_MAX = 100_000, 3
 SALES_MAX = 5  # on a very busy machine, a sale may end before the browser kills the leader
 # Returns only the violations, because axe's full result is large.
 RUN_AXE = """async (options) => (await axe.run({ resultTypes: ["violations"], ...options })).violations.map(
   (found) => `${found.impact}: ${found.id} at ${found.nodes.slice(0, 3).map((node) => node.html)}`)"""
-FRAME = "[...document.querySelectorAll('body > :not(main, script)')].map((one) => one.innerText).join()"
+HEADER_AND_FOOTER_TEXT = (
+    "[...document.querySelectorAll('body > :not(main, script)')].map((one) => one.innerText).join()"
+)
 CONTROLS = """() => [...document.querySelectorAll("a[href], button, summary")].filter(
   (one) => one.checkVisibility() && one.innerText !== "Refresh").map((one) => one.innerText)"""
 # Collects the usable controls in `window.unreached`, and removes each when it receives visible focus.
@@ -53,24 +55,24 @@ OVERLAPPING_OR_CROPPED = """() => {
 
 
 @pytest.fixture(scope="module")
-def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningShop]:
+def shared_shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningShop]:
     with run_shop(tmp_path_factory.mktemp("make-run")) as shop:
         yield shop
 
 
 @pytest.fixture
-def shop(started: RunningShop) -> Iterator[RunningShop]:
-    yield started
-    for context in started.browser.contexts:
+def shop(shared_shop: RunningShop) -> Iterator[RunningShop]:
+    yield shared_shop
+    for context in shared_shop.browser.contexts:
         context.close()
 
 
-_WAYS = [pytest.param(True, True, id="keyboard"), pytest.param(False, False, id="no-script")]
+_BROWSER_MODES = [pytest.param(True, True, id="keyboard"), pytest.param(False, False, id="no-script")]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("has_script", "by_keyboard"), _WAYS)
-def test_from_the_registration_to_a_return(shop: RunningShop, has_script: bool, by_keyboard: bool) -> None:
+@pytest.mark.parametrize(("has_script", "by_keyboard"), _BROWSER_MODES)
+def test_customer_can_register_order_and_return_an_item(shop: RunningShop, has_script: bool, by_keyboard: bool) -> None:
     customer, staff = (Person(shop.window(java_script_enabled=has_script), by_keyboard, has_script) for _ in range(2))
     journeys.register(customer)
     journeys.search_and_add(customer, "demo-cup", 2)
@@ -105,20 +107,20 @@ def test_from_the_registration_to_a_return(shop: RunningShop, has_script: bool, 
     expect(staff.page.locator("#on-hand")).to_have_text(str(before + 5))
 
 
-def test_a_guest_buys_with_tax_shipping_and_a_coupon_and_gets_invoice_and_emails(shop: RunningShop) -> None:
+def test_guest_checks_out_with_coupon_and_receives_email_and_invoice(shop: RunningShop) -> None:
     guest = Person(shop.window(java_script_enabled=False), has_script=False)
     page = guest.page
     journeys.search_and_add(guest, "demo-cup", 2)
     guest.type({"Coupon": "welcome10"})
     page.get_by_label("Deliver to").select_option("FR")
     guest.press("Apply")
-    figures = page.locator("#sums").inner_text()
+    totals = page.locator("#sums").inner_text()
     assert re.fullmatch(
         r"Subtotal €25.00 Coupon WELCOME10 -€2.50 Shipping to France €[0-9.]+ Total €\S+ Includes 20 % tax €\S+",
-        " ".join(figures.split()),
+        " ".join(totals.split()),
     )
     guest.press("Go to checkout")
-    assert page.locator("#sums").inner_text() == figures
+    assert page.locator("#sums").inner_text() == totals
     address = {"Full name": "Zoé", "Street": "1 rue Cler", "Postal code": "75007", "City": "Paris"}
     guest.type({"Email": "zoe@example.com", **address})
     guest.choose_card("Test payment page")
@@ -128,23 +130,23 @@ def test_a_guest_buys_with_tax_shipping_and_a_coupon_and_gets_invoice_and_emails
     guest.wait_for_text("#waits", "The order is awaiting payment")
     guest.press("Continue to payment")
     journeys.confirm_at_bank(guest)
-    assert page.locator("#sums").inner_text().startswith(figures)
+    assert page.locator("#sums").inner_text().startswith(totals)
     heading, total = page.get_by_role("heading", level=1).inner_text(), page.locator("#sums .total dd").inner_text()
 
-    elsewhere = Person(shop.window(java_script_enabled=False), has_script=False)  # without the guest's cookies
-    message = elsewhere.page.locator("article", has_text=f"Payment confirmed for {heading}")
-    block_until(lambda: elsewhere.page.goto("/demo/emails?to=zoe@example.com") and message.count())
+    other_device = Person(shop.window(java_script_enabled=False), has_script=False)  # without the guest's cookies
+    message = other_device.page.locator("article", has_text=f"Payment confirmed for {heading}")
+    block_until(lambda: other_device.page.goto("/demo/emails?to=zoe@example.com") and message.count())
     assert total in message.inner_text()
     message.locator("a[href*='token=']").first.click()
-    elsewhere.wait_for_text("main", "Invoice 0")
-    elsewhere.press(re.compile("Invoice 0"))
-    assert total in elsewhere.page.locator("#document tfoot").inner_text()
-    assert "1 rue Cler" in elsewhere.page.locator("#buyer").inner_text()
+    other_device.wait_for_text("main", "Invoice 0")
+    other_device.press(re.compile("Invoice 0"))
+    assert total in other_device.page.locator("#document tfoot").inner_text()
+    assert "1 rue Cler" in other_device.page.locator("#buyer").inner_text()
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_script", [True, False], ids=["script", "no-script"])
-def test_a_german_guest_withdraws_from_a_partly_shipped_order(shop: RunningShop, has_script: bool) -> None:
+def test_german_guest_withdraws_from_partly_shipped_order(shop: RunningShop, has_script: bool) -> None:
     """Locate controls by name or id, except where the law prescribes the label."""
     page = shop.window(java_script_enabled=has_script, viewport=NARROW, locale="de-DE")
     guest, staff = Person(page, has_script=has_script), Person(shop.window())
@@ -154,8 +156,8 @@ def test_a_german_guest_withdraws_from_a_partly_shipped_order(shop: RunningShop,
         with page.expect_navigation():
             page.locator(f"{form} button.primary").click()
 
-    def sees(selector: str, words: str) -> None:
-        block_until(lambda: page.goto(order_url) and words in " ".join(page.locator(selector).inner_text().split()))
+    def wait_for_text(selector: str, text: str) -> None:
+        block_until(lambda: page.goto(order_url) and text in " ".join(page.locator(selector).inner_text().split()))
 
     page.goto("/")
     page.locator("[name=q]").first.fill("cupp")
@@ -177,7 +179,7 @@ def test_a_german_guest_withdraws_from_a_partly_shipped_order(shop: RunningShop,
     expect(page.locator("#sums .total")).to_contain_text(total)
     submit("#order")
     order_url = page.url.partition("?")[0]
-    sees("#sums", f"Bezahlt {total}")
+    wait_for_text("#sums", f"Bezahlt {total}")
 
     journeys.sign_in(staff, shop)
     journeys.open_order(staff, guest)
@@ -200,12 +202,12 @@ def test_a_german_guest_withdraws_from_a_partly_shipped_order(shop: RunningShop,
     assert re.search(r"Gesamte Bestellung.*Eingegangen am: .*\d\d:\d\d", message.inner_text(), re.DOTALL)
     message.locator("a[href*='token=']").first.click()
     guest.press("Widerruf bestätigen")
-    sees("#sums", "Erstattet 25,00 €")
+    wait_for_text("#sums", "Erstattet 25,00 €")
 
     staff.wait_for_text("#parts", "Receive return")
     staff.expand("Receive return")
     staff.press("Receive and refund")
-    sees("#sums", "Erstattet 42,40 €")  # excludes the express surcharge
+    wait_for_text("#sums", "Erstattet 42,40 €")  # excludes the express surcharge
     audit = shop.audit()
     assert audit.returncode == 0, audit.stdout + audit.stderr
 
@@ -223,7 +225,7 @@ def test_staff_ship_20_orders_with_one_file(shop: RunningShop) -> None:
         guest.page.goto("/products/demo-cup")
         guest.press("Add to cart")
         guest.page.goto("/checkout")
-        guest.type({"Email": f"bulk-{index}@example.com", **IN_BERLIN})
+        guest.type({"Email": f"bulk-{index}@example.com", **BERLIN_ADDRESS})
         guest.choose_card("Payment succeeds")
         journeys.place_order(guest)
     guest.wait_for_text("#state", "Confirmed")
@@ -250,21 +252,21 @@ def test_staff_ship_20_orders_with_one_file(shop: RunningShop) -> None:
 
 
 @pytest.mark.slow
-def test_pickup_asks_only_for_a_billing_address_and_keeps_what_was_typed(shop: RunningShop) -> None:
+def test_pickup_asks_only_for_billing_address_and_preserves_input(shop: RunningShop) -> None:
     guest = Person(shop.window())
     journeys.search_and_add(guest, "demo-cup", 1)
     guest.press("Go to checkout")
-    guest.type({"Email": "pickup@example.com", **IN_BERLIN})
+    guest.type({"Email": "pickup@example.com", **BERLIN_ADDRESS})
     guest.choose_card("Test payment page")
     for method, title in (("pickup", "Billing"), ("Express", "Delivery"), ("pickup", "Billing")):
         guest.page.get_by_role("radio", name=method).check()
         expect(guest.page.locator("#address-card h2")).to_have_text(f"{title} address")
-    expect(guest.page.locator("[name=line1]")).to_have_value(IN_BERLIN["Street"])
+    expect(guest.page.locator("[name=line1]")).to_have_value(BERLIN_ADDRESS["Street"])
     expect(guest.page.get_by_role("radio", name="Test payment page")).to_be_checked()
 
 
 @pytest.mark.slow
-def test_back_at_the_bank_leads_to_the_order_also_if_the_checkout_was_the_response_to_a_form(shop: RunningShop) -> None:
+def test_back_from_bank_reaches_order_when_checkout_was_a_post_response(shop: RunningShop) -> None:
     guest = Person(shop.window())
     guest.page.goto("/products/demo-cup")
     guest.press("Add to cart")
@@ -277,7 +279,7 @@ def test_back_at_the_bank_leads_to_the_order_also_if_the_checkout_was_the_respon
     guest.wait_for_text("#waits", "The order is awaiting payment")
 
 
-def test_a_new_quantity_or_country_updates_the_page_without_a_button(shop: RunningShop) -> None:
+def test_changing_quantity_or_country_updates_the_page_automatically(shop: RunningShop) -> None:
     staff, guest = Person(shop.window()), Person(shop.window(viewport=NARROW))
     journeys.sign_in(staff, shop)
     staff.page.goto("/products/demo-cup")
@@ -320,77 +322,80 @@ def test_a_new_quantity_or_country_updates_the_page_without_a_button(shop: Runni
 
 
 @pytest.mark.slow
-def test_a_live_page_keeps_what_was_typed(shop: RunningShop) -> None:
+def test_live_update_preserves_form_input(shop: RunningShop) -> None:
     staff = Person(shop.window())
     journeys.sign_in(staff, shop)
     staff.page.goto("/staff/orders")
     staff.page.locator("main a[href^='/staff/orders/']").first.click()
-    look_again = "document.dispatchEvent(new Event('visibilitychange'))"
+    trigger_update = "document.dispatchEvent(new Event('visibilitychange'))"
     staff.type({"Internal note": "In a form that goes"})
     staff.page.get_by_label("Internal note").evaluate("field => field.form.setAttribute('id', 'not-in-the-next-page')")
-    staff.page.evaluate(look_again)
+    staff.page.evaluate(trigger_update)
     expect(staff.page.locator("main > .field [readonly]")).to_have_value("In a form that goes")
 
     staff.page.reload()
     staff.type({"Internal note": "Half a sentence"})
     staff.page.context.clear_cookies()  # the session has ended
-    staff.page.evaluate(look_again)
+    staff.page.evaluate(trigger_update)
     expect(staff.page.locator(".stream-lost")).to_be_visible()
     expect(staff.page.get_by_label("Internal note")).to_have_value("Half a sentence")
 
 
 @pytest.mark.slow
-def test_a_flash_sale_ends_at_exactly_0_though_the_leader_is_killed(shop: RunningShop) -> None:
+def test_flash_sale_sells_out_exactly_when_the_leader_is_killed(shop: RunningShop) -> None:
     page = shop.window()
     for _ in range(SALES_MAX):
         term = journeys.kill_leader_during_sale(Person(page))
-        left_after_the_kill = int(page.locator("#sale-left").inner_text())
+        stock_after_kill = int(page.locator("#sale-left").inner_text())
         assert page.get_by_role("alert").count() == 0
         expect(page.locator("#sale-state")).to_contain_text(re.compile("over|failed"))
         assert page.locator("#sale-state").inner_text() == "The sale is over: 500 sold, 0 left, 0 oversold."
         expect(page.locator("#health")).to_contain_text("All nodes are up")
-        if left_after_the_kill and int(page.locator(".leader .term").inner_text()) > term:
+        if stock_after_kill and int(page.locator(".leader .term").inner_text()) > term:
             return
     pytest.fail("every sale ended without a change of leader")
 
 
 @pytest.mark.slow
-def test_each_page_is_light_accessible_and_complete_without_a_script(shop: RunningShop) -> None:
+def test_every_page_is_small_accessible_and_usable_without_javascript(shop: RunningShop) -> None:
     pages = journeys.all_pages(shop, Person(shop.window()), Person(shop.window()))
-    window, plain = shop.window(), shop.window(java_script_enabled=False)
+    window, no_script = shop.window(), shop.window(java_script_enabled=False)
     responses: list[Response] = []
-    faults: list[str] = []
-    frames: set[str] = set()
-    window.on("response", lambda answer: responses.append(answer) if "/pictures/" not in answer.url else None)
-    window.on("pageerror", lambda error: faults.append(str(error)))
+    problems: list[str] = []
+    checked_layouts: set[str] = set()
+    window.on("response", lambda response: responses.append(response) if "/pictures/" not in response.url else None)
+    window.on("pageerror", lambda error: problems.append(str(error)))
     window.on(
-        "console", lambda said: faults.append(said.text) if said.type == "error" and "404" not in said.text else None
+        "console",
+        lambda message: (
+            problems.append(message.text) if message.type == "error" and "404" not in message.text else None
+        ),
     )
     network = window.context.new_cdp_session(window)
     network.send("Network.enable")
     network.send("Network.setCacheDisabled", {"cacheDisabled": True})  # measure each page as a first visit
     for name, (person, address) in pages.items():
-        for one in (window, plain):
-            one.context.clear_cookies()
-            one.context.add_cookies(person.page.context.cookies() if person else [])  # type: ignore[arg-type]
+        for page in (window, no_script):
+            page.context.clear_cookies()
+            page.context.add_cookies(person.page.context.cookies() if person else [])  # type: ignore[arg-type]
         responses.clear()
         window.goto(address)
-        first_event = 0
+        first_event_bytes = 0
         if window.locator("script[type=module]").count():  # other pages look the same without JavaScript
             expect(window.get_by_text("Live", exact=True)).to_be_visible()
-            first_event = len(responses[0].body())  # the stream starts by resending the page
-            plain.goto(address)
-            if plain.evaluate(CONTROLS) != window.evaluate(CONTROLS):
-                faults.append(f"{name} has different controls without JavaScript")
-        weight = first_event + sum(len(answer.body()) for answer in responses[:2])
+            first_event_bytes = len(responses[0].body())  # the stream starts by resending the page
+            no_script.goto(address)
+            if no_script.evaluate(CONTROLS) != window.evaluate(CONTROLS):
+                problems.append(f"{name} has different controls without JavaScript")
+        weight = first_event_bytes + sum(len(response.body()) for response in responses[:2])
         if len(responses) > REQUESTS_MAX or weight >= BYTES_MAX:
-            faults.append(f"{name} loads {weight} bytes from {[answer.url for answer in responses]}")
-        faults += [f"{name}: {fault}" for fault in faults_of(window, frames)]
-    assert faults == []
+            problems.append(f"{name} loads {weight} bytes from {[response.url for response in responses]}")
+        problems += [f"{name}: {problem}" for problem in accessibility_problems(window, checked_layouts)]
+    assert problems == []
 
 
 @pytest.mark.slow
-def test_a_wide_logo_overlaps_nothing_and_no_photo_is_cropped(shop: RunningShop) -> None:
+def test_wide_logo_overlaps_nothing_and_no_photo_is_cropped(shop: RunningShop) -> None:
     logo, portrait = io.BytesIO(), io.BytesIO()
     Image.new("RGB", (480, 60)).save(logo, "PNG")
     Image.new("RGB", (200, 400)).save(portrait, "PNG")
@@ -418,25 +423,27 @@ def test_a_wide_logo_overlaps_nothing_and_no_photo_is_cropped(shop: RunningShop)
         owner.press("Remove logo")
 
 
-def faults_of(page: Page, frames: set[str]) -> Iterator[str]:
+def accessibility_problems(page: Page, checked_layouts: set[str]) -> Iterator[str]:
     """Expand all forms, then report unreachable controls, horizontal overflow and axe violations.
 
     `checked_layouts` holds the text of the headers and footers that have already been tabbed through.
     """
-    frame = page.evaluate(FRAME)
-    part = "main" if frame in frames and page.evaluate("!!document.querySelector('main[tabindex]')") else "body"
-    frames.add(frame)
+    layout = page.evaluate(HEADER_AND_FOOTER_TEXT)
+    scope = (
+        "main" if layout in checked_layouts and page.evaluate("!!document.querySelector('main[tabindex]')") else "body"
+    )
+    checked_layouts.add(layout)
     page.evaluate("document.querySelectorAll('details').forEach((one) => one.open = true)")
-    for _ in range(page.evaluate(MARK_CONTROLS, part)):
+    for _ in range(page.evaluate(MARK_CONTROLS, scope)):
         page.keyboard.press("Tab")
     for control in page.evaluate("[...window.unreached].map((one) => one.outerHTML)"):
         yield f"{control} is not reachable with the Tab key"
     # Dark mode and the narrow layout only affect these rules.
-    again = {"runOnly": ["color-contrast", "link-in-text-block", "scrollable-region-focusable", "target-size"]}
+    visual_rules = {"runOnly": ["color-contrast", "link-in-text-block", "scrollable-region-focusable", "target-size"]}
     page.evaluate(Axe().axe_script)
-    for scheme, size, rules in (("dark", NARROW, again), ("light", WIDE, {})):
+    for scheme, size, rules in (("dark", NARROW, visual_rules), ("light", WIDE, {})):
         page.emulate_media(color_scheme=scheme)  # type: ignore[arg-type]
         page.set_viewport_size(size)
         if page.evaluate("document.documentElement.scrollWidth > innerWidth"):
             yield f"the page is wider than {size['width']} pixels"
-        yield from (f"{scheme}: {found}" for found in page.evaluate(RUN_AXE, rules))
+        yield from (f"{scheme}: {violation}" for violation in page.evaluate(RUN_AXE, rules))

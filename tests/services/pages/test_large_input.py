@@ -11,38 +11,40 @@ from tests.services.pages.conftest import Pages
 from tests.support.shop.many_products import COOKIE_SKUS, SKUS
 
 
-async def test_a_link_of_a_stranger_cannot_have_a_page_compressed(pages: Pages) -> None:
+async def test_page_inflated_by_an_attackers_link_is_not_compressed(pages: Pages) -> None:
     """Pages reflect their URL, so the compressed size would reveal whether it matches a secret (BREACH)."""
     customer = await pages.customer()
-    for start in ("/cart?q=", "/"):
-        await customer.request("GET", URL(f"{customer.url.origin()}{start}{chr(39) * 8000}", encoded=True))
+    for prefix in ("/cart?q=", "/"):
+        await customer.request("GET", URL(f"{customer.url.origin()}{prefix}{chr(39) * 8000}", encoded=True))
         assert len(customer.html) > 64_000
         assert "Content-Encoding" not in (customer.headers or {})
 
 
-async def test_large_headers_of_a_stranger_cost_little(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_large_headers_are_neither_forwarded_nor_fully_parsed(
+    pages: Pages, monkeypatch: pytest.MonkeyPatch
+) -> None:
     guest = await (await pages.guest()).add_to_cart("cup", 3)
-    ours = "; ".join(f"{cookie.key}={cookie.value}" for cookie in guest.session.cookie_jar)
+    shop_cookies = "; ".join(f"{cookie.key}={cookie.value}" for cookie in guest.session.cookie_jar)
     other = await pages.guest()
     await other.open("/pictures/0123456789abcdef/small", **{"If-None-Match": "x" * 20_000})
     assert other.status == 404  # the order service would reject this header, which would look like an outage
 
     monkeypatch.delattr(web.BaseRequest, "cookies")  # would take almost 100 ms to parse the next header
-    await other.request("GET", guest.url, headers={"Cookie": "a;" * 10_000 + f"not-shop=1; {ours}; shop-cart=2"})
+    await other.request(
+        "GET", guest.url, headers={"Cookie": "a;" * 10_000 + f"not-shop=1; {shop_cookies}; shop-cart=2"}
+    )
     assert (other.status, other.text(".count")) == (200, "3")
 
 
-async def test_full_carts_leave_room_for_the_double_clicks_of_others(
-    pages: Pages, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_full_carts_do_not_exhaust_double_click_protection(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sent_forms, "_FORMS_MAX", 12)
     monkeypatch.setattr(sent_forms, "_TTL_S", 600)
-    stranger = await (await pages.guest()).add_to_cart("cup")
-    fields = stranger.fields("update")
+    attacker = await (await pages.guest()).add_to_cart("cup")
+    fields = attacker.fields("update")
     cookies = {"shop-cart-0": "|".join(f"{sku}:1" for sku in COOKIE_SKUS[:50])}
-    stranger.session.cookie_jar.update_cookies(cookies, stranger.url.origin())
+    attacker.session.cookie_jar.update_cookies(cookies, attacker.url.origin())
     for number in range(3):
-        await stranger.request("POST", stranger.url, data={**fields, "other": number}, allow_redirects=False)
+        await attacker.request("POST", attacker.url, data={**fields, "other": number}, allow_redirects=False)
 
     guest = await (await (await pages.guest()).open("/sign-in")).open("/products/cup")
     address, fields = guest.url, guest.fields("add", {"quantity": 1})
@@ -51,14 +53,14 @@ async def test_full_carts_leave_room_for_the_double_clicks_of_others(
     assert guest.text(".count") == "1"
 
 
-async def test_the_form_of_the_largest_cart_is_accepted(pages: Pages) -> None:
+async def test_form_for_the_largest_cart_is_accepted(pages: Pages) -> None:
     customer = await (await pages.customer()).add_to_cart("cup")
     units = {f"pieces:{sku}": "1000000" for sku in SKUS}
     await customer.request("POST", customer.url, data=customer.fields("update", {"pieces:cup": 2}) | units)
     assert (customer.status, customer.text(".count")) == (200, "2")
 
 
-async def test_a_form_with_a_condition_is_rejected(pages: Pages) -> None:
+async def test_form_with_if_match_header_is_rejected(pages: Pages) -> None:
     guest = await (await pages.guest()).add_to_cart("cup")
     await guest.request("POST", guest.url, data=guest.fields("update"), headers={"If-Match": '"1"'})
     assert guest.status == 400

@@ -20,10 +20,13 @@ from tests.support.patience import PATIENCE_S, until
 from tests.support.rig.cluster import until as eventually
 from tests.support.shop.shop import PASSWORD
 
-NO_ACCOUNTS, NO_ORDERS = "Accounts are temporarily unavailable", "carts and orders are temporarily unavailable"
+ACCOUNTS_UNAVAILABLE, ORDERS_UNAVAILABLE = (
+    "Accounts are temporarily unavailable",
+    "carts and orders are temporarily unavailable",
+)
 
 
-class Cable:
+class FaultyProxy:
     """A TCP proxy between the storefront and a service, with three states.
 
     - "works": forwards everything.
@@ -33,7 +36,7 @@ class Cable:
 
     def __init__(self, port: int, monkeypatch: pytest.MonkeyPatch) -> None:
         self._port, self._monkeypatch, self._state = port, monkeypatch, "works"
-        self._moves = asyncio.Event()
+        self._unblocked = asyncio.Event()
         self.held = 0
         self.tasks: list[asyncio.Task[None]] = []
         self.set("works")
@@ -41,7 +44,7 @@ class Cable:
     def set(self, state: str) -> None:
         self._state = state
         self._monkeypatch.setattr(visit, "OPTIONAL_TIMEOUT_S", 0.05 if state == "hangs" else PATIENCE_S)
-        (self._moves.clear if state == "hangs" else self._moves.set)()
+        (self._unblocked.clear if state == "hangs" else self._unblocked.set)()
 
     def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         async def connect() -> None:
@@ -56,77 +59,81 @@ class Cable:
                 while (data := await source.read(65536)) and self._state != "dead":
                     if may_hang:
                         self.held += self._state == "hangs"
-                        await self._moves.wait()
+                        await self._unblocked.wait()
                     target.write(data)
         finally:
             target.close()
 
 
 @pytest.fixture
-async def cable(pages: Pages, service: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cable]:
-    made = Cable(getattr(pages.paid.shop, service).port, monkeypatch)
-    async with await asyncio.start_server(made.accept, "127.0.0.1") as server:
+async def proxy(pages: Pages, service: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[FaultyProxy]:
+    faulty_proxy = FaultyProxy(getattr(pages.paid.shop, service).port, monkeypatch)
+    async with await asyncio.start_server(faulty_proxy.accept, "127.0.0.1") as server:
         await pages.serve(**{f"{service}_url": f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"})
-        yield made
-        for task in made.tasks:
+        yield faulty_proxy
+        for task in faulty_proxy.tasks:
             task.cancel()
-        await asyncio.gather(*made.tasks, return_exceptions=True)
+        await asyncio.gather(*faulty_proxy.tasks, return_exceptions=True)
 
 
-def let_pass(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
+def set_clock_ahead(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
     """Set the clock that the storefront uses for token expiry `seconds` ahead of real time."""
     monkeypatch.setattr(visit, "time", SimpleNamespace(time=lambda: time.time() + seconds))
 
 
 @pytest.mark.parametrize(("service", "failure"), [("users", "dead"), ("users", "hangs")])
-async def test_without_users_customers_order_and_staff_ship(
-    pages: Pages, cable: Cable, failure: str, monkeypatch: pytest.MonkeyPatch
+async def test_ordering_and_shipping_work_without_the_user_service(
+    pages: Pages, proxy: FaultyProxy, failure: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     customer, staff = await (await pages.customer()).buy({"pot": 1}), await pages.staff()
     await (await customer.add_to_cart("pot")).open("/checkout")
-    cable.set(failure)
-    let_pass(monkeypatch, 545)  # the tokens are still valid, but every request tries to renew them
+    proxy.set(failure)
+    set_clock_ahead(monkeypatch, 545)  # the tokens are still valid, but every request tries to renew them
     await customer.submit("order")  # with the saved address
     assert "12 Bell Yard" in customer.text("#ship-to")
     await (await customer.add_to_cart("cup")).open("/checkout")
-    assert NO_ACCOUNTS in customer.text("#users-unavailable")
+    assert ACCOUNTS_UNAVAILABLE in customer.text("#users-unavailable")
     await customer.submit("order", ADDRESS)
     await customer.wait_for_text("Paid €12.50", "#sums")
 
     await staff.open(f"/staff{customer.url.path}")
-    assert (NO_ACCOUNTS in staff.text(), "erased" in staff.text()) == (True, False)
+    assert (ACCOUNTS_UNAVAILABLE in staff.text(), "erased" in staff.text()) == (True, False)
     await staff.submit("ship", {"carrier": "Post", "tracking": "1"})
     assert (await staff.open("/staff")).status == 200
 
-    let_pass(monkeypatch, 700)  # the tokens have expired
+    set_clock_ahead(monkeypatch, 700)  # the tokens have expired
     assert "A cup" in (await customer.open("/")).text()
     if failure == "dead":
-        assert (NO_ACCOUNTS in (await customer.open("/cart")).text(), customer.status) == (True, 503)
+        assert (ACCOUNTS_UNAVAILABLE in (await customer.open("/cart")).text(), customer.status) == (True, 503)
     else:  # the user service has rotated the refresh token; let the old one's grace period expire
         pages.paid.shop.clock.ahead_s = 60
-    cable.set("works")
+    proxy.set("works")
     assert "12 Bell Yard" in (await customer.open("/account/addresses")).text()
 
 
 @pytest.mark.parametrize(("service", "failure"), [("orders", "dead"), ("orders", "hangs")])
-async def test_without_orders_people_register_and_keep_their_cart(pages: Pages, cable: Cable, failure: str) -> None:
+async def test_registration_works_and_keeps_cart_without_the_order_service(
+    pages: Pages, proxy: FaultyProxy, failure: str
+) -> None:
     staff, guest = await pages.staff(), await (await pages.guest()).add_to_cart("cup", 2)
-    cable.set(failure)
+    proxy.set(failure)
     await guest.open("/register?next=/account")
     await guest.submit("register", {"name": "Ada", "email": "ada@example.com", "password": PASSWORD})
-    assert NO_ORDERS in guest.text("#orders-unavailable")
+    assert ORDERS_UNAVAILABLE in guest.text("#orders-unavailable")
     await (await guest.open("/account/settings")).submit("profile", {"name": "Ada L"})
     await staff.open("/staff/customers?email=ada@example.com")
     await staff.open(str(staff.page.select("tbody a")[0]["href"]))
-    assert (staff.text("h1"), NO_ORDERS in staff.text()) == ("Ada L", True)
+    assert (staff.text("h1"), ORDERS_UNAVAILABLE in staff.text()) == ("Ada L", True)
     if failure == "dead":
-        assert (NO_ORDERS in (await guest.open("/")).text(), guest.status) == (True, 503)
+        assert (ORDERS_UNAVAILABLE in (await guest.open("/")).text(), guest.status) == (True, 503)
         assert (await staff.open("/staff")).page.select("main a[href='/staff/customers']")
-    cable.set("works")
+    proxy.set("works")
     assert (await guest.open("/checkout")).text(".summary .total") == "Total €25.00"
 
 
-async def test_admins_see_what_orders_has_not_confirmed(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_admins_see_changes_the_order_service_has_not_confirmed(
+    pages: Pages, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("services.users.orders_service.ACK_TIMEOUT_S", 0.0)
     shop, admin = pages.paid.shop, await pages.staff(Role.ADMIN)
     ada, bob = await shop.register(), await shop.register()
@@ -138,30 +145,30 @@ async def test_admins_see_what_orders_has_not_confirmed(pages: Pages, monkeypatc
 
 
 @pytest.mark.parametrize("service", ["orders"])
-async def test_only_some_visits_wait_for_a_service_that_hangs(
-    pages: Pages, cable: Cable, monkeypatch: pytest.MonkeyPatch
+async def test_requests_waiting_on_a_hung_service_are_limited(
+    pages: Pages, proxy: FaultyProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(backend, "_VISITS_MAX", 2)
     guests = [await pages.guest() for _ in range(3)]
-    cable.set("hangs")
+    proxy.set("hangs")
     waiting = asyncio.gather(*(guest.open("/products/cup") for guest in guests[:2]))
-    await until(lambda: cable.held >= 2)
-    assert NO_ORDERS in (await guests[2].open("/")).text()
-    cable.set("works")
+    await until(lambda: proxy.held >= 2)
+    assert ORDERS_UNAVAILABLE in (await guests[2].open("/")).text()
+    proxy.set("works")
     assert [guest.status for guest in await waiting] == [200, 200]
     assert (await guests[2].open("/")).status == 200
 
 
-async def test_the_pages_need_no_cluster(pages: Pages) -> None:
-    async with kvstore.connect("127.0.0.1:1") as dead:
-        await pages.serve(store=dead)
+async def test_storefront_needs_no_store_connection(pages: Pages) -> None:
+    async with kvstore.connect("127.0.0.1:1") as unreachable:
+        await pages.serve(store=unreachable)
         guest = await pages.guest()
         assert (await guest.open("/readyz")).status == (await guest.open("/")).status == 200
 
 
 # --- load balancer health checks --------------------------------------------------------------------------------------
 
-CHECK = "/readyz?exclude=writes"
+READINESS_PATH = "/readyz?exclude=writes"
 
 
 @pytest.fixture
@@ -173,48 +180,51 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     return clock
 
 
-async def check_becomes(balancer: Visitor, status: int) -> None:
+async def wait_for_readiness(balancer: Visitor, status: int) -> None:
     async def has_status() -> bool:
-        return (await balancer.open(CHECK)).status == status
+        return (await balancer.open(READINESS_PATH)).status == status
 
     await eventually(has_status, PATIENCE_S, f"the readiness check to return {status}")
 
 
 @pytest.mark.parametrize(("service", "failure"), [("orders", "dead"), ("orders", "hangs")])
-async def test_the_pages_are_not_ready_without_orders(
-    pages: Pages, cable: Cable, failure: str, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+async def test_storefront_is_not_ready_without_the_order_service(
+    pages: Pages, proxy: FaultyProxy, failure: str, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     balancer = await pages.guest()
     monkeypatch.setattr(backend, "OUTAGE_GRACE_S", 0.5)
-    await check_becomes(balancer, 200)
-    cable.set(failure)
-    await check_becomes(balancer, 503)
+    await wait_for_readiness(balancer, 200)
+    proxy.set(failure)
+    await wait_for_readiness(balancer, 503)
     assert "127.0.0.1" not in balancer.text()
     paths = ("/readyz", "/readyz?exclude=orders", "/livez")
     assert [(await balancer.open(path)).status for path in paths] == [503, 200, 200]
-    cable.set("works")
-    await check_becomes(balancer, 200)
+    proxy.set("works")
+    await wait_for_readiness(balancer, 200)
 
 
 @pytest.mark.parametrize("service", ["users"])
-async def test_the_pages_are_ready_without_users(pages: Pages, cable: Cable) -> None:
-    cable.set("dead")
-    assert (await (await pages.guest()).open(CHECK)).status == 200
+async def test_storefront_is_ready_without_the_user_service(pages: Pages, proxy: FaultyProxy) -> None:
+    proxy.set("dead")
+    assert (await (await pages.guest()).open(READINESS_PATH)).status == 200
 
 
-async def test_an_election_takes_no_machine_out_but_a_longer_outage_does(
+async def test_readiness_survives_an_election_but_not_a_longer_outage(
     pages: Pages, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     balancer, services, failures = await pages.guest(), (pages.paid.shop.users, pages.paid.shop.orders), []
 
     async def statuses() -> set[int]:
-        return {(await balancer.open(CHECK)).status, *[(await one.get(CHECK)).status for one in services]}
+        return {
+            (await balancer.open(READINESS_PATH)).status,
+            *[(await service.get(READINESS_PATH)).status for service in services],
+        }
 
     async def no_leader(store: kvstore.Client, **_: object) -> None:
         failures.append(store)
         raise kvstore.Unavailable("no leader", code="no_leader")
 
-    async def all_are_out() -> bool:
+    async def none_is_ready() -> bool:
         return await statuses() == {503}
 
     assert await statuses() == {200}
@@ -225,16 +235,18 @@ async def test_an_election_takes_no_machine_out_but_a_longer_outage_does(
         await until(lambda: len(failures) >= 60)
         assert await statuses() == {200}
         clock.now_s = 10.0
-        await eventually(all_are_out, PATIENCE_S, "all readiness checks to return 503")
-    await check_becomes(balancer, 200)
+        await eventually(none_is_ready, PATIENCE_S, "all readiness checks to return 503")
+    await wait_for_readiness(balancer, 200)
 
 
 @pytest.mark.parametrize("service", ["orders"])
 async def test_probes_neither_reach_the_order_service_nor_wait_for_it(
-    pages: Pages, cable: Cable, monkeypatch: pytest.MonkeyPatch
+    pages: Pages, proxy: FaultyProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(monitor, "CHECK_EVERY_S", PATIENCE_S)
-    strangers = [await pages.guest() for _ in range(10)]
-    await strangers[0].open(CHECK)
-    cable.set("hangs")
-    assert {one.status for one in await asyncio.gather(*(one.open(CHECK) for one in strangers))} == {200}
+    clients = [await pages.guest() for _ in range(10)]
+    await clients[0].open(READINESS_PATH)
+    proxy.set("hangs")
+    assert {client.status for client in await asyncio.gather(*(client.open(READINESS_PATH) for client in clients))} == {
+        200
+    }

@@ -31,20 +31,20 @@ HOME, PAID, FRENCH = "templates/shop/products.html", "emails/order-paid.txt", "l
 EXTENDS = '{% extends "original/shop/products.html" %}'
 
 
-def example(page: str, kind: str) -> str:
+def docs_example(page: str, syntax: str) -> str:
     text = (ROOT / "docs/shop" / page).read_text(encoding="utf-8")
-    return str(re.findall(rf"```{kind}\n(.*?)```", text, re.DOTALL)[0])
+    return str(re.findall(rf"```{syntax}\n(.*?)```", text, re.DOTALL)[0])
 
 
-def entry(message: str, text: str) -> str:
+def po_entry(message: str, text: str) -> str:
     return f'msgid "{message}"\nmsgstr "{text}"\n'
 
 
-def write(folder: Path, files: Mapping[str, str]) -> Path:
+def write_files(directory: Path, files: Mapping[str, str]) -> Path:
     for name, text in files.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_text(text, encoding="utf-8", errors="surrogateescape")
-    return folder
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_text(text, encoding="utf-8", errors="surrogateescape")
+    return directory
 
 
 async def get(pages: Pages, path: str, status: int = 200) -> str:
@@ -54,40 +54,40 @@ async def get(pages: Pages, path: str, status: int = 200) -> str:
         return await response.text()
 
 
-async def test_the_examples_of_the_docs(pages: Pages, tmp_path: Path) -> None:
-    french = TEMPLATE.read_text(encoding="utf-8") + example("start.md", "po")
+async def test_documented_examples_work(pages: Pages, tmp_path: Path) -> None:
+    french = TEMPLATE.read_text(encoding="utf-8") + docs_example("start.md", "po")
     for message, text in {
         "Payment confirmed for order %(number)s": "%(number)s payée",
         "Categories": r"\"Rayons\"",
     }.items():
-        french = french.replace(entry(message, ""), entry(message, text))
+        french = french.replace(po_entry(message, ""), po_entry(message, text))
     files = {
-        "style.css": example("start.md", "css"),
-        HOME: example("start.md", "jinja"),
-        "templates/base.html": example("overlay.md", "jinja"),
-        PAID: example("emails.md", "jinja"),
+        "style.css": docs_example("start.md", "css"),
+        HOME: docs_example("start.md", "jinja"),
+        "templates/base.html": docs_example("overlay.md", "jinja"),
+        PAID: docs_example("emails.md", "jinja"),
         FRENCH: french,
         "static/icon.png": "an icon",
         "static/.git/config": "hidden",
     }
-    validate_overlay(folder := write(tmp_path / "overlay", files))
-    await pages.serve(overlay=(overlay := Overlay(folder)), has_cache=True)
+    validate_overlay(directory := write_files(tmp_path / "overlay", files))
+    await pages.serve(overlay=(overlay := Overlay(directory)), has_cache=True)
     home = await get(pages, "/")
-    for words in (
+    for expected in (
         "Tissé à la main",
         'lang="fr"',
         "mailto:",
         '"/static/icon.png"',
         "All products",
     ):
-        assert words in home
+        assert expected in home
     results = await get(pages, "/?q=cup")
     assert ("Tissé" in results, '"&#34;Rayons&#34;"' in results) == (False, True)
     assert (await get(pages, re.findall(r"/style-\w+\.css", home)[0])).endswith(files["style.css"])
     assert await get(pages, "/static/icon.png") == "an icon"
-    (folder / "static/icon.png").unlink()
+    (directory / "static/icon.png").unlink()
     await get(pages, "/static/icon.png", 404)
-    (folder / "static/icon.png").symlink_to(__file__)
+    (directory / "static/icon.png").symlink_to(__file__)
     for name in ("icon.png", ".git/config", "../style.css", "%2e%2e%2fstyle.css"):
         await get(pages, f"/static/{name}", 404)
     await get(pages, "/terms")
@@ -95,28 +95,32 @@ async def test_the_examples_of_the_docs(pages: Pages, tmp_path: Path) -> None:
     assert (email.subject, "wrapping" in email.text, "&lt;Lamps&gt;" in email.html) == ("1234 payée", True, True)
 
 
-async def test_blocks_beside_the_price_and_the_buttons(pages: Pages, tmp_path: Path) -> None:
-    def filled(template: str, **blocks: str) -> dict[str, str]:
+async def test_overlay_can_fill_blocks_next_to_price_and_buttons(pages: Pages, tmp_path: Path) -> None:
+    def override_blocks(template: str, **blocks: str) -> dict[str, str]:
         parts = (f"{{% block {name} %}}{text}{{% endblock %}}" for name, text in blocks.items())
         return {f"templates/{template}": f'{{% extends "original/{template}" %}}' + "".join(parts)}
 
-    files = filled("shop/product.html", beside_price="Only {{ variant.sku }}", beside_cart_button="Free returns")
-    files |= filled("shop/checkout.html", beside_order_button="Pay {{ cart.total }} safely")
-    validate_overlay(folder := write(tmp_path / "overlay", files))
-    await pages.serve(overlay=Overlay(folder))
+    files = override_blocks(
+        "shop/product.html", beside_price="Only {{ variant.sku }}", beside_cart_button="Free returns"
+    )
+    files |= override_blocks("shop/checkout.html", beside_order_button="Pay {{ cart.total }} safely")
+    validate_overlay(directory := write_files(tmp_path / "overlay", files))
+    await pages.serve(overlay=Overlay(directory))
     customer = await pages.customer()
     assert re.search("Only cup.*Free returns", (await customer.open("/products/cup")).text())
     await customer.submit("add", {"quantity": 1})
     assert "Pay 1250 safely" in (await customer.open("/checkout")).text()
 
 
-def test_copies_of_our_templates_have_no_mistake(tmp_path: Path) -> None:
-    write(tmp_path, {f"templates/{name}": (TEMPLATES / name).read_text() for name in ("base.html", "shop/cart.html")})
+def test_copies_of_builtin_templates_are_valid(tmp_path: Path) -> None:
+    write_files(
+        tmp_path, {f"templates/{name}": (TEMPLATES / name).read_text() for name in ("base.html", "shop/cart.html")}
+    )
     validate_overlay(tmp_path)
 
 
 @pytest.mark.parametrize(
-    ("name", "text", "words"),
+    ("name", "text", "message"),
     [
         (HOME, "\n{% if %}", "line 2"),
         (HOME, "{{ 1|nice }}", "No filter named 'nice'"),
@@ -142,45 +146,45 @@ def test_copies_of_our_templates_have_no_mistake(tmp_path: Path) -> None:
         (PAID, "Only one line", "needs a subject line"),
         (FRENCH, 'msgid "Cart"\nmsgstr Panier', "line 1: expected msgid"),
         (FRENCH, '"Panier"', "line 1: expected msgid"),
-        (FRENCH, entry("Cart", "Panier") + 'msgstr "Gratuit"', "line 3: expected msgid"),
-        (FRENCH, entry("Order %(number)s", "Commande %(numero)s"), "needs %(number)s"),
-        (FRENCH, entry("Order %(number)s", "Commande"), "needs %(number)s"),
-        (FRENCH, entry("Free", "100 % gratuit"), "%%"),
-        (FRENCH, entry("Cart", "<b>Panier</b>"), "without HTML"),
+        (FRENCH, po_entry("Cart", "Panier") + 'msgstr "Gratuit"', "line 3: expected msgid"),
+        (FRENCH, po_entry("Order %(number)s", "Commande %(numero)s"), "needs %(number)s"),
+        (FRENCH, po_entry("Order %(number)s", "Commande"), "needs %(number)s"),
+        (FRENCH, po_entry("Free", "100 % gratuit"), "%%"),
+        (FRENCH, po_entry("Cart", "<b>Panier</b>"), "without HTML"),
     ],
 )
-def test_a_mistake_is_named(tmp_path: Path, name: str, text: str, words: str) -> None:
-    with pytest.raises(CannotServe, match=f"{name}.*{re.escape(words)}"):
-        validate_overlay(write(tmp_path, {name: text}))
+def test_validation_error_names_the_file_and_the_problem(tmp_path: Path, name: str, text: str, message: str) -> None:
+    with pytest.raises(CannotServe, match=f"{name}.*{re.escape(message)}"):
+        validate_overlay(write_files(tmp_path, {name: text}))
 
 
-def test_a_link_is_named_and_publishes_nothing(tmp_path: Path) -> None:
-    folder = write(tmp_path, {"secrets/key": "secret", "overlay/static/a.png": ""}) / "overlay"
+def test_symlinks_are_reported_and_not_served(tmp_path: Path) -> None:
+    directory = write_files(tmp_path, {"secrets/key": "secret", "overlay/static/a.png": ""}) / "overlay"
     for name, target in {"style.css": "secrets/key", "static/b.png": "secrets/key", "static/all": "secrets"}.items():
-        (folder / name).symlink_to(tmp_path / target)
-    overlay = Overlay(folder)
+        (directory / name).symlink_to(tmp_path / target)
+    overlay = Overlay(directory)
     assert (overlay.style, [*overlay.static], len(overlay.errors)) == ("", ["a.png"], 3)
 
 
 @pytest.mark.parametrize("name", ["static/fonts~", "static/fr.mo", "static/key", "style.css"])
-@pytest.mark.parametrize("plant", [os.symlink, os.link])
-def test_a_link_is_refused_or_never_used(tmp_path: Path, name: str, plant: Callable[[Path, Path], None]) -> None:
-    folder = write(tmp_path, {"key": "secret", "overlay/static/a.png": ""}) / "overlay"
-    plant(tmp_path / "key", folder / name)
-    overlay = Overlay(folder)
+@pytest.mark.parametrize("create_link", [os.symlink, os.link])
+def test_links_are_rejected_or_ignored(tmp_path: Path, name: str, create_link: Callable[[Path, Path], None]) -> None:
+    directory = write_files(tmp_path, {"key": "secret", "overlay/static/a.png": ""}) / "overlay"
+    create_link(tmp_path / "key", directory / name)
+    overlay = Overlay(directory)
     assert (overlay.style, [*overlay.static]) == ("", ["a.png"])
-    assert bool(overlay.errors) == (plant is os.symlink or not name.endswith(("~", ".mo")))
+    assert bool(overlay.errors) == (create_link is os.symlink or not name.endswith(("~", ".mo")))
 
 
-def test_a_named_pipe_is_refused(tmp_path: Path) -> None:
-    os.mkfifo(write(tmp_path, {"static/a.png": ""}) / "static/pipe")
+def test_named_pipe_is_rejected(tmp_path: Path) -> None:
+    os.mkfifo(write_files(tmp_path, {"static/a.png": ""}) / "static/pipe")
     with pytest.raises(CannotServe, match=r"static/pipe.*special file"):
         validate_overlay(tmp_path)
 
 
-async def test_a_link_that_appears_after_the_start_publishes_nothing(pages: Pages, tmp_path: Path) -> None:
+async def test_link_created_after_startup_is_not_served(pages: Pages, tmp_path: Path) -> None:
     files = {"secrets/key": "secret", "overlay/static/fonts/key": "", "overlay/static/a.css": "ours"}
-    static = write(tmp_path, files) / "overlay/static"
+    static = write_files(tmp_path, files) / "overlay/static"
     await pages.serve(overlay=Overlay(static.parent))
     (static / "fonts").rename(tmp_path / "fonts")
     (static / "fonts").symlink_to(tmp_path / "secrets")
@@ -195,7 +199,7 @@ async def test_a_link_that_appears_after_the_start_publishes_nothing(pages: Page
     await until(lambda: str(static / "a.css") not in map(os.path.realpath, Path("/dev/fd").iterdir()))
 
 
-async def test_a_page_reaches_no_secret_and_no_file(pages: Pages, tmp_path: Path) -> None:
+async def test_page_template_cannot_access_secrets_or_files(pages: Pages, tmp_path: Path) -> None:
     attempts = [
         "lipsum.__globals__.os.getcwd()",
         "(lipsum|attr('__globals__')).os.getcwd()",
@@ -211,38 +215,40 @@ async def test_a_page_reaches_no_secret_and_no_file(pages: Pages, tmp_path: Path
     ]
     for attempt in (*attempts, "visit.site"):
         files = {"key": SECRET, f"overlay/{HOME}": f"<html>Reached {{{{ {attempt} }}}}"}
-        await pages.serve(overlay=Overlay(write(tmp_path, files) / "overlay"))
+        await pages.serve(overlay=Overlay(write_files(tmp_path, files) / "overlay"))
         home = await get(pages, "/")
         assert (SECRET in home, "Reached" in home) == (False, attempt not in attempts), attempt
 
 
-def test_an_email_runs_no_program(tmp_path: Path) -> None:
+def test_email_template_cannot_execute_code(tmp_path: Path) -> None:
     attack = f"{{{{ lipsum['__globals__'].os.mkdir('{tmp_path}/escaped') }}}}"
     with pytest.raises(CannotServe, match="unsafe"):
-        validate_overlay(write(tmp_path / "overlay", {PAID: f"Paid\n\n{attack}"}))
+        validate_overlay(write_files(tmp_path / "overlay", {PAID: f"Paid\n\n{attack}"}))
     assert not (tmp_path / "escaped").exists()
 
 
-def test_our_emails_work_in_the_sandbox(tmp_path: Path) -> None:
-    validate_overlay(write(tmp_path, {"emails/_unused.txt": ""}))
+def test_builtin_emails_render_in_the_sandbox(tmp_path: Path) -> None:
+    validate_overlay(write_files(tmp_path, {"emails/_unused.txt": ""}))
 
 
-def test_a_catalogue_after_msgmerge_and_an_addition_at_its_end(tmp_path: Path) -> None:
-    fuzzy = '#, fuzzy, python-format\n#| msgid "Fee"\n' + entry("Free", "Frais")
+def test_catalogue_skips_fuzzy_entries_and_uses_appended_translation(tmp_path: Path) -> None:
+    fuzzy = '#, fuzzy, python-format\n#| msgid "Fee"\n' + po_entry("Free", "Frais")
     obsolete = '#, fuzzy\n#~| msgid "a"\n#~ msgid "b"\n#~ msgstr "c"\n'
-    overlay = Overlay(write(tmp_path, {FRENCH: entry("Cart", "") + fuzzy + obsolete + entry("Cart", 'Pan"\n"ier')}))
-    assert [overlay.translated("fr", one) for one in ("Cart", "Free")] == ["Panier", "Free"]
+    overlay = Overlay(
+        write_files(tmp_path, {FRENCH: po_entry("Cart", "") + fuzzy + obsolete + po_entry("Cart", 'Pan"\n"ier')})
+    )
+    assert [overlay.translated("fr", message) for message in ("Cart", "Free")] == ["Panier", "Free"]
 
 
-async def test_the_back_office_says_how_to_set_the_zone(pages: Pages) -> None:
-    for zone, is_told in (("UTC", True), ("Asia/Tokyo", False)):
+async def test_back_office_explains_time_zone_setting_only_for_utc(pages: Pages) -> None:
+    for zone, shows_hint in (("UTC", True), ("Asia/Tokyo", False)):
         await pages.serve(zone=shop_zone(zone))
         staff = await pages.staff()
         for path in ("/staff/setup", "/staff/invoices"):
-            assert ("SHOP_TIME_ZONE" in (await staff.open(path)).html) is is_told
+            assert ("SHOP_TIME_ZONE" in (await staff.open(path)).html) is shows_hint
 
 
-async def test_customers_get_ours_in_place_of_a_mistake(
+async def test_broken_overlay_falls_back_to_builtin_templates(
     pages: Pages, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     files = {
@@ -250,12 +256,12 @@ async def test_customers_get_ours_in_place_of_a_mistake(
         "templates/personal.html": "",
         "templates/shop/cart.html": "{% if %}",
         "emails/order-paid.html": "{{ 1 / 0 }}",
-        FRENCH: entry("Cart", "Panier") + entry("Payment confirmed for order %(number)s", "%(numero)s"),
+        FRENCH: po_entry("Cart", "Panier") + po_entry("Payment confirmed for order %(number)s", "%(numero)s"),
     }
-    folder = write(tmp_path / "overlay", files)
-    _, templates = configure_email({"shop_url": "", "email_directory": "", "overlay": str(folder)}, EXAMPLES)
+    directory = write_files(tmp_path / "overlay", files)
+    _, templates = configure_email({"shop_url": "", "email_directory": "", "overlay": str(directory)}, EXAMPLES)
     assert "division by zero [bad_overlay]" in capsys.readouterr().err
-    await pages.serve(overlay=Overlay(folder), has_cache=True)
+    await pages.serve(overlay=Overlay(directory), has_cache=True)
     with capture_logs() as logs:
         for path, status in (("/", 200), ("/cart", 200), ("/nothing", 404)):
             assert "Panier" in await get(pages, path, status)
@@ -267,14 +273,14 @@ async def test_customers_get_ours_in_place_of_a_mistake(
 
 
 @pytest.mark.parametrize("call", ['"acount"', '"account", "too much"', '"hello"'])
-async def test_a_personal_part_that_fails_is_left_out(pages: Pages, tmp_path: Path, call: str) -> None:
+async def test_failing_personal_fragment_is_omitted(pages: Pages, tmp_path: Path, call: str) -> None:
     hello = "{% macro hello(visit) %}{% if visit.user %}{{ visit.user.nothing }}{% endif %}{% endmacro %}"
     footer = "{% block footer %}{{ personal(visit, " + call + ") }}{% endblock %}"
     files = {
         "templates/personal.html": (TEMPLATES / "personal.html").read_text() + hello,
         "templates/base.html": '{% extends "original/base.html" %}' + footer,
     }
-    await pages.serve(overlay=Overlay(write(tmp_path / "overlay", files)), has_cache=True)
+    await pages.serve(overlay=Overlay(write_files(tmp_path / "overlay", files)), has_cache=True)
     customer = await (await pages.customer()).open("/")  # clears the notice, which bypasses the cache
     with capture_logs() as logs:
         await customer.open("/")
@@ -282,17 +288,17 @@ async def test_a_personal_part_that_fails_is_left_out(pages: Pages, tmp_path: Pa
     assert "bad_overlay" in {line.get("code") for line in logs}
 
 
-async def test_customers_get_ours_in_place_of_an_empty_page(pages: Pages, tmp_path: Path) -> None:
-    check_templates(overlay := Overlay(write(tmp_path / "overlay", {HOME: ""})))
+async def test_empty_template_falls_back_to_builtin_page(pages: Pages, tmp_path: Path) -> None:
+    check_templates(overlay := Overlay(write_files(tmp_path / "overlay", {HOME: ""})))
     await pages.serve(overlay=overlay)
     assert "All products" in await get(pages, "/")
 
 
-def test_the_back_office_mixes_no_languages() -> None:
+def test_back_office_uses_only_fully_translated_languages() -> None:
     assert [Reader("de, zh", "de", shop_zone(), path=path).language for path in ("/", "/staff/orders")] == ["de", "zh"]
 
 
-def test_the_variable_wins_over_the_zone_of_the_invoice_settings(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_time_zone_variable_overrides_invoice_settings(monkeypatch: pytest.MonkeyPatch) -> None:
     assert shop_zone("Europe/Berlin").key == "Europe/Berlin"
     monkeypatch.setenv("SHOP_TIME_ZONE", "Asia/Tokyo")
     assert shop_zone("Europe/Berlin").key == "Asia/Tokyo"

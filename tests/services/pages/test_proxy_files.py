@@ -26,7 +26,7 @@ from services.pages.serving import page_cache, proxy_files
 from services.pages.serving.proxy_files import PERIOD_S
 from tests.services.orders.catalogue.test_images import RED, add_image
 from tests.services.pages.conftest import Pages
-from tests.services.pages.test_overlay import write
+from tests.services.pages.test_overlay import write_files
 from tests.support.imports import ROOT
 from tests.support.rig.cluster import free_ports
 from tests.support.rig.process import Process
@@ -49,8 +49,12 @@ async def caddy(pages: Pages, files: Path, *wrapper: str) -> AsyncIterator[int]:
 async def get(port: int | None, path: str, method: str = "GET", **headers: str) -> tuple[int, bytes, dict[str, Any]]:
     """Return the status, body and headers. Only responses from the storefront carry `X-Request-Id`."""
     url = URL(f"http://127.0.0.1:{port}{path}", encoded=True)
-    async with aiohttp.request(method, url, headers=headers, allow_redirects=False) as got:
-        return got.status, await got.read(), {name.title(): got.headers.getall(name) for name in got.headers}
+    async with aiohttp.request(method, url, headers=headers, allow_redirects=False) as response:
+        return (
+            response.status,
+            await response.read(),
+            {name.title(): response.headers.getall(name) for name in response.headers},
+        )
 
 
 async def public_paths(pages: Pages) -> tuple[str, str]:
@@ -58,12 +62,12 @@ async def public_paths(pages: Pages) -> tuple[str, str]:
     return image, re.findall(r"/style-\w+\.css", (await get(pages.server.port, "/"))[1].decode())[0]
 
 
-def copies(files: Path) -> set[str]:
-    return {one.relative_to(files).as_posix() for one in files.rglob("*") if one.is_file()}
+def list_files(directory: Path) -> set[str]:
+    return {path.relative_to(directory).as_posix() for path in directory.rglob("*") if path.is_file()}
 
 
 @needs_caddy
-async def test_caddy_serves_current_copies_as_the_pages_would(pages: Pages, tmp_path: Path) -> None:
+async def test_caddy_serves_current_copies_like_the_storefront(pages: Pages, tmp_path: Path) -> None:
     (files := tmp_path / "files").mkdir()
     await pages.serve(file_cache=files)
     async with caddy(pages, files) as port:
@@ -73,16 +77,16 @@ async def test_caddy_serves_current_copies_as_the_pages_would(pages: Pages, tmp_
             # Try twice, because the period may roll over once between requests.
             hostile = {"If-Match": '"x"', "Range": "bytes=999999-"}
             responses = [await get(port, path, **hostile) for _ in range(2)]
-            copy = next(one for one in responses if "X-Request-Id" not in one[2])
+            copy = next(response for response in responses if "X-Request-Id" not in response[2])
             framing = ("Content-Length", "Transfer-Encoding", "Connection")  # Caddy sends a compressed file in chunks
-            for varying in ("X-Request-Id", "Date", "Server", *(framing if path.endswith(".css") else ())):
-                headers.pop(varying, None)
-                copy[2].pop(varying, None)
+            for ignored_header in ("X-Request-Id", "Date", "Server", *(framing if path.endswith(".css") else ())):
+                headers.pop(ignored_header, None)
+                copy[2].pop(ignored_header, None)
             assert copy == (200, body, headers)
             assert (await get(port, path, "POST"))[0] in (403, 405)
 
         now = int(time.time()) // PERIOD_S
-        write(files, {f"{now - 1}/pictures/old/small": "x", f"{now}/pictures/a/other": "x", f"{now}/cart": "x"})
+        write_files(files, {f"{now - 1}/pictures/old/small": "x", f"{now}/pictures/a/other": "x", f"{now}/cart": "x"})
         for path in ("/pictures/old/small", f"/pictures/../../{now - 1}/pictures/old/small", "/pictures/a/other"):
             status, _, headers = await get(port, path)
             assert (status, headers["Cache-Control"]) == (404, ["no-store"])
@@ -95,14 +99,14 @@ async def test_caddy_serves_current_copies_as_the_pages_would(pages: Pages, tmp_
 @pytest.mark.skipif(
     os.geteuid() != 0 or sys.platform != "linux", reason="mounting a file system requires root on Linux"
 )
-async def test_caddy_follows_no_link_on_the_shipped_file_system(pages: Pages, tmp_path: Path) -> None:
+async def test_caddy_does_not_follow_links_with_shipped_mount_options(pages: Pages, tmp_path: Path) -> None:
     if subprocess.run(["unshare", "--mount", "true"]).returncode:
         pytest.skip("mounting is not permitted in this environment")
-    keys = write(tmp_path / "keys", {"small": "secret"})
+    keys = write_files(tmp_path / "keys", {"small": "secret"})
     (files := tmp_path / "files").mkdir()
     options = re.findall(r"^Options=(.*),uid=", _MOUNT.read_text(), re.M)[0]
     now = int(time.time()) // PERIOD_S
-    plant = f"""
+    setup_script = f"""
         mount -t tmpfs -o {options} tmpfs {files}
         for period in {now} {now + 1}; do
             mkdir -p {files}/$period/pictures/file {files}/$period/pictures/plain && cd {files}/$period/pictures
@@ -111,30 +115,30 @@ async def test_caddy_follows_no_link_on_the_shipped_file_system(pages: Pages, tm
         done
         exec "$@"
     """
-    async with caddy(pages, files, "unshare", "--mount", "sh", "-ec", plant, "sh") as port:
+    async with caddy(pages, files, "unshare", "--mount", "sh", "-ec", setup_script, "sh") as port:
         assert (await get(port, "/pictures/plain/small"))[1] == b"image"
         for name in ("file/small", "file/large", "folder/small"):
             status, body, headers = await get(port, f"/pictures/{name}")
             assert (status >= 400, b"secret" in body, "public" in str(headers)) == (True, False, False)
 
 
-async def test_only_public_files_are_copied_and_none_outlives_its_period_or_a_restart(
+async def test_only_public_files_are_copied_and_stale_copies_are_removed(
     pages: Pages, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert page_cache._FILE_TTL_S + PERIOD_S < 300
     clock = SimpleNamespace(time=lambda: 1_900_000_099)
     monkeypatch.setattr(proxy_files, "time", clock)
-    files = write(tmp_path / "files", {"19000000/pictures/restored/small": "", "not-ours": ""})
+    files = write_files(tmp_path / "files", {"19000000/pictures/restored/small": "", "not-ours": ""})
     await pages.serve(file_cache=files)
     image, style = await public_paths(pages)
     for path in (image, style, "/pictures/none/small", "/style-0123456789ab.css", "/robots.txt", "/cart"):
         await get(pages.server.port, path)
-    assert copies(files) == {"not-ours", f"19000000{image}", f"19000000{style}", f"19000000{style}.gz"}
+    assert list_files(files) == {"not-ours", f"19000000{image}", f"19000000{style}", f"19000000{style}.gz"}
     clock.time = lambda: 1_900_000_100
     await get(pages.server.port, style)
-    assert copies(files) == {"not-ours", f"19000001{style}", f"19000001{style}.gz"}
+    assert list_files(files) == {"not-ours", f"19000001{style}", f"19000001{style}.gz"}
 
-    monkeypatch.setattr(proxy_files, "_write", full := Mock(side_effect=OSError(errno.ENOSPC, "full")))
+    monkeypatch.setattr(proxy_files, "_write", failing_write := Mock(side_effect=OSError(errno.ENOSPC, "full")))
     for clock.time, attempts in ((lambda: 1_900_000_100, 1), (lambda: 1_900_000_200, 2)):
         assert [(await get(pages.server.port, image))[0] for _ in range(2)] == [200, 200]
-        assert full.call_count == attempts
+        assert failing_write.call_count == attempts

@@ -19,12 +19,12 @@ from tests.services.pages import catalogue
 
 
 @pytest.mark.parametrize("path", catalogue.catalogue_paths(), ids=lambda path: "/".join(path.parts[-3:]))
-def test_each_text_is_translated_in_the_catalogue_of_its_readers(path: Path) -> None:
-    faults = catalogue.find_problems(path) + parse_catalogue(path.read_text(encoding="utf-8"))[1]
-    assert not faults, "\n".join(["Run `python -m tests.services.pages.catalogue`, and translate:", *faults])
+def test_catalogue_is_complete_and_up_to_date(path: Path) -> None:
+    problems = catalogue.find_problems(path) + parse_catalogue(path.read_text(encoding="utf-8"))[1]
+    assert not problems, "\n".join(["Run `python -m tests.services.pages.catalogue`, and translate:", *problems])
 
 
-def test_clients_can_load_only_some_locales(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_locales_clients_can_load_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     languages, tags = frozenset({"en", "az"}), [name.replace("_", "-") for name in localedata.locale_identifiers()]
     locales = {str(negotiate(tag, "", languages)[1]) for tag in tags}
     assert (len(locales) < 450, {"az", "fr_CH"} <= locales) == (True, True)
@@ -32,13 +32,13 @@ def test_clients_can_load_only_some_locales(monkeypatch: pytest.MonkeyPatch) -> 
     assert str(negotiate("qqq-QQ, zh-tw", "", languages)[1]) == "zh_Hant_TW"
 
 
-def test_each_state_and_each_work_list_has_a_name() -> None:
+def test_every_state_and_work_list_has_a_label() -> None:
     assert {transition.target for machine in MACHINES for transition in machine.transitions} <= set(wording.STATES)
     assert set(WaitsFor) == set(wording.WORK_LISTS)
 
 
 @pytest.mark.parametrize(
-    ("header", "chosen", "language", "money"),
+    ("header", "preference", "language", "money"),
     [
         ("", "", "en", "€1,234.50"),
         ("fr;q=0.2, de-AT;q=0.9, zh;q=0.5", "", "de", "€\xa01.234,50"),
@@ -48,8 +48,8 @@ def test_each_state_and_each_work_list_has_a_name() -> None:
         ("*, ../../etc, xx;q=1.0.0, root, und", "no such", "en", "€1,234.50"),
     ],
 )
-def test_the_browser_names_the_language_and_the_formats(header: str, chosen: str, language: str, money: str) -> None:
-    reader = Reader(header, chosen, UTC)
+def test_language_and_formats_are_negotiated(header: str, preference: str, language: str, money: str) -> None:
+    reader = Reader(header, preference, UTC)
     assert (reader.language, reader.money(123450, "EUR")) == (language, money)
 
 
@@ -60,11 +60,11 @@ def test_the_browser_names_the_language_and_the_formats(header: str, chosen: str
         ("1,250", "EUR", None), ("1,250", "KWD", None), ("7.5", "JPY", None), ("-1", "EUR", None), ("1e3", "EUR", None),
     ],
 )  # fmt: skip
-def test_an_amount_is_read_exactly_or_not_at_all(text: str, currency: str, amount: int | None) -> None:
+def test_amount_is_parsed_exactly_or_rejected(text: str, currency: str, amount: int | None) -> None:
     assert Reader("en", "", UTC).parse_amount(text, currency) == amount
 
 
-def test_an_amount_in_a_form_is_read_back_in_each_locale() -> None:
+def test_formatted_amount_round_trips_in_each_locale() -> None:
     for tag in ("en", "de", "fr-CH", "ar-EG", "fa", "zh"):
         reader = Reader(tag, "", UTC)
         for currency in ("EUR", "JPY", "KWD", "CLF"):
@@ -72,7 +72,7 @@ def test_an_amount_in_a_form_is_read_back_in_each_locale() -> None:
                 assert reader.parse_amount(reader.amount(amount, currency), currency) == amount
 
 
-def test_an_address_has_the_order_of_its_country_and_loses_no_part() -> None:
+def test_address_follows_country_format_and_omits_nothing() -> None:
     def lines(tag: str, country: str) -> list[str]:
         return Reader(tag, "", UTC).address(
             PostalAddress("Name", "One", "Two", "12345", "City", "Region", country, "+1")
@@ -85,7 +85,7 @@ def test_an_address_has_the_order_of_its_country_and_loses_no_part() -> None:
         assert all(part in " ".join(lines("en", country)) for part in ("Name", "Two", "12345", "City", "Region"))
 
 
-def test_a_day_follows_the_shops_time_zone() -> None:
+def test_day_boundaries_follow_the_shop_time_zone() -> None:
     reader, short_day = Reader("en-GB", "", ZoneInfo("Europe/Berlin")), date(2026, 3, 29)
     assert (reader.midnight(short_day), reader.midnight(short_day, 1)) == (
         "2026-03-29T00:00:00+01:00",
@@ -94,6 +94,6 @@ def test_a_day_follows_the_shops_time_zone() -> None:
     assert reader.moment("2026-12-31T23:30:00.000Z") == "1 Jan 2027 00:30"
 
 
-def test_a_curve_has_a_gap_where_the_store_did_not_answer() -> None:
+def test_curve_has_a_gap_for_a_missing_sample() -> None:
     plot = plots.curve([(0, 0), (1, 30), (2, None), (4, 20)], 0, 4, marks=[1, 9])
     assert (plot.top, plot.line, plot.marks) == (40, "M0 100L250 25h0M1000 50h0", (250,))

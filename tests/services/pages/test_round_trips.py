@@ -18,15 +18,15 @@ from tests.support.shop.round_trips import round_trips
 # "product" includes the related products, which are usually cached. "add" includes loading the cart afterwards. "order"
 # includes the worker's payment and the confirmation page, and takes one round trip fewer if the invoice has not been
 # issued yet.
-BOUNDS = {
+ROUND_TRIPS_MAX = {
     "guest": {"product": 4, "add": 1, "checkout": 2, "order": 7},
     "customer": {"product": 4, "add": 9, "checkout": 5, "order": 7},
 }
 
 
 @pytest.mark.idle_clock
-@pytest.mark.parametrize("buyer", BOUNDS)
-async def test_a_purchase_stays_within_its_round_trips(pages: Pages, buyer: str) -> None:
+@pytest.mark.parametrize("buyer", ROUND_TRIPS_MAX)
+async def test_purchase_stays_within_round_trip_limits(pages: Pages, buyer: str) -> None:
     paid = pages.paid
     await paid.stop_workers()
     paid.start_patient_worker()
@@ -40,24 +40,24 @@ async def test_a_purchase_stays_within_its_round_trips(pages: Pages, buyer: str)
     visitor = await (pages.guest() if buyer == "guest" else pages.customer())
     form = {**ADDRESS, "country": "DE", "postal_code": "10115", "email": "ada@example.com", "way": "sandbox:tok_ok"}
     clients = [as_program(pages.store, name) for name in ("users", "orders", "worker")]
-    fewest: dict[str, int] = {}
+    min_trips: dict[str, int] = {}
 
-    async def count(step: str, work: Awaitable[object]) -> None:
+    async def measure(step: str, work: Awaitable[object]) -> None:
         async with round_trips(clients) as trips:
             await work
-        fewest[step] = min(len(trips), fewest.get(step, len(trips)))
+        min_trips[step] = min(len(trips), min_trips.get(step, len(trips)))
 
     for _ in range(3):  # the first purchase warms the caches, and a periodic task may disturb another
-        await count("product", visitor.open("/products/blue-mug"))
-        await count("add", visitor.submit("add"))
-        await count("checkout", visitor.open("/checkout"))
-        await count("order", visitor.submit("order", form))
+        await measure("product", visitor.open("/products/blue-mug"))
+        await measure("add", visitor.submit("add"))
+        await measure("checkout", visitor.open("/checkout"))
+        await measure("order", visitor.submit("order", form))
         assert "Confirmed" in visitor.text("#state")
-    print(buyer, fewest)
-    assert {step: trips for step, trips in fewest.items() if not 0 < trips <= BOUNDS[buyer][step]} == {}
+    print(buyer, min_trips)
+    assert {step: trips for step, trips in min_trips.items() if not 0 < trips <= ROUND_TRIPS_MAX[buyer][step]} == {}
 
 
-async def test_a_guests_purchase_needs_four_calls(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_guest_purchase_takes_four_api_calls(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("services.pages.visitor.visit.SHARED_TTL_S", 600)
     monkeypatch.setattr("services.pages.shop.paying._RESULT_TIMEOUT_S", 14)
     await pages.serve(has_cache=True)
@@ -71,7 +71,7 @@ async def test_a_guests_purchase_needs_four_calls(pages: Pages, monkeypatch: pyt
     assert paths == ["/v1/quote", "/v1/quote", "/v1/guest-orders", f"/v1{guest.url.path}/page"]
 
 
-async def test_the_confirmation_links_to_an_invoice_that_is_not_issued_yet(
+async def test_invoice_link_works_before_the_worker_issues_the_invoice(
     pages: Pages, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("services.orders.records.invoices._BATCH_WINDOW_MS", 2**42)  # the worker's job is never due

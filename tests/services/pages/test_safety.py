@@ -28,15 +28,19 @@ from tests.support.shop.shop import PASSWORD
 SCRIPT = '"><script>alert(1)</script>%(x)s{{7*7}}'
 
 
-async def test_another_site_cannot_send_a_form(pages: Pages) -> None:
-    victim, thief = await pages.customer(), await pages.guest()
-    good = (await victim.open("/products/cup")).fields("add")
-    stolen = (await (await thief.add_to_cart("cup")).open("/products/cup")).fields("add")
+async def test_cross_site_forms_and_open_redirects_are_blocked(pages: Pages) -> None:
+    victim, attacker = await pages.customer(), await pages.guest()
+    victim_fields = (await victim.open("/products/cup")).fields("add")
+    attacker_fields = (await (await attacker.add_to_cart("cup")).open("/products/cup")).fields("add")
     url = victim.url
-    for fields, site in ((stolen, "same-origin"), ({**good, "form_token": "é"}, "none"), (good, "same-site")):
+    for fields, site in (
+        (attacker_fields, "same-origin"),
+        ({**victim_fields, "form_token": "é"}, "none"),
+        (victim_fields, "same-site"),
+    ):
         assert (await victim.request("POST", url, data=fields, headers={"Sec-Fetch-Site": site})).status == 403
     assert "Your cart is empty" in (await victim.open("/cart")).text()
-    async with aiohttp.request("POST", url, data=good) as without_cookie:
+    async with aiohttp.request("POST", url, data=victim_fields) as without_cookie:
         assert (without_cookie.status, without_cookie.cookies) == (403, {})  # a new cookie would sign the victim out
     for address in ("//example.com", "/\\example.com", "https://example.com", "/\t/example.com"):
         await victim.request("GET", url.with_path("/sign-in").with_query(next=address))
@@ -46,7 +50,7 @@ async def test_another_site_cannot_send_a_form(pages: Pages) -> None:
         assert victim.headers["Location"] == "/"
 
 
-async def test_the_words_of_a_stranger_never_become_a_script(pages: Pages) -> None:
+async def test_user_input_is_escaped(pages: Pages) -> None:
     customer, staff = await pages.customer(name=SCRIPT), await pages.staff()
     await (await customer.add_to_cart("cup")).open("/checkout")
     await customer.submit("order", {**ADDRESS, "line1": SCRIPT, "city": "%N %A"})
@@ -59,7 +63,7 @@ async def test_the_words_of_a_stranger_never_become_a_script(pages: Pages) -> No
         assert "default-src 'none'; script-src 'sha256-" in staff.headers["Content-Security-Policy"]
 
 
-async def test_a_hostile_order_service_cannot_send_a_script_as_an_image(pages: Pages) -> None:
+async def test_compromised_order_service_cannot_serve_a_script_as_an_image(pages: Pages) -> None:
     async def script(request: web.Request) -> web.Response:
         return web.Response(text=SCRIPT, content_type="text/html")
 
@@ -71,7 +75,7 @@ async def test_a_hostile_order_service_cannot_send_a_script_as_an_image(pages: P
             assert (response.content_type, response.headers["X-Content-Type-Options"]) == ("image/webp", "nosniff")
 
 
-async def test_each_visitor_gets_only_the_pages_of_the_role(pages: Pages) -> None:
+async def test_page_access_depends_on_role(pages: Pages) -> None:
     order = await pages.paid.placed()
     await pages.serve(console_url="https://console.example")
     visitors = [await pages.guest(), await pages.customer(), await pages.staff(), await pages.staff(Role.ADMIN)]
@@ -92,7 +96,7 @@ async def test_each_visitor_gets_only_the_pages_of_the_role(pages: Pages) -> Non
     assert (await staff.open("/")).page.select("a[href='https://console.example']")
 
 
-async def test_the_buttons_of_the_demo_answer_only_under_a_name_of_this_machine(pages: Pages) -> None:
+async def test_demo_controls_reject_non_local_requests(pages: Pages) -> None:
     await pages.serve(open_demo)
     guest = await pages.guest()
     assert "sale" in (await guest.open("/demo")).forms()
@@ -100,14 +104,14 @@ async def test_the_buttons_of_the_demo_answer_only_under_a_name_of_this_machine(
     assert (await guest.open("/demo/emails", **{"X-Forwarded-For": "192.0.2.1"})).status == 421
 
 
-async def test_only_an_extension_brings_test_cards_and_only_to_this_machine(pages: Pages) -> None:
+async def test_sandbox_cards_require_an_extension_bound_to_localhost(pages: Pages) -> None:
     await pages.serve(test_cards={})
     assert "tok_ok" not in (await (await (await pages.customer()).add_to_cart("cup")).open("/checkout")).html
     code, output = await command("pages", "--extension=demo.page.page:open_demo", "--host=0.0.0.0", "--insecure")
     assert (code, "requires --host 127.0.0.1" in output) == (2, True)
 
 
-async def test_the_cookie_hides_its_tokens_and_renews_them(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cookie_hides_its_tokens_and_renews_them(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     customer = await pages.customer()
     (cookie,) = customer.session.cookie_jar
     assert (cookie["httponly"], cookie["samesite"], "eyJ" in cookie.value[:20]) == (True, "Lax", False)
@@ -119,7 +123,7 @@ async def test_the_cookie_hides_its_tokens_and_renews_them(pages: Pages, monkeyp
     monkeypatch.setattr(visit, "time", SimpleNamespace(time=lambda: time.time() + 590))
     # A redirect delivers the new cookie before the request does any other work.
     async with customer.session.get(customer.url) as first, customer.session.get(customer.url) as second:
-        assert ([one.status for one in first.history], second.history) == ([307], ())
+        assert ([redirect.status for redirect in first.history], second.history) == ([307], ())
     monkeypatch.setattr(visit, "time", SimpleNamespace(time=lambda: time.time() + 1180))
     await customer.request("POST", customer.url, data=fields)
     assert customer.text(".count") == "1"
@@ -130,7 +134,7 @@ async def test_the_cookie_hides_its_tokens_and_renews_them(pages: Pages, monkeyp
 
 
 @pytest.mark.parametrize(
-    ("headers", "is_secure", "is_warned"),
+    ("headers", "is_secure", "shows_warning"),
     [
         ({}, False, False),
         ({"Host": "[::1]:8000"}, False, False),
@@ -142,20 +146,20 @@ async def test_the_cookie_hides_its_tokens_and_renews_them(pages: Pages, monkeyp
         ({"Host": "127.0.0.1:8000", "X-Forwarded-For": "192.0.2.1"}, True, False),
     ],
 )
-async def test_cookies_are_secure_unless_the_browser_is_on_this_machine(
-    pages: Pages, headers: dict[str, str], is_secure: bool, is_warned: bool
+async def test_cookies_are_secure_unless_the_browser_is_local(
+    pages: Pages, headers: dict[str, str], is_secure: bool, shows_warning: bool
 ) -> None:
     await pages.serve(public_url="http://127.0.0.1:8000")
     url = pages.server.make_url("/products/cup")
     async with aiohttp.ClientSession(headers=headers, cookie_jar=aiohttp.DummyCookieJar()) as session:
         browser = await Visitor(session, url).open()
-        assert ("not encrypted" in browser.text()) == is_warned
+        assert ("not encrypted" in browser.text()) == shows_warning
         async with session.get(url.with_path("/sign-in")) as first:
             cookie = {"Cookie": first.headers["Set-Cookie"].partition(";")[0]}
         fields = (await browser.open(**cookie)).fields("add")
         async with session.post(url, data=fields, headers=cookie, allow_redirects=False) as added:
-            assert [bool(one["secure"]) for one in added.cookies.values()] == [is_secure] * 2, "session and cart"
-        if is_warned:
+            assert [bool(morsel["secure"]) for morsel in added.cookies.values()] == [is_secure] * 2, "session and cart"
+        if shows_warning:
             origin = {"Origin": f"http://{headers['Host']}"}
             await pages.serve()
             fields = (await browser.open()).fields("add")
@@ -163,7 +167,7 @@ async def test_cookies_are_secure_unless_the_browser_is_on_this_machine(
             assert (browser.status, "not encrypted" in browser.text("#refusal")) == (403, True)
 
 
-def test_a_stranger_who_names_this_machine_gets_secure_cookies_and_a_public_url_needs_https() -> None:
+def test_spoofed_localhost_and_public_url_both_require_https() -> None:
     request = make_mocked_request("GET", "/", {"Host": "localhost"})
     assert not needs_secure(request.clone(remote="127.0.0.1"), "")
     assert needs_secure(request.clone(remote="192.168.1.7"), "")
@@ -171,7 +175,7 @@ def test_a_stranger_who_names_this_machine_gets_secure_cookies_and_a_public_url_
         load_site("http://127.0.0.1:1", "http://127.0.0.1:2", "http://192.168.1.5:8000", "", "")
 
 
-async def test_strange_addresses_and_forms_get_a_page_and_no_internal_error(pages: Pages) -> None:
+async def test_malformed_urls_and_forms_cause_no_internal_error(pages: Pages) -> None:
     admin = await pages.staff(Role.ADMIN)
     paths = [
         "/",
@@ -201,8 +205,8 @@ async def test_strange_addresses_and_forms_get_a_page_and_no_internal_error(page
         assert (await visitor.request("POST", admin.url, data=fields | {"quantity": "1" * size})).status == 413
 
 
-@pytest.mark.parametrize("start", ["unchanged", "changed", "reconnected"])
-async def test_the_stream_of_an_order_sends_its_page_once_for_each_change(pages: Pages, start: str) -> None:
+@pytest.mark.parametrize("scenario", ["unchanged", "changed", "reconnected"])
+async def test_order_stream_sends_the_page_once_per_change(pages: Pages, scenario: str) -> None:
     async def ship(tracking: str) -> None:
         parcel = {"lines": [{"sku": "cup", "quantity": 1}], "carrier": "Post", "tracking": tracking}
         await pages.paid.did(pages.paid.staff, f"/v1{customer.url.path}/shipments", parcel)
@@ -215,16 +219,16 @@ async def test_the_stream_of_an_order_sends_its_page_once_for_each_change(pages:
 
     customer = await (await pages.customer()).buy({"cup": 3})
     await customer.wait_for_text("Paid €37.50", "#sums")
-    shown = str(customer.page.select("[data-shown-event]")[0]["data-shown-event"])
-    url = customer.url.with_query(shown_event="" if start == "reconnected" else shown)
+    shown_event = str(customer.page.select("[data-shown-event]")[0]["data-shown-event"])
+    url = customer.url.with_query(shown_event="" if scenario == "reconnected" else shown_event)
     headers = {"Accept": "text/event-stream"}
-    if start != "unchanged":
+    if scenario != "unchanged":
         await ship("parcel-0")
     async with asyncio.timeout(PATIENCE_S), customer.session.get(url, headers=headers) as stream:
-        if start != "unchanged":
+        if scenario != "unchanged":
             assert b"parcel-0" in await next_page()
-        async with (await pages.customer()).session.get(url, headers=headers) as foreign:
-            assert b"data: " not in await foreign.read()
+        async with (await pages.customer()).session.get(url, headers=headers) as other_stream:
+            assert b"data: " not in await other_stream.read()
         for tracking in ("parcel-1", "parcel-2"):
             await ship(tracking)
             assert tracking.encode() in await next_page()

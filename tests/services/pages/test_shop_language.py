@@ -39,7 +39,7 @@ def german(monkeypatch: pytest.MonkeyPatch) -> None:
         ("zh-CN", "de", "/staff", "zh", ""),
     ],
 )
-def test_the_language_of_a_page(
+def test_page_language_falls_back_to_shop_language(
     monkeypatch: pytest.MonkeyPatch, setting: str, header: str, path: str, language: str, country: str
 ) -> None:
     monkeypatch.setenv("SHOP_LANGUAGE", setting)
@@ -47,18 +47,20 @@ def test_the_language_of_a_page(
     assert (reader.language, reader.country) == (language, country)
 
 
-def test_formats_add_no_words_of_another_language() -> None:
+def test_formatted_values_use_words_from_the_page_language() -> None:
     french, staff, day = Reader("fr", "", UTC), Reader("de", "", UTC, path="/staff"), date(2026, 12, 31)
     assert (french.duration(30), french.day(day)) == ("30 Sekunden", "31.12.2026")
     assert (staff.duration(30), staff.day(day)) == ("30 seconds", "31.12.2026")
 
 
-def test_emails_fall_back_to_the_shops_language_if_it_has_their_texts() -> None:
+def test_emails_fall_back_to_shop_language_if_translated() -> None:
     assert [Templates().language_of(tag) for tag in ("", "fr", "en-GB")] == ["de", "de", "en"]
     assert Templates().language_of("de", "owner-summary") == "en"
 
 
-async def test_orders_without_a_usable_language_get_german_emails(store: kvstore.Client, tmp_path: Path) -> None:
+async def test_order_without_supported_language_gets_email_in_shop_language(
+    store: kvstore.Client, tmp_path: Path
+) -> None:
     async with PaidShop(store, tmp_path, mailer=(outbox := Outbox())) as paid:
         await paid.shop.stock(paid.staff, "cup", 2)
         for contact in ({"email": "a@example.com"}, {"email": "b@example.com", "language": "fr"}):
@@ -66,16 +68,18 @@ async def test_orders_without_a_usable_language_get_german_emails(store: kvstore
             assert '<html lang="de"' in (await outbox.next("order-paid")).html
 
 
-def test_the_footer_falls_back_to_the_shops_language() -> None:
+def test_footer_links_fall_back_to_shop_language() -> None:
     shop = ShopBody(pages=tuple(PageLink("about", language, "") for language in ("da", "de", "en")))
-    assert [page.language for wanted in ("en", "zh") for page in shop.pages_in(wanted)] == ["en", "de"]
+    assert [page.language for requested in ("en", "zh") for page in shop.pages_in(requested)] == ["en", "de"]
 
 
-def test_compose_passes_the_setting_to_the_pages_and_both_services() -> None:
+def test_compose_passes_shop_language_to_storefront_and_services() -> None:
     assert (ROOT / "deploy/container/compose.yaml").read_text().count("${SHOP_LANGUAGE:-en}") == 3
 
 
-async def test_a_german_shop(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_shop_language_applies_to_pages_accounts_and_legal_texts(
+    pages: Pages, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await pages.serve(has_cache=True)
     crawler, admin = await pages.guest(), await pages.staff(Role.ADMIN)
     for path in ("/", "/missing"):

@@ -28,8 +28,8 @@ from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import PASSWORD
 
-ADDRESS = "OTEL_EXPORTER_OTLP_ENDPOINT"
-Record = Callable[..., None]
+ENDPOINT_VARIABLE = "OTEL_EXPORTER_OTLP_ENDPOINT"
+StartRecording = Callable[..., None]
 
 
 class Collector(NamedTuple):
@@ -38,20 +38,20 @@ class Collector(NamedTuple):
     bodies: list[bytes]
     spans: list[Any]
 
-    async def take(self, request: web.Request) -> web.Response:
+    async def handle_export(self, request: web.Request) -> web.Response:
         self.bodies.append(await request.read())
         for resource in ExportTraceServiceRequest.FromString(self.bodies[-1]).resource_spans:
             self.spans.extend(span for scope in resource.scope_spans for span in scope.spans)
         return web.Response()
 
     async def span(self, name: str) -> Any:
-        async def has_it() -> bool:
+        async def has_arrived() -> bool:
             return any(span.name == name for span in self.spans)
 
-        await until(has_it, PATIENCE_S, f"the span {name}")
+        await until(has_arrived, PATIENCE_S, f"the span {name}")
         return next(span for span in self.spans if span.name == name)
 
-    async def all_arrived(self) -> None:
+    async def flush(self) -> None:
         """Wait until all spans that have ended so far have arrived."""
         with tracing.work_span(name := f"mark {len(self.spans)}", "SERVER", None, {}):
             pass
@@ -69,11 +69,11 @@ class Collector(NamedTuple):
 
 
 @pytest.fixture
-def record(monkeypatch: pytest.MonkeyPatch) -> Iterator[Record]:
+def record(monkeypatch: pytest.MonkeyPatch) -> Iterator[StartRecording]:
     """Yield a function that starts recording spans with the given environment variables."""
 
     def start(**variables: str) -> None:
-        for name, value in {ADDRESS: "http://127.0.0.1:1", **variables}.items():
+        for name, value in {ENDPOINT_VARIABLE: "http://127.0.0.1:1", **variables}.items():
             monkeypatch.setenv(name, value)
         tracing.start_recording("shop")
 
@@ -84,17 +84,17 @@ def record(monkeypatch: pytest.MonkeyPatch) -> Iterator[Record]:
 
 
 @pytest.fixture
-async def collector(record: Record) -> AsyncIterator[Collector]:
-    made, app = Collector([], []), web.Application()
-    app.router.add_post("/v1/traces", made.take)
+async def collector(record: StartRecording) -> AsyncIterator[Collector]:
+    receiver, app = Collector([], []), web.Application()
+    app.router.add_post("/v1/traces", receiver.handle_export)
     async with TestServer(app) as server:
-        record(**{ADDRESS: str(server.make_url("")), "OTEL_BSP_SCHEDULE_DELAY": "20"})
-        yield made
+        record(**{ENDPOINT_VARIABLE: str(server.make_url("")), "OTEL_BSP_SCHEDULE_DELAY": "20"})
+        yield receiver
         assert tracing._recorder is not None
         await asyncio.to_thread(tracing._recorder.close, PATIENCE_S)
 
 
-async def test_one_sale_is_one_trace(collector: Collector, store: kvstore.Client, tmp_path: Path) -> None:
+async def test_sale_forms_a_single_trace(collector: Collector, store: kvstore.Client, tmp_path: Path) -> None:
     async with PaidShop(store, tmp_path, with_users=True) as paid, AsyncExitStack() as stack:
         await paid.shop.stock(paid.staff, "cup", 10, price=1250)
         await (pages := Pages(store, paid, stack)).serve()
@@ -108,30 +108,30 @@ async def test_one_sale_is_one_trace(collector: Collector, store: kvstore.Client
         [event, *_] = (await EVENT_LOG.read(store, "", 1, ["order.placed"])).events
         async with webhook_session(ALL_NETWORKS) as session:  # any server will do as a receiver
             await send(session, str(paid.psp.make_url("/v1/tokens?Hopper")), [new_secret()], event, {})
-    await collector.all_arrived()
+    await collector.flush()
 
     sale = await collector.span("POST /checkout")
     paths = collector.paths(sale.trace_id)
-    placed = "POST /checkout > POST > POST /v1/orders"
-    charged = "job payment > provider authorise > POST /v1/charges"
-    assert {f"{placed} > Txn", f"{placed} > {charged}"} <= paths
-    assert f"{placed} > POST /v1/orders/{{id}}/payments > {charged}" in paths, "second payment missing"
-    assert {f"{placed} > POST /v1/orders/{{id}}/payments > Txn", f"{placed} > job payment > Txn"} <= paths
-    assert f"{placed} > webhook order.placed > POST /v1/tokens" in paths
+    order_path = "POST /checkout > POST > POST /v1/orders"
+    charge_path = "job payment > provider authorise > POST /v1/charges"
+    assert {f"{order_path} > Txn", f"{order_path} > {charge_path}"} <= paths
+    assert f"{order_path} > POST /v1/orders/{{id}}/payments > {charge_path}" in paths, "second payment missing"
+    assert {f"{order_path} > POST /v1/orders/{{id}}/payments > Txn", f"{order_path} > job payment > Txn"} <= paths
+    assert f"{order_path} > webhook order.placed > POST /v1/tokens" in paths
     assert all(path.startswith("POST /checkout") for path in paths), "found an orphaned span"
     assert {span.trace_id for span in collector.spans if span.name == "POST /v1/charges"} == {sale.trace_id}
     assert any(path.endswith("POST /v1/charges > POST > POST /v1/webhooks/{provider}") for path in paths)
-    second = await collector.span("POST /orders/{id}")
+    retry = await collector.span("POST /orders/{id}")
     assert sale.trace_id in {
-        link.trace_id for s in collector.spans if s.trace_id == second.trace_id for link in s.links
+        link.trace_id for span in collector.spans if span.trace_id == retry.trace_id for link in span.links
     }
-    registered = collector.paths((await collector.span("POST /register")).trace_id)
-    assert "POST /register > POST > POST /v1/users > Txn" in registered
-    sent = b"".join(collector.bodies)
-    assert [word for word in ("grace", "Hopper", "tok_", "Bearer", "eyJ", PASSWORD) if word.encode() in sent] == []
+    registration_paths = collector.paths((await collector.span("POST /register")).trace_id)
+    assert "POST /register > POST > POST /v1/users > Txn" in registration_paths
+    exported = b"".join(collector.bodies)
+    assert [word for word in ("grace", "Hopper", "tok_", "Bearer", "eyJ", PASSWORD) if word.encode() in exported] == []
 
 
-async def test_the_spans_of_one_request_are_bounded(collector: Collector, store: kvstore.Client) -> None:
+async def test_spans_per_request_are_bounded(collector: Collector, store: kvstore.Client) -> None:
     tracing.trace_store(store)
     await store.get(b"a poll")
     with tracing.work_span("stream", "SERVER", None, {}):
@@ -143,14 +143,14 @@ async def test_the_spans_of_one_request_are_bounded(collector: Collector, store:
     with tracing.work_span("request", "SERVER", None, {}):
         later = asyncio.create_task(store.get(b"after the request"))
     await later
-    await collector.all_arrived()
+    await collector.flush()
     assert [span.name for span in collector.spans][:-1] == ["Add", *["call"] * 499, "stream", "request"]
     assert b"out_of_range" in collector.bodies[0]
     assert b"db.system.name" in collector.bodies[0]
     assert b"secret" not in collector.bodies[0]
 
 
-def test_a_stranger_cannot_choose_what_is_sampled(record: Record) -> None:
+def test_client_cannot_force_sampling(record: StartRecording) -> None:
     def sampled(secret: str, flags: str) -> set[int]:
         record(OTEL_TRACES_SAMPLER="parentbased_traceidratio", OTEL_TRACES_SAMPLER_ARG="0.1", TRACES_SECRET=secret)
         assert tracing._recorder is not None
@@ -158,15 +158,15 @@ def test_a_stranger_cannot_choose_what_is_sampled(record: Record) -> None:
         spans = {n: tracing._recorder.begin("", "SERVER", f"00-{n:032x}-{1:016x}-{flags}", {}) for n in range(1, 501)}
         return {number for number, span in spans.items() if span.traceparent.endswith("-01")}
 
-    ours = sampled("a" * 16, "01")
-    assert 30 < len(ours) < 70
-    assert ours == sampled("a" * 16, "00") != sampled("b" * 16, "01")
+    baseline = sampled("a" * 16, "01")
+    assert 30 < len(baseline) < 70
+    assert baseline == sampled("a" * 16, "00") != sampled("b" * 16, "01")
 
 
 @pytest.mark.parametrize(
-    ("variables", "advice"),
+    ("variables", "hint"),
     [
-        ({ADDRESS: "collector:4317"}, "http://127.0.0.1:4318"),
+        ({ENDPOINT_VARIABLE: "collector:4317"}, "http://127.0.0.1:4318"),
         ({"OTEL_EXPORTER_OTLP_PROTOCOL": "grpc"}, "http/protobuf"),
         ({"OTEL_TRACES_SAMPLER": "jaeger_remote"}, "always_on"),
         ({"OTEL_TRACES_SAMPLER": "traceidratio", "OTEL_TRACES_SAMPLER_ARG": "10"}, "from 0 to 1"),
@@ -174,12 +174,12 @@ def test_a_stranger_cannot_choose_what_is_sampled(record: Record) -> None:
         ({"OTEL_BSP_MAX_QUEUE_SIZE": "0"}, "max_queue_size"),
     ],
 )
-def test_a_wrong_variable_stops_the_start(record: Record, variables: dict[str, str], advice: str) -> None:
-    with pytest.raises(kvstore.StartupError, match=advice):
+def test_invalid_variable_prevents_startup(record: StartRecording, variables: dict[str, str], hint: str) -> None:
+    with pytest.raises(kvstore.StartupError, match=hint):
         record(**variables)
 
 
-def test_a_missing_extra_stops_the_start(record: Record, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_dependency_prevents_startup(record: StartRecording, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(sys.modules, "services.shared.telemetry.otlp", raising=False)
     monkeypatch.setitem(sys.modules, "opentelemetry", None)
     with pytest.raises(kvstore.StartupError, match="pip install --group traces"):
@@ -207,10 +207,10 @@ for _ in range(5000):
 
 
 @pytest.mark.slow
-def test_without_an_address_nothing_is_loaded_and_a_silent_collector_holds_up_nothing() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        command = [sys.executable, "-c", PROGRAM, f"http://127.0.0.1:{silent.getsockname()[1]}"]
-        plain = {name: value for name, value in os.environ.items() if not name.startswith("OTEL_")}
-        ran = subprocess.run(command, env=plain, capture_output=True, text=True, timeout=PATIENCE_S)
-    assert (ran.returncode, ran.stderr) == (0, "")
-    assert 1 <= len(ran.stdout.splitlines()) <= 5, "dropped spans must be logged, but not individually"
+def test_tracing_loads_only_if_configured_and_never_blocks_on_collector() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as hung_collector:
+        command = [sys.executable, "-c", PROGRAM, f"http://127.0.0.1:{hung_collector.getsockname()[1]}"]
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("OTEL_")}
+        result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=PATIENCE_S)
+    assert (result.returncode, result.stderr) == (0, "")
+    assert 1 <= len(result.stdout.splitlines()) <= 5, "dropped spans must be logged, but not individually"

@@ -19,7 +19,7 @@ from tests.services.pages.visitor import ADDRESS, Visitor
 from tests.support.shop.shop import PASSWORD
 
 ADA, BOB = "ada@example.com", "bob@example.com"
-FROM_OUR_PAGE = {"Sec-Fetch-Site": "same-origin"}
+SAME_ORIGIN = {"Sec-Fetch-Site": "same-origin"}
 # Problem codes that no page can trigger, or that the router handles itself.
 NEVER_SHOWN = {
     *("malformed_json", "unsupported_media_type", "method_not_allowed", "precondition_required", "too_many_streams"),
@@ -34,13 +34,13 @@ def other_tab(visitor: Visitor) -> Visitor:
     return Visitor(visitor.session, visitor.url)
 
 
-async def at_checkout(visitor: Visitor) -> Visitor:
+async def start_checkout(visitor: Visitor) -> Visitor:
     return await (await visitor.add_to_cart("cup")).open("/checkout")
 
 
-async def test_the_checkout_waits_for_its_author_and_for_nobody_else(pages: Pages) -> None:
+async def test_held_checkout_form_is_restored_only_for_its_author(pages: Pages) -> None:
     await pages.customer(BOB)
-    ada = await at_checkout(await pages.customer(ADA))
+    ada = await start_checkout(await pages.customer(ADA))
     await (await other_tab(ada).open("/")).submit("sign-out")
     await ada.submit("order", ADDRESS, 403)
     assert (ada.forms(), "Bell Yard" in ada.html) == ({"sign-in"}, False)
@@ -53,7 +53,7 @@ async def test_the_checkout_waits_for_its_author_and_for_nobody_else(pages: Page
     assert "Your order has been placed" in (await ada.submit("order")).text()
 
 
-async def test_a_form_comes_back_after_its_session_was_ended_on_another_device(pages: Pages) -> None:
+async def test_form_is_restored_after_sign_out_from_another_device(pages: Pages) -> None:
     ada = await (await pages.customer(ADA)).open("/account/settings")
     await (await (await (await pages.guest()).sign_in(ADA)).open("/account/settings")).submit("end-others")
     await ada.submit("email", {"email": "new@example.com", "password": PASSWORD}, 403)
@@ -61,9 +61,9 @@ async def test_a_form_comes_back_after_its_session_was_ended_on_another_device(p
     assert [ada.fields("email")[name] for name in ("email", "password")] == ["new@example.com", ""]
 
 
-async def test_a_sign_in_in_another_tab_keeps_the_form_and_its_version(pages: Pages) -> None:
+async def test_sign_in_from_another_tab_preserves_form_and_version(pages: Pages) -> None:
     await pages.customer(ADA)
-    ada = await at_checkout(await pages.guest())
+    ada = await start_checkout(await pages.guest())
     await other_tab(ada).sign_in(ADA)
     await ada.submit("order", {**ADDRESS, "email": ADA}, 403)
     assert ada.fields("order").items() >= ADDRESS.items()
@@ -75,21 +75,21 @@ async def test_a_sign_in_in_another_tab_keeps_the_form_and_its_version(pages: Pa
     assert (await ada.submit("profile")).fields("profile")["name"] == "Second"
 
 
-async def test_a_strangers_form_is_not_even_shown(pages: Pages) -> None:
-    victim, thief = await pages.customer(), await at_checkout(await pages.guest())
-    await victim.request("POST", thief.url, data=thief.fields("order", ADDRESS))
+async def test_attackers_form_input_is_not_shown_to_the_victim(pages: Pages) -> None:
+    victim, attacker = await pages.customer(), await start_checkout(await pages.guest())
+    await victim.request("POST", attacker.url, data=attacker.fields("order", ADDRESS))
     assert (victim.status, "Bell Yard" in victim.html) == (403, False)
 
 
-async def test_a_copy_of_a_form_does_not_get_the_cookie_of_its_sender(pages: Pages) -> None:
-    ada, thief = await (await pages.customer()).open("/products/cup"), await pages.guest(**FROM_OUR_PAGE)
+async def test_replayed_form_does_not_receive_the_original_senders_cookie(pages: Pages) -> None:
+    ada, attacker = await (await pages.customer()).open("/products/cup"), await pages.guest(**SAME_ORIGIN)
     url, fields = ada.url, ada.fields("add")
     await ada.request("POST", url, data=fields)
-    await thief.request("POST", url, data=fields)
-    assert (await thief.open("/account")).url.path == "/sign-in"
+    await attacker.request("POST", url, data=fields)
+    assert (await attacker.open("/account")).url.path == "/sign-in"
 
 
-async def test_a_refund_that_comes_back_is_not_paid_twice(pages: Pages) -> None:
+async def test_restored_refund_form_does_not_refund_twice(pages: Pages) -> None:
     ada = await (await pages.customer()).buy({"pot": 1})
     await ada.wait_for_text("Paid €40.00", "#sums")
     staff = await (await pages.staff()).open(f"/staff{ada.url.path}")
@@ -102,17 +102,15 @@ async def test_a_refund_that_comes_back_is_not_paid_twice(pages: Pages) -> None:
     assert len(await pages.paid.get(f"/v1{ada.url.path}/refunds", pages.paid.staff)) == 1
 
 
-async def test_a_browser_that_has_lost_its_cookie_gets_a_new_one(pages: Pages) -> None:
-    guest = await (await pages.guest(**FROM_OUR_PAGE)).open("/register")
+async def test_browser_that_lost_its_cookie_gets_a_new_one(pages: Pages) -> None:
+    guest = await (await pages.guest(**SAME_ORIGIN)).open("/register")
     guest.session.cookie_jar.clear()
     await guest.submit("register", {"name": "Ada", "email": ADA, "password": PASSWORD}, 403)
     assert "Welcome" in (await guest.submit("register", {"password": PASSWORD})).text()
 
 
-async def test_a_form_that_is_gone_leaves_its_text_and_a_limit_leaves_a_button(
-    pages: Pages, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    ada = await at_checkout(await pages.customer())
+async def test_input_survives_a_vanished_form_and_rate_limiting(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    ada = await start_checkout(await pages.customer())
     tab = await other_tab(ada).open()
     await tab.submit("order", ADDRESS)
     await ada.submit("order", ADDRESS | {"line1": "7 Other Road"}, 409)
@@ -129,7 +127,7 @@ async def test_a_form_that_is_gone_leaves_its_text_and_a_limit_leaves_a_button(
     assert ada.page.select("main form input[value='12 Bell Yard']")
 
 
-async def test_the_longest_description_survives_a_sign_out(pages: Pages) -> None:
+async def test_very_long_description_survives_sign_out(pages: Pages) -> None:
     staff = await (await pages.staff()).open("/staff/variant?sku=cup")
     text = secrets.token_urlsafe(70_000)
     fields = staff.fields("save", {"description": text})
@@ -141,43 +139,43 @@ async def test_the_longest_description_survives_a_sign_out(pages: Pages) -> None
     assert staff.fields("save")["description"] == text
 
 
-def test_each_problem_has_a_sentence() -> None:
+def test_every_problem_code_has_a_user_facing_message() -> None:
     assert set(PROBLEMS) - set(wording.REFUSALS) - NEVER_SHOWN == set()
 
 
-async def test_bad_values_in_any_form_come_back_without_the_words_of_the_api(
+async def test_every_form_redisplays_invalid_input_without_raw_api_errors(
     pages: Pages, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     admin = await (await pages.staff(Role.ADMIN)).buy({"pot": 1})
     await admin.wait_for_text("Paid €40.00", "#sums")
     order = admin.url.path
     await admin.add_to_cart("cup")
-    words: list[str] = []
+    api_messages: list[str] = []
     init = Refusal.__init__
 
-    def noting(self: Refusal, *arguments: object, **more: object) -> None:
-        init(self, *arguments, **more)  # type: ignore[arg-type]
-        words.extend(filter(None, [self.detail, *(error.message for error in self.errors)]))
-        words.extend([self.code] if "_" in self.code else [])
+    def recording_init(self: Refusal, *arguments: object, **options: object) -> None:
+        init(self, *arguments, **options)  # type: ignore[arg-type]
+        api_messages.extend(filter(None, [self.detail, *(error.message for error in self.errors)]))
+        api_messages.extend([self.code] if "_" in self.code else [])
 
-    monkeypatch.setattr(Refusal, "__init__", noting)
-    linked = {str(link["href"]) for link in (await admin.open("/staff")).page.select("main nav a[href^='/staff']")}
-    others = ["/register", "/checkout", "/account/addresses", "/account/settings", "/staff/new-product"]
-    bad, tried = "\u202e<" + "x" * 600, 0
-    for path in [*sorted(linked), *others, order, f"/staff{order}"]:
+    monkeypatch.setattr(Refusal, "__init__", recording_init)
+    nav_paths = {str(link["href"]) for link in (await admin.open("/staff")).page.select("main nav a[href^='/staff']")}
+    other_paths = ["/register", "/checkout", "/account/addresses", "/account/settings", "/staff/new-product"]
+    bad_value, forms_tested = "\u202e<" + "x" * 600, 0
+    for path in [*sorted(nav_paths), *other_paths, order, f"/staff{order}"]:
         forms = (await admin.open(path)).page.select("main form[method=post][id]")
-        shown = admin.html
+        original_html = admin.html
         for form in forms:
-            names = [str(one["name"]) for one in form.select("textarea, input[type=text]")]
+            names = [str(field["name"]) for field in form.select("textarea, input[type=text]")]
             if not names:
                 continue
-            admin.html = shown
+            admin.html = original_html
             fields = admin.fields(str(form["id"]))
-            words.clear()
-            await admin.request("POST", admin.url.with_path(path), data=fields | dict.fromkeys(names, bad))
-            said, where = admin.text("body"), (path, form["id"])
-            assert 400 <= admin.status < 500, where
-            assert [one for one in words if one in said] == [], where
-            assert dict.fromkeys(names, bad).items() <= admin.fields(str(form["id"])).items(), where
-            tried += 1
-    assert tried >= 15
+            api_messages.clear()
+            await admin.request("POST", admin.url.with_path(path), data=fields | dict.fromkeys(names, bad_value))
+            page_text, case = admin.text("body"), (path, form["id"])
+            assert 400 <= admin.status < 500, case
+            assert [message for message in api_messages if message in page_text] == [], case
+            assert dict.fromkeys(names, bad_value).items() <= admin.fields(str(form["id"])).items(), case
+            forms_tested += 1
+    assert forms_tested >= 15

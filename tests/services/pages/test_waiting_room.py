@@ -35,23 +35,23 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
         (waiting_room, "WAIT_S"),
     ):
         monkeypatch.setattr(module, name, 0)
-    made = SimpleNamespace(now_s=float(int(time.time())), time=lambda: made.now_s, monotonic=time.monotonic)
-    monkeypatch.setattr(waiting_room, "time", made)
-    return made
+    fake_clock = SimpleNamespace(now_s=float(int(time.time())), time=lambda: fake_clock.now_s, monotonic=time.monotonic)
+    monkeypatch.setattr(waiting_room, "time", fake_clock)
+    return fake_clock
 
 
 @pytest.fixture
-def entered(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Stage, float]]:
+def admissions(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Stage, float]]:
     """Record the stage and arrival time of each storefront request that asks for a slot."""
-    found, enter = [], Gate.enter
+    calls, enter = [], Gate.enter
 
     async def record(gate: Gate, request: object, stage: Stage, arrived_s: float, *units: int | None) -> None:
         if not request.path.startswith("/v1/"):  # type: ignore[attr-defined]
-            found.append((stage, arrived_s))
+            calls.append((stage, arrived_s))
         await enter(gate, request, stage, arrived_s, *units)  # type: ignore[arg-type]
 
     monkeypatch.setattr(Gate, "enter", record)
-    return found
+    return calls
 
 
 @contextmanager
@@ -63,16 +63,16 @@ def overloaded(pages: Pages) -> Iterator[None]:
 
 
 async def resubmit(visitor: Visitor) -> Visitor:
-    fields = {str(one["name"]): str(one["value"]) for one in visitor.page.select("form[data-retry] input")}
+    fields = {str(field["name"]): str(field["value"]) for field in visitor.page.select("form[data-retry] input")}
     return await visitor.request("POST", visitor.url, data=fields, headers={"Origin": str(visitor.url.origin())})
 
 
 async def test_a_buyer_keeps_the_position_across_processes_and_then_has_priority(
-    pages: Pages, clock: SimpleNamespace, entered: list[tuple[Stage, float]]
+    pages: Pages, clock: SimpleNamespace, admissions: list[tuple[Stage, float]]
 ) -> None:
     await pages.serve(has_cache=True)
     ada, arrived_s = await (await pages.guest(**{"Accept-Language": "de"})).open("/products/cup"), clock.now_s
-    entered.clear()
+    admissions.clear()
     with overloaded(pages):
         await ada.submit("add", status=503)
         assert ada.headers is not None
@@ -92,7 +92,7 @@ async def test_a_buyer_keeps_the_position_across_processes_and_then_has_priority
     replay = Visitor(ada.session, ada.url, html=ada.html)
     assert (await resubmit(ada)).url.path.startswith("/orders/")
     stages = [Stage.NEW_CART] * 2 + [Stage.CART] * 2 + [Stage.ORDER] * 2 + [Stage.CONFIRMATION]
-    assert ([stage for stage, _ in entered], entered[1][1]) == (stages, arrived_s)
+    assert ([stage for stage, _ in admissions], admissions[1][1]) == (stages, arrived_s)
     assert (await resubmit(replay)).url == ada.url, "the same order"
     with overloaded(pages):
         assert (await ada.open("/?q=cup")).status == 503
@@ -102,7 +102,7 @@ async def test_a_buyer_keeps_the_position_across_processes_and_then_has_priority
 
 
 async def test_a_ticket_that_is_forged_old_used_or_from_another_address_gives_no_priority(
-    pages: Pages, clock: SimpleNamespace, entered: list[tuple[Stage, float]]
+    pages: Pages, clock: SimpleNamespace, admissions: list[tuple[Stage, float]]
 ) -> None:
     with overloaded(pages):
         ada = await (await pages.guest(**ADA)).open("/cart")
@@ -115,7 +115,7 @@ async def test_a_ticket_that_is_forged_old_used_or_from_another_address_gives_no
     for sent, address, later_s in attempts:
         clock.now_s = arrived_s + later_s
         await (await pages.guest(Cookie=sent, **{"X-Forwarded-For": f"192.0.2.{address}"})).open("/cart")
-    assert [since_s - arrived_s for _, since_s in entered] == [0, 1, 1, 130, 0, 2]
+    assert [since_s - arrived_s for _, since_s in admissions] == [0, 1, 1, 130, 0, 2]
 
 
 async def test_repeated_early_reloads_are_held_by_the_proxy(
@@ -141,7 +141,7 @@ async def test_a_flooding_address_is_not_promised_a_place(pages: Pages, clock: S
 
 
 async def test_priority_covers_one_order_of_the_admitted_goods(
-    pages: Pages, entered: list[tuple[Stage, float]]
+    pages: Pages, admissions: list[tuple[Stage, float]]
 ) -> None:
     bot = await (await (await pages.guest()).add_to_cart("cup")).open("/checkout")
     form = bot.fields("order") | {"do": "order", **ADDRESS, "email": "bot@example.com", "way": "sandbox:tok_ok"}
@@ -149,10 +149,10 @@ async def test_priority_covers_one_order_of_the_admitted_goods(
 
     async def stage_of(path: str, fields: dict[str, str]) -> Stage:
         copy = await pages.guest()
-        entered.clear()
+        admissions.clear()
         headers = {"Cookie": cookies, "Sec-Fetch-Site": "same-origin"}
         async with copy.session.post(bot.url.with_path(path), data=fields, headers=headers, allow_redirects=False):
-            return entered[0][0]
+            return admissions[0][0]
 
     assert await stage_of("/products/pot", {"do": "add", "sku": "pot", "quantity": "1"}) is Stage.NEW_CART
     assert await stage_of("/checkout", form | {"pieces:pot": "1", "key": "a" * 32}) is Stage.NEW_CART
@@ -164,24 +164,24 @@ async def test_priority_covers_one_order_of_the_admitted_goods(
     assert await stage_of("/checkout", form | {"key": "d" * 32}) is Stage.NEW_CART
 
 
-async def test_a_buyer_keeps_the_priority_after_signing_in(pages: Pages, entered: list[tuple[Stage, float]]) -> None:
+async def test_a_buyer_keeps_the_priority_after_signing_in(pages: Pages, admissions: list[tuple[Stage, float]]) -> None:
     await pages.customer("ada@example.com")
     ada = await (await (await pages.guest()).add_to_cart("cup")).sign_in("ada@example.com")
-    entered.clear()
+    admissions.clear()
     await (await ada.open("/checkout")).submit("order", {"then": "update"})
-    assert [stage for stage, _ in entered] == [Stage.CART, Stage.ORDER]
+    assert [stage for stage, _ in admissions] == [Stage.CART, Stage.ORDER]
 
 
 async def test_a_cart_that_was_changed_elsewhere_loses_its_priority(
-    pages: Pages, entered: list[tuple[Stage, float]]
+    pages: Pages, admissions: list[tuple[Stage, float]]
 ) -> None:
     here = await (await pages.customer("bot@example.com")).add_to_cart("cup")
     elsewhere = await (await (await pages.guest()).sign_in("bot@example.com")).add_to_cart("pot")
     for visitor, stage in ((here, Stage.NEW_CART), (elsewhere, Stage.ORDER)):
         await visitor.open("/checkout")
-        entered.clear()
+        admissions.clear()
         await visitor.submit("order", {"then": "update"})
-        assert entered[0][0] is stage
+        assert admissions[0][0] is stage
 
 
 async def test_the_queue_warns_of_scarce_goods_and_reports_sold_out_ones_until_they_return(

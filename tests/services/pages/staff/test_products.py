@@ -123,7 +123,7 @@ async def test_guest_can_order_variant_with_special_characters_in_sku(pages: Pag
     assert "Available: 2" in staff.text(".variant")
 
 
-async def test_an_order_outlives_its_variant_whatever_its_sku(pages: Pages) -> None:
+async def test_order_can_be_processed_after_its_sku_is_reassigned(pages: Pages) -> None:
     staff, customer, sku = await pages.staff(Role.ADMIN), await pages.customer(), ODD_SKU + ",<i>password"
     await (await staff.open("/staff/invoices")).submit("save", {**ADDRESS, "vat_id": "DE123456789", "keep_years": 8})
     await staff.open("/staff/new-product")
@@ -159,7 +159,7 @@ async def test_an_order_outlives_its_variant_whatever_its_sku(pages: Pages) -> N
     assert (await audit(pages.store)).violations == []
 
 
-async def test_the_editor_shows_a_few_of_the_most_variants_and_keeps_the_others(pages: Pages) -> None:
+async def test_editor_paginates_variants_and_preserves_hidden_ones(pages: Pages) -> None:
     staff = await (await pages.staff()).open("/staff/new-product")
     sizes, colours = ("\n".join(map(str, range(count))) for count in (25, 10))
     options = {"option-0": "Size", "values-0": sizes, "option-1": "Colour", "values-1": f"{colours}\nx"}
@@ -176,7 +176,7 @@ async def test_categories_are_added_moved_and_removed(pages: Pages) -> None:
     staff = await (await pages.staff()).open("/staff/categories")
     for name in ("茶具", "DVDs & Men's"):
         await staff.submit("add", {"name": name})
-    dvds, tea = (str(one["value"]) for one in staff.page.select("option")[1:])
+    dvds, tea = (str(option["value"]) for option in staff.page.select("option")[1:])
     await (await follow_link(staff, "#tree a", "茶具")).submit("save", {"name": "茶 / Tea", "parent_id": dvds})
     await (await staff.open("/staff/variant?sku=cup")).submit("save", {f"in-{tea}": "on"})
     assert (await staff.open("/products/cup")).text("#path") == "DVDs & Men's › 茶 / Tea"

@@ -10,7 +10,7 @@ from tests.support.shop.paid_shop import API_KEY
 from tests.support.shop.shop import problem
 
 
-async def paid_order(pages: Pages, cups: int = 1, card: str = "tok_ok") -> tuple[Visitor, Visitor]:
+async def open_paid_order(pages: Pages, cups: int = 1, card: str = "tok_ok") -> tuple[Visitor, Visitor]:
     """Return a customer and a staff member, both viewing a paid order. Each cup costs €12.50."""
     customer, staff = await (await pages.customer()).buy({"cup": cups}, card), await pages.staff()
     await customer.wait_for_text("Paid", "#sums")
@@ -18,8 +18,8 @@ async def paid_order(pages: Pages, cups: int = 1, card: str = "tok_ok") -> tuple
     return customer, await staff.open(f"/staff{customer.url.path}")
 
 
-async def test_a_new_refund_needs_a_confirmation_while_one_is_owed(pages: Pages) -> None:
-    customer, staff = await paid_order(pages)
+async def test_new_refund_requires_confirmation_while_another_is_outstanding(pages: Pages) -> None:
+    customer, staff = await open_paid_order(pages)
     await staff.submit("refund", {"amount": "5", "reason": "late"})
     await staff.wait_for_text("Refunded €5.00", "#sums")
     await pages.paid.fail_refund()
@@ -40,8 +40,8 @@ async def test_a_new_refund_needs_a_confirmation_while_one_is_owed(pages: Pages)
 
 
 @pytest.mark.slow
-async def test_failed_goodwill_and_a_failed_return_never_exceed_the_payment(pages: Pages) -> None:
-    customer, staff = await paid_order(pages, card="tok_refund_fails")
+async def test_failed_goodwill_and_return_refunds_never_exceed_the_payment(pages: Pages) -> None:
+    customer, staff = await open_paid_order(pages, card="tok_refund_fails")
     await staff.submit("ship", {"carrier": "Post", "tracking": "T-1"})
     await staff.submit("refund", {"amount": "2", "reason": "late"})
     await staff.wait_for_text("Still to be refunded €2.00", "#sums")
@@ -59,8 +59,8 @@ async def test_failed_goodwill_and_a_failed_return_never_exceed_the_payment(page
     assert "As store credit" in customer.text("#grant-2")
 
 
-async def test_staff_choose_the_amount_of_a_return_after_an_earlier_refund(pages: Pages) -> None:
-    customer, staff = await paid_order(pages, cups=2)
+async def test_return_after_earlier_refund_requires_explicit_amount(pages: Pages) -> None:
+    customer, staff = await open_paid_order(pages, cups=2)
     await staff.submit("ship", {"carrier": "Post", "tracking": "T-1"})
     await staff.submit("refund", {"reduction:cup": "3", "reason": "a scratch"})
     await staff.wait_for_text("Refunded €3.00", "#sums")
@@ -78,21 +78,21 @@ async def test_staff_choose_the_amount_of_a_return_after_an_earlier_refund(pages
 
 
 @pytest.mark.slow
-async def test_a_dispute_pauses_a_refund_and_is_set_against_it_when_lost(pages: Pages) -> None:
-    customer, staff = await paid_order(pages, cups=2)
+async def test_dispute_holds_refund_and_offsets_it_when_lost(pages: Pages) -> None:
+    customer, staff = await open_paid_order(pages, cups=2)
     (charge,) = await pages.paid.charges()
 
-    async def bank(path: str, **body: object) -> None:
+    async def simulate_bank(path: str, **body: object) -> None:
         url = pages.paid.psp.make_url(f"/control/charges/{charge.id}/{path}")
         async with pages.paid.session.post(url, json=body, headers={"Authorization": f"Bearer {API_KEY}"}) as response:
             assert response.ok, await response.text()
 
-    await bank("chargeback", amount=1000)
+    await simulate_bank("chargeback", amount=1000)
     await staff.wait_for_text("In dispute €10.00", "#sums")
     await staff.submit("refund", {"reduction:cup": "3", "reason": "a scratch"})
     await customer.wait_for_text("A refund of €3.00 is on hold", "#waits")
     assert "Already included in refund 1 · A cup: €3.00" in staff.text("#cancel-lines")
-    await bank("chargeback/end", won=False)
+    await simulate_bank("chargeback/end", won=False)
     await staff.wait_for_text("already received €7.00", "#refund")
     assert "Already refunded by the bank or provider: €3.00" in (await customer.open()).text("#grant-1")
     assert "ispute" not in customer.text("#sums")

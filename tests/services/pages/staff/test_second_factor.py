@@ -15,7 +15,7 @@ from tests.support.shop.shop import PASSWORD, Shop
 
 
 @pytest.fixture(autouse=True)
-def demanded(monkeypatch: pytest.MonkeyPatch) -> None:
+def require_second_factor(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(paid_shop, "Shop", partial(Shop, requires_second_factor=True))
 
 
@@ -23,51 +23,51 @@ async def enrol(staff: Visitor) -> list[str]:
     """Set up a second factor, and return its recovery codes."""
     assert (await staff.open("/staff/orders")).url.path == "/account/second-factor"
     await staff.submit("begin", {"password": PASSWORD})
-    app, codes = pyotp.TOTP(staff.text("#secret").replace(" ", "")), staff.text("#recovery-codes").split()
+    totp, codes = pyotp.TOTP(staff.text("#secret").replace(" ", "")), staff.text("#recovery-codes").split()
     assert (staff.headers or {})["Cache-Control"] == "no-store"
     await staff.submit("confirm", {"code": "12345"}, 403)
     assert staff.text("#recovery-codes").split() == codes
-    assert (await staff.submit("confirm", {"code": app.now()})).url.path == "/staff"
+    assert (await staff.submit("confirm", {"code": totp.now()})).url.path == "/staff"
     return codes
 
 
-async def test_staff_enrol_sign_in_with_a_code_and_are_reset(pages: Pages) -> None:
+async def test_second_factor_can_be_enrolled_used_and_reset(pages: Pages) -> None:
     staff, admin = await pages.staff(), await pages.staff(Role.ADMIN)
     codes = await enrol(staff)
     await enrol(admin)
     other = await (await pages.guest()).open("/sign-in")
-    typed = {"email": "staff-1@example.com", "password": PASSWORD}
-    await other.submit("sign-in", typed, 403)
+    credentials = {"email": "staff-1@example.com", "password": PASSWORD}
+    await other.submit("sign-in", credentials, 403)
     assert PASSWORD not in other.html
-    assert (await other.submit("sign-in", {**typed, "code": codes[0]})).url.path == "/staff"
+    assert (await other.submit("sign-in", {**credentials, "code": codes[0]})).url.path == "/staff"
     assert "left: 9" in (await other.open("/account/second-factor")).text()
 
     await admin.open("/staff/customers?role=staff")
     await admin.open(str(admin.page.select("main a[href^='/staff/customers/']")[0]["href"]))
     await admin.submit("reset-factor", {"password": PASSWORD})
     assert (await other.open("/account/settings")).url.path == "/sign-in"
-    assert (await other.submit("sign-in", typed)).url.path == "/account/second-factor"
+    assert (await other.submit("sign-in", credentials)).url.path == "/account/second-factor"
 
 
-async def test_typing_waits_for_a_code_and_for_a_new_second_factor(pages: Pages) -> None:
+async def test_form_input_survives_code_prompt_and_new_enrolment(pages: Pages) -> None:
     staff, admin = await pages.staff(), await pages.staff(Role.ADMIN)
-    codes, typed = await enrol(staff), {"email": "staff-1@example.com", "password": PASSWORD}
+    codes, credentials = await enrol(staff), {"email": "staff-1@example.com", "password": PASSWORD}
     await enrol(admin)
     await staff.open("/staff/variant?sku=cup")
     await (await Visitor(staff.session, staff.url).open("/")).submit("sign-out")
     await staff.submit("save", {"description": "Half a sentence"}, 403)
-    await staff.submit("sign-in", typed, 403)
-    await staff.submit("sign-in", {**typed, "code": codes[0]})
+    await staff.submit("sign-in", credentials, 403)
+    await staff.submit("sign-in", {**credentials, "code": codes[0]})
 
     await admin.open(f"/staff/customers/{staff.fields('save')['author'].partition(':')[2]}")
     await admin.submit("reset-factor", {"password": PASSWORD})
     await staff.submit("save", status=403)
-    await staff.submit("sign-in", typed, 403)
+    await staff.submit("sign-in", credentials, 403)
     await enrol(Visitor(staff.session, staff.url))
     assert (await staff.submit("continue")).fields("save")["description"] == "Half a sentence"
 
 
-async def test_a_copied_cookie_ends_with_the_password(pages: Pages) -> None:
+async def test_password_change_invalidates_stolen_cookie(pages: Pages) -> None:
     ada, thief = await pages.customer(), await pages.guest()
     thief.session.cookie_jar.update_cookies(ada.session.cookie_jar.filter_cookies(ada.url))
     for visitor in (ada, thief):

@@ -21,7 +21,7 @@ from tests.support.fakes.mail_server import SMTP_OK, EmailServer
 from tests.support.shop.shop import Shop, problem
 
 
-async def test_an_admin_names_the_shop_and_writes_its_legal_pages(pages: Pages) -> None:
+async def test_admin_can_set_name_logo_and_legal_pages(pages: Pages) -> None:
     admin, guest = await pages.staff(Role.ADMIN), await pages.guest(**{"Accept-Language": "zh"})
     assert "Name and logo" in (await admin.open("/staff")).text("#next-steps")
     assert "in test mode" in (await admin.open("/staff/setup")).text("#step-payment")
@@ -36,19 +36,19 @@ async def test_an_admin_names_the_shop_and_writes_its_legal_pages(pages: Pages) 
     assert (await audit(pages.store)).is_clean
     assert (await admin.submit("no-logo")).page.select(".logo") == []
 
-    late = await (await pages.staff(Role.ADMIN)).open("/staff/setup/terms/en")
+    other_admin = await (await pages.staff(Role.ADMIN)).open("/staff/setup/terms/en")
     await (await admin.open("/staff/setup/terms/en")).submit("save", {"text": "Our <terms>"})
-    assert (await late.submit("save", {"text": "Mine"}, 412)).text("textarea") == "Mine"
+    assert (await other_admin.submit("save", {"text": "Mine"}, 412)).text("textarea") == "Mine"
     assert (await guest.open("/terms")).text("article p[lang=en]") == "Our <terms>"
-    for typed, shown in (("条款", "条款"), ("", "Our <terms>")):
-        await (await admin.open("/staff/setup/terms/zh")).submit("save", {"text": typed})
-        assert (await guest.open("/terms")).text("article p") == shown
+    for text, expected in (("条款", "条款"), ("", "Our <terms>")):
+        await (await admin.open("/staff/setup/terms/zh")).submit("save", {"text": text})
+        assert (await guest.open("/terms")).text("article p") == expected
     assert admin.text("#step-texts .badge") == "To do"
     response = await pages.paid.shop.orders.put("/v1/shop", json={"name": "Mine"}, headers=pages.paid.staff.headers)
     await problem(response, 403, "forbidden")
 
 
-async def test_an_admin_chooses_the_emails_to_the_owner(pages: Pages) -> None:
+async def test_admin_can_configure_owner_notifications(pages: Pages) -> None:
     admin = await (await pages.staff(Role.ADMIN)).open("/staff/setup")
     assert admin.text("#step-owner .badge") == "To do"
     await admin.submit("owner", {"email": "owner@example.com", "orders": None})
@@ -59,33 +59,33 @@ async def test_an_admin_chooses_the_emails_to_the_owner(pages: Pages) -> None:
     assert "Unpaid orders are tying up" in (await admin.open("/staff")).text("#attention")
 
 
-async def test_a_test_email_counts_only_for_the_server_that_took_it(store: kvstore.Client) -> None:
+async def test_email_check_result_is_discarded_when_smtp_settings_change(store: kvstore.Client) -> None:
     async with (
         EmailServer.open() as server,
         Shop(store, orders_settings=Settings(mailer=SmtpMailer(server.url))) as shop,
     ):
         admin = (await shop.admin()).headers
 
-        async def newest(at: Shop) -> dict[str, str] | None:
-            return (await (await at.orders.get("/v1/shop/setup", headers=admin)).json())["test_mail"]
+        async def last_test_email(instance: Shop) -> dict[str, str] | None:
+            return (await (await instance.orders.get("/v1/shop/setup", headers=admin)).json())["test_mail"]
 
         await shop.orders.put("/v1/shop", json={"name": "Tea"}, headers=admin)
         await shop.orders.put("/v1/shop/logo", data=encode(solid_image(RED)), headers=admin)
         for response, failure in (("550 no", "the server rejected the recipient with 550"), (SMTP_OK, "")):
             server.answer = response.__str__
             await shop.orders.post("/v1/shop/test-mail", json={"email": "ada@example.com"}, headers=admin)
-            assert (await newest(shop))["failure"] == failure
+            assert (await last_test_email(shop))["failure"] == failure
         ((_, message),) = server.mails
         assert message["Subject"] == "Test email from Tea"
         assert '<img src="http://127.0.0.1:8000/logo?v=' in message.get_body(("html",)).get_content()
         await shop.users.post("/v1/password-resets", json={"email": (await shop.register()).email})
         assert 'alt="Tea"' in (await shop.outbox.next(RESET)).html
-        other = Settings(mailer=SmtpMailer(server.url.replace("shop@", "other@")))
-        async with Shop(store, orders_settings=other) as restarted:
-            assert await newest(restarted) is None
+        other_settings = Settings(mailer=SmtpMailer(server.url.replace("shop@", "other@")))
+        async with Shop(store, orders_settings=other_settings) as restarted:
+            assert await last_test_email(restarted) is None
 
 
-async def test_tax_is_not_done_while_a_country_cannot_order(pages: Pages) -> None:
+async def test_tax_step_is_incomplete_while_a_country_cannot_order(pages: Pages) -> None:
     orders, staff = pages.paid.shop.orders, (await pages.paid.shop.admin()).headers
     tables = {
         "home": "DE",
@@ -97,7 +97,7 @@ async def test_tax_is_not_done_while_a_country_cannot_order(pages: Pages) -> Non
         assert (await (await orders.get("/v1/shop/setup", headers=staff)).json())["has_tax"] is bool(exports)
 
 
-async def test_imported_variants_can_be_bought_or_setup_says_why_not(pages: Pages) -> None:
+async def test_setup_explains_why_imported_variants_cannot_be_bought(pages: Pages) -> None:
     await run_import(
         pages.store,
         "Handle,Title,Variant SKU,Variant Price,Variant Taxable,Variant Tax Class,Variant Requires Shipping,"
@@ -114,11 +114,11 @@ async def test_imported_variants_can_be_bought_or_setup_says_why_not(pages: Page
     }
     assert (await orders.put("/v1/price-tables", json=tables, headers=pages.paid.staff.headers)).ok
     for sku, total, tax in (("bread", 1500, 0), ("book", 1500, 300), ("course", 1000, 200), ("later", 1500, 300)):
-        quoted = await (await orders.post("/v1/quote", json={"lines": [{"sku": sku, "quantity": 1}]})).json()
-        assert (quoted["can_be_ordered"], quoted["total"], quoted["quote"].get("tax", 0)) == (True, total, tax), sku
+        quote = await (await orders.post("/v1/quote", json={"lines": [{"sku": sku, "quantity": 1}]})).json()
+        assert (quote["can_be_ordered"], quote["total"], quote["quote"].get("tax", 0)) == (True, total, tax), sku
 
     survey = (await (await orders.get("/v1/shop/setup", headers=pages.paid.staff.headers)).json())["survey"]
-    assert {one["sku"]: one["code"] for one in survey["obstacles"]} == {
+    assert {obstacle["sku"]: obstacle["code"] for obstacle in survey["obstacles"]} == {
         "anvil": "too_heavy", "book": "standard_rate", "flag": "no_shipping_currency", "gone": "sold_out",
         "bread": "untaxed",
     }  # fmt: skip
@@ -138,12 +138,12 @@ async def test_imported_variants_can_be_bought_or_setup_says_why_not(pages: Page
     assert (await admin.open("/staff/setup")).text("#step-delivery-times .badge") == "Done"
 
 
-async def test_a_large_shop_is_sampled_with_its_extreme_variants(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_sample_of_large_catalogue_includes_outliers(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(unsellable, "_PAGE_ITEMS", 1)
     await run_import(
         pages.store,
         "Handle,Title,Variant SKU,Variant Price,Variant Tax Class,Variant Grams,Currency\n"
-        + "".join(f"a{at},A,a{at},10,,100,\n" for at in range(10, 30))
+        + "".join(f"a{number},A,a{number},10,,100,\n" for number in range(10, 30))
         + "z1,Anvil,z1,10,,9000,\nz2,Book,z2,10,reduced,,\nz3,Flag,z3,10,,,USD\nz4,Pin,z4,0.01,,,\n",
     )
     orders, headers = pages.paid.shop.orders, pages.paid.staff.headers
@@ -153,7 +153,7 @@ async def test_a_large_shop_is_sampled_with_its_extreme_variants(pages: Pages, m
     assert (await orders.get("/v1/products")).ok  # blocks until the import is indexed
     survey = (await (await orders.get("/v1/shop/setup", headers=headers)).json())["survey"]
     assert survey["variants"] < 20
-    assert {one["sku"]: one["code"] for one in survey["obstacles"] if one["code"] != "sold_out"} == {
+    assert {obstacle["sku"]: obstacle["code"] for obstacle in survey["obstacles"] if obstacle["code"] != "sold_out"} == {
         "z1": "too_heavy", "z2": "standard_rate", "z3": "no_shipping_currency", "z4": "below_least_price",
     }  # fmt: skip
     assert "based on a sample" in (await (await pages.staff()).open("/staff/setup")).text("#survey")
