@@ -179,7 +179,7 @@ print([name for name in sys.modules if name.startswith({others})])
     said = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=True).stdout
     assert (said.count("Usage:"), said.splitlines()[-1]) == (2, "[]")
     for path in sources(f"services/{service}", "services/shared", "services/contracts"):
-        assert "an import that only running it tells" not in imports(path), relative_path(path)
+        assert "a dynamic import" not in imports(path), relative_path(path)
         assert not any(f'"{other}' in path.read_text() for other in others), relative_path(path)
 
 

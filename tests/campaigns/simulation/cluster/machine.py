@@ -311,7 +311,7 @@ class _Disk(FaultyFiles):
         inode = self._durable[path]
         self.used_bytes -= inode.size_bytes - size_bytes
         inode.resize(size_bytes)
-        inode.synced()
+        inode.mark_synced()
 
     def remove_durably(self, paths: list[str]) -> None:
         """Remove files or directories as an operator would, bypassing fault injection."""
@@ -725,7 +725,7 @@ class Machine:
         self.world.counts.crashes += 1
         self._end_process(silently=power_loss)
         if power_loss:
-            self.files.crash(keep_random(self.files.chance))
+            self.files.crash(keep_random(self.files.rng))
         else:
             self.files.kill()
 

@@ -188,7 +188,7 @@ class World:
         self.aim = AIMS[options.aim]
         self.rng = rng
         self.time = VirtualTime()
-        self.network = FakeNetwork(self.time, chance=Random(rng.getrandbits(64)))
+        self.network = FakeNetwork(self.time, rng=Random(rng.getrandbits(64)))
         self.network.enter = self._enter
         self.network.ready_at = self._ready_at
         self.loop = VirtualLoop(self.time.call_later, lambda: self.time.now_s, self._on_loop_error)

@@ -947,7 +947,7 @@ class Nemesis:
             return False
         victim.kill()
         self._log("a segment is lost", name=victim.name, path=paths[-1])
-        files._durable[paths[-2]].synced()
+        files._durable[paths[-2]].mark_synced()
         files.crash()
         files.remove_durably(paths[-1:])
         self._expect_startup_failure(victim)

@@ -116,7 +116,7 @@ async def test_write_that_was_never_accepted_raises_unavailable(
             break
     assert caught.value.code == "overloaded", "the error must report the last rejection, not the timeout"
     assert isinstance(caught.value, Unavailable)
-    assert "told to answer overloaded" in caught.value.message
+    assert "injected failure: overloaded" in caught.value.message
     node.always = None
     await kv.get(b"a")
     assert b"a" not in cluster.fake.records

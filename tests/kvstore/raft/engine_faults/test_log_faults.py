@@ -296,7 +296,7 @@ def test_fault_06_ours_survives_crash_at_any_point_of_compaction() -> None:
             wal.sync()
         except Stopped:
             stopped += 1
-        files.crash(keep_random(files.chance))
+        files.crash(keep_random(files.rng))
         reopened = Wal.open(files, "/wal", node_id="1", segment_bytes=2000)
         assert reopened.first_index <= 60
         assert reopened.last_index >= 100

@@ -131,7 +131,7 @@ def test_first_batch_of_segment_is_atomic() -> None:
         files.stop_after = files.operation_count + operations
         with contextlib.suppress(Stopped):
             wal.sync()
-        files.crash(keep_random(files.chance))
+        files.crash(keep_random(files.rng))
         wal = open_wal(files)
         assert wal.entries in (expected_entries(SYNCED), expected_entries(LAST, 200))
 
@@ -148,7 +148,7 @@ def test_log_recovers_whichever_unsynced_sectors_survive(seed: int) -> None:
     files.stop_after = files.operation_count + 1
     with pytest.raises(Stopped):
         work()
-    files.crash(keep_random(files.chance))
+    files.crash(keep_random(files.rng))
     wal = open_wal(files, segment_bytes=1 << 14)
     assert SYNCED <= wal.last_index <= LAST
     assert wal.entries == expected_entries(wal.last_index, 700)

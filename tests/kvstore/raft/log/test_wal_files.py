@@ -204,7 +204,7 @@ def test_directory_entries_persist_in_creation_order() -> None:
         files.make_dirs("d")
         for name in "abc":
             files.open(f"d/{name}", create=True)
-        files.crash(keep_random(files.chance))
+        files.crash(keep_random(files.rng))
         seen.add("".join(files.list_dir("d")))
     assert seen == {"", "a", "ab", "abc"}
 

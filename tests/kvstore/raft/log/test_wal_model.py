@@ -179,7 +179,7 @@ class WalMachine(RuleBasedStateMachine):
         policies = {
             "nothing": keep_nothing,
             "everything": keep_everything,
-            "random": keep_random(self.files.chance),
+            "random": keep_random(self.files.rng),
             "prefix": keep_prefix(prefix_bytes),
         }
         self.crash(policies[mode])
@@ -196,16 +196,16 @@ class WalMachine(RuleBasedStateMachine):
         if process_only:
             self.kill()
         else:
-            self.crash(keep_random(self.files.chance))
+            self.crash(keep_random(self.files.rng))
 
     @rule(operations=st.integers(0, 9))
     def lose_power_while_opening(self, operations: int) -> None:
-        self.files.crash(keep_random(self.files.chance))
+        self.files.crash(keep_random(self.files.rng))
         self.files.stop_after = self.files.operation_count + operations
         try:
             self.open()
         except Stopped:
-            self.files.crash(keep_random(self.files.chance))
+            self.files.crash(keep_random(self.files.rng))
         else:
             self.files.kill()
         self.recover()
@@ -227,7 +227,7 @@ class WalMachine(RuleBasedStateMachine):
         if process_only:
             self.kill()
         else:
-            self.crash(keep_random(self.files.chance))
+            self.crash(keep_random(self.files.rng))
 
     @precondition(lambda self: not self.in_flight)
     @rule(free_bytes=st.integers(0, 900))
@@ -240,7 +240,7 @@ class WalMachine(RuleBasedStateMachine):
         except OSError:
             assert self.wal.failed is not None
         self.files.capacity_bytes = None
-        self.crash(keep_random(self.files.chance))
+        self.crash(keep_random(self.files.rng))
 
     @precondition(lambda self: not self.in_flight)
     @rule()
