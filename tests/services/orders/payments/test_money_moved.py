@@ -1,5 +1,4 @@
-"""The services notice money that moves at the provider without a request of theirs: refunds and voids at its desk,
-chargebacks, expired holds."""
+"""Changes at the provider that the shop did not request: manual refunds and voids, chargebacks and expired holds."""
 
 from __future__ import annotations
 
@@ -28,7 +27,7 @@ SHIPMENT = {"lines": [{"sku": "cup", "quantity": 2}], "carrier": "Post", "tracki
 
 
 async def _at_the_desk(paid: PaidShop, what: str, body: dict[str, Any] | None = None, at: str = "v1") -> None:
-    """Somebody moves the money of the newest charge, with a request key that is not ours."""
+    """Perform `action` on the latest charge directly at the provider, bypassing the shop."""
     charge = (await paid.charges())[-1]
     headers = {"Authorization": f"Bearer {API_KEY}", "Idempotency-Key": f"desk-{what}-{charge.id}"}
     url = paid.psp.make_url(f"/{at}/charges/{charge.id}/{what}")
@@ -81,7 +80,7 @@ async def test_a_refund_that_fails_after_it_succeeded_is_owed_again(
     if not is_told:
         monkeypatch.setattr(Webhooks, "deliver", lambda *_: None)
     await paid.fail_refund()
-    if not is_told:  # the same job as in a round of reconciliation
+    if not is_told:  # queue the same job that reconciliation would
         await paid.did(paid.buyer, f"{path}/payments/1/complete")
     await _needs_attention(paid, order, "refund_failed")
     seen = await paid.get(f"{path}/overview")
@@ -108,13 +107,13 @@ async def test_an_order_that_was_refunded_at_the_provider_can_be_cancelled(paid:
 
 @pytest.mark.parametrize("amount", [2500, 700])
 async def test_a_refund_that_was_already_made_at_the_provider_counts(paid: PaidShop, amount: int) -> None:
-    """The customer cancels, but somebody at the provider has already refunded the money, or a part of it."""
+    """The charge is fully or partly refunded at the provider before the worker sends the shop's own refund."""
     order = await _paid(paid)
     await paid.stop_workers()
     await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
     await _at_the_desk(paid, "refunds", {"amount": amount, "currency": "EUR"})
     paid._working = [paid.start_worker()]
-    if amount < 2500:  # the provider refused the whole amount, so staff retry the rest
+    if amount < 2500:  # the provider rejected the full refund, so staff retry for the remainder
         await _needs_attention(paid, order, "refunded_at_provider")
         await paid.did(paid.staff, f"/v1/orders/{order['id']}/grants/1/pay", {"via": "provider"})
     await paid.becomes(order, state="cancelled", refunded=2500)
@@ -173,7 +172,7 @@ async def test_the_auditor_accepts_a_chargeback_after_a_refund_by_transfer(paid:
 
 
 async def test_a_refund_and_a_chargeback_count_as_paid_back_twice(paid: PaidShop) -> None:
-    """In the past, such a charge was called impossible, so nobody learned of it."""
+    """Regression test: such a charge used to be rejected as inconsistent, so it was never reported."""
     order = await _paid(paid)
     await paid.did(paid.staff, f"/v1/orders/{order['id']}/refunds", {"reason": "broken", "amount": 700})
     await paid.becomes(order, refunded=700, payment_status="partially_refunded")
@@ -222,7 +221,7 @@ async def test_a_hold_that_is_gone_lets_the_customer_pay_again(paid: PaidShop, h
 
 
 class _SaysDeclined(SandboxProvider):
-    """Some providers answer this for a charge whose hold has expired."""
+    """A provider that reports an expired hold as declined, as some real ones do."""
 
     async def find(self, lookup: Lookup, *, traceparent: str | None = None) -> Result | None:
         found = await super().find(lookup, traceparent=traceparent)
@@ -269,7 +268,7 @@ async def test_an_order_whose_hold_is_gone_expires(paid: PaidShop, monkeypatch: 
 async def test_the_reconciliation_finds_changes_without_a_webhook(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """There are more orders than fit on a page, in both states that are checked."""
+    """Both the confirmed and the completed orders span more than one page."""
     monkeypatch.setattr(reconciliation_rounds, "PAGE_SIZE", 2)
     monkeypatch.setattr(reconciliation_rounds, "PAGE_DELAY_MS", 10)
     monkeypatch.setattr(reconciliation_rounds, "ROUND_MS", 50)
@@ -284,7 +283,7 @@ async def test_the_reconciliation_finds_changes_without_a_webhook(
                 await paid.did(paid.staff, f"{path}/1/deliver")
             await _at_the_desk(paid, "refunds", {"amount": 100 + number, "currency": "EUR"})
         assert not [order for order in orders if (await paid.get(f"/v1/orders/{order['id']}"))["refunded"]]
-        for _ in range(2):  # two workers begin the check, but only one does it
+        for _ in range(2):  # a second call, as from another worker, must not duplicate the jobs
             await reconciliation_rounds.ensure_reconciliation_jobs(store)
         for number, order in enumerate(orders):
             await paid.becomes(order, refunded=100 + number)
@@ -339,7 +338,7 @@ async def test_the_reconciliation_skips_orders_completed_long_ago(
 
 @pytest.mark.parametrize("is_regular", [True, False])
 async def test_a_failed_look_is_repeated_only_if_a_webhook_asked_for_it(paid: PaidShop, is_regular: bool) -> None:
-    """The regular check repeats itself. So it must not leave a job for each order if the provider is unavailable."""
+    """Periodic checks recur anyway, so a provider outage must not leave a retry job for every order."""
     order = await _paid(paid)
     await paid.stop_workers()
     store, subject = paid.shop.store, f"{order['id']}-1"
@@ -347,14 +346,14 @@ async def test_a_failed_look_is_repeated_only_if_a_webhook_asked_for_it(paid: Pa
         await store.delete(record.key)
     asked = jobs.put(Service.ORDERS, "payment", subject, once=True, is_regular=is_regular)
     await store.txn(success=[asked])
-    # nothing listens there
+    # Nothing listens on port 1.
     paid.provider = SandboxProvider(paid.session, "http://127.0.0.1:1", API_KEY, [WEBHOOK_SECRET])
     paid._working = [paid.start_worker()]
 
     async def has_ended() -> bool:
         return await store.get(asked.key) is None
 
-    await until(has_ended, PATIENCE_S, "the check ends", poll_s=0.02)
+    await until(has_ended, PATIENCE_S, "the job finishes", poll_s=0.02)
     await paid.stop_workers()
     left = [
         decode_job(record.value).kind
@@ -366,16 +365,16 @@ async def test_a_failed_look_is_repeated_only_if_a_webhook_asked_for_it(paid: Pa
 async def test_repeated_requests_during_an_outage_of_the_provider_leave_one_job(
     paid: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """In the past, each return of a customer from the bank added a job that was retried for hours."""
+    """Regression test: every return from the bank's page used to add a job that was retried for hours."""
     monkeypatch.setattr(
         "services.orders.payments.payment_jobs.POLL_AGAIN_MS", 10**13
-    )  # the whole test happens within one such interval
+    )  # keep the whole test within one polling interval
     order = await _paid(paid)
     await paid.stop_workers()
     store = paid.shop.store
     for record in (await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records:
         await store.delete(record.key)
-    # nothing listens there
+    # Nothing listens on port 1.
     paid.provider = SandboxProvider(paid.session, "http://127.0.0.1:1", API_KEY, [WEBHOOK_SECRET])
     paid._working = [paid.start_worker()]
 
@@ -384,6 +383,6 @@ async def test_repeated_requests_during_an_outage_of_the_provider_leave_one_job(
 
     for _ in range(3):
         await paid.did(paid.buyer, f"/v1/orders/{order['id']}/payments/1/complete")
-        await until(has_ended, PATIENCE_S, "the check ends", poll_s=0.02)
+        await until(has_ended, PATIENCE_S, "the job finishes", poll_s=0.02)
     await paid.stop_workers()
     assert len((await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records) == 1

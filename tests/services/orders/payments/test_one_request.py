@@ -1,4 +1,4 @@
-"""The usual sale: one request orders and pays, one call takes the money, and the buyer waits for the result."""
+"""The common sale: a single request places and pays for an order, and a single provider call charges the card."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ async def test_a_sale_takes_one_call_and_no_read_and_repeats_its_response(paid: 
     paid.start_patient_worker()
     once = paid.buyer.once()
     with (
-        patch.object(OrderStore, "read", side_effect=AssertionError("the job has the order")),
+        patch.object(OrderStore, "read", side_effect=AssertionError("the job should already carry the order")),
         patch.object(paid.provider, "authorise", wraps=paid.provider.authorise) as authorise,
         patch.object(paid.provider, "find", wraps=paid.provider.find) as find,
     ):
@@ -65,7 +65,7 @@ async def test_a_sale_takes_one_call_and_no_read_and_repeats_its_response(paid: 
 
 
 async def test_the_size_of_a_sale_in_the_store(paid: PaidShop) -> None:
-    """docs/store/performance.md has these figures."""
+    """These figures are quoted in docs/store/performance.md."""
     await paid.stop_workers()
     paid.start_patient_worker()
     path = f"/v1/orders?wait={waiting_requests.WAIT_MAX_S}"
@@ -73,7 +73,7 @@ async def test_the_size_of_a_sale_in_the_store(paid: PaidShop) -> None:
     await asyncio.gather(*(paid.shop.stock(paid.staff, sku, 10) for sku in skus))
 
     async def sizes_of(body: dict[str, Any]) -> list[tuple[int, int, int]]:
-        await paid.did(paid.buyer, path, body)  # the first one fills the caches
+        await paid.did(paid.buyer, path, body)  # warm the caches
         with patch.object(kvstore.Client, "txn", autospec=True, side_effect=kvstore.Client.txn) as txn:
             order = await paid.did(paid.buyer, path, body)
         assert order["state"] == "confirmed"
@@ -87,7 +87,7 @@ async def test_the_size_of_a_sale_in_the_store(paid: PaidShop) -> None:
     assert [size[:2] for size in sizes] == [(6, 9), (3, 7)]
     assert sum(size[2] for size in sizes) < 5000
     larger = await sizes_of(sale() | {"lines": [{"sku": sku, "quantity": 2} for sku in skus]})
-    assert [size[:2] for size in larger] == [(6 + 22, 9 + 22), (3, 7)], "a further line is one operation"
+    assert [size[:2] for size in larger] == [(6 + 22, 9 + 22), (3, 7)], "each extra line adds one operation"
 
 
 async def test_staff_see_the_units_of_a_card_in_flight_as_reserved(paid: PaidShop) -> None:
@@ -112,7 +112,7 @@ async def test_staff_see_the_units_of_a_card_in_flight_as_reserved(paid: PaidSho
     before = await seen(2, 6, 2)
     paid.start_patient_worker()
     await result_of(paid, order)
-    assert await seen(2, 4, 4) != before, "no counter has changed, but the figures have"
+    assert await seen(2, 4, 4) != before, "the ETag must change even though no counter did"
     await check_every_change_has_its_event(paid.shop.store)
 
 
@@ -137,7 +137,7 @@ async def test_a_request_watches_only_its_payment_and_gets_a_result_from_before_
     wait = waiting_requests.PaymentResults.wait
 
     async def late(results: waiting_requests.PaymentResults, request: Any, user_id: int, key: bytes, *more: Any) -> Any:
-        assert await wait(results, request, user_id, key, *more[:-1]) is not None  # the result is stored now
+        assert await wait(results, request, user_id, key, *more[:-1]) is not None  # the result is now stored
         return await wait(results, request, user_id, key, *more)
 
     with (
@@ -145,7 +145,7 @@ async def test_a_request_watches_only_its_payment_and_gets_a_result_from_before_
         patch.object(kvstore.Client, "watch", autospec=True, side_effect=kvstore.Client.watch) as watch,
         patch(
             "services.orders.api.orders.encode_order_body",
-            side_effect=AssertionError("the watch has brought the result"),
+            side_effect=AssertionError("the watch should have delivered the result"),
         ),
     ):
         order = await paid.did(paid.buyer, f"/v1/orders?wait={waiting_requests.WAIT_MAX_S}", sale())
@@ -183,8 +183,7 @@ async def test_an_order_gets_its_job_for_expiry_when_it_is_not_paid_at_once(paid
 
 
 async def test_a_request_that_arrives_after_the_cancellation_takes_nothing(paid: PaidShop) -> None:
-    """A stalled worker has the job, and its request reaches the provider when all is over. This provider cannot
-    void a payment that it has not seen."""
+    """A stalled worker's request arrives late at a provider that cannot void payments it has not yet seen."""
     await paid.stop_workers()
     assert isinstance(paid.provider, SandboxProvider)
     paid.provider.method = msgspec.structs.replace(CARD, abilities=CARD.abilities - {Ability.VOID_UNSEEN})
@@ -217,7 +216,9 @@ async def test_a_webhook_makes_a_job_only_if_it_may_tell_something_new(paid: Pai
         assert (await paid.shop.orders.post("/v1/webhooks/sandbox", data=body, headers=headers)).status == 204
         return await paid.shop.store.get(mark) != before
 
-    with patch("kvstore.Client.get_many", side_effect=AssertionError("the job will get the same response")):
+    with patch(
+        "kvstore.Client.get_many", side_effect=AssertionError("no read is needed: the job gets the same result")
+    ):
         assert not await is_taken("before the answer", unsent, "charge.captured", in_answer=True)
     assert not await is_taken("late, and stored", done, "charge.captured", 60_000, in_answer=True)
     assert not await is_taken("a stored result", done, "charge.captured")
@@ -247,7 +248,7 @@ async def test_a_late_webhook_tells_of_a_request_that_a_restored_store_does_not_
 
 
 async def test_a_placed_order_is_answered_also_if_the_store_fails_while_the_request_waits(paid: PaidShop) -> None:
-    """The 503 would say that nothing has changed. Then the customer would order and pay again."""
+    """A 503 would imply that nothing had changed, so the customer would order and pay again."""
     await paid.stop_workers()
     once, refusal = paid.buyer.once(), kvstore.Refused("not now", code="too_many_sessions")
     with patch.object(waiting_requests.PaymentResults, "wait", side_effect=refusal):
@@ -271,7 +272,7 @@ async def test_requests_wait_within_their_limits_and_end_with_the_process(paid: 
         waiting = asyncio.create_task(paid.get(path))
         await until(lambda: enter.called)
         assert app[STATE].in_flight == 0
-        assert (await paid.get(path))["state"] == "authorising"  # one too many
+        assert (await paid.get(path))["state"] == "authorising"  # over the limit, so it returns immediately
     assert not waiting.done()
     await enter.call_args.args[0].close(app)
     assert (await waiting)["state"] == "authorising"

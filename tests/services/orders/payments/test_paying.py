@@ -1,4 +1,4 @@
-"""Orders are paid, cancelled, shipped and returned over HTTP, with the sandbox provider."""
+"""Paying for, cancelling, shipping and returning orders over HTTP, using the sandbox provider."""
 
 from __future__ import annotations
 
@@ -230,7 +230,7 @@ async def test_a_wrong_api_key_does_not_end_a_payment_or_refund(paid: PaidShop, 
         async def often_asked() -> bool:
             return asked >= 6
 
-        await until(often_asked, PATIENCE_S, "the provider was asked several times", poll_s=0.02)
+        await until(often_asked, PATIENCE_S, "several provider calls", poll_s=0.02)
         assert (await paid.get(f"/v1/orders/{order['id']}/refunds/1"))["state"] == "pending"
         assert (await paid.get(f"/v1/orders/{other['id']}/payments/1"))["failure"] is None
         await paid.stop_workers()
@@ -291,7 +291,7 @@ async def test_only_unshipped_lines_can_be_cancelled(paid: PaidShop) -> None:
     await paid.becomes(order, refunded=8000)
     await paid.did(paid.staff, f"{path}/shipments/1/deliver")
     await paid.becomes(order, state="completed", payment_status="partially_refunded")
-    assert await paid.stock_of("pot") == (3, 0, 0)  # the broken ones are not sold again
+    assert await paid.stock_of("pot") == (3, 0, 0)  # the broken units are not restocked
 
 
 async def test_a_refund_that_fails_needs_attention(paid: PaidShop) -> None:
@@ -311,7 +311,7 @@ async def test_a_refund_that_fails_needs_attention(paid: PaidShop) -> None:
     assert details["needs_attention"] == "refund_failed"
     assert await needing() == [order["id"]]
     await paid.did(paid.staff, f"/v1/orders/{order['id']}/attended")
-    assert await needing() == [order["id"]]  # a debt cannot be dismissed
+    assert await needing() == [order["id"]]  # cannot be dismissed while money is owed
     await paid.did(paid.staff, f"/v1/orders/{order['id']}/grants/1/withdraw", {"note": "the customer has waived it"})
     assert await needing() == []
 
@@ -394,8 +394,7 @@ async def test_an_order_expires_though_its_customer_never_came_back_from_the_ban
 
 
 async def test_a_payment_approved_in_time_counts_even_if_noticed_late(store: kvstore.Client, tmp_path: Path) -> None:
-    """No webhook came, the customer did not come back, and the provider would have been asked again only
-    after the time to pay."""
+    """No webhook arrives, the customer does not return, and the next poll is not due until after the deadline."""
     async with PaidShop(store, tmp_path, webhooks=False) as paid:
         await paid.shop.stock(paid.staff, "cup", 10)
         order = await paid.placed()
@@ -502,7 +501,7 @@ async def test_staff_see_a_parked_job_and_can_return_it_to_the_workers(
         async def is_parked() -> bool:
             return bool(await parked())
 
-        await until(is_parked, PATIENCE_S, "a parked job", poll_s=0.05)
+        await until(is_parked, PATIENCE_S, "a dead-lettered job", poll_s=0.05)
         (job,) = await parked()
         assert (job["kind"], job["subject"], job["code"]) == ("payment", f"{order['id']}-1", "provider_unknown")
         await problem(await paid.shop.orders.get("/v1/parked-jobs", headers=paid.buyer.headers), 403, "forbidden")
@@ -530,7 +529,7 @@ async def test_an_order_with_a_parked_job_needs_attention_and_can_be_cancelled(
         async def parked() -> bool:
             return await store.get(jobs.queue_of(Service.ORDERS).parked_prefix + name) is not None
 
-        await until(parked, PATIENCE_S, "a parked job", poll_s=0.02)
+        await until(parked, PATIENCE_S, "a dead-lettered job", poll_s=0.02)
         details = await paid.get(f"/v1/orders/{order['id']}/details", paid.staff)
         assert details["needs_attention"] == "provider_unknown"
         job, attention = (
@@ -551,7 +550,7 @@ async def test_an_order_with_a_parked_job_needs_attention_and_can_be_cancelled(
 
 
 async def _at_the_provider(paid: PaidShop, what: str, body: dict[str, Any] | None = None) -> None:
-    """Somebody else moves the money of the newest charge."""
+    """Perform `action` on the latest charge directly at the provider, bypassing the shop."""
     charge = (await paid.charges())[-1]
     headers = {"Authorization": f"Bearer {API_KEY}", "Idempotency-Key": f"by-hand-{what}-{charge.id}"}
     url = paid.psp.make_url(f"/v1/charges/{charge.id}/{what}")
@@ -589,7 +588,7 @@ async def test_a_capture_made_by_somebody_else_counts(paid: PaidShop) -> None:
     order = await paid.placed()
     await paid.paid(order, capture="manual")
     await paid.becomes(order, state="confirmed", payment_status="authorised")
-    await paid.stop_workers()  # otherwise a worker might notice it before staff ask for the money
+    await paid.stop_workers()  # or a worker might detect it before staff request the capture
     await _at_the_provider(paid, "captures", {"amount": 2500, "currency": "EUR"})
     await paid.did(paid.staff, f"/v1/orders/{order['id']}/payments/1/capture", {})
     paid._working = [paid.start_worker()]
@@ -618,7 +617,7 @@ async def test_an_order_with_a_refused_capture_needs_attention_and_can_be_cancel
     await paid.becomes(order, state="confirmed", payment_status="authorised")
     path = f"/v1/orders/{order['id']}"
     (charge,) = await paid.charges()
-    # Another program has used our request key. So the provider refuses our capture, but still holds the money.
+    # Use up the shop's idempotency key, so that the provider rejects its capture but keeps the hold.
     key, amount = request_key(order["id"], 1, Operation.CAPTURE), 2501
     with pytest.raises(ProviderRefused):
         await paid.provider.capture(Capture(key=key, amount=amount, currency="EUR", charge=charge.id))
@@ -628,7 +627,7 @@ async def test_an_order_with_a_refused_capture_needs_attention_and_can_be_cancel
         details = await paid.get(f"{path}/details", paid.staff)
         return bool(details["needs_attention"] == "capture_refused")
 
-    await until(is_refused, PATIENCE_S, "the capture is refused", poll_s=0.02)
+    await until(is_refused, PATIENCE_S, "the capture is rejected", poll_s=0.02)
     assert (await paid.get(f"{path}/payments/1"))["state"] == "authorised"
     await paid.did(paid.buyer, f"{path}/cancel", {"reason": "no"})
     await paid.becomes(order, state="cancelled")
@@ -637,7 +636,7 @@ async def test_an_order_with_a_refused_capture_needs_attention_and_can_be_cancel
 
 @pytest.mark.parametrize("is_waiting", [False, True])
 async def test_a_payment_of_which_1_0_0_captured_a_part_goes_on(paid: PaidShop, is_waiting: bool) -> None:
-    """With `is_waiting`, version 1.0.0 has also stored the job for a second part."""
+    """With `has_queued_capture`, version 1.0.0 also left a job for a second partial capture."""
     order = await paid.placed({"cup": 2})
     await paid.paid(order, capture="manual")
     await paid.becomes(order, state="confirmed")

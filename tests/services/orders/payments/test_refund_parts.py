@@ -1,4 +1,4 @@
-"""The purposes of grants, and their tax. The auditor checks each order at the end."""
+"""How grants are allocated to lines, shipping and tax rates. Each order is audited at the end."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def sold(
     shipping: int = 0,
     capture: CaptureMode = CaptureMode.AUTOMATIC,
 ) -> Iterator[OrderRules]:
-    """Yield a paid order that may have any number of refunds."""
+    """Yield an `OrderRules` with a paid order and a raised limit on the number of grants."""
     priced = calculate(items, mode, Discount("SALE" if percent else "", percent), lambda _: shipping)
     lines = tuple(
         OrderLine(
@@ -114,7 +114,7 @@ def test_refunds_of_all_parts_in_any_order_give_back_exactly_what_was_paid(
                 case _:
                     rules.money_moves_without_us(amount, kind)
             rules.work_off()
-        rules.money_moves_without_us(1, "win")  # the bank must return what it has, before the shop can refund it
+        rules.money_moves_without_us(1, "win")  # a chargeback must be reversed before that amount can be refunded
         rules.work_off()
         if kinds is NAMED:
             left = GrantTotals(rules.order, rules.full_order().grants.values())
@@ -129,7 +129,7 @@ def test_refunds_of_all_parts_in_any_order_give_back_exactly_what_was_paid(
         assert given_back(rules) == tuple(part for part in rules.order.quote.by_rate if part.gross)
 
 
-LAMP_AND_BULB = [Item(10000, 1, 19000), Item(2000, 1, 7000)]  # with the SKUs cup and pot
+LAMP_AND_BULB = [Item(10000, 1, 19000), Item(2000, 1, 7000)]  # their SKUs are "cup" and "pot"
 
 
 def test_a_reduction_counts_only_for_its_line_and_shipping_goes_back_last() -> None:
@@ -209,7 +209,7 @@ def test_a_unit_that_did_not_arrive_is_not_refunded_and_then_cancelled(is_lost: 
         rules.refund_line("cup", 1)
         rules.cancel_line("cup", 1)
         assert rules.order.refunded == 1000
-        rules.refund_line("cup", 1)  # now it can only mean the other unit
+        rules.refund_line("cup", 1)  # this can now refer only to the other unit
         assert rules.order.refunded == 2000
 
 

@@ -1,4 +1,4 @@
-"""Store credit, with a store for each service."""
+"""Store credit, with each service using a separate cluster."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ async def bought(paid: PaidShop, cups: int, provider: str = "") -> dict[str, Any
 
 
 async def refund(paid: PaidShop, order: dict[str, Any], amount: int, *, to_credit: bool = False) -> None:
-    """Ask for a refund, and wait until it has succeeded or failed."""
+    """Request a refund and wait until it succeeds or fails."""
     body = {"reason": "x", "amount": amount, "to_credit": to_credit}
     await paid.did(paid.staff, f"/v1/orders/{order['id']}/refunds", body)
 
@@ -103,9 +103,11 @@ async def test_store_credit_keeps_the_contract(paid: PaidShop) -> None:
     await credit.grant(paid.buyer.id, grant(100_000))
     rig = Rig(credit, reopen=paid.open_credit, user_id=paid.buyer.id)
     reasons = [reason for check in CHECKS if (reason := await check(rig))]
-    # It has no card, no page and no webhooks, its refunds are final, and the auditor reads its books itself.
+    # Store credit has no cards, payment page or webhooks, its refunds are final, and the auditor reads its ledger
+    # directly.
     assert len(reasons) == 5, reasons
-    assert set(await violations(paid)) == {"charge_unknown", "refund_unknown"}  # the ledger is right, but has no orders
+    # The ledger entries have no matching orders.
+    assert set(await violations(paid)) == {"charge_unknown", "refund_unknown"}
 
 
 async def test_credit_is_spent_once_and_only_in_its_currency(paid: PaidShop) -> None:
@@ -181,7 +183,7 @@ async def test_a_refund_to_credit_pays_the_next_order_although_each_response_is_
     assert await violations(paid) == {}
 
     await paid.stop_workers()
-    await paid.shop.store_of_users.delete_prefix(b"users/credit")  # as after a restore of this cluster alone
+    await paid.shop.store_of_users.delete_prefix(b"users/credit")  # as if only this cluster had been restored
     assert await violations(paid) == {"charge_missing": 3}
     assert len(await reconciled(paid.shop.store, paid.shop.store_of_users, apply=False)) == 1
     assert await balance(paid) == []
@@ -241,11 +243,11 @@ async def test_credit_agrees_with_the_orders_again_whichever_store_is_restored(p
         assert (await ledger.execute(spend)).refusal == "not_enough"
     async with embedded_store(await restored(tmp_path / "orders")) as old_orders:
         assert await after_correction(old_orders, of_users) == (2000, 0)
-    assert await after_correction(of_orders, of_users) == (300, 0)  # a run with the wrong orders can be undone
+    assert await after_correction(of_orders, of_users) == (300, 0)  # undoes the run against stale orders
 
 
 async def test_credit_that_was_spent_before_its_grant_is_taken_back_becomes_a_debt(paid: PaidShop) -> None:
-    await paid.open_credit(paid.session).grant(paid.buyer.id, grant(1500))  # no order knows it
+    await paid.open_credit(paid.session).grant(paid.buyer.id, grant(1500))  # not backed by any order
     await paid.shop.stock(paid.staff, "cup", 10, price=1000)
     order = await bought(paid, 1, "store_credit")
     await reconciled(paid.shop.store, paid.shop.store_of_users)

@@ -1,4 +1,4 @@
-"""The contract tests, against the adapters of the sandbox, of bank transfer and of cash on delivery."""
+"""Run the provider contract checks against the sandbox, bank transfer and cash on delivery adapters."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class SandboxRig(Rig):
     async def pay(self, action: RequiresAction) -> None:
         form = {"decision": "approve"}
         async with self._psp.session.post(action.url or action.qr, data=form, allow_redirects=False) as response:
-            assert response.status == (303 if action.url else 200)  # a phone that scans a code is not sent to the shop
+            assert response.status == (303 if action.url else 200)  # QR payments do not redirect to the shop
 
     async def forget_keys(self) -> bool:
         return (await self._psp.ask("POST", "/control/forget-keys"))[0] == 200

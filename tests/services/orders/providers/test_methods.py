@@ -1,4 +1,4 @@
-"""Several ways to pay in one shop: payment pages, QR codes, bank transfer, cash on delivery, and what goes wrong."""
+"""Hosted payment pages, QR codes, bank transfer and cash on delivery, including their failure cases."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ TOTAL = 2000
 
 @pytest.fixture
 async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]:
-    """A shop whose auditor must agree at the end of the test."""
+    """Yield a shop with every payment method, and audit it after the test."""
     async with PaidShop(store, tmp_path, all_methods=True) as paid:
         await paid.shop.stock(paid.staff, "cup", 100, price=TOTAL // 2)
         yield paid
@@ -47,7 +47,7 @@ def path(order: Body, rest: str = "") -> str:
 
 
 async def begun(paid: PaidShop, provider: str, state: str = "requires_action") -> tuple[Body, Body]:
-    """Return a new order and its payment."""
+    """Place an order, start a payment, and return both once the payment reaches `state`."""
     order = await paid.placed()
     await paid.did(paid.buyer, path(order, "/payments"), {"provider": provider})
     return order, await paid.payment_becomes(order, state)
@@ -63,7 +63,7 @@ async def codes_become(paid: PaidShop, order: Body, *codes: str) -> None:
     async def are_so() -> bool:
         return tuple((await paid.get(path(order, "/details"), paid.staff))["attention_codes"]) == codes
 
-    await until(are_so, PATIENCE_S, f"attention for {codes}", poll_s=0.02)
+    await until(are_so, PATIENCE_S, f"attention codes {codes}", poll_s=0.02)
 
 
 async def test_an_amount_is_offered_and_taken_only_where_it_can_be_paid(paid: PaidShop) -> None:
@@ -162,7 +162,7 @@ async def test_a_transfer_has_more_time_and_staff_record_its_money(paid: PaidSho
     await paid.becomes(order, state="cancelled", refunded=TOTAL)
     await codes_become(paid, order)
 
-    for number in (1, 2):  # the second transfer may come back as well
+    for number in (1, 2):  # the second transfer can bounce too
         failed, note = path(order, f"/refunds/{number}/mark-failed"), {"note": "the account is closed"}
         await problem(await paid.say(paid.buyer, failed, note), 403, "forbidden")
         await paid.did(paid.staff, failed, note)
@@ -217,7 +217,7 @@ async def test_unpaid_cash_on_delivery_can_be_cancelled_after_all_goods_came_bac
     assert count is not None
     assert int(count.value) == 0
     assert not (await audit(store)).violations
-    # The carrier had the cash after all.
+    # It turns out that the carrier did collect the cash.
     await paid.did(paid.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL // 2, "reference": "receipt 4"})
     await codes_become(paid, order, "late_capture", "refund_by_hand")
     await paid.did(paid.staff, path(order, "/grants/1/pay"), {"via": "outside", "note": "by transfer"})
@@ -242,7 +242,7 @@ async def test_an_old_parcel_is_not_taken_as_paid_and_may_still_come_back(
 
 
 async def owing(paid: PaidShop, *, is_completed: bool) -> Body:
-    """Return an order that was paid by transfer, and whose grant 1 waits for staff."""
+    """Return an order paid by bank transfer, whose first grant staff have yet to pay out."""
     order, _ = await begun(paid, "bank_transfer")
     await paid.did(paid.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "1"})
     if is_completed:
@@ -311,7 +311,7 @@ async def test_an_order_that_is_cancelled_before_its_payment_is_sent_is_never_ch
     paid.start_patient_worker()
     await paid.becomes(order, state="cancelled", captured=0)
     late = Authorise(key=f"{order['id']}:1:authorise", amount=TOTAL, currency="EUR", token="tok_ok", reference="late")
-    with pytest.raises(ProviderRefused):  # the copy of a worker that had stalled
+    with pytest.raises(ProviderRefused):  # a late request from a stalled worker
         await paid.books.authorise(late)
     assert not await paid.charges()
 
@@ -320,7 +320,7 @@ async def test_an_order_that_is_cancelled_before_its_payment_is_sent_is_never_ch
 async def test_a_request_that_a_dead_worker_has_sent_is_not_sent_again_a_day_later(
     paid: PaidShop, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, operation: str
 ) -> None:
-    """The store has no sign that the request was sent, and the provider has forgotten its key."""
+    """The store has no record of sending the request, and its idempotency key has expired at the provider."""
     order, provider = await paid.placed(), paid.books
     if operation != "authorise":
         await paid.paid(order, capture="automatic" if operation == "refund" else "manual")
@@ -346,7 +346,7 @@ async def test_a_request_that_a_dead_worker_has_sent_is_not_sent_again_a_day_lat
     before = await paid.charges()
     await control(paid, "forget-keys")
     monkeypatch.setattr(payment_jobs, "now_ms", lambda: now_ms() + CARD.keys_kept_ms)
-    monkeypatch.setattr(provider, operation, None)  # a second request would park the job
+    monkeypatch.setattr(provider, operation, None)  # resending would dead-letter the job
     paid.start_patient_worker()
     await paid.becomes(
         order,

@@ -1,4 +1,4 @@
-"""The limit on the rate of calls to a provider."""
+"""Rate limiting of calls to a payment provider."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ async def test_workers_together_keep_the_rate() -> None:
 
     small, large = RateLimiter(400, lambda: 0.25), RateLimiter(400, lambda: 0.75)
     await asyncio.gather(*(call(pace) for pace in [small] * 50 + [large] * 150))
-    assert times[-1] - times[0] >= 200 / 400 - 0.2 - 0.02  # the first fifth of a second goes at once
+    assert times[-1] - times[0] >= 200 / 400 - 0.2 - 0.02  # the initial burst covers 0.2 s
     assert not large.is_congested
 
 
@@ -51,5 +51,5 @@ async def test_a_worker_keeps_the_rate_that_the_adapter_declares(store: kvstore.
         paid.start_patient_worker()
         for order in orders:
             await paid.becomes(order, payment_status="paid")
-        assert asyncio.get_running_loop().time() - began_s >= 0.29  # 2 / 4 s, less the burst
+        assert asyncio.get_running_loop().time() - began_s >= 0.29  # two intervals of 0.25 s, minus the burst
         assert 0 < paid.worker.share <= 1

@@ -1,5 +1,4 @@
-"""The interface for payment providers: keys, requests, signatures. Also the sandbox's adapter, with the sandbox itself
-and with servers that give wrong answers."""
+"""The payment provider interface, and the sandbox adapter against both the sandbox and misbehaving servers."""
 
 from __future__ import annotations
 
@@ -81,7 +80,7 @@ def test_a_charge_with_impossible_amounts_is_refused() -> None:
         Charge("ch_1", "EUR", 100, 101, 0)
 
 
-# --- the adapter over the sandbox -------------------------------------------------------------------------------------
+# --- the adapter against the sandbox ----------------------------------------------------------------------------------
 
 
 async def test_a_payment_from_authorisation_to_refunds(tmp_path: Path) -> None:
@@ -100,7 +99,7 @@ async def test_a_payment_from_authorisation_to_refunds(tmp_path: Path) -> None:
             refunded = await provider.refund(refund)
             assert refunded == Succeeded(Charge(charge.id, "EUR", 1000, 600, after), f"re_{number:010d}", 300)
             assert await provider.find(Lookup(refund.key)) == refunded
-        # A look-up returns the present state, even for the first request.
+        # A lookup returns the current state, even for the first request's key.
         assert await provider.find(Lookup(payment.key)) == Succeeded(Charge(charge.id, "EUR", 1000, 600, 600))
 
 
@@ -178,13 +177,13 @@ async def test_a_payment_that_needs_the_customer(tmp_path: Path) -> None:
             async with psp.session.get(result.url) as page:
                 assert "Approve" in await page.text()
             assert await psp.provider.find(Lookup(payment.key)) == result
-            for _ in range(2):  # people click twice
+            for _ in range(2):  # a double click
                 async with psp.session.post(result.url, data={"decision": decision}) as response:
                     assert response.status == 200
             assert isinstance(await psp.provider.find(Lookup(payment.key)), kind)
             url = result.url
         async with psp.session.post(url, data={"decision": "approve"}) as response:
-            assert "declined" in await response.text()  # too late to decline
+            assert "declined" in await response.text()  # too late to approve
 
 
 async def test_a_payment_is_voided_before_the_customer_decides(tmp_path: Path) -> None:
@@ -246,7 +245,7 @@ async def test_signed_but_invalid_webhooks_are_refused() -> None:
         for body in (b"", b"{", b"[]", b'{"id": 1}', b"\xff"):
             with pytest.raises(InvalidWebhook, match="body_invalid"):
                 await provider.verify(signed(body), body, NOW_S)
-        # The provider's account may have other users with keys of their own.
+        # Other applications may share the provider account and use their own keys.
         body = b'{"id":"evt_1","type":"charge.authorised","key":"subscription 5","charge":"ch_1","created_ms":1}'
         assert not (await provider.verify(signed(body), body, NOW_S)).events
         for secrets in ([], [""], [NEW, ""]):
@@ -254,7 +253,7 @@ async def test_signed_but_invalid_webhooks_are_refused() -> None:
                 SandboxProvider(session, "http://127.0.0.1", "", secrets)
 
 
-# --- refusals, and answers without information ------------------------------------------------------------------------
+# --- rejections and inconclusive responses --- ------------------------------------------------------------------------
 
 
 async def test_a_wrong_api_key_refuses_requests_but_says_nothing_about_earlier_ones(tmp_path: Path) -> None:
@@ -274,7 +273,7 @@ async def test_a_wrong_api_key_refuses_requests_but_says_nothing_about_earlier_o
 async def answering(
     status: int, body: bytes, **headers: str
 ) -> AsyncIterator[tuple[SandboxProvider, list[web.Request]]]:
-    """Return the adapter with a server that always gives the same response, and the list of that server's requests."""
+    """Yield an adapter whose server always sends the given response, and the list of requests received."""
     asked: list[web.Request] = []
 
     async def answer(request: web.Request) -> web.Response:
@@ -331,7 +330,7 @@ async def test_clear_refusals_of_the_provider(status: int, is_retryable: bool) -
             await provider.authorise(a_payment())
         assert (caught.value.code, caught.value.is_retryable) == ("some_rule", is_retryable)
         assert len(asked) == 1
-        with pytest.raises(ProviderUnknown):  # a refused look-up says nothing about the charge
+        with pytest.raises(ProviderUnknown):  # a rejected lookup says nothing about the charge
             await provider.find(Lookup("1:1:authorise"))
 
 
