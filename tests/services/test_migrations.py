@@ -30,7 +30,7 @@ from services.shared.work import jobs
 from services.users.migrations import MIGRATIONS as USER_MIGRATIONS
 from services.users.records import User, user_key
 from tests.services.orders.fulfilment.test_holds import ids_to_pack, place_paid_order
-from tests.services.orders.payments.test_money_moved import _at_the_desk
+from tests.services.orders.payments.test_money_moved import _act_at_provider
 from tests.services.shared.store.test_full_store import QUOTA_BYTES, fill, make_room
 from tests.services.test_between_services import restored
 from tests.support.patience import PATIENCE_S
@@ -236,7 +236,7 @@ async def charged_back_in_1_0_0(paid: PaidShop) -> dict[str, Any]:
     await paid.paid(order)
     await paid.becomes(order, payment_status="paid")
     await paid.stop_workers()
-    await _at_the_desk(paid, "chargeback", {"amount": 2000}, at="control")
+    await _act_at_provider(paid, "chargeback", {"amount": 2000}, at="control")
     await charge_back_as_in_1_0_0(paid.shop.store, order["id"], 1000, 1000)
     return order
 

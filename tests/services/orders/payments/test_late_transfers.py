@@ -19,7 +19,7 @@ from services.orders.privacy.erasure import forget
 from services.orders.records.prices import uses_key
 from services.shared.auth.tokens import mailbox_hash
 from services.shared.store.ids import now_ms, timestamp
-from tests.services.orders.providers.test_methods import PARCEL, Body, codes_become, path
+from tests.services.orders.providers.test_methods import PARCEL, Body, path, wait_for_attention
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import problem
 
@@ -76,7 +76,7 @@ async def test_accepting_late_transfer_confirms_the_order(paid: PaidShop, how: s
     assert {"name": "accept_late", "number": 1, "amount": 1800} in actions
     assert (await accept(paid, order)).status == 200
     await paid.becomes(order, state="confirmed", payment_status="paid", cancel_reason=None)
-    await codes_become(paid, order)
+    await wait_for_attention(paid, order)
     assert (await paid.stock_of("cup"), await coupon_uses(paid)) == ((98, 0, 2), 1)
     await problem(await accept(paid, order), 409, "order_state")
     await issue_all(paid.shop.store)
@@ -115,7 +115,7 @@ async def test_reopened_order_of_blocked_customer_is_put_on_hold(paid: PaidShop)
     order = await ended_order(paid, contact={"email": paid.buyer.email})
     await paid.did(await paid.shop.admin(), path(order, "/block-email"))
     assert (await accept(paid, order)).status == 200
-    await codes_become(paid, order, "customer_blocked")
+    await wait_for_attention(paid, order, "customer_blocked")
 
 
 async def test_reopened_order_of_blocked_account_is_held_regardless_of_contact(paid: PaidShop) -> None:
@@ -123,7 +123,7 @@ async def test_reopened_order_of_blocked_account_is_held_regardless_of_contact(p
     (key,) = await block_keys(paid.shop.store, None, mailbox_hash(paid.buyer.email))
     await paid.shop.store.txn(success=block_writes(key, None, paid.buyer.id)[:1])  # as if its job had finished
     assert (await accept(paid, order)).status == 200
-    await codes_become(paid, order, "customer_blocked")
+    await wait_for_attention(paid, order, "customer_blocked")
 
 
 async def test_late_transfer_is_accepted_even_if_cart_was_reordered(paid: PaidShop) -> None:

@@ -28,43 +28,43 @@ from tests.support.shop.psp import WEBHOOK_SECRET
 from tests.support.shop.shop import problem
 
 
-def sale(token: str = "tok_ok", **more: str) -> dict[str, Any]:
-    return {"lines": [{"sku": "cup", "quantity": 2}], "ship_to": ADDRESS, "payment": {"token": token, **more}}
+def sale(token: str = "tok_ok", **options: str) -> dict[str, Any]:
+    return {"lines": [{"sku": "cup", "quantity": 2}], "ship_to": ADDRESS, "payment": {"token": token, **options}}
 
 
-async def result_of(paid: PaidShop, order: dict[str, Any], attempt: int = 1) -> Any:
+async def wait_for_payment(paid: PaidShop, order: dict[str, Any], attempt: int = 1) -> Any:
     return await paid.get(f"/v1/orders/{order['id']}/payments/{attempt}?wait={waiting_requests.WAIT_MAX_S}")
 
 
-async def is_clean(paid: PaidShop) -> None:
+async def assert_audit_clean(paid: PaidShop) -> None:
     report = await audit(paid.shop.store, paid.books)
     assert report.is_clean, report.violations
 
 
-async def test_a_sale_takes_one_call_and_no_read_and_repeats_its_response(paid: PaidShop) -> None:
+async def test_sale_is_idempotent_and_needs_one_provider_call_and_no_read(paid: PaidShop) -> None:
     await paid.stop_workers()
     paid.start_patient_worker()
-    once = paid.buyer.once()
+    headers = paid.buyer.once()
     with (
         patch.object(OrderStore, "read", side_effect=AssertionError("the job should already carry the order")),
         patch.object(paid.provider, "authorise", wraps=paid.provider.authorise) as authorise,
         patch.object(paid.provider, "find", wraps=paid.provider.find) as find,
     ):
-        first = await paid.shop.orders.post("/v1/orders", json=sale(), headers=once)
+        first = await paid.shop.orders.post("/v1/orders", json=sale(), headers=headers)
         order = await first.json()
-        assert (await result_of(paid, order))["state"] == "captured"
+        assert (await wait_for_payment(paid, order))["state"] == "captured"
     assert (authorise.call_count, find.call_count) == (1, 0)
-    copy = await paid.shop.orders.post("/v1/orders", json=sale(), headers=once)
-    assert (copy.status, await copy.read()) == (201, await first.read())
+    replay = await paid.shop.orders.post("/v1/orders", json=sale(), headers=headers)
+    assert (replay.status, await replay.read()) == (201, await first.read())
     history = ["order.pending_payment", "payment.authorising", "payment.captured", "order.confirmed"]
     assert await paid.types_of(order) == history
     log = await EVENT_LOG.read(paid.shop.store, "", 100)
-    assert [one.type for one in log.events if one.subject.startswith("orders/")] == ["order.placed", *history[1:]]
+    assert [event.type for event in log.events if event.subject.startswith("orders/")] == ["order.placed", *history[1:]]
     assert await paid.stock_of("cup") == (8, 0, 2)
-    await is_clean(paid)
+    await assert_audit_clean(paid)
 
 
-async def test_the_size_of_a_sale_in_the_store(paid: PaidShop) -> None:
+async def test_sale_transactions_have_the_documented_size(paid: PaidShop) -> None:
     """These figures are quoted in docs/store/performance.md."""
     await paid.stop_workers()
     paid.start_patient_worker()
@@ -72,52 +72,57 @@ async def test_the_size_of_a_sale_in_the_store(paid: PaidShop) -> None:
     skus = [f"p{number}" for number in range(23)]
     await asyncio.gather(*(paid.shop.stock(paid.staff, sku, 10) for sku in skus))
 
-    async def sizes_of(body: dict[str, Any]) -> list[tuple[int, int, int]]:
+    async def transaction_sizes(body: dict[str, Any]) -> list[tuple[int, int, int]]:
         await paid.did(paid.buyer, path, body)  # warm the caches
         with patch.object(kvstore.Client, "txn", autospec=True, side_effect=kvstore.Client.txn) as txn:
             order = await paid.did(paid.buyer, path, body)
         assert order["state"] == "confirmed"
-        sent = [call.args[1:3] for call in txn.call_args_list if str(order["id"]) in repr(call.args[1:])]
+        transactions = [call.args[1:3] for call in txn.call_args_list if str(order["id"]) in repr(call.args[1:])]
         return [
-            (len(compare), len(success), len(msgspec.msgpack.encode((compare, success)))) for compare, success in sent
+            (len(compare), len(success), len(msgspec.msgpack.encode((compare, success))))
+            for compare, success in transactions
         ]
 
-    sizes = await sizes_of(sale())
+    sizes = await transaction_sizes(sale())
     print(f"comparisons, operations and bytes of each transaction: {sizes}")
     assert [size[:2] for size in sizes] == [(6, 9), (3, 7)]
     assert sum(size[2] for size in sizes) < 5000
-    larger = await sizes_of(sale() | {"lines": [{"sku": sku, "quantity": 2} for sku in skus]})
+    larger = await transaction_sizes(sale() | {"lines": [{"sku": sku, "quantity": 2} for sku in skus]})
     assert [size[:2] for size in larger] == [(6 + 22, 9 + 22), (3, 7)], "each extra line adds one operation"
 
 
-async def test_staff_see_the_units_of_a_card_in_flight_as_reserved(paid: PaidShop) -> None:
-    async def seen(*figures: int) -> str:
+async def test_stock_shows_as_reserved_while_card_payment_is_in_flight(paid: PaidShop) -> None:
+    async def check_stock(*figures: int) -> str:
         response = await paid.shop.orders.get("/v1/products/cup/stock", headers=paid.staff.headers)
         assert tuple((await response.json()).values()) == ("cup", *figures)
-        await is_clean(paid)
+        await assert_audit_clean(paid)
         return response.headers["ETag"]
 
     await paid.stop_workers()
     tokens = ("tok_ok", "tok_declined", "tok_requires_action", "tok_ok")
     *orders, cancelled = [await paid.did(paid.buyer, "/v1/orders", sale(token)) for token in tokens]
-    await seen(2, 8, 0)
+    await check_stock(2, 8, 0)
     await paid.did(paid.buyer, f"/v1/orders/{cancelled['id']}/cancel", {"reason": "no"})
-    await seen(2, 8, 0)
+    await check_stock(2, 8, 0)
     paid.start_patient_worker()
-    assert [(await result_of(paid, order))["state"] for order in orders] == ["captured", "failed", "requires_action"]
+    assert [(await wait_for_payment(paid, order))["state"] for order in orders] == [
+        "captured",
+        "failed",
+        "requires_action",
+    ]
     await paid.becomes(cancelled, state="cancelled")
-    await seen(4, 4, 2)
+    await check_stock(4, 4, 2)
     await paid.stop_workers()
     order = await paid.did(paid.buyer, "/v1/orders", sale())
-    before = await seen(2, 6, 2)
+    before = await check_stock(2, 6, 2)
     paid.start_patient_worker()
-    await result_of(paid, order)
-    assert await seen(2, 4, 4) != before, "the ETag must change even though no counter did"
+    await wait_for_payment(paid, order)
+    assert await check_stock(2, 4, 4) != before, "the ETag must change even though no counter did"
     await check_every_change_has_its_event(paid.shop.store)
 
 
-async def test_the_request_that_orders_can_wait_and_shows_the_order_as_a_read_does(paid: PaidShop) -> None:
-    async def is_shown(headers: dict[str, str], token: str, state: str) -> str:
+async def test_order_request_with_wait_returns_the_same_body_as_a_get(paid: PaidShop) -> None:
+    async def place_and_check(headers: dict[str, str], token: str, state: str) -> str:
         response = await paid.shop.orders.post(
             f"/v1/orders?wait={waiting_requests.WAIT_MAX_S}", json=sale(token), headers=headers
         )
@@ -125,23 +130,25 @@ async def test_the_request_that_orders_can_wait_and_shows_the_order_as_a_read_do
         assert await response.json() == await paid.get(response.headers["Location"])
         return response.headers["Location"]
 
-    once = paid.buyer.once()
-    path = await is_shown(once, "tok_ok", "confirmed")
-    await is_shown(paid.buyer.once(), "tok_declined", "pending_payment")
+    first_headers = paid.buyer.once()
+    path = await place_and_check(first_headers, "tok_ok", "confirmed")
+    await place_and_check(paid.buyer.once(), "tok_declined", "pending_payment")
     await paid.stop_workers()
     await paid.did(paid.buyer, f"{path}/cancel", {"reason": "no"})
-    assert await is_shown(once, "tok_ok", "cancelling") == path
+    assert await place_and_check(first_headers, "tok_ok", "cancelling") == path
 
 
-async def test_a_request_watches_only_its_payment_and_gets_a_result_from_before_its_watch(paid: PaidShop) -> None:
+async def test_waiting_request_watches_only_its_payment_and_sees_earlier_result(paid: PaidShop) -> None:
     wait = waiting_requests.PaymentResults.wait
 
-    async def late(results: waiting_requests.PaymentResults, request: Any, user_id: int, key: bytes, *more: Any) -> Any:
-        assert await wait(results, request, user_id, key, *more[:-1]) is not None  # the result is now stored
-        return await wait(results, request, user_id, key, *more)
+    async def delayed_wait(
+        results: waiting_requests.PaymentResults, request: Any, user_id: int, key: bytes, *args: Any
+    ) -> Any:
+        assert await wait(results, request, user_id, key, *args[:-1]) is not None  # the result is now stored
+        return await wait(results, request, user_id, key, *args)
 
     with (
-        patch.object(waiting_requests.PaymentResults, "wait", late),
+        patch.object(waiting_requests.PaymentResults, "wait", delayed_wait),
         patch.object(kvstore.Client, "watch", autospec=True, side_effect=kvstore.Client.watch) as watch,
         patch(
             "services.orders.api.orders.encode_order_body",
@@ -151,38 +158,41 @@ async def test_a_request_watches_only_its_payment_and_gets_a_result_from_before_
         order = await paid.did(paid.buyer, f"/v1/orders?wait={waiting_requests.WAIT_MAX_S}", sale())
     assert order["state"] == "confirmed"
     watched = {call.kwargs.get("prefix") or call.args[1] for call in watch.call_args_list}
-    of_payments = {one for one in watched if one.startswith(b"orders/payment") and one != DECLINED}
-    assert of_payments == {part_key("payment", order["id"], 1)}
+    payment_keys = {key for key in watched if key.startswith(b"orders/payment") and key != DECLINED}
+    assert payment_keys == {part_key("payment", order["id"], 1)}
 
 
-async def test_a_stream_and_the_pages_of_a_list_have_the_events_without_records(paid: PaidShop) -> None:
+async def test_event_stream_and_list_include_events_without_own_records(paid: PaidShop) -> None:
     await paid.stop_workers()
     order = await paid.did(paid.buyer, "/v1/orders", sale())
     path = f"/v1/orders/{order['id']}"
     async with paid.shop.orders.get(f"{path}/events/stream", headers=paid.buyer.headers) as stream:
-        seen = await stream.content.readuntil(b"id: 2\n")
+        received = await stream.content.readuntil(b"id: 2\n")
         paid.start_patient_worker()
-        seen += await stream.content.readuntil(b"id: 4\n")
+        received += await stream.content.readuntil(b"id: 4\n")
         await paid.stop_workers()
         await paid.did(paid.buyer, f"{path}/cancel", {"reason": "no"})
-        seen += await stream.content.readuntil(b"id: 7\n")
-    assert [int(line[4:]) for line in seen.splitlines() if line.startswith(b"id: ")] == [1, 2, 3, 4, 5, 6, 7]
+        received += await stream.content.readuntil(b"id: 7\n")
+    assert [int(line[4:]) for line in received.splitlines() if line.startswith(b"id: ")] == [1, 2, 3, 4, 5, 6, 7]
     first = await paid.get(f"{path}/events?limit=4")
     rest = await paid.get(f"{path}/events?limit=4&starting_after={first['next_cursor']}")
-    assert ([one["seq"] for one in first["data"] + rest["data"]], rest["has_more"]) == ([7, 6, 5, 4, 3, 2, 1], False)
+    assert ([event["seq"] for event in first["data"] + rest["data"]], rest["has_more"]) == (
+        [7, 6, 5, 4, 3, 2, 1],
+        False,
+    )
 
 
-async def test_an_order_gets_its_job_for_expiry_when_it_is_not_paid_at_once(paid: PaidShop) -> None:
+async def test_expiry_job_is_created_if_order_is_not_paid_immediately(paid: PaidShop) -> None:
     await problem(await paid.say(paid.buyer, "/v1/orders", sale(capture="manual")), 403, "forbidden")
     for token, state in (("tok_declined", "failed"), ("tok_requires_action", "requires_action")):
         order = await paid.did(paid.buyer, "/v1/orders", sale(token))
-        assert (await result_of(paid, order))["state"] == state
-        keys = [one.key async for one in paid.shop.store.scan(prefix=b"orders/job/")]
+        assert (await wait_for_payment(paid, order))["state"] == state
+        keys = [record.key async for record in paid.shop.store.scan(prefix=b"orders/job/")]
         assert sum(key.endswith(b"/expire/%d" % order["id"]) for key in keys) == 1
-    await is_clean(paid)
+    await assert_audit_clean(paid)
 
 
-async def test_a_request_that_arrives_after_the_cancellation_takes_nothing(paid: PaidShop) -> None:
+async def test_charge_request_arriving_after_cancellation_has_no_effect(paid: PaidShop) -> None:
     """A stalled worker's request arrives late at a provider that cannot void payments it has not yet seen."""
     await paid.stop_workers()
     assert isinstance(paid.provider, SandboxProvider)
@@ -196,39 +206,39 @@ async def test_a_request_that_arrives_after_the_cancellation_takes_nothing(paid:
     await paid.books.authorise(
         Authorise(key=key, amount=2500, currency="EUR", token="tok_ok", reference=reference, capture=True)
     )
-    assert [(one.captured, one.refunded) for one in await paid.charges()] == [(2500, 2500)]
-    await is_clean(paid)
+    assert [(charge.captured, charge.refunded) for charge in await paid.charges()] == [(2500, 2500)]
+    await assert_audit_clean(paid)
 
 
-async def test_a_webhook_makes_a_job_only_if_it_may_tell_something_new(paid: PaidShop) -> None:
-    done = await paid.did(paid.buyer, "/v1/orders", sale("tok_webhook_lost"))
-    await paid.becomes(done, state="confirmed")
+async def test_webhook_queues_a_job_only_if_it_may_carry_new_information(paid: PaidShop) -> None:
+    confirmed = await paid.did(paid.buyer, "/v1/orders", sale("tok_webhook_lost"))
+    await paid.becomes(confirmed, state="confirmed")
     await paid.stop_workers()
     unsent = await paid.did(paid.buyer, "/v1/orders", sale())
 
-    async def is_taken(name: str, order: dict[str, Any], kind: str, age_ms: int = 0, **more: bool) -> bool:
+    async def is_queued(name: str, order: dict[str, Any], kind: str, age_ms: int = 0, **fields: bool) -> bool:
         name = name.replace(",", "").replace(" ", "-")
-        event = {"id": name, "type": kind, "key": f"{order['id']}:1:authorise", "charge": "ch", **more}
+        event = {"id": name, "type": kind, "key": f"{order['id']}:1:authorise", "charge": "ch", **fields}
         body = msgspec.json.encode({**event, "created_ms": now_ms() - age_ms})
-        mark = b"orders/inbox/sandbox/" + name.encode()
-        before = await paid.shop.store.get(mark)
+        inbox_key = b"orders/inbox/sandbox/" + name.encode()
+        before = await paid.shop.store.get(inbox_key)
         headers = sign([WEBHOOK_SECRET], name, body, time.time())
         assert (await paid.shop.orders.post("/v1/webhooks/sandbox", data=body, headers=headers)).status == 204
-        return await paid.shop.store.get(mark) != before
+        return await paid.shop.store.get(inbox_key) != before
 
     with patch(
         "kvstore.Client.get_many", side_effect=AssertionError("no read is needed: the job gets the same result")
     ):
-        assert not await is_taken("before the answer", unsent, "charge.captured", in_answer=True)
-    assert not await is_taken("late, and stored", done, "charge.captured", 60_000, in_answer=True)
-    assert not await is_taken("a stored result", done, "charge.captured")
-    assert await is_taken("late, and not stored", unsent, "charge.captured", 60_000, in_answer=True)
-    assert await is_taken("a new result", unsent, "charge.captured")
-    assert await is_taken("a change", done, "charge.charged_back")
-    assert not await is_taken("a change", done, "charge.charged_back")
+        assert not await is_queued("before the answer", unsent, "charge.captured", in_answer=True)
+    assert not await is_queued("late, and stored", confirmed, "charge.captured", 60_000, in_answer=True)
+    assert not await is_queued("a stored result", confirmed, "charge.captured")
+    assert await is_queued("late, and not stored", unsent, "charge.captured", 60_000, in_answer=True)
+    assert await is_queued("a new result", unsent, "charge.captured")
+    assert await is_queued("a change", confirmed, "charge.charged_back")
+    assert not await is_queued("a change", confirmed, "charge.charged_back")
 
 
-async def test_a_late_webhook_tells_of_a_request_that_a_restored_store_does_not_know(paid: PaidShop) -> None:
+async def test_late_webhook_recovers_request_lost_in_a_restore(paid: PaidShop) -> None:
     async def send_late(key: str, kind: str) -> None:
         event = {"id": key, "type": kind, "key": key, "charge": "ch", "in_answer": True}
         body = msgspec.json.encode({**event, "created_ms": now_ms() - 60_000})
@@ -238,56 +248,56 @@ async def test_a_late_webhook_tells_of_a_request_that_a_restored_store_does_not_
     order = await paid.placed()
     await paid.paid(order, "tok_webhook_lost", capture="manual")
     await paid.becomes(order, payment_status="authorised")
-    money: dict[str, Any] = {"amount": 2500, "currency": "EUR", "charge": (await paid.charges())[0].id}
-    await paid.books.capture(Capture(key=f"{order['id']}:1:capture", **money))
+    charge_args: dict[str, Any] = {"amount": 2500, "currency": "EUR", "charge": (await paid.charges())[0].id}
+    await paid.books.capture(Capture(key=f"{order['id']}:1:capture", **charge_args))
     await send_late(f"{order['id']}:1:capture", "charge.captured")
     await paid.becomes(order, captured=2500)
-    await paid.books.refund(Refund(key=f"{order['id']}:1:refund", **money))
+    await paid.books.refund(Refund(key=f"{order['id']}:1:refund", **charge_args))
     await send_late(f"{order['id']}:1:refund", "refund.succeeded")
     await paid.becomes(order, refunded=2500)
 
 
-async def test_a_placed_order_is_answered_also_if_the_store_fails_while_the_request_waits(paid: PaidShop) -> None:
+async def test_placed_order_returns_201_even_if_store_fails_during_wait(paid: PaidShop) -> None:
     """A 503 would imply that nothing had changed, so the customer would order and pay again."""
     await paid.stop_workers()
-    once, refusal = paid.buyer.once(), kvstore.Refused("not now", code="too_many_sessions")
-    with patch.object(waiting_requests.PaymentResults, "wait", side_effect=refusal):
+    headers, error = paid.buyer.once(), kvstore.Refused("not now", code="too_many_sessions")
+    with patch.object(waiting_requests.PaymentResults, "wait", side_effect=error):
         for _ in ("the request", "its copy"):
-            response = await paid.shop.orders.post("/v1/orders?wait=1", json=sale(), headers=once)
+            response = await paid.shop.orders.post("/v1/orders?wait=1", json=sale(), headers=headers)
             assert (response.status, (await response.json()).get("state")) == (201, "pending_payment")
 
 
-async def test_requests_wait_within_their_limits_and_end_with_the_process(paid: PaidShop) -> None:
+async def test_waiting_requests_are_limited_per_user_and_end_on_shutdown(paid: PaidShop) -> None:
     await paid.stop_workers()
     order = await paid.did(paid.buyer, "/v1/orders", sale())
     app, path = paid.shop.orders.app, f"/v1/orders/{order['id']}/payments/1?wait={waiting_requests.WAIT_MAX_S}"
     assert app is not None
     eve = await paid.shop.customer()
-    entered = patch.object(
+    watch_patch = patch.object(
         waiting_requests.PaymentResults, "_watch", autospec=True, side_effect=waiting_requests.PaymentResults._watch
     )
-    began_s = time.monotonic()
+    start_s = time.monotonic()
     await problem(await paid.shop.orders.get(path, headers=eve.headers), 404, "not_found")
-    with patch.object(waiting_requests, "WAITING_PER_USER_MAX", 1), entered as enter:
+    with patch.object(waiting_requests, "WAITING_PER_USER_MAX", 1), watch_patch as watch:
         waiting = asyncio.create_task(paid.get(path))
-        await until(lambda: enter.called)
+        await until(lambda: watch.called)
         assert app[STATE].in_flight == 0
         assert (await paid.get(path))["state"] == "authorising"  # over the limit, so it returns immediately
     assert not waiting.done()
-    await enter.call_args.args[0].close(app)
+    await watch.call_args.args[0].close(app)
     assert (await waiting)["state"] == "authorising"
-    assert time.monotonic() - began_s < waiting_requests.WAIT_MAX_S
+    assert time.monotonic() - start_s < waiting_requests.WAIT_MAX_S
 
 
-async def test_a_request_with_an_etag_waits_for_the_customer_at_the_bank(paid: PaidShop) -> None:
+async def test_request_with_etag_waits_for_bank_challenge_to_finish(paid: PaidShop) -> None:
     order = await paid.did(paid.buyer, "/v1/orders", sale("tok_requires_action"))
-    await result_of(paid, order)
+    await wait_for_payment(paid, order)
     await paid.stop_workers()
     path = f"/v1/orders/{order['id']}/payments/1?wait={waiting_requests.WAIT_MAX_S}"
-    seen = await paid.shop.orders.get(path, headers=paid.buyer.headers)
-    headers = {**paid.buyer.headers, "If-None-Match": seen.headers["ETag"]}
+    response = await paid.shop.orders.get(path, headers=paid.buyer.headers)
+    headers = {**paid.buyer.headers, "If-None-Match": response.headers["ETag"]}
     waiting = asyncio.ensure_future(paid.shop.orders.get(path, headers=headers))
-    async with paid.session.post((await seen.json())["action_url"], data={"decision": "approve"}) as approved:
+    async with paid.session.post((await response.json())["action_url"], data={"decision": "approve"}) as approved:
         assert approved.status == 200
     paid.start_workers(1)
     assert (await (await waiting).json())["state"] == "captured"

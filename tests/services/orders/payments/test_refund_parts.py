@@ -23,7 +23,7 @@ from tests.support.length import length
 
 
 @contextmanager
-def sold(
+def paid_order(
     items: list[Item],
     mode: PriceMode = PriceMode.GROSS,
     percent: int = 0,
@@ -57,22 +57,22 @@ def deliver_all(rules: OrderRules) -> None:
         rules.deliver(number)
 
 
-def send_back(rules: OrderRules, sku: str, amount: int | None = None) -> None:
+def return_unit(rules: OrderRules, sku: str, amount: int | None = None) -> None:
     rules.ask_to_return(sku, 1, is_accepted=True)
     rules.command(lambda draft: fulfilment_rules.receive_return(draft, draft.order.returns, None, (), amount, ""))
 
 
-def given_back(rules: OrderRules) -> tuple[Taxed, ...]:
+def refunded_by_rate(rules: OrderRules) -> tuple[Taxed, ...]:
     grants = rules.full_order().grants.values()
-    return by_rate(part for one in grants if one.is_valid for part in one.by_rate)
+    return by_rate(part for grant in grants if grant.is_valid for part in grant.by_rate)
 
 
 items = st.builds(Item, st.integers(5, 5000), st.integers(1, 3), st.sampled_from([0, 5500, 7000, 19000, 27000]))
-NAMED = ["piece", "reduction", "shipping", "return", "cancel", "fail"]
-UNNAMED = ["goodwill", "charge back", "refund", "win", "settle"]
+ITEMISED = ["piece", "reduction", "shipping", "return", "cancel", "fail"]
+UNITEMISED = ["goodwill", "charge back", "refund", "win", "settle"]
 
 
-@pytest.mark.parametrize("kinds", [NAMED, NAMED + UNNAMED], ids=["named", "any"])
+@pytest.mark.parametrize("kinds", [ITEMISED, ITEMISED + UNITEMISED], ids=["named", "any"])
 @settings(max_examples=length(short=20, long=1500), deadline=None, suppress_health_check=list(HealthCheck))
 @given(
     items=st.lists(items, min_size=2, max_size=3),
@@ -81,11 +81,11 @@ UNNAMED = ["goodwill", "charge back", "refund", "win", "settle"]
     shipping=st.sampled_from([0, 1, 495]),
     data=st.data(),
 )
-def test_refunds_of_all_parts_in_any_order_give_back_exactly_what_was_paid(
+def test_refunding_everything_in_any_order_returns_exactly_what_was_paid(
     kinds: list[str], items: list[Item], mode: PriceMode, percent: int, shipping: int, data: st.DataObject
 ) -> None:
     steps = st.tuples(st.sampled_from(kinds), st.sampled_from(SKUS[: len(items)]), st.integers(1, 400))
-    with sold(items, mode, percent, shipping) as rules:
+    with paid_order(items, mode, percent, shipping) as rules:
         for number, line in enumerate(rules.order.lines, 1):
             rules.ship(line.sku, max(1, line.quantity - 1))
             rules.deliver(number)
@@ -102,7 +102,7 @@ def test_refunds_of_all_parts_in_any_order_give_back_exactly_what_was_paid(
                 case "shipping":
                     refund(shipping=amount)
                 case "return":
-                    send_back(rules, sku)
+                    return_unit(rules, sku)
                 case "cancel":
                     rules.command(partial(cancellation_rules.cancel_lines, items=(LineItem(sku, 1),), reason=""))
                 case "fail":
@@ -116,36 +116,36 @@ def test_refunds_of_all_parts_in_any_order_give_back_exactly_what_was_paid(
             rules.work_off()
         rules.money_moves_without_us(1, "win")  # a chargeback must be reversed before that amount can be refunded
         rules.work_off()
-        if kinds is NAMED:
-            left = GrantTotals(rules.order, rules.full_order().grants.values())
+        if kinds is ITEMISED:
+            totals = GrantTotals(rules.order, rules.full_order().grants.values())
             for line in data.draw(st.permutations(rules.order.lines)):
-                if left.remaining(line):
-                    refund(RefundLine(line.sku, 0, left.remaining(line)))
-            if left.shipping_left:
-                refund(shipping=left.shipping_left)
+                if totals.remaining(line):
+                    refund(RefundLine(line.sku, 0, totals.remaining(line)))
+            if totals.shipping_left:
+                refund(shipping=totals.shipping_left)
         else:
             rules.refund(None)
         assert rules.order.refunded + rules.order.outstanding == rules.order.total
-        assert given_back(rules) == tuple(part for part in rules.order.quote.by_rate if part.gross)
+        assert refunded_by_rate(rules) == tuple(part for part in rules.order.quote.by_rate if part.gross)
 
 
 LAMP_AND_BULB = [Item(10000, 1, 19000), Item(2000, 1, 7000)]  # their SKUs are "cup" and "pot"
 
 
-def test_a_reduction_counts_only_for_its_line_and_shipping_goes_back_last() -> None:
-    with sold(LAMP_AND_BULB, shipping=600) as rules:
+def test_reduction_applies_to_its_line_and_shipping_is_refunded_last() -> None:
+    with paid_order(LAMP_AND_BULB, shipping=600) as rules:
         deliver_all(rules)
         rules.refund_line("cup", 3000, is_amount=True)
-        send_back(rules, "pot")
-        send_back(rules, "cup", 7600)
-        scratch, bulb, lamp = rules.full_order().grants.values()
-        assert scratch.by_rate == (Taxed(19000, 2521, 479, 3000),)
+        return_unit(rules, "pot")
+        return_unit(rules, "cup", 7600)
+        reduction, bulb, lamp = rules.full_order().grants.values()
+        assert reduction.by_rate == (Taxed(19000, 2521, 479, 3000),)
         assert (bulb.lines, bulb.by_rate) == ((RefundLine("pot", 1, 2000),), (line_amount(rules.order.lines[1]),))
         assert (lamp.lines, lamp.shipping) == ((RefundLine("cup", 1, 7000),), rules.order.quote.shipping)
 
 
-def test_a_line_whose_price_was_refunded_is_not_shipped() -> None:
-    with sold(LAMP_AND_BULB) as rules:
+def test_fully_refunded_line_is_not_shipped() -> None:
+    with paid_order(LAMP_AND_BULB) as rules:
         rules.refund_line("pot", 2000, is_amount=True)
         rules.ship("pot", 1)
         rules.ship("cup", 1)
@@ -153,57 +153,57 @@ def test_a_line_whose_price_was_refunded_is_not_shipped() -> None:
         assert ([line.shipped for line in rules.order.lines], rules.order.refunded) == ([1, 0], 2000)
 
 
-def test_a_broken_unit_that_was_refunded_does_not_pay_for_a_cancelled_one() -> None:
-    with sold([Item(300, 3, 0)]) as rules:
+def test_refund_for_shipped_unit_does_not_cover_a_cancelled_unit() -> None:
+    with paid_order([Item(300, 3, 0)]) as rules:
         rules.ship("cup", 1)
         rules.refund_line("cup", 1)
         rules.cancel_line("cup", 1)
         assert rules.order.refunded == 600
 
 
-def lose(rules: OrderRules, number: int, count: int) -> None:
+def mark_lost(rules: OrderRules, number: int, count: int) -> None:
     assert rules.command(lambda draft: fulfilment_rules.mark_lost(draft, number, (LineItem("cup", count),), ""))
 
 
-def test_a_refunded_unit_that_is_lost_and_cancelled_is_refunded_once() -> None:
-    with sold([Item(1000, 2, 0)]) as rules:
+def test_refunded_unit_that_is_lost_and_cancelled_is_refunded_once() -> None:
+    with paid_order([Item(1000, 2, 0)]) as rules:
         rules.ship("cup", 2)
         rules.refund_line("cup", 1)
-        lose(rules, 1, 1)
+        mark_lost(rules, 1, 1)
         rules.cancel_line("cup", 1, amount=0)
         assert (rules.order.lines[0].cancelled, rules.order.refunded) == (1, 1000)
         rules.deliver(1)
-        send_back(rules, "cup", 1000)
+        return_unit(rules, "cup", 1000)
         assert rules.order.refunded == 2000
 
 
-def test_the_refund_of_a_cancelled_unit_leaves_the_other_unit_refundable() -> None:
-    with sold([Item(1000, 2, 0)]) as rules:
+def test_refund_of_cancelled_unit_leaves_other_unit_refundable() -> None:
+    with paid_order([Item(1000, 2, 0)]) as rules:
         rules.ship("cup", 2)
         rules.refund_line("cup", 1)
-        lose(rules, 1, 1)
+        mark_lost(rules, 1, 1)
         rules.cancel_line("cup", 1, amount=0)
         rules.refund_line("cup", 1000, is_amount=True)
         assert rules.order.refunded == 2000
 
 
 @pytest.mark.parametrize(
-    ("sku", "code", "why"), [("vase", "not_in_order", "unknown_product"), ("cup", "invalid_body", "duplicate")]
+    ("sku", "code", "field_code"), [("vase", "not_in_order", "unknown_product"), ("cup", "invalid_body", "duplicate")]
 )
-def test_a_refund_names_its_wrong_line(sku: str, code: str, why: str) -> None:
-    with sold(LAMP_AND_BULB) as rules, pytest.raises(Problem) as raised:
+def test_refund_error_points_at_the_invalid_line(sku: str, code: str, field_code: str) -> None:
+    with paid_order(LAMP_AND_BULB) as rules, pytest.raises(Problem) as raised:
         refund_rules.refund(Draft(rules.full_order(), 0), None, "", [RefundLine("cup", 0, 1), RefundLine(sku, 0, 1)])
     (error,) = raised.value.errors
-    assert (raised.value.code, error.pointer, error.code) == (code, "/lines/1/sku", why)
+    assert (raised.value.code, error.pointer, error.code) == (code, "/lines/1/sku", field_code)
 
 
 @pytest.mark.parametrize("is_lost", [True, False], ids=["lost", "came back"])
-def test_a_unit_that_did_not_arrive_is_not_refunded_and_then_cancelled(is_lost: bool) -> None:
-    with sold([Item(1000, 2, 0)]) as rules:
+def test_undelivered_unit_is_not_refunded_twice_by_refund_and_cancel(is_lost: bool) -> None:
+    with paid_order([Item(1000, 2, 0)]) as rules:
         rules.ship("cup", 1)
         rules.ship("cup", 1)
         if is_lost:
-            lose(rules, 2, 1)
+            mark_lost(rules, 2, 1)
         else:
             assert rules.command(lambda draft: fulfilment_rules.take_back(draft, 2, (LineItem("cup", 1),), ""))
         rules.refund_line("cup", 1)
@@ -213,25 +213,25 @@ def test_a_unit_that_did_not_arrive_is_not_refunded_and_then_cancelled(is_lost: 
         assert rules.order.refunded == 2000
 
 
-def test_a_refunded_unit_of_a_lost_parcel_is_not_shipped_again() -> None:
-    with sold([Item(1000, 3, 0)]) as rules:
+def test_refunded_unit_of_lost_parcel_is_not_reshipped() -> None:
+    with paid_order([Item(1000, 3, 0)]) as rules:
         rules.ship("cup", 3)
         rules.refund_line("cup", 1)
-        lose(rules, 1, 3)
+        mark_lost(rules, 1, 3)
         rules.ship("cup", 3)
         assert rules.order.lines[0].shipped == 0
         rules.cancel_line("cup", 1, amount=0)
         assert (rules.order.lines[0].cancelled, rules.order.refunded) == (1, 1000)
 
 
-def test_a_refund_at_the_provider_gives_back_no_tax_of_goods_that_were_never_charged() -> None:
-    with sold(LAMP_AND_BULB, capture=CaptureMode.MANUAL) as rules:
+def test_refund_at_provider_excludes_tax_on_uncharged_lines() -> None:
+    with paid_order(LAMP_AND_BULB, capture=CaptureMode.MANUAL) as rules:
         rules.cancel_line("pot", 1)
         rules.capture(1, None)
         rules.work_off()
         rules.money_moves_without_us(10000, "refund")
         rules.work_off()
-        assert given_back(rules) == (line_amount(rules.order.lines[0]),)
+        assert refunded_by_rate(rules) == (line_amount(rules.order.lines[0]),)
 
 
 @pytest.mark.parametrize(
@@ -245,17 +245,17 @@ def test_a_refund_at_the_provider_gives_back_no_tax_of_goods_that_were_never_cha
         "fail settle lose cancel",
     ],
 )
-def test_a_lost_unit_whose_refund_has_failed_is_paid_once(steps: str) -> None:
-    with sold([Item(1000, 2, 0)]) as rules:
+def test_lost_unit_with_failed_refund_is_repaid_once(steps: str) -> None:
+    with paid_order([Item(1000, 2, 0)]) as rules:
         rules.ship("cup", 2)
         rules.refund_line("cup", 1)
         rules.work_off()
-        do = {
+        actions = {
             "fail": partial(rules.a_refund_fails_later, 1),
-            "lose": partial(lose, rules, 1, 1),
+            "lose": partial(mark_lost, rules, 1, 1),
             "settle": partial(rules.settle_outside, 1),
             "cancel": partial(rules.cancel_line, "cup", 1, amount=0),
         }
         for step in steps.split():
-            do[step]()
+            actions[step]()
         assert (rules.order.lines[0].cancelled, rules.order.refunded) == (1, 1000)

@@ -60,7 +60,7 @@ async def paid(store: kvstore.Client, second_store: kvstore.Client, tmp_path: Pa
 
 async def balance(paid: PaidShop) -> list[tuple[int, int]]:
     response = await paid.shop.users.get(f"/v1/users/{paid.buyer.id}/credit", headers=paid.staff.at_users)
-    return [(one["available"], one["held"]) for one in (await response.json())["balances"]]
+    return [(entry["available"], entry["held"]) for entry in (await response.json())["balances"]]
 
 
 def hold(paid: PaidShop, order: int, amount: int, currency: str = "EUR") -> Authorise:
@@ -75,11 +75,11 @@ async def violations(paid: PaidShop) -> dict[str, Any]:
     return (await audit(paid.shop.store, paid.books, users_store=paid.shop.store_of_users)).counts
 
 
-async def reconciled(of_orders: kvstore.Client, of_users: kvstore.Client, *, apply: bool = True) -> list[str]:
-    return [line async for line in reconcile_credit(of_orders, of_users, apply=apply)]
+async def reconcile(orders_store: kvstore.Client, users_store: kvstore.Client, *, apply: bool = True) -> list[str]:
+    return [line async for line in reconcile_credit(orders_store, users_store, apply=apply)]
 
 
-async def bought(paid: PaidShop, cups: int, provider: str = "") -> dict[str, Any]:
+async def buy(paid: PaidShop, cups: int, provider: str = "") -> dict[str, Any]:
     order = await paid.placed({"cup": cups})
     await (paid.paid(order, "", provider=provider) if provider else paid.paid(order))
     await paid.payment_becomes(order, "captured")
@@ -91,21 +91,21 @@ async def refund(paid: PaidShop, order: dict[str, Any], amount: int, *, to_credi
     body = {"reason": "x", "amount": amount, "to_credit": to_credit}
     await paid.did(paid.staff, f"/v1/orders/{order['id']}/refunds", body)
 
-    async def has_ended() -> bool:
-        found = await OrderStore(paid.shop.store).read(order["id"])
-        return found is not None and not found.order.refunds_pending
+    async def is_settled() -> bool:
+        full_order = await OrderStore(paid.shop.store).read(order["id"])
+        return full_order is not None and not full_order.order.refunds_pending
 
-    await soon(has_ended)
+    await soon(is_settled)
 
 
-async def test_store_credit_keeps_the_contract(paid: PaidShop) -> None:
+async def test_store_credit_satisfies_the_provider_contract(paid: PaidShop) -> None:
     credit = paid.open_credit(paid.session)
     await credit.grant(paid.buyer.id, grant(100_000))
     rig = Rig(credit, reopen=paid.open_credit, user_id=paid.buyer.id)
-    reasons = [reason for check in CHECKS if (reason := await check(rig))]
+    skip_reasons = [reason for check in CHECKS if (reason := await check(rig))]
     # Store credit has no cards, payment page or webhooks, its refunds are final, and the auditor reads its ledger
     # directly.
-    assert len(reasons) == 5, reasons
+    assert len(skip_reasons) == 5, skip_reasons
     # The ledger entries have no matching orders.
     assert set(await violations(paid)) == {"charge_unknown", "refund_unknown"}
 
@@ -119,7 +119,7 @@ async def test_credit_is_spent_once_and_only_in_its_currency(paid: PaidShop) -> 
     await credit.void(Void(key="8:1:void", charge=""))
     assert isinstance(await credit.authorise(hold(paid, 8, 1)), Declined)
     results = await asyncio.gather(*(credit.authorise(hold(paid, order, 600)) for order in (2, 3, 4)))
-    [winner] = [one.charge.id for one in results if isinstance(one, Succeeded)]
+    [winner] = [result.charge.id for result in results if isinstance(result, Succeeded)]
     assert await balance(paid) == [(400, 600)]
 
     await erase(paid.shop, paid.buyer)
@@ -129,36 +129,36 @@ async def test_credit_is_spent_once_and_only_in_its_currency(paid: PaidShop) -> 
     assert await balance(paid) == [(500, 0)]
 
 
-async def test_only_the_two_services_believe_each_other(paid: PaidShop) -> None:
+async def test_credit_requests_and_responses_are_authenticated(paid: PaidShop) -> None:
     body = encode(CreditRequest("1:1:refund", CreditOperation.GRANT, 1000, "EUR", paid.buyer.id))
     for headers in ((await paid.shop.admin()).at_users, sign(paid.shop.secrets, "1", body, time.time())):
         await problem(await paid.shop.users.post(REQUESTS_PATH, data=body, headers=headers), 400, "invalid_webhook")
     assert await balance(paid) == []
 
-    async def repeat_a_response(_: web.Request) -> web.Response:
-        done = encode(CreditResult(True, None, None))
-        return web.Response(body=done, headers=sign(CREDIT_SECRETS, response_id("earlier"), done, time.time()))
+    async def replay_response(_: web.Request) -> web.Response:
+        result = encode(CreditResult(True, None, None))
+        return web.Response(body=result, headers=sign(CREDIT_SECRETS, response_id("earlier"), result, time.time()))
 
     app = web.Application()
-    app.router.add_post(REQUESTS_PATH, repeat_a_response)
-    async with TestServer(app) as stranger:
+    app.router.add_post(REQUESTS_PATH, replay_response)
+    async with TestServer(app) as attacker:
         with pytest.raises(ProviderUnknown, match="another request"):
-            await StoreCredit(paid.session, str(stranger.make_url("")), CREDIT_SECRETS.copy).find(Lookup("1:1:capture"))
+            await StoreCredit(paid.session, str(attacker.make_url("")), CREDIT_SECRETS.copy).find(Lookup("1:1:capture"))
 
 
-async def test_a_refund_to_credit_pays_the_next_order_although_each_response_is_lost_once(
+async def test_refund_to_credit_pays_for_next_order_despite_lost_responses(
     paid: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     send, seen = StoreCredit._send, set()
 
-    async def lose_the_first(self: StoreCredit, request: CreditRequest, traceparent: str | None) -> CreditResult:
+    async def drop_first_response(self: StoreCredit, request: CreditRequest, traceparent: str | None) -> CreditResult:
         response = await send(self, request, traceparent)
         if request.operation and request.key not in seen:
             seen.add(request.key)
             raise Again("provider_unknown", 0.0)
         return response
 
-    monkeypatch.setattr(StoreCredit, "_send", lose_the_first)
+    monkeypatch.setattr(StoreCredit, "_send", drop_first_response)
     await paid.shop.stock(paid.staff, "cup", 10, price=1000)
     first = await paid.placed({"cup": 3})
     await paid.paid(first)
@@ -185,16 +185,16 @@ async def test_a_refund_to_credit_pays_the_next_order_although_each_response_is_
     await paid.stop_workers()
     await paid.shop.store_of_users.delete_prefix(b"users/credit")  # as if only this cluster had been restored
     assert await violations(paid) == {"charge_missing": 3}
-    assert len(await reconciled(paid.shop.store, paid.shop.store_of_users, apply=False)) == 1
+    assert len(await reconcile(paid.shop.store, paid.shop.store_of_users, apply=False)) == 1
     assert await balance(paid) == []
-    await reconciled(paid.shop.store, paid.shop.store_of_users)
+    await reconcile(paid.shop.store, paid.shop.store_of_users)
     assert (await balance(paid), await violations(paid)) == ([(2500, 0)], {})
 
 
-async def test_the_grants_of_a_day_have_a_limit_and_a_refund_above_it_keeps_its_money(paid: PaidShop) -> None:
+async def test_refund_over_daily_credit_limit_fails_but_remains_owed(paid: PaidShop) -> None:
     await paid.open_credit(paid.session).grant(paid.buyer.id, grant(DAILY_GRANT_LIMIT - 999))
     await paid.shop.stock(paid.staff, "cup", 10, price=1000)
-    order = await bought(paid, 1)
+    order = await buy(paid, 1)
     await refund(paid, order, 1000, to_credit=True)
     assert (await paid.get(f"/v1/orders/{order['id']}/details", paid.staff))["attention_codes"] == ["refund_failed"]
     metrics = paid.shop.users.app[METRICS].registry
@@ -210,26 +210,26 @@ async def test_the_grants_of_a_day_have_a_limit_and_a_refund_above_it_keeps_its_
         await tomorrow.execute(CreditRequest("3:1:refund", CreditOperation.CORRECTION, 1000, "EUR", paid.buyer.id))
 
 
-async def test_credit_agrees_with_the_orders_again_whichever_store_is_restored(paid: PaidShop, tmp_path: Path) -> None:
-    of_orders, of_users, user_id = paid.shop.store, paid.shop.store_of_users, paid.buyer.id
+async def test_credit_is_reconciled_after_either_store_is_restored(paid: PaidShop, tmp_path: Path) -> None:
+    orders_store, users_store, user_id = paid.shop.store, paid.shop.store_of_users, paid.buyer.id
 
-    async def after_correction(of_orders: kvstore.Client, of_users: kvstore.Client) -> tuple[int, int]:
-        assert (await audit(of_orders, users_store=of_users)).counts
-        await reconciled(of_orders, of_users)
-        assert not await reconciled(of_orders, of_users)
-        assert (await audit(of_orders, users_store=of_users)).counts == {}
-        [one] = (await CreditLedger(of_users, now_ms).balances(user_id)).balances
-        return one.available, one.held
+    async def reconciled_balance(orders_store: kvstore.Client, users_store: kvstore.Client) -> tuple[int, int]:
+        assert (await audit(orders_store, users_store=users_store)).counts
+        await reconcile(orders_store, users_store)
+        assert not await reconcile(orders_store, users_store)
+        assert (await audit(orders_store, users_store=users_store)).counts == {}
+        [entry] = (await CreditLedger(users_store, now_ms).balances(user_id)).balances
+        return entry.available, entry.held
 
     await paid.shop.stock(paid.staff, "cup", 20, price=1000)
-    by_card = await bought(paid, 9)
+    by_card = await buy(paid, 9)
     await refund(paid, by_card, 3000, to_credit=True)
-    early = await bought(paid, 1, "store_credit")
-    await of_orders.backup(tmp_path / "orders")
-    await of_users.backup(tmp_path / "users")
-    await refund(paid, early, 300)
+    by_credit = await buy(paid, 1, "store_credit")
+    await orders_store.backup(tmp_path / "orders")
+    await users_store.backup(tmp_path / "users")
+    await refund(paid, by_credit, 300)
     await refund(paid, by_card, 1000, to_credit=True)
-    await bought(paid, 3, "store_credit")
+    await buy(paid, 3, "store_credit")
     await paid.stop_workers()
 
     async with embedded_store(await restored(tmp_path / "users")) as old_users:
@@ -239,21 +239,21 @@ async def test_credit_agrees_with_the_orders_again_whichever_store_is_restored(p
         )
         with pytest.raises(LedgerClosed):
             await ledger.execute(spend)
-        assert await after_correction(of_orders, old_users) == (300, 0)
+        assert await reconciled_balance(orders_store, old_users) == (300, 0)
         assert (await ledger.execute(spend)).refusal == "not_enough"
     async with embedded_store(await restored(tmp_path / "orders")) as old_orders:
-        assert await after_correction(old_orders, of_users) == (2000, 0)
-    assert await after_correction(of_orders, of_users) == (300, 0)  # undoes the run against stale orders
+        assert await reconciled_balance(old_orders, users_store) == (2000, 0)
+    assert await reconciled_balance(orders_store, users_store) == (300, 0)  # undoes the run against stale orders
 
 
-async def test_credit_that_was_spent_before_its_grant_is_taken_back_becomes_a_debt(paid: PaidShop) -> None:
+async def test_revoking_credit_already_spent_leaves_a_negative_balance(paid: PaidShop) -> None:
     await paid.open_credit(paid.session).grant(paid.buyer.id, grant(1500))  # not backed by any order
     await paid.shop.stock(paid.staff, "cup", 10, price=1000)
-    order = await bought(paid, 1, "store_credit")
-    await reconciled(paid.shop.store, paid.shop.store_of_users)
+    order = await buy(paid, 1, "store_credit")
+    await reconcile(paid.shop.store, paid.shop.store_of_users)
     assert (await balance(paid), await violations(paid)) == ([(-1000, 0)], {})
-    lines = await (await paid.shop.users.get("/v1/users/me/credit-entries", headers=paid.buyer.at_users)).json()
-    assert [lines["data"][0][name] for name in ("operation", "order_id", "amount")] == ["correction", 1, -1500]
+    entries = await (await paid.shop.users.get("/v1/users/me/credit-entries", headers=paid.buyer.at_users)).json()
+    assert [entries["data"][0][name] for name in ("operation", "order_id", "amount")] == ["correction", 1, -1500]
     await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "x"})
     await paid.becomes(order, state="cancelled")
     assert await balance(paid) == [(0, 0)]

@@ -39,12 +39,12 @@ from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET, Psp
 
 
 class SandboxRig(Rig):
-    def __init__(self, psp: Psp, method: Method, kind: type[SandboxProvider] = SandboxProvider) -> None:
-        def opened(session: aiohttp.ClientSession) -> Provider:
-            return kind(session, psp.url, API_KEY, [WEBHOOK_SECRET], timeout_s=PATIENCE_S, method=method)
+    def __init__(self, psp: Psp, method: Method, provider_class: type[SandboxProvider] = SandboxProvider) -> None:
+        def open_provider(session: aiohttp.ClientSession) -> Provider:
+            return provider_class(session, psp.url, API_KEY, [WEBHOOK_SECRET], timeout_s=PATIENCE_S, method=method)
 
-        good, bad = ("tok_ok", "tok_declined") if method is CARD else ("", "")
-        super().__init__(opened(psp.session), reopen=opened, token=good, declined_token=bad)
+        token, declined_token = ("tok_ok", "tok_declined") if method is CARD else ("", "")
+        super().__init__(open_provider(psp.session), reopen=open_provider, token=token, declined_token=declined_token)
         self._psp = psp
 
     async def pay(self, action: RequiresAction) -> None:
@@ -59,56 +59,56 @@ class SandboxRig(Rig):
         return (await self._psp.ask("POST", f"/control/refunds/{refund_id}/fail"))[0] == 200
 
     async def webhook(self, key: str) -> tuple[Mapping[str, str], bytes]:
-        def sent() -> list[tuple[Mapping[str, str], bytes]]:
-            return [one for one in self._psp.merchant.taken if json.loads(one[1])["key"] == key]
+        def matching_webhooks() -> list[tuple[Mapping[str, str], bytes]]:
+            return [delivery for delivery in self._psp.merchant.taken if json.loads(delivery[1])["key"] == key]
 
-        async def has_come() -> bool:
-            return bool(sent())
+        async def has_arrived() -> bool:
+            return bool(matching_webhooks())
 
-        await until(has_come, PATIENCE_S, "a webhook", poll_s=0.01)
-        return sent()[0]
+        await until(has_arrived, PATIENCE_S, "a webhook", poll_s=0.01)
+        return matching_webhooks()[0]
 
 
-@pytest.mark.parametrize(("method", "not_applying"), [(CARD, 1), (PAGE, 1), (QR_CODE, 3)], ids=["card", "page", "qr"])
-async def test_the_sandbox_keeps_the_contract(tmp_path: Path, method: Method, not_applying: int) -> None:
+@pytest.mark.parametrize(("method", "expected_skips"), [(CARD, 1), (PAGE, 1), (QR_CODE, 3)], ids=["card", "page", "qr"])
+async def test_sandbox_satisfies_the_contract(tmp_path: Path, method: Method, expected_skips: int) -> None:
     async with Psp(tmp_path) as psp:
-        reasons = [reason for check in CHECKS if (reason := await check(SandboxRig(psp, method)))]
-    assert len(reasons) == not_applying, reasons
+        skip_reasons = [reason for check in CHECKS if (reason := await check(SandboxRig(psp, method)))]
+    assert len(skip_reasons) == expected_skips, skip_reasons
 
 
 @pytest.mark.parametrize("provider", [BankTransfer("IBAN DE00 1234"), CashOnDelivery()], ids=["transfer", "cash"])
-async def test_the_ways_to_pay_by_hand_keep_the_contract(provider: Provider) -> None:
+async def test_manual_payment_methods_satisfy_the_contract(provider: Provider) -> None:
     for check in CHECKS:
         await check(Rig(provider))
 
 
-async def test_the_contract_notices_an_adapter_that_finds_only_by_the_providers_id(tmp_path: Path) -> None:
-    class Forgetful(SandboxProvider):
+async def test_contract_fails_adapter_that_cannot_look_up_by_request_key(tmp_path: Path) -> None:
+    class ChargeIdOnlyProvider(SandboxProvider):
         async def find(self, lookup: Lookup, *, traceparent: str | None = None) -> Result | None:
             return await super().find(lookup) if lookup.charge else None
 
     async with Psp(tmp_path) as psp:
         with pytest.raises(ContractBroken, match="expected the charge ch_"):
-            await request_is_found_after_a_lost_response(SandboxRig(psp, CARD, Forgetful))
+            await request_is_found_after_a_lost_response(SandboxRig(psp, CARD, ChargeIdOnlyProvider))
 
 
-async def test_the_contract_notices_an_adapter_that_hides_an_outage_or_a_failed_refund(tmp_path: Path) -> None:
-    class Careless(SandboxProvider):
+async def test_contract_fails_adapter_that_hides_outage_or_failed_refund(tmp_path: Path) -> None:
+    class ErrorHidingProvider(SandboxProvider):
         async def find(self, lookup: Lookup, *, traceparent: str | None = None) -> Result | None:
             try:
-                found = await super().find(lookup)
+                result = await super().find(lookup)
             except ProviderUnknown:
                 return None
-            return None if isinstance(found, Declined) else found
+            return None if isinstance(result, Declined) else result
 
     async with Psp(tmp_path) as psp:
         for check in (lost_response_raises_provider_unknown, late_refund_failure_is_reported):
             with pytest.raises(ContractBroken, match="but found None"):
-                await check(SandboxRig(psp, CARD, Careless))
+                await check(SandboxRig(psp, CARD, ErrorHidingProvider))
 
 
 @pytest.mark.parametrize("operation", Operation)
-def test_a_key_has_a_short_form_of_digits_and_capitals(operation: Operation) -> None:
+def test_plain_key_is_short_alphanumeric_and_reversible(operation: Operation) -> None:
     for key in (request_key(1, 1, operation), request_key(ID_MAX, 999_999, operation, 999_999)):
         plain = plain_key(key)
         assert (len(plain) <= 30, plain.isalnum(), key_from_plain(plain)) == (True, True, key)

@@ -42,33 +42,33 @@ async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]
         assert not (await audit(store, paid.books)).violations
 
 
-def path(order: Body, rest: str = "") -> str:
-    return f"/v1/orders/{order['id']}{rest}"
+def path(order: Body, suffix: str = "") -> str:
+    return f"/v1/orders/{order['id']}{suffix}"
 
 
-async def begun(paid: PaidShop, provider: str, state: str = "requires_action") -> tuple[Body, Body]:
+async def start_payment(paid: PaidShop, provider: str, state: str = "requires_action") -> tuple[Body, Body]:
     """Place an order, start a payment, and return both once the payment reaches `state`."""
     order = await paid.placed()
     await paid.did(paid.buyer, path(order, "/payments"), {"provider": provider})
     return order, await paid.payment_becomes(order, state)
 
 
-async def control(paid: PaidShop, what: str) -> None:
-    url, headers = paid.psp.make_url(f"/control/{what}"), {"Authorization": f"Bearer {API_KEY}"}
+async def control_sandbox(paid: PaidShop, action: str) -> None:
+    url, headers = paid.psp.make_url(f"/control/{action}"), {"Authorization": f"Bearer {API_KEY}"}
     async with paid.session.post(url, headers=headers) as response:
         assert response.status == 200, await response.text()
 
 
-async def codes_become(paid: PaidShop, order: Body, *codes: str) -> None:
-    async def are_so() -> bool:
+async def wait_for_attention(paid: PaidShop, order: Body, *codes: str) -> None:
+    async def codes_match() -> bool:
         return tuple((await paid.get(path(order, "/details"), paid.staff))["attention_codes"]) == codes
 
-    await until(are_so, PATIENCE_S, f"attention codes {codes}", poll_s=0.02)
+    await until(codes_match, PATIENCE_S, f"attention codes {codes}", poll_s=0.02)
 
 
-async def test_an_amount_is_offered_and_taken_only_where_it_can_be_paid(paid: PaidShop) -> None:
+async def test_payment_methods_are_limited_to_amounts_they_support(paid: PaidShop) -> None:
     async def offered(amount: int) -> list[str]:
-        return [one["provider"] for one in await paid.get(f"/v1/payment-methods?amount={amount}&currency=EUR")]
+        return [method["provider"] for method in await paid.get(f"/v1/payment-methods?amount={amount}&currency=EUR")]
 
     assert await offered(49) == ["sandbox", "bank_transfer", "cash_on_delivery"]
     assert await offered(50) == ["sandbox", "sandbox_page", "sandbox_qr", "bank_transfer", "cash_on_delivery"]
@@ -86,111 +86,115 @@ async def test_an_amount_is_offered_and_taken_only_where_it_can_be_paid(paid: Pa
 
 
 @pytest.mark.parametrize(("provider", "field"), [("sandbox_page", "action_url"), ("sandbox_qr", "action_qr")])
-async def test_the_customer_pays_at_the_provider(paid: PaidShop, provider: str, field: str) -> None:
-    order, payment = await begun(paid, provider)
+async def test_paying_on_hosted_page_or_by_qr_code_confirms_the_order(
+    paid: PaidShop, provider: str, field: str
+) -> None:
+    order, payment = await start_payment(paid, provider)
     (await paid.session.post(payment[field], data={"decision": "approve"})).release()
     await paid.becomes(order, state="confirmed", captured=TOTAL)
     assert (await paid.get(path(order, "/payments/1")))[field] is None
 
 
-async def test_money_that_arrives_after_the_order_has_expired_goes_back_or_staff_are_told(
+async def test_payment_after_expiry_is_refunded_and_flagged(
     paid: PaidShop, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    order, _ = await begun(paid, "sandbox_qr")
+    order, _ = await start_payment(paid, "sandbox_qr")
     await paid.end_time_to_pay(order)
     await paid.becomes(order, state="expired")
-    await control(paid, f"charges/{(await paid.charges())[0].id}/pay-late")
+    await control_sandbox(paid, f"charges/{(await paid.charges())[0].id}/pay-late")
     await paid.becomes(order, state="expired", captured=TOTAL, refunded=TOTAL)
-    await codes_become(paid, order, "late_capture")
+    await wait_for_attention(paid, order, "late_capture")
     assert await paid.stock_of("cup") == (100, 0, 0)
     # The refund fails later, and its webhook is lost.
     monkeypatch.setattr(Webhooks, "deliver", lambda *_: None)
     monkeypatch.setattr(reconciliation_rounds, "PAGE_DELAY_MS", 10)
-    await control(paid, f"refunds/{(await paid.books.refunds(''))[0].id}/fail")
+    await control_sandbox(paid, f"refunds/{(await paid.books.refunds(''))[0].id}/fail")
     await reconciliation_rounds.ensure_reconciliation_jobs(store)
-    await codes_become(paid, order, "late_capture", "refund_failed")
+    await wait_for_attention(paid, order, "late_capture", "refund_failed")
 
 
-async def test_late_money_for_an_order_that_is_paid_is_shown_to_staff(paid: PaidShop, store: kvstore.Client) -> None:
-    order, _ = await begun(paid, "sandbox_page")
+async def test_late_payment_for_paid_order_is_flagged(paid: PaidShop, store: kvstore.Client) -> None:
+    order, _ = await start_payment(paid, "sandbox_page")
     await paid.paid(order)
     await paid.becomes(order, state="confirmed")
-    late = (await paid.charges())[0].id
-    await control(paid, f"charges/{late}/pay-late")
-    await codes_become(paid, order, "paid_twice")
-    assert [one.code for one in (await audit(store, paid.books)).violations] == ["charge_amounts"]
+    late_charge = (await paid.charges())[0].id
+    await control_sandbox(paid, f"charges/{late_charge}/pay-late")
+    await wait_for_attention(paid, order, "paid_twice")
+    assert [violation.code for violation in (await audit(store, paid.books)).violations] == ["charge_amounts"]
     headers = {"Authorization": f"Bearer {API_KEY}", "Idempotency-Key": "desk"}
-    url = paid.psp.make_url(f"/v1/charges/{late}/refunds")
+    url = paid.psp.make_url(f"/v1/charges/{late_charge}/refunds")
     (await paid.session.post(url, json={"amount": TOTAL, "currency": "EUR"}, headers=headers)).release()
 
 
-async def test_late_money_goes_back_when_the_payment_that_kept_it_out_has_ended(paid: PaidShop) -> None:
-    order, _ = await begun(paid, "sandbox_qr")
+async def test_late_payment_is_refunded_once_its_replacement_is_cancelled(paid: PaidShop) -> None:
+    order, _ = await start_payment(paid, "sandbox_qr")
     await paid.did(paid.buyer, path(order, "/payments"), {"provider": "bank_transfer"})
     await paid.payment_becomes(order, "voided")
-    await control(paid, f"charges/{(await paid.charges())[0].id}/pay-late")
-    await codes_become(paid, order, "paid_twice")
+    await control_sandbox(paid, f"charges/{(await paid.charges())[0].id}/pay-late")
+    await wait_for_attention(paid, order, "paid_twice")
     await paid.did(paid.buyer, path(order, "/cancel"), {"reason": "x"})
     await paid.becomes(order, state="cancelled", captured=TOTAL, refunded=TOTAL)
-    await codes_become(paid, order, "late_capture")
+    await wait_for_attention(paid, order, "late_capture")
 
 
-async def test_a_transfer_has_more_time_and_staff_record_its_money(paid: PaidShop) -> None:
-    order, payment = await begun(paid, "bank_transfer")
+async def test_bank_transfer_has_longer_deadline_and_is_settled_by_staff(paid: PaidShop) -> None:
+    order, payment = await start_payment(paid, "bank_transfer")
     assert payment["instructions"] == "IBAN DE00 1234"
     assert (await paid.get(path(order)))["expires_at"][:10] > order["expires_at"][:10]
     await problem(await paid.say(paid.staff, path(order, "/shipments"), PARCEL), 409, "order_state")
-    mark, money = path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "statement 7"}
-    await problem(await paid.say(paid.buyer, mark, money), 403, "forbidden")
+    mark_paid, transfer = path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "statement 7"}
+    await problem(await paid.say(paid.buyer, mark_paid, transfer), 403, "forbidden")
     for amount, advice in ((TOTAL - 1, "wait for the missing 0.01 EUR"), (TOTAL + 50, "send 0.50 EUR back")):
-        refused = await problem(await paid.say(paid.staff, mark, {**money, "amount": amount}), 409, "amount_not_due")
-        assert advice in refused["detail"]
-    assert (await paid.did(paid.staff, mark, money))["reference"] == "statement 7"
-    payment = mark.rpartition("/")[0]
-    for read in (payment, payment.rpartition("/")[0], payment.partition("/payments")[0] + "/overview"):
-        assert ["statement 7" in str(await paid.get(read, one)) for one in (paid.staff, paid.buyer)] == [True, False]
-    await problem(await paid.say(paid.staff, mark, money), 409, "order_state")
+        error = await problem(
+            await paid.say(paid.staff, mark_paid, {**transfer, "amount": amount}), 409, "amount_not_due"
+        )
+        assert advice in error["detail"]
+    assert (await paid.did(paid.staff, mark_paid, transfer))["reference"] == "statement 7"
+    payment = mark_paid.rpartition("/")[0]
+    for url in (payment, payment.rpartition("/")[0], payment.partition("/payments")[0] + "/overview"):
+        assert ["statement 7" in str(await paid.get(url, user)) for user in (paid.staff, paid.buyer)] == [True, False]
+    await problem(await paid.say(paid.staff, mark_paid, transfer), 409, "order_state")
     await paid.becomes(order, state="confirmed", payment_status="paid")
 
     await paid.did(paid.buyer, path(order, "/cancel"), {"reason": "too slow"})
-    await codes_become(paid, order, "refund_by_hand")
+    await wait_for_attention(paid, order, "refund_by_hand")
     await problem(await paid.say(paid.staff, path(order, "/attended/refund_by_hand"), None), 409, "order_state")
     await paid.did(paid.staff, path(order, "/attended"), None)
-    await codes_become(paid, order, "refund_by_hand")
+    await wait_for_attention(paid, order, "refund_by_hand")
     await paid.becomes(order, state="cancelling", refunded=0)
     await paid.did(paid.staff, path(order, "/grants/1/pay"), {"via": "outside", "note": "sent on Monday"})
     await paid.becomes(order, state="cancelled", refunded=TOTAL)
-    await codes_become(paid, order)
+    await wait_for_attention(paid, order)
 
     for number in (1, 2):  # the second transfer can bounce too
-        failed, note = path(order, f"/refunds/{number}/mark-failed"), {"note": "the account is closed"}
-        await problem(await paid.say(paid.buyer, failed, note), 403, "forbidden")
-        await paid.did(paid.staff, failed, note)
-        await problem(await paid.say(paid.staff, failed, note), 409, "order_state")
-        seen = await paid.get(path(order, "/overview"))
-        assert (seen["order"]["refunded"], seen["balance"]["owed"]) == (0, TOTAL)
-        await codes_become(paid, order, "refund_failed")
+        mark_failed, note = path(order, f"/refunds/{number}/mark-failed"), {"note": "the account is closed"}
+        await problem(await paid.say(paid.buyer, mark_failed, note), 403, "forbidden")
+        await paid.did(paid.staff, mark_failed, note)
+        await problem(await paid.say(paid.staff, mark_failed, note), 409, "order_state")
+        overview = await paid.get(path(order, "/overview"))
+        assert (overview["order"]["refunded"], overview["balance"]["owed"]) == (0, TOTAL)
+        await wait_for_attention(paid, order, "refund_failed")
         await paid.did(paid.staff, path(order, "/grants/1/pay"), {"via": "outside", "note": "to the new account"})
         await paid.becomes(order, refunded=TOTAL)
     assert not (await audit(paid.shop.store)).violations
 
 
-async def test_a_transfer_for_a_cancelled_order_has_to_be_sent_back(paid: PaidShop) -> None:
-    order, _ = await begun(paid, "bank_transfer")
+async def test_transfer_for_cancelled_order_needs_a_manual_refund(paid: PaidShop) -> None:
+    order, _ = await start_payment(paid, "bank_transfer")
     await paid.did(paid.buyer, path(order, "/cancel"), {"reason": "too slow"})
     await paid.becomes(order, state="cancelled")
     await paid.did(paid.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "statement 8"})
-    await codes_become(paid, order, "late_capture", "refund_by_hand")
+    await wait_for_attention(paid, order, "late_capture", "refund_by_hand")
     assert (await paid.get(path(order, "/overview")))["balance"]["owed"] == TOTAL
 
 
-async def test_cash_on_delivery_is_shipped_first_and_completes_when_it_is_paid(
-    paid: PaidShop, store: kvstore.Client
-) -> None:
-    order, _ = await begun(paid, "cash_on_delivery", "authorised")
+async def test_cash_on_delivery_ships_unpaid_and_completes_on_payment(paid: PaidShop, store: kvstore.Client) -> None:
+    order, _ = await start_payment(paid, "cash_on_delivery", "authorised")
     await problem(await paid.say(paid.staff, path(order, "/payments/1/capture"), {}), 409, "order_state")
     await paid.did(paid.staff, path(order, "/cancel-lines"), {"lines": [{"sku": "cup", "quantity": 1}], "reason": "x"})
-    assert [one["id"] for one in (await paid.get("/v1/orders?waits_for=shipment", paid.staff))["data"]] == [order["id"]]
+    assert [match["id"] for match in (await paid.get("/v1/orders?waits_for=shipment", paid.staff))["data"]] == [
+        order["id"]
+    ]
     await paid.did(paid.staff, path(order, "/shipments"), {**PARCEL, "lines": [{"sku": "cup", "quantity": 1}]})
     await paid.did(paid.staff, path(order, "/shipments/1/deliver"))
     await paid.becomes(order, state="confirmed", payment_status="due_on_delivery")
@@ -199,10 +203,10 @@ async def test_cash_on_delivery_is_shipped_first_and_completes_when_it_is_paid(
     await paid.becomes(order, state="completed", payment_status="paid")
 
 
-async def test_unpaid_cash_on_delivery_can_be_cancelled_after_all_goods_came_back(
+async def test_unpaid_cash_on_delivery_can_be_cancelled_after_full_return(
     paid: PaidShop, store: kvstore.Client
 ) -> None:
-    order, _ = await begun(paid, "cash_on_delivery", "authorised")
+    order, _ = await start_payment(paid, "cash_on_delivery", "authorised")
     cup = {"lines": [{"sku": "cup", "quantity": 1}]}
     await paid.did(paid.staff, path(order, "/cancel-lines"), {**cup, "reason": "x"})
     await paid.did(paid.staff, path(order, "/shipments"), {**PARCEL, **cup})
@@ -219,15 +223,15 @@ async def test_unpaid_cash_on_delivery_can_be_cancelled_after_all_goods_came_bac
     assert not (await audit(store)).violations
     # It turns out that the carrier did collect the cash.
     await paid.did(paid.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL // 2, "reference": "receipt 4"})
-    await codes_become(paid, order, "late_capture", "refund_by_hand")
+    await wait_for_attention(paid, order, "late_capture", "refund_by_hand")
     await paid.did(paid.staff, path(order, "/grants/1/pay"), {"via": "outside", "note": "by transfer"})
     await paid.becomes(order, state="cancelled", refunded=TOTAL // 2)
 
 
-async def test_an_old_parcel_is_not_taken_as_paid_and_may_still_come_back(
+async def test_auto_delivered_cash_parcel_stays_unpaid_and_returnable(
     paid: PaidShop, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    order, _ = await begun(paid, "cash_on_delivery", "authorised")
+    order, _ = await start_payment(paid, "cash_on_delivery", "authorised")
     await paid.did(paid.staff, path(order, "/shipments"), PARCEL)
     monkeypatch.setattr(old_parcels, "ARRIVED_AFTER_MS", 0)
     await OrderStore(store).apply(order["id"], partial(old_parcels.deliver_if_old, number=1))
@@ -241,26 +245,26 @@ async def test_an_old_parcel_is_not_taken_as_paid_and_may_still_come_back(
     assert await paid.stock_of("cup") == (100, 0, 0)
 
 
-async def owing(paid: PaidShop, *, is_completed: bool) -> Body:
+async def order_with_refund_due(paid: PaidShop, *, is_completed: bool) -> Body:
     """Return an order paid by bank transfer, whose first grant staff have yet to pay out."""
-    order, _ = await begun(paid, "bank_transfer")
+    order, _ = await start_payment(paid, "bank_transfer")
     await paid.did(paid.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "1"})
     if is_completed:
         await paid.did(paid.staff, path(order, "/shipments"), PARCEL)
         await paid.did(paid.staff, path(order, "/shipments/1/deliver"))
     await paid.did(paid.staff, path(order, "/refunds" if is_completed else "/cancel"), {"reason": "x"})
-    await codes_become(paid, order, "refund_by_hand")
+    await wait_for_attention(paid, order, "refund_by_hand")
     return order
 
 
-async def test_an_erased_customer_can_be_reached_while_a_refund_is_owed(paid: PaidShop, store: kvstore.Client) -> None:
-    pending, failed, forgotten = [await owing(paid, is_completed=True) for _ in range(3)]
-    cancelled, note = await owing(paid, is_completed=False), {"note": "x"}
+async def test_erased_customer_address_is_kept_while_a_refund_is_owed(paid: PaidShop, store: kvstore.Client) -> None:
+    pending, failed, forgotten = [await order_with_refund_due(paid, is_completed=True) for _ in range(3)]
+    cancelled, note = await order_with_refund_due(paid, is_completed=False), {"note": "x"}
     for order in (failed, cancelled):
         await paid.did(paid.staff, path(order, "/grants/1/pay"), {"via": "outside"})
         await paid.did(paid.staff, path(order, "/refunds/1/mark-failed"), note)
     await paid.did(paid.staff, path(cancelled, "/attended"))
-    by_ms = await erased(paid)
+    deadline_ms = await erased(paid)
     assert len(await jobs_of(paid)) == 1
     assert not (await audit(store)).violations
     for order in (pending, failed, cancelled):
@@ -268,26 +272,26 @@ async def test_an_erased_customer_can_be_reached_while_a_refund_is_owed(paid: Pa
         await paid.did(paid.staff, path(order, "/grants/1/pay"), {"via": "outside"})
         await paid.did(paid.staff, path(order, "/attended"))
         assert not await has_address(paid, order)
-    await OrderStore(store).apply(forgotten["id"], partial(erasure.forget, by_ms=by_ms, deadline_passed=True))
+    await OrderStore(store).apply(forgotten["id"], partial(erasure.forget, by_ms=deadline_ms, deadline_passed=True))
     assert not await has_address(paid, forgotten)
-    await codes_become(paid, forgotten, "refund_by_hand", "address_erased")
+    await wait_for_attention(paid, forgotten, "refund_by_hand", "address_erased")
 
 
 async def test_staff_can_write_off_cash_on_delivery(paid: PaidShop) -> None:
-    order, _ = await begun(paid, "cash_on_delivery", "authorised")
-    why = {"reason": "never paid"}
+    order, _ = await start_payment(paid, "cash_on_delivery", "authorised")
+    body = {"reason": "never paid"}
     await paid.did(paid.staff, path(order, "/shipments"), {**PARCEL, "lines": [{"sku": "cup", "quantity": 1}]})
-    await problem(await paid.say(paid.staff, path(order, "/write-off"), why), 409, "order_state")
+    await problem(await paid.say(paid.staff, path(order, "/write-off"), body), 409, "order_state")
     await paid.did(paid.staff, path(order, "/shipments/1/deliver"))
-    await problem(await paid.say(paid.buyer, path(order, "/write-off"), why), 403, "forbidden")
-    await paid.did(paid.staff, path(order, "/write-off"), why)
+    await problem(await paid.say(paid.buyer, path(order, "/write-off"), body), 403, "forbidden")
+    await paid.did(paid.staff, path(order, "/write-off"), body)
     await paid.becomes(order, state="cancelled")
     assert await paid.stock_of("cup") == (99, 0, 0)
     late = await paid.say(paid.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "1"})
     await problem(late, 409, "order_state")
 
 
-async def test_transfers_hold_half_of_a_coupon_and_a_paid_order_keeps_it(paid: PaidShop) -> None:
+async def test_transfers_reserve_at_most_half_of_coupon_uses(paid: PaidShop) -> None:
     coupon = "/v1/coupons/TWO"
     assert (await paid.shop.orders.put(coupon, json={"percent": 10, "limit": 2}, headers=paid.staff.headers)).ok
     cups = {"lines": [{"sku": "cup", "quantity": 2}], "coupon": "TWO"}
@@ -303,7 +307,7 @@ async def test_transfers_hold_half_of_a_coupon_and_a_paid_order_keeps_it(paid: P
     await paid.payment_becomes(await paid.did(paid.buyer, "/v1/orders", transfer), "requires_action")
 
 
-async def test_an_order_that_is_cancelled_before_its_payment_is_sent_is_never_charged(paid: PaidShop) -> None:
+async def test_order_cancelled_before_payment_is_sent_is_never_charged(paid: PaidShop) -> None:
     await paid.stop_workers()
     order = await paid.placed()
     await paid.paid(order)
@@ -317,7 +321,7 @@ async def test_an_order_that_is_cancelled_before_its_payment_is_sent_is_never_ch
 
 
 @pytest.mark.parametrize("operation", ["authorise", "capture", "void", "refund"])
-async def test_a_request_that_a_dead_worker_has_sent_is_not_sent_again_a_day_later(
+async def test_request_sent_by_crashed_worker_is_not_resent_after_key_expiry(
     paid: PaidShop, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, operation: str
 ) -> None:
     """The store has no record of sending the request, and its idempotency key has expired at the provider."""
@@ -326,16 +330,16 @@ async def test_a_request_that_a_dead_worker_has_sent_is_not_sent_again_a_day_lat
         await paid.paid(order, capture="automatic" if operation == "refund" else "manual")
         await paid.becomes(order, state="confirmed")
     await paid.stop_workers()
-    rest, body = {
+    suffix, body = {
         "authorise": ("/payments", {"token": "tok_ok"}),
         "capture": ("/payments/1/capture", {}),
         "void": ("/cancel", {"reason": "x"}),
         "refund": ("/refunds", {"amount": 300, "reason": "x"}),
     }[operation]
-    await paid.did(paid.staff, path(order, rest), body)
-    found = await OrderStore(store).read(order["id"])
-    assert found is not None
-    key, charge = f"{order['id']}:1:{operation}", found.payments[1].charge
+    await paid.did(paid.staff, path(order, suffix), body)
+    full_order = await OrderStore(store).read(order["id"])
+    assert full_order is not None
+    key, charge = f"{order['id']}:1:{operation}", full_order.payments[1].charge
     request = {
         "authorise": Authorise(key=key, amount=TOTAL, currency="EUR", token="tok_ok", reference="x", capture=True),
         "capture": Capture(key=key, amount=TOTAL, currency="EUR", charge=charge),
@@ -344,7 +348,7 @@ async def test_a_request_that_a_dead_worker_has_sent_is_not_sent_again_a_day_lat
     }[operation]
     await getattr(provider, operation)(request)
     before = await paid.charges()
-    await control(paid, "forget-keys")
+    await control_sandbox(paid, "forget-keys")
     monkeypatch.setattr(payment_jobs, "now_ms", lambda: now_ms() + CARD.keys_kept_ms)
     monkeypatch.setattr(provider, operation, None)  # resending would dead-letter the job
     paid.start_patient_worker()
@@ -357,9 +361,7 @@ async def test_a_request_that_a_dead_worker_has_sent_is_not_sent_again_a_day_lat
     assert await paid.charges() == before
 
 
-async def test_the_auditor_finds_a_refund_that_was_sent_again_with_a_forgotten_key(
-    store: kvstore.Client, tmp_path: Path
-) -> None:
+async def test_auditor_detects_refund_resent_with_an_expired_key(store: kvstore.Client, tmp_path: Path) -> None:
     async with PaidShop(store, tmp_path, webhooks=False) as paid:
         await paid.shop.stock(paid.staff, "cup", 10, price=TOTAL // 2)
         order = await paid.placed()
@@ -368,19 +370,19 @@ async def test_the_auditor_finds_a_refund_that_was_sent_again_with_a_forgotten_k
         await paid.did(paid.staff, path(order, "/refunds"), {"amount": 300, "reason": "x"})
         await paid.becomes(order, refunded=300)
         await paid.stop_workers()
-        await control(paid, "forget-keys")
+        await control_sandbox(paid, "forget-keys")
         charge = (await paid.charges())[0].id
         await paid.books.refund(Refund(key=f"{order['id']}:1:refund", amount=300, currency="EUR", charge=charge))
-        assert "charge_twice" in {one.code for one in (await audit(store, paid.books)).violations}
+        assert "charge_twice" in {violation.code for violation in (await audit(store, paid.books)).violations}
 
 
-async def test_a_transfer_counts_as_an_unpaid_order_as_long_as_it_holds_goods(
+async def test_transfer_counts_towards_unpaid_limit_while_it_reserves_stock(
     paid: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     units = 10
     await paid.shop.stock(paid.staff, "vase", 20 * units, price=1000)
-    rare = {"name": "A vase", "price": 1000, "currency": "EUR", "customer_limit": units}
-    assert (await paid.shop.orders.put("/v1/products/vase", json=rare, headers=paid.staff.headers)).ok
+    limited_product = {"name": "A vase", "price": 1000, "currency": "EUR", "customer_limit": units}
+    assert (await paid.shop.orders.put("/v1/products/vase", json=limited_product, headers=paid.staff.headers)).ok
     order = await paid.placed({"vase": units})
     await paid.did(paid.buyer, path(order, "/payments"), {"provider": "bank_transfer"})
     await paid.payment_becomes(order, "requires_action")

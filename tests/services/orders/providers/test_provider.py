@@ -42,20 +42,20 @@ from tests.support.shop.psp import Psp, a_payment, of
 
 NOW_S = 1_800_000_000.5
 BODY = b'{"id":"evt_1"}'
-NEW = new_secret()
+SECRET = new_secret()
 
 
 # --- keys and requests ------------------------------------------------------------------------------------------------
 
 
-def test_keys_of_requests() -> None:
+def test_request_key_format() -> None:
     assert request_key(12, 1, Operation.AUTHORISE) == "12:1:authorise"
     assert request_key(12, 2, Operation.REFUND, 3) == "12:2:refund-3"
     assert request_key(12, 1, Operation.CAPTURE, 1) == "12:1:capture"
 
 
 @pytest.mark.parametrize(
-    "wrong",
+    "overrides",
     [
         {"amount": 0},
         {"amount": AMOUNT_MAX + 1},
@@ -67,12 +67,12 @@ def test_keys_of_requests() -> None:
         {"token": "x" * 201},
     ],
 )
-def test_invalid_requests_to_the_provider_are_refused(wrong: dict[str, Any]) -> None:
+def test_invalid_provider_request_is_rejected(overrides: dict[str, Any]) -> None:
     with pytest.raises(ValueError):
-        msgspec.structs.replace(a_payment(), **wrong)
+        msgspec.structs.replace(a_payment(), **overrides)
 
 
-def test_a_charge_with_impossible_amounts_is_refused() -> None:
+def test_charge_with_inconsistent_amounts_is_rejected() -> None:
     Charge("ch_1", "EUR", 100, 100, 100)
     with pytest.raises(ValueError, match="inconsistent amounts"):
         Charge("ch_1", "EUR", 100, 50, 51)
@@ -83,7 +83,7 @@ def test_a_charge_with_impossible_amounts_is_refused() -> None:
 # --- the adapter against the sandbox ----------------------------------------------------------------------------------
 
 
-async def test_a_payment_from_authorisation_to_refunds(tmp_path: Path) -> None:
+async def test_payment_is_authorised_captured_and_refunded(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
         provider: Provider = psp.provider
         payment = a_payment(amount=1000)
@@ -94,16 +94,16 @@ async def test_a_payment_from_authorisation_to_refunds(tmp_path: Path) -> None:
         assert charge == Charge(charge.id, "EUR", 1000, 0, 0)
         capture = Capture(key=of(payment, Operation.CAPTURE), charge=charge.id, amount=600, currency="EUR")
         assert await provider.capture(capture) == Succeeded(Charge(charge.id, "EUR", 1000, 600, 0))
-        for number, after in ((1, 300), (2, 600)):
+        for number, total_refunded in ((1, 300), (2, 600)):
             refund = Refund(key=of(payment, Operation.REFUND, number), charge=charge.id, amount=300, currency="EUR")
             refunded = await provider.refund(refund)
-            assert refunded == Succeeded(Charge(charge.id, "EUR", 1000, 600, after), f"re_{number:010d}", 300)
+            assert refunded == Succeeded(Charge(charge.id, "EUR", 1000, 600, total_refunded), f"re_{number:010d}", 300)
             assert await provider.find(Lookup(refund.key)) == refunded
         # A lookup returns the current state, even for the first request's key.
         assert await provider.find(Lookup(payment.key)) == Succeeded(Charge(charge.id, "EUR", 1000, 600, 600))
 
 
-async def test_a_void(tmp_path: Path) -> None:
+async def test_voided_charge_cannot_be_captured(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
         payment = a_payment()
         charge = await psp.authorised(payment)
@@ -131,7 +131,7 @@ async def test_a_void(tmp_path: Path) -> None:
         ("tok_of_nobody", DeclineCode.INVALID_TOKEN),
     ],
 )
-async def test_declined_payments(tmp_path: Path, token: str, code: DeclineCode) -> None:
+async def test_declined_payment_reports_its_decline_code(tmp_path: Path, token: str, code: DeclineCode) -> None:
     async with Psp(tmp_path) as psp:
         payment = a_payment(token)
         result = await psp.provider.authorise(payment)
@@ -140,7 +140,7 @@ async def test_declined_payments(tmp_path: Path, token: str, code: DeclineCode) 
         assert await psp.provider.find(Lookup(payment.key)) == result
 
 
-async def test_pending_payments_and_refunds_are_completed_later(tmp_path: Path) -> None:
+async def test_pending_payments_and_refunds_settle_later(tmp_path: Path) -> None:
     async with Psp(tmp_path, settle_ms=600_000) as psp:
         good, bad = a_payment("tok_pending"), a_payment("tok_pending_declined")
         for payment in (good, bad):
@@ -151,10 +151,10 @@ async def test_pending_payments_and_refunds_are_completed_later(tmp_path: Path) 
         for token in ("tok_refund_pending", "tok_refund_fails"):
             payment = a_payment(token)
             charge = await psp.authorised(payment)
-            money: dict[str, Any] = {"charge": charge.id, "amount": 1000, "currency": "EUR"}
-            await psp.provider.capture(Capture(key=of(payment, Operation.CAPTURE), **money))
+            charge_args: dict[str, Any] = {"charge": charge.id, "amount": 1000, "currency": "EUR"}
+            await psp.provider.capture(Capture(key=of(payment, Operation.CAPTURE), **charge_args))
             refunds.append(of(payment, Operation.REFUND))
-            refund = await psp.provider.refund(Refund(key=refunds[-1], **money))
+            refund = await psp.provider.refund(Refund(key=refunds[-1], **charge_args))
             assert refund == Pending(charge.id, f"re_{len(refunds):010d}", 1000)
         assert (await psp.ask("POST", "/control/settle"))[1] == {"settled": 4}
         assert isinstance(await psp.provider.find(Lookup(good.key)), Succeeded)
@@ -165,12 +165,12 @@ async def test_pending_payments_and_refunds_are_completed_later(tmp_path: Path) 
         assert isinstance(failed, Declined)
         assert failed.code is DeclineCode.REFUND_FAILED
         books = await psp.provider.charges()
-        assert [one.charge.refunded for one in books] == [0, 0, 1000, 0]
+        assert [entry.charge.refunded for entry in books] == [0, 0, 1000, 0]
 
 
-async def test_a_payment_that_needs_the_customer(tmp_path: Path) -> None:
+async def test_payment_requiring_action_follows_the_first_decision(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
-        for decision, kind in (("approve", Succeeded), ("refuse", Declined)):
+        for decision, result_type in (("approve", Succeeded), ("refuse", Declined)):
             payment = a_payment("tok_requires_action")
             result = await psp.provider.authorise(payment)
             assert isinstance(result, RequiresAction)
@@ -180,13 +180,13 @@ async def test_a_payment_that_needs_the_customer(tmp_path: Path) -> None:
             for _ in range(2):  # a double click
                 async with psp.session.post(result.url, data={"decision": decision}) as response:
                     assert response.status == 200
-            assert isinstance(await psp.provider.find(Lookup(payment.key)), kind)
+            assert isinstance(await psp.provider.find(Lookup(payment.key)), result_type)
             url = result.url
         async with psp.session.post(url, data={"decision": "approve"}) as response:
             assert "declined" in await response.text()  # too late to approve
 
 
-async def test_a_payment_is_voided_before_the_customer_decides(tmp_path: Path) -> None:
+async def test_voided_payment_cannot_be_approved_by_customer(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
         payment = a_payment("tok_requires_action")
         result = await psp.provider.authorise(payment)
@@ -194,29 +194,29 @@ async def test_a_payment_is_voided_before_the_customer_decides(tmp_path: Path) -
         await psp.provider.void(Void(key=of(payment, Operation.VOID), charge=result.charge_id))
         async with psp.session.post(result.url, data={"decision": "approve"}) as response:
             assert "voided" in await response.text()
-        found = await psp.provider.find(Lookup(payment.key))
-        assert isinstance(found, Declined)
-        assert found.code is DeclineCode.VOIDED
+        outcome = await psp.provider.find(Lookup(payment.key))
+        assert isinstance(outcome, Declined)
+        assert outcome.code is DeclineCode.VOIDED
 
 
-async def test_the_books_are_read_in_pages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_charge_listing_is_paginated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(adapter, "LIST_MAX", 2)
     async with Psp(tmp_path) as psp:
         books: Books = psp.provider
         payments = [a_payment() for _ in range(5)]
         for payment in payments:
             await psp.authorised(payment)
-        seen: list[str] = []
+        keys: list[str] = []
         after = ""
         while page := await books.charges(after):
             assert len(page) <= 2
-            seen += [one.key for one in page]
+            keys += [entry.key for entry in page]
             after = page[-1].charge.id
-        assert seen == [payment.key for payment in payments]
+        assert keys == [payment.key for payment in payments]
         assert await books.refunds() == []
 
 
-async def test_webhooks_of_the_provider_are_understood(tmp_path: Path) -> None:
+async def test_sandbox_webhooks_are_verified_and_parsed(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
         payment = a_payment()
         charge = await psp.authorised(payment)
@@ -230,25 +230,25 @@ async def test_webhooks_of_the_provider_are_understood(tmp_path: Path) -> None:
             await psp.provider.verify(headers, body, signed_s + TOLERANCE_S + 1)
         with pytest.raises(InvalidWebhook, match="signature_wrong"):
             await psp.provider.verify(headers, body.replace(charge.id.encode(), b"ch_0000000009"), signed_s)
-        other = SandboxProvider(psp.session, psp.url, "", [NEW])
+        other = SandboxProvider(psp.session, psp.url, "", [SECRET])
         with pytest.raises(InvalidWebhook, match="signature_wrong"):
             await other.verify(headers, body, signed_s)
 
 
 def signed(body: bytes) -> CIMultiDict[str]:
-    return CIMultiDict(sign([NEW], "evt_1", body, NOW_S))
+    return CIMultiDict(sign([SECRET], "evt_1", body, NOW_S))
 
 
-async def test_signed_but_invalid_webhooks_are_refused() -> None:
+async def test_signed_but_malformed_webhooks_are_rejected() -> None:
     async with aiohttp.ClientSession() as session:
-        provider = SandboxProvider(session, "http://127.0.0.1", "", [NEW])
+        provider = SandboxProvider(session, "http://127.0.0.1", "", [SECRET])
         for body in (b"", b"{", b"[]", b'{"id": 1}', b"\xff"):
             with pytest.raises(InvalidWebhook, match="body_invalid"):
                 await provider.verify(signed(body), body, NOW_S)
         # Other applications may share the provider account and use their own keys.
         body = b'{"id":"evt_1","type":"charge.authorised","key":"subscription 5","charge":"ch_1","created_ms":1}'
         assert not (await provider.verify(signed(body), body, NOW_S)).events
-        for secrets in ([], [""], [NEW, ""]):
+        for secrets in ([], [""], [SECRET, ""]):
             with pytest.raises(ValueError):
                 SandboxProvider(session, "http://127.0.0.1", "", secrets)
 
@@ -256,35 +256,35 @@ async def test_signed_but_invalid_webhooks_are_refused() -> None:
 # --- rejections and inconclusive responses --- ------------------------------------------------------------------------
 
 
-async def test_a_wrong_api_key_refuses_requests_but_says_nothing_about_earlier_ones(tmp_path: Path) -> None:
+async def test_invalid_api_key_rejects_requests_and_leaves_lookups_unknown(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
-        stranger = psp.connect(api_key="sk_other")
+        unauthorised = psp.connect(api_key="sk_other")
         payment = a_payment()
-        with pytest.raises(ProviderRefused) as refused:
-            await stranger.authorise(payment)
-        assert refused.value.code == "unauthorised"
+        with pytest.raises(ProviderRefused) as rejected:
+            await unauthorised.authorise(payment)
+        assert rejected.value.code == "unauthorised"
         with pytest.raises(ProviderUnknown) as unknown:
-            await stranger.find(Lookup(payment.key))
+            await unauthorised.find(Lookup(payment.key))
         assert unknown.value.code == "lookup_failed"
         assert await psp.provider.find(Lookup(payment.key)) is None
 
 
 @asynccontextmanager
-async def answering(
+async def stub_provider(
     status: int, body: bytes, **headers: str
 ) -> AsyncIterator[tuple[SandboxProvider, list[web.Request]]]:
     """Yield an adapter whose server always sends the given response, and the list of requests received."""
-    asked: list[web.Request] = []
+    requests: list[web.Request] = []
 
-    async def answer(request: web.Request) -> web.Response:
-        asked.append(request)
+    async def respond(request: web.Request) -> web.Response:
+        requests.append(request)
         return web.Response(status=status, body=body, headers=headers)
 
     app = web.Application()
-    app.router.add_route("*", "/{path:.*}", answer)
+    app.router.add_route("*", "/{path:.*}", respond)
     async with TestServer(app) as server, aiohttp.ClientSession() as session:
         url = str(server.make_url("/"))
-        yield SandboxProvider(session, url, "sk", [NEW], timeout_s=10.0), asked
+        yield SandboxProvider(session, url, "sk", [SECRET], timeout_s=10.0), requests
 
 
 ERROR = b'{"error":{"code":"some_rule","message":"No"}}'
@@ -315,32 +315,32 @@ OPERATION = b'{"kind":"%s","http_status":201,"charge":%s,"refund":null}'
         (201, b" " * (adapter.RESPONSE_BYTES_MAX + 1), "answer_too_large"),
     ],
 )
-async def test_unclear_answers_leave_the_outcome_unknown(status: int, body: bytes, code: str) -> None:
-    async with answering(status, body, Location="/elsewhere") as (provider, asked):
+async def test_ambiguous_response_raises_provider_unknown(status: int, body: bytes, code: str) -> None:
+    async with stub_provider(status, body, Location="/elsewhere") as (provider, requests):
         with pytest.raises(ProviderUnknown) as caught:
             await provider.authorise(a_payment())
         assert caught.value.code == code
-        assert len(asked) == 1  # neither retried nor redirected
+        assert len(requests) == 1  # neither retried nor redirected
 
 
 @pytest.mark.parametrize(("status", "is_retryable"), [(400, False), (409, False), (422, False), (429, True)])
-async def test_clear_refusals_of_the_provider(status: int, is_retryable: bool) -> None:
-    async with answering(status, ERROR) as (provider, asked):
+async def test_definite_rejection_raises_provider_refused(status: int, is_retryable: bool) -> None:
+    async with stub_provider(status, ERROR) as (provider, requests):
         with pytest.raises(ProviderRefused) as caught:
             await provider.authorise(a_payment())
         assert (caught.value.code, caught.value.is_retryable) == ("some_rule", is_retryable)
-        assert len(asked) == 1
+        assert len(requests) == 1
         with pytest.raises(ProviderUnknown):  # a rejected lookup says nothing about the charge
             await provider.find(Lookup("1:1:authorise"))
 
 
-async def test_the_requests_of_the_adapter() -> None:
-    async with answering(201, OPERATION % (b"authorise", CHARGE % (b"authorised", 5, 0))) as (provider, asked):
+async def test_adapter_sends_expected_headers_and_escapes_paths() -> None:
+    async with stub_provider(201, OPERATION % (b"authorise", CHARGE % (b"authorised", 5, 0))) as (provider, requests):
         payment = a_payment()
         parent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
         await provider.authorise(payment, traceparent=parent)
         await provider.void(Void(key=of(payment, Operation.VOID), charge="ch/../1?x"))
-        first, second = asked
+        first, second = requests
         assert first.headers["Idempotency-Key"] == payment.key
         assert first.headers["traceparent"] == parent
         assert first.headers["Authorization"] == "Bearer sk"
@@ -348,13 +348,13 @@ async def test_the_requests_of_the_adapter() -> None:
         assert "traceparent" not in second.headers
 
 
-async def test_with_an_unreachable_provider_the_outcome_is_unknown() -> None:
+async def test_unreachable_provider_raises_provider_unknown() -> None:
     (port,) = free_ports(1)
     async with aiohttp.ClientSession() as session:
-        provider = SandboxProvider(session, f"http://127.0.0.1:{port}", "sk", [NEW])
+        provider = SandboxProvider(session, f"http://127.0.0.1:{port}", "sk", [SECRET])
         with pytest.raises(ProviderUnknown) as caught:
             await provider.authorise(a_payment())
         assert caught.value.code == "connection_lost"
-        for ask in (provider.find(Lookup("1:1:authorise")), provider.charges(), provider.refunds()):
+        for call in (provider.find(Lookup("1:1:authorise")), provider.charges(), provider.refunds()):
             with pytest.raises(ProviderUnknown):
-                await ask
+                await call
