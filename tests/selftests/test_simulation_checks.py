@@ -385,7 +385,7 @@ def test_detects_leader_counting_itself_before_sync(monkeypatch: pytest.MonkeyPa
     cluster = start_cluster()
     cluster.crash("c")
     run, log = LogSync.run, cluster.wal("a")
-    monkeypatch.setattr(LogSync, "run", lambda self: run(self) if self._wal is not log else None)  # a never syncs
+    monkeypatch.setattr(LogSync, "run", lambda self: run(self) if self._wal is not log else None)  # hung sync
     cluster.propose(cluster.nodes["a"], "four")
     with expect_violation("commit durability", "on the disks of ['b']"):
         cluster.time.advance(1.0)

@@ -64,7 +64,7 @@ def test_detects_isolated_leader_that_keeps_leading() -> None:
     cluster = start_cluster()
     cluster.nodes["a"]._engine._core._SyncObj__conf.leaderFallbackTimeout = 1e9
     cluster.isolate("a")
-    with expect_violation("deaf leader", "heard from only 1 voters"):
+    with expect_violation("deaf leader", "heard from only 1 of the voters"):
         cluster.time.advance(3.0)
 
 

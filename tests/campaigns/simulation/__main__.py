@@ -22,7 +22,7 @@ from tests.campaigns.simulation.report.terminal import Display, highlight_line, 
 
 EPILOG = """
 Exits with 0 on success, 1 on a violation or if a full campaign misses a coverage floor, and 130 if interrupted.
-docs/develop/testing.md explains how to read the output, and docs/develop/simulation.md how to add a fault or a check."""
+docs/develop/testing.md explains the output, and docs/develop/simulation.md how to add a fault or a check."""
 
 
 def parse_args(arguments: list[str]) -> argparse.Namespace:

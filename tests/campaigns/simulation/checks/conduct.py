@@ -220,7 +220,7 @@ class ConductMonitor:
             if request.term != self._transfer_term:
                 raise RuleBroken(
                     "pre-vote",
-                    f"{name} claims that its leader asked it to take over in term {request.term}, but got no such request",
+                    f"{name} falsely claims that its leader asked it to take over in term {request.term}",
                 )
             return
         granted = {name, *self._grants.get(request.term, ())}
@@ -283,7 +283,5 @@ class ConductMonitor:
             and (member.name == self._monitor.name or self._replied_at.get(member.name, -math.inf) >= cutoff)
         )
         if responsive < configuration.quorum:
-            message = (
-                f"{self._monitor.name} leads term {term}, but heard from only {responsive} voters (including itself) in"
-            )
+            message = f"{self._monitor.name} leads term {term}, but heard from only {responsive} of the voters in"
             raise RuleBroken("deaf leader", f"{message} the last {self._election_max_s + _SLACK_S:.1f} s")

@@ -216,7 +216,7 @@ class DurableLog:
             read_bytes = max(_CHUNK_BYTES, needed)
 
     def _read_records(self, data: bytes) -> tuple[int, int]:
-        """Replay the complete records. Return the bytes consumed and the bytes needed next (0 at the end of the log)."""
+        """Replay all complete records. Return the bytes consumed and the bytes needed next (0 at the log's end)."""
         offset, size = 0, len(data)
         while True:
             payload_start = offset + RECORD_HEADER_BYTES

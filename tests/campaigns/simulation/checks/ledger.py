@@ -73,7 +73,10 @@ class Ledger:
             self.entries[index, term] = Entry(payload, previous_term)
             return False
         if known[0] is not payload and known[0] != payload:
-            message = f"{node_name} has a conflicting entry {index} of term {term}: {describe_payload(payload)}, not {describe_payload(known[0])}"
+            message = (
+                f"{node_name} has a conflicting entry {index} of term {term}: {describe_payload(payload)}, not "
+                f"{describe_payload(known[0])}"
+            )
             raise RuleBroken("log matching", message, index)
         if known[1] != previous_term:
             if previous_term is not None and known[1] is not None:
@@ -140,7 +143,7 @@ class Ledger:
         return member is not None and member.node_id in ("", node_id)
 
     def check_follower_commit(self, node_name: str, index: int, term: int | None) -> None:
-        """Check that the entry which a node considers committed really is."""
+        """Check a node's commit index, and the term of its entry there, against the committed log."""
         if index >= len(self.committed):
             message = (
                 f"{node_name} regards entry {index} of term {term} as committed, but leaders have committed only up to"

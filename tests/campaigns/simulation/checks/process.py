@@ -235,7 +235,10 @@ class ProcessMonitor:
                 message = f"{self.name} appends configuration {index} while {self.changes[-1][0]} is not committed"
                 raise RuleBroken("configuration", message, self.changes[-1][0], index)
         elif not self.ledger.record_entry(self.name, payload, index, term, previous_term):
-            message = f"{self.name} accepts entry {index} of term {term}, which no leader created: {describe_payload(payload)}"
+            message = (
+                f"{self.name} accepts entry {index} of term {term}, which no leader created: "
+                f"{describe_payload(payload)}"
+            )
             raise RuleBroken("log matching", message, index)
         if payload[0] == _MEMBERS:
             # A joining node starts with the cluster's current configuration, and then replays older ones from the log.
@@ -545,7 +548,10 @@ class ProcessMonitor:
         actual: Any = payload.obj if isinstance(payload, memoryview) else bytes([kind]) + payload
         expected = self.ledger.entries[index, term][0]
         if actual is not expected and actual != expected:
-            message = f"{self.name} applies {describe_payload(actual)} as entry {index} of term {term}, but that entry is {describe_payload(expected)}"
+            message = (
+                f"{self.name} applies {describe_payload(actual)} as entry {index} of term {term}, but that entry is "
+                f"{describe_payload(expected)}"
+            )
             raise RuleBroken("state machine safety", message, index)
 
     def after_apply(self, machine: Any, index: int, kind: EntryKind, payload: Any, result: Any, is_store: bool) -> None:

@@ -83,7 +83,7 @@ RULES = {
         "cluster only if all initial members are empty; nodes of different clusters never connect"
     ),
     "node stopped": "a node leaves consensus only because of an injected fault, or because it was removed",
-    "whole at the end": ("after healing, every member has applied the same entries, including all acknowledged ones"),
+    "whole at the end": "after healing, every member has applied the same entries, including all acknowledged ones",
     **conduct.RULES,
 }
 
@@ -263,7 +263,10 @@ class Checks:
         known = self.ledger.entries.get((index, term))
         if known is None or known[0] != payload:
             expected = "nothing" if known is None else describe_payload(known[0])
-            message = f"entry {index} of term {term} is stored on disk as {describe_payload(payload)}, but the ledger has {expected}"
+            message = (
+                f"entry {index} of term {term} is stored on disk as {describe_payload(payload)}, but the ledger has "
+                f"{expected}"
+            )
             raise RuleBroken("log matching", message, index)
 
     def _check_failure(self, monitor: ProcessMonitor) -> None:

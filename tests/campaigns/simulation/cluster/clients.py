@@ -26,7 +26,7 @@ _FIRST_PROBE_ID = 1 << 40
 
 
 class SimulatedConnector:
-    """A `client.connection.Connector` on the simulated network, for one client host."""
+    """A client `Connector` for one host on the simulated network."""
 
     def __init__(self, world: World, host: str, on_open: Callable[[str, ClientProtocol], None] | None = None) -> None:
         self._world = world

@@ -651,7 +651,7 @@ class Machine:
 
         def on_recovered() -> None:
             self.world.counts.recoveries += 1
-            self._mark_up("back")
+            self._mark_up("recovered")
 
         def on_fatal(error: KvError) -> None:
             if error is node._reopen_error:

@@ -269,7 +269,7 @@ class Nemesis:
         self._pending_power_losses: set[str] = set()  # machines that will lose power soon after restarting
         self._startup_crashes: dict[str, int] = {}  # machine -> file operations before its next startup crashes
         self._ghost_count = 0
-        self._highest_read_revision = 0  # the highest revision returned by a burst read
+        self._highest_read_revision = 0  # among burst reads
         self._recent_messages: dict[str, deque[tuple[str, bytes]]] = {}
         self._quiet_until_s = 0.0  # no new fault starts before this time
         self._truncated: set[Machine] = set()
@@ -356,7 +356,7 @@ class Nemesis:
         return first, second
 
     def _random_duration_s(self) -> float:
-        """Return a random duration, from a few milliseconds to long enough to require a snapshot."""
+        """Return a random duration, from 10 ms to long enough that a node needs a snapshot."""
         return self.rng.choice([0.02, 0.2, 1.0, 2.0, 5.0]) * (0.5 + self.rng.random())
 
     def _boot_later(self, machine: Machine, delay_s: float) -> None:
@@ -1051,7 +1051,7 @@ class Nemesis:
         return True
 
     def _request_replacement(self, victim: Machine) -> None:
-        """Have the operator replace a machine once it is idle."""
+        """Replace a machine as soon as the operator is idle."""
         world = self.world
         if world.is_over or world.machines.get(victim.name) is not victim:
             return
@@ -1221,7 +1221,7 @@ class Nemesis:
             )
 
     def _deposed_and_back(self) -> bool:
-        """Depose a leader that has many uncommitted entries, then reinstate it and replay its old messages.
+        """Depose a leader with many uncommitted entries, then reinstate it and replay the messages it had received.
 
         The leader is partitioned together with one follower, which is paused during the replay.
         """

@@ -186,7 +186,10 @@ def _summary(trials: Sequence[Trial]) -> str:
     caught = [trial.caught for trial in trials if trial.caught is not None]
     by_check = ", ".join(f"{rule} {count}" for rule, count in Counter(outcome.rule for outcome in caught).most_common())
     stale, runs = sum(trial.is_stale for trial in trials), sum(len(trial.tried) for trial in trials)
-    return f"by check: {by_check}\n{len(caught)} of {len(trials)} caught in {runs} runs; {stale} seeds were stale or missing"
+    return (
+        f"by check: {by_check}\n{len(caught)} of {len(trials)} caught in {runs} runs; {stale} seeds were stale or "
+        "missing"
+    )
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -205,7 +205,7 @@ def print_outcome(console: Console, outcome: Outcome, seconds: float) -> None:
 
 # --- story highlighting -----------------------------------------------------------------------------------------------
 
-_LINE = re.compile(r"(?P<time> *[\d.]+)  (?P<source>\S+) +(?P<what>.*?)(?P<fields>  \w+=.*)?$", re.DOTALL)
+_LINE = re.compile(r"(?P<time> *[\d.]+)  (?P<source>\S+) +(?P<message>.*?)(?P<fields>  \w+=.*)?$", re.DOTALL)
 _NODE_STYLES = ("cyan", "magenta", "yellow", "blue", "green", "bright_cyan", "bright_magenta")
 _SOURCE_STYLES = {"faults": "red", "checks": "bold red", "operator": "bold", "world": "bold"}
 _IMPORTANT = re.compile(r"VIOLATION|became leader|killed|power lost|stopped|refused to start|healing|removed|installed")
@@ -216,7 +216,7 @@ def highlight_line(line: str) -> Text:
     match = _LINE.match(line)
     if match is None:
         return Text(line)
-    source, message = match["source"], match["what"]
+    source, message = match["source"], match["message"]
     return Text.assemble(
         (match["time"], "dim"),
         "  ",

@@ -1,4 +1,4 @@
-"""Mutants of the rules about watches (X15)."""
+"""Mutants of watches (X15)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ mutant = catalogue.mutant
 
 @mutant("X15a")
 def watches_resume_without_a_barrier(patches: Patches) -> None:
-    """A replica that lags accepts a watch at once, although the client's revision is in the replica's future."""
+    """A lagging replica accepts a watch without first catching up to the client's revision."""
     patches.rewrite(
         WatchHub, "_start_barrier", ("self._raft.read_index(partial(self.order.run, on_barrier))", "on_barrier(None)")
     )
@@ -21,13 +21,13 @@ def watches_resume_without_a_barrier(patches: Patches) -> None:
 
 @mutant("X15b")
 def watches_miss_changes_in_a_snapshot(patches: Patches) -> None:
-    """Watches miss the changes that a node received in a snapshot instead of applying them."""
+    """Watches miss changes that reach the node in a snapshot."""
     patches.rewrite(WatchHub, "_mark_all_behind", ("watch.state is _State.LIVE", "False"))
 
 
 @mutant("X15c", aim="cut revisions")
 def half_a_revision_counts_as_seen(patches: Patches) -> None:
-    """After losing its node, a watch resumes after a revision of which it has received only a part."""
+    """On reconnecting, a watch skips the rest of a partially received revision."""
     patches.rewrite(
         Stream,
         "_on_events",
@@ -40,7 +40,7 @@ def half_a_revision_counts_as_seen(patches: Patches) -> None:
 
 @mutant("X15d")
 def catching_up_skips_the_revisions_of_one_batch(patches: Patches) -> None:
-    """History is read from the next batch on, although the requested revision lies within a batch."""
+    """If the requested revision is inside a batch, history is read only from the next batch."""
     patches.rewrite(feed.Feed, "read", ("start = batch_key", "pass"))
 
 
@@ -52,11 +52,11 @@ def previous_record_is_from_before_the_batch(patches: Patches) -> None:
 
 @mutant("X15f")
 def watches_further_behind_get_the_slice(patches: Patches) -> None:
-    """A slice of history is delivered to every watch that is behind, also to those that miss earlier changes."""
+    """A slice of history is delivered to every lagging watch, even those that still need earlier changes."""
     patches.rewrite(WatchHub, "_deliver", ("first <= watch.cursor <= change_cursor", "watch.cursor <= change_cursor"))
 
 
 @mutant("X15g")
 def large_revisions_are_skipped(patches: Patches) -> None:
-    """A revision with very many changes is skipped by all live watches, also by those that it matches."""
+    """Live watches skip a very large revision, even if it matches them."""
     patches.rewrite(WatchHub, "_defer_large_revision", ("watch.state is _State.LIVE", "False"))
