@@ -132,9 +132,9 @@ class ProcessMonitor:
                 "nothing durable is lost",
                 f"{self.name} had term and vote {durable} on disk, but starts with {recovered}",
             )
-        must_hold, disk.required_entry = disk.required_entry, None
-        if must_hold is not None:
-            index, term = must_hold
+        required, disk.required_entry = disk.required_entry, None
+        if required is not None:
+            index, term = required
             if wal.term_at(index) != term and not self._may_lack_entry(index, term):
                 message = f"entry {index} of term {term} was on the disk of {self.name}, but is not in its log after a"
                 raise RuleBroken("nothing durable is lost", f"{message} restart", index)
