@@ -39,7 +39,7 @@ def _add_shipment(draft: Draft) -> None:
 
     The first shipment is delivered, and later ones are returned to sender.
     """
-    for number in range(draft.order.shipments + 1, SHIPMENTS_MAX)[:1]:
+    if (number := draft.order.shipments + 1) < SHIPMENTS_MAX:
         rules.ship(draft, _all_lines(40_000), LONGEST_NAME, LONGEST_NAME)
         rules.mark_lost(draft, number, _all_lines(10_000), LONGEST_REASON)
         if number == 1:
@@ -50,7 +50,7 @@ def _add_shipment(draft: Draft) -> None:
 
 def _add_return(draft: Draft) -> None:
     """Add a received return, unless it would be the last one allowed."""
-    for number in range(draft.order.returns + 1, RETURNS_MAX)[:1]:
+    if (number := draft.order.returns + 1) < RETURNS_MAX:
         rules.request_return(draft, _all_lines(1000), LONGEST_REASON)
         rules.approve_return(draft, number, LONGEST_REASON)
         rules.receive_return(draft, number, None, _all_lines(1000), 0, LONGEST_REASON)

@@ -165,9 +165,9 @@ async def test_dry_run_reports_exactly_the_fields_that_an_import_changes(seeded_
 
 
 async def test_change_to_a_long_value_shows_the_part_that_differs(store: kvstore.Client) -> None:
-    file = f"Handle,Title,Variant Price,Body (HTML)\ncup,Cup,1,{'a' * 500}".__add__
-    await run_import(store, file("old"))
-    [change] = (await run_import(store, file("new"), is_dry_run=True)).changes
+    prefix = f"Handle,Title,Variant Price,Body (HTML)\ncup,Cup,1,{'a' * 500}"
+    await run_import(store, prefix + "old")
+    [change] = (await run_import(store, prefix + "new", is_dry_run=True)).changes
     assert (change.old[-4:], change.new[-4:]) == ("aold", "anew")
 
 
