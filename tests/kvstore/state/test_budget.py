@@ -1,4 +1,4 @@
-"""How many records one request may scan and replace, one rule at a time."""
+"""Limits on how many records a request or a log entry may scan and replace."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ TTL_MS = 10_000
 
 
 class Store(StateNode):
-    """Ten records, `0` to `9`. Each has 100 bytes with its key."""
+    """A node with ten records, `0` to `9`, of 100 bytes each including the key."""
 
     now_ms = 1
 
@@ -102,7 +102,7 @@ def test_a_read_has_one_budget(store: Store, limits: Any, kind: str) -> None:
     assert error_code(store.read(request)) == "range_too_large"
     limits(SCANNED_MAX=scanned)
     assert error_code(store.read(request)) == ""
-    assert error_code(store.read(request)) == "", "the next read has its own budget"
+    assert error_code(store.read(request)) == "", "each read must get a fresh budget"
 
 
 # --- single ranges ----------------------------------------------------------------------------------------------------
@@ -171,7 +171,7 @@ def test_replaced_large_records_count_in_every_operation(store: Store, limits: A
     assert error_code(store.txn(*replacing, Put(b"l3", b""))) == "range_too_large"
     assert error_code(store.txn(*replacing, Delete(b"l3"))) == "range_too_large"
     assert error_code(store.txn(*replacing, Add(b"l3", 1))) == "range_too_large"
-    # For smaller records, the number of operations is limit enough.
+    # Small records are bounded only by the number of operations.
     assert error_code(store.txn(*replacing, *[Put(b"%d" % number, b"") for number in range(10)])) == ""
 
 
@@ -189,7 +189,7 @@ def test_large_records_that_are_read_count_in_every_operation(store: Store, limi
     assert store.read(Range(b"l0")).count == 1
 
 
-# --- an entry -------------------------------------------------------------------------------------------------------
+# --- per-entry budget -------------------------------------------------------------------------------------------------
 
 
 SPENDING: dict[str, tuple[tuple[Any, ...], dict[str, int]]] = {
@@ -213,7 +213,7 @@ NEEDING = {
 
 
 def filled(store: Store) -> int:
-    """Leases 1 and 2, with three records and none; three large records; and a session, whose id is returned."""
+    """Add lease 1 with three records, an empty lease 2 and three large records, and return a new session's id."""
     store.apply(GrantLease(TTL_MS, 1), GrantLease(TTL_MS, 2), *[Put(b"u%d" % number, b"", 1) for number in range(3)])
     store.apply(*[Put(b"l%d" % number, bytes(LARGE_BYTES)) for number in range(3)])
     session = store.do(OpenSession()).session
@@ -234,7 +234,7 @@ def test_an_entry_that_has_used_its_budget_refuses_further_requests(store: Store
     assert "overloaded" not in [error_code(response) for response in responses[:-2]]
     assert store.read(Range(b"9")).records
     store.restart()
-    # It was not executed, so it can be sent again.
+    # The rejected request was not executed, so it can be retried.
     assert store.apply(Call(Delete(b"9", b"a"), session, 1, 1))[0].deleted == 1
 
 
@@ -243,7 +243,7 @@ def test_a_request_beyond_the_budget_changes_nothing(store: Store, limits: Any, 
     session = filled(store)
     request = NEEDING[what]
     limits(REPLACED_MAX=5)
-    # It keeps its session alive all the same, also after a restart.
+    # The rejected request still renews its session, and the renewal survives a restart.
     responses = store.apply(Delete(b"0", b"5"), Call(request, session, 1, 1), Put(b"l3", b""), KeepLease(2), at_ms=500)
     assert [error_code(response) for response in responses] == ["", "overloaded", "", ""]
     assert not store.read(Range(b"x")).records
@@ -278,7 +278,7 @@ def test_one_entry_ends_leases_until_its_budget_is_used_up(store: Store, limits:
     assert store.apply(ExpireLeases(), at_ms=10**6) == [DoneResult(7, 1)]
 
 
-# --- further costs of a range -----------------------------------------------------------------------------------------
+# --- additional range costs -------------------------------------------------------------------------------------------
 
 
 def test_records_deleted_earlier_in_the_entry_also_use_up_the_budget(store: Store, limits: Any) -> None:
@@ -392,7 +392,7 @@ def test_the_memory_for_replaced_records_is_bounded(store: Store, monkeypatch: p
 
 
 def test_a_range_in_the_middle_of_an_old_entry_does_not_read_it_for_each_key(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The entry may have megabytes, so that would block the node."""
+    """An entry can be megabytes in size, so rereading it would block the node."""
     node, keys, starts, scan = StateNode(), [b"%d" % number for number in range(10)], [], MemoryStorage.scan
     for values in ((b"1", b"2"), (b"3", b"4")):
         node.apply(*[Txn(success=tuple(Put(key, value) for key in keys)) for value in values])

@@ -1,5 +1,7 @@
-"""Compares the budget of requests with a simple calculation of what they scan and replace. All replicas must agree,
-whatever else they have done: one of the two here restarts, flushes and compacts."""
+"""Check work budgets against a reference model of what each request scans and replaces.
+
+Two replicas must reach the same decisions, although one restarts at random and has a shorter retention.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,7 @@ from tests.support.length import length
 
 LARGE_BYTES = HEADER_BYTES + 20
 KEYS = [b"%02d" % number for number in range(24)]
-Sizes = dict[bytes, int]  # key -> size of the record with its key
+Sizes = dict[bytes, int]  # key -> record size, including the key
 
 keys = st.sampled_from(KEYS)
 ends = keys | st.just(b"")
@@ -58,8 +60,7 @@ class PastBudget(Exception):
 
 
 class Account:
-    """Calculates the costs and effects of an entry's requests. `before`: the state before the entry;
-    `now`: the present one."""
+    """Models the costs and effects of one entry. `before` is the state at its start, and `current` the latest."""
 
     def __init__(self, before: Sizes, limits: dict[str, int]) -> None:
         self.before = before
@@ -71,7 +72,7 @@ class Account:
         self.request = dict.fromkeys(limits, 0)
 
     def answer(self, request: Txn) -> str:
-        """Return the error code of a refusal, or ""."""
+        """Apply a request, and return its error code, or an empty string on success."""
         self.is_spent = any(self.entry[name] >= limit for name, limit in self.limits.items())
         try:
             txn.check_written_once(request)

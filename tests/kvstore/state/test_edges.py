@@ -1,4 +1,4 @@
-"""The exact edges of the state's rules. All replicas must refuse the same requests, so a limit must not move by one."""
+"""Boundary tests. All replicas must reject the same requests, so no limit may change even by one."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ from tests.kvstore.state.node import StateNode
 
 KEYS = (b"a", b"b", b"c")
 VALUE = bytes(LARGE_BYTES - HEADER_BYTES)  # the smallest value of a large record
-STORED, RETURNED = 1 + LARGE_BYTES, 1 + len(VALUE) + 48  # the bytes of one record
+STORED, RETURNED = 1 + LARGE_BYTES, 1 + len(VALUE) + 48  # per record
 LEASE, TTL_MS = 5, 10_000
 
 
@@ -114,7 +114,7 @@ def test_a_page_is_cut_at_the_limit_and_is_never_empty(monkeypatch: pytest.Monke
 
 
 def test_a_digest_covers_one_page_at_its_revision() -> None:
-    """Otherwise `kvstore verify` would miss a damaged replica, or blame a sound one."""
+    """Otherwise `kvstore verify` would miss a damaged replica or report a healthy one."""
     node = filled()
 
     def page(revision: int, keys: tuple[bytes, ...], last: bytes) -> DigestResult:

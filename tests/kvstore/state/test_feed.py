@@ -1,4 +1,4 @@
-"""The feed of changes. Memory and history give the same changes, from any starting point."""
+"""The change feed returns the same changes from memory and from stored history, starting at any cursor."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def fresh(machine: Machine, first: int, most: int = NO_LIMIT) -> list[KeyChange 
 def told(
     machine: Machine, changes: Iterator[KeyChange] | list[KeyChange | LargeRevision]
 ) -> list[tuple[Cursor, bytes]]:
-    """Each change's place, and its event with the previous record."""
+    """Return the cursor and encoded event, including the previous record, of each change."""
     found = []
     for changed in changes:
         assert isinstance(changed, KeyChange)
@@ -52,7 +52,7 @@ def told(
 
 
 def random_batches(machine: Machine, rng: Random) -> None:
-    """Uses only a few keys, so that a batch changes most of them several times."""
+    """Apply batches over so few keys that most are changed several times per batch."""
     for _ in range(8):
         requests: list[model.Mutation] = []
         for _ in range(rng.randint(1, 5)):
@@ -76,7 +76,7 @@ def test_memory_and_history_give_the_same_changes_from_any_place(
     places = [place for place, _ in everything]
     assert places == sorted(set(places))
     for at, place in enumerate(places):
-        # Some reads end early, so that the next reader finds a half-read batch.
+        # The second read stops early, leaving a partly read batch for the next one.
         assert told(machine, machine.read_changes(place)) == everything[at:]
         some = machine.read_changes(place)
         assert [next(some).place for _ in places[at : at + 2]] == places[at : at + 2]
@@ -112,7 +112,7 @@ def test_a_batch_of_many_requests_has_no_large_revision(machine: Machine) -> Non
 
 
 def test_a_batch_that_is_read_in_parts_is_decoded_once(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    """This is also true if the batch changes a key twice, so that the previous record is in the batch itself."""
+    """Each key changes twice, so that the previous record comes from the same batch."""
     keys = [b"%04d" % number for number in range(1000)]
     apply(machine, Txn((), tuple(Put(key, key) for key in keys)), Delete(b"", b""))
     decodings = 0
@@ -151,8 +151,8 @@ def test_the_number_of_half_read_batches_is_bounded(
         assert next(machine.read_changes(make_cursor(revision, 5))).key == keys[5]
     half_read = machine._feed._batch_cache
     assert 0 < sum(batch.size_bytes for batch in half_read.values()) <= 12_000
-    assert 10 in half_read, "the newest stays"
+    assert 10 in half_read, "the newest batch must stay cached"
     for revision in range(1, 11):
         assert next(machine.read_changes(make_cursor(revision, 299))).key == keys[299]
     assert len(list(machine.read_changes(make_cursor(1)))) == 3000
-    assert half_read == {}, "a batch that was read to its end is not kept"
+    assert half_read == {}, "fully read batches must be evicted"

@@ -1,4 +1,4 @@
-"""A client's `Transaction` directly on a state machine: what it shows, what it sends, and when it has a conflict."""
+"""The client's `Transaction` against a real state machine: reads, commits and conflicts."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class Store(StateNode):
 async def test_only_a_change_in_the_part_that_was_read_is_a_conflict(
     reverse: bool, checked: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(model, "RESULT_BYTES_MAX", 100)  # a page has two records
+    monkeypatch.setattr(model, "RESULT_BYTES_MAX", 100)  # two records per page
     for key in (bytes([letter]) for letter in b"abcdefghij"):
         store = Store()
         txn = store.transaction()
@@ -76,12 +76,12 @@ async def test_reads_show_own_writes_with_the_old_revisions() -> None:
         a, c = Record(b"a", b"7", 0, 0, 0), Record(b"c", b"2", 0, 0, 0)
         b, d = Record(b"b", b"7", 1, 1, 1), Record(b"d", b"3", 1, 1, 1)
         assert [await txn.get(key) for key in (b"a", b"b", b"d")] == [a, b, d]
-        assert len(store.sent) == 1, "known records are not read again"
+        assert len(store.sent) == 1, "cached records must not be read again"
         assert await txn.range(b"a", b"f", limit=4) == RangeResult(1, (a, b, c, d), 4)
         assert await txn.range(b"a", b"f", limit=3, reverse=True) == RangeResult(1, (d, c, b), 3, True)
         assert (await txn.range(b"d", keys_only=True)).records == (Record(b"d", b"", 1, 1, 1),)
         assert await txn.delete_range(b"d", b"h") == 2
-        assert store.sent[-1].keys_only, "a deletion does not fetch the values"
+        assert store.sent[-1].keys_only, "a deletion must not fetch values"
         txn.put(b"x", b"", lease=9)
         assert await txn.get(b"x") == Record(b"x", b"", 0, 0, 0, 9)
         txn.delete(b"x")

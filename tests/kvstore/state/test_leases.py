@@ -1,4 +1,4 @@
-"""Leases, one rule at a time."""
+"""Leases in the state machine."""
 
 from __future__ import annotations
 
@@ -165,7 +165,7 @@ def record_bytes(key: bytes, value: bytes) -> int:
 
 
 def test_the_size_of_the_records_under_a_lease_is_bounded(node: StateNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The records of a lease are deleted in one entry, and are in memory together until it is written."""
+    """A lease's records are deleted by one entry, which holds them all in memory until it is written."""
     small, large = bytes(10), bytes(1000)
     monkeypatch.setattr(model, "LEASE_BYTES_MAX", record_bytes(b"a", large) + 2 * record_bytes(b"b", small))
     node.apply(GrantLease(TTL_MS, 1), GrantLease(TTL_MS, 2))
@@ -218,7 +218,7 @@ def test_a_list_of_too_many_leased_keys_is_refused(node: StateNode) -> None:
     assert node.read(DescribeLease(1)).key_count == 256
 
 
-# --- time -------------------------------------------------------------------------------------------------------------
+# --- expiry -----------------------------------------------------------------------------------------------------------
 
 
 def test_a_lease_ends_with_an_entry_after_its_time_in_log_time(node: StateNode) -> None:
@@ -227,7 +227,7 @@ def test_a_lease_ends_with_an_entry_after_its_time_in_log_time(node: StateNode) 
     assert node.machine.lease_expiry_due(1000 + TTL_MS)
     assert node.do(ExpireLeases(), at_ms=999 + TTL_MS) == DoneResult(1, 0)
     node.do(Put(b"b", b""), at_ms=5000 + TTL_MS)
-    assert node.keys() == [b"a", b"b"], "no entry has ended the lease yet"
+    assert node.keys() == [b"a", b"b"], "only ExpireLeases may expire a lease"
     assert node.do(ExpireLeases(), at_ms=0) == DoneResult(3, 1)
     assert node.keys() == [b"b"]
     assert error_code(node.do(KeepLease(1))) == "lease_not_found"
@@ -260,7 +260,7 @@ def test_a_lease_id_that_is_granted_again_has_a_new_time(node: StateNode) -> Non
 
 
 def test_a_quiet_log_gets_regular_entries_with_the_time(node: StateNode) -> None:
-    """Otherwise a node that restarts would give every lease its whole time again."""
+    """Otherwise a restart would reset every lease's TTL."""
     node.apply(Put(b"a", b""), at_ms=1000)
     assert not node.machine.log_time_due(10**12)
     node.apply(GrantLease(TTL_MS, 1), at_ms=1000)

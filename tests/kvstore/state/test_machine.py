@@ -1,4 +1,4 @@
-"""The state machine: entries and their results, and how it handles damaged entries, files and disks."""
+"""The state machine: applying entries, storage failures, checkpoints and compaction."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def test_responses_to_one_entry_are_bounded(node: Node, monkeypatch: pytest.Monk
     *_, refused = node.apply(*ask, Call(Add(b"n", 1), session, 1, 1))
     assert refused.code == "overloaded"
     assert node.read(Range(b"n")).count == 0
-    assert node.apply(Call(Add(b"n", 1), session, 1, 1))[0].value == 1  # the same request may succeed later
+    assert node.apply(Call(Add(b"n", 1), session, 1, 1))[0].value == 1  # a retry succeeds
 
 
 # --- entries that cannot be applied ---------------------------------------------------------------------------------
@@ -178,7 +178,7 @@ def test_a_failed_flush_raises(node: Node) -> None:
         node.machine.flush()
     with pytest.raises(StorageFailed):
         node.machine.checkpoint("copy")
-    node.machine.close()  # the log has the entries that were not flushed
+    node.machine.close()  # unflushed entries can be replayed from the log
     node.disk.fail(None)
     assert open_machine(node.disk.open, "state").applied_index == 0
 
@@ -273,7 +273,7 @@ def test_a_checkpoint_is_the_whole_state(tmp_path: Path) -> None:
     assert (theirs.applied_index, theirs.previous_term, theirs.members) == (3, 3, b"three of us")
     assert decode_results([theirs.read(Range(b"a", revision=1))])[0].records[0].value == b"1"
     assert decode_results([theirs.read(Range(b"stale"))])[0].count == 0
-    # A repeated request finds its response there, and changes nothing.
+    # A retry on the restored machine gets the cached response.
     assert theirs.apply(4, 3, DATA, encode_entry(60, [Call(Add(b"n", 1), session, 1, 1)])) == kept
     ours.close()
     theirs.close()
@@ -331,11 +331,11 @@ def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
     first.close()
 
 
-# --- what lies in the storage ---------------------------------------------------------------------------------------
+# --- stored data ------------------------------------------------------------------------------------------------------
 
 
 def stored(node: Node, key: bytes, value: bytes | None) -> KvError:
-    """Overwrite or delete one stored value. Return the error of the next open."""
+    """Overwrite a stored value, or delete it if `value` is `None`, and return the error raised on reopening."""
     node.machine.close()
     storage = node.disk.open("state")
     batch = storage.batch()
@@ -455,7 +455,7 @@ def test_automatic_compaction_by_age(node: Node) -> None:
     node.apply(Put(b"b", b"1"), at_ms=2 * hour_ms)
     assert node.machine.compaction_due(0) is None
     node.apply(at_ms=2 * hour_ms + hour_ms // 5)
-    # Deletions from more than an hour ago are forgotten. Newer ones stay.
+    # Only history that is more than an hour old is compacted.
     due = node.machine.compaction_due(0)
     assert due == 1
     node.apply(Compact(due))
@@ -464,7 +464,7 @@ def test_automatic_compaction_by_age(node: Node) -> None:
 
 
 def test_automatic_compaction_by_age_without_new_writes(node: Node) -> None:
-    """Otherwise a quota's alarm would last longer than the history that caused it."""
+    """Otherwise old history would keep the quota alarm raised on an idle store."""
     hour_ms = mvcc.Retention().age_ms
     node.apply(Put(b"a", b"1"), at_ms=hour_ms)
     node.apply(Put(b"a", b"2"), at_ms=hour_ms + 1)
@@ -473,7 +473,7 @@ def test_automatic_compaction_by_age_without_new_writes(node: Node) -> None:
     assert due == node.machine.revision
     node.apply(Compact(due), at_ms=3 * hour_ms)
     assert node.machine.compaction_due(9 * hour_ms) is None
-    # The next period counts from its own first batch, not from the compaction.
+    # The next period starts at its first batch, not at the compaction.
     node.apply(Put(b"a", b"3"), at_ms=9 * hour_ms)
     assert node.machine.compaction_due(9 * hour_ms + 1) is None
     assert node.read(Range(b"a")).records[0].value == b"3"
@@ -505,8 +505,7 @@ def test_automatic_compaction_by_size(node: Node, retention: mvcc.Retention, kep
 
 
 def test_the_size_of_the_state_is_counted(node: Node) -> None:
-    """The size of keys and packed records, whatever one entry has written. The same after a restart, and for a state
-    from before the size was counted."""
+    """The size must survive a restart, and be recomputed for data from versions that did not store it."""
 
     def counted() -> int:
         node.machine.flush()

@@ -1,6 +1,8 @@
-"""Compares the state machine with a model that is too simple to be wrong: random requests, reads at every
-revision, restarts, crashes back to the last flush, checkpoints and restores. Limits are small, so that rare
-events happen all the time."""
+"""Check the state machine against the reference model.
+
+Covers random requests, historical reads, restarts, crashes, checkpoints and restores. Limits are lowered to make rare
+events frequent.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +67,7 @@ bounds = st.none() | st.sampled_from([-2, 0, 3, 100])
 ends = st.none() | st.just(b"") | keys
 
 LEASES = [1, 2, 3]
-TTLS = [-1_000, -30_000]  # as the `lease` of a write
+TTLS = [-1_000, -30_000]  # a negative `lease` is a TTL in milliseconds
 leases = st.sampled_from(LEASES)
 puts = st.builds(Put, keys, values, st.sampled_from([0, 0, 0, *LEASES, *TTLS]), st.booleans())
 adds = st.builds(Add, keys, numbers, bounds, bounds)
@@ -111,11 +113,11 @@ lease_requests = (
 leasing = transactions(st.builds(Put, keys, values, leases | st.sampled_from(TTLS)) | deletes)
 steps_ms = st.sampled_from([-1000, 0, 1, 20_000, 61_000])
 
-RETENTION = mvcc.Retention(batches=64)  # a period has 4 batches
+RETENTION = mvcc.Retention(batches=64)  # four batches per period
 
 
 class Replica(RuleBasedStateMachine):
-    """One state machine and the model. Every entry is kept, so that entries lost by a crash can be applied again."""
+    """A state machine paired with the model. Entries are kept so that they can be replayed after a crash."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -140,7 +142,7 @@ class Replica(RuleBasedStateMachine):
         self.machine = open_machine(self.open_storage, self.path, RETENTION)
         self.session_ids: list[int] = []
 
-    # --- differences between the two storages -------------------------------------------------------------------------
+    # --- storage hooks ------------------------------------------------------------------------------------------------
 
     def open_storage(self, path: str, read_only: bool = False, /) -> Any:
         raise NotImplementedError
@@ -230,7 +232,7 @@ class Replica(RuleBasedStateMachine):
 
     @rule(requests=st.lists(points | transactions(points) | st.builds(Range, keys), max_size=6))
     def prefetch(self, requests: list[Any]) -> None:
-        """Prefetch for nothing, or for the next requests."""
+        """Prefetch keys that later requests may or may not use."""
         self.machine.prefetch(requests)
 
     @rule(request=ranges | points | transactions(ranges | points))
@@ -267,7 +269,7 @@ class Replica(RuleBasedStateMachine):
         self.flushed = len(self.entries)
 
     def reapply(self) -> None:
-        """Apply the entries that the machine does not have. It must give the same answers as the first time."""
+        """Replay the entries that the machine is missing, and assert that the results are unchanged."""
         index = self.machine.applied_index
         if index:
             assert self.machine.digest() == self.entries[index - 1][3]
@@ -276,7 +278,7 @@ class Replica(RuleBasedStateMachine):
             assert self.machine.apply(index, 3, kind, payload) == results
             assert self.machine.digest() == digest
 
-    # --- what is always true ------------------------------------------------------------------------------------------
+    # --- invariants ---------------------------------------------------------------------------------------------------
 
     @invariant()
     def position_is_the_model_s(self) -> None:
@@ -338,7 +340,7 @@ class OnMemory(Replica):
     @precondition(lambda self: self.entries)
     @rule()
     def start_over(self) -> None:
-        """Another replica that applies all entries from the beginning reaches the same state."""
+        """Check that a new replica reaches the same state by replaying the whole log."""
         self.machine.close()
         self.path = self.new_path()
         self.machine = open_machine(self.open_storage, self.path, RETENTION)

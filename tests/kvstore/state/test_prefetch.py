@@ -1,4 +1,4 @@
-"""Prefetching: which keys, how many at a time, and that only the number of storage calls shows it."""
+"""Prefetching batches storage reads without changing any result."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.support.fakes.storage import MemoryDisk, MemoryStorage
 
 
 class Counted:
-    """A storage in memory that records its calls."""
+    """An in-memory storage that records its reads."""
 
     def __init__(self, storage: MemoryStorage) -> None:
         self.storage = storage
@@ -55,7 +55,7 @@ class Counted:
 
 
 class Setup:
-    """A state machine that was opened with the records `a` to `f`. None of them is in its cache."""
+    """A state machine with the records `a` to `f` and an empty cache."""
 
     def __init__(self, value: bytes = b"1") -> None:
         self.disk = MemoryDisk()
@@ -137,14 +137,14 @@ def test_a_missing_key_is_found_after_it_was_written(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(mvcc, "CACHE_GENERATION_BYTES", 300)
     setup = Setup()
     setup.apply(Put(b"x", b"1"), Put(b"y", b"1"))
-    # Write so much that the records are not in the cache any more when they are read.
+    # Reading the other keys first evicts `x` and `y` from the cache.
     counts = [codec.decode_result(setup.machine.read(Range(bytes([key])))).count for key in b"abcdefxyz"]  # type: ignore[union-attr]
     assert counts == [1] * 8 + [0]
     assert setup.counted.single[-3:] == [b"kx", b"ky", b"kz"]
 
 
 def test_prefetching_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Large records are read ahead in small groups, until the limit is reached."""
+    """Records are prefetched in small batches until the byte limit is reached."""
     monkeypatch.setattr(mvcc, "_PREFETCH_BATCH_SIZE", 2)
     monkeypatch.setattr(mvcc, "_PREFETCHED_BYTES_MAX", 3000)
     setup = Setup(value=bytes(1000))
@@ -167,7 +167,7 @@ def test_a_prefetched_record_of_a_newer_format_fails_only_its_reader() -> None:
 
 
 def test_little_is_prefetched_of_the_largest_records() -> None:
-    """Prefetching cannot pause, so its size decides how long it blocks the event loop."""
+    """Prefetching cannot yield, so its size determines how long it blocks the event loop."""
     setup, keys = Setup(), [b"%d" % number for number in range(40)]
     batch, record = setup.counted.batch(), layout.pack_header(layout.FORMAT, 1, 1, 1, 0) + bytes(model.VALUE_BYTES_MAX)
     for key in keys:

@@ -1,4 +1,4 @@
-"""Exactly-once, one rule at a time."""
+"""Sessions and exactly-once execution in the state machine."""
 
 from __future__ import annotations
 
@@ -138,7 +138,7 @@ def test_a_session_ends_with_an_entry_after_its_time(node: Node) -> None:
     assert not node.machine.expiry_due(999 + TTL_MS)
     assert node.machine.expiry_due(1000 + TTL_MS)
     assert node.apply(ExpireSessions(), at_ms=999 + TTL_MS) == [DoneResult(1, 0)]
-    # Its time has passed, but no entry has ended it yet. So it lives on.
+    # The session is overdue but has not been expired, so this request renews it.
     node.apply(Call(INCREMENT, quiet, 1, 1), at_ms=1000 + TTL_MS)
     assert node.apply(ExpireSessions(), at_ms=30_000 + TTL_MS) == [DoneResult(2, 1)]
     assert error_code(node.apply(Call(INCREMENT, busy, 2, 1))[0]) == "session_expired"
@@ -152,9 +152,9 @@ def test_every_kind_of_request_renews_its_session(node: Node) -> None:
     for number, call in enumerate(
         [
             Call(INCREMENT, session, 1, 1),
-            Call(INCREMENT, session, 1, 1),  # repeated
+            Call(INCREMENT, session, 1, 1),  # retried
             Call(INCREMENT, session, 1, 2),  # stale
-            Call(Add(b"n", 1, max=0), session, 2, 2),  # refused
+            Call(Add(b"n", 1, max=0), session, 2, 2),  # rejected
             Call(Range(b"n"), session, 3, 2),
         ],
         1,
@@ -175,7 +175,7 @@ def test_one_entry_ends_a_bounded_number_of_sessions(node: Node, monkeypatch: py
     assert not node.machine.expiry_due(TTL_MS + 1)
 
 
-# --- bounds ---------------------------------------------------------------------------------------------------------
+# --- limits -----------------------------------------------------------------------------------------------------------
 
 
 def test_too_many_sessions(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -191,7 +191,7 @@ def test_too_many_answers(node: Node) -> None:
     node.apply(*[Call(INCREMENT, session, seq, 1) for seq in range(1, 1025)])
     [full] = node.apply(Call(INCREMENT, session, 1025, 1))
     assert full.code == "session_full"
-    assert node.apply(Call(INCREMENT, session, 1024, 1))[0].value == 1024  # a repeated request still gets its response
+    assert node.apply(Call(INCREMENT, session, 1024, 1))[0].value == 1024  # a retry still gets its response
     node.restart()
     assert node.apply(Call(INCREMENT, session, 1025, 1)) == [full]
     assert node.apply(Call(INCREMENT, session, 1025, 2))[0].value == 1025
@@ -225,7 +225,6 @@ def test_outcomes_are_deleted_once_their_sessions_are_written(node: Node, monkey
 
 
 def test_sessions_of_a_quiet_store_do_not_accumulate_data(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """There are only renewals, and no records change. Nothing may accumulate."""
     monkeypatch.setattr(sessions, "_DIRTY_ENTRIES_MAX", 10)
     monkeypatch.setattr(sessions, "_TRIM_ENTRIES", 8)
     session = node.open()
@@ -237,8 +236,7 @@ def test_sessions_of_a_quiet_store_do_not_accumulate_data(node: Node, monkeypatc
 
 
 def test_a_written_session_is_replayed_from_the_next_batch_on(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The batch that wrote the whole session is still stored, because another session needs it. A response that this
-    batch gave, and that was acknowledged, must not come back after a restart."""
+    """The batch is kept for another session, but a restart must not revive its acknowledged responses."""
     monkeypatch.setattr(sessions, "_DIRTY_ENTRIES_MAX", 2)
     written, other = node.open(), node.open()
     node.apply(Call(INCREMENT, written, 1, 1), Call(INCREMENT, written, 2, 2), Call(INCREMENT, other, 1, 1))

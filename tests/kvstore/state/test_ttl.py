@@ -1,4 +1,4 @@
-"""Records with a time to live of their own, and the leases that they share."""
+"""Per-record TTLs and the shared leases that implement them."""
 
 from __future__ import annotations
 
@@ -124,7 +124,7 @@ def test_a_lease_that_has_the_id_already_is_not_used() -> None:
     trial, node = AccessNode(), AccessNode()
     trial.sent(Put(b"order/1", b"", MINUTE), trial.shop)
     (lease,) = lease_ids(trial)
-    with patch("kvstore.state.leases.LeaseChanges.check_not_shared"):  # as a lease from a backup may
+    with patch("kvstore.state.leases.LeaseChanges.check_not_shared"):  # a backup may contain such a lease
         node.sent(GrantLease(60_000, lease), node.mail)
     node.sent(Put(b"order/1", b"", MINUTE), node.shop)
     assert node.sent(RevokeLease(lease), node.mail).count == 0

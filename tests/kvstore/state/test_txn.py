@@ -1,4 +1,4 @@
-"""Single operations and transactions, one behaviour at a time. The property tests compare them with the model."""
+"""Example-based tests of operations and transactions. See `test_txn_model.py` for the property tests."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def store() -> Store:
     return Store()
 
 
-# --- operations by themselves ---------------------------------------------------------------------------------------
+# --- single operations ------------------------------------------------------------------------------------------------
 
 
 def test_put_counts_versions(store: Store) -> None:
@@ -257,15 +257,15 @@ ALL = Delete(b"", b"")
 )
 def test_a_key_is_written_once(store: Store, operations: tuple[Any, ...]) -> None:
     assert error_code(store.txn(*operations)) == "duplicate_key"
-    # Also in the branch that is not executed.
+    # The branch that is not taken is checked too.
     assert error_code(store.txn(failure=operations)) == "duplicate_key"
-    # Also if the branch that is usually executed only reads.
+    # A read-only failure branch must not bypass the check.
     assert error_code(store.txn(*operations, failure=(Range(b"a"),))) == "duplicate_key"
     assert store.machine.revision == 0
 
 
 def test_a_refusal_has_the_same_text_on_every_replica(store: Store) -> None:
-    """The text is part of the state if the response is kept, and each process has its own order of sets."""
+    """Cached responses are replicated state, so the message must not depend on set iteration order."""
     puts = tuple(Put(b"%02d" % number, b"") for number in range(40))
     for operations in ((Txn(success=puts), Txn(success=puts)), (*reversed(puts), Txn(failure=puts))):
         refused = store.txn(*operations)
@@ -410,7 +410,7 @@ def test_many_small_records_stay_within_a_frame(store: Store) -> None:
     assert sorted_result.records == result.records
 
 
-# --- shortcuts ------------------------------------------------------------------------------------------------------
+# --- fast paths -------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("keys", [(), (b"a", b"absent", b"a"), (b"large",), (b"large", b"a"), (b"large", b"large")])

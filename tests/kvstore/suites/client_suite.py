@@ -1,8 +1,7 @@
-"""The promises of a client: one test suite for the fake server, the embedded store and a real cluster.
+"""Client contract tests, shared by the fake server, the embedded store and a real cluster.
 
-To use it, subclass `ClientSuite` and add a `kv_factory` fixture. Each call of the factory opens another client
-of the same store, and the fixture closes all of them at the end. Tests may share a store, because each uses a
-key prefix of its own.
+Subclass `ClientSuite` and provide a `kv_factory` fixture. Each call to the factory must open a new client for the same
+store, and the fixture must close them on teardown. Tests can share a store because each uses a unique key prefix.
 """
 
 from __future__ import annotations
@@ -32,14 +31,14 @@ KvFactory = Callable[[], Awaitable[Client]]
 
 
 def drop_connections(kv: Client) -> None:
-    """Close all connections of a client, as a failing network would. The outcome of pending calls is then unknown."""
+    """Simulate a network failure by closing all of a client's connections."""
     for link in tuple(kv._loop_state().pool._links.values()):
         link.close("the test dropped it")
 
 
 @contextlib.asynccontextmanager
 async def refused(code: str, operation: tuple[int, ...] | None = None) -> AsyncIterator[None]:
-    """The block must raise `Refused` with this code, and with the path if one is given."""
+    """Assert that the block raises `Refused` with the given code and, optionally, operation path."""
     with pytest.raises(Refused) as caught:
         yield
     assert caught.value.code == code, caught.value
@@ -154,7 +153,7 @@ class ClientSuite:
         counted = await kv.range(prefix=p, count_only=True)
         assert (counted.records, counted.count) == ((), 5)
         with monkeypatch.context() as few:
-            # in the same process as the store, also test the limit on scanned records
+            # If the store runs in this process, the count now takes several requests.
             few.setattr(model, "SCANNED_MAX", 2)
             assert (await kv.range(prefix=p, count_only=True)).count == 5
         keys = await kv.range(prefix=p, keys_only=True)
@@ -206,7 +205,7 @@ class ClientSuite:
         await kv.txn(success=[Put(p + b"%04d" % number, b"v") for number in range(100)])
         seen: list[bytes] = []
         async for record in kv.scan(prefix=p, page_records=7):
-            if len(seen) == 10:  # the scan began earlier, so it sees none of these changes
+            if len(seen) == 10:  # the running scan must not see these changes
                 await kv.put(p + b"0050x", b"later")
                 await kv.delete(p + b"0060")
             seen.append(record.key)
@@ -229,7 +228,7 @@ class ClientSuite:
 
     async def test_the_largest_value_and_key(self, kv: Client, p: bytes) -> None:
         key = p + b"k" * (KEY_BYTES_MAX - len(p))
-        # one result must be able to hold the whole record
+        # The whole record must fit in one result.
         value = random.Random(2).randbytes(VALUE_BYTES_MAX - KEY_BYTES_MAX - 64)
         await kv.put(key, value)
         record = await kv.get(key)
@@ -237,7 +236,7 @@ class ClientSuite:
         assert (record.key, record.value) == (key, value)
         assert [found.key async for found in kv.scan(prefix=p, page_records=1)] == [key]
 
-    # --- transactions as data -----------------------------------------------------------------------------------------
+    # --- conditional transactions -------------------------------------------------------------------------------------
 
     async def test_txn_takes_one_branch(self, kv: Client, p: bytes) -> None:
         create = [Compare(p + b"a", Target.VERSION, Relation.EQUAL, 0)]
@@ -383,10 +382,9 @@ class ClientSuite:
         assert sorted(result.value for result in results) == list(range(1, 301))
 
     async def test_no_request_takes_effect_twice_when_connections_are_lost(self, kv: Client, p: bytes) -> None:
-        """Each addition takes effect once, although many had to be sent several times."""
         calls = [asyncio.ensure_future(kv.add(p + b"n", 1, timeout=PATIENCE_S)) for _ in range(400)]
         for _ in range(4):
-            # some calls are answered by now, others are under way; the test does not depend on how many
+            # Let some calls complete while others are in flight. The exact split does not matter.
             await asyncio.sleep(0.005)
             drop_connections(kv)
         values = [(await call).value for call in calls]
@@ -489,7 +487,7 @@ class ClientSuite:
             assert await txn.get(p + b"a") is not None
             await kv.delete(p + b"a")
             txn.put(p + b"b", b"")
-        # Also if the key has come back with the same value.
+        # Recreating the key with the same value is a conflict too.
         async with refused("conflict"), kv.transaction() as txn:
             await kv.put(p + b"a", b"")
             await txn.get(p + b"a")
@@ -499,7 +497,7 @@ class ClientSuite:
         assert await kv.get(p + b"b") is None
 
     async def test_write_skew_conflicts(self, kv: Client, p: bytes) -> None:
-        """Two doctors are on duty. Each goes off duty because the other one is on."""
+        """Two doctors are on call, and each tries to sign off after seeing that the other is still on."""
         await kv.txn(success=[Put(p + b"alice", b"on"), Put(p + b"bob", b"on")])
         async with refused("conflict"), kv.transaction() as first:
             await first.range(prefix=p)
@@ -591,7 +589,7 @@ class ClientSuite:
         async def loses(txn: Transaction) -> None:
             nonlocal tries
             tries += 1
-            key = p + b"%d" % tries  # a turn is for the keys of the last attempt
+            key = p + b"%d" % tries  # avoid the write intent on the previous attempt's key
             await txn.get(key)
             await kv.txn(success=[Put(key, b"other")])
             txn.put(key, b"mine")
@@ -601,7 +599,7 @@ class ClientSuite:
         assert tries == 3
 
     async def test_random_transfers_keep_their_sum(self, kv: Client, kv_factory: KvFactory, p: bytes) -> None:
-        """Transfers are serializable: a lost update, a write skew or a dirty read would change the sum."""
+        """A lost update or an inconsistent read would change the total."""
         accounts = [p + b"account/%d" % number for number in range(4)]
         await kv.txn(success=[Put(account, b"100") for account in accounts])
         clients = [kv, await kv_factory(), await kv_factory()]

@@ -1,4 +1,4 @@
-"""The promises of leases: one test suite for the embedded store and for a real cluster (see `client_suite.py`)."""
+"""Lease contract tests, shared by the embedded store and a real cluster (see `client_suite.py`)."""
 
 from __future__ import annotations
 
@@ -11,8 +11,7 @@ from tests.kvstore.suites.client_suite import ClientSuite, KvFactory, refused
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 
-# The shortest allowed time to live, and how late the end may come: the leader looks once a
-# second, and then proposes it.
+# The minimum TTL, and an allowance for late expiry: the leader checks once a second and must then commit an entry.
 TTL_S, LATE_S = 1.0, 3.0
 
 
@@ -29,8 +28,6 @@ class LeaseSuite(ClientSuite):
         assert [record.key async for record in kv.scan(prefix=p)] == [p + b"c"]
 
     async def test_an_addition_keeps_the_lease_of_the_record(self, kv: Client, p: bytes) -> None:
-        """It does not matter whether the addition is in the transaction that puts the record, in
-        a later one, or alone."""
         lease = (await kv.grant_lease(60.0)).lease
         async with kv.transaction() as txn:
             txn.put(p + b"n", b"1", lease=lease)

@@ -1,5 +1,4 @@
-"""The promises of locks and elections: one test suite for the embedded store and for a real cluster
-(see `client_suite.py`)."""
+"""Lock and election contract tests, shared by the embedded store and a real cluster (see `client_suite.py`)."""
 
 from __future__ import annotations
 
@@ -69,7 +68,7 @@ class LockSuite(ClientSuite):
                 done = await kv.txn(compare=[lock.held], success=[Put(p + b"a", b"1")])
                 assert done.succeeded
                 old = lock.held
-                # An operator ends the lease. An expiry would have the same effect.
+                # Revoking the lease has the same effect as letting it expire.
                 await (await kv_factory()).revoke_lease(int(lock.key[-16:], 16))
                 async with kv.lock(p) as next_one:
                     assert next_one.token > lock.token
@@ -102,7 +101,7 @@ class LockSuite(ClientSuite):
         for first in range(0, LEASE_KEYS_MAX, TXN_OPERATIONS_MAX):
             puts = [Put(prefix + b"%016d" % n, b"", dead) for n in range(first, first + TXN_OPERATIONS_MAX)]
             await other.txn(success=puts)
-        assert (await kv.range(prefix=prefix, keys_only=True, limit=10**6)).more, "they do not fit"
+        assert (await kv.range(prefix=prefix, keys_only=True, limit=10**6)).more, "the queue must exceed one response"
         async with asyncio.timeout(PATIENCE_S):
             waiting = asyncio.ensure_future(self._hold(kv, p))
             await self._in_line(other, p, LEASE_KEYS_MAX + 1)
@@ -128,7 +127,7 @@ class LockSuite(ClientSuite):
             await self._in_line(other, p, 31)
             await other.delete(line.pop())
             await other.delete(line.pop(10))
-            # all the waiting clients that this one knows
+            # Remove every predecessor that the waiter knows about.
             await other.txn(success=[Delete(line.pop()) for _ in range(12)])
             await other.delete(line.pop(0))
             await asyncio.sleep(0.05)
@@ -193,7 +192,7 @@ class LockSuite(ClientSuite):
                     assert lock.token
                 assert "within 1 s" in caplog.text
                 with pytest.raises(ZeroDivisionError) as caught:
-                    # It gets the lock after the first holder's lease has ended.
+                    # This waits for the previous holder's lease to expire.
                     async with asyncio.timeout(PATIENCE_S), kv.lock(p, ttl_s=1.0):
                         _ = 1 // 0
                 assert caught.value.__context__ is None
@@ -261,8 +260,7 @@ class LockSuite(ClientSuite):
                 leader = await election.leader()
                 assert leader is not None
                 assert leader.value == b"first"
-                # Otherwise the first could leave before the second has asked. Then there would be no leader for a
-                # moment, and the observer would see that.
+                # Wait for the second candidate to join the queue, or the observer could briefly see no leader.
                 while (await kv.range(prefix=lock_prefix(p), count_only=True)).count < 2:
                     await asyncio.sleep(0.01)
             await second

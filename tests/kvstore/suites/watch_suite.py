@@ -1,4 +1,4 @@
-"""The promises of watches: one test suite for the embedded store and for a real cluster (see `client_suite.py`)."""
+"""Watch contract tests, shared by the embedded store and a real cluster (see `client_suite.py`)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ async def take_revision(watch: Watch) -> tuple[Event, ...]:
     async with asyncio.timeout(PATIENCE_S):
         async for events in watch.revisions():
             return events
-    raise AssertionError("a watch never ends by itself")
+    raise AssertionError("the watch ended unexpectedly")
 
 
 def told(event: Event) -> tuple[bytes, bytes | None]:
@@ -145,7 +145,7 @@ class WatchSuite(ClientSuite):
         newest = kv.revision
         await kv.compact(newest - 1)
         async with asyncio.timeout(PATIENCE_S), refused("revision_compacted"):
-            while True:  # a replica that has not heard of the compaction yet still has the history
+            while True:  # a lagging replica may not have applied the compaction yet
                 await take(kv.watch(p + b"k", from_revision=newest - 1), 1)
         assert (await take(kv.watch(p + b"k", from_revision=newest), 1))[0].revision == newest
         async with refused("revision_in_future"):
@@ -181,7 +181,7 @@ class WatchSuite(ClientSuite):
             for number in range(count):
                 await kv.put(p + b"%04d" % number, value)
             assert len(await take(quick, count)) == count
-            assert len(slow._stream.ready) < count, "the window bounds what is read ahead"
+            assert len(slow._stream.ready) < count, "the window must limit buffering"
             keys = [event.key for event in await take(slow, count)]
             await kv.put(p + b"on", b"")
             assert (await take(slow, 1))[0].key == p + b"on"
@@ -190,8 +190,7 @@ class WatchSuite(ClientSuite):
     async def test_many_watches_of_one_client_see_a_large_event(
         self, kv: Client, kv_factory: KvFactory, p: bytes
     ) -> None:
-        """Together, the watches receive more than a node buffers for one connection. The node must
-        not close it for that."""
+        """The events exceed the node's per-connection buffer, which must not cause a disconnect."""
         writer = await kv_factory()
         watches = [kv.watch(p + b"k") for _ in range(60)]
         for watch in watches:
