@@ -29,7 +29,7 @@ from kvstore.protocol.model import (
     TxnResult,
     key_after,
 )
-from tests.kvstore.suites.client_suite import refused
+from tests.kvstore.suites.client_suite import assert_rejected
 from tests.support.fakes.server import FakeStore
 
 
@@ -141,7 +141,7 @@ async def test_own_deletions_do_not_count_towards_limit(store: _Store) -> None:
 
 async def test_snapshot_of_empty_store_stays_empty(store: _Store) -> None:
     """The snapshot is at revision 0, which in a request would mean the latest revision."""
-    async with refused("conflict"), store.transaction() as txn:
+    async with assert_rejected("conflict"), store.transaction() as txn:
         assert await txn.get(b"a") is None
         store.put(b"b")
         assert await txn.get(b"b") is None
@@ -244,7 +244,7 @@ async def test_merged_writes_keep_lease_of_last_put(
 async def test_compacted_snapshot_counts_as_conflict(store: _Store) -> None:
     store.put(b"a")
     txn = store.transaction()
-    async with refused("revision_compacted"), txn:
+    async with assert_rejected("revision_compacted"), txn:
         await txn.get(b"a")
         store.put(b"b")
         store.store.compacted = 2
@@ -254,7 +254,7 @@ async def test_compacted_snapshot_counts_as_conflict(store: _Store) -> None:
 
 async def test_too_many_compares_are_rejected_before_sending(store: _Store) -> None:
     store.put(b"a")
-    async with refused("too_many_operations"), store.transaction() as txn:
+    async with assert_rejected("too_many_operations"), store.transaction() as txn:
         for number in range(1024):
             await txn.get(b"%d" % number)
         txn.put(b"x", b"")

@@ -23,7 +23,7 @@ from kvstore.state.access.keys import NODE
 from kvstore.state.machine import DATA
 from tests.kvstore.redis.test_state import ROOT, Node, block
 from tests.kvstore.state.model import Call, decode_results
-from tests.kvstore.state.test_prefetch import Counted
+from tests.kvstore.state.test_prefetch import RecordingStorage
 
 A, B = ROOT + b"0/a", ROOT + b"0/b"
 DENIED = block_replies.REFUSED + NO_PERMISSION.encode()
@@ -155,7 +155,7 @@ def test_failing_effects_cannot_cause_unbounded_prefetching(monkeypatch: pytest.
     groups = [[A + b"%d/%d" % (group, number) for number in range(16)] for group in range(4)]
     node.apply(*[Put(key, bytes(1000)) for keys in groups for key in keys])
     node.machine.close()
-    storage = Counted(node.disk.open("state"))
+    storage = RecordingStorage(node.disk.open("state"))
     node.machine = open_machine(lambda *_: storage, "state")
     blocks = [effects_block(dict.fromkeys(keys), {B: 1}) for keys in groups] * 10
     assert node.run(*blocks) == [block_replies.CHANGED] * 40

@@ -133,7 +133,7 @@ class Model:
         return len(self.states) - 1
 
     @property
-    def now(self) -> State:
+    def current(self) -> State:
         return self.states[-1]
 
     # --- entries ----------------------------------------------------------------------------------------------------
@@ -208,7 +208,7 @@ class Model:
                 return ErrorResult("revision_compacted", "")
             self.compacted = request.revision
             return CompactResult(request.revision)
-        return self.operate(request)
+        return self.run_operation(request)
 
     def _execute_lease_request(self, position: int, request: GrantLease | KeepLease | RevokeLease) -> Any:
         if isinstance(request, GrantLease):
@@ -228,8 +228,8 @@ class Model:
 
     def _delete_lease(self, lease_id: int) -> int:
         del self.leases[lease_id]
-        state = {key: record for key, record in self.now.items() if record.lease != lease_id}
-        deleted = len(self.now) - len(state)
+        state = {key: record for key, record in self.current.items() if record.lease != lease_id}
+        deleted = len(self.current) - len(state)
         if deleted:
             self.states.append(state)
         return deleted
@@ -238,12 +238,12 @@ class Model:
         lease = self.leases.get(request.lease)
         if lease is None:
             return ErrorResult("lease_not_found", "")
-        keys = tuple(sorted(key for key, record in self.now.items() if record.lease == request.lease))
+        keys = tuple(sorted(key for key, record in self.current.items() if record.lease == request.lease))
         remaining_ms = max(0, lease.deadline_ms - max(log_time_ms, self.log_time_ms))
         return LeaseStatus(request.lease, lease.ttl_ms, remaining_ms, len(keys), keys if request.keys else ())
 
-    def operate(self, request: Any, write: bool = True) -> Any:
-        before, state = self.now, dict(self.now)
+    def run_operation(self, request: Any, write: bool = True) -> Any:
+        before, state = self.current, dict(self.current)
         self._appended, self._new_shared_leases = [], {}
         try:
             if isinstance(request, Txn):

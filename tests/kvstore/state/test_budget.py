@@ -69,35 +69,35 @@ def limits(monkeypatch: pytest.MonkeyPatch) -> Any:
 COUNT = Range(*ALL, count_only=True)
 SORTED = Range(*ALL, sort=SortBy.VERSION, keys_only=True)
 PAGE = Range(*ALL, keys_only=True)
-OLD = Compare(b"", Target.MOD_REVISION, Relation.LESS, 1000, b"")
-FEW = Compare(b"", Target.COUNT, Relation.LESS, 1000, b"")
-TOGETHER = {
+COMPARE_REVISIONS = Compare(b"", Target.MOD_REVISION, Relation.LESS, 1000, b"")
+COMPARE_COUNT = Compare(b"", Target.COUNT, Relation.LESS, 1000, b"")
+SCAN_COSTS = {
     "counts": (Txn((), (COUNT, COUNT)), 20),
     "sorted ranges": (Txn((), (SORTED, SORTED)), 20),
     "pages": (Txn((), (PAGE, PAGE)), 20),
-    "compares": (Txn((OLD, FEW)), 20),
-    "nested": (Txn((FEW,), (Txn((OLD,), (COUNT,)),)), 30),
+    "compares": (Txn((COMPARE_REVISIONS, COMPARE_COUNT)), 20),
+    "nested": (Txn((COMPARE_COUNT,), (Txn((COMPARE_REVISIONS,), (COUNT,)),)), 30),
     "deletes": (Txn((), (Delete(b"0", b"5"), Delete(b"5", b""))), 10),
     "deleted records hide others": (Txn((), (Delete(*ALL), COUNT)), 20),
 }
 
 
-@pytest.mark.parametrize("kind", TOGETHER)
-def test_a_transaction_has_one_budget(store: Store, limits: Any, kind: str) -> None:
-    request, scanned = TOGETHER[kind]
+@pytest.mark.parametrize("kind", SCAN_COSTS)
+def test_operations_in_transaction_share_budget(store: Store, limits: Any, kind: str) -> None:
+    request, scanned = SCAN_COSTS[kind]
     for name, needed in (("SCANNED_MAX", scanned), ("SCANNED_BYTES_MAX", 100 * scanned)):
         limits(**{name: needed - 1})
-        refused = store.do(request)
-        assert error_code(refused) == "range_too_large"
-        assert "take smaller ranges" in refused.message
+        error = store.do(request)
+        assert error_code(error) == "range_too_large"
+        assert "take smaller ranges" in error.message
         limits(**{name: needed})
         assert (store.machine.revision, len(store.keys())) == (1, 10)
     assert error_code(store.do(request)) == ""
 
 
 @pytest.mark.parametrize("kind", ["counts", "sorted ranges", "pages", "nested"])
-def test_a_read_has_one_budget(store: Store, limits: Any, kind: str) -> None:
-    request, scanned = TOGETHER[kind]
+def test_operations_in_read_share_budget(store: Store, limits: Any, kind: str) -> None:
+    request, scanned = SCAN_COSTS[kind]
     limits(SCANNED_MAX=scanned - 1)
     assert error_code(store.read(request)) == "range_too_large"
     limits(SCANNED_MAX=scanned)
@@ -109,15 +109,15 @@ def test_a_read_has_one_budget(store: Store, limits: Any, kind: str) -> None:
 
 
 @pytest.mark.parametrize("limit", [{"SCANNED_MAX": 4}, {"SCANNED_BYTES_MAX": 499}])
-def test_a_count_ends_at_the_limit_and_names_the_next_key(store: Store, limits: Any, limit: dict[str, int]) -> None:
+def test_count_stops_at_limit_and_returns_last_key(store: Store, limits: Any, limit: dict[str, int]) -> None:
     limits(**limit)
-    for part in (store.read(COUNT), store.do(COUNT)):
-        assert (part.count, part.more, [record.key for record in part.records]) == (4, True, [b"3"])
+    for result in (store.read(COUNT), store.do(COUNT)):
+        assert (result.count, result.more, [record.key for record in result.records]) == (4, True, [b"3"])
     assert store.read(Range(b"6", b"", count_only=True)) == RangeResult(1, (), 4)
 
 
 @pytest.mark.parametrize("limit", [{"SCANNED_MAX": 4}, {"SCANNED_BYTES_MAX": 499}])
-def test_a_page_ends_when_the_budget_is_used_up(store: Store, limits: Any, limit: dict[str, int]) -> None:
+def test_page_is_truncated_when_budget_runs_out(store: Store, limits: Any, limit: dict[str, int]) -> None:
     limits(**limit)
     for page in (store.read(PAGE), store.do(PAGE)):
         assert ([record.key for record in page.records], page.count, page.more) == ([b"0", b"1", b"2", b"3"], 10, True)
@@ -126,56 +126,56 @@ def test_a_page_ends_when_the_budget_is_used_up(store: Store, limits: Any, limit
     assert error_code(store.txn(PAGE)) == "range_too_large"
 
 
-def test_a_transaction_looks_ahead_once(store: Store, limits: Any) -> None:
+def test_ranges_in_transaction_share_count_ahead_limit(store: Store, limits: Any) -> None:
     limits(COUNT_AHEAD_MAX=4)
     page = Range(b"0", b"", limit=2)
     assert store.read(page).count == 6
     assert [result.count for result in store.txn(page, page, Range(b"0", b"", limit=9)).results] == [6, 3, 10]
 
 
-def test_a_transaction_looks_ahead_over_a_limited_number_of_bytes(store: Store, limits: Any) -> None:
+def test_count_ahead_is_limited_by_bytes(store: Store, limits: Any) -> None:
     limits(COUNT_AHEAD_BYTES_MAX=250)
     assert store.read(Range(*ALL, limit=2)).count == 5
 
 
-def test_counting_ahead_does_not_lead_to_a_refusal(store: Store, limits: Any) -> None:
+def test_count_ahead_does_not_fail_its_own_range(store: Store, limits: Any) -> None:
     limits(SCANNED_MAX=6)
     assert store.read(Range(*ALL, limit=5)).count == 10
     assert store.do(Range(*ALL, limit=6)).count == 10
     assert store.txn(Range(*ALL, limit=6)).results[0].count == 10
-    for after in (COUNT, PAGE, SORTED, Range(b"9", b"")):
-        assert error_code(store.txn(Range(*ALL, limit=1), after)) == "range_too_large"
+    for next_range in (COUNT, PAGE, SORTED, Range(b"9", b"")):
+        assert error_code(store.txn(Range(*ALL, limit=1), next_range)) == "range_too_large"
 
 
 # --- replaced records -------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(("name", "needed"), [("REPLACED_MAX", 6), ("REPLACED_BYTES_MAX", 600)])
-def test_the_size_of_a_deletion_is_bounded(store: Store, limits: Any, name: str, needed: int) -> None:
+def test_deletion_size_is_limited(store: Store, limits: Any, name: str, needed: int) -> None:
     limits(**{name: needed - 1})
     for request in (Delete(b"0", b"6"), Txn((), (Delete(b"0", b"3"), Txn((), (Delete(b"3", b"6"),))))):
-        refused = store.do(request)
-        assert error_code(refused) == "range_too_large"
-        assert "delete smaller ranges" in refused.message
+        error = store.do(request)
+        assert error_code(error) == "range_too_large"
+        assert "delete smaller ranges" in error.message
         assert store.machine.revision == 1
     assert store.do(Delete(b"0", b"5")).deleted == 5
 
 
-def test_replaced_large_records_count_in_every_operation(store: Store, limits: Any) -> None:
+def test_replacing_large_record_uses_budget_in_every_operation(store: Store, limits: Any) -> None:
     large = bytes(LARGE_BYTES - HEADER_BYTES)
     store.apply(*[Put(b"l%d" % number, large) for number in range(4)], Put(b"n", b"1"))
     limits(REPLACED_BYTES_MAX=3 * (LARGE_BYTES + 2))
-    replacing = (Put(b"l0", b""), Delete(b"l1"), Put(b"l2", b""))
-    refused = store.txn(*replacing, Delete(b"l3", b"m"))
-    assert (error_code(refused), refused.operation) == ("range_too_large", (3,))
-    assert error_code(store.txn(*replacing, Put(b"l3", b""))) == "range_too_large"
-    assert error_code(store.txn(*replacing, Delete(b"l3"))) == "range_too_large"
-    assert error_code(store.txn(*replacing, Add(b"l3", 1))) == "range_too_large"
+    replacements = (Put(b"l0", b""), Delete(b"l1"), Put(b"l2", b""))
+    error = store.txn(*replacements, Delete(b"l3", b"m"))
+    assert (error_code(error), error.operation) == ("range_too_large", (3,))
+    assert error_code(store.txn(*replacements, Put(b"l3", b""))) == "range_too_large"
+    assert error_code(store.txn(*replacements, Delete(b"l3"))) == "range_too_large"
+    assert error_code(store.txn(*replacements, Add(b"l3", 1))) == "range_too_large"
     # Small records are bounded only by the number of operations.
-    assert error_code(store.txn(*replacing, *[Put(b"%d" % number, b"") for number in range(10)])) == ""
+    assert error_code(store.txn(*replacements, *[Put(b"%d" % number, b"") for number in range(10)])) == ""
 
 
-def test_large_records_that_are_read_count_in_every_operation(store: Store, limits: Any) -> None:
+def test_reading_large_record_uses_budget_in_every_operation(store: Store, limits: Any) -> None:
     store.apply(*[Put(b"l%d" % number, bytes(LARGE_BYTES - HEADER_BYTES)) for number in range(4)])
     compares = tuple(Compare(b"l%d" % number, Target.VERSION, Relation.EQUAL, 1) for number in range(2))
     reads = tuple(Range(b"l%d" % number, keys_only=True) for number in (2, 3))
@@ -192,19 +192,19 @@ def test_large_records_that_are_read_count_in_every_operation(store: Store, limi
 # --- per-entry budget -------------------------------------------------------------------------------------------------
 
 
-SPENDING: dict[str, tuple[tuple[Any, ...], dict[str, int]]] = {
+EXHAUSTING_REQUESTS: dict[str, tuple[tuple[Any, ...], dict[str, int]]] = {
     "scanned": ((COUNT, COUNT), {"SCANNED_MAX": 15}),
-    "scanned bytes": ((Txn((FEW,)), SORTED), {"SCANNED_BYTES_MAX": 1500}),
+    "scanned bytes": ((Txn((COMPARE_COUNT,)), SORTED), {"SCANNED_BYTES_MAX": 1500}),
     "refused": ((Txn((), (COUNT, COUNT)),), {"SCANNED_MAX": 15}),
     "replaced": ((Delete(b"0", b"5"), Delete(b"5", b"9")), {"REPLACED_MAX": 6}),
     "replaced bytes": ((Delete(b"0", b"5"), Delete(b"5", b"9")), {"REPLACED_BYTES_MAX": 600}),
     "ended leases": ((RevokeLease(1),), {"REPLACED_MAX": 3}),
     "large records": ((Put(b"l0", b""), Put(b"l1", b"")), {"REPLACED_BYTES_MAX": LARGE_BYTES + 100}),
 }
-NEEDING = {
+BUDGETED_REQUESTS = {
     "counting": COUNT,
     "deleting": Delete(b"9", b"a"),
-    "comparing": Txn((FEW,), (Put(b"x", b""),)),
+    "comparing": Txn((COMPARE_COUNT,), (Put(b"x", b""),)),
     "reading": Txn((), (Put(b"x", b""), Add(b"n", 1), Range(b"x", b"y"))),
     "replacing": Put(b"l2", b""),
     "adding": Txn((), (Put(b"x", b""), Delete(b"l2"))),
@@ -212,7 +212,7 @@ NEEDING = {
 }
 
 
-def filled(store: Store) -> int:
+def populate(store: Store) -> int:
     """Add lease 1 with three records, an empty lease 2 and three large records, and return a new session's id."""
     store.apply(GrantLease(TTL_MS, 1), GrantLease(TTL_MS, 2), *[Put(b"u%d" % number, b"", 1) for number in range(3)])
     store.apply(*[Put(b"l%d" % number, bytes(LARGE_BYTES)) for number in range(3)])
@@ -221,15 +221,15 @@ def filled(store: Store) -> int:
     return session
 
 
-@pytest.mark.parametrize("how", SPENDING)
-def test_an_entry_that_has_used_its_budget_refuses_further_requests(store: Store, limits: Any, how: str) -> None:
-    spending, limit = SPENDING[how]
-    if how in ("scanned", "scanned bytes", "refused"):
+@pytest.mark.parametrize("case", EXHAUSTING_REQUESTS)
+def test_exhausted_entry_rejects_requests_that_need_budget(store: Store, limits: Any, case: str) -> None:
+    requests, limit = EXHAUSTING_REQUESTS[case]
+    if case in ("scanned", "scanned bytes", "refused"):
         session = store.do(OpenSession()).session
     else:
-        session = filled(store)
+        session = populate(store)
     limits(**limit)
-    responses = store.apply(*spending, Call(Delete(b"9", b"\xff"), session, 1, 1), Call(Put(b"a", b""), session, 2, 1))
+    responses = store.apply(*requests, Call(Delete(b"9", b"\xff"), session, 1, 1), Call(Put(b"a", b""), session, 2, 1))
     assert [error_code(response) for response in responses[-2:]] == ["overloaded", ""]
     assert "overloaded" not in [error_code(response) for response in responses[:-2]]
     assert store.read(Range(b"9")).records
@@ -238,10 +238,10 @@ def test_an_entry_that_has_used_its_budget_refuses_further_requests(store: Store
     assert store.apply(Call(Delete(b"9", b"a"), session, 1, 1))[0].deleted == 1
 
 
-@pytest.mark.parametrize("what", NEEDING)
-def test_a_request_beyond_the_budget_changes_nothing(store: Store, limits: Any, what: str) -> None:
-    session = filled(store)
-    request = NEEDING[what]
+@pytest.mark.parametrize("case", BUDGETED_REQUESTS)
+def test_request_over_entry_budget_changes_nothing(store: Store, limits: Any, case: str) -> None:
+    session = populate(store)
+    request = BUDGETED_REQUESTS[case]
     limits(REPLACED_MAX=5)
     # The rejected request still renews its session, and the renewal survives a restart.
     responses = store.apply(Delete(b"0", b"5"), Call(request, session, 1, 1), Put(b"l3", b""), KeepLease(2), at_ms=500)
@@ -251,7 +251,7 @@ def test_a_request_beyond_the_budget_changes_nothing(store: Store, limits: Any, 
     assert error_code(store.apply(Call(request, session, 1, 1))[0]) == ""
 
 
-def test_after_many_refusals_an_entry_refuses_all_further_requests(store: Store, limits: Any) -> None:
+def test_entry_rejects_everything_after_too_many_rejections(store: Store, limits: Any) -> None:
     limits(SCANNED_MAX=10)
     calls = [COUNT] * (RETRIES_PER_ENTRY_MAX + 1)
     responses = store.apply(*calls, Put(b"a", b""))
@@ -260,8 +260,8 @@ def test_after_many_refusals_an_entry_refuses_all_further_requests(store: Store,
     assert [error_code(response) for response in responses] == ["", *["overloaded"] * (RETRIES_PER_ENTRY_MAX - 1), ""]
 
 
-def test_a_refused_expiry_forgets_no_lease(store: Store, limits: Any) -> None:
-    filled(store)
+def test_rejected_expiry_leaves_leases_due(store: Store, limits: Any) -> None:
+    populate(store)
     limits(SCANNED_MAX=10)
     responses = store.apply(COUNT, ExpireLeases(), at_ms=10**6)
     assert [error_code(response) for response in responses] == ["", "overloaded"]
@@ -269,7 +269,7 @@ def test_a_refused_expiry_forgets_no_lease(store: Store, limits: Any) -> None:
     assert store.apply(ExpireLeases(), at_ms=10**6)[0].count == 2
 
 
-def test_one_entry_ends_leases_until_its_budget_is_used_up(store: Store, limits: Any) -> None:
+def test_lease_expiry_stops_when_budget_runs_out(store: Store, limits: Any) -> None:
     for lease in (1, 2, 3):
         store.apply(GrantLease(TTL_MS, lease), Put(b"under/%d" % lease, b"", lease))
     limits(REPLACED_MAX=2)
@@ -281,47 +281,47 @@ def test_one_entry_ends_leases_until_its_budget_is_used_up(store: Store, limits:
 # --- additional range costs -------------------------------------------------------------------------------------------
 
 
-def test_records_deleted_earlier_in_the_entry_also_use_up_the_budget(store: Store, limits: Any) -> None:
+def test_scanning_records_deleted_in_same_entry_uses_budget(store: Store, limits: Any) -> None:
     limits(SCANNED_MAX=29)
-    in_one_entry = (Delete(*ALL), Put(b"a", b""), Txn((), (COUNT, COUNT)))
-    assert [error_code(response) for response in store.apply(*in_one_entry)] == ["", "", ""]
+    requests = (Delete(*ALL), Put(b"a", b""), Txn((), (COUNT, COUNT)))
+    assert [error_code(response) for response in store.apply(*requests)] == ["", "", ""]
     store.apply(*[Put(b"%d" % number, b"") for number in range(10)])
     limits(SCANNED_MAX=21)
-    assert error_code(store.apply(*in_one_entry)[2]) == "range_too_large"
+    assert error_code(store.apply(*requests)[2]) == "range_too_large"
 
 
-def test_ranges_after_many_writes_use_up_more_of_the_budget(store: Store, limits: Any) -> None:
+def test_range_costs_more_after_many_pending_writes(store: Store, limits: Any) -> None:
     writes = [Put(b"w%02d" % number, b"") for number in range(32)]
     ranges = [Range(b"x", b"y")] * 10
     limits(SCANNED_MAX=19)
     assert error_code(store.txn(*writes, *ranges)) == "range_too_large"
     limits(SCANNED_MAX=20)
     assert error_code(store.txn(*writes, *ranges)) == ""
-    more = [Put(b"x%02d" % number, b"") for number in range(32)]
+    writes_in_range = [Put(b"x%02d" % number, b"") for number in range(32)]
     page = Txn((), (Range(b"x", b"y", limit=1),) * 10)
     limits(SCANNED_MAX=38, COUNT_AHEAD_MAX=0)
-    assert error_code(store.apply(*more, page)[-1]) == "range_too_large"
+    assert error_code(store.apply(*writes_in_range, page)[-1]) == "range_too_large"
     limits(SCANNED_MAX=39)
-    assert error_code(store.apply(*more, page)[-1]) == ""
+    assert error_code(store.apply(*writes_in_range, page)[-1]) == ""
 
 
-def test_ranges_at_older_revisions_use_up_more_of_the_budget(store: Store, limits: Any) -> None:
+def test_historical_range_costs_more(store: Store, limits: Any) -> None:
     store.do(Put(b"x", b""))
-    past = Range(b"x", b"y", revision=1)
+    historical = Range(b"x", b"y", revision=1)
     limits(SCANNED_MAX=160)
-    assert error_code(store.txn(*[past] * 16)) == ""
-    assert error_code(store.txn(*[past] * 17)) == "range_too_large"
-    assert error_code(store.read(Txn((), (past,) * 17))) == "range_too_large"
+    assert error_code(store.txn(*[historical] * 16)) == ""
+    assert error_code(store.txn(*[historical] * 17)) == "range_too_large"
+    assert error_code(store.read(Txn((), (historical,) * 17))) == "range_too_large"
     assert error_code(store.txn(*[Range(b"x", revision=1)] * 17)) == ""
     limits(SCANNED_MAX=1)
-    assert store.read(past) == RangeResult(2, (), 0)
+    assert store.read(historical) == RangeResult(2, (), 0)
 
 
 # --- sorted ranges ----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_sorted_range_returns_the_first_records_in_that_order(limits: Any, seed: int) -> None:
+def test_sorted_range_returns_top_records(limits: Any, seed: int) -> None:
     rng = Random(seed)
     store = Store()
     limits(RESULT_BYTES_MAX=3000)
@@ -358,19 +358,19 @@ def _all_keys(store: Store) -> list[bytes]:
 
 @pytest.mark.parametrize("reverse", [False, True])
 @pytest.mark.parametrize("limit", [0, 1])
-def test_a_sorted_range_keeps_little_more_than_its_result(limit: int, reverse: bool) -> None:
-    chosen = txn._TopRecords(Range(*ALL, limit, reverse=reverse, sort=SortBy.CREATE_REVISION))
+def test_sorted_range_uses_bounded_memory(limit: int, reverse: bool) -> None:
+    top = txn._TopRecords(Range(*ALL, limit, reverse=reverse, sort=SortBy.CREATE_REVISION))
     packed = bytes(HEADER_BYTES + model.VALUE_BYTES_MAX // 2)
     for number in range(64):
-        chosen.add((number, b"%03d" % number), packed)
-        assert len(chosen._first) <= 8
-    assert len(list(chosen.pairs())) == (limit or 2)
+        top.add((number, b"%03d" % number), packed)
+        assert len(top._first) <= 8
+    assert len(list(top.pairs())) == (limit or 2)
 
 
 # --- watches ----------------------------------------------------------------------------------------------------------
 
 
-def test_the_memory_for_replaced_records_is_bounded(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_feed_memory_for_replaced_records_is_bounded(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     value = bytes(10_000)
     monkeypatch.setattr(feed, "_RECENT_BYTES_MAX", 5 * len(value))
 
@@ -391,13 +391,13 @@ def test_the_memory_for_replaced_records_is_bounded(store: Store, monkeypatch: p
     assert store.machine._feed._recent_bytes < 1000
 
 
-def test_a_range_in_the_middle_of_an_old_entry_does_not_read_it_for_each_key(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_historical_range_does_not_reread_entry_for_each_key(monkeypatch: pytest.MonkeyPatch) -> None:
     """An entry can be megabytes in size, so rereading it would block the node."""
     node, keys, starts, scan = StateNode(), [b"%d" % number for number in range(10)], [], MemoryStorage.scan
     for values in ((b"1", b"2"), (b"3", b"4")):
         node.apply(*[Txn(success=tuple(Put(key, value) for key in keys)) for value in values])
     monkeypatch.setattr(MemoryStorage, "scan", lambda self, *a, **k: starts.append(a[0]) or scan(self, *a, **k))
     for revision in (1, 3, 1):
-        found = node.read(Range(*ALL, revision=revision)).records
-        assert [record.value for record in found] == [b"%d" % revision] * len(keys)
+        records = node.read(Range(*ALL, revision=revision)).records
+        assert [record.value for record in records] == [b"%d" % revision] * len(keys)
     assert starts.count(HISTORY) < len(keys)

@@ -51,55 +51,55 @@ def transactions(operations: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
 
 
 requests = transactions(operations | transactions(operations))
-FILLING = Txn((), tuple(Put(key, b"x" * 30) for key in KEYS))
-filling = st.just(FILLING)
+FILL_ALL = Txn((), tuple(Put(key, b"x" * 30) for key in KEYS))
+fills = st.just(FILL_ALL)
 
 
-class PastBudget(Exception):
+class BudgetExceeded(Exception):
     pass
 
 
-class Account:
+class BudgetModel:
     """Models the costs and effects of one entry. `before` is the state at its start, and `current` the latest."""
 
     def __init__(self, before: Sizes, limits: dict[str, int]) -> None:
         self.before = before
-        self.now = dict(before)
+        self.current = dict(before)
         self.changed: set[bytes] = set()
         self.limits = limits
-        self.is_spent = False
-        self.entry = dict.fromkeys(limits, 0)
-        self.request = dict.fromkeys(limits, 0)
+        self.is_exhausted = False
+        self.entry_usage = dict.fromkeys(limits, 0)
+        self.request_usage = dict.fromkeys(limits, 0)
 
-    def answer(self, request: Txn) -> str:
+    def execute(self, request: Txn) -> str:
         """Apply a request, and return its error code, or an empty string on success."""
-        self.is_spent = any(self.entry[name] >= limit for name, limit in self.limits.items())
+        self.is_exhausted = any(self.entry_usage[name] >= limit for name, limit in self.limits.items())
         try:
             txn.check_written_once(request)
-        except Refused as refusal:
-            return refusal.code
-        self.request = dict.fromkeys(self.limits, 0)
+        except Refused as error:
+            return error.code
+        self.request_usage = dict.fromkeys(self.limits, 0)
         pending: dict[bytes, int | None] = {}
         try:
             self._transaction(request, pending)
-        except PastBudget:
-            return "overloaded" if self.is_spent else "range_too_large"
+        except BudgetExceeded:
+            return "overloaded" if self.is_exhausted else "range_too_large"
         finally:
-            for name, used in self.request.items():
-                self.entry[name] += 0 if self.is_spent else used
+            for name, used in self.request_usage.items():
+                self.entry_usage[name] += 0 if self.is_exhausted else used
         for key, size in pending.items():
             self.changed.add(key)
             if size is None:
-                self.now.pop(key, None)
+                self.current.pop(key, None)
             else:
-                self.now[key] = size
+                self.current[key] = size
         return ""
 
-    def _use(self, what: str, records: int, size_bytes: int) -> None:
-        for name, used in ((f"{what}_MAX", records), (f"{what}_BYTES_MAX", size_bytes)):
-            self.request[name] += used
-        if self.is_spent or any(self.request[name] > limit for name, limit in self.limits.items()):
-            raise PastBudget
+    def _charge(self, counter: str, records: int, size_bytes: int) -> None:
+        for name, used in ((f"{counter}_MAX", records), (f"{counter}_BYTES_MAX", size_bytes)):
+            self.request_usage[name] += used
+        if self.is_exhausted or any(self.request_usage[name] > limit for name, limit in self.limits.items()):
+            raise BudgetExceeded
 
     def _transaction(self, request: Txn, pending: dict[bytes, int | None]) -> None:
         for compare in request.compare:
@@ -114,31 +114,31 @@ class Account:
                 self._range(operation.start, operation.end, pending, deleted=False)
             elif isinstance(operation, Delete) and operation.end is not None:
                 self._range(operation.start, operation.end, pending, deleted=True)
-            elif isinstance(operation, Delete) and operation.start in self.now:
+            elif isinstance(operation, Delete) and operation.start in self.current:
                 self._replace_one(operation.start)
                 pending[operation.start] = None
 
     def _replace_one(self, key: bytes) -> None:
-        size = self.now.get(key, 0)
+        size = self.current.get(key, 0)
         if size - len(key) >= LARGE_BYTES:
-            self._use("REPLACED", 1, size)
+            self._charge("REPLACED", 1, size)
 
     def _range(self, start: bytes, end: bytes | None, pending: dict[bytes, int | None], *, deleted: bool) -> None:
         changed = {key for key in self.changed | set(pending) if in_range(key, start, end)}
-        self._use("SCANNED", len(pending) // 16, 0)
-        self._use("SCANNED", len(changed) // 16, 0)
-        seen = {**self.now, **pending}
+        self._charge("SCANNED", len(pending) // 16, 0)
+        self._charge("SCANNED", len(changed) // 16, 0)
+        visible = {**self.current, **pending}
         for key in KEYS:
             if not in_range(key, start, end):
                 continue
-            size = seen.get(key)
+            size = visible.get(key)
             if size is not None:
-                self._use("SCANNED", 1, size)
+                self._charge("SCANNED", 1, size)
                 if deleted:
-                    self._use("REPLACED", 1, size)
+                    self._charge("REPLACED", 1, size)
                     pending[key] = None
             elif key in self.before:
-                self._use("SCANNED", 1, self.before[key])
+                self._charge("SCANNED", 1, self.before[key])
 
 
 limits = st.fixed_dictionaries(
@@ -152,7 +152,7 @@ limits = st.fixed_dictionaries(
 
 
 @contextmanager
-def small(limits: dict[str, int]) -> Iterator[None]:
+def patch_limits(limits: dict[str, int]) -> Iterator[None]:
     with ExitStack() as stack:
         for name, limit in limits.items():
             stack.enter_context(patch.object(model, name, limit))
@@ -161,32 +161,32 @@ def small(limits: dict[str, int]) -> Iterator[None]:
 
 
 @settings(max_examples=length(short=150, long=300), deadline=None)
-@given(limits, st.lists(st.lists(requests | filling, min_size=1, max_size=4), min_size=1, max_size=5), st.data())
-def test_every_replica_refuses_the_same_requests_beyond_their_budget(
+@given(limits, st.lists(st.lists(requests | fills, min_size=1, max_size=4), min_size=1, max_size=5), st.data())
+def test_replicas_reject_same_requests_as_model(
     limits: dict[str, int], entries: list[list[Txn]], data: st.DataObject
 ) -> None:
     disk = MemoryDisk()
-    steady = open_machine(disk.open, "steady")
-    restless = open_machine(disk.open, "restless", mvcc.Retention(batches=16))
-    now: Sizes = {}
-    for machine in (steady, restless):
-        machine.apply(1, 1, DATA, encode_entry(1, [FILLING]))
-    now = {key: len(key) + HEADER_BYTES + 30 for key in KEYS}
-    with small(limits):
+    stable = open_machine(disk.open, "steady")
+    restarting = open_machine(disk.open, "restless", mvcc.Retention(batches=16))
+    sizes: Sizes = {}
+    for machine in (stable, restarting):
+        machine.apply(1, 1, DATA, encode_entry(1, [FILL_ALL]))
+    sizes = {key: len(key) + HEADER_BYTES + 30 for key in KEYS}
+    with patch_limits(limits):
         for index, calls in enumerate(entries, 2):
             payload = encode_entry(index, calls)
-            results = steady.apply(index, 1, DATA, payload)
-            assert restless.apply(index, 1, DATA, payload) == results
-            account = Account(now, limits)
-            expected = [account.answer(request) for request in calls]
+            results = stable.apply(index, 1, DATA, payload)
+            assert restarting.apply(index, 1, DATA, payload) == results
+            budget = BudgetModel(sizes, limits)
+            expected = [budget.execute(request) for request in calls]
             assert [error_code(response) for response in decode_results(results)] == expected
             for code in expected:
                 event(code or "done")
-            now = account.now
-            assert steady.digest() == restless.digest()
+            sizes = budget.current
+            assert stable.digest() == restarting.digest()
             if data.draw(st.booleans()):
-                restless.close()
-                restless = open_machine(disk.open, "restless", mvcc.Retention(batches=16))
-    found = codec.decode_result(steady.read(Range(b"", b"")))
-    assert isinstance(found, model.RangeResult)
-    assert {record.key: len(record.key) + HEADER_BYTES + len(record.value) for record in found.records} == now
+                restarting.close()
+                restarting = open_machine(disk.open, "restless", mvcc.Retention(batches=16))
+    result = codec.decode_result(stable.read(Range(b"", b"")))
+    assert isinstance(result, model.RangeResult)
+    assert {record.key: len(record.key) + HEADER_BYTES + len(record.value) for record in result.records} == sizes

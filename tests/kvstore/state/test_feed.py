@@ -30,28 +30,30 @@ def apply(machine: Machine, *requests: model.Mutation) -> None:
     machine.apply(machine.applied_index + 1, 1, DATA, encode_entry(1000, requests))
 
 
-def decoded(event: bytes) -> model.Event:
+def decode_event(event: bytes) -> model.Event:
     return codec.decode_events([Raw(event)])[0]
 
 
-def fresh(machine: Machine, first: int, most: int = NO_LIMIT) -> list[KeyChange | LargeRevision]:
-    changes = machine.recent_changes(first, most)
+def recent_changes(
+    machine: Machine, first_revision: int, max_changes: int = NO_LIMIT
+) -> list[KeyChange | LargeRevision]:
+    changes = machine.recent_changes(first_revision, max_changes)
     assert changes is not None
     return changes
 
 
-def told(
+def to_events(
     machine: Machine, changes: Iterator[KeyChange] | list[KeyChange | LargeRevision]
 ) -> list[tuple[Cursor, bytes]]:
     """Return the cursor and encoded event, including the previous record, of each change."""
-    found = []
-    for changed in changes:
-        assert isinstance(changed, KeyChange)
-        found.append((changed.place, machine.event(changed, True)))
-    return found
+    events = []
+    for change in changes:
+        assert isinstance(change, KeyChange)
+        events.append((change.place, machine.event(change, True)))
+    return events
 
 
-def random_batches(machine: Machine, rng: Random) -> None:
+def apply_random_batches(machine: Machine, rng: Random) -> None:
     """Apply batches over so few keys that most are changed several times per batch."""
     for _ in range(8):
         requests: list[model.Mutation] = []
@@ -65,81 +67,79 @@ def random_batches(machine: Machine, rng: Random) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_memory_and_history_give_the_same_changes_from_any_place(
-    machine: Machine, monkeypatch: pytest.MonkeyPatch, seed: int
-) -> None:
+def test_memory_and_history_agree_from_any_cursor(machine: Machine, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setattr(feed, "_LARGE_BATCH_CHANGES", 3)
-    random_batches(machine, Random(seed))
+    apply_random_batches(machine, Random(seed))
     if machine.revision == 0:
         return
-    everything = told(machine, fresh(machine, 1))
-    places = [place for place, _ in everything]
-    assert places == sorted(set(places))
-    for at, place in enumerate(places):
+    everything = to_events(machine, recent_changes(machine, 1))
+    cursors = [cursor for cursor, _ in everything]
+    assert cursors == sorted(set(cursors))
+    for index, cursor in enumerate(cursors):
         # The second read stops early, leaving a partly read batch for the next one.
-        assert told(machine, machine.read_changes(place)) == everything[at:]
-        some = machine.read_changes(place)
-        assert [next(some).place for _ in places[at : at + 2]] == places[at : at + 2]
-        revision = cursor_revision(place)
-        if place == make_cursor(revision):
-            assert told(machine, fresh(machine, revision)) == everything[at:]
+        assert to_events(machine, machine.read_changes(cursor)) == everything[index:]
+        partial_read = machine.read_changes(cursor)
+        assert [next(partial_read).place for _ in cursors[index : index + 2]] == cursors[index : index + 2]
+        revision = cursor_revision(cursor)
+        if cursor == make_cursor(revision):
+            assert to_events(machine, recent_changes(machine, revision)) == everything[index:]
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_large_revision_takes_the_place_of_its_changes(machine: Machine, seed: int) -> None:
-    random_batches(machine, Random(seed))
-    everything = [changed for changed in fresh(machine, 1) if isinstance(changed, KeyChange)]
-    for most in (1, 2, 3):
-        at = 0
-        for part in fresh(machine, 1, most):
+def test_large_revision_marker_replaces_its_changes(machine: Machine, seed: int) -> None:
+    apply_random_batches(machine, Random(seed))
+    everything = [change for change in recent_changes(machine, 1) if isinstance(change, KeyChange)]
+    for max_changes in (1, 2, 3):
+        index = 0
+        for part in recent_changes(machine, 1, max_changes):
             if isinstance(part, LargeRevision):
-                assert len(part.keys) > most
-                changes = everything[at : at + len(part.keys)]
-                assert [changed.key for changed in changes] == part.keys
-                assert {changed.revision for changed in changes} == {part.revision}
+                assert len(part.keys) > max_changes
+                changes = everything[index : index + len(part.keys)]
+                assert [change.key for change in changes] == part.keys
+                assert {change.revision for change in changes} == {part.revision}
                 assert changes[-1].after == make_cursor(part.revision + 1)
-                at += len(part.keys)
+                index += len(part.keys)
             else:
-                assert part == everything[at]
-                at += 1
-        assert at == len(everything)
+                assert part == everything[index]
+                index += 1
+        assert index == len(everything)
 
 
-def test_a_batch_of_many_requests_has_no_large_revision(machine: Machine) -> None:
+def test_batch_of_small_requests_has_no_large_revision(machine: Machine) -> None:
     apply(machine, *(Put(b"%d" % number, b"") for number in range(100)))
-    assert len(fresh(machine, 1, 1)) == 100
-    assert len(fresh(machine, 99, 1)) == 2
+    assert len(recent_changes(machine, 1, 1)) == 100
+    assert len(recent_changes(machine, 99, 1)) == 2
 
 
-def test_a_batch_that_is_read_in_parts_is_decoded_once(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_batch_read_in_parts_is_decoded_once(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each key changes twice, so that the previous record comes from the same batch."""
     keys = [b"%04d" % number for number in range(1000)]
     apply(machine, Txn((), tuple(Put(key, key) for key in keys)), Delete(b"", b""))
-    decodings = 0
+    decode_count = 0
     decode = layout.decode_batch_record
 
-    def counted(encoded: bytes) -> layout.BatchRecord:
-        nonlocal decodings
-        decodings += 1
+    def counting_decode(encoded: bytes) -> layout.BatchRecord:
+        nonlocal decode_count
+        decode_count += 1
         return decode(encoded)
 
-    monkeypatch.setattr(layout, "decode_batch_record", counted)
-    place = make_cursor(1)
-    found = []
+    monkeypatch.setattr(layout, "decode_batch_record", counting_decode)
+    cursor = make_cursor(1)
+    seen = []
     for _ in range(len(keys) // 5):
-        changes = machine.read_changes(place)
+        changes = machine.read_changes(cursor)
         for _ in range(10):
-            changed = next(changes)
-            found.append((changed.revision, changed.key))
-            event = decoded(machine.event(changed, True))
-            assert (event.prev and event.prev.value) == (None if changed.revision == 1 else changed.key)
-            place = changed.after
-    assert found == [(revision, key) for revision in (1, 2) for key in keys]
-    assert place == make_cursor(3)
-    assert decodings == 1
+            change = next(changes)
+            seen.append((change.revision, change.key))
+            event = decode_event(machine.event(change, True))
+            assert (event.prev and event.prev.value) == (None if change.revision == 1 else change.key)
+            cursor = change.after
+    assert seen == [(revision, key) for revision in (1, 2) for key in keys]
+    assert cursor == make_cursor(3)
+    assert decode_count == 1
 
 
-def test_the_number_of_half_read_batches_is_bounded(
+def test_cache_of_partly_read_batches_is_bounded(
     request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feed, "_BATCH_CACHE_BYTES", 12_000)
@@ -149,10 +149,10 @@ def test_the_number_of_half_read_batches_is_bounded(
         apply(machine, Txn((), tuple(Put(key, b"") for key in keys)))
     for revision in range(1, 11):
         assert next(machine.read_changes(make_cursor(revision, 5))).key == keys[5]
-    half_read = machine._feed._batch_cache
-    assert 0 < sum(batch.size_bytes for batch in half_read.values()) <= 12_000
-    assert 10 in half_read, "the newest batch must stay cached"
+    cache = machine._feed._batch_cache
+    assert 0 < sum(batch.size_bytes for batch in cache.values()) <= 12_000
+    assert 10 in cache, "the newest batch must stay cached"
     for revision in range(1, 11):
         assert next(machine.read_changes(make_cursor(revision, 299))).key == keys[299]
     assert len(list(machine.read_changes(make_cursor(1)))) == 3000
-    assert half_read == {}, "fully read batches must be evicted"
+    assert cache == {}, "fully read batches must be evicted"

@@ -48,7 +48,7 @@ class Store(StateNode):
 
 
 @pytest.mark.parametrize(("reverse", "checked"), [(False, b"abcdef"), (True, b"defghi")])
-async def test_only_a_change_in_the_part_that_was_read_is_a_conflict(
+async def test_only_changes_within_read_range_conflict(
     reverse: bool, checked: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(model, "RESULT_BYTES_MAX", 100)  # two records per page
@@ -58,14 +58,17 @@ async def test_only_a_change_in_the_part_that_was_read_is_a_conflict(
         with suppress(Refused):
             async with txn:
                 txn.delete(b"d")
-                found = await txn.range(b"a", b"j", limit=2, reverse=reverse)
-                assert ([one.key for one in found.records], found.more) == ([b"h" if reverse else b"b", b"f"], True)
+                result = await txn.range(b"a", b"j", limit=2, reverse=reverse)
+                assert ([record.key for record in result.records], result.more) == (
+                    [b"h" if reverse else b"b", b"f"],
+                    True,
+                )
                 store.do(Delete(key) if key in KEYS else Put(key, b"new"))
         assert txn.conflicted is (key in checked), key
         assert (txn.result is None) is txn.conflicted
 
 
-async def test_reads_show_own_writes_with_the_old_revisions() -> None:
+async def test_reads_return_own_writes_with_original_revisions() -> None:
     store = Store()
     async with store.transaction() as txn:
         await txn.range(b"a", b"f")
@@ -88,7 +91,7 @@ async def test_reads_show_own_writes_with_the_old_revisions() -> None:
     assert store.keys() == [b"a", b"b", b"c", b"h"]
 
 
-async def test_a_store_that_was_empty_stays_empty_for_the_transaction() -> None:
+async def test_snapshot_of_empty_store_stays_empty() -> None:
     store = Store(())
     async with store.transaction() as txn:
         assert await txn.get(b"a") is None
@@ -96,29 +99,29 @@ async def test_a_store_that_was_empty_stays_empty_for_the_transaction() -> None:
         assert await txn.range(b"a", b"z") == RangeResult(0, (), 0)
 
 
-async def test_a_wrong_argument_is_named() -> None:
-    wrong: Any = 1.5
+async def test_error_names_invalid_argument() -> None:
+    invalid: Any = 1.5
     async with Store().transaction() as txn:
         with pytest.raises(TypeError, match=r"^key "):
-            await txn.get(wrong)
+            await txn.get(invalid)
         for name, call in (
-            ("key", lambda: txn.put(wrong, b"")),
-            ("value", lambda: txn.put(b"a", wrong)),
-            ("key", lambda: txn.delete(wrong)),
-            ("key", lambda: txn.add(wrong, 1)),
+            ("key", lambda: txn.put(invalid, b"")),
+            ("value", lambda: txn.put(b"a", invalid)),
+            ("key", lambda: txn.delete(invalid)),
+            ("key", lambda: txn.add(invalid, 1)),
         ):
             with pytest.raises(TypeError, match=f"^{name} "):
                 call()
         for name in ("delta", "min", "max"):
             with pytest.raises(TypeError, match=f"^{name} "):
-                txn.add(b"a", **{"delta": 1, name: wrong})
-            with pytest.raises(Refused, match=f"^{name} ") as refused:
+                txn.add(b"a", **{"delta": 1, name: invalid})
+            with pytest.raises(Refused, match=f"^{name} ") as caught:
                 txn.add(b"a", **{"delta": 1, name: INT64_MAX + 1})
-            assert refused.value.code == "invalid_request"
+            assert caught.value.code == "invalid_request"
         txn.add(b"a", 1, min=INT64_MIN, max=INT64_MAX)
 
 
-async def test_reads_and_writes_share_the_limit_of_operations(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_reads_and_writes_share_operation_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transaction, "TXN_OPERATIONS_MAX", 3)
 
     async def commit(reads: int, writes: int) -> None:
@@ -130,10 +133,10 @@ async def test_reads_and_writes_share_the_limit_of_operations(monkeypatch: pytes
 
     for reads, writes in ((0, 3), (2, 1)):
         await commit(reads, writes)
-        with pytest.raises(Refused) as refused:
+        with pytest.raises(Refused) as caught:
             await commit(reads, writes + 1)
-        assert refused.value.code == "too_many_operations"
+        assert caught.value.code == "too_many_operations"
 
 
-def test_the_key_after_a_longest_key_is_not_too_long() -> None:
+def test_key_after_respects_maximum_key_length() -> None:
     assert key_after(b"a" * KEY_BYTES_MAX) == b"a" * (KEY_BYTES_MAX - 1) + b"b"

@@ -41,23 +41,28 @@ def node() -> StateNode:
 # --- granting ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_lease_id_is_its_place_in_the_log_or_chosen_by_the_client(node: StateNode) -> None:
-    _, given, chosen = node.apply(Put(b"a", b""), GrantLease(TTL_MS), GrantLease(TTL_MS, 7))
-    assert (given.revision, given.lease >> 16, given.ttl_ms, chosen) == (1, 1, TTL_MS, LeaseResult(1, 7, TTL_MS))
+def test_lease_id_is_derived_from_log_index_or_chosen_by_client(node: StateNode) -> None:
+    _, generated, chosen = node.apply(Put(b"a", b""), GrantLease(TTL_MS), GrantLease(TTL_MS, 7))
+    assert (generated.revision, generated.lease >> 16, generated.ttl_ms, chosen) == (
+        1,
+        1,
+        TTL_MS,
+        LeaseResult(1, 7, TTL_MS),
+    )
     assert error_code(node.do(GrantLease(5_000, 7))) == "lease_exists"
-    assert node.read(ListLeases()) == LeaseList((7, given.lease))
+    assert node.read(ListLeases()) == LeaseList((7, generated.lease))
     assert node.read(ListLeases(0, 1)) == LeaseList((7,), True)
-    assert node.read(ListLeases(7)) == LeaseList((given.lease,))
+    assert node.read(ListLeases(7)) == LeaseList((generated.lease,))
 
 
-def test_a_repeated_grant_creates_only_one_lease(node: StateNode) -> None:
+def test_retried_grant_creates_one_lease(node: StateNode) -> None:
     session = node.do(model.OpenSession()).session
     call = Call(GrantLease(TTL_MS), session, 1, 1)
     assert node.apply(call) == node.apply(call)
     assert len(node.read(ListLeases()).leases) == 1
 
 
-def test_the_number_of_leases_is_bounded(node: StateNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lease_count_is_limited(node: StateNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leases, "LEASES_MAX", 2)
     responses = node.apply(GrantLease(TTL_MS, 1), GrantLease(TTL_MS, 2), GrantLease(TTL_MS, 3))
     assert [error_code(response) for response in responses] == ["", "", "too_many_leases"]
@@ -68,7 +73,7 @@ def test_the_number_of_leases_is_bounded(node: StateNode, monkeypatch: pytest.Mo
 # --- records ----------------------------------------------------------------------------------------------------------
 
 
-def test_the_records_of_a_lease_end_in_one_revision(node: StateNode) -> None:
+def test_revoke_deletes_all_keys_in_one_revision(node: StateNode) -> None:
     node.apply(GrantLease(TTL_MS, 7), Put(b"a", b"1", 7), Put(b"b", b"2"), Put(b"c", b"3", 7))
     assert node.read(Range(b"a")).records[0].lease == 7
     assert node.read(DescribeLease(7, True)) == LeaseStatus(7, TTL_MS, TTL_MS, 2, (b"a", b"c"))
@@ -79,7 +84,7 @@ def test_the_records_of_a_lease_end_in_one_revision(node: StateNode) -> None:
     assert node.keys() == [b"b"]
 
 
-def test_a_put_can_change_the_lease_of_a_record_and_an_add_cannot(node: StateNode) -> None:
+def test_put_replaces_lease_and_add_keeps_it(node: StateNode) -> None:
     node.apply(GrantLease(TTL_MS, 1), GrantLease(TTL_MS, 2), Put(b"a", b"1", 1), Put(b"b", b"1", 1), Put(b"c", b"1", 1))
     node.apply(Put(b"a", b"2", 2), Put(b"b", b"2"), Add(b"c", 1))
     assert node.read(DescribeLease(1, True)).keys == (b"c",)
@@ -89,7 +94,7 @@ def test_a_put_can_change_the_lease_of_a_record_and_an_add_cannot(node: StateNod
     assert node.keys() == [b"a", b"b"]
 
 
-def test_a_deleted_record_has_no_lease(node: StateNode) -> None:
+def test_delete_detaches_key_from_lease(node: StateNode) -> None:
     node.apply(GrantLease(TTL_MS, 1), Put(b"a", b"1", 1), Put(b"b", b"1", 1))
     node.do(Delete(b"a", b""))
     node.do(Put(b"a", b"again"))
@@ -98,7 +103,7 @@ def test_a_deleted_record_has_no_lease(node: StateNode) -> None:
     assert node.keys() == [b"a"]
 
 
-def test_a_refused_transaction_attaches_nothing(node: StateNode) -> None:
+def test_rejected_transaction_attaches_nothing(node: StateNode) -> None:
     node.do(GrantLease(TTL_MS, 1))
     response = node.do(Txn((), (Put(b"a", b"1", 1), Add(b"n", 1, max=0))))
     assert error_code(response) == "out_of_range"
@@ -106,7 +111,7 @@ def test_a_refused_transaction_attaches_nothing(node: StateNode) -> None:
     assert error_code(node.do(Txn((), (Put(b"a", b"1", 2),)))) == "lease_not_found"
 
 
-def test_the_number_of_records_under_a_lease_is_bounded(node: StateNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_keys_per_lease_are_limited(node: StateNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(model, "LEASE_KEYS_MAX", 2)
     node.apply(GrantLease(TTL_MS, 1), Put(b"a", b"1", 1))
     response = node.do(Txn((), (Put(b"b", b"1", 1), Put(b"c", b"1", 1))))
@@ -114,49 +119,45 @@ def test_the_number_of_records_under_a_lease_is_bounded(node: StateNode, monkeyp
     assert node.keys() == [b"a"]
     assert error_code(node.do(Put(b"b", b"1", 1))) == ""
     assert error_code(node.do(Put(b"c", b"1", 1))) == "lease_full"
-    in_a_txn = node.do(Txn((), (Put(b"d", b"1"), Put(b"c", b"1", 1))))
-    assert (error_code(in_a_txn), in_a_txn.operation) == ("lease_full", (1,))
+    txn_response = node.do(Txn((), (Put(b"d", b"1"), Put(b"c", b"1", 1))))
+    assert (error_code(txn_response), txn_response.operation) == ("lease_full", (1,))
 
 
-def test_a_lease_that_is_granted_again_in_the_same_entry_has_no_more_room(
-    node: StateNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_key_limit_applies_to_lease_regranted_in_same_entry(node: StateNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(model, "LEASE_KEYS_MAX", 1)
     node.apply(GrantLease(TTL_MS, 1), Put(b"a", b"1", 1))
     responses = node.apply(RevokeLease(1), GrantLease(TTL_MS, 1), Put(b"b", b"1", 1), Put(b"c", b"1", 1))
     assert [error_code(response) for response in responses] == ["", "", "", "lease_full"]
 
 
-def test_the_records_of_a_full_lease_can_be_replaced(node: StateNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_keys_of_full_lease_can_be_replaced(node: StateNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(model, "LEASE_KEYS_MAX", 2)
     node.apply(GrantLease(TTL_MS, 1), GrantLease(TTL_MS, 2), Put(b"a", b"1", 1), Put(b"b", b"1", 1), Put(b"o", b"", 2))
-    again = Put(b"a", b"2", 1)
-    in_place = Txn((), (Put(b"x", b""), Put(b"y", b""), again))
-    room_by_delete = Txn((), (Delete(b"a"), Put(b"o", b"", 1)))
-    room_by_move = Txn((), (Put(b"b", b"", 2), Put(b"d", b"", 1)))
-    room_by_range = Txn((), (Delete(b"c", b"z"), Put(b"a", b"", 1), Put(b"b", b"", 1)))
-    room_too_late = Txn((), (Put(b"e", b"", 1), Delete(b"a")))
+    overwrite = Put(b"a", b"2", 1)
+    overwrite_in_txn = Txn((), (Put(b"x", b""), Put(b"y", b""), overwrite))
+    delete_then_put = Txn((), (Delete(b"a"), Put(b"o", b"", 1)))
+    move_then_put = Txn((), (Put(b"b", b"", 2), Put(b"d", b"", 1)))
+    delete_range_then_put = Txn((), (Delete(b"c", b"z"), Put(b"a", b"", 1), Put(b"b", b"", 1)))
+    put_then_delete = Txn((), (Put(b"e", b"", 1), Delete(b"a")))
     for request, keys in (
-        (again, (b"a", b"b")),
-        (in_place, (b"a", b"b")),
-        (room_by_delete, (b"b", b"o")),
-        (room_by_move, (b"d", b"o")),
-        (room_by_range, (b"a", b"b")),
+        (overwrite, (b"a", b"b")),
+        (overwrite_in_txn, (b"a", b"b")),
+        (delete_then_put, (b"b", b"o")),
+        (move_then_put, (b"d", b"o")),
+        (delete_range_then_put, (b"a", b"b")),
     ):
         assert error_code(node.do(request)) == ""
         assert node.read(DescribeLease(1, True)).keys == keys
         assert error_code(node.do(Put(b"new", b"1", 1))) == "lease_full"
-    assert error_code(node.do(room_too_late)) == "lease_full"
+    assert error_code(node.do(put_then_delete)) == "lease_full"
 
 
-def test_records_without_a_lease_do_not_use_up_the_room_of_a_lease(
-    node: StateNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unleased_keys_do_not_count_towards_lease_limit(node: StateNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(model, "LEASE_KEYS_MAX", 30)
     node.apply(GrantLease(TTL_MS, 1), Txn((), tuple(Put(b"%d" % number, b"", 1) for number in range(6))))
-    elsewhere = tuple(Put(b"x%d" % number, b"") for number in range(30))
-    assert error_code(node.do(Txn((), (*elsewhere, Put(b"0", b"", 1))))) == ""
-    assert error_code(node.do(Txn((), (*elsewhere, Put(b"new", b"", 1))))) == ""
+    unleased = tuple(Put(b"x%d" % number, b"") for number in range(30))
+    assert error_code(node.do(Txn((), (*unleased, Put(b"0", b"", 1))))) == ""
+    assert error_code(node.do(Txn((), (*unleased, Put(b"new", b"", 1))))) == ""
     assert node.read(DescribeLease(1)).key_count == 7
 
 
@@ -164,7 +165,7 @@ def record_bytes(key: bytes, value: bytes) -> int:
     return len(key) + HEADER_BYTES + len(value)
 
 
-def test_the_size_of_the_records_under_a_lease_is_bounded(node: StateNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bytes_per_lease_are_limited(node: StateNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """A lease's records are deleted by one entry, which holds them all in memory until it is written."""
     small, large = bytes(10), bytes(1000)
     monkeypatch.setattr(model, "LEASE_BYTES_MAX", record_bytes(b"a", large) + 2 * record_bytes(b"b", small))
@@ -179,17 +180,17 @@ def test_the_size_of_the_records_under_a_lease_is_bounded(node: StateNode, monke
     assert error_code(node.do(Put(b"b", bytes(10), 1))) == ""
     assert error_code(node.do(Txn((), (Put(b"a", small, 1), Put(b"z", small, 1))))) == ""
     free = record_bytes(b"a", large) - 2 * record_bytes(b"a", small)
-    rest = Put(b"d", bytes(free - record_bytes(b"d", b"")), 1)
-    assert error_code(node.do(rest)) == ""
+    filler = Put(b"d", bytes(free - record_bytes(b"d", b"")), 1)
+    assert error_code(node.do(filler)) == ""
     assert error_code(node.do(Put(b"e", b"", 1))) == "lease_full"
-    assert error_code(node.do(Txn((), (Delete(b"d"), Put(b"e", rest.value, 1))))) == ""
-    assert error_code(node.do(rest)) == "lease_full"
+    assert error_code(node.do(Txn((), (Delete(b"d"), Put(b"e", filler.value, 1))))) == ""
+    assert error_code(node.do(filler)) == "lease_full"
     assert error_code(node.do(Put(b"e", b"", 2))) == ""
-    assert error_code(node.do(rest)) == ""
+    assert error_code(node.do(filler)) == ""
     assert node.read(DescribeLease(1, True)).keys == (b"a", b"b", b"c", b"d", b"z")
 
 
-def test_a_record_that_grows_by_an_addition_counts(node: StateNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_growth_from_add_counts_towards_lease_size(node: StateNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(model, "LEASE_BYTES_MAX", record_bytes(b"n", b"99") + record_bytes(b"b", b"1"))
     node.apply(GrantLease(TTL_MS, 1), Put(b"n", b"99", 1))
     node.do(Add(b"n", 1))
@@ -199,7 +200,7 @@ def test_a_record_that_grows_by_an_addition_counts(node: StateNode, monkeypatch:
     assert error_code(node.do(Put(b"b", b"1", 1))) == ""
 
 
-def test_a_refused_write_is_not_counted_under_its_lease(node: StateNode) -> None:
+def test_failed_disk_write_leaves_lease_unchanged(node: StateNode) -> None:
     node.apply(GrantLease(TTL_MS, 1), Put(b"a", b"1", 1))
     node.disk.fail("full")
     with pytest.raises(StorageFailed):
@@ -207,7 +208,7 @@ def test_a_refused_write_is_not_counted_under_its_lease(node: StateNode) -> None
     assert node.read(DescribeLease(1, True)).keys == (b"a",)
 
 
-def test_a_list_of_too_many_leased_keys_is_refused(node: StateNode) -> None:
+def test_oversized_lease_key_listing_is_rejected(node: StateNode) -> None:
     keys = [b"%04d" % number + bytes(KEY_BYTES_MAX - 4) for number in range(256)]
     node.do(GrantLease(TTL_MS, 1))
     for key in keys[:-1]:
@@ -221,7 +222,7 @@ def test_a_list_of_too_many_leased_keys_is_refused(node: StateNode) -> None:
 # --- expiry -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_lease_ends_with_an_entry_after_its_time_in_log_time(node: StateNode) -> None:
+def test_overdue_lease_lives_until_expiry_is_applied(node: StateNode) -> None:
     node.apply(GrantLease(TTL_MS, 1), Put(b"a", b"1", 1), at_ms=1000)
     assert not node.machine.lease_expiry_due(999 + TTL_MS)
     assert node.machine.lease_expiry_due(1000 + TTL_MS)
@@ -234,7 +235,7 @@ def test_a_lease_ends_with_an_entry_after_its_time_in_log_time(node: StateNode) 
     assert not node.machine.lease_expiry_due(10**12)
 
 
-def test_a_keep_alive_gives_a_lease_its_whole_time_again(node: StateNode) -> None:
+def test_keep_alive_resets_ttl(node: StateNode) -> None:
     node.apply(GrantLease(TTL_MS, 1), Put(b"a", b"1", 1))
     assert node.do(KeepLease(1), at_ms=TTL_MS - 1) == LeaseResult(1, 1, TTL_MS)
     node.restart()
@@ -244,14 +245,14 @@ def test_a_keep_alive_gives_a_lease_its_whole_time_again(node: StateNode) -> Non
     assert node.do(ExpireLeases(), at_ms=2 * TTL_MS - 1) == DoneResult(2, 1)
 
 
-def test_a_lease_renewed_in_the_batch_that_would_end_it_stays(node: StateNode) -> None:
+def test_renewal_earlier_in_same_batch_prevents_expiry(node: StateNode) -> None:
     node.apply(GrantLease(TTL_MS, 1), GrantLease(TTL_MS, 2))
     assert node.apply(KeepLease(1), ExpireLeases(), at_ms=TTL_MS)[1] == DoneResult(0, 1)
     assert node.read(ListLeases()).leases == (1,)
     assert node.do(ExpireLeases(), at_ms=2 * TTL_MS) == DoneResult(0, 1)
 
 
-def test_a_lease_id_that_is_granted_again_has_a_new_time(node: StateNode) -> None:
+def test_regranted_lease_id_gets_new_deadline(node: StateNode) -> None:
     node.do(GrantLease(100 * TTL_MS, 1))
     node.apply(RevokeLease(1), GrantLease(TTL_MS, 1))
     assert node.machine.lease_expiry_due(TTL_MS)
@@ -259,7 +260,7 @@ def test_a_lease_id_that_is_granted_again_has_a_new_time(node: StateNode) -> Non
     assert not node.machine.lease_expiry_due(1000 * TTL_MS)
 
 
-def test_a_quiet_log_gets_regular_entries_with_the_time(node: StateNode) -> None:
+def test_idle_log_records_time_while_leases_exist(node: StateNode) -> None:
     """Otherwise a restart would reset every lease's TTL."""
     node.apply(Put(b"a", b""), at_ms=1000)
     assert not node.machine.log_time_due(10**12)
@@ -272,16 +273,14 @@ def test_a_quiet_log_gets_regular_entries_with_the_time(node: StateNode) -> None
     assert node.machine.revision == revision
 
 
-def test_a_lease_id_that_one_batch_ends_and_grants_again_can_end_again(node: StateNode) -> None:
+def test_lease_expired_and_regranted_in_one_batch_expires_again(node: StateNode) -> None:
     node.do(GrantLease(TTL_MS, 1))
     assert node.apply(ExpireLeases(), GrantLease(TTL_MS, 1), at_ms=TTL_MS)[0] == DoneResult(0, 1)
     assert not node.machine.lease_expiry_due(2 * TTL_MS - 1)
     assert node.machine.lease_expiry_due(2 * TTL_MS)
 
 
-def test_one_entry_ends_only_a_bounded_number_of_leased_records(
-    node: StateNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_one_expiry_request_deletes_bounded_number_of_keys(node: StateNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.state.machine.EXPIRED_RECORDS_PER_ENTRY_MAX", 2)
     node.apply(*(GrantLease(TTL_MS + lease, lease) for lease in (1, 2, 3)))
     node.apply(*(Put(b"%d/%d" % (lease, number), b"", lease) for lease in (1, 2, 3) for number in range(2)))
@@ -292,7 +291,7 @@ def test_one_entry_ends_only_a_bounded_number_of_leased_records(
     assert not node.machine.lease_expiry_due(2 * TTL_MS)
 
 
-def test_a_checkpoint_contains_the_leases(node: StateNode) -> None:
+def test_checkpoint_includes_leases(node: StateNode) -> None:
     node.apply(GrantLease(TTL_MS, 1), Put(b"a", b"1", 1))
     digest = node.machine.digest()
     node.machine.checkpoint("copy")

@@ -49,13 +49,13 @@ def node() -> Node:
     return Node()
 
 
-def test_the_machine_implements_the_protocol_of_raft(node: Node) -> None:
-    as_raft_sees_it: StateMachine = node.machine
-    assert as_raft_sees_it.applied_index == 0
+def test_machine_implements_raft_state_machine_protocol(node: Node) -> None:
+    state_machine: StateMachine = node.machine
+    assert state_machine.applied_index == 0
     assert (NOOP, DATA, MEMBERS) == (EntryKind.NOOP, EntryKind.DATA, EntryKind.MEMBERS)
 
 
-def test_position_follows_every_entry(node: Node) -> None:
+def test_position_advances_with_every_entry(node: Node) -> None:
     assert (node.machine.applied_term, node.machine.previous_term, node.machine.revision) == (0, 0, 0)
     assert node.machine.apply(1, 4, NOOP, b"\x01") == []
     assert node.machine.apply(2, 4, MEMBERS, memoryview(b"three of us")) == []
@@ -67,18 +67,18 @@ def test_position_follows_every_entry(node: Node) -> None:
     assert node.machine.log_time_ms == 70
 
 
-def test_position_is_found_again(node: Node) -> None:
+def test_position_survives_restart(node: Node) -> None:
     node.machine.apply(1, 4, MEMBERS, b"three of us")
     node.apply(Put(b"a", b"1"), OpenSession())
     digest = node.machine.digest()
     node.machine.close()
-    again = open_machine(node.disk.open, "state")
-    assert again.digest() == digest
-    assert (again.applied_index, again.applied_term, again.previous_term) == (2, 1, 4)
-    assert (again.members, again.describe(False)["sessions"], again.log_time_ms) == (b"three of us", 1, 1000)
+    reopened = open_machine(node.disk.open, "state")
+    assert reopened.digest() == digest
+    assert (reopened.applied_index, reopened.applied_term, reopened.previous_term) == (2, 1, 4)
+    assert (reopened.members, reopened.describe(False)["sessions"], reopened.log_time_ms) == (b"three of us", 1, 1000)
 
 
-def test_log_time_never_goes_back(node: Node) -> None:
+def test_log_time_is_monotonic(node: Node) -> None:
     node.apply(at_ms=500)
     node.apply(at_ms=400)
     assert node.machine.log_time_ms == 500
@@ -86,7 +86,7 @@ def test_log_time_never_goes_back(node: Node) -> None:
     assert node.machine.log_time_ms == 500
 
 
-def test_an_empty_entry_is_applied(node: Node) -> None:
+def test_empty_entry_is_applied(node: Node) -> None:
     assert node.apply() == []
     assert node.machine.applied_index == 1
 
@@ -105,13 +105,13 @@ def test_results_keep_the_order_of_requests(node: Node) -> None:
     assert node.machine.revision == 3
 
 
-def test_responses_to_one_entry_are_bounded(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_response_bytes_per_entry_are_limited(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(machine, "RESPONSES_BYTES_PER_ENTRY_MAX", 3000)
     [session] = [response.session for response in node.apply(OpenSession())]
     node.apply(Put(b"big", bytes(1000)))
-    ask = [Put(b"big", bytes(1000), prev=True)] * 3
-    *_, refused = node.apply(*ask, Call(Add(b"n", 1), session, 1, 1))
-    assert refused.code == "overloaded"
+    large_requests = [Put(b"big", bytes(1000), prev=True)] * 3
+    *_, error = node.apply(*large_requests, Call(Add(b"n", 1), session, 1, 1))
+    assert error.code == "overloaded"
     assert node.read(Range(b"n")).count == 0
     assert node.apply(Call(Add(b"n", 1), session, 1, 1))[0].value == 1  # a retry succeeds
 
@@ -120,7 +120,7 @@ def test_responses_to_one_entry_are_bounded(node: Node, monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize("index", [0, 1, 3])
-def test_a_gap_in_the_log_stops_the_machine(node: Node, index: int) -> None:
+def test_out_of_order_entry_raises(node: Node, index: int) -> None:
     node.apply(Put(b"a", b"1"))
     with pytest.raises(InternalError, match="cannot be applied after entry 1"):
         node.machine.apply(index, 1, NOOP, b"")
@@ -130,7 +130,7 @@ def test_a_gap_in_the_log_stops_the_machine(node: Node, index: int) -> None:
     "payload",
     [b"", b"\xc1", b"\x93", encode_entry(1, [Put(b"a", b"1")])[:-1], bytes([0x93, versions.VERSION, 2, 0x91, 5])],
 )
-def test_an_undecodable_entry_stops_the_machine(node: Node, payload: bytes) -> None:
+def test_undecodable_entry_stops_machine(node: Node, payload: bytes) -> None:
     with pytest.raises(InternalError, match="entry 1 is damaged"):
         node.machine.apply(1, 1, DATA, payload)
     with pytest.raises(InternalError, match="this node has stopped applying entries: entry 1 failed"):
@@ -138,13 +138,13 @@ def test_an_undecodable_entry_stops_the_machine(node: Node, payload: bytes) -> N
     assert node.machine.applied_index == 0
 
 
-def test_an_entry_of_an_unknown_kind_stops_the_machine(node: Node) -> None:
+def test_unknown_entry_kind_raises(node: Node) -> None:
     with pytest.raises(InternalError, match="unknown kind 3"):
         node.machine.apply(1, 1, 3, b"")
 
 
 @pytest.mark.parametrize("items", [[], ["of another form"]])
-def test_an_entry_of_a_newer_format_stops_the_machine(node: Node, items: list[Any]) -> None:
+def test_entry_in_newer_format_raises(node: Node, items: list[Any]) -> None:
     with pytest.raises(StartupError) as caught:
         node.machine.apply(1, 1, DATA, msgspec.msgpack.encode((versions.VERSION + 1, 5, items)))
     assert caught.value.code == "data_format_newer"
@@ -153,7 +153,7 @@ def test_an_entry_of_a_newer_format_stops_the_machine(node: Node, items: list[An
 # --- disks ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_full_disk_stops_writes_and_leaves_reads(node: Node) -> None:
+def test_full_disk_stops_writes_but_not_reads(node: Node) -> None:
     node.apply(Put(b"a", b"1"))
     node.disk.fail("no space left")
     with pytest.raises(StorageFailed) as caught:
@@ -171,7 +171,7 @@ def test_a_full_disk_stops_writes_and_leaves_reads(node: Node) -> None:
     assert [result.revision for result in node.apply(Put(b"a", b"2"))] == [2]
 
 
-def test_a_failed_flush_raises(node: Node) -> None:
+def test_failed_flush_raises(node: Node) -> None:
     node.apply(Put(b"a", b"1"))
     node.disk.fail("no space left")
     with pytest.raises(StorageFailed):
@@ -183,7 +183,7 @@ def test_a_failed_flush_raises(node: Node) -> None:
     assert open_machine(node.disk.open, "state").applied_index == 0
 
 
-def test_a_crash_goes_back_to_the_last_flush(node: Node) -> None:
+def test_crash_reverts_to_last_flush(node: Node) -> None:
     node.apply(Put(b"a", b"1"))
     assert node.machine.flush() == 1
     node.apply(Put(b"a", b"2"))
@@ -193,14 +193,14 @@ def test_a_crash_goes_back_to_the_last_flush(node: Node) -> None:
     assert node.read(Range(b"a")).records[0].value == b"1"
 
 
-def test_a_full_disk_below_rocksdb(tmp_path: Path) -> None:
+def test_rocksdb_recovers_from_full_disk(tmp_path: Path) -> None:
     node = open_machine(RocksStorage, str(tmp_path / "state"))
     node.apply(1, 1, DATA, encode_entry(1, [Put(b"a", b"1")]))
     node.flush()
     large = encode_entry(1, [Put(b"b", Random(1).randbytes(1_000_000))])
     node.apply(2, 1, DATA, large)
-    before = resource.getrlimit(resource.RLIMIT_FSIZE)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (100_000, before[1]))  # no file can grow beyond this
+    original_limit = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (100_000, original_limit[1]))  # no file can grow beyond this
     try:
         for attempt in (node.flush, lambda: node.checkpoint(str(tmp_path / "copy"))):
             with pytest.raises(StorageFailed):
@@ -210,7 +210,7 @@ def test_a_full_disk_below_rocksdb(tmp_path: Path) -> None:
         assert decode_results([node.read(Range(b"", b""))])[0].count == 2
         node.close()
     finally:
-        resource.setrlimit(resource.RLIMIT_FSIZE, before)
+        resource.setrlimit(resource.RLIMIT_FSIZE, original_limit)
     node = open_machine(RocksStorage, str(tmp_path / "state"))
     assert node.applied_index == 1
     node.apply(2, 1, DATA, large)
@@ -218,13 +218,13 @@ def test_a_full_disk_below_rocksdb(tmp_path: Path) -> None:
     node.close()
 
 
-def test_a_closed_machine_takes_no_entry(node: Node) -> None:
+def test_closed_machine_rejects_entries(node: Node) -> None:
     node.machine.close()
     with pytest.raises(InternalError, match="closed"):
         node.apply(Put(b"a", b"1"))
 
 
-def test_a_flush_is_due_after_enough_requests_or_bytes(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_flush_is_due_after_enough_requests_or_bytes(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(machine, "FLUSH_REQUESTS", 3)
     node.apply(Put(b"a", b"1"), Put(b"a", b"2"))
     assert not node.machine.flush_due()
@@ -241,7 +241,7 @@ def test_a_flush_is_due_after_enough_requests_or_bytes(node: Node, monkeypatch: 
 @pytest.mark.parametrize(
     "commands", [((b"INCR", b"n"),) * 2000, ((b"SADD", b"s", *[b"%d" % number for number in range(2000)]),)]
 )
-def test_a_flush_is_due_after_one_request_with_many_commands_or_records(
+def test_flush_is_due_after_request_with_many_commands_or_records(
     node: Node, monkeypatch: pytest.MonkeyPatch, commands: tuple[tuple[bytes, ...], ...]
 ) -> None:
     monkeypatch.setattr(machine, "FLUSH_REQUESTS", 1000)
@@ -254,32 +254,32 @@ def test_a_flush_is_due_after_one_request_with_many_commands_or_records(
 # --- checkpoints ----------------------------------------------------------------------------------------------------
 
 
-def test_a_checkpoint_is_the_whole_state(tmp_path: Path) -> None:
-    ours = open_machine(RocksStorage, str(tmp_path / "ours"))
-    ours.apply(1, 1, MEMBERS, b"three of us")
-    opened = ours.apply(2, 3, DATA, encode_entry(50, [Put(b"a", b"1"), OpenSession(), Put(b"a", b"2")]))
-    session = decode_results(opened)[1].session
-    kept = ours.apply(3, 3, DATA, encode_entry(60, [Call(Add(b"n", 1), session, 1, 1)]))
+def test_checkpoint_restores_complete_state(tmp_path: Path) -> None:
+    source = open_machine(RocksStorage, str(tmp_path / "ours"))
+    source.apply(1, 1, MEMBERS, b"three of us")
+    results = source.apply(2, 3, DATA, encode_entry(50, [Put(b"a", b"1"), OpenSession(), Put(b"a", b"2")]))
+    session = decode_results(results)[1].session
+    original_response = source.apply(3, 3, DATA, encode_entry(60, [Call(Add(b"n", 1), session, 1, 1)]))
     path = str(tmp_path / "copy")
-    assert ours.checkpoint(path) == Checkpoint(3, 3, b"three of us")
-    digest = ours.digest()
-    ours.apply(4, 3, DATA, encode_entry(60, [Put(b"later", b"")]))
+    assert source.checkpoint(path) == Checkpoint(3, 3, b"three of us")
+    digest = source.digest()
+    source.apply(4, 3, DATA, encode_entry(60, [Put(b"later", b"")]))
 
-    theirs = open_machine(RocksStorage, str(tmp_path / "theirs"))
-    theirs.apply(1, 1, DATA, encode_entry(1, [Put(b"stale", b"")]))
-    assert theirs.inspect(path) == Checkpoint(3, 3, b"three of us")
-    theirs.restore(path)
-    assert theirs.digest() == digest
-    assert (theirs.applied_index, theirs.previous_term, theirs.members) == (3, 3, b"three of us")
-    assert decode_results([theirs.read(Range(b"a", revision=1))])[0].records[0].value == b"1"
-    assert decode_results([theirs.read(Range(b"stale"))])[0].count == 0
+    target = open_machine(RocksStorage, str(tmp_path / "theirs"))
+    target.apply(1, 1, DATA, encode_entry(1, [Put(b"stale", b"")]))
+    assert target.inspect(path) == Checkpoint(3, 3, b"three of us")
+    target.restore(path)
+    assert target.digest() == digest
+    assert (target.applied_index, target.previous_term, target.members) == (3, 3, b"three of us")
+    assert decode_results([target.read(Range(b"a", revision=1))])[0].records[0].value == b"1"
+    assert decode_results([target.read(Range(b"stale"))])[0].count == 0
     # A retry on the restored machine gets the cached response.
-    assert theirs.apply(4, 3, DATA, encode_entry(60, [Call(Add(b"n", 1), session, 1, 1)])) == kept
-    ours.close()
-    theirs.close()
+    assert target.apply(4, 3, DATA, encode_entry(60, [Call(Add(b"n", 1), session, 1, 1)])) == original_response
+    source.close()
+    target.close()
 
 
-def test_a_damaged_checkpoint_is_noticed(tmp_path: Path) -> None:
+def test_damaged_checkpoint_is_detected(tmp_path: Path) -> None:
     node = open_machine(RocksStorage, str(tmp_path / "state"))
     node.apply(1, 1, NOOP, b"")
     path = tmp_path / "copy"
@@ -294,7 +294,7 @@ def test_a_damaged_checkpoint_is_noticed(tmp_path: Path) -> None:
     assert caught.value.code == "state_damaged"
 
 
-def test_a_directory_without_its_files_is_damaged(tmp_path: Path) -> None:
+def test_missing_files_are_reported_as_damage(tmp_path: Path) -> None:
     node = open_machine(RocksStorage, str(tmp_path / "state"))
     node.apply(1, 1, NOOP, b"")
     node.close()
@@ -306,12 +306,12 @@ def test_a_directory_without_its_files_is_damaged(tmp_path: Path) -> None:
         assert caught.value.code == "state_damaged"
 
 
-def test_a_directory_in_use_by_another_process_is_refused(tmp_path: Path) -> None:
-    holding = (
+def test_directory_in_use_by_another_process_is_rejected(tmp_path: Path) -> None:
+    script = (
         "import sys; from kvstore.state.storage.storage import RocksStorage as R; s = R(sys.argv[1]); print(); input()"
     )
     with subprocess.Popen(
-        [sys.executable, "-c", holding, str(tmp_path)], cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        [sys.executable, "-c", script, str(tmp_path)], cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE
     ) as holder:
         assert holder.stdin is not None
         assert holder.stdout is not None
@@ -322,7 +322,7 @@ def test_a_directory_in_use_by_another_process_is_refused(tmp_path: Path) -> Non
         holder.stdin.write(b"\n")
 
 
-def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
+def test_directory_in_use_by_same_process_is_rejected(tmp_path: Path) -> None:
     first = open_machine(RocksStorage, str(tmp_path))
     with pytest.raises(StartupError) as caught:
         open_machine(RocksStorage, str(tmp_path))
@@ -334,7 +334,7 @@ def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
 # --- stored data ------------------------------------------------------------------------------------------------------
 
 
-def stored(node: Node, key: bytes, value: bytes | None) -> KvError:
+def reopen_with_value(node: Node, key: bytes, value: bytes | None) -> KvError:
     """Overwrite a stored value, or delete it if `value` is `None`, and return the error raised on reopening."""
     node.machine.close()
     storage = node.disk.open("state")
@@ -353,21 +353,21 @@ def stored(node: Node, key: bytes, value: bytes | None) -> KvError:
 
 SESSION_KEY = layout.SESSION + layout.pack_u64(1 << 16)
 OUTCOME_KEY = layout.OUTCOME + layout.pack_u64(1)
-POSITION = layout.Position(layout.FORMAT + 1, 1, 1, 0, 0, 0, 0, 1, layout.Epoch(0, 1, 0))
+NEWER_POSITION = layout.Position(layout.FORMAT + 1, 1, 1, 0, 0, 0, 0, 1, layout.Epoch(0, 1, 0))
 
 
 @pytest.mark.parametrize(
     ("key", "value"),
     [
         (layout.M_FORMAT, b"%d" % (versions.VERSION + 1)),
-        (layout.M_POSITION, layout.encode(POSITION)),
+        (layout.M_POSITION, layout.encode(NEWER_POSITION)),
         (SESSION_KEY, layout.encode(layout.SessionRecord(layout.FORMAT + 1, 1, 0, 1, {}))),
         (OUTCOME_KEY, layout.encode((layout.FORMAT + 1, 0, [], [], []))),
     ],
 )
-def test_a_newer_format_is_refused(node: Node, key: bytes, value: bytes) -> None:
+def test_metadata_in_newer_format_is_rejected(node: Node, key: bytes, value: bytes) -> None:
     node.apply(OpenSession())
-    assert stored(node, key, value).code == "data_format_newer"
+    assert reopen_with_value(node, key, value).code == "data_format_newer"
 
 
 @pytest.mark.parametrize(
@@ -382,12 +382,12 @@ def test_a_newer_format_is_refused(node: Node, key: bytes, value: bytes) -> None
         (OUTCOME_KEY, b"\x91\x01"),
     ],
 )
-def test_damage_is_refused(node: Node, key: bytes, value: bytes | None) -> None:
+def test_damaged_metadata_is_rejected(node: Node, key: bytes, value: bytes | None) -> None:
     node.apply(OpenSession())
-    assert stored(node, key, value).code == "state_damaged"
+    assert reopen_with_value(node, key, value).code == "state_damaged"
 
 
-def test_a_record_of_a_newer_format_is_refused(node: Node) -> None:
+def test_record_in_newer_format_is_rejected(node: Node) -> None:
     node.apply(Put(b"a", b"1"))
     node.machine.close()
     storage = node.disk.open("state")
@@ -405,12 +405,12 @@ def test_a_record_of_a_newer_format_is_refused(node: Node) -> None:
 # --- compaction -----------------------------------------------------------------------------------------------------
 
 
-def test_reads_before_the_compacted_revision_are_refused(node: Node) -> None:
+def test_reads_below_compacted_revision_are_rejected(node: Node) -> None:
     node.apply(*[Put(b"a", b"%d" % number) for number in range(1, 6)])
     assert node.apply(Compact(3)) == [CompactResult(3)]
     assert node.machine.compacted_revision == 3
     assert node.machine.revision == 5
-    assert [error_code(node.read(Range(b"a", revision=at))) for at in (1, 2, 3, 5, 6)] == [
+    assert [error_code(node.read(Range(b"a", revision=revision))) for revision in (1, 2, 3, 5, 6)] == [
         "revision_compacted",
         "revision_compacted",
         "",
@@ -426,7 +426,7 @@ def test_reads_before_the_compacted_revision_are_refused(node: Node) -> None:
     ]
 
 
-def test_compaction_counts_within_its_batch(node: Node) -> None:
+def test_compaction_takes_effect_within_its_batch(node: Node) -> None:
     responses = node.apply(
         Put(b"a", b"1"), Put(b"a", b"2"), Compact(2), Range(b"a", revision=1), Range(b"a", revision=2)
     )
@@ -434,7 +434,7 @@ def test_compaction_counts_within_its_batch(node: Node) -> None:
     assert responses[4].records[0].value == b"2"
 
 
-def test_compaction_deletes_records_that_nobody_can_read(node: Node) -> None:
+def test_compaction_deletes_unreachable_history(node: Node) -> None:
     for number in range(50):
         node.apply(Put(b"a", b"%d" % number), Put(b"a", b"%d again" % number), Put(b"gone", b""))
         node.apply(Put(b"b", b"%d" % number))
@@ -480,9 +480,9 @@ def test_automatic_compaction_by_age_without_new_writes(node: Node) -> None:
 
 
 @pytest.mark.parametrize(
-    ("retention", "kept"), [(mvcc.Retention(batches=320), 400), (mvcc.Retention(size_bytes=320), 10)]
+    ("retention", "max_retained"), [(mvcc.Retention(batches=320), 400), (mvcc.Retention(size_bytes=320), 10)]
 )
-def test_automatic_compaction_by_size(node: Node, retention: mvcc.Retention, kept: int) -> None:
+def test_automatic_compaction_by_size(node: Node, retention: mvcc.Retention, max_retained: int) -> None:
     node.machine.close()
     node.machine = open_machine(node.disk.open, "state", retention)
     revision = compactions = 0
@@ -497,30 +497,30 @@ def test_automatic_compaction_by_size(node: Node, retention: mvcc.Retention, kep
     assert compactions > 1
     node.machine.flush()
     storage = node.disk.open("state", True)
-    assert len(list(storage.scan(b"i", b"j"))) <= kept
+    assert len(list(storage.scan(b"i", b"j"))) <= max_retained
     assert node.read(Range(b"a", revision=revision)).records[0].mod_revision == revision
 
 
 # --- reads ----------------------------------------------------------------------------------------------------------
 
 
-def test_the_size_of_the_state_is_counted(node: Node) -> None:
+def test_state_size_is_tracked(node: Node) -> None:
     """The size must survive a restart, and be recomputed for data from versions that did not store it."""
 
-    def counted() -> int:
+    def measure_size() -> int:
         node.machine.flush()
         return sum(len(key) - 1 + len(packed) for key, packed in node.disk.open("state", True).scan(b"k", b"l"))
 
     node.apply(Put(b"a", b"1" * 100), Put(b"a", b"2"), Put(b"b", b"3" * 50), Add(b"n", 1))
     node.apply(Put(b"b", b"longer" * 20), Delete(b"a"), Put(b"a", b""), Delete(b"n"), Put(b"gone", b""))
     node.apply(Delete(b"gone"), Delete(b"never"))
-    described = node.machine.describe(False)
-    assert described["records_bytes"] == counted() == len(b"a") + len(b"b") + 2 * layout.HEADER_BYTES + 120
-    assert node.machine.size_bytes == int(described["records_bytes"]) + int(described["history_bytes"])
-    assert int(described["history_bytes"]) > 200
+    stats = node.machine.describe(False)
+    assert stats["records_bytes"] == measure_size() == len(b"a") + len(b"b") + 2 * layout.HEADER_BYTES + 120
+    assert node.machine.size_bytes == int(stats["records_bytes"]) + int(stats["history_bytes"])
+    assert int(stats["history_bytes"]) > 200
     node.machine.close()
     node.machine = open_machine(node.disk.open, "state")
-    assert node.machine.describe(False) == described
+    assert node.machine.describe(False) == stats
     node.apply(Compact(node.machine.revision))
     assert node.machine.describe(False)["history_bytes"] == 0
 
@@ -534,10 +534,10 @@ def test_the_size_of_the_state_is_counted(node: Node) -> None:
     storage.flush()
     storage.close()
     node.machine = open_machine(node.disk.open, "state")
-    assert node.machine.describe(False)["records_bytes"] == described["records_bytes"]
+    assert node.machine.describe(False)["records_bytes"] == stats["records_bytes"]
 
 
-def test_a_read_writes_nothing(node: Node) -> None:
+def test_read_rejects_writes(node: Node) -> None:
     node.apply(Put(b"a", b"1"))
     digest = node.machine.digest()
     for request in (Txn(success=(Put(b"a", b"2"),)), Txn(failure=(Txn(success=(Add(b"a", 1),)),))):
@@ -567,7 +567,7 @@ def test_different_states_have_different_digests() -> None:
     assert digest_after(Put(b"a", b"1")) == digests[2]
 
 
-def test_every_form_of_buffer_is_a_payload(node: Node) -> None:
+def test_payload_may_be_bytes_or_memoryview(node: Node) -> None:
     payload = encode_entry(1, [Put(b"a", b"1")])
     assert decode_results(node.machine.apply(1, 1, EntryKind.DATA, payload)) == [PutResult(1)]
     assert decode_results(node.machine.apply(2, 1, EntryKind.DATA, memoryview(b"x" + payload)[1:])) == [PutResult(2)]

@@ -84,7 +84,7 @@ ranges = st.builds(
     st.booleans(),
     st.sampled_from(SortBy),
 )
-points = st.builds(Range, keys, st.none(), st.just(0), st.integers(0, 40))
+point_reads = st.builds(Range, keys, st.none(), st.just(0), st.integers(0, 40))
 compares = st.builds(
     Compare, keys, st.just(Target.VALUE), st.sampled_from(Relation), st.sampled_from([b"", b"7", b"x"]), ends
 ) | st.builds(
@@ -102,15 +102,15 @@ def transactions(operations: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
     return st.builds(Txn, st.lists(compares, max_size=2).map(tuple), branch, branch)
 
 
-single = puts | adds | appends | deletes | ranges | points
-operations = single | transactions(single | transactions(single))
+simple_operations = puts | adds | appends | deletes | ranges | point_reads
+operations = simple_operations | transactions(simple_operations | transactions(simple_operations))
 lease_requests = (
     st.builds(GrantLease, st.sampled_from([1_000, 30_000, 100_000]), st.sampled_from([0, *LEASES]))
     | st.builds(KeepLease, leases)
     | st.builds(RevokeLease, leases)
     | st.just(ExpireLeases())
 )
-leasing = transactions(st.builds(Put, keys, values, leases | st.sampled_from(TTLS)) | deletes)
+lease_transactions = transactions(st.builds(Put, keys, values, leases | st.sampled_from(TTLS)) | deletes)
 steps_ms = st.sampled_from([-1000, 0, 1, 20_000, 61_000])
 
 RETENTION = mvcc.Retention(batches=64)  # four batches per period
@@ -122,7 +122,7 @@ class Replica(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.cleanup = ExitStack()
-        for module, name, small in (
+        for module, name, limit in (
             (model, "LEASE_KEYS_MAX", 3),
             (mvcc, "_STEPS_MAX", 2),
             (mvcc, "CACHE_GENERATION_BYTES", 500),
@@ -133,11 +133,11 @@ class Replica(RuleBasedStateMachine):
             (sessions, "_SNAPSHOTS_PER_ENTRY_MAX", 2),
             (sessions, "_TRIM_ENTRIES", 4),
         ):
-            self.cleanup.enter_context(patch.object(module, name, small))
+            self.cleanup.enter_context(patch.object(module, name, limit))
         self.model = Model()
         self.entries: list[tuple[int, bytes, list[bytes], str]] = []  # (kind, payload, results, digest afterwards)
         self.flushed = 0
-        self.paths = 0
+        self.path_count = 0
         self.path = self.new_path()
         self.machine = open_machine(self.open_storage, self.path, RETENTION)
         self.session_ids: list[int] = []
@@ -148,16 +148,16 @@ class Replica(RuleBasedStateMachine):
         raise NotImplementedError
 
     def new_path(self) -> str:
-        self.paths += 1
-        return f"state-{self.paths}"
+        self.path_count += 1
+        return f"state-{self.path_count}"
 
     # --- rules ------------------------------------------------------------------------------------------------------
 
     @initialize(count=st.integers(1, 3))
     def open_sessions(self, count: int) -> None:
-        self.enter(0, [OpenSession()] * count)
+        self.apply_entry(0, [OpenSession()] * count)
 
-    def enter(self, step_ms: int, calls: list[Any]) -> list[Any]:
+    def apply_entry(self, step_ms: int, calls: list[Any]) -> list[Any]:
         log_time_ms = max(0, self.model.log_time_ms + step_ms)
         payload = encode_entry(log_time_ms, calls)
         results = self.machine.apply(self.machine.applied_index + 1, 3, DATA, payload)
@@ -182,7 +182,7 @@ class Replica(RuleBasedStateMachine):
             session = data.draw(st.sampled_from([0, *self.session_ids[-3:], 12345]))
             seq = data.draw(st.integers(0, 8))
             calls.append(Call(request, session, seq, data.draw(st.integers(0, max(seq, 1)))))
-        self.enter(step_ms, calls)
+        self.apply_entry(step_ms, calls)
 
     @rule(
         step_ms=steps_ms,
@@ -191,61 +191,63 @@ class Replica(RuleBasedStateMachine):
         ),
         data=st.data(),
     )
-    def administer(self, step_ms: int, requests: list[Any], data: st.DataObject) -> None:
+    def manage_sessions(self, step_ms: int, requests: list[Any], data: st.DataObject) -> None:
         calls: list[Any] = []
         for request in requests:
             session = data.draw(st.sampled_from([0, *self.session_ids[-3:]]))
             calls.append(Call(request, session, data.draw(st.integers(1, 8)), data.draw(st.integers(0, 4))))
-        self.enter(step_ms, calls)
+        self.apply_entry(step_ms, calls)
 
     @rule(
         step_ms=steps_ms,
-        requests=st.lists(lease_requests | puts | deletes | adds | appends | leasing, min_size=1, max_size=8),
+        requests=st.lists(
+            lease_requests | puts | deletes | adds | appends | lease_transactions, min_size=1, max_size=8
+        ),
     )
     def change_leases(self, step_ms: int, requests: list[Any]) -> None:
-        self.enter(step_ms, requests)
+        self.apply_entry(step_ms, requests)
 
     @rule(lease=leases, with_keys=st.booleans(), step_ms=steps_ms)
-    def read_a_lease(self, lease: int, with_keys: bool, step_ms: int) -> None:
+    def describe_lease(self, lease: int, with_keys: bool, step_ms: int) -> None:
         request, log_time_ms = DescribeLease(lease, with_keys), max(0, self.model.log_time_ms + step_ms)
         response = codec.decode_result(self.machine.read(request, log_time_ms))
         assert normalise(response) == normalise(self.model.lease_status(request, log_time_ms))
 
-    @rule(back=st.integers(-1, 12), put=st.booleans())
-    def compact(self, back: int, put: bool) -> None:
-        around = [Put(b"a", b"x"), Put(b"a", b"y")] if put else []
-        self.enter(1, [*around, Compact(max(1, self.model.revision - back)), *around])
+    @rule(revisions_back=st.integers(-1, 12), put=st.booleans())
+    def compact(self, revisions_back: int, put: bool) -> None:
+        writes = [Put(b"a", b"x"), Put(b"a", b"y")] if put else []
+        self.apply_entry(1, [*writes, Compact(max(1, self.model.revision - revisions_back)), *writes])
 
     @rule()
-    def compact_by_itself(self) -> None:
+    def auto_compact(self) -> None:
         revision = self.machine.compaction_due(0)
         if revision is not None:
-            [response] = self.enter(1, [Compact(revision)])
+            [response] = self.apply_entry(1, [Compact(revision)])
             assert response.revision == revision
 
     @rule(members=st.none() | st.binary(min_size=1, max_size=4))
-    def other_entry(self, members: bytes | None) -> None:
+    def apply_non_data_entry(self, members: bytes | None) -> None:
         kind = NOOP if members is None else MEMBERS
         self.machine.apply(self.machine.applied_index + 1, 4, kind, members or b"")
         self.model.apply_members(self.model.members if members is None else members)
         self.entries.append((kind, members or b"", [], self.machine.digest()))
 
-    @rule(requests=st.lists(points | transactions(points) | st.builds(Range, keys), max_size=6))
+    @rule(requests=st.lists(point_reads | transactions(point_reads) | st.builds(Range, keys), max_size=6))
     def prefetch(self, requests: list[Any]) -> None:
         """Prefetch keys that later requests may or may not use."""
         self.machine.prefetch(requests)
 
-    @rule(request=ranges | points | transactions(ranges | points))
+    @rule(request=ranges | point_reads | transactions(ranges | point_reads))
     def read(self, request: Any) -> None:
         response = codec.decode_result(self.machine.read(request))
-        assert normalise(response) == normalise(self.model.operate(request, write=False))
+        assert normalise(response) == normalise(self.model.run_operation(request, write=False))
 
     @rule(start=keys | st.just(b""), end=st.just(b"") | keys, reverse=st.booleans())
-    def read_the_past(self, start: bytes, end: bytes, reverse: bool) -> None:
+    def read_history(self, start: bytes, end: bytes, reverse: bool) -> None:
         for revision in range(max(1, self.model.compacted), self.model.revision + 1):
             for request in (Range(start or b"a", revision=revision), Range(start, end, 0, revision, reverse=reverse)):
                 response = codec.decode_result(self.machine.read(request))
-                assert response == self.model.operate(request, write=False)
+                assert response == self.model.run_operation(request, write=False)
 
     @rule()
     def flush(self) -> None:
@@ -268,7 +270,7 @@ class Replica(RuleBasedStateMachine):
         self.path = path
         self.flushed = len(self.entries)
 
-    def reapply(self) -> None:
+    def replay(self) -> None:
         """Replay the entries that the machine is missing, and assert that the results are unchanged."""
         index = self.machine.applied_index
         if index:
@@ -281,7 +283,7 @@ class Replica(RuleBasedStateMachine):
     # --- invariants ---------------------------------------------------------------------------------------------------
 
     @invariant()
-    def position_is_the_model_s(self) -> None:
+    def position_matches_model(self) -> None:
         machine, model = self.machine, self.model
         assert machine.applied_index == model.index == len(self.entries)
         assert machine.revision == model.revision
@@ -292,37 +294,37 @@ class Replica(RuleBasedStateMachine):
         assert self.entries == [] or machine.digest() == self.entries[-1][3]
 
     @invariant()
-    def every_key_reads_as_in_the_model(self) -> None:
+    def records_match_model(self) -> None:
         for key in KEYS:
             response = codec.decode_result(self.machine.read(Range(key)))
-            assert response == self.model.operate(Range(key), write=False)
+            assert response == self.model.run_operation(Range(key), write=False)
 
     @invariant()
-    def its_size_is_that_of_its_records(self) -> None:
+    def size_matches_records(self) -> None:
         records = codec.decode_result(self.machine.read(Range(b"", b""))).records
-        counted = sum(len(record.key) + HEADER_BYTES + len(record.value) for record in records)
-        assert self.machine.describe(False)["records_bytes"] == counted
+        expected = sum(len(record.key) + HEADER_BYTES + len(record.value) for record in records)
+        assert self.machine.describe(False)["records_bytes"] == expected
 
     @invariant()
-    def expiry_is_due_when_a_session_s_time_has_passed(self) -> None:
-        for at in (self.model.log_time_ms, self.model.log_time_ms + 60_000):
-            passed = any(session.last_ms + 60_000 <= at for session in self.model.sessions.values())
-            assert self.machine.expiry_due(at) is passed
+    def session_expiry_matches_model(self) -> None:
+        for now_ms in (self.model.log_time_ms, self.model.log_time_ms + 60_000):
+            overdue = any(session.last_ms + 60_000 <= now_ms for session in self.model.sessions.values())
+            assert self.machine.expiry_due(now_ms) is overdue
 
     @invariant()
-    def leases_are_the_model_s(self) -> None:
+    def leases_match_model(self) -> None:
         response = codec.decode_result(self.machine.read(ListLeases()))
         assert response.leases == tuple(sorted(self.model.leases))
-        for at in (self.model.log_time_ms, self.model.log_time_ms + 30_000):
-            passed = any(lease.deadline_ms <= at for lease in self.model.leases.values())
-            assert self.machine.lease_expiry_due(at) is passed
+        for now_ms in (self.model.log_time_ms, self.model.log_time_ms + 30_000):
+            overdue = any(lease.deadline_ms <= now_ms for lease in self.model.leases.values())
+            assert self.machine.lease_expiry_due(now_ms) is overdue
 
     def teardown(self) -> None:
         self.machine.close()
         self.cleanup.close()
 
 
-class OnMemory(Replica):
+class MemoryReplica(Replica):
     def __init__(self) -> None:
         self.disk = MemoryDisk()
         super().__init__()
@@ -335,20 +337,20 @@ class OnMemory(Replica):
         self.disk.crash()
         self.machine = open_machine(self.open_storage, self.path, RETENTION)
         assert self.machine.applied_index == self.flushed
-        self.reapply()
+        self.replay()
 
     @precondition(lambda self: self.entries)
     @rule()
-    def start_over(self) -> None:
+    def rebuild_from_log(self) -> None:
         """Check that a new replica reaches the same state by replaying the whole log."""
         self.machine.close()
         self.path = self.new_path()
         self.machine = open_machine(self.open_storage, self.path, RETENTION)
         self.flushed = 0
-        self.reapply()
+        self.replay()
 
 
-class OnRocks(Replica):
+class RocksReplica(Replica):
     def __init__(self) -> None:
         self.directory = tempfile.mkdtemp(prefix="kvstore-state-")
         super().__init__()
@@ -376,9 +378,9 @@ def run(replica: type[Replica], examples: int) -> None:
     )
 
 
-def test_on_memory_storage() -> None:
-    run(OnMemory, 60)
+def test_machine_matches_model_in_memory() -> None:
+    run(MemoryReplica, 60)
 
 
-def test_on_rocksdb() -> None:
-    run(OnRocks, 12)
+def test_machine_matches_model_on_rocksdb() -> None:
+    run(RocksReplica, 12)

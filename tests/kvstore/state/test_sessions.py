@@ -39,14 +39,14 @@ def node() -> Node:
     return Node()
 
 
-def test_a_session_id_is_its_place_in_the_log(node: Node) -> None:
+def test_session_id_is_derived_from_log_position(node: Node) -> None:
     first, _, second = node.apply(OpenSession(), Put(b"a", b""), OpenSession())
     assert (first.session >> 16, first.ttl_ms) == (1, TTL_MS)
     assert second == SessionResult(1 << 16 | (first.session + 2) % (1 << 16), TTL_MS)
     assert node.open() >> 16 == 2
 
 
-def test_a_repeat_gets_the_same_bytes_and_changes_nothing(node: Node) -> None:
+def test_retry_gets_identical_response_and_changes_nothing(node: Node) -> None:
     session = node.open()
     call = Call(INCREMENT, session, 1, 1)
     [first] = node.raw(call)
@@ -56,7 +56,7 @@ def test_a_repeat_gets_the_same_bytes_and_changes_nothing(node: Node) -> None:
     assert node.value(b"n") == b"1"
 
 
-def test_a_repeated_request_gets_the_same_refusal(node: Node) -> None:
+def test_retry_gets_cached_error(node: Node) -> None:
     session = node.open()
     [first] = node.raw(Call(Add(b"n", -1, min=0), session, 1, 1))
     node.apply(Put(b"n", b"5"))
@@ -64,13 +64,13 @@ def test_a_repeated_request_gets_the_same_refusal(node: Node) -> None:
     assert node.value(b"n") == b"5"
 
 
-def test_any_order_of_sequence_numbers(node: Node) -> None:
+def test_sequence_numbers_may_arrive_out_of_order(node: Node) -> None:
     session = node.open()
     responses = node.apply(*[Call(INCREMENT, session, seq, 1) for seq in (3, 1, 7, 2, 3, 7)])
     assert [response.value for response in responses] == [1, 2, 3, 4, 1, 3]
 
 
-def test_an_acknowledged_request_is_stale(node: Node) -> None:
+def test_acknowledged_request_is_rejected_as_stale(node: Node) -> None:
     session = node.open()
     node.apply(Call(INCREMENT, session, 1, 1), Call(INCREMENT, session, 2, 1))
     [third] = node.apply(Call(INCREMENT, session, 3, 3))
@@ -89,7 +89,7 @@ def test_sequence_numbers_start_at_1(node: Node, seq: int) -> None:
     assert node.value(b"n") is None
 
 
-def test_an_unknown_session_executes_nothing(node: Node) -> None:
+def test_request_with_unknown_session_is_not_executed(node: Node) -> None:
     for request in (INCREMENT, KeepSession(), CloseSession(), OpenSession()):
         assert error_code(node.apply(Call(request, 99, 1, 1))[0]) == "session_expired"
     for request in (KeepSession(), CloseSession()):
@@ -98,12 +98,12 @@ def test_an_unknown_session_executes_nothing(node: Node) -> None:
     assert node.machine.describe(False)["sessions"] == 0
 
 
-def test_without_a_session_every_request_executes(node: Node) -> None:
+def test_requests_without_session_are_not_deduplicated(node: Node) -> None:
     node.apply(INCREMENT, INCREMENT)
     assert node.value(b"n") == b"2"
 
 
-def test_a_closed_session_is_gone(node: Node) -> None:
+def test_closed_session_is_reported_as_expired(node: Node) -> None:
     session = node.open()
     assert node.apply(Call(INCREMENT, session, 1, 1), Call(CloseSession(), session))[1] == SessionResult(
         session, TTL_MS
@@ -114,7 +114,7 @@ def test_a_closed_session_is_gone(node: Node) -> None:
     assert node.machine.describe(False)["sessions"] == 0
 
 
-def test_keeping_a_session_renews_and_acknowledges(node: Node) -> None:
+def test_keep_session_renews_and_acknowledges(node: Node) -> None:
     session = node.open()
     node.apply(Call(INCREMENT, session, 1, 1))
     assert node.apply(Call(KeepSession(), session, 0, 2), at_ms=TTL_MS - 1) == [SessionResult(session, TTL_MS)]
@@ -122,7 +122,7 @@ def test_keeping_a_session_renews_and_acknowledges(node: Node) -> None:
     assert error_code(node.apply(Call(INCREMENT, session, 1, 1))[0]) == "stale_sequence"
 
 
-def test_a_repeated_opening_creates_only_one_session(node: Node) -> None:
+def test_retried_open_creates_one_session(node: Node) -> None:
     session = node.open()
     call = Call(OpenSession(), session, 1, 1)
     assert node.apply(call) == node.apply(call)
@@ -132,17 +132,17 @@ def test_a_repeated_opening_creates_only_one_session(node: Node) -> None:
 # --- expiry ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_session_ends_with_an_entry_after_its_time(node: Node) -> None:
-    quiet, busy = node.open(at_ms=1000), node.open(at_ms=1000)
+def test_overdue_session_lives_until_expiry_is_applied(node: Node) -> None:
+    idle, busy = node.open(at_ms=1000), node.open(at_ms=1000)
     node.apply(Call(INCREMENT, busy, 1, 1), at_ms=30_000)
     assert not node.machine.expiry_due(999 + TTL_MS)
     assert node.machine.expiry_due(1000 + TTL_MS)
     assert node.apply(ExpireSessions(), at_ms=999 + TTL_MS) == [DoneResult(1, 0)]
     # The session is overdue but has not been expired, so this request renews it.
-    node.apply(Call(INCREMENT, quiet, 1, 1), at_ms=1000 + TTL_MS)
+    node.apply(Call(INCREMENT, idle, 1, 1), at_ms=1000 + TTL_MS)
     assert node.apply(ExpireSessions(), at_ms=30_000 + TTL_MS) == [DoneResult(2, 1)]
     assert error_code(node.apply(Call(INCREMENT, busy, 2, 1))[0]) == "session_expired"
-    assert error_code(node.apply(Call(INCREMENT, quiet, 2, 1))[0]) == ""
+    assert error_code(node.apply(Call(INCREMENT, idle, 2, 1))[0]) == ""
     node.restart()
     assert node.machine.describe(False)["sessions"] == 1
 
@@ -165,7 +165,7 @@ def test_every_kind_of_request_renews_its_session(node: Node) -> None:
     assert node.machine.describe(False)["sessions"] == 1
 
 
-def test_one_entry_ends_a_bounded_number_of_sessions(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sessions_expired_per_entry_are_limited(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "EXPIRED_PER_ENTRY_MAX", 2)
     node.apply(OpenSession(), OpenSession())
     (youngest,) = node.apply(OpenSession(), at_ms=1)
@@ -178,7 +178,7 @@ def test_one_entry_ends_a_bounded_number_of_sessions(node: Node, monkeypatch: py
 # --- limits -----------------------------------------------------------------------------------------------------------
 
 
-def test_too_many_sessions(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_session_count_is_limited(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "SESSIONS_MAX", 2)
     responses = node.apply(OpenSession(), OpenSession(), OpenSession())
     assert [error_code(response) for response in responses] == ["", "", "too_many_sessions"]
@@ -186,7 +186,7 @@ def test_too_many_sessions(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     assert error_code(node.apply(OpenSession())[0]) == ""
 
 
-def test_too_many_answers(node: Node) -> None:
+def test_cached_responses_are_limited_by_count(node: Node) -> None:
     session = node.open()
     node.apply(*[Call(INCREMENT, session, seq, 1) for seq in range(1, 1025)])
     [full] = node.apply(Call(INCREMENT, session, 1025, 1))
@@ -197,7 +197,7 @@ def test_too_many_answers(node: Node) -> None:
     assert node.apply(Call(INCREMENT, session, 1025, 2))[0].value == 1025
 
 
-def test_too_large_answers(node: Node) -> None:
+def test_cached_responses_are_limited_by_size(node: Node) -> None:
     session = node.open()
     node.apply(Put(b"big", bytes(1024 * 1024)))
     responses = node.apply(*[Call(Range(b"big"), session, seq, 1) for seq in range(1, 6)])
@@ -210,21 +210,21 @@ def test_too_large_answers(node: Node) -> None:
 # --- stored data ------------------------------------------------------------------------------------------------------
 
 
-def test_outcomes_are_deleted_once_their_sessions_are_written(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_outcomes_are_deleted_once_sessions_are_snapshotted(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "_DIRTY_ENTRIES_MAX", 10)
     monkeypatch.setattr(sessions, "_TRIM_ENTRIES", 8)
-    quiet, busy = node.open(), node.open()
-    node.apply(Call(INCREMENT, quiet, 1, 1))
+    idle, busy = node.open(), node.open()
+    node.apply(Call(INCREMENT, idle, 1, 1))
     for seq in range(1, 500):
         node.apply(Call(INCREMENT, busy, seq, seq))
     node.restart()
     storage = node.disk.open("state", True)
     assert len(list(storage.scan(layout.OUTCOME, layout.family_end(layout.OUTCOME)))) < 30
-    assert node.apply(Call(INCREMENT, quiet, 1, 1), Call(INCREMENT, busy, 499, 1))[0].value == 1
+    assert node.apply(Call(INCREMENT, idle, 1, 1), Call(INCREMENT, busy, 499, 1))[0].value == 1
     assert node.value(b"n") == b"500"
 
 
-def test_sessions_of_a_quiet_store_do_not_accumulate_data(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_renewals_on_idle_store_do_not_accumulate_data(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "_DIRTY_ENTRIES_MAX", 10)
     monkeypatch.setattr(sessions, "_TRIM_ENTRIES", 8)
     session = node.open()
@@ -235,17 +235,17 @@ def test_sessions_of_a_quiet_store_do_not_accumulate_data(node: Node, monkeypatc
     assert len(list(node.disk.open("state", True).scan(b"", b"\xff"))) < 40
 
 
-def test_a_written_session_is_replayed_from_the_next_batch_on(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replay_skips_batch_covered_by_session_snapshot(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """The batch is kept for another session, but a restart must not revive its acknowledged responses."""
     monkeypatch.setattr(sessions, "_DIRTY_ENTRIES_MAX", 2)
-    written, other = node.open(), node.open()
-    node.apply(Call(INCREMENT, written, 1, 1), Call(INCREMENT, written, 2, 2), Call(INCREMENT, other, 1, 1))
+    snapshotted, other = node.open(), node.open()
+    node.apply(Call(INCREMENT, snapshotted, 1, 1), Call(INCREMENT, snapshotted, 2, 2), Call(INCREMENT, other, 1, 1))
     node.machine.close()
     stored = node.disk.open("state", True).scan(layout.SESSION, layout.family_end(layout.SESSION))
-    assert [key for key, _ in stored] == [layout.SESSION + layout.pack_u64(written)]
+    assert [key for key, _ in stored] == [layout.SESSION + layout.pack_u64(snapshotted)]
     node.machine = open_machine(node.disk.open, "state")
-    assert error_code(node.apply(Call(INCREMENT, written, 1, 1))[0]) == "stale_sequence"
-    assert node.apply(Call(INCREMENT, written, 2, 2), Call(INCREMENT, other, 1, 1)) == [
+    assert error_code(node.apply(Call(INCREMENT, snapshotted, 1, 1))[0]) == "stale_sequence"
+    assert node.apply(Call(INCREMENT, snapshotted, 2, 2), Call(INCREMENT, other, 1, 1)) == [
         AddResult(2, 2),
         AddResult(3, 3),
     ]

@@ -36,7 +36,7 @@ def lease_ids(node: StateNode) -> tuple[int, ...]:
 
 
 @pytest.mark.parametrize("ttl_ms", [1000, 1001, 2_047_999, 2_048_000, 86_400_000, model.LEASE_TTL_MS_MAX])
-def test_a_record_ends_never_early_and_little_late(ttl_ms: int) -> None:
+def test_record_never_expires_early_and_only_slightly_late(ttl_ms: int) -> None:
     node, now_ms = StateNode(), 1_800_000_000_123
     node.apply(Put(b"a", b"", -ttl_ms), Append(b"log/", b"", -ttl_ms), at_ms=now_ms)
     node.restart()
@@ -46,7 +46,7 @@ def test_a_record_ends_never_early_and_little_late(ttl_ms: int) -> None:
     assert (node.keys(), lease_ids(node)) == ([], ())
 
 
-def test_each_put_replaces_the_end() -> None:
+def test_put_replaces_expiry_and_add_keeps_it() -> None:
     node = StateNode()
     node.apply(*(Put(key, b"1", MINUTE) for key in (b"added", b"again", b"kept", b"lasting")))
     (lease,) = lease_ids(node)
@@ -57,22 +57,22 @@ def test_each_put_replaces_the_end() -> None:
     assert node.keys() == [b"lasting"]
 
 
-def test_a_record_that_is_written_every_second_leaves_few_leases() -> None:
+def test_frequently_rewritten_record_creates_few_leases() -> None:
     node = StateNode()
     for second in range(640):
         node.do(Put(b"session", b"", lease_for(86_400)), at_ms=1000 * second)
     assert len(lease_ids(node)) <= 11
 
 
-def test_a_refused_transaction_leaves_no_lease() -> None:
+def test_rejected_transaction_creates_no_lease() -> None:
     node = StateNode()
     assert error_code(node.do(Txn((), (Put(b"a", b"", MINUTE), Add(b"n", -1, min=0))))) == "out_of_range"
     assert (node.keys(), lease_ids(node)) == ([], ())
 
 
-@pytest.mark.parametrize(("limit", "most"), [("LEASE_KEYS_MAX", 8), ("LEASE_BYTES_MAX", 8 * (4 + HEADER_BYTES))])
-def test_a_full_lease_is_followed_by_others(monkeypatch: pytest.MonkeyPatch, limit: str, most: int) -> None:
-    monkeypatch.setattr(model, limit, most)
+@pytest.mark.parametrize(("limit", "value"), [("LEASE_KEYS_MAX", 8), ("LEASE_BYTES_MAX", 8 * (4 + HEADER_BYTES))])
+def test_full_shared_lease_overflows_into_new_ones(monkeypatch: pytest.MonkeyPatch, limit: str, value: int) -> None:
+    monkeypatch.setattr(model, limit, value)
     node = StateNode()
     for number in range(100):
         puts = tuple(Put(b"%02d/%d" % (number, part), b"", MINUTE) for part in range(3))
@@ -86,31 +86,29 @@ def test_a_full_lease_is_followed_by_others(monkeypatch: pytest.MonkeyPatch, lim
 
 
 @pytest.mark.parametrize("in_txn", [False, True])
-def test_a_record_can_grow_and_keep_its_end_although_others_fill_its_lease(
-    monkeypatch: pytest.MonkeyPatch, in_txn: bool
-) -> None:
+def test_record_that_outgrows_shared_lease_keeps_its_expiry(monkeypatch: pytest.MonkeyPatch, in_txn: bool) -> None:
     monkeypatch.setattr(model, "LEASE_BYTES_MAX", 1000)
     node = AccessNode()
     node.sent(Put(b"order/1", b"", MINUTE), node.shop)
     node.sent(Put(b"mail/1", bytes(800), MINUTE), node.mail)
     (lease,) = lease_ids(node)
-    end_ms = node.machine.log_time_ms + node.read(model.DescribeLease(lease)).remaining_ms
-    grown = Put(b"order/1", bytes(500), lease)
-    assert error_code(node.sent(Txn((), (grown,)) if in_txn else grown, node.shop)) == ""
-    node.do(Call(ExpireLeases(), actor=NODE), at_ms=end_ms - 1)
-    assert node.read(Range(b"order/1")).records[0].value == grown.value
-    node.do(Call(ExpireLeases(), actor=NODE), at_ms=end_ms)
+    expiry_ms = node.machine.log_time_ms + node.read(model.DescribeLease(lease)).remaining_ms
+    larger_put = Put(b"order/1", bytes(500), lease)
+    assert error_code(node.sent(Txn((), (larger_put,)) if in_txn else larger_put, node.shop)) == ""
+    node.do(Call(ExpireLeases(), actor=NODE), at_ms=expiry_ms - 1)
+    assert node.read(Range(b"order/1")).records[0].value == larger_put.value
+    node.do(Call(ExpireLeases(), actor=NODE), at_ms=expiry_ms)
     assert (node.keys(), lease_ids(node)) == ([], ())
 
 
-def test_the_limit_of_leases_holds(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shared_leases_count_towards_lease_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leases, "LEASES_MAX", 1)
     node = StateNode()
     assert error_code(node.do(Txn((), (Put(b"a", b"", MINUTE), Put(b"b", b"", lease_for(1)))))) == "too_many_leases"
     assert list(map(error_code, node.apply(Put(b"a", b"", MINUTE), Put(b"b", b"", MINUTE)))) == ["", ""]
 
 
-def test_no_client_changes_the_end_of_the_records_of_others() -> None:
+def test_shared_lease_cannot_be_renewed_revoked_or_granted() -> None:
     node = AccessNode()
     node.sent(Put(b"order/1", b"", MINUTE), node.shop)
     node.sent(Put(b"mail/1", b"", MINUTE), node.mail)
@@ -120,10 +118,10 @@ def test_no_client_changes_the_end_of_the_records_of_others() -> None:
             assert error_code(node.sent(request, actor)) == "invalid_request"
 
 
-def test_a_lease_that_has_the_id_already_is_not_used() -> None:
-    trial, node = AccessNode(), AccessNode()
-    trial.sent(Put(b"order/1", b"", MINUTE), trial.shop)
-    (lease,) = lease_ids(trial)
+def test_ordinary_lease_with_colliding_id_is_not_shared() -> None:
+    scratch, node = AccessNode(), AccessNode()
+    scratch.sent(Put(b"order/1", b"", MINUTE), scratch.shop)
+    (lease,) = lease_ids(scratch)
     with patch("kvstore.state.leases.LeaseChanges.check_not_shared"):  # a backup may contain such a lease
         node.sent(GrantLease(60_000, lease), node.mail)
     node.sent(Put(b"order/1", b"", MINUTE), node.shop)
@@ -131,7 +129,7 @@ def test_a_lease_that_has_the_id_already_is_not_used() -> None:
     assert node.read(Range(b"order/1")).records
 
 
-def test_a_key_that_may_only_append_needs_a_ttl_of_its_retention() -> None:
+def test_append_only_write_needs_ttl_covering_retention() -> None:
     node = AccessNode()
     node.sent(SetAccess("shop", False, append=(b"log/",), retention_ms=60_000), node.ops)
     for request, code in (

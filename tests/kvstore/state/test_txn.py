@@ -49,14 +49,14 @@ def store() -> Store:
 # --- single operations ------------------------------------------------------------------------------------------------
 
 
-def test_put_counts_versions(store: Store) -> None:
+def test_put_increments_version(store: Store) -> None:
     assert store.do(Put(b"a", b"1", prev=True)) == PutResult(1)
     assert store.do(Put(b"b", b"1")) == PutResult(2)
     assert store.do(Put(b"a", b"2", prev=True)) == PutResult(3, Record(b"a", b"1", 1, 1, 1))
     assert store.read(Range(b"a")) == RangeResult(3, (Record(b"a", b"2", 1, 3, 2),), 1)
 
 
-def test_a_deleted_key_starts_again_at_version_1(store: Store) -> None:
+def test_recreated_key_starts_at_version_1(store: Store) -> None:
     store.apply(Put(b"a", b"1"), Put(b"a", b"2"))
     assert store.do(Delete(b"a", prev=True)) == DeleteResult(3, 1, (Record(b"a", b"2", 1, 2, 2),))
     assert store.do(Delete(b"a", prev=True)) == DeleteResult(3, 0)
@@ -64,14 +64,14 @@ def test_a_deleted_key_starts_again_at_version_1(store: Store) -> None:
     assert store.read(Range(b"a")).records == (Record(b"a", b"3", 4, 4, 1),)
 
 
-def test_delete_of_a_range_is_one_change(store: Store) -> None:
+def test_range_delete_uses_one_revision(store: Store) -> None:
     store.apply(*[Put(key, b"") for key in (b"a", b"b", b"b\x00", b"c")])
     assert store.do(Delete(b"a", b"c")) == DeleteResult(5, 3)
     assert [record.key for record in store.read(Range(b"", b"")).records] == [b"c"]
     assert store.do(Delete(b"c", b"a")) == DeleteResult(5, 0)
 
 
-def test_a_lease_must_exist(store: Store) -> None:
+def test_put_with_unknown_lease_is_rejected(store: Store) -> None:
     assert error_code(store.do(Put(b"a", b"1", lease=7))) == "lease_not_found"
     assert store.txn(Put(b"b", b""), Put(b"a", b"1", lease=7)).operation == (1,)
     assert store.machine.revision == 0
@@ -89,7 +89,7 @@ def test_a_lease_must_exist(store: Store) -> None:
         (b"%d" % INT64_MIN, 0, INT64_MIN),
     ],
 )
-def test_add(store: Store, value: bytes | None, delta: int, expected: int) -> None:
+def test_add_stores_and_returns_sum(store: Store, value: bytes | None, delta: int, expected: int) -> None:
     if value is not None:
         store.do(Put(b"n", value))
     assert store.do(Add(b"n", delta)) == AddResult(store.machine.revision, expected)
@@ -118,7 +118,7 @@ def test_add(store: Store, value: bytes | None, delta: int, expected: int) -> No
         *(b"%d" % (INT64_MAX + 1), b"%d" % (INT64_MIN - 1)),
     ],
 )
-def test_add_to_a_value_that_is_not_a_number(store: Store, value: bytes) -> None:
+def test_add_to_non_numeric_value_is_rejected(store: Store, value: bytes) -> None:
     store.do(Put(b"n", value))
     assert error_code(store.do(Add(b"n", 1))) == "not_a_number"
     assert store.value(b"n") == value
@@ -134,7 +134,7 @@ def test_add_to_a_value_that_is_not_a_number(store: Store, value: bytes) -> None
         (Add(b"n", -10, min=0, max=0), ""),
     ],
 )
-def test_add_within_bounds(store: Store, add: Add, code: str) -> None:
+def test_add_enforces_bounds(store: Store, add: Add, code: str) -> None:
     store.do(Put(b"n", b"10"))
     assert error_code(store.do(add)) == code
     assert store.machine.revision == (1 if code else 2)
@@ -143,17 +143,17 @@ def test_add_within_bounds(store: Store, add: Add, code: str) -> None:
 # --- transactions ---------------------------------------------------------------------------------------------------
 
 
-def test_an_order_is_one_change_or_none(store: Store) -> None:
+def test_transaction_is_atomic(store: Store) -> None:
     store.do(Put(b"stock/1", b"1"))
     order = (Add(b"stock/1", -1, min=0), Put(b"order/1", b"x"), Put(b"user/7/order/1", b""))
     assert store.txn(*order) == TxnResult(2, True, (AddResult(2, 0), PutResult(2), PutResult(2)))
-    refused = store.txn(Put(b"order/2", b"x"), Add(b"stock/1", -1, min=0))
-    assert (refused.code, refused.operation) == ("out_of_range", (1,))
+    error = store.txn(Put(b"order/2", b"x"), Add(b"stock/1", -1, min=0))
+    assert (error.code, error.operation) == ("out_of_range", (1,))
     assert store.value(b"order/2") is None
     assert store.machine.revision == 2
 
 
-def test_a_transaction_that_changes_nothing_takes_no_revision(store: Store) -> None:
+def test_no_op_transaction_does_not_advance_revision(store: Store) -> None:
     store.do(Put(b"a", b"1"))
     assert store.txn() == TxnResult(1, True, ())
     assert store.txn(Range(b"a"), Delete(b"x")).revision == 1
@@ -219,7 +219,7 @@ def test_compares_use_the_state_before_the_transaction(store: Store) -> None:
         (Compare(b"p", Target.VALUE, Relation.EQUAL, b"12", b"q"), True),  # an empty range
     ],
 )
-def test_compare(store: Store, compare: Compare, expected: bool) -> None:
+def test_compare_evaluates_each_target(store: Store, compare: Compare, expected: bool) -> None:
     store.txn(Put(b"a", b"12"), Put(b"x", b"y"))
     assert store.txn(compare=(compare,)).succeeded is expected
     assert store.read(Txn((compare,))).succeeded is expected
@@ -229,12 +229,12 @@ def test_compare(store: Store, compare: Compare, expected: bool) -> None:
     "compare",
     [Compare(b"a", Target.VALUE, Relation.LESS, 1), Compare(b"a", Target.VERSION, Relation.LESS, b"1")],
 )
-def test_a_compare_with_an_operand_of_the_wrong_type_is_refused(store: Store, compare: Compare) -> None:
+def test_compare_with_wrong_operand_type_is_rejected(store: Store, compare: Compare) -> None:
     assert error_code(store.txn(compare=(compare,))) == "invalid_request"
 
 
 A, B = Put(b"a", b""), Put(b"b", b"")
-ALL = Delete(b"", b"")
+DELETE_ALL = Delete(b"", b"")
 
 
 @pytest.mark.parametrize(
@@ -244,18 +244,18 @@ ALL = Delete(b"", b"")
         (A, Add(b"a", 1)),
         (A, Delete(b"a")),
         (Delete(b"a"), A),
-        (ALL, A),
+        (DELETE_ALL, A),
         (B, Delete(b"b", b"c")),
         (A, Txn(success=(A,))),
         (A, Txn(failure=(A,))),
         (Txn(success=(A,)), Txn(failure=(A,))),
-        (Txn(success=(A,)), ALL),
-        (ALL, Txn(failure=(A,))),
+        (Txn(success=(A,)), DELETE_ALL),
+        (DELETE_ALL, Txn(failure=(A,))),
         (Txn(success=(A, A)),),
         (Txn(success=(B, Txn(failure=(A,)))), A),
     ],
 )
-def test_a_key_is_written_once(store: Store, operations: tuple[Any, ...]) -> None:
+def test_writing_key_twice_is_rejected(store: Store, operations: tuple[Any, ...]) -> None:
     assert error_code(store.txn(*operations)) == "duplicate_key"
     # The branch that is not taken is checked too.
     assert error_code(store.txn(failure=operations)) == "duplicate_key"
@@ -264,13 +264,13 @@ def test_a_key_is_written_once(store: Store, operations: tuple[Any, ...]) -> Non
     assert store.machine.revision == 0
 
 
-def test_a_refusal_has_the_same_text_on_every_replica(store: Store) -> None:
+def test_duplicate_key_message_is_deterministic(store: Store) -> None:
     """Cached responses are replicated state, so the message must not depend on set iteration order."""
     puts = tuple(Put(b"%02d" % number, b"") for number in range(40))
     for operations in ((Txn(success=puts), Txn(success=puts)), (*reversed(puts), Txn(failure=puts))):
-        refused = store.txn(*operations)
-        assert (refused.code, refused.operation) == ("duplicate_key", (len(operations) - 1,))
-        assert refused.message == "b'00' is written twice in one transaction"
+        error = store.txn(*operations)
+        assert (error.code, error.operation) == ("duplicate_key", (len(operations) - 1,))
+        assert error.message == "b'00' is written twice in one transaction"
 
 
 @pytest.mark.parametrize(
@@ -279,33 +279,33 @@ def test_a_refusal_has_the_same_text_on_every_replica(store: Store) -> None:
         (A, B),
         (A, Delete(b"b")),
         (A, Range(b"a"), Range(b"a")),
-        (Delete(b"a"), Delete(b"a"), ALL),
-        (ALL, ALL),
+        (Delete(b"a"), Delete(b"a"), DELETE_ALL),
+        (DELETE_ALL, DELETE_ALL),
         (Txn(success=(A,), failure=(A,)),),
-        (Txn(success=(A,), failure=(ALL,)),),
+        (Txn(success=(A,), failure=(DELETE_ALL,)),),
         (A, Delete(b"b", b"a")),
     ],
 )
-def test_operations_that_do_not_write_a_key_twice(store: Store, operations: tuple[Any, ...]) -> None:
+def test_non_conflicting_operations_are_accepted(store: Store, operations: tuple[Any, ...]) -> None:
     assert error_code(store.txn(*operations)) == ""
 
 
-def test_a_deleted_key_is_deleted_once(store: Store) -> None:
+def test_overlapping_deletes_count_each_key_once(store: Store) -> None:
     store.apply(Put(b"a", b"1"), Put(b"b", b"1"))
-    results = store.txn(Delete(b"a"), Delete(b"a"), ALL, ALL, Delete(b"b", prev=True)).results
+    results = store.txn(Delete(b"a"), Delete(b"a"), DELETE_ALL, DELETE_ALL, Delete(b"b", prev=True)).results
     assert [result.deleted for result in results] == [1, 0, 1, 0, 0]
     assert store.machine.revision == 3
 
 
-def test_the_path_names_the_operation(store: Store) -> None:
+def test_error_contains_path_of_failed_operation(store: Store) -> None:
     store.do(Put(b"a", b"x"))
     nested = Txn(success=(Put(b"b", b""), Txn(success=(Range(b"a"), Range(b"a"), Add(b"a", 1)))))
-    refused = store.txn(Put(b"c", b""), nested)
-    assert refused == ErrorResult("not_a_number", refused.message, (1, 1, 2))
+    error = store.txn(Put(b"c", b""), nested)
+    assert error == ErrorResult("not_a_number", error.message, (1, 1, 2))
     assert store.machine.revision == 1
 
 
-def test_the_nesting_of_transactions_is_bounded(store: Store) -> None:
+def test_nesting_depth_is_limited(store: Store) -> None:
     txn = Txn(success=(A,))
     for _ in range(model.TXN_DEPTH_MAX - 1):
         txn = Txn(success=(txn,))
@@ -316,7 +316,7 @@ def test_the_nesting_of_transactions_is_bounded(store: Store) -> None:
 # --- ranges ---------------------------------------------------------------------------------------------------------
 
 
-def test_pages(store: Store) -> None:
+def test_range_supports_limit_order_and_count(store: Store) -> None:
     store.apply(*[Put(b"%d" % number, b"v%d" % (9 - number)) for number in range(10)])
     page = store.read(Range(b"2", b"8", limit=2))
     assert ([record.key for record in page.records], page.count, page.more) == ([b"2", b"3"], 6, True)
@@ -332,19 +332,19 @@ def test_pages(store: Store) -> None:
     assert store.read(Range(b"2", b"8", count_only=True)) == RangeResult(10, (), 6)
 
 
-def test_invalid_ranges_are_refused(store: Store) -> None:
+def test_invalid_ranges_are_rejected(store: Store) -> None:
     for request in (Range(b"a", limit=-1), Range(b"a", b"", revision=-1)):
         assert error_code(store.read(request)) == "invalid_range"
         assert error_code(store.do(request)) == "invalid_range"
     assert store.read(Range(b"b", b"a")).count == 0
 
 
-def test_a_range_leaves_out_records_that_do_not_fit(store: Store) -> None:
+def test_oversized_range_is_truncated_alone_but_fails_transaction(store: Store) -> None:
     big = bytes(VALUE_BYTES_MAX // 4)
     for number in range(6):
         store.do(Put(b"big/%d" % number, big))
-    whole = Range(b"big/", b"big0")
-    for page in (store.read(whole), store.do(whole)):
+    full_range = Range(b"big/", b"big0")
+    for page in (store.read(full_range), store.do(full_range)):
         assert ([record.key for record in page.records], page.count, page.more) == (
             [b"big/0", b"big/1", b"big/2"],
             6,
@@ -356,8 +356,8 @@ def test_a_range_leaves_out_records_that_do_not_fit(store: Store) -> None:
         6,
         True,
     )
-    assert error_code(store.txn(whole)) == "result_too_large"
-    assert error_code(store.read(Txn(success=(whole,)))) == "result_too_large"
+    assert error_code(store.txn(full_range)) == "result_too_large"
+    assert error_code(store.read(Txn(success=(full_range,)))) == "result_too_large"
     halves = (Range(b"big/", b"big/2"), Range(b"big/2", b"big/4"))
     assert error_code(store.txn(halves[0])) == ""
     assert error_code(store.txn(*halves)) == "result_too_large"
@@ -365,7 +365,7 @@ def test_a_range_leaves_out_records_that_do_not_fit(store: Store) -> None:
     assert store.do(Delete(b"big/", b"big0")).deleted == 6
 
 
-def test_one_operation_looks_at_a_bounded_number_of_records(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_records_scanned_per_operation_are_limited(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(model, "SCANNED_MAX", 5)
     store.apply(*[Put(b"%d" % number, b"") for number in range(6)])
     everything = (b"", b"")
@@ -375,14 +375,14 @@ def test_one_operation_looks_at_a_bounded_number_of_records(store: Store, monkey
         Txn(compare=(Compare(b"", Target.VERSION, Relation.EQUAL, 1, b""),)),
     ):
         assert error_code(store.do(request)) == "range_too_large"
-    counted = store.read(Range(*everything, count_only=True))
-    assert (counted.count, counted.more, [record.key for record in counted.records]) == (5, True, [b"4"])
+    result = store.read(Range(*everything, count_only=True))
+    assert (result.count, result.more, [record.key for record in result.records]) == (5, True, [b"4"])
     assert store.do(Delete(b"0")).deleted == 1
     assert store.read(Range(*everything, count_only=True)) == RangeResult(7, (), 5)
     assert store.do(Delete(*everything)).deleted == 5
 
 
-def test_a_single_record_always_fits(store: Store) -> None:
+def test_single_record_always_fits_in_result(store: Store) -> None:
     key = bytes(KEY_BYTES_MAX)
     store.do(Put(key, bytes(VALUE_BYTES_MAX)))
     assert len(store.read(Range(b"", b"")).records) == 1
@@ -414,7 +414,7 @@ def test_many_small_records_stay_within_a_frame(store: Store) -> None:
 
 
 @pytest.mark.parametrize("keys", [(), (b"a", b"absent", b"a"), (b"large",), (b"large", b"a"), (b"large", b"large")])
-def test_a_read_of_a_few_keys_has_the_response_of_any_other_transaction(store: Store, keys: tuple[bytes, ...]) -> None:
+def test_multi_get_fast_path_matches_general_path(store: Store, keys: tuple[bytes, ...]) -> None:
     store.apply(Put(b"a", b"1"), Put(b"large", bytes(model.VALUE_BYTES_MAX)))
     request = Txn((), tuple(map(Range, keys)))
     assert txn.is_multi_get(request)

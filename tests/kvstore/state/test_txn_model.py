@@ -43,7 +43,7 @@ compares = st.builds(
     st.integers(0, 3),
     ends,
 )
-single = puts | adds | appends | deletes | ranges
+simple_operations = puts | adds | appends | deletes | ranges
 
 
 def transactions(operations: st.SearchStrategy[Any], compares_max: int) -> st.SearchStrategy[Any]:
@@ -51,30 +51,33 @@ def transactions(operations: st.SearchStrategy[Any], compares_max: int) -> st.Se
     return st.builds(Txn, st.lists(compares, max_size=compares_max).map(tuple), branch, branch)
 
 
-nested = transactions(single | transactions(single, 1), 1)
+nested_transactions = transactions(simple_operations | transactions(simple_operations, 1), 1)
 
 
-def check(batches: list[list[Any]]) -> None:
+def check_against_model(batches: list[list[Any]]) -> None:
     model, machine = Model(), open_machine(MemoryDisk().open, "state")
     for index, requests in enumerate(batches, 1):
         responses = decode_results(machine.apply(index, 1, DATA, encode_entry(index, requests)))
         expected = model.apply(index, requests)
         assert [normalise(response) for response in responses] == [normalise(response) for response in expected]
-        whole = Range(b"", b"")
-        assert decode_results([machine.read(whole)]) == [model.operate(whole)]
+        full_range = Range(b"", b"")
+        assert decode_results([machine.read(full_range)]) == [model.run_operation(full_range)]
     for revision in range(1, model.revision + 1):
-        whole = Range(b"", b"", revision=revision)
-        assert decode_results([machine.read(whole)]) == [model.operate(whole)]
+        full_range = Range(b"", b"", revision=revision)
+        assert decode_results([machine.read(full_range)]) == [model.run_operation(full_range)]
     machine.close()
 
 
 @settings(max_examples=length(short=100, long=200), deadline=None)
-@given(st.lists(st.lists(puts | deletes | adds, max_size=4), max_size=1), st.lists(nested, min_size=1, max_size=4))
-def test_transactions_in_a_batch(before: list[list[Any]], requests: list[Any]) -> None:
-    check([*before, requests])
+@given(
+    st.lists(st.lists(puts | deletes | adds, max_size=4), max_size=1),
+    st.lists(nested_transactions, min_size=1, max_size=4),
+)
+def test_nested_transactions_match_model(before: list[list[Any]], requests: list[Any]) -> None:
+    check_against_model([*before, requests])
 
 
 @settings(max_examples=length(short=50, long=100), deadline=None)
-@given(st.lists(transactions(single, 0).map(lambda txn: Txn((), txn.success)), min_size=1, max_size=6))
-def test_plain_transactions_in_a_batch(requests: list[Any]) -> None:
-    check([[Put(b"b", b"1"), Put(b"d", b"x")], requests])
+@given(st.lists(transactions(simple_operations, 0).map(lambda txn: Txn((), txn.success)), min_size=1, max_size=6))
+def test_unconditional_transactions_match_model(requests: list[Any]) -> None:
+    check_against_model([[Put(b"b", b"1"), Put(b"d", b"x")], requests])

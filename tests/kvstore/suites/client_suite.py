@@ -37,7 +37,7 @@ def drop_connections(kv: Client) -> None:
 
 
 @contextlib.asynccontextmanager
-async def refused(code: str, operation: tuple[int, ...] | None = None) -> AsyncIterator[None]:
+async def assert_rejected(code: str, operation: tuple[int, ...] | None = None) -> AsyncIterator[None]:
     """Assert that the block raises `Refused` with the given code and, optionally, operation path."""
     with pytest.raises(Refused) as caught:
         yield
@@ -69,11 +69,11 @@ class ClientSuite:
         assert (record.create_revision, record.mod_revision) == (first.revision, second.revision)
         assert kv.revision >= second.revision
 
-    async def test_get_of_an_absent_key(self, kv: Client, p: bytes) -> None:
+    async def test_get_returns_none_for_missing_key(self, kv: Client, p: bytes) -> None:
         assert await kv.get(p + b"nothing") is None
         assert await kv.get(p + b"nothing", level="local") is None
 
-    async def test_keys_and_values_are_any_bytes(self, kv: Client, p: bytes) -> None:
+    async def test_keys_and_values_are_binary_safe(self, kv: Client, p: bytes) -> None:
         for key, value in ((b"\0", b""), (b"\xff\xff", b"\0\xff"), ("schlüssel".encode(), b"\r\n")):
             await kv.put(p + key, value)
             record = await kv.get(p + key)
@@ -86,13 +86,13 @@ class ClientSuite:
         assert before is not None
         assert before.value == b"1"
         assert (await kv.put(p + b"a", b"3")).prev is None
-        gone = await kv.delete(p + b"a", prev=True)
-        assert (gone.deleted, [record.value for record in gone.prev]) == (1, [b"3"])
-        again = await kv.delete(p + b"a", prev=True)
-        assert (again.deleted, again.prev) == (0, ())
+        first_delete = await kv.delete(p + b"a", prev=True)
+        assert (first_delete.deleted, [record.value for record in first_delete.prev]) == (1, [b"3"])
+        second_delete = await kv.delete(p + b"a", prev=True)
+        assert (second_delete.deleted, second_delete.prev) == (0, ())
         assert await kv.get(p + b"a") is None
 
-    async def test_delete_ranges(self, kv: Client, p: bytes) -> None:
+    async def test_delete_removes_range_or_prefix(self, kv: Client, p: bytes) -> None:
         for letter in b"abcde":
             await kv.put(p + bytes([letter]), b"x")
         assert (await kv.delete(p + b"b", p + b"d")).deleted == 2
@@ -100,7 +100,7 @@ class ClientSuite:
         assert (await kv.delete_prefix(p)).deleted == 3
         assert (await kv.range(prefix=p)).count == 0
 
-    async def test_a_deleted_key_starts_again_at_version_1(self, kv: Client, p: bytes) -> None:
+    async def test_recreated_key_starts_at_version_1(self, kv: Client, p: bytes) -> None:
         await kv.put(p + b"a", b"1")
         await kv.put(p + b"a", b"2")
         await kv.delete(p + b"a")
@@ -109,7 +109,7 @@ class ClientSuite:
         assert record is not None
         assert (record.version, record.create_revision) == (1, created.revision)
 
-    async def test_add(self, kv: Client, p: bytes) -> None:
+    async def test_add_stores_and_returns_sum(self, kv: Client, p: bytes) -> None:
         assert (await kv.add(p + b"n", 5)).value == 5
         assert (await kv.add(p + b"n", -7)).value == -2
         record = await kv.get(p + b"n")
@@ -117,17 +117,17 @@ class ClientSuite:
         assert record.value == b"-2"
         assert (await kv.add(p + b"n", 2, min=0, max=0)).value == 0
 
-    async def test_add_refuses_and_changes_nothing(self, kv: Client, p: bytes) -> None:
+    async def test_rejected_add_changes_nothing(self, kv: Client, p: bytes) -> None:
         await kv.put(p + b"text", b"12x")
         await kv.add(p + b"n", 3)
-        async with refused("out_of_range"):
+        async with assert_rejected("out_of_range"):
             await kv.add(p + b"n", -4, min=0)
-        async with refused("out_of_range"):
+        async with assert_rejected("out_of_range"):
             await kv.add(p + b"n", 1, max=3)
-        async with refused("not_a_number"):
+        async with assert_rejected("not_a_number"):
             await kv.add(p + b"text", 1)
         await kv.put(p + b"big", str(INT64_MAX).encode())
-        async with refused("overflow"):
+        async with assert_rejected("overflow"):
             await kv.add(p + b"big", 1)
         record = await kv.get(p + b"n")
         assert record is not None
@@ -135,7 +135,9 @@ class ClientSuite:
 
     # --- ranges -------------------------------------------------------------------------------------------------------
 
-    async def test_ranges(self, kv: Client, p: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test_range_supports_bounds_limit_and_count(
+        self, kv: Client, p: bytes, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         for letter in b"edcba":
             await kv.put(p + bytes([letter]), bytes([letter]) * 3)
 
@@ -150,18 +152,18 @@ class ClientSuite:
         assert (names(limited), limited.count, limited.more) == (b"ab", 5, True)
         exact = await kv.range(prefix=p, limit=5)
         assert (names(exact), exact.count, exact.more) == (b"abcde", 5, False)
-        counted = await kv.range(prefix=p, count_only=True)
-        assert (counted.records, counted.count) == ((), 5)
-        with monkeypatch.context() as few:
+        count_result = await kv.range(prefix=p, count_only=True)
+        assert (count_result.records, count_result.count) == ((), 5)
+        with monkeypatch.context() as patched:
             # If the store runs in this process, the count now takes several requests.
-            few.setattr(model, "SCANNED_MAX", 2)
+            patched.setattr(model, "SCANNED_MAX", 2)
             assert (await kv.range(prefix=p, count_only=True)).count == 5
         keys = await kv.range(prefix=p, keys_only=True)
         assert names(keys) == b"abcde"
         assert {record.value for record in keys.records} == {b""}
         assert names(await kv.range(p + b"c", p + b"c")) == b""
 
-    async def test_sorted_ranges(self, kv: Client, p: bytes) -> None:
+    async def test_range_supports_each_sort_order(self, kv: Client, p: bytes) -> None:
         for key, value in ((b"a", b"3"), (b"b", b"1"), (b"c", b"2"), (b"a", b"9")):
             await kv.put(p + key, value)
         order = {
@@ -172,8 +174,8 @@ class ClientSuite:
             SortBy.MOD_REVISION: b"bca",
         }
         for sort, expected in order.items():
-            found = await kv.range(prefix=p, sort=sort)
-            assert b"".join(record.key[-1:] for record in found.records) == expected, sort
+            result = await kv.range(prefix=p, sort=sort)
+            assert b"".join(record.key[-1:] for record in result.records) == expected, sort
 
     async def test_reads_at_older_revisions(self, kv: Client, p: bytes) -> None:
         await kv.put(p + b"before", b"")
@@ -185,23 +187,23 @@ class ClientSuite:
         for revision, value in ((first - 1, None), (first, b"1"), (second, b"2"), (third, None)):
             record = await kv.get(p + b"a", revision=revision)
             assert (record.value if record else None) == value
-            found = await kv.range(prefix=p, revision=revision, level="local")
-            values = [record.value for record in found.records if record.key == p + b"a"]
+            result = await kv.range(prefix=p, revision=revision, level="local")
+            values = [record.value for record in result.records if record.key == p + b"a"]
             assert values == ([value] if value else [])
-        async with refused("revision_in_future"):
+        async with assert_rejected("revision_in_future"):
             await kv.get(p + b"a", revision=kv.revision + 1_000_000)
 
-    async def test_compacted_history_is_refused(self, kv: Client, p: bytes) -> None:
+    async def test_read_of_compacted_revision_is_rejected(self, kv: Client, p: bytes) -> None:
         old = (await kv.put(p + b"a", b"1")).revision
         new = (await kv.put(p + b"a", b"2")).revision
         await kv.compact(new)
-        async with refused("revision_compacted"):
+        async with assert_rejected("revision_compacted"):
             await kv.get(p + b"a", revision=old)
         record = await kv.get(p + b"a", revision=new)
         assert record is not None
         assert record.value == b"2"
 
-    async def test_scan_pages_at_one_revision(self, kv: Client, kv_factory: KvFactory, p: bytes) -> None:
+    async def test_scan_reads_all_pages_at_one_revision(self, kv: Client, kv_factory: KvFactory, p: bytes) -> None:
         await kv.txn(success=[Put(p + b"%04d" % number, b"v") for number in range(100)])
         seen: list[bytes] = []
         async for record in kv.scan(prefix=p, page_records=7):
@@ -216,7 +218,7 @@ class ClientSuite:
         assert [record.key async for record in kv.scan(p + b"0003", p + b"0006", page_records=2)] == seen[3:6]
         assert [record async for record in kv.scan(prefix=p + b"none")] == []
 
-    async def test_pages_cut_by_size(self, kv: Client, p: bytes) -> None:
+    async def test_pages_are_limited_by_size(self, kv: Client, p: bytes) -> None:
         value = random.Random(1).randbytes(300_000)
         for number in range(8):
             await kv.put(p + b"%d" % number, value)
@@ -226,7 +228,7 @@ class ClientSuite:
         assert page.count == len((await kv.range(prefix=p)).records) == 8
         assert [record.value async for record in kv.scan(prefix=p)] == [value] * 8
 
-    async def test_the_largest_value_and_key(self, kv: Client, p: bytes) -> None:
+    async def test_largest_key_and_value_round_trip(self, kv: Client, p: bytes) -> None:
         key = p + b"k" * (KEY_BYTES_MAX - len(p))
         # The whole record must fit in one result.
         value = random.Random(2).randbytes(VALUE_BYTES_MAX - KEY_BYTES_MAX - 64)
@@ -234,21 +236,21 @@ class ClientSuite:
         record = await kv.get(key)
         assert record is not None
         assert (record.key, record.value) == (key, value)
-        assert [found.key async for found in kv.scan(prefix=p, page_records=1)] == [key]
+        assert [item.key async for item in kv.scan(prefix=p, page_records=1)] == [key]
 
     # --- conditional transactions -------------------------------------------------------------------------------------
 
     async def test_txn_takes_one_branch(self, kv: Client, p: bytes) -> None:
         create = [Compare(p + b"a", Target.VERSION, Relation.EQUAL, 0)]
-        done = await kv.txn(create, [Put(p + b"a", b"1")], [Range(p + b"a")])
-        assert done.succeeded
-        other = await kv.txn(create, [Put(p + b"a", b"2")], [Range(p + b"a")])
-        assert not other.succeeded
-        (found,) = other.results
-        assert isinstance(found, kvstore.RangeResult)
-        assert found.records[0].value == b"1"
+        first = await kv.txn(create, [Put(p + b"a", b"1")], [Range(p + b"a")])
+        assert first.succeeded
+        second = await kv.txn(create, [Put(p + b"a", b"2")], [Range(p + b"a")])
+        assert not second.succeeded
+        (existing,) = second.results
+        assert isinstance(existing, kvstore.RangeResult)
+        assert existing.records[0].value == b"1"
 
-    async def test_txn_is_one_revision(self, kv: Client, p: bytes) -> None:
+    async def test_txn_writes_share_one_revision(self, kv: Client, p: bytes) -> None:
         result = await kv.txn(success=[Put(p + b"a", b""), Add(p + b"n", 2), Delete(p + b"zz"), Range(p + b"a")])
         put, add, delete, _ = result.results
         assert isinstance(put, kvstore.PutResult)
@@ -258,12 +260,12 @@ class ClientSuite:
         records = (await kv.range(prefix=p)).records
         assert {record.mod_revision for record in records} == {result.revision}
 
-    async def test_txn_is_refused_whole(self, kv: Client, p: bytes) -> None:
-        async with refused("out_of_range", (1,)):
+    async def test_rejected_txn_writes_nothing(self, kv: Client, p: bytes) -> None:
+        async with assert_rejected("out_of_range", (1,)):
             await kv.txn(success=[Put(p + b"order", b""), Add(p + b"stock", -1, min=0)])
-        async with refused("out_of_range", (1, 0)):
+        async with assert_rejected("out_of_range", (1, 0)):
             await kv.txn(success=[Put(p + b"order", b""), Txn((), (Add(p + b"stock", -1, min=0),))])
-        async with refused("duplicate_key"):
+        async with assert_rejected("duplicate_key"):
             await kv.txn(success=[Put(p + b"a", b""), Put(p + b"a", b"")])
         assert (await kv.range(prefix=p)).count == 0
 
@@ -277,7 +279,7 @@ class ClientSuite:
         assert await kv.get(p + b"big") is not None
         assert await kv.get(p + b"small") is None
 
-    async def test_a_txn_that_only_reads(self, kv: Client, p: bytes) -> None:
+    async def test_read_only_txn_returns_each_range(self, kv: Client, p: bytes) -> None:
         await kv.put(p + b"a", b"1")
         before = kv.revision
         result = await kv.txn(
@@ -307,30 +309,30 @@ class ClientSuite:
 
     # --- limits -------------------------------------------------------------------------------------------------------
 
-    async def test_limits(self, kv: Client, p: bytes) -> None:
-        async with refused("key_empty"):
+    async def test_request_limits_are_enforced(self, kv: Client, p: bytes) -> None:
+        async with assert_rejected("key_empty"):
             await kv.put(b"", b"")
-        async with refused("key_too_large"):
+        async with assert_rejected("key_too_large"):
             await kv.put(b"k" * (KEY_BYTES_MAX + 1), b"")
-        async with refused("value_too_large"):
+        async with assert_rejected("value_too_large"):
             await kv.put(p, b"v" * (VALUE_BYTES_MAX + 1))
-        async with refused("request_too_large"):
+        async with assert_rejected("request_too_large"):
             half = b"v" * (REQUEST_BYTES_MAX // 2)
             await kv.txn(success=[Put(p + b"a", half), Put(p + b"b", half)])
-        async with refused("too_many_operations"):
+        async with assert_rejected("too_many_operations"):
             await kv.txn(success=[Put(p + b"%d" % number, b"") for number in range(TXN_OPERATIONS_MAX + 1)])
-        async with refused("invalid_range"):
+        async with assert_rejected("invalid_range"):
             await kv.range(p + b"b", p + b"a")
-        async with refused("invalid_request"):
+        async with assert_rejected("invalid_request"):
             await kv.add(p, INT64_MAX + 1)
-        async with refused("invalid_request"):
+        async with assert_rejected("invalid_request"):
             await kv.add(p, 0, min=1, max=0)
-        async with refused("invalid_request"):
+        async with assert_rejected("invalid_request"):
             await kv.add(p, 0, min=INT64_MIN - 1)
         assert (await kv.txn(success=[Put(p + b"%d" % n, b"") for n in range(TXN_OPERATIONS_MAX)])).succeeded
         assert (await kv.range(prefix=p, count_only=True)).count == TXN_OPERATIONS_MAX
 
-    async def test_wrong_types_are_refused_before_anything_is_sent(self, kv: Client) -> None:
+    async def test_invalid_arguments_raise_before_sending(self, kv: Client) -> None:
         for call in (
             lambda: kv.put(7, b""),  # type: ignore[arg-type]
             lambda: kv.put(b"k", 7),  # type: ignore[arg-type]
@@ -353,7 +355,7 @@ class ClientSuite:
 
     # --- consistency --------------------------------------------------------------------------------------------------
 
-    async def test_linearizable_reads_see_the_writes_of_others(
+    async def test_linearizable_reads_see_other_clients_writes(
         self, kv: Client, kv_factory: KvFactory, p: bytes
     ) -> None:
         other = await kv_factory()
@@ -363,25 +365,25 @@ class ClientSuite:
             assert record is not None
             assert record.value == b"%d" % number
 
-    async def test_local_reads_never_go_back(self, kv: Client, p: bytes) -> None:
+    async def test_local_reads_see_own_writes(self, kv: Client, p: bytes) -> None:
         for number in range(50):
             await kv.put(p + b"a", b"%d" % number)
             record = await kv.get(p + b"a", level="local")
             assert record is not None
             assert record.value == b"%d" % number
 
-    async def test_a_thousand_concurrent_puts(self, kv: Client, p: bytes) -> None:
+    async def test_concurrent_puts_get_distinct_revisions(self, kv: Client, p: bytes) -> None:
         results = await asyncio.gather(*(kv.put(p + b"%04d" % n, b"%d" % n) for n in range(1000)))
         assert len({result.revision for result in results}) == 1000
-        found = {record.key: record.value async for record in kv.scan(prefix=p)}
-        assert found == {p + b"%04d" % n: b"%d" % n for n in range(1000)}
+        stored = {record.key: record.value async for record in kv.scan(prefix=p)}
+        assert stored == {p + b"%04d" % n: b"%d" % n for n in range(1000)}
 
-    async def test_no_concurrent_addition_is_lost(self, kv: Client, kv_factory: KvFactory, p: bytes) -> None:
-        others = [kv, await kv_factory(), await kv_factory()]
-        results = await asyncio.gather(*(others[n % 3].add(p + b"n", 1) for n in range(300)))
+    async def test_concurrent_adds_lose_no_updates(self, kv: Client, kv_factory: KvFactory, p: bytes) -> None:
+        clients = [kv, await kv_factory(), await kv_factory()]
+        results = await asyncio.gather(*(clients[n % 3].add(p + b"n", 1) for n in range(300)))
         assert sorted(result.value for result in results) == list(range(1, 301))
 
-    async def test_no_request_takes_effect_twice_when_connections_are_lost(self, kv: Client, p: bytes) -> None:
+    async def test_writes_apply_exactly_once_across_disconnects(self, kv: Client, p: bytes) -> None:
         calls = [asyncio.ensure_future(kv.add(p + b"n", 1, timeout=PATIENCE_S)) for _ in range(400)]
         for _ in range(4):
             # Let some calls complete while others are in flight. The exact split does not matter.
@@ -437,10 +439,10 @@ class ClientSuite:
             txn.delete(p + b"c")
             txn.add(p + b"n", 2)
             txn.add(p + b"n", 3, max=10)
-            found = await txn.range(prefix=p)
-            values = {record.key.removeprefix(p): record.value for record in found.records}
+            result = await txn.range(prefix=p)
+            values = {record.key.removeprefix(p): record.value for record in result.records}
             assert values == {b"a": b"1", b"b": b"new", b"bb": b"newer", b"n": b"10"}
-            assert found.count == 4
+            assert result.count == 4
             assert await txn.get(p + b"c") is None
             number = await txn.get(p + b"n")
             assert number is not None
@@ -454,13 +456,13 @@ class ClientSuite:
     async def test_transaction_with_an_exception_writes_nothing(self, kv: Client, p: bytes) -> None:
         txn = kv.transaction()
 
-        async def fails() -> None:
+        async def write_and_raise() -> None:
             async with txn:
                 txn.put(p + b"a", b"1")
                 raise ZeroDivisionError
 
         with pytest.raises(ZeroDivisionError):
-            await fails()
+            await write_and_raise()
         assert await kv.get(p + b"a") is None
         with pytest.raises(ValueError):
             txn.put(p + b"a", b"1")
@@ -469,7 +471,7 @@ class ClientSuite:
 
     async def test_lost_update_conflicts(self, kv: Client, p: bytes) -> None:
         await kv.put(p + b"a", b"1")
-        async with refused("conflict"), kv.transaction() as txn:
+        async with assert_rejected("conflict"), kv.transaction() as txn:
             await txn.get(p + b"a")
             await kv.put(p + b"a", b"2")
             txn.put(p + b"a", b"3")
@@ -478,17 +480,17 @@ class ClientSuite:
         assert record is not None
         assert record.value == b"2"
 
-    async def test_a_transaction_conflicts_if_a_key_appears_or_vanishes(self, kv: Client, p: bytes) -> None:
-        async with refused("conflict"), kv.transaction() as txn:
+    async def test_transaction_conflicts_if_key_is_created_or_deleted(self, kv: Client, p: bytes) -> None:
+        async with assert_rejected("conflict"), kv.transaction() as txn:
             assert await txn.get(p + b"a") is None
             await kv.put(p + b"a", b"")
             txn.put(p + b"b", b"")
-        async with refused("conflict"), kv.transaction() as txn:
+        async with assert_rejected("conflict"), kv.transaction() as txn:
             assert await txn.get(p + b"a") is not None
             await kv.delete(p + b"a")
             txn.put(p + b"b", b"")
         # Recreating the key with the same value is a conflict too.
-        async with refused("conflict"), kv.transaction() as txn:
+        async with assert_rejected("conflict"), kv.transaction() as txn:
             await kv.put(p + b"a", b"")
             await txn.get(p + b"a")
             await kv.delete(p + b"a")
@@ -499,7 +501,7 @@ class ClientSuite:
     async def test_write_skew_conflicts(self, kv: Client, p: bytes) -> None:
         """Two doctors are on call, and each tries to sign off after seeing that the other is still on."""
         await kv.txn(success=[Put(p + b"alice", b"on"), Put(p + b"bob", b"on")])
-        async with refused("conflict"), kv.transaction() as first:
+        async with assert_rejected("conflict"), kv.transaction() as first:
             await first.range(prefix=p)
             async with kv.transaction() as second:
                 assert len([r for r in (await second.range(prefix=p)).records if r.value == b"on"]) == 2
@@ -510,10 +512,10 @@ class ClientSuite:
     async def test_phantoms_conflict(self, kv: Client, p: bytes) -> None:
         await kv.put(p + b"order/1", b"")
         for change in (lambda: kv.put(p + b"order/2", b""), lambda: kv.delete(p + b"order/1")):
-            async with refused("conflict"), kv.transaction() as txn:
-                found = await txn.range(prefix=p + b"order/")
+            async with assert_rejected("conflict"), kv.transaction() as txn:
+                orders = await txn.range(prefix=p + b"order/")
                 await change()
-                txn.put(p + b"total", b"%d" % found.count)
+                txn.put(p + b"total", b"%d" % orders.count)
         assert await kv.get(p + b"total") is None
 
     async def test_only_the_part_of_a_range_that_was_read_can_conflict(self, kv: Client, p: bytes) -> None:
@@ -523,11 +525,11 @@ class ClientSuite:
             assert len((await txn.range(prefix=p, limit=2)).records) == 2
             await kv.put(p + b"c", b"changed beyond what was read")
             txn.put(p + b"x", b"")
-        async with refused("conflict"), kv.transaction() as txn:
+        async with assert_rejected("conflict"), kv.transaction() as txn:
             await txn.range(prefix=p, limit=2)
             await kv.put(p + b"aa", b"inside")
             txn.put(p + b"y", b"")
-        async with refused("conflict"), kv.transaction() as txn:
+        async with assert_rejected("conflict"), kv.transaction() as txn:
             await txn.range(prefix=p, limit=2, reverse=True)
             await kv.put(p + b"dd", b"inside")
             txn.put(p + b"y", b"")
@@ -540,7 +542,7 @@ class ClientSuite:
         record = await kv.get(p + b"n")
         assert record is not None
         assert record.value == b"6"
-        async with refused("out_of_range"), kv.transaction() as txn:
+        async with assert_rejected("out_of_range"), kv.transaction() as txn:
             txn.add(p + b"n", -7, min=0)
             txn.put(p + b"order", b"")
         assert await kv.get(p + b"order") is None
@@ -562,13 +564,13 @@ class ClientSuite:
         async with kv.transaction():
             pass
 
-    async def test_a_transaction_over_the_limit(self, kv: Client, p: bytes) -> None:
-        async with refused("too_many_operations"), kv.transaction() as txn:
+    async def test_oversized_transaction_is_rejected(self, kv: Client, p: bytes) -> None:
+        async with assert_rejected("too_many_operations"), kv.transaction() as txn:
             for number in range(TXN_OPERATIONS_MAX + 1):
                 txn.put(p + b"%d" % number, b"")
         assert (await kv.range(prefix=p)).count == 0
 
-    async def test_run_transaction_retries_until_it_wins(self, kv: Client, kv_factory: KvFactory, p: bytes) -> None:
+    async def test_run_transaction_retries_on_conflict(self, kv: Client, kv_factory: KvFactory, p: bytes) -> None:
         async def increment(txn: Transaction) -> int:
             record = await txn.get(p + b"n")
             value = int(record.value) + 1 if record else 1
@@ -583,36 +585,36 @@ class ClientSuite:
         assert record is not None
         assert (record.value, record.version) == (b"20", 20)
 
-    async def test_run_transaction_gives_up(self, kv: Client, p: bytes) -> None:
-        tries = 0
+    async def test_run_transaction_raises_after_last_attempt(self, kv: Client, p: bytes) -> None:
+        attempts = 0
 
-        async def loses(txn: Transaction) -> None:
-            nonlocal tries
-            tries += 1
-            key = p + b"%d" % tries  # avoid the write intent on the previous attempt's key
+        async def always_conflict(txn: Transaction) -> None:
+            nonlocal attempts
+            attempts += 1
+            key = p + b"%d" % attempts  # avoid the write intent on the previous attempt's key
             await txn.get(key)
             await kv.txn(success=[Put(key, b"other")])
             txn.put(key, b"mine")
 
-        async with refused("conflict"):
-            await kv.run_transaction(loses, attempts=3)
-        assert tries == 3
+        async with assert_rejected("conflict"):
+            await kv.run_transaction(always_conflict, attempts=3)
+        assert attempts == 3
 
-    async def test_random_transfers_keep_their_sum(self, kv: Client, kv_factory: KvFactory, p: bytes) -> None:
+    async def test_concurrent_transfers_preserve_total(self, kv: Client, kv_factory: KvFactory, p: bytes) -> None:
         """A lost update or an inconsistent read would change the total."""
         accounts = [p + b"account/%d" % number for number in range(4)]
         await kv.txn(success=[Put(account, b"100") for account in accounts])
         clients = [kv, await kv_factory(), await kv_factory()]
 
-        async def worker(client: Client, chance: random.Random) -> None:
+        async def worker(client: Client, rng: random.Random) -> None:
             async def transfer(txn: Transaction) -> None:
-                source, target = chance.sample(accounts, 2)
-                amount = chance.randrange(1, 60)
-                found = {record.key: int(record.value) for record in (await txn.range(prefix=p)).records}
-                assert sum(found.values()) == 400
-                if found[source] >= amount:
-                    txn.put(source, b"%d" % (found[source] - amount))
-                    txn.put(target, b"%d" % (found[target] + amount))
+                source, target = rng.sample(accounts, 2)
+                amount = rng.randrange(1, 60)
+                snapshot = {record.key: int(record.value) for record in (await txn.range(prefix=p)).records}
+                assert sum(snapshot.values()) == 400
+                if snapshot[source] >= amount:
+                    txn.put(source, b"%d" % (snapshot[source] - amount))
+                    txn.put(target, b"%d" % (snapshot[target] + amount))
 
             for _ in range(8):
                 await client.run_transaction(transfer, attempts=500)
@@ -624,7 +626,7 @@ class ClientSuite:
 
     # --- the cluster --------------------------------------------------------------------------------------------------
 
-    async def test_status(self, kv: Client, p: bytes) -> None:
+    async def test_status_reports_identity_and_revision(self, kv: Client, p: bytes) -> None:
         written = await kv.put(p + b"a", b"")
         status = await kv.status()
         assert status.name

@@ -7,16 +7,16 @@ import asyncio
 import pytest
 
 from kvstore import Add, Client, Put
-from tests.kvstore.suites.client_suite import ClientSuite, KvFactory, refused
+from tests.kvstore.suites.client_suite import ClientSuite, KvFactory, assert_rejected
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 
 # The minimum TTL, and an allowance for late expiry: the leader checks once a second and must then commit an entry.
-TTL_S, LATE_S = 1.0, 3.0
+TTL_S, EXPIRY_SLACK_S = 1.0, 3.0
 
 
 class LeaseSuite(ClientSuite):
-    async def test_a_record_is_deleted_when_its_lease_ends(self, kv: Client, p: bytes) -> None:
+    async def test_revoking_lease_deletes_its_keys(self, kv: Client, p: bytes) -> None:
         lease = (await kv.grant_lease(60.0)).lease
         await kv.put(p + b"a", b"1", lease=lease)
         await kv.txn(success=[Put(p + b"b", b"2", lease=lease), Put(p + b"c", b"3")])
@@ -27,40 +27,40 @@ class LeaseSuite(ClientSuite):
         assert (await kv.revoke_lease(lease)).count == 2
         assert [record.key async for record in kv.scan(prefix=p)] == [p + b"c"]
 
-    async def test_an_addition_keeps_the_lease_of_the_record(self, kv: Client, p: bytes) -> None:
+    async def test_add_preserves_lease(self, kv: Client, p: bytes) -> None:
         lease = (await kv.grant_lease(60.0)).lease
         async with kv.transaction() as txn:
             txn.put(p + b"n", b"1", lease=lease)
             txn.add(p + b"n", 1)
         async with kv.transaction() as txn:
             txn.add(p + b"n", 1)
-            seen = await txn.get(p + b"n")
-            assert seen is not None
-            assert (seen.value, seen.lease) == (b"3", lease)
+            uncommitted = await txn.get(p + b"n")
+            assert uncommitted is not None
+            assert (uncommitted.value, uncommitted.lease) == (b"3", lease)
             assert [record.lease for record in (await txn.range(prefix=p)).records] == [lease]
         await kv.txn(success=[Add(p + b"n", 1)])
         await kv.add(p + b"n", 1)
-        kept = await kv.get(p + b"n")
-        assert kept is not None
-        assert (kept.value, kept.lease) == (b"5", lease)
+        stored = await kv.get(p + b"n")
+        assert stored is not None
+        assert (stored.value, stored.lease) == (b"5", lease)
         assert (await kv.revoke_lease(lease)).count == 1
         assert await kv.get(p + b"n") is None
 
-    async def test_a_lease_without_keep_alives_ends_after_its_time(self, kv: Client, p: bytes) -> None:
+    async def test_lease_expires_without_keep_alives(self, kv: Client, p: bytes) -> None:
         loop = asyncio.get_running_loop()
-        began_s = loop.time()
+        started_s = loop.time()
         lease = (await kv.grant_lease(TTL_S)).lease
         await kv.put(p + b"a", b"1", lease=lease)
 
         async def is_gone() -> bool:
             return await kv.get(p + b"a") is None
 
-        await until(is_gone, TTL_S + LATE_S, "the records are gone")
-        assert loop.time() - began_s >= TTL_S / 1.01
-        async with refused("lease_not_found"):
+        await until(is_gone, TTL_S + EXPIRY_SLACK_S, "the records are gone")
+        assert loop.time() - started_s >= TTL_S / 1.01
+        async with assert_rejected("lease_not_found"):
             await kv.lease_status(lease)
 
-    async def test_async_with_keeps_a_lease_alive_and_revokes_it(self, kv: Client, p: bytes) -> None:
+    async def test_context_manager_renews_and_revokes_lease(self, kv: Client, p: bytes) -> None:
         async with kv.lease(TTL_S) as lease:
             await kv.put(p + b"a", b"1", lease=lease.id)
             assert 0.0 < lease.valid_for_s <= TTL_S
@@ -70,37 +70,37 @@ class LeaseSuite(ClientSuite):
         assert lease.lost
         assert await kv.get(p + b"a") is None
 
-    async def test_async_with_notices_that_its_lease_has_ended(self, kv: Client, kv_factory: KvFactory) -> None:
+    async def test_context_manager_detects_revoked_lease(self, kv: Client, kv_factory: KvFactory) -> None:
         lost = asyncio.Event()
         async with kv.lease(TTL_S, on_lost=lost.set) as lease:
             await (await kv_factory()).revoke_lease(lease.id)
             await asyncio.wait_for(lost.wait(), PATIENCE_S)
             assert lease.lost
 
-    async def test_chosen_lease_ids_and_the_list_of_leases(self, kv: Client) -> None:
+    async def test_lease_with_chosen_id_is_granted_and_listed(self, kv: Client) -> None:
         granted = (await kv.grant_lease(60.0)).lease
-        own = granted ^ 1 << 40
-        assert (await kv.grant_lease(60.0, lease=own)).lease == own
-        async with refused("lease_exists"):
-            await kv.grant_lease(60.0, lease=own)
+        chosen = granted ^ 1 << 40
+        assert (await kv.grant_lease(60.0, lease=chosen)).lease == chosen
+        async with assert_rejected("lease_exists"):
+            await kv.grant_lease(60.0, lease=chosen)
         listed = [lease async for lease in kv.leases()]
-        assert {granted, own} <= set(listed)
+        assert {granted, chosen} <= set(listed)
         assert listed == sorted(listed)
-        assert (await kv.keep_lease(own)).ttl_ms == 60_000
-        for lease in (granted, own):
+        assert (await kv.keep_lease(chosen)).ttl_ms == 60_000
+        for lease in (granted, chosen):
             await kv.revoke_lease(lease)
-        async with refused("lease_not_found"):
-            await kv.keep_lease(own)
+        async with assert_rejected("lease_not_found"):
+            await kv.keep_lease(chosen)
 
-    async def test_invalid_leases_are_refused(self, kv: Client) -> None:
+    async def test_invalid_lease_arguments_are_rejected(self, kv: Client) -> None:
         for ttl_s in (0.0, 0.999, 1e12, float("nan")):
             with pytest.raises(ValueError, match="TTL must be at least"):
                 await kv.grant_lease(ttl_s)
             with pytest.raises(ValueError, match="TTL must be at least"):
                 kv.lease(ttl_s)
-        async with refused("lease_not_found"):
+        async with assert_rejected("lease_not_found"):
             await kv.put(b"a", b"1", lease=12345)
-        async with refused("invalid_request"):
+        async with assert_rejected("invalid_request"):
             await kv.put(b"a", b"1", lease=-1)
         with pytest.raises(TypeError):
             await kv.keep_lease("7")  # type: ignore[arg-type]

@@ -11,29 +11,29 @@ from kvstore import Client, Delete, KvError, OutcomeUnknown, Put, Record, Refuse
 from kvstore.client.coordination.lock import lock_prefix
 from kvstore.protocol.model import LEASE_KEYS_MAX, TXN_OPERATIONS_MAX
 from kvstore.unstable import DoneResult
-from tests.kvstore.suites.client_suite import ClientSuite, KvFactory, drop_connections, refused
+from tests.kvstore.suites.client_suite import ClientSuite, KvFactory, assert_rejected, drop_connections
 from tests.support.patience import PATIENCE_S
 
 
 class LockSuite(ClientSuite):
-    async def test_clients_get_a_lock_in_order_with_rising_tokens(
+    async def test_lock_is_granted_in_order_with_increasing_tokens(
         self, kv: Client, kv_factory: KvFactory, p: bytes
     ) -> None:
         clients = [kv, await kv_factory(), await kv_factory()]
         holders: list[int] = []
         tokens: list[int] = []
-        inside = 0
+        active_holders = 0
 
         async def work(number: int) -> None:
-            nonlocal inside
+            nonlocal active_holders
             async with clients[number % 3].lock(p, ttl_s=5.0) as lock:
-                inside += 1
-                assert inside == 1
+                active_holders += 1
+                assert active_holders == 1
                 holders.append(number)
                 tokens.append(lock.token)
                 assert not lock.lost
                 await clients[number % 3].add(p + b"done", 1)
-                inside -= 1
+                active_holders -= 1
 
         async with asyncio.timeout(PATIENCE_S):
             async with kv.lock(p):
@@ -47,7 +47,7 @@ class LockSuite(ClientSuite):
         assert tokens == sorted(set(tokens))
         assert (await kv.range(prefix=b"_lock/" + p, count_only=True)).count == 0
 
-    async def test_a_held_lock_is_not_waited_for_longer_than_asked(self, kv: Client, p: bytes) -> None:
+    async def test_waiting_for_held_lock_times_out(self, kv: Client, p: bytes) -> None:
         async with kv.lock(p, wait_s=0):
             for wait_s in (0.0, 0.3):
                 with pytest.raises(Unavailable) as caught:
@@ -59,20 +59,18 @@ class LockSuite(ClientSuite):
         async with kv.lock(p, wait_s=0) as lock:
             assert lock.token
 
-    async def test_a_client_that_lost_the_lock_writes_nothing(
-        self, kv: Client, kv_factory: KvFactory, p: bytes
-    ) -> None:
+    async def test_writes_are_fenced_after_lock_is_lost(self, kv: Client, kv_factory: KvFactory, p: bytes) -> None:
         lost = asyncio.Event()
         async with asyncio.timeout(PATIENCE_S):
             async with kv.lock(p, ttl_s=1.0, on_lost=lost.set) as lock:
-                done = await kv.txn(compare=[lock.held], success=[Put(p + b"a", b"1")])
-                assert done.succeeded
-                old = lock.held
+                result = await kv.txn(compare=[lock.held], success=[Put(p + b"a", b"1")])
+                assert result.succeeded
+                stale_fence = lock.held
                 # Revoking the lease has the same effect as letting it expire.
                 await (await kv_factory()).revoke_lease(int(lock.key[-16:], 16))
-                async with kv.lock(p) as next_one:
-                    assert next_one.token > lock.token
-                    assert not (await kv.txn(compare=[old], success=[Put(p + b"a", b"2")])).succeeded
+                async with kv.lock(p) as successor:
+                    assert successor.token > lock.token
+                    assert not (await kv.txn(compare=[stale_fence], success=[Put(p + b"a", b"2")])).succeeded
                 await lost.wait()
                 assert lock.lost
             with pytest.raises(Refused) as caught:
@@ -82,112 +80,114 @@ class LockSuite(ClientSuite):
         assert record is not None
         assert record.value == b"1"
 
-    async def test_a_dead_holder_keeps_the_lock_until_its_lease_ends(
+    async def test_dead_holder_keeps_lock_until_lease_expires(
         self, kv: Client, kv_factory: KvFactory, p: bytes
     ) -> None:
         loop = asyncio.get_running_loop()
-        began_s = loop.time()
-        dead = await kv.grant_lease(1.0)
-        await kv.put(b"_lock/" + p + b"\x00%016x" % dead.lease, b"", lease=dead.lease)
+        started_s = loop.time()
+        abandoned = await kv.grant_lease(1.0)
+        await kv.put(b"_lock/" + p + b"\x00%016x" % abandoned.lease, b"", lease=abandoned.lease)
         async with asyncio.timeout(PATIENCE_S), kv.lock(p):
-            assert loop.time() - began_s > 0.9
+            assert loop.time() - started_s > 0.9
 
-    async def test_more_clients_wait_than_one_response_can_list(
+    async def test_lock_works_with_more_waiters_than_fit_in_one_response(
         self, kv: Client, kv_factory: KvFactory, p: bytes
     ) -> None:
         other = await kv_factory()
-        dead = (await other.grant_lease(60.0)).lease
-        prefix = lock_prefix(p)
+        lease = (await other.grant_lease(60.0)).lease
+        queue_prefix = lock_prefix(p)
         for first in range(0, LEASE_KEYS_MAX, TXN_OPERATIONS_MAX):
-            puts = [Put(prefix + b"%016d" % n, b"", dead) for n in range(first, first + TXN_OPERATIONS_MAX)]
+            puts = [Put(queue_prefix + b"%016d" % n, b"", lease) for n in range(first, first + TXN_OPERATIONS_MAX)]
             await other.txn(success=puts)
-        assert (await kv.range(prefix=prefix, keys_only=True, limit=10**6)).more, "the queue must exceed one response"
+        assert (await kv.range(prefix=queue_prefix, keys_only=True, limit=10**6)).more, (
+            "the queue must exceed one response"
+        )
         async with asyncio.timeout(PATIENCE_S):
-            waiting = asyncio.ensure_future(self._hold(kv, p))
-            await self._in_line(other, p, LEASE_KEYS_MAX + 1)
+            waiter = asyncio.ensure_future(self._acquire_and_release(kv, p))
+            await self._wait_for_queue_length(other, p, LEASE_KEYS_MAX + 1)
             # Later contenders must not get the lock first either.
             with pytest.raises(Unavailable) as caught:
                 async with other.lock(p, wait_s=0.1):
                     pass
             assert caught.value.code == "lock_held"
-            assert not waiting.done()
-            await other.revoke_lease(dead)
-            await waiting
+            assert not waiter.done()
+            await other.revoke_lease(lease)
+            await waiter
 
-    async def test_clients_in_the_middle_of_the_queue_give_up(
+    async def test_waiter_keeps_waiting_when_predecessors_leave_queue(
         self, kv: Client, kv_factory: KvFactory, p: bytes
     ) -> None:
         other = await kv_factory()
         keys = [lock_prefix(p) + b"%016x" % number for number in range(30)]
         for key in reversed(keys):
             await other.put(key, b"")
-        line = keys[::-1]
+        queue = keys[::-1]
         async with asyncio.timeout(PATIENCE_S):
-            waiting = asyncio.ensure_future(self._hold(kv, p))
-            await self._in_line(other, p, 31)
-            await other.delete(line.pop())
-            await other.delete(line.pop(10))
+            waiter = asyncio.ensure_future(self._acquire_and_release(kv, p))
+            await self._wait_for_queue_length(other, p, 31)
+            await other.delete(queue.pop())
+            await other.delete(queue.pop(10))
             # Remove every predecessor that the waiter knows about.
-            await other.txn(success=[Delete(line.pop()) for _ in range(12)])
-            await other.delete(line.pop(0))
+            await other.txn(success=[Delete(queue.pop()) for _ in range(12)])
+            await other.delete(queue.pop(0))
             await asyncio.sleep(0.05)
-            assert not waiting.done()
-            while line:
-                assert not waiting.done()
-                await other.delete(line.pop(0))
-            await waiting
+            assert not waiter.done()
+            while queue:
+                assert not waiter.done()
+                await other.delete(queue.pop(0))
+            await waiter
 
-    async def test_a_cancelled_client_leaves_the_queue(self, kv: Client, kv_factory: KvFactory, p: bytes) -> None:
+    async def test_cancelled_waiter_leaves_queue(self, kv: Client, kv_factory: KvFactory, p: bytes) -> None:
         other = await kv_factory()
         async with asyncio.timeout(PATIENCE_S):
             async with kv.lock(p):
-                for delay_turns in (0, 1, 3, 10, 1000):
-                    waiting = [asyncio.ensure_future(self._hold(other, p)) for _ in range(5)]
-                    if delay_turns == 1000:
-                        await self._in_line(kv, p, 6)
-                    for _ in range(min(delay_turns, 10)):
+                for iterations in (0, 1, 3, 10, 1000):
+                    waiters = [asyncio.ensure_future(self._acquire_and_release(other, p)) for _ in range(5)]
+                    if iterations == 1000:
+                        await self._wait_for_queue_length(kv, p, 6)
+                    for _ in range(min(iterations, 10)):
                         await asyncio.sleep(0)
-                    for task in waiting:
+                    for task in waiters:
                         task.cancel()
-                    ends = await asyncio.gather(*waiting, return_exceptions=True)
-                    assert [type(end) for end in ends] == [asyncio.CancelledError] * 5
-                    await self._in_line(kv, p, 1)
-            await self._hold(other, p)
+                    outcomes = await asyncio.gather(*waiters, return_exceptions=True)
+                    assert [type(outcome) for outcome in outcomes] == [asyncio.CancelledError] * 5
+                    await self._wait_for_queue_length(kv, p, 1)
+            await self._acquire_and_release(other, p)
 
-    async def test_history_is_compacted_while_a_client_waits(
+    async def test_waiter_survives_compaction(
         self, kv: Client, kv_factory: KvFactory, p: bytes, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         waiter = await kv_factory()
-        watch, compacted = waiter.watch, 0
+        watch, watch_calls = waiter.watch, 0
 
-        def too_late(key: bytes, *, from_revision: int, puts: bool) -> Watch:
-            nonlocal compacted
-            compacted += 1
-            return watch(key, from_revision=from_revision if compacted > 3 else 1, puts=puts)
+        def watch_from_compacted_revision(key: bytes, *, from_revision: int, puts: bool) -> Watch:
+            nonlocal watch_calls
+            watch_calls += 1
+            return watch(key, from_revision=from_revision if watch_calls > 3 else 1, puts=puts)
 
         async with asyncio.timeout(PATIENCE_S):
             async with kv.lock(p):
                 newest = (await kv.put(p, b"")).revision
                 await kv.compact(newest)
-                monkeypatch.setattr(waiter, "watch", too_late)
-                waiting = asyncio.ensure_future(self._hold(waiter, p))
-                while compacted <= 3:
-                    assert not waiting.done(), waiting
+                monkeypatch.setattr(waiter, "watch", watch_from_compacted_revision)
+                task = asyncio.ensure_future(self._acquire_and_release(waiter, p))
+                while watch_calls <= 3:
+                    assert not task.done(), task
                     await asyncio.sleep(0.01)
-            await waiting
+            await task
 
-    async def test_the_block_ends_though_the_lock_cannot_be_released(
+    async def test_failure_to_release_lock_is_logged_not_raised(
         self, kv: Client, p: bytes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
     ) -> None:
         for failure in (Unavailable("gone", code="timeout"), OutcomeUnknown("who knows")):
 
-            async def unreachable(
+            async def fail_to_revoke(
                 lease: int, *, timeout: float | None = None, failure: KvError = failure
             ) -> DoneResult:
                 raise failure
 
             with monkeypatch.context() as patched:
-                patched.setattr(kv, "revoke_lease", unreachable)
+                patched.setattr(kv, "revoke_lease", fail_to_revoke)
                 async with kv.lock(p, ttl_s=1.0) as lock:
                     assert lock.token
                 assert "within 1 s" in caplog.text
@@ -197,17 +197,17 @@ class LockSuite(ClientSuite):
                         _ = 1 // 0
                 assert caught.value.__context__ is None
         async with asyncio.timeout(PATIENCE_S):
-            await self._hold(kv, p)
+            await self._acquire_and_release(kv, p)
 
-    async def _hold(self, kv: Client, p: bytes) -> None:
+    async def _acquire_and_release(self, kv: Client, p: bytes) -> None:
         async with kv.lock(p) as lock:
             assert not lock.lost
 
-    async def _in_line(self, kv: Client, p: bytes, count: int) -> None:
+    async def _wait_for_queue_length(self, kv: Client, p: bytes, count: int) -> None:
         while (await kv.range(prefix=lock_prefix(p), count_only=True)).count != count:
             await asyncio.sleep(0.01)
 
-    async def test_an_observer_sees_each_leader_once_and_in_order(
+    async def test_observer_sees_no_duplicate_or_reordered_leaders(
         self, kv: Client, kv_factory: KvFactory, p: bytes
     ) -> None:
         other = await kv_factory()
@@ -220,8 +220,8 @@ class LockSuite(ClientSuite):
                 observed.set()
 
         async def lead(number: int) -> None:
-            async with other.election(p).campaign(b"%d" % number) as lead:
-                await other.put(lead.key, b"%d again" % number, lease=int(lead.key[-16:], 16))
+            async with other.election(p).campaign(b"%d" % number) as leadership:
+                await other.put(leadership.key, b"%d again" % number, lease=int(leadership.key[-16:], 16))
                 await asyncio.sleep(0.01)
 
         observer = asyncio.ensure_future(observe())
@@ -236,9 +236,9 @@ class LockSuite(ClientSuite):
         created = [leader.create_revision for leader in seen if leader is not None]
         assert created == sorted(set(created))
         assert created
-        assert all(one is not None or next_one is not None for one, next_one in pairwise(seen))
+        assert all(previous is not None or current is not None for previous, current in pairwise(seen))
 
-    async def test_an_observer_sees_the_leaders_of_an_election(self, kv: Client, p: bytes) -> None:
+    async def test_observer_sees_each_leadership_change(self, kv: Client, p: bytes) -> None:
         election = kv.election(p)
         assert await election.leader() is None
         seen: list[bytes | None] = []
@@ -271,19 +271,22 @@ class LockSuite(ClientSuite):
         async with kv.election(p).campaign(b"second"):
             await until(values)
 
-    async def test_names(self, kv: Client, p: bytes) -> None:
+    async def test_invalid_lock_arguments_are_rejected(self, kv: Client, p: bytes) -> None:
         for name in ("", b"", "a\x00b"):
             with pytest.raises(ValueError, match="name"):
                 kv.lock(name)
-        for make in (lambda **how: kv.lock("a", **how), lambda **how: kv.election("a").campaign(b"", **how)):
+        for create in (
+            lambda **options: kv.lock("a", **options),
+            lambda **options: kv.election("a").campaign(b"", **options),
+        ):
             for wait_s in (-1.0, float("nan")):
                 with pytest.raises(ValueError, match="wait_s"):
-                    make(wait_s=wait_s)
+                    create(wait_s=wait_s)
             with pytest.raises(TypeError, match="wait_s must be a number"):
-                make(wait_s="1")
+                create(wait_s="1")
             with pytest.raises(ValueError, match="TTL must be at least"):
-                make(ttl_s=0.5)
+                create(ttl_s=0.5)
             with pytest.raises(TypeError, match="ttl_s must be a number"):
-                make(ttl_s="1")
-        async with refused("lock_not_held"):
+                create(ttl_s="1")
+        async with assert_rejected("lock_not_held"):
             _ = kv.lock(p).held

@@ -9,7 +9,7 @@ import pytest
 
 from kvstore import Add, Client, Delete, Event, Put, Unavailable, Watch
 from kvstore.client.coordination.watch import WINDOW_BYTES
-from tests.kvstore.suites.client_suite import ClientSuite, KvFactory, drop_connections, refused
+from tests.kvstore.suites.client_suite import ClientSuite, KvFactory, assert_rejected, drop_connections
 from tests.support.patience import PATIENCE_S
 
 
@@ -25,12 +25,12 @@ async def take_revision(watch: Watch) -> tuple[Event, ...]:
     raise AssertionError("the watch ended unexpectedly")
 
 
-def told(event: Event) -> tuple[bytes, bytes | None]:
+def key_value(event: Event) -> tuple[bytes, bytes | None]:
     return event.key, None if event.record is None else event.record.value
 
 
 class WatchSuite(ClientSuite):
-    async def test_each_event_once_in_order(self, kv: Client, p: bytes) -> None:
+    async def test_events_are_delivered_once_and_in_order(self, kv: Client, p: bytes) -> None:
         async with kv.watch(prefix=p) as watch:
             for number in range(100):
                 await kv.put(p + b"%d" % (number % 7), b"%d" % number)
@@ -38,14 +38,14 @@ class WatchSuite(ClientSuite):
             await kv.put(b"outside/" + p, b"no")
             await kv.put(p + b"last", b"")
             events = await take(watch, 102)
-        assert [told(event)[1] for event in events[:100]] == [b"%d" % number for number in range(100)]
-        assert told(events[100]) == (p + b"3", None)
+        assert [key_value(event)[1] for event in events[:100]] == [b"%d" % number for number in range(100)]
+        assert key_value(events[100]) == (p + b"3", None)
         assert events[100].deleted
         assert events[101].key == p + b"last"
         revisions = [event.revision for event in events]
         assert revisions == sorted(set(revisions))
 
-    async def test_one_key_a_range_and_everything(self, kv: Client, p: bytes) -> None:
+    async def test_watch_covers_key_range_or_whole_store(self, kv: Client, p: bytes) -> None:
         async with (
             kv.watch(p + b"b") as key,
             kv.watch(p + b"b", p + b"d") as between,
@@ -62,22 +62,22 @@ class WatchSuite(ClientSuite):
                 everything: [b"a", b"b", b"b0", b"c", b"d", b"b"],
             }
             for watch, names in expected.items():
-                found = [event.key for event in await take(watch, len(names))]
-                assert found == [p + name for name in names]
+                keys = [event.key for event in await take(watch, len(names))]
+                assert keys == [p + name for name in names]
 
-    async def test_the_events_of_a_transaction_come_together(self, kv: Client, p: bytes) -> None:
+    async def test_transaction_events_are_delivered_together(self, kv: Client, p: bytes) -> None:
         await kv.put(p + b"old", b"0")
         async with kv.watch(prefix=p) as watch:
             await kv.txn(
                 success=[Put(p + b"a", b"1"), Add(p + b"n", 5), Delete(p + b"old"), Put(b"elsewhere" + p, b"")]
             )
             await kv.put(p + b"a", b"2")
-            together = await take_revision(watch)
-            assert [told(event) for event in together] == [(p + b"a", b"1"), (p + b"n", b"5"), (p + b"old", None)]
-            assert len({event.revision for event in together}) == 1
-            assert [told(event) for event in await take_revision(watch)] == [(p + b"a", b"2")]
+            events = await take_revision(watch)
+            assert [key_value(event) for event in events] == [(p + b"a", b"1"), (p + b"n", b"5"), (p + b"old", None)]
+            assert len({event.revision for event in events}) == 1
+            assert [key_value(event) for event in await take_revision(watch)] == [(p + b"a", b"2")]
 
-    async def test_events_have_the_previous_record_on_request(self, kv: Client, p: bytes) -> None:
+    async def test_events_include_previous_record_on_request(self, kv: Client, p: bytes) -> None:
         first = (await kv.put(p + b"a", b"1")).revision
         await kv.put(p + b"a", b"2")
         await kv.delete(p + b"a")
@@ -92,27 +92,27 @@ class WatchSuite(ClientSuite):
         assert values[4][0] == b"3"
         assert values[5][0] == values[4][1]
 
-    async def test_filters(self, kv: Client, p: bytes) -> None:
+    async def test_watch_filters_puts_or_deletes(self, kv: Client, p: bytes) -> None:
         async with kv.watch(prefix=p, deletes=False) as puts, kv.watch(prefix=p, puts=False) as deletes:
             await kv.put(p + b"a", b"1")
             await kv.delete(p + b"a")
             await kv.put(p + b"b", b"2")
             await kv.delete(p + b"b")
-            assert [told(event) for event in await take(puts, 2)] == [(p + b"a", b"1"), (p + b"b", b"2")]
-            assert [told(event) for event in await take(deletes, 2)] == [(p + b"a", None), (p + b"b", None)]
+            assert [key_value(event) for event in await take(puts, 2)] == [(p + b"a", b"1"), (p + b"b", b"2")]
+            assert [key_value(event) for event in await take(deletes, 2)] == [(p + b"a", None), (p + b"b", None)]
         with pytest.raises(ValueError, match="puts, deletes, or both"):
             kv.watch(p, puts=False, deletes=False)
 
-    async def test_a_watch_can_begin_in_the_past(self, kv: Client, p: bytes) -> None:
+    async def test_watch_can_start_at_past_revision(self, kv: Client, p: bytes) -> None:
         revisions = [(await kv.put(p + b"k", b"%d" % number)).revision for number in range(30)]
         for first in (0, 17, 29):
             async with kv.watch(p + b"k", from_revision=revisions[first]) as watch:
                 events = await take(watch, 30 - first)
             assert [event.revision for event in events] == revisions[first:]
-            assert [told(event)[1] for event in events] == [b"%d" % number for number in range(first, 30)]
+            assert [key_value(event)[1] for event in events] == [b"%d" % number for number in range(first, 30)]
             assert watch.next_revision == revisions[-1] + 1
 
-    async def test_a_watch_resumes_where_it_stopped(self, kv: Client, p: bytes) -> None:
+    async def test_watch_resumes_from_next_revision(self, kv: Client, p: bytes) -> None:
         await kv.put(p + b"first", b"")
         first = kv.revision
         for number in range(20):
@@ -130,7 +130,7 @@ class WatchSuite(ClientSuite):
         assert len({event.key for event in seen}) == 61
         assert [event.revision for event in seen] == sorted(event.revision for event in seen)
 
-    async def test_a_watch_that_stopped_within_a_transaction_gets_all_of_it(self, kv: Client, p: bytes) -> None:
+    async def test_next_revision_advances_only_after_whole_transaction(self, kv: Client, p: bytes) -> None:
         revision = (await kv.txn(success=[Put(p + b"%d" % part, b"") for part in range(3)])).revision
         watch = kv.watch(prefix=p, from_revision=revision)
         await take(watch, 2)
@@ -139,30 +139,30 @@ class WatchSuite(ClientSuite):
         assert watch.next_revision == revision + 1
         await watch.close()
 
-    async def test_compacted_and_future_revisions_are_refused(self, kv: Client, p: bytes) -> None:
+    async def test_compacted_and_future_revisions_are_rejected(self, kv: Client, p: bytes) -> None:
         for number in range(5):
             await kv.put(p + b"k", b"%d" % number)
         newest = kv.revision
         await kv.compact(newest - 1)
-        async with asyncio.timeout(PATIENCE_S), refused("revision_compacted"):
+        async with asyncio.timeout(PATIENCE_S), assert_rejected("revision_compacted"):
             while True:  # a lagging replica may not have applied the compaction yet
                 await take(kv.watch(p + b"k", from_revision=newest - 1), 1)
         assert (await take(kv.watch(p + b"k", from_revision=newest), 1))[0].revision == newest
-        async with refused("revision_in_future"):
+        async with assert_rejected("revision_in_future"):
             await take(kv.watch(p + b"k", from_revision=newest + 1000), 1)
         with pytest.raises(ValueError, match="either a prefix"):
             kv.watch(p, prefix=p)
         for end in (p, p[:-1]):
-            async with refused("invalid_range"):
+            async with assert_rejected("invalid_range"):
                 kv.watch(p, end)
 
-    async def test_a_future_revision_is_waited_for(self, kv: Client, p: bytes) -> None:
+    async def test_watch_can_wait_for_future_revision(self, kv: Client, p: bytes) -> None:
         await kv.put(p + b"k", b"")
-        wanted = kv.revision + 3
-        async with kv.watch(p + b"k", from_revision=wanted, future=True) as watch:
+        start = kv.revision + 3
+        async with kv.watch(p + b"k", from_revision=start, future=True) as watch:
             for number in range(5):
                 await kv.put(p + b"k", b"%d" % number)
-            assert [event.revision for event in await take(watch, 3)] == [wanted, wanted + 1, wanted + 2]
+            assert [event.revision for event in await take(watch, 3)] == [start, start + 1, start + 2]
 
     async def test_marks_show_progress_without_events(self, kv: Client, p: bytes) -> None:
         async with kv.watch(p + b"quiet", marks=True) as watch:
@@ -174,7 +174,7 @@ class WatchSuite(ClientSuite):
                 while not await take_revision(watch):
                     pass
 
-    async def test_a_reader_that_pauses_misses_nothing(self, kv: Client, p: bytes) -> None:
+    async def test_slow_reader_misses_no_events(self, kv: Client, p: bytes) -> None:
         value = bytes(64 * 1024)
         count = 3 * WINDOW_BYTES // len(value)
         async with kv.watch(prefix=p) as slow, kv.watch(prefix=p) as quick:
@@ -197,15 +197,15 @@ class WatchSuite(ClientSuite):
             await watch.standing()
         for size in (1000 * 1000, 1):
             await writer.put(p + b"k", bytes(size))
-        served = {id(watch._stream._link and watch._stream._link.channel) for watch in watches}
+        channels = {id(watch._stream._link and watch._stream._link.channel) for watch in watches}
         async with asyncio.timeout(PATIENCE_S):
             for events in await asyncio.gather(*(take(watch, 2) for watch in watches)):
                 assert [event.record is not None and len(event.record.value) for event in events] == [1000 * 1000, 1]
-        assert {id(watch._stream._link and watch._stream._link.channel) for watch in watches} == served
+        assert {id(watch._stream._link and watch._stream._link.channel) for watch in watches} == channels
         for watch in watches:
             await watch.close()
 
-    async def test_a_transaction_larger_than_the_window_arrives_complete(self, kv: Client, p: bytes) -> None:
+    async def test_transaction_larger_than_window_is_delivered_in_full(self, kv: Client, p: bytes) -> None:
         count, value = 40, bytes(100 * 1024)
         for number in range(count):
             await kv.put(p + b"%02d" % number, value)
@@ -217,26 +217,26 @@ class WatchSuite(ClientSuite):
             assert all(event.prev is not None and event.prev.value == value for event in events)
             assert [event.key for event in await take_revision(watch)] == [p + b"after"]
 
-    async def test_a_deletion_of_thousands_of_records_arrives_complete(self, kv: Client, p: bytes) -> None:
+    async def test_mass_deletion_is_delivered_in_full(self, kv: Client, p: bytes) -> None:
         keys = [p + b"k%04d" % number for number in range(4000)]
-        for at in range(0, len(keys), 1000):
-            await kv.txn(success=[Put(key, bytes(500)) for key in keys[at : at + 1000]])
+        for offset in range(0, len(keys), 1000):
+            await kv.txn(success=[Put(key, bytes(500)) for key in keys[offset : offset + 1000]])
         async with (
             kv.watch(prefix=p, prev=True) as everything,
-            kv.watch(keys[0], keys[10]) as few,
+            kv.watch(keys[0], keys[10]) as subset,
             kv.watch(p + b"other") as other,
         ):
             revision = (await kv.delete_prefix(p + b"k")).revision
             await kv.put(p + b"other", b"")
             assert (await take(other, 1))[0].revision == revision + 1
-            assert [event.key for event in await take_revision(few)] == keys[:10]
-            together = await take_revision(everything)
-            assert [event.key for event in together] == keys
-            assert {event.revision for event in together} == {revision}
-            assert {event.prev and event.prev.value for event in together} == {bytes(500)}
+            assert [event.key for event in await take_revision(subset)] == keys[:10]
+            events = await take_revision(everything)
+            assert [event.key for event in events] == keys
+            assert {event.revision for event in events} == {revision}
+            assert {event.prev and event.prev.value for event in events} == {bytes(500)}
             assert [event.key for event in await take_revision(everything)] == [p + b"other"]
 
-    async def test_the_largest_record_replaces_the_largest(self, kv: Client, p: bytes) -> None:
+    async def test_event_fits_largest_record_and_previous_record(self, kv: Client, p: bytes) -> None:
         key = p + b"k" * (4096 - len(p))
         async with kv.watch(key, prev=True) as watch:
             await kv.put(key, b"a" * 1024 * 1024)
@@ -246,7 +246,7 @@ class WatchSuite(ClientSuite):
         assert second.record is not None
         assert (second.prev.value[:1], second.record.value[:1]) == (b"a", b"b")
 
-    async def test_a_watch_sees_the_end_of_a_lease(self, kv: Client, p: bytes) -> None:
+    async def test_lease_revocation_produces_delete_events(self, kv: Client, p: bytes) -> None:
         lease = (await kv.grant_lease(60.0)).lease
         async with kv.watch(prefix=p) as watch:
             await kv.txn(success=[Put(p + b"a", b"", lease=lease), Put(p + b"b", b"", lease=lease)])
@@ -254,21 +254,19 @@ class WatchSuite(ClientSuite):
             await kv.revoke_lease(lease)
             assert [event.deleted for event in await take_revision(watch)] == [True, True]
 
-    async def test_a_closed_watch_and_a_closed_client_end_reading(self, kv_factory: KvFactory, p: bytes) -> None:
+    async def test_closing_watch_or_client_interrupts_reader(self, kv_factory: KvFactory, p: bytes) -> None:
         kv = await kv_factory()
         watch, other = kv.watch(prefix=p), kv.watch(prefix=p)
         await watch.standing()
         await other.standing()
-        for end, watched, error in ((watch.close, watch, StopAsyncIteration), (kv.close, other, Unavailable)):
-            reading = asyncio.ensure_future(take(watched, 1))
+        for close, target, error in ((watch.close, watch, StopAsyncIteration), (kv.close, other, Unavailable)):
+            reader = asyncio.ensure_future(take(target, 1))
             await asyncio.sleep(0)
-            await end()
+            await close()
             with pytest.raises(error, match="closed" if error is Unavailable else None):
-                await reading
+                await reader
 
-    async def test_a_watch_goes_on_after_losing_its_connection(
-        self, kv: Client, kv_factory: KvFactory, p: bytes
-    ) -> None:
+    async def test_watch_resumes_after_disconnect(self, kv: Client, kv_factory: KvFactory, p: bytes) -> None:
         writer, seen = await kv_factory(), 0
         async with kv.watch(prefix=p) as watch:
             for number in range(200):
