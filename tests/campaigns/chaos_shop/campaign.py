@@ -180,7 +180,7 @@ class ShopChaos(Campaign[Options]):
         ):
             provider = ProviderControl(session, shop.url("psp"))
             chance = random.Random(options.seed)
-            messages.answer = lambda: "451 try again later" if chance.random() < _EMAILS_REFUSED else SMTP_OK
+            messages.rcpt_reply = lambda: "451 try again later" if chance.random() < _EMAILS_REFUSED else SMTP_OK
             shoppers, staff = self._shoppers(shop), await create_staff_account(shop.clusters[Service.USERS].endpoints)
             stripe.shop_urls = shoppers.orders_urls
             with self.collecting("wrong responses from the services"):
@@ -193,7 +193,7 @@ class ShopChaos(Campaign[Options]):
                     world = World(shop, store, simulation, leavers, provider, stripe, late_money, messages)
                     self.began = time.monotonic()
                     await together(self._shopping(world), beside=[leavers.watch(store), late_money.run()])
-                    messages.answer = lambda: SMTP_OK
+                    messages.rcpt_reply = lambda: SMTP_OK
                     await together(self._end(world), beside=[leavers.watch(store)])
                     await self._check_emails(store, messages)
             self.figures.lasted_s = self.now()

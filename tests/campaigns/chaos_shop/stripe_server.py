@@ -110,27 +110,27 @@ class FailingStripe(FakeStripe):
             return web.Response(status=504)  # as from a proxy
         return response
 
-    def _open(self, asked: Json) -> Json:
-        session = super()._open(asked)
+    def _create_session(self, asked: Json) -> Json:
+        session = super()._create_session(asked)
         session["url"] = f"{self.url}/pay/{session['id']}"
         return session
 
-    def _change(self, path: str, asked: Json) -> Json:
+    def _write(self, path: str, asked: Json) -> Json:
         """Stripe also sends events about the changes that the shop makes itself."""
-        changed = super()._change(path, asked)
+        changed = super()._write(path, asked)
         if changed["object"] == "refund":
-            self._tell(
+            self._emit(
                 "charge.refunded", self.ledger.objects["payment_intents"][asked["payment_intent"]]["latest_charge"]
             )
-            self._tell("refund.updated", changed)
+            self._emit("refund.updated", changed)
         elif path.endswith("/capture"):
-            self._tell("charge.captured", changed["latest_charge"])
+            self._emit("charge.captured", changed["latest_charge"])
         elif path.endswith("/cancel"):
-            self._tell("payment_intent.canceled", changed)
+            self._emit("payment_intent.canceled", changed)
         return changed
 
-    def _tell(self, kind: str, subject: Json) -> None:
-        super()._tell(kind, subject)
+    def _emit(self, kind: str, subject: Json) -> None:
+        super()._emit(kind, subject)
         if self._happens(LOST):
             return
         for _ in range(1 + self._happens(DOUBLED)):

@@ -77,7 +77,7 @@ async def test_a_dispute_counts_while_the_bank_has_the_money(
     lookup = await complete_payment(fake, card)
     assert await _charged_back(fake, lookup) == at_first
     assert ("charge.dispute.created", lookup.key) in {(one.kind, one.key) for one in (await provider.changes(0)).events}
-    listed = next(one for one in reversed(fake.exchanges) if one.path == "/v1/events").answer["data"]
+    listed = next(one for one in reversed(fake.exchanges) if one.path == "/v1/events").response["data"]
     event = next(one for one in listed if one["type"] == "charge.dispute.created")
     assert [one.key for one in (await provider.verify(*signed_webhook(event), time.time())).events] == [lookup.key]
     dispute = event["data"]["object"]["id"]

@@ -39,7 +39,7 @@ class OpenApi:
         else:
             self.check_post(path, exchange.parameters)
         response = operation["responses"]["200" if exchange.status == 200 else "default"]
-        self._check(exchange.answer, response["content"]["application/json"]["schema"])
+        self._check(exchange.response, response["content"]["application/json"]["schema"])
 
     def check_event(self, event: Json) -> None:
         schemas = self._file["components"]["schemas"]

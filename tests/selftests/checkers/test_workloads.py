@@ -149,7 +149,7 @@ class RepeatsWrites(BuggyStore):
     def apply(self, session: int, seq: int, acked_below: int, request: Mutation) -> Result:
         result = super().apply(session, seq, acked_below, request)
         if isinstance(request, (Add, Txn)) and self.strikes_now():
-            self._guarded(request)
+            self._run_atomically(request)
         return result
 
 
@@ -164,7 +164,7 @@ class RepeatsLate(BuggyStore):
             if self.late is None and self.strikes_now():
                 self.late = request
             elif self.late is not None and self.chance.random() < 0.2:
-                self._guarded(self.late)  # type: ignore[arg-type]
+                self._run_atomically(self.late)  # type: ignore[arg-type]
                 self.late = None
         return result
 
@@ -237,8 +237,8 @@ class RefusesTooMuch(BuggyStore):
 class DoesWhatItRefused(BuggyStore):
     """Refuses a transaction, but executes it all the same."""
 
-    def _guarded(self, request: model.Operation) -> Result:
-        result = super()._guarded(request)
+    def _run_atomically(self, request: model.Operation) -> Result:
+        result = super()._run_atomically(request)
         if isinstance(request, (Txn, Put)) and not isinstance(result, RangeResult) and self.strikes_now():
             return model.ErrorResult("invalid_request", "refused for no reason", ())
         return result

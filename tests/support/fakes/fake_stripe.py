@@ -38,7 +38,7 @@ class Exchange(NamedTuple):
     path: str
     parameters: Json
     status: int
-    answer: Json
+    response: Json
 
 
 class _ApiError(Exception):
@@ -254,7 +254,7 @@ class FakeStripe:
             return self._read(request.path, params)
         key = request.headers["Idempotency-Key"]
         if key not in self.keys:
-            self.keys[key] = params, dict(self._change(request.path, params))
+            self.keys[key] = params, dict(self._write(request.path, params))
         assert self.keys[key][0] == params, "an idempotency key was reused with different parameters"
         return self.keys[key][1]
 
@@ -271,10 +271,10 @@ class FakeStripe:
             raise _ApiError(404, f"No such object: {last}")
         return kinds[kind][last]
 
-    def _change(self, path: str, params: Json) -> Json:
+    def _write(self, path: str, params: Json) -> Json:
         match path.split("/")[2:]:
             case ["checkout", "sessions"]:
-                return self._open(params)
+                return self._create_session(params)
             case ["checkout", "sessions", session_id, "expire"]:
                 session = self.sessions[session_id]
                 if session["status"] != "open":
@@ -288,7 +288,7 @@ class FakeStripe:
                 return self.ledger.refund(params)
         raise _ApiError(404, f"Unrecognized request URL: {path}")
 
-    def _open(self, params: Json) -> Json:
+    def _create_session(self, params: Json) -> Json:
         if params.get("managed_payments", {}).get("enabled", True):  # the default for new accounts
             raise _ApiError(400, "Unsupported parameter: excluded_payment_method_types. Managed Payments handles it.")
         if not params.get("success_url"):

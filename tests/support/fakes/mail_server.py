@@ -27,7 +27,7 @@ class EmailServer:
 
     def __init__(self) -> None:
         self.mails: list[tuple[list[str], EmailMessage]] = []
-        self.answer: Callable[[], str] = lambda: SMTP_OK
+        self.rcpt_reply: Callable[[], str] = lambda: SMTP_OK
         self.url = ""
         self.logins: list[tuple[str, bool]] = []
         self.connections: list[SMTP] = []
@@ -73,7 +73,7 @@ class EmailServer:
             self.aborted_deliveries += 1
             self.hang_up()
             return "421 down"
-        response = self.answer()
+        response = self.rcpt_reply()
         if response == SMTP_OK:
             envelope.rcpt_tos.append(address)
         return response

@@ -237,7 +237,7 @@ class _Stream(asyncio.Transport):
                 outbox.popleft()
                 if payload is _END:
                     peer._is_eof_pending = True
-                    peer._read()
+                    peer._drain_inbox()
                 else:
                     peer.lose(_reset_error())
             elif peer._is_reading_paused or peer._inbox:
@@ -314,7 +314,7 @@ class _Stream(asyncio.Transport):
         """Deliver any data that arrived before the process accepted the stream."""
         self.other.deliver_at(0.0)
 
-    def _read(self) -> None:
+    def _drain_inbox(self) -> None:
         """Pass buffered data to the protocol, followed by any pending EOF."""
         network, local, remote = self.network, self.host, self.other.host
         while self._inbox and not self._is_reading_paused and not self.is_lost:
@@ -327,15 +327,15 @@ class _Stream(asyncio.Transport):
                 network.enter(local, self.protocol.data_received, network.corrupt(remote, local, data))
         if self._is_eof_pending and not self._inbox and not self.is_lost:
             self._is_eof_pending = False
-            network.call(local, self._end)
+            network.call(local, self._on_eof)
 
-    def _end(self) -> None:
+    def _on_eof(self) -> None:
         """Report EOF and, like asyncio, close the stream unless the protocol asks to keep it open."""
         if not self._is_closing and not self.is_lost and not self.protocol.eof_received():
             self.close()
 
     def _resume_delivery(self) -> None:
-        self._read()
+        self._drain_inbox()
         if not self._is_reading_paused:
             self.other.deliver_at(0.0)
 
@@ -360,7 +360,7 @@ class _Stream(asyncio.Transport):
         self._is_closing = True
         self.network.time.call_soon(self.lose, error)
 
-    def vanish(self, silently: bool) -> None:
+    def on_process_killed(self, silently: bool) -> None:
         """Tear down this end without notifying its protocol. With `silently`, the peer gets no reset either."""
         now_s, outbox = self.network.time.now_s, self._outbox
         needs_reset = not self.is_lost
@@ -589,7 +589,7 @@ class FakeNetwork:
         if silently:
             self.down.add(host)
         for stream in [stream for stream in {**self.streams, **self.lingering} if stream.host == host]:
-            stream.vanish(silently)
+            stream.on_process_killed(silently)
 
     def revive(self, host: str) -> None:
         """Boot `host`, which then replies to data for its former streams with a reset."""

@@ -85,7 +85,7 @@ class Pki:
         files = self.files(name, ca)
         return Tls(Reloader((), lambda: _contexts(files), _fail_on_reload_error), files, accepts_plain=accepts_plain)
 
-    def shown(self, name: str, ca: str = "ca") -> Tls:
+    def unvalidated_tls(self, name: str, ca: str = "ca") -> Tls:
         """Return a TLS configuration that presents the certificate without validating it or the peer's."""
         files = self.files(name, ca)
         contexts = [ssl.SSLContext(protocol) for protocol in (ssl.PROTOCOL_TLS_SERVER, ssl.PROTOCOL_TLS_CLIENT)]

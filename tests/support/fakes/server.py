@@ -126,7 +126,7 @@ class FakeStore:
         return result
 
     def read(self, request: Range | Txn) -> Result:
-        return self._guarded(request)
+        return self._run_atomically(request)
 
     def _execute(self, session: int, request: model.Mutation) -> Result:
         if isinstance(request, (KeepSession, CloseSession)):
@@ -137,9 +137,9 @@ class FakeStore:
             self.compacted = request.revision
             return CompactResult(self.revision)
         assert isinstance(request, (Put, Delete, Add, Range, Txn))
-        return self._guarded(request)
+        return self._run_atomically(request)
 
-    def _guarded(self, request: Operation) -> Result:
+    def _run_atomically(self, request: Operation) -> Result:
         staged = dict(self.records)
         written: set[bytes] = set()
         try:

@@ -116,7 +116,7 @@ class StockEngine(SyncObj):  # type: ignore[misc]
         self.poke("newAppendEntriesTime", 0)
         self.tick()
 
-    def said(self, kind: str) -> list[dict[str, Any]]:
+    def sent_messages(self, kind: str) -> list[dict[str, Any]]:
         return [message for _, message in self.wire.sent if message["type"] == kind]
 
 

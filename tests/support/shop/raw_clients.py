@@ -59,7 +59,7 @@ class Client:
         self.reader = reader
         self.writer = writer
 
-    async def answer(self, request: bytes = b"") -> Response:
+    async def send(self, request: bytes = b"") -> Response:
         """Send these bytes, and return the next response. Its status is 0 if the connection is closed."""
         self.writer.write(request)
         async with asyncio.timeout(PATIENCE_S):
@@ -74,7 +74,7 @@ class Client:
 
     async def status(self, request: bytes = b"") -> int:
         """Send these bytes, and return the status of the next response, or 0 if the connection is closed."""
-        return (await self.answer(request)).status
+        return (await self.send(request)).status
 
 
 class Service:

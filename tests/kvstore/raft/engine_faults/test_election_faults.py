@@ -35,11 +35,11 @@ def test_fault_12_stock_leader_is_deposed_by_rejoining_node(clock: ManualClock) 
         clock.now_s += 10.0
         rejoining.tick()
     assert rejoining.raftCurrentTerm == 10
-    request = rejoining.said("request_vote")[-1]
+    request = rejoining.sent_messages("request_vote")[-1]
     leader.receive("c", **request)
     assert not leader._isLeader()
     assert leader.raftCurrentTerm == 10
-    assert leader.said("response_vote") == []  # the rejoining node cannot even win
+    assert leader.sent_messages("response_vote") == []  # the rejoining node cannot even win
 
 
 def test_fault_12_ours_keeps_its_leader_and_its_term() -> None:
@@ -104,7 +104,7 @@ def test_fault_19_stock_rejects_transfer_while_entry_is_in_flight() -> None:
     responses: list[int] = []
     stock.transferLeadership(stock.node("b"), lambda _result, error: responses.append(error))
     assert responses == [FAIL_REASON.REQUEST_DENIED]
-    assert stock.said("timeout_now") == []
+    assert stock.sent_messages("timeout_now") == []
 
 
 def test_fault_19_ours_transfers_leadership_under_load() -> None:

@@ -56,8 +56,8 @@ def test_fault_01_stock_acknowledges_and_votes_without_sync(monkeypatch: pytest.
     stock.tick()
     stock.forceLogCompaction()
     stock.tick()
-    assert stock.said("next_node_idx")[-1]["next_node_idx"] == 11
-    assert stock.said("response_vote") == [{"type": "response_vote", "term": 2}]
+    assert stock.sent_messages("next_node_idx")[-1]["next_node_idx"] == 11
+    assert stock.sent_messages("response_vote") == [{"type": "response_vote", "term": 2}]
     assert (tmp_path / "dump").exists()
     assert syncs == []
     stock.destroy()
@@ -99,7 +99,7 @@ def test_fault_01_ours_sends_no_replies_after_disk_failure() -> None:
 def test_fault_02_stock_drops_acknowledged_entries() -> None:
     stock = StockEngine("b", "ac")
     stock.append("a", 1, (1, 0), *[(STOCK_NOOP, index, 1) for index in range(2, 11)])
-    assert stock.said("next_node_idx")[-1] == {
+    assert stock.sent_messages("next_node_idx")[-1] == {
         "type": "next_node_idx", "next_node_idx": 11, "reset": False, "success": True,
     }  # fmt: skip
     stock.append("a", 1, (4, 1), (STOCK_NOOP, 5, 1))

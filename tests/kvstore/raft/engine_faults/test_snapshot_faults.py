@@ -87,8 +87,8 @@ def test_fault_14_stock_acknowledges_whole_log_after_damaged_dump(tmp_path: Path
     stock = StockEngine("b", "ac", **dump_settings(tmp_path, 100, deserializer=fail_to_load))
     stock.fill(50, 1)  # unverified entries
     install(stock, 3, 100)
-    assert stock.said("next_node_idx")[-1]["next_node_idx"] == 51
-    assert stock.said("next_node_idx")[-1]["success"]
+    assert stock.sent_messages("next_node_idx")[-1]["next_node_idx"] == 51
+    assert stock.sent_messages("next_node_idx")[-1]["success"]
 
 
 def test_fault_14_ours_does_not_start_on_damaged_state() -> None:
@@ -121,7 +121,7 @@ def test_fault_14_ours_acknowledges_nothing_when_install_fails() -> None:
 def test_fault_15_stock_discards_acknowledged_entries_after_snapshot(tmp_path: Path) -> None:
     stock = StockEngine("b", "ac", **dump_settings(tmp_path, 150))
     stock.append("a", 1, (1, 0), *[(STOCK_NOOP, index, 1) for index in range(2, 201)])
-    assert stock.said("next_node_idx")[-1]["next_node_idx"] == 201
+    assert stock.sent_messages("next_node_idx")[-1]["next_node_idx"] == 201
     install(stock, 1, 100)
     assert (stock.log[0][1], stock.end) == (149, 150)
 
@@ -234,7 +234,7 @@ def test_fault_20_stock_backtracks_one_entry_per_round_trip() -> None:
     previous, round_trips = 1001, 0
     while previous > 990:
         follower.append("a", 3, (previous, 2))
-        rejection = follower.said("next_node_idx")[-1]
+        rejection = follower.sent_messages("next_node_idx")[-1]
         assert not rejection["success"]
         previous, round_trips = rejection["next_node_idx"] - 1, round_trips + 1
     assert round_trips == 11

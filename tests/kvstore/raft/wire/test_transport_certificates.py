@@ -104,7 +104,7 @@ def test_node_cannot_impersonate_another(pki: Pki, files: str, ca: str, code: st
     cluster = Cluster("n1", "n2")
     real = cluster.start("n2", pki.tls("n2"))
     # `Pki.tls` takes the name from the file, so the impostor's own check passes.
-    impostor = cluster.start("n1", pki.tls("n3") if files == "n3" else pki.shown(files, ca))
+    impostor = cluster.start("n1", pki.tls("n3") if files == "n3" else pki.unvalidated_tls(files, ca))
     cluster.time.advance(STARTUP_GRACE_S + 5)
     assert real.up == impostor.up == set()
     assert real.transport.refused[code]

@@ -72,7 +72,7 @@ async def test_email_check_result_is_discarded_when_smtp_settings_change(store: 
         await shop.orders.put("/v1/shop", json={"name": "Tea"}, headers=admin)
         await shop.orders.put("/v1/shop/logo", data=encode(solid_image(RED)), headers=admin)
         for response, failure in (("550 no", "the server rejected the recipient with 550"), (SMTP_OK, "")):
-            server.answer = response.__str__
+            server.rcpt_reply = response.__str__
             await shop.orders.post("/v1/shop/test-mail", json={"email": "ada@example.com"}, headers=admin)
             assert (await last_test_email(shop))["failure"] == failure
         ((_, message),) = server.mails

@@ -62,12 +62,12 @@ async def test_only_a_refusal_for_good_is_final_and_no_password_goes_out_in_clea
     async with EmailServer.open() as server:
         assert await code_of(with_password(server.url)) == "mailer_failed"  # it has no STARTTLS
         assert server.logins == []
-        server.answer = lambda: "451 later, ada"
+        server.rcpt_reply = lambda: "451 later, ada"
         assert await code_of(server.url) == "mailer_failed"
         for of_the_sender in ("554 5.7.1 <ada>: Relay access denied", "530 sign in first", "550 5.4.5 quota"):
-            server.answer = partial(str, of_the_sender)
+            server.rcpt_reply = partial(str, of_the_sender)
             assert await code_of(server.url) == "mailer_failed"
-        server.answer = lambda: "550 no ada here"
+        server.rcpt_reply = lambda: "550 no ada here"
         assert await code_of(server.url) == "mail_refused"
     assert (await code_of(server.url), server.mails) == ("mailer_failed", [])
 

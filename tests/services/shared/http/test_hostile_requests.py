@@ -65,7 +65,7 @@ async def test_every_response_has_the_headers_that_protect_browsers() -> None:
             (HEAD + b"Content-Length: 2\r\n\r\n{}", 422),
             (b"nonsense\r\n\r\n", 400),
         ):
-            response = await client.answer(asked)
+            response = await client.send(asked)
             assert response.status == status
             assert response.headers[b"X-Content-Type-Options"] == b"nosniff"
             assert response.headers[b"Cache-Control"] == b"no-store"

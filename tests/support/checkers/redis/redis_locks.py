@@ -120,14 +120,14 @@ class LockModel:
         if kind is Acquire:
             if not value:
                 return None if state.token is None else state
-            return self._held(operation, state.expired())
+            return self._held_state(operation, state.expired())
         if value:
             return self._extend_or_release(state, operation)
         return state.expired() if state.token == operation.token else state
 
     def _step_unknown(self, state: State, operation: Any) -> tuple[bool, State]:
         after = (
-            self._held(operation, state.expired())
+            self._held_state(operation, state.expired())
             if type(operation) is Acquire
             else self._extend_or_release(state, operation)
         )
@@ -137,12 +137,12 @@ class LockModel:
         """Return the next state, or None if the operation does not come from the lock's owner."""
         if type(operation) is ReadOwner or state.token != operation.token:
             return None
-        return State(None, 0.0, state.since_s) if type(operation) is Release else self._held(operation, state)
+        return State(None, 0.0, state.since_s) if type(operation) is Release else self._held_state(operation, state)
 
     def filter_relevant(self, unknown: list[Entry], known: list[Entry]) -> list[Entry]:
         return [entry for entry in unknown if type(entry.operation) is not ReadOwner]
 
-    def _held(self, operation: Acquire | Extend, before: State) -> State:
+    def _held_state(self, operation: Acquire | Extend, before: State) -> State:
         until_s = operation.called_at_s + operation.ttl_s * GUARANTEED_TTL_FRACTION
         next_skew = bisect_left(self._skewed_times_s, operation.called_at_s)
         return State(operation.token, min([until_s, *self._skewed_times_s[next_skew : next_skew + 1]]), before.since_s)
