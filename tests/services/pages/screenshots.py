@@ -26,9 +26,7 @@ _README_PAGES = ("shop", "order", "staff-order")  # the demo page is captured se
 
 
 def take_screenshot(page: Page, path: Path, *, full_page: bool = False, height: int | None = None) -> None:
-    page.evaluate(
-        "Promise.all([...document.images].map((one.loading => (one) => (one.loading => (one.loading = 'eager') && one.decode()))"
-    )
+    page.evaluate("Promise.all([...document.images].map((image) => (image.loading = 'eager') && image.decode()))")
     path.parent.mkdir(parents=True, exist_ok=True)
     image = Image.open(io.BytesIO(page.screenshot(full_page=full_page)))
     image.crop((0, 0, image.width, height or image.height)).save(path, quality=90)

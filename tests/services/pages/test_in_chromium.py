@@ -25,17 +25,17 @@ BYTES_MAX, REQUESTS_MAX = 100_000, 3
 SALES_MAX = 5  # on a very busy machine, a sale may end before the browser kills the leader
 # Returns only the violations, because axe's full result is large.
 RUN_AXE = """async (options) => (await axe.run({ resultTypes: ["violations"], ...options })).violations.map(
-  (found) => `${found.impact}: ${found.id} at ${found.nodes.slice(0, 3).map((node) => node.html)}`)"""
+  (rule) => `${rule.impact}: ${rule.id} at ${rule.nodes.slice(0, 3).map((node) => node.html)}`)"""
 HEADER_AND_FOOTER_TEXT = (
-    "[...document.querySelectorAll('body > :not(main, script)')].map((one) => one.innerText).join()"
+    "[...document.querySelectorAll('body > :not(main, script)')].map((node) => node.innerText).join()"
 )
 CONTROLS = """() => [...document.querySelectorAll("a[href], button, summary")].filter(
-  (one) => one.checkVisibility() && one.innerText !== "Refresh").map((one) => one.innerText)"""
+  (node) => node.checkVisibility() && node.innerText !== "Refresh").map((node) => node.innerText)"""
 # Collects the usable controls in `window.unreached`, and removes each when it receives visible focus.
 MARK_CONTROLS = """(part) => {
   if (part === "main") document.querySelector(part).focus();
   const controls = [...document.querySelectorAll(`${part} :is(a, button, summary, input, select, textarea)`)].filter(
-    (one) => one.checkVisibility() && !one.disabled && !(one.type === "radio" && !one.checked));
+    (node) => node.checkVisibility() && !node.disabled && !(node.type === "radio" && !node.checked));
   window.unreached = new Set(controls);
   document.addEventListener("focusin", ({ target }) => {
     if (getComputedStyle(target).outlineStyle !== "none") window.unreached.delete(target);
@@ -433,10 +433,10 @@ def accessibility_problems(page: Page, checked_layouts: set[str]) -> Iterator[st
         "main" if layout in checked_layouts and page.evaluate("!!document.querySelector('main[tabindex]')") else "body"
     )
     checked_layouts.add(layout)
-    page.evaluate("document.querySelectorAll('details').forEach((one) => one.open = true)")
+    page.evaluate("document.querySelectorAll('details').forEach((node) => node.open = true)")
     for _ in range(page.evaluate(MARK_CONTROLS, scope)):
         page.keyboard.press("Tab")
-    for control in page.evaluate("[...window.unreached].map((one) => one.outerHTML)"):
+    for control in page.evaluate("[...window.unreached].map((node) => node.outerHTML)"):
         yield f"{control} is not reachable with the Tab key"
     # Dark mode and the narrow layout only affect these rules.
     visual_rules = {"runOnly": ["color-contrast", "link-in-text-block", "scrollable-region-focusable", "target-size"]}
