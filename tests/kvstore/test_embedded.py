@@ -1,5 +1,4 @@
-"""`open_embedded`: the client suite on a complete node in this process, and the special
-behaviour of embedded stores."""
+"""Tests for `open_embedded`: the shared client suites, and behaviour specific to embedded stores."""
 
 from __future__ import annotations
 
@@ -71,7 +70,7 @@ async def test_a_store_whose_log_is_gone_is_refused_and_not_opened_empty(tmp_pat
 
 
 async def test_a_store_whose_creation_was_interrupted_can_be_opened(tmp_path: Path) -> None:
-    """Without META, the store has never served a request. Its log is kept all the same."""
+    """A store without META has never served a request, but its log is kept anyway."""
     async with kvstore.open_embedded(tmp_path) as kv:
         await kv.put(b"a", b"")
     (tmp_path / "META").unlink()
@@ -86,7 +85,7 @@ async def test_clients_on_one_loop_share_a_store_and_the_last_one_closes_it(tmp_
         await third.add(b"n", 1)
     await first.close()
     assert (await second.add(b"n", 1)).value == 2
-    assert SystemFiles().lock(str(tmp_path / "data" / "LOCK")) is None, "another process is refused"
+    assert SystemFiles().lock(str(tmp_path / "data" / "LOCK")) is None, "the directory must still be locked"
     await asyncio.gather(second.close(), first.start())
     assert (await first.add(b"n", 1)).value == 3
     await first.close()
@@ -144,7 +143,7 @@ async def test_using_a_store_that_is_not_open_raises(tmp_path: Path) -> None:
 
 
 async def test_a_full_disk_is_named_by_every_write_after_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """This includes the first write of a later client, which has no session and cannot open one."""
+    """This includes the first write of a new client, which cannot even open a session."""
     flag = tmp_path / "full"
 
     def full_files(store: EmbeddedClient) -> Files:
@@ -197,7 +196,7 @@ async def test_a_watch_goes_on_after_a_full_disk_and_misses_nothing(
 async def test_a_store_that_could_not_be_opened_can_be_opened_later(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """By the same process, because the failed attempt has closed everything that it had opened."""
+    """The failed attempt must release everything that it had opened."""
     flag = tmp_path / "full"
     monkeypatch.setattr(EmbeddedClient, "_make_files", lambda _store: FullFiles(flag))
     flag.touch()
@@ -209,7 +208,7 @@ async def test_a_store_that_could_not_be_opened_can_be_opened_later(
 
 
 def test_opening_a_store_while_the_program_ends_raises(tmp_path: Path) -> None:
-    """In the past, a first call from `atexit` raised a RuntimeError of the standard library."""
+    """Regression test: a first call from `atexit` used to raise a bare `RuntimeError`."""
     program = textwrap.dedent(
         """
         import atexit, kvstore

@@ -1,4 +1,4 @@
-"""The names that 3.0.0 froze. Removing or renaming one requires a new major version."""
+"""The public names, frozen since 3.0.0. Removing or renaming one requires a new major version."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One access key cannot use up a pool of a node: others still get some of it, and admins have a reserve."""
+"""One access key cannot exhaust a node's resource pools: other keys keep a share, and admins have a reserve."""
 
 from __future__ import annotations
 
@@ -41,11 +41,11 @@ def test_each_caller_leaves_as_much_as_it_takes() -> None:
     assert [Usage().allows(1600, "first", at_once) for at_once in (700, 701)] == [True, False]
 
 
-# --- time (`test_time_shares.py` has whole clusters) ------------------------------------------------------------------
+# --- CPU time (see `test_time_shares.py` for whole clusters) ----------------------------------------------------------
 
 
 def worked(busy: tuple[str, ...], light_every_s: float) -> float:
-    """Return the part of 30 s that is used by callers who always have work, beside one that needs almost nothing."""
+    """Return the fraction of 30 s that the `busy` callers get while a light caller makes periodic requests."""
     world, steps = World(), 0
     time = time_shares(world)
 
@@ -96,7 +96,7 @@ def test_a_stopped_process_is_not_the_fault_of_a_caller_and_accounts_are_bounded
     assert len(time.accounts) <= 4096
 
 
-# --- the pools of the state -------------------------------------------------------------------------------------------
+# --- replicated pools -------------------------------------------------------------------------------------------------
 
 
 def granted(node: AccessNode, request: Any, actor: int, times: int = 20) -> int:
@@ -143,10 +143,12 @@ def test_the_answers_of_all_sessions_of_a_key_have_a_share(monkeypatch: pytest.M
     node.restart()
     assert error_code(node.sent(Range(b"order/1"), node.shop, opened[7], 1)) == "session_full"
     assert not error_code(node.sent(Put(b"mail/1", b""), node.mail, node.sent(OpenSession(), node.mail).session, 1))
-    assert not error_code(node.apply(Call(Range(b"order/1"), opened[0], 2, 2, node.shop))[0]), "it has made room"
+    assert not error_code(node.apply(Call(Range(b"order/1"), opened[0], 2, 2, node.shop))[0]), (
+        "acknowledging frees space"
+    )
 
 
-# --- the pools of one node --------------------------------------------------------------------------------------------
+# --- per-node pools ---------------------------------------------------------------------------------------------------
 
 GET = Raw(codec.encode_request(Range(b"a")))
 PUT = Raw(codec.encode_request(Put(b"a", b"")))
@@ -175,7 +177,7 @@ async def test_the_queues_of_a_node_have_shares(
         monkeypatch.setattr(reads, "WAITING_MAX", 16)
         monkeypatch.setattr(watch, "WATCHES_MAX", 16)
         monkeypatch.setattr(admission_control, "PENDING_BYTES_MAX", 16 * 512)
-        for _ in range(2):  # the second round shows that everything was given back
+        for _ in range(2):  # the second round shows that everything was released
             askers = [ask(cluster, name, frame, 20) for name in ("first", "second", "ops")]
             await until(lambda askers=askers: all(len(asker.sent) >= 20 for asker in askers))  # type: ignore[misc]
             assert [20 - failures(asker) for asker in askers] == expected
@@ -184,7 +186,7 @@ async def test_the_queues_of_a_node_have_shares(
 
 
 def ask(cluster: Any, name: str, frame: Any, times: int) -> FakeConnection:
-    """Hand frames to a node in one turn of its loop, in the name of an access key."""
+    """Deliver frames to the node in one loop iteration, on behalf of the access key `name`."""
     asker = FakeConnection()
     asker.actor = cluster.node.machine.access.by_name[name].number
     for number in range(1, times + 1):

@@ -1,7 +1,7 @@
-"""Time is a pool: beside any one costly access key, another key keeps a third of its sequential puts.
+"""Fair CPU sharing: whatever one access key does, another keeps a third of its sequential put throughput.
 
-Three real nodes, a gateway and real clients run in virtual time, as if they had one slow processor together. The clock
-moves with the work that is counted, so the speed of this machine does not matter.
+Three real nodes, a gateway and real clients run in virtual time, as if they shared one slow processor. The clock
+advances with counted work, so results do not depend on the speed of the test machine.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from kvstore.work import _JobGreenlet
 from tests.kvstore.server.listeners.test_relay import NAMES, SECRET, Cluster, running
 from tests.support.fakes.gateway import InProcessSandbox, RedisClient
 
-# Work takes this many times as long as it is counted. So small requests are costly, and the tests are short.
+# Counted work takes this many times longer, which makes small requests costly and keeps the tests short.
 SLOWER = 10
 WINDOW_S = 3.0
 MEMBERS = 600
@@ -43,11 +43,11 @@ def commands(*each: bytes) -> RunCommands:
 
 
 class Slow(Cluster):
-    """Has the keys `ops` (an admin key), `costly`, `other` and `reader`."""
+    """A cluster with the access keys `ops` (an admin), `costly`, `other` and `reader`."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.network.latency_s = 0.0015  # so there are few puts to run
+        self.network.latency_s = 0.0015  # limits the number of puts to simulate
         self.tasks: list[asyncio.Task[None]] = []
 
     async def fill(self) -> None:
@@ -67,7 +67,7 @@ class Slow(Cluster):
         self.time.now_s += seconds
 
     def repeat(self, call: Call, times: int = 1) -> list[int]:
-        """Repeat a call in the background, `times` at once. Returns a list whose only item counts the successes."""
+        """Repeat a call in background tasks, and return a one-item list that counts its successes."""
         done = [0]
 
         async def go_on() -> None:
@@ -86,14 +86,14 @@ class Slow(Cluster):
         return (done[0] - before) / (self.time.now_s - began)
 
     def kept(self, put: Call, costly: Call, times: int = 1) -> float:
-        """Return the part of its sequential puts that a client keeps beside a costly one."""
+        """Return the throughput of `put` while `costly` runs, as a fraction of its throughput alone."""
         self.do(cast(Any, put()))
         puts = self.repeat(put)
         alone = self.per_second(puts, 0.2)
         served = self.repeat(costly, times)
         self.do(asyncio.sleep(0.5))
         kept = self.per_second(puts) / alone
-        self.until(lambda: served[0], 30.0)  # the costly key is slowed, but not stopped
+        self.until(lambda: served[0], 30.0)  # the costly key is throttled but not starved
         return kept
 
     def gateway(self) -> Gateway:
@@ -111,7 +111,7 @@ class Slow(Cluster):
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Slow]:
     with running(Slow()) as running_cluster:
         slow = cast(Slow, running_cluster)
-        slow.do(asyncio.sleep(1.5))  # the leader raises the version
+        slow.do(asyncio.sleep(1.5))  # let the leader raise the cluster version
         slow.do(slow.fill())
         decode = codec.decode_client_frame
 
@@ -190,7 +190,7 @@ def test_a_new_connection_or_leader_does_not_end_a_debt_and_keep_alives_do_not_w
 def test_a_key_that_is_alone_does_not_wait_for_its_own_keep_alives(cluster: Slow) -> None:
     costly = cluster.key("costly")
     lease = cluster.do(costly.grant_lease(60.0)).lease
-    cluster.do(asyncio.sleep(11.0))  # the others are forgotten
+    cluster.do(asyncio.sleep(11.0))  # until the other keys no longer count as active
     cluster.repeat(lambda: costly.keep_lease(lease))
     cluster.do(_awaited(costly, commands(*[b"SUNIONSTORE c a b"] * 4)))
     cluster.do(costly.put(b"k", b"v"))
@@ -221,7 +221,7 @@ def test_a_turn_does_not_wait_for_the_writes_of_a_key_that_waits(
 
 
 def send_at_once(cluster: Slow, frames: Iterable[Any]) -> Any:
-    """Connect to the leader as `reader`, and send the frames together with the Hello. Returns the connection."""
+    """Connect to the leader as `reader`, send the Hello and the frames in one packet, and return the connection."""
     connection = cast(Any, cluster.nodes["n1"].listener)._accept()
     connection.connection_made(MagicMock(get_extra_info=lambda _: None, get_write_buffer_size=int, is_closing=bool))
     hello = codec.Hello(1, codec.PROTOCOL_VERSION, "", "reader", SECRET)
@@ -252,7 +252,7 @@ def test_a_key_keeps_a_third_beside_many_watches_of_it(cluster: Slow, wanted: di
     assert cluster.per_second(puts) > alone / 3
 
 
-# --- requests that only read ------------------------------------------------------------------------------------------
+# --- read-only requests -----------------------------------------------------------------------------------------------
 
 
 def test_requests_that_only_read_do_not_enter_the_log(cluster: Slow) -> None:
@@ -272,7 +272,7 @@ def test_requests_that_only_read_do_not_enter_the_log(cluster: Slow) -> None:
     assert responses[0] == b":%d\r\n" % MEMBERS
     assert b"NOPERM" in responses[1]
     assert leader.proposed() == before
-    assert cluster.do(writer.add(b"n", 1)).value == 1, "its session goes on"
+    assert cluster.do(writer.add(b"n", 1)).value == 1, "the session must still be usable"
 
 
 async def _awaited(kv: Client, request: RunCommands) -> Any:
@@ -290,7 +290,7 @@ def test_for_a_read_that_needs_the_time_only_the_time_enters_the_log(cluster: Sl
     _, before = cluster.nodes["n1"].proposed()
     calls = [cluster.loop.create_task(_awaited(reader, commands(b"TIME"))) for _ in range(100)]
     cluster.until(lambda: all(call.done() and call.result() for call in calls))
-    assert cluster.nodes["n1"].proposed()[1] - before < 20, "reads share the requests that carry the time"
+    assert cluster.nodes["n1"].proposed()[1] - before < 20, "reads should share the proposals that record the time"
 
 
 # --- the gateway ------------------------------------------------------------------------------------------------------
@@ -326,7 +326,7 @@ def test_a_client_that_closes_while_its_key_waits_takes_no_job(cluster: Slow, mo
     time.charge("costly", 0.3, time.now())
     cluster.tasks.append(cluster.loop.create_task(cast(Any, worker.run((b"BLPOP", b"jobs", b"0")))))
     cluster.do(other.run((b"RPUSH", b"jobs", b"job")))
-    if not pause.called:  # otherwise the gateway cannot see it
+    if not pause.called:  # the gateway cannot see a disconnect while reading is paused
         worker.close()
     cluster.until(lambda: not time.waiting)
     cluster.do(asyncio.sleep(0.1))

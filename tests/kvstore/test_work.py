@@ -1,4 +1,4 @@
-"""All work of a request counts: long work pauses, still takes effect as a whole, and has a limit."""
+"""All work in a request is counted and limited. Long requests run in slices but remain atomic."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def numbers(count: int, form: str = "{}") -> str:
 
 
 def sliced(job: Callable[[], Any], between: Callable[[], object] = lambda: None) -> tuple[Any, int]:
-    """Return the result of a job, and how often it paused. `between` runs in each pause."""
+    """Run a job in slices, and return its result and the number of pauses."""
     slices, pauses = Slices(), 0
     result = slices.start(job)
     while slices.is_paused:
@@ -113,7 +113,7 @@ def test_costly_commands_are_refused_and_change_nothing(commands: list[str]) -> 
 
 
 def test_one_set_a_hundred_thousand_times() -> None:
-    """This took every replica half an hour."""
+    """Regression test: this used to block every replica for half an hour."""
     node = Node()
     node.run(block("SADD s " + numbers(20_000)))
     results, pauses = sliced(applying(node, RunCommands(ROOT, (block("SINTERCARD 100000" + " s" * 100_000),))))
@@ -240,7 +240,7 @@ async def test_a_node_answers_others_during_long_work(tmp_path: Path) -> None:
         assert (await kv.status(digest=True)).digest
 
 
-# --- the limits of records --------------------------------------------------------------------------------------------
+# --- size limits ------------------------------------------------------------------------------------------------------
 
 LONG_KEYS = "MSET " + " ".join(f"{number:03}{'k' * 3600} 1" for number in range(400))
 

@@ -81,7 +81,7 @@ async def test_short_deadline_does_not_shorten_other_commands_timeouts() -> None
     for _, _, future in client.sent:
         future.set_exception(Unavailable("no answer", code="timeout"))
     await until(lambda: len(replies) == 2)
-    assert sorted(reply[:8] for reply in replies) == [b"-ERR not", b"-LOADING"], "only one gave the store its time"
+    assert sorted(reply[:8] for reply in replies) == [b"-ERR not", b"-LOADING"], "only a full timeout implies an outage"
 
 
 async def test_partly_run_pipeline_does_not_get_a_retryable_error() -> None:

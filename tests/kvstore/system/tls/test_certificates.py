@@ -1,4 +1,4 @@
-"""Certificate files: what is wrong with one is said before it is used, and renewed files are taken up."""
+"""Tests for validating certificate files and reloading renewed ones."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.fakes.pki import Pki
 
 @pytest.fixture
 def own(pki: Pki, tmp_path: Path) -> CertificateFiles:
-    """The files of n1, in a directory of their own."""
+    """Return a private copy of n1's certificate files."""
     for name in ("ca.pem", "n1.pem", "n1.key"):
         shutil.copy2(pki.path / name, tmp_path / name)
     return CertificateFiles(*(str(tmp_path / name) for name in ("ca.pem", "n1.pem", "n1.key")))
@@ -32,14 +32,14 @@ def own(pki: Pki, tmp_path: Path) -> CertificateFiles:
 def code_of(files: CertificateFiles, name: str = "n1") -> str:
     with pytest.raises(StartupError) as caught:
         node_contexts(files, name)
-    assert str(Path(files.ca).parent) in caught.value.message, "the message names the file"
+    assert str(Path(files.ca).parent) in caught.value.message, "the message must name the file"
     return caught.value.code
 
 
 def test_a_node_reads_when_its_certificate_ends(own: CertificateFiles) -> None:
     contexts = node_contexts(own, "n1")
     days = (contexts.valid_until_s - contexts.valid_from_s) / 86400
-    assert days == pytest.approx(366)  # a year, and a day for clocks that are behind
+    assert days == pytest.approx(366)  # a year, plus a day for clock skew
 
 
 @pytest.mark.parametrize("broken", ["ca.pem", "n1.pem", "n1.key"])
@@ -82,7 +82,7 @@ def test_a_ca_with_a_damaged_time(own: CertificateFiles) -> None:
 
 def test_a_certificate_that_the_other_nodes_would_refuse(pki: Pki) -> None:
     assert code_of(pki.files("n1-stranger")) == "certificate_untrusted"
-    assert code_of(pki.files("shop"), "shop") == "certificate_untrusted"  # a client's
+    assert code_of(pki.files("shop"), "shop") == "certificate_untrusted"  # a client certificate
     assert code_of(pki.files("n2")) == "certificate_mismatch"
 
 
@@ -99,7 +99,7 @@ def test_while_a_ca_is_replaced_both_are_trusted(own: CertificateFiles, pki: Pki
 
 
 class Keeper:
-    """Keeps the contexts of n1, on a clock of its own."""
+    """Drives a `Reloader` for n1's contexts with a fake clock, and records its errors."""
 
     def __init__(self, files: CertificateFiles) -> None:
         self.now_s = 0.0
@@ -120,9 +120,9 @@ def test_renewed_files_are_taken_up_once_they_fit_together(own: CertificateFiles
     first = keeper.kept.get()
     assert keeper.later() is first
     shutil.copy(pki.path / "n1-early.key", own.key)
-    assert keeper.later() is first  # the new certificate is still on its way
+    assert keeper.later() is first  # the new certificate has not been written yet
     shutil.copy(pki.path / "n1-early.pem", own.certificate)
-    assert keeper.kept.get() is first  # it does not look all the time
+    assert keeper.kept.get() is first  # the poll interval has not elapsed
     second = keeper.later()
     assert second is not first
     assert keeper.later() is second
@@ -130,13 +130,13 @@ def test_renewed_files_are_taken_up_once_they_fit_together(own: CertificateFiles
 
 
 def test_a_file_is_read_again_if_it_keeps_its_size_and_its_time(tmp_path: Path) -> None:
-    """All secrets have the same size, and `cp -p` keeps the time, which is 0 for each file of some packages."""
+    """All secrets have the same size, and `cp -p` preserves the mtime, which some packages always set to 0."""
     path, now_s = tmp_path / "secret", 0.0
     path.write_text("old")
     os.utime(path, (0, 0))
     kept = Reloader((str(path),), path.read_text, print, lambda: now_s)
     changed_ns = path.stat().st_ctime_ns
-    while path.stat().st_ctime_ns == changed_ns:  # the clock of a file system has steps
+    while path.stat().st_ctime_ns == changed_ns:  # file system timestamps are coarse
         path.write_text("new")
         os.utime(path, (0, 0))
     now_s += POLL_S

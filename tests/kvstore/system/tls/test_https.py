@@ -1,4 +1,4 @@
-"""An aiohttp server whose connections use `accept_tls`, on both event loops."""
+"""Tests for running an aiohttp server behind `accept_tls`, on both asyncio and uvloop."""
 
 from __future__ import annotations
 

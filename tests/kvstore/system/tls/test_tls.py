@@ -1,4 +1,4 @@
-"""Encrypted connections, on a simulated network in virtual time, and once on real sockets."""
+"""Tests for TLS connections, mostly on a simulated network in virtual time."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ PLAIN_RESPONSE = b"use TLS"
 
 
 class End(asyncio.Protocol):
-    """The protocol at one end. It remembers everything."""
+    """A protocol that records all data and events."""
 
     def __init__(self) -> None:
         self.stream: Any = None
@@ -52,7 +52,7 @@ class End(asyncio.Protocol):
 
 
 class World:
-    """A listener `server:1`, and others that connect to it."""
+    """A simulated network with a listener at `server:1`."""
 
     def __init__(self, tls: Tls | None, room: int = 100) -> None:
         self.time = VirtualTime()
@@ -76,7 +76,7 @@ class World:
         self.refused.append(error.code)
 
     def dial(self, tls: Tls | None) -> tuple[End, list[str]]:
-        """Connect. Returns the own end, and the codes with which that failed."""
+        """Connect, and return the client's endpoint and a list that collects connection errors."""
         end, failed = End(), list[str]()
 
         def fail(error: OSError | KvError) -> None:
@@ -119,7 +119,7 @@ def test_bytes_arrive_unchanged_and_unreadable_on_the_wire(pki: Pki) -> None:
 
 
 def test_a_reader_that_pauses_lets_the_writer_wait(pki: Pki) -> None:
-    """The writer sees all bytes that have not left it. Limits for readers that are too slow rest on that."""
+    """The write buffer size must include all unsent bytes, because the limits for slow readers depend on it."""
     world = World(pki.tls("n1"))
     ours, _ = world.dial(pki.tls("n2"))
     (theirs,) = world.accepted
@@ -162,7 +162,7 @@ def test_a_connection_can_be_handed_to_another_protocol(pki: Pki) -> None:
     stream, second = first.stream, End()
     assert stream.get_protocol() is first
     assert stream.is_reading()
-    assert not stream.can_write_eof()  # neither does TLS of asyncio
+    assert not stream.can_write_eof()  # like asyncio's own TLS transport
     ours.stream.write(b"upgrade")
     world.time.advance(1)
     stream.pause_reading()
@@ -199,7 +199,7 @@ def test_a_protocol_with_buffers_of_its_own(pki: Pki) -> None:
 
 
 def test_a_protocol_that_pauses_at_once_gets_no_bytes(pki: Pki) -> None:
-    """Its first bytes may come together with the end of the handshake."""
+    """The first data may arrive in the same packet as the end of the handshake."""
 
     class Patient(End):
         def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -209,7 +209,7 @@ def test_a_protocol_that_pauses_at_once_gets_no_bytes(pki: Pki) -> None:
     world, sent = World(pki.tls("n1")), list[bytes]()
 
     def hold_back(here: str, there: str, data: bytes) -> bytes:
-        """Let the second piece from the client arrive with the third."""
+        """Deliver the client's second packet together with its third."""
         if here == "client":
             sent.append(data)
         return data if here != "client" or len(sent) == 1 else b"" if len(sent) == 2 else b"".join(sent[1:])
@@ -244,7 +244,7 @@ def test_a_protocol_that_fails_at_once_takes_no_room(pki: Pki) -> None:
 @pytest.mark.parametrize(
     ("server", "client", "here", "there"),
     [
-        # what is wrong, and the codes at the listener and at the one that connects
+        # The (certificate, CA) of each side, then the error code that each reports.
         (("n1-expired", "ca"), ("n2", "ca"), "certificate_expired", "certificate_expired"),
         (("n1", "ca"), ("n1-expired", "ca"), "certificate_expired", "certificate_expired"),
         (("n1-early", "ca"), ("n2", "ca"), "certificate_refused", "certificate_not_valid_yet"),
@@ -265,7 +265,7 @@ def test_both_ends_say_what_is_wrong_with_a_certificate(
 
 
 def test_an_expired_authority_is_not_taken_for_an_expired_certificate(pki: Pki) -> None:
-    """A new certificate would not help, because all that this CA signs has expired."""
+    """Renewing the certificate would not help, because nothing signed by this CA is valid."""
     old = new_authority(days=30, now=datetime.now(UTC) - timedelta(days=60))
     pki.write("old-ca", old)
     pki.write("n1-of-old-ca", issue(old, "n1", []))
@@ -313,14 +313,13 @@ def test_a_listener_can_accept_both(pki: Pki) -> None:
 
 
 def test_handshakes_that_never_end(pki: Pki) -> None:
-    """They are bounded in number and time. A client that is quick gets through."""
     world = World(pki.tls("n1"), room=3)
     silent = [world.dial(None)[0] for _ in range(5)]
     assert [len(end.lost) for end in silent] == [1, 1, 0, 0, 0]
     assert world.refused == ["overloaded"] * 2
     ours, _ = world.dial(pki.tls("n2"))
     assert ours.stream is not None
-    silent[-1].stream.write(b"\x16\x03")  # it has begun, and does not go on
+    silent[-1].stream.write(b"\x16\x03")  # starts a handshake and then stalls
     world.time.advance(HANDSHAKE_S)
     assert all(end.lost for end in silent)
     assert world.refused == [*["overloaded"] * 3, "timeout", "timeout"]
@@ -328,7 +327,7 @@ def test_handshakes_that_never_end(pki: Pki) -> None:
 
 
 async def test_many_connections_in_one_turn_of_the_loop(pki: Pki) -> None:
-    """The oldest is then refused before its transport exists."""
+    """This happens when many connections arrive in one loop iteration."""
     loop, refused = asyncio.get_running_loop(), list[str]()
     files = pki.files("n1")
     context = node_contexts(files, "n1").accepting
@@ -414,7 +413,7 @@ async def test_on_real_sockets(pki: Pki) -> None:
     await until(lambda: accepted and len(accepted[0].got) == size)
     accepted[0].stream.writelines([b"thank ", b"you"])
     await until(lambda: ours.got == b"thank you")
-    # The listener may hear of the end of a connection later than the other side.
+    # The listener may notice a closed connection later than the client does.
     await until(lambda: plain.lost and (failed or stranger.lost) and len(refused) == 2)
     assert plain.got == PLAIN_RESPONSE
     assert sorted(refused) == ["certificate_untrusted", "tls_required"]

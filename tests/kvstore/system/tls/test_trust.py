@@ -1,4 +1,4 @@
-"""A certificate is believed only for its purpose, and only until it is revoked, or it or a CA above it ends."""
+"""A certificate is trusted only for its purpose, and only until it is revoked or any part of its chain expires."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ DAY_S = 86400
 
 @pytest.fixture
 def own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pki:
-    """Certificates that a test may change. Changes are noticed soon."""
+    """Return a PKI that the test may modify, and shorten the interval at which changes are detected."""
     for module in (certificates, trust):
         monkeypatch.setattr(module, "POLL_S", 0.02)
     (tmp_path / "certs").mkdir()
@@ -55,7 +55,7 @@ async def node(path: Path, files: CertificateFiles) -> AsyncIterator[SingleNodeC
 
 @asynccontextmanager
 async def greeted(address: str, files: CertificateFiles) -> AsyncIterator[asyncio.StreamReader]:
-    """Yield a connection that a node has welcomed. Unlike a client, it never connects again."""
+    """Yield a connection whose Hello the node has accepted. Unlike a client, it never reconnects."""
     reader, writer = await asyncio.open_connection(*address.split(":"), ssl=client_context(files))
     try:
         writer.write(GREETING)
@@ -83,7 +83,7 @@ async def code_for(cluster: SingleNodeCluster, files: CertificateFiles) -> str:
 
 
 def below_intermediate(pki: Pki, days: int) -> None:
-    """Give n1 a certificate for a year, from an intermediate CA that is valid for some days."""
+    """Issue n1 a one-year certificate from an intermediate CA that expires in `days` days."""
     keys = [ec.generate_private_key(ec.SECP256R1()) for _ in range(2)]
     made = [
         authority._sign(
@@ -104,7 +104,7 @@ def below_intermediate(pki: Pki, days: int) -> None:
 
 
 async def test_only_the_certificate_of_a_client_opens_the_port_for_clients(tmp_path: Path, pki: Pki) -> None:
-    """Otherwise a removed node, or a proxy, may do everything in an open cluster, or under a key with its name."""
+    """A removed node or a proxy could otherwise use an open cluster, or an access key that shares its name."""
     async with node(tmp_path, pki.files("n1")) as cluster:
         for name in ("n1", "n3", "proxy"):
             assert await code_for(cluster, pki.files(name)) == "certificate_wrong_purpose"
@@ -112,7 +112,7 @@ async def test_only_the_certificate_of_a_client_opens_the_port_for_clients(tmp_p
 
 
 async def test_a_client_does_not_take_a_server_for_a_node(pki: Pki) -> None:
-    """A gateway on the machine of a node has the same address in its certificate. It must not get any secret."""
+    """A gateway on a node's machine has the same address in its certificate, but must not receive any secret."""
     got: list[bytes] = []
 
     class Listening(asyncio.Protocol):
@@ -146,7 +146,7 @@ def test_a_server_with_the_key_of_a_node_is_warned(pki: Pki, caplog: pytest.LogC
 async def test_revoked_certificates_end_at_once_and_stay_revoked(
     tmp_path: Path, own: Pki, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The files are gone with their machine, and one of them is older than the last renewal."""
+    """Revocation needs only the name, and also covers certificates from before the last renewal."""
     (tmp_path / "lost").mkdir()
     lost = Pki(tmp_path / "lost")
     shutil.copy(own.files().ca, lost.files().ca)
@@ -232,7 +232,7 @@ def test_a_revoked_node_is_cut_off_in_both_directions(pki: Pki) -> None:
     assert second.transport.refused["certificate_revoked"]
 
 
-# --- open connections end with their certificate ----------------------------------------------------------------------
+# --- closing established connections ----------------------------------------------------------------------------------
 
 
 async def test_a_connection_ends_when_its_ca_is_taken_out_but_not_when_it_is_renewed(tmp_path: Path, own: Pki) -> None:
@@ -272,7 +272,7 @@ async def test_a_connection_ends_when_its_certificate_or_ca_expires(
 
 
 def test_a_node_gives_no_ticket_with_which_a_session_could_be_resumed(pki: Pki) -> None:
-    """A resumed session shows no certificate."""
+    """A resumed session would not present a certificate."""
     contexts = node_contexts(pki.files("n1"), "n1")
     there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
     dialler = client_context(pki.files("shop")).wrap_bio(back, there, server_hostname="n1")
@@ -318,7 +318,8 @@ def test_a_root_in_the_file_still_ends_what_is_below_it(own: Pki) -> None:
     key = ec.generate_private_key(ec.SECP256R1())
     without_root = authority._builder(authority._x509_name("x"), authority._x509_name("y"), key.public_key(), 9, None)
     is_ca = x509.BasicConstraints(ca=True, path_length=None)
-    with (own.path / "both.pem").open("ab") as file:  # with this CA, OpenSSL ends each chain at the first one it knows
+    # This rootless CA makes OpenSSL stop every chain at the first trusted certificate.
+    with (own.path / "both.pem").open("ab") as file:
         file.write(authority._sign(without_root.add_extension(is_ca, critical=True), key, key).certificate)
     assert node_contexts(own.files("n1-issuing", "both"), "n1").valid_until_s <= time.time() + 2 * DAY_S
 
@@ -332,7 +333,7 @@ def test_init_does_not_replace_the_ca_of_another_pki(own: Pki, capsys: pytest.Ca
     assert (own.path / "ca.pem").read_text() == (own.path / "issuing.pem").read_text()
 
 
-# --- the end of a chain -----------------------------------------------------------------------------------------------
+# --- chain expiry -----------------------------------------------------------------------------------------------------
 
 
 async def test_a_certificate_ends_with_the_first_of_its_chain(
