@@ -27,7 +27,7 @@ from tests.support.patience import PATIENCE_S
 ROOT = Path(__file__).parents[2]
 
 
-class TestOnAnEmbeddedStore(LeaseSuite, WatchSuite, LockSuite):
+class TestEmbeddedStore(LeaseSuite, WatchSuite, LockSuite):
     @pytest.fixture
     async def kv_factory(self, tmp_path: Path) -> AsyncIterator[KvFactory]:
         store = kvstore.open_embedded(tmp_path / "data")
@@ -47,7 +47,7 @@ class TestOnAnEmbeddedStore(LeaseSuite, WatchSuite, LockSuite):
                 await client.close()
 
 
-async def test_acknowledged_writes_are_there_after_reopening(tmp_path: Path) -> None:
+async def test_acknowledged_writes_survive_reopening(tmp_path: Path) -> None:
     cluster_ids = set()
     for number in range(3):
         async with kvstore.open_embedded(tmp_path) as kv:
@@ -56,7 +56,7 @@ async def test_acknowledged_writes_are_there_after_reopening(tmp_path: Path) -> 
     assert len(cluster_ids) == 1
 
 
-async def test_a_store_whose_log_is_gone_is_refused_and_not_opened_empty(tmp_path: Path) -> None:
+async def test_store_with_a_missing_log_fails_to_open(tmp_path: Path) -> None:
     async with kvstore.open_embedded(tmp_path) as kv:
         await kv.put(b"a", b"acknowledged")
     shutil.move(tmp_path / "wal", tmp_path / "elsewhere")
@@ -69,7 +69,7 @@ async def test_a_store_whose_log_is_gone_is_refused_and_not_opened_empty(tmp_pat
         assert await kv.get(b"a") is not None
 
 
-async def test_a_store_whose_creation_was_interrupted_can_be_opened(tmp_path: Path) -> None:
+async def test_store_opens_after_interrupted_creation(tmp_path: Path) -> None:
     """A store without META has never served a request, but its log is kept anyway."""
     async with kvstore.open_embedded(tmp_path) as kv:
         await kv.put(b"a", b"")
@@ -78,7 +78,7 @@ async def test_a_store_whose_creation_was_interrupted_can_be_opened(tmp_path: Pa
         assert await kv.get(b"a") is not None
 
 
-async def test_clients_on_one_loop_share_a_store_and_the_last_one_closes_it(tmp_path: Path) -> None:
+async def test_clients_on_one_loop_share_a_store_until_the_last_closes(tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to(tmp_path / "data")
     first, second = await asyncio.gather(*(kvstore.open_embedded(tmp_path / "data") for _ in range(2)))
     async with kvstore.open_embedded(tmp_path / "link") as third:
@@ -94,30 +94,30 @@ async def test_clients_on_one_loop_share_a_store_and_the_last_one_closes_it(tmp_
     release()
 
 
-async def test_a_store_that_cannot_be_shared_is_refused_with_the_reason(tmp_path: Path) -> None:
-    async def refused(opening: Awaitable[object], why: str) -> None:
-        with pytest.raises(StartupError, match=f"this process has already opened.*{why}") as caught:
+async def test_error_explains_why_a_store_cannot_be_shared(tmp_path: Path) -> None:
+    async def assert_rejected(opening: Awaitable[object], reason: str) -> None:
+        with pytest.raises(StartupError, match=f"this process has already opened.*{reason}") as caught:
             await opening
         assert caught.value.code == "data_dir_in_use"
 
     path = tmp_path / "data"
     async with kvstore.open_embedded(path) as kv:
-        await refused(asyncio.to_thread(kvstore.open_embedded_sync(path).get, b"a"), "another event loop")
-        await refused(kvstore.open_embedded(path, quota_bytes=10**9 + 1), "quota_bytes")
+        await assert_rejected(asyncio.to_thread(kvstore.open_embedded_sync(path).get, b"a"), "another event loop")
+        await assert_rejected(kvstore.open_embedded(path, quota_bytes=10**9 + 1), "quota_bytes")
         path.rename(tmp_path / "elsewhere")
-        await refused(kvstore.open_embedded(path), "deleted or replaced")
+        await assert_rejected(kvstore.open_embedded(path), "deleted or replaced")
         (tmp_path / "elsewhere").rename(path)
         await kv.put(b"a", b"")
 
 
 @pytest.mark.parametrize("path", [":memory:", "127.0.0.1:7421", "a:1,b:2", "kvstore://shop:secret@a:1"])
-def test_an_address_is_not_taken_for_a_directory(path: str) -> None:
+def test_address_is_rejected_as_a_directory(path: str) -> None:
     for open_store in (kvstore.open_embedded, kvstore.open_embedded_sync):
         with pytest.raises(StartupError, match="needs the path of a directory"):
             open_store(path)
 
 
-async def test_the_error_about_a_store_in_use_suggests_a_cluster(tmp_path: Path) -> None:
+async def test_store_in_use_error_suggests_a_cluster(tmp_path: Path) -> None:
     release = SystemFiles().lock(str(tmp_path / "LOCK"))
     assert release is not None
     with pytest.raises(StartupError, match="run a cluster") as caught:
@@ -142,7 +142,9 @@ async def test_using_a_store_that_is_not_open_raises(tmp_path: Path) -> None:
     await store.close()
 
 
-async def test_a_full_disk_is_named_by_every_write_after_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_every_write_reports_a_full_disk_until_space_is_freed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """This includes the first write of a new client, which cannot even open a session."""
     flag = tmp_path / "full"
 
@@ -176,9 +178,7 @@ async def test_a_full_disk_is_named_by_every_write_after_it(tmp_path: Path, monk
             assert record.value == b"2"
 
 
-async def test_a_watch_goes_on_after_a_full_disk_and_misses_nothing(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_watch_misses_no_events_after_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     flag = tmp_path / "full"
     monkeypatch.setattr(EmbeddedClient, "_make_files", lambda _store: FullFiles(flag))
     async with kvstore.open_embedded(tmp_path / "data") as store, store.watch(b"n") as events:
@@ -189,13 +189,11 @@ async def test_a_watch_goes_on_after_a_full_disk_and_misses_nothing(
         flag.unlink()
         await store.add(b"n", 1, timeout=PATIENCE_S)
         async with asyncio.timeout(PATIENCE_S):
-            seen = [(await anext(events)).record for _ in range(2)]
-        assert [record and record.value for record in seen] == [b"1", b"2"]
+            records = [(await anext(events)).record for _ in range(2)]
+        assert [record and record.value for record in records] == [b"1", b"2"]
 
 
-async def test_a_store_that_could_not_be_opened_can_be_opened_later(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_failed_open_can_be_retried_in_the_same_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The failed attempt must release everything that it had opened."""
     flag = tmp_path / "full"
     monkeypatch.setattr(EmbeddedClient, "_make_files", lambda _store: FullFiles(flag))
@@ -207,7 +205,7 @@ async def test_a_store_that_could_not_be_opened_can_be_opened_later(
         await store.put(b"k", b"v")
 
 
-def test_opening_a_store_while_the_program_ends_raises(tmp_path: Path) -> None:
+def test_opening_a_store_during_interpreter_shutdown_raises(tmp_path: Path) -> None:
     """Regression test: a first call from `atexit` used to raise a bare `RuntimeError`."""
     program = textwrap.dedent(
         """
@@ -226,27 +224,27 @@ def test_opening_a_store_while_the_program_ends_raises(tmp_path: Path) -> None:
                 kv.get(b"a")
         """
     )
-    ran = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", program],
         cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(ROOT)}, capture_output=True, text=True,
     )  # fmt: skip
-    assert ran.stderr == ""
-    refused, revision = ran.stdout.splitlines()
-    assert "open it earlier" in refused
+    assert result.stderr == ""
+    error, revision = result.stdout.splitlines()
+    assert "open it earlier" in error
     assert revision == "1"
 
 
-async def test_blocking_code_with_an_asyncio_client_is_told_what_to_write(tmp_path: Path) -> None:
+async def test_sync_usage_of_an_asyncio_client_raises_a_helpful_error(tmp_path: Path) -> None:
     async with kvstore.open_embedded(tmp_path / "data") as kv:
-        for block in (kv.lock("a"), kv.lease(5), kv.transaction(), kv.watch(b"a")):
-            with pytest.raises(TypeError, match="write `async with`"), block:  # type: ignore[attr-defined]
+        for manager in (kv.lock("a"), kv.lease(5), kv.transaction(), kv.watch(b"a")):
+            with pytest.raises(TypeError, match="write `async with`"), manager:  # type: ignore[attr-defined]
                 pass
         with pytest.raises(TypeError, match="use `async def`"):
             await kv.run_transaction(lambda txn: txn.put(b"a", b"1"))  # type: ignore[arg-type, return-value]
         assert await kv.get(b"a") is None
 
 
-async def test_a_condition_or_operation_without_a_list_is_told_what_to_write(tmp_path: Path) -> None:
+async def test_txn_arguments_that_are_not_lists_raise_a_helpful_error(tmp_path: Path) -> None:
     async with kvstore.open_embedded(tmp_path / "data") as kv:
         for arguments in ({"compare": kvstore.absent(b"a")}, {"success": kvstore.Delete(b"a")}):
             with pytest.raises(TypeError, match="must be lists"):

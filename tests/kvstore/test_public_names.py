@@ -17,7 +17,7 @@ STABLE = """
 """
 
 
-def test_the_stable_names_are_frozen() -> None:
+def test_stable_names_are_frozen() -> None:
     assert sorted(kvstore.__all__) == STABLE.split()
     assert [name for name in kvstore.__all__ if not hasattr(kvstore, name)] == []
 

@@ -38,90 +38,92 @@ def test_each_caller_leaves_as_much_as_it_takes() -> None:
             usage.add(caller)
         taken.append(usage.total - before)
     assert taken == [700, 350, 175, 375]
-    assert [Usage().allows(1600, "first", at_once) for at_once in (700, 701)] == [True, False]
+    assert [Usage().allows(1600, "first", amount) for amount in (700, 701)] == [True, False]
 
 
 # --- CPU time (see `test_time_shares.py` for whole clusters) ----------------------------------------------------------
 
 
-def worked(busy: tuple[str, ...], light_every_s: float) -> float:
+def utilisation(busy: tuple[str, ...], light_every_s: float) -> float:
     """Return the fraction of 30 s that the `busy` callers get while a light caller makes periodic requests."""
     world, steps = World(), 0
-    time = time_shares(world)
+    shares = time_shares(world)
 
-    def ask() -> None:
-        time.charge("light", 0.0001, world.now_s)
-        world.call_later(light_every_s, ask)
+    def light_request() -> None:
+        shares.charge("light", 0.0001, world.now_s)
+        world.call_later(light_every_s, light_request)
 
-    ask()
+    light_request()
     while world.now_s < 30:
         caller = busy[steps % len(busy)]
-        may_work = not time.must_wait(caller, lambda: None)
+        may_work = not shares.must_wait(caller, lambda: None)
         world.advance(0.002)
         if may_work:
-            time.charge(caller, 0.002, world.now_s)
+            shares.charge(caller, 0.002, world.now_s)
             steps += 1
     return steps * 0.002 / 30
 
 
-def test_a_busy_caller_waits_only_as_far_as_others_use_the_time() -> None:
-    assert worked(("orders",), 60.0) > 0.98
-    assert worked(("orders",), 0.1) > 0.95
-    assert worked(("orders", "worker"), 0.1) > 0.95
-    assert worked(("orders", "worker", "users"), 60.0) > 0.99
-    assert 0.23 < worked(("orders",), 0.002) < 0.28
+def test_busy_caller_is_throttled_only_while_others_are_active() -> None:
+    assert utilisation(("orders",), 60.0) > 0.98
+    assert utilisation(("orders",), 0.1) > 0.95
+    assert utilisation(("orders", "worker"), 0.1) > 0.95
+    assert utilisation(("orders", "worker", "users"), 60.0) > 0.99
+    assert 0.23 < utilisation(("orders",), 0.002) < 0.28
 
 
-@pytest.mark.parametrize(("writer", "is_held"), [("shop", False), ("backup", True)])
-def test_to_read_the_changes_of_others_makes_no_debt(writer: str, is_held: bool) -> None:
+@pytest.mark.parametrize(("writer", "is_throttled"), [("shop", False), ("backup", True)])
+def test_reading_the_changes_of_other_callers_incurs_no_debt(writer: str, is_throttled: bool) -> None:
     world = World()
-    time = time_shares(world)
+    shares = time_shares(world)
     for _ in range(1000):
         world.advance(0.001)
-        time.charge("light", 0.0, world.now_s)
-        time.charge_entry(writer, 0.0003, world.now_s)
-        time.refund_changes("backup")
-        time.charge("backup", 0.0006, world.now_s)
-    assert (time.accounts["backup"].waited_s > 0) is is_held
+        shares.charge("light", 0.0, world.now_s)
+        shares.charge_entry(writer, 0.0003, world.now_s)
+        shares.refund_changes("backup")
+        shares.charge("backup", 0.0006, world.now_s)
+    assert (shares.accounts["backup"].waited_s > 0) is is_throttled
 
 
-def test_a_stopped_process_is_not_the_fault_of_a_caller_and_accounts_are_bounded() -> None:
+def test_process_stall_throttles_nobody_and_accounts_are_bounded() -> None:
     world = World()
-    time = time_shares(world)
+    shares = time_shares(world)
     for host in range(10_000):
-        time.charge(host, 0.0, world.now_s)
+        shares.charge(host, 0.0, world.now_s)
     world.advance(5.0)
-    time.charge_step("unlucky", 0.0)
-    assert not time.waiting
-    assert len(time.accounts) <= 4096
+    shares.charge_step("unlucky", 0.0)
+    assert not shares.waiting
+    assert len(shares.accounts) <= 4096
 
 
 # --- replicated pools -------------------------------------------------------------------------------------------------
 
 
-def granted(node: AccessNode, request: Any, actor: int, times: int = 20) -> int:
+def count_granted(node: AccessNode, request: Any, actor: int, times: int = 20) -> int:
     return sum(not error_code(node.sent(request, actor)) for _ in range(times))
 
 
-@pytest.mark.parametrize("asked", [OpenSession(), GrantLease(3_600_000)])
-def test_sessions_and_leases_have_shares_and_end_with_their_key(monkeypatch: pytest.MonkeyPatch, asked: Any) -> None:
+@pytest.mark.parametrize("operation", [OpenSession(), GrantLease(3_600_000)])
+def test_sessions_and_leases_have_shares_and_end_with_their_key(
+    monkeypatch: pytest.MonkeyPatch, operation: Any
+) -> None:
     monkeypatch.setattr(sessions, "SESSIONS_MAX", 16)
     monkeypatch.setattr(leases, "LEASES_MAX", 16)
     node = AccessNode()
-    assert granted(node, asked, node.shop) == 7
+    assert count_granted(node, operation, node.shop) == 7
     node.restart()
-    assert [granted(node, asked, actor) for actor in (node.shop, node.mail, node.ops)] == [0, 4, 5]
+    assert [count_granted(node, operation, actor) for actor in (node.shop, node.mail, node.ops)] == [0, 4, 5]
     node.sent(RemoveAccess("shop"), node.ops)
     assert node.machine.expiry_due(node.now_ms) or node.machine.lease_expiry_due(node.now_ms)
     for request in (model.ExpireSessions(), model.ExpireLeases()):
         node.sent(request, NODE)
     assert not node.machine.expiry_due(node.now_ms)
     assert not node.machine.lease_expiry_due(node.now_ms)
-    assert granted(node, asked, node.ops) == 7
-    assert granted(AccessNode(is_open=True), asked, 0) == 16
+    assert count_granted(node, operation, node.ops) == 7
+    assert count_granted(AccessNode(is_open=True), operation, 0) == 16
 
 
-def test_to_remove_a_key_deletes_no_record_under_its_leases() -> None:
+def test_removing_an_access_key_keeps_records_under_its_leases() -> None:
     node = AccessNode()
     lease = node.sent(GrantLease(3_600_000), node.shop).lease
     node.sent(Put(b"order/1", b"", lease=lease), node.shop)
@@ -133,17 +135,17 @@ def test_to_remove_a_key_deletes_no_record_under_its_leases() -> None:
     assert node.machine.describe(False)["leases"] == 0
 
 
-def test_the_answers_of_all_sessions_of_a_key_have_a_share(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cached_session_responses_are_limited_per_access_key(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "ALL_RESPONSES_BYTES_MAX", 160_000)
     node = AccessNode()
     node.sent(Put(b"order/1", bytes(10_000)), node.shop)
-    opened = [node.sent(OpenSession(), node.shop).session for _ in range(8)]
-    codes = [error_code(node.sent(Range(b"order/1"), node.shop, session, 1)) for session in opened]
+    session_ids = [node.sent(OpenSession(), node.shop).session for _ in range(8)]
+    codes = [error_code(node.sent(Range(b"order/1"), node.shop, session, 1)) for session in session_ids]
     assert codes == [""] * 7 + ["session_full"]
     node.restart()
-    assert error_code(node.sent(Range(b"order/1"), node.shop, opened[7], 1)) == "session_full"
+    assert error_code(node.sent(Range(b"order/1"), node.shop, session_ids[7], 1)) == "session_full"
     assert not error_code(node.sent(Put(b"mail/1", b""), node.mail, node.sent(OpenSession(), node.mail).session, 1))
-    assert not error_code(node.apply(Call(Range(b"order/1"), opened[0], 2, 2, node.shop))[0]), (
+    assert not error_code(node.apply(Call(Range(b"order/1"), session_ids[0], 2, 2, node.shop))[0]), (
         "acknowledging frees space"
     )
 
@@ -168,7 +170,7 @@ EXPORT = Raw(codec.encode_request(model.Export(0, 0, 1)))
     ],
     ids=["reads", "local reads", "writes", "watches"],
 )
-async def test_the_queues_of_a_node_have_shares(
+async def test_node_queues_are_shared_between_access_keys(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, frame: Any, expected: list[int]
 ) -> None:
     async with served(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
@@ -178,78 +180,80 @@ async def test_the_queues_of_a_node_have_shares(
         monkeypatch.setattr(watch, "WATCHES_MAX", 16)
         monkeypatch.setattr(admission_control, "PENDING_BYTES_MAX", 16 * 512)
         for _ in range(2):  # the second round shows that everything was released
-            askers = [ask(cluster, name, frame, 20) for name in ("first", "second", "ops")]
-            await until(lambda askers=askers: all(len(asker.sent) >= 20 for asker in askers))  # type: ignore[misc]
-            assert [20 - failures(asker) for asker in askers] == expected
-            for asker in askers:
-                cluster.node.connection_closed(asker)  # type: ignore[arg-type]
+            connections = [send_frames(cluster, name, frame, 20) for name in ("first", "second", "ops")]
+            await until(lambda connections=connections: all(len(connection.sent) >= 20 for connection in connections))  # type: ignore[misc]
+            assert [20 - count_failures(connection) for connection in connections] == expected
+            for connection in connections:
+                cluster.node.connection_closed(connection)  # type: ignore[arg-type]
 
 
-def ask(cluster: Any, name: str, frame: Any, times: int) -> FakeConnection:
+def send_frames(cluster: Any, name: str, frame: Any, times: int) -> FakeConnection:
     """Deliver frames to the node in one loop iteration, on behalf of the access key `name`."""
-    asker = FakeConnection()
-    asker.actor = cluster.node.machine.access.by_name[name].number
+    connection = FakeConnection()
+    connection.actor = cluster.node.machine.access.by_name[name].number
     for number in range(1, times + 1):
-        cluster.node.handle(frame(number), asker.sent.append, asker)
-    return asker
+        cluster.node.handle(frame(number), connection.sent.append, connection)
+    return connection
 
 
-def failures(asker: FakeConnection) -> int:
-    return sum(isinstance(response, codec.Failure) for response in asker.sent)
+def count_failures(connection: FakeConnection) -> int:
+    return sum(isinstance(response, codec.Failure) for response in connection.sent)
 
 
-async def test_keys_take_turns_to_read_and_leave_an_export_to_admins(tmp_path: Path) -> None:
+async def test_reads_are_interleaved_and_an_export_is_reserved_for_admins(tmp_path: Path) -> None:
     async with served(tmp_path, admin_key=ADMIN_KEY) as cluster, cluster.client("ops") as ops:
         for name in ("first", "second"):
             await ops.access_add(name, read=[b""])
             await ops.put(name.encode(), b"")
-        many = ask(cluster, "first", lambda number: codec.Read(number, codec.ReadLevel.LOCAL, 0, GET), 2000)
-        one = ask(cluster, "second", lambda number: codec.Read(number, codec.ReadLevel.LOCAL, 0, GET), 1)
-        while not one.sent:
+        heavy = send_frames(cluster, "first", lambda number: codec.Read(number, codec.ReadLevel.LOCAL, 0, GET), 2000)
+        light = send_frames(cluster, "second", lambda number: codec.Read(number, codec.ReadLevel.LOCAL, 0, GET), 1)
+        while not light.sent:
             await asyncio.sleep(0)
-        assert len(many.sent) < 2000
+        assert len(heavy.sent) < 2000
         for name, expected in (("first", 2), ("second", 1), ("ops", 1)):
-            asker = ask(cluster, name, lambda number: codec.Read(number, codec.ReadLevel.LOCAL, 0, EXPORT), 4)
-            await until(lambda asker=asker: len(asker.sent) == 4)  # type: ignore[misc]
-            assert 4 - failures(asker) == expected
+            connection = send_frames(
+                cluster, name, lambda number: codec.Read(number, codec.ReadLevel.LOCAL, 0, EXPORT), 4
+            )
+            await until(lambda connection=connection: len(connection.sent) == 4)  # type: ignore[misc]
+            assert 4 - count_failures(connection) == expected
 
 
-def test_connections_have_shares(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connections_are_shared_between_access_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(native, "CONNECTIONS_MAX", 16)
-    setup, kept = test_native.Setup(), []
+    setup, open_counts = test_native.Setup(), []
     for setup.node.next_caller in (2, 3, ADMINS):
         callers = [setup.connect(greet=False) for _ in range(8)]
         for caller in callers:
             caller.send(codec.Hello(1, codec.PROTOCOL_VERSION))
         setup.world.advance(0.1)
-        kept.append(sum(not caller.lost for caller in callers))
-    assert kept == [7, 4, 5]
+        open_counts.append(sum(not caller.lost for caller in callers))
+    assert open_counts == [7, 4, 5]
 
 
-def test_the_buffers_of_connections_have_shares(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connection_buffers_are_shared_between_access_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(native, "BUFFERS_BYTES_MAX", 1_600_000)
-    setup, kept = test_native.Setup(), []
-    part_of_a_frame = (1_000_000).to_bytes(4, "big") + bytes(99_000)
+    setup, open_counts = test_native.Setup(), []
+    partial_frame = (1_000_000).to_bytes(4, "big") + bytes(99_000)
     for setup.node.next_caller in (2, 3, ADMINS):
         callers = [setup.connect() for _ in range(10)]
         for caller in callers:
-            caller.transport.write(part_of_a_frame)
+            caller.transport.write(partial_frame)
             setup.world.advance(0.1)
-        kept.append(sum(not caller.lost for caller in callers))
-    assert kept == [7, 3, 10]
+        open_counts.append(sum(not caller.lost for caller in callers))
+    assert open_counts == [7, 3, 10]
 
 
-def test_a_key_with_many_connections_gets_no_more_long_reads_than_others() -> None:
-    world, done = World(), list[int]()
+def test_long_reads_are_scheduled_per_key_not_per_connection() -> None:
+    world, order = World(), list[int]()
     long_reads = LongReads(
         virtual_environment(world), lambda: cast(Any, SimpleNamespace(compacted_revision=0)), time_shares(world)
     )
 
     def read(caller: int) -> None:
         pace(2 * SLICE_US)
-        done.append(caller)
+        order.append(caller)
 
     for caller in (2, 2, 2, 2, 3):
         long_reads.run(object(), Job(partial(read, caller), pytest.fail, caller=caller))  # type: ignore[arg-type]
     world.turn()
-    assert done == [2, 3, 2, 2, 2]
+    assert order == [2, 3, 2, 2, 2]

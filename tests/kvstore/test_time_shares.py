@@ -32,17 +32,17 @@ from tests.kvstore.server.listeners.test_relay import NAMES, SECRET, Cluster, ru
 from tests.support.fakes.gateway import InProcessSandbox, RedisClient
 
 # Counted work takes this many times longer, which makes small requests costly and keeps the tests short.
-SLOWER = 10
+SLOWDOWN = 10
 WINDOW_S = 3.0
 MEMBERS = 600
 Call = Callable[[], Awaitable[object]]
 
 
-def commands(*each: bytes) -> RunCommands:
-    return RunCommands(b"redis/", tuple(Block(0, 2, (tuple(one.split()),)) for one in each))
+def commands(*lines: bytes) -> RunCommands:
+    return RunCommands(b"redis/", tuple(Block(0, 2, (tuple(line.split()),)) for line in lines))
 
 
-class Slow(Cluster):
+class SlowCluster(Cluster):
     """A cluster with the access keys `ops` (an admin), `costly`, `other` and `reader`."""
 
     def __init__(self) -> None:
@@ -56,49 +56,51 @@ class Slow(Cluster):
                 members = b" ".join(b"%b%d" % (key, number) for number in range(MEMBERS))
                 await kv.run_commands(commands(b"SADD %b %b" % (key, members)), writes=True)
             await kv._write(SetAccess("ops", True, admin=True, secret=hash_secret(SECRET)), None)
-        self.ops = self.key("ops")
+        self.ops = self.client_as("ops")
         for name, write in (("costly", (b"",)), ("other", (b"",)), ("reader", ())):
             await self.ops._write(SetAccess(name, True, (b"",), write, secret=hash_secret(SECRET)), None)
 
-    def key(self, name: str, *reachable: str) -> Client:
+    def client_as(self, name: str, *reachable: str) -> Client:
         return self.client(*reachable or NAMES, name=name)
 
     def work(self, seconds: float) -> None:
         self.time.now_s += seconds
 
-    def repeat(self, call: Call, times: int = 1) -> list[int]:
+    def repeat(self, call: Call, concurrency: int = 1) -> list[int]:
         """Repeat a call in background tasks, and return a one-item list that counts its successes."""
-        done = [0]
+        counter = [0]
 
-        async def go_on() -> None:
+        async def run_forever() -> None:
             while True:
                 with suppress(KvError):
                     await call()
-                    done[0] += 1
+                    counter[0] += 1
                 await asyncio.sleep(0)
 
-        self.tasks += [self.loop.create_task(go_on()) for _ in range(times)]
-        return done
+        self.tasks += [self.loop.create_task(run_forever()) for _ in range(concurrency)]
+        return counter
 
-    def per_second(self, done: list[int], window_s: float = WINDOW_S) -> float:
-        before, began = done[0], self.time.now_s
+    def per_second(self, counter: list[int], window_s: float = WINDOW_S) -> float:
+        before, start = counter[0], self.time.now_s
         self.do(asyncio.sleep(window_s))
-        return (done[0] - before) / (self.time.now_s - began)
+        return (counter[0] - before) / (self.time.now_s - start)
 
-    def kept(self, put: Call, costly: Call, times: int = 1) -> float:
+    def relative_throughput(self, put: Call, costly: Call, concurrency: int = 1) -> float:
         """Return the throughput of `put` while `costly` runs, as a fraction of its throughput alone."""
         self.do(cast(Any, put()))
         puts = self.repeat(put)
-        alone = self.per_second(puts, 0.2)
-        served = self.repeat(costly, times)
+        baseline = self.per_second(puts, 0.2)
+        served = self.repeat(costly, concurrency)
         self.do(asyncio.sleep(0.5))
-        kept = self.per_second(puts) / alone
+        fraction = self.per_second(puts) / baseline
         self.until(lambda: served[0], 30.0)  # the costly key is throttled but not starved
-        return kept
+        return fraction
 
     def gateway(self) -> Gateway:
         return Gateway(
-            lambda shown: self.key(shown.name if shown else "ops"), None, sandboxes=Sandboxes(InProcessSandbox)
+            lambda credentials: self.client_as(credentials.name if credentials else "ops"),
+            None,
+            sandboxes=Sandboxes(InProcessSandbox),
         )
 
     def redis(self, gateway: Gateway, name: str) -> RedisClient:
@@ -108,22 +110,22 @@ class Slow(Cluster):
 
 
 @pytest.fixture
-def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Slow]:
-    with running(Slow()) as running_cluster:
-        slow = cast(Slow, running_cluster)
+def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[SlowCluster]:
+    with running(SlowCluster()) as running_cluster:
+        slow = cast(SlowCluster, running_cluster)
         slow.do(asyncio.sleep(1.5))  # let the leader raise the cluster version
         slow.do(slow.fill())
         decode = codec.decode_client_frame
 
-        def count(stack: Any, used_us: int) -> None:
-            slow.work(SLOWER * max(0, used_us - stack.used_us) / 1e6)
-            vars(stack)["used_us"] = used_us
+        def set_used_us(job: Any, used_us: int) -> None:
+            slow.work(SLOWDOWN * max(0, used_us - job.used_us) / 1e6)
+            vars(job)["used_us"] = used_us
 
         def timed_decoding(body: bytes) -> Any:
-            slow.work(SLOWER * (20 + len(body) / 64) / 1e6)
+            slow.work(SLOWDOWN * (20 + len(body) / 64) / 1e6)
             return decode(body)
 
-        monkeypatch.setattr(_JobGreenlet, "used_us", property(lambda stack: vars(stack).get("used_us", 0), count))
+        monkeypatch.setattr(_JobGreenlet, "used_us", property(lambda job: vars(job).get("used_us", 0), set_used_us))
         monkeypatch.setattr(codec, "decode_client_frame", timed_decoding)
         monkeypatch.setattr(Backend, "now", staticmethod(slow.time.monotonic))
         yield slow
@@ -145,7 +147,7 @@ async def replay(kv: Client) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("name", "reachable", "times", "costly"),
+    ("name", "reachable", "concurrency", "costly"),
     [
         ("costly", NAMES, 1, lambda kv: kv.run_commands(UNION, writes=True)),
         ("ops", ("n2",), 3, lambda kv: kv.run_commands(UNION, writes=True)),
@@ -159,68 +161,69 @@ async def replay(kv: Client) -> None:
     ],
     ids=["union", "relayed admin", "reader", "scans", "long read", "replays", "unused write", "puts", "statuses"],
 )
-def test_a_key_keeps_a_third_of_its_puts_beside_a_costly_one(
-    cluster: Slow, name: str, reachable: tuple[str, ...], times: int, costly: Any
+def test_key_keeps_a_third_of_its_throughput_under_costly_load(
+    cluster: SlowCluster, name: str, reachable: tuple[str, ...], concurrency: int, costly: Any
 ) -> None:
-    other, kv = cluster.key("other"), cluster.key(name, *reachable)
-    assert cluster.kept(lambda: other.put(b"k", b"v"), lambda: costly(kv), times) > 1 / 3
+    other, kv = cluster.client_as("other"), cluster.client_as(name, *reachable)
+    assert cluster.relative_throughput(lambda: other.put(b"k", b"v"), lambda: costly(kv), concurrency) > 1 / 3
 
 
-def test_a_new_connection_or_leader_does_not_end_a_debt_and_keep_alives_do_not_wait(cluster: Slow) -> None:
-    other, costly = cluster.key("other"), cluster.key("costly")
+def test_debt_survives_reconnect_and_failover_but_spares_keepalives(cluster: SlowCluster) -> None:
+    other, costly = cluster.client_as("other"), cluster.client_as("costly")
     lease = cluster.do(costly.grant_lease(60.0)).lease
     cluster.repeat(lambda: other.put(b"k", b"v"))
-    cluster.do(_awaited(costly, commands(*[b"SUNIONSTORE c a b"] * 4)))
+    cluster.do(_run_as_write(costly, commands(*[b"SUNIONSTORE c a b"] * 4)))
     cluster.nodes["n1"].raft.transfer("n2", lambda _error: None)
     cluster.until(lambda: cluster.leader == "n2")
-    held = cluster.loop.create_task(cluster.key("costly").put(b"held", b""))
+    held = cluster.loop.create_task(cluster.client_as("costly").put(b"held", b""))
     for _ in range(10):
         cluster.do(costly.keep_lease(lease))
     assert not held.done()
     cluster.until(held.done)
     metrics = create_registry(cluster.nodes["n2"], MagicMock(lengths=Meter()))
     busy, waited = (
-        [metrics.get_sample_value(f"kvstore_key_{what}_seconds_total", {"key": key}) for key in ("costly", "other")]
-        for what in ("busy", "held")
+        [metrics.get_sample_value(f"kvstore_key_{metric}_seconds_total", {"key": key}) for key in ("costly", "other")]
+        for metric in ("busy", "held")
     )
     assert busy[0] > busy[1] > 0  # type: ignore[operator]
     assert waited[0] > waited[1] == 0  # type: ignore[operator]
 
 
-def test_a_key_that_is_alone_does_not_wait_for_its_own_keep_alives(cluster: Slow) -> None:
-    costly = cluster.key("costly")
+def test_lone_key_is_not_throttled_for_its_own_keepalives(cluster: SlowCluster) -> None:
+    costly = cluster.client_as("costly")
     lease = cluster.do(costly.grant_lease(60.0)).lease
     cluster.do(asyncio.sleep(11.0))  # until the other keys no longer count as active
     cluster.repeat(lambda: costly.keep_lease(lease))
-    cluster.do(_awaited(costly, commands(*[b"SUNIONSTORE c a b"] * 4)))
+    cluster.do(_run_as_write(costly, commands(*[b"SUNIONSTORE c a b"] * 4)))
     cluster.do(costly.put(b"k", b"v"))
     assert cluster.nodes["n1"].time_by_key()["costly"][1] == 0
 
 
-def test_the_queued_writes_of_an_admin_key_do_not_stop_the_reading_of_others(
-    cluster: Slow, monkeypatch: pytest.MonkeyPatch
+def test_queued_admin_writes_do_not_block_other_connections(
+    cluster: SlowCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, value in (("WAITING_REQUESTS_HIGH", 16), ("WAITING_REQUESTS_LOW", 8), ("ENTRY_OPERATIONS_MAX", 1)):
         monkeypatch.setattr(batcher, name, value)
-    other, ops = cluster.key("other"), cluster.ops
-    assert cluster.kept(lambda: other.put(b"k", b"v"), lambda: ops.run_commands(UNION, writes=True), 30) > 1 / 3
+    other, ops = cluster.client_as("other"), cluster.ops
+    assert (
+        cluster.relative_throughput(lambda: other.put(b"k", b"v"), lambda: ops.run_commands(UNION, writes=True), 30)
+        > 1 / 3
+    )
 
 
-def test_a_turn_does_not_wait_for_the_writes_of_a_key_that_waits(
-    cluster: Slow, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_write_barrier_does_not_wait_for_a_throttled_key(cluster: SlowCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batcher, "ENTRY_OPERATIONS_MAX", 1)
-    other, costly, leader = cluster.key("other"), cluster.key("costly"), cluster.nodes["n1"]
+    other, costly, leader = cluster.client_as("other"), cluster.client_as("costly"), cluster.nodes["n1"]
     cluster.repeat(lambda: other.get(b"k"))
     cluster.repeat(lambda: costly.run_commands(UNION, writes=True, timeout=60.0), 30)
     cluster.until(lambda: leader._batcher.waiting > 20)
-    begun: list[int] = []
-    leader._batcher.after_earlier_writes(lambda: begun.append(leader._batcher.waiting))
-    cluster.until(lambda: begun)
-    assert begun[0] > 20
+    queue_lengths: list[int] = []
+    leader._batcher.after_earlier_writes(lambda: queue_lengths.append(leader._batcher.waiting))
+    cluster.until(lambda: queue_lengths)
+    assert queue_lengths[0] > 20
 
 
-def send_at_once(cluster: Slow, frames: Iterable[Any]) -> Any:
+def send_with_hello(cluster: SlowCluster, frames: Iterable[Any]) -> Any:
     """Connect to the leader as `reader`, send the Hello and the frames in one packet, and return the connection."""
     connection = cast(Any, cluster.nodes["n1"].listener)._accept()
     connection.connection_made(MagicMock(get_extra_info=lambda _: None, get_write_buffer_size=int, is_closing=bool))
@@ -229,34 +232,36 @@ def send_at_once(cluster: Slow, frames: Iterable[Any]) -> Any:
     return connection
 
 
-def test_requests_that_come_together_with_the_hello_wait_too(cluster: Slow) -> None:
-    other = cluster.key("other")
+def test_requests_sent_with_the_hello_are_throttled_too(cluster: SlowCluster) -> None:
+    other = cluster.client_as("other")
 
     async def connect() -> None:
-        send_at_once(cluster, map(codec.StatusRequest, range(2, 500))).connection_lost(None)
+        send_with_hello(cluster, map(codec.StatusRequest, range(2, 500))).connection_lost(None)
         await asyncio.sleep(0.01)
 
-    assert cluster.kept(lambda: other.put(b"k", b"v"), connect) > 1 / 3
+    assert cluster.relative_throughput(lambda: other.put(b"k", b"v"), connect) > 1 / 3
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("wanted", [{}, {"puts": False}, {"from_revision": 2**40}])
-def test_a_key_keeps_a_third_beside_many_watches_of_it(cluster: Slow, wanted: dict[str, Any]) -> None:
-    other = cluster.key("other")
+@pytest.mark.parametrize("options", [{}, {"puts": False}, {"from_revision": 2**40}])
+def test_writer_keeps_a_third_of_its_throughput_with_many_watches(
+    cluster: SlowCluster, options: dict[str, Any]
+) -> None:
+    other = cluster.client_as("other")
     cluster.do(other.put(b"k", b"v"))
     puts = cluster.repeat(lambda: other.put(b"k", b"v"))
-    alone = cluster.per_second(puts, 0.2)
+    baseline = cluster.per_second(puts, 0.2)
     watch = codec.Watch(0, b"k", None, 0, prev=False, puts=True, deletes=True, future=True, window_bytes=2**20)
-    send_at_once(cluster, [replace(watch, id=id, **wanted) for id in range(2, 1002)])
+    send_with_hello(cluster, [replace(watch, id=id, **options) for id in range(2, 1002)])
     cluster.until(lambda: cluster.nodes["n1"].watchers()[0] == 1000)
-    assert cluster.per_second(puts) > alone / 3
+    assert cluster.per_second(puts) > baseline / 3
 
 
 # --- read-only requests -----------------------------------------------------------------------------------------------
 
 
-def test_requests_that_only_read_do_not_enter_the_log(cluster: Slow) -> None:
-    reader, writer, leader = cluster.key("reader"), cluster.key("costly"), cluster.nodes["n1"]
+def test_read_only_requests_do_not_enter_the_log(cluster: SlowCluster) -> None:
+    reader, writer, leader = cluster.client_as("reader"), cluster.client_as("costly"), cluster.nodes["n1"]
 
     async def read(kv: Client) -> None:
         assert (await kv.run_commands(commands(b"SCARD a"), writes=True)).answers == (b":%d\r\n" % MEMBERS,)
@@ -268,27 +273,27 @@ def test_requests_that_only_read_do_not_enter_the_log(cluster: Slow) -> None:
         before = leader.proposed()
         cluster.do(read(kv))
         assert leader.proposed() == before
-    responses = cluster.do(_awaited(reader, commands(b"SCARD a", b"SET k v"))).answers
+    responses = cluster.do(_run_as_write(reader, commands(b"SCARD a", b"SET k v"))).answers
     assert responses[0] == b":%d\r\n" % MEMBERS
     assert b"NOPERM" in responses[1]
     assert leader.proposed() == before
     assert cluster.do(writer.add(b"n", 1)).value == 1, "the session must still be usable"
 
 
-async def _awaited(kv: Client, request: RunCommands) -> Any:
+async def _run_as_write(kv: Client, request: RunCommands) -> Any:
     return await kv.run_commands(request, writes=True)
 
 
-def test_for_a_read_that_needs_the_time_only_the_time_enters_the_log(cluster: Slow) -> None:
-    reader, wal = cluster.key("reader"), cast(Any, cluster.nodes["n1"].raft)._wal
-    cluster.do(_awaited(cluster.ops, commands(b"SET short v PX 500")))
-    assert cluster.do(_awaited(reader, commands(b"EXISTS short"))).answers == (b":1\r\n",)
+def test_read_that_needs_the_time_appends_only_the_time_to_the_log(cluster: SlowCluster) -> None:
+    reader, wal = cluster.client_as("reader"), cast(Any, cluster.nodes["n1"].raft)._wal
+    cluster.do(_run_as_write(cluster.ops, commands(b"SET short v PX 500")))
+    assert cluster.do(_run_as_write(reader, commands(b"EXISTS short"))).answers == (b":1\r\n",)
     cluster.do(asyncio.sleep(1.0))
-    gone, time = cluster.do(_awaited(reader, commands(b"EXISTS short", b"TIME"))).answers
-    assert (gone, time[:2]) == (b":0\r\n", b"*2")
+    exists, time = cluster.do(_run_as_write(reader, commands(b"EXISTS short", b"TIME"))).answers
+    assert (exists, time[:2]) == (b":0\r\n", b"*2")
     assert not any(b"EXISTS" in bytes(entry[0]) for entry in wal.entries[:])
     _, before = cluster.nodes["n1"].proposed()
-    calls = [cluster.loop.create_task(_awaited(reader, commands(b"TIME"))) for _ in range(100)]
+    calls = [cluster.loop.create_task(_run_as_write(reader, commands(b"TIME"))) for _ in range(100)]
     cluster.until(lambda: all(call.done() and call.result() for call in calls))
     assert cluster.nodes["n1"].proposed()[1] - before < 20, "reads should share the proposals that record the time"
 
@@ -298,51 +303,56 @@ def test_for_a_read_that_needs_the_time_only_the_time_enters_the_log(cluster: Sl
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("connections", "pipelined"), [(1, 80), (80, 1)])
-def test_a_key_keeps_a_third_beside_a_key_that_lists_channels(
-    cluster: Slow, monkeypatch: pytest.MonkeyPatch, connections: int, pipelined: int
+def test_listing_channels_leaves_others_a_third_of_their_throughput(
+    cluster: SlowCluster, monkeypatch: pytest.MonkeyPatch, connections: int, pipelined: int
 ) -> None:
-    def fitting(*arguments: Any) -> Any:
+    def slow_match(*arguments: Any) -> Any:
         cluster.work(0.012)  # as with 50,000 channels
         return matching.matching_names(*arguments)
 
-    monkeypatch.setattr(pubsub, "matching_names", fitting)
+    monkeypatch.setattr(pubsub, "matching_names", slow_match)
     gateway = cluster.gateway()
     other, costly = cluster.redis(gateway, "other"), [cluster.redis(gateway, "reader") for _ in range(connections)]
 
     def list_channels() -> Awaitable[object]:
-        return asyncio.gather(*[one.run(*[(b"PUBSUB", b"CHANNELS", b"*x")] * pipelined) for one in costly])
+        return asyncio.gather(*[client.run(*[(b"PUBSUB", b"CHANNELS", b"*x")] * pipelined) for client in costly])
 
-    assert cluster.kept(lambda: other.run((b"SET", b"k", b"v")), list_channels) > 1 / 3
+    assert cluster.relative_throughput(lambda: other.run((b"SET", b"k", b"v")), list_channels) > 1 / 3
     metrics = gateway._probes.respond(b"GET /metrics HTTP/1.1").decode()
     assert 'kvstore_key_held_seconds_total{key="other"} 0.0\n' in metrics
     assert 'kvstore_key_held_seconds_total{key="reader"} 0.0\n' not in metrics
 
 
-def test_a_client_that_closes_while_its_key_waits_takes_no_job(cluster: Slow, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_that_disconnects_while_throttled_pops_no_job(
+    cluster: SlowCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     gateway = cluster.gateway()
-    other, worker, time = cluster.redis(gateway, "other"), cluster.redis(gateway, "costly"), gateway.backend.time
+    other, worker, shares = cluster.redis(gateway, "other"), cluster.redis(gateway, "costly"), gateway.backend.time
     monkeypatch.setattr(worker, "pause_reading", pause := MagicMock())
     cluster.repeat(lambda: other.run((b"SET", b"k", b"v")))
-    time.charge("costly", 0.3, time.now())
+    shares.charge("costly", 0.3, shares.now())
     cluster.tasks.append(cluster.loop.create_task(cast(Any, worker.run((b"BLPOP", b"jobs", b"0")))))
     cluster.do(other.run((b"RPUSH", b"jobs", b"job")))
     if not pause.called:  # the gateway cannot see a disconnect while reading is paused
         worker.close()
-    cluster.until(lambda: not time.waiting)
+    cluster.until(lambda: not shares.waiting)
     cluster.do(asyncio.sleep(0.1))
     assert cluster.do(other.run((b"LLEN", b"jobs"))) == [1]
 
 
-def test_a_key_waits_for_the_time_of_its_scripts(cluster: Slow, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_script_time_is_charged_to_its_access_key(cluster: SlowCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     run = InProcessSandbox.run
 
-    async def slowly(*arguments: Any) -> Any:
+    async def slow_run(*arguments: Any) -> Any:
         cluster.work(0.3)
         return await run(*arguments)
 
-    monkeypatch.setattr(InProcessSandbox, "run", slowly)
+    monkeypatch.setattr(InProcessSandbox, "run", slow_run)
     gateway = cluster.gateway()
     other, costly = cluster.redis(gateway, "other"), cluster.redis(gateway, "costly")
     assert (
-        cluster.kept(lambda: other.run((b"SET", b"k", b"v")), lambda: costly.run((b"EVAL", b"return 1", b"0"))) > 1 / 3
+        cluster.relative_throughput(
+            lambda: other.run((b"SET", b"k", b"v")), lambda: costly.run((b"EVAL", b"return 1", b"0"))
+        )
+        > 1 / 3
     )

@@ -29,7 +29,7 @@ async def send_file(request: web.Request) -> web.FileResponse:
     return web.FileResponse(__file__)
 
 
-async def use(pki: Pki) -> None:
+async def exercise_server(pki: Pki) -> None:
     app = web.Application()
     app.add_routes([web.get("/echo", echo), web.get("/file", send_file)])
     runner = web.AppRunner(app)
@@ -38,22 +38,24 @@ async def use(pki: Pki) -> None:
     accept = unstable.accept_tls(runner.server, certificate=pki.files("proxy").certificate)
     listener = await asyncio.get_running_loop().create_server(accept, "127.0.0.1", 0)
     url = f"https://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
-    trusted = ssl.create_default_context(cafile=pki.files().ca)
+    context = ssl.create_default_context(cafile=pki.files().ca)
     async with ClientSession() as session:
-        async with session.ws_connect(f"{url}/echo", ssl=trusted) as socket:
+        async with session.ws_connect(f"{url}/echo", ssl=context) as socket:
             for data in (b"hello", LARGE):
                 await socket.send_bytes(data)
-                answer = await socket.receive()
-                assert (answer.type, answer.data) == (WSMsgType.BINARY, data)
+                message = await socket.receive()
+                assert (message.type, message.data) == (WSMsgType.BINARY, data)
             await socket.close()
             assert socket.close_code == 1000
-        async with session.get(f"{url}/file", ssl=trusted) as response:
+        async with session.get(f"{url}/file", ssl=context) as response:
             assert (response.status, await response.text()) == (200, Path(__file__).read_text())
     listener.close()
     await runner.cleanup()
 
 
-@pytest.mark.parametrize("make_loop", [asyncio.new_event_loop, uvloop.new_event_loop])
-def test_web_sockets_and_files(pki: Pki, make_loop: Callable[[], asyncio.AbstractEventLoop]) -> None:
-    with asyncio.Runner(loop_factory=make_loop) as runner:
-        runner.run(use(pki))
+@pytest.mark.parametrize("loop_factory", [asyncio.new_event_loop, uvloop.new_event_loop])
+def test_websockets_and_file_responses_work_over_tls(
+    pki: Pki, loop_factory: Callable[[], asyncio.AbstractEventLoop]
+) -> None:
+    with asyncio.Runner(loop_factory=loop_factory) as runner:
+        runner.run(exercise_server(pki))

@@ -39,7 +39,7 @@ DAY_S = 86400
 
 
 @pytest.fixture
-def own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pki:
+def fresh_pki(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pki:
     """Return a PKI that the test may modify, and shorten the interval at which changes are detected."""
     for module in (certificates, trust):
         monkeypatch.setattr(module, "POLL_S", 0.02)
@@ -48,13 +48,13 @@ def own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pki:
 
 
 @asynccontextmanager
-async def node(path: Path, files: CertificateFiles) -> AsyncIterator[SingleNodeCluster]:
+async def run_node(path: Path, files: CertificateFiles) -> AsyncIterator[SingleNodeCluster]:
     async with served(path, certificates=files, http_listen="127.0.0.1:0") as cluster:
         yield cluster
 
 
 @asynccontextmanager
-async def greeted(address: str, files: CertificateFiles) -> AsyncIterator[asyncio.StreamReader]:
+async def raw_connection(address: str, files: CertificateFiles) -> AsyncIterator[asyncio.StreamReader]:
     """Yield a connection whose Hello the node has accepted. Unlike a client, it never reconnects."""
     reader, writer = await asyncio.open_connection(*address.split(":"), ssl=client_context(files))
     try:
@@ -65,75 +65,77 @@ async def greeted(address: str, files: CertificateFiles) -> AsyncIterator[asynci
         writer.transport.abort()
 
 
-async def ends(reader: asyncio.StreamReader) -> None:
+async def wait_for_close(reader: asyncio.StreamReader) -> None:
     with suppress(ConnectionError):
         assert await asyncio.wait_for(reader.read(), PATIENCE_S) == b""
 
 
-async def command(cluster: SingleNodeCluster, pki: Pki, *arguments: str) -> int:
+async def run_certs(cluster: SingleNodeCluster, pki: Pki, *arguments: str) -> int:
     url = f"kvstore://{cluster.address}?ca={pki.files().ca}&certificate={pki.files('shop').certificate}"
-    place = () if arguments[0] == "revoked" else ("--certs", str(pki.path))
-    reach = ("--endpoints", url) if arguments[0].startswith("revoke") else ()
-    return await asyncio.to_thread(run, ["certs", *arguments, *place, *reach])
+    certs_option = () if arguments[0] == "revoked" else ("--certs", str(pki.path))
+    endpoints_option = ("--endpoints", url) if arguments[0].startswith("revoke") else ()
+    return await asyncio.to_thread(run, ["certs", *arguments, *certs_option, *endpoints_option])
 
 
-async def code_for(cluster: SingleNodeCluster, files: CertificateFiles) -> str:
+async def error_code_for(cluster: SingleNodeCluster, files: CertificateFiles) -> str:
     async with client(cluster.node, files) as kv:
         return await code_of(kv.get(b"a"))
 
 
-def below_intermediate(pki: Pki, days: int) -> None:
+def issue_from_intermediate(pki: Pki, days: int) -> None:
     """Issue n1 a one-year certificate from an intermediate CA that expires in `days` days."""
     keys = [ec.generate_private_key(ec.SECP256R1()) for _ in range(2)]
-    made = [
+    authorities = [
         authority._sign(
-            authority._builder(authority._x509_name(name), authority._x509_name("root"), key.public_key(), valid, None)
+            authority._builder(
+                authority._x509_name(name), authority._x509_name("root"), key.public_key(), ca_days, None
+            )
             .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
             .add_extension(authority._key_usage(signs_certificates=True), critical=True),
             key,
             keys[0],
         )
-        for name, key, valid in zip(("root", "middle"), keys, (3650, days), strict=True)
+        for name, key, ca_days in zip(("root", "middle"), keys, (3650, days), strict=True)
     ]
-    leaf = issue(made[1], "n1", [])
-    pki.write("ca", made[0])
-    pki.write("n1", CertificatePair(leaf.certificate + made[1].certificate, leaf.key))
+    leaf = issue(authorities[1], "n1", [])
+    pki.write("ca", authorities[0])
+    pki.write("n1", CertificatePair(leaf.certificate + authorities[1].certificate, leaf.key))
 
 
 # --- purposes ---------------------------------------------------------------------------------------------------------
 
 
-async def test_only_the_certificate_of_a_client_opens_the_port_for_clients(tmp_path: Path, pki: Pki) -> None:
+async def test_client_port_accepts_only_client_certificates(tmp_path: Path, pki: Pki) -> None:
     """A removed node or a proxy could otherwise use an open cluster, or an access key that shares its name."""
-    async with node(tmp_path, pki.files("n1")) as cluster:
+    async with run_node(tmp_path, pki.files("n1")) as cluster:
         for name in ("n1", "n3", "proxy"):
-            assert await code_for(cluster, pki.files(name)) == "certificate_wrong_purpose"
-        assert await code_for(cluster, pki.files("shop")) == ""
+            assert await error_code_for(cluster, pki.files(name)) == "certificate_wrong_purpose"
+        assert await error_code_for(cluster, pki.files("shop")) == ""
 
 
-async def test_a_client_does_not_take_a_server_for_a_node(pki: Pki) -> None:
+async def test_client_does_not_accept_a_server_certificate_as_a_node(pki: Pki) -> None:
     """A gateway on a node's machine has the same address in its certificate, but must not receive any secret."""
-    got: list[bytes] = []
+    received: list[bytes] = []
 
-    class Listening(asyncio.Protocol):
-        data_received = got.append
+    class RecordingProtocol(asyncio.Protocol):
+        data_received = received.append
 
-    accept = unstable.accept_tls(Listening, certificate=pki.files("proxy").certificate)
+    accept = unstable.accept_tls(RecordingProtocol, certificate=pki.files("proxy").certificate)
     async with await asyncio.get_running_loop().create_server(accept, "127.0.0.1", 0) as server:
         url = f"kvstore://shop:{'s' * 32}@127.0.0.1:{server.sockets[0].getsockname()[1]}?ca={pki.files().ca}"
         async with kvstore.connect(url, timeout_s=PATIENCE_S) as kv:
             assert await code_of(kv.get(b"a")) == "certificate_wrong_purpose"
-    assert got == []
+    assert received == []
 
 
-def test_an_address_in_the_certificate_of_a_node_is_not_the_name_of_a_node(own: Pki) -> None:
-    own.write("n2", issue(own.authority, "n2", ["n1"]))
+def test_address_in_a_node_certificate_is_not_a_node_name(fresh_pki: Pki) -> None:
+    fresh_pki.write("n2", issue(fresh_pki.authority, "n2", ["n1"]))
     for name in ("n1", "localhost", "kvstore"):
         with pytest.raises(StartupError, match="for n2, not for"):
-            node_contexts(own.files("n2"), name)
+            node_contexts(fresh_pki.files("n2"), name)
 
 
-def test_a_server_with_the_key_of_a_node_is_warned(pki: Pki, caplog: pytest.LogCaptureFixture) -> None:
+def test_using_a_node_certificate_for_a_server_logs_a_warning(pki: Pki, caplog: pytest.LogCaptureFixture) -> None:
     unstable.accept_tls(asyncio.Protocol, certificate=pki.files("proxy").certificate)
     assert not caplog.text
     unstable.accept_tls(asyncio.Protocol, certificate=pki.files("n1").certificate)
@@ -143,61 +145,68 @@ def test_a_server_with_the_key_of_a_node_is_warned(pki: Pki, caplog: pytest.LogC
 # --- revocation -------------------------------------------------------------------------------------------------------
 
 
-async def test_revoked_certificates_end_at_once_and_stay_revoked(
-    tmp_path: Path, own: Pki, capsys: pytest.CaptureFixture[str]
+async def test_revocation_is_immediate_and_survives_restart_and_restore(
+    tmp_path: Path, fresh_pki: Pki, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Revocation needs only the name, and also covers certificates from before the last renewal."""
     (tmp_path / "lost").mkdir()
     lost = Pki(tmp_path / "lost")
-    shutil.copy(own.files().ca, lost.files().ca)
-    lost.write("old", issue(own.authority, "backup", None, now=datetime.now(UTC) - timedelta(days=300)))
-    lost.write("new", issue(own.authority, "backup", None))
-    async with node(tmp_path, own.files("n1")) as cluster, greeted(cluster.address, lost.files("old")) as reader:
-        async with client(cluster.node, lost.files("new")) as thief:
-            page = await thief.export(address="")
-            assert await command(cluster, own, "revoke", "backup") == 0
-            await ends(reader)
-            assert await code_of(thief.export(page.export, 0, address="")) == "certificate_revoked"
-        assert await command(cluster, own, "client", "backup") == 0
-        assert await code_for(cluster, own.files("backup")) == ""
+    shutil.copy(fresh_pki.files().ca, lost.files().ca)
+    lost.write("old", issue(fresh_pki.authority, "backup", None, now=datetime.now(UTC) - timedelta(days=300)))
+    lost.write("new", issue(fresh_pki.authority, "backup", None))
+    async with (
+        run_node(tmp_path, fresh_pki.files("n1")) as cluster,
+        raw_connection(cluster.address, lost.files("old")) as reader,
+    ):
+        async with client(cluster.node, lost.files("new")) as attacker:
+            page = await attacker.export(address="")
+            assert await run_certs(cluster, fresh_pki, "revoke", "backup") == 0
+            await wait_for_close(reader)
+            assert await code_of(attacker.export(page.export, 0, address="")) == "certificate_revoked"
+        assert await run_certs(cluster, fresh_pki, "client", "backup") == 0
+        assert await error_code_for(cluster, fresh_pki.files("backup")) == ""
         capsys.readouterr()
-        assert await command(cluster, own, "revoked", "--output", "json") == 0
-        assert [found["name"] for found in json.loads(capsys.readouterr().out)] == ["backup"]
-        async with client(cluster.node, own.files("backup")) as kv:
+        assert await run_certs(cluster, fresh_pki, "revoked", "--output", "json") == 0
+        assert [entry["name"] for entry in json.loads(capsys.readouterr().out)] == ["backup"]
+        async with client(cluster.node, fresh_pki.files("backup")) as kv:
             await kv.backup(tmp_path / "backup")
     restore = ["restore", str(tmp_path / "backup"), "--name", "n1", "--data-dir", str(tmp_path / "restored" / "n1")]
     restore += ["--peers", "n1=127.0.0.1:7411/127.0.0.1:7421", "--cluster-token", "new"]
     assert await asyncio.to_thread(run, restore) == 0
     for path in (tmp_path, tmp_path / "restored"):
-        async with served(path, certificates=own.files("n1"), cluster_id="", members=()) as cluster:
+        async with served(path, certificates=fresh_pki.files("n1"), cluster_id="", members=()) as cluster:
             for name in ("old", "new"):
-                assert await code_for(cluster, lost.files(name)) == "certificate_revoked"
-    async with node(tmp_path, own.files("n1")) as cluster:
-        assert await command(cluster, own, "revoke", "backup", "--undo") == 0
-        assert await code_for(cluster, lost.files("old")) == ""
+                assert await error_code_for(cluster, lost.files(name)) == "certificate_revoked"
+    async with run_node(tmp_path, fresh_pki.files("n1")) as cluster:
+        assert await run_certs(cluster, fresh_pki, "revoke", "backup", "--undo") == 0
+        assert await error_code_for(cluster, lost.files("old")) == ""
 
 
-async def test_older_certificates_are_revoked_and_nobody_locks_themselves_out(
-    tmp_path: Path, own: Pki, capsys: pytest.CaptureFixture[str]
+async def test_revoke_supports_older_option_and_prevents_lockout(
+    tmp_path: Path, fresh_pki: Pki, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    async with node(tmp_path, own.files("n1")) as cluster:
-        for name, why in (("shop", "this command is using"), ("n1", "is a member"), ("proxy", "Only node and client")):
-            assert await command(cluster, own, "revoke", name) == 1
-            assert why in " ".join(capsys.readouterr().err.split())
+    async with run_node(tmp_path, fresh_pki.files("n1")) as cluster:
+        for name, reason in (
+            ("shop", "this command is using"),
+            ("n1", "is a member"),
+            ("proxy", "Only node and client"),
+        ):
+            assert await run_certs(cluster, fresh_pki, "revoke", name) == 1
+            assert reason in " ".join(capsys.readouterr().err.split())
         assert cluster.node.machine.access.revoked == {}
-        for ending in ("pem", "key"):
-            shutil.copy(own.path / f"shop.{ending}", own.path / f"stolen.{ending}")
-        assert await command(cluster, own, "client", "shop") == 0  # perhaps in the same second as the first one
-        assert await command(cluster, own, "revoke", "shop", "--older") == 0
-        assert await code_for(cluster, own.files("stolen")) == "certificate_revoked"
-        assert await code_for(cluster, own.files("shop")) == ""
+        for suffix in ("pem", "key"):
+            shutil.copy(fresh_pki.path / f"shop.{suffix}", fresh_pki.path / f"stolen.{suffix}")
+        assert await run_certs(cluster, fresh_pki, "client", "shop") == 0  # perhaps in the same second as the first one
+        assert await run_certs(cluster, fresh_pki, "revoke", "shop", "--older") == 0
+        assert await error_code_for(cluster, fresh_pki.files("stolen")) == "certificate_revoked"
+        assert await error_code_for(cluster, fresh_pki.files("shop")) == ""
         assert "check the name" not in capsys.readouterr().out
-        assert await command(cluster, own, "revoke", "shpo") == 0
+        assert await run_certs(cluster, fresh_pki, "revoke", "shpo") == 0
         assert "check the name" in capsys.readouterr().out
 
 
-async def test_only_an_admin_revokes(tmp_path: Path, pki: Pki) -> None:
-    async with node(tmp_path, pki.files("n1")) as cluster, client(cluster.node, pki.files("shop")) as kv:
+async def test_only_admins_can_revoke_certificates(tmp_path: Path, pki: Pki) -> None:
+    async with run_node(tmp_path, pki.files("n1")) as cluster, client(cluster.node, pki.files("shop")) as kv:
         await kv.access_add("anybody", admin=True)
         for name, before_s in (("", 1), ("x" * 65, 1), ("a\n", 1), ("a", -1), ("a", 2**62)):
             assert await code_of(kv.certificates_revoke(name, before_s)) == "invalid_request"
@@ -207,7 +216,7 @@ async def test_only_an_admin_revokes(tmp_path: Path, pki: Pki) -> None:
             assert await code_of(shop.certificates_revoked()) == "access_denied"
 
 
-def test_revocations_only_grow_and_are_bounded() -> None:
+def test_revocations_are_monotonic_and_limited_in_number() -> None:
     access = Access({}, NODE, {str(number): 5 for number in range(model.REVOKED_NAMES_MAX)})
     assert access.with_change(model.RevokeCertificates("7", 3), 0, 0).revoked["7"] == 5
     assert access.with_change(model.SetAccess("ops", True, admin=True), 0, 0).revoked == access.revoked
@@ -221,7 +230,7 @@ def test_revocations_only_grow_and_are_bounded() -> None:
     )
 
 
-def test_a_revoked_node_is_cut_off_in_both_directions(pki: Pki) -> None:
+def test_revoked_node_is_disconnected_in_both_directions(pki: Pki) -> None:
     cluster, tls = peers.Cluster("n1", "n2"), pki.tls("n1")
     first, second = cluster.start("n1", tls), cluster.start("n2", pki.tls("n2"))
     cluster.time.run_until(cluster.all_are_connected)
@@ -235,48 +244,62 @@ def test_a_revoked_node_is_cut_off_in_both_directions(pki: Pki) -> None:
 # --- closing established connections ----------------------------------------------------------------------------------
 
 
-async def test_a_connection_ends_when_its_ca_is_taken_out_but_not_when_it_is_renewed(tmp_path: Path, own: Pki) -> None:
-    ca, both = own.path / "ca.pem", own.authority.certificate + (own.path / "stranger.pem").read_bytes()
-    ca.write_bytes(both)
-    stranger = CertificatePair((own.path / "stranger.pem").read_bytes(), (own.path / "stranger.key").read_bytes())
-    own.write("guest", issue(stranger, "guest", None))
+async def test_connection_closes_if_its_ca_is_removed_but_not_if_renewed(tmp_path: Path, fresh_pki: Pki) -> None:
+    ca, bundle = (
+        fresh_pki.path / "ca.pem",
+        fresh_pki.authority.certificate + (fresh_pki.path / "stranger.pem").read_bytes(),
+    )
+    ca.write_bytes(bundle)
+    other_ca = CertificatePair(
+        (fresh_pki.path / "stranger.pem").read_bytes(), (fresh_pki.path / "stranger.key").read_bytes()
+    )
+    fresh_pki.write("guest", issue(other_ca, "guest", None))
     async with (
-        node(tmp_path, own.files("n1")) as cluster,
-        greeted(cluster.address, own.files("guest")) as guest,
-        greeted(cluster.address, own.files("shop")),
+        run_node(tmp_path, fresh_pki.files("n1")) as cluster,
+        raw_connection(cluster.address, fresh_pki.files("guest")) as guest,
+        raw_connection(cluster.address, fresh_pki.files("shop")),
     ):
-        ca.write_bytes(new_authority(key=own.authority.key).certificate)
-        await ends(guest)
+        ca.write_bytes(new_authority(key=fresh_pki.authority.key).certificate)
+        await wait_for_close(guest)
         assert cluster.node.listener is not None
         await until(lambda: cluster.node.listener.stats().connections == 1)
 
 
-async def test_a_client_leaves_a_node_whose_ca_it_trusts_no_more(tmp_path: Path, own: Pki) -> None:
-    shutil.copy(own.path / "ca.pem", own.path / "mine.pem")
-    async with node(tmp_path, own.files("n1")) as cluster, client(cluster.node, own.files("shop", "mine")) as kv:
+async def test_client_disconnects_when_it_stops_trusting_the_node_ca(tmp_path: Path, fresh_pki: Pki) -> None:
+    shutil.copy(fresh_pki.path / "ca.pem", fresh_pki.path / "mine.pem")
+    async with (
+        run_node(tmp_path, fresh_pki.files("n1")) as cluster,
+        client(cluster.node, fresh_pki.files("shop", "mine")) as kv,
+    ):
         await kv.get(b"a")
-        shutil.copy(own.path / "stranger.pem", own.path / "mine.pem")
+        shutil.copy(fresh_pki.path / "stranger.pem", fresh_pki.path / "mine.pem")
         await until(lambda: cluster.node.listener.stats().connections == 0)
 
 
-@pytest.mark.parametrize("short", ["shop", "ca"])
-async def test_a_connection_ends_when_its_certificate_or_ca_expires(
-    tmp_path: Path, own: Pki, monkeypatch: pytest.MonkeyPatch, short: str
+@pytest.mark.parametrize("expiring", ["shop", "ca"])
+async def test_connection_closes_when_its_certificate_or_ca_expires(
+    tmp_path: Path, fresh_pki: Pki, monkeypatch: pytest.MonkeyPatch, expiring: str
 ) -> None:
-    own.write(
-        short, issue(own.authority, "shop", None, 2) if short == "shop" else new_authority(2, key=own.authority.key)
+    fresh_pki.write(
+        expiring,
+        issue(fresh_pki.authority, "shop", None, 2)
+        if expiring == "shop"
+        else new_authority(2, key=fresh_pki.authority.key),
     )
-    async with node(tmp_path, own.files("n1")) as cluster, greeted(cluster.address, own.files("shop")) as reader:
+    async with (
+        run_node(tmp_path, fresh_pki.files("n1")) as cluster,
+        raw_connection(cluster.address, fresh_pki.files("shop")) as reader,
+    ):
         monkeypatch.setattr(trust, "time", lambda: time.time() + 3 * DAY_S)
-        await ends(reader)
+        await wait_for_close(reader)
 
 
-def test_a_node_gives_no_ticket_with_which_a_session_could_be_resumed(pki: Pki) -> None:
+def test_node_issues_no_session_tickets(pki: Pki) -> None:
     """A resumed session would not present a certificate."""
     contexts = node_contexts(pki.files("n1"), "n1")
-    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
-    dialler = client_context(pki.files("shop")).wrap_bio(back, there, server_hostname="n1")
-    acceptor = contexts.accepting.wrap_bio(there, back, server_side=True)
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    dialler = client_context(pki.files("shop")).wrap_bio(to_client, to_server, server_hostname="n1")
+    acceptor = contexts.accepting.wrap_bio(to_server, to_client, server_side=True)
     for step in (dialler.do_handshake, acceptor.do_handshake) * 2 + (dialler.read,):
         with suppress(ssl.SSLWantReadError):
             step()
@@ -288,63 +311,63 @@ def test_a_node_gives_no_ticket_with_which_a_session_could_be_resumed(pki: Pki) 
 
 
 @pytest.mark.parametrize("form", ["issuing", "issuing-alone"])
-async def test_an_issuing_ca_is_enough_and_its_sibling_is_not_trusted(tmp_path: Path, own: Pki, form: str) -> None:
-    own.write_intermediate_cas()
-    async with node(tmp_path, own.files(f"n1-{form}", "issuing")) as cluster:
-        assert await code_for(cluster, own.files(f"shop-{form}", "issuing")) == ""
-        for stranger in ("shop-sibling", "shop-sibling-alone", "shop-root"):
-            assert await code_for(cluster, own.files(stranger, "issuing")) == "certificate_untrusted"
-        assert await code_for(cluster, own.files("shop-issuing", "sibling")) == "certificate_untrusted"
+async def test_issuing_ca_suffices_and_its_sibling_is_not_trusted(tmp_path: Path, fresh_pki: Pki, form: str) -> None:
+    fresh_pki.write_intermediate_cas()
+    async with run_node(tmp_path, fresh_pki.files(f"n1-{form}", "issuing")) as cluster:
+        assert await error_code_for(cluster, fresh_pki.files(f"shop-{form}", "issuing")) == ""
+        for untrusted in ("shop-sibling", "shop-sibling-alone", "shop-root"):
+            assert await error_code_for(cluster, fresh_pki.files(untrusted, "issuing")) == "certificate_untrusted"
+        assert await error_code_for(cluster, fresh_pki.files("shop-issuing", "sibling")) == "certificate_untrusted"
 
 
-def test_nodes_with_an_issuing_ca_accept_each_other_and_no_node_of_its_sibling(own: Pki) -> None:
-    own.write_intermediate_cas()
-    n1, n2 = (node_contexts(own.files(f"{name}-issuing", "issuing"), name) for name in ("n1", "n2"))
+def test_nodes_trust_peers_of_their_issuing_ca_but_not_its_sibling(fresh_pki: Pki) -> None:
+    fresh_pki.write_intermediate_cas()
+    n1, n2 = (node_contexts(fresh_pki.files(f"{name}-issuing", "issuing"), name) for name in ("n1", "n2"))
     for side in certificates._handshake(n1.accepting, n2.dialling):
-        shown = verified_certificate(side)
-        assert shown is not None
-        assert trust.Trust(lambda: n1.authorities).validation_error(shown, "node") is None
-    stranger = node_contexts(own.files("n2-sibling", "root"), "n2")
-    for accepting, dialling in ((n1.accepting, stranger.dialling), (stranger.accepting, n1.dialling)):
+        peer_certificate = verified_certificate(side)
+        assert peer_certificate is not None
+        assert trust.Trust(lambda: n1.authorities).validation_error(peer_certificate, "node") is None
+    untrusted = node_contexts(fresh_pki.files("n2-sibling", "root"), "n2")
+    for accepting, dialling in ((n1.accepting, untrusted.dialling), (untrusted.accepting, n1.dialling)):
         with pytest.raises(ssl.SSLCertVerificationError):
             certificates._handshake(accepting, dialling)
     for name, ca in (("n1-sibling", "issuing"), ("n1-issuing-alone", "n1-issuing-alone"), ("n1-issuing-alone", "root")):
         with pytest.raises(StartupError, match="its chain must lead to a CA"):
-            node_contexts(own.files(name, ca), "n1")
+            node_contexts(fresh_pki.files(name, ca), "n1")
 
 
-def test_a_root_in_the_file_still_ends_what_is_below_it(own: Pki) -> None:
-    own.write_intermediate_cas(root_days=2)
+def test_root_in_the_ca_file_still_limits_validity(fresh_pki: Pki) -> None:
+    fresh_pki.write_intermediate_cas(root_days=2)
     key = ec.generate_private_key(ec.SECP256R1())
     without_root = authority._builder(authority._x509_name("x"), authority._x509_name("y"), key.public_key(), 9, None)
     is_ca = x509.BasicConstraints(ca=True, path_length=None)
     # This rootless CA makes OpenSSL stop every chain at the first trusted certificate.
-    with (own.path / "both.pem").open("ab") as file:
+    with (fresh_pki.path / "both.pem").open("ab") as file:
         file.write(authority._sign(without_root.add_extension(is_ca, critical=True), key, key).certificate)
-    assert node_contexts(own.files("n1-issuing", "both"), "n1").valid_until_s <= time.time() + 2 * DAY_S
+    assert node_contexts(fresh_pki.files("n1-issuing", "both"), "n1").valid_until_s <= time.time() + 2 * DAY_S
 
 
-def test_init_does_not_replace_the_ca_of_another_pki(own: Pki, capsys: pytest.CaptureFixture[str]) -> None:
-    own.write_intermediate_cas()
-    for ending in ("pem", "key"):
-        shutil.copy(own.path / f"issuing.{ending}", own.path / f"ca.{ending}")
-    assert run(["certs", "init", "--certs", str(own.path)]) != 0
+def test_init_does_not_replace_the_ca_of_another_pki(fresh_pki: Pki, capsys: pytest.CaptureFixture[str]) -> None:
+    fresh_pki.write_intermediate_cas()
+    for suffix in ("pem", "key"):
+        shutil.copy(fresh_pki.path / f"issuing.{suffix}", fresh_pki.path / f"ca.{suffix}")
+    assert run(["certs", "init", "--certs", str(fresh_pki.path)]) != 0
     assert "renew it where it was issued" in capsys.readouterr().err
-    assert (own.path / "ca.pem").read_text() == (own.path / "issuing.pem").read_text()
+    assert (fresh_pki.path / "ca.pem").read_text() == (fresh_pki.path / "issuing.pem").read_text()
 
 
 # --- chain expiry -----------------------------------------------------------------------------------------------------
 
 
-async def test_a_certificate_ends_with_the_first_of_its_chain(
-    tmp_path: Path, own: Pki, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+async def test_certificate_expires_with_the_earliest_in_its_chain(
+    tmp_path: Path, fresh_pki: Pki, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    below_intermediate(own, days=2)
-    assert run(["certs", "show", "--certs", str(own.path), "--output", "json"]) == 0
-    (shown,) = (found for found in json.loads(capsys.readouterr().out) if found["file"] == "n1.pem")
-    assert shown["ends_with"] == "middle"
-    assert datetime.fromisoformat(shown["valid_until"]) <= datetime.now(UTC) + timedelta(days=2)
-    async with node(tmp_path, own.files("n1")) as cluster, aiohttp.ClientSession() as session:
+    issue_from_intermediate(fresh_pki, days=2)
+    assert run(["certs", "show", "--certs", str(fresh_pki.path), "--output", "json"]) == 0
+    (details,) = (entry for entry in json.loads(capsys.readouterr().out) if entry["file"] == "n1.pem")
+    assert details["ends_with"] == "middle"
+    assert datetime.fromisoformat(details["valid_until"]) <= datetime.now(UTC) + timedelta(days=2)
+    async with run_node(tmp_path, fresh_pki.files("n1")) as cluster, aiohttp.ClientSession() as session:
         assert DAY_S < cluster.node.certificate_expires_in_s() <= 2 * DAY_S
         assert "certificate_expires" in cluster.log.names()
         async with session.get(f"http://{cluster.node.http.address}/health") as response:
