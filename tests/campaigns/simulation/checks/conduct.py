@@ -115,12 +115,8 @@ class ConductMonitor:
             return send(peer, body)  # type: ignore[no-any-return]
 
         raft._run_actions, raft._extend_peer_timeouts = run_actions_hook, extend_timeouts_hook
-        raft._build_engine, raft._tick, raft.peer_down, raft._transport.send = (
-            build_engine_hook,
-            tick_hook,
-            peer_down_hook,
-            send_hook,
-        )
+        raft._build_engine, raft._tick = build_engine_hook, tick_hook
+        raft.peer_down, raft._transport.send = peer_down_hook, send_hook
         self._hook_guard()
 
     def _hook_guard(self) -> None:

@@ -67,7 +67,7 @@ class DurableLog:
         "term",
         "terms",
         "voted_for",
-    )  # fmt: skip
+    )
 
     def __init__(self, files: FaultyFiles, directory: str, name: str, node_id: str, on_entry: EntryCallback) -> None:
         self.files = files

@@ -37,7 +37,7 @@ class Entry(NamedTuple):
 
 class Applied(NamedTuple):
     result: Any
-    by: str
+    node_name: str
 
 
 class Ledger:

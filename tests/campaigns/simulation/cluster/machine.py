@@ -421,7 +421,6 @@ class Machine:
         self.clock = MachineClock(self, 1.0 + DRIFT_MAX * (2.0 * self.rng.random() - 1.0))
         self.process: Process | None = None
         self.node: ServerNode | None = None
-        self.starting: ServerNode | None = None
         # Whether the node starts as with `serve --peers`, even on an empty disk.
         self.is_initial_member = False
         # The node that runs while the real disk is unavailable (see `nemesis.py`). It is not monitored.
@@ -544,7 +543,6 @@ class Machine:
         if self.has_damaged_state or (self.is_initial_member and not self.files.exists(f"{DATA_DIR}/META")):
             self._start_in_task(process, node, partial(self._on_started, node))
             return True
-        self.starting = node
         outer_loop = asyncio._get_running_loop()
         asyncio._set_running_loop(process.loop)
         try:
@@ -561,7 +559,6 @@ class Machine:
             raise
         finally:
             asyncio._set_running_loop(outer_loop)
-            self.starting = None
         self._on_started(node)
         return True
 

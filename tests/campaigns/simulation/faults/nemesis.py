@@ -258,7 +258,6 @@ class Nemesis:
         }
         self._weights = [world.aim.weights.get(kind, FAULTS[kind]) for kind in self.kinds]
         self._intruders = Intruders(world, rng)
-        self._ends_at_s = 0.0
         self._task: asyncio.Task[None] | None = None
         self._saved_messages: dict[tuple[str, str], list[bytes]] = {}
         self._crash_causes: dict[str, str] = {}  # machine -> fault that will crash it in a file operation

@@ -87,10 +87,6 @@ class Story:
         """The names of all sources, in order of first appearance."""
         return list(self._last)
 
-    def tail(self, lines: int = 60) -> str:
-        """Return the last lines of all tellers, in order of time."""
-        return "\n".join(event.line() for event in merge_events(self._last.values())[-lines:])
-
 
 def merge_events(streams: Iterable[Iterable[Event]]) -> list[Event]:
     """Merge several sources' events in chronological order."""
