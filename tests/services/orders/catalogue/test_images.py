@@ -242,9 +242,7 @@ async def test_slow_uploads_are_limited_in_number_and_duration(
         yield b"slow"
         await resume.wait()
 
-    await problem(
-        await upload(shop, await shop.customer(), slow_body()), 403, "forbidden"
-    )  # without waiting for the body
+    await problem(await upload(shop, await shop.customer(), slow_body()), 403, "forbidden")  # the body is never read
     tasks = [asyncio.create_task(upload(shop, staff, slow_body())) for _ in range(uploads.UPLOADS_MAX + 1)]
     await problem(await next(asyncio.as_completed(tasks)), 503, "overloaded")
     resume.set()

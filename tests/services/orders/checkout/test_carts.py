@@ -126,14 +126,14 @@ async def test_cart_can_be_created_edited_emptied_and_deleted(shop: Shop) -> Non
     assert (conditional.status, conditional.headers["ETag"]) == (
         200,
         tag,
-    )  # no 304, because the ETag does not cover prices
+    )  # the ETag excludes prices
 
     cart = await fill_cart(shop, ada, path, pot=1, cup=2)
     assert [(line["sku"], line["quantity"]) for line in cart["lines"]] == [("cup", 2), ("pot", 1)]
     assert (cart["version"], cart["total"]) == (4, 7499)
     assert cart["updated_at"] >= cart["created_at"]
     unchanged = await put_line(shop, ada, path, "pot", 1)
-    assert (await unchanged.json())["version"] == 4  # nothing changed
+    assert (await unchanged.json())["version"] == 4
 
     response = await shop.orders.delete(f"{path}/lines/cup", headers=ada.headers)
     assert response.status == 200

@@ -64,7 +64,7 @@ async def test_new_order_stays_within_its_storage_budget(paid: PaidShop) -> None
 
 
 async def test_completed_order_stays_within_its_storage_budget(paid: PaidShop) -> None:
-    """Check the size that docs/store/performance.md quotes, excluding leased records and the event log, which expire."""
+    """Check the size that docs/store/performance.md quotes, excluding records that expire."""
 
     async def size_after_an_order() -> int:
         order = await paid.placed({"cup": 2})

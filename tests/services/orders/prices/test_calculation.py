@@ -57,7 +57,7 @@ def as_json(priced: Priced) -> Json:
 
 
 def random_input(rng: Random) -> Json:
-    max_price = rng.choice((0, 3, 30, 5000, 5000, 10**12))  # small amounts cause ties; large ones expose floats
+    max_price = rng.choice((0, 3, 30, 5000, 5000, 10**12))  # small amounts tie; large ones would break floats
     rates = rng.sample(RATES, rng.randint(1, 3))
     lines = [
         {"price": rng.randint(0, max_price), "quantity": rng.choice((1, 1, 2, 3, 7, 12)), "rate": rng.choice(rates)}

@@ -184,9 +184,7 @@ async def test_demoting_an_admin_permanently_disables_their_keys(shop: Shop) -> 
     assert await key_states(shop, admin) == {admin_key.id: "active", leaver_key.id: "admin_left"}
     leaver = await shop.sign_in(leaver.email)
     await new_key(shop, leaver)
-    await publish_user_event(
-        shop, events.ROLE_CHANGED, user_id=leaver.id, role="staff"
-    )  # `session.ended` has not arrived yet
+    await publish_user_event(shop, events.ROLE_CHANGED, user_id=leaver.id, role="staff")  # before `session.ended`
     await problem(await shop.orders.post("/v1/api-keys", json=KEY_REQUEST, headers=leaver.once()), 401, "invalid_token")
 
 

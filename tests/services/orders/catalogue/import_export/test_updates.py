@@ -185,9 +185,7 @@ async def test_shelf_count_includes_unshipped_units_and_applies_once(store: kvst
         await paid.did(paid.buyer, f"{path}/payments", {"token": "tok_ok"})
         await paid.get(f"{path}/payments/1?wait=15")
         assert await import_count("10") == await import_count("10") == []
-        assert await import_count("") == [
-            "stock_kept"
-        ]  # a colleague's copy of the export still contains the old quantity
+        assert await import_count("") == ["stock_kept"]  # an older export has a stale quantity
         assert await paid.shop.on_hand("cup") == 8
 
         (row,) = csv.DictReader(io.StringIO((await export_csv(store)).lstrip("\ufeff")))
