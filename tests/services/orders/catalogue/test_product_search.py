@@ -213,7 +213,7 @@ async def test_cached_category_tree_is_reloaded_after_a_restore(store: kvstore.C
     assert list((await categories.tree()).by_id) == [category_id]
 
 
-async def test_lists_over_http(store: kvstore.Client) -> None:
+async def test_list_endpoint_returns_summaries_and_validates_parameters(store: kvstore.Client) -> None:
     ids = await seed_catalogue(store)
     async with Shop(store, with_users=False) as shop:
         (hoodie,) = (await (await shop.orders.get("/v1/products?q=hoodies&sort=-price")).json())["data"]

@@ -325,7 +325,7 @@ async def test_buyer_is_frozen_at_the_first_invoice_and_erased_without_one(paid:
 
 
 @pytest.mark.parametrize("ship_to", [ADDRESS, None])
-async def test_address_change_does_not_alter_an_invoice_without_a_buyer_record(
+async def test_sale_stores_no_buyer_and_invoice_ignores_later_address_change(
     paid: PaidShop, ship_to: dict[str, str] | None
 ) -> None:
     order = await paid.placed(ship_to=ship_to)
