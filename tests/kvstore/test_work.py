@@ -146,11 +146,11 @@ def test_native_requests_are_subject_to_the_work_limit() -> None:
     quadratic = Txn(success=(Delete(b"", b""),) * 500, failure=puts)  # each range is compared with each key
     for _ in range(3):
         quadratic = Txn(success=(quadratic,))
-    assert node.do(quadratic).code == "range_too_large"
-    node.do(Txn(success=puts))
+    assert node.execute(quadratic).code == "range_too_large"
+    node.execute(Txn(success=puts))
     for _ in range(18):
-        node.do(Txn(success=puts))
-    assert node.do(Txn(success=(Range(b"", b"", revision=1), Put(b"a", b"")))).code == "range_too_large"
+        node.execute(Txn(success=puts))
+    assert node.execute(Txn(success=(Range(b"", b"", revision=1), Put(b"a", b"")))).code == "range_too_large"
     assert len(node.read(Range(b"", b"", revision=1)).records) == 500
 
 
@@ -188,7 +188,7 @@ def test_partly_applied_entry_is_invisible() -> None:
 
     results, pauses = run_sliced(apply_job(node, request), assert_unchanged)
     assert pauses > 3
-    assert results == reference.raw(request)
+    assert results == reference.apply_raw(request)
     assert node.machine.digest() == reference.machine.digest()
 
 
@@ -278,4 +278,4 @@ def test_responses_of_all_blocks_fit_in_one_frame() -> None:
     node, large = Node(), Block(0, 3, ((b"GET", b"a"),))
     node.run(block("SET a " + "a" * 1_048_500))
     blocks = (large, *[block("PING")] * 9, block("GET a", *["PING"] * 1000), *[Block(0, 3, ())] * model.BLOCKS_MAX)
-    assert len(node.raw(RunCommands(ROOT, blocks[: model.BLOCKS_MAX]))[0]) < codec.FRAME_BYTES_MAX - 32
+    assert len(node.apply_raw(RunCommands(ROOT, blocks[: model.BLOCKS_MAX]))[0]) < codec.FRAME_BYTES_MAX - 32

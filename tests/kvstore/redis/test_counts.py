@@ -234,5 +234,5 @@ def test_index_node_with_oversized_start_is_reported_as_damaged() -> None:
     assert isinstance(stored.body, LargeTable)
     assert stored.body.counts is not None
     stored.body.counts.root.starts[-1] = bytes(KEY_BYTES_MAX + 1)
-    node.do(limits.Put(key, msgspec.msgpack.encode(stored)))
+    node.execute(limits.Put(key, msgspec.msgpack.encode(stored)))
     assert DAMAGED.encode() in node.run(block("ZRANK z m0"))[0]

@@ -34,7 +34,7 @@ class ExactClockNode(Node):
 
     def __init__(self) -> None:
         super().__init__()
-        self.do(Call(model.RaiseVersion(versions.VERSION), actor=NODE))
+        self.execute(Call(model.RaiseVersion(versions.VERSION), actor=NODE))
 
     def run(self, *blocks: Block) -> list[bytes]:
         item = codec.RawBatchItem(0, 0, 0, Raw(codec.encode_request(RunCommands(ROOT, blocks))))
@@ -159,4 +159,4 @@ def test_failing_effects_cannot_cause_unbounded_prefetching(monkeypatch: pytest.
     node.machine = open_machine(lambda *_: storage, "state")
     blocks = [effects_block(dict.fromkeys(keys), {B: 1}) for keys in groups] * 10
     assert node.run(*blocks) == [block_replies.CHANGED] * 40
-    assert sum(map(len, storage.together)) < 64
+    assert sum(map(len, storage.multi_gets)) < 64

@@ -25,7 +25,7 @@ class Node(StateNode):
 
     def run(self, *blocks: Block) -> list[bytes]:
         """Apply the blocks as one request through the log, and return their responses."""
-        result = self.do(RunCommands(ROOT, blocks))
+        result = self.execute(RunCommands(ROOT, blocks))
         assert isinstance(result, CommandsResult), result
         assert result.revision == self.machine.revision
         return list(result.answers)
@@ -49,7 +49,7 @@ def revision_of(node: Node, key: bytes) -> int:
 
 def test_time_calls_in_one_entry_return_increasing_microseconds() -> None:
     node = Node()
-    node.do(Call(model.RaiseVersion(versions.VERSION), actor=NODE))
+    node.execute(Call(model.RaiseVersion(versions.VERSION), actor=NODE))
     microseconds = [int(reply.split()[4]) for reply in node.run(*[block("TIME")] * 1002)]
     assert microseconds == [*range(1000), 999, 999]
     assert node.run_read(block("TIME"), now_ms=node.now_ms) == [block_replies.NEEDS_LOG]  # a read would restart at 0
@@ -57,7 +57,7 @@ def test_time_calls_in_one_entry_return_increasing_microseconds() -> None:
 
 def test_script_with_a_time_far_ahead_of_the_log_is_retried() -> None:
     node = Node()
-    node.do(Call(model.RaiseVersion(versions.VERSION), actor=NODE))
+    node.execute(Call(model.RaiseVersion(versions.VERSION), actor=NODE))
     assert node.run(block("SET lock 1 PX 200", at_ms=node.now_ms + 3_600_000)) == [block_replies.CHANGED]
     assert node.run(block("SET lock 1 NX PX 200", at_ms=node.now_ms + 100), block("EXISTS lock")) == [b"", b":1\r\n"]
 
@@ -338,6 +338,6 @@ def test_restricted_access_key_cannot_forge_redis_records() -> None:
     node.apply(Call(SetAccess(model.ANYBODY, is_new=True, read=prefixes, write=prefixes), actor=NODE))
     put = Put(b"redis/0/user:1", b"made up")
     for request in (put, model.Txn(failure=(put,)), RunCommands(b"redis/0/user:", (block("SET a 1"),))):
-        assert node.do(request).code == "access_denied"
+        assert node.execute(request).code == "access_denied"
     node.apply(Put(b"own/1", b""), RunCommands(ROOT, (block("SET user:2 1"),)))
     assert node.machine.revision == 2

@@ -21,15 +21,15 @@ class StateNode:
         self.disk = MemoryDisk()
         self.machine = open_machine(self.disk.open, "state")
 
-    def raw(self, *calls: Any, at_ms: int | None = None, version: int = versions.VERSION) -> list[bytes]:
+    def apply_raw(self, *calls: Any, at_ms: int | None = None, version: int = versions.VERSION) -> list[bytes]:
         """Apply an entry with these requests, and return the encoded results."""
         payload = encode_entry(self.now_ms if at_ms is None else at_ms, calls, version)
         return self.machine.apply(self.machine.applied_index + 1, 1, DATA, payload)
 
     def apply(self, *calls: Any, at_ms: int | None = None, version: int = versions.VERSION) -> list[Any]:
-        return decode_results(self.raw(*calls, at_ms=at_ms, version=version))
+        return decode_results(self.apply_raw(*calls, at_ms=at_ms, version=version))
 
-    def do(self, request: Any, *, at_ms: int | None = None, version: int = versions.VERSION) -> Any:
+    def execute(self, request: Any, *, at_ms: int | None = None, version: int = versions.VERSION) -> Any:
         return self.apply(request, at_ms=at_ms, version=version)[0]
 
     def read(self, request: Read, at_ms: int = 0) -> Any:

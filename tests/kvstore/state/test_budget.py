@@ -48,7 +48,7 @@ class Store(StateNode):
         self.apply(Txn((), tuple(Put(b"%d" % number, bytes(99 - HEADER_BYTES)) for number in range(10))))
 
     def txn(self, *operations: Any, compare: tuple[Compare, ...] = ()) -> Any:
-        return self.do(Txn(compare, operations))
+        return self.execute(Txn(compare, operations))
 
 
 @pytest.fixture
@@ -87,12 +87,12 @@ def test_operations_in_transaction_share_budget(store: Store, limits: Any, kind:
     request, scanned = SCAN_COSTS[kind]
     for name, needed in (("SCANNED_MAX", scanned), ("SCANNED_BYTES_MAX", 100 * scanned)):
         limits(**{name: needed - 1})
-        error = store.do(request)
+        error = store.execute(request)
         assert error_code(error) == "range_too_large"
         assert "take smaller ranges" in error.message
         limits(**{name: needed})
         assert (store.machine.revision, len(store.keys())) == (1, 10)
-    assert error_code(store.do(request)) == ""
+    assert error_code(store.execute(request)) == ""
 
 
 @pytest.mark.parametrize("kind", ["counts", "sorted ranges", "pages", "nested"])
@@ -111,7 +111,7 @@ def test_operations_in_read_share_budget(store: Store, limits: Any, kind: str) -
 @pytest.mark.parametrize("limit", [{"SCANNED_MAX": 4}, {"SCANNED_BYTES_MAX": 499}])
 def test_count_stops_at_limit_and_returns_last_key(store: Store, limits: Any, limit: dict[str, int]) -> None:
     limits(**limit)
-    for result in (store.read(COUNT), store.do(COUNT)):
+    for result in (store.read(COUNT), store.execute(COUNT)):
         assert (result.count, result.more, [record.key for record in result.records]) == (4, True, [b"3"])
     assert store.read(Range(b"6", b"", count_only=True)) == RangeResult(1, (), 4)
 
@@ -119,7 +119,7 @@ def test_count_stops_at_limit_and_returns_last_key(store: Store, limits: Any, li
 @pytest.mark.parametrize("limit", [{"SCANNED_MAX": 4}, {"SCANNED_BYTES_MAX": 499}])
 def test_page_is_truncated_when_budget_runs_out(store: Store, limits: Any, limit: dict[str, int]) -> None:
     limits(**limit)
-    for page in (store.read(PAGE), store.do(PAGE)):
+    for page in (store.read(PAGE), store.execute(PAGE)):
         assert ([record.key for record in page.records], page.count, page.more) == ([b"0", b"1", b"2", b"3"], 10, True)
     rest = store.read(Range(b"3\0", b"", keys_only=True, reverse=True))
     assert ([record.key for record in rest.records], rest.more) == ([b"9", b"8", b"7", b"6"], True)
@@ -141,7 +141,7 @@ def test_count_ahead_is_limited_by_bytes(store: Store, limits: Any) -> None:
 def test_count_ahead_does_not_fail_its_own_range(store: Store, limits: Any) -> None:
     limits(SCANNED_MAX=6)
     assert store.read(Range(*ALL, limit=5)).count == 10
-    assert store.do(Range(*ALL, limit=6)).count == 10
+    assert store.execute(Range(*ALL, limit=6)).count == 10
     assert store.txn(Range(*ALL, limit=6)).results[0].count == 10
     for next_range in (COUNT, PAGE, SORTED, Range(b"9", b"")):
         assert error_code(store.txn(Range(*ALL, limit=1), next_range)) == "range_too_large"
@@ -154,11 +154,11 @@ def test_count_ahead_does_not_fail_its_own_range(store: Store, limits: Any) -> N
 def test_deletion_size_is_limited(store: Store, limits: Any, name: str, needed: int) -> None:
     limits(**{name: needed - 1})
     for request in (Delete(b"0", b"6"), Txn((), (Delete(b"0", b"3"), Txn((), (Delete(b"3", b"6"),))))):
-        error = store.do(request)
+        error = store.execute(request)
         assert error_code(error) == "range_too_large"
         assert "delete smaller ranges" in error.message
         assert store.machine.revision == 1
-    assert store.do(Delete(b"0", b"5")).deleted == 5
+    assert store.execute(Delete(b"0", b"5")).deleted == 5
 
 
 def test_replacing_large_record_uses_budget_in_every_operation(store: Store, limits: Any) -> None:
@@ -216,7 +216,7 @@ def populate(store: Store) -> int:
     """Add lease 1 with three records, an empty lease 2 and three large records, and return a new session's id."""
     store.apply(GrantLease(TTL_MS, 1), GrantLease(TTL_MS, 2), *[Put(b"u%d" % number, b"", 1) for number in range(3)])
     store.apply(*[Put(b"l%d" % number, bytes(LARGE_BYTES)) for number in range(3)])
-    session = store.do(OpenSession()).session
+    session = store.execute(OpenSession()).session
     assert isinstance(session, int)
     return session
 
@@ -225,7 +225,7 @@ def populate(store: Store) -> int:
 def test_exhausted_entry_rejects_requests_that_need_budget(store: Store, limits: Any, case: str) -> None:
     requests, limit = EXHAUSTING_REQUESTS[case]
     if case in ("scanned", "scanned bytes", "refused"):
-        session = store.do(OpenSession()).session
+        session = store.execute(OpenSession()).session
     else:
         session = populate(store)
     limits(**limit)
@@ -306,7 +306,7 @@ def test_range_costs_more_after_many_pending_writes(store: Store, limits: Any) -
 
 
 def test_historical_range_costs_more(store: Store, limits: Any) -> None:
-    store.do(Put(b"x", b""))
+    store.execute(Put(b"x", b""))
     historical = Range(b"x", b"y", revision=1)
     limits(SCANNED_MAX=160)
     assert error_code(store.txn(*[historical] * 16)) == ""
@@ -327,7 +327,7 @@ def test_sorted_range_returns_top_records(limits: Any, seed: int) -> None:
     limits(RESULT_BYTES_MAX=3000)
     for _ in range(rng.choice([3, 40, 120])):
         key, size = b"%d" % rng.randrange(100), rng.choice([0, 1, 50, 1000, 3500])
-        store.do(Put(key, rng.randbytes(size)))
+        store.execute(Put(key, rng.randbytes(size)))
     records = [store.read(Range(key)).records[0] for key in _all_keys(store)]
     for _ in range(30):
         sort = rng.choice([SortBy.VERSION, SortBy.CREATE_REVISION, SortBy.MOD_REVISION, SortBy.VALUE])
@@ -341,7 +341,7 @@ def test_sorted_range_returns_top_records(limits: Any, seed: int) -> None:
             if size_bytes > 3000 and expected:
                 break
             expected.append(record.key)
-        result = store.do(request)
+        result = store.execute(request)
         assert [record.key for record in result.records] == expected
         assert (result.count, result.more) == (len(records), len(expected) < len(records))
         assert store.read(request) == result
@@ -379,14 +379,14 @@ def test_feed_memory_for_replaced_records_is_bounded(store: Store, monkeypatch: 
 
     store.apply(*[Put(b"l%d" % number, value) for number in range(6)])
     assert oldest() == 1
-    store.do(Delete(b"l0", b"l3"))
+    store.execute(Delete(b"l0", b"l3"))
     assert oldest() == 1
-    store.do(Delete(b"l3", b"m"))
+    store.execute(Delete(b"l3", b"m"))
     assert oldest() == store.machine.revision, "the last revision is always kept"
     for number in range(feed._RECENT_BATCHES_MAX - 1):
-        store.do(Put(b"a", b"%d" % number))
+        store.execute(Put(b"a", b"%d" % number))
     assert oldest() == store.machine.revision - feed._RECENT_BATCHES_MAX + 1
-    store.do(Put(b"a", b""))
+    store.execute(Put(b"a", b""))
     assert oldest() == store.machine.revision - feed._RECENT_BATCHES_MAX + 1
     assert store.machine._feed._recent_bytes < 1000
 

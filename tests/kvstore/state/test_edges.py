@@ -91,26 +91,26 @@ def test_request_succeeds_at_limit_and_fails_one_above(monkeypatch: pytest.Monke
             with monkeypatch.context() as patch:
                 for limit, expected in ((needed - 1, error), (needed, "")):
                     patch.setattr(model, name, limit)
-                    assert code(node.do(request)) == expected, (name, limit, request)
+                    assert code(node.execute(request)) == expected, (name, limit, request)
 
 
 def test_page_is_truncated_at_limit_but_never_empty(monkeypatch: pytest.MonkeyPatch) -> None:
     node = populated_node()
     records = tuple(Record(key, VALUE, 1, 1, 1) for key in KEYS)
-    assert node.do(Range(b"a", count_only=True)) == RangeResult(1, (), 1)
-    assert node.do(Range(b"a", keys_only=True)) == RangeResult(1, (Record(b"a", b"", 1, 1, 1),), 1)
+    assert node.execute(Range(b"a", count_only=True)) == RangeResult(1, (), 1)
+    assert node.execute(Range(b"a", keys_only=True)) == RangeResult(1, (Record(b"a", b"", 1, 1, 1),), 1)
     for limit, count in ((1, 1), (2 * RETURNED_BYTES - 1, 1), (2 * RETURNED_BYTES, 2), (3 * RETURNED_BYTES, 3)):
         monkeypatch.setattr(model, "RESULT_BYTES_MAX", limit)
-        assert node.do(txn(Range(b"a"))).succeeded
+        assert node.execute(txn(Range(b"a"))).succeeded
         for sort in SortBy:
-            assert node.do(Range(b"", b"", sort=sort)) == RangeResult(1, records[:count], 3, count < 3)
+            assert node.execute(Range(b"", b"", sort=sort)) == RangeResult(1, records[:count], 3, count < 3)
     for sort in SortBy:
         monkeypatch.setattr(model, "RESULT_BYTES_MAX", 3 * (RETURNED_BYTES - len(VALUE)))
-        assert len(node.do(Range(b"", b"", sort=sort, keys_only=True)).records) == 3
+        assert len(node.execute(Range(b"", b"", sort=sort, keys_only=True)).records) == 3
     monkeypatch.undo()
     monkeypatch.setattr(model, "SCANNED_BYTES_MAX", 2 * STORED_BYTES)
-    assert node.do(Range(b"", b"")) == RangeResult(1, records[:2], 3, True)
-    assert node.do(Range(b"", b"", count_only=True)) == RangeResult(1, (Record(b"b", b"", 0, 0, 0),), 2, True)
+    assert node.execute(Range(b"", b"")) == RangeResult(1, records[:2], 3, True)
+    assert node.execute(Range(b"", b"", count_only=True)) == RangeResult(1, (Record(b"b", b"", 0, 0, 0),), 2, True)
 
 
 def test_digest_covers_one_page_at_requested_revision() -> None:
@@ -129,7 +129,7 @@ def test_digest_covers_one_page_at_requested_revision() -> None:
         assert node.read(Digest(b"", b"", 1, 2)) == page(newest, KEYS[:2], b"b")
         assert node.read(Digest(b"", b"", 1, 9, 2 * STORED_BYTES)) == page(newest, KEYS[:2], b"b")
         assert code(node.read(Digest(b"", b"", newest + 1, 9))) == "revision_in_future"
-        node.do(Put(b"b", b"changed"))
+        node.execute(Put(b"b", b"changed"))
 
 
 @pytest.mark.parametrize("restarts", [False, True])
@@ -151,12 +151,12 @@ def test_lease_size_is_tracked_after_each_kind_of_change(restarts: bool, monkeyp
                 if restarts:
                     node.restart()
                 if grouping == "two entries":
-                    node.do(change)
+                    node.execute(change)
                 requests = {"two entries": [grow], "one entry": [change, grow]}.get(grouping, [txn(change, grow)])
                 assert code(node.apply(*requests)[-1]) == expected, (change, grouping)
     new_puts = [Put(key, b"", LEASE) for key in (b"d", b"e")]
     assert [code(result) for result in populated_node(LEASE).apply(detach, *new_puts)] == ["", "", "lease_full"]
-    assert populated_node(LEASE).do(txn(detach, *new_puts)).operation == (2,)
+    assert populated_node(LEASE).execute(txn(detach, *new_puts)).operation == (2,)
 
 
 def test_revoking_lease_uses_entry_budget(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -176,7 +176,7 @@ def test_lease_and_key_listings_respect_limits(monkeypatch: pytest.MonkeyPatch) 
     for limit, expected in ((17, "result_too_large"), (18, "")):
         monkeypatch.setattr(model, "RESULT_BYTES_MAX", limit)
         assert code(node.read(DescribeLease(LEASE, True))) == expected
-    for error in (node.read(DescribeLease(99)), node.do(KeepLease(99))):
+    for error in (node.read(DescribeLease(99)), node.execute(KeepLease(99))):
         assert "lease 99" in error.message
 
 

@@ -32,7 +32,7 @@ TIMEOUT_S = 3.0
 class Store(StateNode):
     def __init__(self, keys: tuple[bytes, ...] = KEYS) -> None:
         super().__init__()
-        self.do(Txn((), tuple(Put(key, b"1") for key in keys)))
+        self.execute(Txn((), tuple(Put(key, b"1") for key in keys)))
         self.sent: list[Any] = []
 
     def transaction(self) -> Transaction:
@@ -41,7 +41,7 @@ class Store(StateNode):
     async def _send(self, request: Any, timeout_s: float | None) -> Any:
         assert timeout_s == TIMEOUT_S
         self.sent.append(request)
-        result = self.do(request)
+        result = self.execute(request)
         if isinstance(result, ErrorResult):
             raise Refused(result.message, code=result.code)
         return result
@@ -63,7 +63,7 @@ async def test_only_changes_within_read_range_conflict(
                     [b"h" if reverse else b"b", b"f"],
                     True,
                 )
-                store.do(Delete(key) if key in KEYS else Put(key, b"new"))
+                store.execute(Delete(key) if key in KEYS else Put(key, b"new"))
         assert txn.conflicted is (key in checked), key
         assert (txn.result is None) is txn.conflicted
 
@@ -95,7 +95,7 @@ async def test_snapshot_of_empty_store_stays_empty() -> None:
     store = Store(())
     async with store.transaction() as txn:
         assert await txn.get(b"a") is None
-        store.do(Put(b"a", b"1"))
+        store.execute(Put(b"a", b"1"))
         assert await txn.range(b"a", b"z") == RangeResult(0, (), 0)
 
 

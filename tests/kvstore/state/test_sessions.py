@@ -49,18 +49,18 @@ def test_session_id_is_derived_from_log_position(node: Node) -> None:
 def test_retry_gets_identical_response_and_changes_nothing(node: Node) -> None:
     session = node.open()
     call = Call(INCREMENT, session, 1, 1)
-    [first] = node.raw(call)
-    assert node.raw(call, call) == [first, first]
+    [first] = node.apply_raw(call)
+    assert node.apply_raw(call, call) == [first, first]
     node.restart()
-    assert node.raw(call) == [first]
+    assert node.apply_raw(call) == [first]
     assert node.value(b"n") == b"1"
 
 
 def test_retry_gets_cached_error(node: Node) -> None:
     session = node.open()
-    [first] = node.raw(Call(Add(b"n", -1, min=0), session, 1, 1))
+    [first] = node.apply_raw(Call(Add(b"n", -1, min=0), session, 1, 1))
     node.apply(Put(b"n", b"5"))
-    assert node.raw(Call(Add(b"n", -1, min=0), session, 1, 1)) == [first]
+    assert node.apply_raw(Call(Add(b"n", -1, min=0), session, 1, 1)) == [first]
     assert node.value(b"n") == b"5"
 
 

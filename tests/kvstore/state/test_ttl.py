@@ -40,9 +40,9 @@ def test_record_never_expires_early_and_only_slightly_late(ttl_ms: int) -> None:
     node, now_ms = StateNode(), 1_800_000_000_123
     node.apply(Put(b"a", b"", -ttl_ms), Append(b"log/", b"", -ttl_ms), at_ms=now_ms)
     node.restart()
-    node.do(ExpireLeases(), at_ms=now_ms + ttl_ms - 1)
+    node.execute(ExpireLeases(), at_ms=now_ms + ttl_ms - 1)
     assert len(node.keys()) == 2
-    node.do(ExpireLeases(), at_ms=now_ms + ttl_ms + max(1000, ttl_ms // 1000))
+    node.execute(ExpireLeases(), at_ms=now_ms + ttl_ms + max(1000, ttl_ms // 1000))
     assert (node.keys(), lease_ids(node)) == ([], ())
 
 
@@ -51,22 +51,22 @@ def test_put_replaces_expiry_and_add_keeps_it() -> None:
     node.apply(*(Put(key, b"1", MINUTE) for key in (b"added", b"again", b"kept", b"lasting")))
     (lease,) = lease_ids(node)
     node.apply(Add(b"added", 1), Put(b"again", b"", MINUTE), Put(b"kept", b"", lease), Put(b"lasting", b""), at_ms=9000)
-    node.do(ExpireLeases(), at_ms=60_000)
+    node.execute(ExpireLeases(), at_ms=60_000)
     assert node.keys() == [b"again", b"lasting"]
-    node.do(ExpireLeases(), at_ms=69_000)
+    node.execute(ExpireLeases(), at_ms=69_000)
     assert node.keys() == [b"lasting"]
 
 
 def test_frequently_rewritten_record_creates_few_leases() -> None:
     node = StateNode()
     for second in range(640):
-        node.do(Put(b"session", b"", lease_for(86_400)), at_ms=1000 * second)
+        node.execute(Put(b"session", b"", lease_for(86_400)), at_ms=1000 * second)
     assert len(lease_ids(node)) <= 11
 
 
 def test_rejected_transaction_creates_no_lease() -> None:
     node = StateNode()
-    assert error_code(node.do(Txn((), (Put(b"a", b"", MINUTE), Add(b"n", -1, min=0))))) == "out_of_range"
+    assert error_code(node.execute(Txn((), (Put(b"a", b"", MINUTE), Add(b"n", -1, min=0))))) == "out_of_range"
     assert (node.keys(), lease_ids(node)) == ([], ())
 
 
@@ -76,12 +76,12 @@ def test_full_shared_lease_overflows_into_new_ones(monkeypatch: pytest.MonkeyPat
     node = StateNode()
     for number in range(100):
         puts = tuple(Put(b"%02d/%d" % (number, part), b"", MINUTE) for part in range(3))
-        assert node.do(Txn((), puts)).succeeded
+        assert node.execute(Txn((), puts)).succeeded
         if number == 50:
             node.restart()
     assert max(node.read(model.DescribeLease(lease)).key_count for lease in lease_ids(node)) == 8
     assert len(lease_ids(node)) < 100
-    node.do(ExpireLeases(), at_ms=60_000)
+    node.execute(ExpireLeases(), at_ms=60_000)
     assert (node.keys(), lease_ids(node)) == ([], ())
 
 
@@ -89,49 +89,51 @@ def test_full_shared_lease_overflows_into_new_ones(monkeypatch: pytest.MonkeyPat
 def test_record_that_outgrows_shared_lease_keeps_its_expiry(monkeypatch: pytest.MonkeyPatch, in_txn: bool) -> None:
     monkeypatch.setattr(model, "LEASE_BYTES_MAX", 1000)
     node = AccessNode()
-    node.sent(Put(b"order/1", b"", MINUTE), node.shop)
-    node.sent(Put(b"mail/1", bytes(800), MINUTE), node.mail)
+    node.send(Put(b"order/1", b"", MINUTE), node.shop)
+    node.send(Put(b"mail/1", bytes(800), MINUTE), node.mail)
     (lease,) = lease_ids(node)
     expiry_ms = node.machine.log_time_ms + node.read(model.DescribeLease(lease)).remaining_ms
     larger_put = Put(b"order/1", bytes(500), lease)
-    assert error_code(node.sent(Txn((), (larger_put,)) if in_txn else larger_put, node.shop)) == ""
-    node.do(Call(ExpireLeases(), actor=NODE), at_ms=expiry_ms - 1)
+    assert error_code(node.send(Txn((), (larger_put,)) if in_txn else larger_put, node.shop)) == ""
+    node.execute(Call(ExpireLeases(), actor=NODE), at_ms=expiry_ms - 1)
     assert node.read(Range(b"order/1")).records[0].value == larger_put.value
-    node.do(Call(ExpireLeases(), actor=NODE), at_ms=expiry_ms)
+    node.execute(Call(ExpireLeases(), actor=NODE), at_ms=expiry_ms)
     assert (node.keys(), lease_ids(node)) == ([], ())
 
 
 def test_shared_leases_count_towards_lease_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leases, "LEASES_MAX", 1)
     node = StateNode()
-    assert error_code(node.do(Txn((), (Put(b"a", b"", MINUTE), Put(b"b", b"", lease_for(1)))))) == "too_many_leases"
+    assert (
+        error_code(node.execute(Txn((), (Put(b"a", b"", MINUTE), Put(b"b", b"", lease_for(1)))))) == "too_many_leases"
+    )
     assert list(map(error_code, node.apply(Put(b"a", b"", MINUTE), Put(b"b", b"", MINUTE)))) == ["", ""]
 
 
 def test_shared_lease_cannot_be_renewed_revoked_or_granted() -> None:
     node = AccessNode()
-    node.sent(Put(b"order/1", b"", MINUTE), node.shop)
-    node.sent(Put(b"mail/1", b"", MINUTE), node.mail)
+    node.send(Put(b"order/1", b"", MINUTE), node.shop)
+    node.send(Put(b"mail/1", b"", MINUTE), node.mail)
     (lease,) = lease_ids(node)
     for actor in (node.mail, node.ops):
         for request in (KeepLease(lease), RevokeLease(lease), GrantLease(1000, lease + 1)):
-            assert error_code(node.sent(request, actor)) == "invalid_request"
+            assert error_code(node.send(request, actor)) == "invalid_request"
 
 
 def test_ordinary_lease_with_colliding_id_is_not_shared() -> None:
     scratch, node = AccessNode(), AccessNode()
-    scratch.sent(Put(b"order/1", b"", MINUTE), scratch.shop)
+    scratch.send(Put(b"order/1", b"", MINUTE), scratch.shop)
     (lease,) = lease_ids(scratch)
     with patch("kvstore.state.leases.LeaseChanges.check_not_shared"):  # a backup may contain such a lease
-        node.sent(GrantLease(60_000, lease), node.mail)
-    node.sent(Put(b"order/1", b"", MINUTE), node.shop)
-    assert node.sent(RevokeLease(lease), node.mail).count == 0
+        node.send(GrantLease(60_000, lease), node.mail)
+    node.send(Put(b"order/1", b"", MINUTE), node.shop)
+    assert node.send(RevokeLease(lease), node.mail).count == 0
     assert node.read(Range(b"order/1")).records
 
 
 def test_append_only_write_needs_ttl_covering_retention() -> None:
     node = AccessNode()
-    node.sent(SetAccess("shop", False, append=(b"log/",), retention_ms=60_000), node.ops)
+    node.send(SetAccess("shop", False, append=(b"log/",), retention_ms=60_000), node.ops)
     for request, code in (
         (Put(b"log/1", b"", lease_for(59)), "access_denied"),
         (Append(b"log/", b"", lease_for(59)), "access_denied"),
@@ -139,4 +141,4 @@ def test_append_only_write_needs_ttl_covering_retention() -> None:
         (Put(b"log/1", b"", MINUTE), ""),
         (Put(b"log/1", b"", MINUTE), "record_exists"),
     ):
-        assert error_code(node.sent(request, node.shop)) == code, request
+        assert error_code(node.send(request, node.shop)) == code, request

@@ -38,7 +38,7 @@ from tests.kvstore.state.node import StateNode
 
 class Store(StateNode):
     def txn(self, *success: Any, compare: tuple[Compare, ...] = (), failure: tuple[Any, ...] = ()) -> Any:
-        return self.do(Txn(compare, success, failure))
+        return self.execute(Txn(compare, success, failure))
 
 
 @pytest.fixture
@@ -50,29 +50,29 @@ def store() -> Store:
 
 
 def test_put_increments_version(store: Store) -> None:
-    assert store.do(Put(b"a", b"1", prev=True)) == PutResult(1)
-    assert store.do(Put(b"b", b"1")) == PutResult(2)
-    assert store.do(Put(b"a", b"2", prev=True)) == PutResult(3, Record(b"a", b"1", 1, 1, 1))
+    assert store.execute(Put(b"a", b"1", prev=True)) == PutResult(1)
+    assert store.execute(Put(b"b", b"1")) == PutResult(2)
+    assert store.execute(Put(b"a", b"2", prev=True)) == PutResult(3, Record(b"a", b"1", 1, 1, 1))
     assert store.read(Range(b"a")) == RangeResult(3, (Record(b"a", b"2", 1, 3, 2),), 1)
 
 
 def test_recreated_key_starts_at_version_1(store: Store) -> None:
     store.apply(Put(b"a", b"1"), Put(b"a", b"2"))
-    assert store.do(Delete(b"a", prev=True)) == DeleteResult(3, 1, (Record(b"a", b"2", 1, 2, 2),))
-    assert store.do(Delete(b"a", prev=True)) == DeleteResult(3, 0)
-    assert store.do(Put(b"a", b"3")) == PutResult(4)
+    assert store.execute(Delete(b"a", prev=True)) == DeleteResult(3, 1, (Record(b"a", b"2", 1, 2, 2),))
+    assert store.execute(Delete(b"a", prev=True)) == DeleteResult(3, 0)
+    assert store.execute(Put(b"a", b"3")) == PutResult(4)
     assert store.read(Range(b"a")).records == (Record(b"a", b"3", 4, 4, 1),)
 
 
 def test_range_delete_uses_one_revision(store: Store) -> None:
     store.apply(*[Put(key, b"") for key in (b"a", b"b", b"b\x00", b"c")])
-    assert store.do(Delete(b"a", b"c")) == DeleteResult(5, 3)
+    assert store.execute(Delete(b"a", b"c")) == DeleteResult(5, 3)
     assert [record.key for record in store.read(Range(b"", b"")).records] == [b"c"]
-    assert store.do(Delete(b"c", b"a")) == DeleteResult(5, 0)
+    assert store.execute(Delete(b"c", b"a")) == DeleteResult(5, 0)
 
 
 def test_put_with_unknown_lease_is_rejected(store: Store) -> None:
-    assert error_code(store.do(Put(b"a", b"1", lease=7))) == "lease_not_found"
+    assert error_code(store.execute(Put(b"a", b"1", lease=7))) == "lease_not_found"
     assert store.txn(Put(b"b", b""), Put(b"a", b"1", lease=7)).operation == (1,)
     assert store.machine.revision == 0
 
@@ -91,8 +91,8 @@ def test_put_with_unknown_lease_is_rejected(store: Store) -> None:
 )
 def test_add_stores_and_returns_sum(store: Store, value: bytes | None, delta: int, expected: int) -> None:
     if value is not None:
-        store.do(Put(b"n", value))
-    assert store.do(Add(b"n", delta)) == AddResult(store.machine.revision, expected)
+        store.execute(Put(b"n", value))
+    assert store.execute(Add(b"n", delta)) == AddResult(store.machine.revision, expected)
     assert store.value(b"n") == b"%d" % expected
 
 
@@ -119,8 +119,8 @@ def test_add_stores_and_returns_sum(store: Store, value: bytes | None, delta: in
     ],
 )
 def test_add_to_non_numeric_value_is_rejected(store: Store, value: bytes) -> None:
-    store.do(Put(b"n", value))
-    assert error_code(store.do(Add(b"n", 1))) == "not_a_number"
+    store.execute(Put(b"n", value))
+    assert error_code(store.execute(Add(b"n", 1))) == "not_a_number"
     assert store.value(b"n") == value
 
 
@@ -135,8 +135,8 @@ def test_add_to_non_numeric_value_is_rejected(store: Store, value: bytes) -> Non
     ],
 )
 def test_add_enforces_bounds(store: Store, add: Add, code: str) -> None:
-    store.do(Put(b"n", b"10"))
-    assert error_code(store.do(add)) == code
+    store.execute(Put(b"n", b"10"))
+    assert error_code(store.execute(add)) == code
     assert store.machine.revision == (1 if code else 2)
 
 
@@ -144,7 +144,7 @@ def test_add_enforces_bounds(store: Store, add: Add, code: str) -> None:
 
 
 def test_transaction_is_atomic(store: Store) -> None:
-    store.do(Put(b"stock/1", b"1"))
+    store.execute(Put(b"stock/1", b"1"))
     order = (Add(b"stock/1", -1, min=0), Put(b"order/1", b"x"), Put(b"user/7/order/1", b""))
     assert store.txn(*order) == TxnResult(2, True, (AddResult(2, 0), PutResult(2), PutResult(2)))
     error = store.txn(Put(b"order/2", b"x"), Add(b"stock/1", -1, min=0))
@@ -154,7 +154,7 @@ def test_transaction_is_atomic(store: Store) -> None:
 
 
 def test_no_op_transaction_does_not_advance_revision(store: Store) -> None:
-    store.do(Put(b"a", b"1"))
+    store.execute(Put(b"a", b"1"))
     assert store.txn() == TxnResult(1, True, ())
     assert store.txn(Range(b"a"), Delete(b"x")).revision == 1
     assert store.machine.revision == 1
@@ -298,7 +298,7 @@ def test_overlapping_deletes_count_each_key_once(store: Store) -> None:
 
 
 def test_error_contains_path_of_failed_operation(store: Store) -> None:
-    store.do(Put(b"a", b"x"))
+    store.execute(Put(b"a", b"x"))
     nested = Txn(success=(Put(b"b", b""), Txn(success=(Range(b"a"), Range(b"a"), Add(b"a", 1)))))
     error = store.txn(Put(b"c", b""), nested)
     assert error == ErrorResult("not_a_number", error.message, (1, 1, 2))
@@ -309,8 +309,8 @@ def test_nesting_depth_is_limited(store: Store) -> None:
     txn = Txn(success=(A,))
     for _ in range(model.TXN_DEPTH_MAX - 1):
         txn = Txn(success=(txn,))
-    assert error_code(store.do(txn)) == ""
-    assert error_code(store.do(Txn(success=(txn,)))) == "too_many_operations"
+    assert error_code(store.execute(txn)) == ""
+    assert error_code(store.execute(Txn(success=(txn,)))) == "too_many_operations"
 
 
 # --- ranges ---------------------------------------------------------------------------------------------------------
@@ -335,16 +335,16 @@ def test_range_supports_limit_order_and_count(store: Store) -> None:
 def test_invalid_ranges_are_rejected(store: Store) -> None:
     for request in (Range(b"a", limit=-1), Range(b"a", b"", revision=-1)):
         assert error_code(store.read(request)) == "invalid_range"
-        assert error_code(store.do(request)) == "invalid_range"
+        assert error_code(store.execute(request)) == "invalid_range"
     assert store.read(Range(b"b", b"a")).count == 0
 
 
 def test_oversized_range_is_truncated_alone_but_fails_transaction(store: Store) -> None:
     big = bytes(VALUE_BYTES_MAX // 4)
     for number in range(6):
-        store.do(Put(b"big/%d" % number, big))
+        store.execute(Put(b"big/%d" % number, big))
     full_range = Range(b"big/", b"big0")
-    for page in (store.read(full_range), store.do(full_range)):
+    for page in (store.read(full_range), store.execute(full_range)):
         assert ([record.key for record in page.records], page.count, page.more) == (
             [b"big/0", b"big/1", b"big/2"],
             6,
@@ -361,8 +361,8 @@ def test_oversized_range_is_truncated_alone_but_fails_transaction(store: Store) 
     halves = (Range(b"big/", b"big/2"), Range(b"big/2", b"big/4"))
     assert error_code(store.txn(halves[0])) == ""
     assert error_code(store.txn(*halves)) == "result_too_large"
-    assert error_code(store.do(Delete(b"big/", b"big0", prev=True))) == "result_too_large"
-    assert store.do(Delete(b"big/", b"big0")).deleted == 6
+    assert error_code(store.execute(Delete(b"big/", b"big0", prev=True))) == "result_too_large"
+    assert store.execute(Delete(b"big/", b"big0")).deleted == 6
 
 
 def test_records_scanned_per_operation_are_limited(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -374,17 +374,17 @@ def test_records_scanned_per_operation_are_limited(store: Store, monkeypatch: py
         Delete(*everything),
         Txn(compare=(Compare(b"", Target.VERSION, Relation.EQUAL, 1, b""),)),
     ):
-        assert error_code(store.do(request)) == "range_too_large"
+        assert error_code(store.execute(request)) == "range_too_large"
     result = store.read(Range(*everything, count_only=True))
     assert (result.count, result.more, [record.key for record in result.records]) == (5, True, [b"4"])
-    assert store.do(Delete(b"0")).deleted == 1
+    assert store.execute(Delete(b"0")).deleted == 1
     assert store.read(Range(*everything, count_only=True)) == RangeResult(7, (), 5)
-    assert store.do(Delete(*everything)).deleted == 5
+    assert store.execute(Delete(*everything)).deleted == 5
 
 
 def test_single_record_always_fits_in_result(store: Store) -> None:
     key = bytes(KEY_BYTES_MAX)
-    store.do(Put(key, bytes(VALUE_BYTES_MAX)))
+    store.execute(Put(key, bytes(VALUE_BYTES_MAX)))
     assert len(store.read(Range(b"", b"")).records) == 1
     assert len(store.read(Txn(success=(Range(b"", b""),))).results[0].records) == 1
     encoded = store.machine.apply(
@@ -418,4 +418,4 @@ def test_multi_get_fast_path_matches_general_path(store: Store, keys: tuple[byte
     store.apply(Put(b"a", b"1"), Put(b"large", bytes(model.VALUE_BYTES_MAX)))
     request = Txn((), tuple(map(Range, keys)))
     assert txn.is_multi_get(request)
-    assert [store.machine.read(request)] == store.raw(request)
+    assert [store.machine.read(request)] == store.apply_raw(request)

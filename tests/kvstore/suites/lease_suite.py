@@ -16,59 +16,59 @@ TTL_S, EXPIRY_SLACK_S = 1.0, 3.0
 
 
 class LeaseSuite(ClientSuite):
-    async def test_revoking_lease_deletes_its_keys(self, kv: Client, p: bytes) -> None:
+    async def test_revoking_lease_deletes_its_keys(self, kv: Client, prefix: bytes) -> None:
         lease = (await kv.grant_lease(60.0)).lease
-        await kv.put(p + b"a", b"1", lease=lease)
-        await kv.txn(success=[Put(p + b"b", b"2", lease=lease), Put(p + b"c", b"3")])
+        await kv.put(prefix + b"a", b"1", lease=lease)
+        await kv.txn(success=[Put(prefix + b"b", b"2", lease=lease), Put(prefix + b"c", b"3")])
         status = await kv.lease_status(lease, keys=True)
-        assert status.keys == (p + b"a", p + b"b")
+        assert status.keys == (prefix + b"a", prefix + b"b")
         assert (status.key_count, status.ttl_ms) == (2, 60_000)
         assert 50_000 < status.remaining_ms <= 60_000
         assert (await kv.revoke_lease(lease)).count == 2
-        assert [record.key async for record in kv.scan(prefix=p)] == [p + b"c"]
+        assert [record.key async for record in kv.scan(prefix=prefix)] == [prefix + b"c"]
 
-    async def test_add_preserves_lease(self, kv: Client, p: bytes) -> None:
+    async def test_add_preserves_lease(self, kv: Client, prefix: bytes) -> None:
         lease = (await kv.grant_lease(60.0)).lease
         async with kv.transaction() as txn:
-            txn.put(p + b"n", b"1", lease=lease)
-            txn.add(p + b"n", 1)
+            txn.put(prefix + b"n", b"1", lease=lease)
+            txn.add(prefix + b"n", 1)
         async with kv.transaction() as txn:
-            txn.add(p + b"n", 1)
-            uncommitted = await txn.get(p + b"n")
+            txn.add(prefix + b"n", 1)
+            uncommitted = await txn.get(prefix + b"n")
             assert uncommitted is not None
             assert (uncommitted.value, uncommitted.lease) == (b"3", lease)
-            assert [record.lease for record in (await txn.range(prefix=p)).records] == [lease]
-        await kv.txn(success=[Add(p + b"n", 1)])
-        await kv.add(p + b"n", 1)
-        stored = await kv.get(p + b"n")
+            assert [record.lease for record in (await txn.range(prefix=prefix)).records] == [lease]
+        await kv.txn(success=[Add(prefix + b"n", 1)])
+        await kv.add(prefix + b"n", 1)
+        stored = await kv.get(prefix + b"n")
         assert stored is not None
         assert (stored.value, stored.lease) == (b"5", lease)
         assert (await kv.revoke_lease(lease)).count == 1
-        assert await kv.get(p + b"n") is None
+        assert await kv.get(prefix + b"n") is None
 
-    async def test_lease_expires_without_keep_alives(self, kv: Client, p: bytes) -> None:
+    async def test_lease_expires_without_keep_alives(self, kv: Client, prefix: bytes) -> None:
         loop = asyncio.get_running_loop()
         started_s = loop.time()
         lease = (await kv.grant_lease(TTL_S)).lease
-        await kv.put(p + b"a", b"1", lease=lease)
+        await kv.put(prefix + b"a", b"1", lease=lease)
 
         async def is_gone() -> bool:
-            return await kv.get(p + b"a") is None
+            return await kv.get(prefix + b"a") is None
 
         await until(is_gone, TTL_S + EXPIRY_SLACK_S, "the records are gone")
         assert loop.time() - started_s >= TTL_S / 1.01
         async with assert_rejected("lease_not_found"):
             await kv.lease_status(lease)
 
-    async def test_context_manager_renews_and_revokes_lease(self, kv: Client, p: bytes) -> None:
+    async def test_context_manager_renews_and_revokes_lease(self, kv: Client, prefix: bytes) -> None:
         async with kv.lease(TTL_S) as lease:
-            await kv.put(p + b"a", b"1", lease=lease.id)
+            await kv.put(prefix + b"a", b"1", lease=lease.id)
             assert 0.0 < lease.valid_for_s <= TTL_S
             await asyncio.sleep(2.5 * TTL_S)
             assert not lease.lost
-            assert await kv.get(p + b"a") is not None
+            assert await kv.get(prefix + b"a") is not None
         assert lease.lost
-        assert await kv.get(p + b"a") is None
+        assert await kv.get(prefix + b"a") is None
 
     async def test_context_manager_detects_revoked_lease(self, kv: Client, kv_factory: KvFactory) -> None:
         lost = asyncio.Event()

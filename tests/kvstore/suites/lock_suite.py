@@ -17,7 +17,7 @@ from tests.support.patience import PATIENCE_S
 
 class LockSuite(ClientSuite):
     async def test_lock_is_granted_in_order_with_increasing_tokens(
-        self, kv: Client, kv_factory: KvFactory, p: bytes
+        self, kv: Client, kv_factory: KvFactory, prefix: bytes
     ) -> None:
         clients = [kv, await kv_factory(), await kv_factory()]
         holders: list[int] = []
@@ -26,76 +26,76 @@ class LockSuite(ClientSuite):
 
         async def work(number: int) -> None:
             nonlocal active_holders
-            async with clients[number % 3].lock(p, ttl_s=5.0) as lock:
+            async with clients[number % 3].lock(prefix, ttl_s=5.0) as lock:
                 active_holders += 1
                 assert active_holders == 1
                 holders.append(number)
                 tokens.append(lock.token)
                 assert not lock.lost
-                await clients[number % 3].add(p + b"done", 1)
+                await clients[number % 3].add(prefix + b"done", 1)
                 active_holders -= 1
 
         async with asyncio.timeout(PATIENCE_S):
-            async with kv.lock(p):
+            async with kv.lock(prefix):
                 workers = []
                 for number in range(6):
                     workers.append(asyncio.ensure_future(work(number)))
-                    while (await kv.range(prefix=b"_lock/" + p, count_only=True)).count < number + 2:
+                    while (await kv.range(prefix=b"_lock/" + prefix, count_only=True)).count < number + 2:
                         await asyncio.sleep(0.01)
             await asyncio.gather(*workers)
         assert holders == list(range(6)), "first come, first served"
         assert tokens == sorted(set(tokens))
-        assert (await kv.range(prefix=b"_lock/" + p, count_only=True)).count == 0
+        assert (await kv.range(prefix=b"_lock/" + prefix, count_only=True)).count == 0
 
-    async def test_waiting_for_held_lock_times_out(self, kv: Client, p: bytes) -> None:
-        async with kv.lock(p, wait_s=0):
+    async def test_waiting_for_held_lock_times_out(self, kv: Client, prefix: bytes) -> None:
+        async with kv.lock(prefix, wait_s=0):
             for wait_s in (0.0, 0.3):
                 with pytest.raises(Unavailable) as caught:
-                    async with kv.lock(p, wait_s=wait_s):
+                    async with kv.lock(prefix, wait_s=wait_s):
                         pass
                 assert caught.value.code == "lock_held"
-            async with kv.lock(p + b"other", wait_s=0), kv.lock(p[:-1], wait_s=0):
+            async with kv.lock(prefix + b"other", wait_s=0), kv.lock(prefix[:-1], wait_s=0):
                 pass
-        async with kv.lock(p, wait_s=0) as lock:
+        async with kv.lock(prefix, wait_s=0) as lock:
             assert lock.token
 
-    async def test_writes_are_fenced_after_lock_is_lost(self, kv: Client, kv_factory: KvFactory, p: bytes) -> None:
+    async def test_writes_are_fenced_after_lock_is_lost(self, kv: Client, kv_factory: KvFactory, prefix: bytes) -> None:
         lost = asyncio.Event()
         async with asyncio.timeout(PATIENCE_S):
-            async with kv.lock(p, ttl_s=1.0, on_lost=lost.set) as lock:
-                result = await kv.txn(compare=[lock.held], success=[Put(p + b"a", b"1")])
+            async with kv.lock(prefix, ttl_s=1.0, on_lost=lost.set) as lock:
+                result = await kv.txn(compare=[lock.held], success=[Put(prefix + b"a", b"1")])
                 assert result.succeeded
                 stale_fence = lock.held
                 # Revoking the lease has the same effect as letting it expire.
                 await (await kv_factory()).revoke_lease(int(lock.key[-16:], 16))
-                async with kv.lock(p) as successor:
+                async with kv.lock(prefix) as successor:
                     assert successor.token > lock.token
-                    assert not (await kv.txn(compare=[stale_fence], success=[Put(p + b"a", b"2")])).succeeded
+                    assert not (await kv.txn(compare=[stale_fence], success=[Put(prefix + b"a", b"2")])).succeeded
                 await lost.wait()
                 assert lock.lost
             with pytest.raises(Refused) as caught:
                 _ = lock.held
             assert caught.value.code == "lock_not_held"
-        record = await kv.get(p + b"a")
+        record = await kv.get(prefix + b"a")
         assert record is not None
         assert record.value == b"1"
 
     async def test_dead_holder_keeps_lock_until_lease_expires(
-        self, kv: Client, kv_factory: KvFactory, p: bytes
+        self, kv: Client, kv_factory: KvFactory, prefix: bytes
     ) -> None:
         loop = asyncio.get_running_loop()
         started_s = loop.time()
         abandoned = await kv.grant_lease(1.0)
-        await kv.put(b"_lock/" + p + b"\x00%016x" % abandoned.lease, b"", lease=abandoned.lease)
-        async with asyncio.timeout(PATIENCE_S), kv.lock(p):
+        await kv.put(b"_lock/" + prefix + b"\x00%016x" % abandoned.lease, b"", lease=abandoned.lease)
+        async with asyncio.timeout(PATIENCE_S), kv.lock(prefix):
             assert loop.time() - started_s > 0.9
 
     async def test_lock_works_with_more_waiters_than_fit_in_one_response(
-        self, kv: Client, kv_factory: KvFactory, p: bytes
+        self, kv: Client, kv_factory: KvFactory, prefix: bytes
     ) -> None:
         other = await kv_factory()
         lease = (await other.grant_lease(60.0)).lease
-        queue_prefix = lock_prefix(p)
+        queue_prefix = lock_prefix(prefix)
         for first in range(0, LEASE_KEYS_MAX, TXN_OPERATIONS_MAX):
             puts = [Put(queue_prefix + b"%016d" % n, b"", lease) for n in range(first, first + TXN_OPERATIONS_MAX)]
             await other.txn(success=puts)
@@ -103,11 +103,11 @@ class LockSuite(ClientSuite):
             "the queue must exceed one response"
         )
         async with asyncio.timeout(PATIENCE_S):
-            waiter = asyncio.ensure_future(self._acquire_and_release(kv, p))
-            await self._wait_for_queue_length(other, p, LEASE_KEYS_MAX + 1)
+            waiter = asyncio.ensure_future(self._acquire_and_release(kv, prefix))
+            await self._wait_for_queue_length(other, prefix, LEASE_KEYS_MAX + 1)
             # Later contenders must not get the lock first either.
             with pytest.raises(Unavailable) as caught:
-                async with other.lock(p, wait_s=0.1):
+                async with other.lock(prefix, wait_s=0.1):
                     pass
             assert caught.value.code == "lock_held"
             assert not waiter.done()
@@ -115,16 +115,16 @@ class LockSuite(ClientSuite):
             await waiter
 
     async def test_waiter_keeps_waiting_when_predecessors_leave_queue(
-        self, kv: Client, kv_factory: KvFactory, p: bytes
+        self, kv: Client, kv_factory: KvFactory, prefix: bytes
     ) -> None:
         other = await kv_factory()
-        keys = [lock_prefix(p) + b"%016x" % number for number in range(30)]
+        keys = [lock_prefix(prefix) + b"%016x" % number for number in range(30)]
         for key in reversed(keys):
             await other.put(key, b"")
         queue = keys[::-1]
         async with asyncio.timeout(PATIENCE_S):
-            waiter = asyncio.ensure_future(self._acquire_and_release(kv, p))
-            await self._wait_for_queue_length(other, p, 31)
+            waiter = asyncio.ensure_future(self._acquire_and_release(kv, prefix))
+            await self._wait_for_queue_length(other, prefix, 31)
             await other.delete(queue.pop())
             await other.delete(queue.pop(10))
             # Remove every predecessor that the waiter knows about.
@@ -137,25 +137,25 @@ class LockSuite(ClientSuite):
                 await other.delete(queue.pop(0))
             await waiter
 
-    async def test_cancelled_waiter_leaves_queue(self, kv: Client, kv_factory: KvFactory, p: bytes) -> None:
+    async def test_cancelled_waiter_leaves_queue(self, kv: Client, kv_factory: KvFactory, prefix: bytes) -> None:
         other = await kv_factory()
         async with asyncio.timeout(PATIENCE_S):
-            async with kv.lock(p):
+            async with kv.lock(prefix):
                 for iterations in (0, 1, 3, 10, 1000):
-                    waiters = [asyncio.ensure_future(self._acquire_and_release(other, p)) for _ in range(5)]
+                    waiters = [asyncio.ensure_future(self._acquire_and_release(other, prefix)) for _ in range(5)]
                     if iterations == 1000:
-                        await self._wait_for_queue_length(kv, p, 6)
+                        await self._wait_for_queue_length(kv, prefix, 6)
                     for _ in range(min(iterations, 10)):
                         await asyncio.sleep(0)
                     for task in waiters:
                         task.cancel()
                     outcomes = await asyncio.gather(*waiters, return_exceptions=True)
                     assert [type(outcome) for outcome in outcomes] == [asyncio.CancelledError] * 5
-                    await self._wait_for_queue_length(kv, p, 1)
-            await self._acquire_and_release(other, p)
+                    await self._wait_for_queue_length(kv, prefix, 1)
+            await self._acquire_and_release(other, prefix)
 
     async def test_waiter_survives_compaction(
-        self, kv: Client, kv_factory: KvFactory, p: bytes, monkeypatch: pytest.MonkeyPatch
+        self, kv: Client, kv_factory: KvFactory, prefix: bytes, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         waiter = await kv_factory()
         watch, watch_calls = waiter.watch, 0
@@ -166,18 +166,18 @@ class LockSuite(ClientSuite):
             return watch(key, from_revision=from_revision if watch_calls > 3 else 1, puts=puts)
 
         async with asyncio.timeout(PATIENCE_S):
-            async with kv.lock(p):
-                newest = (await kv.put(p, b"")).revision
+            async with kv.lock(prefix):
+                newest = (await kv.put(prefix, b"")).revision
                 await kv.compact(newest)
                 monkeypatch.setattr(waiter, "watch", watch_from_compacted_revision)
-                task = asyncio.ensure_future(self._acquire_and_release(waiter, p))
+                task = asyncio.ensure_future(self._acquire_and_release(waiter, prefix))
                 while watch_calls <= 3:
                     assert not task.done(), task
                     await asyncio.sleep(0.01)
             await task
 
     async def test_failure_to_release_lock_is_logged_not_raised(
-        self, kv: Client, p: bytes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+        self, kv: Client, prefix: bytes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
     ) -> None:
         for failure in (Unavailable("gone", code="timeout"), OutcomeUnknown("who knows")):
 
@@ -188,39 +188,39 @@ class LockSuite(ClientSuite):
 
             with monkeypatch.context() as patched:
                 patched.setattr(kv, "revoke_lease", fail_to_revoke)
-                async with kv.lock(p, ttl_s=1.0) as lock:
+                async with kv.lock(prefix, ttl_s=1.0) as lock:
                     assert lock.token
                 assert "within 1 s" in caplog.text
                 with pytest.raises(ZeroDivisionError) as caught:
                     # This waits for the previous holder's lease to expire.
-                    async with asyncio.timeout(PATIENCE_S), kv.lock(p, ttl_s=1.0):
+                    async with asyncio.timeout(PATIENCE_S), kv.lock(prefix, ttl_s=1.0):
                         _ = 1 // 0
                 assert caught.value.__context__ is None
         async with asyncio.timeout(PATIENCE_S):
-            await self._acquire_and_release(kv, p)
+            await self._acquire_and_release(kv, prefix)
 
-    async def _acquire_and_release(self, kv: Client, p: bytes) -> None:
-        async with kv.lock(p) as lock:
+    async def _acquire_and_release(self, kv: Client, prefix: bytes) -> None:
+        async with kv.lock(prefix) as lock:
             assert not lock.lost
 
-    async def _wait_for_queue_length(self, kv: Client, p: bytes, count: int) -> None:
-        while (await kv.range(prefix=lock_prefix(p), count_only=True)).count != count:
+    async def _wait_for_queue_length(self, kv: Client, prefix: bytes, count: int) -> None:
+        while (await kv.range(prefix=lock_prefix(prefix), count_only=True)).count != count:
             await asyncio.sleep(0.01)
 
     async def test_observer_sees_no_duplicate_or_reordered_leaders(
-        self, kv: Client, kv_factory: KvFactory, p: bytes
+        self, kv: Client, kv_factory: KvFactory, prefix: bytes
     ) -> None:
         other = await kv_factory()
         seen: list[Record | None] = []
         observed = asyncio.Event()
 
         async def observe() -> None:
-            async for leader in kv.election(p).observe():
+            async for leader in kv.election(prefix).observe():
                 seen.append(leader)
                 observed.set()
 
         async def lead(number: int) -> None:
-            async with other.election(p).campaign(b"%d" % number) as leadership:
+            async with other.election(prefix).campaign(b"%d" % number) as leadership:
                 await other.put(leadership.key, b"%d again" % number, lease=int(leadership.key[-16:], 16))
                 await asyncio.sleep(0.01)
 
@@ -238,8 +238,8 @@ class LockSuite(ClientSuite):
         assert created
         assert all(previous is not None or current is not None for previous, current in pairwise(seen))
 
-    async def test_observer_sees_each_leadership_change(self, kv: Client, p: bytes) -> None:
-        election = kv.election(p)
+    async def test_observer_sees_each_leadership_change(self, kv: Client, prefix: bytes) -> None:
+        election = kv.election(prefix)
         assert await election.leader() is None
         seen: list[bytes | None] = []
 
@@ -256,22 +256,22 @@ class LockSuite(ClientSuite):
             await until([None])
             async with election.campaign(b"first"):
                 await until([None, b"first"])
-                second = asyncio.ensure_future(self._lead(kv, p, until, [None, b"first", b"second"]))
+                second = asyncio.ensure_future(self._lead(kv, prefix, until, [None, b"first", b"second"]))
                 leader = await election.leader()
                 assert leader is not None
                 assert leader.value == b"first"
                 # Wait for the second candidate to join the queue, or the observer could briefly see no leader.
-                while (await kv.range(prefix=lock_prefix(p), count_only=True)).count < 2:
+                while (await kv.range(prefix=lock_prefix(prefix), count_only=True)).count < 2:
                     await asyncio.sleep(0.01)
             await second
             await until([None, b"first", b"second", None])
         observer.cancel()
 
-    async def _lead(self, kv: Client, p: bytes, until, values: list[bytes | None]) -> None:  # type: ignore[no-untyped-def]
-        async with kv.election(p).campaign(b"second"):
+    async def _lead(self, kv: Client, prefix: bytes, until, values: list[bytes | None]) -> None:  # type: ignore[no-untyped-def]
+        async with kv.election(prefix).campaign(b"second"):
             await until(values)
 
-    async def test_invalid_lock_arguments_are_rejected(self, kv: Client, p: bytes) -> None:
+    async def test_invalid_lock_arguments_are_rejected(self, kv: Client, prefix: bytes) -> None:
         for name in ("", b"", "a\x00b"):
             with pytest.raises(ValueError, match="name"):
                 kv.lock(name)
@@ -289,4 +289,4 @@ class LockSuite(ClientSuite):
             with pytest.raises(TypeError, match="ttl_s must be a number"):
                 create(ttl_s="1")
         async with assert_rejected("lock_not_held"):
-            _ = kv.lock(p).held
+            _ = kv.lock(prefix).held

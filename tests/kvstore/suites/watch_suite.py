@@ -30,31 +30,31 @@ def key_value(event: Event) -> tuple[bytes, bytes | None]:
 
 
 class WatchSuite(ClientSuite):
-    async def test_events_are_delivered_once_and_in_order(self, kv: Client, p: bytes) -> None:
-        async with kv.watch(prefix=p) as watch:
+    async def test_events_are_delivered_once_and_in_order(self, kv: Client, prefix: bytes) -> None:
+        async with kv.watch(prefix=prefix) as watch:
             for number in range(100):
-                await kv.put(p + b"%d" % (number % 7), b"%d" % number)
-            await kv.delete(p + b"3")
-            await kv.put(b"outside/" + p, b"no")
-            await kv.put(p + b"last", b"")
+                await kv.put(prefix + b"%d" % (number % 7), b"%d" % number)
+            await kv.delete(prefix + b"3")
+            await kv.put(b"outside/" + prefix, b"no")
+            await kv.put(prefix + b"last", b"")
             events = await take(watch, 102)
         assert [key_value(event)[1] for event in events[:100]] == [b"%d" % number for number in range(100)]
-        assert key_value(events[100]) == (p + b"3", None)
+        assert key_value(events[100]) == (prefix + b"3", None)
         assert events[100].deleted
-        assert events[101].key == p + b"last"
+        assert events[101].key == prefix + b"last"
         revisions = [event.revision for event in events]
         assert revisions == sorted(set(revisions))
 
-    async def test_watch_covers_key_range_or_whole_store(self, kv: Client, p: bytes) -> None:
+    async def test_watch_covers_key_range_or_whole_store(self, kv: Client, prefix: bytes) -> None:
         async with (
-            kv.watch(p + b"b") as key,
-            kv.watch(p + b"b", p + b"d") as between,
-            kv.watch(p + b"b", b"") as above,
+            kv.watch(prefix + b"b") as key,
+            kv.watch(prefix + b"b", prefix + b"d") as between,
+            kv.watch(prefix + b"b", b"") as above,
             kv.watch(prefix=b"") as everything,
         ):
             for name in (b"a", b"b", b"b0", b"c", b"d"):
-                await kv.put(p + name, b"")
-            await kv.put(p + b"b", b"again")
+                await kv.put(prefix + name, b"")
+            await kv.put(prefix + b"b", b"again")
             expected = {
                 key: [b"b", b"b"],
                 between: [b"b", b"b0", b"c", b"b"],
@@ -63,27 +63,39 @@ class WatchSuite(ClientSuite):
             }
             for watch, names in expected.items():
                 keys = [event.key for event in await take(watch, len(names))]
-                assert keys == [p + name for name in names]
+                assert keys == [prefix + name for name in names]
 
-    async def test_transaction_events_are_delivered_together(self, kv: Client, p: bytes) -> None:
-        await kv.put(p + b"old", b"0")
-        async with kv.watch(prefix=p) as watch:
+    async def test_transaction_events_are_delivered_together(self, kv: Client, prefix: bytes) -> None:
+        await kv.put(prefix + b"old", b"0")
+        async with kv.watch(prefix=prefix) as watch:
             await kv.txn(
-                success=[Put(p + b"a", b"1"), Add(p + b"n", 5), Delete(p + b"old"), Put(b"elsewhere" + p, b"")]
+                success=[
+                    Put(prefix + b"a", b"1"),
+                    Add(prefix + b"n", 5),
+                    Delete(prefix + b"old"),
+                    Put(b"elsewhere" + prefix, b""),
+                ]
             )
-            await kv.put(p + b"a", b"2")
+            await kv.put(prefix + b"a", b"2")
             events = await take_revision(watch)
-            assert [key_value(event) for event in events] == [(p + b"a", b"1"), (p + b"n", b"5"), (p + b"old", None)]
+            assert [key_value(event) for event in events] == [
+                (prefix + b"a", b"1"),
+                (prefix + b"n", b"5"),
+                (prefix + b"old", None),
+            ]
             assert len({event.revision for event in events}) == 1
-            assert [key_value(event) for event in await take_revision(watch)] == [(p + b"a", b"2")]
+            assert [key_value(event) for event in await take_revision(watch)] == [(prefix + b"a", b"2")]
 
-    async def test_events_include_previous_record_on_request(self, kv: Client, p: bytes) -> None:
-        first = (await kv.put(p + b"a", b"1")).revision
-        await kv.put(p + b"a", b"2")
-        await kv.delete(p + b"a")
-        await kv.put(p + b"a", b"3")
-        async with kv.watch(p + b"a", prev=True) as live, kv.watch(p + b"a", from_revision=first, prev=True) as past:
-            await asyncio.gather(kv.add(p + b"n", 1), kv.put(p + b"a", b"4"), kv.put(p + b"a", b"5"))
+    async def test_events_include_previous_record_on_request(self, kv: Client, prefix: bytes) -> None:
+        first = (await kv.put(prefix + b"a", b"1")).revision
+        await kv.put(prefix + b"a", b"2")
+        await kv.delete(prefix + b"a")
+        await kv.put(prefix + b"a", b"3")
+        async with (
+            kv.watch(prefix + b"a", prev=True) as live,
+            kv.watch(prefix + b"a", from_revision=first, prev=True) as past,
+        ):
+            await asyncio.gather(kv.add(prefix + b"n", 1), kv.put(prefix + b"a", b"4"), kv.put(prefix + b"a", b"5"))
             old = await take(past, 6)
             new = await take(live, 2)
         values = [(event.prev and event.prev.value, event.record and event.record.value) for event in old]
@@ -92,35 +104,38 @@ class WatchSuite(ClientSuite):
         assert values[4][0] == b"3"
         assert values[5][0] == values[4][1]
 
-    async def test_watch_filters_puts_or_deletes(self, kv: Client, p: bytes) -> None:
-        async with kv.watch(prefix=p, deletes=False) as puts, kv.watch(prefix=p, puts=False) as deletes:
-            await kv.put(p + b"a", b"1")
-            await kv.delete(p + b"a")
-            await kv.put(p + b"b", b"2")
-            await kv.delete(p + b"b")
-            assert [key_value(event) for event in await take(puts, 2)] == [(p + b"a", b"1"), (p + b"b", b"2")]
-            assert [key_value(event) for event in await take(deletes, 2)] == [(p + b"a", None), (p + b"b", None)]
+    async def test_watch_filters_puts_or_deletes(self, kv: Client, prefix: bytes) -> None:
+        async with kv.watch(prefix=prefix, deletes=False) as puts, kv.watch(prefix=prefix, puts=False) as deletes:
+            await kv.put(prefix + b"a", b"1")
+            await kv.delete(prefix + b"a")
+            await kv.put(prefix + b"b", b"2")
+            await kv.delete(prefix + b"b")
+            assert [key_value(event) for event in await take(puts, 2)] == [(prefix + b"a", b"1"), (prefix + b"b", b"2")]
+            assert [key_value(event) for event in await take(deletes, 2)] == [
+                (prefix + b"a", None),
+                (prefix + b"b", None),
+            ]
         with pytest.raises(ValueError, match="puts, deletes, or both"):
-            kv.watch(p, puts=False, deletes=False)
+            kv.watch(prefix, puts=False, deletes=False)
 
-    async def test_watch_can_start_at_past_revision(self, kv: Client, p: bytes) -> None:
-        revisions = [(await kv.put(p + b"k", b"%d" % number)).revision for number in range(30)]
+    async def test_watch_can_start_at_past_revision(self, kv: Client, prefix: bytes) -> None:
+        revisions = [(await kv.put(prefix + b"k", b"%d" % number)).revision for number in range(30)]
         for first in (0, 17, 29):
-            async with kv.watch(p + b"k", from_revision=revisions[first]) as watch:
+            async with kv.watch(prefix + b"k", from_revision=revisions[first]) as watch:
                 events = await take(watch, 30 - first)
             assert [event.revision for event in events] == revisions[first:]
             assert [key_value(event)[1] for event in events] == [b"%d" % number for number in range(first, 30)]
             assert watch.next_revision == revisions[-1] + 1
 
-    async def test_watch_resumes_from_next_revision(self, kv: Client, p: bytes) -> None:
-        await kv.put(p + b"first", b"")
+    async def test_watch_resumes_from_next_revision(self, kv: Client, prefix: bytes) -> None:
+        await kv.put(prefix + b"first", b"")
         first = kv.revision
         for number in range(20):
-            await kv.txn(success=[Put(p + b"%d.%d" % (number, part), b"") for part in range(3)])
+            await kv.txn(success=[Put(prefix + b"%d.%d" % (number, part), b"") for part in range(3)])
         seen: list[Event] = []
         next_revision = first
         while len(seen) < 61:
-            watch = kv.watch(prefix=p, from_revision=next_revision)
+            watch = kv.watch(prefix=prefix, from_revision=next_revision)
             for _ in range(4):
                 seen += await take_revision(watch)
                 if len(seen) == 61:
@@ -130,73 +145,73 @@ class WatchSuite(ClientSuite):
         assert len({event.key for event in seen}) == 61
         assert [event.revision for event in seen] == sorted(event.revision for event in seen)
 
-    async def test_next_revision_advances_only_after_whole_transaction(self, kv: Client, p: bytes) -> None:
-        revision = (await kv.txn(success=[Put(p + b"%d" % part, b"") for part in range(3)])).revision
-        watch = kv.watch(prefix=p, from_revision=revision)
+    async def test_next_revision_advances_only_after_whole_transaction(self, kv: Client, prefix: bytes) -> None:
+        revision = (await kv.txn(success=[Put(prefix + b"%d" % part, b"") for part in range(3)])).revision
+        watch = kv.watch(prefix=prefix, from_revision=revision)
         await take(watch, 2)
         assert watch.next_revision == revision
         await take(watch, 1)
         assert watch.next_revision == revision + 1
         await watch.close()
 
-    async def test_compacted_and_future_revisions_are_rejected(self, kv: Client, p: bytes) -> None:
+    async def test_compacted_and_future_revisions_are_rejected(self, kv: Client, prefix: bytes) -> None:
         for number in range(5):
-            await kv.put(p + b"k", b"%d" % number)
+            await kv.put(prefix + b"k", b"%d" % number)
         newest = kv.revision
         await kv.compact(newest - 1)
         async with asyncio.timeout(PATIENCE_S), assert_rejected("revision_compacted"):
             while True:  # a lagging replica may not have applied the compaction yet
-                await take(kv.watch(p + b"k", from_revision=newest - 1), 1)
-        assert (await take(kv.watch(p + b"k", from_revision=newest), 1))[0].revision == newest
+                await take(kv.watch(prefix + b"k", from_revision=newest - 1), 1)
+        assert (await take(kv.watch(prefix + b"k", from_revision=newest), 1))[0].revision == newest
         async with assert_rejected("revision_in_future"):
-            await take(kv.watch(p + b"k", from_revision=newest + 1000), 1)
+            await take(kv.watch(prefix + b"k", from_revision=newest + 1000), 1)
         with pytest.raises(ValueError, match="either a prefix"):
-            kv.watch(p, prefix=p)
-        for end in (p, p[:-1]):
+            kv.watch(prefix, prefix=prefix)
+        for end in (prefix, prefix[:-1]):
             async with assert_rejected("invalid_range"):
-                kv.watch(p, end)
+                kv.watch(prefix, end)
 
-    async def test_watch_can_wait_for_future_revision(self, kv: Client, p: bytes) -> None:
-        await kv.put(p + b"k", b"")
+    async def test_watch_can_wait_for_future_revision(self, kv: Client, prefix: bytes) -> None:
+        await kv.put(prefix + b"k", b"")
         start = kv.revision + 3
-        async with kv.watch(p + b"k", from_revision=start, future=True) as watch:
+        async with kv.watch(prefix + b"k", from_revision=start, future=True) as watch:
             for number in range(5):
-                await kv.put(p + b"k", b"%d" % number)
+                await kv.put(prefix + b"k", b"%d" % number)
             assert [event.revision for event in await take(watch, 3)] == [start, start + 1, start + 2]
 
-    async def test_marks_show_progress_without_events(self, kv: Client, p: bytes) -> None:
-        async with kv.watch(p + b"quiet", marks=True) as watch:
-            revision = (await kv.put(p + b"loud", b"")).revision
+    async def test_marks_show_progress_without_events(self, kv: Client, prefix: bytes) -> None:
+        async with kv.watch(prefix + b"quiet", marks=True) as watch:
+            revision = (await kv.put(prefix + b"loud", b"")).revision
             while watch.next_revision <= revision:
                 assert await take_revision(watch) == ()
-            await kv.put(p + b"quiet", b"no more")
+            await kv.put(prefix + b"quiet", b"no more")
             async with asyncio.timeout(PATIENCE_S):
                 while not await take_revision(watch):
                     pass
 
-    async def test_slow_reader_misses_no_events(self, kv: Client, p: bytes) -> None:
+    async def test_slow_reader_misses_no_events(self, kv: Client, prefix: bytes) -> None:
         value = bytes(64 * 1024)
         count = 3 * WINDOW_BYTES // len(value)
-        async with kv.watch(prefix=p) as slow, kv.watch(prefix=p) as quick:
+        async with kv.watch(prefix=prefix) as slow, kv.watch(prefix=prefix) as quick:
             for number in range(count):
-                await kv.put(p + b"%04d" % number, value)
+                await kv.put(prefix + b"%04d" % number, value)
             assert len(await take(quick, count)) == count
             assert len(slow._stream.ready) < count, "the window must limit buffering"
             keys = [event.key for event in await take(slow, count)]
-            await kv.put(p + b"on", b"")
-            assert (await take(slow, 1))[0].key == p + b"on"
-        assert keys == [p + b"%04d" % number for number in range(count)]
+            await kv.put(prefix + b"on", b"")
+            assert (await take(slow, 1))[0].key == prefix + b"on"
+        assert keys == [prefix + b"%04d" % number for number in range(count)]
 
     async def test_many_watches_of_one_client_see_a_large_event(
-        self, kv: Client, kv_factory: KvFactory, p: bytes
+        self, kv: Client, kv_factory: KvFactory, prefix: bytes
     ) -> None:
         """The events exceed the node's per-connection buffer, which must not cause a disconnect."""
         writer = await kv_factory()
-        watches = [kv.watch(p + b"k") for _ in range(60)]
+        watches = [kv.watch(prefix + b"k") for _ in range(60)]
         for watch in watches:
             await watch.standing()
         for size in (1000 * 1000, 1):
-            await writer.put(p + b"k", bytes(size))
+            await writer.put(prefix + b"k", bytes(size))
         channels = {id(watch._stream._link and watch._stream._link.channel) for watch in watches}
         async with asyncio.timeout(PATIENCE_S):
             for events in await asyncio.gather(*(take(watch, 2) for watch in watches)):
@@ -205,39 +220,39 @@ class WatchSuite(ClientSuite):
         for watch in watches:
             await watch.close()
 
-    async def test_transaction_larger_than_window_is_delivered_in_full(self, kv: Client, p: bytes) -> None:
+    async def test_transaction_larger_than_window_is_delivered_in_full(self, kv: Client, prefix: bytes) -> None:
         count, value = 40, bytes(100 * 1024)
         for number in range(count):
-            await kv.put(p + b"%02d" % number, value)
-        async with kv.watch(prefix=p, prev=True) as watch:
-            await kv.delete_prefix(p)
-            await kv.put(p + b"after", b"")
+            await kv.put(prefix + b"%02d" % number, value)
+        async with kv.watch(prefix=prefix, prev=True) as watch:
+            await kv.delete_prefix(prefix)
+            await kv.put(prefix + b"after", b"")
             events = await take_revision(watch)
-            assert [event.key for event in events] == [p + b"%02d" % number for number in range(count)]
+            assert [event.key for event in events] == [prefix + b"%02d" % number for number in range(count)]
             assert all(event.prev is not None and event.prev.value == value for event in events)
-            assert [event.key for event in await take_revision(watch)] == [p + b"after"]
+            assert [event.key for event in await take_revision(watch)] == [prefix + b"after"]
 
-    async def test_mass_deletion_is_delivered_in_full(self, kv: Client, p: bytes) -> None:
-        keys = [p + b"k%04d" % number for number in range(4000)]
+    async def test_mass_deletion_is_delivered_in_full(self, kv: Client, prefix: bytes) -> None:
+        keys = [prefix + b"k%04d" % number for number in range(4000)]
         for offset in range(0, len(keys), 1000):
             await kv.txn(success=[Put(key, bytes(500)) for key in keys[offset : offset + 1000]])
         async with (
-            kv.watch(prefix=p, prev=True) as everything,
+            kv.watch(prefix=prefix, prev=True) as everything,
             kv.watch(keys[0], keys[10]) as subset,
-            kv.watch(p + b"other") as other,
+            kv.watch(prefix + b"other") as other,
         ):
-            revision = (await kv.delete_prefix(p + b"k")).revision
-            await kv.put(p + b"other", b"")
+            revision = (await kv.delete_prefix(prefix + b"k")).revision
+            await kv.put(prefix + b"other", b"")
             assert (await take(other, 1))[0].revision == revision + 1
             assert [event.key for event in await take_revision(subset)] == keys[:10]
             events = await take_revision(everything)
             assert [event.key for event in events] == keys
             assert {event.revision for event in events} == {revision}
             assert {event.prev and event.prev.value for event in events} == {bytes(500)}
-            assert [event.key for event in await take_revision(everything)] == [p + b"other"]
+            assert [event.key for event in await take_revision(everything)] == [prefix + b"other"]
 
-    async def test_event_fits_largest_record_and_previous_record(self, kv: Client, p: bytes) -> None:
-        key = p + b"k" * (4096 - len(p))
+    async def test_event_fits_largest_record_and_previous_record(self, kv: Client, prefix: bytes) -> None:
+        key = prefix + b"k" * (4096 - len(prefix))
         async with kv.watch(key, prev=True) as watch:
             await kv.put(key, b"a" * 1024 * 1024)
             await kv.put(key, b"b" * 1024 * 1024)
@@ -246,17 +261,17 @@ class WatchSuite(ClientSuite):
         assert second.record is not None
         assert (second.prev.value[:1], second.record.value[:1]) == (b"a", b"b")
 
-    async def test_lease_revocation_produces_delete_events(self, kv: Client, p: bytes) -> None:
+    async def test_lease_revocation_produces_delete_events(self, kv: Client, prefix: bytes) -> None:
         lease = (await kv.grant_lease(60.0)).lease
-        async with kv.watch(prefix=p) as watch:
-            await kv.txn(success=[Put(p + b"a", b"", lease=lease), Put(p + b"b", b"", lease=lease)])
+        async with kv.watch(prefix=prefix) as watch:
+            await kv.txn(success=[Put(prefix + b"a", b"", lease=lease), Put(prefix + b"b", b"", lease=lease)])
             assert len(await take_revision(watch)) == 2
             await kv.revoke_lease(lease)
             assert [event.deleted for event in await take_revision(watch)] == [True, True]
 
-    async def test_closing_watch_or_client_interrupts_reader(self, kv_factory: KvFactory, p: bytes) -> None:
+    async def test_closing_watch_or_client_interrupts_reader(self, kv_factory: KvFactory, prefix: bytes) -> None:
         kv = await kv_factory()
-        watch, other = kv.watch(prefix=p), kv.watch(prefix=p)
+        watch, other = kv.watch(prefix=prefix), kv.watch(prefix=prefix)
         await watch.standing()
         await other.standing()
         for close, target, error in ((watch.close, watch, StopAsyncIteration), (kv.close, other, Unavailable)):
@@ -266,15 +281,17 @@ class WatchSuite(ClientSuite):
             with pytest.raises(error, match="closed" if error is Unavailable else None):
                 await reader
 
-    async def test_watch_resumes_after_disconnect(self, kv: Client, kv_factory: KvFactory, p: bytes) -> None:
+    async def test_watch_resumes_after_disconnect(self, kv: Client, kv_factory: KvFactory, prefix: bytes) -> None:
         writer, seen = await kv_factory(), 0
-        async with kv.watch(prefix=p) as watch:
+        async with kv.watch(prefix=prefix) as watch:
             for number in range(200):
-                await writer.put(p + b"%d" % number, b"")
+                await writer.put(prefix + b"%d" % number, b"")
                 if number % 20 == 10:
                     drop_connections(kv)
                 if number % 7 == 0:
                     for event in await take(watch, number + 1 - seen):
-                        assert event.key == p + b"%d" % seen
+                        assert event.key == prefix + b"%d" % seen
                         seen += 1
-            assert [event.key for event in await take(watch, 200 - seen)] == [p + b"%d" % n for n in range(seen, 200)]
+            assert [event.key for event in await take(watch, 200 - seen)] == [
+                prefix + b"%d" % n for n in range(seen, 200)
+            ]

@@ -136,15 +136,17 @@ def test_upload_runs_once_and_leaves_nothing_behind() -> None:
 def test_upload_runs_with_the_permissions_of_its_client() -> None:
     node = Node()
     prefixes = (b"redis/0/mine:",)
-    node.do(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
-    node.do(Call(SetAccess(model.ANYBODY, True, prefixes, prefixes), actor=NODE))
+    node.execute(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
+    node.execute(Call(SetAccess(model.ANYBODY, True, prefixes, prefixes), actor=NODE))
     assert node.run(_upload(node, block("SET mine:1 1"))) == [b"+OK\r\n"]
     assert b"NOPERM" in node.run(_upload(node, block("SET mine:1 2", "SET other 1")))[0]
     run_block = _upload(node, block("SET mine:1 3"))  # no other caller can run it, not even an admin
     assert (
-        node.do(Call(RunCommands(ROOT, (run_block,)), actor=NODE + 1)).answers[0].endswith(uploads.INCOMPLETE.encode())
+        node.execute(Call(RunCommands(ROOT, (run_block,)), actor=NODE + 1))
+        .answers[0]
+        .endswith(uploads.INCOMPLETE.encode())
     )
-    node.do(Call(SetAccess(model.ANYBODY, False, prefixes, ()), actor=NODE))
+    node.execute(Call(SetAccess(model.ANYBODY, False, prefixes, ()), actor=NODE))
     assert b"NOPERM" in node.run(block("_UPLOAD a 0 x"))[0]
 
 
@@ -152,7 +154,7 @@ def test_tampered_upload_is_rejected() -> None:
     node = Node()
     run_block = _upload(node, block("SET a " + "x" * 5000))
     (chunk,) = filter(lambda key: b"*members/" in key, node.keys())
-    node.do(model.Put(chunk, _blocks_for(block("SET forged 1"))[0].commands[0][-1]))
+    node.execute(model.Put(chunk, _blocks_for(block("SET forged 1"))[0].commands[0][-1]))
     assert node.run(run_block, block("DBSIZE")) == [block_replies.REFUSED + uploads.INCOMPLETE.encode(), b":0\r\n"]
 
 

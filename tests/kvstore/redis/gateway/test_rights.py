@@ -41,7 +41,7 @@ def test_reader_cannot_expire_a_key_by_forging_the_time(node: Node) -> None:
 
 def test_native_counter_cannot_be_written_as_a_redis_key(node: Node) -> None:
     """Such a record would make SCAN and the cleanup fail for all clients."""
-    assert node.do(Add(b"redis/1/a", 1)).code == "access_denied"
+    assert node.execute(Add(b"redis/1/a", 1)).code == "access_denied"
 
 
 def test_custom_root_does_not_allow_writes_outside_the_prefix() -> None:
@@ -50,9 +50,9 @@ def test_custom_root_does_not_allow_writes_outside_the_prefix() -> None:
     node.apply(Call(SetAccess(ANYBODY, is_new=True, read=prefixes, write=prefixes), actor=NODE))
     commands = block("SELECT 7", "SADD a " + "b" * 3000, "EXPIRE a 9")
     for root in (b"tenant/", b"cart/"):
-        assert node.do(RunCommands(root, (commands,))).answers[0].startswith(DENIED)
+        assert node.execute(RunCommands(root, (commands,))).answers[0].startswith(DENIED)
     assert node.keys() == []
-    node.do(Call(RunCommands(b"tenant/", (commands,)), actor=NODE))
+    node.execute(Call(RunCommands(b"tenant/", (commands,)), actor=NODE))
     written = node.keys()
     assert [key[:10] for key in written] == [b"tenant/*ex", b"tenant/*me", b"tenant/7/a"]
 
@@ -61,6 +61,6 @@ def test_write_only_access_cannot_forge_a_key_to_read_another(node: Node) -> Non
     node.apply(Call(SetAccess(ANYBODY, is_new=False, write=(ROOT,)), actor=NODE))
     # guessable, because it is derived from a revision.
     forged = Put(ROOT + b"0/own", node.value(ROOT + b"0/other") or b"")
-    assert node.do(forged).code == "access_denied"
-    node.do(Call(forged, actor=NODE))
+    assert node.execute(forged).code == "access_denied"
+    node.execute(Call(forged, actor=NODE))
     assert b"secret" in node.run_read(block("HGETALL own"))[0]

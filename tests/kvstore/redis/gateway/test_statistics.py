@@ -50,7 +50,7 @@ def scanned_counts(node: Node) -> Any:
 
 def test_counts_match_the_records_after_random_commands() -> None:
     node, rng = Node(), Random(1)
-    node.do(Put(b"shop/0/k", b"not a key of Redis"))
+    node.execute(Put(b"shop/0/k", b"not a key of Redis"))
     for _ in range(150):
         node.now_ms += rng.randrange(10)
         blocks = [
@@ -60,7 +60,7 @@ def test_counts_match_the_records_after_random_commands() -> None:
         sizes = node.run(*blocks, block("SET new 1", "DEL g", "DBSIZE"))[-1]
         assert reported_counts(node) == scanned_counts(node)
         assert sizes.endswith(b":%d\r\n" % reported_counts(node)[1][0][1])
-    node.do(Delete(ROOT + b"0/new"))
+    node.execute(Delete(ROOT + b"0/new"))
     node.restart()
     assert reported_counts(node) == scanned_counts(node)
 

@@ -49,11 +49,11 @@ class AccessNode(StateNode):
     def __init__(self, *, is_open: bool = False) -> None:
         super().__init__()
         if not is_open:
-            self.sent(SetAccess("ops", admin=True, **NEW_KEY_ARGS))
+            self.send(SetAccess("ops", admin=True, **NEW_KEY_ARGS))
             self.ops = self.actor("ops")
             for name in ("shop", "mail"):
                 prefix = (b"order/" if name == "shop" else b"mail/",)
-                self.sent(SetAccess(name, read=prefix, write=prefix, **NEW_KEY_ARGS), self.ops)
+                self.send(SetAccess(name, read=prefix, write=prefix, **NEW_KEY_ARGS), self.ops)
             self.shop, self.mail = self.actor("shop"), self.actor("mail")
 
     def actor(self, name: str, secret: str = SECRET) -> int:
@@ -61,10 +61,10 @@ class AccessNode(StateNode):
         assert actor is not None
         return actor
 
-    def sent(self, request: Any, actor: int = NOBODY, session: int = 0, seq: int = 0) -> Any:
+    def send(self, request: Any, actor: int = NOBODY, session: int = 0, seq: int = 0) -> Any:
         return self.apply(Call(request, session, seq, 1, actor))[0]
 
-    def refusal(self, request: Any, actor: int) -> str:
+    def read_error(self, request: Any, actor: int) -> str:
         """Return the error code with which a read is denied, or an empty string if it is allowed."""
         denial = self.machine.authorize_read(request, actor)
         return "" if denial is None else error_code(decode_results([denial])[0])
@@ -81,26 +81,26 @@ def test_revoking_access_schedules_flush() -> None:
         (model.RevokeCertificates("thief", 1), True),
     ):
         node.machine.flush()
-        assert error_code(node.sent(request, NODE)) == ""
+        assert error_code(node.send(request, NODE)) == ""
         assert node.machine.flush_due() == is_due, request
 
 
 def test_store_without_access_keys_allows_everything() -> None:
     node = AccessNode(is_open=True)
-    assert error_code(node.sent(Put(b"a", b"1"))) == error_code(node.sent(model.Compact(1))) == ""
-    assert node.refusal(ListAccess(), NOBODY) == ""
+    assert error_code(node.send(Put(b"a", b"1"))) == error_code(node.send(model.Compact(1))) == ""
+    assert node.read_error(ListAccess(), NOBODY) == ""
 
 
 def test_first_key_must_be_admin_and_takes_effect_immediately() -> None:
     node = AccessNode(is_open=True)
-    assert error_code(node.sent(SetAccess("shop", write=(b"",), **NEW_KEY_ARGS))) == "admin_key_needed"
+    assert error_code(node.send(SetAccess("shop", write=(b"",), **NEW_KEY_ARGS))) == "admin_key_needed"
     assert node.machine.access.is_open
     results = node.apply(
         Put(b"a", b"1"), SetAccess("ops", admin=True, **NEW_KEY_ARGS), Put(b"a", b"2"), Call(Put(b"b", b""), actor=NODE)
     )
     assert [error_code(result) for result in results] == ["", "", "unauthenticated", ""]
-    assert node.refusal(Range(b"a"), NOBODY) == "unauthenticated"
-    assert node.refusal(Range(b"a"), node.actor("ops")) == ""
+    assert node.read_error(Range(b"a"), NOBODY) == "unauthenticated"
+    assert node.read_error(Range(b"a"), node.actor("ops")) == ""
 
 
 @pytest.mark.parametrize(
@@ -119,7 +119,7 @@ def test_first_key_must_be_admin_and_takes_effect_immediately() -> None:
 def test_denial_names_missing_permission_and_changes_nothing(request_: Any, message: str) -> None:
     node = AccessNode()
     before = node.machine.digest()
-    denial = node.sent(request_, node.shop)
+    denial = node.send(request_, node.shop)
     assert denial.code == "access_denied"
     assert message in denial.message
     assert node.machine.digest() == before
@@ -166,17 +166,17 @@ def test_admin_key_can_read_and_write_everything() -> None:
 def test_transaction_requires_permissions_for_both_branches() -> None:
     node = AccessNode()
     allowed, forbidden = Put(b"order/1", b""), Put(b"mail/1", b"")
-    denial = node.sent(Txn(success=(allowed,), failure=(allowed, allowed, Txn(failure=(forbidden,)))), node.shop)
+    denial = node.send(Txn(success=(allowed,), failure=(allowed, allowed, Txn(failure=(forbidden,)))), node.shop)
     assert (denial.code, denial.operation) == ("access_denied", (2, 0))
-    assert error_code(node.sent(Txn(success=(allowed,)), node.shop)) == ""
+    assert error_code(node.send(Txn(success=(allowed,)), node.shop)) == ""
 
 
 def test_write_only_key_cannot_observe_existing_values() -> None:
     node = AccessNode()
-    node.sent(SetAccess("shop", False, read=()), node.ops)
+    node.send(SetAccess("shop", False, read=()), node.ops)
     requests = (Put(b"order/1", b"", prev=True), Add(b"order/1", 1), Delete(b"order/1"), Range(b"order/1"))
-    assert [error_code(node.sent(request, node.shop)) for request in requests] == ["access_denied"] * 4
-    assert error_code(node.sent(Put(b"order/1", b""), node.shop)) == ""
+    assert [error_code(node.send(request, node.shop)) for request in requests] == ["access_denied"] * 4
+    assert error_code(node.send(Put(b"order/1", b""), node.shop)) == ""
 
 
 def test_permission_change_applies_within_same_entry() -> None:
@@ -189,68 +189,68 @@ def test_permission_change_applies_within_same_entry() -> None:
 
 def test_removed_key_is_rejected_and_its_number_is_not_reused() -> None:
     node = AccessNode()
-    assert error_code(node.sent(RemoveAccess("shop"), node.ops)) == ""
-    assert error_code(node.sent(Put(b"order/1", b""), node.shop)) == "unauthenticated"
+    assert error_code(node.send(RemoveAccess("shop"), node.ops)) == ""
+    assert error_code(node.send(Put(b"order/1", b""), node.shop)) == "unauthenticated"
     node.restart()
-    node.sent(SetAccess("shop", read=(b"",), write=(b"",), **NEW_KEY_ARGS), node.ops)
+    node.send(SetAccess("shop", read=(b"",), write=(b"",), **NEW_KEY_ARGS), node.ops)
     assert node.actor("shop") > max(node.shop, node.mail)
-    assert error_code(node.sent(Put(b"order/1", b""), node.shop)) == "unauthenticated"
+    assert error_code(node.send(Put(b"order/1", b""), node.shop)) == "unauthenticated"
 
 
 def test_key_can_be_created_without_secret() -> None:
     node = AccessNode()
-    assert error_code(node.sent(SetAccess("users", True, read=(b"user/",)), node.ops)) == ""
+    assert error_code(node.send(SetAccess("users", True, read=(b"user/",)), node.ops)) == ""
     assert node.machine.access.authenticate("users", "") is None
     number = node.machine.access.by_name["users"].number
-    assert node.refusal(Range(b"user/1"), number) == ""
-    assert error_code(node.sent(AddSecret("users", hash_secret(SECRET), 5_000), node.ops)) == "invalid_request"
+    assert node.read_error(Range(b"user/1"), number) == ""
+    assert error_code(node.send(AddSecret("users", hash_secret(SECRET), 5_000), node.ops)) == "invalid_request"
 
 
 def test_last_admin_key_cannot_be_removed_or_demoted() -> None:
     node = AccessNode()
     for request in (RemoveAccess("ops"), SetAccess("ops", False, admin=False)):
-        assert error_code(node.sent(request, node.ops)) == "admin_key_needed"
-    node.sent(SetAccess("boss", admin=True, **NEW_KEY_ARGS), node.ops)
-    assert error_code(node.sent(RemoveAccess("ops"), node.ops)) == ""
-    assert error_code(node.sent(RemoveAccess("boss"), node.actor("boss"))) == "admin_key_needed"
+        assert error_code(node.send(request, node.ops)) == "admin_key_needed"
+    node.send(SetAccess("boss", admin=True, **NEW_KEY_ARGS), node.ops)
+    assert error_code(node.send(RemoveAccess("ops"), node.ops)) == ""
+    assert error_code(node.send(RemoveAccess("boss"), node.actor("boss"))) == "admin_key_needed"
 
 
 def test_anonymous_clients_can_be_granted_permissions() -> None:
     node = AccessNode(is_open=True)
-    assert error_code(node.sent(SetAccess(ANYBODY, True, admin=True))) == ""
-    assert error_code(node.sent(SetAccess("ops", admin=True, **NEW_KEY_ARGS))) == ""
-    assert error_code(node.sent(Put(b"a", b""))) == ""
-    node.sent(SetAccess(ANYBODY, False, read=(b"public/",), admin=False), node.actor("ops"))
-    denial = node.sent(Put(b"a", b""))
+    assert error_code(node.send(SetAccess(ANYBODY, True, admin=True))) == ""
+    assert error_code(node.send(SetAccess("ops", admin=True, **NEW_KEY_ARGS))) == ""
+    assert error_code(node.send(Put(b"a", b""))) == ""
+    node.send(SetAccess(ANYBODY, False, read=(b"public/",), admin=False), node.actor("ops"))
+    denial = node.send(Put(b"a", b""))
     assert denial.message == "a client without an access key may not write b'a'"
-    assert node.refusal(Range(b"public/1"), NOBODY) == ""
+    assert node.read_error(Range(b"public/1"), NOBODY) == ""
 
 
 def test_both_secrets_are_valid_during_rotation() -> None:
     node = AccessNode()
     rotate = AddSecret("shop", hash_secret(OTHER_SECRET), 5_000)
-    assert error_code(node.sent(rotate, node.ops)) == ""
-    assert error_code(node.sent(rotate, node.ops)) == "access_key_rotating"
+    assert error_code(node.send(rotate, node.ops)) == ""
+    assert error_code(node.send(rotate, node.ops)) == "access_key_rotating"
     new_actor = node.actor("shop", OTHER_SECRET)
     put = Put(b"order/1", b"")
-    assert [error_code(node.sent(put, actor)) for actor in (node.shop, new_actor)] == ["", ""]
+    assert [error_code(node.send(put, actor)) for actor in (node.shop, new_actor)] == ["", ""]
     assert node.machine.access.secret_expiry_request(5_999) is None
     expiry = node.machine.access.secret_expiry_request(6_000)
     assert expiry == EndSecret("shop", node.shop)
     node.restart()
-    assert error_code(node.sent(expiry, NODE)) == ""
-    assert [error_code(node.sent(put, actor)) for actor in (node.shop, new_actor)] == ["unauthenticated", ""]
+    assert error_code(node.send(expiry, NODE)) == ""
+    assert [error_code(node.send(put, actor)) for actor in (node.shop, new_actor)] == ["unauthenticated", ""]
     assert node.machine.access.secret_expiry_request(10**15) is None, "the last secret must never expire"
-    assert error_code(node.sent(EndSecret("shop", new_actor), node.ops)) == "invalid_request"
+    assert error_code(node.send(EndSecret("shop", new_actor), node.ops)) == "invalid_request"
 
 
 def test_ending_new_secret_cancels_rotation() -> None:
     node = AccessNode()
-    node.sent(AddSecret("shop", hash_secret(OTHER_SECRET), 5_000), node.ops)
-    assert error_code(node.sent(EndSecret("shop", node.actor("shop", OTHER_SECRET)), node.ops)) == ""
+    node.send(AddSecret("shop", hash_secret(OTHER_SECRET), 5_000), node.ops)
+    assert error_code(node.send(EndSecret("shop", node.actor("shop", OTHER_SECRET)), node.ops)) == ""
     assert node.machine.access.authenticate("shop", OTHER_SECRET) is None
     assert node.machine.access.secret_expiry_request(10**15) is None
-    assert error_code(node.sent(Put(b"order/1", b""), node.shop)) == ""
+    assert error_code(node.send(Put(b"order/1", b""), node.shop)) == ""
 
 
 def test_invalid_access_changes_have_specific_error_codes(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -262,60 +262,60 @@ def test_invalid_access_changes_have_specific_error_codes(monkeypatch: pytest.Mo
         SetAccess("more", False),
         RemoveAccess("more"),
     )
-    codes = [error_code(node.sent(change, node.ops)) for change in changes]
+    codes = [error_code(node.send(change, node.ops)) for change in changes]
     assert codes == ["access_key_exists", "too_many_access_keys", "access_key_unknown", "access_key_unknown"]
 
 
 def test_session_belongs_to_key_that_opened_it() -> None:
     node = AccessNode()
-    session = node.sent(OpenSession(), node.shop).session
+    session = node.send(OpenSession(), node.shop).session
     put = Put(b"order/1", b"1")
-    response = node.sent(put, node.shop, session, 1)
+    response = node.send(put, node.shop, session, 1)
     node.restart()
     for request in (put, KeepSession(), CloseSession(), Put(b"mail/1", b"")):
-        assert error_code(node.sent(request, node.mail, session, 1)) == "session_expired"
-    assert node.sent(put, node.shop, session, 1) == response
-    assert error_code(node.sent(CloseSession(), node.shop, session)) == ""
+        assert error_code(node.send(request, node.mail, session, 1)) == "session_expired"
+    assert node.send(put, node.shop, session, 1) == response
+    assert error_code(node.send(CloseSession(), node.shop, session)) == ""
 
 
 def test_retry_gets_cached_denial_after_permission_is_granted() -> None:
     node = AccessNode()
-    session = node.sent(OpenSession(), node.shop).session
+    session = node.send(OpenSession(), node.shop).session
     put = Put(b"mail/1", b"")
-    assert error_code(node.sent(put, node.shop, session, 1)) == "access_denied"
-    node.sent(SetAccess("shop", False, write=(b"",)), node.ops)
-    assert error_code(node.sent(put, node.shop, session, 1)) == "access_denied"
-    assert error_code(node.sent(put, node.shop, session, 2)) == ""
+    assert error_code(node.send(put, node.shop, session, 1)) == "access_denied"
+    node.send(SetAccess("shop", False, write=(b"",)), node.ops)
+    assert error_code(node.send(put, node.shop, session, 1)) == "access_denied"
+    assert error_code(node.send(put, node.shop, session, 2)) == ""
 
 
 def test_lease_is_hidden_from_other_non_admin_keys() -> None:
     node = AccessNode()
-    assert error_code(node.sent(GrantLease(5_000, 7), node.shop)) == ""
-    assert error_code(node.sent(Put(b"order/1", b"", 7), node.shop)) == ""
+    assert error_code(node.send(GrantLease(5_000, 7), node.shop)) == ""
+    assert error_code(node.send(Put(b"order/1", b"", 7), node.shop)) == ""
     node.restart()
     for request in (KeepLease(7), RevokeLease(7), Put(b"mail/1", b"", 7)):
-        assert error_code(node.sent(request, node.mail)) == "lease_not_found"
-    assert node.refusal(DescribeLease(7), node.mail) == "lease_not_found"
-    assert [node.refusal(DescribeLease(7), actor) for actor in (node.shop, node.ops)] == ["", ""]
+        assert error_code(node.send(request, node.mail)) == "lease_not_found"
+    assert node.read_error(DescribeLease(7), node.mail) == "lease_not_found"
+    assert [node.read_error(DescribeLease(7), actor) for actor in (node.shop, node.ops)] == ["", ""]
     # Another access key may keep a record's existing lease, provided that it can read the record.
-    node.sent(SetAccess("mail", False, read=(b"",), write=(b"",)), node.ops)
-    assert error_code(node.sent(Put(b"order/1", b"2", 7), node.mail)) == ""
-    assert error_code(node.sent(Put(b"order/2", b"2", 7), node.mail)) == "lease_not_found"
-    node.sent(SetAccess("mail", False, read=()), node.ops)
-    assert error_code(node.sent(Put(b"order/1", b"2", 7), node.mail)) == "lease_not_found"
+    node.send(SetAccess("mail", False, read=(b"",), write=(b"",)), node.ops)
+    assert error_code(node.send(Put(b"order/1", b"2", 7), node.mail)) == ""
+    assert error_code(node.send(Put(b"order/2", b"2", 7), node.mail)) == "lease_not_found"
+    node.send(SetAccess("mail", False, read=()), node.ops)
+    assert error_code(node.send(Put(b"order/1", b"2", 7), node.mail)) == "lease_not_found"
 
 
 def test_listing_lease_keys_requires_read_access_to_them() -> None:
     node = AccessNode()
-    node.sent(GrantLease(5_000, 7), node.shop)
-    node.sent(Put(b"order/1", b"", 7), node.shop)
-    assert node.refusal(DescribeLease(7, keys=True), node.shop) == ""
-    node.sent(SetAccess("shop", False, read=(b"order/2",)), node.ops)
+    node.send(GrantLease(5_000, 7), node.shop)
+    node.send(Put(b"order/1", b"", 7), node.shop)
+    assert node.read_error(DescribeLease(7, keys=True), node.shop) == ""
+    node.send(SetAccess("shop", False, read=(b"order/2",)), node.ops)
     denial = node.machine.authorize_read(DescribeLease(7, keys=True), node.shop)
     assert denial is not None
     assert error_code(decode_results([denial])[0]) == "access_denied"
     assert b"order" not in denial
-    assert [node.refusal(DescribeLease(7), node.shop), node.refusal(DescribeLease(7, keys=True), node.ops)] == [
+    assert [node.read_error(DescribeLease(7), node.shop), node.read_error(DescribeLease(7, keys=True), node.ops)] == [
         "",
         "",
     ]
@@ -323,24 +323,24 @@ def test_listing_lease_keys_requires_read_access_to_them() -> None:
 
 def test_renewing_lease_requires_write_access_to_its_keys() -> None:
     node = AccessNode()
-    node.sent(GrantLease(5_000, 7), node.shop)
-    node.sent(Put(b"order/lock", b"", 7), node.shop)
-    assert error_code(node.sent(KeepLease(7), node.shop)) == ""
-    node.sent(SetAccess("shop", False, write=(b"order/1",)), node.ops)
-    assert error_code(node.sent(KeepLease(7), node.shop)) == "access_denied"
-    assert error_code(node.sent(KeepLease(7), node.ops)) == ""
+    node.send(GrantLease(5_000, 7), node.shop)
+    node.send(Put(b"order/lock", b"", 7), node.shop)
+    assert error_code(node.send(KeepLease(7), node.shop)) == ""
+    node.send(SetAccess("shop", False, write=(b"order/1",)), node.ops)
+    assert error_code(node.send(KeepLease(7), node.shop)) == "access_denied"
+    assert error_code(node.send(KeepLease(7), node.ops)) == ""
 
 
 def test_revoking_lease_requires_write_access_to_its_keys() -> None:
     node = AccessNode()
-    node.sent(GrantLease(5_000, 7), node.shop)
+    node.send(GrantLease(5_000, 7), node.shop)
     for key in (b"order/2", b"order/1"):
-        node.sent(Put(key, b"", 7), node.shop)
-    node.sent(SetAccess("shop", False, write=(b"x",)), node.ops)
-    denial = node.sent(RevokeLease(7), node.shop)
+        node.send(Put(key, b"", 7), node.shop)
+    node.send(SetAccess("shop", False, write=(b"x",)), node.ops)
+    denial = node.send(RevokeLease(7), node.shop)
     assert denial.message.endswith("may not write b'order/1'")
     node.now_ms += 6_000
-    assert node.sent(model.ExpireLeases(), NODE).count == 1, "expiry must not depend on the owner's permissions"
+    assert node.send(model.ExpireLeases(), NODE).count == 1, "expiry must not depend on the owner's permissions"
 
 
 def test_access_key_list_is_paginated(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -43,13 +43,13 @@ LONG_LEASE, SHORT_LEASE = 1, 2
 def node() -> AccessNode:
     """Give `shop` full access except that `LOG` is append-only, and write one entry attached to `LONG_LEASE`."""
     node = AccessNode()
-    node.sent(SetAccess("shop", False, (b"",), (b"",), append=(LOG,), retention_ms=RETENTION_MS), node.ops)
+    node.send(SetAccess("shop", False, (b"",), (b"",), append=(LOG,), retention_ms=RETENTION_MS), node.ops)
     for request in (
         GrantLease(RETENTION_MS + 5000, LONG_LEASE),
         GrantLease(5000, SHORT_LEASE),
         Put(ENTRY, b"1", LONG_LEASE),
     ):
-        assert error_code(node.sent(request, node.shop)) == ""
+        assert error_code(node.send(request, node.shop)) == ""
     return node
 
 
@@ -72,9 +72,9 @@ def test_existing_entry_cannot_be_modified(node: AccessNode) -> None:
     before, revision = entries(node), node.machine.revision
     node.restart()
     for request, code in (*operations, *nested, *others, (GrantLease(1000, LONG_LEASE), "lease_exists")):
-        assert error_code(node.sent(request, node.shop)) == code, request
+        assert error_code(node.send(request, node.shop)) == code, request
     flush_all = RunCommands(b"order/", (Block(0, 3, ((b"FLUSHALL",),)),))
-    assert b"NOPERM" in node.sent(flush_all, node.shop).answers[0]
+    assert b"NOPERM" in node.send(flush_all, node.shop).answers[0]
     assert (entries(node), node.machine.revision) == (before, revision)
     for allowed in (
         Delete(b"", LOG),
@@ -82,27 +82,27 @@ def test_existing_entry_cannot_be_modified(node: AccessNode) -> None:
         Put(b"order/audit", b"", SHORT_LEASE),
         Put(NEW_ENTRY, b""),
     ):
-        assert error_code(node.sent(allowed, node.shop)) == ""
+        assert error_code(node.send(allowed, node.shop)) == ""
 
 
 def test_append_is_authorised_by_generated_key(node: AccessNode) -> None:
-    assert error_code(node.sent(Append(LOG, b"", LONG_LEASE), node.shop)) == ""
-    node.sent(SetAccess("shop", False, append=(b"order/0",)), node.ops)
-    assert error_code(node.sent(Append(b"order/", b"", SHORT_LEASE), node.shop)) == "access_denied"
+    assert error_code(node.send(Append(LOG, b"", LONG_LEASE), node.shop)) == ""
+    node.send(SetAccess("shop", False, append=(b"order/0",)), node.ops)
+    assert error_code(node.send(Append(b"order/", b"", SHORT_LEASE), node.shop)) == "access_denied"
 
 
 def test_put_cannot_use_key_format_reserved_for_appends(node: AccessNode) -> None:
     for revision in (node.machine.revision + 2, 1):
         put = Put(append_key(LOG, revision), b"")
         assert (
-            error_code(node.sent(put, node.shop))
-            == error_code(node.sent(Txn((), (put,)), node.shop))
+            error_code(node.send(put, node.shop))
+            == error_code(node.send(Txn((), (put,)), node.shop))
             == "access_denied"
         )
-    assert error_code(node.sent(Put(append_key(b"order/", 1), b""), node.shop)) == "", (
+    assert error_code(node.send(Put(append_key(b"order/", 1), b""), node.shop)) == "", (
         "the restriction applies only inside the log"
     )
-    assert error_code(node.sent(Append(LOG, b""), node.shop)) == ""
+    assert error_code(node.send(Append(LOG, b""), node.shop)) == ""
 
 
 def test_new_entry_is_protected_within_same_batch(node: AccessNode) -> None:
@@ -124,20 +124,20 @@ def test_entry_lease_must_cover_retention_period(node: AccessNode) -> None:
 
 
 def test_changing_other_permissions_keeps_prefix_append_only(node: AccessNode) -> None:
-    node.sent(SetAccess("shop", False, write=(LOG,)), node.ops)
-    assert error_code(node.sent(Delete(ENTRY), node.shop)) == "access_denied"
-    node.sent(SetAccess("shop", False, write=(), retention_ms=0), node.ops)
-    assert error_code(node.sent(Put(NEW_ENTRY, b"", LONG_LEASE), node.shop)) == "access_denied", (
+    node.send(SetAccess("shop", False, write=(LOG,)), node.ops)
+    assert error_code(node.send(Delete(ENTRY), node.shop)) == "access_denied"
+    node.send(SetAccess("shop", False, write=(), retention_ms=0), node.ops)
+    assert error_code(node.send(Put(NEW_ENTRY, b"", LONG_LEASE), node.shop)) == "access_denied", (
         "leases require a retention period"
     )
-    assert error_code(node.sent(Put(NEW_ENTRY, b""), node.shop)) == ""
-    assert error_code(node.sent(Delete(ENTRY), node.ops)) == ""
+    assert error_code(node.send(Put(NEW_ENTRY, b""), node.shop)) == ""
+    assert error_code(node.send(Delete(ENTRY), node.ops)) == ""
 
 
 def test_unenforceable_append_only_settings_are_rejected(node: AccessNode) -> None:
     redis_overlaps = [SetAccess("mail", False, append=(prefix,)) for prefix in (b"", b"red", b"redis/0/log")]
     for request in (*redis_overlaps, SetAccess("shop", False, admin=True), SetAccess("ops", False, append=(LOG,))):
-        assert error_code(node.sent(request, node.ops)) == "invalid_request"
+        assert error_code(node.send(request, node.ops)) == "invalid_request"
     for request in (SetAccess("a", False, retention_ms=-1), SetAccess("a", False, append=(bytes(999),))):
         with pytest.raises(Refused):
             limits.check_mutation(request, 1)

@@ -38,16 +38,18 @@ def test_append_position_rejects_other_keys(key: bytes) -> None:
 @pytest.mark.parametrize("operation", [Put(FIRST_KEY, b""), Add(FIRST_KEY, 1), Delete(FIRST_KEY), Delete(b"log/", b"")])
 def test_transaction_cannot_modify_record_it_appended(operation: Any) -> None:
     store = StateNode()
-    error = store.do(Txn(success=(APPEND, Txn(success=(operation,)))))
+    error = store.execute(Txn(success=(APPEND, Txn(success=(operation,)))))
     assert (error.code, error.operation, store.keys()) == ("duplicate_key", (1, 0), [])
 
 
 def test_append_never_overwrites() -> None:
     store, next_key = StateNode(), append_key(b"log/", 2)
-    assert error_code(store.do(Txn(success=(Put(FIRST_KEY, b""), APPEND)))) == "record_exists"
-    store.do(Put(next_key, b"mine"))
+    assert error_code(store.execute(Txn(success=(Put(FIRST_KEY, b""), APPEND)))) == "record_exists"
+    store.execute(Put(next_key, b"mine"))
     assert (
-        error_code(store.do(APPEND)) == error_code(store.do(Txn(success=(Delete(next_key), APPEND)))) == "record_exists"
+        error_code(store.execute(APPEND))
+        == error_code(store.execute(Txn(success=(Delete(next_key), APPEND))))
+        == "record_exists"
     )
     assert store.value(next_key) == b"mine"
 
@@ -79,12 +81,12 @@ def test_append_is_validated_like_put(in_transaction: bool) -> None:
 
 
 def test_generated_keys_count_towards_result_size() -> None:
-    assert error_code(StateNode().do(Txn(success=(Append(bytes(4000), b""),) * 300))) == "result_too_large"
+    assert error_code(StateNode().execute(Txn(success=(Append(bytes(4000), b""),) * 300))) == "result_too_large"
 
 
 def test_cli_parses_and_prints_append() -> None:
     txn = txn_text.parse(b'{"success": [{"append": {"prefix": "log/", "value": "x"}}]}')
-    assert txn_text.result_lines(StateNode().do(txn), "utf8") == [f"  append: {FIRST_KEY.decode()}"]
+    assert txn_text.result_lines(StateNode().execute(txn), "utf8") == [f"  append: {FIRST_KEY.decode()}"]
 
 
 def test_client_appends_directly_and_in_transaction(tmp_path: Any) -> None:

@@ -283,11 +283,11 @@ def test_disk_usage_shrinks_after_history_is_compacted(tmp_path: Path, monkeypat
     node = StateNode()
     with closing(open_machine(RocksStorage, str(tmp_path))) as node.machine:
         for number in range(8):
-            node.do(Put(b"large/%d" % number, os.urandom(512 * 1024)))
-        node.do(Put(b"stays", b"1"))
+            node.execute(Put(b"large/%d" % number, os.urandom(512 * 1024)))
+        node.execute(Put(b"stays", b"1"))
         node.machine.flush()
-        node.do(Delete(b"large/", b"large0"))
-        node.do(Compact(node.machine.revision))
+        node.execute(Delete(b"large/", b"large0"))
+        node.execute(Compact(node.machine.revision))
         eventually(lambda: sst_bytes(tmp_path) < 100_000)
         assert node.keys() == [b"stays"]
 
@@ -330,6 +330,6 @@ def test_repeated_compactions_trigger_flush() -> None:
     """Compactions write overlapping range tombstones, whose cost in RocksDB's memtable is quadratic."""
     node = StateNode()
     for _ in range(64):
-        node.do(Put(b"key", b"value"))
-        node.do(Compact(node.machine.revision))
+        node.execute(Put(b"key", b"value"))
+        node.execute(Compact(node.machine.revision))
     assert node.machine.flush_due()

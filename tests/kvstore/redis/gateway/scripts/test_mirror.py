@@ -40,10 +40,10 @@ class Store(Node):
         self.mirror, self.hints = Mirror(), Hints()
         self.between_requests: Callable[[], object] = lambda: None
         self.requests = 0
-        self.do(Call(RaiseVersion(versions.VERSION), actor=NODE))
+        self.execute(Call(RaiseVersion(versions.VERSION), actor=NODE))
         self.run(block("PING", *commands))
 
-    def raw(self, *calls: Any, at_ms: int | None = None, version: int = versions.VERSION) -> list[bytes]:
+    def apply_raw(self, *calls: Any, at_ms: int | None = None, version: int = versions.VERSION) -> list[bytes]:
         clocks = codec.ClockStamp(self.now_ms, self.now_ms + self.clock_uncertainty_ms, 0)
         return self.machine.apply(
             self.machine.applied_index + 1, 1, DATA, encode_entry(self.now_ms, calls, version, clocks)
@@ -188,7 +188,7 @@ def test_slow_commit_shortens_a_ttl_by_less_than_a_tenth() -> None:
 def test_damaged_record_gives_the_same_error_as_on_a_node(damaged: bytes) -> None:
     store = Store("SET a 1")
     store.run_to_completion("return call('GET', 'a')")
-    store.do(Put(ROOT + damaged, b"damaged"))
+    store.execute(Put(ROOT + damaged, b"damaged"))
     assert store.run(block("INCR a")) == [block_replies.REFUSED + DAMAGED.encode()]
     outcome = store.batch(script("return call('INCR', 'a')"))
     assert outcome == Failed(encode_error(DAMAGED))
@@ -243,7 +243,7 @@ class NodePair:
         return [next(self.commands) for _ in range(self.rng.randint(1, limit))]
 
     def apply_to_both(self, request: Any) -> None:
-        assert self.mirrored.do(request) == self.plain.do(request)
+        assert self.mirrored.execute(request) == self.plain.execute(request)
 
     def wait(self, time_ms: int) -> None:
         self.mirrored.now_ms = self.plain.now_ms = self.mirrored.now_ms + time_ms
