@@ -271,7 +271,7 @@ async def test_malformed_manifest_is_reported_as_damaged(site: Site, owner: Owne
 async def test_frame_moved_to_another_segment_fails_the_check(
     site: Site, owner: Owner, monkeypatch: pytest.MonkeyPatch, is_signed: bool, is_at_base: bool
 ) -> None:
-    keys = [owner.key] * is_signed
+    keys = [owner.key] if is_signed else []
     for segment in range(3):
         with monkeypatch.context() as patched:
             if not is_at_base:

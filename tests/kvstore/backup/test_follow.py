@@ -36,7 +36,7 @@ from kvstore.state import machine
 from kvstore.state.storage.storage import RocksStorage
 from kvstore.system.env import SystemClock, SystemFiles, SystemRandomSource
 from kvstore.system.files import disk
-from tests.kvstore.backup.test_take import restore_file as restored_file
+from tests.kvstore.backup.test_take import restore_file
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 
@@ -353,7 +353,7 @@ async def test_pre_upgrade_redis_key_keeps_its_ttl_after_restore(tmp_path: Path)
         writer.write_record(model.Record(REDIS_ROOT + b"0/key", value, 7, 7, 1))
         writer.write_leases(())
         writer.finish()
-    async with kvstore.open_embedded(restored_file(tmp_path / "old", tmp_path / "store"), timeout_s=PATIENCE_S) as kv:
+    async with kvstore.open_embedded(restore_file(tmp_path / "old", tmp_path / "store"), timeout_s=PATIENCE_S) as kv:
         await kv.backup(tmp_path / "idle")  # Redis time has not started yet
         assert 3000 < await ttl_s(kv) <= 3600
         await kv.backup(tmp_path / "new")
@@ -362,7 +362,7 @@ async def test_pre_upgrade_redis_key_keeps_its_ttl_after_restore(tmp_path: Path)
     site.restore(at_ms=site.restore()[1].time_ms)
     for directory in (
         site.restored,
-        *(restored_file(tmp_path / name, tmp_path / f"{name}.d") for name in ("idle", "new")),
+        *(restore_file(tmp_path / name, tmp_path / f"{name}.d") for name in ("idle", "new")),
     ):
         async with kvstore.open_embedded(directory, timeout_s=PATIENCE_S) as kv:
             assert 3000 < await ttl_s(kv) <= 3600

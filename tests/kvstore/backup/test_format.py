@@ -463,7 +463,7 @@ def test_node_never_starts_on_restore_interrupted_by_power_loss(keep: Keep) -> N
         else:
             with pytest.raises(StartupError, match="the log is missing"):
                 directory.check(EMBEDDED_NODE, cluster)
-        assert finished <= (is_complete and cluster not in ("", UNFINISHED) and bool(files.list_dir("/data/wal")))
+        assert not finished or (is_complete and cluster not in ("", UNFINISHED) and bool(files.list_dir("/data/wal")))
         directory.close()
         if not finished and cluster:
             with pytest.raises(StartupError) as caught:

@@ -22,9 +22,8 @@ from tests.kvstore.system.test_paths import walk_options
 from tests.support.imports import relative_path, sources
 
 HELPERS = {"kvstore/system/files/private.py", "services/shared/private_files.py"}
-PUBLIC = {
-    "services/pages/serving/proxy_files.py"
-}  # it copies only what anybody may download, for a proxy with another user
+# This module copies only public assets, for a proxy that runs as another user.
+PUBLIC = {"services/pages/serving/proxy_files.py"}
 CREATES_FILE = re.compile(r"open\(|mkdir\(|makedirs\(|touch\(|write_text\(|write_bytes\(|copy\w+\(")
 
 
@@ -92,7 +91,7 @@ def relies_on_umask(call: ast.Call) -> bool:
     if ast.unparse(call.func) == "archive.open":  # a member of a ZIP archive
         return False
     if name == "open" and ast.unparse(call.func) == "os.open":
-        return "O_CREAT" in ast.unparse(call) and [ast.unparse(mode) for mode in call.args[2:]] != ["384"]
+        return "O_CREAT" in ast.unparse(call) and [ast.unparse(mode) for mode in call.args[2:]] != [str(0o600)]
     modes = [
         value.value for value in [*call.args[:2], *(keyword.value for keyword in call.keywords)] if is_write_mode(value)
     ]

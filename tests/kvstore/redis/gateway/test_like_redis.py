@@ -116,11 +116,9 @@ class CommandGenerator(Random):
         if letter == "#":
             self.newest += 1
             return b"%d-0" % self.newest
-        return (
-            self.choice(ALL_KEYS if letter == "?" else KINDS[letter])
-            if letter in KINDS or letter == "?"
-            else letter.encode()
-        )
+        if letter == "?":
+            return self.choice(ALL_KEYS)
+        return self.choice(KINDS[letter]) if letter in KINDS else letter.encode()
 
     def command(self) -> Command:
         name, *letters = self.choice(COMMANDS)

@@ -242,9 +242,8 @@ async def test_script_that_times_out_during_an_outage_gets_loading() -> None:
     client = ManualClient()
     gateway = InProcessGateway(cast(Client, cast(Any, client)), Random(1))
     script = (b"EVAL", b"return redis.call('INCR', 'n')", b"0")
-    with mock.patch(
-        "kvstore.redis.gateway.scripts.runner.REMAINING_MIN_S", 60
-    ):  # as if every script had been queued until its deadline
+    # Behave as if every script had been queued until its deadline.
+    with mock.patch("kvstore.redis.gateway.scripts.runner.REMAINING_MIN_S", 60):
         with gateway.connected() as redis:
             assert str((await redis.run(script))[0]).startswith("ERR not run"), "the store is healthy"
         with gateway.connected() as other:

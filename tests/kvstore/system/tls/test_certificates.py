@@ -87,6 +87,7 @@ def test_certificate_that_peers_would_reject_fails_to_load(pki: Pki) -> None:
 
 
 def test_certificate_outside_its_validity_period_still_loads(pki: Pki) -> None:
+    """The local clock may be wrong."""
     for name in ("n1-expired", "n1-early"):
         assert node_contexts(pki.files(name), "n1").accepting.verify_mode is ssl.CERT_OPTIONAL
 

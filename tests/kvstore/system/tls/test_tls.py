@@ -217,9 +217,12 @@ def test_protocol_that_pauses_on_connect_receives_no_data(pki: Pki) -> None:
 
     def hold_back(source: str, target: str, data: bytes) -> bytes:
         """Deliver the client's second packet together with its third."""
-        if source == "client":
-            sent.append(data)
-        return data if source != "client" or len(sent) == 1 else b"" if len(sent) == 2 else b"".join(sent[1:])
+        if source != "client":
+            return data
+        sent.append(data)
+        if len(sent) == 1:
+            return data
+        return b"" if len(sent) == 2 else b"".join(sent[1:])
 
     world.endpoint_factory, world.network.corrupt = PausedEndpoint, hold_back
     client, _ = world.dial(pki.tls("n2"))

@@ -127,9 +127,8 @@ async def test_constantly_changing_listing_does_not_block_other_scripts(
 ) -> None:
     is_unchanged = Mock(return_value=False)
     monkeypatch.setattr("kvstore.redis.node.commands._is_listing_unchanged", is_unchanged)
-    monkeypatch.setattr(
-        "kvstore.redis.gateway.scripts.contention._QUEUES_MAX", 1
-    )  # as if the scripts shared a contended key
+    # Behave as if the scripts shared a contended key.
+    monkeypatch.setattr("kvstore.redis.gateway.scripts.contention._QUEUES_MAX", 1)
     increment = (b"EVAL", b"return redis.call('INCR', 'n')", b"0")
     if lister_writes:
         lister = asyncio.create_task(clients[0].run((b"EVAL", b"redis.call('MSET', 'a', redis.call('DBSIZE'))", b"0")))
