@@ -100,7 +100,7 @@ def test_process_stall_throttles_nobody_and_accounts_are_bounded() -> None:
 
 
 def count_granted(node: AccessNode, request: Any, actor: int, times: int = 20) -> int:
-    return sum(not error_code(node.sent(request, actor)) for _ in range(times))
+    return sum(not error_code(node.send(request, actor)) for _ in range(times))
 
 
 @pytest.mark.parametrize("operation", [OpenSession(), GrantLease(3_600_000)])
@@ -113,10 +113,10 @@ def test_sessions_and_leases_have_shares_and_end_with_their_key(
     assert count_granted(node, operation, node.shop) == 7
     node.restart()
     assert [count_granted(node, operation, actor) for actor in (node.shop, node.mail, node.ops)] == [0, 4, 5]
-    node.sent(RemoveAccess("shop"), node.ops)
+    node.send(RemoveAccess("shop"), node.ops)
     assert node.machine.expiry_due(node.now_ms) or node.machine.lease_expiry_due(node.now_ms)
     for request in (model.ExpireSessions(), model.ExpireLeases()):
-        node.sent(request, NODE)
+        node.send(request, NODE)
     assert not node.machine.expiry_due(node.now_ms)
     assert not node.machine.lease_expiry_due(node.now_ms)
     assert count_granted(node, operation, node.ops) == 7
@@ -125,26 +125,26 @@ def test_sessions_and_leases_have_shares_and_end_with_their_key(
 
 def test_removing_an_access_key_keeps_records_under_its_leases() -> None:
     node = AccessNode()
-    lease = node.sent(GrantLease(3_600_000), node.shop).lease
-    node.sent(Put(b"order/1", b"", lease=lease), node.shop)
-    node.sent(RemoveAccess("shop"), node.ops)
-    node.sent(model.ExpireLeases(), NODE)
+    lease = node.send(GrantLease(3_600_000), node.shop).lease
+    node.send(Put(b"order/1", b"", lease=lease), node.shop)
+    node.send(RemoveAccess("shop"), node.ops)
+    node.send(model.ExpireLeases(), NODE)
     assert node.keys() == [b"order/1"]
-    node.sent(model.Delete(b"order/1"), node.ops)
-    node.sent(model.ExpireLeases(), NODE)
+    node.send(model.Delete(b"order/1"), node.ops)
+    node.send(model.ExpireLeases(), NODE)
     assert node.machine.describe(False)["leases"] == 0
 
 
 def test_cached_session_responses_are_limited_per_access_key(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "ALL_RESPONSES_BYTES_MAX", 160_000)
     node = AccessNode()
-    node.sent(Put(b"order/1", bytes(10_000)), node.shop)
-    session_ids = [node.sent(OpenSession(), node.shop).session for _ in range(8)]
-    codes = [error_code(node.sent(Range(b"order/1"), node.shop, session, 1)) for session in session_ids]
+    node.send(Put(b"order/1", bytes(10_000)), node.shop)
+    session_ids = [node.send(OpenSession(), node.shop).session for _ in range(8)]
+    codes = [error_code(node.send(Range(b"order/1"), node.shop, session, 1)) for session in session_ids]
     assert codes == [""] * 7 + ["session_full"]
     node.restart()
-    assert error_code(node.sent(Range(b"order/1"), node.shop, session_ids[7], 1)) == "session_full"
-    assert not error_code(node.sent(Put(b"mail/1", b""), node.mail, node.sent(OpenSession(), node.mail).session, 1))
+    assert error_code(node.send(Range(b"order/1"), node.shop, session_ids[7], 1)) == "session_full"
+    assert not error_code(node.send(Put(b"mail/1", b""), node.mail, node.send(OpenSession(), node.mail).session, 1))
     assert not error_code(node.apply(Call(Range(b"order/1"), session_ids[0], 2, 2, node.shop))[0]), (
         "acknowledging frees space"
     )

@@ -209,7 +209,7 @@ def test_forked_child_opens_its_own_session(cluster: FakeCluster) -> None:
     assert cluster.fake.records[b"n"].value == b"14"
     assert max(cluster.fake.applied.values()) == 1
     session_opens = [write for write in cluster.nodes[0].frames if isinstance(write, codec.Write) and not write.session]
-    assert len(session_opens) == 8, 'expected one session per client and per child"'
+    assert len(session_opens) == 8, "expected one session per client and per child"
 
 
 def test_fork_during_first_call_in_another_thread_does_not_deadlock(cluster: FakeCluster) -> None:

@@ -71,7 +71,7 @@ def test_large_frame_fed_byte_by_byte_takes_linear_time() -> None:
     reader, body = codec.FrameReader(), b"x" * codec.FRAME_BYTES_MAX
     started_s = time.process_time()
     assert list(reader.feed(len(body).to_bytes(4, "big") + body[:-10_000])) == []
-    bodies = [bodies for _ in range(10_000) for bodies in reader.feed(b"x")]
+    bodies = [frame for _ in range(10_000) for frame in reader.feed(b"x")]
     assert time.process_time() - started_s < 1.0  # about 10 ms, or 4 s if each byte copies the buffer
     assert bodies == [body]
 

@@ -168,7 +168,6 @@ def test_replicas_reject_same_requests_as_model(
     disk = MemoryDisk()
     stable = open_machine(disk.open, "steady")
     restarting = open_machine(disk.open, "restless", mvcc.Retention(batches=16))
-    sizes: Sizes = {}
     for machine in (stable, restarting):
         machine.apply(1, 1, DATA, encode_entry(1, [FILL_ALL]))
     sizes = {key: len(key) + HEADER_BYTES + 30 for key in KEYS}

@@ -30,8 +30,7 @@ from tests.kvstore.client.queue.helpers import (
     wait_until_drained,
     worker_pool,
 )
-from tests.kvstore.client.queue.test_typed import run_typed_worker as working_on
-from tests.kvstore.client.queue.test_typed import wait_for_counts
+from tests.kvstore.client.queue.test_typed import run_typed_worker, wait_for_counts
 from tests.kvstore.client.queue.test_workers import OWNERS, GatedHandler, put, record_requests, wait_for_shares
 from tests.support.patience import PATIENCE_S
 
@@ -211,12 +210,12 @@ class Supervisor:
 
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
-        self.count = 0
+        self.crashes = 0
 
     async def run_forever(self) -> None:
         while True:
             await self._run_until_crash()
-            self.count += 1
+            self.crashes += 1
 
     async def _run_until_crash(self) -> None:
         client: Any = FailingClient(self._store)
@@ -256,11 +255,11 @@ async def test_only_job_that_crashes_worker_is_dead_lettered(
         await wait_until_drained(store)
     finally:
         await asyncio.gather(*map(cancel_and_wait, tasks))
-    assert [(one.job.subject, one.code) for one in await list_dead_letters(store)] == [
-        (one, "interrupted") for one in poison_subjects
+    assert [(letter.job.subject, letter.code) for letter in await list_dead_letters(store)] == [
+        (subject, "interrupted") for subject in poison_subjects
     ]
     assert [record.value async for record in store.scan(prefix=DONE)] == [b"1"] * good_jobs
-    assert workers > 1 or supervisor.count <= poison_jobs * (attempts_max + 2 + (good_jobs > 32))
+    assert workers > 1 or supervisor.crashes <= poison_jobs * (attempts_max + 2 + (good_jobs > 32))
 
 
 async def test_suspect_runs_alone_and_shutdown_does_not_count_as_crash(store: kvstore.Client) -> None:
@@ -279,16 +278,16 @@ async def test_suspect_runs_alone_and_shutdown_does_not_count_as_crash(store: kv
     client: Any = FailingClient(store)
     queue = store.queue("jobs", int, attempts_max=1)
     await store.txn(success=[queue.put_op(number) for number in range(11)])
-    async with working_on(kvstore.TypedQueue(client, queue._layout), hang):
+    async with run_typed_worker(kvstore.TypedQueue(client, queue._layout), hang):
         await wait_until(lambda: len(started) == 11, "all jobs have started")
         client.failing = ("txn", "put")
     for _ in range(2):
         started.clear()
-        async with working_on(queue, hang):
+        async with run_typed_worker(queue, hang):
             await wait_until(lambda: started, "a suspect has started")
         assert len(started) == 1
     started.clear()
-    async with working_on(queue, assert_runs_alone):
+    async with run_typed_worker(queue, assert_runs_alone):
         await wait_for_counts(queue, 0, 0, 0)
     assert await count_keys(store, b"_queue/") == 0
 
@@ -377,7 +376,7 @@ async def test_slow_handler_fails_on_repeated_conflicts_without_taking_intent(
         await asyncio.sleep(0.01)
 
     await queue.put(1)
-    async with working_on(queue, handler):
+    async with run_typed_worker(queue, handler):
         await wait_for_counts(queue, 0, 0, 1)
     (letter,) = [letter async for letter in queue.dead_letters()]
     assert (attempts, intent_calls, letter.code) == ([0, 0, 0, 1, 1, 1], [], "conflict")
