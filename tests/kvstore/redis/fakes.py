@@ -14,7 +14,7 @@ ROOT = b"redis/"
 
 
 class FakeView:
-    """An in-memory `View` that raises `KeyError` if a record is deleted twice, or ahead of a running scan."""
+    """An in-memory `View`. It raises `KeyError` on deleting a missing record, or on scanning one deleted mid-scan."""
 
     def __init__(self) -> None:
         self.records: dict[bytes, bytes] = {}

@@ -32,7 +32,7 @@ def zadd(members: dict[bytes, int], key: str = "z") -> list[bytes]:
 
 
 def run_without_index(store: Store | Node, *commands: Any) -> None:
-    """Run commands without building a count index, like some sets in data directories from 1.0.0."""
+    """Run commands without building a count index. Data directories from 1.0.0 may contain such sets."""
     with mock.patch.dict(INDEXED_KINDS, clear=True):
         store.run(*commands)
 

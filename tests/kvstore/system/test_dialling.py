@@ -247,7 +247,7 @@ def test_immediately_aborted_connection_leaks_no_socket(on_uvloop: bool) -> None
 
 
 def test_timeout_never_closes_an_established_connection() -> None:
-    """In that case uvloop would not call `connection_lost`, and a client would never reconnect to the node."""
+    """If it did, uvloop would not call `connection_lost`, and a client would never reconnect to the node."""
     transports: list[asyncio.BaseTransport] = []
 
     class SlowProtocol(asyncio.Protocol):

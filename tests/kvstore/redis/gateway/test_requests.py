@@ -74,6 +74,6 @@ def test_oversized_command_is_discarded_without_buffering(
             parsed += parser.feed(data[start:end])
             assert parser.held_bytes < held_max or isinstance(offsets, tuple)
         assert parsed[::2] == [[b"PING"]] * 2
-        # In the second case, `uploads` rejects the command later.
+        # A command with many arguments that arrives in one chunk is parsed, and rejected later by `uploads`.
         assert isinstance(parsed[1], Oversized) or (isinstance(offsets, tuple) and len(args) > 5)
         assert not parser.error

@@ -15,7 +15,7 @@ DENIED = block_replies.REFUSED + b"NOPERM"
 
 @pytest.fixture
 def node() -> Node:
-    """Return a node whose clients own database 1 and the key `prefixes`, and may read the key `lock`."""
+    """Return a node whose clients own database 1 and the key `own`, and may read the key `lock`."""
     node, prefixes = Node(), (b"redis/1/", b"redis/0/own")
     node.run(block("SET own 1", "SET lock 1 EX 100", "HSET other field " + "secret" * 500))
     node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
@@ -59,7 +59,7 @@ def test_custom_root_does_not_allow_writes_outside_the_prefix() -> None:
 
 def test_write_only_access_cannot_forge_a_key_to_read_another(node: Node) -> None:
     node.apply(Call(SetAccess(ANYBODY, is_new=False, write=(ROOT,)), actor=NODE))
-    # guessable, because it is derived from a revision.
+    # The record is guessable, because it is derived from a revision.
     forged = Put(ROOT + b"0/own", node.value(ROOT + b"0/other") or b"")
     assert node.execute(forged).code == "access_denied"
     node.execute(Call(forged, actor=NODE))
