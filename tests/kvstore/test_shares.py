@@ -104,7 +104,7 @@ def count_granted(node: AccessNode, request: Any, actor: int, times: int = 20) -
 
 
 @pytest.mark.parametrize("operation", [OpenSession(), GrantLease(3_600_000)])
-def test_sessions_and_leases_have_shares_and_end_with_their_key(
+def test_sessions_and_leases_are_limited_per_key_and_freed_with_it(
     monkeypatch: pytest.MonkeyPatch, operation: Any
 ) -> None:
     monkeypatch.setattr(sessions, "SESSIONS_MAX", 16)

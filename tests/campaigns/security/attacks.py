@@ -21,7 +21,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     # on the network
     "eavesdrop": (
         "campaigns/security/test_running_nodes.py::test_a_copy_of_all_bytes_is_of_no_use",
-        "kvstore/system/tls/test_tls.py::test_bytes_arrive_unchanged_and_unreadable_on_the_wire",
+        "kvstore/system/tls/test_tls.py::test_data_arrives_intact_and_is_encrypted_on_the_wire",
     ),
     "tamper": ("kvstore/system/tls/test_tls.py::test_tampered_data_closes_the_connection",),
     "stranger": (

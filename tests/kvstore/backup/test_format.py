@@ -619,9 +619,9 @@ async def test_recovery_keeps_all_log_entries(tmp_path: Path) -> None:
         with pytest.raises(Refused, match="is compacted"):
             async with kv.watch(prefix=b"", from_revision=lost) as changes:
                 await anext(changes)
-    with pytest.raises(StartupError) as refused:
+    with pytest.raises(StartupError) as caught:
         offline.recover(SystemFiles(), SystemRandomSource(), RocksStorage, str(tmp_path / "store"), "another")
-    assert refused.value.code == "data_dir_mismatch"
+    assert caught.value.code == "data_dir_mismatch"
     for directory in (tmp_path / "nothing", tmp_path):
         with pytest.raises(StartupError, match="no node data"):
             offline.recover(SystemFiles(), SystemRandomSource(), RocksStorage, str(directory), EMBEDDED_NODE)

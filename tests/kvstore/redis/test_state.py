@@ -278,7 +278,7 @@ def test_junk_under_the_redis_prefix_does_not_crash_a_node(junk: bytes) -> None:
     assert node.run(block("INCR a")) == [b":1\r\n"]
 
 
-def test_expiry_record_of_a_natively_deleted_key_is_cleaned_up() -> None:
+def test_orphaned_expiry_record_is_cleaned_up() -> None:
     """Regression test: the cleanup used to revisit the record forever, writing to the log each time."""
     node = Node()
     node.run(block("SET a 1 PX 10"))

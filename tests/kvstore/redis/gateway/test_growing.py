@@ -92,7 +92,7 @@ def test_ttl_does_not_start_before_its_script_joins(source: str, guess: str) -> 
     assert store.run(block("PTTL a")) == [b":9000\r\n"]
 
 
-def test_workers_on_an_old_backlog_need_one_read_each_and_keep_their_hints(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_workers_draining_an_old_backlog_need_one_read_per_job(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.redis.gateway.scripts.hints._RUNS_MAX", 20)
     store = Store(f"RPUSH jobs {numbers(200)}", f"MSET {numbers(200, 'job:{0} {0}')}")
     for _ in range(10):

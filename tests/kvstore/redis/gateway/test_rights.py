@@ -23,7 +23,7 @@ def node() -> Node:
     return node
 
 
-def test_failed_select_does_not_grant_that_databases_permissions(node: Node) -> None:
+def test_failed_select_does_not_bypass_permission_checks(node: Node) -> None:
     assert node.run_read(block("SELECT 01", "HGETALL other"))[0].startswith(DENIED)
     assert node.run(block("select 01", "DEL other"))[0].startswith(DENIED)
     assert node.run(block("SELECT 1", "DEL other")) == [b"+OK\r\n:0\r\n"]

@@ -70,7 +70,7 @@ async def test_command_is_not_sent_close_to_its_deadline() -> None:
     assert (await late)[0].startswith(b"-LOADING the command was not sent: no leader")
 
 
-async def test_short_deadline_does_not_shorten_other_commands_timeouts() -> None:
+async def test_short_deadline_does_not_affect_other_commands() -> None:
     client = ManualClient()
     store = Store(cast(Client, cast(Any, client)), b"", Random(1))
     now, replies = asyncio.get_running_loop().time(), []

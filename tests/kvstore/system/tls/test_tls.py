@@ -104,7 +104,7 @@ def test_both_ends_see_the_peer_certificate(pki: Pki) -> None:
     assert errors == world.rejections == []
 
 
-def test_bytes_arrive_unchanged_and_unreadable_on_the_wire(pki: Pki) -> None:
+def test_data_arrives_intact_and_is_encrypted_on_the_wire(pki: Pki) -> None:
     world = World(pki.tls("n1"))
     client, _ = world.dial(pki.tls("n2"))
     (server,) = world.accepted
