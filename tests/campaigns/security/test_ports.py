@@ -164,8 +164,8 @@ def test_tls_handshakes(pki: Pki, cases: Cases) -> None:
         if ours.stream is not None:
             ours.stream.write(b"hello")
         world.time.advance(HANDSHAKE_S + 1)
-        assert all(b"hello".startswith(theirs.got) for theirs in world.accepted)
-        assert ours.got == b""
+        assert all(b"hello".startswith(theirs.received) for theirs in world.accepted)
+        assert ours.received == b""
         world.network.corrupt = lambda _here, _there, data: data
         honest, _ = world.dial(pki.tls("n2"))
         assert honest.stream is not None

@@ -6,7 +6,7 @@ import shutil
 import socket
 import subprocess
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO, cast
@@ -69,6 +69,3 @@ def _is_listening(path: Path) -> bool:
 
 def now_ms() -> int:
     return time.time_ns() // 1_000_000
-
-
-Command = Sequence[bytes]
