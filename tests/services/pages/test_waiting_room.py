@@ -81,7 +81,7 @@ async def test_a_buyer_keeps_the_position_across_processes_and_then_has_priority
         cached = await Visitor(ada.session, ada.url).open()
         assert cached.headers is not None
         assert ("public" in cached.headers["Cache-Control"], "Set-Cookie" in cached.headers) == (True, False)
-    assert (await resubmit(ada)).status == 503, "reloading is pointless, even if a slot is free"
+    assert (await resubmit(ada)).status == 503, "an early reload must fail even if a slot is free"
     clock.now_s += 1
     await pages.serve()
     ada.url = ada.url.with_port(pages.server.port)
@@ -93,7 +93,7 @@ async def test_a_buyer_keeps_the_position_across_processes_and_then_has_priority
     assert (await resubmit(ada)).url.path.startswith("/orders/")
     stages = [Stage.NEW_CART] * 2 + [Stage.CART] * 2 + [Stage.ORDER] * 2 + [Stage.CONFIRMATION]
     assert ([stage for stage, _ in admissions], admissions[1][1]) == (stages, arrived_s)
-    assert (await resubmit(replay)).url == ada.url, "the same order"
+    assert (await resubmit(replay)).url == ada.url, "a replay must lead to the same order"
     with overloaded(pages):
         assert (await ada.open("/?q=cup")).status == 503
     staff = await pages.staff()
@@ -159,8 +159,10 @@ async def test_priority_covers_one_order_of_the_admitted_goods(
     assert await stage_of("/checkout", form | {"cart_id": "1", "key": "b" * 32}) is Stage.NEW_CART
     assert await stage_of("/checkout", form | {"email": "a typo", "key": "c" * 32}) is Stage.ORDER
     await asyncio.gather(stage_of("/checkout", form | {"total": ""}), stage_of("/checkout", form))
-    assert await stage_of("/checkout", form | {"key": "e" * 32}) is Stage.NEW_CART, "a failed twin releases nothing"
-    assert await stage_of("/checkout", form) is Stage.ORDER, "a retry"
+    assert await stage_of("/checkout", form | {"key": "e" * 32}) is Stage.NEW_CART, (
+        "the pass was released by a failed duplicate"
+    )
+    assert await stage_of("/checkout", form) is Stage.ORDER, "a retry must keep its priority"
     assert await stage_of("/checkout", form | {"key": "d" * 32}) is Stage.NEW_CART
 
 

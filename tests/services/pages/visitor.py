@@ -17,14 +17,14 @@ from tests.support.shop.shop import PASSWORD
 ADDRESS = {"name": "Zoë O'Neil", "line1": "12 Bell Yard", "city": "London", "postal_code": "WC2A 2JR", "country": "GB"}
 
 
-@lru_cache(maxsize=4)  # a test looks at one page many times, and has only a few visitors
+@lru_cache(maxsize=4)  # tests query the same page repeatedly, and use only a few visitors
 def _parse_html(html: str) -> BeautifulSoup:
     return BeautifulSoup(html, "html.parser")
 
 
 @dataclass
 class Visitor:
-    """After each request, the other fields are those of the page at which the browser has arrived."""
+    """A browser session. `url`, `status`, `headers` and `html` describe the most recent response."""
 
     session: aiohttp.ClientSession
     url: URL
@@ -52,10 +52,10 @@ class Visitor:
         return self
 
     def fields(self, form_id: str, values: Mapping[str, object] = {}) -> dict[str, str]:
-        """Return what a browser would send for a form. A value of None in `values` clears a checkbox."""
-        controls = self._form(form_id).select("form {form_id} is missing one of {list(typed)}")
+        """Return the data that a browser would submit for a form. None in `values` clears a checkbox."""
+        controls = self._form(form_id).select("[name]")
         assert set(values) <= {control["name"] for control in controls}, (
-            f"the form {form_id} lacks one of {list(values)}"
+            f"form {form_id} is missing one of {list(values)}"
         )
         defaults = {str(one["name"]): value for one in controls if (value := _value(one)) is not None}
         return {name: str(value) for name, value in {**defaults, **values}.items() if value is not None}
@@ -68,7 +68,7 @@ class Visitor:
         return self
 
     async def wait_for_text(self, text: str, selector: str = "main") -> None:
-        """Load the page again until it has these words."""
+        """Reload the page until it contains `text`."""
 
         async def contains_text() -> bool:
             return text in (await self.open()).text(selector)
@@ -96,7 +96,7 @@ class Visitor:
 
 
 def _value(control: Tag) -> str | None:
-    if control.name == "button":  # only the one that is pressed is sent
+    if control.name == "button":  # browsers only submit the button that was pressed
         return None
     if control.name == "textarea":
         return control.get_text()

@@ -1,4 +1,4 @@
-"""Every write of every service enforces a condition or rejects it. The test finds new endpoints by itself."""
+"""Every write endpoint either enforces or rejects preconditions. New endpoints are discovered automatically."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from tests.services.orders.fulfilment.test_holds import place_paid_order
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import problem
 
-# Values for the fields that a handler needs before it reaches the condition. They are sent even if they are optional.
+# Values that handlers need in order to reach the precondition check. They are sent even if optional.
 VALUES: dict[str, Any] = {**ADDRESS, "sku": "cup", "percent": 10, "tax_number": "12/345/67890"}
 
 
 def example(schema: dict[str, Any], document: dict[str, Any], name: str = "") -> Any:
-    """Return a small value that fits a schema."""
+    """Return a minimal value that matches `schema`."""
     if "$ref" in schema:
         return example(document["components"]["schemas"][schema["$ref"].rpartition("/")[2]], document, name)
     if name in VALUES and VALUES[name] in schema.get("enum", VALUES.values()):

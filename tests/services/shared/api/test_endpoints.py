@@ -84,7 +84,7 @@ class Things:
 
     @post("/hooks", {200: ThingBody}, reads_token=False, signed=True, problems=("invalid_webhook",))
     async def take(self, call: Call) -> web.Response:
-        """Take what is signed"""
+        """Receive a signed webhook"""
         body = await call.request.text()
         if body != "signed":
             raise Problem("invalid_webhook", "no signature")
@@ -92,7 +92,7 @@ class Things:
 
     @get("/undeclared", {200: ThingBody})
     async def undeclared(self, call: Call) -> web.Response:
-        """Answer what was not declared"""
+        """Raise an undeclared problem"""
         raise Problem("email_taken", "as if")
 
 
@@ -128,7 +128,7 @@ async def said(answer: Any) -> str:
     return text
 
 
-# --- what reaches a handler -------------------------------------------------------------------------------------------
+# --- request validation -----------------------------------------------------------------------------------------------
 
 
 async def test_paths_and_queries_arrive_checked(store: kvstore.Client) -> None:
@@ -206,7 +206,7 @@ async def test_an_undeclared_problem_is_logged(store: kvstore.Client, capsys: py
     assert "undeclared problem" in capsys.readouterr().out
 
 
-# --- lists ------------------------------------------------------------------------------------------------------------
+# --- pagination -------------------------------------------------------------------------------------------------------
 
 
 async def test_the_pages_of_a_list_have_each_record_once(store: kvstore.Client) -> None:
@@ -230,12 +230,12 @@ async def test_the_pages_of_a_list_have_each_record_once(store: kvstore.Client) 
         assert sizes == [20, 20, 5]
         for wrong in ("limit=0", "limit=101", "starting_after=", "starting_after=%21", "starting_after=abcde"):
             await problem(await setup.client.get(f"/things?{wrong}"), 400, "invalid_parameter")
-        # A forged cursor only leads to another place in the same list.
+        # A forged cursor can only point elsewhere in the same list.
         page = await (await setup.client.get(f"/things?starting_after={encode_cursor(b'zz')}")).json()
         assert page == {"data": [], "has_more": False, "next_cursor": None}
 
 
-# --- limits -----------------------------------------------------------------------------------------------------------
+# --- rate limits ------------------------------------------------------------------------------------------------------
 
 
 def test_a_rate_limit_allows_a_quota_and_then_single_requests() -> None:
@@ -269,7 +269,7 @@ async def test_rate_limits_count_callers_or_addresses_and_are_in_every_response(
         await problem(refused, 429, "rate_limited")
         assert int(refused.headers["Retry-After"]) >= 1
         assert (await client.get("/things/7", headers=await setup.headers(Role.CUSTOMER, 8))).status == 200
-        # A client that guesses tokens is counted by its address.
+        # Requests with invalid tokens count against the client's address.
         for _ in range(3):
             await problem(await client.get("/things/7", headers={"Authorization": "Bearer x"}), 401, "invalid_token")
         await problem(await client.get("/things/7", headers={"Authorization": "Bearer x"}), 429, "rate_limited")
@@ -286,7 +286,7 @@ async def test_only_signed_webhooks_are_exempt_from_the_rate_limit(store: kvstor
         assert await said(await setup.client.post("/hooks", data="signed")) == "signed"
 
 
-# --- the document -----------------------------------------------------------------------------------------------------
+# --- the OpenAPI document ---------------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
@@ -297,7 +297,7 @@ async def test_the_document_is_valid_and_names_every_endpoint(store: kvstore.Cli
     async with client:
         document = await (await client.get("/openapi.json")).json()
         page = await client.get("/docs")
-        assert '="/' not in await page.text()  # its links must work below the prefix of a proxy
+        assert '="/' not in await page.text()  # links must be relative to work behind a proxy prefix
         assert page.content_type == "text/html"
         assert document["info"]["title"] in await page.text()
         for name in ("swagger-ui-bundle.js", "swagger-ui.css", "favicon-32x32.png", "start.js"):
@@ -339,7 +339,7 @@ async def test_the_document_has_everything_that_follows_from_a_declaration(store
     async with Setup(store) as setup:
         document = await (await setup.client.get("/openapi.json")).json()
     paths, components = document["paths"], document["components"]
-    # The problems are listed under their status by code, each with an example and the headers that come with it.
+    # Problems are grouped by status, with an example for each code and the accompanying headers.
     make = paths["/things/{id}"]["post"]["responses"]
     content = make["400"]["content"]["application/problem+json"]
     narrowed = content["schema"]["allOf"][1]["properties"]
@@ -354,7 +354,7 @@ async def test_the_document_has_everything_that_follows_from_a_declaration(store
     for response in make.values():
         for header in response["headers"].values():
             assert header["$ref"].rpartition("/")[2] in components["headers"]
-    # The document says whether a token is required, allowed or ignored.
+    # The document distinguishes optional from required tokens.
     assert paths["/things/{id}"]["get"]["security"] == [{}, {"token": []}]
     assert paths["/admin"]["post"]["security"] == [{"token": []}]
 
@@ -365,7 +365,7 @@ class Part(Struct, frozen=True):
 
 
 class Linked:
-    """The handlers are never called."""
+    """Endpoints for testing links and routing. The handlers are never called."""
 
     @post("/v1/parts", {201: Part})
     async def make_part(self, call: Call, body: Thing) -> web.Response:
@@ -379,7 +379,7 @@ class Linked:
 
     @get("/v1/parts/recent", {200: Part})
     async def read_recent(self, call: Call) -> web.Response:
-        """Read the newest"""
+        """Read the newest part"""
         raise NotImplementedError
 
     @get("/v1/parts/{id}", {200: Part, 304: None})
@@ -404,7 +404,7 @@ class Linked:
 
     @get("/part/{id}", {200: Part})
     async def read_old(self, call: Call, id: Id) -> web.Response:
-        """Read it as elsewhere"""
+        """Read a part at its legacy path"""
         raise NotImplementedError
 
 

@@ -1,4 +1,4 @@
-"""`If-Match` and `If-None-Match` are checked before a record is written (RFC 9110, section 13)."""
+"""ETags and conditional requests (RFC 9110, section 13)."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def verdict(revision: int, **headers: str | list[str]) -> str:
 def test_if_match(tags: str | list[str], said: str) -> None:
     assert verdict(7, If_Match=tags) == said
     joined = (tags if isinstance(tags, str) else ", ".join(tags)).strip()
-    assert bool(re.search(IF_MATCH_PATTERN, joined)) is (said != "malformed_request")  # the document has the same rule
+    assert bool(re.search(IF_MATCH_PATTERN, joined)) is (said != "malformed_request")  # OpenAPI uses the same rule
 
 
 def test_conditions_on_a_missing_record() -> None:
@@ -81,21 +81,20 @@ async def test_a_list_of_tags_and_a_weak_one_over_http(shop: Shop) -> None:
     await problem(await shop.orders.put("/v1/products/cup", json=body, headers=one_of), 412, "precondition_failed")
 
 
-# --- reads of what belongs to an order, and of stock ------------------------------------------------------------------
+# --- conditional reads of orders and stock ----------------------------------------------------------------------------
 
 
 async def read(shop: Shop, path: str, who: Person | None = None, known: str | None = None) -> tuple[int, str, bytes]:
-    """Read a path. Return the status, the ETag and the body."""
+    """Fetch `path`, and return the status, ETag and body."""
     headers = {**(who.headers if who else {}), **({"If-None-Match": known} if known is not None else {})}
     response = await shop.orders.get(path, headers=headers)
-    # A response to somebody who is signed in may have personal data.
+    # Authenticated responses may contain personal data.
     assert response.headers["Cache-Control"] == ("private, no-cache" if who is None else "no-store")
     return response.status, response.headers["ETag"], await response.read()
 
 
 async def unchanged(shop: Shop, path: str, who: Person | None, tag: str) -> bool:
-    """Return whether a client with this tag gets 304. In both cases the headers must be those of a
-    read without a condition."""
+    """Return whether a request with this ETag gets 304, and check it against an unconditional request."""
     status, now, body = await read(shop, path, who, tag)
     assert status == (304 if now == tag else 200)
     whole_status, whole_tag, whole = await read(shop, path, who)
@@ -136,7 +135,7 @@ async def test_parts_of_an_order_have_the_etags_of_their_own_records(paid: PaidS
             assert await read(shop, f"{path}/{tail}", buyer, known) == (304, tag, b"")
         for known in ('"1"', tag.strip('"'), f'{tag[:-1]}-1"', '"x", "y"', ""):
             assert await read(shop, f"{path}/{tail}", buyer, known) == (200, tag, body)
-        # Other users also do not learn whether a guessed tag is right.
+        # Other users cannot find out whether a guessed ETag is correct.
         for who, said in ((eve, (404, "not_found")), (None, (401, "authentication_required"))):
             headers = {**(who.headers if who else {}), "If-None-Match": tag}
             await problem(await shop.orders.get(f"{path}/{tail}", headers=headers), *said)
@@ -147,7 +146,7 @@ async def test_parts_of_an_order_have_the_etags_of_their_own_records(paid: PaidS
     other = await paid.placed({"cup": 1})
     response = await shop.orders.get(f"/v1/orders/{other['id']}/payments/1", headers=buyer.headers)
     await problem(response, 404, "not_found")
-    # A change of one part needs no If-Match. It makes a new version of that part and of the order.
+    # Changing a subresource needs no If-Match, and changes both its own ETag and the order's.
     order_tag = (await read(shop, path, buyer))[1]
     await paid.did(staff, f"{path}/returns/1/approve", {"note": "send it"})
     assert not await unchanged(shop, path, buyer, order_tag)
@@ -178,7 +177,7 @@ async def test_the_etag_of_order_details_changes_with_the_order_and_its_address(
     await paid.did(paid.buyer, f"{path}/ship-to", address)
     assert not await unchanged(shop, f"{path}/details", staff, tag)
     tag = await tag_is_right()
-    await shop.store.delete(key.encode())  # as when its customer is erased, which does not change the order itself
+    await shop.store.delete(key.encode())  # like an erasure, which leaves the order record unchanged
     assert not await unchanged(shop, f"{path}/details", staff, tag)
     await tag_is_right()
 
@@ -187,7 +186,7 @@ async def test_stock_has_a_separate_etag_for_each_view(shop: Shop) -> None:
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 0)
     path = "/v1/products/cup/stock"
-    item = await revision_of(shop, "orders/item/cup/cup")  # it says whether the stock is counted
+    item = await revision_of(shop, "orders/item/cup/cup")  # the item records whether stock is tracked
     assert [(await read(shop, path, who))[1] for who in (None, staff)] == [f'"{item}-0"', f'"{item}-0-0-0-0"']
     await shop.stock(staff, "cup", 5)
     await shop.stock(staff, "pot", 5)
@@ -197,7 +196,7 @@ async def test_stock_has_a_separate_etag_for_each_view(shop: Shop) -> None:
     assert (await shop.order(ada, {"pot": 1})).status == 201
     for who, tag in ((None, seen), (ada, seen), (staff, known)):
         assert await unchanged(shop, path, who, tag)
-    for who, tag in ((None, known), (staff, seen)):  # the tag of the other view does not match
+    for who, tag in ((None, known), (staff, seen)):  # the other view's ETag does not match
         assert not await unchanged(shop, path, who, tag)
     assert (await shop.order(ada, {"cup": 1})).status == 201
     for who, tag in ((None, seen), (staff, known)):

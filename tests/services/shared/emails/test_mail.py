@@ -1,4 +1,4 @@
-"""Emails from their templates to an SMTP server."""
+"""Rendering emails and delivering them over SMTP."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ async def test_an_email_arrives_as_text_and_html_at_one_receiver() -> None:
 
 async def test_only_a_refusal_for_good_is_final_and_no_password_goes_out_in_clear() -> None:
     async with EmailServer.open() as server:
-        assert await code_of(with_password(server.url)) == "mailer_failed"  # it has no STARTTLS
+        assert await code_of(with_password(server.url)) == "mailer_failed"  # the server does not offer STARTTLS
         assert server.logins == []
         server.rcpt_reply = lambda: "451 later, ada"
         assert await code_of(server.url) == "mailer_failed"
@@ -111,7 +111,7 @@ async def test_emails_share_some_connections_which_may_end_at_any_time(monkeypat
         monkeypatch.setattr(smtp, "_IDLE_S", 0.01)
         server.hang_up()
         await SmtpMailer(server.url).send(MAIL)
-        await until(are_closed, PATIENCE_S, "the end of the idle connection", poll_s=0.01)
+        await until(are_closed, PATIENCE_S, "the idle connection to close", poll_s=0.01)
         assert len(server.mails) == 8
 
 

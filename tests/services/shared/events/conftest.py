@@ -1,4 +1,4 @@
-"""An order service whose delivery has a clock of the test, and a receiver of its webhooks."""
+"""Fixtures for an order service that delivers webhooks on a fake clock, and for a receiver."""
 
 from __future__ import annotations
 
@@ -27,8 +27,11 @@ Answering = Callable[[web.BaseRequest, dict[str, Any]], Awaitable[web.StreamResp
 
 @dataclass
 class Receiver:
-    """`tried` has the headers and the body of each request, and `got` the numbers of the events that it has
-    acknowledged. It answers 500 to the numbers in `refused`."""
+    """A webhook receiver for numbered test events.
+
+    `requests` records the headers and body of every request, and `delivered` the numbers of the acknowledged events.
+    Numbers in `failing` get a 500 response. Set `responder` to override the response.
+    """
 
     url: str = ""
     tried: list[tuple[dict[str, str], bytes]] = field(default_factory=list)
@@ -55,7 +58,7 @@ class Publisher:
     clock: Clock
 
     async def emit(self, *events: tuple[int, int], type_: str = "order.confirmed") -> int:
-        """Write events in one transaction: for each, the id of an order and a number. Return the revision."""
+        """Write one event per `(order_id, number)` pair in a single transaction, and return its revision."""
         append = EVENT_LOG.append(*((type_, f"orders/{order}", {"n": n}) for order, n in events))
         return (await self.shop.store.txn(success=[append])).revision
 
@@ -71,7 +74,7 @@ class Publisher:
         return await self.did("POST", "", {"name": "Books", **fields})
 
     async def settled(self, name: int | str) -> None:
-        """Wait until a subscriber has had its turn for all events, and nothing is due."""
+        """Wait until delivery has processed every event for a subscriber and no retry is due."""
 
         async def is_so() -> bool:
             record = await self.shop.store.get(SubscriberKeys(Service.ORDERS, name).progress)
@@ -80,7 +83,7 @@ class Publisher:
             is_due = 0 < progress.retry_ms <= self.clock.now_ms()
             return not is_due and not (await EVENT_LOG.read(self.shop.store, progress.cursor, 1)).events
 
-        await until(is_so, PATIENCE_S, "the end of the rounds", poll_s=0.01)
+        await until(is_so, PATIENCE_S, "delivery to become idle", poll_s=0.01)
 
 
 @pytest.fixture
@@ -103,6 +106,6 @@ async def publisher(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> A
         return made[0]
 
     monkeypatch.setattr("services.orders.app.Delivery", with_clock)
-    monkeypatch.setattr(delivery, "POLL_EVERY_S", 0.03)  # nothing else tells it that the clock has jumped
+    monkeypatch.setattr(delivery, "POLL_EVERY_S", 0.03)  # only polling notices that the fake clock has jumped
     async with Shop(store, with_users=False) as shop:
         yield Publisher(shop, await shop.admin(), made[0], clock)

@@ -1,4 +1,4 @@
-"""Webhooks: their order, their retries, and receivers that mean harm."""
+"""Webhook delivery: ordering, retries and malicious receivers."""
 
 from __future__ import annotations
 
@@ -134,7 +134,7 @@ async def test_a_slow_receiver_loses_nothing_when_rounds_end_early(
     publisher: Publisher, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ticks = iter(range(10**6))
-    monkeypatch.setattr(rounds, "time", type("Time", (), {"monotonic": ticks.__next__}))  # four requests in a round
+    monkeypatch.setattr(rounds, "time", type("Time", (), {"monotonic": ticks.__next__}))  # four requests per round
     number = (await publisher.subscribe(url=receiver.url))["id"]
     await publisher.emit(*((n % 5, n) for n in range(20)))
     await publisher.settled(number)
@@ -151,7 +151,7 @@ async def test_all_events_for_a_dead_receiver_are_given_up_though_few_get_their_
     await publisher.emit(*((n, n) for n in range(20)))
     await publisher.settled(number)
     ticks = iter(range(10**6))
-    monkeypatch.setattr(rounds, "time", type("Time", (), {"monotonic": ticks.__next__}))  # four requests in a round
+    monkeypatch.setattr(rounds, "time", type("Time", (), {"monotonic": ticks.__next__}))  # four requests per round
     publisher.clock.ahead_s = RETRY_PERIOD_S
     await publisher.settled(number)
     assert len((await publisher.did("GET", f"/{number}/given-up"))["data"]) == 20
@@ -187,7 +187,7 @@ async def test_nothing_is_left_of_a_deleted_subscription(publisher: Publisher, r
     async def is_gone() -> bool:
         return not (await publisher.shop.store.range(b"orders/event-", b"orders/events/")).records
 
-    await harness.until(is_gone, PATIENCE_S, "the end of its records", poll_s=0.01)
+    await harness.until(is_gone, PATIENCE_S, "the subscription's records to be deleted", poll_s=0.01)
 
 
 async def test_answers_that_are_endless_slow_or_redirects(receiver: Receiver, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -233,7 +233,7 @@ async def test_a_flood_of_answers_ends_its_connection(status: int, failure: str)
         url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/"
         sent = asyncio.ensure_future(send(session, url, [new_secret()], EVENT, {}))
         assert (await sent).failure == failure
-        await asyncio.wait_for(is_cut_off.wait(), 10)  # an idle connection would end after 15 seconds anyway
+        await asyncio.wait_for(is_cut_off.wait(), 10)  # below the 15-second idle timeout
 
 
 async def test_a_subscription_shows_that_the_sweep_has_passed_it(publisher: Publisher, receiver: Receiver) -> None:
@@ -274,7 +274,7 @@ async def test_damaged_and_stray_records_stop_nothing(publisher: Publisher, rece
     assert sorted(types) == ["event.unreadable"] * 4 + ["order.confirmed"] * 2
     await publisher.settled(number)
     await publisher.delivery.sweep()
-    for _ in strays:  # a read moves one
+    for _ in strays:  # each read moves one stray record aside
         await EVENT_LOG.read(store, "", 1)
     assert [event.type for event in (await EVENT_LOG.read(store, "", 1)).events] == ["event.unreadable"]
     assert len((await store.range(prefix=b"orders/event-stray/")).records) == len(strays)
@@ -283,7 +283,7 @@ async def test_damaged_and_stray_records_stop_nothing(publisher: Publisher, rece
 
 
 async def test_a_backlog_of_large_records_can_be_read_for_a_configured_subscriber(store: kvstore.Client) -> None:
-    for _ in range(4):  # 500 records that end 20 sessions each are as large
+    for _ in range(4):  # as large as 500 records that end 20 sessions each
         await store.txn(success=[EVENT_LOG.append(("a.b", "things/1", {"n": "x" * 300_000}))])
     first = await EVENT_LOG.read_with_archive(store, "", 9, ())
     rest = await EVENT_LOG.read_with_archive(store, first.events[-1].sequence, 9, ())
@@ -309,7 +309,7 @@ async def test_no_spelling_of_an_internal_address_is_reached(
     for host in (*hosts, "[::1]", "169.254.169.254", "LOCALHOST.", "user@example.com", "", "[", "a..b"):
         assert webhook_url_error(f"https://{host}/", ()), host
     assert webhook_url_error("http://example.com/", ())
-    assert not webhook_url_error("https://turns.example.com/", ())  # its name server will say 127.0.0.1
+    assert not webhook_url_error("https://turns.example.com/", ())  # resolves to this machine below
     ask = socket.getaddrinfo
     monkeypatch.setattr(socket, "getaddrinfo", lambda host, *rest: ask(host.replace("turns.example.com", "0"), *rest))
     async with webhook_session(()) as session:

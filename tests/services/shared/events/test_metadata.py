@@ -1,4 +1,4 @@
-"""The metadata of an order is encrypted in stored events, and decrypted for subscribers."""
+"""Order metadata is encrypted in stored events and decrypted for subscribers."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def test_subscribers_get_metadata_only_while_the_order_has_its_key(
         return web.Response(status=500)
 
     async def copies() -> list[Any]:
-        """Return the metadata in the last webhook, in the dead letter, and in the stream."""
+        """Return the metadata from the last webhook, the dead letter and the stream."""
         await publisher.settled(number)
         [given_up] = (await publisher.did("GET", f"/{number}/given-up"))["data"]
         path = "/v1/events/stream?type=order.placed"
@@ -48,10 +48,10 @@ async def test_subscribers_get_metadata_only_while_the_order_has_its_key(
     key = {"Idempotency-Key": uuid.uuid4().hex}
     placed = await (await shop.orders.post("/v1/guest-orders", json=body | {"metadata": GIFT}, headers=key)).json()
     await publisher.settled(number)
-    assert not await is_in_clear()  # the event is held
+    assert not await is_in_clear()  # while awaiting a retry
     publisher.clock.ahead_s = RETRY_PERIOD_S
     assert await copies() == [GIFT] * 3
-    assert not await is_in_clear()  # it is a dead letter
+    assert not await is_in_clear()  # once dead-lettered
 
     order_id, guest = placed["order"]["id"], Person(placed["order"]["user_id"], "", placed["token"])
     if is_damaged:
@@ -65,4 +65,4 @@ async def test_subscribers_get_metadata_only_while_the_order_has_its_key(
     assert await copies() == [{}] * 3
     if is_damaged:
         assert record is not None
-        await shop.store.txn(success=[kvstore.Put(record.key, record.value)])  # for the audit after the test
+        await shop.store.txn(success=[kvstore.Put(record.key, record.value)])  # repair it for the audit at teardown

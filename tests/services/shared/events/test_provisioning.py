@@ -1,4 +1,4 @@
-"""Subscriptions that a deployment script creates, and the data that they get about a sale."""
+"""Subscriptions provisioned by deployment scripts, and the sales data that they receive."""
 
 import asyncio
 import uuid

@@ -1,4 +1,4 @@
-"""Reading events in pages and as a stream, and who may do it."""
+"""Reading events by page or as a stream, and the permissions required."""
 
 from __future__ import annotations
 
@@ -79,10 +79,11 @@ async def test_a_cursor_that_is_too_old_or_lost_in_a_restore_is_refused(publishe
     await publisher.delivery.sweep()
     await publisher.emit((1, 3))
     await problem(await ask(publisher, token, f"?starting_after={first}"), 410, "cursor_expired")
-    found = await page(publisher, token, f"?starting_after={second}")  # it has missed nothing
+    found = await page(publisher, token, f"?starting_after={second}")  # this cursor has not missed any events
     assert numbers(found) == [3]
 
-    # After a second restore of one backup, another event has the same key. After a first one, none has.
+    # Simulate restores. After a second restore of the same backup, the key holds a different event. After the first, it
+    # does not exist.
     [record] = (await store.range(prefix=EVENT_LOG.prefix)).records
     await store.put(record.key, b'[1,[["order.expired","orders/2",{}]]]')
     await problem(await ask(publisher, token, f"?starting_after={found['next_cursor']}"), 410, "cursor_unknown")

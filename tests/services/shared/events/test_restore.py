@@ -34,7 +34,7 @@ def subscribed(receiver: Receiver) -> tuple[Subscription, SubscriptionSecretsBod
 async def store(
     tmp_path: Path, subscribed: tuple[Subscription, SubscriptionSecretsBody]
 ) -> AsyncIterator[kvstore.Client]:
-    """Yield a store that was restored with a subscription, an event, and the job that sends it."""
+    """Yield a restored store that contains a subscription, an event and its delivery job."""
     keys = SubscriberKeys(Service.ORDERS, 7)
     async with embedded_store(tmp_path / "store") as old:
         await old.put(keys.subscription, await personal_data(old, Service.ORDERS).encode(subscribed[0], SHOP))
@@ -52,8 +52,8 @@ async def test_a_restored_subscription_gets_nothing_until_it_is_rotated(
         return await publisher.shop.store.get(JOB.key) is None
 
     old = subscribed[1].token
-    await until(has_no_job, PATIENCE_S, "the end of the backup's job", poll_s=0.01)
-    for _ in range(2):  # a change writes the record again, and must not revive it
+    await until(has_no_job, PATIENCE_S, "the restored job to finish", poll_s=0.01)
+    for _ in range(2):  # the update rewrites the record, which must not reactivate it
         assert ((await ask(publisher, old)).status, receiver.got) == (401, [])
         assert (await publisher.did("GET", ""))["data"][0]["is_suspended"]
         assert (await publisher.did("PATCH", "/7", {"name": "Ledger"}))["is_suspended"]
@@ -61,4 +61,4 @@ async def test_a_restored_subscription_gets_nothing_until_it_is_rotated(
     await publisher.settled(7)
     assert [(await ask(publisher, token)).status for token in (old, new)] == [401, 200]
     assert receiver.got == [1]
-    assert str(receiver.tried[0][0]).count("v1,") == 1  # the old secret signs nothing
+    assert str(receiver.tried[0][0]).count("v1,") == 1  # not signed with the old secret

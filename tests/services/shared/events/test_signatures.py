@@ -1,4 +1,4 @@
-"""Signatures of webhooks: they agree with a library of others, can be rotated, and are refused if wrong or old."""
+"""Webhook signatures: compatibility with the reference library, rotation and rejection."""
 
 from __future__ import annotations
 

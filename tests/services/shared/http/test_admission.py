@@ -39,13 +39,13 @@ class Process:
         return request
 
     async def fill(self, stage: Stage = Stage.CART, count: int = SLOTS) -> web.Request:
-        """Take all slots of a pool. Return the last of these requests."""
+        """Occupy `count` slots for a stage, and return the last request admitted."""
         for _ in range(count):
             await self.gate.enter(request := self.request(), stage, 0)
         return request
 
     async def arrive(self, name: Any, stage: Stage, arrived_s: float = 0, address: str = "192.0.2.1") -> Any:
-        """Return the task of a request that has begun to wait."""
+        """Start a request, let it join the queue, and return its task."""
 
         async def serve() -> None:
             await self.gate.enter(
@@ -119,11 +119,11 @@ async def test_customers_far_from_the_front_retry_halfway_to_their_turn(
 
     last = [await refusal(arrived_s) for arrived_s in range(21)][-1]
     assert (last.ahead, last.wait_s, last.retry_s) == (20, 200, 100)
-    assert [(await refusal(arrived_s)).ahead for arrived_s in (5, 5, 20)] == [5, 5, 20], "a retry counts once"
-    assert 15 <= (await refusal(20, units=1)).retry_s <= 28, "soon after the expected sellout in 10 s"
+    assert [(await refusal(arrived_s)).ahead for arrived_s in (5, 5, 20)] == [5, 5, 20], "a retry must not count twice"
+    assert 15 <= (await refusal(20, units=1)).retry_s <= 28, "expected a retry soon after the sell-out in 10 s"
     later_s = time.time() + 100 + 2 * PATIENCE_S
     monkeypatch.setattr(time, "time", lambda: later_s)
-    assert (await refusal(30)).ahead == 0, "those who never returned are forgotten"
+    assert (await refusal(30)).ahead == 0, "clients that never retry must be forgotten"
 
 
 async def test_no_slot_is_lost_or_spent_on_a_client_that_has_left(process: Process) -> None:

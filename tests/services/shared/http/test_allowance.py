@@ -1,4 +1,4 @@
-"""One customer cannot fill the store: each has an allowance for what the services store in a day."""
+"""Daily storage allowances, which stop a single customer from filling the store."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_an_allowance_is_for_a_day() -> None:
     assert is_left(allowance, 2)
     now_s = 3600.0
     assert [is_left(allowance, 1) for _ in range(2)] == [True, False]
-    allowance.add(1, "127.0.0.1", 512)  # a response that was stored twice, so it takes 1 KiB
+    allowance.add(1, "127.0.0.1", 512)  # responses are stored twice, so this costs 1 KiB
     now_s = 2 * 3600.0
     assert not is_left(allowance, 1)
     now_s = 3 * 3600.0
@@ -42,7 +42,7 @@ def test_an_allowance_is_for_a_day() -> None:
 
 
 def test_rounding_refuses_no_request_of_the_quota() -> None:
-    times_s = [50_000 + tenth / 10 for tenth in range(100)]  # a day later, a float has one bit less for the fraction
+    times_s = [50_000 + tenth / 10 for tenth in range(100)]  # adding a day costs these floats one bit of precision
     assert all(is_left(Allowance("test", 1, partial(float, now_s)), 1) for now_s in times_s)
 
 
@@ -50,7 +50,7 @@ def test_many_accounts_at_one_address_share_an_allowance() -> None:
     allowance = Allowance("test", 2, lambda: 0.0)
     assert sum(is_left(allowance, user_id, HOME) for user_id in range(100)) == 32
     assert is_left(allowance, 200, OFFICE)
-    assert is_left(allowance, 201)  # a proxy on this machine that does not tell the client's address
+    assert is_left(allowance, 201)  # a local proxy that does not forward the client's address
 
 
 def test_a_refused_customer_uses_up_nothing_of_the_others() -> None:
@@ -74,12 +74,12 @@ async def test_refused_orders_do_not_fill_the_store(store: kvstore.Client) -> No
         for _ in range(5):
             assert (await shop.order(staff, {"cup": 1})).status == 201
         bob = await shop.customer()
-        assert (await shop.order(bob, {"cup": 1})).status == 201  # an order is larger than a refusal
+        assert (await shop.order(bob, {"cup": 1})).status == 201  # an order costs more than a rejection
         assert [(await shop.order(bob, {"nothing": 1})).status for _ in range(3)] == [422, 422, 429]
 
 
 async def test_a_refused_sign_in_with_the_right_password_is_no_wrong_password(store: kvstore.Client) -> None:
-    """Otherwise it would slow down everybody else at the same address."""
+    """Counting it would throttle everyone else at the same address."""
     async with Shop(store, allowance=Allowance("users", 1)) as shop:
         ada = await shop.register()  # this also signs in
         shop.clock.stop()
@@ -108,7 +108,7 @@ async def test_a_blocked_account_cannot_fill_the_audit_log(store: kvstore.Client
 
 @pytest.mark.parametrize("method", ["POST /v1/sessions", "GET /v1/users/me/export"])
 async def test_an_account_cannot_fill_the_audit_log(store: kvstore.Client, method: str) -> None:
-    """The throttles of sign-ins only count wrong passwords."""
+    """Sign-in throttling does not prevent this, because it only counts wrong passwords."""
     async with Shop(store, allowance=Allowance("users", 3)) as shop:
         ada = await shop.register()  # this also signs in
         name, _, path = method.partition(" ")
@@ -118,4 +118,4 @@ async def test_an_account_cannot_fill_the_audit_log(store: kvstore.Client, metho
         await problem(responses[-1], 429, "rate_limited")
         assert (
             await store.range(prefix=entries_prefix(Service.USERS), count_only=True)
-        ).count == 4  # with the registration
+        ).count == 4  # including the registration

@@ -1,4 +1,4 @@
-"""Errors in request bodies are reported with a code and a JSON pointer. Bodies of responses are made from records."""
+"""Validating request bodies, and building response bodies from records."""
 
 from __future__ import annotations
 
@@ -114,13 +114,12 @@ def test_a_field_name_that_looks_like_an_error_text_costs_no_time(text: str, end
     began_s = time.process_time()
     with pytest.raises(Problem) as caught:
         READER.decode(msgspec.json.encode({name: 1}))
-    assert time.process_time() - began_s < 0.25  # it takes 1 ms; a regular expression took 1 s and more
+    assert time.process_time() - began_s < 0.25  # typically 1 ms; a regular expression took over 1 s
     assert caught.value.code == "invalid_body"
 
 
 def test_no_pattern_of_the_api_needs_long_for_any_text() -> None:
-    """Strangers choose the texts that these patterns judge. A pattern that has to go back and forth could keep the
-    process busy for minutes."""
+    """These patterns run on untrusted input, where backtracking could block the process for minutes."""
     patterns = {(schema["pattern"], schema.get("maxLength", BODY_BYTES_MAX)) for schema in _texts_in(documents())}
     assert len(patterns) > 10
     for pattern, length in patterns:
@@ -133,7 +132,6 @@ def test_no_pattern_of_the_api_needs_long_for_any_text() -> None:
 
 
 def _texts_in(part: Any) -> Iterator[dict[str, Any]]:
-    """Yield all schemas of texts with a pattern."""
     if isinstance(part, dict) and isinstance(part.get("pattern"), str):
         yield part
     for inner in part.values() if isinstance(part, dict) else part if isinstance(part, list) else ():
@@ -193,7 +191,7 @@ async def test_a_client_that_leaves_before_its_whole_body_is_read_is_not_an_inte
     content = StreamReader(Mock(), BODY_BYTES_MAX, loop=asyncio.get_running_loop())
     content.feed_data(b"{}")
     content.feed_eof()
-    content.set_exception(ConnectionResetError("Connection lost"))  # aiohttp does this
+    content.set_exception(ConnectionResetError("Connection lost"))  # as aiohttp does on disconnect
     app = web.Application()
     app[STATE] = State()
     request = make_mocked_request("POST", "/", {"Content-Type": "application/json"}, app=app, payload=content)

@@ -1,4 +1,4 @@
-"""The address of the client that sent a request, also behind proxies."""
+"""Determining a client's address, with and without proxies."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ def request_from(remote: str, *forwarded: str, agent: str = "", proxies: Sequenc
     ("remote", "forwarded", "address"),
     [
         ("203.0.113.7", "", "203.0.113.7"),
-        ("203.0.113.7", "198.51.100.1", "203.0.113.7"),  # anybody could have written that
+        ("203.0.113.7", "198.51.100.1", "203.0.113.7"),  # the peer is not a trusted proxy
         ("127.0.0.1", "198.51.100.1", "198.51.100.1"),
         ("::1", "2001:db8::1", "2001:db8::1"),
         ("10.1.2.3", "198.51.100.1", "198.51.100.1"),
         ("2001:db8:ffff::5", "198.51.100.1", "198.51.100.1"),
-        ("10.1.2.3", "192.0.2.66, 198.51.100.1", "198.51.100.1"),  # the client wrote the first address
+        ("10.1.2.3", "192.0.2.66, 198.51.100.1", "198.51.100.1"),  # the client supplied the first address
         ("10.1.2.3", "198.51.100.1, 10.9.9.9", "198.51.100.1"),
         ("10.1.2.3", "10.9.9.8, 10.9.9.9", "10.9.9.8"),
         ("10.1.2.3", "unknown", "10.1.2.3"),
@@ -63,7 +63,7 @@ def test_a_header_that_comes_several_times_is_one_list() -> None:
 
 
 def test_no_proxy_is_believed_unless_the_operator_names_it() -> None:
-    """A proxy on the same machine may pass the header on as the client wrote it."""
+    """Even a local proxy may forward the client's header unchanged."""
     assert client_address(request_from("127.0.0.1", "198.51.100.1", proxies=())) == "127.0.0.1"
     assert client_address(request_from("::1", "198.51.100.1", proxies=["127.0.0.0/8"])) == "::1"
 

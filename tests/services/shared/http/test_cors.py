@@ -1,4 +1,4 @@
-"""CORS. `make verify NAME=typed-client` tries it in a browser."""
+"""CORS handling. `make verify NAME=typed-client` also tests it in a real browser."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Requests that are made to harm: they hide a second request, cost much time, or try to learn about the service."""
+"""Request smuggling, expensive headers and security headers."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ NEXT = b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n"
         HEAD + b"Content-Length: 0\r\nX: a\rb\r\n\r\n",
         HEAD + b"Host: y\r\nContent-Length: 0\r\n\r\n",
         HEAD + b"Expect: magic\r\nContent-Length: 0\r\n\r\n",
-        b"GET " + b"/" * 5000 + b" HTTP/1.1\r\nHost: x\r\n\r\n",  # the router would need long for it
+        b"GET " + b"/" * 5000 + b" HTTP/1.1\r\nHost: x\r\n\r\n",  # would be slow to route
     ],
 )
 async def test_a_request_that_a_proxy_may_read_in_another_way_ends_its_connection(request_bytes: bytes) -> None:
@@ -45,7 +45,7 @@ async def test_a_strange_content_type_costs_no_time(text: bytes) -> None:
         began_s = time.process_time()
         asked = HEAD.replace(b"application/json", kind) + b"Content-Length: 2\r\n\r\n{}"
         assert await client.status(asked) == 415
-        assert time.process_time() - began_s < 0.25  # it takes 2 ms; the parser of emails took a second
+        assert time.process_time() - began_s < 0.25  # typically 2 ms; the email header parser took 1 s
 
 
 async def test_a_content_type_may_have_parameters() -> None:
@@ -71,5 +71,5 @@ async def test_every_response_has_the_headers_that_protect_browsers() -> None:
             assert response.headers[b"Cache-Control"] == b"no-store"
             assert response.headers[b"Content-Security-Policy"].startswith(b"default-src 'none'; ")
             assert b"frame-ancestors 'none'" in response.headers[b"Content-Security-Policy"]
-            assert response.headers[b"Server"] == b"shop"  # and no version
+            assert response.headers[b"Server"] == b"shop"  # no version number
             assert len(response.headers[b"X-Request-Id"]) == 24

@@ -1,4 +1,4 @@
-"""A service with a certificate speaks https. On loopback it also speaks http."""
+"""A service with a certificate serves HTTPS, and also plain HTTP when bound to loopback."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ async def scheme(request: web.Request) -> web.Response:
 
 
 async def answers(pki: Pki, host: str) -> dict[str, tuple[int, str]]:
-    """Return what a service on this address answers by https and by http."""
+    """Bind a service to `host`, and return its status and body over HTTPS and HTTP."""
     app = web.Application()
     app.router.add_get("/", scheme)
     runner = BoundedRunner(app)

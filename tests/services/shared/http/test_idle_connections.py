@@ -1,4 +1,4 @@
-"""Clients that keep idle connections open do not prevent a service from answering others."""
+"""Idle connections must not lock other clients out."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def test_a_thousand_idle_connections_do_not_stop_a_service(tmp_path: Path,
 
 
 class Held:
-    """A server with room for two connections. It answers a request when `release` is set."""
+    """Blocks requests for /held until `release` is set, and records whether each socket uses TCP keepalive."""
 
     def __init__(self) -> None:
         self.release = asyncio.Event()

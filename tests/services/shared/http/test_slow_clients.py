@@ -1,5 +1,4 @@
-"""Clients that begin something and do not go on: a connection, a body, or reading a response. Each costs only its own
-connection, and all others are served."""
+"""A client that stalls while connecting, sending or reading only ties up its own connection."""
 
 from __future__ import annotations
 
@@ -35,7 +34,7 @@ async def test_clients_that_announce_a_body_and_send_none_keep_nobody_out(monkey
     monkeypatch.setattr(in_flight, "ARRIVING_MAX", 3)
     async with service() as things:
         silent = [await things.client(ANNOUNCED) for _ in range(8)]
-        # The oldest make room, and are told so.
+        # The oldest are evicted with a 408 response.
         assert [await client.status() for client in silent[:5]] == [408] * 5
         assert (len(things.state.arriving), things.state.in_flight) == (3, 0)
         honest = await things.client()
@@ -43,7 +42,7 @@ async def test_clients_that_announce_a_body_and_send_none_keep_nobody_out(monkey
         assert await honest.status(b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n") == 200
         late = await things.client(ANNOUNCED)
         assert await silent[5].status() == 408
-        assert await late.status(BODY) == 200  # its body came later than the headers
+        assert await late.status(BODY) == 200  # the body arrives separately from the headers
         assert await silent[7].status(BODY) == 200
         assert (len(things.state.arriving), things.state.in_flight) == (1, 0)
 
