@@ -48,7 +48,7 @@ from services.shared.store.sessions import signed_out_key
 from services.shared.work import jobs
 from services.users import orders_service
 from services.users.records import EVENTS, SESSIONS
-from tests.services.shared.events.test_delivery import running as delivering
+from tests.services.shared.events.test_delivery import run_delivery as delivering
 from tests.services.users.test_administration import block, give
 from tests.services.users.test_erasure import erase
 from tests.support.patience import PATIENCE_S

@@ -64,32 +64,32 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "curious-redis-client": ("kvstore/redis/gateway/test_declared_rights.py",),
     "filled-log": ("kvstore/server/writes/test_admission_control.py",),
     "crowding-out": (
-        "services/shared/http/test_admission.py::test_a_flood_from_one_address_comes_after_everybody_else",
-        "services/pages/test_waiting_room.py::test_the_rate_limit_counts_only_uncached_work",
+        "services/shared/http/test_admission.py::test_flooding_address_is_deprioritised",
+        "services/pages/test_waiting_room.py::test_rate_limit_counts_only_uncached_requests",
     ),
     "front-door-flood": ("services/pages/test_floods.py",),
     "skipped-admission": (
         "services/pages/test_front_door.py",
         "services/pages/test_cache.py::test_requests_waiting_for_a_render_do_not_block_orders",
     ),
-    "false-pages": ("services/shared/http/test_admission.py::test_the_mark_of_the_pages_does_not_pass_a_proxy",),
+    "false-pages": ("services/shared/http/test_admission.py::test_storefront_marker_is_ignored_behind_a_proxy",),
     "many-locales": ("services/pages/test_reader.py::test_number_of_locales_clients_can_load_is_bounded",),
     "queue-jumping": (
-        "services/pages/test_waiting_room.py::test_a_ticket_that_is_forged_old_used_or_from_another_address_gives_no_priority",
-        "services/pages/test_waiting_room.py::test_priority_covers_one_order_of_the_admitted_goods",
-        "services/shared/http/test_admission.py::test_a_direct_order_waits_as_long_as_a_new_visitor_of_the_pages",
+        "services/pages/test_waiting_room.py::test_forged_expired_used_or_stolen_ticket_gives_no_priority",
+        "services/pages/test_waiting_room.py::test_priority_covers_one_order_for_the_admitted_items",
+        "services/shared/http/test_admission.py::test_api_order_waits_as_long_as_a_new_storefront_visitor",
     ),
     "waiting-form": (
-        "services/pages/test_waiting_room.py::test_the_waiting_page_resubmits_no_password_and_no_foreign_form",
+        "services/pages/test_waiting_room.py::test_waiting_page_never_resubmits_passwords_or_cross_site_forms",
     ),
     "slow-clients": ("services/shared/http/test_slow_clients.py",),
     "hidden-request": (
-        "services/shared/http/test_hostile_requests.py::test_a_request_that_a_proxy_may_read_in_another_way_ends_its_connection",
+        "services/shared/http/test_hostile_requests.py::test_ambiguous_request_is_rejected_and_closes_the_connection",
     ),
     "costly-requests": (
-        "services/shared/http/test_bodies.py::test_a_field_name_that_looks_like_an_error_text_costs_no_time",
-        "services/shared/http/test_bodies.py::test_no_pattern_of_the_api_needs_long_for_any_text",
-        "services/shared/http/test_hostile_requests.py::test_a_strange_content_type_costs_no_time",
+        "services/shared/http/test_bodies.py::test_field_name_resembling_an_error_message_is_rejected_quickly",
+        "services/shared/http/test_bodies.py::test_api_patterns_do_not_backtrack_catastrophically",
+        "services/shared/http/test_hostile_requests.py::test_pathological_content_type_is_rejected_quickly",
         "services/users/test_users.py::test_no_password_makes_its_estimate_costly",
         "kvstore/protocol/test_codec.py::test_large_frame_fed_byte_by_byte_takes_linear_time",
     ),
@@ -100,9 +100,9 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "kvstore/redis/gateway/test_rights.py::test_write_only_access_cannot_forge_a_key_to_read_another",
     ),
     "many-addresses": (
-        "services/shared/http/test_clients.py::test_no_proxy_is_believed_unless_the_operator_names_it",
-        "services/shared/http/test_clients.py::test_the_address_of_a_client",
-        "services/shared/http/test_clients.py::test_a_rate_limit_counts_the_network_of_an_ipv6_client",
+        "services/shared/http/test_clients.py::test_loopback_proxy_is_not_trusted_by_default",
+        "services/shared/http/test_clients.py::test_client_address_skips_trusted_proxies",
+        "services/shared/http/test_clients.py::test_ipv6_clients_are_rate_limited_by_network",
     ),
     "console": ("kvstore/console/test_app.py", "kvstore/console/test_pages.py"),
     "metrics": (
@@ -111,7 +111,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "open-port": (
         "services/test_service_process.py::test_a_public_address_needs_insecure",
-        "services/shared/http/test_https.py::test_https_everywhere_and_http_only_on_loopback",
+        "services/shared/http/test_https.py::test_plain_http_is_served_only_on_loopback",
     ),
     # a node that is not a voter
     "no-member": (
@@ -293,7 +293,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "mail-flood": (
         "services/orders/emails/test_email_budget.py::test_attacker_cannot_flood_a_mailbox",
-        "services/shared/emails/test_mail.py::test_an_email_arrives_as_text_and_html_at_one_receiver",
+        "services/shared/emails/test_mail.py::test_multipart_email_is_delivered_without_header_injection",
     ),
     "false-withdrawal": (
         "services/orders/fulfilment/test_withdrawals.py::test_unconfirmed_withdrawals_block_neither_shipping_nor_the_customer",
@@ -360,16 +360,16 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "closed-pages": ("services/pages/test_safety.py::test_page_access_depends_on_role",),
     "false-payment": ("services/orders/test_around_orders.py::test_a_forged_webhook_changes_nothing",),
     "hostile-receiver": (
-        "services/shared/events/test_delivery.py::test_no_spelling_of_an_internal_address_is_reached",
-        "services/shared/events/test_delivery.py::test_answers_that_are_endless_slow_or_redirects",
-        "services/shared/events/test_delivery.py::test_a_receiver_that_never_answers_holds_up_nobody_and_its_lag_is_measured",
+        "services/shared/events/test_delivery.py::test_internal_addresses_are_blocked_in_every_notation",
+        "services/shared/events/test_delivery.py::test_send_handles_endless_slow_and_redirect_responses",
+        "services/shared/events/test_delivery.py::test_hung_receiver_does_not_delay_others_and_its_lag_is_reported",
     ),
     "hostile-file": (
         "services/orders/catalogue/import_export/test_importer.py::test_images_load_only_from_allowed_hosts_and_the_directory",
         "services/orders/catalogue/import_export/test_imports.py::test_import_stops_when_its_uploader_signs_out",
     ),
     "foreign-events": (
-        "services/shared/events/test_reading.py::test_only_admins_and_present_tokens_read_and_a_token_does_nothing_else",
+        "services/shared/events/test_reading.py::test_events_require_admin_or_current_subscription_token",
     ),
     # a program
     "foreign-records": (

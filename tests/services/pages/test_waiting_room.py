@@ -67,7 +67,7 @@ async def resubmit(visitor: Visitor) -> Visitor:
     return await visitor.request("POST", visitor.url, data=fields, headers={"Origin": str(visitor.url.origin())})
 
 
-async def test_a_buyer_keeps_the_position_across_processes_and_then_has_priority(
+async def test_buyer_keeps_queue_position_across_instances_then_has_priority(
     pages: Pages, clock: SimpleNamespace, admissions: list[tuple[Stage, float]]
 ) -> None:
     await pages.serve(has_cache=True)
@@ -101,7 +101,7 @@ async def test_a_buyer_keeps_the_position_across_processes_and_then_has_priority
         assert "queue" in (await staff.open("/staff")).text("#queue")
 
 
-async def test_a_ticket_that_is_forged_old_used_or_from_another_address_gives_no_priority(
+async def test_forged_expired_used_or_stolen_ticket_gives_no_priority(
     pages: Pages, clock: SimpleNamespace, admissions: list[tuple[Stage, float]]
 ) -> None:
     with overloaded(pages):
@@ -112,9 +112,9 @@ async def test_a_ticket_that_is_forged_old_used_or_from_another_address_gives_no
     ticket, arrived_s = ada.headers["Set-Cookie"].partition(";")[0], clock.now_s
     forged = ticket.replace("queue=1", "queue=0")
     attempts = (forged, "1", 1), (ticket, "2", 1), (ticket, "1", 130), (ticket, "1", 1), (ticket, "1", 2)
-    for sent, address, later_s in attempts:
-        clock.now_s = arrived_s + later_s
-        await (await pages.guest(Cookie=sent, **{"X-Forwarded-For": f"192.0.2.{address}"})).open("/cart")
+    for cookie_header, address, delay_s in attempts:
+        clock.now_s = arrived_s + delay_s
+        await (await pages.guest(Cookie=cookie_header, **{"X-Forwarded-For": f"192.0.2.{address}"})).open("/cart")
     assert [since_s - arrived_s for _, since_s in admissions] == [0, 1, 1, 130, 0, 2]
 
 
@@ -132,7 +132,7 @@ async def test_repeated_early_reloads_are_held_by_the_proxy(
     assert holds == [None, None, None, "@hold2"]
 
 
-async def test_a_flooding_address_is_not_promised_a_place(pages: Pages, clock: SimpleNamespace) -> None:
+async def test_flooding_address_loses_its_place_in_the_queue(pages: Pages, clock: SimpleNamespace) -> None:
     flooder = await pages.guest(**ADA)
     with overloaded(pages):
         texts = [(await flooder.open("/cart")).text() for _ in range(2 * admission.FAIR_REQUESTS[0])]
@@ -140,33 +140,33 @@ async def test_a_flooding_address_is_not_promised_a_place(pages: Pages, clock: S
     assert any("too many requests" in text for text in texts)
 
 
-async def test_priority_covers_one_order_of_the_admitted_goods(
+async def test_priority_covers_one_order_for_the_admitted_items(
     pages: Pages, admissions: list[tuple[Stage, float]]
 ) -> None:
     bot = await (await (await pages.guest()).add_to_cart("cup")).open("/checkout")
     form = bot.fields("order") | {"do": "order", **ADDRESS, "email": "bot@example.com", "way": "sandbox:tok_ok"}
     cookies = "; ".join(f"{morsel.key}={morsel.value}" for morsel in bot.session.cookie_jar)
 
-    async def stage_of(path: str, fields: dict[str, str]) -> Stage:
-        copy = await pages.guest()
+    async def admission_stage(path: str, fields: dict[str, str]) -> Stage:
+        clone = await pages.guest()
         admissions.clear()
         headers = {"Cookie": cookies, "Sec-Fetch-Site": "same-origin"}
-        async with copy.session.post(bot.url.with_path(path), data=fields, headers=headers, allow_redirects=False):
+        async with clone.session.post(bot.url.with_path(path), data=fields, headers=headers, allow_redirects=False):
             return admissions[0][0]
 
-    assert await stage_of("/products/pot", {"do": "add", "sku": "pot", "quantity": "1"}) is Stage.NEW_CART
-    assert await stage_of("/checkout", form | {"pieces:pot": "1", "key": "a" * 32}) is Stage.NEW_CART
-    assert await stage_of("/checkout", form | {"cart_id": "1", "key": "b" * 32}) is Stage.NEW_CART
-    assert await stage_of("/checkout", form | {"email": "a typo", "key": "c" * 32}) is Stage.ORDER
-    await asyncio.gather(stage_of("/checkout", form | {"total": ""}), stage_of("/checkout", form))
-    assert await stage_of("/checkout", form | {"key": "e" * 32}) is Stage.NEW_CART, (
+    assert await admission_stage("/products/pot", {"do": "add", "sku": "pot", "quantity": "1"}) is Stage.NEW_CART
+    assert await admission_stage("/checkout", form | {"pieces:pot": "1", "key": "a" * 32}) is Stage.NEW_CART
+    assert await admission_stage("/checkout", form | {"cart_id": "1", "key": "b" * 32}) is Stage.NEW_CART
+    assert await admission_stage("/checkout", form | {"email": "a typo", "key": "c" * 32}) is Stage.ORDER
+    await asyncio.gather(admission_stage("/checkout", form | {"total": ""}), admission_stage("/checkout", form))
+    assert await admission_stage("/checkout", form | {"key": "e" * 32}) is Stage.NEW_CART, (
         "the pass was released by a failed duplicate"
     )
-    assert await stage_of("/checkout", form) is Stage.ORDER, "a retry must keep its priority"
-    assert await stage_of("/checkout", form | {"key": "d" * 32}) is Stage.NEW_CART
+    assert await admission_stage("/checkout", form) is Stage.ORDER, "a retry must keep its priority"
+    assert await admission_stage("/checkout", form | {"key": "d" * 32}) is Stage.NEW_CART
 
 
-async def test_a_buyer_keeps_the_priority_after_signing_in(pages: Pages, admissions: list[tuple[Stage, float]]) -> None:
+async def test_buyer_keeps_priority_after_signing_in(pages: Pages, admissions: list[tuple[Stage, float]]) -> None:
     await pages.customer("ada@example.com")
     ada = await (await (await pages.guest()).add_to_cart("cup")).sign_in("ada@example.com")
     admissions.clear()
@@ -174,19 +174,19 @@ async def test_a_buyer_keeps_the_priority_after_signing_in(pages: Pages, admissi
     assert [stage for stage, _ in admissions] == [Stage.CART, Stage.ORDER]
 
 
-async def test_a_cart_that_was_changed_elsewhere_loses_its_priority(
+async def test_cart_changed_on_another_device_loses_priority(
     pages: Pages, admissions: list[tuple[Stage, float]]
 ) -> None:
-    here = await (await pages.customer("bot@example.com")).add_to_cart("cup")
-    elsewhere = await (await (await pages.guest()).sign_in("bot@example.com")).add_to_cart("pot")
-    for visitor, stage in ((here, Stage.NEW_CART), (elsewhere, Stage.ORDER)):
+    first_device = await (await pages.customer("bot@example.com")).add_to_cart("cup")
+    second_device = await (await (await pages.guest()).sign_in("bot@example.com")).add_to_cart("pot")
+    for visitor, stage in ((first_device, Stage.NEW_CART), (second_device, Stage.ORDER)):
         await visitor.open("/checkout")
         admissions.clear()
         await visitor.submit("order", {"then": "update"})
         assert admissions[0][0] is stage
 
 
-async def test_the_queue_warns_of_scarce_goods_and_reports_sold_out_ones_until_they_return(
+async def test_waiting_page_reports_low_stock_and_sell_out(
     pages: Pages, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(waiting_room, "_STOCK_TTL_S", 0)
@@ -210,7 +210,7 @@ async def test_the_queue_warns_of_scarce_goods_and_reports_sold_out_ones_until_t
     await arrive(503)
 
 
-async def test_the_waiting_page_resubmits_no_password_and_no_foreign_form(pages: Pages, clock: SimpleNamespace) -> None:
+async def test_waiting_page_never_resubmits_passwords_or_cross_site_forms(pages: Pages, clock: SimpleNamespace) -> None:
     ada = await (await pages.guest()).open("/sign-in")
     with overloaded(pages):
         await ada.submit("sign-in", {"email": "ada@example.com", "password": PASSWORD}, 503)
@@ -231,31 +231,31 @@ async def test_the_waiting_page_resubmits_no_password_and_no_foreign_form(pages:
 async def test_no_slot_is_held_for_a_slow_sender_or_the_payment_provider(
     pages: Pages, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    purchases = pages.server.app[GATE]._pools[Stage.ORDER]
-    _, slow = await asyncio.open_connection(pages.server.host, pages.server.port)
-    slow.write(b"POST /checkout HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\nd")
+    order_pool = pages.server.app[GATE]._pools[Stage.ORDER]
+    _, slow_writer = await asyncio.open_connection(pages.server.host, pages.server.port)
+    slow_writer.write(b"POST /checkout HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\nd")
     ada = await (await (await pages.guest()).add_to_cart("cup")).open("/checkout")
-    send, waits, has_responded = Service.send, asyncio.Event(), asyncio.Event()
+    send, provider_called, provider_responded = Service.send, asyncio.Event(), asyncio.Event()
 
     async def slow_provider(service: Service, *arguments: Any, **options: Any) -> Reply:
         if "?wait=" in arguments[1]:
-            waits.set()
-            await has_responded.wait()
+            provider_called.set()
+            await provider_responded.wait()
         return await send(service, *arguments, **options)
 
     monkeypatch.setattr(Service, "send", slow_provider)
-    typed = {**ADDRESS, "email": "ada@example.com", "way": "sandbox:tok_ok"}
+    values = {**ADDRESS, "email": "ada@example.com", "way": "sandbox:tok_ok"}
     async with asyncio.TaskGroup() as clicks:
         for _ in range(3):
-            clicks.create_task(Visitor(ada.session, ada.url, html=ada.html).submit("order", typed))
-        await until(lambda: waits.is_set() and pages.server.app[STATE].in_flight == 3)
-        await until(lambda: purchases.free == waiting_room.SLOTS)
-        has_responded.set()
-    slow.close()
-    await slow.wait_closed()
+            clicks.create_task(Visitor(ada.session, ada.url, html=ada.html).submit("order", values))
+        await until(lambda: provider_called.is_set() and pages.server.app[STATE].in_flight == 3)
+        await until(lambda: order_pool.free == waiting_room.SLOTS)
+        provider_responded.set()
+    slow_writer.close()
+    await slow_writer.wait_closed()
 
 
-async def test_the_rate_limit_counts_only_uncached_work(
+async def test_rate_limit_counts_only_uncached_requests(
     pages: Pages, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cookie, "_PROXY_HEADERS", ())  # otherwise its cookies would need https
@@ -269,9 +269,16 @@ async def test_the_rate_limit_counts_only_uncached_work(
     await ada.submit("order", {**ADDRESS, "email": "ada@example.com", "way": "sandbox:tok_ok"})
     colleague = await (await pages.guest(**ADA)).open("/?q=cup")
     assert colleague.status == 200
-    free = [(await Visitor(colleague.session, ada.url).open(path)).status for path in ("/?q=cup", "/robots.txt")]
-    assert [*free, (await ada.open()).status, (await colleague.open("/?q=pot")).status] == [200, 200, 200, 429]
+    cached_statuses = [
+        (await Visitor(colleague.session, ada.url).open(path)).status for path in ("/?q=cup", "/robots.txt")
+    ]
+    assert [*cached_statuses, (await ada.open()).status, (await colleague.open("/?q=pot")).status] == [
+        200,
+        200,
+        200,
+        429,
+    ]
     assert "your network" in colleague.text()
-    for invented in ("/orders/1?token=x", "/pictures/abc/small"):
-        assert (await colleague.open(invented)).status == 429
+    for unknown_path in ("/orders/1?token=x", "/pictures/abc/small"):
+        assert (await colleague.open(unknown_path)).status == 429
     assert (await (await pages.guest(**{"X-Forwarded-For": "192.0.2.2"})).open("/?q=pot")).status == 200

@@ -57,7 +57,7 @@ class Visitor:
         assert set(values) <= {control["name"] for control in controls}, (
             f"form {form_id} is missing one of {list(values)}"
         )
-        defaults = {str(one["name"]): value for one in controls if (value := _value(one)) is not None}
+        defaults = {str(control["name"]): value for control in controls if (value := _value(control)) is not None}
         return {name: str(value) for name, value in {**defaults, **values}.items() if value is not None}
 
     async def submit(self, form_id: str, typed: Mapping[str, object] = {}, status: int = 200) -> Visitor:

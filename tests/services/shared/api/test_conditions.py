@@ -16,25 +16,25 @@ from tests.support.shop.shop import problem
 VALUES: dict[str, Any] = {**ADDRESS, "sku": "cup", "percent": 10, "tax_number": "12/345/67890"}
 
 
-def example(schema: dict[str, Any], document: dict[str, Any], name: str = "") -> Any:
+def example_value(schema: dict[str, Any], document: dict[str, Any], name: str = "") -> Any:
     """Return a minimal value that matches `schema`."""
     if "$ref" in schema:
-        return example(document["components"]["schemas"][schema["$ref"].rpartition("/")[2]], document, name)
+        return example_value(document["components"]["schemas"][schema["$ref"].rpartition("/")[2]], document, name)
     if name in VALUES and VALUES[name] in schema.get("enum", VALUES.values()):
         return VALUES[name]
-    if given := schema.get("examples") or schema.get("enum"):
-        return given[0]
+    if examples := schema.get("examples") or schema.get("enum"):
+        return examples[0]
     if "type" not in schema:
-        return example(schema["anyOf"][0], document, name)
+        return example_value(schema["anyOf"][0], document, name)
     if schema["type"] == "object":
-        fields, sent = schema.get("properties", {}), {*schema.get("required", ()), *VALUES}
-        return {field: example(fields[field], document, field) for field in fields.keys() & sent}
+        fields, included = schema.get("properties", {}), {*schema.get("required", ()), *VALUES}
+        return {field: example_value(fields[field], document, field) for field in fields.keys() & included}
     if schema["type"] == "array":
-        return [example(schema["items"], document)] * schema.get("minItems", 0)
+        return [example_value(schema["items"], document)] * schema.get("minItems", 0)
     return {"string": "a", "integer": 1, "boolean": True}[schema["type"]]
 
 
-async def test_no_write_ignores_a_condition(store: kvstore.Client, tmp_path: Path) -> None:
+async def test_no_write_endpoint_ignores_a_precondition(store: kvstore.Client, tmp_path: Path) -> None:
     async with PaidShop(store, tmp_path, with_users=True) as paid:
         shop, admin = paid.shop, await paid.shop.register(Role.ADMIN)
         await shop.stock(admin, "cup", 10)
@@ -45,27 +45,31 @@ async def test_no_write_ignores_a_condition(store: kvstore.Client, tmp_path: Pat
             "/v1/catalogue/products": await shop.product_id("cup"),
             "/v1/users/me/addresses": (await address.json())["id"],
         }
-        wrong, enforced = [], set()
+        failures, enforced = [], set()
         for client, token in ((shop.orders, admin.headers), (shop.users, admin.at_users)):
             document = await (await client.get("/openapi.json")).json()
             for path, operations in document["paths"].items():
                 for method in operations.keys() - {"get"}:
                     operation = operations[method]
-                    parameters = {one["name"]: one["schema"] for one in operation.get("parameters", ())}
-                    values = {name: example(parameters[name], document, name) for name in re.findall("{(.+?)}", path)}
+                    parameters = {
+                        parameter["name"]: parameter["schema"] for parameter in operation.get("parameters", ())
+                    }
+                    values = {
+                        name: example_value(parameters[name], document, name) for name in re.findall("{(.+?)}", path)
+                    }
                     values |= {"name": "terms"} if "/texts/" in path else {}
                     url = path.format(**values | {"id": ids.get(path.partition("/{id}")[0], values.get("id"))})
                     body, expected = None, "precondition_unsupported"
                     if "If-Match" in parameters:
                         content = operation.get("requestBody", {}).get("content")
-                        body = content and example(content["application/json"]["schema"], document)
+                        body = content and example_value(content["application/json"]["schema"], document)
                         expected = "precondition_failed"
                         enforced.add(operation["operationId"])
                     headers = admin.once() | token | {"If-Match": '"stale"'}
                     text = await (await client.request(method, url, json=body, headers=headers)).text()
                     if f'"code":"{expected}"' not in text:
-                        wrong.append(f"{method} {url}: {text}")
-        assert not wrong, "\n".join(wrong)
+                        failures.append(f"{method} {url}: {text}")
+        assert not failures, "\n".join(failures)
         assert {"adjust_stock", "ship_order", "change_address"} <= enforced
 
         for url, header in (("/v1/carts", "If-None-Match"), ("/v1/products/cup/stock", "If-Unmodified-Since")):

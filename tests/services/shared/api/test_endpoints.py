@@ -57,30 +57,30 @@ class Things:
 
         With a filter.
         """
-        who = call.caller_if_any
-        return _said(f"{id} {query.state} {query.least} {who.user_id if who else 'nobody'}")
+        caller = call.caller_if_any
+        return _respond(f"{id} {query.state} {query.least} {caller.user_id if caller else 'nobody'}")
 
     @get("/things", {200: Page[ThingBody]})
     async def list_things(self, call: Call, query: PageQuery) -> web.Response:
         """List things"""
         page = await read_page(self._store, b"thing/", query)
-        shown = page.with_items(ThingBody(record.key.decode()) for record in page.data)
-        return json_response(msgspec.json.encode(shown))
+        things = page.with_items(ThingBody(record.key.decode()) for record in page.data)
+        return json_response(msgspec.json.encode(things))
 
     @post("/things/{id}", {201: ThingBody}, access=Access.SIGNED_IN, idempotent=True)
-    async def make(self, call: Call, id: Id, body: Thing) -> web.Response:
+    async def create(self, call: Call, id: Id, body: Thing) -> web.Response:
         """Make a thing"""
-        return _said(call.command.key.decode())
+        return _respond(call.command.key.decode())
 
     @put("/things/{id}", {200: ThingBody}, access=Access.STAFF, condition=Condition.REQUIRED)
     async def change(self, call: Call, id: Id, body: Thing) -> web.Response:
         """Change a thing"""
-        return _said(call.caller.role)
+        return _respond(call.caller.role)
 
     @post("/admin", {200: ThingBody}, access=Access.ADMIN)
     async def administer(self, call: Call) -> web.Response:
         """Administer"""
-        return _said("done")
+        return _respond("done")
 
     @post("/hooks", {200: ThingBody}, reads_token=False, signed=True, problems=("invalid_webhook",))
     async def take(self, call: Call) -> web.Response:
@@ -88,7 +88,7 @@ class Things:
         body = await call.request.text()
         if body != "signed":
             raise Problem("invalid_webhook", "no signature")
-        return _said(body)
+        return _respond(body)
 
     @get("/undeclared", {200: ThingBody})
     async def undeclared(self, call: Call) -> web.Response:
@@ -96,11 +96,11 @@ class Things:
         raise Problem("email_taken", "as if")
 
 
-def _said(text: str) -> web.Response:
+def _respond(text: str) -> web.Response:
     return json_response(msgspec.json.encode(ThingBody(text)))
 
 
-class Setup:
+class ApiHarness:
     def __init__(self, store: kvstore.Client, limit: Limit | None = None) -> None:
         self.store = store
         self.tokens = Tokens(SigningKeys(store))
@@ -110,60 +110,60 @@ class Setup:
         app[PROXIES] = Proxies(["127.0.0.1"])
         self.client: TestClient[Any, Any] = TestClient(TestServer(app), headers={"X-Forwarded-For": "192.0.2.1"})
 
-    async def __aenter__(self) -> Setup:
+    async def __aenter__(self) -> ApiHarness:
         await self.client.start_server()
         return self
 
     async def __aexit__(self, *_: object) -> None:
         await self.client.close()
 
-    async def headers(self, role: Role, user_id: int = 7, **more: str) -> dict[str, str]:
+    async def headers(self, role: Role, user_id: int = 7, **extra: str) -> dict[str, str]:
         token = (await SigningKeys(self.store).current()).sign(user_id, role)
-        return {"Authorization": f"Bearer {token}", **{name.replace("_", "-"): value for name, value in more.items()}}
+        return {"Authorization": f"Bearer {token}", **{name.replace("_", "-"): value for name, value in extra.items()}}
 
 
-async def said(answer: Any) -> str:
-    assert answer.status == 200, await answer.text()
-    text: str = (await answer.json())["said"]
+async def read_message(response: Any) -> str:
+    assert response.status == 200, await response.text()
+    text: str = (await response.json())["said"]
     return text
 
 
 # --- request validation -----------------------------------------------------------------------------------------------
 
 
-async def test_paths_and_queries_arrive_checked(store: kvstore.Client) -> None:
-    async with Setup(store) as setup:
-        get_ = setup.client.get
-        assert await said(await get_("/things/7")) == "7 any 0 nobody"
-        assert await said(await get_("/things/7?state=new&least=3")) == "7 new 3 nobody"
-        assert await said(await get_("/things/7", headers=await setup.headers(Role.CUSTOMER))) == "7 any 0 7"
-        for wrong in ("0", "07", "-1", "x", str(ID_MAX + 1), "7.0"):
-            await problem(await get_(f"/things/{wrong}"), 404, "not_found")
+async def test_path_and_query_parameters_are_validated(store: kvstore.Client) -> None:
+    async with ApiHarness(store) as harness:
+        fetch = harness.client.get
+        assert await read_message(await fetch("/things/7")) == "7 any 0 nobody"
+        assert await read_message(await fetch("/things/7?state=new&least=3")) == "7 new 3 nobody"
+        assert await read_message(await fetch("/things/7", headers=await harness.headers(Role.CUSTOMER))) == "7 any 0 7"
+        for invalid_id in ("0", "07", "-1", "x", str(ID_MAX + 1), "7.0"):
+            await problem(await fetch(f"/things/{invalid_id}"), 404, "not_found")
         for query, pointer in (
             ("least=-1", "/least"),
             ("least=x", "/least"),
             ("state=New", "/state"),
             ("unknown=1", "/unknown"),
         ):
-            found = await problem(await get_(f"/things/7?{query}"), 400, "invalid_parameter")
-            assert [(error["pointer"], error["in"]) for error in found["errors"]] == [(pointer, "query")]
-        await problem(await get_("/things/7?least=1&least=2"), 400, "invalid_parameter")
-        await problem(await get_("/undeclared?x=1"), 400, "malformed_request")
+            body = await problem(await fetch(f"/things/7?{query}"), 400, "invalid_parameter")
+            assert [(error["pointer"], error["in"]) for error in body["errors"]] == [(pointer, "query")]
+        await problem(await fetch("/things/7?least=1&least=2"), 400, "invalid_parameter")
+        await problem(await fetch("/undeclared?x=1"), 400, "malformed_request")
 
 
-async def test_only_the_allowed_callers_reach_a_handler(store: kvstore.Client) -> None:
-    async with Setup(store) as setup:
-        client = setup.client
+async def test_handler_requires_the_declared_role(store: kvstore.Client) -> None:
+    async with ApiHarness(store) as harness:
+        client = harness.client
         await problem(await client.post("/admin"), 401, "authentication_required")
         await problem(await client.get("/things/7", headers={"Authorization": "Bearer x"}), 401, "invalid_token")
         for role in (Role.CUSTOMER, Role.STAFF):
-            await problem(await client.post("/admin", headers=await setup.headers(role)), 403, "forbidden")
-        assert await said(await client.post("/admin", headers=await setup.headers(Role.ADMIN))) == "done"
+            await problem(await client.post("/admin", headers=await harness.headers(role)), 403, "forbidden")
+        assert await read_message(await client.post("/admin", headers=await harness.headers(Role.ADMIN))) == "done"
 
 
-async def test_an_endpoint_without_a_body_refuses_one(store: kvstore.Client) -> None:
-    async with Setup(store) as setup:
-        client, admin = setup.client, await setup.headers(Role.ADMIN)
+async def test_unexpected_request_body_is_rejected(store: kvstore.Client) -> None:
+    async with ApiHarness(store) as harness:
+        client, admin = harness.client, await harness.headers(Role.ADMIN)
 
         async def chunks() -> AsyncIterator[bytes]:
             yield b"{}"
@@ -172,21 +172,24 @@ async def test_an_endpoint_without_a_body_refuses_one(store: kvstore.Client) -> 
             await problem(await client.post("/admin", data=data, headers=admin), 400, "malformed_request")
             await problem(await client.post("/admin", data=data), 401, "authentication_required")
         await problem(await client.get("/things/7", data=b"{}"), 400, "malformed_request")
-        for nothing in (None, b""):
-            assert await said(await client.post("/admin", data=nothing, headers=admin)) == "done"
+        for empty in (None, b""):
+            assert await read_message(await client.post("/admin", data=empty, headers=admin)) == "done"
 
 
 async def test_required_keys_and_preconditions_are_checked(store: kvstore.Client) -> None:
-    async with Setup(store) as setup:
-        client, thing = setup.client, {"name": "a"}
-        headers = await setup.headers(Role.CUSTOMER)
+    async with ApiHarness(store) as harness:
+        client, thing = harness.client, {"name": "a"}
+        headers = await harness.headers(Role.CUSTOMER)
         await problem(await client.post("/things/7", json=thing, headers=headers), 400, "idempotency_key_required")
-        once = await setup.headers(Role.CUSTOMER, Idempotency_Key="k")
-        assert await said(await client.post("/things/7", json=thing, headers=once)) == "orders/idem/7 POST /things/7 k"
-        staff = await setup.headers(Role.STAFF)
+        with_key = await harness.headers(Role.CUSTOMER, Idempotency_Key="k")
+        assert (
+            await read_message(await client.post("/things/7", json=thing, headers=with_key))
+            == "orders/idem/7 POST /things/7 k"
+        )
+        staff = await harness.headers(Role.STAFF)
         await problem(await client.put("/things/7", json=thing, headers=staff), 428, "precondition_required")
-        matched = await setup.headers(Role.STAFF, If_Match='"7"')
-        assert await said(await client.put("/things/7", json=thing, headers=matched)) == "staff"
+        with_etag = await harness.headers(Role.STAFF, If_Match='"7"')
+        assert await read_message(await client.put("/things/7", json=thing, headers=with_etag)) == "staff"
 
 
 async def test_idempotency_records_expire_after_a_day(store: kvstore.Client) -> None:
@@ -200,25 +203,25 @@ async def test_idempotency_records_expire_after_a_day(store: kvstore.Client) -> 
     assert RETENTION_S <= (await store.lease_status(record.lease)).ttl_ms / 1000 <= RETENTION_S * 1.002
 
 
-async def test_an_undeclared_problem_is_logged(store: kvstore.Client, capsys: pytest.CaptureFixture[str]) -> None:
-    async with Setup(store) as setup:
-        await problem(await setup.client.get("/undeclared"), 409, "email_taken")
+async def test_undeclared_problem_is_logged(store: kvstore.Client, capsys: pytest.CaptureFixture[str]) -> None:
+    async with ApiHarness(store) as harness:
+        await problem(await harness.client.get("/undeclared"), 409, "email_taken")
     assert "undeclared problem" in capsys.readouterr().out
 
 
 # --- pagination -------------------------------------------------------------------------------------------------------
 
 
-async def test_the_pages_of_a_list_have_each_record_once(store: kvstore.Client) -> None:
+async def test_pagination_returns_each_record_once(store: kvstore.Client) -> None:
     names = [f"thing/{number:02d}" for number in range(45)]
     for name in (*names, "thing0", "thin"):
         await store.put(name.encode(), b"")
-    async with Setup(store) as setup:
+    async with ApiHarness(store) as harness:
         seen: list[str] = []
         sizes: list[int] = []
         after = ""
         while True:
-            response = await setup.client.get(f"/things?limit=20{after}")
+            response = await harness.client.get(f"/things?limit=20{after}")
             page = await response.json()
             seen += [thing["said"] for thing in page["data"]]
             sizes.append(len(page["data"]))
@@ -228,25 +231,25 @@ async def test_the_pages_of_a_list_have_each_record_once(store: kvstore.Client) 
             after = f"&starting_after={page['next_cursor']}"
         assert seen == names
         assert sizes == [20, 20, 5]
-        for wrong in ("limit=0", "limit=101", "starting_after=", "starting_after=%21", "starting_after=abcde"):
-            await problem(await setup.client.get(f"/things?{wrong}"), 400, "invalid_parameter")
+        for query in ("limit=0", "limit=101", "starting_after=", "starting_after=%21", "starting_after=abcde"):
+            await problem(await harness.client.get(f"/things?{query}"), 400, "invalid_parameter")
         # A forged cursor can only point elsewhere in the same list.
-        page = await (await setup.client.get(f"/things?starting_after={encode_cursor(b'zz')}")).json()
+        page = await (await harness.client.get(f"/things?starting_after={encode_cursor(b'zz')}")).json()
         assert page == {"data": [], "has_more": False, "next_cursor": None}
 
 
 # --- rate limits ------------------------------------------------------------------------------------------------------
 
 
-def test_a_rate_limit_allows_a_quota_and_then_single_requests() -> None:
+def test_rate_limit_allows_a_burst_and_refills_gradually() -> None:
     now = 0.0
     limit = Limit("test", 6, 60.0, lambda: now)
     assert [limit.take("a").remaining for _ in range(6)] == [5, 4, 3, 2, 1, 0]
-    with pytest.raises(Problem) as refused:
+    with pytest.raises(Problem) as caught:
         limit.take("a")
-    assert refused.value.code == "rate_limited"
-    assert refused.value.headers is not None
-    assert refused.value.headers["Retry-After"] == "10"
+    assert caught.value.code == "rate_limited"
+    assert caught.value.headers is not None
+    assert caught.value.headers["Retry-After"] == "10"
     assert limit.take("b").remaining == 5
     now = 9.9
     with pytest.raises(Problem):
@@ -257,18 +260,18 @@ def test_a_rate_limit_allows_a_quota_and_then_single_requests() -> None:
     assert limit.take("a").remaining == 5
 
 
-async def test_rate_limits_count_callers_or_addresses_and_are_in_every_response(store: kvstore.Client) -> None:
-    async with Setup(store, Limit("things", 3)) as setup:
-        client, headers = setup.client, await setup.headers(Role.CUSTOMER)
+async def test_rate_limit_applies_per_user_or_address_and_sets_headers(store: kvstore.Client) -> None:
+    async with ApiHarness(store, Limit("things", 3)) as harness:
+        client, headers = harness.client, await harness.headers(Role.CUSTOMER)
         response = await client.get("/things/7", headers=headers)
         assert response.headers["RateLimit-Policy"] == '"things";q=3;w=60'
         assert response.headers["RateLimit"].startswith('"things";r=2;t=')
         await problem(await client.get("/things/x", headers=headers), 404, "not_found")
         await client.get("/things/7", headers=headers)
-        refused = await client.get("/things/7", headers=headers)
-        await problem(refused, 429, "rate_limited")
-        assert int(refused.headers["Retry-After"]) >= 1
-        assert (await client.get("/things/7", headers=await setup.headers(Role.CUSTOMER, 8))).status == 200
+        limited = await client.get("/things/7", headers=headers)
+        await problem(limited, 429, "rate_limited")
+        assert int(limited.headers["Retry-After"]) >= 1
+        assert (await client.get("/things/7", headers=await harness.headers(Role.CUSTOMER, 8))).status == 200
         # Requests with invalid tokens count against the client's address.
         for _ in range(3):
             await problem(await client.get("/things/7", headers={"Authorization": "Bearer x"}), 401, "invalid_token")
@@ -277,13 +280,13 @@ async def test_rate_limits_count_callers_or_addresses_and_are_in_every_response(
 
 
 async def test_only_signed_webhooks_are_exempt_from_the_rate_limit(store: kvstore.Client) -> None:
-    async with Setup(store, Limit("things", 3)) as setup:
+    async with ApiHarness(store, Limit("things", 3)) as harness:
         for _ in range(5):
-            assert await said(await setup.client.post("/hooks", data="signed")) == "signed"
+            assert await read_message(await harness.client.post("/hooks", data="signed")) == "signed"
         for _ in range(3):
-            await problem(await setup.client.post("/hooks", data="forged"), 400, "invalid_webhook")
-        await problem(await setup.client.post("/hooks", data="forged"), 429, "rate_limited")
-        assert await said(await setup.client.post("/hooks", data="signed")) == "signed"
+            await problem(await harness.client.post("/hooks", data="forged"), 400, "invalid_webhook")
+        await problem(await harness.client.post("/hooks", data="forged"), 429, "rate_limited")
+        assert await read_message(await harness.client.post("/hooks", data="signed")) == "signed"
 
 
 # --- the OpenAPI document ---------------------------------------------------------------------------------------------
@@ -291,7 +294,7 @@ async def test_only_signed_webhooks_are_exempt_from_the_rate_limit(store: kvstor
 
 @pytest.mark.slow
 @pytest.mark.parametrize("create_app", [orders_app.create_app, users_app.create_app])
-async def test_the_document_is_valid_and_names_every_endpoint(store: kvstore.Client, create_app: Any) -> None:
+async def test_openapi_document_is_valid_and_lists_every_endpoint(store: kvstore.Client, create_app: Any) -> None:
     app = create_app(store)
     client: TestClient[Any, Any] = TestClient(TestServer(app))
     async with client:
@@ -310,13 +313,13 @@ async def test_the_document_is_valid_and_names_every_endpoint(store: kvstore.Cli
         if route.resource is not None and route.method != "HEAD"
     }
     documented = {(path, method.upper()) for path, methods in document["paths"].items() for method in methods}
-    about_itself = {"/", "/livez", "/readyz", "/problems/{code}", "/openapi.json", "/docs", "/docs/{name}"}
-    assert {one for one in served if one[0] not in about_itself} == documented
+    undocumented = {"/", "/livez", "/readyz", "/problems/{code}", "/openapi.json", "/docs", "/docs/{name}"}
+    assert {endpoint for endpoint in served if endpoint[0] not in undocumented} == documented
 
 
-async def test_the_document_describes_an_endpoint(store: kvstore.Client) -> None:
-    async with Setup(store) as setup:
-        document = await (await setup.client.get("/openapi.json")).json()
+async def test_openapi_document_describes_parameters_and_responses(store: kvstore.Client) -> None:
+    async with ApiHarness(store) as harness:
+        document = await (await harness.client.get("/openapi.json")).json()
     OpenAPIV31SpecValidator(document).validate()
     read = document["paths"]["/things/{id}"]["get"]
     assert (read["summary"], read["description"]) == ("Read a thing", "With a filter.")
@@ -326,32 +329,32 @@ async def test_the_document_describes_an_endpoint(store: kvstore.Client) -> None
         "least": ("query", False),
     }
     assert next(p for p in read["parameters"] if p["name"] == "state")["schema"]["pattern"] == "^[a-z]+$"
-    make = document["paths"]["/things/{id}"]["post"]
-    assert make["security"] == [{"token": []}]
-    assert "Idempotency-Key" in [parameter["name"] for parameter in make["parameters"]]
-    assert set(make["responses"]) >= {"201", "400", "401", "404", "422", "429", "503"}
-    change = document["paths"]["/things/{id}"]["put"]
-    assert set(change["responses"]) >= {"200", "403", "412", "428"}
+    create = document["paths"]["/things/{id}"]["post"]
+    assert create["security"] == [{"token": []}]
+    assert "Idempotency-Key" in [parameter["name"] for parameter in create["parameters"]]
+    assert set(create["responses"]) >= {"201", "400", "401", "404", "422", "429", "503"}
+    update = document["paths"]["/things/{id}"]["put"]
+    assert set(update["responses"]) >= {"200", "403", "412", "428"}
     assert document["components"]["schemas"]["Thing"]["additionalProperties"] is False
 
 
-async def test_the_document_has_everything_that_follows_from_a_declaration(store: kvstore.Client) -> None:
-    async with Setup(store) as setup:
-        document = await (await setup.client.get("/openapi.json")).json()
+async def test_openapi_document_includes_problems_headers_and_security(store: kvstore.Client) -> None:
+    async with ApiHarness(store) as harness:
+        document = await (await harness.client.get("/openapi.json")).json()
     paths, components = document["paths"], document["components"]
     # Problems are grouped by status, with an example for each code and the accompanying headers.
-    make = paths["/things/{id}"]["post"]["responses"]
-    content = make["400"]["content"]["application/problem+json"]
+    responses = paths["/things/{id}"]["post"]["responses"]
+    content = responses["400"]["content"]["application/problem+json"]
     narrowed = content["schema"]["allOf"][1]["properties"]
     assert narrowed["status"] == {"const": 400}
     assert "idempotency_key_required" in narrowed["code"]["enum"]
     assert set(content["examples"]) == set(narrowed["code"]["enum"]) <= set(components["examples"])
     for code, example in components["examples"].items():
         assert example["value"]["code"] == code
-    assert "WWW-Authenticate" in make["401"]["headers"]
-    assert {"Retry-After", "X-Request-Id"} <= set(make["503"]["headers"])
-    assert {"Location", "Idempotent-Replayed"} <= set(make["201"]["headers"])
-    for response in make.values():
+    assert "WWW-Authenticate" in responses["401"]["headers"]
+    assert {"Retry-After", "X-Request-Id"} <= set(responses["503"]["headers"])
+    assert {"Location", "Idempotent-Replayed"} <= set(responses["201"]["headers"])
+    for response in responses.values():
         for header in response["headers"].values():
             assert header["$ref"].rpartition("/")[2] in components["headers"]
     # The document distinguishes optional from required tokens.
@@ -364,7 +367,7 @@ class Part(Struct, frozen=True):
     number: int
 
 
-class Linked:
+class Parts:
     """Endpoints for testing links and routing. The handlers are never called."""
 
     @post("/v1/parts", {201: Part})
@@ -408,35 +411,39 @@ class Linked:
         raise NotImplementedError
 
 
-async def test_answers_link_to_related_operations(store: kvstore.Client) -> None:
+async def test_responses_link_to_related_operations(store: kvstore.Client) -> None:
     api = Api("Linked", "For tests.", Tokens(SigningKeys(store)), Idempotency(store, Service.ORDERS))
-    api.add(Linked(), tag="Parts")
+    api.add(Parts(), tag="Parts")
     document = msgspec.json.decode(msgspec.json.encode(document_of(api)))
     paths = document["paths"]
     OpenAPIV31SpecValidator(document).validate()
 
     def links(method: str, path: str, status: str) -> dict[str, Any]:
-        found = paths[path][method]["responses"][status].get("links", {})
-        return {name: link["parameters"] for name, link in found.items()}
+        declared = paths[path][method]["responses"][status].get("links", {})
+        return {name: link["parameters"] for name, link in declared.items()}
 
-    of_body = {"id": "$response.body#/id"}
+    from_body = {"id": "$response.body#/id"}
     assert links("post", "/v1/parts", "201") == {
-        "read_part": of_body, "put_part": of_body, "add_screw": of_body, "read_old": of_body,
+        "read_part": from_body, "put_part": from_body, "add_screw": from_body, "read_old": from_body,
     }  # fmt: skip
-    first = {"id": "$response.body#/data/0/id"}
+    from_first_item = {"id": "$response.body#/data/0/id"}
     assert links("get", "/v1/parts", "200") == {
-        "next_page": {"starting_after": "$response.body#/next_cursor"}, "read_part": first, "read_old": first,
+        "next_page": {"starting_after": "$response.body#/next_cursor"}, "read_part": from_first_item, "read_old": from_first_item,
     }  # fmt: skip
-    same = {"id": "$request.path.id"}
-    assert links("put", "/v1/parts/{id}", "200") == {"read_part": same, "add_screw": same, "read_old": same}
+    from_path = {"id": "$request.path.id"}
+    assert links("put", "/v1/parts/{id}", "200") == {
+        "read_part": from_path,
+        "add_screw": from_path,
+        "read_old": from_path,
+    }
     screw = {"id": "$request.path.id", "number": "$response.body#/number"}
     assert links("post", "/v1/parts/{id}/screws", "201") == {"read_screw": screw}
     assert links("get", "/v1/parts/recent", "200") == {}
 
 
-async def test_a_fixed_path_does_not_match_a_path_parameter(store: kvstore.Client) -> None:
+async def test_literal_path_takes_precedence_over_path_parameter(store: kvstore.Client) -> None:
     api = Api("Linked", "For tests.", Tokens(SigningKeys(store)), Idempotency(store, Service.ORDERS))
-    api.add(Linked(), tag="Parts")
+    api.add(Parts(), tag="Parts")
     client: TestClient[Any, Any] = TestClient(TestServer(create_api_app(store, api)))
     async with client:
         response = await client.put("/v1/parts/recent", json={"name": "a"})

@@ -12,27 +12,27 @@ from urllib.parse import quote
 import pytest
 from msgspec.structs import replace
 
-from services.orders.emails.template_values import EXAMPLES as OF_ORDERS
+from services.orders.emails.template_values import EXAMPLES as ORDER_EXAMPLES
 from services.shared.emails import smtp
 from services.shared.emails.mailers import EmailMessage, NotSent
 from services.shared.emails.options import configure_email
 from services.shared.emails.smtp import SmtpMailer
 from services.shared.emails.writing import Templates
 from services.shared.serving.serve import CannotServe
-from services.users.email_jobs import EXAMPLES as OF_USERS
+from services.users.email_jobs import EXAMPLES as USER_EXAMPLES
 from tests.support.fakes.mail_server import PASSWORD, EmailServer
 from tests.support.fakes.pki import Pki
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 
-EXAMPLES = OF_ORDERS | OF_USERS
+EXAMPLES = ORDER_EXAMPLES | USER_EXAMPLES
 TEMPLATES = Templates()
 MAIL = EmailMessage(
     "7/ab", "notice", "ada@bücher.example", "", "订单\r\nBcc: eve@example.com", "你好\n.\nend\n", "<p>你好</p>"
 )
 
 
-async def code_of(url: str, mail: EmailMessage = MAIL) -> str:
+async def failure_code(url: str, mail: EmailMessage = MAIL) -> str:
     with pytest.raises(NotSent) as raised:
         await SmtpMailer(url).send(mail)
     assert "ada" not in str(raised.value)
@@ -43,13 +43,13 @@ def with_password(url: str, password: str = PASSWORD, scheme: str = "smtp") -> s
     return url.replace("smtp://", f"{scheme}://shop:{quote(password, safe='')}@")
 
 
-async def test_an_email_arrives_as_text_and_html_at_one_receiver() -> None:
+async def test_multipart_email_is_delivered_without_header_injection() -> None:
     async with EmailServer.open() as server:
         encoded = "=?utf-8?q?a=0D=0ABcc:_eve@example.com?="
         for message in (MAIL, replace(MAIL, subject=encoded, to="zoë@example.com")):
             await SmtpMailer(server.url).send(message)
         for to in ("a@example.com\r\nBcc: b@example.com", "a@example.com,b@example.com", "A <a@example.com>"):
-            assert await code_of(server.url, replace(MAIL, to=to)) == "mail_refused"
+            assert await failure_code(server.url, replace(MAIL, to=to)) == "mail_refused"
     (to, first), (other, second) = server.mails
     assert (to, other) == (["ada@xn--bcher-kva.example"], ["zoë@example.com"])
     assert (first["Bcc"], second["Bcc"], first["Subject"]) == (None, None, "订单 Bcc: eve@example.com")
@@ -58,18 +58,18 @@ async def test_an_email_arrives_as_text_and_html_at_one_receiver() -> None:
     assert [part.get_content().split() for part in first.iter_parts()] == [["你好", ".", "end"], ["<p>你好</p>"]]
 
 
-async def test_only_a_refusal_for_good_is_final_and_no_password_goes_out_in_clear() -> None:
+async def test_only_permanent_recipient_errors_are_final_and_login_needs_tls() -> None:
     async with EmailServer.open() as server:
-        assert await code_of(with_password(server.url)) == "mailer_failed"  # the server does not offer STARTTLS
+        assert await failure_code(with_password(server.url)) == "mailer_failed"  # the server does not offer STARTTLS
         assert server.logins == []
         server.rcpt_reply = lambda: "451 later, ada"
-        assert await code_of(server.url) == "mailer_failed"
-        for of_the_sender in ("554 5.7.1 <ada>: Relay access denied", "530 sign in first", "550 5.4.5 quota"):
-            server.rcpt_reply = partial(str, of_the_sender)
-            assert await code_of(server.url) == "mailer_failed"
+        assert await failure_code(server.url) == "mailer_failed"
+        for sender_error in ("554 5.7.1 <ada>: Relay access denied", "530 sign in first", "550 5.4.5 quota"):
+            server.rcpt_reply = partial(str, sender_error)
+            assert await failure_code(server.url) == "mailer_failed"
         server.rcpt_reply = lambda: "550 no ada here"
-        assert await code_of(server.url) == "mail_refused"
-    assert (await code_of(server.url), server.mails) == ("mailer_failed", [])
+        assert await failure_code(server.url) == "mail_refused"
+    assert (await failure_code(server.url), server.mails) == ("mailer_failed", [])
 
 
 @pytest.mark.filterwarnings("ignore:Session.login_data is deprecated")
@@ -78,7 +78,7 @@ async def test_only_a_refusal_for_good_is_final_and_no_password_goes_out_in_clea
     ("certificate", "trusted", "is_valid"),
     [("proxy", "ca", True), ("proxy", "stranger", False), ("elsewhere", "ca", False), ("n1-expired", "ca", False)],
 )
-async def test_a_password_goes_only_to_a_server_with_a_valid_certificate(
+async def test_password_is_sent_only_if_the_certificate_is_valid(
     pki: Pki, monkeypatch: pytest.MonkeyPatch, scheme: str, certificate: str, trusted: str, is_valid: bool
 ) -> None:
     files, tls = pki.files(certificate, trusted), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -90,16 +90,16 @@ async def test_a_password_goes_only_to_a_server_with_a_valid_certificate(
             await mailer.send(replace(MAIL, to="zoë@example.com"))
             await mailer.send(MAIL)
             assert (server.logins, len(server.mails)) == ([(PASSWORD, True)], 2)
-            assert await code_of(with_password(server.url, "wrong", scheme)) == "mailer_failed"
+            assert await failure_code(with_password(server.url, "wrong", scheme)) == "mailer_failed"
         else:
             with pytest.raises(NotSent, match="certificate verify failed"):
                 await SmtpMailer(with_password(server.url, scheme=scheme)).send(MAIL)
             assert (server.logins, server.mails) == ([], [])
 
 
-async def test_emails_share_some_connections_which_may_end_at_any_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connections_are_pooled_reopened_and_closed_when_idle(monkeypatch: pytest.MonkeyPatch) -> None:
     async def are_closed() -> bool:
-        return all(one.transport is None for one in server.connections)
+        return all(connection.transport is None for connection in server.connections)
 
     monkeypatch.setattr(smtp, "CONNECTIONS_MAX", 2)
     async with EmailServer.open() as server:
@@ -115,16 +115,22 @@ async def test_emails_share_some_connections_which_may_end_at_any_time(monkeypat
         assert len(server.mails) == 8
 
 
-@pytest.mark.parametrize("words", ["plain", "long words " * 200, "x" * 2000, "--=_part-- \x00 =41 订单 " * 30], ids=len)
-async def test_any_text_arrives_as_it_was_written(words: str) -> None:
-    text = f"{words}\n.\n..\n--=_part\nend \n"
+@pytest.mark.parametrize(
+    "content", ["plain", "long words " * 200, "x" * 2000, "--=_part-- \x00 =41 订单 " * 30], ids=len
+)
+async def test_subject_and_body_arrive_unchanged(content: str) -> None:
+    text = f"{content}\n.\n..\n--=_part\nend \n"
     async with EmailServer.open() as server:
         mailer = SmtpMailer(server.url.replace("Lamps", '"灯, Ltd."'))
-        await mailer.send(replace(MAIL, subject=words, text=text, html=text))
+        await mailer.send(replace(MAIL, subject=content, text=text, html=text))
         await mailer.send(replace(MAIL, text=text, html=""))
-    (_, both), (_, plain) = server.mails
-    assert (both["Subject"], both["From"].addresses[0].display_name, both.defects) == (words.strip(), "灯, Ltd.", [])
-    assert [part.get_content() for part in (*both.iter_parts(), plain)] == [text.replace("\n", "\r\n")] * 3
+    (_, multipart), (_, plain) = server.mails
+    assert (multipart["Subject"], multipart["From"].addresses[0].display_name, multipart.defects) == (
+        content.strip(),
+        "灯, Ltd.",
+        [],
+    )
+    assert [part.get_content() for part in (*multipart.iter_parts(), plain)] == [text.replace("\n", "\r\n")] * 3
 
 
 @pytest.mark.parametrize(
@@ -137,7 +143,7 @@ async def test_any_text_arrives_as_it_was_written(words: str) -> None:
         "smtp://u:secret@host?from=A <a@b.example>&tsl=on",
     ],
 )
-def test_a_wrong_url_is_refused_without_its_password(url: str) -> None:
+def test_invalid_url_is_rejected_without_leaking_its_password(url: str) -> None:
     with pytest.raises(CannotServe, match="bad_mail_url") as raised:
         SmtpMailer(url)
     assert "secret" not in str(raised.value)
@@ -145,16 +151,16 @@ def test_a_wrong_url_is_refused_without_its_password(url: str) -> None:
 
 @pytest.mark.parametrize("query", ["from={}", "from={}&tls=off", "tls=off&from={}"])
 @pytest.mark.parametrize("name", ["Tea & Linen", "Tea&Linen"])
-def test_the_name_of_the_sender_may_contain_an_ampersand(query: str, name: str) -> None:
+def test_sender_name_may_contain_an_ampersand(query: str, name: str) -> None:
     assert SmtpMailer("smtp://localhost?" + query.format(f"{name} <a@b.example>")).name == name
 
 
-def test_an_address_of_the_shop_that_makes_no_link_is_refused() -> None:
+def test_shop_url_without_scheme_is_rejected() -> None:
     with pytest.raises(CannotServe, match="SHOP_URL must look like"):
         configure_email({"shop_url": "lamps.example", "email_directory": "", "overlay": ""}, {})
 
 
-def test_a_service_does_not_start_if_it_cannot_write_its_emails(tmp_path: Path) -> None:
+def test_unwritable_email_directory_prevents_startup(tmp_path: Path) -> None:
     options = {"shop_url": "", "overlay": ""}
     assert configure_email(options | {"email_directory": str(tmp_path / "data/mail")}, {})[0]
     (tmp_path / "data").touch()  # permissions would not stop root
@@ -163,11 +169,11 @@ def test_a_service_does_not_start_if_it_cannot_write_its_emails(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("kind", EXAMPLES)
-def test_each_email_has_the_customers_language(kind: str) -> None:
+def test_every_email_is_fully_translated(kind: str) -> None:
     english, unknown, chinese = (
-        TEMPLATES.write("1", kind, "", one, EXAMPLES[kind]) for one in ("en", "../fr", "zh-CN")
+        TEMPLATES.write("1", kind, "", language, EXAMPLES[kind]) for language in ("en", "../fr", "zh-CN")
     )
     assert unknown == english
-    given = f"{EXAMPLES[kind]} kvstore shop"
+    untranslated = f"{EXAMPLES[kind]} kvstore shop"
     words = re.findall(r"[A-Za-z]+", re.sub(r"http\S+", "", chinese.subject + chinese.text))
-    assert [word for word in words if word not in given] == []
+    assert [word for word in words if word not in untranslated] == []

@@ -22,7 +22,7 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.shop import Clock, Person, Shop
 
-Answering = Callable[[web.BaseRequest, dict[str, Any]], Awaitable[web.StreamResponse]]
+Responder = Callable[[web.BaseRequest, dict[str, Any]], Awaitable[web.StreamResponse]]
 
 
 @dataclass
@@ -34,19 +34,19 @@ class Receiver:
     """
 
     url: str = ""
-    tried: list[tuple[dict[str, str], bytes]] = field(default_factory=list)
-    got: list[int] = field(default_factory=list)
-    refused: set[int] = field(default_factory=set)
-    answering: Answering | None = None
+    requests: list[tuple[dict[str, str], bytes]] = field(default_factory=list)
+    delivered: list[int] = field(default_factory=list)
+    failing: set[int] = field(default_factory=set)
+    responder: Responder | None = None
 
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
-        self.tried.append((dict(request.headers), await request.read()))
+        self.requests.append((dict(request.headers), await request.read()))
         event = await request.json()
-        if self.answering is not None:
-            return await self.answering(request, event)
-        if event["data"]["n"] in self.refused:
+        if self.responder is not None:
+            return await self.responder(request, event)
+        if event["data"]["n"] in self.failing:
             return web.Response(status=500)
-        self.got.append(event["data"]["n"])
+        self.delivered.append(event["data"]["n"])
         return web.Response(status=204)
 
 
@@ -62,50 +62,54 @@ class Publisher:
         append = EVENT_LOG.append(*((type_, f"orders/{order}", {"n": n}) for order, n in events))
         return (await self.shop.store.txn(success=[append])).revision
 
-    async def ask(self, method: str, path: str, body: dict[str, Any] | None = None) -> ClientResponse:
+    async def request(self, method: str, path: str, body: dict[str, Any] | None = None) -> ClientResponse:
         return await self.shop.orders.request(method, f"/v1/subscriptions{path}", json=body, headers=self.admin.once())
 
-    async def did(self, method: str, path: str, body: dict[str, Any] | None = None) -> Any:
-        response = await self.ask(method, path, body)
+    async def request_ok(self, method: str, path: str, body: dict[str, Any] | None = None) -> Any:
+        response = await self.request(method, path, body)
         assert response.status < 300, await response.text()
         return await response.json()
 
     async def subscribe(self, **fields: Any) -> Any:
-        return await self.did("POST", "", {"name": "Books", **fields})
+        return await self.request_ok("POST", "", {"name": "Books", **fields})
 
-    async def settled(self, name: int | str) -> None:
+    async def wait_until_idle(self, name: int | str) -> None:
         """Wait until delivery has processed every event for a subscriber and no retry is due."""
 
-        async def is_so() -> bool:
+        async def is_idle() -> bool:
             record = await self.shop.store.get(SubscriberKeys(Service.ORDERS, name).progress)
             assert record is not None
             progress = decode_progress(record.value)
             is_due = 0 < progress.retry_ms <= self.clock.now_ms()
             return not is_due and not (await EVENT_LOG.read(self.shop.store, progress.cursor, 1)).events
 
-        await until(is_so, PATIENCE_S, "delivery to become idle", poll_s=0.01)
+        await until(is_idle, PATIENCE_S, "delivery to become idle", poll_s=0.01)
 
 
 @pytest.fixture
 async def receiver() -> AsyncIterator[Receiver]:
-    made = Receiver()
-    async with RawTestServer(made.handle) as server:
-        made.url = str(server.make_url("/hook"))
-        yield made
+    instance = Receiver()
+    async with RawTestServer(instance.handle) as server:
+        instance.url = str(server.make_url("/hook"))
+        yield instance
 
 
 @pytest.fixture
 async def publisher(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Publisher]:
-    clock, made = Clock(), []
+    clock, deliveries = Clock(), []
     clock.stop()
 
-    def with_clock(own: kvstore.Client, *_: object, decrypt_strings: DecryptStrings, **__: object) -> Delivery:
-        made.append(
-            Delivery(own, EVENT_LOG, (), [ip_network("127.0.0.1")], clock.now_ms, decrypt_strings=decrypt_strings)
+    def with_clock(
+        service_store: kvstore.Client, *_: object, decrypt_strings: DecryptStrings, **__: object
+    ) -> Delivery:
+        deliveries.append(
+            Delivery(
+                service_store, EVENT_LOG, (), [ip_network("127.0.0.1")], clock.now_ms, decrypt_strings=decrypt_strings
+            )
         )
-        return made[0]
+        return deliveries[0]
 
     monkeypatch.setattr("services.orders.app.Delivery", with_clock)
     monkeypatch.setattr(delivery, "POLL_EVERY_S", 0.03)  # only polling notices that the fake clock has jumped
     async with Shop(store, with_users=False) as shop:
-        yield Publisher(shop, await shop.admin(), made[0], clock)
+        yield Publisher(shop, await shop.admin(), deliveries[0], clock)

@@ -22,36 +22,39 @@ GIFT = {"for-grace": 'With "love" 茶'}
 
 
 @pytest.mark.parametrize("is_damaged", [False, True], ids=["erased", "damaged"])
-async def test_subscribers_get_metadata_only_while_the_order_has_its_key(
+async def test_subscribers_get_metadata_only_while_the_order_key_exists(
     publisher: Publisher, receiver: Receiver, is_damaged: bool
 ) -> None:
-    async def refuse(*_: object) -> web.Response:
+    async def fail(*_: object) -> web.Response:
         return web.Response(status=500)
 
-    async def copies() -> list[Any]:
+    async def visible_metadata() -> list[Any]:
         """Return the metadata from the last webhook, the dead letter and the stream."""
-        await publisher.settled(number)
-        [given_up] = (await publisher.did("GET", f"/{number}/given-up"))["data"]
+        await publisher.wait_until_idle(subscription_id)
+        [dead_letter] = (await publisher.request_ok("GET", f"/{subscription_id}/given-up"))["data"]
         path = "/v1/events/stream?type=order.placed"
         async with asyncio.timeout(PATIENCE_S), shop.orders.get(path, headers=publisher.admin.headers) as stream:
             await stream.content.readuntil(b"data: ")
             streamed = json.loads(await stream.content.readline())
-        return [one["data"]["metadata"] for one in (json.loads(receiver.tried[-1][1]), given_up["event"], streamed)]
+        return [
+            event["data"]["metadata"]
+            for event in (json.loads(receiver.requests[-1][1]), dead_letter["event"], streamed)
+        ]
 
-    async def is_in_clear() -> bool:
-        return any([b"for-grace" in one.value async for one in shop.store.scan(prefix=b"")])
+    async def store_has_plaintext() -> bool:
+        return any([b"for-grace" in stored.value async for stored in shop.store.scan(prefix=b"")])
 
-    shop, receiver.answering = publisher.shop, refuse
+    shop, receiver.responder = publisher.shop, fail
     await shop.stock(publisher.admin, "cup", 1)
-    number = (await publisher.subscribe(url=receiver.url, types=["order.placed"]))["id"]
+    subscription_id = (await publisher.subscribe(url=receiver.url, types=["order.placed"]))["id"]
     body = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": ADDRESS, "contact": {"email": "ada@example.com"}}
     key = {"Idempotency-Key": uuid.uuid4().hex}
     placed = await (await shop.orders.post("/v1/guest-orders", json=body | {"metadata": GIFT}, headers=key)).json()
-    await publisher.settled(number)
-    assert not await is_in_clear()  # while awaiting a retry
+    await publisher.wait_until_idle(subscription_id)
+    assert not await store_has_plaintext()  # while awaiting a retry
     publisher.clock.ahead_s = RETRY_PERIOD_S
-    assert await copies() == [GIFT] * 3
-    assert not await is_in_clear()  # once dead-lettered
+    assert await visible_metadata() == [GIFT] * 3
+    assert not await store_has_plaintext()  # once dead-lettered
 
     order_id, guest = placed["order"]["id"], Person(placed["order"]["user_id"], "", placed["token"])
     if is_damaged:
@@ -59,10 +62,10 @@ async def test_subscribers_get_metadata_only_while_the_order_has_its_key(
         assert record is not None
         await shop.store.txn(success=[kvstore.Put(record.key, b"{")])
     else:
-        for command, given in (("cancel", {}), ("erase-contact", None)):
-            assert (await shop.orders.post(f"/v1/orders/{order_id}/{command}", json=given, headers=guest.once())).ok
-    await publisher.did("POST", f"/{number}/replay", {})
-    assert await copies() == [{}] * 3
+        for command, payload in (("cancel", {}), ("erase-contact", None)):
+            assert (await shop.orders.post(f"/v1/orders/{order_id}/{command}", json=payload, headers=guest.once())).ok
+    await publisher.request_ok("POST", f"/{subscription_id}/replay", {})
+    assert await visible_metadata() == [{}] * 3
     if is_damaged:
         assert record is not None
         await shop.store.txn(success=[kvstore.Put(record.key, record.value)])  # repair it for the audit at teardown

@@ -40,39 +40,39 @@ async def provision(
 
 
 @pytest.mark.parametrize("service", Service)
-async def test_a_subscription_is_audited_outlives_admins_and_stays_revoked(shop: Shop, service: Service) -> None:
-    api, admin, leaver = (
+async def test_subscription_is_audited_survives_demotions_and_stays_revoked(shop: Shop, service: Service) -> None:
+    api, admin, former_admin = (
         SubscriptionApi(shop, service),
         await shop.register(Role.ADMIN),
         await shop.register(Role.ADMIN),
     )
     token = await provision(shop.store, service)
-    await shop.trust(leaver.id, Role.CUSTOMER)
+    await shop.trust(former_admin.id, Role.CUSTOMER)
     await shop.told_orders()
     assert await provision(shop.store, service, token) == token
     assert await api.statuses({"token": token}) == [200]
     rotated = await provision(shop.store, service, token, rotate=True)
     assert await api.statuses({"token": token}, {"token": rotated}) == [401, 200]
 
-    (listed,) = (await api.did(admin, "GET", ""))["data"]
+    (subscription,) = (await api.did(admin, "GET", ""))["data"]
     client, headers = (shop.users, admin.at_users) if service is Service.USERS else (shop.orders, admin.headers)
-    log = await (await client.get(f"/v1/audit?about=subscriptions/{listed['id']}", headers=headers)).json()
+    log = await (await client.get(f"/v1/audit?about=subscriptions/{subscription['id']}", headers=headers)).json()
     assert [entry["action"] for entry in log["data"]] == ["rotate_subscription", "create_subscription"]
     assert not (await audit(shop.store)).violations
 
-    await api.did(admin, "DELETE", f"/{listed['id']}")
+    await api.did(admin, "DELETE", f"/{subscription['id']}")
     with pytest.raises(ValueError, match="--rotate"):
         await provision(shop.store, service, rotated)
     assert await api.statuses({"token": rotated}) == [401]
 
 
-async def test_a_webhook_is_not_taken_over(shop: Shop) -> None:
+async def test_provisioning_does_not_replace_a_webhook_subscription(shop: Shop) -> None:
     await SubscriptionApi(shop).create(await shop.admin(), **URL)
     with pytest.raises(ValueError, match="webhook"):
         await provision(shop.store, rotate=True)
 
 
-async def test_concurrent_scripts_create_one_subscription_and_the_limit_applies(store: kvstore.Client) -> None:
+async def test_provisioning_is_atomic_and_respects_the_subscription_limit(store: kvstore.Client) -> None:
     results = await asyncio.gather(provision(store), provision(store), return_exceptions=True)
     assert set(map(type, results)) == {str, ValueError}
     for number in range(1, SUBSCRIPTIONS_MAX):
@@ -82,7 +82,7 @@ async def test_concurrent_scripts_create_one_subscription_and_the_limit_applies(
 
 
 @pytest.mark.parametrize(("service", "event_type"), [("orders", "order.*"), ("users", "session.ended")])
-def test_the_command_keeps_its_token_in_a_private_file(
+def test_subscribe_command_saves_token_in_a_private_file(
     service: str, event_type: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("services.shared.subscribe.connect_command", lambda *_: embedded_store(tmp_path / "store"))

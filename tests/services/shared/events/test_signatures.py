@@ -12,27 +12,34 @@ from services.shared.events.signatures import SIGNATURES_MAX, TOLERANCE_S, BadSi
 NOW_S = 1_800_000_000
 BODY = b'{"id":"evt_1"}'
 NEW, OLD = encode_secret(b"n" * 24), encode_secret(b"o" * 24)
-GOOD = sign([NEW], "evt_1", BODY, NOW_S)
+VALID_HEADERS = sign([NEW], "evt_1", BODY, NOW_S)
 
 
-def test_a_signature_equals_that_of_the_library() -> None:
-    assert GOOD["webhook-signature"] == Webhook(NEW).sign("evt_1", datetime.fromtimestamp(NOW_S, UTC), BODY.decode())
+def test_signature_matches_the_reference_library() -> None:
+    assert VALID_HEADERS["webhook-signature"] == Webhook(NEW).sign(
+        "evt_1", datetime.fromtimestamp(NOW_S, UTC), BODY.decode()
+    )
 
 
 def test_secrets_are_rotated_without_a_gap() -> None:
-    assert verify(GOOD, [OLD, NEW], BODY, NOW_S - TOLERANCE_S) == "evt_1"  # the receiver gets the new secret first
+    assert (
+        verify(VALID_HEADERS, [OLD, NEW], BODY, NOW_S - TOLERANCE_S) == "evt_1"
+    )  # the receiver gets the new secret first
     verify(sign([NEW, OLD], "evt_1", BODY, NOW_S), [OLD], BODY, NOW_S + TOLERANCE_S)  # or the sender does
-    verify(GOOD | {"webhook-signature": f"v1a,abc {GOOD['webhook-signature']}"}, [NEW], BODY, NOW_S)
+    verify(VALID_HEADERS | {"webhook-signature": f"v1a,abc {VALID_HEADERS['webhook-signature']}"}, [NEW], BODY, NOW_S)
 
 
 @pytest.mark.parametrize(
-    ("changed", "code"),
+    ("overrides", "code"),
     [
-        *(({name: ""}, "signature_missing") for name in GOOD),
+        *(({name: ""}, "signature_missing") for name in VALID_HEADERS),
         ({"webhook-id": "evt.1"}, "signature_malformed"),
         ({"webhook-timestamp": "-1"}, "signature_malformed"),
         ({"webhook-signature": "v1,é"}, "signature_malformed"),
-        ({"webhook-signature": " ".join([GOOD["webhook-signature"]] * (SIGNATURES_MAX + 1))}, "signature_malformed"),
+        (
+            {"webhook-signature": " ".join([VALID_HEADERS["webhook-signature"]] * (SIGNATURES_MAX + 1))},
+            "signature_malformed",
+        ),
         ({"webhook-signature": "nonsense"}, "signature_wrong"),
         ({"webhook-id": "evt_2"}, "signature_wrong"),
         ({"webhook-timestamp": str(NOW_S + 1)}, "signature_wrong"),
@@ -42,7 +49,7 @@ def test_secrets_are_rotated_without_a_gap() -> None:
         (sign([NEW], "evt_1", BODY, NOW_S + TOLERANCE_S + 1), "signature_expired"),
     ],
 )
-def test_signatures_that_are_refused(changed: dict[str, str], code: str) -> None:
+def test_invalid_signature_is_rejected(overrides: dict[str, str], code: str) -> None:
     with pytest.raises(BadSignature) as caught:
-        verify(GOOD | changed, [NEW], BODY, NOW_S)
+        verify(VALID_HEADERS | overrides, [NEW], BODY, NOW_S)
     assert caught.value.code == code

@@ -22,7 +22,7 @@ from tests.support.patience import PATIENCE_S
 SLOTS = 4
 
 
-class Process:
+class FakeProcess:
     def __init__(self) -> None:
         self.app = web.Application()
         self.app[STATE], self.app[PROXIES] = State(), Proxies(["127.0.0.1"])
@@ -60,22 +60,22 @@ class Process:
 
 
 @pytest.fixture
-async def process(monkeypatch: pytest.MonkeyPatch) -> Process:
+async def process(monkeypatch: pytest.MonkeyPatch) -> FakeProcess:
     monkeypatch.setattr(admission, "WAIT_S", PATIENCE_S)
-    return Process()
+    return FakeProcess()
 
 
-async def test_the_furthest_customer_goes_first_and_then_the_oldest(process: Process) -> None:
+async def test_requests_are_admitted_by_stage_then_by_arrival(process: FakeProcess) -> None:
     last = await process.fill()
     arrivals = [(Stage.NEW_CART, 2), (Stage.NEW_CART, 1), (Stage.CART, 3), (Stage.ORDER, 4), (Stage.CONFIRMATION, 5)]
-    tasks = [await process.arrive(one, *one) for one in arrivals]
+    tasks = [await process.arrive(arrival, *arrival) for arrival in arrivals]
     assert (process.served, process.app[STATE].in_flight) == ([], -len(tasks))
     release_slot(last)
     await asyncio.gather(*tasks)
     assert process.served == sorted(arrivals)
 
 
-async def test_a_flood_from_one_address_comes_after_everybody_else(process: Process) -> None:
+async def test_flooding_address_is_deprioritised(process: FakeProcess) -> None:
     last = await process.fill()
     tasks = [await process.arrive("flood", Stage.CONFIRMATION) for _ in range(60)]
     tasks.append(await process.arrive("neighbour", Stage.CONFIRMATION))
@@ -86,7 +86,7 @@ async def test_a_flood_from_one_address_comes_after_everybody_else(process: Proc
     assert process.served.index("neighbour") == process.served.index("buyer") - 1
 
 
-async def test_crawlers_and_sign_ins_take_no_slot_from_buyers_or_from_each_other(process: Process) -> None:
+async def test_searches_sign_ins_and_purchases_use_separate_pools(process: FakeProcess) -> None:
     await process.fill(Stage.SEARCH, 1)
     crawler = await process.arrive("crawler", Stage.SEARCH)
     await process.fill(Stage.ACCOUNT, 1)
@@ -96,7 +96,7 @@ async def test_crawlers_and_sign_ins_take_no_slot_from_buyers_or_from_each_other
     await asyncio.wait([crawler])
 
 
-async def test_many_orders_of_one_address_share_its_priority(process: Process) -> None:
+async def test_orders_from_one_address_share_its_priority_budget(process: FakeProcess) -> None:
     last = await process.fill()
     tasks = [await process.arrive(f"order{number % 4}", Stage.CONFIRMATION) for number in range(100)]
     tasks.append(await process.arrive("buyer", Stage.NEW_CART, address="192.0.2.2"))
@@ -106,44 +106,46 @@ async def test_many_orders_of_one_address_share_its_priority(process: Process) -
 
 
 async def test_customers_far_from_the_front_retry_halfway_to_their_turn(
-    process: Process, monkeypatch: pytest.MonkeyPatch
+    process: FakeProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(admission, "_FRONT_OF_QUEUE_MAX", 0)
     monkeypatch.setattr(admission, "_RATE_MIN", 0.1)
     await process.fill()
 
-    async def refusal(arrived_s: int, units: int | None = None) -> Overloaded:
-        with pytest.raises(Overloaded) as refused:
+    async def rejection(arrived_s: int, units: int | None = None) -> Overloaded:
+        with pytest.raises(Overloaded) as caught:
             await process.gate.enter(process.request(f"192.0.2.{arrived_s}"), Stage.NEW_CART, arrived_s, units)
-        return refused.value
+        return caught.value
 
-    last = [await refusal(arrived_s) for arrived_s in range(21)][-1]
+    last = [await rejection(arrived_s) for arrived_s in range(21)][-1]
     assert (last.ahead, last.wait_s, last.retry_s) == (20, 200, 100)
-    assert [(await refusal(arrived_s)).ahead for arrived_s in (5, 5, 20)] == [5, 5, 20], "a retry must not count twice"
-    assert 15 <= (await refusal(20, units=1)).retry_s <= 28, "expected a retry soon after the sell-out in 10 s"
+    assert [(await rejection(arrived_s)).ahead for arrived_s in (5, 5, 20)] == [5, 5, 20], (
+        "a retry must not count twice"
+    )
+    assert 15 <= (await rejection(20, units=1)).retry_s <= 28, "expected a retry soon after the sell-out in 10 s"
     later_s = time.time() + 100 + 2 * PATIENCE_S
     monkeypatch.setattr(time, "time", lambda: later_s)
-    assert (await refusal(30)).ahead == 0, "clients that never retry must be forgotten"
+    assert (await rejection(30)).ahead == 0, "clients that never retry must be forgotten"
 
 
-async def test_no_slot_is_lost_or_spent_on_a_client_that_has_left(process: Process) -> None:
+async def test_disconnected_client_neither_uses_nor_leaks_a_slot(process: FakeProcess) -> None:
     last = await process.fill()
     before, after = [await process.arrive(name, Stage.ORDER) for name in ("before", "after")]
-    (gone := process.request()).transport.is_closing.return_value = True  # type: ignore[union-attr]
-    leaving = asyncio.create_task(process.gate.enter(gone, Stage.CONFIRMATION, 0))
+    (disconnected := process.request()).transport.is_closing.return_value = True  # type: ignore[union-attr]
+    entering = asyncio.create_task(process.gate.enter(disconnected, Stage.CONFIRMATION, 0))
     await asyncio.sleep(0)
     before.cancel()
     release_slot(last)
     with pytest.raises(Overloaded):
-        await leaving
-    release_slot(gone)
+        await entering
+    release_slot(disconnected)
     await after
     await process.fill(count=1)
     assert process.served == ["after"]
 
 
-async def test_a_direct_order_waits_as_long_as_a_new_visitor_of_the_pages(
-    process: Process, monkeypatch: pytest.MonkeyPatch
+async def test_api_order_waits_as_long_as_a_new_storefront_visitor(
+    process: FakeProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     api, now_s = OrderAdmission(), time.time()
 
@@ -163,16 +165,16 @@ async def test_a_direct_order_waits_as_long_as_a_new_visitor_of_the_pages(
             await order(key, 8)
 
 
-async def test_the_rate_limit_counts_each_request_once_and_spares_this_machine(process: Process) -> None:
+async def test_rate_limit_exempts_storefront_and_local_requests(process: FakeProcess) -> None:
     clients = [
-        rate_limit_key(process.request(one))
-        for one in ("192.0.2.1", "127.0.0.1", storefront_forwarded_for("::1", 0), "")
+        rate_limit_key(process.request(forwarded))
+        for forwarded in ("192.0.2.1", "127.0.0.1", storefront_forwarded_for("::1", 0), "")
     ]
     assert clients == ["192.0.2.1", "127.0.0.1", None, None]
     assert rate_limit_key(process.request(), 7) == 7
 
 
-async def test_the_mark_of_the_pages_does_not_pass_a_proxy(process: Process) -> None:
+async def test_storefront_marker_is_ignored_behind_a_proxy(process: FakeProcess) -> None:
     api, forged = OrderAdmission(), process.request(storefront_forwarded_for("192.0.2.9", 999) + ", 127.0.0.1")
     await api.enter(forged, Stage.PAGE)
     await api.enter(process.request(path="/v1/guest-orders"), Stage.ORDER)

@@ -19,7 +19,7 @@ from tests.support.shop.shop import PASSWORD, Shop, problem
 HOME, OFFICE = "203.0.113.7", "203.0.113.8"
 
 
-def is_left(allowance: Allowance, user_id: int, address: str = "127.0.0.1") -> bool:
+def try_take(allowance: Allowance, user_id: int, address: str = "127.0.0.1") -> bool:
     try:
         allowance.take(user_id, address)
     except Problem:
@@ -27,46 +27,46 @@ def is_left(allowance: Allowance, user_id: int, address: str = "127.0.0.1") -> b
     return True
 
 
-def test_an_allowance_is_for_a_day() -> None:
+def test_allowance_refills_over_a_day() -> None:
     now_s = 0.0
     allowance = Allowance("test", 24, lambda: now_s)
-    assert [is_left(allowance, 1) for _ in range(25)] == [True] * 24 + [False]
-    assert is_left(allowance, 2)
+    assert [try_take(allowance, 1) for _ in range(25)] == [True] * 24 + [False]
+    assert try_take(allowance, 2)
     now_s = 3600.0
-    assert [is_left(allowance, 1) for _ in range(2)] == [True, False]
+    assert [try_take(allowance, 1) for _ in range(2)] == [True, False]
     allowance.add(1, "127.0.0.1", 512)  # responses are stored twice, so this costs 1 KiB
     now_s = 2 * 3600.0
-    assert not is_left(allowance, 1)
+    assert not try_take(allowance, 1)
     now_s = 3 * 3600.0
-    assert is_left(allowance, 1)
+    assert try_take(allowance, 1)
 
 
-def test_rounding_refuses_no_request_of_the_quota() -> None:
+def test_float_rounding_does_not_reduce_the_allowance() -> None:
     times_s = [50_000 + tenth / 10 for tenth in range(100)]  # adding a day costs these floats one bit of precision
-    assert all(is_left(Allowance("test", 1, partial(float, now_s)), 1) for now_s in times_s)
+    assert all(try_take(Allowance("test", 1, partial(float, now_s)), 1) for now_s in times_s)
 
 
 def test_many_accounts_at_one_address_share_an_allowance() -> None:
     allowance = Allowance("test", 2, lambda: 0.0)
-    assert sum(is_left(allowance, user_id, HOME) for user_id in range(100)) == 32
-    assert is_left(allowance, 200, OFFICE)
-    assert is_left(allowance, 201)  # a local proxy that does not forward the client's address
+    assert sum(try_take(allowance, user_id, HOME) for user_id in range(100)) == 32
+    assert try_take(allowance, 200, OFFICE)
+    assert try_take(allowance, 201)  # a local proxy that does not forward the client's address
 
 
-def test_a_refused_customer_uses_up_nothing_of_the_others() -> None:
+def test_rejected_requests_do_not_consume_the_shared_allowance() -> None:
     allowance = Allowance("test", 2, lambda: 0.0)
-    assert sum(is_left(allowance, 1, HOME) for _ in range(100)) == 2
-    assert is_left(allowance, 2, HOME)
+    assert sum(try_take(allowance, 1, HOME) for _ in range(100)) == 2
+    assert try_take(allowance, 2, HOME)
 
 
-async def test_refused_orders_do_not_fill_the_store(store: kvstore.Client) -> None:
+async def test_rejected_orders_do_not_fill_the_store(store: kvstore.Client) -> None:
     async with Shop(store, with_users=False, orders_settings=Settings(allowance=Allowance("orders", 5))) as shop:
         ada, staff = await shop.customer(), await shop.staff()
         for _ in range(5):
             await problem(await shop.order(ada, {"nothing": 1}), 422, "unknown_product")
-        refused = await shop.order(ada, {"nothing": 1})
-        await problem(refused, 429, "rate_limited")
-        assert int(refused.headers["Retry-After"]) > 3600
+        limited = await shop.order(ada, {"nothing": 1})
+        await problem(limited, 429, "rate_limited")
+        assert int(limited.headers["Retry-After"]) > 3600
         assert (await store.range(prefix=b"orders/idem/", count_only=True)).count == 5
         assert (await shop.orders.get("/v1/orders", headers=ada.headers)).status == 200
         await problem(await shop.orders.delete("/v1/carts/7", headers=ada.headers), 404, "not_found")
@@ -78,21 +78,21 @@ async def test_refused_orders_do_not_fill_the_store(store: kvstore.Client) -> No
         assert [(await shop.order(bob, {"nothing": 1})).status for _ in range(3)] == [422, 422, 429]
 
 
-async def test_a_refused_sign_in_with_the_right_password_is_no_wrong_password(store: kvstore.Client) -> None:
+async def test_rate_limited_sign_in_does_not_count_as_a_wrong_password(store: kvstore.Client) -> None:
     """Counting it would throttle everyone else at the same address."""
     async with Shop(store, allowance=Allowance("users", 1)) as shop:
         ada = await shop.register()  # this also signs in
         shop.clock.stop()
         body, from_office = {"email": ada.email, "password": PASSWORD}, {"X-Forwarded-For": OFFICE}
         await problem(await shop.users.post("/v1/sessions", json=body, headers=from_office), 429, "rate_limited")
-        counted = {
+        levels = {
             record.key.split(b"/")[2]: msgspec.json.decode(record.value)["level"]
             async for record in store.scan(prefix=b"users/throttle/sign-in")
         }
-        assert counted == {b"sign-in-address": 0, b"sign-in-account": 0, b"sign-in-account-address": 1}
+        assert levels == {b"sign-in-address": 0, b"sign-in-account": 0, b"sign-in-account-address": 1}
 
 
-async def test_a_blocked_account_cannot_fill_the_audit_log(store: kvstore.Client) -> None:
+async def test_blocked_account_cannot_fill_the_audit_log(store: kvstore.Client) -> None:
     async with Shop(store, allowance=Allowance("users", 3)) as shop:
         ada = await shop.register()
 
@@ -106,14 +106,14 @@ async def test_a_blocked_account_cannot_fill_the_audit_log(store: kvstore.Client
         assert [response.status for response in responses] == [403, 403, 429, 429]
 
 
-@pytest.mark.parametrize("method", ["POST /v1/sessions", "GET /v1/users/me/export"])
-async def test_an_account_cannot_fill_the_audit_log(store: kvstore.Client, method: str) -> None:
+@pytest.mark.parametrize("endpoint", ["POST /v1/sessions", "GET /v1/users/me/export"])
+async def test_active_account_cannot_fill_the_audit_log(store: kvstore.Client, endpoint: str) -> None:
     """Sign-in throttling does not prevent this, because it only counts wrong passwords."""
     async with Shop(store, allowance=Allowance("users", 3)) as shop:
         ada = await shop.register()  # this also signs in
-        name, _, path = method.partition(" ")
-        body = {"email": ada.email, "password": PASSWORD} if name == "POST" else None
-        responses = [await shop.users.request(name, path, json=body, headers=ada.at_users) for _ in range(4)]
+        method, _, path = endpoint.partition(" ")
+        body = {"email": ada.email, "password": PASSWORD} if method == "POST" else None
+        responses = [await shop.users.request(method, path, json=body, headers=ada.at_users) for _ in range(4)]
         assert [response.ok for response in responses] == [True, True, False, False]
         await problem(responses[-1], 429, "rate_limited")
         assert (

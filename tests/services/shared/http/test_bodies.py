@@ -45,13 +45,13 @@ class ThingBody(Struct, rename={"owner": "user_id"}):
     count: int
 
 
-def test_a_body_takes_the_fields_of_its_record() -> None:
-    made = body_of(ThingBody, ThingRecord("cup", 1_735_689_600_123, note="blue"), count=2)
-    assert made == ThingBody("cup", "2025-01-01T00:00:00.123Z", None, "blue", 2)
-    assert b'"user_id":null' in encode(made)
+def test_response_body_copies_fields_from_its_record() -> None:
+    body = body_of(ThingBody, ThingRecord("cup", 1_735_689_600_123, note="blue"), count=2)
+    assert body == ThingBody("cup", "2025-01-01T00:00:00.123Z", None, "blue", 2)
+    assert b'"user_id":null' in encode(body)
 
 
-def line(text: str) -> bytes:
+def with_line(text: str) -> bytes:
     return b'{"lines":[{"sku":"first","quantity":1},' + text.encode() + b"]}"
 
 
@@ -62,27 +62,27 @@ def line(text: str) -> bytes:
         (b"null", "", "invalid_type"),
         (b'{"lines":[]}', "/lines", "invalid_value"),
         (b'{"lines":[' + b",".join([b'{"sku":"a","quantity":1}'] * (LINES_MAX + 1)) + b"]}", "/lines", "invalid_value"),
-        (line("7"), "/lines/1", "invalid_type"),
-        (line('{"sku":"a"}'), "/lines/1/quantity", "missing"),
-        (line('{"quantity":1}'), "/lines/1/sku", "missing"),
-        (line('{"sku":"a","quantity":0}'), "/lines/1/quantity", "invalid_value"),
-        (line('{"sku":"a","quantity":-3}'), "/lines/1/quantity", "invalid_value"),
-        (line('{"sku":"a","quantity":1000001}'), "/lines/1/quantity", "invalid_value"),
-        (line('{"sku":"a","quantity":%s}' % ("9" * 400)), "/lines/1/quantity", "invalid_value"),
-        (line('{"sku":"a","quantity":1.5}'), "/lines/1/quantity", "invalid_type"),
-        (line('{"sku":"a","quantity":1e400}'), "/lines/1/quantity", "invalid_value"),
-        (line('{"sku":"a","quantity":"1"}'), "/lines/1/quantity", "invalid_type"),
-        (line('{"sku":"a","quantity":true}'), "/lines/1/quantity", "invalid_type"),
-        (line('{"sku":"","quantity":1}'), "/lines/1/sku", "invalid_value"),
-        (line('{"sku":"a ","quantity":1}'), "/lines/1/sku", "invalid_value"),
-        (line('{"sku":"a\\n","quantity":1}'), "/lines/1/sku", "invalid_value"),
-        (line('{"sku":"..","quantity":1}'), "/lines/1/sku", "invalid_value"),
-        (line('{"sku":"%s","quantity":1}' % ("a" * 101)), "/lines/1/sku", "invalid_value"),
-        (line('{"sku":"a","quantity":1,"price":1}'), "/lines/1/price", "unknown_field"),
+        (with_line("7"), "/lines/1", "invalid_type"),
+        (with_line('{"sku":"a"}'), "/lines/1/quantity", "missing"),
+        (with_line('{"quantity":1}'), "/lines/1/sku", "missing"),
+        (with_line('{"sku":"a","quantity":0}'), "/lines/1/quantity", "invalid_value"),
+        (with_line('{"sku":"a","quantity":-3}'), "/lines/1/quantity", "invalid_value"),
+        (with_line('{"sku":"a","quantity":1000001}'), "/lines/1/quantity", "invalid_value"),
+        (with_line('{"sku":"a","quantity":%s}' % ("9" * 400)), "/lines/1/quantity", "invalid_value"),
+        (with_line('{"sku":"a","quantity":1.5}'), "/lines/1/quantity", "invalid_type"),
+        (with_line('{"sku":"a","quantity":1e400}'), "/lines/1/quantity", "invalid_value"),
+        (with_line('{"sku":"a","quantity":"1"}'), "/lines/1/quantity", "invalid_type"),
+        (with_line('{"sku":"a","quantity":true}'), "/lines/1/quantity", "invalid_type"),
+        (with_line('{"sku":"","quantity":1}'), "/lines/1/sku", "invalid_value"),
+        (with_line('{"sku":"a ","quantity":1}'), "/lines/1/sku", "invalid_value"),
+        (with_line('{"sku":"a\\n","quantity":1}'), "/lines/1/sku", "invalid_value"),
+        (with_line('{"sku":"..","quantity":1}'), "/lines/1/sku", "invalid_value"),
+        (with_line('{"sku":"%s","quantity":1}' % ("a" * 101)), "/lines/1/sku", "invalid_value"),
+        (with_line('{"sku":"a","quantity":1,"price":1}'), "/lines/1/price", "unknown_field"),
         (b'{"lines":[{"sku":"a","quantity":1}],"a/b~c":1}', "/a~1b~0c", "unknown_field"),
     ],
 )
-def test_invalid_body(raw: bytes, pointer: str, code: str) -> None:
+def test_invalid_body_reports_pointer_and_code(raw: bytes, pointer: str, code: str) -> None:
     with pytest.raises(Problem) as caught:
         READER.decode(raw)
     assert caught.value.code == "invalid_body"
@@ -92,54 +92,56 @@ def test_invalid_body(raw: bytes, pointer: str, code: str) -> None:
 
 @pytest.mark.parametrize(
     "raw",
-    [b"", b"{", b"lines", b'{"lines":[}', b"\xff\xfe", b'{"lines":NaN}', line('{"sku":"a\\ud800","quantity":1}'),
+    [b"", b"{", b"lines", b'{"lines":[}', b"\xff\xfe", b'{"lines":NaN}', with_line('{"sku":"a\\ud800","quantity":1}'),
      b'{"lines":[{"sku":"\xff","quantity":1}]}', b'{"lines":[{"sku":"a","quantity":1}]} {}'],
 )  # fmt: skip
-def test_malformed_json(raw: bytes) -> None:
+def test_malformed_json_is_rejected(raw: bytes) -> None:
     with pytest.raises(Problem) as caught:
         READER.decode(raw)
     assert caught.value.code == "malformed_json"
 
 
-def test_a_message_never_grows_with_the_body() -> None:
+def test_error_message_length_is_bounded() -> None:
     with pytest.raises(Problem) as caught:
         READER.decode(b'{"%s":1}' % (b"x" * 60_000))
     assert len(str(caught.value)) < 1000
 
 
 @pytest.mark.parametrize("text", [" - at `$", "contains unknown field `", "missing required field `", "`", "[1", ".a"])
-@pytest.mark.parametrize("end", ["", "x - at `$x"])
-def test_a_field_name_that_looks_like_an_error_text_costs_no_time(text: str, end: str) -> None:
-    name = text * ((BODY_BYTES_MAX - 100) // len(text)) + end
-    began_s = time.process_time()
+@pytest.mark.parametrize("suffix", ["", "x - at `$x"])
+def test_field_name_resembling_an_error_message_is_rejected_quickly(text: str, suffix: str) -> None:
+    name = text * ((BODY_BYTES_MAX - 100) // len(text)) + suffix
+    started_s = time.process_time()
     with pytest.raises(Problem) as caught:
         READER.decode(msgspec.json.encode({name: 1}))
-    assert time.process_time() - began_s < 0.25  # typically 1 ms; a regular expression took over 1 s
+    assert time.process_time() - started_s < 0.25  # typically 1 ms; a regular expression took over 1 s
     assert caught.value.code == "invalid_body"
 
 
-def test_no_pattern_of_the_api_needs_long_for_any_text() -> None:
+def test_api_patterns_do_not_backtrack_catastrophically() -> None:
     """These patterns run on untrusted input, where backtracking could block the process for minutes."""
-    patterns = {(schema["pattern"], schema.get("maxLength", BODY_BYTES_MAX)) for schema in _texts_in(documents())}
+    patterns = {
+        (schema["pattern"], schema.get("maxLength", BODY_BYTES_MAX)) for schema in _schemas_with_pattern(documents())
+    }
     assert len(patterns) > 10
     for pattern, length in patterns:
-        judge = re.compile(pattern.removesuffix("$") + r"\Z").search
+        search = re.compile(pattern.removesuffix("$") + r"\Z").search
         for part in ("a", "a-", "a.", 'W/"a",', "0000-"):
             text = (part * length)[: length - 1] + "\x00"
-            began_s = time.process_time()
-            judge(text)
-            assert time.process_time() - began_s < 0.25, (pattern, part)
+            started_s = time.process_time()
+            search(text)
+            assert time.process_time() - started_s < 0.25, (pattern, part)
 
 
-def _texts_in(part: Any) -> Iterator[dict[str, Any]]:
-    if isinstance(part, dict) and isinstance(part.get("pattern"), str):
-        yield part
-    for inner in part.values() if isinstance(part, dict) else part if isinstance(part, list) else ():
-        yield from _texts_in(inner)
+def _schemas_with_pattern(node: Any) -> Iterator[dict[str, Any]]:
+    if isinstance(node, dict) and isinstance(node.get("pattern"), str):
+        yield node
+    for child in node.values() if isinstance(node, dict) else node if isinstance(node, list) else ():
+        yield from _schemas_with_pattern(child)
 
 
 @pytest.mark.parametrize("name", ["", " ", "\t", "a\nb", "a\u202eb", "a\u2028", "\x7f", "x" * 256])
-def test_invisible_or_too_long_names_are_refused(name: str) -> None:
+def test_unprintable_or_overlong_name_is_rejected(name: str) -> None:
     with pytest.raises(Problem) as caught:
         BodyReader(SkuInput).decode(msgspec.json.encode({"name": name, "price": 1, "currency": "EUR"}))
     assert caught.value.errors[0].pointer == "/name"
@@ -157,7 +159,7 @@ def test_invisible_or_too_long_names_are_refused(name: str) -> None:
         ("name", None),
     ],
 )
-def test_product_fields(field: str, value: object) -> None:
+def test_invalid_product_field_is_reported(field: str, value: object) -> None:
     body = {"name": "A cup", "price": 1250, "currency": "EUR", field: value}
     with pytest.raises(Problem) as caught:
         BodyReader(SkuInput).decode(msgspec.json.encode(body))
@@ -179,7 +181,7 @@ class _Line(RequestBody, frozen=True):
     ],
     ids=["plain", "escaped", "below", "deep"],
 )
-def test_a_name_that_comes_twice_and_endless_nesting_are_refused(raw: bytes) -> None:
+def test_duplicate_keys_and_deep_nesting_are_rejected(raw: bytes) -> None:
     reader = BodyReader(_Line)
     with pytest.raises(Problem) as caught:
         reader.decode(raw)
@@ -187,7 +189,7 @@ def test_a_name_that_comes_twice_and_endless_nesting_are_refused(raw: bytes) -> 
     assert reader.decode(b'{"price":1,"parts":[{"price":2},{"price":2}]}').price == 1
 
 
-async def test_a_client_that_leaves_before_its_whole_body_is_read_is_not_an_internal_error() -> None:
+async def test_disconnect_while_reading_body_is_not_an_internal_error() -> None:
     content = StreamReader(Mock(), BODY_BYTES_MAX, loop=asyncio.get_running_loop())
     content.feed_data(b"{}")
     content.feed_eof()

@@ -53,29 +53,29 @@ def request_from(remote: str, *forwarded: str, agent: str = "", proxies: Sequenc
         ("127.0.0.1", "[" * 8000, "127.0.0.1"),
     ],
 )
-def test_the_address_of_a_client(remote: str, forwarded: str, address: str) -> None:
-    given = request_from(remote, forwarded) if forwarded else request_from(remote)
-    assert client_address(given) == address
+def test_client_address_skips_trusted_proxies(remote: str, forwarded: str, address: str) -> None:
+    request = request_from(remote, forwarded) if forwarded else request_from(remote)
+    assert client_address(request) == address
 
 
-def test_a_header_that_comes_several_times_is_one_list() -> None:
+def test_repeated_forwarded_headers_are_combined() -> None:
     assert client_address(request_from("10.1.2.3", "192.0.2.66", "198.51.100.1, 10.9.9.9")) == "198.51.100.1"
 
 
-def test_no_proxy_is_believed_unless_the_operator_names_it() -> None:
+def test_loopback_proxy_is_not_trusted_by_default() -> None:
     """Even a local proxy may forward the client's header unchanged."""
     assert client_address(request_from("127.0.0.1", "198.51.100.1", proxies=())) == "127.0.0.1"
     assert client_address(request_from("::1", "198.51.100.1", proxies=["127.0.0.0/8"])) == "::1"
 
 
 @pytest.mark.parametrize("network", ["0.0.0.0/0", "::/0", "nowhere", "10.0.0.0/33"])
-def test_a_network_that_names_nobody_or_everybody_is_refused(network: str) -> None:
+def test_invalid_or_catch_all_proxy_network_is_rejected(network: str) -> None:
     with pytest.raises(ValueError, match=re.escape(network)):
         Proxies([network])
 
 
 @pytest.mark.parametrize(
-    ("remote", "forwarded", "proxies", "cure"),
+    ("remote", "forwarded", "proxies", "hint"),
     [
         ("127.0.0.1", [], [], "configure it to set X-Forwarded-For and add --trusted-proxy"),
         ("127.0.0.1", ["198.51.100.1"], [], "add --trusted-proxy 127.0.0.1"),
@@ -83,25 +83,23 @@ def test_a_network_that_names_nobody_or_everybody_is_refused(network: str) -> No
         ("10.1.2.3", [], ["10.0.0.0/8"], "the trusted proxy 10.1.2.3 sends no X-Forwarded-For"),
     ],
 )
-def test_a_proxy_whose_clients_all_count_as_one_is_logged_once(
-    remote: str, forwarded: list[str], proxies: list[str], cure: str
-) -> None:
+def test_misconfigured_proxy_is_logged_once(remote: str, forwarded: list[str], proxies: list[str], hint: str) -> None:
     request = request_from(remote, *forwarded, proxies=proxies)
     with capture_logs() as logs:
         assert {request.app[PROXIES].client_of(request).address for _ in range(3)} == {remote}
-    assert [cure in line["why"] for line in logs] == [True]
+    assert [hint in line["why"] for line in logs] == [True]
 
 
-def test_a_rate_limit_counts_the_network_of_an_ipv6_client() -> None:
-    def counted(address: str) -> str:
+def test_ipv6_clients_are_rate_limited_by_network() -> None:
+    def bucket(address: str) -> str:
         return client_bucket(request_from("127.0.0.1", address))
 
-    assert counted("2001:db8:1:200::1") == counted("2001:db8:1:2ff:ffff::1") != counted("2001:db8:1:300::1")
+    assert bucket("2001:db8:1:200::1") == bucket("2001:db8:1:2ff:ffff::1") != bucket("2001:db8:1:300::1")
     assert client_bucket(request_from("127.0.0.1")) == "127.0.0.1"
 
 
 @pytest.mark.parametrize(
-    ("address", "counted"),
+    ("address", "bucket"),
     [
         ("203.0.113.7", "203.0.113.7"),
         ("2001:db8:1:2345:3:4:5:6", "2001:db8:1:2300::"),
@@ -112,9 +110,9 @@ def test_a_rate_limit_counts_the_network_of_an_ipv6_client() -> None:
         ("", None),
     ],
 )
-def test_the_text_that_stands_for_a_client_address(address: str, counted: str | None) -> None:
-    assert address_bucket(address) == counted
+def test_address_maps_to_its_rate_limit_bucket(address: str, bucket: str | None) -> None:
+    assert address_bucket(address) == bucket
 
 
-def test_the_stored_user_agent_is_short_and_printable() -> None:
+def test_user_agent_is_truncated_and_sanitised() -> None:
     assert user_agent(request_from("127.0.0.1", agent="a\u009f\u202eb" + "x" * 500)) == "a??b" + "x" * 196

@@ -24,15 +24,15 @@ PREFLIGHT = {"Access-Control-Request-Method": "POST"}
 
 
 @pytest.mark.parametrize("service", [users, orders])
-async def test_only_a_named_origin_reads_responses_and_errors(store: kvstore.Client, service: Any) -> None:
+async def test_only_configured_origins_can_read_responses_and_errors(store: kvstore.Client, service: Any) -> None:
     settings = service.Settings(cors_origins=["https://App.example:443/"])
     app = service.create_app(store, None, Limit("tests", 2), settings)
     app[PROXIES] = Proxies(["127.0.0.1"])
     async with TestClient(TestServer(app), headers={"X-Forwarded-For": "192.0.2.1"}) as client:
         for origin in ("null", "", "http://app.example", f"{APP}:8443", f"{APP}.evil.example"):
-            refused = await client.options("/v1/events", headers={"Origin": origin, **PREFLIGHT})
-            await problem(refused, 403, "origin_not_allowed")
-            for response in (refused, await client.get("/livez", headers={"Origin": origin})):
+            rejected = await client.options("/v1/events", headers={"Origin": origin, **PREFLIGHT})
+            await problem(rejected, 403, "origin_not_allowed")
+            for response in (rejected, await client.get("/livez", headers={"Origin": origin})):
                 assert (response.headers.get(ALLOW), response.headers["Vary"]) == (None, "Origin")
         for path, status in (("/livez", 200), ("/no", 404), ("/v1/events", 401), ("/v1/events", 429), ("/no", 503)):
             app[STATE].in_flight = IN_FLIGHT_MAX if status == 503 else 0
@@ -43,22 +43,22 @@ async def test_only_a_named_origin_reads_responses_and_errors(store: kvstore.Cli
             assert "Access-Control-Allow-Credentials" not in response.headers
 
 
-async def test_a_named_origin_gets_its_customer_back_and_reads_the_stream(store: kvstore.Client) -> None:
+async def test_configured_origin_can_be_a_return_url_and_read_streams(store: kvstore.Client) -> None:
     async with Shop(store, with_users=False, orders_settings=orders.Settings(cors_origins=[APP])) as shop:
         await shop.stock(await shop.staff(), "cup", 1)
         buyer = await shop.customer()
         for site, status in (("https://evil.example", 422), (APP, 201)):
             body = {"lines": [{"sku": "cup", "quantity": 1}], "payment": {"token": "tok_ok", "return_url": f"{site}/a"}}
-            placed = await shop.orders.post("/v1/orders", json=body, headers=buyer.once())
-            assert placed.status == status
-        path = f"{placed.headers['Location']}/events/stream"
+            response = await shop.orders.post("/v1/orders", json=body, headers=buyer.once())
+            assert response.status == status
+        path = f"{response.headers['Location']}/events/stream"
         async with shop.orders.get(path, headers={"Origin": APP, **buyer.headers}) as stream:
             assert (stream.status, stream.headers[ALLOW]) == (200, APP)
 
 
-@pytest.mark.parametrize("wrong", ["null", "*", "app.example", "https://*.example", f"{APP}/a", f"{APP},{APP}"])
-def test_a_wrong_origin_is_named_at_the_start(wrong: str) -> None:
+@pytest.mark.parametrize("origin", ["null", "*", "app.example", "https://*.example", f"{APP}/a", f"{APP},{APP}"])
+def test_invalid_origin_is_reported_at_startup(origin: str) -> None:
     for command in (users_command, orders_command):
-        result = CliRunner().invoke(command, ["--endpoints=127.0.0.1:1"], env={"CORS_ORIGINS": f"{APP} {wrong}"})
+        result = CliRunner().invoke(command, ["--endpoints=127.0.0.1:1"], env={"CORS_ORIGINS": f"{APP} {origin}"})
         assert result.exit_code == 2
-        assert f"{wrong!r} is not an origin" in result.output
+        assert f"{origin!r} is not an origin" in result.output

@@ -9,7 +9,7 @@ import pytest
 from tests.support.shop.raw_clients import service
 
 HEAD = b"POST /things HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n"
-NEXT = b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n"
+LIVEZ_REQUEST = b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n"
 
 
 @pytest.mark.parametrize(
@@ -30,42 +30,42 @@ NEXT = b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n"
         b"GET " + b"/" * 5000 + b" HTTP/1.1\r\nHost: x\r\n\r\n",  # would be slow to route
     ],
 )
-async def test_a_request_that_a_proxy_may_read_in_another_way_ends_its_connection(request_bytes: bytes) -> None:
+async def test_ambiguous_request_is_rejected_and_closes_the_connection(request_bytes: bytes) -> None:
     async with service() as things:
         client = await things.client()
-        assert await client.status(request_bytes + NEXT) == 400
+        assert await client.status(request_bytes + LIVEZ_REQUEST) == 400
         assert await client.status() == 0
 
 
 @pytest.mark.parametrize("text", [b";", b"(", b'";', b"a*0*=x;"])
-async def test_a_strange_content_type_costs_no_time(text: bytes) -> None:
-    kind = b"a/b; " + text * (8000 // len(text))
+async def test_pathological_content_type_is_rejected_quickly(text: bytes) -> None:
+    content_type = b"a/b; " + text * (8000 // len(text))
     async with service() as things:
         client = await things.client()
-        began_s = time.process_time()
-        asked = HEAD.replace(b"application/json", kind) + b"Content-Length: 2\r\n\r\n{}"
-        assert await client.status(asked) == 415
-        assert time.process_time() - began_s < 0.25  # typically 2 ms; the email header parser took 1 s
+        started_s = time.process_time()
+        request = HEAD.replace(b"application/json", content_type) + b"Content-Length: 2\r\n\r\n{}"
+        assert await client.status(request) == 415
+        assert time.process_time() - started_s < 0.25  # typically 2 ms; the email header parser took 1 s
 
 
-async def test_a_content_type_may_have_parameters() -> None:
+async def test_content_type_may_have_parameters() -> None:
     async with service() as things:
         client = await things.client()
         head = HEAD.replace(b"application/json", b"Application/JSON ; charset=utf-8")
         assert await client.status(head + b'Content-Length: 12\r\n\r\n{"name":"a"}') == 200
 
 
-async def test_every_response_has_the_headers_that_protect_browsers() -> None:
+async def test_every_response_has_security_headers() -> None:
     async with service() as things:
         client = await things.client()
-        for asked, status in (
-            (NEXT, 200),
-            (NEXT.replace(b"/livez", b"/nowhere"), 404),
-            (NEXT.replace(b"/livez", b"/docs"), 200),
+        for request, status in (
+            (LIVEZ_REQUEST, 200),
+            (LIVEZ_REQUEST.replace(b"/livez", b"/nowhere"), 404),
+            (LIVEZ_REQUEST.replace(b"/livez", b"/docs"), 200),
             (HEAD + b"Content-Length: 2\r\n\r\n{}", 422),
             (b"nonsense\r\n\r\n", 400),
         ):
-            response = await client.send(asked)
+            response = await client.send(request)
             assert response.status == status
             assert response.headers[b"X-Content-Type-Options"] == b"nosniff"
             assert response.headers[b"Cache-Control"] == b"no-store"

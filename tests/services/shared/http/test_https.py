@@ -14,44 +14,47 @@ from services.shared.serving.serve import CannotServe, Serving, listening
 from tests.support.fakes.pki import Pki
 
 
-async def scheme(request: web.Request) -> web.Response:
+async def echo_scheme(request: web.Request) -> web.Response:
     return web.Response(text=request.scheme)
 
 
-async def answers(pki: Pki, host: str) -> dict[str, tuple[int, str]]:
+async def responses_by_scheme(pki: Pki, host: str) -> dict[str, tuple[int, str]]:
     """Bind a service to `host`, and return its status and body over HTTPS and HTTP."""
     app = web.Application()
-    app.router.add_get("/", scheme)
+    app.router.add_get("/", echo_scheme)
     runner = BoundedRunner(app)
     serving = Serving(endpoints=None, host=host, port=0, certificate=pki.files("proxy").certificate)
     serving.check()
-    found = {}
+    responses = {}
     async with listening(runner, host, 0, serving=serving), aiohttp.ClientSession() as session:
         port = runner.addresses[0][1]
-        trusted = ssl.create_default_context(cafile=pki.files().ca)
+        context = ssl.create_default_context(cafile=pki.files().ca)
         for name in ("https", "http"):
-            async with session.get(f"{name}://127.0.0.1:{port}/", ssl=trusted) as response:
-                found[name] = response.status, await response.text()
-    return found
+            async with session.get(f"{name}://127.0.0.1:{port}/", ssl=context) as response:
+                responses[name] = response.status, await response.text()
+    return responses
 
 
-async def test_https_everywhere_and_http_only_on_loopback(pki: Pki) -> None:
-    assert await answers(pki, "127.0.0.1") == {"https": (200, "https"), "http": (200, "http")}
-    assert await answers(pki, "0.0.0.0") == {"https": (200, "https"), "http": (400, "this port speaks https\n")}
+async def test_plain_http_is_served_only_on_loopback(pki: Pki) -> None:
+    assert await responses_by_scheme(pki, "127.0.0.1") == {"https": (200, "https"), "http": (200, "http")}
+    assert await responses_by_scheme(pki, "0.0.0.0") == {
+        "https": (200, "https"),
+        "http": (400, "this port speaks https\n"),
+    }
 
 
-async def test_a_wrong_file_is_named_at_the_start(pki: Pki) -> None:
+async def test_missing_certificate_is_reported_at_startup(pki: Pki) -> None:
     serving = Serving(endpoints=None, host="127.0.0.1", port=0, certificate="missing.pem")
     with pytest.raises(kvstore.StartupError, match=r"missing\.pem"):
         async with listening(BoundedRunner(web.Application()), "127.0.0.1", 0, serving=serving):
             pass
 
 
-def test_without_a_certificate_only_this_machine_is_served() -> None:
+def test_public_address_requires_a_certificate() -> None:
     with pytest.raises(CannotServe, match="--certificate"):
         Serving(endpoints=None, host="0.0.0.0", port=0).check()
 
 
-def test_a_key_without_its_certificate_is_refused() -> None:
+def test_key_without_certificate_is_rejected() -> None:
     with pytest.raises(CannotServe, match="requires --certificate"):
         Serving(endpoints=None, host="127.0.0.1", port=0, key="shop.key").check()

@@ -23,7 +23,7 @@ from tests.support.rig.shop import SandboxProcess, ServiceProcess
 
 @pytest.mark.slow
 @pytest.mark.parametrize("service", ["orders", "sandbox-psp"])
-async def test_a_thousand_idle_connections_do_not_stop_a_service(tmp_path: Path, service: str) -> None:
+async def test_service_responds_despite_a_thousand_idle_connections(tmp_path: Path, service: str) -> None:
     path = "/livez" if service == "orders" else "/nowhere"
     process = (
         ServiceProcess(service, f"127.0.0.1:{free_ports(1)[0]}", tmp_path, wait_for="/livez")
@@ -39,30 +39,30 @@ async def test_a_thousand_idle_connections_do_not_stop_a_service(tmp_path: Path,
         assert "Too many open files" not in process.log()
 
 
-class Held:
+class BlockingHandler:
     """Blocks requests for /held until `release` is set, and records whether each socket uses TCP keepalive."""
 
     def __init__(self) -> None:
         self.release = asyncio.Event()
-        self.asked = asyncio.Event()
-        self.accepted: list[bool] = []
+        self.blocked = asyncio.Event()
+        self.keepalive_flags: list[bool] = []
 
     async def handle(self, request: web.Request) -> web.Response:
         assert request.transport is not None
-        self.accepted.append(has_keepalive(request.transport.get_extra_info("socket")))
+        self.keepalive_flags.append(has_keepalive(request.transport.get_extra_info("socket")))
         if request.path == "/held":
-            self.asked.set()
+            self.blocked.set()
             await self.release.wait()
         return web.Response(text="answered")
 
 
-async def test_the_longest_idle_connection_makes_room(
+async def test_longest_idle_connection_is_evicted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(connections, "connections_max", lambda: 2)
-    held = Held()
+    handler = BlockingHandler()
     app = web.Application()
-    app.router.add_route("*", "/{path:.*}", held.handle)
+    app.router.add_route("*", "/{path:.*}", handler.handle)
     runner = BoundedRunner(app)
     await runner.setup()
     (port,) = free_ports(1)
@@ -70,27 +70,27 @@ async def test_the_longest_idle_connection_makes_room(
     try:
         async with aiohttp.ClientSession(connector=create_connector()) as session, asyncio.timeout(PATIENCE_S):
             first = asyncio.ensure_future(session.get(f"http://127.0.0.1:{port}/held"))
-            await held.asked.wait()
+            await handler.blocked.wait()
             idle, writer = await asyncio.open_connection("127.0.0.1", port)
             async with session.get(f"http://127.0.0.1:{port}/") as response:
                 assert await response.text() == "answered"
             assert await idle.read() == b""  # it was closed to make room for the next connection
             writer.close()
-            held.release.set()
+            handler.release.set()
             async with await first as response:
                 assert await response.text() == "answered"
-        assert held.accepted == [True, True]
+        assert handler.keepalive_flags == [True, True]
     finally:
         await runner.cleanup()
 
 
-async def test_a_busy_service_accepts_many_connections_in_each_turn_of_its_loop() -> None:
-    runner, turns = BoundedRunner(web.Application()), 0
+async def test_many_connections_are_accepted_per_loop_iteration() -> None:
+    runner, iterations = BoundedRunner(web.Application()), 0
     async with listening(runner, "127.0.0.1", 0):
         with ExitStack() as clients:
             for _ in range(100):
                 clients.enter_context(socket.create_connection(runner.addresses[0]))
-            while len(runner.bounded_server.connections) < 100 and turns < 50:
+            while len(runner.bounded_server.connections) < 100 and iterations < 50:
                 await asyncio.sleep(0)
-                turns += 1
-    assert turns < 50
+                iterations += 1
+    assert iterations < 50

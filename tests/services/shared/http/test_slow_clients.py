@@ -20,7 +20,9 @@ from services.users.authentication.signing_keys import SigningKeys
 from tests.support.patience import PATIENCE_S
 from tests.support.shop.raw_clients import service
 
-ANNOUNCED: Final = b"POST /things HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\nContent-Length: 12\r\n\r\n"
+POST_HEADERS: Final = (
+    b"POST /things HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\nContent-Length: 12\r\n\r\n"
+)
 BODY: Final = b'{"name":"a"}'
 
 
@@ -29,35 +31,35 @@ def no_lingering(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runner, "LINGER_S", 0.0)
 
 
-async def test_clients_that_announce_a_body_and_send_none_keep_nobody_out(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_clients_that_never_send_their_body_do_not_block_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(in_flight, "IN_FLIGHT_MAX", 2)
     monkeypatch.setattr(in_flight, "ARRIVING_MAX", 3)
     async with service() as things:
-        silent = [await things.client(ANNOUNCED) for _ in range(8)]
+        stalled = [await things.client(POST_HEADERS) for _ in range(8)]
         # The oldest are evicted with a 408 response.
-        assert [await client.status() for client in silent[:5]] == [408] * 5
+        assert [await client.status() for client in stalled[:5]] == [408] * 5
         assert (len(things.state.arriving), things.state.in_flight) == (3, 0)
-        honest = await things.client()
-        assert await honest.status(ANNOUNCED + BODY) == 200
-        assert await honest.status(b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n") == 200
-        late = await things.client(ANNOUNCED)
-        assert await silent[5].status() == 408
+        healthy = await things.client()
+        assert await healthy.status(POST_HEADERS + BODY) == 200
+        assert await healthy.status(b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n") == 200
+        late = await things.client(POST_HEADERS)
+        assert await stalled[5].status() == 408
         assert await late.status(BODY) == 200  # the body arrives separately from the headers
-        assert await silent[7].status(BODY) == 200
+        assert await stalled[7].status(BODY) == 200
         assert (len(things.state.arriving), things.state.in_flight) == (1, 0)
 
 
-async def test_a_body_has_a_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_incomplete_body_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(in_flight, "BODY_TIMEOUT_S", 0.05)
     async with service() as things:
-        assert await (await things.client(ANNOUNCED + BODY[:3])).status() == 408
+        assert await (await things.client(POST_HEADERS + BODY[:3])).status() == 408
         assert things.state.in_flight == 0
 
 
-async def test_a_client_that_leaves_within_its_body_is_not_an_error_of_the_service() -> None:
+async def test_disconnect_during_body_logs_no_error() -> None:
     async with service() as things:
         with capture_logs() as logs:
-            client = await things.client(ANNOUNCED + BODY[:3])
+            client = await things.client(POST_HEADERS + BODY[:3])
             async with asyncio.timeout(PATIENCE_S):
                 while not len(things.state.arriving):
                     await asyncio.sleep(0)
@@ -67,9 +69,9 @@ async def test_a_client_that_leaves_within_its_body_is_not_an_error_of_the_servi
         assert logs == []
 
 
-async def test_too_many_requests_are_refused_also_if_their_bodies_come_late(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_in_flight_limit_applies_when_a_delayed_body_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
     async with service() as things:
-        client = await things.client(ANNOUNCED)
+        client = await things.client(POST_HEADERS)
         async with asyncio.timeout(PATIENCE_S):
             while not len(things.state.arriving):
                 await asyncio.sleep(0)
