@@ -1,4 +1,4 @@
-"""Access to orders, their addresses, their search and events, and orders from carts."""
+"""Order access control, addresses, search, events, and checkout from a cart."""
 
 from __future__ import annotations
 
@@ -61,13 +61,13 @@ async def test_an_erasure_keeps_orders_but_deletes_their_addresses(paid: PaidSho
         found = await paid.get(f"/v1/orders/{order['id']}/details", paid.staff)
         return found["ship_to"] is None
 
-    await until(done, PATIENCE_S, "the order has no address", poll_s=0.02)
+    await until(done, PATIENCE_S, "the address is deleted", poll_s=0.02)
     assert (await paid.get(f"/v1/orders/{order['id']}"))["total"] == 1250
 
     async def cart_gone() -> bool:
         return (await paid.shop.orders.get(f"/v1/carts/{cart['id']}", headers=paid.buyer.headers)).status == 404
 
-    await until(cart_gone, PATIENCE_S, "no cart", poll_s=0.02)
+    await until(cart_gone, PATIENCE_S, "the cart is deleted", poll_s=0.02)
     assert (await paid.shop.store.range(prefix=b"orders/user-carts/")).records == ()
     assert (await paid.shop.store.range(prefix=b"orders/user-active-carts/")).records == ()
 
@@ -190,7 +190,7 @@ async def test_the_owner_can_change_the_address_until_the_order_is_shipped(paid:
 
 
 async def test_lists_of_large_orders_come_in_pages_like_others(paid: PaidShop) -> None:
-    """Each record has about 60 KB. Together they are too large for one response of the store."""
+    """At about 60 KB each, the records do not fit in a single store response."""
     name = "ü" * 200
     for number in range(100):
         product = {"name": name, "price": 10, "currency": "EUR"}

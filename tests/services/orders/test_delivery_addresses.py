@@ -1,5 +1,4 @@
-"""An order is only shipped to a known address. The address of an erased customer's order is deleted, but not before
-the goods have arrived."""
+"""An order ships only to a known address. An erased customer's address is kept until the goods are delivered."""
 
 from __future__ import annotations
 
@@ -59,8 +58,10 @@ async def jobs_of(paid: PaidShop) -> list[Job]:
 
 
 async def erased(paid: PaidShop, by_ms: int | None = None, user_id: int = 0) -> int:
-    """Do what follows from the erasure of an account, by default the buyer's. `by_ms`: when the orders must
-    forget their addresses."""
+    """Run the erasure job for an account, by default the buyer's, and return its deadline.
+
+    `by_ms` is the deadline for deleting addresses, and defaults to an hour from now.
+    """
     by_ms = now_ms() + AN_HOUR_MS if by_ms is None else by_ms
     job = jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(user_id or paid.buyer.id), by_ms=by_ms)
     await paid.shop.store.txn(success=[job])
@@ -68,11 +69,11 @@ async def erased(paid: PaidShop, by_ms: int | None = None, user_id: int = 0) -> 
     async def is_done() -> bool:
         return await paid.shop.store.get(job.key) is None
 
-    await until(is_done, PATIENCE_S, "the orders know of the erasure", poll_s=0.02)
+    await until(is_done, PATIENCE_S, "the erasure job finishes", poll_s=0.02)
     return by_ms
 
 
-# --- nothing is sent nowhere ------------------------------------------------------------------------------------------
+# --- orders without an address ----------------------------------------------------------------------------------------
 
 
 async def test_an_order_without_an_address_is_not_shipped_until_it_has_one(paid: PaidShop) -> None:
@@ -81,7 +82,7 @@ async def test_an_order_without_an_address_is_not_shipped_until_it_has_one(paid:
     before = await record_of(paid, order)
     stock = await paid.stock_of("cup")
     headers = paid.staff.once()
-    for _ in range(2):  # a refusal is also a response that is repeated
+    for _ in range(2):  # error responses are replayed too
         refused = await paid.shop.orders.post(f"{path}/shipments", json=parcel(), headers=headers)
         told = await problem(refused, 409, "no_delivery_address")
         assert f"POST {path}/ship-to" in told["detail"]
@@ -146,14 +147,14 @@ async def test_an_erased_customer_s_order_keeps_its_address_until_it_has_arrived
     await paid.did(paid.staff, f"{path}/shipments", parcel())
     await paid.did(paid.staff, f"{path}/shipments", parcel(1, "pot"))
     await paid.did(paid.staff, f"{path}/shipments/1/deliver")
-    assert await has_address(paid, order)  # the other parcel is on its way
+    assert await has_address(paid, order)  # the other parcel is still in transit
     await paid.did(paid.staff, f"{path}/shipments/2/deliver")
 
     store = paid.shop.store
     record = await store.get(order_key(order["id"]))
     assert record is not None
     assert decode_order(record.value).state == "completed"
-    # The address is deleted in exactly that transaction.
+    # The transaction that completes the order also deletes the address.
     assert await store.get(address_key(order["id"]), revision=record.mod_revision - 1) is not None
     assert await store.get(address_key(order["id"]), revision=record.mod_revision) is None
     assert (await paid.get(f"{path}/details", paid.staff))["ship_to"] is None
@@ -180,7 +181,7 @@ async def test_an_order_loses_its_address_when_its_last_line_is_cancelled(paid: 
     await paid.did(paid.staff, f"{path}/shipments/1/deliver")
     assert await has_address(paid, order)
     await paid.did(paid.staff, f"{path}/cancel-lines", {"lines": [{"sku": "pot", "quantity": 1}], "reason": "broken"})
-    await paid.becomes(order, state="completed")  # with the refund
+    await paid.becomes(order, state="completed")  # once the refund succeeds
     assert not await has_address(paid, order)
 
 
@@ -191,11 +192,11 @@ async def test_an_order_that_had_ended_loses_its_address_at_once(paid: PaidShop)
     await paid.did(paid.buyer, f"{path_of(cancelled)}/cancel", {"reason": "no"})
     await paid.becomes(delivered, state="completed")
     await paid.becomes(cancelled, state="cancelled")
-    assert await has_address(paid, delivered)  # a customer with an account may look it up
+    assert await has_address(paid, delivered)  # registered customers can still view it
     await erased(paid)
     assert not await has_address(paid, delivered)
     assert not await has_address(paid, cancelled)
-    assert await jobs_of(paid) == []  # no job is left
+    assert await jobs_of(paid) == []
 
 
 async def test_an_order_that_waits_to_be_paid_may_still_be_paid_and_sent(paid: PaidShop) -> None:
@@ -239,7 +240,7 @@ async def test_an_order_that_takes_too_long_loses_its_address_and_needs_attentio
     assert (details["needs_attention"], details["ship_to"]) == (ADDRESS_ERASED, None)
     told = await problem(await paid.say(paid.staff, f"{path}/shipments", parcel(1)), 409, "no_delivery_address")
     assert "cancel" in told["detail"]
-    # The promise of the erasure is kept: nobody can restore the address.
+    # After the deadline, not even staff can restore the address.
     await problem(await paid.say(paid.staff, f"{path}/ship-to", ADDRESS), 409, "order_state")
     rest = [{"sku": "cup", "quantity": 1}, {"sku": "pot", "quantity": 1}]
     await paid.did(paid.staff, f"{path}/cancel-lines", {"lines": rest, "reason": "nobody knows where to"})
@@ -276,8 +277,7 @@ async def test_an_erasure_reaches_all_of_many_orders_and_can_be_repeated(
 async def test_one_unfinished_order_is_enough_to_keep_the_job_for_addresses(
     paid: PaidShop, monkeypatch: pytest.MonkeyPatch, newest: str, batch: int
 ) -> None:
-    """This does not depend on which order is read last. If an ended order decided that none is left, no job would come
-    back, and the address would stay for ever."""
+    """If only the last order read were considered, the job could be dropped and an address kept for ever."""
     monkeypatch.setattr(erasure, "_BATCH", batch)
     first, second = await paid.placed({"cup": 1}), await paid.placed({"cup": 1})
     ended, under_way = (second, first) if newest == "ended" else (first, second)
@@ -287,7 +287,7 @@ async def test_one_unfinished_order_is_enough_to_keep_the_job_for_addresses(
     assert [await has_address(paid, order) for order in (ended, under_way)] == [False, True]
     [job] = await jobs_of(paid)
     assert (job.due_ms, job.arguments) == (by_ms, {"by_ms": by_ms})
-    # The time of the job comes.
+    # Simulate the job becoming due.
     await paid.shop.store.delete(write_of(job).key)
     await erased(paid, by_ms=now_ms())
     assert not await has_address(paid, under_way)
@@ -308,7 +308,7 @@ async def test_an_erasure_returns_two_dates_and_schedules_the_job_for_them(
         dates = await response.json()
         assert dates["erased_at"] < dates["free_by"] < dates["orders_free_by"]
         [job] = await jobs_of(paid)
-        # The time of the job comes: the last token of the account has expired.
+        # Simulate the job becoming due, which happens once the account's last token has expired.
         await store.txn(
             success=[
                 kvstore.Delete(write_of(job).key),
@@ -320,7 +320,7 @@ async def test_an_erasure_returns_two_dates_and_schedules_the_job_for_them(
         async def is_marked() -> bool:
             return (await record_of(paid, order)).forget_by_ms == by_ms
 
-        await until(is_marked, PATIENCE_S, "the order knows of the erasure", poll_s=0.02)
+        await until(is_marked, PATIENCE_S, "the order is marked for erasure", poll_s=0.02)
         assert await has_address(paid, order)
         await paid.did(paid.staff, f"{path_of(order)}/shipments", parcel())
         await paid.did(paid.staff, f"{path_of(order)}/shipments/1/deliver")

@@ -1,4 +1,4 @@
-"""The metadata of orders and products, and a customer's note to an order."""
+"""Order and product metadata, and customer notes on orders."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ CUP = {"lines": [{"sku": "cup", "quantity": 1}]}
 
 
 async def events_of(paid: PaidShop, subject: str) -> list[tuple[str, Any]]:
-    """Return the type and the metadata of a subject's events. Check all events against the OpenAPI document."""
+    """Validate all events against the OpenAPI schema, and return (type, metadata) for those about `subject`."""
     components = (await paid.get("/openapi.json"))["components"]
     schema = Draft202012Validator({"$ref": "#/components/schemas/Event", "components": components})
     events = (await paid.get("/v1/events", await paid.shop.admin()))["data"]
@@ -34,7 +34,7 @@ async def events_of(paid: PaidShop, subject: str) -> list[tuple[str, Any]]:
 
 async def test_each_event_of_an_order_has_the_metadata_of_its_moment(paid: PaidShop) -> None:
     first, second, headers = {"a": "1", "b": "茶"}, {"b": "茶", "c": "3"}, paid.buyer.once()
-    for metadata in (first, dict(reversed(first.items()))):  # a retry
+    for metadata in (first, dict(reversed(first.items()))):  # the second request is a retry
         body = CUP | {"metadata": metadata, "payment": {"token": "tok_ok"}}
         order = await (await paid.shop.orders.post("/v1/orders?wait=15", json=body, headers=headers)).json()
         assert order["metadata"] == first
@@ -89,7 +89,7 @@ async def test_no_record_has_metadata_in_clear_and_an_erasure_empties_each_copy(
     ]
 
     async def copies() -> list[Any]:
-        """Send the commands, or retry them. Return the metadata in their responses and in the order's events."""
+        """Send or replay the commands, and return the metadata in their responses and in the order's events."""
         sent = [await paid.shop.orders.post(f"/v1/{subject}/{name}", json=it, headers=h) for name, it, h in commands]
         return [(await one.json())["metadata"] for one in sent] + [one for _, one in await events_of(paid, subject)]
 

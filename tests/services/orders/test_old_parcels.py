@@ -1,4 +1,4 @@
-"""A parcel that nobody marks as delivered holds nothing up for ever."""
+"""A parcel that is never marked as delivered is eventually assumed to have arrived."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ async def test_an_old_parcel_completes_its_order_and_frees_the_address(
     assert await has_address(paid, order)
 
     monkeypatch.setattr(old_parcels, "ARRIVED_AFTER_MS", 0)
-    later_ms = now_ms() + 3_600_000  # so that no worker takes the job from this test
+    later_ms = now_ms() + 3_600_000  # keep the workers from picking up the job
     job = jobs.put(Service.ORDERS, reconciliation_rounds.RECONCILE_JOB, "confirmed", due_ms=later_ms)
     await run_job(store, job, partial(reconciliation_rounds.reconcile_page, store))
     await paid.becomes(order, state="completed")

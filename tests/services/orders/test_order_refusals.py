@@ -1,5 +1,4 @@
-"""The limits in the rules of orders: the last allowed command, and the error code of the next one. The property tests
-accept any refusal, so they do not check this."""
+"""Boundaries and error codes of the order rules, which the property tests miss because they accept any rejection."""
 
 from __future__ import annotations
 
@@ -26,7 +25,7 @@ def rules() -> Iterator[OrderRules]:
 
 
 def refusal(rules: OrderRules, decide: Callable[[Draft], object]) -> str:
-    """Return the error code. Empty if the command is allowed, and then it is carried out."""
+    """Run a command, and return its error code, or an empty string if it succeeds."""
     try:
         decide(Draft(rules.full_order(), rules.now_ms))
     except Problem as problem:
@@ -44,7 +43,7 @@ def test_the_last_lines_can_only_be_cancelled_with_their_order(rules: OrderRules
 
 
 def test_the_number_of_attempts_to_pay_is_limited(rules: OrderRules) -> None:
-    """The limit here is three attempts."""
+    """`OrderRules` lowers the limit to three attempts."""
     rules.begin([1], [3], CaptureMode.AUTOMATIC, 0)
     for _ in range(3):
         assert refusal(rules, lambda draft: payment_rules.pay(draft, CARD, "tok", CaptureMode.AUTOMATIC)) == ""
@@ -65,7 +64,7 @@ def test_an_order_can_only_be_paid_before_it_expires(rules: OrderRules) -> None:
 
 
 def test_refunds_are_limited_in_number_and_amount(rules: OrderRules) -> None:
-    """The limit here is three refunds, of the 9 that were paid."""
+    """`OrderRules` lowers the limit to three refunds. The amount paid is 9."""
     rules.begin([3], [3], CaptureMode.AUTOMATIC, 2)
 
     def refund(amount: int) -> str:
@@ -97,7 +96,7 @@ def test_only_delivered_units_can_be_returned(rules: OrderRules) -> None:
 
 
 def test_after_the_last_refund_a_line_can_only_be_cancelled_completely(rules: OrderRules) -> None:
-    """In the past it could not be cancelled at all, and not shipped either if it was not fully paid any more."""
+    """Without this exception, an underpaid line could be neither cancelled nor shipped."""
     rules.begin([1, 3], [3, 3], CaptureMode.AUTOMATIC, 2)
     for _ in range(3):
         assert refusal(rules, lambda draft: refund_rules.refund(draft, 1, "")) == ""

@@ -33,7 +33,6 @@ async def orders_in_store(shop: Shop) -> list[dict[str, Any]]:
 
 
 async def untouched(shop: Shop, sku: str, on_hand: int) -> None:
-    """Return whether there is no order and nothing is reserved."""
     assert await orders_in_store(shop) == []
     assert (await shop.store.range(prefix=b"orders/user-orders/")).records == ()
     assert await shop.on_hand(sku) == on_hand
@@ -130,7 +129,7 @@ async def test_stock_has_a_minimum_and_a_maximum(shop: Shop) -> None:
     found = await problem(response, 409, "insufficient_stock")
     assert found["errors"][0]["pointer"] == "/delta"
     assert await shop.on_hand("cup") == 5
-    # A refused adjustment stays refused, even if there is enough stock by now.
+    # The rejection is replayed even though there is now enough stock.
     await shop.stock(staff, "cup", 5)
     response = await shop.orders.post("/v1/products/cup/stock", json=body, headers=headers)
     assert response.headers["Idempotent-Replayed"] == "true"
@@ -243,7 +242,7 @@ async def test_a_users_orders_are_indexed_newest_first(shop: Shop) -> None:
     for _ in range(3):
         placed.append((await (await shop.order(ada, {"cup": 1})).json())["id"])
         before = time.time_ns() // 1_000_000
-        while time.time_ns() // 1_000_000 == before:  # the index has only milliseconds
+        while time.time_ns() // 1_000_000 == before:  # the index has millisecond resolution
             await asyncio.sleep(0)
     index = (await shop.store.range(prefix=b"orders/user-orders/%d/" % ada.id)).records
     assert [int(record.key.rpartition(b"/")[2]) for record in index] == placed[::-1]
@@ -270,7 +269,7 @@ async def test_an_order_with_its_payment_costs_one_round_trip(shop: Shop, monkey
 
 
 async def test_demand_for_a_product_in_several_lines_is_summed(shop: Shop) -> None:
-    await shop.stock(await shop.staff(), "other", 100)  # an order for the whole shop would reserve nothing
+    await shop.stock(await shop.staff(), "other", 100)  # an order for the shop's entire stock would not be reserved
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 5)
     lines = [{"sku": "cup", "quantity": 3}, {"sku": "cup", "quantity": 3}]
@@ -321,7 +320,7 @@ async def test_unknown_products(shop: Shop) -> None:
 
 
 async def test_an_order_has_the_newest_price_even_if_another_process_changed_it(shop: Shop) -> None:
-    """The cache of this process is old, but the transaction notices that."""
+    """The transaction detects that this process's cache is stale."""
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 5, price=100)
     assert (await (await shop.order(ada, {"cup": 1})).json())["total"] == 100
@@ -340,7 +339,7 @@ async def test_an_order_has_only_one_currency(shop: Shop) -> None:
     await shop.stock(staff, "pot", 5, currency="USD")
     await problem(await shop.order(ada, {"cup": 1, "pot": 1}), 422, "mixed_currencies")
     await untouched(shop, "cup", 5)
-    # Another process corrects the currency. The old value in this process's cache does not matter.
+    # Another process corrects the currency, which takes effect despite this process's stale cache.
     async with Shop(shop.store, with_users=False) as elsewhere:
         await elsewhere.stock(staff, "pot", 0, currency="EUR")
     assert (await shop.order(ada, {"cup": 1, "pot": 1})).status == 201
@@ -451,7 +450,7 @@ async def test_the_same_key_with_another_body(shop: Shop) -> None:
     await shop.stock(staff, "cup", 5)
     assert (await shop.order(ada, {"cup": 1}, "k")).status == 201
     await problem(await shop.order(ada, {"cup": 2}, "k"), 422, "idempotency_key_reused")
-    # Even if that body would have been refused anyway.
+    # Key reuse takes precedence over other errors.
     await problem(await shop.order(ada, {"cup": 100}, "k"), 422, "idempotency_key_reused")
     await problem(await shop.order(ada, {"cap": 1}, "k"), 422, "idempotency_key_reused")
     assert await shop.on_hand("cup") == 4
@@ -497,7 +496,7 @@ async def test_simultaneous_requests_with_one_key_place_one_order(shop: Shop, sa
 
 
 async def test_a_refused_request_stays_refused(shop: Shop) -> None:
-    """Otherwise a delayed copy of the request could place an order although its buyer was told that there is none."""
+    """Otherwise a delayed duplicate could place an order after the buyer was told that it had failed."""
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 1)
     first = await shop.order(ada, {"cup": 2}, "k")
@@ -514,7 +513,7 @@ async def test_a_refused_request_stays_refused(shop: Shop) -> None:
     assert (await shop.order(ada, {"cup": 2}, "new")).status == 201
 
 
-# --- the store fails --------------------------------------------------------------------------------------------------
+# --- store failures ---------------------------------------------------------------------------------------------------
 
 
 async def test_an_unavailable_store(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -566,7 +565,7 @@ async def test_an_unexpected_error_is_a_500(shop: Shop, monkeypatch: pytest.Monk
     assert "number" not in found["detail"]
 
 
-# --- who reads --------------------------------------------------------------------------------------------------------
+# --- read access ------------------------------------------------------------------------------------------------------
 
 
 async def placed(shop: Shop) -> tuple[Person, int]:

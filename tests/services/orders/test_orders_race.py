@@ -1,8 +1,6 @@
-"""Customers, staff, workers and a provider that fails all act at once on one embedded store. Then the
-auditor checks everything.
+"""Run customers, staff, workers and a flaky provider concurrently against one embedded store.
 
-The auditor also checks during the race. It reads a single revision, and there everything must be
-consistent at any time.
+The auditor runs both during and after the race, because every revision must be consistent.
 """
 
 from __future__ import annotations
@@ -30,8 +28,8 @@ SEED: Final = 1
 ACTORS: Final = 8
 ACTIONS_EACH: Final = 80
 CROWDS_MAX: Final = 5
-PAY_WITHIN_S: Final = 1.0  # some orders expire while they are being worked on
-THINK_S: Final = 0.04  # people are mostly slower than workers
+PAY_WITHIN_S: Final = 1.0  # short enough that some orders expire mid-test
+THINK_S: Final = 0.04  # think time, so that workers usually outpace users
 SKUS: Final = ("cup", "pot", "tin")
 TOKENS: Final = (
     *["tok_ok"] * 6, "tok_requires_action", "tok_requires_action", "tok_pending", "tok_pending_declined",
@@ -42,8 +40,7 @@ RATES: Final = {
     "timeout_after": 0.01, "error_before": 0.05, "error_after": 0.05, "reset_before": 0.05, "reset_after": 0.05,
     "webhook_duplicate": 0.1, "webhook_reordered": 0.1, "webhook_lost": 0.1,
 }  # fmt: skip
-# The problems with which these commands may be refused. (`contended`, because others change the
-# same order all the time.)
+# `contended` is expected because actors constantly modify the same orders.
 REFUSALS: Final = {
     "order_state", "payment_in_progress", "too_many_payments", "amount_too_large", "not_found", "not_paid",
     "invalid_body", "not_in_order", "insufficient_stock", "contended", "too_many_refunds", "cart_ordered",
@@ -52,7 +49,7 @@ REFUSALS: Final = {
 
 
 class Crowd:
-    """People who do random things, as the seed decides."""
+    """Customers and staff who issue seeded random commands."""
 
     def __init__(self, paid: PaidShop, seed: int) -> None:
         self.paid = paid
@@ -93,7 +90,7 @@ class Crowd:
         amount = {} if chance.random() < 0.5 else {"amount": chance.randint(1, 3000)}
         some = {"lines": self._some(1)}
         likely: list[str] = []
-        if chance.random() < 0.7:  # mostly choose something that the order allows; others may be quicker
+        if chance.random() < 0.7:  # prefer commands that are currently valid, though another actor may get there first
             found = await self.paid.get(path)
             likely = _next(found)
             rests = [{"sku": line["sku"], "quantity": line["quantity"] - line["shipped"]} for line in found["lines"]]
@@ -105,7 +102,7 @@ class Crowd:
             ("refund", "/refunds", {"reason": "goodwill", **amount}, True, 1),
             ("cancel", "/cancel", {"reason": "no"}, False, 1),
             ("cancel lines", "/cancel-lines", {**some, "reason": "gone"}, True, 2),
-            ("say where to", "/ship-to", ADDRESS, False, 1),
+            ("change address", "/ship-to", ADDRESS, False, 1),
             ("ship", "/shipments", {**some, "carrier": "Post", "tracking": "P"}, True, 8),
             ("deliver", f"/shipments/{number}/deliver", None, True, 5),
             ("return", "/returns", {**some, "reason": "too blue"}, False, 5),
@@ -122,7 +119,7 @@ class Crowd:
             await self._say(name, path + rest, body, by_staff=by_staff)
 
     async def _say(self, name: str, path: str, body: dict[str, Any] | None, *, by_staff: bool) -> list[dict[str, Any]]:
-        """Send a command, sometimes twice at once with one key. Then both answers must be the same."""
+        """Send a command, sometimes as two concurrent duplicates whose responses must match."""
         who = self.paid.staff if by_staff else self.paid.buyer
         key = uuid.UUID(int=self.chance.getrandbits(128)).hex
         times = 2 if self.chance.random() < 0.2 else 1
@@ -132,7 +129,7 @@ class Crowd:
         bodies = [await response.json(content_type=None) for response in responses]
         codes = {body.get("code") for body, response in zip(bodies, responses, strict=True) if response.status >= 400}
         assert codes <= REFUSALS, (name, bodies)
-        if "contended" not in codes:  # this refusal is not remembered, so the other copy may have succeeded
+        if "contended" not in codes:  # this error is not stored, so the duplicate may have succeeded
             assert all(body == bodies[0] for body in bodies if not codes), (name, bodies)
         self.done[name if not codes else f"{name} refused"] += 1
         return [] if codes else bodies
@@ -152,7 +149,7 @@ class Crowd:
 
 
 def _next(order: dict[str, Any]) -> list[str]:
-    """Return the commands that the order should allow in its present state."""
+    """Return the commands that the order should allow in its current state."""
     lines = order["lines"]
     if order["state"] == "pending_payment":
         return ["pay", "3-D Secure"]
@@ -162,7 +159,7 @@ def _next(order: dict[str, Any]) -> list[str]:
         return ["return", "approve", "receive", "refund"]
     if any(line["delivered"] < line["shipped"] for line in lines):
         return ["deliver"]
-    return ["ship", "say where to"]
+    return ["ship", "change address"]
 
 
 def told(report: Report) -> str:
@@ -179,7 +176,7 @@ async def test_the_auditor_finds_nothing_after_a_race(
         store, tmp_path, workers=2, pay_within_s=PAY_WITHIN_S, rates=RATES, seed=SEED, late_ms=300, settle_ms=200
     ) as paid:
         crowd = Crowd(paid, SEED)
-        # The result depends on who is quicker. So the race is repeated if something has never happened.
+        # Coverage depends on timing, so repeat the race until every outcome has occurred.
         for _ in range(CROWDS_MAX):
             for sku, stock, price in (("cup", 60, 1250), ("pot", 40, 4000), ("tin", 30, 0)):
                 await paid.shop.stock(paid.staff, sku, stock, price=price)
@@ -194,7 +191,7 @@ async def test_the_auditor_finds_nothing_after_a_race(
                 states[record.key.split(b"/")[2].decode()] += 1
             assert not states["pending_payment"], (
                 states
-            )  # if a refund failed, staff must look at an order that is `cancelling`
+            )  # `cancelling` is allowed, because a failed refund needs staff action
             happened = {
                 "completed": states["completed"],
                 "ended early": states["cancelled"] + states["expired"],
@@ -203,11 +200,11 @@ async def test_the_auditor_finds_nothing_after_a_race(
             }
             if all(happened.values()):
                 return
-        pytest.fail(f"not everything happened: {happened}")
+        pytest.fail(f"some outcomes never occurred: {happened}")
 
 
 async def _race(store: kvstore.Client, paid: PaidShop, crowd: Crowd) -> None:
-    """Let the crowd act. Meanwhile the auditor checks the store again and again."""
+    """Run the actors while auditing the store repeatedly."""
     acting = asyncio.gather(*(crowd.act() for _ in range(ACTORS)))
     looks = 0
     while not acting.done():
@@ -219,7 +216,7 @@ async def _race(store: kvstore.Client, paid: PaidShop, crowd: Crowd) -> None:
 
 
 async def _rest(store: kvstore.Client, paid: PaidShop) -> None:
-    """End the provider's failures, and wait until no job is left."""
+    """Stop injecting provider failures, and wait until no jobs remain."""
 
     async def tell_the_provider(method: str, path: str) -> None:
         headers = {"Authorization": f"Bearer {API_KEY}"}

@@ -1,4 +1,4 @@
-"""The shop after a real restore of a backup, while the provider keeps its books."""
+"""The shop's behaviour after a backup is restored, when the provider's books are ahead of its own."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ from tests.support.stores import embedded_store
 
 @asynccontextmanager
 async def shop_from(backup: Path, outbox: Outbox | None = None) -> AsyncIterator[PaidShop]:
-    """Restore a backup, and start a shop on it whose provider has the books beside the file."""
+    """Restore a backup and start a shop on it, reusing the provider's books in the backup's directory."""
     async with (
         embedded_store(await restored(backup)) as store,
         PaidShop(store, backup.parent, all_methods=True, mailer=outbox) as paid,
@@ -90,7 +90,7 @@ async def test_after_a_restore_nothing_ships_or_expires_until_an_admin_has_check
         assert "restored" in str(await paid.get("/v1/shop/alarms", paid.staff))
         await place_paid_order(paid, paid.buyer)
         assert await ids_to_pack(paid) == []
-        await paid.shop.store.backup(tmp_path / "second")  # nobody has confirmed the first restore
+        await paid.shop.store.backup(tmp_path / "second")  # the first restore is still unconfirmed
 
     async with shop_from(tmp_path / "second") as paid:
         store, admin, ship = paid.shop.store, await paid.shop.admin(), f"/v1/orders/{left['id']}/shipments"
@@ -117,10 +117,10 @@ async def test_after_a_restore_nothing_ships_or_expires_until_an_admin_has_check
         async def no_job_is_due() -> bool:
             return not (await paid.get("/v1/due-jobs", admin))["count"]
 
-        await until(no_job_is_due, PATIENCE_S, "the end of the jobs", poll_s=0.02)
+        await until(no_job_is_due, PATIENCE_S, "all due jobs finish", poll_s=0.02)
         left_jobs = (await store.range(prefix=jobs.queue_of(Service.ORDERS, "expire").jobs_prefix)).records
         expiries = [one for one in left_jobs if b"expire" in one.key and b"%d" % transfer["id"] in one.key]
-        assert len(expiries) == 2, "the job of its placement, and the one that was postponed"
+        assert len(expiries) == 2, "expected the original expiry job and the postponed one"
         overview = await paid.get(f"/v1/orders/{transfer['id']}/overview", admin)
         assert (overview["payments"][0]["state"], overview["shipping_hold"]) == ("requires_action", "restored")
         received = {"amount": transfer["total"], "reference": "statement 1"}

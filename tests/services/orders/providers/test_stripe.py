@@ -1,4 +1,4 @@
-"""The adapter of Stripe against our own fake. `make verify NAME=stripe` runs it against a Stripe that others wrote."""
+"""The Stripe adapter against our own fake. `make verify NAME=stripe` runs it against a third-party one."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ async def test_a_page_whose_key_stays_broken_is_given_up(fake: FakeStripe) -> No
         fake.failures = [web.json_response(error_body("bug"), status=500, headers={"Idempotent-Replayed": replayed})]
         with pytest.raises(kind):
             await fake.provider().authorise(payment_request())
-    for status, kind in ((409, ProviderUnknown), (400, ProviderRefused)):  # in use, or first sent by an earlier release
+    for status, kind in ((409, ProviderUnknown), (400, ProviderRefused)):  # in use, or used by an earlier release
         fake.failures = [web.json_response(error_body("the key", "idempotency_error"), status=status)]
         with pytest.raises(kind):
             await fake.provider().authorise(payment_request())
@@ -189,7 +189,7 @@ async def test_two_secrets_are_needed_and_none_is_invented(
     [("CNY", 80000), ("TWD", 80000), ("KRW", 800), ("TRY", 80000), ("ZAR", 80000), ("ILS", 80000)],
 )
 async def test_a_price_of_800_reaches_stripe_in_its_unit(fake: FakeStripe, currency: str, at_stripe: int) -> None:
-    """By docs.stripe.com/currencies, KRW has no decimals, and the others have two. TWD has none only in payouts."""
+    """Per docs.stripe.com/currencies, KRW has no decimals and the rest have two (except TWD in payouts)."""
     amount = Reader("en", "", None).parse_amount("800", currency)
     assert amount is not None
     assert amount in STRIPE.amounts(currency)
@@ -213,7 +213,7 @@ async def test_the_dashboard_decides_on_methods_and_a_late_result_is_awaited(fak
     assert (unusual.get("customer_email"), sent["customer_email"]) == (None, "ada@example.com")
     assert sent["payment_method_options"] == {"wechat_pay": {"client": "web"}}
     assert sent.keys() <= types.keys() - {"payment_method_types"}
-    known = re.findall(r"'(\w+)'", str(types["excluded_payment_method_types"]))  # the type also allows any text
+    known = re.findall(r"'(\w+)'", str(types["excluded_payment_method_types"]))  # the annotation also allows any string
     assert {"sepa_debit", "boleto"} < set(sent["excluded_payment_method_types"]) < set(known) - {"paypal", "klarna"}
     assert isinstance(action, RequiresAction)
     intent = fake.ledger.objects["payment_intents"][await fake.pay(action.url)]
@@ -250,11 +250,11 @@ async def test_a_delayed_payment_ships_nothing_and_is_refunded_if_the_order_has_
         assert fake.exchanges[0].parameters["customer_email"] == "ada@example.com"
         assert not [one.key for one in (await store.range(prefix=b"orders/")).records if b"ada@example" in one.value]
         await tell()
-        await until(partial(was_asked, "/pi_"), PATIENCE_S, "a look at the intent", poll_s=0.02)
+        await until(partial(was_asked, "/pi_"), PATIENCE_S, "a payment intent lookup", poll_s=0.02)
         await paid.becomes(order, state="pending_payment")
         assert (await paid.get(f"/v1/packing-slips?orders={order['id']}", paid.staff))[0]["lines"] == []
         await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {})
-        await until(partial(was_asked, "/cancel"), PATIENCE_S, "a refused cancellation", poll_s=0.02)
+        await until(partial(was_asked, "/cancel"), PATIENCE_S, "a rejected cancellation", poll_s=0.02)
         confirm()
         assert (await fake.provider().changes(0)).events
         await tell()
@@ -320,7 +320,7 @@ async def test_a_shop_sells_refunds_and_finds_chargebacks_whose_webhooks_were_lo
 async def test_a_lost_dispute_counts_without_the_part_that_came_back(
     fake: FakeStripe, movements: list[int], lost: int
 ) -> None:
-    """The second case is a shop whose balance is in another currency."""
+    """In the second case, the shop's Stripe balance is in another currency."""
     provider, key = fake.provider(), "1:1:authorise"
     action = await provider.authorise(
         Authorise(

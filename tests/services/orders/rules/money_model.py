@@ -1,7 +1,7 @@
-"""A model of what a shop owes for one paid order, and a state machine that compares the rules with it.
+"""A reference model of what the shop owes on one paid order, and a state machine that checks the rules against it.
 
-The model follows the documented rules, and shares no code with the shop. It keeps a list of debts and a list of
-payouts, and computes everything else from them. It also predicts which commands are refused.
+The model follows the documentation and shares no code with the shop. It derives everything, including which commands
+are rejected, from a list of debts and a list of payouts.
 """
 
 from __future__ import annotations
@@ -31,8 +31,11 @@ RATES: Final = {"lamp": 19_000, "bulb": 7_000}
 
 @dataclass(eq=False)
 class Debt:
-    """`named` has the money for each product and for shipping. The rest of `amount` is goodwill. `units` are those that
-    the customer no longer pays for, although they were not cancelled."""
+    """An amount owed to the customer.
+
+    `itemised` breaks `amount` down by product and shipping, and any remainder is goodwill. `units` counts the units
+    that were refunded without being cancelled.
+    """
 
     amount: int
     named: Counter[str]
@@ -53,13 +56,13 @@ class Transfer:
 
 @dataclass
 class Model:
-    prices: dict[str, int]  # of each whole line, and of shipping
+    prices: dict[str, int]  # the total of each line, and shipping
     ordered: Counter[str]
     delivered: Counter[str]
     by_transfer: bool
     cancelled: Counter[str] = field(default_factory=Counter)
     returned: Counter[str] = field(default_factory=Counter)
-    waived: Counter[str] = field(default_factory=Counter)  # by staff, for each product and for shipping
+    waived: Counter[str] = field(default_factory=Counter)  # amounts waived by staff, keyed like `prices`
     debts: list[Debt] = field(default_factory=list)
     payouts: list[Transfer] = field(default_factory=list)
     dashboard: list[int] = field(default_factory=list)
@@ -109,19 +112,19 @@ class Model:
         return min(self.delivered[sku], sum(one.units[sku] for one in self.valid))
 
     def price(self, sku: str, before: int, count: int) -> int:
-        """Return the price of `count` units that follow `before` others, as far as it is left of the line."""
+        """Return the price of the `count` units after the first `before`, capped at the line's refundable amount."""
         unit = Fraction(self.prices[sku], self.ordered[sku])
         return min(int(unit * (before + count) + Fraction(1, 2)) - int(unit * before + Fraction(1, 2)), self.left(sku))
 
     def give_up(self, units: Counter[str], sku: str, count: int) -> dict[str, int]:
-        """Add to the cancelled or returned `units`, and return what is due for them."""
+        """Add `count` to `units` (the cancelled or returned counter), and return the refund due."""
         price = self.price(sku, self.cancelled[sku] + self.returned[sku], count)
         units[sku] += count
         return self.with_shipping(sku, price)
 
     @property
     def shortfall(self) -> Counter[str]:
-        """What the customer has paid for goods that they do not keep, less its own debts and what staff waived."""
+        """The amounts paid for cancelled or returned goods that have been neither granted nor waived."""
         gone = self.ordered if self.is_cancelled else self.cancelled + self.returned
         short = Counter({SHIPPING: self.left(SHIPPING) * (gone == self.ordered) - self.waived[SHIPPING]})
         short.update({sku: min(self.uncovered(sku), self.left(sku)) for sku in gone})
@@ -133,7 +136,7 @@ class Model:
         return paid - sum(debt.named[sku] for debt in self.valid if not debt.is_manual) - self.waived[sku]
 
     def waive(self, due: Counter[str], granted: Counter[str]) -> None:
-        """If staff waive all that is left of a product, nothing of it remains uncovered."""
+        """Waive whatever is due but not granted. Waiving a product's entire remainder leaves nothing uncovered."""
         for name in +due:
             rest = due[name] - granted[name]
             is_all = name != SHIPPING and rest == self.left(name)
@@ -144,7 +147,10 @@ class Model:
         return {sku: max(0, amount), SHIPPING: self.left(SHIPPING) * keeps_nothing}
 
     def grant(self, named: dict[str, int], amount: int | None = None, **units: int) -> Debt:
-        """Add a debt, by default for all that is `named` and still left of the order. Shipping is served last."""
+        """Add a debt, allocating it to products first and to shipping last.
+
+        `amount` defaults to the sum of `itemised`, capped at the order's ungranted amount.
+        """
         amount = min(sum(named.values()), self.ungranted) if amount is None else amount
         debt = Debt(amount, Counter(), Counter(units), needs_staff=self.by_transfer)
         for name in self.prices:
@@ -196,7 +202,7 @@ picks = st.integers(0, 5)
 
 
 class Refunds(RuleBasedStateMachine):
-    """A step is followed by `compare`, which first lets the model make its automatic payouts."""
+    """Apply each step to both a real order and the model, then check that they agree."""
 
     sale: Sale
     model: Model
@@ -236,7 +242,10 @@ class Refunds(RuleBasedStateMachine):
     # --- grants -------------------------------------------------------------------------------------------------------
 
     def refund(self, is_allowed: bool, amount: int | None, *lines: RefundLine, shipping: int = 0, credit: bool) -> bool:
-        """Ask for a refund, and check the response. Credit is only tried without a dispute, which could hold it."""
+        """Request a refund, and assert that it is accepted if and only if `is_allowed`.
+
+        Store credit is not requested during a dispute, which could delay the payout.
+        """
         options = {"to_credit": credit and not self.model.disputed, "in_addition": bool(self.model.unpaid)}
         assert self.sale.accepts(refund_rules.refund, amount, "sorry", lines, shipping, **options) == is_allowed
         return is_allowed
@@ -267,7 +276,7 @@ class Refunds(RuleBasedStateMachine):
         if self.refund(is_allowed, None, RefundLine(sku, count, 0), credit=credit):
             self.granted(model.grant({sku: price}, **{sku: count}), credit=credit)
 
-    @precondition(lambda self: len(self.model.debts) > 2)  # seldom, because it leaves nothing to grant
+    @precondition(lambda self: len(self.model.debts) > 2)  # keep it rare: it leaves nothing to grant
     @rule(credit=st.booleans())
     def refund_everything(self, credit: bool) -> None:
         if self.refund(self.model.ungranted > 0, None, credit=credit):
@@ -321,7 +330,7 @@ class Refunds(RuleBasedStateMachine):
     @precondition(lambda self: self.model.delivered)
     @rule(sku=skus, count=counts)
     def send_a_replacement(self, sku: str, count: int) -> None:
-        """The model does not change, because a replacement causes no debt and no document."""
+        """Send a replacement, which creates no debt or document and therefore leaves the model unchanged."""
         order = self.sale.found.order
         is_allowed = count <= self.model.delivered[sku] and not order.holds and order.shipments < SHIPMENTS_MAX
         assert self.sale.accepts(fulfilment_rules.send_replacement, (LineItem(sku, count),), "", "") == is_allowed
@@ -373,7 +382,7 @@ class Refunds(RuleBasedStateMachine):
             model.pay(debt, via)
 
     def payout(self, pick: int, *states: str) -> tuple[int, Transfer]:
-        """Pick a payout in one of these states, and return it with the number of its refund."""
+        """Pick a payout in one of `states`, and return its refund number and the payout."""
         numbers = [one.number for one in self.sale.found.refunds.values() if one.origin == "shop"]
         payouts = [one for one in zip(numbers, self.model.payouts, strict=True) if one[1].state in states]
         return payouts[-1 - pick % len(payouts)]
@@ -395,7 +404,7 @@ class Refunds(RuleBasedStateMachine):
             self.sale.fail(number)
         payout.state, payout.debt.needs_staff = "failed", True
 
-    # --- money that moves at the provider -----------------------------------------------------------------------------
+    # --- changes made at the provider --- -----------------------------------------------------------------------------
 
     def tell_the_shop(self) -> None:
         self.sale.at_provider(dashboard=sum(self.model.dashboard), disputed=self.model.disputed, lost=self.model.lost)
@@ -403,7 +412,7 @@ class Refunds(RuleBasedStateMachine):
     @precondition(lambda self: not self.model.by_transfer)
     @rule(amount=amounts | st.just(10**6))
     def open_a_dispute(self, amount: int) -> None:
-        """A bank may also take money that was refunded already."""
+        """Open a dispute, which may include money that was already refunded."""
         self.model.disputed = min(self.model.disputed + amount, self.model.paid - self.model.lost)
         self.tell_the_shop()
 
@@ -419,7 +428,7 @@ class Refunds(RuleBasedStateMachine):
         self.model.dashboard.append(min(amount, self.model.unrefunded))
         self.tell_the_shop()
 
-    # While one of its own refunds is pending, the shop cannot see that the provider's total has fallen.
+    # The shop cannot detect a drop in the provider's total while one of its own refunds is pending.
     @precondition(lambda self: self.model.dashboard and not self.model.sent("pending"))
     @rule(pick=picks)
     def a_refund_in_the_dashboard_fails(self, pick: int) -> None:
@@ -462,6 +471,6 @@ class Refunds(RuleBasedStateMachine):
         assert sum(gross.values()) == model.ungranted - provisional
         for rate, rest in gross.items():
             assert 0 <= tax[rate] <= rest
-            assert abs(tax[rate] - Fraction(rest * rate, 100_000 + rate)) <= 3 + len(summaries)  # each one is rounded
+            assert abs(tax[rate] - Fraction(rest * rate, 100_000 + rate)) <= 3 + len(summaries)  # rounding per document
         if not provisional and all(one.named.total() == one.amount for one in model.debts):
             assert all(gross[rate] >= model.left(sku) for sku, rate in RATES.items())

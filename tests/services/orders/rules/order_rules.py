@@ -1,11 +1,11 @@
-"""Tests the rules of orders with a simple bank and a simple shelf. Customers and staff give random commands. Workers do
-jobs in any order, lose answers, and repeat jobs or do them late. Time passes.
+"""A state machine that exercises the order rules against a fake bank and an in-memory store.
 
-After each step, a single order and the stock must satisfy everything that the auditor checks, and the bank's books must
-agree with the order. A refused command changes nothing. At the end the bank answers and the workers work. Then no job
-is left, and no money is kept for goods that were not sold.
+Customers and staff issue random commands while time advances. Workers run jobs in any order, lose responses, and repeat
+or delay jobs. Limits are lowered so that runs reach them.
 
-The limits are small, so that they are reached.
+After each step, the order and the stock must pass the audit, and the bank's books must agree with the order. A rejected
+command must change nothing. At the end all jobs are run, after which none may remain and the shop may keep no money for
+unsold goods.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ EXPIRES_MS = 1_000
 SKUS = ("cup", "pot", "tin")
 ADDRESS = encode(ShipTo("Ada", "1 Street", "", "12345", "Town", "", "DE", ""))
 FORGET_WITHIN_MS = 5_000
-# If the workers need more jobs than this, the order never ends.
+# An order that needs more jobs than this is considered stuck.
 JOBS_MAX = 200
 
 outcomes = st.sampled_from(["authorised", "action", "pending", "declined"])
@@ -93,7 +93,7 @@ class OrderRules(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         try:
-            # After a failure, this would only add its consequences, and they would be reported instead of the cause.
+            # Skip this after a failure, whose cause would be masked by follow-on errors.
             if self.shelf.records and sys.exception() is None:
                 self.let_it_end()
                 bring_to_an_end(self)
@@ -116,7 +116,10 @@ class OrderRules(RuleBasedStateMachine):
         self, quantities: list[int], prices: list[int], capture: CaptureMode, begun: int,
         outcome: str = "authorised", lost: bool = False, less: int = 0, at_once: bool = False,
     ) -> None:  # fmt: skip
-        """Some orders begin far along, because random commands would seldom get them there."""
+        """Place an order and advance it to `stage`, because random commands rarely get far.
+
+        The stages are 0 (placed), 1 (payment sent), 2 (payment processed), 3 (shipped) and 4 (delivered).
+        """
         self.captures_at_once = at_once
         self.place(quantities, prices)
         if begun >= 1:
@@ -133,7 +136,7 @@ class OrderRules(RuleBasedStateMachine):
             self.deliver(2)
 
     def place(self, quantities: list[int], prices: list[int]) -> None:
-        """Place an order without tax and shipping."""
+        """Place an order without tax or shipping."""
         lines = tuple(
             OrderLine(sku, sku, count, price, count * price)
             for sku, count, price in zip(SKUS, quantities, prices, strict=False)
@@ -141,7 +144,7 @@ class OrderRules(RuleBasedStateMachine):
         self.place_quoted(lines, calculate([Item(line.unit_price, line.quantity, 0) for line in lines]).quote)
 
     def place_quoted(self, lines: tuple[OrderLine, ...], quote: Quote) -> None:
-        """Place an order like `placement.py`."""
+        """Write the records of a new order, as `placement.py` does."""
         total = sum(line.total for line in lines) + sum(part.gross for part in quote.shipping)
         state, held = (
             (OrderState.PENDING_PAYMENT, StockHeld.RESERVED) if total else (OrderState.CONFIRMED, StockHeld.ALLOCATED)
@@ -166,7 +169,7 @@ class OrderRules(RuleBasedStateMachine):
             writes.append(jobs.put(Service.ORDERS, "expire", str(ORDER_ID), due_ms=EXPIRES_MS))
         self.shelf.write(writes)
 
-    # --- the present state --------------------------------------------------------------------------------------------
+    # --- current state --- --------------------------------------------------------------------------------------------
 
     def full_order(self) -> FullOrder:
         return self.shelf.full_order(ORDER_ID)
@@ -181,7 +184,7 @@ class OrderRules(RuleBasedStateMachine):
     def account(self, payment: Payment) -> Account:
         return self.bank.accounts[f"{ORDER_ID}:{payment.attempt}:authorise"]
 
-    # --- commands: they take effect, or are refused without a trace ---------------------------------------------------
+    # --- commands: applied, or rejected without side effects ------ ---------------------------------------------------
 
     def command(self, decide: Callable[[Draft], object]) -> bool:
         found = self.full_order()
@@ -194,13 +197,13 @@ class OrderRules(RuleBasedStateMachine):
             self.shelf.write(checked_operations(draft))
             return True
         assert problem.kind.status in (404, 409, 422)
-        assert found == self.full_order()  # the rules did not change their arguments
+        assert found == self.full_order()  # rules must not mutate their input
         return False
 
     @precondition(lambda self: self.shelf.records)
     @invariant()
     def the_actions_can_be_told(self) -> None:
-        """Rules are tried in states in which nobody would give their command. They must refuse, and not fail."""
+        """Build the overview, which dry-runs rules in arbitrary states. They may reject, but must not crash."""
         found = self.full_order()
         build_overview(found, self.now_ms, Restore(), is_staff=True)
         assert found == self.full_order()
@@ -217,7 +220,7 @@ class OrderRules(RuleBasedStateMachine):
 
     @rule(attempt=st.integers(1, 3), amount=st.none() | st.integers(1, 30))
     def capture(self, attempt: int, amount: int | None) -> None:
-        """With `amount`, write the record and the job with which version 1.0.0 began to capture a part."""
+        """Capture a payment. With `amount`, start a partial capture as version 1.0.0 did."""
 
         def capture(draft: Draft) -> None:
             payment = payment_rules.capture(draft, attempt)
@@ -261,7 +264,7 @@ class OrderRules(RuleBasedStateMachine):
 
     @rule(really=st.integers(0, 3), is_broken=st.booleans())
     def cancel(self, really: int, is_broken: bool = False) -> None:
-        if really:  # seldom, because it ends most of what could happen
+        if really:  # keep cancellation rare, because little can happen after it
             return
         before = self.order
         if self.command(
@@ -283,8 +286,10 @@ class OrderRules(RuleBasedStateMachine):
             assert granted(self.full_order()) == granted(before) + amount
 
     def no_more_went_back_than_they_still_had(self, before: FullOrder, gone: dict[str, int]) -> None:
-        """Check grants. `gone` are the units that were cancelled or came back. At most their price is granted. All of
-        it is, unless an earlier grant may have been for them, or no money is left."""
+        """Check the amount granted for the cancelled or returned `units`.
+
+        It never exceeds their price, and equals it unless an earlier grant may cover them or too little money remains.
+        """
         order = before.order
         price = sum(line.unit_price * gone.get(line.sku, 0) for line in order.lines)
         back = granted(self.full_order()) - granted(before)
@@ -335,7 +340,7 @@ class OrderRules(RuleBasedStateMachine):
 
     @rule()
     def erase_the_customer(self) -> None:
-        """Erase the customer, or repeat the job that follows from it, early or as the last one."""
+        """Erase the customer, or rerun the erasure job before or after its deadline."""
         by_ms = self.order.forget_by_ms or self.now_ms + FORGET_WITHIN_MS
         is_last = self.now_ms >= by_ms
         self.command(lambda draft: erasure.forget(draft, by_ms, deadline_passed=is_last))
@@ -358,7 +363,7 @@ class OrderRules(RuleBasedStateMachine):
 
     @rule(number=st.integers(1, 3), some=st.none() | quantity)
     def lose(self, number: int, some: int | None = None) -> None:
-        """Lose a parcel. With `some`, lose only this number of units of its first product."""
+        """Mark a parcel as lost, or only `count` units of its first product."""
         before = self.full_order()
         sent = before.shipments.get(number)
         lost = None if some is None or sent is None else (LineItem((sent.lines or sent.replacements)[0].sku, some),)
@@ -376,7 +381,7 @@ class OrderRules(RuleBasedStateMachine):
             self.is_to_be_shipped_again(before, before.shipments[number].goods)
 
     def is_to_be_shipped_again(self, before: FullOrder, goods: tuple[LineItem, ...]) -> None:
-        assert self.order.state is (OrderState.CONFIRMED if goods else before.order.state)  # a replacement has none
+        assert self.order.state is (OrderState.CONFIRMED if goods else before.order.state)  # empty for a replacement
         open_before = sum(line.open for line in before.order.lines)
         assert sum(line.open for line in self.order.lines) == open_before + sum(one.quantity for one in goods)
 
@@ -401,8 +406,7 @@ class OrderRules(RuleBasedStateMachine):
         amount=st.none() | st.integers(0, 9),
     )
     def receive(self, number: int, arrived: int | None, restocked: LineItem | None, amount: int | None) -> None:
-        """Receive a return. With `arrived`, only this number of units of its product;
-        otherwise all that are missing."""
+        """Receive `arrived` units of a return, or all outstanding units if it is None."""
         before = self.full_order()
         asked = before.returns.get(number)
         some = None if arrived is None or asked is None else (LineItem(asked.lines[0].sku, arrived),)
@@ -417,7 +421,7 @@ class OrderRules(RuleBasedStateMachine):
 
     @rule(number=st.integers(1, 3))
     def close(self, number: int) -> None:
-        """Close a return. Units that did not come can be returned again."""
+        """Close a return, which makes any units that never arrived returnable again."""
         returned = self.returned()
         if self.command(lambda draft: fulfilment_rules.close_return(draft, number, "")):
             assert self.returned() == returned
@@ -437,15 +441,17 @@ class OrderRules(RuleBasedStateMachine):
             if job.kind == "expire" and job.due_ms <= self.now_ms:
                 self.do(job, "", 0, lost=False)
 
-    # --- workers, like those in `payment_jobs.py` --------------------------------------------------------------------
+    # --- workers, modelled on `payment_jobs.py` -- --------------------------------------------------------------------
 
     @rule(
         choice=st.integers(0, 9), outcome=outcomes, less=st.sampled_from([0, 0, 0, 1]),
         lost=st.booleans(), twice=st.booleans(),
     )  # fmt: skip
     def work(self, choice: int, outcome: str, less: int, lost: bool, twice: bool) -> None:
-        """Let a worker do a job that is due. With `lost` the bank acts, but its response is lost. With `twice` the job
-        comes again, as after a webhook."""
+        """Run one due job.
+
+        With `lost`, the bank acts but its response is lost. With `twice`, the job runs again, as after a webhook.
+        """
         due = [job for job in self.jobs() if job.due_ms <= self.now_ms]
         if due:
             job = due[choice % len(due)]
@@ -455,7 +461,7 @@ class OrderRules(RuleBasedStateMachine):
 
     @rule()
     def work_off(self) -> None:
-        """Let everything go well for a while."""
+        """Run up to five due jobs without injecting failures."""
         for _ in range(5):
             self.work(0, "authorised", 0, lost=False, twice=False)
 
@@ -481,8 +487,7 @@ class OrderRules(RuleBasedStateMachine):
         ),
     )
     def money_moves_without_us(self, amount: int, how: str) -> None:
-        """Money moves without a request of ours. Somebody refunds at the bank's own desk, the customer's bank takes
-        money back, returns it or keeps it, or a hold lapses. The bank reports it, and a worker will look."""
+        """Simulate an external refund, chargeback, dispute outcome or expired hold, and queue a job to detect it."""
         for payment in self.full_order().payments.values():
             account = self.bank.accounts.get(f"{ORDER_ID}:{payment.attempt}:authorise")
             if account is None:
@@ -581,7 +586,7 @@ class OrderRules(RuleBasedStateMachine):
                     payment_rules.void_pending(draft, attempt, account.id)
                 case state:
                     assert state == "pending"
-                    draft.schedule("payment", job.subject, at_ms=draft.now_ms + 1)  # do the job again
+                    draft.schedule("payment", job.subject, at_ms=draft.now_ms + 1)  # poll again
 
         self.finish(job, decide)
 
@@ -603,13 +608,13 @@ class OrderRules(RuleBasedStateMachine):
             self.finish(job, lambda draft: refund_rules.refund_failed(draft, number, "refund_failed"))
 
     def apply(self, decide: Callable[[Draft], object]) -> None:
-        """Apply a response of the bank. It is never refused, so a `Problem` fails the test."""
+        """Apply a response from the bank. The rules must accept it, so a `Problem` fails the test."""
         draft = Draft(self.full_order(), self.now_ms)
         decide(draft)
         self.shelf.write(checked_operations(draft))
 
     def finish(self, job: Job, decide: Callable[[Draft], object]) -> None:
-        """Like `JobRun.finish`: the changes of a job and its end are one transaction."""
+        """Apply a job's changes and delete the job in one transaction, like `JobRun.finish`."""
         draft = Draft(self.full_order(), self.now_ms)
         decide(draft)
         operations = checked_operations(draft)
@@ -623,7 +628,7 @@ class OrderRules(RuleBasedStateMachine):
 
     @rule(attempt=st.integers(1, 3), number=st.integers(1, 4), what=st.integers(0, 6))
     def late(self, attempt: int, number: int, what: int) -> None:
-        """This cannot happen to a worker, because its jobs are fenced. The rules refuse it all the same."""
+        """Check that the rules reject a stale response, even though job fencing already prevents one."""
         found = self.full_order()
         payment, refund = found.payments.get(attempt), found.refunds.get(number)
         charge = self.bank.charge(Account("ch-x", "authorised", 9, 9))
@@ -653,7 +658,7 @@ class OrderRules(RuleBasedStateMachine):
         if subject is None or subject.state not in expected:
             assert not self.command(response)
 
-    # --- what is always true ------------------------------------------------------------------------------------------
+    # --- invariants -------- ------------------------------------------------------------------------------------------
 
     @precondition(lambda self: self.shelf.records)
     @invariant()
@@ -675,9 +680,11 @@ class OrderRules(RuleBasedStateMachine):
             account = self.bank.accounts.get(f"{ORDER_ID}:{payment.attempt}:authorise")
             if account is None:
                 assert payment.state in ("created", "authorising", "unknown", "failed")
-                if payment.state == "failed":  # a worker that has lost the job could still send it otherwise
+                if payment.state == "failed":  # otherwise a stalled worker could still send it
                     events = [event.type for event in self.case().events if event.data == {"attempt": payment.attempt}]
-                    assert "payment.authorising" not in events, "it has had a job, and the bank was not asked"
+                    assert "payment.authorising" not in events, (
+                        "the payment was queued, then failed without reaching the bank"
+                    )
                 assert payment.authorised == 0
                 continue
             if account.by_hand:
@@ -706,7 +713,7 @@ class OrderRules(RuleBasedStateMachine):
             shipments=tuple(found.shipments.values()),
             returns=tuple(found.returns.values()),
             events=tuple(decode_event(record.value) for record in self.shelf.prefixed(b"orders/order-event/12/")),
-            # After an erasure there is the job that follows from it.
+            # Include the job that a real erasure would have queued.
             jobs=DurableJobs(
                 frozenset([f"{FORGET_CUSTOMER}/7", *(f"{job.kind}/{job.subject}" for job in self.jobs())]),
                 frozenset(),
@@ -735,10 +742,10 @@ class OrderRules(RuleBasedStateMachine):
             )  # fmt: skip
         return stocks
 
-    # --- the end ------------------------------------------------------------------------------------------------------
+    # --- final checks -------------------------------------------------------------------------------------------------
 
     def work_until_nothing_is_due(self) -> None:
-        """The bank answers, the customers are gone, and time passes."""
+        """Advance time and run jobs until none remain. The bank declines pending payments, and customers do nothing."""
         for _ in range(JOBS_MAX):
             self.the_bank_decides(False)
             due = self.jobs()
@@ -748,10 +755,10 @@ class OrderRules(RuleBasedStateMachine):
             self.do(due[0], "authorised", 0, lost=False)
             self.the_auditor_finds_nothing()
             self.the_bank_says_the_same()
-        assert not self.jobs(), f"after {JOBS_MAX} jobs there are others: {self.jobs()}"
+        assert not self.jobs(), f"jobs remain after running {JOBS_MAX}: {self.jobs()}"
 
     def let_it_end(self) -> None:
-        """Let the workers work until no job is left. A look at each payment finds changes that nobody has reported."""
+        """Poll every payment for unreported changes, drain the job queue, and check the final state."""
         for payment in self.full_order().payments.values():
             self.shelf.write([jobs.put(Service.ORDERS, "payment", f"{ORDER_ID}-{payment.attempt}", once=True)])
         self.work_until_nothing_is_due()
@@ -765,37 +772,39 @@ class OrderRules(RuleBasedStateMachine):
         assert order.state is not OrderState.PENDING_PAYMENT
         states = {one.state for one in found.grants.values() if one.origin != "provider"}
         if order.state is OrderState.CANCELLING:
-            assert "open" in states, "the order is being cancelled, but no job is left"
+            assert "open" in states, "the order is still cancelling, but no job remains"
         assert all(
             payment.state in ("authorised", "captured", "partially_captured", "voided", "failed")
             for payment in found.payments.values()
         )
         if order.state is OrderState.COMPLETED:
-            assert not any(one.holds for one in self.bank.accounts.values()), "money is held, but nobody will take it"
+            assert not any(one.holds for one in self.bank.accounts.values()), "a hold remains on a completed order"
         if order.state in (OrderState.CANCELLED, OrderState.EXPIRED):
             assert not any(one.holds for one in self.bank.accounts.values())
             assert order.refundable <= order.outstanding or "withdrawn" in states
-            away = ExpectedStock()  # from a parcel that was lost before the order was cancelled
+            away = ExpectedStock()  # accounts for parcels lost before the cancellation
             away.add(self.case())
             for line in order.lines:
                 left = STOCK - away.shipped[line.sku] + away.restocked[line.sku]
                 assert self.shelf.number(f"orders/units/{line.sku}/on_hand".encode()) == left
 
 
-# --- no order gets stuck: staff can always complete or cancel it, and complete its returns ----------------------------
+# --- liveness: staff can always complete or cancel an order, and resolve its returns ----- ----------------------------
 
-# In each round staff do all that they can: capture, ship, deliver, or cancel if that is refused. Then the workers work.
+# In each round, staff capture, ship and deliver (or cancel, if shipping is rejected), and then all jobs run.
 ROUNDS_MAX: Final = 6
 _ENDED: Final = (OrderState.COMPLETED, OrderState.CANCELLED, OrderState.EXPIRED)
 
 
 def bring_to_an_end(rules: OrderRules) -> None:
-    """Do what staff do with an order for which the workers have nothing to do. Any single command may be refused, but
-    not all of them for ever."""
+    """Drive an idle order to a final state with staff commands.
+
+    Individual commands may be rejected, but the order must not get stuck.
+    """
     for _ in range(ROUNDS_MAX):
         if rules.order.state in _ENDED and not rules.order.refunds_pending:
             break
-        rules.attend()  # nothing is shipped while money that went back at the provider needs attention
+        rules.attend()  # a refund or chargeback at the provider puts shipping on hold
         _take_the_money(rules)
         _send_the_goods(rules)
         for number in rules.full_order().grants:

@@ -1,4 +1,4 @@
-"""A paid order in a shop that issues invoices. Nothing happens by itself: the test decides how each refund ends."""
+"""An in-memory paid order with invoicing. No workers run, so each test decides the outcome of every refund."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _TRANSFER: Final = BankTransfer("IBAN").method
 
 
 class Sale:
-    """`found` is the order as it is stored, and `documents` are its invoices, credit notes and other entries."""
+    """A stored order (`full_order`) and the invoices, credit notes and other `documents` issued for it."""
 
     def __init__(
         self, items: Mapping[str, Item], shipping: int = 0, percent: int = 0, mode: PriceMode = PriceMode.GROSS,
@@ -45,7 +45,7 @@ class Sale:
         goods = zip(items.items(), priced.lines, strict=True)
         lines = tuple(OrderLine(sku, sku, item.quantity, **asdict(line)) for (sku, item), line in goods)
         self._shop = OrderRules()
-        self._shop.teardown()  # this restores the real limits
+        self._shop.teardown()  # restore the real limits
         self._shop.place_quoted(lines, replace(priced.quote, shipping_surcharge=surcharge))
         self._shop.shelf.write([kvstore.Put(order_key(ORDER_ID), encode(replace(self._shop.order, is_invoiced=True)))])
         self.found = self._shop.full_order()
@@ -61,7 +61,7 @@ class Sale:
             self.do(payment_rules.on_authorised, 1, replace(self._charge, captured=0) if on_delivery else self._charge)
 
     def do(self, rule: Callable[..., object], *arguments: Any, **options: Any) -> None:
-        """Apply a rule, store the change, and issue its documents. Raises the rule's `Problem`."""
+        """Apply a rule, store the change and issue its documents. Raise `Problem` if the rule rejects it."""
         draft, writes = Draft(self.found, self._shop.now_ms), []
         rule(draft, *arguments, **options)
         for one in draft.operations():
@@ -75,7 +75,7 @@ class Sale:
         self.found = self._shop.full_order()
 
     def accepts(self, rule: Callable[..., object], *arguments: Any, **options: Any) -> bool:
-        """Apply a rule, and return False if it refuses."""
+        """Try to apply a rule, and return whether it was accepted."""
         try:
             self.do(rule, *arguments, **options)
         except Problem:
@@ -100,15 +100,15 @@ class Sale:
         self.do(receive)
 
     def succeed(self, number: int = 0) -> None:
-        """Let a refund succeed, by default the newest one."""
+        """Mark a refund as succeeded, by default the latest."""
         self.do(refund_rules.refund_succeeded, number or self.found.order.refunds, "re")
 
     def fail(self, number: int = 0) -> None:
-        """Let a refund fail, by default the newest one."""
+        """Mark a refund as failed, by default the latest."""
         self.do(refund_rules.refund_failed, number or self.found.order.refunds, "refund_failed")
 
     def at_provider(self, *, dashboard: int = 0, disputed: int = 0, lost: int = 0) -> None:
-        """Tell the shop the totals of the dashboard's refunds, of the open disputes, and of the lost ones."""
+        """Reconcile the order with the provider's totals for dashboard refunds, open disputes and lost disputes."""
         ours = (one for one in self.found.refunds.values() if one.origin == "shop" and not one.to_credit)
         refunded = dashboard + sum(one.amount for one in ours if one.state in ("pending", "succeeded"))
         charge = replace(self._charge, refunded=refunded, charged_back=disputed + lost, lost=lost)
@@ -119,7 +119,7 @@ class Sale:
         return build_overview(self.found, self._shop.now_ms, Restore(), is_staff=False).balance
 
     def books(self, field: str) -> dict[int, int]:
-        """Return, by tax rate, the `net`, `tax` or `gross` of the invoice less its credit notes."""
+        """Return the invoiced `net`, `tax` or `gross` amount minus credit notes, by tax rate."""
         sums: dict[int, int] = {}
         for document in self.documents:
             sign = {"invoice": 1, "credit_note": -1, "correction": 1}.get(document.summary.kind, 0)

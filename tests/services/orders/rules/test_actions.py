@@ -1,4 +1,4 @@
-"""An order says which actions it allows, and a guest's goods are priced without a cart."""
+"""The actions listed in an order's overview, and quotes without a cart."""
 
 from __future__ import annotations
 

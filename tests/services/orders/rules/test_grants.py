@@ -1,4 +1,7 @@
-"""What the shop owes does not depend on which refunds fail. A lamp costs 100, a bulb 20, and shipping 4.90."""
+"""Grants: what the shop owes must not depend on which refunds fail.
+
+A lamp costs 100.00, a bulb 20.00 and shipping 4.90.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ Sell = Callable[..., Sale]
 LAMP = (LineItem("lamp", 1),)
 
 
-@pytest.mark.parametrize("batch", range(length(short=1, long=10)))  # so that each one ends within the time limit
+@pytest.mark.parametrize("batch", range(length(short=1, long=10)))  # batched to stay within the time limit
 def test_the_rules_agree_with_a_model_of_money(batch: int) -> None:
     chosen = settings(
         max_examples=length(short=15, long=1000),
@@ -37,7 +40,7 @@ def test_the_rules_agree_with_a_model_of_money(batch: int) -> None:
 
 @pytest.fixture
 def sell() -> Iterator[Sell]:
-    """Yield a function that sells lamps and bulbs. The auditor checks the order after the test."""
+    """Yield a factory for sales of lamps and bulbs, and audit each sale after the test."""
     sales = []
 
     def sell(lamps: int, bulbs: int = 0) -> Sale:

@@ -1,5 +1,4 @@
-"""The rules of orders with random commands (`order_rules.py`), and single cases that were found that way
-or are too rare for it."""
+"""Run the state machine in `order_rules.py`, plus regressions that it found and cases that it rarely reaches."""
 
 from __future__ import annotations
 
@@ -40,7 +39,7 @@ def test_the_rules_of_orders() -> None:
 
 
 def test_a_broken_rule_is_reported_by_its_cause(monkeypatch: pytest.MonkeyPatch) -> None:
-    """When one unit too many left the stock, this was once reported as a flaky test, after minutes."""
+    """An off-by-one stock error used to run for minutes and then be reported as a flaky test."""
     monkeypatch.setattr(engine, "MAX_SHRINKING_SECONDS", length(short=1, long=engine.MAX_SHRINKING_SECONDS))
     take = Draft.take_from_stock
     monkeypatch.setattr(Draft, "take_from_stock", lambda draft, sku, quantity: take(draft, sku, quantity + 1))
@@ -59,11 +58,10 @@ def rules() -> Iterator[OrderRules]:
         rules.the_auditor_finds_nothing()
         rules.the_bank_says_the_same()
     finally:
-        rules.teardown()  # otherwise later tests would get its clock and its limits
+        rules.teardown()  # or the patched clock and limits would leak into later tests
 
 
 def test_goods_that_came_back_do_not_pay_for_lines_that_are_cancelled(rules: OrderRules) -> None:
-    """In the past, the refund of a return was subtracted from the amount due for a line cancelled later."""
     rules.begin([2, 1], [3, 4], CaptureMode.AUTOMATIC, 4)
     rules.ask_to_return("cup", 1, is_accepted=True)
     rules.receive(1, None, None, None)
@@ -73,12 +71,11 @@ def test_goods_that_came_back_do_not_pay_for_lines_that_are_cancelled(rules: Ord
 
 
 def test_a_response_is_recorded_even_beyond_the_limit_of_refunds(rules: OrderRules) -> None:
-    """In the past, lines were cancelled during a capture, the order had reached its number of refunds, and the
-    provider's response could not be recorded."""
+    """Lines cancelled during a capture need one more refund, which the limit must not block."""
     rules.begin([2, 4], [1, 1], CaptureMode.MANUAL, 2)
     rules.capture(1, 3)
     rules.work_off()
-    for _ in range(3):  # as version 1.0.0 could
+    for _ in range(3):  # possible in version 1.0.0
         rules.command(lambda draft: refund_rules.grant_cancelled(draft, NO_PURPOSE, 1))
     rules.capture(1, None)
     rules.cancel_line("pot", 2)
@@ -88,8 +85,6 @@ def test_a_response_is_recorded_even_beyond_the_limit_of_refunds(rules: OrderRul
 
 
 def test_a_refunded_unit_is_not_refunded_again(rules: OrderRules) -> None:
-    """In the past, one of three cups was refunded because it was broken. When it came back, its
-    price was refunded again."""
     rules.begin([3, 1], [3, 4], CaptureMode.AUTOMATIC, 4)
     rules.refund_line("cup", 1)
     rules.ask_to_return("cup", 1, is_accepted=True)
@@ -115,8 +110,7 @@ def test_staff_can_refund_more_for_a_return_than_its_units_cost(rules: OrderRule
 
 
 def test_an_order_expires_though_its_customer_was_sent_to_the_bank_too_late(rules: OrderRules) -> None:
-    """In the past, an order expired before the provider had answered, and its expiry was not due again afterwards. So
-    the goods stayed reserved until the customer came back, perhaps for ever."""
+    """The expiry job first runs before the provider responds. Unless it is rescheduled, the stock stays reserved."""
     rules.begin([2], [3], CaptureMode.AUTOMATIC, 1, "action", lost=True)
     rules.time_is_over()
     assert rules.order.state is OrderState.PENDING_PAYMENT
@@ -125,8 +119,7 @@ def test_an_order_expires_though_its_customer_was_sent_to_the_bank_too_late(rule
 
 
 def test_a_completed_order_keeps_its_payment_if_a_later_capture_is_refused(rules: OrderRules) -> None:
-    """In the past, a larger capture was under way when a line was cancelled and the rest delivered. Then
-    everything was refunded."""
+    """A line is cancelled and the rest delivered while a second capture is in flight."""
     rules.begin([1, 1], [3, 4], CaptureMode.MANUAL, 2)
     rules.capture(1, 3)
     rules.work_off()
@@ -140,8 +133,6 @@ def test_a_completed_order_keeps_its_payment_if_a_later_capture_is_refused(rules
 
 
 def test_the_hold_ends_when_only_free_goods_are_left(rules: OrderRules) -> None:
-    """In the past, everything with a price was cancelled and the rest delivered. The hold was
-    neither taken nor given up."""
     rules.begin([1, 1], [0, 4], CaptureMode.MANUAL, 2)
     rules.cancel_line("pot", 1)
     rules.ship("cup", 1)
@@ -152,8 +143,7 @@ def test_the_hold_ends_when_only_free_goods_are_left(rules: OrderRules) -> None:
 
 
 def test_the_rest_of_a_partly_captured_payment_lapses(rules: OrderRules) -> None:
-    """A line is cancelled before the money is taken. The rest of the hold lapses at the provider, which would refuse to
-    give up a charge after a capture."""
+    """No void is sent, because providers reject a void after a capture."""
     rules.begin([1, 1], [3, 4], CaptureMode.MANUAL, 2)
     rules.cancel_line("pot", 1)
     rules.capture(1, None)
@@ -168,7 +158,6 @@ def test_the_rest_of_a_partly_captured_payment_lapses(rules: OrderRules) -> None
 
 
 def test_two_cards_are_never_charged_at_once(rules: OrderRules) -> None:
-    """The customer closes the bank's window and tries another card. Then the bank accepts the first card after all."""
     rules.begin([1], [3], CaptureMode.AUTOMATIC, 1, "action")
     rules.pay(CaptureMode.AUTOMATIC, "another")
     rules.the_customer_decides(True)
@@ -190,7 +179,7 @@ def test_a_waiting_card_is_not_charged_after_the_time_to_pay(rules: OrderRules) 
 
 
 def stock_of(rules: OrderRules, sku: str = "cup") -> tuple[int, int]:
-    """Return the numbers on hand and allocated."""
+    """Return the quantities on hand and allocated."""
     on_hand, reserved, total = (
         rules.shelf.number(f"orders/units/{sku}/{what}".encode()) for what in ("on_hand", "reserved", "total")
     )
@@ -199,7 +188,7 @@ def stock_of(rules: OrderRules, sku: str = "cup") -> tuple[int, int]:
 
 @pytest.fixture
 def shipped(rules: OrderRules) -> OrderRules:
-    """Two cups are on their way in two parcels. A pot has not been shipped."""
+    """Return an order with two cups in transit in separate parcels, and an unshipped pot."""
     rules.begin([2, 1], [3, 4], CaptureMode.AUTOMATIC, 3)
     assert stock_of(rules) == (98, 0)
     return rules
@@ -230,7 +219,7 @@ def test_an_order_of_which_every_parcel_is_lost_can_be_cancelled(shipped: OrderR
     shipped.work_off()
     assert (shipped.order.state, shipped.order.refunded) == (OrderState.CANCELLED, 3 + 3 + 4)
     assert (stock_of(shipped), stock_of(shipped, "pot")) == ((98, 0), (100, 0))
-    shipped.take_back(1, LineItem("cup", 1))  # it appears again, and belongs to no order
+    shipped.take_back(1, LineItem("cup", 1))  # the parcel turns up and is restocked
     assert stock_of(shipped) == (99, 0)
     shipped.deliver(2)
     assert shipped.full_order().shipments[2].state == "lost"
@@ -282,7 +271,7 @@ def test_a_lost_parcel_that_arrives_after_all_is_not_shipped_again(shipped: Orde
 
 @pytest.mark.parametrize("instead", ["shipped", "cancelled"])
 def test_a_lost_parcel_that_arrives_too_late_can_only_be_taken_back(shipped: OrderRules, instead: str) -> None:
-    """Meanwhile the customer got other goods or the money, so they cannot return anything of it."""
+    """The customer has since received new goods or a refund, so the parcel's units are not returnable."""
     shipped.lose(1)
     if instead == "shipped":
         shipped.ship("cup", 1)
@@ -299,11 +288,11 @@ def test_a_lost_parcel_that_arrives_too_late_can_only_be_taken_back(shipped: Ord
     assert shipped.order.refunded == before.refunded
 
 
-# --- goods that cost nothing ------------------------------------------------------------------------------------------
+# --- free goods ------------ ------------------------------------------------------------------------------------------
 
 
 def test_free_goods_are_shipped_even_if_the_rest_is_cancelled(rules: OrderRules) -> None:
-    """In the past, everything that had been captured was refunded, so nothing counted as paid."""
+    """The whole captured amount is refunded, but the order must still count as paid."""
     rules.begin([1, 1], [0, 4], CaptureMode.AUTOMATIC, 2)
     rules.cancel_line("pot", 1)
     rules.work_off()
@@ -327,15 +316,15 @@ def test_after_a_full_refund_only_goodwill_lets_paid_goods_be_shipped(
 @pytest.mark.parametrize(
     ("refunds", "is_shipped"),
     [
-        ([1, None], False),  # because a parcel is late, then for the goods
-        (["scratch", 6], True),  # because of a scratch, then as goodwill
-        ([3, "cancel the pot"], True),  # as goodwill for the cup, which has not arrived yet
+        ([1, None], False),  # goodwill, then a refund for the goods
+        (["scratch", 6], True),  # a price reduction, then goodwill
+        ([3, "cancel the pot"], True),  # goodwill equal to the unshipped cup's price
     ],
 )
 def test_a_customer_with_all_money_back_gets_goods_only_as_goodwill(
     rules: OrderRules, refunds: list[int | str | None], is_shipped: bool
 ) -> None:
-    """In the past, a little goodwill before the refund of the rest was enough to have the goods shipped as well."""
+    """A small goodwill refund before the full refund used to be enough to allow shipping."""
     rules.begin([1, 1], [3, 4], CaptureMode.AUTOMATIC, 2)
     for amount in refunds:
         if amount == "scratch":
@@ -377,13 +366,12 @@ def test_only_the_price_of_the_remaining_goods_is_captured(rules: OrderRules) ->
     assert rules.order.captured == 3
 
 
-# --- money that moves without a request of ours -----------------------------------------------------------------------
+# --- changes made at the provider ------------- -----------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("how", ["returned", "cancelled"])
 def test_a_won_chargeback_does_not_pay_for_goods_that_are_gone(rules: OrderRules, how: str) -> None:
-    """One of two cups came back or was cancelled while the bank had the money, so there was nothing to refund. In the
-    past, we kept the price of both when we won the money back."""
+    """Nothing can be refunded while the bank holds the money, so the refund must follow when the dispute is won."""
     rules.begin([2], [3], CaptureMode.AUTOMATIC, 4 if how == "returned" else 2)
     rules.money_moves_without_us(6, "charge back")
     rules.work_off()
@@ -399,7 +387,6 @@ def test_a_won_chargeback_does_not_pay_for_goods_that_are_gone(rules: OrderRules
 
 
 def test_a_refund_by_transfer_and_a_chargeback_count_as_paid_back_twice(rules: OrderRules) -> None:
-    """In the past, nobody recorded it, and each look at the payment called staff again."""
     rules.begin([2], [3], CaptureMode.AUTOMATIC, 4)
     rules.refund(4)
     rules.work(0, "declined", 0, lost=False, twice=False)
@@ -411,7 +398,7 @@ def test_a_refund_by_transfer_and_a_chargeback_count_as_paid_back_twice(rules: O
         assert (rules.order.refunded, rules.order.disputes.open) == (4, disputed)
         assert code in rules.order.attention_codes
         rules.attend()
-        rules.money_moves_without_us(6, how)  # this look finds nothing new
+        rules.money_moves_without_us(6, how)  # this poll finds nothing new
         rules.work_off()
         assert not rules.order.attention_codes
 
@@ -451,7 +438,7 @@ def test_retries_have_a_limit_after_which_the_grant_can_be_withdrawn(
 
 
 def test_everything_can_be_refunded_during_a_dispute_while_a_parcel_is_lost(shipped: OrderRules) -> None:
-    """In the past, the auditor reported this refund. The lost cup is not paid twice when the dispute is won."""
+    """The auditor accepts the refund, and the lost cup is not refunded again when the dispute is won."""
     shipped.money_moves_without_us(1, "charge back")
     shipped.work_off()
     shipped.lose(1)

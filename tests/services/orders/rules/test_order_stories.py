@@ -1,6 +1,7 @@
-"""All that customers, staff and the provider see of each rule of an order: fields, events, refusals and requests.
+"""Transcript tests of each order rule's visible effects: fields, events, errors and provider requests.
 
-The order has four cups at 10, two pins at 1, and a free sample of tea. `transcripts/` has the expected effects.
+The order contains four cups at 10, two pins at 1 and a free tea sample. The expected output is in
+`tests/support/shop/stories/transcripts/`.
 """
 
 from __future__ import annotations
