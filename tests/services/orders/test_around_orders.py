@@ -16,7 +16,7 @@ from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import problem
 
 
-async def test_a_forged_webhook_changes_nothing(paid: PaidShop) -> None:
+async def test_forged_webhook_is_rejected(paid: PaidShop) -> None:
     body = b'{"id": "evt_1", "type": "charge.authorised", "key": "1:1:authorise", "charge": "ch_1", "created_ms": 1}'
     for headers in ({}, sign([new_secret()], "evt_1", body, time.time())):
         response = await paid.shop.orders.post("/v1/webhooks/sandbox", data=body, headers=headers)
@@ -26,59 +26,59 @@ async def test_a_forged_webhook_changes_nothing(paid: PaidShop) -> None:
     await problem(other, 404, "not_found")
 
 
-async def test_parts_of_another_users_order_are_not_found(paid: PaidShop) -> None:
+async def test_subresources_of_another_users_order_return_404(paid: PaidShop) -> None:
     order = await paid.placed()
     await paid.paid(order)
     await paid.becomes(order, payment_status="paid")
     eve = await paid.shop.customer()
     path = f"/v1/orders/{order['id']}"
-    for tail in ("", "/payments", "/payments/1", "/refunds", "/refunds/1", "/shipments", "/returns", "/events",
+    for suffix in ("", "/payments", "/payments/1", "/refunds", "/refunds/1", "/shipments", "/returns", "/events",
                  "/events/stream"):  # fmt: skip
-        response = await paid.shop.orders.get(path + tail, headers=eve.headers)
+        response = await paid.shop.orders.get(path + suffix, headers=eve.headers)
         await problem(response, 404, "not_found")
-    for tail, body in (
+    for suffix, body in (
         ("/payments", {"token": "tok_ok"}),
         ("/cancel", {"reason": "r"}),
         ("/returns", {"lines": [{"sku": "cup", "quantity": 1}], "reason": "r"}),
         ("/payments/1/complete", None),
     ):
-        await problem(await paid.say(eve, path + tail, body), 404, "not_found")
+        await problem(await paid.say(eve, path + suffix, body), 404, "not_found")
 
 
-async def test_an_erasure_keeps_orders_but_deletes_their_addresses(paid: PaidShop) -> None:
+async def test_erasure_keeps_orders_but_deletes_addresses_and_carts(paid: PaidShop) -> None:
     address = {"name": "Ada", "line1": "1 Street", "postal_code": "12345", "city": "Town", "country": "DE"}
     body = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": address}
     order = await paid.did(paid.buyer, "/v1/orders", body)
-    nowhere = {**body, "ship_to": {**address, "country": "XX"}}
-    wrong = await problem(await paid.say(paid.buyer, "/v1/orders", nowhere), 422, "invalid_body")
-    assert wrong["errors"][0]["pointer"] == "/ship_to/country"
+    invalid_body = {**body, "ship_to": {**address, "country": "XX"}}
+    error = await problem(await paid.say(paid.buyer, "/v1/orders", invalid_body), 422, "invalid_body")
+    assert error["errors"][0]["pointer"] == "/ship_to/country"
     cart = await paid.did(paid.buyer, "/v1/carts")
     details = await paid.get(f"/v1/orders/{order['id']}/details", paid.staff)
     assert details["ship_to"]["line1"] == "1 Street"
     await paid.shop.store.txn(success=[jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(paid.buyer.id), by_ms=0)])
 
-    async def done() -> bool:
-        found = await paid.get(f"/v1/orders/{order['id']}/details", paid.staff)
-        return found["ship_to"] is None
+    async def is_address_deleted() -> bool:
+        current = await paid.get(f"/v1/orders/{order['id']}/details", paid.staff)
+        return current["ship_to"] is None
 
-    await until(done, PATIENCE_S, "the address is deleted", poll_s=0.02)
+    await until(is_address_deleted, PATIENCE_S, "the address is deleted", poll_s=0.02)
     assert (await paid.get(f"/v1/orders/{order['id']}"))["total"] == 1250
 
-    async def cart_gone() -> bool:
+    async def is_cart_deleted() -> bool:
         return (await paid.shop.orders.get(f"/v1/carts/{cart['id']}", headers=paid.buyer.headers)).status == 404
 
-    await until(cart_gone, PATIENCE_S, "the cart is deleted", poll_s=0.02)
+    await until(is_cart_deleted, PATIENCE_S, "the cart is deleted", poll_s=0.02)
     assert (await paid.shop.store.range(prefix=b"orders/user-carts/")).records == ()
     assert (await paid.shop.store.range(prefix=b"orders/user-active-carts/")).records == ()
 
 
-async def test_the_events_of_an_order_are_streamed_and_resumed(paid: PaidShop) -> None:
+async def test_order_event_stream_can_be_resumed(paid: PaidShop) -> None:
     order = await paid.placed()
     url = f"/v1/orders/{order['id']}/events/stream"
 
-    async def read(stop_at: str, last: int = 0) -> list[tuple[int, str]]:
-        headers = {**paid.buyer.headers, **({"Last-Event-ID": str(last)} if last else {})}
-        seen: list[tuple[int, str]] = []
+    async def read(stop_at: str, last_id: int = 0) -> list[tuple[int, str]]:
+        headers = {**paid.buyer.headers, **({"Last-Event-ID": str(last_id)} if last_id else {})}
+        events: list[tuple[int, str]] = []
         async with paid.shop.orders.get(url, headers=headers) as response:
             assert response.status == 200
             assert response.content_type == "text/event-stream"
@@ -87,80 +87,80 @@ async def test_the_events_of_an_order_are_streamed_and_resumed(paid: PaidShop) -
                 if name == "id":
                     number = int(value)
                 elif name == "event":
-                    seen.append((number, value))
+                    events.append((number, value))
                     if value == stop_at:
-                        return seen
-        raise AssertionError(f"the stream ended after {seen}")
+                        return events
+        raise AssertionError(f"the stream ended after {events}")
 
     async with asyncio.timeout(PATIENCE_S):
-        following = asyncio.create_task(read("order.confirmed"))
+        reader = asyncio.create_task(read("order.confirmed"))
         await paid.paid(order)
-        live = await following
+        live = await reader
         assert [name for _, name in live] == (await paid.types_of(order))
         assert [number for number, _ in live] == list(range(1, len(live) + 1))
-        assert await read("order.confirmed", last=live[1][0]) == live[2:]
-    bad = await paid.shop.orders.get(url, headers={**paid.buyer.headers, "Last-Event-ID": "x"})
-    await problem(bad, 400, "malformed_request")
+        assert await read("order.confirmed", last_id=live[1][0]) == live[2:]
+    malformed = await paid.shop.orders.get(url, headers={**paid.buyer.headers, "Last-Event-ID": "x"})
+    await problem(malformed, 400, "malformed_request")
 
 
-async def test_an_order_is_placed_from_a_cart_once(paid: PaidShop) -> None:
+async def test_cart_can_be_ordered_only_once(paid: PaidShop) -> None:
     cart = await paid.did(paid.buyer, "/v1/carts")
     headers = paid.buyer.headers
     for sku, quantity in (("cup", 2), ("pot", 1)):
         path = f"/v1/carts/{cart['id']}/lines/{sku}"
         assert (await paid.shop.orders.put(path, json={"quantity": quantity}, headers=headers)).status == 200
-    shown = await paid.get(f"/v1/carts/{cart['id']}")
-    stale = {"cart_id": cart["id"], "cart_version": shown["version"] - 1}
+    filled_cart = await paid.get(f"/v1/carts/{cart['id']}")
+    stale = {"cart_id": cart["id"], "cart_version": filled_cart["version"] - 1}
     await problem(await paid.say(paid.buyer, "/v1/orders", stale), 409, "cart_changed")
-    wrong = {"cart_id": cart["id"], "expected_total": 1}
-    await problem(await paid.say(paid.buyer, "/v1/orders", wrong), 409, "total_changed")
+    wrong_total = {"cart_id": cart["id"], "expected_total": 1}
+    await problem(await paid.say(paid.buyer, "/v1/orders", wrong_total), 409, "total_changed")
     eve = await paid.shop.customer()
     await problem(await paid.say(eve, "/v1/orders", {"cart_id": cart["id"]}), 404, "not_found")
-    body = {"cart_id": cart["id"], "cart_version": shown["version"], "expected_total": 6500}
+    body = {"cart_id": cart["id"], "cart_version": filled_cart["version"], "expected_total": 6500}
     responses = await asyncio.gather(*(paid.say(paid.buyer, "/v1/orders", body) for _ in range(4)))
     assert sorted(response.status for response in responses) == [201, 409, 409, 409]
     order = await next(response for response in responses if response.status == 201).json()
     assert (order["total"], order["cart_id"]) == (6500, cart["id"])
-    found = await paid.get(f"/v1/carts/{cart['id']}")
-    assert (found["state"], found["order_id"]) == ("ordered", order["id"])
+    ordered_cart = await paid.get(f"/v1/carts/{cart['id']}")
+    assert (ordered_cart["state"], ordered_cart["order_id"]) == ("ordered", order["id"])
     assert await paid.stock_of("cup") == (8, 2, 0)
 
 
-async def test_orders_are_found_by_state_number_user_and_attention(paid: PaidShop) -> None:
+async def test_orders_can_be_filtered_by_state_number_user_and_attention(paid: PaidShop) -> None:
     orders = [await paid.placed({"cup": 1}) for _ in range(5)]
     await paid.did(paid.buyer, f"/v1/orders/{orders[1]['id']}/cancel", {"reason": "no"})
     eve = await paid.shop.customer()
     other = await (await paid.shop.order(eve, {"pot": 1})).json()
-    newest = [order["id"] for order in reversed([*orders, other])]
+    newest_first = [order["id"] for order in reversed([*orders, other])]
 
-    async def found(query: str, who: Any = None) -> list[int]:
+    async def search(query: str, caller: Any = None) -> list[int]:
         ids: list[int] = []
         cursor = ""
         while True:
-            page = await paid.get(f"/v1/orders?limit=2{query}{cursor}", who or paid.staff)
+            page = await paid.get(f"/v1/orders?limit=2{query}{cursor}", caller or paid.staff)
             ids += [order["id"] for order in page["data"]]
             if not page["has_more"]:
                 return ids
             cursor = f"&starting_after={page['next_cursor']}"
 
-    assert await found("") == newest
-    assert await found("", paid.buyer) == newest[1:]
-    assert await found("&state=cancelled") == [orders[1]["id"]]
-    assert await found("&state=cancelled", paid.buyer) == [orders[1]["id"]]
-    assert await found("&state=pending_payment", eve) == [other["id"]]
-    assert await found(f"&user_id={eve.id}") == [other["id"]]
-    assert await found(f"&number={orders[2]['number'].lower()}") == [orders[2]["id"]]
-    assert await found(f"&number={orders[2]['number']}", eve) == []
-    assert await found("&number=nonsense") == []
-    assert await found("&needs_attention=true") == []
-    assert await found(f"&needs_attention=false&state=pending_payment&user_id={paid.buyer.id}") == [
+    assert await search("") == newest_first
+    assert await search("", paid.buyer) == newest_first[1:]
+    assert await search("&state=cancelled") == [orders[1]["id"]]
+    assert await search("&state=cancelled", paid.buyer) == [orders[1]["id"]]
+    assert await search("&state=pending_payment", eve) == [other["id"]]
+    assert await search(f"&user_id={eve.id}") == [other["id"]]
+    assert await search(f"&number={orders[2]['number'].lower()}") == [orders[2]["id"]]
+    assert await search(f"&number={orders[2]['number']}", eve) == []
+    assert await search("&number=nonsense") == []
+    assert await search("&needs_attention=true") == []
+    assert await search(f"&needs_attention=false&state=pending_payment&user_id={paid.buyer.id}") == [
         order["id"] for order in reversed(orders) if order is not orders[1]
     ]
     for query in (f"?user_id={eve.id}", "?needs_attention=true"):
         await problem(await paid.shop.orders.get(f"/v1/orders{query}", headers=paid.buyer.headers), 403, "forbidden")
 
 
-async def test_the_owner_can_change_the_address_until_the_order_is_shipped(paid: PaidShop) -> None:
+async def test_address_can_be_changed_until_order_is_shipped(paid: PaidShop) -> None:
     order = await paid.placed({"cup": 2}, ship_to=None)
     path = f"/v1/orders/{order['id']}"
     await problem(await paid.shop.orders.get(f"{path}/ship-to", headers=paid.buyer.headers), 404, "not_found")
@@ -168,9 +168,9 @@ async def test_the_owner_can_change_the_address_until_the_order_is_shipped(paid:
     await problem(await paid.say(paid.buyer, f"{path}/ship-to", {**address, "country": "XX"}), 422, "invalid_body")
     eve = await paid.shop.customer()
     await problem(await paid.say(eve, f"{path}/ship-to", address), 404, "not_found")
-    said = await paid.did(paid.buyer, f"{path}/ship-to", address)
-    assert (await paid.get(f"{path}/ship-to")) == said
-    assert said["line1"] == "1 Street"
+    saved_address = await paid.did(paid.buyer, f"{path}/ship-to", address)
+    assert (await paid.get(f"{path}/ship-to")) == saved_address
+    assert saved_address["line1"] == "1 Street"
     await paid.paid(order)
     await paid.becomes(order, payment_status="paid")
     await paid.did(paid.staff, f"{path}/ship-to", {**address, "line1": "2 Street"})
@@ -184,12 +184,12 @@ async def test_the_owner_can_change_the_address_until_the_order_is_shipped(paid:
     assert ("order.address_changed", paid.buyer.id) in actors
     assert ("payment.authorising", paid.buyer.id) in actors
     assert ("payment.captured", None) in actors
-    seen = (await paid.get(f"{path}/events?limit=100"))["data"]
-    assert [event["type"] for event in seen] == [event["type"] for event in events]
-    assert {event["actor"] for event in seen} == {None}
+    customer_events = (await paid.get(f"{path}/events?limit=100"))["data"]
+    assert [event["type"] for event in customer_events] == [event["type"] for event in events]
+    assert {event["actor"] for event in customer_events} == {None}
 
 
-async def test_lists_of_large_orders_come_in_pages_like_others(paid: PaidShop) -> None:
+async def test_order_list_handles_very_large_orders(paid: PaidShop) -> None:
     """At about 60 KB each, the records do not fit in a single store response."""
     name = "ü" * 200
     for number in range(100):
@@ -198,15 +198,15 @@ async def test_lists_of_large_orders_come_in_pages_like_others(paid: PaidShop) -
         assert response.status == 201
         await paid.shop.store.put(f"orders/units/p{number}/on_hand".encode(), b"1000")
     orders = [await paid.placed({f"p{number}": 1 for number in range(100)}) for _ in range(25)]
-    newest = [order["id"] for order in reversed(orders)]
+    newest_first = [order["id"] for order in reversed(orders)]
     for query in (
         "?limit=100",
         "?limit=100&state=pending_payment",
         f"?limit=100&user_id={paid.buyer.id}&state=pending_payment",
     ):
         page = await paid.get(f"/v1/orders{query}", paid.staff)
-        assert [order["id"] for order in page["data"]] == newest
+        assert [order["id"] for order in page["data"]] == newest_first
     page = await paid.get("/v1/orders?limit=1&state=expired")
     assert page["data"] == []
     page = await paid.get("/v1/orders?limit=1&state=pending_payment")
-    assert [order["id"] for order in page["data"]] == newest[:1]
+    assert [order["id"] for order in page["data"]] == newest_first[:1]

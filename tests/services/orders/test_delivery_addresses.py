@@ -24,10 +24,10 @@ from tests.support.shop.job_runs import write_of
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import PASSWORD, problem
 
-AN_HOUR_MS = 3_600_000
+HOUR_MS = 3_600_000
 
 
-def path_of(order: dict[str, Any]) -> str:
+def order_path(order: dict[str, Any]) -> str:
     return f"/v1/orders/{order['id']}"
 
 
@@ -35,13 +35,13 @@ def parcel(quantity: int = 2, sku: str = "cup") -> dict[str, Any]:
     return {"lines": [{"sku": sku, "quantity": quantity}], "carrier": "Post", "tracking": "P"}
 
 
-async def paid_for(paid: PaidShop, lines: dict[str, int] | None = None, **more: Any) -> dict[str, Any]:
-    order = await paid.placed(lines, **more)
+async def place_paid_order(paid: PaidShop, lines: dict[str, int] | None = None, **fields: Any) -> dict[str, Any]:
+    order = await paid.placed(lines, **fields)
     await paid.paid(order)
     return await paid.becomes(order, payment_status="paid")
 
 
-async def record_of(paid: PaidShop, order: dict[str, Any]) -> Order:
+async def stored_order(paid: PaidShop, order: dict[str, Any]) -> Order:
     record = await paid.shop.store.get(order_key(order["id"]))
     assert record is not None
     return decode_order(record.value)
@@ -51,18 +51,18 @@ async def has_address(paid: PaidShop, order: dict[str, Any]) -> bool:
     return await paid.shop.store.get(address_key(order["id"])) is not None
 
 
-async def jobs_of(paid: PaidShop) -> list[Job]:
+async def erasure_jobs(paid: PaidShop) -> list[Job]:
     records = (await paid.shop.store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
-    found = [job for record in records if (job := jobs.queue_of(Service.ORDERS).read(record)) is not None]
-    return [job for job in found if job.kind == FORGET_CUSTOMER]
+    queued = [job for record in records if (job := jobs.queue_of(Service.ORDERS).read(record)) is not None]
+    return [job for job in queued if job.kind == FORGET_CUSTOMER]
 
 
-async def erased(paid: PaidShop, by_ms: int | None = None, user_id: int = 0) -> int:
+async def run_erasure(paid: PaidShop, by_ms: int | None = None, user_id: int = 0) -> int:
     """Run the erasure job for an account, by default the buyer's, and return its deadline.
 
     `by_ms` is the deadline for deleting addresses, and defaults to an hour from now.
     """
-    by_ms = now_ms() + AN_HOUR_MS if by_ms is None else by_ms
+    by_ms = now_ms() + HOUR_MS if by_ms is None else by_ms
     job = jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(user_id or paid.buyer.id), by_ms=by_ms)
     await paid.shop.store.txn(success=[job])
 
@@ -76,19 +76,19 @@ async def erased(paid: PaidShop, by_ms: int | None = None, user_id: int = 0) -> 
 # --- orders without an address ----------------------------------------------------------------------------------------
 
 
-async def test_an_order_without_an_address_is_not_shipped_until_it_has_one(paid: PaidShop) -> None:
-    order = await paid_for(paid, ship_to=None)
-    path = path_of(order)
-    before = await record_of(paid, order)
+async def test_order_cannot_ship_until_it_has_an_address(paid: PaidShop) -> None:
+    order = await place_paid_order(paid, ship_to=None)
+    path = order_path(order)
+    before = await stored_order(paid, order)
     stock = await paid.stock_of("cup")
     headers = paid.staff.once()
     for _ in range(2):  # error responses are replayed too
-        refused = await paid.shop.orders.post(f"{path}/shipments", json=parcel(), headers=headers)
-        told = await problem(refused, 409, "no_delivery_address")
-        assert f"POST {path}/ship-to" in told["detail"]
-        assert told["retryable"] is False
-    assert refused.headers["Idempotent-Replayed"] == "true"
-    assert await record_of(paid, order) == before
+        response = await paid.shop.orders.post(f"{path}/shipments", json=parcel(), headers=headers)
+        error = await problem(response, 409, "no_delivery_address")
+        assert f"POST {path}/ship-to" in error["detail"]
+        assert error["retryable"] is False
+    assert response.headers["Idempotent-Replayed"] == "true"
+    assert await stored_order(paid, order) == before
     assert await paid.stock_of("cup") == stock
     assert await paid.get(f"{path}/shipments") == []
 
@@ -97,24 +97,24 @@ async def test_an_order_without_an_address_is_not_shipped_until_it_has_one(paid:
     assert (await paid.get(path))["fulfilment_status"] == "shipped"
 
 
-async def test_an_unpaid_order_without_an_address_is_refused_as_unpaid(paid: PaidShop) -> None:
+async def test_missing_payment_is_reported_before_missing_address(paid: PaidShop) -> None:
     order = await paid.placed(ship_to=None)
-    await problem(await paid.say(paid.staff, f"{path_of(order)}/shipments", parcel()), 409, "order_state")
+    await problem(await paid.say(paid.staff, f"{order_path(order)}/shipments", parcel()), 409, "order_state")
     await paid.paid(order, capture="manual")
     await paid.becomes(order, state="confirmed")
-    await problem(await paid.say(paid.staff, f"{path_of(order)}/shipments", parcel()), 409, "not_paid")
+    await problem(await paid.say(paid.staff, f"{order_path(order)}/shipments", parcel()), 409, "not_paid")
 
 
-async def test_the_openapi_document_lists_the_missing_address_as_a_problem(paid: PaidShop) -> None:
+async def test_openapi_document_lists_no_delivery_address(paid: PaidShop) -> None:
     document = await (await paid.shop.orders.get("/openapi.json")).json()
     operation = document["paths"]["/v1/orders/{id}/shipments"]["post"]
     assert "no_delivery_address" in json.dumps(operation["responses"]["409"])
     assert PROBLEMS["no_delivery_address"].status == 409
 
 
-async def test_a_partly_shipped_order_without_an_address_can_get_one(paid: PaidShop) -> None:
-    order = await paid_for(paid)
-    path = path_of(order)
+async def test_missing_address_can_be_added_to_partly_shipped_order(paid: PaidShop) -> None:
+    order = await place_paid_order(paid)
+    path = order_path(order)
     await paid.did(paid.staff, f"{path}/shipments", parcel(1))
     await paid.shop.store.delete(address_key(order["id"]))
     await problem(await paid.say(paid.staff, f"{path}/shipments", parcel(1)), 409, "no_delivery_address")
@@ -123,23 +123,23 @@ async def test_a_partly_shipped_order_without_an_address_can_get_one(paid: PaidS
     await paid.did(paid.staff, f"{path}/shipments", parcel(1))
 
 
-async def test_an_order_that_has_ended_cannot_get_an_address(paid: PaidShop) -> None:
+async def test_address_cannot_be_added_to_cancelled_order(paid: PaidShop) -> None:
     order = await paid.placed(ship_to=None)
-    await paid.did(paid.buyer, f"{path_of(order)}/cancel", {"reason": "no"})
+    await paid.did(paid.buyer, f"{order_path(order)}/cancel", {"reason": "no"})
     await paid.becomes(order, state="cancelled")
-    await problem(await paid.say(paid.staff, f"{path_of(order)}/ship-to", ADDRESS), 409, "order_state")
+    await problem(await paid.say(paid.staff, f"{order_path(order)}/ship-to", ADDRESS), 409, "order_state")
     assert not await has_address(paid, order)
 
 
 # --- an erased customer's orders --------------------------------------------------------------------------------------
 
 
-async def test_an_erased_customer_s_order_keeps_its_address_until_it_has_arrived(paid: PaidShop) -> None:
-    order = await paid_for(paid, {"cup": 2, "pot": 1})
-    path = path_of(order)
-    by_ms = await erased(paid)
-    assert (await record_of(paid, order)).forget_by_ms == by_ms
-    assert [(job.subject, job.due_ms, job.arguments) for job in await jobs_of(paid)] == [
+async def test_erasure_keeps_address_until_order_is_delivered(paid: PaidShop) -> None:
+    order = await place_paid_order(paid, {"cup": 2, "pot": 1})
+    path = order_path(order)
+    by_ms = await run_erasure(paid)
+    assert (await stored_order(paid, order)).forget_by_ms == by_ms
+    assert [(job.subject, job.due_ms, job.arguments) for job in await erasure_jobs(paid)] == [
         (str(paid.buyer.id), by_ms, {"by_ms": by_ms})
     ]
     details = await paid.get(f"{path}/details", paid.staff)
@@ -160,12 +160,12 @@ async def test_an_erased_customer_s_order_keeps_its_address_until_it_has_arrived
     assert (await paid.get(f"{path}/details", paid.staff))["ship_to"] is None
 
 
-async def test_an_erased_customer_s_order_loses_its_address_when_it_is_cancelled(paid: PaidShop) -> None:
-    order = await paid_for(paid)
-    await erased(paid)
+async def test_retained_address_is_deleted_when_order_is_cancelled(paid: PaidShop) -> None:
+    order = await place_paid_order(paid)
+    await run_erasure(paid)
     assert await has_address(paid, order)
     await paid.stop_workers()
-    response = await paid.did(paid.staff, f"{path_of(order)}/cancel", {"reason": "out of order"})
+    response = await paid.did(paid.staff, f"{order_path(order)}/cancel", {"reason": "out of order"})
     assert response["state"] == "cancelling"
     assert await has_address(paid, order)  # the refund may still fail
     paid.start_patient_worker()
@@ -173,11 +173,11 @@ async def test_an_erased_customer_s_order_loses_its_address_when_it_is_cancelled
     assert not await has_address(paid, order)
 
 
-async def test_an_order_loses_its_address_when_its_last_line_is_cancelled(paid: PaidShop) -> None:
-    order = await paid_for(paid, {"cup": 2, "pot": 1})
-    path = path_of(order)
+async def test_retained_address_is_deleted_when_last_open_line_is_cancelled(paid: PaidShop) -> None:
+    order = await place_paid_order(paid, {"cup": 2, "pot": 1})
+    path = order_path(order)
     await paid.did(paid.staff, f"{path}/shipments", parcel())
-    await erased(paid)
+    await run_erasure(paid)
     await paid.did(paid.staff, f"{path}/shipments/1/deliver")
     assert await has_address(paid, order)
     await paid.did(paid.staff, f"{path}/cancel-lines", {"lines": [{"sku": "pot", "quantity": 1}], "reason": "broken"})
@@ -185,37 +185,37 @@ async def test_an_order_loses_its_address_when_its_last_line_is_cancelled(paid: 
     assert not await has_address(paid, order)
 
 
-async def test_an_order_that_had_ended_loses_its_address_at_once(paid: PaidShop) -> None:
-    delivered, cancelled = await paid_for(paid), await paid.placed()
-    await paid.did(paid.staff, f"{path_of(delivered)}/shipments", parcel())
-    await paid.did(paid.staff, f"{path_of(delivered)}/shipments/1/deliver")
-    await paid.did(paid.buyer, f"{path_of(cancelled)}/cancel", {"reason": "no"})
+async def test_erasure_deletes_addresses_of_closed_orders_immediately(paid: PaidShop) -> None:
+    delivered, cancelled = await place_paid_order(paid), await paid.placed()
+    await paid.did(paid.staff, f"{order_path(delivered)}/shipments", parcel())
+    await paid.did(paid.staff, f"{order_path(delivered)}/shipments/1/deliver")
+    await paid.did(paid.buyer, f"{order_path(cancelled)}/cancel", {"reason": "no"})
     await paid.becomes(delivered, state="completed")
     await paid.becomes(cancelled, state="cancelled")
     assert await has_address(paid, delivered)  # registered customers can still view it
-    await erased(paid)
+    await run_erasure(paid)
     assert not await has_address(paid, delivered)
     assert not await has_address(paid, cancelled)
-    assert await jobs_of(paid) == []
+    assert await erasure_jobs(paid) == []
 
 
-async def test_an_order_that_waits_to_be_paid_may_still_be_paid_and_sent(paid: PaidShop) -> None:
+async def test_unpaid_order_can_be_paid_and_shipped_after_erasure(paid: PaidShop) -> None:
     order = await paid.placed()
-    await erased(paid)
+    await run_erasure(paid)
     await paid.paid(order)
     await paid.becomes(order, payment_status="paid")
-    await paid.did(paid.staff, f"{path_of(order)}/shipments", parcel())
-    await paid.did(paid.staff, f"{path_of(order)}/shipments/1/deliver")
+    await paid.did(paid.staff, f"{order_path(order)}/shipments", parcel())
+    await paid.did(paid.staff, f"{order_path(order)}/shipments/1/deliver")
     await paid.becomes(order, state="completed")
     assert not await has_address(paid, order)
 
 
-async def test_an_order_that_expires_loses_its_address(store: kvstore.Client, tmp_path: Path) -> None:
+async def test_retained_address_is_deleted_when_order_expires(store: kvstore.Client, tmp_path: Path) -> None:
     async with PaidShop(store, tmp_path, workers=0, pay_within_s=0.2) as paid:
         await paid.shop.stock(paid.staff, "cup", 10)
         order = await paid.placed()
-        record = await record_of(paid, order)
-        marked = encode(Order(**{**_fields(record), "forget_by_ms": now_ms() + AN_HOUR_MS}))
+        record = await stored_order(paid, order)
+        marked = encode(Order(**{**_fields(record), "forget_by_ms": now_ms() + HOUR_MS}))
         await store.put(order_key(order["id"]), marked)
         worker = paid.start_worker()
         try:
@@ -229,85 +229,83 @@ def _fields(order: Order) -> dict[str, Any]:
     return {name: getattr(order, name) for name in order.__struct_fields__}
 
 
-async def test_an_order_that_takes_too_long_loses_its_address_and_needs_attention(paid: PaidShop) -> None:
-    order = await paid_for(paid, {"cup": 2, "pot": 1})
-    path = path_of(order)
+async def test_erasure_deadline_deletes_address_and_flags_open_order(paid: PaidShop) -> None:
+    order = await place_paid_order(paid, {"cup": 2, "pot": 1})
+    path = order_path(order)
     await paid.did(paid.staff, f"{path}/shipments", parcel(1))
-    await erased(paid)
-    await erased(paid, by_ms=now_ms())
+    await run_erasure(paid)
+    await run_erasure(paid, by_ms=now_ms())
     assert not await has_address(paid, order)
     details = await paid.get(f"{path}/details", paid.staff)
     assert (details["needs_attention"], details["ship_to"]) == (ADDRESS_ERASED, None)
-    told = await problem(await paid.say(paid.staff, f"{path}/shipments", parcel(1)), 409, "no_delivery_address")
-    assert "cancel" in told["detail"]
+    error = await problem(await paid.say(paid.staff, f"{path}/shipments", parcel(1)), 409, "no_delivery_address")
+    assert "cancel" in error["detail"]
     # After the deadline, not even staff can restore the address.
     await problem(await paid.say(paid.staff, f"{path}/ship-to", ADDRESS), 409, "order_state")
-    rest = [{"sku": "cup", "quantity": 1}, {"sku": "pot", "quantity": 1}]
-    await paid.did(paid.staff, f"{path}/cancel-lines", {"lines": rest, "reason": "nobody knows where to"})
+    unshipped = [{"sku": "cup", "quantity": 1}, {"sku": "pot", "quantity": 1}]
+    await paid.did(paid.staff, f"{path}/cancel-lines", {"lines": unshipped, "reason": "nobody knows where to"})
     await paid.did(paid.staff, f"{path}/shipments/1/deliver")
     await paid.becomes(order, state="completed")
 
 
-async def test_staff_can_correct_the_address_of_an_erased_customer_s_order(paid: PaidShop) -> None:
-    order = await paid_for(paid)
-    await erased(paid)
-    await paid.did(paid.staff, f"{path_of(order)}/ship-to", {**ADDRESS, "line1": "2 Street"})
-    await paid.did(paid.staff, f"{path_of(order)}/shipments", parcel())
-    await paid.did(paid.staff, f"{path_of(order)}/shipments/1/deliver")
+async def test_staff_can_correct_a_retained_address(paid: PaidShop) -> None:
+    order = await place_paid_order(paid)
+    await run_erasure(paid)
+    await paid.did(paid.staff, f"{order_path(order)}/ship-to", {**ADDRESS, "line1": "2 Street"})
+    await paid.did(paid.staff, f"{order_path(order)}/shipments", parcel())
+    await paid.did(paid.staff, f"{order_path(order)}/shipments/1/deliver")
     assert not await has_address(paid, order)
 
 
-async def test_an_erasure_reaches_all_of_many_orders_and_can_be_repeated(
+async def test_erasure_covers_every_batch_of_orders_and_is_idempotent(
     paid: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(erasure, "_BATCH", 2)
     orders = [await paid.placed({"cup": 1}) for _ in range(5)]
     for order in orders[1:4]:
-        await paid.did(paid.buyer, f"{path_of(order)}/cancel", {"reason": "no"})
+        await paid.did(paid.buyer, f"{order_path(order)}/cancel", {"reason": "no"})
         await paid.becomes(order, state="cancelled")
-    by_ms = now_ms() + AN_HOUR_MS
+    by_ms = now_ms() + HOUR_MS
     for _ in range(2):
-        await erased(paid, by_ms)
+        await run_erasure(paid, by_ms)
         assert [await has_address(paid, order) for order in orders] == [True, False, False, False, True]
-    assert {(await record_of(paid, order)).forget_by_ms for order in (orders[0], orders[4])} == {by_ms}
+    assert {(await stored_order(paid, order)).forget_by_ms for order in (orders[0], orders[4])} == {by_ms}
 
 
 @pytest.mark.parametrize("batch", [1, 100])
 @pytest.mark.parametrize("newest", ["ended", "under way"])
-async def test_one_unfinished_order_is_enough_to_keep_the_job_for_addresses(
+async def test_any_open_order_keeps_the_erasure_job_scheduled(
     paid: PaidShop, monkeypatch: pytest.MonkeyPatch, newest: str, batch: int
 ) -> None:
     """If only the last order read were considered, the job could be dropped and an address kept for ever."""
     monkeypatch.setattr(erasure, "_BATCH", batch)
     first, second = await paid.placed({"cup": 1}), await paid.placed({"cup": 1})
-    ended, under_way = (second, first) if newest == "ended" else (first, second)
-    await paid.did(paid.buyer, f"{path_of(ended)}/cancel", {"reason": "no"})
-    await paid.becomes(ended, state="cancelled")
-    by_ms = await erased(paid)
-    assert [await has_address(paid, order) for order in (ended, under_way)] == [False, True]
-    [job] = await jobs_of(paid)
+    closed_order, open_order = (second, first) if newest == "ended" else (first, second)
+    await paid.did(paid.buyer, f"{order_path(closed_order)}/cancel", {"reason": "no"})
+    await paid.becomes(closed_order, state="cancelled")
+    by_ms = await run_erasure(paid)
+    assert [await has_address(paid, order) for order in (closed_order, open_order)] == [False, True]
+    [job] = await erasure_jobs(paid)
     assert (job.due_ms, job.arguments) == (by_ms, {"by_ms": by_ms})
     # Simulate the job becoming due.
     await paid.shop.store.delete(write_of(job).key)
-    await erased(paid, by_ms=now_ms())
-    assert not await has_address(paid, under_way)
-    assert await jobs_of(paid) == []
+    await run_erasure(paid, by_ms=now_ms())
+    assert not await has_address(paid, open_order)
+    assert await erasure_jobs(paid) == []
 
 
-async def test_an_erasure_returns_two_dates_and_schedules_the_job_for_them(
-    store: kvstore.Client, tmp_path: Path
-) -> None:
+async def test_erasure_returns_its_deadlines_and_schedules_the_job(store: kvstore.Client, tmp_path: Path) -> None:
     async with PaidShop(store, tmp_path, with_users=True) as paid:
         await paid.shop.stock(paid.staff, "cup", 10)
         paid.buyer = await paid.shop.register()
-        order = await paid_for(paid)
+        order = await place_paid_order(paid)
         response = await paid.shop.users.post(
             "/v1/users/me/erasure", json={"password": PASSWORD}, headers=paid.buyer.at_users
         )
         assert response.status == 200, await response.text()
         dates = await response.json()
         assert dates["erased_at"] < dates["free_by"] < dates["orders_free_by"]
-        [job] = await jobs_of(paid)
+        [job] = await erasure_jobs(paid)
         # Simulate the job becoming due, which happens once the account's last token has expired.
         await store.txn(
             success=[
@@ -318,10 +316,10 @@ async def test_an_erasure_returns_two_dates_and_schedules_the_job_for_them(
         by_ms = job.arguments["by_ms"]
 
         async def is_marked() -> bool:
-            return (await record_of(paid, order)).forget_by_ms == by_ms
+            return (await stored_order(paid, order)).forget_by_ms == by_ms
 
         await until(is_marked, PATIENCE_S, "the order is marked for erasure", poll_s=0.02)
         assert await has_address(paid, order)
-        await paid.did(paid.staff, f"{path_of(order)}/shipments", parcel())
-        await paid.did(paid.staff, f"{path_of(order)}/shipments/1/deliver")
+        await paid.did(paid.staff, f"{order_path(order)}/shipments", parcel())
+        await paid.did(paid.staff, f"{order_path(order)}/shipments/1/deliver")
         assert not await has_address(paid, order)

@@ -21,7 +21,7 @@ from tests.support.shop.shop import Person, problem
 CUP = {"lines": [{"sku": "cup", "quantity": 1}]}
 
 
-async def events_of(paid: PaidShop, subject: str) -> list[tuple[str, Any]]:
+async def event_metadata(paid: PaidShop, subject: str) -> list[tuple[str, Any]]:
     """Validate all events against the OpenAPI schema, and return (type, metadata) for those about `subject`."""
     components = (await paid.get("/openapi.json"))["components"]
     schema = Draft202012Validator({"$ref": "#/components/schemas/Event", "components": components})
@@ -29,10 +29,10 @@ async def events_of(paid: PaidShop, subject: str) -> list[tuple[str, Any]]:
     for event in events:
         schema.validate(event)
         assert not schema.is_valid(event | {"data": {}})
-    return [(one["type"], one["data"].get("metadata")) for one in events if one["subject"] == subject]
+    return [(event["type"], event["data"].get("metadata")) for event in events if event["subject"] == subject]
 
 
-async def test_each_event_of_an_order_has_the_metadata_of_its_moment(paid: PaidShop) -> None:
+async def test_order_events_carry_the_metadata_current_at_the_time(paid: PaidShop) -> None:
     first, second, headers = {"a": "1", "b": "茶"}, {"b": "茶", "c": "3"}, paid.buyer.once()
     for metadata in (first, dict(reversed(first.items()))):  # the second request is a retry
         body = CUP | {"metadata": metadata, "payment": {"token": "tok_ok"}}
@@ -43,32 +43,32 @@ async def test_each_event_of_an_order_has_the_metadata_of_its_moment(paid: PaidS
     await problem(await paid.say(paid.buyer, path, change), 403, "forbidden")
     for _ in range(2):
         assert (await paid.did(paid.staff, path, change))["metadata"] == second
-    too_much_in_all = {"metadata": dict.fromkeys("de", "x" * 500)}
-    await problem(await paid.say(paid.staff, path, too_much_in_all), 422, "invalid_body")
-    *earlier, last = await events_of(paid, f"orders/{order['id']}")
+    oversized = {"metadata": dict.fromkeys("de", "x" * 500)}
+    await problem(await paid.say(paid.staff, path, oversized), 422, "invalid_body")
+    *earlier, last = await event_metadata(paid, f"orders/{order['id']}")
     assert ("order.confirmed", first) in earlier
     assert all(metadata == first for _, metadata in earlier)
     assert last == ("order.updated", second)
 
 
-async def test_bad_metadata_or_a_note_without_an_address_orders_nothing(paid: PaidShop) -> None:
-    for wrong in ({"a": 1}, {"a b": "1"}, {"a": "\x011:AAAA"}, {"a": "茶" * 400}, {"a": "x" * 501}, ["a"]):
-        refused = await paid.say(paid.buyer, "/v1/orders", CUP | {"metadata": wrong})
-        assert (await problem(refused, 422, "invalid_body"))["errors"][0]["pointer"] == "/metadata"
+async def test_invalid_metadata_or_note_without_address_is_rejected(paid: PaidShop) -> None:
+    for metadata in ({"a": 1}, {"a b": "1"}, {"a": "\x011:AAAA"}, {"a": "茶" * 400}, {"a": "x" * 501}, ["a"]):
+        response = await paid.say(paid.buyer, "/v1/orders", CUP | {"metadata": metadata})
+        assert (await problem(response, 422, "invalid_body"))["errors"][0]["pointer"] == "/metadata"
     megabyte = CUP | {"metadata": {"a": "x" * 10**6}}
     await problem(await paid.say(paid.buyer, "/v1/orders", megabyte), 413, "body_too_large")
     await problem(await paid.say(paid.buyer, "/v1/orders", CUP | {"note": "Ring"}), 422, "invalid_body")
     assert await paid.stock_of("cup") == (10, 0, 0)
 
 
-async def test_a_note_is_encrypted_and_exported_and_is_erased_with_the_metadata(paid: PaidShop) -> None:
+async def test_note_is_encrypted_exported_and_erased_along_with_metadata(paid: PaidShop) -> None:
     body = CUP | {"ship_to": ADDRESS, "contact": {"email": "ada@example.com"}, "note": "Ring twice"}
     key, metadata = {"Idempotency-Key": uuid.uuid4().hex}, {"metadata": {"visit": "visit 17"}}
     placed = await (await paid.shop.orders.post("/v1/guest-orders", json=body | metadata, headers=key)).json()
     guest, admin = Person(placed["order"]["user_id"], "", placed["token"]), await paid.shop.admin()
     path, export = f"/v1/orders/{placed['order']['id']}", f"/v1/order-exports?user_id={guest.id}"
     await paid.did(guest, f"{path}/ship-to", ADDRESS | {"line1": "2 Street"})
-    assert not [one.key async for one in paid.shop.store.scan(prefix=b"orders/") if b"Ring twice" in one.value]
+    assert not [record.key async for record in paid.shop.store.scan(prefix=b"orders/") if b"Ring twice" in record.value]
     before = str(await paid.get(export, admin))
     await paid.did(guest, f"{path}/cancel", {})
     await paid.did(guest, f"{path}/erase-contact")
@@ -78,7 +78,7 @@ async def test_a_note_is_encrypted_and_exported_and_is_erased_with_the_metadata(
         assert (text in before, text in after) == (True, False)
 
 
-async def test_no_record_has_metadata_in_clear_and_an_erasure_empties_each_copy(paid: PaidShop) -> None:
+async def test_metadata_is_encrypted_at_rest_and_erasure_clears_every_copy(paid: PaidShop) -> None:
     body = CUP | {"ship_to": ADDRESS, "contact": {"email": "ada@example.com"}, "metadata": {"for-grace": "With love"}}
     key = {"Idempotency-Key": uuid.uuid4().hex}
     placed = await (await paid.shop.orders.post("/v1/guest-orders", json=body, headers=key)).json()
@@ -88,27 +88,32 @@ async def test_no_record_has_metadata_in_clear_and_an_erasure_empties_each_copy(
         ("cancel", {}, guest.once()),
     ]
 
-    async def copies() -> list[Any]:
+    async def metadata_copies() -> list[Any]:
         """Send or replay the commands, and return the metadata in their responses and in the order's events."""
-        sent = [await paid.shop.orders.post(f"/v1/{subject}/{name}", json=it, headers=h) for name, it, h in commands]
-        return [(await one.json())["metadata"] for one in sent] + [one for _, one in await events_of(paid, subject)]
+        responses = [
+            await paid.shop.orders.post(f"/v1/{subject}/{name}", json=payload, headers=headers)
+            for name, payload, headers in commands
+        ]
+        return [(await one.json())["metadata"] for one in responses] + [
+            one for _, one in await event_metadata(paid, subject)
+        ]
 
-    assert all(one["for-grace"] == "With love" for one in await copies())
-    stored = b"".join([one.value async for one in paid.shop.store.scan(prefix=b"")])
+    assert all(metadata["for-grace"] == "With love" for metadata in await metadata_copies())
+    stored = b"".join([record.value async for record in paid.shop.store.scan(prefix=b"")])
     assert not any(text in stored for text in (b"for-grace", b"With love", b"client 17"))
     await paid.did(guest, f"/v1/{subject}/erase-contact")
-    assert not any(await copies())
+    assert not any(await metadata_copies())
 
 
-def test_the_job_of_a_payment_has_no_copy_of_the_key_of_the_metadata() -> None:
+def test_payment_job_does_not_contain_the_metadata_key() -> None:
     shop_key = DataKey(0, bytes(32))
     order = with_metadata(shop_key, Order(1, "1", 1, OrderState.PENDING_PAYMENT, "EUR", (), 1, 1), {"a": "1"})
     payment = Payment(1, 1, 1, PaymentState.AUTHORISING, 1, "EUR", "tok_ok", CaptureMode.MANUAL, "", 1, 1, "sandbox")
-    puts = [one for one in new_order_writes(order, b"", payment) if isinstance(one, kvstore.Put)]
-    assert [one.key for one in puts if b"text_key" in one.value] == [order_key(1)]
+    puts = [operation for operation in new_order_writes(order, b"", payment) if isinstance(operation, kvstore.Put)]
+    assert [put.key for put in puts if b"text_key" in put.value] == [order_key(1)]
 
 
-async def test_the_metadata_of_a_product_survives_writers_that_do_not_know_it(paid: PaidShop) -> None:
+async def test_product_metadata_survives_updates_that_omit_it(paid: PaidShop) -> None:
     subject, metadata = f"products/{await paid.shop.product_id('cup')}", {"erp_id": "A-17"}
     cup = {"name": "A cup", "currency": "EUR"}
     for path, body in (
@@ -119,4 +124,4 @@ async def test_the_metadata_of_a_product_survives_writers_that_do_not_know_it(pa
         response = await paid.shop.orders.put(path, json=body, headers=paid.staff.headers)
         assert (await response.json())["metadata"] == metadata
     await run_import(paid.shop.store, "Handle,Variant SKU,Variant Price\na-cup,cup,3.00\n")
-    assert await events_of(paid, subject) == [("product.created", None), *[("product.updated", metadata)] * 4]
+    assert await event_metadata(paid, subject) == [("product.created", None), *[("product.updated", metadata)] * 4]

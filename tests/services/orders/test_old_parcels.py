@@ -13,21 +13,21 @@ from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from tests.services.orders.invoices.test_invoices import run_job
-from tests.services.orders.test_delivery_addresses import erased, has_address, paid_for, parcel, path_of
+from tests.services.orders.test_delivery_addresses import has_address, order_path, parcel, place_paid_order, run_erasure
 from tests.support.shop.paid_shop import PaidShop
 
 
-async def test_an_old_parcel_completes_its_order_and_frees_the_address(
+async def test_old_parcel_completes_its_order_and_lets_erasure_finish(
     paid: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store, order = paid.shop.store, await paid_for(paid, {"cup": 2})
-    path = f"{path_of(order)}/shipments"
+    store, order = paid.shop.store, await place_paid_order(paid, {"cup": 2})
+    path = f"{order_path(order)}/shipments"
     for _ in range(2):
         await paid.did(paid.staff, path, parcel(1))
-    await erased(paid)
+    await run_erasure(paid)
     orders = order_store.OrderStore(store)
     await orders.apply(order["id"], partial(old_parcels.deliver_if_old, number=1))
-    assert [one["state"] for one in await paid.get(path, paid.staff)] == ["shipped", "shipped"]
+    assert [shipment["state"] for shipment in await paid.get(path, paid.staff)] == ["shipped", "shipped"]
     assert await has_address(paid, order)
 
     monkeypatch.setattr(old_parcels, "ARRIVED_AFTER_MS", 0)

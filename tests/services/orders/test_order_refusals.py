@@ -20,55 +20,57 @@ CUP = LineItem("cup", 1)
 def rules() -> Iterator[OrderRules]:
     rules = OrderRules()
     yield rules
-    rules.the_auditor_finds_nothing()
+    rules.check_audit()
     rules.teardown()
 
 
-def refusal(rules: OrderRules, decide: Callable[[Draft], object]) -> str:
+def error_code(rules: OrderRules, decide: Callable[[Draft], object]) -> str:
     """Run a command, and return its error code, or an empty string if it succeeds."""
     try:
         decide(Draft(rules.full_order(), rules.now_ms))
     except Problem as problem:
         return problem.code
-    assert rules.command(decide)
+    assert rules.try_command(decide)
     return ""
 
 
-def test_the_last_lines_can_only_be_cancelled_with_their_order(rules: OrderRules) -> None:
-    rules.begin([1, 1], [3, 4], CaptureMode.AUTOMATIC, 2)
+def test_cancel_lines_cannot_cancel_all_remaining_lines(rules: OrderRules) -> None:
+    rules.set_up([1, 1], [3, 4], CaptureMode.AUTOMATIC, 2)
     both = (CUP, LineItem("pot", 1))
-    assert refusal(rules, lambda draft: cancellation_rules.cancel_lines(draft, both, "broken")) == "order_state"
-    assert refusal(rules, lambda draft: cancellation_rules.cancel_lines(draft, both[:1], "broken")) == ""
-    assert refusal(rules, lambda draft: cancellation_rules.cancel_lines(draft, both[1:], "broken")) == "order_state"
+    assert error_code(rules, lambda draft: cancellation_rules.cancel_lines(draft, both, "broken")) == "order_state"
+    assert error_code(rules, lambda draft: cancellation_rules.cancel_lines(draft, both[:1], "broken")) == ""
+    assert error_code(rules, lambda draft: cancellation_rules.cancel_lines(draft, both[1:], "broken")) == "order_state"
 
 
-def test_the_number_of_attempts_to_pay_is_limited(rules: OrderRules) -> None:
+def test_payment_attempts_are_limited(rules: OrderRules) -> None:
     """`OrderRules` lowers the limit to three attempts."""
-    rules.begin([1], [3], CaptureMode.AUTOMATIC, 0)
+    rules.set_up([1], [3], CaptureMode.AUTOMATIC, 0)
     for _ in range(3):
-        assert refusal(rules, lambda draft: payment_rules.pay(draft, CARD, "tok", CaptureMode.AUTOMATIC)) == ""
-        rules.work(0, "declined", 0, lost=False, twice=False)
+        assert error_code(rules, lambda draft: payment_rules.pay(draft, CARD, "tok", CaptureMode.AUTOMATIC)) == ""
+        rules.run_due_job(0, "declined", 0, lost=False, twice=False)
     assert (
-        refusal(rules, lambda draft: payment_rules.pay(draft, CARD, "tok", CaptureMode.AUTOMATIC))
+        error_code(rules, lambda draft: payment_rules.pay(draft, CARD, "tok", CaptureMode.AUTOMATIC))
         == "too_many_payments"
     )
 
 
-def test_an_order_can_only_be_paid_before_it_expires(rules: OrderRules) -> None:
-    rules.begin([1], [3], CaptureMode.AUTOMATIC, 0)
+def test_order_can_only_be_paid_before_it_expires(rules: OrderRules) -> None:
+    rules.set_up([1], [3], CaptureMode.AUTOMATIC, 0)
     expires_ms = rules.order.expires_ms
     rules.now_ms = expires_ms
-    assert refusal(rules, lambda draft: payment_rules.pay(draft, CARD, "tok", CaptureMode.AUTOMATIC)) == "order_state"
+    assert (
+        error_code(rules, lambda draft: payment_rules.pay(draft, CARD, "tok", CaptureMode.AUTOMATIC)) == "order_state"
+    )
     rules.now_ms = expires_ms - 1
-    assert refusal(rules, lambda draft: payment_rules.pay(draft, CARD, "tok", CaptureMode.AUTOMATIC)) == ""
+    assert error_code(rules, lambda draft: payment_rules.pay(draft, CARD, "tok", CaptureMode.AUTOMATIC)) == ""
 
 
 def test_refunds_are_limited_in_number_and_amount(rules: OrderRules) -> None:
     """`OrderRules` lowers the limit to three refunds. The amount paid is 9."""
-    rules.begin([3], [3], CaptureMode.AUTOMATIC, 2)
+    rules.set_up([3], [3], CaptureMode.AUTOMATIC, 2)
 
     def refund(amount: int) -> str:
-        return refusal(rules, lambda draft: refund_rules.refund(draft, amount, "late"))
+        return error_code(rules, lambda draft: refund_rules.refund(draft, amount, "late"))
 
     assert refund(10) == "amount_too_large"
     assert refund(7) == ""
@@ -80,33 +82,33 @@ def test_refunds_are_limited_in_number_and_amount(rules: OrderRules) -> None:
 
 
 def test_only_delivered_units_can_be_returned(rules: OrderRules) -> None:
-    rules.begin([2], [3], CaptureMode.AUTOMATIC, 2)
+    rules.set_up([2], [3], CaptureMode.AUTOMATIC, 2)
 
-    def ask(count: int) -> str:
-        return refusal(
+    def request_return(count: int) -> str:
+        return error_code(
             rules, lambda draft: fulfilment_rules.request_return(draft, (LineItem("cup", count),), "too small")
         )
 
-    assert ask(1) == "not_in_order"
+    assert request_return(1) == "not_in_order"
     rules.ship("cup", 2)
     rules.deliver(1)
-    assert ask(3) == "not_in_order"
-    assert ask(2) == ""
-    assert ask(1) == "not_in_order"
+    assert request_return(3) == "not_in_order"
+    assert request_return(2) == ""
+    assert request_return(1) == "not_in_order"
 
 
-def test_after_the_last_refund_a_line_can_only_be_cancelled_completely(rules: OrderRules) -> None:
+def test_line_can_only_be_cancelled_in_full_at_the_refund_limit(rules: OrderRules) -> None:
     """Without this exception, an underpaid line could be neither cancelled nor shipped."""
-    rules.begin([1, 3], [3, 3], CaptureMode.AUTOMATIC, 2)
+    rules.set_up([1, 3], [3, 3], CaptureMode.AUTOMATIC, 2)
     for _ in range(3):
-        assert refusal(rules, lambda draft: refund_rules.refund(draft, 1, "")) == ""
-        rules.work_off()
+        assert error_code(rules, lambda draft: refund_rules.refund(draft, 1, "")) == ""
+        rules.run_jobs()
 
     def cancel(count: int) -> str:
         pots = (LineItem("pot", count),)
-        return refusal(rules, lambda draft: cancellation_rules.cancel_lines(draft, pots, "broken"))
+        return error_code(rules, lambda draft: cancellation_rules.cancel_lines(draft, pots, "broken"))
 
     assert cancel(1) == "too_many_refunds"
     assert cancel(3) == ""
-    rules.work_off()
+    rules.run_jobs()
     assert [refund.amount for refund in rules.full_order().refunds.values()] == [1, 1, 1, 9]

@@ -27,7 +27,7 @@ from tests.support.shop.psp import API_KEY
 SEED: Final = 1
 ACTORS: Final = 8
 ACTIONS_EACH: Final = 80
-CROWDS_MAX: Final = 5
+ROUNDS_MAX: Final = 5
 PAY_WITHIN_S: Final = 1.0  # short enough that some orders expire mid-test
 THINK_S: Final = 0.04  # think time, so that workers usually outpace users
 SKUS: Final = ("cup", "pot", "tin")
@@ -36,12 +36,12 @@ TOKENS: Final = (
     "tok_declined", "tok_refund_pending", "tok_refund_fails", "tok_timeout_after", "tok_acts_late",
     "tok_webhook_duplicate",
 )  # fmt: skip
-RATES: Final = {
+FAILURE_RATES: Final = {
     "timeout_after": 0.01, "error_before": 0.05, "error_after": 0.05, "reset_before": 0.05, "reset_after": 0.05,
     "webhook_duplicate": 0.1, "webhook_reordered": 0.1, "webhook_lost": 0.1,
 }  # fmt: skip
 # `contended` is expected because actors constantly modify the same orders.
-REFUSALS: Final = {
+EXPECTED_ERRORS: Final = {
     "order_state", "payment_in_progress", "too_many_payments", "amount_too_large", "not_found", "not_paid",
     "invalid_body", "not_in_order", "insufficient_stock", "contended", "too_many_refunds", "cart_ordered",
     "cart_changed", "no_delivery_address", "unpaid_limit",
@@ -53,22 +53,22 @@ class Crowd:
 
     def __init__(self, paid: PaidShop, seed: int) -> None:
         self.paid = paid
-        self.chance = random.Random(seed)
+        self.rng = random.Random(seed)
         self.orders: list[int] = []
         self.done: Counter[str] = Counter()
 
     async def act(self) -> None:
         for _ in range(ACTIONS_EACH):
-            if len(self.orders) < ACTORS or self.chance.random() < 0.08:
+            if len(self.orders) < ACTORS or self.rng.random() < 0.08:
                 await self._place()
             else:
-                await self._at(self.chance.choice(self.orders[-12:]))
-            await asyncio.sleep(self.chance.uniform(0.0, THINK_S))
+                await self._act_on(self.rng.choice(self.orders[-12:]))
+            await asyncio.sleep(self.rng.uniform(0.0, THINK_S))
 
     async def _place(self) -> None:
-        lines = self._some(self.chance.randint(1, 3))
+        lines = self._random_lines(self.rng.randint(1, 3))
         body: dict[str, Any] = {"lines": lines}
-        if self.chance.random() < 0.3:
+        if self.rng.random() < 0.3:
             cart = await self.paid.did(self.paid.buyer, "/v1/carts")
             for line in lines:
                 response = await self.paid.shop.orders.put(
@@ -78,77 +78,79 @@ class Crowd:
                 )
                 assert response.status == 200, await response.text()
             body = {"cart_id": cart["id"]}
-        if self.chance.random() < 0.9:
+        if self.rng.random() < 0.9:
             body["ship_to"] = ADDRESS
-        for order in await self._say("place", "/v1/orders", body, by_staff=False):
+        for order in await self._send("place", "/v1/orders", body, by_staff=False):
             if order["id"] not in self.orders:
                 self.orders.append(order["id"])
 
-    async def _at(self, order: int) -> None:
-        chance, path = self.chance, f"/v1/orders/{order}"
-        number = chance.randint(1, 2)
-        amount = {} if chance.random() < 0.5 else {"amount": chance.randint(1, 3000)}
-        some = {"lines": self._some(1)}
+    async def _act_on(self, order: int) -> None:
+        rng, path = self.rng, f"/v1/orders/{order}"
+        number = rng.randint(1, 2)
+        amount = {} if rng.random() < 0.5 else {"amount": rng.randint(1, 3000)}
+        goods = {"lines": self._random_lines(1)}
         likely: list[str] = []
-        if chance.random() < 0.7:  # prefer commands that are currently valid, though another actor may get there first
-            found = await self.paid.get(path)
-            likely = _next(found)
-            rests = [{"sku": line["sku"], "quantity": line["quantity"] - line["shipped"]} for line in found["lines"]]
-            some = {"lines": [one for one in rests if one["quantity"]] or some["lines"]}
+        if rng.random() < 0.7:  # prefer commands that are currently valid, though another actor may get there first
+            current = await self.paid.get(path)
+            likely = _likely_commands(current)
+            unshipped = [
+                {"sku": line["sku"], "quantity": line["quantity"] - line["shipped"]} for line in current["lines"]
+            ]
+            goods = {"lines": [line for line in unshipped if line["quantity"]] or goods["lines"]}
         commands: list[tuple[str, str, dict[str, Any] | None, bool, int]] = [
-            ("pay", "/payments", payment := self._payment(), payment["capture"] == "manual", 8),
+            ("pay", "/payments", payment := self._random_payment(), payment["capture"] == "manual", 8),
             ("complete", f"/payments/{number}/complete", None, False, 1),
             ("capture", f"/payments/{number}/capture", {}, True, 3),
             ("refund", "/refunds", {"reason": "goodwill", **amount}, True, 1),
             ("cancel", "/cancel", {"reason": "no"}, False, 1),
-            ("cancel lines", "/cancel-lines", {**some, "reason": "gone"}, True, 2),
+            ("cancel lines", "/cancel-lines", {**goods, "reason": "gone"}, True, 2),
             ("change address", "/ship-to", ADDRESS, False, 1),
-            ("ship", "/shipments", {**some, "carrier": "Post", "tracking": "P"}, True, 8),
+            ("ship", "/shipments", {**goods, "carrier": "Post", "tracking": "P"}, True, 8),
             ("deliver", f"/shipments/{number}/deliver", None, True, 5),
-            ("return", "/returns", {**some, "reason": "too blue"}, False, 5),
+            ("return", "/returns", {**goods, "reason": "too blue"}, False, 5),
             ("approve", f"/returns/{number}/approve", {"note": "fine"}, True, 4),
-            ("receive", f"/returns/{number}/receive", {"note": "fine", "restocked": some["lines"]}, True, 4),
+            ("receive", f"/returns/{number}/receive", {"note": "fine", "restocked": goods["lines"]}, True, 4),
             ("attend", "/attended", None, True, 1),
             ("3-D Secure", "", None, False, 2),
         ]
         commands = [command for command in commands if command[0] in likely] or commands
-        name, rest, body, by_staff, _ = chance.choices(commands, [weight for *_, weight in commands])[0]
+        name, suffix, body, by_staff, _ = rng.choices(commands, [weight for *_, weight in commands])[0]
         if name == "3-D Secure":
-            await self._visit_the_bank(path)
+            await self._answer_bank_challenge(path)
         else:
-            await self._say(name, path + rest, body, by_staff=by_staff)
+            await self._send(name, path + suffix, body, by_staff=by_staff)
 
-    async def _say(self, name: str, path: str, body: dict[str, Any] | None, *, by_staff: bool) -> list[dict[str, Any]]:
+    async def _send(self, name: str, path: str, body: dict[str, Any] | None, *, by_staff: bool) -> list[dict[str, Any]]:
         """Send a command, sometimes as two concurrent duplicates whose responses must match."""
-        who = self.paid.staff if by_staff else self.paid.buyer
-        key = uuid.UUID(int=self.chance.getrandbits(128)).hex
-        times = 2 if self.chance.random() < 0.2 else 1
+        caller = self.paid.staff if by_staff else self.paid.buyer
+        key = uuid.UUID(int=self.rng.getrandbits(128)).hex
+        times = 2 if self.rng.random() < 0.2 else 1
         responses = await asyncio.gather(
-            *(self.paid.shop.orders.post(path, json=body, headers=who.once(key)) for _ in range(times))
+            *(self.paid.shop.orders.post(path, json=body, headers=caller.once(key)) for _ in range(times))
         )
         bodies = [await response.json(content_type=None) for response in responses]
         codes = {body.get("code") for body, response in zip(bodies, responses, strict=True) if response.status >= 400}
-        assert codes <= REFUSALS, (name, bodies)
+        assert codes <= EXPECTED_ERRORS, (name, bodies)
         if "contended" not in codes:  # this error is not stored, so the duplicate may have succeeded
             assert all(body == bodies[0] for body in bodies if not codes), (name, bodies)
         self.done[name if not codes else f"{name} refused"] += 1
         return [] if codes else bodies
 
-    async def _visit_the_bank(self, path: str) -> None:
+    async def _answer_bank_challenge(self, path: str) -> None:
         for payment in await self.paid.get(f"{path}/payments"):
             if payment["action_url"]:
-                decision = {"decision": self.chance.choice(["approve", "approve", "refuse"])}
+                decision = {"decision": self.rng.choice(["approve", "approve", "refuse"])}
                 async with self.paid.session.post(payment["action_url"], data=decision, allow_redirects=False):
                     self.done["3-D Secure"] += 1
 
-    def _some(self, count: int) -> list[dict[str, Any]]:
-        return [{"sku": sku, "quantity": self.chance.randint(1, 2)} for sku in self.chance.sample(SKUS, count)]
+    def _random_lines(self, count: int) -> list[dict[str, Any]]:
+        return [{"sku": sku, "quantity": self.rng.randint(1, 2)} for sku in self.rng.sample(SKUS, count)]
 
-    def _payment(self) -> dict[str, Any]:
-        return {"token": self.chance.choice(TOKENS), "capture": self.chance.choice(["automatic", "manual"])}
+    def _random_payment(self) -> dict[str, Any]:
+        return {"token": self.rng.choice(TOKENS), "capture": self.rng.choice(["automatic", "manual"])}
 
 
-def _next(order: dict[str, Any]) -> list[str]:
+def _likely_commands(order: dict[str, Any]) -> list[str]:
     """Return the commands that the order should allow in its current state."""
     lines = order["lines"]
     if order["state"] == "pending_payment":
@@ -162,28 +164,38 @@ def _next(order: dict[str, Any]) -> list[str]:
     return ["ship", "change address"]
 
 
-def told(report: Report) -> str:
-    return "\n".join(f"{one.code} at {one.key}: {one.expected} / {one.found}" for one in report.violations)
+def format_violations(report: Report) -> str:
+    return "\n".join(
+        f"{violation.code} at {violation.key}: {violation.expected} / {violation.found}"
+        for violation in report.violations
+    )
 
 
-async def test_the_auditor_finds_nothing_after_a_race(
+async def test_concurrent_commands_leave_the_store_consistent(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(work_jobs.queue_of(Service.ORDERS), "pause_min_s", 0.05)
     monkeypatch.setattr(work_jobs.queue_of(Service.ORDERS), "pause_max_s", 0.5)
     monkeypatch.setattr(payment_rules, "ACTION_POLL_MS", 300)
     async with PaidShop(
-        store, tmp_path, workers=2, pay_within_s=PAY_WITHIN_S, rates=RATES, seed=SEED, late_ms=300, settle_ms=200
+        store,
+        tmp_path,
+        workers=2,
+        pay_within_s=PAY_WITHIN_S,
+        rates=FAILURE_RATES,
+        seed=SEED,
+        late_ms=300,
+        settle_ms=200,
     ) as paid:
         crowd = Crowd(paid, SEED)
         # Coverage depends on timing, so repeat the race until every outcome has occurred.
-        for _ in range(CROWDS_MAX):
+        for _ in range(ROUNDS_MAX):
             for sku, stock, price in (("cup", 60, 1250), ("pot", 40, 4000), ("tin", 30, 0)):
                 await paid.shop.stock(paid.staff, sku, stock, price=price)
             await _race(store, paid, crowd)
-            await _rest(store, paid)
+            await _drain_jobs(store, paid)
             report = await audit(store, paid.books)
-            assert report.is_clean, told(report)
+            assert report.is_clean, format_violations(report)
             assert report.checked["orders"] == len(crowd.orders)
             assert report.checked["jobs parked"] == 0
             states = Counter[str]()
@@ -192,49 +204,49 @@ async def test_the_auditor_finds_nothing_after_a_race(
             assert not states["pending_payment"], (
                 states
             )  # `cancelling` is allowed, because a failed refund needs staff action
-            happened = {
+            outcomes = {
                 "completed": states["completed"],
                 "ended early": states["cancelled"] + states["expired"],
                 "refunds": report.checked["refunds on the books"],
                 "returns": report.checked["returns"],
             }
-            if all(happened.values()):
+            if all(outcomes.values()):
                 return
-        pytest.fail(f"some outcomes never occurred: {happened}")
+        pytest.fail(f"some outcomes never occurred: {outcomes}")
 
 
 async def _race(store: kvstore.Client, paid: PaidShop, crowd: Crowd) -> None:
     """Run the actors while auditing the store repeatedly."""
-    acting = asyncio.gather(*(crowd.act() for _ in range(ACTORS)))
-    looks = 0
-    while not acting.done():
-        meanwhile = await audit(store, paid.books if looks % 2 else ())
-        assert meanwhile.is_clean, told(meanwhile)
-        looks += 1
-        await asyncio.wait((acting,), timeout=0.5)
-    await acting
+    actors = asyncio.gather(*(crowd.act() for _ in range(ACTORS)))
+    audit_count = 0
+    while not actors.done():
+        report = await audit(store, paid.books if audit_count % 2 else ())
+        assert report.is_clean, format_violations(report)
+        audit_count += 1
+        await asyncio.wait((actors,), timeout=0.5)
+    await actors
 
 
-async def _rest(store: kvstore.Client, paid: PaidShop) -> None:
+async def _drain_jobs(store: kvstore.Client, paid: PaidShop) -> None:
     """Stop injecting provider failures, and wait until no jobs remain."""
 
-    async def tell_the_provider(method: str, path: str) -> None:
+    async def control_sandbox(method: str, path: str) -> None:
         headers = {"Authorization": f"Bearer {API_KEY}"}
         async with paid.session.request(method, paid.psp.make_url(path), json={}, headers=headers) as response:
             assert response.status == 200, await response.text()
 
-    left: list[bytes] = []
+    remaining: list[bytes] = []
 
-    async def nothing_is_under_way() -> bool:
-        await tell_the_provider("POST", "/control/settle")
-        left[:] = [
+    async def is_drained() -> bool:
+        await control_sandbox("POST", "/control/settle")
+        remaining[:] = [
             record.key
             async for record in store.scan(prefix=work_jobs.queue_of(Service.ORDERS).jobs_prefix, keys_only=True)
         ]
-        return not left
+        return not remaining
 
-    await tell_the_provider("PUT", "/control/failures")
+    await control_sandbox("PUT", "/control/failures")
     try:
-        await until(nothing_is_under_way, PATIENCE_S, "all jobs are done", poll_s=0.1)
+        await until(is_drained, PATIENCE_S, "all jobs are done", poll_s=0.1)
     except AssertionError as error:
-        raise AssertionError(f"{error}: {left}") from None
+        raise AssertionError(f"{error}: {remaining}") from None

@@ -42,7 +42,7 @@ from tests.support.stores import embedded_store
 
 
 @asynccontextmanager
-async def shop_from(backup: Path, outbox: Outbox | None = None) -> AsyncIterator[PaidShop]:
+async def restored_shop(backup: Path, outbox: Outbox | None = None) -> AsyncIterator[PaidShop]:
     """Restore a backup and start a shop on it, reusing the provider's books in the backup's directory."""
     async with (
         embedded_store(await restored(backup)) as store,
@@ -52,13 +52,13 @@ async def shop_from(backup: Path, outbox: Outbox | None = None) -> AsyncIterator
 
 
 @pytest.fixture
-def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_delays(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sending, "RESTORE_RETRY_MS", 300)
     monkeypatch.setattr(erasure_reports, "REPORT_INTERVAL_S", 0.05)
 
 
 async def unknown_orders(paid: PaidShop) -> list[int]:
-    return [one["order_id"] for one in (await paid.get("/v1/unknown-payments", paid.staff))["data"]]
+    return [payment["order_id"] for payment in (await paid.get("/v1/unknown-payments", paid.staff))["data"]]
 
 
 async def are_queued(paid: PaidShop, kind: str, count: int) -> bool:
@@ -66,43 +66,45 @@ async def are_queued(paid: PaidShop, kind: str, count: int) -> bool:
     return sum(kind.encode() in job.key for job in queued.records) == count
 
 
-async def confirm(paid: PaidShop, admin: Person) -> None:
+async def confirm_restore(paid: PaidShop, admin: Person) -> None:
     await paid.did(admin, "/v1/restore/confirm", {"noticed_at": (await paid.get("/v1/restore", admin))["noticed_at"]})
 
 
-async def test_after_a_restore_nothing_ships_or_expires_until_an_admin_has_checked(
-    tmp_path: Path, cheap_hashes: None
-) -> None:
+async def test_nothing_ships_or_expires_until_an_admin_confirms_the_restore(tmp_path: Path, cheap_hashes: None) -> None:
     by_transfer: dict[str, Any] = SALE | {"payment": {"provider": "bank_transfer"}}
     async with embedded_store(tmp_path / "store") as store, PaidShop(store, tmp_path, all_methods=True) as paid:
         await paid.shop.stock(paid.staff, "cup", 100)
-        left, waiting = await place_paid_order(paid, paid.buyer), await place_paid_order(paid, paid.buyer)
+        shipped, unshipped = await place_paid_order(paid, paid.buyer), await place_paid_order(paid, paid.buyer)
         transfer = await paid.did(paid.buyer, "/v1/orders?wait=10", by_transfer)
         assert not (await paid.get("/v1/restore", paid.staff))["is_open"]
         await store.backup(tmp_path / "first")
         backed_up_ms = now_ms()
-        await paid.did(paid.staff, f"/v1/orders/{left['id']}/shipments", {})
+        await paid.did(paid.staff, f"/v1/orders/{shipped['id']}/shipments", {})
         lost = await place_paid_order(paid, paid.buyer)
 
-    async with shop_from(tmp_path / "first") as paid:
-        first = await paid.get("/v1/restore", paid.staff)
-        assert parse_timestamp(transfer["created_at"]) <= parse_timestamp(first["orders"]["since"]) <= backed_up_ms  # type: ignore[operator]
+    async with restored_shop(tmp_path / "first") as paid:
+        first_restore = await paid.get("/v1/restore", paid.staff)
+        assert (
+            parse_timestamp(transfer["created_at"]) <= parse_timestamp(first_restore["orders"]["since"]) <= backed_up_ms
+        )  # type: ignore[operator]
         assert "restored" in str(await paid.get("/v1/shop/alarms", paid.staff))
         await place_paid_order(paid, paid.buyer)
         assert await ids_to_pack(paid) == []
         await paid.shop.store.backup(tmp_path / "second")  # the first restore is still unconfirmed
 
-    async with shop_from(tmp_path / "second") as paid:
-        store, admin, ship = paid.shop.store, await paid.shop.admin(), f"/v1/orders/{left['id']}/shipments"
-        assert (await paid.get("/v1/restore", admin))["orders"]["since"] == first["orders"]["since"]
-        assert (await paid.get(f"/v1/packing-slips?orders={left['id']}", admin))[0]["lines"] == []
+    async with restored_shop(tmp_path / "second") as paid:
+        store, admin, ship = paid.shop.store, await paid.shop.admin(), f"/v1/orders/{shipped['id']}/shipments"
+        assert (await paid.get("/v1/restore", admin))["orders"]["since"] == first_restore["orders"]["since"]
+        assert (await paid.get(f"/v1/packing-slips?orders={shipped['id']}", admin))[0]["lines"] == []
         await problem(await paid.say(admin, ship, {}), 409, "order_held")
         await problem(await paid.say(paid.staff, ship, {"has_left": True}), 409, "order_held")
-        owner = Person(left["user_id"], "", (await paid.shop.signing_key()).sign(left["user_id"], Role.CUSTOMER))
-        await problem(await paid.say(owner, f"/v1/orders/{left['id']}/cancel", {"reason": "no"}), 409, "order_in_doubt")
+        owner = Person(shipped["user_id"], "", (await paid.shop.signing_key()).sign(shipped["user_id"], Role.CUSTOMER))
+        await problem(
+            await paid.say(owner, f"/v1/orders/{shipped['id']}/cancel", {"reason": "no"}), 409, "order_in_doubt"
+        )
         url = paid.psp.make_url(f"/control/charges/{(await paid.charges())[0].id}/chargeback")
         async with paid.session.post(url, json={}, headers={"Authorization": f"Bearer {API_KEY}"}):
-            await assert_held(paid, left, "charged_back")
+            await assert_held(paid, shipped, "charged_back")
         await paid.did(admin, ship, {"has_left": True})
 
         async def are_listed() -> bool:
@@ -118,8 +120,8 @@ async def test_after_a_restore_nothing_ships_or_expires_until_an_admin_has_check
             return not (await paid.get("/v1/due-jobs", admin))["count"]
 
         await until(no_job_is_due, PATIENCE_S, "all due jobs finish", poll_s=0.02)
-        left_jobs = (await store.range(prefix=jobs.queue_of(Service.ORDERS, "expire").jobs_prefix)).records
-        expiries = [one for one in left_jobs if b"expire" in one.key and b"%d" % transfer["id"] in one.key]
+        remaining_jobs = (await store.range(prefix=jobs.queue_of(Service.ORDERS, "expire").jobs_prefix)).records
+        expiries = [job for job in remaining_jobs if b"expire" in job.key and b"%d" % transfer["id"] in job.key]
         assert len(expiries) == 2, "expected the original expiry job and the postponed one"
         overview = await paid.get(f"/v1/orders/{transfer['id']}/overview", admin)
         assert (overview["payments"][0]["state"], overview["shipping_hold"]) == ("requires_action", "restored")
@@ -127,50 +129,50 @@ async def test_after_a_restore_nothing_ships_or_expires_until_an_admin_has_check
         await paid.did(admin, f"/v1/orders/{transfer['id']}/payments/1/mark-paid", received)
         assert await ids_to_pack(paid) == []
 
-        seen = {"noticed_at": first["noticed_at"]}
-        await problem(await paid.say(paid.staff, "/v1/restore/confirm", seen), 403, "forbidden")
-        await problem(await paid.say(admin, "/v1/restore/confirm", seen), 409, "restore_changed")
-        await confirm(paid, admin)
-        assert (await ids_to_pack(paid))[:-1] == [waiting["id"], transfer["id"]]
-        await paid.did(paid.staff, f"/v1/orders/{waiting['id']}/shipments", {})
+        stale_confirmation = {"noticed_at": first_restore["noticed_at"]}
+        await problem(await paid.say(paid.staff, "/v1/restore/confirm", stale_confirmation), 403, "forbidden")
+        await problem(await paid.say(admin, "/v1/restore/confirm", stale_confirmation), 409, "restore_changed")
+        await confirm_restore(paid, admin)
+        assert (await ids_to_pack(paid))[:-1] == [unshipped["id"], transfer["id"]]
+        await paid.did(paid.staff, f"/v1/orders/{unshipped['id']}/shipments", {})
         await paid.stop_workers()
         assert (await audit(store)).violations == []
 
 
-async def test_a_failed_refund_is_not_paid_twice_if_a_restore_has_lost_its_repetition(
-    tmp_path: Path, cheap_hashes: None
-) -> None:
+async def test_refund_is_not_paid_twice_if_restore_loses_its_retry(tmp_path: Path, cheap_hashes: None) -> None:
     goodwill = {"amount": 300, "reason": "late"}
 
-    async def refund_becomes(number: int, state: str) -> None:
-        async def is_so() -> bool:
-            return (number, state) in [(one["number"], one["state"]) for one in await paid.get(refunds, paid.staff)]
+    async def wait_for_refund(number: int, state: str) -> None:
+        async def has_state() -> bool:
+            return (number, state) in [
+                (refund["number"], refund["state"]) for refund in await paid.get(refunds, paid.staff)
+            ]
 
-        await until(is_so, PATIENCE_S, f"a refund that has {state}", poll_s=0.02)
+        await until(has_state, PATIENCE_S, f"a refund that has {state}", poll_s=0.02)
 
     async with embedded_store(tmp_path / "store") as store, PaidShop(store, tmp_path, all_methods=True) as paid:
         await paid.shop.stock(paid.staff, "cup", 100)
         order = await place_paid_order(paid, paid.buyer)
         refunds = f"/v1/orders/{order['id']}/refunds"
         await paid.did(paid.staff, refunds, goodwill)
-        await refund_becomes(1, "succeeded")
+        await wait_for_refund(1, "succeeded")
         await paid.fail_refund()
-        await refund_becomes(1, "failed")
+        await wait_for_refund(1, "failed")
         await paid.stop_workers()
         await store.backup(tmp_path / "backup")
         paid.start_workers(1)
         pay = f"/v1/orders/{order['id']}/grants/1/pay"
         await paid.did(paid.staff, pay, {"via": "provider"})
-        await refund_becomes(2, "succeeded")
+        await wait_for_refund(2, "succeeded")
 
-    async with shop_from(tmp_path / "backup") as paid:
-        await refund_becomes(2, "succeeded")
+    async with restored_shop(tmp_path / "backup") as paid:
+        await wait_for_refund(2, "succeeded")
         await problem(await paid.say(paid.staff, pay, {"via": "outside"}), 409, "order_state")
         assert (await paid.charges())[0].refunded == 300
 
 
-async def test_the_event_of_an_unknown_payment_lists_it_until_it_is_refunded(paid: PaidShop) -> None:
-    async def at_provider(path: str, key: str, **body: object) -> Any:
+async def test_webhook_for_unknown_payment_lists_it_until_refunded(paid: PaidShop) -> None:
+    async def post_to_provider(path: str, key: str, **body: object) -> Any:
         headers = {"Authorization": f"Bearer {API_KEY}", "Idempotency-Key": key}
         body |= {"amount": 700, "currency": "EUR"}
         async with paid.session.post(paid.psp.make_url(path), json=body, headers=headers) as response:
@@ -180,18 +182,18 @@ async def test_the_event_of_an_unknown_payment_lists_it_until_it_is_refunded(pai
     async def is_listed(ids: list[int]) -> bool:
         return await unknown_orders(paid) == ids
 
-    made = await at_provider("/v1/charges", "77:1:authorise", token="tok_ok", reference="lost", capture=True)
-    charge = made["charge"]["id"]
+    result = await post_to_provider("/v1/charges", "77:1:authorise", token="tok_ok", reference="lost", capture=True)
+    charge = result["charge"]["id"]
     event = WebhookEvent("late", "charge.captured", "77:1:authorise", charge, now_ms(), News.RESULT)
     await Inbox(paid.shop.store).receive("sandbox", event)
     await until(lambda: is_listed([77]), PATIENCE_S, "the payment in the list", poll_s=0.02)
     assert "unknown_payment" in str(await paid.get("/v1/shop/alarms", paid.staff))
-    await at_provider(f"/v1/charges/{charge}/refunds", "at-the-desk")
+    await post_to_provider(f"/v1/charges/{charge}/refunds", "at-the-desk")
     await until(lambda: is_listed([]), PATIENCE_S, "an empty list", poll_s=0.02)
 
 
-async def test_a_withdrawn_link_does_not_come_back_and_the_guest_gets_a_new_one(
-    tmp_path: Path, cheap_hashes: None, short_pauses: None
+async def test_revoked_guest_link_stays_invalid_and_is_replaced_after_restore(
+    tmp_path: Path, cheap_hashes: None, short_delays: None
 ) -> None:
     outbox = Outbox()
     async with (
@@ -208,62 +210,64 @@ async def test_a_withdrawn_link_does_not_come_back_and_the_guest_gets_a_new_one(
         await store.backup(tmp_path / "backup")
         await paid.did(paid.staff, f"{path}/withdraw-link")
 
-    async with shop_from(tmp_path / "backup", outbox) as paid:
-        old = {"Authorization": f"Bearer {unpaid['token']}"}
+    async with restored_shop(tmp_path / "backup", outbox) as paid:
+        old_headers = {"Authorization": f"Bearer {unpaid['token']}"}
         await problem(
-            await paid.shop.orders.get(f"/v1/orders/{unpaid['order']['id']}", headers=old), 401, "invalid_token"
+            await paid.shop.orders.get(f"/v1/orders/{unpaid['order']['id']}", headers=old_headers), 401, "invalid_token"
         )
         for _ in range(2):
-            stolen = await paid.shop.orders.get(path, headers={"Authorization": f"Bearer {placed['token']}"})
-            await problem(stolen, 401, "invalid_token")
+            response = await paid.shop.orders.get(path, headers={"Authorization": f"Bearer {placed['token']}"})
+            await problem(response, 401, "invalid_token")
         await until(lambda: are_queued(paid, "order-new-link", 2), PATIENCE_S, "postponed links", poll_s=0.02)
         await paid.did(await paid.shop.admin(), f"{path}/shipments", {"has_left": True})
         await until(lambda: are_queued(paid, "order-shipped", 1), PATIENCE_S, "a postponed email", poll_s=0.02)
         assert not {"order-new-link", "order-shipped"} & {message.kind for message in outbox.mails}
-        await confirm(paid, await paid.shop.admin())
+        await confirm_restore(paid, await paid.shop.admin())
         texts = {email.to: email.text for email in [await outbox.next("order-new-link") for _ in range(2)]}
         assert set(texts) == {"ada@example.com", "bob@example.com"}
         token = re.findall(r"token=(\S+)", texts["ada@example.com"])[0]
         assert (await paid.shop.orders.get(path, headers={"Authorization": f"Bearer {token}"})).status == 200
 
 
-async def test_staff_decide_on_cancellations_of_restored_orders(tmp_path: Path, cheap_hashes: None) -> None:
+async def test_cancelling_a_restored_paid_order_needs_staff_approval(tmp_path: Path, cheap_hashes: None) -> None:
     by_transfer: dict[str, Any] = SALE | {"payment": {"provider": "bank_transfer"}}
     async with embedded_store(tmp_path / "store") as store, PaidShop(store, tmp_path, all_methods=True) as paid:
         await paid.shop.stock(paid.staff, "cup", 100)
-        left = await place_paid_order(paid, paid.buyer)
+        handed_over = await place_paid_order(paid, paid.buyer)
         transfer, unpaid = [await paid.did(paid.buyer, "/v1/orders?wait=10", by_transfer) for _ in range(2)]
         await store.backup(tmp_path / "backup")
-        await paid.did(paid.staff, f"/v1/orders/{left['id']}/hand-over")
+        await paid.did(paid.staff, f"/v1/orders/{handed_over['id']}/hand-over")
 
-    async with shop_from(tmp_path / "backup") as paid:
-        owner = Person(left["user_id"], "", (await paid.shop.signing_key()).sign(left["user_id"], Role.CUSTOMER))
+    async with restored_shop(tmp_path / "backup") as paid:
+        owner = Person(
+            handed_over["user_id"], "", (await paid.shop.signing_key()).sign(handed_over["user_id"], Role.CUSTOMER)
+        )
         assert (await paid.get("/v1/restore", paid.staff))["is_open"]
         new = await place_paid_order(paid, paid.buyer)
-        await confirm(paid, await paid.shop.admin())
+        await confirm_restore(paid, await paid.shop.admin())
         received = {"amount": transfer["total"], "reference": "statement 1"}
         await paid.did(paid.staff, f"/v1/orders/{transfer['id']}/payments/1/mark-paid", received)
-        assert await ids_to_pack(paid) == [left["id"], transfer["id"], new["id"]]
-        for customer, order, status in (owner, left, 202), (owner, unpaid, 200), (paid.buyer, new, 200):
+        assert await ids_to_pack(paid) == [handed_over["id"], transfer["id"], new["id"]]
+        for customer, order, status in (owner, handed_over, 202), (owner, unpaid, 200), (paid.buyer, new, 200):
             response = await paid.say(customer, f"/v1/orders/{order['id']}/cancel", {})
             assert (response.status, (await response.json())["is_handed_over"]) == (status, False)
         assert (await paid.say(owner, f"/v1/orders/{transfer['id']}/cancel", {})).status == 202
-        await paid.did(paid.staff, f"/v1/orders/{left['id']}/shipments", {})
-        assert not (await paid.get(f"/v1/orders/{left['id']}", owner))["may_have_left"]
+        await paid.did(paid.staff, f"/v1/orders/{handed_over['id']}/shipments", {})
+        assert not (await paid.get(f"/v1/orders/{handed_over['id']}", owner))["may_have_left"]
         await paid.stop_workers()
         assert (await audit(paid.shop.store)).violations == []
 
 
-async def test_a_mistyped_address_that_a_restore_brings_back_gets_no_link(
-    tmp_path: Path, cheap_hashes: None, short_pauses: None
+async def test_mistyped_email_revived_by_restore_receives_no_link(
+    tmp_path: Path, cheap_hashes: None, short_delays: None
 ) -> None:
     async def is_reported() -> bool:
         return not (await store.range(prefix=UNREPORTED)).records
 
-    async def is_checked() -> bool:
+    async def no_job_is_due() -> bool:
         return not (await paid.get("/v1/due-jobs", paid.staff))["count"]
 
-    listed, outbox = tmp_path / "erased", Outbox()
+    erasure_list, outbox = tmp_path / "erased", Outbox()
     async with (
         embedded_store(tmp_path / "store") as store,
         PaidShop(store, tmp_path, with_users=True, mailer=Outbox()) as paid,
@@ -275,20 +279,20 @@ async def test_a_mistyped_address_that_a_restore_brings_back_gets_no_link(
         await store.backup(tmp_path / "backup")
         await paid.did(paid.staff, f"{path}/email", {"email": "right@example.com"})
         await until(is_reported, PATIENCE_S, "the reports", poll_s=0.02)
-        await compare_erased(store, listed)
+        await compare_erased(store, erasure_list)
 
     async with embedded_store(await restored(tmp_path / "backup")) as store:
-        await compare_erased(store, listed)
+        await compare_erased(store, erasure_list)
         async with PaidShop(store, tmp_path, with_users=True, mailer=outbox) as paid:
-            stranger = {"Authorization": f"Bearer {lost['token']}"}
-            await problem(await paid.shop.orders.get(path, headers=stranger), 401, "invalid_token")
+            old_headers = {"Authorization": f"Bearer {lost['token']}"}
+            await problem(await paid.shop.orders.get(path, headers=old_headers), 401, "invalid_token")
             await paid.shop.told_orders()
-            await until(is_checked, PATIENCE_S, "the replayed corrections", poll_s=0.02)
+            await until(no_job_is_due, PATIENCE_S, "the replayed corrections", poll_s=0.02)
             assert [await attention_codes(paid, placed["order"]) for placed in (lost, kept)] == [
                 ["email_correction_lost"],
                 [],
             ]
-            await confirm(paid, await paid.shop.admin())
+            await confirm_restore(paid, await paid.shop.admin())
             for order_path in (path, kept_path):
                 await paid.did(paid.staff, f"{order_path}/shipments", {})
             assert (await outbox.next("order-shipped")).to == "kept@example.com"
@@ -301,13 +305,13 @@ async def test_a_mistyped_address_that_a_restore_brings_back_gets_no_link(
             assert (await audit(store)).violations == []
 
 
-async def test_an_upgrade_is_no_restore_but_a_backup_of_the_release_before_is_one(tmp_path: Path) -> None:
+async def test_restore_from_previous_release_is_detected_but_upgrade_is_not(tmp_path: Path) -> None:
     async with embedded_store(tmp_path / "store") as store:
         await personal_data(store, Service.ORDERS).poll()
         await store.backup(tmp_path / "backup")
         assert not (await read_restore(store)).is_open
     async with embedded_store(await restored(tmp_path / "backup")) as store:
-        assert all(one.is_open for one in await asyncio.gather(read_restore(store), read_restore(store)))
+        assert all(restore.is_open for restore in await asyncio.gather(read_restore(store), read_restore(store)))
         await store.delete(RESTORE_KEY)
         await personal_data(store, Service.ORDERS).unlock()  # as 1.0.0 did after its own restore
         assert not (await read_restore(store)).is_open

@@ -45,9 +45,9 @@ def cup_sale(**options: Any) -> Sale:
 
 
 def declare(sale: Sale, items: tuple[LineItem, ...] = (), needs_staff: bool = False) -> str:
-    sale.do(withdrawal_rules.declare, "Ada", items, needs_staff=needs_staff)
+    sale.apply(withdrawal_rules.declare, "Ada", items, needs_staff=needs_staff)
     sale.audit()
-    return sale.found.order.withdrawals[-1].state
+    return sale.full_order.order.withdrawals[-1].state
 
 
 @pytest.mark.parametrize("by_transfer", [False, True])
@@ -56,10 +56,10 @@ def test_full_withdrawal_grants_a_full_refund(shipped: int, by_transfer: bool) -
     sale = cup_sale(by_transfer=by_transfer)
     if shipped:
         sale.deliver(cup=shipped)
-    assert (declare(sale), declare(sale), len(sale.found.order.withdrawals)) == ("applied", "applied", 1)
+    assert (declare(sale), declare(sale), len(sale.full_order.order.withdrawals)) == ("applied", "applied", 1)
     if shipped:
         assert sale.balance.granted == 1000 * (3 - shipped)
-        sale.do(fulfilment_rules.receive_return, 1, None, (), None, "")
+        sale.apply(fulfilment_rules.receive_return, 1, None, (), None, "")
     assert (sale.balance.granted, sale.books("gross")) == (3490, {19000: 0})
     sale.audit()
 
@@ -68,13 +68,13 @@ def test_partial_withdrawal_cancels_unshipped_units_first() -> None:
     sale = cup_sale()
     sale.deliver(cup=2)
     declare(sale, (LineItem("cup", 2),))
-    [line] = sale.found.order.lines
+    [line] = sale.full_order.order.lines
     assert (line.cancelled, line.returning, line.written_off, sale.balance.granted) == (1, 1, 0, 1000)
     with pytest.raises(Problem, match=r"Only 1 unit.* can be withdrawn"):
         declare(sale, (LineItem("cup", 3),))
-    sale.do(fulfilment_rules.request_return, ONE_CUP, "too blue")
+    sale.apply(fulfilment_rules.request_return, ONE_CUP, "too blue")
     declare(sale)
-    assert [return_.state for return_ in sale.found.returns.values()] == ["approved", "approved"]
+    assert [return_.state for return_ in sale.full_order.returns.values()] == ["approved", "approved"]
 
 
 def test_two_equal_partial_withdrawals_are_both_recorded() -> None:
@@ -87,43 +87,43 @@ def test_two_equal_partial_withdrawals_are_both_recorded() -> None:
 def test_withdrawal_after_warehouse_handover_is_left_to_staff(shipped: int, granted: int, is_known: bool) -> None:
     sale = cup_sale()
     if is_known:
-        sale.do(fulfilment_rules.hand_over)
+        sale.apply(fulfilment_rules.hand_over)
     else:
-        sale.do(lambda draft: draft.set(is_handover_unknown=True))
+        sale.apply(lambda draft: draft.set(is_handover_unknown=True))
     assert not sale.accepts(fulfilment_rules.change_address, b"", is_staff=False)
     assert (declare(sale), sale.balance.granted) == ("open", 0)
     if shipped:
-        sale.do(fulfilment_rules.ship, (LineItem("cup", shipped),), "Post", "P")
-    sale.do(withdrawal_rules.apply, 1, ())
-    order = sale.found.order
+        sale.apply(fulfilment_rules.ship, (LineItem("cup", shipped),), "Post", "P")
+    sale.apply(withdrawal_rules.apply, 1, ())
+    order = sale.full_order.order
     assert (sale.balance.granted, order.lines[0].returning, order.attention_codes) == (granted, shipped, ())
     sale.audit()
 
 
 def test_withdrawn_pickup_needs_attention_until_the_return_is_received() -> None:
     sale = cup_sale()
-    sale.do(Draft.set, quote=replace(sale.found.order.quote, shipping_method=ShippingMethod(is_pickup=True)))
-    sale.do(fulfilment_rules.ship, (LineItem("cup", 3),), "", "")
-    assert (declare(sale), sale.found.order.attention_codes) == ("applied", ("pickup_withdrawn",))
-    sale.do(fulfilment_rules.receive_return, 1, None, (), None, "")
-    assert not sale.found.order.needs_attention
+    sale.apply(Draft.set, quote=replace(sale.full_order.order.quote, shipping_method=ShippingMethod(is_pickup=True)))
+    sale.apply(fulfilment_rules.ship, (LineItem("cup", 3),), "", "")
+    assert (declare(sale), sale.full_order.order.attention_codes) == ("applied", ("pickup_withdrawn",))
+    sale.apply(fulfilment_rules.receive_return, 1, None, (), None, "")
+    assert not sale.full_order.order.needs_attention
 
 
 def test_cash_on_delivery_is_due_for_shipped_units_and_refunded_on_return() -> None:
     sale = cup_sale(on_delivery=True)
     sale.deliver(cup=1)
-    assert (declare(sale), sale.found.order.owed, sale.found.grants) == ("applied", 1490, {})
-    sale.do(payment_rules.mark_paid, 1, 1490, "receipt")
-    sale.do(fulfilment_rules.receive_return, 1, None, (), None, "")
-    assert (sale.balance.owed, sale.found.order.attention_codes) == (1490, ("refund_by_hand",))
+    assert (declare(sale), sale.full_order.order.owed, sale.full_order.grants) == ("applied", 1490, {})
+    sale.apply(payment_rules.mark_paid, 1, 1490, "receipt")
+    sale.apply(fulfilment_rules.receive_return, 1, None, (), None, "")
+    assert (sale.balance.owed, sale.full_order.order.attention_codes) == (1490, ("refund_by_hand",))
     sale.audit()
 
 
 def test_withdrawal_during_a_dispute_does_not_refund_twice() -> None:
     sale = cup_sale()
     sale.deliver(cup=1)
-    sale.at_provider(disputed=3490)
-    assert (declare(sale), sale.found.refunds, sale.found.order.holds) == ("applied", {}, ("charged_back",))
+    sale.reconcile(disputed=3490)
+    assert (declare(sale), sale.full_order.refunds, sale.full_order.order.holds) == ("applied", {}, ("charged_back",))
 
 
 def test_a_late_withdrawal_is_recorded_and_left_to_staff() -> None:
@@ -134,15 +134,15 @@ def test_a_late_withdrawal_is_recorded_and_left_to_staff() -> None:
         draft.now_ms += 15 * 24 * 3600_000
         withdrawal_rules.declare(draft, "Ada", (), needs_staff=False)
 
-    sale.do(declare_late)
-    sale.do(payment_rules.dismiss_flags)
+    sale.apply(declare_late)
+    sale.apply(payment_rules.dismiss_flags)
     assert not sale.accepts(payment_rules.dismiss_flags, "withdrawal")
-    assert (sale.found.order.attention_codes, sale.found.returns) == (("withdrawal",), {})
+    assert (sale.full_order.order.attention_codes, sale.full_order.returns) == (("withdrawal",), {})
     assert not sale.accepts(withdrawal_rules.confirm, 1, (), needs_staff=False)
     assert not sale.accepts(withdrawal_rules.close, 1, "", is_staff=False)
     assert not sale.accepts(withdrawal_rules.close, 1, "", is_staff=True)
-    sale.do(withdrawal_rules.close, 1, "Too late", is_staff=True)
-    assert (sale.found.order.attention_codes, len(sale.found.order.withdrawals)) == ((), 1)
+    sale.apply(withdrawal_rules.close, 1, "Too late", is_staff=True)
+    assert (sale.full_order.order.attention_codes, len(sale.full_order.order.withdrawals)) == ((), 1)
     sale.audit()
 
 
@@ -154,11 +154,11 @@ def test_withdrawal_that_exceeds_a_limit_holds_the_order(
     sale.deliver(cup=1)
     with monkeypatch.context() as patch:
         patch.setattr(rules, limit, 0)
-        assert (declare(sale), sale.found.grants) == ("open", {})
+        assert (declare(sale), sale.full_order.grants) == ("open", {})
     assert not sale.accepts(fulfilment_rules.release)
     assert not sale.accepts(fulfilment_rules.ship, ONE_CUP, "", "")
-    sale.do(withdrawal_rules.apply, 1, ())
-    assert (sale.found.order.attention_codes, sale.balance.granted) == ((), 2000)
+    sale.apply(withdrawal_rules.apply, 1, ())
+    assert (sale.full_order.order.attention_codes, sale.balance.granted) == ((), 2000)
     sale.audit()
 
 
@@ -167,29 +167,31 @@ def test_withdrawn_goods_returned_to_sender_are_not_reshipped(
     items: tuple[LineItem, ...], holds: tuple[str, ...]
 ) -> None:
     sale, parcel = cup_sale(), (LineItem("cup", 2),)
-    sale.do(fulfilment_rules.ship, parcel, "Post", "P")
+    sale.apply(fulfilment_rules.ship, parcel, "Post", "P")
     declare(sale, items)
-    for number in sale.found.returns:
-        sale.do(fulfilment_rules.close_return, number, "refused at the door")
-    sale.do(fulfilment_rules.take_back, 1, parcel, "refused at the door")
-    assert sale.found.order.holds == holds
+    for number in sale.full_order.returns:
+        sale.apply(fulfilment_rules.close_return, number, "refused at the door")
+    sale.apply(fulfilment_rules.take_back, 1, parcel, "refused at the door")
+    assert sale.full_order.order.holds == holds
     sale.audit()
 
 
 def test_a_late_transfer_does_not_reopen_a_withdrawn_order() -> None:
     sale = cup_sale(by_transfer=True, is_paid=False)
-    sale.do(Draft.set, is_cancelled_by_shop=True)
-    sale.do(cancellation_rules.cancel, "not paid")
-    sale.do(payment_rules.on_voided, 1)
-    assert Draft(sale.found, now_ms()).allows(lambda draft: payment_rules.accept_late(draft, 1, None, "statement 2"))
-    sale.do(withdrawal_rules.declare, "Ada", (), needs_staff=False)
+    sale.apply(Draft.set, is_cancelled_by_shop=True)
+    sale.apply(cancellation_rules.cancel, "not paid")
+    sale.apply(payment_rules.on_voided, 1)
+    assert Draft(sale.full_order, now_ms()).allows(
+        lambda draft: payment_rules.accept_late(draft, 1, None, "statement 2")
+    )
+    sale.apply(withdrawal_rules.declare, "Ada", (), needs_staff=False)
     assert not sale.accepts(payment_rules.accept_late, 1, None, "statement 2")
 
 
 def test_acknowledgement_for_shipped_free_goods_is_not_rate_limited() -> None:
     sale = cup_sale()
     sale.deliver(cup=1)
-    assert not is_rate_limited(replace(sale.found, payments={}), OrderEmail.WITHDRAWAL)
+    assert not is_rate_limited(replace(sale.full_order, payments={}), OrderEmail.WITHDRAWAL)
 
 
 def test_partial_withdrawal_limit_does_not_block_a_full_withdrawal() -> None:
@@ -204,9 +206,9 @@ def test_unconfirmed_withdrawals_block_neither_shipping_nor_the_customer() -> No
     sale, record = cup_sale(), withdrawal_rules.record_unconfirmed
     for source, limit in ((WithdrawalSource.NUMBER, 1), (WithdrawalSource.NUMBER_AND_EMAIL, 3)):
         assert sum(sale.accepts(record, source, 1, f"{source} {n}", "e@example.com", "") for n in range(5)) == limit
-    assert exportable_lines(sale.found, now_ms(), Restore()) == [LineItem("cup", 3)]
+    assert exportable_lines(sale.full_order, now_ms(), Restore()) == [LineItem("cup", 3)]
     sale.deliver(cup=1)
-    assert (sale.found.grants, declare(sale)) == ({}, "applied")
+    assert (sale.full_order.grants, declare(sale)) == ({}, "applied")
 
 
 @pytest.fixture

@@ -79,9 +79,9 @@ class InvoicedRules(OrderRules):
         )
         return tuple(taxed for taxed in by_rate(signed) if taxed.net or taxed.tax)
 
-    def let_it_end(self) -> None:
-        super().let_it_end()
-        assert not list(check_documents(self.case(), self.documents, []))
+    def run_to_completion(self) -> None:
+        super().run_to_completion()
+        assert not list(check_documents(self.audit_case(), self.documents, []))
         assert all(taxed.net >= 0 and taxed.tax >= 0 for taxed in self.books), self.books
         if self.order.state == "completed" and self.order.captured:
             invoice = [document for document in self.documents if document.summary.kind == "invoice"][-1]
@@ -101,7 +101,7 @@ def rules() -> Iterator[InvoicedRules]:
     """An authorised but uncaptured order for a cup (600, including 300 tax) and a pot (600, including 200 tax)."""
     rules = InvoicedRules()
     try:
-        rules.begin([1, 1], [600, 600], CaptureMode.MANUAL, 2)
+        rules.set_up([1, 1], [600, 600], CaptureMode.MANUAL, 2)
         yield rules
     finally:
         rules.teardown()
@@ -110,38 +110,38 @@ def rules() -> Iterator[InvoicedRules]:
 @pytest.mark.parametrize("first", [600, 250])
 def test_partial_payment_keeps_no_tax_for_goods_cancelled_later(rules: InvoicedRules, first: int) -> None:
     rules.capture(1, first)
-    rules.work_off()
+    rules.run_jobs()
     rules.cancel_line("pot", 1)
     rules.capture(1, None)
-    rules.work_off()
+    rules.run_jobs()
     assert rules.books == (Taxed(100_000, 300, 300, 600),)
     assert [line.sku for line in rules.documents[-1].lines] == ["cup"]
 
 
 def test_refunding_a_partial_payment_reverses_the_invoiced_tax(rules: InvoicedRules) -> None:
     rules.capture(1, 600)
-    rules.work_off()
+    rules.run_jobs()
     rules.cancel(0)
-    rules.work_off()
+    rules.run_jobs()
     assert (rules.order.refunded, rules.books) == (600, ())
     assert rules.full_order().grants[1].by_rate == rules.documents[0].summary.by_rate
 
 
 def test_partial_payment_cannot_be_refunded_until_its_goods_are_known(rules: InvoicedRules) -> None:
     rules.capture(1, 600)
-    rules.work_off()
+    rules.run_jobs()
     for _ in range(2):
         rules.refund(100)
-        rules.work_off()
+        rules.run_jobs()
         rules.cancel_line("pot", 1)
     assert rules.books == (Taxed(100_000, 250, 250, 500),)
 
 
 def test_partial_payment_credit_note_is_reissued_after_a_cancellation(rules: InvoicedRules) -> None:
     rules.capture(1, 600)
-    rules.work_off()
-    rules.money_moves_without_us(100, "refund")
-    rules.work_off()
+    rules.run_jobs()
+    rules.change_at_bank(100, "refund")
+    rules.run_jobs()
     rules.cancel_line("pot", 1)
     assert rules.books == (Taxed(100_000, 250, 250, 500),)
     *_, invoice, credit_note = (document.summary for document in rules.documents)

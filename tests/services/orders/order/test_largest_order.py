@@ -20,7 +20,7 @@ from services.orders.rules.draft import Draft
 from services.orders.rules.fulfilment_rules import RETURNS_MAX, SHIPMENTS_MAX
 from services.orders.staff import search
 from services.shared.problems import Problem
-from tests.services.orders.test_delivery_addresses import erased
+from tests.services.orders.test_delivery_addresses import run_erasure
 from tests.support.shop.many_products import LONGEST_ITEM_NAME, LONGEST_NAME, SKUS, each, stock_all
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import problem
@@ -123,7 +123,7 @@ async def test_largest_order_completes_with_maximum_shipments_and_returns(
         )
         await paid.becomes(order, payment_status="partially_refunded")
         assert len((await paid.get(f"{path}/overview", staff))["returns"]) == RETURNS_MAX
-        await erased(paid)
+        await run_erasure(paid)
         await paid.did(staff, f"{path}/cancel-lines", {"lines": each(QUANTITY_MAX - 30_000), "reason": LONGEST_REASON})
         await paid.becomes(order, state="completed")
         assert (await paid.get(f"{path}/details", staff))["ship_to"] is None

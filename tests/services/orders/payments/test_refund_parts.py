@@ -44,9 +44,9 @@ def paid_order(
             patch.setattr(refund_rules, "GRANTS_MAX", 1000)
             rules.place_quoted(lines, priced.quote)
             rules.pay(capture)
-            rules.work_off()
+            rules.run_jobs()
             yield rules
-            rules.the_auditor_finds_nothing()
+            rules.check_audit()
     finally:
         rules.teardown()
 
@@ -58,8 +58,8 @@ def deliver_all(rules: OrderRules) -> None:
 
 
 def return_unit(rules: OrderRules, sku: str, amount: int | None = None) -> None:
-    rules.ask_to_return(sku, 1, is_accepted=True)
-    rules.command(lambda draft: fulfilment_rules.receive_return(draft, draft.order.returns, None, (), amount, ""))
+    rules.request_return(sku, 1, is_accepted=True)
+    rules.try_command(lambda draft: fulfilment_rules.receive_return(draft, draft.order.returns, None, (), amount, ""))
 
 
 def refunded_by_rate(rules: OrderRules) -> tuple[Taxed, ...]:
@@ -91,7 +91,7 @@ def test_refunding_everything_in_any_order_returns_exactly_what_was_paid(
             rules.deliver(number)
 
         def refund(*lines: RefundLine, shipping: int = 0) -> None:
-            rules.command(lambda draft: refund_rules.refund(draft, None, "", lines, shipping, in_addition=True))
+            rules.try_command(lambda draft: refund_rules.refund(draft, None, "", lines, shipping, in_addition=True))
 
         for kind, sku, amount in data.draw(st.lists(steps, min_size=4, max_size=12)):
             match kind:
@@ -104,18 +104,18 @@ def test_refunding_everything_in_any_order_returns_exactly_what_was_paid(
                 case "return":
                     return_unit(rules, sku)
                 case "cancel":
-                    rules.command(partial(cancellation_rules.cancel_lines, items=(LineItem(sku, 1),), reason=""))
+                    rules.try_command(partial(cancellation_rules.cancel_lines, items=(LineItem(sku, 1),), reason=""))
                 case "fail":
-                    rules.a_refund_fails_later(amount % 4 + 1)
+                    rules.fail_completed_refund(amount % 4 + 1)
                 case "settle":
                     rules.settle_outside(amount % 4 + 1)
                 case "goodwill":
                     rules.refund(amount)
                 case _:
-                    rules.money_moves_without_us(amount, kind)
-            rules.work_off()
-        rules.money_moves_without_us(1, "win")  # a chargeback must be reversed before that amount can be refunded
-        rules.work_off()
+                    rules.change_at_bank(amount, kind)
+            rules.run_jobs()
+        rules.change_at_bank(1, "win")  # a chargeback must be reversed before that amount can be refunded
+        rules.run_jobs()
         if kinds is ITEMISED:
             totals = GrantTotals(rules.order, rules.full_order().grants.values())
             for line in data.draw(st.permutations(rules.order.lines)):
@@ -162,7 +162,7 @@ def test_refund_for_shipped_unit_does_not_cover_a_cancelled_unit() -> None:
 
 
 def mark_lost(rules: OrderRules, number: int, count: int) -> None:
-    assert rules.command(lambda draft: fulfilment_rules.mark_lost(draft, number, (LineItem("cup", count),), ""))
+    assert rules.try_command(lambda draft: fulfilment_rules.mark_lost(draft, number, (LineItem("cup", count),), ""))
 
 
 def test_refunded_unit_that_is_lost_and_cancelled_is_refunded_once() -> None:
@@ -205,7 +205,7 @@ def test_undelivered_unit_is_not_refunded_twice_by_refund_and_cancel(is_lost: bo
         if is_lost:
             mark_lost(rules, 2, 1)
         else:
-            assert rules.command(lambda draft: fulfilment_rules.take_back(draft, 2, (LineItem("cup", 1),), ""))
+            assert rules.try_command(lambda draft: fulfilment_rules.take_back(draft, 2, (LineItem("cup", 1),), ""))
         rules.refund_line("cup", 1)
         rules.cancel_line("cup", 1)
         assert rules.order.refunded == 1000
@@ -228,9 +228,9 @@ def test_refund_at_provider_excludes_tax_on_uncharged_lines() -> None:
     with paid_order(LAMP_AND_BULB, capture=CaptureMode.MANUAL) as rules:
         rules.cancel_line("pot", 1)
         rules.capture(1, None)
-        rules.work_off()
-        rules.money_moves_without_us(10000, "refund")
-        rules.work_off()
+        rules.run_jobs()
+        rules.change_at_bank(10000, "refund")
+        rules.run_jobs()
         assert refunded_by_rate(rules) == (line_amount(rules.order.lines[0]),)
 
 
@@ -249,9 +249,9 @@ def test_lost_unit_with_failed_refund_is_repaid_once(steps: str) -> None:
     with paid_order([Item(1000, 2, 0)]) as rules:
         rules.ship("cup", 2)
         rules.refund_line("cup", 1)
-        rules.work_off()
+        rules.run_jobs()
         actions = {
-            "fail": partial(rules.a_refund_fails_later, 1),
+            "fail": partial(rules.fail_completed_refund, 1),
             "lose": partial(mark_lost, rules, 1, 1),
             "settle": partial(rules.settle_outside, 1),
             "cancel": partial(rules.cancel_line, "cup", 1, amount=0),

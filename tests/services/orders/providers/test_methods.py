@@ -21,7 +21,7 @@ from services.orders.privacy import erasure
 from services.orders.providers.provider import Authorise, Capture, ProviderRefused, Refund, Void
 from services.orders.records.unpaid_counts import product_count_key
 from services.shared.store.ids import now_ms
-from tests.services.orders.test_delivery_addresses import erased, has_address, jobs_of
+from tests.services.orders.test_delivery_addresses import erasure_jobs, has_address, run_erasure
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
@@ -264,8 +264,8 @@ async def test_erased_customer_address_is_kept_while_a_refund_is_owed(paid: Paid
         await paid.did(paid.staff, path(order, "/grants/1/pay"), {"via": "outside"})
         await paid.did(paid.staff, path(order, "/refunds/1/mark-failed"), note)
     await paid.did(paid.staff, path(cancelled, "/attended"))
-    deadline_ms = await erased(paid)
-    assert len(await jobs_of(paid)) == 1
+    deadline_ms = await run_erasure(paid)
+    assert len(await erasure_jobs(paid)) == 1
     assert not (await audit(store)).violations
     for order in (pending, failed, cancelled):
         assert await has_address(paid, order)

@@ -58,18 +58,18 @@ async def fake() -> AsyncIterator[FakeStripe]:
         yield fake
 
 
-def refund_of(lookup: Lookup) -> Refund:
+def refund_request(lookup: Lookup) -> Refund:
     return Refund(key=lookup.key.replace("authorise", "refund"), amount=300, currency="EUR", charge=lookup.charge)
 
 
-async def test_the_adapter_keeps_the_contract_and_sends_no_telemetry(fake: FakeStripe) -> None:
+async def test_adapter_satisfies_the_contract_and_sends_no_telemetry(fake: FakeStripe) -> None:
     rig = StripeRig(fake)
-    reasons = [reason for check in CHECKS if (reason := await check(rig))]
-    assert reasons == ["the rig has no declined card", "the provider does not declare void_unseen"]
-    assert not [one for one in fake.headers if "telemetry" in str(one).lower()]
+    skip_reasons = [reason for check in CHECKS if (reason := await check(rig))]
+    assert skip_reasons == ["the rig has no declined card", "the provider does not declare void_unseen"]
+    assert not [headers for headers in fake.headers if "telemetry" in str(headers).lower()]
 
 
-async def test_only_a_clear_refusal_counts_as_one_and_nothing_is_sent_twice(fake: FakeStripe) -> None:
+async def test_errors_are_classified_as_rejected_or_unknown_without_retrying(fake: FakeStripe) -> None:
     lookup, provider = await complete_payment(fake), fake.provider()
     for response, is_retryable in (
         (web.json_response(error_body("too much"), status=400), False),
@@ -86,17 +86,17 @@ async def test_only_a_clear_refusal_counts_as_one_and_nothing_is_sent_twice(fake
     ):
         fake.failures, before = [response], len(fake.headers)
         with pytest.raises(ProviderUnknown if is_retryable is None else ProviderRefused) as raised:
-            await provider.refund(refund_of(lookup))
+            await provider.refund(refund_request(lookup))
         assert (getattr(raised.value, "is_retryable", None), len(fake.headers)) == (is_retryable, before + 1)
     fake.failures = [web.json_response(error_body("no such intent"), status=404)]
     with pytest.raises(ProviderUnknown):
         await provider.find(lookup)
 
 
-async def test_a_page_whose_key_stays_broken_is_given_up(fake: FakeStripe) -> None:
-    for replayed, kind in (("false", ProviderUnknown), ("true", ProviderRefused)):
+async def test_authorisation_is_rejected_if_its_idempotency_key_is_unusable(fake: FakeStripe) -> None:
+    for replayed, error_type in (("false", ProviderUnknown), ("true", ProviderRefused)):
         fake.failures = [web.json_response(error_body("bug"), status=500, headers={"Idempotent-Replayed": replayed})]
-        with pytest.raises(kind):
+        with pytest.raises(error_type):
             await fake.provider().authorise(payment_request())
     for status, kind in ((409, ProviderUnknown), (400, ProviderRefused)):  # in use, or used by an earlier release
         fake.failures = [web.json_response(error_body("the key", "idempotency_error"), status=status)]
@@ -104,12 +104,12 @@ async def test_a_page_whose_key_stays_broken_is_given_up(fake: FakeStripe) -> No
             await fake.provider().authorise(payment_request())
 
 
-async def test_lost_payments_share_the_list_of_sessions(fake: FakeStripe) -> None:
+async def test_concurrent_lookups_share_the_session_listing(fake: FakeStripe) -> None:
     provider, requests, fake.page_size = fake.provider(), [payment_request() for _ in range(20)], 100
-    sent = [await provider.authorise(one) for one in requests[:10]]
-    found = await asyncio.gather(*(provider.find(Lookup(one.key, now_ms())) for one in requests))
-    assert found == sent + [None] * 10
-    assert sum((one.method, one.path) == ("GET", "/v1/checkout/sessions") for one in fake.exchanges) == 2
+    actions = [await provider.authorise(request) for request in requests[:10]]
+    results = await asyncio.gather(*(provider.find(Lookup(request.key, now_ms())) for request in requests))
+    assert results == actions + [None] * 10
+    assert sum((exchange.method, exchange.path) == ("GET", "/v1/checkout/sessions") for exchange in fake.exchanges) == 2
     late = await fake.provider().authorise(requests[-1])
     assert await provider.find(Lookup(requests[-1].key, now_ms())) == late
     old = await provider.authorise(requests[-2])
@@ -119,7 +119,7 @@ async def test_lost_payments_share_the_list_of_sessions(fake: FakeStripe) -> Non
 
 
 @pytest.mark.parametrize("seen_open", [False, True])
-async def test_a_void_releases_what_the_customer_has_just_authorised(fake: FakeStripe, seen_open: bool) -> None:
+async def test_void_releases_payment_that_was_just_authorised(fake: FakeStripe, seen_open: bool) -> None:
     request = payment_request(capture=False)
     action = await fake.provider().authorise(request)
     assert isinstance(action, RequiresAction)
@@ -130,25 +130,25 @@ async def test_a_void_releases_what_the_customer_has_just_authorised(fake: FakeS
     assert (voided.charge.id, voided.charge.is_voided) == (intent, True)
 
 
-async def test_a_refund_that_fails_later_is_told_and_counts_no_more(fake: FakeStripe) -> None:
+async def test_late_refund_failure_is_reported_and_reduces_refunded_total(fake: FakeStripe) -> None:
     lookup, provider = await complete_payment(fake), fake.provider()
-    request = refund_of(lookup)
-    done = await provider.refund(request)
-    assert isinstance(done, Succeeded)
-    fake.ledger.fail_refund(done.refund)
-    assert [one.key for one in (await provider.verify(*signed_webhook(fake.events[-1]), time.time())).events] == [
+    request = refund_request(lookup)
+    result = await provider.refund(request)
+    assert isinstance(result, Succeeded)
+    fake.ledger.fail_refund(result.refund)
+    assert [event.key for event in (await provider.verify(*signed_webhook(fake.events[-1]), time.time())).events] == [
         request.key
     ]
-    for known in ("", done.refund):
-        assert isinstance(await provider.find(Lookup(request.key, 0, lookup.charge, known)), Declined)
-    assert await provider.find(lookup) == Succeeded(replace(done.charge, refunded=0))
+    for refund_id in ("", result.refund):
+        assert isinstance(await provider.find(Lookup(request.key, 0, lookup.charge, refund_id)), Declined)
+    assert await provider.find(lookup) == Succeeded(replace(result.charge, refunded=0))
 
 
-async def test_a_webhook_must_be_signed_whole_and_fresh(fake: FakeStripe) -> None:
+async def test_forged_tampered_or_stale_webhook_is_rejected(fake: FakeStripe) -> None:
     await complete_payment(fake)
     event, now_s, provider = fake.events[-1], time.time(), fake.provider()
     headers, body = signed_webhook(event)
-    for wrong in (
+    for invalid in (
         signed_webhook(event, "whsec_other"),
         signed_webhook(event, at_s=now_s - 302),
         signed_webhook(event, at_s=now_s + 302),
@@ -158,13 +158,13 @@ async def test_a_webhook_must_be_signed_whole_and_fresh(fake: FakeStripe) -> Non
         ({"Stripe-Signature": "t"}, body),
     ):
         with pytest.raises(InvalidWebhook):
-            await provider.verify(*wrong, now_s)
+            await provider.verify(*invalid, now_s)
     assert (await provider.verify(*signed_webhook(event, "whsec_old"), now_s)).events
-    for foreign in ({"type": "customer.created"}, {"data": {"object": {"id": "cs_1", "metadata": {}}}}):
-        assert not (await provider.verify(*signed_webhook(event | foreign), now_s)).events
+    for unrelated in ({"type": "customer.created"}, {"data": {"object": {"id": "cs_1", "metadata": {}}}}):
+        assert not (await provider.verify(*signed_webhook(event | unrelated), now_s)).events
 
 
-async def test_two_secrets_are_needed_and_none_is_invented(
+async def test_open_stripe_requires_both_secrets_and_validates_the_title(
     fake: FakeStripe, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -185,23 +185,25 @@ async def test_two_secrets_are_needed_and_none_is_invented(
 
 
 @pytest.mark.parametrize(
-    ("currency", "at_stripe"),
+    ("currency", "stripe_amount"),
     [("CNY", 80000), ("TWD", 80000), ("KRW", 800), ("TRY", 80000), ("ZAR", 80000), ("ILS", 80000)],
 )
-async def test_a_price_of_800_reaches_stripe_in_its_unit(fake: FakeStripe, currency: str, at_stripe: int) -> None:
+async def test_amount_is_sent_in_stripe_minor_units(fake: FakeStripe, currency: str, stripe_amount: int) -> None:
     """Per docs.stripe.com/currencies, KRW has no decimals and the rest have two (except TWD in payouts)."""
     amount = Reader("en", "", None).parse_amount("800", currency)
     assert amount is not None
     assert amount in STRIPE.amounts(currency)
     await fake.provider().authorise(replace(payment_request(), amount=amount, currency=currency))
-    assert [(one["amount_total"], one["currency"]) for one in fake.sessions.values()] == [(at_stripe, currency.lower())]
+    assert [(session["amount_total"], session["currency"]) for session in fake.sessions.values()] == [
+        (stripe_amount, currency.lower())
+    ]
 
 
-def test_currencies_whose_unit_is_in_doubt_are_refused() -> None:
+def test_currencies_with_ambiguous_minor_units_are_unsupported() -> None:
     assert STRIPE.currencies.isdisjoint(("ISK", "UGX", "MGA", "KWD", "BHD"))
 
 
-async def test_the_dashboard_decides_on_methods_and_a_late_result_is_awaited(fake: FakeStripe) -> None:
+async def test_session_uses_dashboard_methods_and_supports_delayed_results(fake: FakeStripe) -> None:
     provider, types = fake.provider(), SessionCreateParams.__annotations__
     fake.failures = [web.json_response(error_body("Invalid email address: ada@example.com"), status=400)]
     with pytest.raises(ProviderRefused, match=r"address: \(email\)"):
@@ -209,12 +211,12 @@ async def test_the_dashboard_decides_on_methods_and_a_late_result_is_awaited(fak
     for email in ("zoë@example.com", "ada@example.com"):
         request = replace(payment_request(capture=True), email=email, currency="CNY")
         action = await provider.authorise(request)
-    unusual, sent = (one.parameters for one in fake.exchanges)
-    assert (unusual.get("customer_email"), sent["customer_email"]) == (None, "ada@example.com")
-    assert sent["payment_method_options"] == {"wechat_pay": {"client": "web"}}
-    assert sent.keys() <= types.keys() - {"payment_method_types"}
+    non_ascii, params = (exchange.parameters for exchange in fake.exchanges)
+    assert (non_ascii.get("customer_email"), params["customer_email"]) == (None, "ada@example.com")
+    assert params["payment_method_options"] == {"wechat_pay": {"client": "web"}}
+    assert params.keys() <= types.keys() - {"payment_method_types"}
     known = re.findall(r"'(\w+)'", str(types["excluded_payment_method_types"]))  # the annotation also allows any string
-    assert {"sepa_debit", "boleto"} < set(sent["excluded_payment_method_types"]) < set(known) - {"paypal", "klarna"}
+    assert {"sepa_debit", "boleto"} < set(params["excluded_payment_method_types"]) < set(known) - {"paypal", "klarna"}
     assert isinstance(action, RequiresAction)
     intent = fake.ledger.objects["payment_intents"][await fake.pay(action.url)]
     for intent["status"], result in (
@@ -234,34 +236,36 @@ async def order_for_stripe(paid: PaidShop) -> dict[str, Any]:
     )
 
 
-async def test_a_delayed_payment_ships_nothing_and_is_refunded_if_the_order_has_ended(
+async def test_delayed_payment_blocks_shipping_and_is_refunded_if_cancelled(
     fake: FakeStripe, store: kvstore.Client, tmp_path: Path
 ) -> None:
-    async def tell() -> None:
+    async def send_webhook() -> None:
         headers, body = signed_webhook(fake.events[-1])
         assert (await paid.shop.orders.post("/v1/webhooks/stripe", data=body, headers=headers)).status == 204
 
-    async def was_asked(ending: str) -> bool:
-        return any(re.search(ending, one.path) for one in fake.exchanges)
+    async def was_requested(pattern: str) -> bool:
+        return any(re.search(pattern, exchange.path) for exchange in fake.exchanges)
 
     async with PaidShop(store, tmp_path, others=[fake.provider]) as paid:
         order = await order_for_stripe(paid)
         confirm = await fake.pay_by_debit((await paid.payment_becomes(order, "requires_action"))["action_url"])
         assert fake.exchanges[0].parameters["customer_email"] == "ada@example.com"
-        assert not [one.key for one in (await store.range(prefix=b"orders/")).records if b"ada@example" in one.value]
-        await tell()
-        await until(partial(was_asked, "/pi_"), PATIENCE_S, "a payment intent lookup", poll_s=0.02)
+        assert not [
+            record.key for record in (await store.range(prefix=b"orders/")).records if b"ada@example" in record.value
+        ]
+        await send_webhook()
+        await until(partial(was_requested, "/pi_"), PATIENCE_S, "a payment intent lookup", poll_s=0.02)
         await paid.becomes(order, state="pending_payment")
         assert (await paid.get(f"/v1/packing-slips?orders={order['id']}", paid.staff))[0]["lines"] == []
         await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {})
-        await until(partial(was_asked, "/cancel"), PATIENCE_S, "a rejected cancellation", poll_s=0.02)
+        await until(partial(was_requested, "/cancel"), PATIENCE_S, "a rejected cancellation", poll_s=0.02)
         confirm()
         assert (await fake.provider().changes(0)).events
-        await tell()
+        await send_webhook()
         await paid.becomes(order, state="cancelled", refunded=1000)
 
 
-async def test_a_request_is_not_sent_with_other_content_after_an_erasure(
+async def test_request_is_not_sent_with_different_content_after_erasure(
     fake: FakeStripe, store: kvstore.Client, tmp_path: Path
 ) -> None:
     async with PaidShop(store, tmp_path, others=[fake.provider]) as paid:
@@ -274,10 +278,10 @@ async def test_a_request_is_not_sent_with_other_content_after_an_erasure(
     assert not fake.sessions
 
 
-async def test_a_shop_sells_refunds_and_finds_chargebacks_whose_webhooks_were_lost(
+async def test_shop_sells_refunds_and_detects_chargebacks_without_webhooks(
     fake: FakeStripe, store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def sold() -> tuple[dict[str, Any], str]:
+    async def sell() -> tuple[dict[str, Any], str]:
         order = await paid.placed()
         payments = f"/v1/orders/{order['id']}/payments"
         await problem(await paid.say(paid.buyer, payments, {"provider": "stripe"}), 422, "unusable_value")
@@ -289,7 +293,7 @@ async def test_a_shop_sells_refunds_and_finds_chargebacks_whose_webhooks_were_lo
 
     async with PaidShop(store, tmp_path, others=[fake.provider]) as paid:
         await paid.shop.stock(paid.staff, "cup", 100, price=1000)
-        (cancelled, _), *disputed = [await sold() for _ in range(3)]
+        (cancelled, _), *disputed = [await sell() for _ in range(3)]
         await paid.did(paid.buyer, f"/v1/orders/{cancelled['id']}/cancel", {"reason": "no"})
         await paid.becomes(cancelled, state="cancelled", refunded=2000)
         fake.page_size = 1
@@ -317,9 +321,7 @@ async def test_a_shop_sells_refunds_and_finds_chargebacks_whose_webhooks_were_lo
 @pytest.mark.parametrize(
     ("movements", "lost"), [([-2000, 600], 1400), ([-1800, 540], 1400), ([-2000], 2000), ([], 2000)]
 )
-async def test_a_lost_dispute_counts_without_the_part_that_came_back(
-    fake: FakeStripe, movements: list[int], lost: int
-) -> None:
+async def test_lost_dispute_excludes_any_reinstated_amount(fake: FakeStripe, movements: list[int], lost: int) -> None:
     """In the second case, the shop's Stripe balance is in another currency."""
     provider, key = fake.provider(), "1:1:authorise"
     action = await provider.authorise(
@@ -336,7 +338,7 @@ async def test_a_lost_dispute_counts_without_the_part_that_came_back(
     )
     assert isinstance(action, RequiresAction)
     dispute = fake.ledger.dispute(await fake.pay(action.url), 2000, "lost")
-    dispute["balance_transactions"] = [{"amount": one} for one in movements]
-    found = await provider.find(Lookup(key, now_ms(), action.charge_id))
-    assert isinstance(found, Succeeded)
-    assert (found.charge.charged_back, found.charge.lost) == (lost, lost)
+    dispute["balance_transactions"] = [{"amount": amount} for amount in movements]
+    result = await provider.find(Lookup(key, now_ms(), action.charge_id))
+    assert isinstance(result, Succeeded)
+    assert (result.charge.charged_back, result.charge.lost) == (lost, lost)

@@ -38,7 +38,7 @@ class Debt:
     """
 
     amount: int
-    named: Counter[str]
+    itemised: Counter[str]
     units: Counter[str]
     set_off: int = 0
     needs_staff: bool = False
@@ -75,48 +75,50 @@ class Model:
         return sum(self.prices.values())
 
     @property
-    def valid(self) -> list[Debt]:
-        return [one for one in self.debts if not one.is_withdrawn]
+    def valid_debts(self) -> list[Debt]:
+        return [debt for debt in self.debts if not debt.is_withdrawn]
 
     @property
-    def unpaid(self) -> list[Debt]:
-        return [one for one in self.valid if self.owed(one)]
+    def unpaid_debts(self) -> list[Debt]:
+        return [debt for debt in self.valid_debts if self.owed(debt)]
 
     @property
     def ungranted(self) -> int:
-        return self.paid - sum(one.amount for one in self.valid)
+        return self.paid - sum(debt.amount for debt in self.valid_debts)
 
     @property
     def unassigned(self) -> int:
-        return sum(self.dashboard) + self.lost - sum(one.set_off for one in self.valid)
+        return sum(self.dashboard) + self.lost - sum(debt.set_off for debt in self.valid_debts)
 
     @property
     def unrefunded(self) -> int:
-        return self.paid - self.sent("pending", "succeeded", "settled_outside") - sum(self.dashboard)
+        return self.paid - self.payout_total("pending", "succeeded", "settled_outside") - sum(self.dashboard)
 
     @property
-    def in_hand(self) -> int:
+    def retained(self) -> int:
         return self.unrefunded - self.disputed - self.lost
 
-    def sent(self, *states: str) -> int:
-        return sum(one.amount for one in self.payouts if one.state in states)
+    def payout_total(self, *states: str) -> int:
+        return sum(payout.amount for payout in self.payouts if payout.state in states)
 
     def owed(self, debt: Debt) -> int:
-        sent = sum(one.amount for one in self.payouts if one.debt is debt and one.state != "failed")
+        sent = sum(payout.amount for payout in self.payouts if payout.debt is debt and payout.state != "failed")
         return 0 if debt.is_withdrawn else debt.amount - sent - debt.set_off
 
-    def left(self, name: str) -> int:
-        return self.prices[name] - sum(one.named[name] for one in self.valid)
+    def refundable(self, name: str) -> int:
+        return self.prices[name] - sum(debt.itemised[name] for debt in self.valid_debts)
 
     def refunded_units(self, sku: str) -> int:
-        return min(self.delivered[sku], sum(one.units[sku] for one in self.valid))
+        return min(self.delivered[sku], sum(debt.units[sku] for debt in self.valid_debts))
 
     def price(self, sku: str, before: int, count: int) -> int:
         """Return the price of the `count` units after the first `before`, capped at the line's refundable amount."""
         unit = Fraction(self.prices[sku], self.ordered[sku])
-        return min(int(unit * (before + count) + Fraction(1, 2)) - int(unit * before + Fraction(1, 2)), self.left(sku))
+        return min(
+            int(unit * (before + count) + Fraction(1, 2)) - int(unit * before + Fraction(1, 2)), self.refundable(sku)
+        )
 
-    def give_up(self, units: Counter[str], sku: str, count: int) -> dict[str, int]:
+    def remove_units(self, units: Counter[str], sku: str, count: int) -> dict[str, int]:
         """Add `count` to `units` (the cancelled or returned counter), and return the refund due."""
         price = self.price(sku, self.cancelled[sku] + self.returned[sku], count)
         units[sku] += count
@@ -125,72 +127,72 @@ class Model:
     @property
     def shortfall(self) -> Counter[str]:
         """The amounts paid for cancelled or returned goods that have been neither granted nor waived."""
-        gone = self.ordered if self.is_cancelled else self.cancelled + self.returned
-        short = Counter({SHIPPING: self.left(SHIPPING) * (gone == self.ordered) - self.waived[SHIPPING]})
-        short.update({sku: min(self.uncovered(sku), self.left(sku)) for sku in gone})
-        return +short if self.ungranted else Counter()
+        removed = self.ordered if self.is_cancelled else self.cancelled + self.returned
+        shortfall = Counter({SHIPPING: self.refundable(SHIPPING) * (removed == self.ordered) - self.waived[SHIPPING]})
+        shortfall.update({sku: min(self.uncovered(sku), self.refundable(sku)) for sku in removed})
+        return +shortfall if self.ungranted else Counter()
 
     def uncovered(self, sku: str) -> int:
         count = self.ordered[sku] if self.is_cancelled else self.cancelled[sku] + self.returned[sku]
         paid = int(Fraction(self.prices[sku] * count, self.ordered[sku]) + Fraction(1, 2))
-        return paid - sum(debt.named[sku] for debt in self.valid if not debt.is_manual) - self.waived[sku]
+        return paid - sum(debt.itemised[sku] for debt in self.valid_debts if not debt.is_manual) - self.waived[sku]
 
     def waive(self, due: Counter[str], granted: Counter[str]) -> None:
         """Waive whatever is due but not granted. Waiving a product's entire remainder leaves nothing uncovered."""
         for name in +due:
-            rest = due[name] - granted[name]
-            is_all = name != SHIPPING and rest == self.left(name)
-            self.waived[name] += max(rest, self.uncovered(name) if is_all else 0)
+            remainder = due[name] - granted[name]
+            waives_all = name != SHIPPING and remainder == self.refundable(name)
+            self.waived[name] += max(remainder, self.uncovered(name) if waives_all else 0)
 
     def with_shipping(self, sku: str, amount: int) -> dict[str, int]:
         keeps_nothing = self.cancelled + self.returned == self.ordered
-        return {sku: max(0, amount), SHIPPING: self.left(SHIPPING) * keeps_nothing}
+        return {sku: max(0, amount), SHIPPING: self.refundable(SHIPPING) * keeps_nothing}
 
-    def grant(self, named: dict[str, int], amount: int | None = None, **units: int) -> Debt:
+    def grant(self, itemised: dict[str, int], amount: int | None = None, **units: int) -> Debt:
         """Add a debt, allocating it to products first and to shipping last.
 
         `amount` defaults to the sum of `itemised`, capped at the order's ungranted amount.
         """
-        amount = min(sum(named.values()), self.ungranted) if amount is None else amount
+        amount = min(sum(itemised.values()), self.ungranted) if amount is None else amount
         debt = Debt(amount, Counter(), Counter(units), needs_staff=self.by_transfer)
         for name in self.prices:
-            debt.named[name] = min(named.get(name, 0), amount - debt.named.total())
+            debt.itemised[name] = min(itemised.get(name, 0), amount - debt.itemised.total())
         if amount:
             self.debts.append(debt)
             self.set_off()
         return debt
 
     def grant_everything(self) -> Debt:
-        rests = {name: self.left(name) for name in self.prices}
+        remainders = {name: self.refundable(name) for name in self.prices}
         units = {sku: self.ordered[sku] - self.cancelled[sku] - self.refunded_units(sku) for sku in self.ordered}
-        return self.grant(rests, **{sku: count for sku, count in units.items() if rests[sku]})
+        return self.grant(remainders, **{sku: count for sku, count in units.items() if remainders[sku]})
 
     def pay(self, debt: Debt, via: str) -> None:
         self.payouts.append(Transfer(debt, self.owed(debt), via, "settled_outside" if via == "outside" else "pending"))
 
     def withdraw(self, debt: Debt) -> None:
-        kept, debt.is_withdrawn = debt.amount - self.owed(debt), True
-        rest = Debt(kept, Counter(), Counter(), debt.set_off, is_manual=debt.is_manual)
+        repaid, debt.is_withdrawn = debt.amount - self.owed(debt), True
+        repaid_debt = Debt(repaid, Counter(), Counter(), debt.set_off, is_manual=debt.is_manual)
         for name in self.prices:
-            rest.named[name] = min(debt.named[name], kept - rest.named.total())
-        for payout in self.payouts if kept else ():
-            payout.debt = rest if payout.debt is debt else payout.debt
-        self.debts += [rest] if kept else []
+            repaid_debt.itemised[name] = min(debt.itemised[name], repaid - repaid_debt.itemised.total())
+        for payout in self.payouts if repaid else ():
+            payout.debt = repaid_debt if payout.debt is debt else payout.debt
+        self.debts += [repaid_debt] if repaid else []
         if debt.is_manual:
             self.waived.clear()
         else:
-            self.waive(debt.named, rest.named)
+            self.waive(debt.itemised, repaid_debt.itemised)
 
     def set_off(self) -> None:
-        for debt in self.valid:
+        for debt in self.valid_debts:
             debt.set_off += max(0, min(self.unassigned, self.owed(debt)))
-        for debt in reversed(self.valid):
-            if back := max(0, min(-self.unassigned, debt.set_off)):
-                debt.set_off, debt.needs_staff = debt.set_off - back, True
+        for debt in reversed(self.valid_debts):
+            if reversal := max(0, min(-self.unassigned, debt.set_off)):
+                debt.set_off, debt.needs_staff = debt.set_off - reversal, True
 
     def pay_automatically(self) -> None:
         self.set_off()
-        for debt in self.unpaid:
+        for debt in self.unpaid_debts:
             if not (debt.needs_staff or self.disputed):
                 self.pay(debt, "provider")
 
@@ -220,9 +222,12 @@ class Refunds(RuleBasedStateMachine):
         self, prices: tuple[int, int], ordered: tuple[int, int], delivered: tuple[int, int], shipping: int,
         percent: int, mode: PriceMode, by_transfer: bool,
     ) -> None:  # fmt: skip
-        items = {sku: Item(*one, RATES[sku]) for sku, *one in zip(RATES, prices, ordered, strict=True)}
+        items = {
+            sku: Item(*price_and_quantity, RATES[sku])
+            for sku, *price_and_quantity in zip(RATES, prices, ordered, strict=True)
+        }
         self.sale = Sale(items, shipping, percent, mode, by_transfer=by_transfer)
-        order, units = self.sale.found.order, Counter(dict(zip(RATES, ordered, strict=True)))
+        order, units = self.sale.full_order.order, Counter(dict(zip(RATES, ordered, strict=True)))
         totals = {line.sku: line.total for line in order.lines}
         totals[SHIPPING] = order.total - sum(totals.values())
         self.model = Model(totals, units, units & Counter(dict(zip(RATES, delivered, strict=True))), by_transfer)
@@ -234,9 +239,11 @@ class Refunds(RuleBasedStateMachine):
             self.sale.audit()
             model, sale = self.model, self.sale
             provisional = max(0, model.unassigned - model.lost)
-            granted, pending = model.paid - model.ungranted + provisional, model.sent("pending")
+            granted, pending = model.paid - model.ungranted + provisional, model.payout_total("pending")
             owed = sum(map(model.owed, model.debts))
-            paid_out = model.sent("succeeded", "settled_outside") + sum(one.set_off for one in model.valid)
+            paid_out = model.payout_total("succeeded", "settled_outside") + sum(
+                debt.set_off for debt in model.valid_debts
+            )
             assert sale.balance == Balance(model.paid, granted, paid_out + provisional, pending, owed, model.unassigned)
 
     # --- grants -------------------------------------------------------------------------------------------------------
@@ -246,7 +253,7 @@ class Refunds(RuleBasedStateMachine):
 
         Store credit is not requested during a dispute, which could delay the payout.
         """
-        options = {"to_credit": credit and not self.model.disputed, "in_addition": bool(self.model.unpaid)}
+        options = {"to_credit": credit and not self.model.disputed, "in_addition": bool(self.model.unpaid_debts)}
         assert self.sale.accepts(refund_rules.refund, amount, "sorry", lines, shipping, **options) == is_allowed
         return is_allowed
 
@@ -261,9 +268,9 @@ class Refunds(RuleBasedStateMachine):
             self.granted(self.model.grant({}, amount), credit=credit)
 
     @rule(name=st.sampled_from([*RATES, SHIPPING]), amount=amounts, credit=st.booleans())
-    def reduce_a_price(self, name: str, amount: int, credit: bool) -> None:
+    def reduce_price(self, name: str, amount: int, credit: bool) -> None:
         lines = () if name == SHIPPING else (RefundLine(name, 0, amount),)
-        is_allowed = amount <= min(self.model.ungranted, self.model.left(name))
+        is_allowed = amount <= min(self.model.ungranted, self.model.refundable(name))
         if self.refund(is_allowed, None, *lines, shipping=0 if lines else amount, credit=credit):
             self.granted(self.model.grant({name: amount}), credit=credit)
 
@@ -271,7 +278,7 @@ class Refunds(RuleBasedStateMachine):
     @rule(sku=skus, count=counts, credit=st.booleans())
     def refund_units(self, sku: str, count: int, credit: bool) -> None:
         model, before = self.model, self.model.refunded_units(sku)
-        price = model.price(sku, sum(debt.units[sku] for debt in model.valid if debt.is_manual), count)
+        price = model.price(sku, sum(debt.units[sku] for debt in model.valid_debts if debt.is_manual), count)
         is_allowed = before + count <= model.delivered[sku] and min(price, model.ungranted) > 0
         if self.refund(is_allowed, None, RefundLine(sku, count, 0), credit=credit):
             self.granted(model.grant({sku: price}, **{sku: count}), credit=credit)
@@ -290,23 +297,23 @@ class Refunds(RuleBasedStateMachine):
         is_allowed = after + model.delivered <= model.ordered and after != model.ordered and not model.is_cancelled
         assert self.sale.accepts(cancellation_rules.cancel_lines, (LineItem(sku, count),), "gone") == is_allowed
         if is_allowed:
-            model.grant(model.give_up(model.cancelled, sku, count))
+            model.grant(model.remove_units(model.cancelled, sku, count))
 
     @precondition(lambda self: not self.model.delivered and not self.model.is_cancelled)
     @rule()
-    def cancel_the_order(self) -> None:
-        self.sale.do(cancellation_rules.cancel, "too slow")
+    def cancel_order(self) -> None:
+        self.sale.apply(cancellation_rules.cancel, "too slow")
         self.model.is_cancelled = True
         self.model.grant_everything()
 
     @precondition(lambda self: self.model.delivered - self.model.returned)
     @rule(pick=picks, count=counts, agreed=st.none() | st.just(0) | amounts, credit=st.booleans())
-    def receive_a_return(self, pick: int, count: int, agreed: int | None, credit: bool) -> None:
+    def receive_return(self, pick: int, count: int, agreed: int | None, credit: bool) -> None:
         model, kept = self.model, self.model.delivered - self.model.returned
         sku = list(kept)[pick % len(kept)]
         count, error = min(count, kept[sku]), "amount_too_large" if (agreed or 0) > model.ungranted else None
-        was_refunded = any(debt.is_manual and debt.named[sku] for debt in model.valid)
-        if agreed is None and was_refunded and model.left(sku) and model.ungranted:
+        was_refunded = any(debt.is_manual and debt.itemised[sku] for debt in model.valid_debts)
+        if agreed is None and was_refunded and model.refundable(sku) and model.ungranted:
             error = "refund_amount_required"
         try:
             self.sale.receive(sku, count, agreed, to_credit=credit and not model.disputed)
@@ -315,57 +322,59 @@ class Refunds(RuleBasedStateMachine):
                 raise
             return
         assert error is None
-        due = model.give_up(model.returned, sku, count)
+        due = model.remove_units(model.returned, sku, count)
         debt = model.grant(due, agreed, **{sku: count if due[sku] else 0})
         if agreed is not None:
-            model.waive(Counter(due), debt.named)
+            model.waive(Counter(due), debt.itemised)
         self.granted(debt, credit=credit, is_manual=False)
 
     @precondition(lambda self: self.model.shortfall)
     @rule()
-    def accept_the_shortfall(self) -> None:
-        self.sale.do(payment_rules.dismiss_flags, "refund_incomplete")
+    def accept_shortfall(self) -> None:
+        self.sale.apply(payment_rules.dismiss_flags, "refund_incomplete")
         self.model.waive(self.model.shortfall, Counter())
 
     @precondition(lambda self: self.model.delivered)
     @rule(sku=skus, count=counts)
-    def send_a_replacement(self, sku: str, count: int) -> None:
+    def send_replacement(self, sku: str, count: int) -> None:
         """Send a replacement, which creates no debt or document and therefore leaves the model unchanged."""
-        order = self.sale.found.order
+        order = self.sale.full_order.order
         is_allowed = count <= self.model.delivered[sku] and not order.holds and order.shipments < SHIPMENTS_MAX
         assert self.sale.accepts(fulfilment_rules.send_replacement, (LineItem(sku, count),), "", "") == is_allowed
-        assert self.sale.found.order.lines == order.lines
+        assert self.sale.full_order.order.lines == order.lines
 
     @precondition(
-        lambda self: len(self.sale.found.order.withdrawals) < 5 and lines_to_pack(self.sale.found, 1, Restore())
+        lambda self: (
+            len(self.sale.full_order.order.withdrawals) < 5 and lines_to_pack(self.sale.full_order, 1, Restore())
+        )
     )
-    @rule(has_left=st.booleans())
-    def withdraw_after_the_handover(self, has_left: bool) -> None:
-        model, sale, packed = self.model, self.sale, lines_to_pack(self.sale.found, 1, Restore())[0]
-        sale.do(fulfilment_rules.hand_over)
-        sale.do(withdrawal_rules.declare, "Ada", (LineItem(packed.sku, 1),), needs_staff=False)
+    @rule(is_dispatched=st.booleans())
+    def withdraw_after_handover(self, is_dispatched: bool) -> None:
+        model, sale, packed = self.model, self.sale, lines_to_pack(self.sale.full_order, 1, Restore())[0]
+        sale.apply(fulfilment_rules.hand_over)
+        sale.apply(withdrawal_rules.declare, "Ada", (LineItem(packed.sku, 1),), needs_staff=False)
         self.compare_money()
-        if has_left:
+        if is_dispatched:
             sale.deliver(**{packed.sku: packed.quantity})
             model.delivered[packed.sku] += packed.quantity
-        sale.do(withdrawal_rules.apply, len(sale.found.order.withdrawals), ())
-        if has_left:
-            sale.do(fulfilment_rules.close_return, sale.found.order.returns, "it never arrived")
+        sale.apply(withdrawal_rules.apply, len(sale.full_order.order.withdrawals), ())
+        if is_dispatched:
+            sale.apply(fulfilment_rules.close_return, sale.full_order.order.returns, "it never arrived")
         elif (model.ordered - model.cancelled).total() == 1:
             model.is_cancelled = True
             model.grant_everything()
         else:
-            model.grant(model.give_up(model.cancelled, packed.sku, 1))
+            model.grant(model.remove_units(model.cancelled, packed.sku, 1))
 
-    def number_of(self, debt: Debt) -> int:
-        numbers = [one.number for one in self.sale.found.grants.values() if one.origin != "provider"]
+    def grant_number(self, debt: Debt) -> int:
+        numbers = [grant.number for grant in self.sale.full_order.grants.values() if grant.origin != "provider"]
         return numbers[self.model.debts.index(debt)]
 
-    @precondition(lambda self: self.model.unpaid)
+    @precondition(lambda self: self.model.unpaid_debts)
     @rule(pick=picks)
     def withdraw(self, pick: int) -> None:
-        debt = self.model.unpaid[pick % len(self.model.unpaid)]
-        self.sale.do(refund_rules.withdraw_grant, self.number_of(debt), "a mistake")
+        debt = self.model.unpaid_debts[pick % len(self.model.unpaid_debts)]
+        self.sale.apply(refund_rules.withdraw_grant, self.grant_number(debt), "a mistake")
         self.model.withdraw(debt)
 
     # --- payouts ------------------------------------------------------------------------------------------------------
@@ -374,66 +383,66 @@ class Refunds(RuleBasedStateMachine):
     @rule(pick=picks, via=st.sampled_from(Payout))
     def pay_out(self, pick: int, via: Payout) -> None:
         model = self.model
-        debts = model.unpaid or model.debts
+        debts = model.unpaid_debts or model.debts
         debt = debts[pick % len(debts)]
-        is_allowed = 0 < model.owed(debt) <= model.in_hand and not (model.by_transfer and via == "provider")
-        assert self.sale.accepts(refund_rules.pay_out, self.number_of(debt), via) == is_allowed
+        is_allowed = 0 < model.owed(debt) <= model.retained and not (model.by_transfer and via == "provider")
+        assert self.sale.accepts(refund_rules.pay_out, self.grant_number(debt), via) == is_allowed
         if is_allowed:
             model.pay(debt, via)
 
-    def payout(self, pick: int, *states: str) -> tuple[int, Transfer]:
+    def pick_payout(self, pick: int, *states: str) -> tuple[int, Transfer]:
         """Pick a payout in one of `states`, and return its refund number and the payout."""
-        numbers = [one.number for one in self.sale.found.refunds.values() if one.origin == "shop"]
-        payouts = [one for one in zip(numbers, self.model.payouts, strict=True) if one[1].state in states]
+        numbers = [refund.number for refund in self.sale.full_order.refunds.values() if refund.origin == "shop"]
+        payouts = [pair for pair in zip(numbers, self.model.payouts, strict=True) if pair[1].state in states]
         return payouts[-1 - pick % len(payouts)]
 
-    @precondition(lambda self: self.model.sent("pending"))
+    @precondition(lambda self: self.model.payout_total("pending"))
     @rule(pick=picks)
-    def a_refund_succeeds(self, pick: int) -> None:
-        number, payout = self.payout(pick, "pending")
+    def complete_refund(self, pick: int) -> None:
+        number, payout = self.pick_payout(pick, "pending")
         self.sale.succeed(number)
         payout.state = "succeeded"
 
-    @precondition(lambda self: self.model.sent("pending", "succeeded", "settled_outside"))
+    @precondition(lambda self: self.model.payout_total("pending", "succeeded", "settled_outside"))
     @rule(pick=picks)
-    def a_refund_fails(self, pick: int) -> None:
-        number, payout = self.payout(pick, "pending", "succeeded", "settled_outside")
+    def fail_refund(self, pick: int) -> None:
+        number, payout = self.pick_payout(pick, "pending", "succeeded", "settled_outside")
         if payout.via == "outside":
-            self.sale.do(refund_rules.mark_failed, number, "the account is closed")
+            self.sale.apply(refund_rules.mark_failed, number, "the account is closed")
         else:
             self.sale.fail(number)
         payout.state, payout.debt.needs_staff = "failed", True
 
     # --- changes made at the provider --- -----------------------------------------------------------------------------
 
-    def tell_the_shop(self) -> None:
-        self.sale.at_provider(dashboard=sum(self.model.dashboard), disputed=self.model.disputed, lost=self.model.lost)
+    def notify_shop(self) -> None:
+        self.sale.reconcile(dashboard=sum(self.model.dashboard), disputed=self.model.disputed, lost=self.model.lost)
 
     @precondition(lambda self: not self.model.by_transfer)
     @rule(amount=amounts | st.just(10**6))
-    def open_a_dispute(self, amount: int) -> None:
+    def open_dispute(self, amount: int) -> None:
         """Open a dispute, which may include money that was already refunded."""
         self.model.disputed = min(self.model.disputed + amount, self.model.paid - self.model.lost)
-        self.tell_the_shop()
+        self.notify_shop()
 
     @precondition(lambda self: self.model.disputed)
     @rule(lost=st.sampled_from([0, 0, 10**6]) | amounts)
-    def decide_the_dispute(self, lost: int) -> None:
+    def resolve_dispute(self, lost: int) -> None:
         self.model.lost, self.model.disputed = self.model.lost + min(lost, self.model.disputed), 0
-        self.tell_the_shop()
+        self.notify_shop()
 
     @precondition(lambda self: not self.model.by_transfer and self.model.unrefunded)
     @rule(amount=amounts)
-    def refund_in_the_dashboard(self, amount: int) -> None:
+    def refund_in_dashboard(self, amount: int) -> None:
         self.model.dashboard.append(min(amount, self.model.unrefunded))
-        self.tell_the_shop()
+        self.notify_shop()
 
     # The shop cannot detect a drop in the provider's total while one of its own refunds is pending.
-    @precondition(lambda self: self.model.dashboard and not self.model.sent("pending"))
+    @precondition(lambda self: self.model.dashboard and not self.model.payout_total("pending"))
     @rule(pick=picks)
-    def a_refund_in_the_dashboard_fails(self, pick: int) -> None:
+    def fail_dashboard_refund(self, pick: int) -> None:
         self.model.dashboard.pop(pick % len(self.model.dashboard))
-        self.tell_the_shop()
+        self.notify_shop()
 
     # --- the comparison -----------------------------------------------------------------------------------------------
 
@@ -444,33 +453,45 @@ class Refunds(RuleBasedStateMachine):
         self.compare_documents()
 
     def compare_money(self) -> None:
-        model, found = self.model, self.sale.found
-        grants = [one for one in found.grants.values() if one.origin != "provider"]
-        for_staff = [bool(one.needs_staff and model.owed(one)) for one in model.debts]
-        assert [(one.amount, one.outstanding) for one in grants] == [(it.amount, model.owed(it)) for it in model.debts]
-        assert [one.state == "open" for one in grants] == for_staff
-        assert bool({"refund_failed", "refund_by_hand"} & set(found.order.attention_codes)) == any(for_staff)
-        refunds = [(one.grant, one.amount, one.state) for one in found.refunds.values() if one.origin == "shop"]
-        assert refunds == [(self.number_of(one.debt), one.amount, one.state) for one in model.payouts]
-        assert ("refund_incomplete" in found.order.attention_codes) == bool(model.shortfall)
+        model, full_order = self.model, self.sale.full_order
+        grants = [grant for grant in full_order.grants.values() if grant.origin != "provider"]
+        needs_staff = [bool(debt.needs_staff and model.owed(debt)) for debt in model.debts]
+        assert [(grant.amount, grant.outstanding) for grant in grants] == [
+            (debt.amount, model.owed(debt)) for debt in model.debts
+        ]
+        assert [grant.state == "open" for grant in grants] == needs_staff
+        assert bool({"refund_failed", "refund_by_hand"} & set(full_order.order.attention_codes)) == any(needs_staff)
+        refunds = [
+            (refund.grant, refund.amount, refund.state)
+            for refund in full_order.refunds.values()
+            if refund.origin == "shop"
+        ]
+        assert refunds == [(self.grant_number(payout.debt), payout.amount, payout.state) for payout in model.payouts]
+        assert ("refund_incomplete" in full_order.order.attention_codes) == bool(model.shortfall)
         assert model.ungranted >= 0
-        assert all(model.left(name) >= 0 for name in model.prices)
-        if model.is_cancelled and not model.unpaid and not model.sent("pending"):
-            assert found.order.state == "cancelled"
+        assert all(model.refundable(name) >= 0 for name in model.prices)
+        if model.is_cancelled and not model.unpaid_debts and not model.payout_total("pending"):
+            assert full_order.order.state == "cancelled"
 
     def compare_documents(self) -> None:
         model, sale = self.model, self.sale
-        summaries = [one.summary for one in sale.documents]
+        summaries = [document.summary for document in sale.documents]
         for debt in model.debts:
-            number = self.number_of(debt)
+            number = self.grant_number(debt)
             kinds = ["credit_note", "correction"] if debt.is_withdrawn else ["credit_note"]
-            expected = [(kind, debt.amount, sale.found.grants[number].by_rate) for kind in kinds]
-            assert [(one.kind, one.total, one.by_rate) for one in summaries if one.refund == number] == expected
-        assert sum(one.kind.sign * one.total for one in summaries) == model.in_hand - sum(map(model.owed, model.debts))
+            expected = [(kind, debt.amount, sale.full_order.grants[number].by_rate) for kind in kinds]
+            assert [
+                (summary.kind, summary.total, summary.by_rate) for summary in summaries if summary.refund == number
+            ] == expected
+        assert sum(summary.kind.sign * summary.total for summary in summaries) == model.retained - sum(
+            map(model.owed, model.debts)
+        )
         gross, tax, provisional = sale.books("gross"), sale.books("tax"), max(0, model.unassigned - model.lost)
         assert sum(gross.values()) == model.ungranted - provisional
-        for rate, rest in gross.items():
-            assert 0 <= tax[rate] <= rest
-            assert abs(tax[rate] - Fraction(rest * rate, 100_000 + rate)) <= 3 + len(summaries)  # rounding per document
-        if not provisional and all(one.named.total() == one.amount for one in model.debts):
-            assert all(gross[rate] >= model.left(sku) for sku, rate in RATES.items())
+        for rate, amount in gross.items():
+            assert 0 <= tax[rate] <= amount
+            assert abs(tax[rate] - Fraction(amount * rate, 100_000 + rate)) <= 3 + len(
+                summaries
+            )  # rounding per document
+        if not provisional and all(debt.itemised.total() == debt.amount for debt in model.debts):
+            assert all(gross[rate] >= model.refundable(sku) for sku, rate in RATES.items())

@@ -71,9 +71,9 @@ outcomes = st.sampled_from(["authorised", "action", "pending", "declined"])
 quantity = st.integers(1, 3)
 
 
-def granted(found: FullOrder) -> int:
+def total_granted(full_order: FullOrder) -> int:
     """Return the sum of the grants that are neither withdrawn nor provisional."""
-    return sum(one.amount for one in found.grants.values() if one.is_valid and one.origin != "provider")
+    return sum(grant.amount for grant in full_order.grants.values() if grant.is_valid and grant.origin != "provider")
 
 
 class OrderRules(RuleBasedStateMachine):
@@ -81,57 +81,57 @@ class OrderRules(RuleBasedStateMachine):
         super().__init__()
         self.shelf, self.bank = Shelf(), Bank()
         self.now_ms = 1
-        self.captures_at_once = False
+        self.captures_immediately = False
         self.patches = [patch.object(payment_rules, "PAYMENTS_MAX", 3), patch.object(refund_rules, "GRANTS_MAX", 3)]
         self.patches += [
             patch.object(fulfilment_rules, name, 3) for name in ("SHIPMENTS_MAX", "RETURNS_MAX", "OPEN_RETURNS_MAX")
         ]
         self.patches.append(patch.object(payment_rules, "PAY_AGAIN_MS", EXPIRES_MS))
         self.patches.append(patch.object(jobs, "now_ms", lambda: self.now_ms))
-        for one in self.patches:
-            one.start()
+        for patcher in self.patches:
+            patcher.start()
 
     def teardown(self) -> None:
         try:
             # Skip this after a failure, whose cause would be masked by follow-on errors.
             if self.shelf.records and sys.exception() is None:
-                self.let_it_end()
-                bring_to_an_end(self)
-                self.let_it_end()
+                self.run_to_completion()
+                finish_as_staff(self)
+                self.run_to_completion()
         finally:
-            for one in self.patches:
-                one.stop()
+            for patcher in self.patches:
+                patcher.stop()
 
     @initialize(
         quantities=st.lists(quantity, min_size=1, max_size=3),
         prices=st.lists(st.integers(0, 4), min_size=3),
         capture=st.sampled_from(CaptureMode),
-        begun=st.sampled_from([0, 1, 1, 1, 2, 2, 3, 4, 4, 4]),
+        stage=st.sampled_from([0, 1, 1, 1, 2, 2, 3, 4, 4, 4]),
         outcome=outcomes,
         lost=st.booleans(),
-        less=st.sampled_from([0, 0, 1]),
+        shortfall=st.sampled_from([0, 0, 1]),
         at_once=st.booleans(),
     )
-    def begin(
-        self, quantities: list[int], prices: list[int], capture: CaptureMode, begun: int,
-        outcome: str = "authorised", lost: bool = False, less: int = 0, at_once: bool = False,
+    def set_up(
+        self, quantities: list[int], prices: list[int], capture: CaptureMode, stage: int,
+        outcome: str = "authorised", lost: bool = False, shortfall: int = 0, at_once: bool = False,
     ) -> None:  # fmt: skip
         """Place an order and advance it to `stage`, because random commands rarely get far.
 
         The stages are 0 (placed), 1 (payment sent), 2 (payment processed), 3 (shipped) and 4 (delivered).
         """
-        self.captures_at_once = at_once
+        self.captures_immediately = at_once
         self.place(quantities, prices)
-        if begun >= 1:
+        if stage >= 1:
             self.pay(capture)
-        if begun == 1:
-            self.work(0, outcome, less, lost=lost, twice=False)
-        if begun >= 2:
-            self.work_off()
-        if begun >= 3:
+        if stage == 1:
+            self.run_due_job(0, outcome, shortfall, lost=lost, twice=False)
+        if stage >= 2:
+            self.run_jobs()
+        if stage >= 3:
             self.ship("cup", 1)
             self.ship("cup", 1)
-        if begun >= 4:
+        if stage >= 4:
             self.deliver(1)
             self.deliver(2)
 
@@ -186,37 +186,37 @@ class OrderRules(RuleBasedStateMachine):
 
     # --- commands: applied, or rejected without side effects ------ ---------------------------------------------------
 
-    def command(self, decide: Callable[[Draft], object]) -> bool:
-        found = self.full_order()
-        draft = Draft(found, self.now_ms)
+    def try_command(self, decide: Callable[[Draft], object]) -> bool:
+        full_order = self.full_order()
+        draft = Draft(full_order, self.now_ms)
         try:
             decide(draft)
-        except Problem as refused:
-            problem = refused
+        except Problem as error:
+            problem = error
         else:
             self.shelf.write(checked_operations(draft))
             return True
         assert problem.kind.status in (404, 409, 422)
-        assert found == self.full_order()  # rules must not mutate their input
+        assert full_order == self.full_order()  # rules must not mutate their input
         return False
 
     @precondition(lambda self: self.shelf.records)
     @invariant()
-    def the_actions_can_be_told(self) -> None:
+    def check_overview(self) -> None:
         """Build the overview, which dry-runs rules in arbitrary states. They may reject, but must not crash."""
-        found = self.full_order()
-        build_overview(found, self.now_ms, Restore(), is_staff=True)
-        assert found == self.full_order()
+        full_order = self.full_order()
+        build_overview(full_order, self.now_ms, Restore(), is_staff=True)
+        assert full_order == self.full_order()
 
     @rule(capture=st.sampled_from(CaptureMode), card=st.sampled_from(["tok", "tok", "another"]))
     def pay(self, capture: CaptureMode, card: str = "tok") -> None:
         before = self.full_order()
-        if self.command(lambda draft: payment_rules.pay(draft, CARD, card, capture)):
+        if self.try_command(lambda draft: payment_rules.pay(draft, CARD, card, capture)):
             assert self.now_ms < before.order.expires_ms
-            assert not any(one.captured for one in before.payments.values())
+            assert not any(payment.captured for payment in before.payments.values())
             if before.order.live_payment in self.full_order().payments and before.order.live_payment:
-                given_up = self.full_order().payments[before.order.live_payment]
-                assert given_up.state == "failed" or given_up.is_unwanted
+                abandoned = self.full_order().payments[before.order.live_payment]
+                assert abandoned.state == "failed" or abandoned.is_unwanted
 
     @rule(attempt=st.integers(1, 3), amount=st.none() | st.integers(1, 30))
     def capture(self, attempt: int, amount: int | None) -> None:
@@ -227,47 +227,47 @@ class OrderRules(RuleBasedStateMachine):
             if amount is not None:
                 draft.put(payment, capture_amount=min(amount, payment.capture_amount))
 
-        self.command(capture)
+        self.try_command(capture)
 
     @rule(amount=st.none() | st.integers(1, 30))
     def refund(self, amount: int | None) -> None:
-        before = granted(self.full_order())
-        if self.command(lambda draft: refund_rules.refund(draft, amount, "late", in_addition=True)):
-            assert granted(self.full_order()) == (self.order.captured if amount is None else before + amount)
+        before = total_granted(self.full_order())
+        if self.try_command(lambda draft: refund_rules.refund(draft, amount, "late", in_addition=True)):
+            assert total_granted(self.full_order()) == (self.order.captured if amount is None else before + amount)
 
     @rule(sku=st.sampled_from(SKUS), count=quantity, is_amount=st.booleans())
     def refund_line(self, sku: str, count: int, is_amount: bool = False) -> None:
         line = RefundLine(sku, 0, count) if is_amount else RefundLine(sku, count, 0)
-        self.command(lambda draft: refund_rules.refund(draft, None, "broken", [line], in_addition=True))
+        self.try_command(lambda draft: refund_rules.refund(draft, None, "broken", [line], in_addition=True))
 
     @rule(number=st.integers(1, 4))
-    def a_refund_fails_later(self, number: int) -> None:
-        found = self.full_order()
-        refund = found.refunds.get(number)
+    def fail_completed_refund(self, number: int) -> None:
+        full_order = self.full_order()
+        refund = full_order.refunds.get(number)
         if refund is not None and refund.state == "succeeded" and refund.origin == "shop":
-            self.account(found.payments[refund.attempt]).refunds[refund.request_key] = (refund.amount, "failed")
+            self.account(full_order.payments[refund.attempt]).refunds[refund.request_key] = (refund.amount, "failed")
             self.apply(lambda draft: refund_rules.refund_failed(draft, number, "refund_failed"))
 
     @rule(number=st.integers(1, 4))
     def settle_outside(self, number: int) -> None:
         before = self.full_order()
-        if self.command(lambda draft: refund_rules.pay_out(draft, number, Payout.OUTSIDE, "by transfer")):
+        if self.try_command(lambda draft: refund_rules.pay_out(draft, number, Payout.OUTSIDE, "by transfer")):
             assert self.order.refunded == before.order.refunded + before.grants[number].outstanding
 
     @rule(number=st.integers(1, 4))
     def retry(self, number: int) -> None:
-        self.command(lambda draft: refund_rules.pay_out(draft, number, Payout.PROVIDER))
+        self.try_command(lambda draft: refund_rules.pay_out(draft, number, Payout.PROVIDER))
 
     @rule(number=st.integers(1, 4))
     def withdraw_grant(self, number: int) -> None:
-        self.command(lambda draft: refund_rules.withdraw_grant(draft, number, "a mistake"))
+        self.try_command(lambda draft: refund_rules.withdraw_grant(draft, number, "a mistake"))
 
-    @rule(really=st.integers(0, 3), is_broken=st.booleans())
-    def cancel(self, really: int, is_broken: bool = False) -> None:
-        if really:  # keep cancellation rare, because little can happen after it
+    @rule(skip=st.integers(0, 3), is_broken=st.booleans())
+    def cancel(self, skip: int, is_broken: bool = False) -> None:
+        if skip:  # keep cancellation rare, because little can happen after it
             return
         before = self.order
-        if self.command(
+        if self.try_command(
             lambda draft: cancellation_rules.cancel(draft, "no", (LineItem("cup", 1),) if is_broken else ())
         ):
             assert not any(line.shipped for line in before.lines)
@@ -276,32 +276,36 @@ class OrderRules(RuleBasedStateMachine):
     @rule(sku=st.sampled_from(SKUS), count=quantity, restocked=st.integers(0, 2), amount=st.none() | st.integers(0, 9))
     def cancel_line(self, sku: str, count: int, restocked: int = 0, amount: int | None = None) -> None:
         before = self.full_order()
-        back = (LineItem(sku, restocked),) if restocked else ()
+        restocked_items = (LineItem(sku, restocked),) if restocked else ()
         goods = (LineItem(sku, count),)
-        if not self.command(lambda draft: cancellation_rules.cancel_lines(draft, goods, "gone", back, amount)):
+        if not self.try_command(
+            lambda draft: cancellation_rules.cancel_lines(draft, goods, "gone", restocked_items, amount)
+        ):
             return
         if amount is None:
-            self.no_more_went_back_than_they_still_had(before, {sku: count})
+            self.check_grant(before, {sku: count})
         else:
-            assert granted(self.full_order()) == granted(before) + amount
+            assert total_granted(self.full_order()) == total_granted(before) + amount
 
-    def no_more_went_back_than_they_still_had(self, before: FullOrder, gone: dict[str, int]) -> None:
+    def check_grant(self, before: FullOrder, units: dict[str, int]) -> None:
         """Check the amount granted for the cancelled or returned `units`.
 
         It never exceeds their price, and equals it unless an earlier grant may cover them or too little money remains.
         """
         order = before.order
-        price = sum(line.unit_price * gone.get(line.sku, 0) for line in order.lines)
-        back = granted(self.full_order()) - granted(before)
-        assert 0 <= back <= price
-        may_count = any(line.sku in gone for one in before.grants.values() if one.is_valid for line in one.lines)
-        if order.captured >= order.owed and not may_count:
-            assert back == min(price, order.captured - granted(before))
+        price = sum(line.unit_price * units.get(line.sku, 0) for line in order.lines)
+        granted = total_granted(self.full_order()) - total_granted(before)
+        assert 0 <= granted <= price
+        may_overlap = any(
+            line.sku in units for grant in before.grants.values() if grant.is_valid for line in grant.lines
+        )
+        if order.captured >= order.owed and not may_overlap:
+            assert granted == min(price, order.captured - total_granted(before))
 
     @rule(sku=st.sampled_from(SKUS), count=quantity)
     def ship(self, sku: str, count: int) -> None:
         before = self.order
-        if self.command(lambda draft: fulfilment_rules.ship(draft, (LineItem(sku, count),), "Post", "P")):
+        if self.try_command(lambda draft: fulfilment_rules.ship(draft, (LineItem(sku, count),), "Post", "P")):
             assert before.state is OrderState.CONFIRMED
             assert before.captured >= before.owed
             assert self.full_order().has_address
@@ -314,90 +318,96 @@ class OrderRules(RuleBasedStateMachine):
 
     @precondition(lambda self: self.shelf.records and self.order.is_handed_over)
     @invariant()
-    def only_open_units_are_handed_over(self) -> None:
+    def check_handover(self) -> None:
         assert self.order.state is OrderState.CONFIRMED
         assert any(line.open for line in self.order.lines)
 
     @rule(count=quantity)
     def send_replacement(self, count: int) -> None:
         before = self.full_order()
-        if self.command(lambda draft: fulfilment_rules.send_replacement(draft, (LineItem("cup", count),), "Post", "P")):
+        if self.try_command(
+            lambda draft: fulfilment_rules.send_replacement(draft, (LineItem("cup", count),), "Post", "P")
+        ):
             assert count <= before.order.lines[0].delivered
             assert not before.order.holds
             assert (self.order.lines, self.full_order().grants) == (before.order.lines, before.grants)
 
     @rule()
-    def attend(self) -> None:
-        self.command(lambda draft: draft.clear_flags(*draft.order.holds))
-        self.command(payment_rules.dismiss_flags)
+    def clear_flags(self) -> None:
+        self.try_command(lambda draft: draft.clear_flags(*draft.order.holds))
+        self.try_command(payment_rules.dismiss_flags)
 
     @rule()
-    def say_where_to(self) -> None:
+    def change_address(self) -> None:
         before = self.order
-        if self.command(lambda draft: fulfilment_rules.change_address(draft, ADDRESS)):
+        if self.try_command(lambda draft: fulfilment_rules.change_address(draft, ADDRESS)):
             assert before.is_in_progress
             assert not 0 < before.forget_by_ms <= self.now_ms
 
     @rule()
-    def erase_the_customer(self) -> None:
+    def erase_customer(self) -> None:
         """Erase the customer, or rerun the erasure job before or after its deadline."""
         by_ms = self.order.forget_by_ms or self.now_ms + FORGET_WITHIN_MS
-        is_last = self.now_ms >= by_ms
-        self.command(lambda draft: erasure.forget(draft, by_ms, deadline_passed=is_last))
-        if is_last:
+        deadline_passed = self.now_ms >= by_ms
+        self.try_command(lambda draft: erasure.forget(draft, by_ms, deadline_passed=deadline_passed))
+        if deadline_passed:
             assert not self.full_order().has_address
 
     @invariant()
-    def an_erased_customers_address_is_there_while_it_is_needed(self) -> None:
+    def check_address_retention(self) -> None:
         if not self.shelf.records:
             return
-        found = self.full_order()
-        if found.order.forget_by_ms and not (found.order.is_in_progress or found.order.owes_refund):
-            assert not found.has_address
-        if found.order.is_in_progress and not 0 < found.order.forget_by_ms <= self.now_ms:
-            assert found.has_address
+        full_order = self.full_order()
+        if full_order.order.forget_by_ms and not (full_order.order.is_in_progress or full_order.order.owes_refund):
+            assert not full_order.has_address
+        if full_order.order.is_in_progress and not 0 < full_order.order.forget_by_ms <= self.now_ms:
+            assert full_order.has_address
 
     @rule(number=st.integers(1, 3))
     def deliver(self, number: int) -> None:
-        self.command(lambda draft: fulfilment_rules.deliver(draft, number))
+        self.try_command(lambda draft: fulfilment_rules.deliver(draft, number))
 
     @rule(number=st.integers(1, 3), some=st.none() | quantity)
-    def lose(self, number: int, some: int | None = None) -> None:
+    def lose_parcel(self, number: int, some: int | None = None) -> None:
         """Mark a parcel as lost, or only `count` units of its first product."""
         before = self.full_order()
-        sent = before.shipments.get(number)
-        lost = None if some is None or sent is None else (LineItem((sent.lines or sent.replacements)[0].sku, some),)
-        if self.command(lambda draft: fulfilment_rules.mark_lost(draft, number, lost, "nobody has seen it")):
-            assert sent is not None
-            self.is_to_be_shipped_again(before, sent.goods if lost is None else lost)
+        shipment = before.shipments.get(number)
+        lost = (
+            None
+            if some is None or shipment is None
+            else (LineItem((shipment.lines or shipment.replacements)[0].sku, some),)
+        )
+        if self.try_command(lambda draft: fulfilment_rules.mark_lost(draft, number, lost, "nobody has seen it")):
+            assert shipment is not None
+            self.check_units_reopened(before, shipment.goods if lost is None else lost)
 
     @rule(number=st.integers(1, 3), restocked=st.none() | st.builds(LineItem, st.sampled_from(SKUS), quantity))
     def take_back(self, number: int, restocked: LineItem | None) -> None:
         before = self.full_order()
         goods = () if restocked is None else (restocked,)
-        if not self.command(lambda draft: fulfilment_rules.take_back(draft, number, goods, "nobody lives there")):
+        if not self.try_command(lambda draft: fulfilment_rules.take_back(draft, number, goods, "nobody lives there")):
             return
         if before.shipments[number].state == "shipped":
-            self.is_to_be_shipped_again(before, before.shipments[number].goods)
+            self.check_units_reopened(before, before.shipments[number].goods)
 
-    def is_to_be_shipped_again(self, before: FullOrder, goods: tuple[LineItem, ...]) -> None:
+    def check_units_reopened(self, before: FullOrder, goods: tuple[LineItem, ...]) -> None:
         assert self.order.state is (OrderState.CONFIRMED if goods else before.order.state)  # empty for a replacement
         open_before = sum(line.open for line in before.order.lines)
-        assert sum(line.open for line in self.order.lines) == open_before + sum(one.quantity for one in goods)
+        assert sum(line.open for line in self.order.lines) == open_before + sum(item.quantity for item in goods)
 
     @rule(sku=st.sampled_from(SKUS), count=quantity, is_accepted=st.booleans())
-    def ask_to_return(self, sku: str, count: int, is_accepted: bool) -> None:
-        self.command(lambda draft: fulfilment_rules.request_return(draft, (LineItem(sku, count),), "too blue"))
+    def request_return(self, sku: str, count: int, is_accepted: bool) -> None:
+        self.try_command(lambda draft: fulfilment_rules.request_return(draft, (LineItem(sku, count),), "too blue"))
         if is_accepted:
             self.approve(self.order.returns)
 
     @rule(number=st.integers(1, 3))
     def approve(self, number: int) -> None:
-        self.command(lambda draft: fulfilment_rules.approve_return(draft, number, ""))
+        self.try_command(lambda draft: fulfilment_rules.approve_return(draft, number, ""))
 
     @rule(number=st.integers(1, 3))
     def reject(self, number: int) -> None:
-        self.command(lambda draft: fulfilment_rules.reject_return(draft, number, ""))
+        self.try_command(lambda draft: fulfilment_rules.reject_return(draft, number, ""))
 
     @rule(
         number=st.integers(1, 3),
@@ -408,46 +418,46 @@ class OrderRules(RuleBasedStateMachine):
     def receive(self, number: int, arrived: int | None, restocked: LineItem | None, amount: int | None) -> None:
         """Receive `arrived` units of a return, or all outstanding units if it is None."""
         before = self.full_order()
-        asked = before.returns.get(number)
-        some = None if arrived is None or asked is None else (LineItem(asked.lines[0].sku, arrived),)
+        return_request = before.returns.get(number)
+        items = None if arrived is None or return_request is None else (LineItem(return_request.lines[0].sku, arrived),)
         goods = () if restocked is None else (restocked,)
-        if not self.command(lambda draft: fulfilment_rules.receive_return(draft, number, some, goods, amount, "")):
+        if not self.try_command(lambda draft: fulfilment_rules.receive_return(draft, number, items, goods, amount, "")):
             return
-        assert asked is not None
-        (came,) = asked.awaited_lines if some is None else some
-        assert self.returned() == sum(line.returned for line in before.order.lines) + came.quantity
+        assert return_request is not None
+        (received,) = return_request.awaited_lines if items is None else items
+        assert self.returned() == sum(line.returned for line in before.order.lines) + received.quantity
         if amount is None:
-            self.no_more_went_back_than_they_still_had(before, {came.sku: came.quantity})
+            self.check_grant(before, {received.sku: received.quantity})
 
     @rule(number=st.integers(1, 3))
     def close(self, number: int) -> None:
         """Close a return, which makes any units that never arrived returnable again."""
         returned = self.returned()
-        if self.command(lambda draft: fulfilment_rules.close_return(draft, number, "")):
+        if self.try_command(lambda draft: fulfilment_rules.close_return(draft, number, "")):
             assert self.returned() == returned
             assert self.order.return_status == "closed" or number < self.order.returns
 
     def returned(self) -> int:
         return sum(line.returned for line in self.order.lines)
 
-    @rule(passed_ms=st.sampled_from([1, 100, EXPIRES_MS]))
-    def wait(self, passed_ms: int) -> None:
-        self.now_ms += passed_ms
+    @rule(elapsed_ms=st.sampled_from([1, 100, EXPIRES_MS]))
+    def wait(self, elapsed_ms: int) -> None:
+        self.now_ms += elapsed_ms
 
     @rule()
-    def time_is_over(self) -> None:
+    def pass_deadline(self) -> None:
         self.now_ms = max(self.now_ms, self.order.expires_ms)
         for job in self.jobs():
             if job.kind == "expire" and job.due_ms <= self.now_ms:
-                self.do(job, "", 0, lost=False)
+                self.run_job(job, "", 0, lost=False)
 
     # --- workers, modelled on `payment_jobs.py` -- --------------------------------------------------------------------
 
     @rule(
-        choice=st.integers(0, 9), outcome=outcomes, less=st.sampled_from([0, 0, 0, 1]),
+        choice=st.integers(0, 9), outcome=outcomes, shortfall=st.sampled_from([0, 0, 0, 1]),
         lost=st.booleans(), twice=st.booleans(),
     )  # fmt: skip
-    def work(self, choice: int, outcome: str, less: int, lost: bool, twice: bool) -> None:
+    def run_due_job(self, choice: int, outcome: str, shortfall: int, lost: bool, twice: bool) -> None:
         """Run one due job.
 
         With `lost`, the bank acts but its response is lost. With `twice`, the job runs again, as after a webhook.
@@ -455,89 +465,91 @@ class OrderRules(RuleBasedStateMachine):
         due = [job for job in self.jobs() if job.due_ms <= self.now_ms]
         if due:
             job = due[choice % len(due)]
-            self.do(job, outcome, less, lost=lost)
+            self.run_job(job, outcome, shortfall, lost=lost)
             if twice:
-                self.do(job, outcome, less, lost=False)
+                self.run_job(job, outcome, shortfall, lost=False)
 
     @rule()
-    def work_off(self) -> None:
+    def run_jobs(self) -> None:
         """Run up to five due jobs without injecting failures."""
         for _ in range(5):
-            self.work(0, "authorised", 0, lost=False, twice=False)
+            self.run_due_job(0, "authorised", 0, lost=False, twice=False)
 
     @rule(yes=st.booleans())
-    def the_bank_decides(self, yes: bool) -> None:
+    def resolve_pending(self, yes: bool) -> None:
         self.decide("pending", yes=yes)
 
     @rule(yes=st.booleans())
-    def the_customer_decides(self, yes: bool) -> None:
+    def resolve_challenge(self, yes: bool) -> None:
         self.decide("action", yes=yes)
 
-    @rule(really=st.integers(0, 3))
-    def somebody_takes_it_at_the_bank(self, really: int) -> None:
+    @rule(skip=st.integers(0, 3))
+    def capture_at_bank(self, skip: int) -> None:
         for payment in self.full_order().payments.values():
             account = self.bank.accounts.get(f"{ORDER_ID}:{payment.attempt}:authorise")
-            if account is not None and not really:
+            if account is not None and not skip:
                 self.bank.take_by_hand(account)
 
     @rule(
         amount=st.integers(1, 9),
-        how=st.sampled_from(
+        event=st.sampled_from(
             ["refund", "refund", "charge back", "charge back what was refunded", "win", "lose", "lapse"]
         ),
     )
-    def money_moves_without_us(self, amount: int, how: str) -> None:
+    def change_at_bank(self, amount: int, event: str) -> None:
         """Simulate an external refund, chargeback, dispute outcome or expired hold, and queue a job to detect it."""
         for payment in self.full_order().payments.values():
             account = self.bank.accounts.get(f"{ORDER_ID}:{payment.attempt}:authorise")
             if account is None:
                 continue
-            if how == "refund":
+            if event == "refund":
                 account.refunded_by_hand += min(amount, max(0, account.left))
-            elif how == "charge back":
+            elif event == "charge back":
                 account.charged_back += min(amount, max(0, account.left))
-            elif how == "charge back what was refunded":
+            elif event == "charge back what was refunded":
                 account.charged_back += min(amount, account.captured - account.charged_back)
-            elif how == "win":
+            elif event == "win":
                 account.charged_back = account.lost
-            elif how == "lose":
+            elif event == "lose":
                 account.lost = account.charged_back
             elif account.holds:
                 account.state = "lapsed"
             self.shelf.write([jobs.put(Service.ORDERS, "payment", f"{ORDER_ID}-{payment.attempt}", once=True)])
 
-    def decide(self, who: str, *, yes: bool) -> None:
+    def decide(self, state: str, *, yes: bool) -> None:
         for payment in self.full_order().payments.values():
             account = self.bank.accounts.get(f"{ORDER_ID}:{payment.attempt}:authorise")
-            if account is not None and account.state == who:
+            if account is not None and account.state == state:
                 self.bank.decide(account, payment.amount, yes=yes)
 
-    def do(self, job: Job, outcome: str, less: int, *, lost: bool) -> None:
+    def run_job(self, job: Job, outcome: str, shortfall: int, *, lost: bool) -> None:
         match job.kind:
             case "expire":
                 self.finish(job, cancellation_rules.expire)
             case "payment":
-                self.do_payment(job, outcome, less, lost=lost)
+                self.run_payment_job(job, outcome, shortfall, lost=lost)
             case "refund":
-                self.do_refund(job, outcome, lost=lost)
+                self.run_refund_job(job, outcome, lost=lost)
             case "forget-guest":
                 self.finish(job, lambda draft: erasure.forget(draft, self.now_ms, deadline_passed=True))
             case _:
                 raise AssertionError(job)
 
-    def do_payment(self, job: Job, outcome: str, less: int, *, lost: bool) -> None:
+    def run_payment_job(self, job: Job, outcome: str, shortfall: int, *, lost: bool) -> None:
         attempt = int(job.subject.partition("-")[2])
         payment = self.full_order().payments[attempt]
         match payment.state:
             case "authorising" | "unknown":
-                at_once = self.captures_at_once and payment.capture is CaptureMode.AUTOMATIC
-                account = self.bank.authorise(payment.request_key, payment.amount, outcome, less, at_once=at_once)
+                immediate_capture = self.captures_immediately and payment.capture is CaptureMode.AUTOMATIC
+                account = self.bank.authorise(
+                    payment.request_key, payment.amount, outcome, shortfall, at_once=immediate_capture
+                )
                 if lost:
                     self.apply(lambda draft: payment_rules.on_no_response(draft, attempt))
                 else:
-                    self.told(job, payment, account)
+                    self.record_authorisation(job, payment, account)
             case "requires_action":
-                self.told(job, payment, self.account(payment))
+                self.record_authorisation(job, payment, self.account(payment))
             case "capturing" if (
                 outcome == "declined"
                 and not self.account(payment).by_hand
@@ -549,24 +561,24 @@ class OrderRules(RuleBasedStateMachine):
                 account = self.account(payment)
                 charge = self.bank.capture(payment.request_key, account, payment.capture_amount)
                 if charge is None and not lost:
-                    now = self.bank.charge(account)
-                    self.finish(job, lambda draft: payment_rules.on_capture_rejected(draft, attempt, now))
+                    current = self.bank.charge(account)
+                    self.finish(job, lambda draft: payment_rules.on_capture_rejected(draft, attempt, current))
                 elif charge is not None and not lost:
                     self.finish(job, lambda draft: payment_rules.on_captured(draft, attempt, charge))
             case "voiding":
                 account = self.account(payment)
                 if not self.bank.void(account) and account.captured:
-                    taken = self.bank.charge(account)
-                    self.finish(job, lambda draft: payment_rules.on_captured(draft, attempt, taken))
+                    captured = self.bank.charge(account)
+                    self.finish(job, lambda draft: payment_rules.on_captured(draft, attempt, captured))
                 elif not lost:
                     self.finish(job, lambda draft: payment_rules.on_voided(draft, attempt))
             case "authorised" | "partially_captured" | "captured":
-                now = self.bank.charge_now(self.account(payment))
-                self.finish(job, lambda draft: reconciliation_rules.reconcile(draft, attempt, now))
+                current = self.bank.charge_now(self.account(payment))
+                self.finish(job, lambda draft: reconciliation_rules.reconcile(draft, attempt, current))
             case _:
                 self.finish(job, lambda draft: None)
 
-    def told(self, job: Job, payment: Payment, account: Account) -> None:
+    def record_authorisation(self, job: Job, payment: Payment, account: Account) -> None:
         attempt = payment.attempt
 
         def decide(draft: Draft) -> None:
@@ -590,16 +602,16 @@ class OrderRules(RuleBasedStateMachine):
 
         self.finish(job, decide)
 
-    def do_refund(self, job: Job, outcome: str, *, lost: bool) -> None:
-        found = self.full_order()
+    def run_refund_job(self, job: Job, outcome: str, *, lost: bool) -> None:
+        full_order = self.full_order()
         number = int(job.subject.partition("-")[2])
-        asked = found.refunds[number]
-        if asked.state != "pending":
+        refund = full_order.refunds[number]
+        if refund.state != "pending":
             self.finish(job, lambda draft: None)
             return
-        account = self.account(found.payments[asked.attempt])
-        ends = {"declined": "failed", "pending": "pending"}.get(outcome, "succeeded")
-        state = self.bank.refund(asked.request_key, account, asked.amount, ends)
+        account = self.account(full_order.payments[refund.attempt])
+        refund_outcome = {"declined": "failed", "pending": "pending"}.get(outcome, "succeeded")
+        state = self.bank.refund(refund.request_key, account, refund.amount, refund_outcome)
         if lost or state == "pending":
             return
         if state == "succeeded":
@@ -618,8 +630,8 @@ class OrderRules(RuleBasedStateMachine):
         draft = Draft(self.full_order(), self.now_ms)
         decide(draft)
         operations = checked_operations(draft)
-        written = {one.key if isinstance(one, kvstore.Put) else one.start for one in operations
-                   if isinstance(one, kvstore.Put | kvstore.Delete)}  # fmt: skip
+        written = {op.key if isinstance(op, kvstore.Put) else op.start for op in operations
+                   if isinstance(op, kvstore.Put | kvstore.Delete)}  # fmt: skip
         key = write_of(job).key
         self.shelf.write([*operations, *([] if key in written else [kvstore.Delete(key)])])
 
@@ -627,10 +639,10 @@ class OrderRules(RuleBasedStateMachine):
     # -----------------------------------------------------------------
 
     @rule(attempt=st.integers(1, 3), number=st.integers(1, 4), what=st.integers(0, 6))
-    def late(self, attempt: int, number: int, what: int) -> None:
+    def apply_stale_response(self, attempt: int, number: int, what: int) -> None:
         """Check that the rules reject a stale response, even though job fencing already prevents one."""
-        found = self.full_order()
-        payment, refund = found.payments.get(attempt), found.refunds.get(number)
+        full_order = self.full_order()
+        payment, refund = full_order.payments.get(attempt), full_order.refunds.get(number)
         charge = self.bank.charge(Account("ch-x", "authorised", 9, 9))
         hold = self.bank.charge(Account("ch-x", "authorised", 9))
         response, expected = [
@@ -656,32 +668,36 @@ class OrderRules(RuleBasedStateMachine):
         ][what]
         subject = refund if what == 6 else payment
         if subject is None or subject.state not in expected:
-            assert not self.command(response)
+            assert not self.try_command(response)
 
     # --- invariants -------- ------------------------------------------------------------------------------------------
 
     @precondition(lambda self: self.shelf.records)
     @invariant()
-    def the_auditor_finds_nothing(self) -> None:
+    def check_audit(self) -> None:
         findings = Findings()
-        ORDER_CHECKS.run(self.case(), findings)
-        for stock in self.stocks(self.case()):
+        ORDER_CHECKS.run(self.audit_case(), findings)
+        for stock in self.stocks(self.audit_case()):
             PRODUCT_CHECKS.run(stock, findings)
         assert not findings.violations, findings.violations[0]
 
     @precondition(lambda self: self.shelf.records)
     @invariant()
-    def the_bank_says_the_same(self) -> None:
-        found = self.full_order()
-        total = found.order.total
+    def check_bank(self) -> None:
+        full_order = self.full_order()
+        total = full_order.order.total
         assert sum(account.captured for account in self.bank.accounts.values()) <= total
-        assert len([one for one in self.bank.accounts.values() if one.holds or one.captured]) <= 1, "charged twice"
-        for payment in found.payments.values():
+        assert len([account for account in self.bank.accounts.values() if account.holds or account.captured]) <= 1, (
+            "charged twice"
+        )
+        for payment in full_order.payments.values():
             account = self.bank.accounts.get(f"{ORDER_ID}:{payment.attempt}:authorise")
             if account is None:
                 assert payment.state in ("created", "authorising", "unknown", "failed")
                 if payment.state == "failed":  # otherwise a stalled worker could still send it
-                    events = [event.type for event in self.case().events if event.data == {"attempt": payment.attempt}]
+                    events = [
+                        event.type for event in self.audit_case().events if event.data == {"attempt": payment.attempt}
+                    ]
                     assert "payment.authorising" not in events, (
                         "the payment was queued, then failed without reaching the bank"
                     )
@@ -698,20 +714,20 @@ class OrderRules(RuleBasedStateMachine):
             if payment.state == "voided":
                 assert account.state in ("voided", "declined", "lapsed")
 
-    def case(self) -> Case:
-        found = self.full_order()
-        order = found.order
+    def audit_case(self) -> Case:
+        full_order = self.full_order()
+        order = full_order.order
         states = [record.key for record in self.shelf.prefixed(b"orders/order-state/")]
         assert len(states) == 1
         attention = self.shelf.records.get(attention_index_key(order))
         return Case(
             key=b"orders/order/12",
             order=order,
-            payments=tuple(found.payments.values()),
-            grants=tuple(found.grants.values()),
-            refunds=tuple(found.refunds.values()),
-            shipments=tuple(found.shipments.values()),
-            returns=tuple(found.returns.values()),
+            payments=tuple(full_order.payments.values()),
+            grants=tuple(full_order.grants.values()),
+            refunds=tuple(full_order.refunds.values()),
+            shipments=tuple(full_order.shipments.values()),
+            returns=tuple(full_order.returns.values()),
             events=tuple(decode_event(record.value) for record in self.shelf.prefixed(b"orders/order-event/12/")),
             # Include the job that a real erasure would have queued.
             jobs=DurableJobs(
@@ -722,125 +738,129 @@ class OrderRules(RuleBasedStateMachine):
             in_user_index=True,
             attention=attention.value.decode() if attention is not None else None,
             cart=None,
-            has_address=found.has_address,
+            has_address=full_order.has_address,
             has_proof=b"orders/order-proof/12" in self.shelf.records,
             open_returns=frozenset(record.key for record in self.shelf.prefixed(b"orders/open-return/")),
         )
 
     def stocks(self, case: Case) -> list[ProductStock]:
-        promised = ExpectedStock()
-        promised.add(case)
+        expected = ExpectedStock()
+        expected.add(case)
         stocks = []
         for line in case.order.lines:
-            numbers = [self.shelf.number(f"orders/units/{line.sku}/{what}".encode()) for what in
+            counts = [self.shelf.number(f"orders/units/{line.sku}/{name}".encode()) for name in
                        ("on_hand", "reserved", "total")]  # fmt: skip
             stocks.append(
                 ProductStock(
-                    line.sku, True, *numbers, STOCK, promised.reserved[line.sku], promised.allocated[line.sku],
-                    promised.shipped[line.sku], promised.restocked[line.sku],
+                    line.sku, True, *counts, STOCK, expected.reserved[line.sku], expected.allocated[line.sku],
+                    expected.shipped[line.sku], expected.restocked[line.sku],
                 )
             )  # fmt: skip
         return stocks
 
     # --- final checks -------------------------------------------------------------------------------------------------
 
-    def work_until_nothing_is_due(self) -> None:
+    def drain_jobs(self) -> None:
         """Advance time and run jobs until none remain. The bank declines pending payments, and customers do nothing."""
         for _ in range(JOBS_MAX):
-            self.the_bank_decides(False)
+            self.resolve_pending(False)
             due = self.jobs()
             if not due:
                 break
             self.now_ms = max(self.now_ms, due[0].due_ms)
-            self.do(due[0], "authorised", 0, lost=False)
-            self.the_auditor_finds_nothing()
-            self.the_bank_says_the_same()
+            self.run_job(due[0], "authorised", 0, lost=False)
+            self.check_audit()
+            self.check_bank()
         assert not self.jobs(), f"jobs remain after running {JOBS_MAX}: {self.jobs()}"
 
-    def let_it_end(self) -> None:
+    def run_to_completion(self) -> None:
         """Poll every payment for unreported changes, drain the job queue, and check the final state."""
         for payment in self.full_order().payments.values():
             self.shelf.write([jobs.put(Service.ORDERS, "payment", f"{ORDER_ID}-{payment.attempt}", once=True)])
-        self.work_until_nothing_is_due()
-        found = self.full_order()
-        order = found.order
+        self.drain_jobs()
+        full_order = self.full_order()
+        order = full_order.order
         assert order.refunds_pending == 0
-        settled = sum(one.amount for one in found.refunds.values() if one.state == "settled_outside")
-        twice = sum(one.given_twice for one in found.payments.values())
-        left = sum(one.left for one in self.bank.accounts.values())
-        assert order.captured - order.refunded - order.disputes.taken == left - settled + twice
+        settled = sum(refund.amount for refund in full_order.refunds.values() if refund.state == "settled_outside")
+        repaid_twice = sum(payment.given_twice for payment in full_order.payments.values())
+        remaining = sum(account.left for account in self.bank.accounts.values())
+        assert order.captured - order.refunded - order.disputes.taken == remaining - settled + repaid_twice
         assert order.state is not OrderState.PENDING_PAYMENT
-        states = {one.state for one in found.grants.values() if one.origin != "provider"}
+        states = {grant.state for grant in full_order.grants.values() if grant.origin != "provider"}
         if order.state is OrderState.CANCELLING:
             assert "open" in states, "the order is still cancelling, but no job remains"
         assert all(
             payment.state in ("authorised", "captured", "partially_captured", "voided", "failed")
-            for payment in found.payments.values()
+            for payment in full_order.payments.values()
         )
         if order.state is OrderState.COMPLETED:
-            assert not any(one.holds for one in self.bank.accounts.values()), "a hold remains on a completed order"
+            assert not any(account.holds for account in self.bank.accounts.values()), (
+                "a hold remains on a completed order"
+            )
         if order.state in (OrderState.CANCELLED, OrderState.EXPIRED):
-            assert not any(one.holds for one in self.bank.accounts.values())
+            assert not any(account.holds for account in self.bank.accounts.values())
             assert order.refundable <= order.outstanding or "withdrawn" in states
-            away = ExpectedStock()  # accounts for parcels lost before the cancellation
-            away.add(self.case())
+            movements = ExpectedStock()  # accounts for parcels lost before the cancellation
+            movements.add(self.audit_case())
             for line in order.lines:
-                left = STOCK - away.shipped[line.sku] + away.restocked[line.sku]
-                assert self.shelf.number(f"orders/units/{line.sku}/on_hand".encode()) == left
+                remaining = STOCK - movements.shipped[line.sku] + movements.restocked[line.sku]
+                assert self.shelf.number(f"orders/units/{line.sku}/on_hand".encode()) == remaining
 
 
 # --- liveness: staff can always complete or cancel an order, and resolve its returns ----- ----------------------------
 
 # In each round, staff capture, ship and deliver (or cancel, if shipping is rejected), and then all jobs run.
 ROUNDS_MAX: Final = 6
-_ENDED: Final = (OrderState.COMPLETED, OrderState.CANCELLED, OrderState.EXPIRED)
+_FINAL_STATES: Final = (OrderState.COMPLETED, OrderState.CANCELLED, OrderState.EXPIRED)
 
 
-def bring_to_an_end(rules: OrderRules) -> None:
+def finish_as_staff(rules: OrderRules) -> None:
     """Drive an idle order to a final state with staff commands.
 
     Individual commands may be rejected, but the order must not get stuck.
     """
     for _ in range(ROUNDS_MAX):
-        if rules.order.state in _ENDED and not rules.order.refunds_pending:
+        if rules.order.state in _FINAL_STATES and not rules.order.refunds_pending:
             break
-        rules.attend()  # a refund or chargeback at the provider puts shipping on hold
-        _take_the_money(rules)
-        _send_the_goods(rules)
+        rules.clear_flags()  # a refund or chargeback at the provider puts shipping on hold
+        _capture_payments(rules)
+        _deliver_or_cancel(rules)
         for number in rules.full_order().grants:
             rules.settle_outside(number)
-        rules.work_until_nothing_is_due()
+        rules.drain_jobs()
     order = rules.order
-    assert order.state in _ENDED, f"staff cannot complete an order that is {order.state}: {order}"
-    _end_the_returns(rules)
+    assert order.state in _FINAL_STATES, f"staff cannot complete an order that is {order.state}: {order}"
+    _resolve_returns(rules)
 
 
-def _take_the_money(rules: OrderRules) -> None:
+def _capture_payments(rules: OrderRules) -> None:
     for attempt in rules.full_order().payments:
-        rules.command(lambda draft, attempt=attempt: payment_rules.capture(draft, attempt))
-    rules.work_until_nothing_is_due()
+        rules.try_command(lambda draft, attempt=attempt: payment_rules.capture(draft, attempt))
+    rules.drain_jobs()
 
 
-def _send_the_goods(rules: OrderRules) -> None:
+def _deliver_or_cancel(rules: OrderRules) -> None:
     for line in rules.order.lines:
         goods = (LineItem(line.sku, line.open),)
         if line.open and not (
-            rules.command(lambda draft, goods=goods: fulfilment_rules.ship(draft, goods, "Post", "P"))
-            or rules.command(
+            rules.try_command(lambda draft, goods=goods: fulfilment_rules.ship(draft, goods, "Post", "P"))
+            or rules.try_command(
                 lambda draft, goods=goods: cancellation_rules.cancel_lines(draft, goods, "it cannot be shipped")
             )
-            or rules.command(lambda draft, goods=goods: cancellation_rules.cancel_lines(draft, goods, "lost", (), 0))
+            or rules.try_command(
+                lambda draft, goods=goods: cancellation_rules.cancel_lines(draft, goods, "lost", (), 0)
+            )
         ):
-            rules.command(lambda draft: cancellation_rules.cancel(draft, "it cannot be shipped"))
+            rules.try_command(lambda draft: cancellation_rules.cancel(draft, "it cannot be shipped"))
     for number, shipment in rules.full_order().shipments.items():
         if shipment.state == "shipped":
-            assert rules.command(lambda draft, number=number: fulfilment_rules.deliver(draft, number))
+            assert rules.try_command(lambda draft, number=number: fulfilment_rules.deliver(draft, number))
 
 
-def _end_the_returns(rules: OrderRules) -> None:
-    for number, ret in rules.full_order().returns.items():
-        if ret.state == "requested":
-            assert rules.command(lambda draft, number=number: fulfilment_rules.reject_return(draft, number, ""))
-        elif ret.state in ("approved", "partially_received"):
-            assert rules.command(lambda draft, number=number: fulfilment_rules.close_return(draft, number, ""))
+def _resolve_returns(rules: OrderRules) -> None:
+    for number, return_request in rules.full_order().returns.items():
+        if return_request.state == "requested":
+            assert rules.try_command(lambda draft, number=number: fulfilment_rules.reject_return(draft, number, ""))
+        elif return_request.state in ("approved", "partially_received"):
+            assert rules.try_command(lambda draft, number=number: fulfilment_rules.close_return(draft, number, ""))
     assert not any(line.returning for line in rules.order.lines)

@@ -48,46 +48,48 @@ class Sale:
         self._shop.teardown()  # restore the real limits
         self._shop.place_quoted(lines, replace(priced.quote, shipping_surcharge=surcharge))
         self._shop.shelf.write([kvstore.Put(order_key(ORDER_ID), encode(replace(self._shop.order, is_invoiced=True)))])
-        self.found = self._shop.full_order()
+        self.full_order = self._shop.full_order()
         self.documents: list[Document] = []
-        self._charge = Charge("ch", "EUR", self.found.order.total, self.found.order.total, 0)
+        self._charge = Charge("ch", "EUR", self.full_order.order.total, self.full_order.order.total, 0)
         method = CashOnDelivery().method if on_delivery else _TRANSFER if by_transfer else CARD
-        self.do(payment_rules.pay, method, "", CaptureMode.AUTOMATIC)
+        self.apply(payment_rules.pay, method, "", CaptureMode.AUTOMATIC)
         if by_transfer:
-            self.do(payment_rules.on_action_required, 1, RequiresAction("ch", instructions="IBAN"))
+            self.apply(payment_rules.on_action_required, 1, RequiresAction("ch", instructions="IBAN"))
             if is_paid:
-                self.do(payment_rules.mark_paid, 1, None, "statement 1")
+                self.apply(payment_rules.mark_paid, 1, None, "statement 1")
         else:
-            self.do(payment_rules.on_authorised, 1, replace(self._charge, captured=0) if on_delivery else self._charge)
+            self.apply(
+                payment_rules.on_authorised, 1, replace(self._charge, captured=0) if on_delivery else self._charge
+            )
 
-    def do(self, rule: Callable[..., object], *arguments: Any, **options: Any) -> None:
+    def apply(self, rule: Callable[..., object], *arguments: Any, **options: Any) -> None:
         """Apply a rule, store the change and issue its documents. Raise `Problem` if the rule rejects it."""
-        draft, writes = Draft(self.found, self._shop.now_ms), []
+        draft, writes = Draft(self.full_order, self._shop.now_ms), []
         rule(draft, *arguments, **options)
-        for one in draft.operations():
-            if isinstance(one, kvstore.Append) and one.prefix == WAITING:
-                cause, earlier = decode_cause(one.value), [document.summary for document in self.documents]
+        for operation in draft.operations():
+            if isinstance(operation, kvstore.Append) and operation.prefix == WAITING:
+                cause, earlier = decode_cause(operation.value), [document.summary for document in self.documents]
                 number, grant = Counter(cause.place, 0), draft.grants.get(cause.refund)
                 self.documents.append(build_document(cause, number, _INVOICING, draft.order, grant, earlier))
-            elif not isinstance(one, kvstore.Append):
-                writes.append(one)
+            elif not isinstance(operation, kvstore.Append):
+                writes.append(operation)
         self._shop.shelf.write(writes)
-        self.found = self._shop.full_order()
+        self.full_order = self._shop.full_order()
 
     def accepts(self, rule: Callable[..., object], *arguments: Any, **options: Any) -> bool:
         """Try to apply a rule, and return whether it was accepted."""
         try:
-            self.do(rule, *arguments, **options)
+            self.apply(rule, *arguments, **options)
         except Problem:
             return False
         return True
 
     def deliver(self, **units: int) -> None:
-        self.do(fulfilment_rules.ship, tuple(LineItem(*one) for one in units.items()), "Post", "P")
-        self.do(fulfilment_rules.deliver, self.found.order.shipments)
+        self.apply(fulfilment_rules.ship, tuple(LineItem(*item) for item in units.items()), "Post", "P")
+        self.apply(fulfilment_rules.deliver, self.full_order.order.shipments)
 
     def refund(self, amount: int | None = None, *lines: RefundLine, shipping: int = 0, to_credit: bool = False) -> None:
-        self.do(refund_rules.refund, amount, "sorry", lines, shipping, to_credit=to_credit, in_addition=True)
+        self.apply(refund_rules.refund, amount, "sorry", lines, shipping, to_credit=to_credit, in_addition=True)
 
     def receive(self, sku: str, count: int = 1, agreed: int | None = None, **options: bool) -> None:
         """Request, approve and receive a return, all in one change."""
@@ -97,37 +99,39 @@ class Sale:
             fulfilment_rules.approve_return(draft, number, "")
             fulfilment_rules.receive_return(draft, number, None, (), agreed, "", **options)
 
-        self.do(receive)
+        self.apply(receive)
 
     def succeed(self, number: int = 0) -> None:
         """Mark a refund as succeeded, by default the latest."""
-        self.do(refund_rules.refund_succeeded, number or self.found.order.refunds, "re")
+        self.apply(refund_rules.refund_succeeded, number or self.full_order.order.refunds, "re")
 
     def fail(self, number: int = 0) -> None:
         """Mark a refund as failed, by default the latest."""
-        self.do(refund_rules.refund_failed, number or self.found.order.refunds, "refund_failed")
+        self.apply(refund_rules.refund_failed, number or self.full_order.order.refunds, "refund_failed")
 
-    def at_provider(self, *, dashboard: int = 0, disputed: int = 0, lost: int = 0) -> None:
+    def reconcile(self, *, dashboard: int = 0, disputed: int = 0, lost: int = 0) -> None:
         """Reconcile the order with the provider's totals for dashboard refunds, open disputes and lost disputes."""
-        ours = (one for one in self.found.refunds.values() if one.origin == "shop" and not one.to_credit)
-        refunded = dashboard + sum(one.amount for one in ours if one.state in ("pending", "succeeded"))
+        shop_refunds = (
+            refund for refund in self.full_order.refunds.values() if refund.origin == "shop" and not refund.to_credit
+        )
+        refunded = dashboard + sum(refund.amount for refund in shop_refunds if refund.state in ("pending", "succeeded"))
         charge = replace(self._charge, refunded=refunded, charged_back=disputed + lost, lost=lost)
-        self.do(reconciliation_rules.reconcile, 1, charge)
+        self.apply(reconciliation_rules.reconcile, 1, charge)
 
     @property
     def balance(self) -> Balance:
-        return build_overview(self.found, self._shop.now_ms, Restore(), is_staff=False).balance
+        return build_overview(self.full_order, self._shop.now_ms, Restore(), is_staff=False).balance
 
     def books(self, field: str) -> dict[int, int]:
         """Return the invoiced `net`, `tax` or `gross` amount minus credit notes, by tax rate."""
-        sums: dict[int, int] = {}
+        totals: dict[int, int] = {}
         for document in self.documents:
             sign = {"invoice": 1, "credit_note": -1, "correction": 1}.get(document.summary.kind, 0)
             for part in document.summary.by_rate if sign else ():
-                sums[part.rate] = sums.get(part.rate, 0) + sign * getattr(part, field)
-        return sums
+                totals[part.rate] = totals.get(part.rate, 0) + sign * getattr(part, field)
+        return totals
 
     def audit(self) -> None:
-        findings, case = Findings(), self._shop.case()
+        findings, case = Findings(), self._shop.audit_case()
         ORDER_CHECKS.run(case, findings)
         assert [*findings.violations, *check_documents(case, self.documents, [])] == []

@@ -11,47 +11,47 @@ from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Person, Shop, problem
 
 
-async def test_an_order_says_what_each_caller_can_do(store: kvstore.Client, tmp_path: Path) -> None:
+async def test_overview_lists_the_actions_available_to_the_caller(store: kvstore.Client, tmp_path: Path) -> None:
     async with PaidShop(store, tmp_path) as paid:
         await paid.shop.stock(paid.staff, "cup", 9)
         await paid.shop.stock(paid.staff, "leaflet", 9, price=0)
         order = await paid.placed({"cup": 2, "leaflet": 1})
         path = f"/v1/orders/{order['id']}"
 
-        async def actions(who: Person) -> dict[str, dict[str, Any]]:
-            return {one.pop("name"): one for one in (await paid.get(f"{path}/overview", who))["actions"]}
+        async def actions(caller: Person) -> dict[str, dict[str, Any]]:
+            return {action.pop("name"): action for action in (await paid.get(f"{path}/overview", caller))["actions"]}
 
         assert await actions(paid.buyer) == {"pay": {}, "cancel": {}, "change_address": {}}
-        stranger = await paid.shop.customer()
-        await problem(await paid.shop.orders.get(f"{path}/overview", headers=stranger.headers), 404, "not_found")
+        other_customer = await paid.shop.customer()
+        await problem(await paid.shop.orders.get(f"{path}/overview", headers=other_customer.headers), 404, "not_found")
         await paid.paid(order)
         await paid.becomes(order, payment_status="paid")
         assert set(await actions(paid.buyer)) == {"cancel", "change_address"}
         cups, leaflet = {"sku": "cup", "quantity": 2}, {"sku": "leaflet", "quantity": 1}
-        of_staff = await actions(paid.staff)
-        assert of_staff["ship"] == {"lines": [cups, leaflet]}
-        assert of_staff["refund"] == {"lines": [{"sku": "cup", "quantity": 0}], "amount": 2500}
+        staff_actions = await actions(paid.staff)
+        assert staff_actions["ship"] == {"lines": [cups, leaflet]}
+        assert staff_actions["refund"] == {"lines": [{"sku": "cup", "quantity": 0}], "amount": 2500}
 
         await paid.did(paid.staff, f"{path}/refunds", {"reason": "all of it"})
-        of_staff = await actions(paid.staff)
-        assert (of_staff["ship"], "refund" in of_staff) == ({"lines": [leaflet]}, False)
+        staff_actions = await actions(paid.staff)
+        assert (staff_actions["ship"], "refund" in staff_actions) == ({"lines": [leaflet]}, False)
         assert (await paid.get(f"{path}/overview"))["shipping_hold"] == "refunded"
 
 
-async def test_anybody_gets_a_quote_and_learns_nothing_of_archived_products(shop: Shop) -> None:
+async def test_anonymous_quote_does_not_reveal_archived_products(shop: Shop) -> None:
     staff = await shop.staff()
     await shop.stock(staff, "cup", 3)
     await shop.stock(staff, "vase", 3, currency="JPY")
-    secret = {"name": "Not announced yet", "price": 1, "currency": "USD", "is_active": False}
-    await shop.orders.put("/v1/products/new", json=secret, headers=staff.headers)
+    archived = {"name": "Not announced yet", "price": 1, "currency": "USD", "is_active": False}
+    await shop.orders.put("/v1/products/new", json=archived, headers=staff.headers)
 
-    async def ask(lines: str) -> Any:
+    async def post_quote(lines: str) -> Any:
         pairs = (line.split(":") for line in lines.split(",") if line)
         body = {"lines": [{"sku": sku, "quantity": int(count)} for sku, count in pairs]}
         return await shop.orders.post("/v1/quote", json=body)
 
     async def quote(lines: str) -> Any:
-        return await (await ask(lines)).json()
+        return await (await post_quote(lines)).json()
 
     good = await quote("cup:1,cup:2")
     assert (good["total"], good["currency"], good["can_be_ordered"], len(good["lines"])) == (3750, "EUR", True, 1)
@@ -62,4 +62,4 @@ async def test_anybody_gets_a_quote_and_learns_nothing_of_archived_products(shop
     longest = [f"{number:064}:1000000" for number in range(LINES_MAX + 1)]
     assert len((await quote(",".join(longest[:-1])))["lines"]) == LINES_MAX
     for lines in ("", "cup:0", "cup:-1", "cup:1000001", "..:1", ",".join(longest)):
-        await problem(await ask(lines), 422, "invalid_body")
+        await problem(await post_quote(lines), 422, "invalid_body")

@@ -24,7 +24,7 @@ from services.shared.http import streams
 from services.shared.store.ids import now_ms
 from services.users.records import EVENTS
 from tests.services.orders.fulfilment.test_holds import place_paid_order
-from tests.services.orders.test_restores import confirm, shop_from
+from tests.services.orders.test_restores import confirm_restore, restored_shop
 from tests.services.users.test_administration import give
 from tests.support.imports import ROOT
 from tests.support.patience import PATIENCE_S
@@ -147,11 +147,11 @@ async def test_restore_does_not_revive_a_revoked_key(tmp_path: Path) -> None:
         key = await new_key(shop, admin)
         await store.backup(tmp_path / "backup")
         await revoke(shop, admin, key)
-    async with shop_from(tmp_path / "backup") as paid:
+    async with restored_shop(tmp_path / "backup") as paid:
         assert await request_statuses(paid.shop, key) == [401]
         admin = await paid.shop.admin()
         fresh = await new_key(paid.shop, admin)
-        await confirm(paid, admin)
+        await confirm_restore(paid, admin)
         assert await request_statuses(paid.shop, key, fresh) == [401, 200]
         assert await key_states(paid.shop, admin) == {key.id: "restored", fresh.id: "active"}
 

@@ -28,7 +28,7 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.work import jobs
 from tests.services.orders.invoices.test_invoices import run_job
-from tests.services.orders.test_delivery_addresses import erased, paid_for, parcel, path_of
+from tests.services.orders.test_delivery_addresses import order_path, parcel, place_paid_order, run_erasure
 from tests.services.test_between_services import restored
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import problem
@@ -97,15 +97,15 @@ async def test_erasure_clears_the_index_even_if_an_order_is_damaged(store: kvsto
 
 
 async def test_a_refunded_order_leaves_the_packing_list(paid: PaidShop) -> None:
-    refunded, goodwill = await paid_for(paid), await paid_for(paid)
-    await paid.did(paid.staff, f"{path_of(refunded)}/refunds", {"reason": "sold out"})
-    await paid.did(paid.staff, f"{path_of(goodwill)}/refunds", {"reason": "late", "amount": 100})
-    await problem(await paid.say(paid.staff, f"{path_of(refunded)}/shipments", parcel(1)), 409, "not_paid")
+    refunded, goodwill = await place_paid_order(paid), await place_paid_order(paid)
+    await paid.did(paid.staff, f"{order_path(refunded)}/refunds", {"reason": "sold out"})
+    await paid.did(paid.staff, f"{order_path(goodwill)}/refunds", {"reason": "late", "amount": 100})
+    await problem(await paid.say(paid.staff, f"{order_path(refunded)}/shipments", parcel(1)), 409, "not_paid")
     page = await paid.get("/v1/staff-orders?waits_for=shipment", paid.staff)
     assert ([row["order"]["id"] for row in page["data"]], page["counts"]["shipment"]) == ([goodwill["id"]], 1)
     to_cancel = "/v1/staff-orders?waits_for=cancellation"
     assert [row["order"]["id"] for row in (await paid.get(to_cancel, paid.staff))["data"]] == [refunded["id"]]
-    await paid.did(paid.staff, f"{path_of(refunded)}/cancel", {"reason": "sold out"})
+    await paid.did(paid.staff, f"{order_path(refunded)}/cancel", {"reason": "sold out"})
     assert (await paid.get(to_cancel, paid.staff))["counts"]["cancellation"] == 0
 
 
@@ -168,22 +168,22 @@ async def test_searches_are_audited_and_erasure_removes_personal_terms(paid: Pai
     await problem(await paid.shop.orders.get("/v1/staff-orders", headers=paid.buyer.headers), 403, "forbidden")
 
     for order in (delivered, in_transit):
-        await paid.did(paid.staff, f"{path_of(order)}/shipments", {})
+        await paid.did(paid.staff, f"{order_path(order)}/shipments", {})
     for tracking in ("JJD 0001 2345", "JJD 0001 2399"):
-        await paid.did(paid.staff, f"{path_of(delivered)}/shipments/1/tracking", {"tracking": tracking})
+        await paid.did(paid.staff, f"{order_path(delivered)}/shipments/1/tracking", {"tracking": tracking})
     assert (await search("q=JJD00012399"), await search("q=JJD00012345")) == (both[:1], [])
-    await paid.did(paid.staff, f"{path_of(delivered)}/shipments/1/deliver")
-    await erased(paid)
+    await paid.did(paid.staff, f"{order_path(delivered)}/shipments/1/deliver")
+    await run_erasure(paid)
     assert await search("q=quill") == both[1:]
-    await paid.did(paid.staff, f"{path_of(in_transit)}/shipments/1/deliver")
+    await paid.did(paid.staff, f"{order_path(in_transit)}/shipments/1/deliver")
     assert await search("q=quill") == []
     assert not re.search("quill|giver|jjd0", await indexed_text())
     assert await search(f"q={delivered['number'][-4:]}") == both[:1]
 
 
 async def test_receiving_a_return_marks_its_shipment_as_delivered(paid: PaidShop) -> None:
-    order = await paid_for(paid, {"cup": 3})
-    path = path_of(order)
+    order = await place_paid_order(paid, {"cup": 3})
+    path = order_path(order)
     for _ in range(3):
         await paid.did(paid.staff, f"{path}/shipments", parcel(1))
     await paid.did(paid.buyer, f"{path}/returns", {"lines": [{"sku": "cup", "quantity": 2}], "reason": "blue"})

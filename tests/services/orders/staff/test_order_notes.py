@@ -12,7 +12,7 @@ from services.orders.records.orders import NOTES, Note, note_key
 from services.orders.staff.notes import NOTES_MAX
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, PersonalData, erased_key, personal_data
-from tests.services.orders.test_delivery_addresses import erased, path_of
+from tests.services.orders.test_delivery_addresses import order_path, run_erasure
 from tests.services.shared.store.test_audit_log import log
 from tests.services.users.test_erasure import everything
 from tests.support.shop.paid_shop import PaidShop
@@ -23,10 +23,10 @@ TEXT = "Mrs Lovelace called.\nShe is in hospital until May."
 
 async def test_notes_are_visible_to_staff_but_not_to_the_customer(paid: PaidShop) -> None:
     order, colleague = await paid.placed(), await paid.shop.staff()
-    path, orders = f"{path_of(order)}/notes", paid.shop.orders
+    path, orders = f"{order_path(order)}/notes", paid.shop.orders
 
     async def customer_view() -> list[Any]:
-        response = await orders.get(path_of(order), headers=paid.buyer.headers)
+        response = await orders.get(order_path(order), headers=paid.buyer.headers)
         return [response.headers["ETag"], await response.json(), await paid.types_of(order)]
 
     before, headers = await customer_view(), paid.staff.once()
@@ -48,7 +48,7 @@ async def test_notes_are_visible_to_staff_but_not_to_the_customer(paid: PaidShop
 async def test_audit_log_records_note_access_but_not_the_text(shop: Shop) -> None:
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 1)
-    path = path_of(await (await shop.order(ada, {"cup": 1})).json()) + "/notes"
+    path = order_path(await (await shop.order(ada, {"cup": 1})).json()) + "/notes"
     assert (await shop.orders.get(path, headers=staff.headers)).status == 200  # no notes yet, so not audited
     assert (await shop.orders.post(path, json={"text": TEXT}, headers=staff.once())).status == 201
     assert (await shop.orders.get(path, headers=staff.headers)).status == 200
@@ -59,7 +59,7 @@ async def test_audit_log_records_note_access_but_not_the_text(shop: Shop) -> Non
 
 async def test_note_text_is_validated_and_note_count_is_limited(paid: PaidShop) -> None:
     order, store = await paid.placed(), paid.shop.store
-    path, longest = f"{path_of(order)}/notes", "\U0001f600" * 2000
+    path, longest = f"{order_path(order)}/notes", "\U0001f600" * 2000
     for text in ("", " \n", "a\r\nb", "a\x00", "a\u202eb", longest + "a"):
         await problem(await paid.say(paid.staff, path, {"text": text}), 422, "invalid_body")
     for number in range(1, NOTES_MAX):
@@ -72,15 +72,15 @@ async def test_note_text_is_validated_and_note_count_is_limited(paid: PaidShop) 
 
 async def test_notes_are_erased_with_the_customers_account(paid: PaidShop) -> None:
     pending, cancelled = await paid.placed(), await paid.placed()
-    await paid.did(paid.buyer, f"{path_of(cancelled)}/cancel", {"reason": "no"})
+    await paid.did(paid.buyer, f"{order_path(cancelled)}/cancel", {"reason": "no"})
     unrelated = await (await paid.shop.order(await paid.shop.customer(), {"cup": 1})).json()
     for order in (pending, pending, cancelled, unrelated):
-        await paid.did(paid.staff, f"{path_of(order)}/notes", {"text": TEXT})
+        await paid.did(paid.staff, f"{order_path(order)}/notes", {"text": TEXT})
     await paid.shop.store.put(erased_key(Service.ORDERS, paid.buyer.id), b"{}")
-    await erased(paid)
+    await run_erasure(paid)
     remaining = await paid.shop.store.range(prefix=NOTES)
     assert [record.key for record in remaining.records] == [note_key(unrelated["id"], 1)]
-    await problem(await paid.say(paid.staff, f"{path_of(cancelled)}/notes", {"text": TEXT}), 409, "customer_erased")
+    await problem(await paid.say(paid.staff, f"{order_path(cancelled)}/notes", {"text": TEXT}), 409, "customer_erased")
     assert (await audit(paid.shop.store)).is_clean
 
 
@@ -94,5 +94,5 @@ async def test_note_is_rejected_if_the_customer_is_erased_concurrently(
         return await encode(self, record, owner)
 
     monkeypatch.setattr(PersonalData, "encode", erase_then_encode)
-    await problem(await paid.say(paid.staff, f"{path_of(order)}/notes", {"text": TEXT}), 409, "customer_erased")
+    await problem(await paid.say(paid.staff, f"{order_path(order)}/notes", {"text": TEXT}), 409, "customer_erased")
     assert not (await paid.shop.store.range(prefix=NOTES)).records

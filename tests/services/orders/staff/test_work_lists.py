@@ -8,7 +8,7 @@ from services.orders.records.orders import OPEN_RETURNS
 from services.orders.staff.search import SCANNED_MAX, WaitsFor
 from services.shared.store.ids import now_ms
 from tests.services.orders.staff.test_order_search import Search, assert_query_rejected, store_orders
-from tests.services.orders.test_delivery_addresses import paid_for, parcel, path_of
+from tests.services.orders.test_delivery_addresses import order_path, parcel, place_paid_order
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Shop, problem
 
@@ -25,16 +25,16 @@ async def lists_containing(paid: PaidShop, order: dict[str, Any], **filters: Any
 
 async def order_with_return(paid: PaidShop) -> dict[str, Any]:
     """Create a completed order of three cups, with a return requested for two."""
-    order = await paid_for(paid, {"cup": 3})
-    await paid.did(paid.staff, f"{path_of(order)}/shipments", parcel(3))
-    await paid.did(paid.staff, f"{path_of(order)}/shipments/1/deliver")
-    await paid.did(paid.buyer, f"{path_of(order)}/returns", {"lines": cups(2), "reason": "too blue"})
+    order = await place_paid_order(paid, {"cup": 3})
+    await paid.did(paid.staff, f"{order_path(order)}/shipments", parcel(3))
+    await paid.did(paid.staff, f"{order_path(order)}/shipments/1/deliver")
+    await paid.did(paid.buyer, f"{order_path(order)}/returns", {"lines": cups(2), "reason": "too blue"})
     return order
 
 
 async def test_order_moves_between_work_lists_until_delivered(paid: PaidShop) -> None:
     order = await paid.placed({"cup": 2})
-    path = path_of(order)
+    path = order_path(order)
     assert await lists_containing(paid, order) == set()
     await paid.paid(order, capture="manual")
     await paid.becomes(order, state="confirmed")
@@ -64,7 +64,7 @@ async def test_open_returns_are_listed_whichever_index_is_searched(paid: PaidSho
         ("/1/receive", {"note": "one", "received": cups(1)}, {"return_goods"}),
         ("/1/receive", {"note": "the other"}, set()),
     ):
-        await paid.did(paid.staff, f"{path_of(order)}/returns{action}", body)
+        await paid.did(paid.staff, f"{order_path(order)}/returns{action}", body)
         for filters in (
             {},
             {"user_id": paid.buyer.id},

@@ -25,7 +25,7 @@ from services.shared.store.audit_log import (
     resource_index,
 )
 from services.shared.store.owners import Service
-from tests.services.orders.test_delivery_addresses import erased
+from tests.services.orders.test_delivery_addresses import run_erasure
 from tests.services.users.test_recovery import no_jobs
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import PASSWORD, Person, Shop, problem
@@ -162,7 +162,7 @@ async def test_erased_staff_lose_their_addresses_but_their_work_stays_in_the_log
         body = {"password": PASSWORD}
         assert (await shop.users.post("/v1/users/me/erasure", json=body, headers=person.at_users)).status == 200
         assert await no_jobs(shop.store)
-        await erased(paid, user_id=person.id)
+        await run_erasure(paid, user_id=person.id)
         return await log(shop, admin, about=f"staff/{sam.id}")
 
     assert await log_after_erasure(ada) == before
