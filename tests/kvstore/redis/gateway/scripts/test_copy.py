@@ -123,7 +123,7 @@ def test_hints_let_queue_workers_run_without_retries() -> None:
 
 
 @pytest.mark.parametrize(
-    "text",
+    "source",
     [
         "return call('GET', 'a') + 0",
         "if not call('GET', 'a') then call('SET', 'wrong', 1) error('no') end return 1",
