@@ -18,7 +18,7 @@ from tests.support.fakes.files import FaultyFiles
 HASH = hash_secret("s" * 32)
 INITIAL_KEY = SetAccess("ops", True, admin=True, secret=HASH)
 NO_KEYS = Access({}, NODE)
-WITH_KEY = NO_KEYS.after(INITIAL_KEY, 0, 0)
+WITH_KEY = NO_KEYS.with_change(INITIAL_KEY, 0, 0)
 FILE = "data/admin-key.json"
 
 

@@ -20,7 +20,7 @@ from tests.kvstore.server.fakes import FakeRaft, World, virtual_environment
 SECRET = "s" * 32
 KEY = model.SetAccess("ops", True, admin=True, secret=hash_secret(SECRET))
 NO_KEYS = Access({}, NODE)
-WITH_KEY = NO_KEYS.after(KEY, 0, 0)
+WITH_KEY = NO_KEYS.with_change(KEY, 0, 0)
 
 
 class Setup:

@@ -133,7 +133,7 @@ def test_intent_timeout_error_includes_key(cluster: Cluster) -> None:
         has_intent = asyncio.Event()
         holder = asyncio.ensure_future(hang_holding_intent(kv, kv, has_intent))
         await has_intent.wait()
-        with pytest.raises(Conflict, match=r"no write intent within 0\.1 s.*key: bank/a") as caught:
+        with pytest.raises(Conflict, match=r"no write intent was granted within 0\.1 s.*key: bank/a") as caught:
             await kv.run_transaction(conflicting_body, timeout=0.1)
         assert caught.value.key == A
         await cancel(holder)
