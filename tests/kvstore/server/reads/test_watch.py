@@ -33,7 +33,7 @@ def test_live_watches_by_key_prefix_and_range(setup: Setup) -> None:
     setup.watch(3, b"b", b"d")
     setup.watch(4, b"", b"")
     setup.watch(5, b"b1", b"")
-    setup.watch(6, b"c", b"c")  # an empty range is allowed, and matches nothing
+    setup.watch(6, b"c", b"c")  # an empty range is rejected, so it gets no events
     setup.put(b"a", b"b", b"b1", b"c", b"d")
     assert [setup.connection.seen(number) for number in range(1, 7)] == [
         [(2, b"b")],
