@@ -1,4 +1,4 @@
-"""`SSL_CERT_FILE` may have an issuing CA without its root."""
+"""`SSL_CERT_FILE` may contain an issuing CA without its root."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A process takes up a changed file of a secret without a restart."""
+"""Changes to secret files take effect without a restart."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_the_secret_of_the_pages_is_replaced_without_signing_out() -> None:
     response = web.Response()
     cookies.write(response, Memory(), is_secure=False)
     request = make_mocked_request("GET", "/", {"Cookie": f"shop={response.cookies['shop'].value}"})
-    for text in (f"{NEW}\n{OLD}", "too short", ""):  # after a mistake, the last good one stays
+    for text in (f"{NEW}\n{OLD}", "too short", ""):  # an invalid file leaves the last valid secrets in use
         write("PAGES_SECRET", text)
         assert cookies.read(request, is_secure=False) is not None
     secret_file("PAGES_SECRET").unlink()

@@ -1,4 +1,4 @@
-"""No service has a secret that others know."""
+"""Generating and loading secrets. No service falls back to a publicly known default."""
 
 from __future__ import annotations
 
@@ -87,13 +87,13 @@ def test_a_secret_that_cannot_be_used_is_an_error_with_its_cure(monkeypatch: pyt
     def refuses(*_: object) -> None:
         raise OSError(errno.EPERM, "Operation not permitted")
 
-    monkeypatch.setattr(os, "link", refuses)  # a file system without links
+    monkeypatch.setattr(os, "link", refuses)  # a file system without hard links
     assert f"cannot be used (Operation not permitted): set {VARIABLES[0]}" in refusal()
 
 
 @pytest.mark.parametrize("content", ["", "users:", "orders:SECRET", "SECRET"])
 def test_a_file_without_the_secret_of_its_access_key_is_an_error(content: str) -> None:
-    """Without a secret, the key would silently be one that a certificate proves."""
+    """Without a secret, the key would silently fall back to certificate authentication."""
     access_key(MAIN_STORE.access, "users")
     (MAIN_STORE.access / "users").write_text(f"{content}\n")
     with pytest.raises(kvstore.StartupError, match="must contain one line, users:SECRET"):

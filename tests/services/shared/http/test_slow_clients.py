@@ -101,12 +101,11 @@ async def test_a_connection_without_a_request_makes_room_before_one_of_a_custome
 
 @pytest.mark.parametrize("name", ["WRITE_TIMEOUT_S", "UNREAD_MAX"])
 async def test_answers_that_nobody_reads_are_given_up(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
-    """There is a limit on the time, and one on the number of such clients."""
     monkeypatch.setattr(connections, name, 0.05 if name == "WRITE_TIMEOUT_S" else 1)
     asked = b"GET /large HTTP/1.1\r\nHost: x\r\n\r\n"
     async with service() as things:
         deaf = await things.client(asked)
-        await deaf.reader.readuntil(b"\r\n\r\n")  # the response has begun
+        await deaf.reader.readuntil(b"\r\n\r\n")  # the response has started
         await (await things.client(asked)).reader.readuntil(b"\r\n\r\n")
         async with asyncio.timeout(PATIENCE_S):
             with pytest.raises((asyncio.IncompleteReadError, ConnectionError)):
@@ -119,7 +118,7 @@ async def test_the_longest_waiting_client_is_given_up_first() -> None:
     for name in ("a", "b", "c"):
         clients.add(name, lambda name=name: given_up.append(name))  # type: ignore[misc]
     clients.discard("b")
-    clients.discard("a")  # it is gone already
+    clients.discard("a")  # already evicted
     assert (given_up, len(clients)) == (["a"], 1)
     assert clients.evict_oldest()
     assert not clients.evict_oldest()

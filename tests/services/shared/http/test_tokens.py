@@ -1,4 +1,4 @@
-"""Which access tokens are accepted, and how long a stolen key is of use."""
+"""Access token validation and signing key rotation."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def test_a_stolen_key_makes_only_tokens_like_ours(store: kvstore.Client) -
     accepted: list[dict[str, Any]] = [
         {},
         {"sid": "a session", "jti": "an id"},
-        {"iat": now + 50, "exp": now + 50 + TOKEN_TTL_S},  # the clock of the process that signed it is ahead
+        {"iat": now + 50, "exp": now + 50 + TOKEN_TTL_S},  # the signer's clock is ahead
     ]
     refused: list[dict[str, Any]] = [
         {"exp": now + YEARS_S},
@@ -75,7 +75,7 @@ async def test_public_keys_make_no_tokens(shop: Shop) -> None:
     key = await shop.signing_key()
     good = key.sign(7, Role.CUSTOMER)
     published = jwt.PyJWKSet.from_dict(await (await shop.users.get(JWKS_PATH)).json())
-    claims = jwt.decode(good, published[key.kid], audience="services", issuer="users")  # as a third service does it
+    claims = jwt.decode(good, published[key.kid], audience="services", issuer="users")  # as another service would
     head, body, signature = good.split(".")
     stranger = SigningKey.new()
     forged = [
@@ -93,7 +93,7 @@ async def test_public_keys_make_no_tokens(shop: Shop) -> None:
 
 
 async def test_each_token_is_good_at_one_service(shop: Shop) -> None:
-    """An order service that was taken over sees the tokens of admins."""
+    """A compromised order service must not be able to use admin tokens against the user service."""
     root = await shop.register(Role.ADMIN)
     await problem(await shop.users.get("/v1/users/me", headers=root.headers), 401, "invalid_token")
     await problem(await shop.orders.get("/v1/orders", headers=root.at_users), 401, "invalid_token")
@@ -107,7 +107,7 @@ async def test_a_key_is_published_before_it_signs_and_signs_for_a_day(
     processes = [SigningKeys(store) for _ in range(5)]
 
     async def after(ahead_s: float) -> tuple[str, list[str]]:
-        """Return the key that all processes sign with, and the published ones."""
+        """Return the id of the key that all processes sign with, and the ids of the published keys."""
         monkeypatch.setattr(signing_keys, "now_ms", lambda: now_ms() + int(ahead_s * 1000))
         (kid,) = {key.kid for key in await asyncio.gather(*(keys.current() for keys in processes))}
         return kid, [key.kid for key in (await processes[0].published()).keys]
@@ -144,7 +144,7 @@ async def test_orders_follows_rotations_and_starts_without_users(shop: Shop, mon
     before = fetches()
     await rotate(shop.store)
     assert not await is_refused(tokens, signed(await signer.current()))
-    assert fetches() == before, "the key was known before it signed"
+    assert fetches() == before, "the key should have been fetched before its first use"
 
     await rotate(shop.store, drop_old=True)
     new = signed(await signer.current())

@@ -1,4 +1,4 @@
-"""Trace context: read from requests or created, written to the log, stored with jobs, and continued by them."""
+"""Propagation of trace context from requests to logs and jobs."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ MADE = re.compile(r"00-[0-9a-f]{32}-[0-9a-f]{16}-00\Z")
     ("header", "taken"),
     [
         (THEIRS, THEIRS),
-        # From a future version, the known fields are used.
+        # For future versions, only the known fields are used.
         (f"cc{THEIRS[2:]}", THEIRS),
         (f"cc{THEIRS[2:]}-what-the-future-brings", THEIRS),
         (f"{THEIRS}-no-field-of-today", None),
@@ -71,7 +71,7 @@ class Things:
 
     @get("/later", {204: None})
     async def later(self, call: Call) -> web.Response:
-        """Leave a job"""
+        """Enqueue a job"""
         await self._store.txn(success=[jobs.put(Service.ORDERS, "later", "1")])
         return web.Response(status=204)
 
@@ -90,7 +90,7 @@ async def test_a_trace_continues_from_a_request_to_its_jobs(store: kvstore.Clien
     async with client:
         response = await client.get("/later", headers={"traceparent": THEIRS})
         assert response.status == 204
-        # The next request on the same connection runs in the same task. It must not have the old context.
+        # The next request on this connection runs in the same task, but must not inherit the context.
         other = await client.get("/livez")
         assert "traceparent" not in plain_headers(response)
         assert "traceparent" not in plain_headers(other)

@@ -1,5 +1,4 @@
-"""The common parts of all services: request ids, problems, limits, health checks, and the addresses on
-which they may listen."""
+"""Behaviour common to all services: request ids, problems, limits, health checks and listen addresses."""
 
 from __future__ import annotations
 
@@ -92,14 +91,13 @@ async def test_health(shop: Shop, store: kvstore.Client) -> None:
 
 
 async def test_a_health_check_reports_a_refusal_of_the_store(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    """For example, the address may belong to another cluster now. Then the process is not ready, but it is alive."""
 
     async def refuse(*_: object, **__: object) -> None:
         raise kvstore.Refused("this is another cluster", code="wrong_cluster")
 
     monkeypatch.setattr(kvstore.Client, "get", refuse)
     told = await problem(await shop.orders.get("/readyz"), 503, "store_unavailable")
-    assert "wrong_cluster" not in told["detail"]  # anybody may ask, and gets no reason
+    assert "wrong_cluster" not in told["detail"]  # the public endpoint hides the reason
     client: TestClient[Any, Any] = TestClient(TestServer(create_monitoring_app(shop.store)))
     async with client:
         told = await problem(await client.get("/readyz"), 503, "store_unavailable")
@@ -206,7 +204,7 @@ async def test_the_access_log_has_a_line_for_each_request(store: kvstore.Client)
         await client.get("/order/7?token=secret", headers=headers)
         for _ in range(300):
             await client.get("/livez")
-        await client.get("/livez?quiet")  # the only exception
+        await client.get("/livez?quiet")  # not logged
     access_log.flush()
     lines = [json.loads(line) for line in stream.getvalue().splitlines()]
     assert len(lines) == 301

@@ -1,4 +1,4 @@
-"""The work of staff is in the audit log, with the values before and after."""
+"""The audit log records staff actions with their old and new values."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ ADDRESS = {"name": "Ada King", "line1": "12 Bell Yard", "postal_code": "WC2A 2JR
 
 
 async def log(shop: Shop, admin: Person, **query: Any) -> list[Any]:
-    """Return the entries of both services that a query finds, the oldest first, without the looks at the log."""
+    """Return the matching entries from both services, oldest first, excluding reads of the log itself."""
     entries = []
     for service, headers in ((shop.users, admin.at_users), (shop.orders, admin.headers)):
         response = await service.get("/v1/audit", params={"limit": 100, **query}, headers=headers)
@@ -50,7 +50,6 @@ async def put_cup(shop: Shop, staff: Person, **fields: Any) -> None:
 
 
 def price_in(fields: dict[str, Any]) -> int | None:
-    """Return the price of the cup in the fields of an entry."""
     price: int | None = fields.get("variants", {}).get("cup", {}).get("price")
     return price
 
@@ -128,7 +127,7 @@ async def test_the_log_is_searched_by_several_conditions(shop: Shop) -> None:
     assert 1 not in prices(await log(shop, admin, about=cup, since=third))
     assert prices(await log(shop, admin, action="put_product", until=third))[:2] == [1, 2]
     assert await log(shop, admin, since="2050-01-01T00:00:00Z") == []
-    # In pages of one, also where only some entries match.
+    # Paginate one entry at a time, with a filter that skips some entries.
     seen, cursor = [], {}
     while True:
         query = {"about": cup, "user": sam.id, "limit": 1, **cursor}
@@ -195,7 +194,7 @@ async def test_nothing_that_a_stolen_key_writes_hides_an_entry(shop: Shop) -> No
             seen += page["data"]
             cursor = {"starting_after": page["next_cursor"]} if page["has_more"] else None
         found = [(price_in(one["after"]), one["address"]) for one in seen if one["after"]]
-        assert found == [(3, ""), (2, "127.0.0.1"), (1, "127.0.0.1")], "a replaced origin is not shown"
+        assert found == [(3, ""), (2, "127.0.0.1"), (1, "127.0.0.1")], "a tampered origin must not be shown"
     assert len(await log(shop, admin, action="unreadable")) == len(values)
 
 

@@ -1,4 +1,4 @@
-"""A service whose clock is wrong says so."""
+"""Detection of clock skew between a service and the store."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ async def test_a_clock_that_is_wrong_by_a_day_is_reported(
 
 
 async def test_a_worker_waits_until_its_clock_is_right(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise, all new orders would expire before anybody can pay them."""
+    """A worker with a fast clock would expire new orders before anyone could pay."""
     ahead_ms, looked = 24 * 3_600_000, asyncio.Event()
 
     def clock() -> int:

@@ -1,4 +1,4 @@
-"""A service remembers its cluster outside the store."""
+"""Services pin their cluster's id in a local file."""
 
 from __future__ import annotations
 

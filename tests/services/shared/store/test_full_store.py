@@ -1,4 +1,4 @@
-"""A full store: new things are refused with 503, what exists can be used and ended, and it recovers by itself."""
+"""When the store is full, services reject new data with 503, keep existing data usable, and recover unaided."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def store(tmp_path: Path) -> AsyncIterator[kvstore.Client]:
 
 
 async def fill(store: kvstore.Client, reserve: bool = False) -> None:
-    """Put records until the store refuses. With `reserve`, also use up the room for requests that end something."""
+    """Write records until the quota is exceeded. With `reserve`, exhaust the reserve too."""
     lease = (await store.grant_lease(600)).lease if reserve else 0
 
     async def put_many() -> None:
@@ -49,14 +49,14 @@ async def fill(store: kvstore.Client, reserve: bool = False) -> None:
 
 
 async def make_room(store: kvstore.Client) -> None:
-    """As an operator does it."""
+    """Delete the junk, compact the store, and wait for the alarm to clear."""
     await store.delete_prefix(JUNK)
     await compact_all(store)
 
     async def is_over() -> bool:
         return not (await store.status()).alarms
 
-    await until(is_over, PATIENCE_S, "the store has room")
+    await until(is_over, PATIENCE_S, "the quota alarm to clear")
 
 
 async def refused(answer: ClientResponse, code: str = "store_full") -> dict[str, Any]:
@@ -74,7 +74,7 @@ async def test_what_exists_can_be_used_and_ended_while_the_store_is_full(shop: S
     assert (await shop.orders.put(f"{carts[0]}/lines/cup", json={"quantity": 1}, headers=ada.headers)).status == 200
 
     await fill(store)
-    # New things that last are refused.
+    # New permanent data is rejected.
     await refused(await shop.order(ada, {"cup": 1}, "k1"))
     await refused(await shop.order(bob, {"cup": 1}, "k1"))
     account = {"email": "bob@example.com", "password": PASSWORD, "name": "Bob", "age": 40}
@@ -83,7 +83,7 @@ async def test_what_exists_can_be_used_and_ended_while_the_store_is_full(shop: S
     await refused(await shop.users.post("/v1/users/me/addresses", json=address, headers=ada.at_users))
     await refused(await shop.orders.put("/v1/products/pot", json={"name": "A", "price": 1, "currency": "EUR"},
                                         headers=staff.headers))  # fmt: skip
-    # Reads go on, and so does everything that changes or ends what exists.
+    # Existing data can still be read, changed and deleted.
     path = f"/v1/orders/{order['id']}"
     assert (await shop.orders.get(path, headers=ada.headers)).status == 200
     assert (await shop.orders.get("/v1/products/cup")).status == 200
@@ -98,7 +98,7 @@ async def test_what_exists_can_be_used_and_ended_while_the_store_is_full(shop: S
     await shop.told_orders()
 
     await make_room(store)
-    assert (await shop.order(bob, {"cup": 1}, "k1")).status == 201, "the refusal was not stored as the answer"
+    assert (await shop.order(bob, {"cup": 1}, "k1")).status == 201, "the 503 must not be replayed"
     await problem(await shop.order(ada, {"cup": 1}, "k1"), 401, "invalid_token")
 
 
@@ -133,7 +133,7 @@ async def test_load_balancers_keep_the_services_of_a_full_store(shop: Shop, stor
 
 
 async def test_a_service_is_not_ready_while_the_store_is_full(store: kvstore.Client) -> None:
-    """A load balancer asks without the part that concerns writes. Otherwise it had no process left, also for reads."""
+    """Load balancers exclude the write check, or no process would be left to serve reads."""
     client: TestClient[Any, Any] = TestClient(TestServer(create_monitoring_app(store)))
     async with client:
         assert (await client.get("/readyz")).status == 200
@@ -149,7 +149,7 @@ async def test_a_service_is_not_ready_while_the_store_is_full(store: kvstore.Cli
 async def test_jobs_wait_for_room_and_are_not_parked(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, reserve: bool
 ) -> None:
-    """Otherwise each refusal would count as a failed attempt, and after two hours all jobs would be parked."""
+    """If quota errors counted as failed attempts, every job would be dead-lettered after two hours."""
     monkeypatch.setattr("kvstore.client.queue.dispatch.PAUSE_S", 0.01)
     monkeypatch.setattr(jobs.queue_of(Service.ORDERS), "attempts_max", 1)
     begun, is_full = asyncio.Event(), asyncio.Event()
@@ -171,7 +171,7 @@ async def test_jobs_wait_for_room_and_are_not_parked(
             await fill(store, reserve=True)
         with structlog.testing.capture_logs() as lines:
             is_full.set()
-            await until(interrupted, PATIENCE_S, "the job was interrupted")
+            await until(interrupted, PATIENCE_S, "the job to be interrupted")
         [record] = (await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
         assert decode_job(record.value).attempt == 0
         await make_room(store)

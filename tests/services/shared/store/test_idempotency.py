@@ -1,4 +1,4 @@
-"""Copies of a command that arrive after the situation has changed. Each copy gets the response of the first one."""
+"""A replayed command gets its original response, even if the state has changed since."""
 
 from __future__ import annotations
 
@@ -32,8 +32,10 @@ RUN = "/v1/waiting-jobs/payment/1-1/run"
 
 
 class Refused:
-    """A command that is refused at first. `comes_late` sends a copy when the command would be allowed. The copy must
-    still be refused, while the same command with a new key succeeds."""
+    """A command that is rejected at first and becomes valid later.
+
+    A replay must still be rejected then, while the same command with a new idempotency key succeeds.
+    """
 
     def __init__(self, shop: Shop, who: Person, path: str, body: dict[str, Any] | None = None) -> None:
         self._shop, self._who, self._path, self._body = shop, who, path, body
@@ -84,7 +86,7 @@ async def test_copies_of_a_retry_return_a_parked_job_only_once(shop: Shop) -> No
     assert [response.status for response in responses] == [200] * 5
     assert sum("Idempotent-Replayed" in response.headers for response in responses) == 4
     assert (await shop.store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix, count_only=True)).count == 1
-    await park(shop.store)  # the job has failed again, and the late copy does not give it back once more
+    await park(shop.store)  # the job fails again, and the replay must not requeue it
     assert (await shop.orders.post(RETRY, headers=once)).status == 200
     [record] = (await shop.store.range(prefix=jobs.queue_of(Service.ORDERS).parked_prefix)).records
     assert decode_parked(record.value).job.subject == "1-1"
@@ -100,8 +102,7 @@ async def test_a_late_copy_of_a_retry_without_a_parked_job_stays_refused(shop: S
 
 
 async def test_a_late_copy_of_a_refused_refund_stays_refused(paid: PaidShop) -> None:
-    """At first nothing had been captured. Without a record of the refusal, the late copy would refund money that nobody
-    wants refunded any more."""
+    """Unless the rejection is stored, a delayed duplicate would issue a refund that is no longer wanted."""
     order = await paid.placed()
     refund = Refused(paid.shop, paid.staff, f"/v1/orders/{order['id']}/refunds", {"amount": 500, "reason": "late"})
     await refund.begin(409, "order_state")
@@ -115,8 +116,7 @@ async def test_a_late_copy_of_a_refused_refund_stays_refused(paid: PaidShop) -> 
 
 @pytest.mark.parametrize("is_known", [False, True])
 async def test_a_late_copy_of_a_refused_order_stays_refused(shop: Shop, is_known: bool) -> None:
-    """It is refused because the product is unknown, or out of stock. These two answers are
-    stored in different places."""
+    """Cover both an unknown product and insufficient stock, whose rejections are stored in different places."""
     staff, buyer = await shop.staff(), await shop.customer()
     if is_known:
         await shop.stock(staff, "cup", 1)
@@ -130,7 +130,7 @@ async def test_a_late_copy_of_a_refused_order_stays_refused(shop: Shop, is_known
 
 @pytest.mark.parametrize("is_known", [False, True])
 async def test_the_record_of_a_refused_order_is_small(shop: Shop, is_known: bool) -> None:
-    """In the past, a refused order of 100 lines left 16 KB for a day. So one customer could fill the store."""
+    """Regression test: a rejected 100-line order took up 16 KB for a day, so one customer could fill the store."""
     buyer = await shop.customer()
     skus = [f"{number:02}{'x' * 62}" for number in range(100)]
     for sku in skus if is_known else ():
@@ -179,7 +179,7 @@ async def test_a_late_copy_of_a_refused_run_stays_refused(shop: Shop) -> None:
 
 
 async def test_the_record_of_a_command_does_not_betray_its_body(store: kvstore.Client) -> None:
-    """Without a secret, somebody with a backup could try likely addresses."""
+    """An unkeyed hash would let anyone with a backup guess addresses by brute force."""
     address = ShipTo("Ada", "12 Bell Yard", "", "", "London", "", "GB", "")
 
     async def prepare(found: Sequence[kvstore.RangeResult]) -> Attempt:

@@ -1,4 +1,4 @@
-"""Nobody can read personal data in the store, in its files, in backups, logs or metrics without the master key."""
+"""Without the master key, no personal data can be read from the store, its files, backups, logs or metrics."""
 
 from __future__ import annotations
 
@@ -44,8 +44,8 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, until
 from tests.support.shop.shop import PASSWORD, Shop, compare_erased, problem
 
-# Texts that identify the customers of these tests, and of the seed. Each is so long that it does not occur by chance in
-# encrypted data or in the store's own files.
+# Strings that identify the test and seed customers. Each is too long to occur by chance in ciphertext or in the store's
+# files.
 TRACES = (
     b"lovelace",
     b"augusta ada",
@@ -93,7 +93,7 @@ async def test_no_copy_of_the_data_names_a_customer(
     assert traces_in(await everything(shop)) == []
     await store.backup(str(tmp_path / "backup"))
     files = [path for path in tmp_path.rglob("*") if path.is_file()]
-    assert len(files) > (3 if attacked is None else 0)  # running nodes have their files elsewhere
+    assert len(files) > (3 if attacked is None else 0)  # external nodes keep their files elsewhere
     assert {path.name: found for path in files if (found := traces_in(path.read_bytes()))} == {}
     listed = await shop.users.get("/v1/users", params={"email": ada.email}, headers=staff.at_users)
     assert (await listed.json())["data"][0]["id"] == ada.id
@@ -114,13 +114,12 @@ async def test_a_record_is_read_with_its_own_key_only(store: kvstore.Client) -> 
     with pytest.raises(Unreadable):
         await personal.decode(Note, stolen)
     await store.delete(customer_key(Service.USERS, 7))
-    assert await personal.decode(Note, mine) == note  # this process still knows the key
+    assert await personal.decode(Note, mine) == note  # the key is still cached
     later = PersonalData(store, Service.USERS, lambda: time.monotonic() + CACHE_TTL_S + 1)
     assert await later.decode(Note, mine) == Note(1, "")
 
 
 async def start(store: kvstore.Client) -> None:
-    """Start the user service, and stop it."""
     runner = ServiceRunner(create_users(store))
     try:
         await runner.setup()
@@ -166,7 +165,7 @@ async def test_a_new_master_key_needs_no_new_records(
     path.write_text(old)
     with pytest.raises(kvstore.StartupError):
         await PersonalData(store, Service.USERS).decode(Note, note)
-    # A service on another machine goes on, though nobody has copied the new key there yet.
+    # A service on another machine keeps working before the new key has been copied there.
     await elsewhere.poll()
     assert await elsewhere.decode(Note, note) == Note(1, "for Ada")
 
@@ -182,7 +181,7 @@ async def test_after_a_restore_the_old_master_key_can_be_deleted(
     assert path is not None
     both = path.read_text()
     new, old = both.split()
-    for known, needed in ((new, old), (both, new)):  # a process without the old key leaves it as it is
+    for known, needed in ((new, old), (both, new)):  # a process without the old key does not rewrap
         directory = f"for {needed}"
         assert await asyncio.to_thread(run, ["restore", "backup", "--data-dir", directory]) == 0
         async with kvstore.open_embedded(directory) as restored:
@@ -196,7 +195,7 @@ async def test_after_a_restore_the_old_master_key_can_be_deleted(
 
 
 async def test_after_a_restore_the_order_service_unlocks_its_own_keys(store: kvstore.Client, tmp_path: Path) -> None:
-    """Otherwise it could never get a new master key."""
+    """Otherwise its master key could never be rotated."""
     await personal_data(store, Service.ORDERS).poll()
     file, directory = str(tmp_path / "backup"), str(tmp_path / "new")
     await store.backup(file)
@@ -207,7 +206,7 @@ async def test_after_a_restore_the_order_service_unlocks_its_own_keys(store: kvs
             found = await restored.range(shop_keys_key(Service.ORDERS))
             return not found.is_from_backup(found.records[0])
 
-        await until(is_unlocked, PATIENCE_S, "the keys are written again", poll_s=0.01)
+        await until(is_unlocked, PATIENCE_S, "the keys to be rewritten", poll_s=0.01)
 
 
 async def test_a_new_master_key_is_not_made_while_customers_are_locked(
@@ -231,13 +230,11 @@ def test_a_master_key_of_blanks_is_missing(tmp_path: Path, monkeypatch: pytest.M
 async def test_a_key_that_is_forgotten_while_others_are_read_still_decrypts(store: kvstore.Client) -> None:
     notes = [Note(1, "for Ada"), Note(2, "for Bob")]
     values = [await personal_data(store, Service.USERS).encode(note, note.id) for note in notes]
-    seconds = itertools.count(
-        0.0, 0.7
-    )  # each look at the clock takes so long that a key may end between any two of them
+    seconds = itertools.count(0.0, 0.7)  # the clock advances on every read, so a key can expire at any point
     personal = PersonalData(store, Service.USERS, lambda: next(seconds))
     for _ in range(500):
         assert await personal.decode_all(Note, values) == notes
-        await personal.decode(Note, values[0])  # so that the two keys are not forgotten at the same moment
+        await personal.decode(Note, values[0])  # stagger the two keys' expiry times
 
 
 async def test_a_key_service_can_keep_the_master_key(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -272,14 +269,14 @@ async def test_a_restored_backup_does_not_bring_an_erased_customer_back(
         await compare(store)
     assert listed.read_text().split() == [f'{{"erased":{ada.id}}}']
     with open(listed, "a") as file:
-        file.write(f'\n{{"erased":{bob.id}')  # the machine failed at this moment
+        file.write(f'\n{{"erased":{bob.id}')  # a write torn by a crash
 
     assert await asyncio.to_thread(run, ["restore", str(tmp_path / "backup"), "--data-dir", str(tmp_path / "new")]) == 0
     async with kvstore.open_embedded(str(tmp_path / "new")) as restored, Shop(restored) as shop:
         locked = await shop.users.post("/v1/sessions", json={"email": bob.email, "password": PASSWORD})
         await problem(locked, 503, "store_unavailable")
         listed.rename(tmp_path / "list")
-        await compare(restored)  # without the list, nobody may use an account
+        await compare(restored)  # without the list, all accounts stay locked
         assert personal_data(restored, Service.USERS).are_locked
         with pytest.raises(Problem, match="restored from a backup"):
             await personal_data(restored, Service.USERS).rewrap()
@@ -296,7 +293,7 @@ async def test_a_restored_backup_does_not_bring_an_erased_customer_back(
 async def test_a_running_process_notices_at_once_that_customers_are_locked(
     store: kvstore.Client, tmp_path: Path
 ) -> None:
-    personal = PersonalData(store, Service.USERS, lambda: 0.0)  # it has just looked at the shop's keys
+    personal = PersonalData(store, Service.USERS, lambda: 0.0)  # the clock is frozen, so cached keys never expire
     notes = [await personal.encode(Note(user_id, "a note"), user_id) for user_id in (7, 8)]
     file, directory = str(tmp_path / "backup"), str(tmp_path / "new")
     await store.backup(file)
@@ -315,7 +312,7 @@ async def test_a_running_process_notices_at_once_that_customers_are_locked(
 
 
 async def test_a_second_restore_does_not_bring_an_erased_customer_back(store: kvstore.Client, tmp_path: Path) -> None:
-    """The first backup is older than the account, and the second one has it."""
+    """The first backup predates the account, and the second contains it."""
     listed = tmp_path / "erased"
     async with Shop(store) as shop:
         ada = await shop.register()
@@ -334,7 +331,7 @@ async def test_a_second_restore_does_not_bring_an_erased_customer_back(store: kv
 
 
 def test_every_record_with_personal_data_is_known_to_the_auditor() -> None:
-    """Otherwise, nobody would notice that some of them are in clear."""
+    """Otherwise the auditor would miss records stored in plaintext."""
 
     def kinds(above: type[msgspec.Struct]) -> set[type[msgspec.Struct]]:
         return {above}.union(*map(kinds, above.__subclasses__()))

@@ -1,4 +1,4 @@
-"""A transient refusal by the store is a 503 that the client can retry, and never a 500."""
+"""Transient store errors become a retryable 503, never a 500."""
 
 from __future__ import annotations
 
@@ -71,6 +71,6 @@ async def test_a_secret_that_is_revoked_before_the_service_has_the_new_one_gives
             async def is_ready() -> bool:
                 return (await shop.orders.get("/readyz")).status == 200
 
-            await until(is_ready, PATIENCE_S, "the service uses the new secret")
+            await until(is_ready, PATIENCE_S, "the service to use the new secret")
             assert (await shop.order(customer, {"cup": 1}, key=key)).status == 201
             assert await shop.on_hand("cup") == 9

@@ -1,4 +1,4 @@
-"""Running jobs end before their process does, and before their store does."""
+"""Shutdown order: running jobs finish before their process exits and before the store stops."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def test_the_jobs_of_a_service_end_while_its_last_requests_do(store: kvsto
 
     async def handler(run: unstable.JobRun) -> None:
         has_begun.set()
-        await until(lambda: worker.share < 1)  # it has released its idle partition, so it is stopping
+        await until(lambda: worker.share < 1)  # a stopping worker releases its idle partition
         await run.finish(success=[kvstore.Put("done", "")])
 
     app, worker = web.Application(), Worker(store, jobs.queue_of(Service.USERS), {"kind": handler}, stop_s=PATIENCE_S)
@@ -75,7 +75,7 @@ def test_the_launcher_restarts_a_process_only_after_a_successful_start(tmp_path:
         )
         return Process(tmp_path / "terminal", [sys.executable, "-c", program], directory=tmp_path)
 
-    # It leaves a child behind, which holds its output open.
+    # This script leaves behind a child process that keeps its output pipe open.
     dies = "until [ -s ready ] && ! kill -0 $(cat ready); do sleep 0.05; done; seq 99; sleep 600 & kill -9 $$"
     with launcher("echo $$ > ready", dies) as running:
         running.wait_for_log("worker exited unexpectedly, and will restart in 1 s")

@@ -1,4 +1,4 @@
-"""Failed jobs that wait for their next attempt. Staff can see them, and have one tried at once."""
+"""Staff can list failed jobs that are awaiting a retry, and run them immediately."""
 
 from __future__ import annotations
 
@@ -50,7 +50,6 @@ async def all_jobs(store: kvstore.Client) -> list[Job]:
 
 
 async def pages(shop: Shop, staff: Person, limit: int) -> list[list[str]]:
-    """Return the subjects on each page."""
     found, query = [], f"?limit={limit}"
     while True:
         response = await shop.orders.get(LIST + query, headers=staff.headers)
@@ -64,7 +63,7 @@ async def pages(shop: Shop, staff: Person, limit: int) -> list[list[str]]:
 
 
 async def run(store: kvstore.Client, subject: str) -> Job:
-    """Let staff run a payment's job now. Return the job from the response."""
+    """Request an immediate retry of a payment job, and return the job from the response."""
     command = Idempotency(store, Service.ORDERS).new(f"1 POST /run {subject}", None, "/run", "")
     response = await run_now(
         store, Service.ORDERS, command, "payment", subject, lambda job: Response(200, msgspec.json.encode(job))
@@ -100,8 +99,8 @@ async def test_pages_of_waiting_jobs_are_complete(shop: Shop, monkeypatch: pytes
         found = await pages(shop, staff, limit)
         assert [subject for page in found for subject in page] == ["9-1", "0-1", "1-1", "2-1", "3-1"]
         assert all(len(page) <= limit for page in found)
-    assert [] in await pages(shop, staff, 100)  # three jobs were looked at, but wait for their own time
-    # A forged cursor gives nothing.
+    assert [] in await pages(shop, staff, 100)  # one page scanned only jobs that have not failed
+    # A forged cursor returns an empty page.
     response = await shop.orders.get(f"{LIST}?starting_after=OTk5", headers=staff.headers)
     assert (response.status, (await response.json())["data"]) == (200, [])
 
@@ -128,7 +127,7 @@ async def test_copies_of_a_request_run_a_job_only_once(shop: Shop) -> None:
     assert [response.status for response in responses] == [200] * 5
     assert sum("Idempotent-Replayed" in response.headers for response in responses) == 4
     [moved] = await all_jobs(shop.store)
-    # The job has failed again. A late copy of the request does not run it once more.
+    # The job fails again, and a late replay must not reschedule it.
     again = failed("12-1", attempt=10)
     await shop.store.txn(success=[kvstore.Delete(write_of(moved).key), write_of(again)])
     assert (await shop.orders.post(path, headers=once)).status == 200
@@ -136,7 +135,7 @@ async def test_copies_of_a_request_run_a_job_only_once(shop: Shop) -> None:
 
 
 async def test_only_a_failed_job_can_be_run_now(shop: Shop) -> None:
-    """An order's expiry has its own time, and a parked job must be given back instead. Other subjects do not exist."""
+    """Scheduled, dead-lettered and unknown jobs all return 404."""
     staff = await shop.staff()
     expiry = Job("expire", "7", now_ms() + 60_000, now_ms())
     parked = unstable.ParkedJob(failed("8-1"), "provider_unknown", "no answer", 1)
@@ -148,7 +147,7 @@ async def test_only_a_failed_job_can_be_run_now(shop: Shop) -> None:
         await problem(await shop.orders.post(RUN.format("payment", subject), headers=staff.once()), 404, "not_found")
     assert await all_jobs(shop.store) == [expiry]
     await put(shop.store, msgspec.structs.replace(expiry, due_ms=expiry.due_ms + 1, attempt=1))
-    again = await shop.orders.post(RUN.format("expire", "7"), headers=once)  # the same response as before
+    again = await shop.orders.post(RUN.format("expire", "7"), headers=once)
     await problem(again, 404, "not_found")
     assert again.headers["Idempotent-Replayed"] == "true"
     buyer = await shop.customer()
@@ -187,7 +186,7 @@ async def test_a_job_that_is_tried_meanwhile_is_looked_up_again(
 async def test_staff_can_have_a_failed_payment_tried_now(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without staff, the next attempt would come after five minutes."""
+    """The automatic retry would only happen after five minutes."""
     monkeypatch.setattr(jobs.queue_of(Service.ORDERS), "pause_min_s", jobs.queue_of(Service.ORDERS).pause_max_s)
     async with PaidShop(store, tmp_path, rates={"error_before": 1.0}) as paid:
         await paid.shop.stock(paid.staff, "cup", 10)
@@ -197,7 +196,7 @@ async def test_staff_can_have_a_failed_payment_tried_now(
         async def waits() -> bool:
             return bool((await paid.get(LIST, paid.staff))["data"])
 
-        await until(waits, PATIENCE_S, "the job waits", poll_s=0.02)
+        await until(waits, PATIENCE_S, "the first attempt to fail", poll_s=0.02)
         (job,) = (await paid.get(LIST, paid.staff))["data"]
         assert (job["subject"], job["code"], job["attempts"]) == (f"{order['id']}-1", "provider_unknown", 1)
         async with paid.session.put(

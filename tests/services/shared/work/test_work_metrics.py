@@ -1,4 +1,4 @@
-"""The metrics and health checks of a worker."""
+"""Worker metrics and health checks."""
 
 from __future__ import annotations
 
@@ -119,10 +119,10 @@ async def test_every_ending_is_counted_with_its_reason(store: kvstore.Client, mo
         async def none_left() -> bool:
             return (await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix, count_only=True)).count == 0
 
-        await until(none_left, PATIENCE_S, "no job", poll_s=0.01)
-        await told.becomes(lambda: told.value("jobs_running") == 0, "nothing running")
-    assert told.ended("finished") == 2  # finished, and requested again
-    assert told.ended("retried", "provider_unknown") == 2  # repeated, and given up after too many attempts
+        await until(none_left, PATIENCE_S, "the queue to drain", poll_s=0.01)
+        await told.becomes(lambda: told.value("jobs_running") == 0, "all jobs to end")
+    assert told.ended("finished") == 2  # "done" and "again"
+    assert told.ended("retried", "provider_unknown") == 2  # "again" and "exhausted"
     assert told.ended("retried", "store_refused") == 1
     assert told.ended("parked", "void_refused") == 1
     assert told.ended("parked", "provider_unknown") == 1
@@ -185,7 +185,7 @@ async def test_the_delay_of_the_oldest_due_job(store: kvstore.Client) -> None:
     told = Told(store, waits)
     assert told.value("jobs_lag_seconds") == 0.0
     due_ms = now_ms() - 60_000
-    # A job that must run at once is as late as it is old. A job that is not due yet is not late.
+    # The lag of an immediate job is its age. A job that is not due yet has no lag.
     await store.txn(
         success=[
             jobs.put(Service.ORDERS, "kind", "late", due_ms=due_ms),
@@ -197,7 +197,7 @@ async def test_the_delay_of_the_oldest_due_job(store: kvstore.Client) -> None:
         await told.becomes(lambda: running == 2, "two jobs running")
         assert told.value("jobs_running") == 2
         lag_s = told.value("jobs_lag_seconds")
-        assert 0.0 <= lag_s < 60.0  # counted from when it was written, because nobody could have done it before
+        assert 0.0 <= lag_s < 60.0  # measured from creation, because the job could not have run earlier
         going_on.set()
         await told.becomes(lambda: told.ended("finished") == 2, "both done")
         await told.becomes(lambda: told.value("jobs_lag_seconds") == 0.0, "no lag")
@@ -205,7 +205,7 @@ async def test_the_delay_of_the_oldest_due_job(store: kvstore.Client) -> None:
         going_on.clear()
         await store.txn(success=[jobs.queue_of(Service.ORDERS).write(unstable.Job("kind", "old", due_ms, due_ms))])
         await told.becomes(lambda: running == 3, "an old job running")
-    # A job that was due when the lease ended is later now, even if the worker cannot see it.
+    # An overdue job still counts after the lease has ended, although the worker no longer sees it.
     assert told.value("jobs_lag_seconds") >= 60.0
 
 
@@ -227,7 +227,7 @@ async def test_a_lost_lease_and_its_interrupted_jobs_are_counted(store: kvstore.
         [lease] = {one.lease async for one in store.scan(prefix=jobs.queue_of(Service.ORDERS).workers_prefix)}
         may_end = True
         await store.revoke_lease(lease)
-        await told.becomes(lambda: told.ended("finished") == 1, "the job is done under another lease")
+        await told.becomes(lambda: told.ended("finished") == 1, "the job to finish under a new lease")
     assert told.value("worker_leases_lost_total") == 1
     assert told.ended("interrupted") == 1
     assert told.value("jobs_taken_total", kind="kind") == 2
@@ -244,7 +244,7 @@ async def test_a_worker_is_ready_while_it_has_a_lease(store: kvstore.Client) -> 
         assert (await client.get("/livez")).status == 200
         await problem(await client.get("/readyz"), 503, "store_unavailable")
         async with told.working():
-            await until(ready, PATIENCE_S, "the worker is ready", poll_s=0.01)
+            await until(ready, PATIENCE_S, "the worker to become ready", poll_s=0.01)
             told.app[STATE].stopping = True
             await problem(await client.get("/readyz"), 503, "shutting_down")
             told.app[STATE].stopping = False
@@ -268,7 +268,7 @@ async def test_the_process_serves_metrics_and_refuses_a_public_address(tmp_path:
             async with session.get(f"{url}/readyz") as response:
                 return response.status == 200
 
-        await until(ready, PATIENCE_S, "the worker is ready")
+        await until(ready, PATIENCE_S, "the worker to become ready")
         async with session.get(f"{url}/metrics") as response:
             names = {name for name, _, _ in samples(await response.text())}
         assert {"jobs_taken_total", "jobs_ended_total", "jobs_running", "jobs_lag_seconds"} <= names
@@ -278,7 +278,7 @@ async def test_the_process_serves_metrics_and_refuses_a_public_address(tmp_path:
             async with session.get(f"{url}/metrics") as response:
                 return 'kind="reconcile",outcome="finished"} 2.0' in await response.text()
 
-        await until(looked_at_payments, PATIENCE_S, "both rounds of the regular check have begun")
+        await until(looked_at_payments, PATIENCE_S, "both reconciliation jobs to finish")
         code, output = await command("worker", "--endpoints", cluster.endpoints, *listen)
         assert (code, "[address_in_use]" in output) == (1, True), output
         public = ("--metrics-host", "0.0.0.0", *listen)
