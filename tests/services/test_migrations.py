@@ -31,7 +31,7 @@ from services.users.migrations import MIGRATIONS as USER_MIGRATIONS
 from services.users.records import User, user_key
 from tests.services.orders.fulfilment.test_holds import ids_to_pack, place_paid_order
 from tests.services.orders.payments.test_money_moved import _act_at_provider
-from tests.services.shared.store.test_full_store import QUOTA_BYTES, fill, make_room
+from tests.services.shared.store.test_full_store import QUOTA_BYTES, fill_store, free_space
 from tests.services.test_between_services import restored
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
@@ -106,13 +106,13 @@ async def test_a_killed_migration_resumes(store: kvstore.Client) -> None:
 async def test_a_full_store_delays_a_migration_only_without_a_reserve(tmp_path: Path) -> None:
     async with embedded_store(tmp_path / "store", quota_bytes=QUOTA_BYTES) as store:
         await put_zeros(store, 3)
-        await fill(store)
+        await fill_store(store)
         await USER_MIGRATIONS.run(store)
-        await fill(store, reserve=True)
+        await fill_store(store, reserve=True)
         migrated = asyncio.Event()
         async with adding().running(store, migrated), asyncio.timeout(PATIENCE_S):
             assert not migrated.is_set()
-            await make_room(store)
+            await free_space(store)
             await migrated.wait()
         assert await values(store) == {b"1"}
 

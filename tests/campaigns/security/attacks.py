@@ -93,7 +93,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/users/test_users.py::test_no_password_makes_its_estimate_costly",
         "kvstore/protocol/test_codec.py::test_large_frame_fed_byte_by_byte_takes_linear_time",
     ),
-    "unknown-keys": ("services/shared/http/test_tokens.py::test_forged_key_ids_cause_one_fetch_a_second",),
+    "unknown-keys": ("services/shared/http/test_tokens.py::test_unknown_key_ids_cause_at_most_one_fetch_per_second",),
     "endless-work": ("kvstore/test_work.py", "campaigns/costs/test_slice.py"),
     "own-root": (
         "kvstore/redis/gateway/test_rights.py::test_custom_root_does_not_allow_writes_outside_the_prefix",
@@ -106,7 +106,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "console": ("kvstore/console/test_app.py", "kvstore/console/test_pages.py"),
     "metrics": (
-        "services/shared/http/test_web.py::test_clients_get_no_metrics",
+        "services/shared/http/test_web.py::test_metrics_are_not_served_on_the_public_port",
         "services/test_service_process.py::test_metrics_need_a_port_of_their_own",
     ),
     "open-port": (
@@ -134,21 +134,21 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "kvstore/cli/test_certs.py::test_private_keys_are_readable_only_by_their_owner",
     ),
     "forged-token": (
-        "services/shared/http/test_tokens.py::test_a_stolen_key_makes_only_tokens_like_ours",
-        "services/shared/http/test_tokens.py::test_a_key_is_published_before_it_signs_and_signs_for_a_day",
-        "services/shared/http/test_tokens.py::test_public_keys_make_no_tokens",
-        "services/shared/http/test_tokens.py::test_a_restored_shop_takes_nothing_that_is_signed_with_a_key_from_the_backup",
+        "services/shared/http/test_tokens.py::test_correctly_signed_token_with_invalid_claims_is_rejected",
+        "services/shared/http/test_tokens.py::test_key_is_published_in_advance_and_signs_for_a_day",
+        "services/shared/http/test_tokens.py::test_tokens_cannot_be_forged_from_public_keys",
+        "services/shared/http/test_tokens.py::test_signing_keys_from_a_backup_are_invalid_after_restore",
     ),
     "stored-secrets": (
         "services/users/test_users.py::test_only_the_argon2id_hash_of_a_password_is_stored",
         "services/users/test_sessions.py::test_only_hashes_of_refresh_tokens_are_kept",
     ),
     "customer-data": (
-        "services/shared/store/test_personal_data.py::test_no_copy_of_the_data_names_a_customer",
-        "services/shared/store/test_personal_data.py::test_a_record_is_read_with_its_own_key_only",
+        "services/shared/store/test_personal_data.py::test_personal_data_never_appears_in_plaintext",
+        "services/shared/store/test_personal_data.py::test_record_decrypts_only_with_its_owners_key",
     ),
     "erased-customer": (
-        "services/shared/store/test_personal_data.py::test_a_restored_backup_does_not_bring_an_erased_customer_back",
+        "services/shared/store/test_personal_data.py::test_restore_does_not_resurrect_an_erased_customer",
         "services/test_between_services.py::test_a_restored_order_service_gets_its_events_again",
         "services/test_between_services.py::test_a_restore_of_users_ends_all_sessions_and_repeats_erasures",
     ),
@@ -265,7 +265,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "shown-secret": (
         "kvstore/client/transport/test_url.py::test_parse_error_does_not_leak_secret",
         "kvstore/client/transport/test_url.py::test_malformed_access_key_is_rejected_without_leaking_secret",
-        "services/shared/http/test_web.py::test_an_unexpected_error_reveals_nothing_to_the_client",
+        "services/shared/http/test_web.py::test_unexpected_error_reveals_nothing_to_the_client",
     ),
     # staff
     "former-staff": (
@@ -309,7 +309,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/orders/fulfilment/test_holds.py::test_address_change_puts_a_released_order_back_on_hold",
         "services/orders/fulfilment/test_holds.py::test_new_card_puts_a_released_order_back_on_hold",
     ),
-    "free-cup": ("services/shared/store/test_audit_log.py::test_a_price_that_was_0_for_a_moment_leaves_a_trace",),
+    "free-cup": ("services/shared/store/test_audit_log.py::test_temporary_price_change_is_recorded",),
     "own-order": (
         "services/orders/staff/test_own_orders.py::test_staff_cannot_make_financial_decisions_on_their_own_order",
         "services/orders/staff/test_own_orders.py::test_shipping_own_order_is_flagged_and_writing_it_off_is_denied",
@@ -322,11 +322,11 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "false-seller": ("services/orders/staff/test_own_orders.py::test_only_admins_can_change_the_sellers_details",),
     "curiosity": (
-        "services/shared/store/test_audit_log.py::test_the_log_tells_who_touched_an_order_and_who_looked_at_its_customer",
+        "services/shared/store/test_audit_log.py::test_order_changes_and_reads_of_customer_data_are_recorded",
         "services/test_lost_rights.py::test_each_look_at_a_person_is_recorded",
     ),
     "no-traces": (
-        "services/shared/store/test_audit_log.py::test_erased_staff_lose_their_addresses_but_their_work_stays_in_the_log",
+        "services/shared/store/test_audit_log.py::test_erasing_staff_keeps_their_actions_but_not_their_ip_address",
     ),
     # a customer
     "other-customers": (
@@ -337,8 +337,8 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "early-account": ("services/users/test_takeovers.py::test_only_the_owner_of_a_mailbox_gets_rights",),
     "fill-the-store": ("services/shared/http/test_allowance.py",),
     "full-store": (
-        "services/shared/store/test_full_store.py::test_what_exists_can_be_used_and_ended_while_the_store_is_full",
-        "services/shared/store/test_full_store.py::test_a_service_is_not_ready_while_the_store_is_full",
+        "services/shared/store/test_full_store.py::test_existing_data_stays_usable_while_the_store_is_full",
+        "services/shared/store/test_full_store.py::test_service_is_not_ready_while_the_store_is_full",
     ),
     "bait": ("services/users/test_mails.py",),
     "who-is-here": (
@@ -379,7 +379,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "taken-over": (
         "services/test_taken_over.py",
-        "services/shared/store/test_audit_log.py::test_nothing_that_a_stolen_key_writes_hides_an_entry",
+        "services/shared/store/test_audit_log.py::test_stolen_access_key_cannot_hide_an_entry",
     ),
     "rewritten-log": ("kvstore/state/access/test_append.py",),
     "planted-link": (

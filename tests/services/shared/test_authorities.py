@@ -19,16 +19,16 @@ from tests.support.fakes.pki import Pki
 
 @pytest.mark.filterwarnings("ignore:Session.login_data is deprecated")
 @pytest.mark.parametrize("issuer", ["issuing", "sibling"])
-async def test_an_issuing_ca_is_trusted_and_its_sibling_is_not(
+async def test_issuing_ca_is_trusted_but_its_sibling_is_not(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, issuer: str
 ) -> None:
     pki = Pki(tmp_path)
     pki.write_intermediate_cas()
     monkeypatch.setenv("SSL_CERT_FILE", pki.files(ca="issuing").ca)
     tls = server_context(pki.files(f"n1-{issuer}"))
-    async with EmailServer.open(tls, starts_tls=False) as messages:
+    async with EmailServer.open(tls, starts_tls=False) as mail_server:
         with nullcontext() if issuer == "issuing" else pytest.raises(NotSent, match="certificate verify failed"):
-            await SmtpMailer(with_password(messages.url, scheme="smtps")).send(MAIL)
+            await SmtpMailer(with_password(mail_server.url, scheme="smtps")).send(MAIL)
     server = test_utils.TestServer(web.Application())
     await server.start_server(ssl=tls)
     async with server, aiohttp.ClientSession(connector=create_connector()) as session:

@@ -23,55 +23,55 @@ NAMES = ("SANDBOX_PSP_API_KEY", "SANDBOX_PSP_WEBHOOK_SECRETS", "PAGES_SECRET")
 
 
 @pytest.fixture(autouse=True)
-def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def secret_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("kvstore.system.tls.certificates.POLL_S", 0.0)
     secret_file(NAMES[0]).parent.mkdir(parents=True)
     for name in NAMES:
         monkeypatch.delenv(name, raising=False)
-        write(name, OLD)
+        write_secret(name, OLD)
 
 
-def write(name: str, text: str) -> None:
-    draft = secret_file("draft")
-    draft.touch(0o600)
-    draft.write_text(text)
-    draft.rename(secret_file(name))
+def write_secret(name: str, text: str) -> None:
+    temporary = secret_file("draft")
+    temporary.touch(0o600)
+    temporary.write_text(text)
+    temporary.rename(secret_file(name))
 
 
-async def test_the_provider_gets_the_new_key_and_the_old_webhook_secret_ends() -> None:
-    shown: list[str] = []
+async def test_provider_reloads_api_key_and_webhook_secret() -> None:
+    auth_headers: list[str] = []
 
-    async def note(request: web.Request) -> web.Response:
-        shown.append(request.headers["Authorization"])
+    async def record_header(request: web.Request) -> web.Response:
+        auth_headers.append(request.headers["Authorization"])
         return web.Response(status=503)
 
     app = web.Application()
-    app.router.add_route("*", "/{any:.*}", note)
+    app.router.add_route("*", "/{any:.*}", record_header)
     body = b'{"id": "e", "type": "charge.captured", "key": "k", "charge": "c", "created_ms": 1}'
     async with TestServer(app) as server, aiohttp.ClientSession() as session:
         provider = open_sandbox(session, str(server.make_url("")))
         for name in NAMES:
-            write(name, NEW)
+            write_secret(name, NEW)
         with pytest.raises(ProviderUnknown):
             await provider.authorise(Authorise(key=KEY, amount=1, currency="EUR", token="t", reference="r"))
-        assert shown == [f"Bearer {NEW}"]
+        assert auth_headers == [f"Bearer {NEW}"]
         now_s = time.time()
         await provider.verify(sign([encode_secret(NEW.encode())], "e", body, now_s), body, now_s)
         with pytest.raises(InvalidWebhook):
             await provider.verify(sign([encode_secret(OLD.encode())], "e", body, now_s), body, now_s)
 
 
-def test_the_secret_of_the_pages_is_replaced_without_signing_out() -> None:
+def test_cookie_secret_can_be_rotated_without_ending_sessions() -> None:
     cookies = Cookies(load_site("http://u", "http://o", "", "", "").secret)
     response = web.Response()
     cookies.write(response, Memory(), is_secure=False)
     request = make_mocked_request("GET", "/", {"Cookie": f"shop={response.cookies['shop'].value}"})
     for text in (f"{NEW}\n{OLD}", "too short", ""):  # an invalid file leaves the last valid secrets in use
-        write("PAGES_SECRET", text)
+        write_secret("PAGES_SECRET", text)
         assert cookies.read(request, is_secure=False) is not None
     secret_file("PAGES_SECRET").unlink()
     assert cookies.read(request, is_secure=False) is not None
     assert not secret_file("PAGES_SECRET").exists()
-    write("PAGES_SECRET", NEW)
+    write_secret("PAGES_SECRET", NEW)
     assert cookies.read(request, is_secure=False) is None

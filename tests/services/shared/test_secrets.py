@@ -23,14 +23,14 @@ VARIABLES = ("SANDBOX_PSP_API_KEY", "SANDBOX_PSP_WEBHOOK_SECRETS")
 
 
 @pytest.fixture(autouse=True)
-def _unset(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def _clean_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Work in an empty directory, without secrets in the environment."""
     monkeypatch.chdir(tmp_path)
     for name in VARIABLES:
         monkeypatch.delenv(name)
 
 
-async def test_a_webhook_with_a_published_secret_is_refused(store: kvstore.Client) -> None:
+async def test_webhook_signed_with_a_publicly_known_secret_is_rejected(store: kvstore.Client) -> None:
     event = {"id": "evt_1", "type": "x", "key": "1:1:authorise", "charge": "ch_1", "created_ms": 1}
     body = json.dumps(event).encode()
 
@@ -38,20 +38,20 @@ async def test_a_webhook_with_a_published_secret_is_refused(store: kvstore.Clien
         headers = sign([WEBHOOK_SECRET], "evt_1", body, time.time())
         response = await shop.orders.post("/v1/webhooks/sandbox", data=body, headers=headers)
         await problem(response, 400, "invalid_webhook")
-        kept = (SECRETS / VARIABLES[1]).read_text().strip()
-        headers = sign([encode_secret(kept.encode())], "evt_1", body, time.time())
+        generated = (SECRETS / VARIABLES[1]).read_text().strip()
+        headers = sign([encode_secret(generated.encode())], "evt_1", body, time.time())
         assert (await shop.orders.post("/v1/webhooks/sandbox", data=body, headers=headers)).status == 204
 
 
-async def test_processes_that_start_together_make_one_secret(tmp_path: Path) -> None:
-    found = await asyncio.gather(*(asyncio.to_thread(load_secret, VARIABLES[0]) for _ in range(20)))
-    assert len(set(found)) == 1
-    assert len(found[0]) >= 32
+async def test_concurrent_loads_generate_a_single_secret(tmp_path: Path) -> None:
+    loaded = await asyncio.gather(*(asyncio.to_thread(load_secret, VARIABLES[0]) for _ in range(20)))
+    assert len(set(loaded)) == 1
+    assert len(loaded[0]) >= 32
     assert [path.name for path in (tmp_path / SECRETS).iterdir()] == [VARIABLES[0]]
     assert (tmp_path / SECRETS / VARIABLES[0]).stat().st_mode & 0o777 == 0o600
 
 
-def test_a_new_secret_survives_a_power_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_secret_is_synced_to_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     synced: list[str] = []
 
     def sync(handle: int) -> None:
@@ -63,14 +63,14 @@ def test_a_new_secret_survives_a_power_failure(monkeypatch: pytest.MonkeyPatch) 
     assert synced == ["file", "directory"]
 
 
-def test_the_environment_comes_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_variable_takes_precedence(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(VARIABLES[0], " sk_own\n")
     assert load_secret(VARIABLES[0]) == "sk_own"
     assert not SECRETS.exists()
 
 
-def test_a_secret_that_cannot_be_used_is_an_error_with_its_cure(monkeypatch: pytest.MonkeyPatch) -> None:
-    def refusal() -> str:
+def test_unusable_secret_file_error_suggests_a_fix(monkeypatch: pytest.MonkeyPatch) -> None:
+    def error_message() -> str:
         with pytest.raises(kvstore.StartupError) as caught:
             load_secret(VARIABLES[0])
         return str(caught.value)
@@ -78,21 +78,21 @@ def test_a_secret_that_cannot_be_used_is_an_error_with_its_cure(monkeypatch: pyt
     load_secret(VARIABLES[0])
     path = SECRETS.absolute() / VARIABLES[0]
     path.chmod(0o644)
-    assert f"chmod 600 {path}` if nobody has read it [file_not_private]" in refusal()
+    assert f"chmod 600 {path}` if nobody has read it [file_not_private]" in error_message()
     path.chmod(0o600)
     path.write_text("\n")
-    assert f"{path} is empty" in refusal()
+    assert f"{path} is empty" in error_message()
     path.unlink()
 
-    def refuses(*_: object) -> None:
+    def deny_link(*_: object) -> None:
         raise OSError(errno.EPERM, "Operation not permitted")
 
-    monkeypatch.setattr(os, "link", refuses)  # a file system without hard links
-    assert f"cannot be used (Operation not permitted): set {VARIABLES[0]}" in refusal()
+    monkeypatch.setattr(os, "link", deny_link)  # a file system without hard links
+    assert f"cannot be used (Operation not permitted): set {VARIABLES[0]}" in error_message()
 
 
 @pytest.mark.parametrize("content", ["", "users:", "orders:SECRET", "SECRET"])
-def test_a_file_without_the_secret_of_its_access_key_is_an_error(content: str) -> None:
+def test_access_key_file_without_its_secret_is_rejected(content: str) -> None:
     """Without a secret, the key would silently fall back to certificate authentication."""
     access_key(MAIN_STORE.access, "users")
     (MAIN_STORE.access / "users").write_text(f"{content}\n")

@@ -13,7 +13,7 @@ from services.orders.staff.notes import NOTES_MAX
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, PersonalData, erased_key, personal_data
 from tests.services.orders.test_delivery_addresses import order_path, run_erasure
-from tests.services.shared.store.test_audit_log import log
+from tests.services.shared.store.test_audit_log import read_audit_log
 from tests.services.users.test_erasure import everything
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Shop, problem
@@ -52,7 +52,7 @@ async def test_audit_log_records_note_access_but_not_the_text(shop: Shop) -> Non
     assert (await shop.orders.get(path, headers=staff.headers)).status == 200  # no notes yet, so not audited
     assert (await shop.orders.post(path, json={"text": TEXT}, headers=staff.once())).status == 201
     assert (await shop.orders.get(path, headers=staff.headers)).status == 200
-    entries = await log(shop, await shop.admin(), about=f"users/{ada.id}")
+    entries = await read_audit_log(shop, await shop.admin(), about=f"users/{ada.id}")
     assert sorted(entry["action"] for entry in entries) == ["add_note", "list_notes"]
     assert "Lovelace" not in str(entries)
 

@@ -79,50 +79,52 @@ async def test_in_flight_limit_applies_when_a_delayed_body_arrives(monkeypatch: 
         assert await client.status(BODY) == 503
 
 
-async def test_headers_have_a_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_incomplete_headers_time_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "HEADERS_TIMEOUT_S", 0.05)
     async with service() as things:
         assert await (await things.client(b"GET /livez HTTP/1.1\r\nHost:")).status() == 0
 
 
-async def test_a_connection_without_a_request_makes_room_before_one_of_a_customer(
+async def test_connection_that_never_sent_a_request_is_evicted_first(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(connections, "connections_max", lambda: 2)
-    asked = b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n"
+    request = b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n"
     async with service() as things:
         customer = await things.client()
-        assert await customer.status(asked) == 200
+        assert await customer.status(request) == 200
         silent = await things.client()
-        assert await (await things.client()).status(asked) == 200
+        assert await (await things.client()).status(request) == 200
         assert await silent.status() == 0
-        assert await customer.status(asked) == 200
+        assert await customer.status(request) == 200
 
 
-@pytest.mark.parametrize("name", ["WRITE_TIMEOUT_S", "UNREAD_MAX"])
-async def test_answers_that_nobody_reads_are_given_up(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
-    monkeypatch.setattr(connections, name, 0.05 if name == "WRITE_TIMEOUT_S" else 1)
-    asked = b"GET /large HTTP/1.1\r\nHost: x\r\n\r\n"
+@pytest.mark.parametrize("limit_name", ["WRITE_TIMEOUT_S", "UNREAD_MAX"])
+async def test_client_that_does_not_read_its_response_is_disconnected(
+    monkeypatch: pytest.MonkeyPatch, limit_name: str
+) -> None:
+    monkeypatch.setattr(connections, limit_name, 0.05 if limit_name == "WRITE_TIMEOUT_S" else 1)
+    request = b"GET /large HTTP/1.1\r\nHost: x\r\n\r\n"
     async with service() as things:
-        deaf = await things.client(asked)
-        await deaf.reader.readuntil(b"\r\n\r\n")  # the response has started
-        await (await things.client(asked)).reader.readuntil(b"\r\n\r\n")
+        stalled = await things.client(request)
+        await stalled.reader.readuntil(b"\r\n\r\n")  # the response has started
+        await (await things.client(request)).reader.readuntil(b"\r\n\r\n")
         async with asyncio.timeout(PATIENCE_S):
             with pytest.raises((asyncio.IncompleteReadError, ConnectionError)):
-                await deaf.reader.readexactly(20_000_000)
+                await stalled.reader.readexactly(20_000_000)
 
 
-async def test_the_longest_waiting_client_is_given_up_first() -> None:
-    given_up: list[str] = []
+async def test_longest_waiting_client_is_evicted_first() -> None:
+    evicted: list[str] = []
     clients = SlowClients(2, 60.0)
     for name in ("a", "b", "c"):
-        clients.add(name, lambda name=name: given_up.append(name))  # type: ignore[misc]
+        clients.add(name, lambda name=name: evicted.append(name))  # type: ignore[misc]
     clients.discard("b")
     clients.discard("a")  # already evicted
-    assert (given_up, len(clients)) == (["a"], 1)
+    assert (evicted, len(clients)) == (["a"], 1)
     assert clients.evict_oldest()
     assert not clients.evict_oldest()
-    assert given_up == ["a", "c"]
+    assert evicted == ["a", "c"]
 
 
 async def test_streams_leave_connections_for_other_requests(monkeypatch: pytest.MonkeyPatch) -> None:

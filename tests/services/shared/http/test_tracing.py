@@ -30,38 +30,38 @@ from services.users.authentication.signing_keys import SigningKeys
 from tests.support.patience import PATIENCE_S
 from tests.support.shop.shop import plain_headers, problem
 
-THEIRS = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
-MADE = re.compile(r"00-[0-9a-f]{32}-[0-9a-f]{16}-00\Z")
+INCOMING = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
+GENERATED_PATTERN = re.compile(r"00-[0-9a-f]{32}-[0-9a-f]{16}-00\Z")
 
 
 @pytest.mark.parametrize(
-    ("header", "taken"),
+    ("header", "expected"),
     [
-        (THEIRS, THEIRS),
+        (INCOMING, INCOMING),
         # For future versions, only the known fields are used.
-        (f"cc{THEIRS[2:]}", THEIRS),
-        (f"cc{THEIRS[2:]}-what-the-future-brings", THEIRS),
-        (f"{THEIRS}-no-field-of-today", None),
-        (f"ff{THEIRS[2:]}", None),
-        (THEIRS.upper(), None),
-        (THEIRS[:-1], None),
-        (f"{THEIRS}\n", None),
-        (f" {THEIRS}", None),
+        (f"cc{INCOMING[2:]}", INCOMING),
+        (f"cc{INCOMING[2:]}-what-the-future-brings", INCOMING),
+        (f"{INCOMING}-no-field-of-today", None),
+        (f"ff{INCOMING[2:]}", None),
+        (INCOMING.upper(), None),
+        (INCOMING[:-1], None),
+        (f"{INCOMING}\n", None),
+        (f" {INCOMING}", None),
         (f"00-{'0' * 32}-00f067aa0ba902b7-01", None),
         (f"00-4bf92f3577b34da6a3ce929d0e0e4736-{'0' * 16}-01", None),
-        (f"cc{THEIRS[2:]}-{'x' * 1000}", None),
+        (f"cc{INCOMING[2:]}-{'x' * 1000}", None),
         ("", None),
         (None, None),
     ],
 )
-def test_a_valid_trace_context_is_used_and_otherwise_a_new_one(header: str | None, taken: str | None) -> None:
+def test_valid_traceparent_is_kept_and_invalid_one_is_replaced(header: str | None, expected: str | None) -> None:
     trace = tracing.start_trace(header)
     assert tracing.traceparent() == trace
-    if taken is None:
-        assert MADE.match(trace)
+    if expected is None:
+        assert GENERATED_PATTERN.match(trace)
         assert tracing.start_trace(header) != trace
     else:
-        assert trace == taken
+        assert trace == expected
     tracing.resume("")
 
 
@@ -81,14 +81,14 @@ class Things:
         raise RuntimeError("as if")
 
 
-async def test_a_trace_continues_from_a_request_to_its_jobs(store: kvstore.Client) -> None:
+async def test_trace_continues_from_a_request_to_its_jobs(store: kvstore.Client) -> None:
     stream = io.BytesIO()
     access_log = AccessLog("things", stream)
     api = Api("Things", "For tests.", Tokens(SigningKeys(store)), Idempotency(store, Service.ORDERS))
     api.add(Things(store), tag="Things")
     client: TestClient[web.Request, web.Application] = TestClient(TestServer(create_api_app(store, api, access_log)))
     async with client:
-        response = await client.get("/later", headers={"traceparent": THEIRS})
+        response = await client.get("/later", headers={"traceparent": INCOMING})
         assert response.status == 204
         # The next request on this connection runs in the same task, but must not inherit the context.
         other = await client.get("/livez")
@@ -96,44 +96,46 @@ async def test_a_trace_continues_from_a_request_to_its_jobs(store: kvstore.Clien
         assert "traceparent" not in plain_headers(other)
     access_log.flush()
     lines = [json.loads(line) for line in stream.getvalue().splitlines()]
-    assert lines[0]["traceparent"] == THEIRS
-    assert MADE.match(lines[1]["traceparent"])
+    assert lines[0]["traceparent"] == INCOMING
+    assert GENERATED_PATTERN.match(lines[1]["traceparent"])
 
     seen: list[tuple[str, str]] = []
     done = asyncio.Event()
 
-    async def later(run: JobRun) -> None:
+    async def first_job(run: JobRun) -> None:
         seen.append(("later", tracing.traceparent()))
         if run.job.attempt == 0:
             raise Again("not_yet", after_s=0.0)
         assert await run.finish(success=[jobs.put(Service.ORDERS, "last", "1")])
 
-    async def last(run: JobRun) -> None:
+    async def last_job(run: JobRun) -> None:
         seen.append(("last", tracing.traceparent()))
         assert await run.finish()
         done.set()
 
-    working = asyncio.create_task(Worker(store, queue_of(Service.ORDERS), {"later": later, "last": last}).run())
+    worker_task = asyncio.create_task(
+        Worker(store, queue_of(Service.ORDERS), {"later": first_job, "last": last_job}).run()
+    )
     try:
         async with asyncio.timeout(PATIENCE_S):
             await done.wait()
     finally:
-        working.cancel()
-        await asyncio.wait([working])
-    assert seen == [("later", THEIRS), ("later", THEIRS), ("last", THEIRS)]
+        worker_task.cancel()
+        await asyncio.wait([worker_task])
+    assert seen == [("later", INCOMING), ("later", INCOMING), ("last", INCOMING)]
 
 
 async def test_errors_are_logged_with_their_trace(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    written: list[dict[str, object]] = []
+    events: list[dict[str, object]] = []
 
-    def keep(logger: object, method: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:
-        written.append(dict(event))
+    def capture(logger: object, method: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:
+        events.append(dict(event))
         raise structlog.DropEvent
 
-    monkeypatch.setattr(web_app, "log", structlog.wrap_logger(None, processors=[logs.add_traceparent, keep]))
+    monkeypatch.setattr(web_app, "log", structlog.wrap_logger(None, processors=[logs.add_traceparent, capture]))
     api = Api("Things", "For tests.", Tokens(SigningKeys(store)), Idempotency(store, Service.ORDERS))
     api.add(Things(store), tag="Things")
     client: TestClient[web.Request, web.Application] = TestClient(TestServer(create_api_app(store, api)))
     async with client:
-        await problem(await client.get("/broken", headers={"traceparent": THEIRS}), 500, "internal")
-    assert [(line["event"], line["traceparent"]) for line in written] == [("unexpected error", THEIRS)]
+        await problem(await client.get("/broken", headers={"traceparent": INCOMING}), 500, "internal")
+    assert [(line["event"], line["traceparent"]) for line in events] == [("unexpected error", INCOMING)]

@@ -33,11 +33,11 @@ from tests.support.shop.shop import Shop, problem
 TRACEPARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 
 
-async def test_request_ids(shop: Shop) -> None:
+async def test_valid_request_id_is_echoed_and_invalid_one_is_replaced(shop: Shop) -> None:
     response = await shop.orders.get("/livez", headers={"X-Request-Id": "trace-0123.abc:1"})
     assert response.headers["X-Request-Id"] == "trace-0123.abc:1"
-    made = set()
-    for wish in (
+    generated = set()
+    for invalid_id in (
         "",
         "short",
         "a b c d e f",
@@ -45,15 +45,15 @@ async def test_request_ids(shop: Shop) -> None:
         "<script>alert",
         "\u00e9\u00e9\u00e9\u00e9\u00e9\u00e9\u00e9\u00e9",
     ):
-        response = await shop.orders.get("/livez", headers={"X-Request-Id": wish})
-        assert response.headers["X-Request-Id"] != wish
-        made.add(response.headers["X-Request-Id"])
-    assert len(made) == 6
+        response = await shop.orders.get("/livez", headers={"X-Request-Id": invalid_id})
+        assert response.headers["X-Request-Id"] != invalid_id
+        generated.add(response.headers["X-Request-Id"])
+    assert len(generated) == 6
     response = await shop.orders.get("/nowhere", headers={"X-Request-Id": "trace-0123"})
     assert (await problem(response, 404, "not_found"))["request_id"] == "trace-0123"
 
 
-async def test_unknown_paths_and_methods(shop: Shop) -> None:
+async def test_unknown_path_is_404_and_unknown_method_is_405(shop: Shop) -> None:
     await problem(await shop.orders.get("/v1"), 404, "not_found")
     await problem(await shop.orders.get("/v1/orders/1/2"), 404, "not_found")
     response = await shop.orders.delete("/v1/orders")
@@ -61,13 +61,13 @@ async def test_unknown_paths_and_methods(shop: Shop) -> None:
     assert response.headers["Allow"] == "GET,HEAD,POST"
 
 
-async def test_the_root_path_redirects_to_the_page_of_the_api(shop: Shop) -> None:
+async def test_root_redirects_to_api_docs(shop: Shop) -> None:
     for service in (shop.users, shop.orders):
         response = await service.get("/")
         assert (response.status, response.url.path, response.content_type) == (200, "/docs", "text/html")
 
 
-async def test_each_problem_has_its_page(shop: Shop) -> None:
+async def test_every_problem_code_is_documented(shop: Shop) -> None:
     for code, kind in PROBLEMS.items():
         response = await shop.users.get(f"/problems/{code}")
         assert await response.json() == {
@@ -79,7 +79,7 @@ async def test_each_problem_has_its_page(shop: Shop) -> None:
     await problem(await shop.users.get("/problems/nonsense"), 404, "not_found")
 
 
-async def test_health(shop: Shop, store: kvstore.Client) -> None:
+async def test_readiness_ignores_backup_failure_and_fails_on_shutdown(shop: Shop, store: kvstore.Client) -> None:
     await store.note_backup_failure("the shop goes on")
     for client in (shop.users, shop.orders):
         assert (await client.get("/livez")).status == 200
@@ -90,44 +90,42 @@ async def test_health(shop: Shop, store: kvstore.Client) -> None:
     assert (await shop.orders.get("/livez")).status == 200
 
 
-async def test_a_health_check_reports_a_refusal_of_the_store(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_readiness_fails_when_the_store_rejects_requests(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
 
-    async def refuse(*_: object, **__: object) -> None:
+    async def reject(*_: object, **__: object) -> None:
         raise kvstore.Refused("this is another cluster", code="wrong_cluster")
 
-    monkeypatch.setattr(kvstore.Client, "get", refuse)
-    told = await problem(await shop.orders.get("/readyz"), 503, "store_unavailable")
-    assert "wrong_cluster" not in told["detail"]  # the public endpoint hides the reason
+    monkeypatch.setattr(kvstore.Client, "get", reject)
+    body = await problem(await shop.orders.get("/readyz"), 503, "store_unavailable")
+    assert "wrong_cluster" not in body["detail"]  # the public endpoint hides the reason
     client: TestClient[Any, Any] = TestClient(TestServer(create_monitoring_app(shop.store)))
     async with client:
-        told = await problem(await client.get("/readyz"), 503, "store_unavailable")
-        assert "(wrong_cluster); this is another cluster" in told["detail"]
+        body = await problem(await client.get("/readyz"), 503, "store_unavailable")
+        assert "(wrong_cluster); this is another cluster" in body["detail"]
 
 
-async def test_clients_get_no_metrics(shop: Shop) -> None:
+async def test_metrics_are_not_served_on_the_public_port(shop: Shop) -> None:
     for client in (shop.users, shop.orders):
         await problem(await client.get("/metrics"), 404, "not_found")
 
 
-async def test_the_store_is_not_asked_for_each_health_check(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    asked = 0
+async def test_readiness_result_is_cached(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    calls = 0
     status = kvstore.Client.status
 
-    async def counted(store: kvstore.Client, *more: Any, **options: Any) -> kvstore.Status:
-        nonlocal asked
-        asked += 1
-        return await status(store, *more, **options)
+    async def counting_status(store: kvstore.Client, *args: Any, **options: Any) -> kvstore.Status:
+        nonlocal calls
+        calls += 1
+        return await status(store, *args, **options)
 
     monkeypatch.setattr(web_app, "READY_CACHE_S", PATIENCE_S)
-    monkeypatch.setattr(kvstore.Client, "status", counted)
+    monkeypatch.setattr(kvstore.Client, "status", counting_status)
     responses = await asyncio.gather(*(shop.orders.get("/readyz") for _ in range(20)))
     assert {response.status for response in responses} == {200}
-    assert asked == 1
+    assert calls == 1
 
 
-async def test_the_number_of_requests_in_flight_is_bounded(
-    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_requests_in_flight_are_limited(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(in_flight, "IN_FLIGHT_MAX", 2)
     release = asyncio.Event()
 
@@ -139,7 +137,7 @@ async def test_the_number_of_requests_in_flight_is_bounded(
     app.add_routes([web.get("/wait", wait)])
     client: TestClient[Any, Any] = TestClient(TestServer(app))
     async with client:
-        held = [asyncio.ensure_future(client.get("/wait")) for _ in range(2)]
+        pending = [asyncio.ensure_future(client.get("/wait")) for _ in range(2)]
         while app[STATE].in_flight < 2:
             await asyncio.sleep(0)
         response = await client.get("/wait")
@@ -147,11 +145,11 @@ async def test_the_number_of_requests_in_flight_is_bounded(
         assert response.headers["Retry-After"] == "1"
         assert (await client.get("/livez")).status == 200
         release.set()
-        assert [(await one).status for one in held] == [200, 200]
+        assert [(await task).status for task in pending] == [200, 200]
         assert (await client.get("/wait")).status == 200
 
 
-async def test_an_unexpected_error_reveals_nothing_to_the_client(store: kvstore.Client) -> None:
+async def test_unexpected_error_reveals_nothing_to_the_client(store: kvstore.Client) -> None:
     async def fail(request: web.Request) -> web.Response:
         raise RuntimeError("a secret")
 
@@ -164,7 +162,7 @@ async def test_an_unexpected_error_reveals_nothing_to_the_client(store: kvstore.
         assert "secret" not in await response.text()
 
 
-async def test_an_unknown_outcome_without_a_key_is_not_called_retryable(store: kvstore.Client) -> None:
+async def test_unknown_outcome_is_retryable_only_if_idempotent(store: kvstore.Client) -> None:
     async def fail(request: web.Request) -> web.Response:
         raise kvstore.OutcomeUnknown("lost")
 
@@ -182,20 +180,20 @@ def test_loopback_is_allowed(host: str) -> None:
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "::", "192.0.2.1", "example.com", ""])
-def test_a_public_address_is_refused(host: str) -> None:
+def test_public_address_requires_insecure_flag(host: str) -> None:
     with pytest.raises(CannotServe) as caught:
         check_host(host, insecure=False)
     assert caught.value.code == "address_not_loopback"
     check_host(host, insecure=True)
 
 
-def test_every_problem_is_an_error() -> None:
+def test_every_problem_has_an_error_status() -> None:
     for code, kind in PROBLEMS.items():
         assert 400 <= kind.status < 600
         assert Problem(code, "x").body("/", "r")
 
 
-async def test_the_access_log_has_a_line_for_each_request(store: kvstore.Client) -> None:
+async def test_access_log_has_one_line_per_request(store: kvstore.Client) -> None:
     stream = io.BytesIO()
     access_log = AccessLog("orders", stream)
     client: TestClient[Any, Any] = TestClient(TestServer(create_app(store, access_log)))
@@ -239,7 +237,9 @@ async def test_the_access_log_has_a_line_for_each_request(store: kvstore.Client)
         (b"GET /livez HTTP/1.1\r\nHost: x\r\nX: " + b"x" * 20_000 + b"\r\n\r\n", 400),
     ],
 )
-async def test_requests_with_invalid_bytes(store: kvstore.Client, request_bytes: bytes, status: int) -> None:
+async def test_invalid_bytes_get_a_well_formed_response(
+    store: kvstore.Client, request_bytes: bytes, status: int
+) -> None:
     stream = io.BytesIO()
     access_log = AccessLog("orders", stream)
     runner = ServiceRunner(create_app(store, access_log))

@@ -14,7 +14,7 @@ from services.shared.store.ids import now_ms
 
 
 @pytest.mark.parametrize("ahead_h", [0, -24, 24])
-async def test_a_clock_that_is_wrong_by_a_day_is_reported(
+async def test_clock_skew_of_a_day_is_logged(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, ahead_h: int
 ) -> None:
     monkeypatch.setattr(clocks, "now_ms", lambda: now_ms() + ahead_h * 3_600_000)
@@ -23,20 +23,20 @@ async def test_a_clock_that_is_wrong_by_a_day_is_reported(
     assert [round(line["ahead_of_nodes_s"] / 3600) for line in logs] == ([ahead_h] if ahead_h else [])
 
 
-async def test_a_worker_waits_until_its_clock_is_right(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_worker_waits_until_its_clock_is_correct(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """A worker with a fast clock would expire new orders before anyone could pay."""
-    ahead_ms, looked = 24 * 3_600_000, asyncio.Event()
+    ahead_ms, clock_read = 24 * 3_600_000, asyncio.Event()
 
     def clock() -> int:
-        looked.set()
+        clock_read.set()
         return now_ms() + ahead_ms
 
     monkeypatch.setattr(clocks, "now_ms", clock)
     monkeypatch.setattr(clocks, "_RETRY_DELAY_S", 0.01)
     waiting = asyncio.create_task(wait_for_correct_clock(store))
     for _ in range(2):
-        looked.clear()
-        await looked.wait()
+        clock_read.clear()
+        await clock_read.wait()
     assert not waiting.done()
     ahead_ms = 0
     await waiting

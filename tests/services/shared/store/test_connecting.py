@@ -14,19 +14,20 @@ from services.shared.store.connecting import connect_service
 from tests.support.fakes.server import FakeCluster
 
 
-async def test_a_service_that_starts_again_refuses_another_cluster(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_restarted_service_rejects_a_different_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("KVSTORE_CLUSTER_FILE")
-    async with FakeCluster(1, cluster_id="ours") as ours, connect_service(ours.endpoints, "orders") as store:
+    async with FakeCluster(1, cluster_id="ours") as original, connect_service(original.endpoints, "orders") as store:
         await store.get(b"order")
     assert (tmp_path / "data" / "orders-cluster-id").read_text() == "ours\n"
     async with FakeCluster(1, cluster_id="empty") as empty, connect_service(empty.endpoints, "orders") as store:
         with pytest.raises(kvstore.Refused) as caught:
             await store.get(b"order")
     assert caught.value.code == "wrong_cluster"
-    async with FakeCluster(1, cluster_id="its own") as own, connect_service(own.endpoints, "users") as store:
+    async with (
+        FakeCluster(1, cluster_id="its own") as users_cluster,
+        connect_service(users_cluster.endpoints, "users") as store,
+    ):
         await store.get(b"user")
 
 
@@ -40,7 +41,7 @@ async def test_a_service_that_starts_again_refuses_another_cluster(
     ],
     ids=lambda command: command[0],
 )
-async def test_a_command_does_not_report_success_from_another_cluster(
+async def test_command_fails_against_a_different_cluster(
     command: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "id").write_text("ours\n")
@@ -52,7 +53,7 @@ async def test_a_command_does_not_report_success_from_another_cluster(
     assert "echo empty >" in result.output
 
 
-async def test_a_command_begins_no_cluster_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_command_does_not_create_a_cluster_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("KVSTORE_CLUSTER_FILE")
     async with FakeCluster(1) as cluster, connect_service(cluster.endpoints, "orders", is_command=True) as store:

@@ -36,7 +36,7 @@ async def store(tmp_path: Path) -> AsyncIterator[kvstore.Client]:
         yield client
 
 
-async def fill(store: kvstore.Client, reserve: bool = False) -> None:
+async def fill_store(store: kvstore.Client, reserve: bool = False) -> None:
     """Write records until the quota is exceeded. With `reserve`, exhaust the reserve too."""
     lease = (await store.grant_lease(600)).lease if reserve else 0
 
@@ -48,40 +48,40 @@ async def fill(store: kvstore.Client, reserve: bool = False) -> None:
         await put_many()
 
 
-async def make_room(store: kvstore.Client) -> None:
+async def free_space(store: kvstore.Client) -> None:
     """Delete the junk, compact the store, and wait for the alarm to clear."""
     await store.delete_prefix(JUNK)
     await compact_all(store)
 
-    async def is_over() -> bool:
+    async def alarms_cleared() -> bool:
         return not (await store.status()).alarms
 
-    await until(is_over, PATIENCE_S, "the quota alarm to clear")
+    await until(alarms_cleared, PATIENCE_S, "the quota alarm to clear")
 
 
-async def refused(answer: ClientResponse, code: str = "store_full") -> dict[str, Any]:
-    found = await problem(answer, 503, code)
-    assert found["retryable"]
-    assert int(answer.headers["Retry-After"]) > 0
-    return found
+async def assert_unavailable(response: ClientResponse, code: str = "store_full") -> dict[str, Any]:
+    body = await problem(response, 503, code)
+    assert body["retryable"]
+    assert int(response.headers["Retry-After"]) > 0
+    return body
 
 
-async def test_what_exists_can_be_used_and_ended_while_the_store_is_full(shop: Shop, store: kvstore.Client) -> None:
+async def test_existing_data_stays_usable_while_the_store_is_full(shop: Shop, store: kvstore.Client) -> None:
     staff, ada, bob = await shop.staff(), await shop.register(), await shop.customer()
     await shop.stock(staff, "cup", 10)
     order = await (await shop.order(ada, {"cup": 1})).json()
     carts = [(await shop.orders.post("/v1/carts", headers=ada.once())).headers["Location"] for _ in range(2)]
     assert (await shop.orders.put(f"{carts[0]}/lines/cup", json={"quantity": 1}, headers=ada.headers)).status == 200
 
-    await fill(store)
+    await fill_store(store)
     # New permanent data is rejected.
-    await refused(await shop.order(ada, {"cup": 1}, "k1"))
-    await refused(await shop.order(bob, {"cup": 1}, "k1"))
+    await assert_unavailable(await shop.order(ada, {"cup": 1}, "k1"))
+    await assert_unavailable(await shop.order(bob, {"cup": 1}, "k1"))
     account = {"email": "bob@example.com", "password": PASSWORD, "name": "Bob", "age": 40}
-    await refused(await shop.users.post("/v1/users", json=account))
+    await assert_unavailable(await shop.users.post("/v1/users", json=account))
     address = {"name": "Ada", "line1": "12 Bell Yard", "postal_code": "WC2A 2JR", "city": "London", "country": "GB"}
-    await refused(await shop.users.post("/v1/users/me/addresses", json=address, headers=ada.at_users))
-    await refused(await shop.orders.put("/v1/products/pot", json={"name": "A", "price": 1, "currency": "EUR"},
+    await assert_unavailable(await shop.users.post("/v1/users/me/addresses", json=address, headers=ada.at_users))
+    await assert_unavailable(await shop.orders.put("/v1/products/pot", json={"name": "A", "price": 1, "currency": "EUR"},
                                         headers=staff.headers))  # fmt: skip
     # Existing data can still be read, changed and deleted.
     path = f"/v1/orders/{order['id']}"
@@ -97,18 +97,18 @@ async def test_what_exists_can_be_used_and_ended_while_the_store_is_full(shop: S
     assert erasure.status == 200, await erasure.text()
     await shop.told_orders()
 
-    await make_room(store)
+    await free_space(store)
     assert (await shop.order(bob, {"cup": 1}, "k1")).status == 201, "the 503 must not be replayed"
     await problem(await shop.order(ada, {"cup": 1}, "k1"), 401, "invalid_token")
 
 
-async def test_a_store_without_any_room_refuses_with_503_and_still_deletes(shop: Shop, store: kvstore.Client) -> None:
+async def test_exhausted_reserve_returns_503_but_allows_deletion(shop: Shop, store: kvstore.Client) -> None:
     staff, ada = await shop.staff(), await shop.register()
     await shop.stock(staff, "cup", 10)
     order = await (await shop.order(ada, {"cup": 1})).json()
     cart = (await shop.orders.post("/v1/carts", headers=ada.once())).headers["Location"]
-    await fill(store)
-    await fill(store, reserve=True)
+    await fill_store(store)
+    await fill_store(store, reserve=True)
     credentials = {"email": ada.email, "password": PASSWORD}
     for response in (
         await shop.order(ada, {"cup": 1}),
@@ -120,61 +120,61 @@ async def test_a_store_without_any_room_refuses_with_503_and_still_deletes(shop:
         await shop.users.delete("/v1/sessions/current", headers=ada.at_users),
         await shop.users.post("/v1/password-resets", json={"email": ada.email}),
     ):
-        await refused(response)
+        await assert_unavailable(response)
     assert (await shop.orders.get(cart, headers=ada.headers)).status == 200
     assert (await shop.orders.delete(cart, headers=ada.headers)).status == 204
 
 
-async def test_load_balancers_keep_the_services_of_a_full_store(shop: Shop, store: kvstore.Client) -> None:
-    await fill(store)
+async def test_full_store_passes_readiness_check_that_excludes_writes(shop: Shop, store: kvstore.Client) -> None:
+    await fill_store(store)
     for service in (shop.users, shop.orders):
-        await refused(await service.get("/readyz"))
+        await assert_unavailable(await service.get("/readyz"))
         assert (await service.get("/readyz?exclude=writes")).status == 200
 
 
-async def test_a_service_is_not_ready_while_the_store_is_full(store: kvstore.Client) -> None:
+async def test_service_is_not_ready_while_the_store_is_full(store: kvstore.Client) -> None:
     """Load balancers exclude the write check, or no process would be left to serve reads."""
     client: TestClient[Any, Any] = TestClient(TestServer(create_monitoring_app(store)))
     async with client:
         assert (await client.get("/readyz")).status == 200
-        await fill(store)
-        assert "raise the quota" in (await refused(await client.get("/readyz")))["detail"]
+        await fill_store(store)
+        assert "raise the quota" in (await assert_unavailable(await client.get("/readyz")))["detail"]
         assert (await client.get("/readyz?exclude=writes")).status == 200
         assert (await client.get("/livez")).status == 200
-        await make_room(store)
+        await free_space(store)
         assert (await client.get("/readyz")).status == 200
 
 
 @pytest.mark.parametrize("reserve", [False, True])
-async def test_jobs_wait_for_room_and_are_not_parked(
+async def test_jobs_wait_for_space_instead_of_being_dead_lettered(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, reserve: bool
 ) -> None:
     """If quota errors counted as failed attempts, every job would be dead-lettered after two hours."""
     monkeypatch.setattr("kvstore.client.queue.dispatch.PAUSE_S", 0.01)
     monkeypatch.setattr(jobs.queue_of(Service.ORDERS), "attempts_max", 1)
-    begun, is_full = asyncio.Event(), asyncio.Event()
+    started, is_full = asyncio.Event(), asyncio.Event()
 
-    async def noting(run: JobRun) -> None:
-        begun.set()
+    async def handler(run: JobRun) -> None:
+        started.set()
         await is_full.wait()
         await store.put(b"note", b"")
         await counting_handler(run)
 
-    async def interrupted() -> bool:
+    async def is_interrupted() -> bool:
         return any(line["event"] == "job interrupted" for line in lines)
 
     await store.txn(success=[jobs.put(Service.ORDERS, "noting", "a")])
-    async with run_workers(Worker(store, jobs.queue_of(Service.ORDERS), {"noting": noting})):
-        await begun.wait()
-        await fill(store)
+    async with run_workers(Worker(store, jobs.queue_of(Service.ORDERS), {"noting": handler})):
+        await started.wait()
+        await fill_store(store)
         if reserve:
-            await fill(store, reserve=True)
+            await fill_store(store, reserve=True)
         with structlog.testing.capture_logs() as lines:
             is_full.set()
-            await until(interrupted, PATIENCE_S, "the job to be interrupted")
+            await until(is_interrupted, PATIENCE_S, "the job to be interrupted")
         [record] = (await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
         assert decode_job(record.value).attempt == 0
-        await make_room(store)
+        await free_space(store)
         await wait_for_key_count(store, jobs.queue_of(Service.ORDERS).jobs_prefix, 0)
     assert await store.get(b"done/a") is not None
     assert await count_keys(store, jobs.queue_of(Service.ORDERS).parked_prefix) == 0

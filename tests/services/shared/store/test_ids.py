@@ -12,15 +12,15 @@ ids = st.integers(min_value=1, max_value=ID_MAX)
 NOW_MS = 1_800_000_000_000
 
 
-def test_ids_grow_and_never_repeat_when_the_clock_stands_or_goes_back() -> None:
-    moments = iter([NOW_MS, NOW_MS, NOW_MS, NOW_MS - 5000, NOW_MS + 1, NOW_MS + 1])
-    source = Ids(clock_ms=lambda: next(moments), rng=lambda bits: (1 << bits) - 1)
-    drawn = [source.next() for _ in range(6)]
-    assert drawn == sorted(set(drawn))
-    assert all(0 < one <= ID_MAX for one in drawn)
+def test_ids_increase_even_if_the_clock_stops_or_goes_back() -> None:
+    times_ms = iter([NOW_MS, NOW_MS, NOW_MS, NOW_MS - 5000, NOW_MS + 1, NOW_MS + 1])
+    source = Ids(clock_ms=lambda: next(times_ms), rng=lambda bits: (1 << bits) - 1)
+    generated = [source.next() for _ in range(6)]
+    assert generated == sorted(set(generated))
+    assert all(0 < value <= ID_MAX for value in generated)
 
 
-def test_ids_of_a_later_millisecond_are_larger() -> None:
+def test_ids_from_a_later_millisecond_are_larger() -> None:
     for low, high in ((0, 0), (2047, 0)):
         first = Ids(clock_ms=lambda: NOW_MS, rng=lambda bits, low=low: low).next()  # type: ignore[misc]
         second = Ids(clock_ms=lambda: NOW_MS + 1, rng=lambda bits, high=high: high).next()  # type: ignore[misc]
@@ -32,7 +32,7 @@ def test_ids_last_until_2094() -> None:
 
 
 @given(ids)
-def test_an_order_number_reads_back(order_id: int) -> None:
+def test_order_number_round_trips(order_id: int) -> None:
     number = order_number(order_id)
     assert len(number) == 14
     assert parse_order_number(number) == order_id
@@ -40,7 +40,7 @@ def test_an_order_number_reads_back(order_id: int) -> None:
 
 
 @given(ids, st.integers(0, 11), st.integers(1, 31))
-def test_one_wrong_character_is_noticed(order_id: int, position: int, shift: int) -> None:
+def test_single_wrong_character_is_detected(order_id: int, position: int, shift: int) -> None:
     alphabet = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
     text = list(order_number(order_id).replace("-", ""))
     text[position] = alphabet[(alphabet.index(text[position]) + shift) % 32]
@@ -48,7 +48,7 @@ def test_one_wrong_character_is_noticed(order_id: int, position: int, shift: int
 
 
 @given(ids, st.integers(0, 10))
-def test_two_swapped_neighbours_are_noticed(order_id: int, position: int) -> None:
+def test_adjacent_transposition_is_detected(order_id: int, position: int) -> None:
     text = list(order_number(order_id).replace("-", ""))
     text[position], text[position + 1] = text[position + 1], text[position]
     if text[position] != text[position + 1]:
@@ -56,16 +56,16 @@ def test_two_swapped_neighbours_are_noticed(order_id: int, position: int) -> Non
 
 
 @pytest.mark.parametrize("text", ["", "ABC", "0000-0000-0000", "!!!!-!!!!-!!!!", "U000-0000-0000", "Z" * 12])
-def test_invalid_order_numbers(text: str) -> None:
+def test_invalid_order_number_is_rejected(text: str) -> None:
     assert parse_order_number(text) is None
 
 
 @pytest.mark.parametrize("text", ["0", "01", "-1", "+1", "1.0", "1e3", "", "x", "²", "١", str(2**53), "9" * 400])
-def test_invalid_ids(text: str) -> None:
+def test_invalid_id_is_rejected(text: str) -> None:
     assert parse_id(text) is None
 
 
-def test_an_id_reads_back() -> None:
+def test_smallest_and_largest_ids_are_parsed() -> None:
     assert parse_id("1") == 1
     assert parse_id(str(ID_MAX)) == ID_MAX
 

@@ -46,7 +46,7 @@ from tests.support.shop.shop import PASSWORD, Shop, compare_erased, problem
 
 # Strings that identify the test and seed customers. Each is too long to occur by chance in ciphertext or in the store's
 # files.
-TRACES = (
+PERSONAL_STRINGS = (
     b"lovelace",
     b"augusta ada",
     HERE.encode(),
@@ -66,11 +66,11 @@ class Note(msgspec.Struct, frozen=True, tag_field="v", tag=1):
     lines: Personal[tuple[str, ...]] = ()
 
 
-def traces_in(found: bytes) -> list[bytes]:
-    return [trace for trace in TRACES if trace in found.lower()]
+def find_leaks(data: bytes) -> list[bytes]:
+    return [string for string in PERSONAL_STRINGS if string in data.lower()]
 
 
-async def test_no_copy_of_the_data_names_a_customer(
+async def test_personal_data_never_appears_in_plaintext(
     shop: Shop,
     store: kvstore.Client,
     attacked: Cluster | None,
@@ -82,44 +82,48 @@ async def test_no_copy_of_the_data_names_a_customer(
     await shop.stock(staff, "cup", 5)
     order = await (await shop.order(ada, {"cup": 1}, ship_to=HOME)).json()
     path = f"/v1/orders/{order['id']}/ship-to"
-    moved, once = {**HOME, "line1": "12 Bell Yard"}, ada.once()
-    responses = [await shop.orders.post(path, json=moved, headers=once) for _ in range(2)]
+    new_address, headers = {**HOME, "line1": "12 Bell Yard"}, ada.once()
+    responses = [await shop.orders.post(path, json=new_address, headers=headers) for _ in range(2)]
     assert [await response.json() for response in responses] == [
-        {**moved, "line2": "", "region": "", "district": ""}
+        {**new_address, "line2": "", "region": "", "district": ""}
     ] * 2
     details = await (await shop.orders.get(f"/v1/orders/{order['id']}/details", headers=staff.headers)).json()
     assert details["ship_to"]["line1"] == "12 Bell Yard"
 
-    assert traces_in(await everything(shop)) == []
+    assert find_leaks(await everything(shop)) == []
     await store.backup(str(tmp_path / "backup"))
     files = [path for path in tmp_path.rglob("*") if path.is_file()]
     assert len(files) > (3 if attacked is None else 0)  # external nodes keep their files elsewhere
-    assert {path.name: found for path in files if (found := traces_in(path.read_bytes()))} == {}
-    listed = await shop.users.get("/v1/users", params={"email": ada.email}, headers=staff.at_users)
-    assert (await listed.json())["data"][0]["id"] == ada.id
+    assert {path.name: leaks for path in files if (leaks := find_leaks(path.read_bytes()))} == {}
+    search_response = await shop.users.get("/v1/users", params={"email": ada.email}, headers=staff.at_users)
+    assert (await search_response.json())["data"][0]["id"] == ada.id
     metrics = b"".join(service.app[METRICS].text() for service in (shop.users, shop.orders))
-    for told in (metrics, shop.access_log()):
-        assert b"/ship-to" in told
-        assert traces_in(told) == []
-    assert traces_in(capsys.readouterr().out.encode()) == []
+    for output in (metrics, shop.access_log()):
+        assert b"/ship-to" in output
+        assert find_leaks(output) == []
+    assert find_leaks(capsys.readouterr().out.encode()) == []
 
 
-async def test_a_record_is_read_with_its_own_key_only(store: kvstore.Client) -> None:
+async def test_record_decrypts_only_with_its_owners_key(store: kvstore.Client) -> None:
     personal, note = personal_data(store, Service.USERS), Note(1, "for Ada", ("a", "b"))
-    mine, ours = await personal.encode(note, 7), await personal.encode(note, SHOP)
-    assert await personal.decode_all(Note, [mine, ours, b'{"v":1,"id":1,"text":"old"}']) == [note, note, Note(1, "old")]
-    assert decode_redacted(Note, mine) == Note(1, "")
-    stolen = mine.replace(b'"owner":7', b'"owner":8')
+    user_record, shop_record = await personal.encode(note, 7), await personal.encode(note, SHOP)
+    assert await personal.decode_all(Note, [user_record, shop_record, b'{"v":1,"id":1,"text":"old"}']) == [
+        note,
+        note,
+        Note(1, "old"),
+    ]
+    assert decode_redacted(Note, user_record) == Note(1, "")
+    tampered = user_record.replace(b'"owner":7', b'"owner":8')
     await personal.encode(note, 8)
     with pytest.raises(Unreadable):
-        await personal.decode(Note, stolen)
+        await personal.decode(Note, tampered)
     await store.delete(customer_key(Service.USERS, 7))
-    assert await personal.decode(Note, mine) == note  # the key is still cached
+    assert await personal.decode(Note, user_record) == note  # the key is still cached
     later = PersonalData(store, Service.USERS, lambda: time.monotonic() + CACHE_TTL_S + 1)
-    assert await later.decode(Note, mine) == Note(1, "")
+    assert await later.decode(Note, user_record) == Note(1, "")
 
 
-async def start(store: kvstore.Client) -> None:
+async def start_and_stop_user_service(store: kvstore.Client) -> None:
     runner = ServiceRunner(create_users(store))
     try:
         await runner.setup()
@@ -127,10 +131,10 @@ async def start(store: kvstore.Client) -> None:
         await runner.cleanup()
 
 
-async def test_a_wrong_or_missing_master_key_is_an_error_at_the_start(
+async def test_wrong_or_missing_master_key_prevents_startup(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await start(store)
+    await start_and_stop_user_service(store)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv(MASTER_KEY[Service.USERS], KNOWN_KEY)
     personal_data(store, Service.USERS).__init__(store, Service.USERS)  # type: ignore[misc]  # as in a new process
@@ -138,23 +142,23 @@ async def test_a_wrong_or_missing_master_key_is_an_error_at_the_start(
         with pytest.raises(
             kvstore.StartupError, match=f"{cause}.*to {tmp_path}/data/secrets/{MASTER_KEY[Service.USERS]}"
         ):
-            await start(store)
+            await start_and_stop_user_service(store)
         monkeypatch.delenv(MASTER_KEY[Service.USERS], raising=False)
     assert not (tmp_path / "data").exists()
     monkeypatch.setenv(MASTER_KEY[Service.USERS], "short")
     with pytest.raises(kvstore.StartupError, match="at least 32"):
-        await start(store)
+        await start_and_stop_user_service(store)
 
 
-async def test_a_new_master_key_needs_no_new_records(
+async def test_master_key_rotation_does_not_require_rewriting_records(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv(MASTER_KEY[Service.USERS])
     note = await personal_data(store, Service.USERS).encode(Note(1, "for Ada"), 7)
     path = tmp_path / "data" / "secrets" / MASTER_KEY[Service.USERS]
-    old, elsewhere = path.read_text(), PersonalData(store, Service.USERS)
-    await elsewhere.poll()
+    old, other_process = path.read_text(), PersonalData(store, Service.USERS)
+    await other_process.poll()
     assert add_master_key(Service.USERS) is not None
     await personal_data(store, Service.USERS).rewrap()
     new, *others = path.read_text().splitlines()
@@ -166,11 +170,11 @@ async def test_a_new_master_key_needs_no_new_records(
     with pytest.raises(kvstore.StartupError):
         await PersonalData(store, Service.USERS).decode(Note, note)
     # A service on another machine keeps working before the new key has been copied there.
-    await elsewhere.poll()
-    assert await elsewhere.decode(Note, note) == Note(1, "for Ada")
+    await other_process.poll()
+    assert await other_process.decode(Note, note) == Note(1, "for Ada")
 
 
-async def test_after_a_restore_the_old_master_key_can_be_deleted(
+async def test_old_master_key_can_be_deleted_after_restore(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -181,20 +185,20 @@ async def test_after_a_restore_the_old_master_key_can_be_deleted(
     assert path is not None
     both = path.read_text()
     new, old = both.split()
-    for known, needed in ((new, old), (both, new)):  # a process without the old key does not rewrap
+    for available, needed in ((new, old), (both, new)):  # a process without the old key does not rewrap
         directory = f"for {needed}"
         assert await asyncio.to_thread(run, ["restore", "backup", "--data-dir", directory]) == 0
         async with kvstore.open_embedded(directory) as restored:
             path.write_text(old)
             running = PersonalData(restored, Service.USERS)
             await running.poll()
-            path.write_text(known)
+            path.write_text(available)
             await running.unlock()
             path.write_text(needed)
             assert await PersonalData(restored, Service.USERS).decode(Note, note) == Note(1, "for Ada")
 
 
-async def test_after_a_restore_the_order_service_unlocks_its_own_keys(store: kvstore.Client, tmp_path: Path) -> None:
+async def test_order_service_unlocks_its_own_keys_after_restore(store: kvstore.Client, tmp_path: Path) -> None:
     """Otherwise its master key could never be rotated."""
     await personal_data(store, Service.ORDERS).poll()
     file, directory = str(tmp_path / "backup"), str(tmp_path / "new")
@@ -203,13 +207,13 @@ async def test_after_a_restore_the_order_service_unlocks_its_own_keys(store: kvs
     async with kvstore.open_embedded(directory) as restored, Shop(restored, with_users=False):
 
         async def is_unlocked() -> bool:
-            found = await restored.range(shop_keys_key(Service.ORDERS))
-            return not found.is_from_backup(found.records[0])
+            result = await restored.range(shop_keys_key(Service.ORDERS))
+            return not result.is_from_backup(result.records[0])
 
         await until(is_unlocked, PATIENCE_S, "the keys to be rewritten", poll_s=0.01)
 
 
-async def test_a_new_master_key_is_not_made_while_customers_are_locked(
+async def test_master_key_rotation_is_blocked_while_customer_keys_are_locked(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await personal_data(store, Service.USERS).poll()
@@ -218,7 +222,7 @@ async def test_a_new_master_key_is_not_made_while_customers_are_locked(
         await personal_data(store, Service.USERS).check_unlocked()
 
 
-def test_a_master_key_of_blanks_is_missing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_blank_master_key_counts_as_missing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     for name in (MASTER_KEY[Service.USERS], master_keys.KEY_SERVICE[Service.USERS]):
         monkeypatch.setenv(name, " ")
@@ -227,7 +231,7 @@ def test_a_master_key_of_blanks_is_missing(tmp_path: Path, monkeypatch: pytest.M
     assert not (tmp_path / "data").exists()
 
 
-async def test_a_key_that_is_forgotten_while_others_are_read_still_decrypts(store: kvstore.Client) -> None:
+async def test_batch_decrypts_even_if_a_cached_key_expires_midway(store: kvstore.Client) -> None:
     notes = [Note(1, "for Ada"), Note(2, "for Bob")]
     values = [await personal_data(store, Service.USERS).encode(note, note.id) for note in notes]
     seconds = itertools.count(0.0, 0.7)  # the clock advances on every read, so a key can expire at any point
@@ -237,7 +241,7 @@ async def test_a_key_that_is_forgotten_while_others_are_read_still_decrypts(stor
         await personal.decode(Note, values[0])  # stagger the two keys' expiry times
 
 
-async def test_a_key_service_can_keep_the_master_key(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_master_key_can_come_from_a_key_service(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(master_keys, "of_tests", lambda: SecretMasterKey(Service.USERS, KNOWN_KEY), raising=False)
     monkeypatch.setenv(master_keys.KEY_SERVICE[Service.USERS], "services.shared.store.master_keys:of_tests")
     note = await personal_data(store, Service.USERS).encode(Note(1, "for Ada"), 7)
@@ -253,46 +257,44 @@ def registration(email: str) -> dict[str, Any]:
     return {"email": email, "password": PASSWORD, "name": "Ada", "age": 36}
 
 
-async def test_a_restored_backup_does_not_bring_an_erased_customer_back(
+async def test_restore_does_not_resurrect_an_erased_customer(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    listed = tmp_path / "lists" / "erased"
+    erased_file = tmp_path / "lists" / "erased"
 
-    async def compare(of: kvstore.Client) -> None:
-        await compare_erased(of, listed)
+    async def sync_erasures(client: kvstore.Client) -> None:
+        await compare_erased(client, erased_file)
 
     async with Shop(store) as shop:
         ada, bob = await someone_with_everything(shop), await shop.register()
         await store.backup(str(tmp_path / "backup"))
-        await compare(store)
+        await sync_erasures(store)
         assert (await erase(shop, ada)).status == 200
-        await compare(store)
-    assert listed.read_text().split() == [f'{{"erased":{ada.id}}}']
-    with open(listed, "a") as file:
+        await sync_erasures(store)
+    assert erased_file.read_text().split() == [f'{{"erased":{ada.id}}}']
+    with open(erased_file, "a") as file:
         file.write(f'\n{{"erased":{bob.id}')  # a write torn by a crash
 
     assert await asyncio.to_thread(run, ["restore", str(tmp_path / "backup"), "--data-dir", str(tmp_path / "new")]) == 0
     async with kvstore.open_embedded(str(tmp_path / "new")) as restored, Shop(restored) as shop:
         locked = await shop.users.post("/v1/sessions", json={"email": bob.email, "password": PASSWORD})
         await problem(locked, 503, "store_unavailable")
-        listed.rename(tmp_path / "list")
-        await compare(restored)  # without the list, all accounts stay locked
+        erased_file.rename(tmp_path / "list")
+        await sync_erasures(restored)  # without the list, all accounts stay locked
         assert personal_data(restored, Service.USERS).are_locked
         with pytest.raises(Problem, match="restored from a backup"):
             await personal_data(restored, Service.USERS).rewrap()
         await personal_data(restored, Service.USERS).poll()
         assert personal_data(restored, Service.USERS).are_locked
-        (tmp_path / "list").rename(listed)
-        await compare(restored)
+        (tmp_path / "list").rename(erased_file)
+        await sync_erasures(restored)
         assert await find_account(restored, ada.email) is None
         assert await decode_stored_user(restored, await restored.get(user_key(ada.id))) is None
         assert await restored.get(customer_key(Service.USERS, ada.id)) is None
         assert (await shop.sign_in(bob.email)).id == bob.id
 
 
-async def test_a_running_process_notices_at_once_that_customers_are_locked(
-    store: kvstore.Client, tmp_path: Path
-) -> None:
+async def test_running_process_detects_locked_customer_keys_immediately(store: kvstore.Client, tmp_path: Path) -> None:
     personal = PersonalData(store, Service.USERS, lambda: 0.0)  # the clock is frozen, so cached keys never expire
     notes = [await personal.encode(Note(user_id, "a note"), user_id) for user_id in (7, 8)]
     file, directory = str(tmp_path / "backup"), str(tmp_path / "new")
@@ -311,17 +313,17 @@ async def test_a_running_process_notices_at_once_that_customers_are_locked(
         assert await personal.decode(Note, notes[0]) == Note(7, "a note")
 
 
-async def test_a_second_restore_does_not_bring_an_erased_customer_back(store: kvstore.Client, tmp_path: Path) -> None:
+async def test_second_restore_does_not_resurrect_an_erased_customer(store: kvstore.Client, tmp_path: Path) -> None:
     """The first backup predates the account, and the second contains it."""
-    listed = tmp_path / "erased"
+    erased_file = tmp_path / "erased"
     async with Shop(store) as shop:
         ada = await shop.register()
         account = await store.get(user_key(ada.id))
         assert account is not None
-        listed.write_text(f'{{"erased":{ada.id}}}')
+        erased_file.write_text(f'{{"erased":{ada.id}}}')
         with closing(Passwords()) as passwords:
             service = UserService(store, passwords, Settings())
-            erased = ErasedList(store, service.erasure, service.sessions, listed)
+            erased = ErasedList(store, service.erasure, service.sessions, erased_file)
             await store.delete(user_key(ada.id))
             await erased.sync()
             await store.put(user_key(ada.id), account.value)
@@ -333,17 +335,17 @@ async def test_a_second_restore_does_not_bring_an_erased_customer_back(store: kv
 def test_every_record_with_personal_data_is_known_to_the_auditor() -> None:
     """Otherwise the auditor would miss records stored in plaintext."""
 
-    def kinds(above: type[msgspec.Struct]) -> set[type[msgspec.Struct]]:
-        return {above}.union(*map(kinds, above.__subclasses__()))
+    def all_subclasses(base: type[msgspec.Struct]) -> set[type[msgspec.Struct]]:
+        return {base}.union(*map(all_subclasses, base.__subclasses__()))
 
     def is_record(kind: type[msgspec.Struct]) -> bool:
         return kind.__module__.startswith("services.") and kind.__struct_config__.tag_field == "v"
 
-    personal = {kind for kind in kinds(msgspec.Struct) if is_record(kind) and personal_fields(kind)}
+    personal = {kind for kind in all_subclasses(msgspec.Struct) if is_record(kind) and personal_fields(kind)}
     assert personal == set(clear_records.RECORDS.values())
 
 
-async def test_a_store_that_has_lost_its_keys_is_refused(store: kvstore.Client) -> None:
+async def test_missing_key_record_prevents_startup(store: kvstore.Client) -> None:
     await PersonalData(store, Service.USERS).poll()
     await store.delete(shop_keys_key(Service.USERS))
     with pytest.raises(kvstore.StartupError, match="has lost the key record users/keys"):

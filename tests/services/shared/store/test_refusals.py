@@ -36,14 +36,14 @@ from tests.support.stores import embedded_store
         ("value_too_large", None),
     ],
 )
-def test_only_transient_refusals_are_a_503(code: str, problem_code: str | None) -> None:
-    found = transient_problem(kvstore.Refused("no", code=code))
-    assert (found.code if found is not None else None) == problem_code
-    if found is not None:
-        assert (found.kind.status, found.retryable) == (503, True)
+def test_only_transient_store_errors_map_to_503(code: str, problem_code: str | None) -> None:
+    result = transient_problem(kvstore.Refused("no", code=code))
+    assert (result.code if result is not None else None) == problem_code
+    if result is not None:
+        assert (result.kind.status, result.retryable) == (503, True)
 
 
-async def test_a_secret_that_is_revoked_before_the_service_has_the_new_one_gives_a_503(tmp_path: Path) -> None:
+async def test_revoked_secret_causes_503_until_the_new_one_is_installed(tmp_path: Path) -> None:
     file = tmp_path / "secret"
     file.touch(0o600)
     async with embedded_store(tmp_path / "store") as admin:
@@ -60,7 +60,7 @@ async def test_a_secret_that_is_revoked_before_the_service_has_the_new_one_gives
             await shop.stock(staff, "cup", 10)
 
             secret = await admin.access_rotate("orders", overlap_s=3600)
-            (old, _) = next(one.secrets for one in await admin.access_list() if one.name == "orders")
+            (old, _) = next(entry.secrets for entry in await admin.access_list() if entry.name == "orders")
             await admin.access_end_secret("orders", old.number)
             response = await shop.order(customer, {"cup": 1}, key=key)
             assert (await problem(response, 503, "store_unavailable"))["retryable"]

@@ -24,45 +24,45 @@ from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.psp import API_KEY
 from tests.support.shop.shop import Person, Shop, problem
 
-LIST = "/v1/waiting-jobs"
-RUN = "/v1/waiting-jobs/{}/{}/run"
-IN_FOUR_MINUTES_MS = 240_000
+LIST_PATH = "/v1/waiting-jobs"
+RUN_PATH = "/v1/waiting-jobs/{}/{}/run"
+FOUR_MINUTES_MS = 240_000
 
 
-def failed(subject: str, in_ms: int = IN_FOUR_MINUTES_MS, **more: Any) -> Job:
+def failed_job(subject: str, due_in_ms: int = FOUR_MINUTES_MS, **overrides: Any) -> Job:
     now = now_ms()
     return Job(
         "payment",
         subject,
-        now + in_ms,
+        now + due_in_ms,
         now - 1000,
-        **{"attempt": 9, "code": "provider_unknown", **more},
+        **{"attempt": 9, "code": "provider_unknown", **overrides},
     )
 
 
-async def put(store: kvstore.Client, *several: Job) -> None:
-    await store.txn(success=[write_of(job) for job in several])
+async def put_jobs(store: kvstore.Client, *new_jobs: Job) -> None:
+    await store.txn(success=[write_of(job) for job in new_jobs])
 
 
 async def all_jobs(store: kvstore.Client) -> list[Job]:
-    found = await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)
-    return sorted((decode_job(record.value) for record in found.records), key=lambda job: job.due_ms)
+    result = await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)
+    return sorted((decode_job(record.value) for record in result.records), key=lambda job: job.due_ms)
 
 
-async def pages(shop: Shop, staff: Person, limit: int) -> list[list[str]]:
-    found, query = [], f"?limit={limit}"
+async def subjects_by_page(shop: Shop, staff: Person, limit: int) -> list[list[str]]:
+    subjects, query = [], f"?limit={limit}"
     while True:
-        response = await shop.orders.get(LIST + query, headers=staff.headers)
+        response = await shop.orders.get(LIST_PATH + query, headers=staff.headers)
         assert response.status == 200, await response.text()
         page = await response.json()
-        found.append([job["subject"] for job in page["data"]])
+        subjects.append([job["subject"] for job in page["data"]])
         if not page["has_more"]:
             assert page["next_cursor"] is None
-            return found
+            return subjects
         query = f"?limit={limit}&starting_after={page['next_cursor']}"
 
 
-async def run(store: kvstore.Client, subject: str) -> Job:
+async def run_payment_job(store: kvstore.Client, subject: str) -> Job:
     """Request an immediate retry of a payment job, and return the job from the response."""
     command = Idempotency(store, Service.ORDERS).new(f"1 POST /run {subject}", None, "/run", "")
     response = await run_now(
@@ -74,11 +74,11 @@ async def run(store: kvstore.Client, subject: str) -> Job:
 async def test_staff_see_failed_jobs_and_their_next_attempt(shop: Shop) -> None:
     staff = await shop.staff()
     expiry = Job("expire", "7", now_ms() + 60_000, now_ms())
-    later, soon = failed("12-1"), failed("13-1", 1000, attempt=2, arguments={"n": 1})
-    await put(shop.store, later, expiry, soon)
+    later, soon = failed_job("12-1"), failed_job("13-1", 1000, attempt=2, arguments={"n": 1})
+    await put_jobs(shop.store, later, expiry, soon)
     await shop.store.put(jobs.queue_of(Service.ORDERS).key("payment", "bad", now_ms() + 2000), b"nonsense")
-    page = await (await shop.orders.get(LIST, headers=staff.headers)).json()
-    assert [(one["kind"], one["subject"], one["attempts"], one["code"]) for one in page["data"]] == [
+    page = await (await shop.orders.get(LIST_PATH, headers=staff.headers)).json()
+    assert [(job["kind"], job["subject"], job["attempts"], job["code"]) for job in page["data"]] == [
         ("payment", "13-1", 2, "provider_unknown"),
         ("payment", "12-1", 9, "provider_unknown"),
     ]
@@ -86,104 +86,106 @@ async def test_staff_see_failed_jobs_and_their_next_attempt(shop: Shop) -> None:
     assert page["data"][0]["due_at"] < page["data"][1]["due_at"]
     assert not page["has_more"]
     buyer = await shop.customer()
-    await problem(await shop.orders.get(LIST, headers=buyer.headers), 403, "forbidden")
+    await problem(await shop.orders.get(LIST_PATH, headers=buyer.headers), 403, "forbidden")
 
 
-async def test_pages_of_waiting_jobs_are_complete(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pagination_returns_every_waiting_job(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("services.shared.work.waiting._SCANNED_MAX", 3)
     staff = await shop.staff()
     now = now_ms()
     expiries = [Job("expire", str(n), now + 10_000 + n, now) for n in range(7)]
-    await put(shop.store, *expiries, *(failed(f"{n}-1", 20_000 + n) for n in range(4)), failed("9-1", 1))
+    await put_jobs(shop.store, *expiries, *(failed_job(f"{n}-1", 20_000 + n) for n in range(4)), failed_job("9-1", 1))
     for limit in (1, 2, 3, 100):
-        found = await pages(shop, staff, limit)
-        assert [subject for page in found for subject in page] == ["9-1", "0-1", "1-1", "2-1", "3-1"]
-        assert all(len(page) <= limit for page in found)
-    assert [] in await pages(shop, staff, 100)  # one page scanned only jobs that have not failed
+        listing = await subjects_by_page(shop, staff, limit)
+        assert [subject for page in listing for subject in page] == ["9-1", "0-1", "1-1", "2-1", "3-1"]
+        assert all(len(page) <= limit for page in listing)
+    assert [] in await subjects_by_page(shop, staff, 100)  # one page scanned only jobs that have not failed
     # A forged cursor returns an empty page.
-    response = await shop.orders.get(f"{LIST}?starting_after=OTk5", headers=staff.headers)
+    response = await shop.orders.get(f"{LIST_PATH}?starting_after=OTk5", headers=staff.headers)
     assert (response.status, (await response.json())["data"]) == (200, [])
 
 
-async def test_running_a_waiting_job_now_keeps_its_number_of_attempts(shop: Shop) -> None:
+async def test_running_a_job_now_preserves_its_attempt_count(shop: Shop) -> None:
     staff = await shop.staff()
-    job, other = failed("12-1"), failed("112-1")
-    await put(shop.store, job, other)
+    job, other = failed_job("12-1"), failed_job("112-1")
+    await put_jobs(shop.store, job, other)
     before = now_ms()
-    response = await shop.orders.post(RUN.format("payment", "12-1"), headers=staff.once())
+    response = await shop.orders.post(RUN_PATH.format("payment", "12-1"), headers=staff.once())
     assert response.status == 200, await response.text()
     assert (await response.json())["attempts"] == 9
-    moved, kept = await all_jobs(shop.store)
-    assert kept == other
-    assert before <= moved.due_ms <= now_ms()
-    assert moved == msgspec.structs.replace(job, due_ms=moved.due_ms)
+    rescheduled, untouched = await all_jobs(shop.store)
+    assert untouched == other
+    assert before <= rescheduled.due_ms <= now_ms()
+    assert rescheduled == msgspec.structs.replace(job, due_ms=rescheduled.due_ms)
 
 
-async def test_copies_of_a_request_run_a_job_only_once(shop: Shop) -> None:
+async def test_replayed_request_runs_a_job_only_once(shop: Shop) -> None:
     staff = await shop.staff()
-    await put(shop.store, failed("12-1"))
-    once, path = staff.once(), RUN.format("payment", "12-1")
-    responses = await asyncio.gather(*(shop.orders.post(path, headers=once) for _ in range(5)))
+    await put_jobs(shop.store, failed_job("12-1"))
+    headers, path = staff.once(), RUN_PATH.format("payment", "12-1")
+    responses = await asyncio.gather(*(shop.orders.post(path, headers=headers) for _ in range(5)))
     assert [response.status for response in responses] == [200] * 5
     assert sum("Idempotent-Replayed" in response.headers for response in responses) == 4
-    [moved] = await all_jobs(shop.store)
+    [rescheduled] = await all_jobs(shop.store)
     # The job fails again, and a late replay must not reschedule it.
-    again = failed("12-1", attempt=10)
-    await shop.store.txn(success=[kvstore.Delete(write_of(moved).key), write_of(again)])
-    assert (await shop.orders.post(path, headers=once)).status == 200
-    assert await all_jobs(shop.store) == [again]
+    failed_again = failed_job("12-1", attempt=10)
+    await shop.store.txn(success=[kvstore.Delete(write_of(rescheduled).key), write_of(failed_again)])
+    assert (await shop.orders.post(path, headers=headers)).status == 200
+    assert await all_jobs(shop.store) == [failed_again]
 
 
 async def test_only_a_failed_job_can_be_run_now(shop: Shop) -> None:
     """Scheduled, dead-lettered and unknown jobs all return 404."""
     staff = await shop.staff()
     expiry = Job("expire", "7", now_ms() + 60_000, now_ms())
-    parked = unstable.ParkedJob(failed("8-1"), "provider_unknown", "no answer", 1)
-    await put(shop.store, expiry)
+    parked = unstable.ParkedJob(failed_job("8-1"), "provider_unknown", "no answer", 1)
+    await put_jobs(shop.store, expiry)
     await shop.store.put(jobs.queue_of(Service.ORDERS).parked_prefix + b"payment/8-1", msgspec.json.encode(parked))
-    once = staff.once()
-    await problem(await shop.orders.post(RUN.format("expire", "7"), headers=once), 404, "not_found")
+    headers = staff.once()
+    await problem(await shop.orders.post(RUN_PATH.format("expire", "7"), headers=headers), 404, "not_found")
     for subject in ("8-1", "9-1"):
-        await problem(await shop.orders.post(RUN.format("payment", subject), headers=staff.once()), 404, "not_found")
+        await problem(
+            await shop.orders.post(RUN_PATH.format("payment", subject), headers=staff.once()), 404, "not_found"
+        )
     assert await all_jobs(shop.store) == [expiry]
-    await put(shop.store, msgspec.structs.replace(expiry, due_ms=expiry.due_ms + 1, attempt=1))
-    again = await shop.orders.post(RUN.format("expire", "7"), headers=once)
-    await problem(again, 404, "not_found")
-    assert again.headers["Idempotent-Replayed"] == "true"
+    await put_jobs(shop.store, msgspec.structs.replace(expiry, due_ms=expiry.due_ms + 1, attempt=1))
+    replay = await shop.orders.post(RUN_PATH.format("expire", "7"), headers=headers)
+    await problem(replay, 404, "not_found")
+    assert replay.headers["Idempotent-Replayed"] == "true"
     buyer = await shop.customer()
-    await problem(await shop.orders.post(RUN.format("expire", "7"), headers=buyer.once()), 403, "forbidden")
+    await problem(await shop.orders.post(RUN_PATH.format("expire", "7"), headers=buyer.once()), 403, "forbidden")
 
 
-async def test_a_job_that_is_due_already_is_left_to_its_worker(store: kvstore.Client) -> None:
-    job = failed("12-1", -1)
-    await put(store, job)
+async def test_job_that_is_already_due_is_left_unchanged(store: kvstore.Client) -> None:
+    job = failed_job("12-1", -1)
+    await put_jobs(store, job)
     record = await store.get(write_of(job).key)
-    assert await run(store, "12-1") == job
+    assert await run_payment_job(store, "12-1") == job
     assert await store.get(write_of(job).key) == record
 
 
-@pytest.mark.parametrize("before", ["get", "txn"])
-async def test_a_job_that_is_tried_meanwhile_is_looked_up_again(
-    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, before: str
+@pytest.mark.parametrize("method", ["get", "txn"])
+async def test_job_retried_concurrently_is_looked_up_again(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
-    first, second = failed("12-1"), failed("12-1", IN_FOUR_MINUTES_MS + 1, attempt=10)
-    await put(store, first)
-    whole, txn, overtaken = getattr(store, before), store.txn, False
+    first, second = failed_job("12-1"), failed_job("12-1", FOUR_MINUTES_MS + 1, attempt=10)
+    await put_jobs(store, first)
+    original, txn, has_raced = getattr(store, method), store.txn, False
 
-    async def overtaking(*args: Any, **more: Any) -> Any:
-        nonlocal overtaken
-        if not overtaken:
-            overtaken = True
+    async def race_then_call(*args: Any, **kwargs: Any) -> Any:
+        nonlocal has_raced
+        if not has_raced:
+            has_raced = True
             await txn(success=[kvstore.Delete(write_of(first).key), write_of(second)])
-        return await whole(*args, **more)
+        return await original(*args, **kwargs)
 
-    monkeypatch.setattr(type(store), before, lambda _, *args, **more: overtaking(*args, **more))
-    found = await run(store, "12-1")
-    assert found.attempt == 10
-    assert await all_jobs(store) == [found]
+    monkeypatch.setattr(type(store), method, lambda _, *args, **kwargs: race_then_call(*args, **kwargs))
+    job = await run_payment_job(store, "12-1")
+    assert job.attempt == 10
+    assert await all_jobs(store) == [job]
 
 
-async def test_staff_can_have_a_failed_payment_tried_now(
+async def test_staff_can_retry_a_failed_payment_immediately(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The automatic retry would only happen after five minutes."""
@@ -193,16 +195,16 @@ async def test_staff_can_have_a_failed_payment_tried_now(
         order = await paid.placed()
         await paid.paid(order)
 
-        async def waits() -> bool:
-            return bool((await paid.get(LIST, paid.staff))["data"])
+        async def has_waiting_job() -> bool:
+            return bool((await paid.get(LIST_PATH, paid.staff))["data"])
 
-        await until(waits, PATIENCE_S, "the first attempt to fail", poll_s=0.02)
-        (job,) = (await paid.get(LIST, paid.staff))["data"]
+        await until(has_waiting_job, PATIENCE_S, "the first attempt to fail", poll_s=0.02)
+        (job,) = (await paid.get(LIST_PATH, paid.staff))["data"]
         assert (job["subject"], job["code"], job["attempts"]) == (f"{order['id']}-1", "provider_unknown", 1)
         async with paid.session.put(
             paid.psp.make_url("/control/failures"), json={"rates": {}}, headers={"Authorization": f"Bearer {API_KEY}"}
-        ) as healed:
-            assert healed.status == 200, await healed.text()
-        await paid.did(paid.staff, RUN.format(job["kind"], job["subject"]))
+        ) as response:
+            assert response.status == 200, await response.text()
+        await paid.did(paid.staff, RUN_PATH.format(job["kind"], job["subject"]))
         await paid.becomes(order, state="confirmed", payment_status="paid")
-        assert (await paid.get(LIST, paid.staff))["data"] == []
+        assert (await paid.get(LIST_PATH, paid.staff))["data"] == []

@@ -35,7 +35,7 @@ KINDS = ("kind", "other")
 CODES = ("provider_unknown", "void_refused", "store_refused", "unreadable")
 
 
-class Told:
+class WorkerHarness:
     """A worker, and the application that serves its metrics."""
 
     def __init__(self, store: kvstore.Client, handler: Handler, lease_s: float = LEASE_S) -> None:
@@ -51,7 +51,7 @@ class Told:
         return TestClient(TestServer(self.app))
 
     @asynccontextmanager
-    async def working(self) -> AsyncIterator[None]:
+    async def run_worker(self) -> AsyncIterator[None]:
         task = asyncio.create_task(self.worker.run())
         try:
             yield
@@ -63,14 +63,14 @@ class Told:
     def value(self, name: str, **labels: str) -> float:
         return self.registry.get_sample_value(name, labels) or 0.0
 
-    def ended(self, outcome: str, code: str = "", kind: str = "kind") -> float:
+    def ended_count(self, outcome: str, code: str = "", kind: str = "kind") -> float:
         return self.value("jobs_ended_total", kind=kind, outcome=outcome, code=code)
 
-    async def becomes(self, holds: Callable[[], bool], what: str) -> None:
-        async def so() -> bool:
-            return holds()
+    async def wait_until(self, condition: Callable[[], bool], description: str) -> None:
+        async def check() -> bool:
+            return condition()
 
-        await until(so, PATIENCE_S, what, poll_s=0.01)
+        await until(check, PATIENCE_S, description, poll_s=0.01)
 
 
 async def finish(run: JobRun) -> None:
@@ -83,7 +83,9 @@ def samples(text: str) -> Iterator[tuple[str, dict[str, str], float]]:
             yield sample.name, sample.labels, sample.value
 
 
-async def test_every_ending_is_counted_with_its_reason(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_every_job_outcome_is_counted_with_its_code(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(jobs.queue_of(Service.ORDERS), "pause_min_s", 0.001)
     monkeypatch.setattr(jobs.queue_of(Service.ORDERS), "attempts_max", 2)
 
@@ -104,10 +106,10 @@ async def test_every_ending_is_counted_with_its_reason(store: kvstore.Client, mo
             case _:
                 await finish(run)
 
-    told = Told(store, handler)
+    harness = WorkerHarness(store, handler)
     await store.put(jobs.queue_of(Service.ORDERS).key("kind", "unread", 1), b"nonsense")
     names = ("done", "parked", "again", "exhausted", "refused", "unheard-of")
-    async with told.working():
+    async with harness.run_worker():
         await store.txn(
             success=[
                 *(jobs.put(Service.ORDERS, "kind", name) for name in names),
@@ -116,74 +118,72 @@ async def test_every_ending_is_counted_with_its_reason(store: kvstore.Client, mo
         )
         await store.txn(success=[jobs.put(Service.ORDERS, "nobodys", "a")])
 
-        async def none_left() -> bool:
+        async def is_queue_empty() -> bool:
             return (await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix, count_only=True)).count == 0
 
-        await until(none_left, PATIENCE_S, "the queue to drain", poll_s=0.01)
-        await told.becomes(lambda: told.value("jobs_running") == 0, "all jobs to end")
-    assert told.ended("finished") == 2  # "done" and "again"
-    assert told.ended("retried", "provider_unknown") == 2  # "again" and "exhausted"
-    assert told.ended("retried", "store_refused") == 1
-    assert told.ended("parked", "void_refused") == 1
-    assert told.ended("parked", "provider_unknown") == 1
-    assert told.ended("parked", "store_refused") == 1
-    assert told.ended("parked", "unreadable") == 1
-    assert told.ended("dropped", "provider_unknown") == 1
+        await until(is_queue_empty, PATIENCE_S, "the queue to drain", poll_s=0.01)
+        await harness.wait_until(lambda: harness.value("jobs_running") == 0, "all jobs to end")
+    assert harness.ended_count("finished") == 2  # "done" and "again"
+    assert harness.ended_count("retried", "provider_unknown") == 2  # "again" and "exhausted"
+    assert harness.ended_count("retried", "store_refused") == 1
+    assert harness.ended_count("parked", "void_refused") == 1
+    assert harness.ended_count("parked", "provider_unknown") == 1
+    assert harness.ended_count("parked", "store_refused") == 1
+    assert harness.ended_count("parked", "unreadable") == 1
+    assert harness.ended_count("dropped", "provider_unknown") == 1
     # Unknown codes and kinds do not become labels.
-    assert told.ended("parked", "(other)") == 1
-    assert told.ended("parked", "(other)", kind="(other)") == 1
-    assert told.value("jobs_taken_total", kind="kind") == 11
-    assert told.value("jobs_taken_total", kind="(other)") == 1
-    text = await read(told)
+    assert harness.ended_count("parked", "(other)") == 1
+    assert harness.ended_count("parked", "(other)", kind="(other)") == 1
+    assert harness.value("jobs_taken_total", kind="kind") == 11
+    assert harness.value("jobs_taken_total", kind="(other)") == 1
+    text = await scrape(harness)
     labels = [labels for name, labels, _ in samples(text) if name == "jobs_ended_total"]
     assert {label["kind"] for label in labels} == {*KINDS, "(other)"}
     assert {label["code"] for label in labels} <= {*CODES, "(other)", ""}
 
 
-async def read(told: Told) -> str:
-    async with told.client() as client:
+async def scrape(harness: WorkerHarness) -> str:
+    async with harness.client() as client:
         response = await client.get("/metrics")
         assert response.status == 200
         assert response.content_type == "text/plain"
         return await response.text()
 
 
-async def test_a_handler_that_exits_is_counted_as_a_failure(
-    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_handler_that_exits_counts_as_a_failure(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(jobs.queue_of(Service.ORDERS), "attempts_max", 1)
 
-    async def exits(run: JobRun) -> None:
+    async def exiting_handler(run: JobRun) -> None:
         raise SystemExit(2)
 
-    told = Told(store, exits)
+    harness = WorkerHarness(store, exiting_handler)
     await store.txn(success=[jobs.put(Service.ORDERS, "kind", "a")])
-    async with told.working():
-        await told.becomes(lambda: told.ended("parked", "(other)") == 1, "a dead letter")
+    async with harness.run_worker():
+        await harness.wait_until(lambda: harness.ended_count("parked", "(other)") == 1, "a dead letter")
 
 
-async def test_the_first_parked_job_shows_as_an_increase(store: kvstore.Client) -> None:
-    told = Told(store, finish)
-    found = {
+async def test_dead_letter_counters_are_initialised_to_zero(store: kvstore.Client) -> None:
+    harness = WorkerHarness(store, finish)
+    counters = {
         (labels["kind"], labels["code"]): value
-        for name, labels, value in samples(await read(told))
+        for name, labels, value in samples(await scrape(harness))
         if name == "jobs_ended_total" and labels["outcome"] == "parked"
     }
-    assert found == {(kind, code): 0.0 for kind in (*KINDS, "(other)") for code in (*CODES, "(other)")}
+    assert counters == {(kind, code): 0.0 for kind in (*KINDS, "(other)") for code in (*CODES, "(other)")}
 
 
-async def test_the_delay_of_the_oldest_due_job(store: kvstore.Client) -> None:
-    going_on = asyncio.Event()
+async def test_lag_measures_the_oldest_due_job(store: kvstore.Client) -> None:
+    release = asyncio.Event()
     running = 0
 
-    async def waits(run: JobRun) -> None:
+    async def blocking_handler(run: JobRun) -> None:
         nonlocal running
         running += 1
-        await going_on.wait()
+        await release.wait()
         await finish(run)
 
-    told = Told(store, waits)
-    assert told.value("jobs_lag_seconds") == 0.0
+    harness = WorkerHarness(store, blocking_handler)
+    assert harness.value("jobs_lag_seconds") == 0.0
     due_ms = now_ms() - 60_000
     # The lag of an immediate job is its age. A job that is not due yet has no lag.
     await store.txn(
@@ -193,68 +193,68 @@ async def test_the_delay_of_the_oldest_due_job(store: kvstore.Client) -> None:
             jobs.put(Service.ORDERS, "kind", "later", due_ms=now_ms() + 3_600_000),
         ]
     )
-    async with told.working():
-        await told.becomes(lambda: running == 2, "two jobs running")
-        assert told.value("jobs_running") == 2
-        lag_s = told.value("jobs_lag_seconds")
+    async with harness.run_worker():
+        await harness.wait_until(lambda: running == 2, "two jobs running")
+        assert harness.value("jobs_running") == 2
+        lag_s = harness.value("jobs_lag_seconds")
         assert 0.0 <= lag_s < 60.0  # measured from creation, because the job could not have run earlier
-        going_on.set()
-        await told.becomes(lambda: told.ended("finished") == 2, "both done")
-        await told.becomes(lambda: told.value("jobs_lag_seconds") == 0.0, "no lag")
-        assert told.value("jobs_running") == 0
-        going_on.clear()
+        release.set()
+        await harness.wait_until(lambda: harness.ended_count("finished") == 2, "both done")
+        await harness.wait_until(lambda: harness.value("jobs_lag_seconds") == 0.0, "no lag")
+        assert harness.value("jobs_running") == 0
+        release.clear()
         await store.txn(success=[jobs.queue_of(Service.ORDERS).write(unstable.Job("kind", "old", due_ms, due_ms))])
-        await told.becomes(lambda: running == 3, "an old job running")
+        await harness.wait_until(lambda: running == 3, "an old job running")
     # An overdue job still counts after the lease has ended, although the worker no longer sees it.
-    assert told.value("jobs_lag_seconds") >= 60.0
+    assert harness.value("jobs_lag_seconds") >= 60.0
 
 
-async def test_a_lost_lease_and_its_interrupted_jobs_are_counted(store: kvstore.Client) -> None:
-    began = asyncio.Event()
-    may_end = False
+async def test_lost_lease_and_interrupted_jobs_are_counted(store: kvstore.Client) -> None:
+    started = asyncio.Event()
+    may_finish = False
 
-    async def waits(run: JobRun) -> None:
-        began.set()
-        if not may_end:
+    async def blocking_handler(run: JobRun) -> None:
+        started.set()
+        if not may_finish:
             await asyncio.get_running_loop().create_future()
         await finish(run)
 
-    told = Told(store, waits, lease_s=2.0)
-    async with told.working():
+    harness = WorkerHarness(store, blocking_handler, lease_s=2.0)
+    async with harness.run_worker():
         await store.txn(success=[jobs.put(Service.ORDERS, "kind", "a")])
-        await began.wait()
-        assert told.worker.readiness_error == ""
-        [lease] = {one.lease async for one in store.scan(prefix=jobs.queue_of(Service.ORDERS).workers_prefix)}
-        may_end = True
+        await started.wait()
+        assert harness.worker.readiness_error == ""
+        [lease] = {record.lease async for record in store.scan(prefix=jobs.queue_of(Service.ORDERS).workers_prefix)}
+        may_finish = True
         await store.revoke_lease(lease)
-        await told.becomes(lambda: told.ended("finished") == 1, "the job to finish under a new lease")
-    assert told.value("worker_leases_lost_total") == 1
-    assert told.ended("interrupted") == 1
-    assert told.value("jobs_taken_total", kind="kind") == 2
-    assert told.value("jobs_running") == 0
+        await harness.wait_until(lambda: harness.ended_count("finished") == 1, "the job to finish under a new lease")
+    assert harness.value("worker_leases_lost_total") == 1
+    assert harness.ended_count("interrupted") == 1
+    assert harness.value("jobs_taken_total", kind="kind") == 2
+    assert harness.value("jobs_running") == 0
 
 
-async def test_a_worker_is_ready_while_it_has_a_lease(store: kvstore.Client) -> None:
-    told = Told(store, finish)
-    async with told.client() as client:
+async def test_worker_is_ready_only_while_it_holds_a_lease(store: kvstore.Client) -> None:
+    harness = WorkerHarness(store, finish)
+    async with harness.client() as client:
 
         async def ready() -> bool:
             return (await client.get("/readyz")).status == 200
 
         assert (await client.get("/livez")).status == 200
         await problem(await client.get("/readyz"), 503, "store_unavailable")
-        async with told.working():
+        async with harness.run_worker():
             await until(ready, PATIENCE_S, "the worker to become ready", poll_s=0.01)
-            told.app[STATE].stopping = True
+            harness.app[STATE].stopping = True
             await problem(await client.get("/readyz"), 503, "shutting_down")
-            told.app[STATE].stopping = False
+            harness.app[STATE].stopping = False
         await problem(await client.get("/readyz"), 503, "store_unavailable")
         await problem(await client.get("/v1/parked-jobs"), 404, "not_found")
         await problem(await client.post("/metrics"), 405, "method_not_allowed")
 
 
 @pytest.mark.slow
-async def test_the_process_serves_metrics_and_refuses_a_public_address(tmp_path: Path) -> None:
+async def test_worker_process_serves_metrics_and_rejects_a_public_address(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     url = f"http://127.0.0.1:{port}"
     listen = ("--metrics-port", str(port))
@@ -274,11 +274,11 @@ async def test_the_process_serves_metrics_and_refuses_a_public_address(tmp_path:
         assert {"jobs_taken_total", "jobs_ended_total", "jobs_running", "jobs_lag_seconds"} <= names
         assert {"worker_leases_lost_total", "http_request_seconds_count"} <= names
 
-        async def looked_at_payments() -> bool:
+        async def has_reconciled() -> bool:
             async with session.get(f"{url}/metrics") as response:
                 return 'kind="reconcile",outcome="finished"} 2.0' in await response.text()
 
-        await until(looked_at_payments, PATIENCE_S, "both reconciliation jobs to finish")
+        await until(has_reconciled, PATIENCE_S, "both reconciliation jobs to finish")
         code, output = await command("worker", "--endpoints", cluster.endpoints, *listen)
         assert (code, "[address_in_use]" in output) == (1, True), output
         public = ("--metrics-host", "0.0.0.0", *listen)
@@ -287,10 +287,10 @@ async def test_the_process_serves_metrics_and_refuses_a_public_address(tmp_path:
         assert await worker.terminate() == 0
 
 
-async def test_without_a_store_a_worker_is_alive_but_not_ready(tmp_path: Path) -> None:
-    nobody, port = free_ports(2)
+async def test_worker_without_a_store_is_live_but_not_ready(tmp_path: Path) -> None:
+    unused_port, port = free_ports(2)
     async with (
-        WorkerProcess(f"127.0.0.1:{nobody}", tmp_path, "--metrics-port", str(port)) as worker,
+        WorkerProcess(f"127.0.0.1:{unused_port}", tmp_path, "--metrics-port", str(port)) as worker,
         aiohttp.ClientSession() as session,
     ):
         async with session.get(f"http://127.0.0.1:{port}/livez") as response:
