@@ -238,7 +238,8 @@ def all_pages(shop: RunningShop, customer: Person, staff: Person) -> dict[str, t
         "not-found": "/nothing", "bank": order_paths["bank"],
     }  # fmt: skip
     customer_pages = {
-        "cart": "/cart", "checkout": "/checkout", "order": f"/orders/{returned_order_id}", "unpaid-order": order_paths["unpaid"],
+        "cart": "/cart", "checkout": "/checkout", "order": f"/orders/{returned_order_id}",
+        "unpaid-order": order_paths["unpaid"],
         "account": "/account", "addresses": "/account/addresses", "address": address, "settings": "/account/settings",
         "data": "/account/data", "invoice": invoice, "credit": "/account/credit",
     }  # fmt: skip

@@ -93,8 +93,8 @@ def _procfile(path: Path) -> str:
     }
     lines = []
     for name, command in parse_procfile((ROOT / "Procfile").read_text()).processes.items():
-        command = f"SHOP_URL=http://127.0.0.1:8000 SANDBOX_PSP_URL=http://127.0.0.1:8003 {command} {extra_options.get(name, '')}"
-        command = f"STORE_CREDIT_URL=http://127.0.0.1:8001 {command}"
+        command = f"SHOP_URL=http://127.0.0.1:8000 SANDBOX_PSP_URL=http://127.0.0.1:8003 {command}"
+        command = f"STORE_CREDIT_URL=http://127.0.0.1:8001 {command} {extra_options.get(name, '')}"
         command = re.sub(r"\b(800[0-6]|7400|7411)\b", lambda port: str(ports[port[0]]), command)
         command = command.replace("--restart-after 5", "--restart-after 2")
         if name in ("users", "orders", "worker", "pages"):

@@ -153,7 +153,8 @@ async def test_sample_of_large_catalogue_includes_outliers(pages: Pages, monkeyp
     assert (await orders.get("/v1/products")).ok  # blocks until the import is indexed
     survey = (await (await orders.get("/v1/shop/setup", headers=headers)).json())["survey"]
     assert survey["variants"] < 20
-    assert {obstacle["sku"]: obstacle["code"] for obstacle in survey["obstacles"] if obstacle["code"] != "sold_out"} == {
+    obstacles = [obstacle for obstacle in survey["obstacles"] if obstacle["code"] != "sold_out"]
+    assert {obstacle["sku"]: obstacle["code"] for obstacle in obstacles} == {
         "z1": "too_heavy", "z2": "standard_rate", "z3": "no_shipping_currency", "z4": "below_least_price",
     }  # fmt: skip
     assert "based on a sample" in (await (await pages.staff()).open("/staff/setup")).text("#survey")

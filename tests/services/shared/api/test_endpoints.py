@@ -428,7 +428,8 @@ async def test_responses_link_to_related_operations(store: kvstore.Client) -> No
     }  # fmt: skip
     from_first_item = {"id": "$response.body#/data/0/id"}
     assert links("get", "/v1/parts", "200") == {
-        "next_page": {"starting_after": "$response.body#/next_cursor"}, "read_part": from_first_item, "read_old": from_first_item,
+        "next_page": {"starting_after": "$response.body#/next_cursor"},
+        "read_part": from_first_item, "read_old": from_first_item,
     }  # fmt: skip
     from_path = {"id": "$request.path.id"}
     assert links("put", "/v1/parts/{id}", "200") == {

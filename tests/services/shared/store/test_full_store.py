@@ -81,8 +81,11 @@ async def test_existing_data_stays_usable_while_the_store_is_full(shop: Shop, st
     await assert_unavailable(await shop.users.post("/v1/users", json=account))
     address = {"name": "Ada", "line1": "12 Bell Yard", "postal_code": "WC2A 2JR", "city": "London", "country": "GB"}
     await assert_unavailable(await shop.users.post("/v1/users/me/addresses", json=address, headers=ada.at_users))
-    await assert_unavailable(await shop.orders.put("/v1/products/pot", json={"name": "A", "price": 1, "currency": "EUR"},
-                                        headers=staff.headers))  # fmt: skip
+    await assert_unavailable(
+        await shop.orders.put(
+            "/v1/products/pot", json={"name": "A", "price": 1, "currency": "EUR"}, headers=staff.headers
+        )
+    )
     # Existing data can still be read, changed and deleted.
     path = f"/v1/orders/{order['id']}"
     assert (await shop.orders.get(path, headers=ada.headers)).status == 200

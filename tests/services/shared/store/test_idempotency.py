@@ -40,17 +40,17 @@ class RejectedCommand:
     def __init__(self, shop: Shop, caller: Person, path: str, body: dict[str, Any] | None = None) -> None:
         self._shop, self._caller, self._path, self._body = shop, caller, path, body
         self._headers = caller.once()
-        self._first: tuple[int, str] = (0, "")
+        self._first_response: tuple[int, str] = (0, "")
 
     async def assert_rejected(self, status: int, code: str) -> None:
         response = await self._send(self._headers)
         await problem(response, status, code)
         assert "Idempotent-Replayed" not in response.headers
-        self._first = response.status, await response.text()
+        self._first_response = response.status, await response.text()
 
     async def assert_replay_rejected(self) -> None:
         replay = await self._send(self._headers)
-        assert (replay.status, await replay.text()) == self._first
+        assert (replay.status, await replay.text()) == self._first_response
         assert replay.headers["Idempotent-Replayed"] == "true"
         assert replay.content_type == "application/problem+json"
 

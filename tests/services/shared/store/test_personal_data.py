@@ -7,7 +7,6 @@ import itertools
 import time
 from contextlib import closing
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import pytest
@@ -251,10 +250,6 @@ async def test_master_key_can_come_from_a_key_service(store: kvstore.Client, mon
     monkeypatch.setenv(master_keys.KEY_SERVICE[Service.USERS], "services:nothing")
     with pytest.raises(kvstore.StartupError, match="cannot load 'services:nothing'"):
         await PersonalData(store, Service.USERS).decode(Note, note)
-
-
-def registration(email: str) -> dict[str, Any]:
-    return {"email": email, "password": PASSWORD, "name": "Ada", "age": 36}
 
 
 async def test_restore_does_not_resurrect_an_erased_customer(
