@@ -1,4 +1,4 @@
-"""Streams of an order's events: clients that leave, tokens that end, and limits that protect other clients."""
+"""Order event streams: disconnects, token expiry and per-client limits."""
 
 from __future__ import annotations
 
@@ -97,12 +97,10 @@ async def test_streams_have_their_own_limit_for_each_caller(paid: PaidShop, monk
 
 
 async def test_closed_streams_do_not_count_towards_the_limit(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
-    """This must also be true before the service has noticed the closed stream. Otherwise a client that follows one
-    order after the other would be refused meanwhile."""
+    """This must hold before the handler notices the disconnect, or quickly switching orders would hit the limit."""
     monkeypatch.setattr(streams, "POLL_EVERY_S", 6.0)
     order, orders = await paid.placed(), paid.shop.orders
-    # Run the service like a real process. Unlike that, aiohttp's test server cancels the handler
-    # when its client leaves.
+    # Unlike production, aiohttp's test server cancels a handler when its client disconnects.
     orders.server.runner.server.handler_cancellation = False  # type: ignore[union-attr]
     async with AsyncExitStack() as stack:
         mine = [
@@ -110,7 +108,7 @@ async def test_closed_streams_do_not_count_towards_the_limit(paid: PaidShop, mon
             for _ in range(STREAMS_PER_CLIENT_MAX)
         ]
         await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
-        for response in mine:  # wait until each stream has begun
+        for response in mine:  # wait until each stream is live
             while await response.content.readline() != b"event: order.cancelled\n":
                 pass
     assert state_of(paid).streams > 0

@@ -1,4 +1,4 @@
-"""A command of staff counts for the order that they saw, and says what has happened to the goods."""
+"""Staff commands are conditional on the order's version, and state whether cancelled goods are restocked."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def test_a_command_is_refused_if_the_order_has_changed_since_staff_saw_it(
     first_tab = paid.staff.once() | seen
     assert (await send("refunds", five, first_tab)).status == 201
     await problem(await send("refunds", five, seen), 412, "precondition_failed")
-    assert (await send("refunds", five, first_tab)).status == 201  # a repeated request gets its response
+    assert (await send("refunds", five, first_tab)).status == 201  # a retry replays the stored response
     assert len(await paid.get(f"{path}/refunds")) == 1
     assert (await send("shipments", parcel, await look())).status == 201
 
@@ -61,7 +61,7 @@ async def test_staff_move_no_goods_and_no_money_without_saying_what_they_saw(pai
         await problem(response, 428, "precondition_required")
     own = paid.buyer.headers | {"Idempotency-Key": "own"}
     unquoted = await paid.shop.orders.post(f"{path}/cancel", json=why, headers=own | {"If-Match": "7"})
-    await problem(unquoted, 400, "malformed_request")  # this does not use up the key
+    await problem(unquoted, 400, "malformed_request")  # does not consume the idempotency key
     assert (await paid.shop.orders.post(f"{path}/cancel", json=why, headers=own)).status == 200
 
 

@@ -1,4 +1,4 @@
-"""The order service needs neither the user service nor its store to sell."""
+"""The order service can take orders without the user service or its store."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ HOME = {"name": "Ada", "line1": "12 Bell Yard", "postal_code": "WC2A 2JR", "city
 async def test_placing_orders_makes_no_request_to_users_or_its_store(
     split_shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The user service polls its own store. So it is stopped, and something that counts takes its port."""
+    """The user service polls its own store, so it is stopped and replaced by a stub that records requests."""
     shop = split_shop
     await shop.stock(await shop.staff(), "cup", 1000)
-    buyers = [await shop.register(), *[await shop.customer() for _ in range(4)]]  # orders has seen none of their tokens
+    buyers = [await shop.register(), *[await shop.customer() for _ in range(4)]]  # none of their tokens is cached yet
     port = shop.users.port
     await shop.users.close()
     to_users: list[bytes] = []
@@ -29,7 +29,7 @@ async def test_placing_orders_makes_no_request_to_users_or_its_store(
 
     async def count(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         line = await reader.readline()
-        if JWKS_PATH.encode() not in line:  # orders asks for the keys every 30 s. No order can wait for that here
+        if JWKS_PATH.encode() not in line:  # ignore the background refresh of signing keys
             to_users.append(line)
         writer.close()
 
@@ -47,7 +47,7 @@ async def test_placing_orders_makes_no_request_to_users_or_its_store(
             assert (await shop.order(buyer, {"cup": 1}, ship_to=HOME)).status == 201
         assert (to_users, to_store) == ([], [])
 
-        # Both would have noticed a request.
+        # Confirm that both recorders work.
         await shop.users_store.get(b"users/user/1")
         with pytest.raises(aiohttp.ClientError):
             await session.post(f"http://127.0.0.1:{port}/v1/sessions")

@@ -1,4 +1,4 @@
-"""A worker is a part of the order service, and has its master key."""
+"""The worker process, which belongs to the order service and shares its master key."""
 
 from __future__ import annotations
 
@@ -55,6 +55,6 @@ async def test_a_worker_keeps_the_index_without_a_search(paid: PaidShop, monkeyp
     monkeypatch.setattr(index, "_INTERVAL_S", 0.01)
     working = started(paid.shop.store)
     await paid.placed()
-    await until(has_a_block, PATIENCE_S, "a block of the index", poll_s=0.01)
+    await until(has_a_block, PATIENCE_S, "an index block", poll_s=0.01)
     working.cancel()
     await asyncio.wait((working,))

@@ -1,5 +1,7 @@
-"""All that a user and an admin see of each change of an account: refusals, the export, the audit log, emails, and how
-long records are kept. `transcripts/` has the expected effects."""
+"""Transcript tests of each account change's visible effects: errors, exports, audit entries, emails and retention.
+
+The expected output is in `tests/support/shop/stories/transcripts/`.
+"""
 
 from __future__ import annotations
 
@@ -128,7 +130,7 @@ async def test_a_password_that_changes_during_its_check_is_wrong(
     verify, users = story.passwords.verify, story.users
 
     async def overtaken(stored: str, password: str) -> bool:
-        await users.accounts.ensure(ADA, PASSWORD, "Ada", 36, Role.CUSTOMER)  # the new hash has another salt
+        await users.accounts.ensure(ADA, PASSWORD, "Ada", 36, Role.CUSTOMER)  # rehashes with a new salt
         return await verify(stored, password)
 
     monkeypatch.setattr(story.passwords, "verify", overtaken)

@@ -1,4 +1,4 @@
-"""Work of staff and admins on accounts. Also the audit log and the signing keys."""
+"""Account administration by staff and admins, the audit log, and signing key rotation."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def is_signed_in(shop: Shop, person: Person) -> bool:
     return bool((await shop.users.get("/v1/users/me", headers=person.at_users)).status == 200)
 
 
-# --- finding ----------------------------------------------------------------------------------------------------------
+# --- search -----------------------------------------------------------------------------------------------------------
 
 
 async def test_staff_find_accounts(shop: Shop) -> None:
@@ -86,7 +86,7 @@ async def test_a_role_is_given_and_old_tokens_end(shop: Shop) -> None:
     assert [one["id"] for one in (await read(shop, "/v1/users?role=staff", ada))["data"]] == [ada.id]
     assert [one["id"] for one in (await read(shop, "/v1/users?role=customer", ada))["data"]] == []
     assert (await give(shop, admin, ada.id, "staff")).status == 200
-    assert await is_signed_in(shop, ada)  # nothing changed, so the session goes on
+    assert await is_signed_in(shop, ada)  # an unchanged role keeps the session
     await problem(await give(shop, admin, 7, "staff"), 404, "not_found")
     found = await problem(await give(shop, admin, ada.id, "god"), 422, "invalid_body")
     assert found["errors"][0]["pointer"] == "/role"
@@ -95,7 +95,7 @@ async def test_a_role_is_given_and_old_tokens_end(shop: Shop) -> None:
 async def test_there_is_always_an_admin(shop: Shop) -> None:
     admins = [await shop.register(Role.ADMIN) for _ in range(2)]
     first, second = admins
-    # Each of two admins takes the role from the other at the same moment.
+    # Two admins demote each other concurrently.
     responses = await asyncio.gather(give(shop, first, second.id, "staff"), give(shop, second, first.id, "customer"))
     assert sorted(response.status for response in responses) in ([200, 401], [200, 409])
     left = second if responses[1].status == 200 else first
@@ -132,7 +132,7 @@ async def test_a_blocked_account_cannot_sign_in_until_it_is_unblocked(shop: Shop
     body = {"email": ada.email, "password": PASSWORD}
     await problem(await shop.users.post("/v1/sessions", json=body), 403, "account_blocked")
     wrong = {**body, "password": "guess"}
-    # a wrong password reveals nothing
+    # A wrong password does not reveal the block.
     await problem(await shop.users.post("/v1/sessions", json=wrong), 401, "wrong_credentials")
     await problem(await give(shop, admin, ada.id, "admin"), 403, "account_blocked")
     shown = await read(shop, f"/v1/users/{ada.id}", admin)
@@ -150,7 +150,7 @@ async def test_a_blocked_account_cannot_sign_in_until_it_is_unblocked(shop: Shop
         "registered",
     ]
     seen = (await read(shop, "/v1/users/me/activity", ada))["data"][4]
-    assert (seen["by_me"], seen["address"], seen["user_agent"]) == (False, "", "")  # the address of staff is not shown
+    assert (seen["by_me"], seen["address"], seen["user_agent"]) == (False, "", "")  # the admin's IP is hidden
     for path in ("/v1/users/7/block",):
         await problem(await shop.users.delete(path, headers=admin.at_users), 404, "not_found")
     await problem(await block(shop, admin, 7), 404, "not_found")
@@ -181,7 +181,7 @@ async def test_an_admin_ends_a_users_sessions(shop: Shop) -> None:
     assert await response.json() == {"ended": 0, "orders_acknowledged": True}
 
 
-# --- the log ----------------------------------------------------------------------------------------------------------
+# --- audit log --------------------------------------------------------------------------------------------------------
 
 
 async def test_the_audit_log_names_person_action_and_address(shop: Shop) -> None:

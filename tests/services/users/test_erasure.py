@@ -1,4 +1,4 @@
-"""A user can export all personal data, and erasure deletes all of it."""
+"""Export and erasure of a user's personal data."""
 
 from __future__ import annotations
 
@@ -50,8 +50,10 @@ async def everything(shop: Shop) -> bytes:
 
 
 async def everything_readable(shop: Shop) -> bytes:
-    """Return all records in lower case, also as somebody with the master key can read them. Counts of attempts are left
-    out: they keep an address for some hours, but not the person behind it."""
+    """Return all records, both raw and decrypted, in lower case.
+
+    Throttle counters are skipped, because they retain an IP address for a few hours without identifying its user.
+    """
     personal, found = PersonalData(shop.store, Service.USERS), []
     async for record in shop.store.scan(b"", b""):
         if record.key.startswith(b"users/throttle/"):
@@ -106,12 +108,11 @@ async def test_an_export_contains_the_data_of_every_record(shop: Shop) -> None:
         "email_change_requested", "password_reset_requested", "address_added", "signed_in", "registered",
     ]  # fmt: skip
     assert found["activity_is_complete"] is True
-    # After the successful sign-in, the count of attempts for that address is gone. The counts for
-    # the two emails are left.
+    # The successful sign-in cleared the per-address counter. The counters for the two emails remain.
     assert [(one["rule"], one["address"], one["level"]) for one in found["attempts"]] == [
         ("sign-in-account", "", 0.0), ("mail-account", "", 1.0), ("mail-account", "", 1.0),
     ]  # fmt: skip
-    # Every kind of record that names the user is exported. If you add one, add it here and to the export.
+    # If you add a kind of per-user record, add it both here and to the export.
     keys = [record.key.split(b"/") async for record in shop.store.scan(b"", b"", keys_only=True)]
     kinds = {parts[1] for parts in keys if b"%d" % ada.id in parts}
     assert kinds == {
@@ -151,7 +152,7 @@ async def test_erasure_leaves_nothing_of_a_person_in_the_current_state(shop: Sho
     assert (erased["free_by"], erased["orders_free_by"]) == (
         timestamp(tombstone.free_by_ms), timestamp(tombstone.orders_free_by_ms),
     )  # fmt: skip
-    # An unfinished order may keep its address until then. After that, the address is in backups for a while.
+    # An open order may retain its address for longer, and backups extend that period.
     assert tombstone.orders_free_by_ms - tombstone.free_by_ms == Retention().orders_s * 1000 + CLAIM_MS
     [(job, by_ms)] = [
         (found, found.arguments["by_ms"])
@@ -178,7 +179,7 @@ async def test_erasure_leaves_nothing_of_a_person_in_the_current_state(shop: Sho
         assert await shop.store.get(key) is None
     for prefix in (addresses_prefix(ada.id), emailed_tokens_prefix(ada.id), sessions_prefix(ada.id)):
         assert (await shop.store.range(prefix=prefix)).records == ()
-    # The events stay, but they do not name the person.
+    # The audit entries remain, but no longer identify the person.
     entries = (await AuditReader(shop.store, Service.USERS).page(AuditQuery(limit=100))).data
     about = [entry for entry in entries if entry.subject == ada.id]
     assert {"erased", "signed_in", "registered"} <= {entry.action for entry in about}
@@ -188,7 +189,6 @@ async def test_erasure_leaves_nothing_of_a_person_in_the_current_state(shop: Sho
 
 
 async def test_the_log_of_staff_actions_survives_an_erasure(shop: Shop) -> None:
-    """The log of an admin's actions does not belong to the user, so erasure does not delete it."""
     admin, ada = await shop.register(Role.ADMIN), await shop.register()
     await shop.trust(ada.id)
     from_office = {**admin.at_users, "X-Forwarded-For": HERE, "User-Agent": "office"}
@@ -243,7 +243,7 @@ def test_the_date_of_an_erasure_is_that_of_the_last_remaining_data() -> None:
     day_ms = 24 * 3600 * 1000
     assert Retention(backups_s=90 * 24 * 3600).free_by_ms(0) == 90 * day_ms
     assert Retention(backups_s=0, log_s=2 * 24 * 3600).free_by_ms(0) == 2 * day_ms
-    assert Retention(backups_s=0, log_s=0, history_s=0).free_by_ms(0) == 26 * 3600 * 1000  # data that ends by itself
+    assert Retention(backups_s=0, log_s=0, history_s=0).free_by_ms(0) == 26 * 3600 * 1000  # self-expiring records
 
 
 async def test_an_erased_customer_cannot_order_before_the_order_service_has_heard_of_it(

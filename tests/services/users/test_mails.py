@@ -1,4 +1,4 @@
-"""Emails that a stranger can let the shop send to another person."""
+"""Protection against attackers who use the shop to send email to other people."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.shop.shop import PASSWORD, Shop
 
 
 async def test_an_email_has_nothing_that_a_user_has_written(shop: Shop) -> None:
-    """Somebody registers with the email of another person, and chooses a name with a message for that person."""
+    """An attacker registers with the victim's address and puts spam in the account name."""
     name = "Jackpot! evil.example 0900-123456"
     body = {"email": "victim@example.com", "password": PASSWORD, "name": name, "age": 36}
     assert (await shop.users.post("/v1/users", json=body)).status == 201
@@ -32,7 +32,7 @@ async def test_an_email_has_nothing_that_a_user_has_written(shop: Shop) -> None:
 
 
 async def test_a_mailbox_gets_only_some_notices(shop: Shop) -> None:
-    """Its owner may change a password as often as they like. So the emails about it have a limit of their own."""
+    """Password changes are unlimited, so the notices about them need their own limit."""
     ada = await shop.register()
     for _ in range(EMAIL_NOTICE.free + 3):
         await shop.store.txn(success=[email_job(NOTICE_PASSWORD, ada.id)])
@@ -42,7 +42,7 @@ async def test_a_mailbox_gets_only_some_notices(shop: Shop) -> None:
 
 
 async def test_a_stranger_cannot_use_up_the_emails_of_an_account(shop: Shop) -> None:
-    """No email goes to an invented `ada+1@`. If such requests counted, Ada could never ask for a new password."""
+    """Requests for an unregistered `ada+1@` send nothing, and must not stop Ada from resetting her password."""
     ada = await shop.register()
     invented = ada.email.replace("@", "+1@")
     assert [(await ask_reset(shop, invented)).status for _ in range(EMAIL_ACCOUNT.free + 2)][-1] == 429

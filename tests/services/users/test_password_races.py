@@ -1,4 +1,4 @@
-"""The password changes between its check and the action that needs it. The action with the old password must fail."""
+"""An action must fail if the password changes between its verification and the write."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Changes of passwords and emails: with the old password, or with a token from an email."""
+"""Changing a password or email address, using either the current password or an emailed token."""
 
 from __future__ import annotations
 
@@ -122,8 +122,7 @@ async def test_a_forgotten_password(shop: Shop) -> None:
 async def test_a_reset_request_does_not_reveal_whether_an_account_exists(
     quiet_shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The status, headers and body are the same. So is the amount of work: the requests to the store and the size of
-    the writes are counted."""
+    """The status, headers, body and sequence of store operations must all be identical."""
     shop = quiet_shop
     ada = await shop.register()
     asked: list[str] = []
@@ -143,9 +142,9 @@ async def test_a_reset_request_does_not_reveal_whether_an_account_exists(
         monkeypatch.setattr(shop.users_store, "get", getting)
         asked.clear()
         response = await ask_reset(shop, email)
-        by_request = asked[: asked.index("Put Put Put Put") + 1]  # the last one writes the job and its audit entry
+        by_request = asked[: asked.index("Put Put Put Put") + 1]  # up to the write of the job and audit entry
         monkeypatch.undo()
-        assert await no_jobs(shop.store)  # the worker also uses the store, but later
+        assert await no_jobs(shop.store)  # let the worker finish before recording again
         seen.append((response.status, await response.text(), plain_headers(response), by_request))
     assert seen[0] == seen[1] == seen[2]
     assert seen[0][0] == 202
@@ -188,7 +187,7 @@ async def test_an_emailed_token_can_be_used_only_once_even_simultaneously(shop: 
 
 async def test_a_password_change_ends_all_emailed_tokens(shop: Shop) -> None:
     ada = await shop.register()
-    tokens = [await emailed_token(shop, ada.email) for _ in range(2)]  # each of them would be valid
+    tokens = [await emailed_token(shop, ada.email) for _ in range(2)]  # both are valid at this point
     assert (await change(shop, ada, PASSWORD, NEW)).status == 200
     for token in tokens:
         await problem(await complete(shop, token, PASSWORD), 422, "invalid_mail_token")
@@ -200,7 +199,7 @@ async def test_a_failed_email_is_repeated_with_another_token(shop: Shop) -> None
     token = await emailed_token(shop, ada.email)
     assert (
         len((await shop.store.range(prefix=emailed_tokens_prefix(ada.id))).records) == 2
-    )  # the first email may have arrived
+    )  # the first token stays valid, because its email may have arrived
     assert (await complete(shop, token)).status == 204
 
 
@@ -214,7 +213,7 @@ async def test_an_email_that_is_late_has_a_link_that_works(shop: Shop) -> None:
     assert (await complete(shop, (await shop.outbox.next("password-reset")).token)).status == 204
 
 
-# --- another email ----------------------------------------------------------------------------------------------------
+# --- email changes ----------------------------------------------------------------------------------------------------
 
 
 async def ask_email(shop: Shop, person: Person, email: str, password: str = PASSWORD) -> Any:
@@ -241,7 +240,7 @@ async def test_an_email_changes_after_the_new_address_is_confirmed(shop: Shop) -
     assert await sign_in_status(shop, "countess@example.com", PASSWORD) == 201
     assert (await shop.outbox.next("email-changed")).to == ada.email
     await problem(await confirm(shop, ada, message.token), 422, "invalid_mail_token")
-    # the email went to the old address, which does not count any more
+    # The reset token was sent to the old address, so it is no longer valid.
     await problem(await complete(shop, reset), 422, "invalid_mail_token")
     assert await find_account(shop.store, ada.email) is None
 

@@ -1,4 +1,4 @@
-"""The protection of staff: the second factor, short sessions, and the admin's password for changes of roles."""
+"""Staff account security: two-factor authentication, short sessions, and password confirmation for role changes."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ async def actions(shop: Shop, who: Person) -> list[str]:
 
 
 async def use_up_notices(shop: Shop, who: Person) -> None:
-    """Do what a stranger can do with an account of their own, whose email leads to the same mailbox."""
+    """Exhaust the mailbox's notice quota, as an attacker could by registering an alias of the address."""
     counter = AttemptCounter(EMAIL_NOTICE, await account_subject(shop.users_store, mailbox_key(who.email)))
     with suppress(Problem):
         for _ in range(EMAIL_NOTICE.free + 1):
@@ -106,7 +106,7 @@ async def test_a_password_alone_gives_no_rights_of_staff(shop: Shop) -> None:
     await ok(await shop.orders.get("/v1/parked-jobs", headers=holder(root.email, session).headers))
     await shop.outbox.next("second-factor-changed")
 
-    # A session that began without a code does not get the role by a refresh.
+    # A session that started without a code cannot gain the role by refreshing.
     refreshed = await shop.users.post("/v1/sessions/refresh", json={"refresh_token": again["refresh_token"]})
     await problem(refreshed, 401, "invalid_refresh_token")
     await problem(await sign_in(shop, root), 403, "code_required")
@@ -118,7 +118,7 @@ async def test_a_password_alone_gives_no_rights_of_staff(shop: Shop) -> None:
 
 async def test_no_code_is_accepted_twice(shop: Shop) -> None:
     sam = await enrolled(shop)
-    await problem(await sign_in(shop, sam.person, code(shop, sam.secret)), 403, "wrong_code")  # it has enrolled
+    await problem(await sign_in(shop, sam.person, code(shop, sam.secret)), 403, "wrong_code")  # used to enrol
     shop.clock.ahead_s += 10 * STEP_S
     await problem(await sign_in(shop, sam.person, code(shop, sam.secret, -2)), 403, "wrong_code")
     for once in (code(shop, sam.secret, -1), sam.recovery_codes[0].upper()):
@@ -147,7 +147,7 @@ async def test_slow_guesses_are_reported_though_the_mailbox_gets_no_more_notices
     sam = await enrolled(shop)
     await shop.outbox.next("second-factor-changed")
     for _ in range(SECOND_FACTOR.free + 1):
-        shop.clock.ahead_s += SECOND_FACTOR.leak_s  # the throttle never notices
+        shop.clock.ahead_s += SECOND_FACTOR.leak_s  # slow enough to avoid the throttle
         await use_up_notices(shop, sam.person)
         await problem(await sign_in(shop, sam.person, "a guess"), 403, "wrong_code")
     await shop.outbox.next("wrong-codes")

@@ -1,4 +1,4 @@
-"""Sessions: refresh tokens that rotate, how sessions end, and how soon their access tokens end."""
+"""Sessions: refresh token rotation, sign-out and expiry, and revocation of access tokens."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ async def test_a_reused_token_ends_its_session(shop: Shop, how: str) -> None:
     for session in (first, second, newest):
         await problem(await refresh(shop, session["refresh_token"]), 401, "invalid_refresh_token")
         assert not await is_signed_in(shop, session)
-    assert [one["id"] for one in await listed(shop, ada)] != []  # other sessions go on
+    assert [one["id"] for one in await listed(shop, ada)] != []  # other sessions are unaffected
     response = await shop.users.get("/v1/users/me/activity", headers=ada.at_users)
     assert (await response.json())["data"][0]["action"] == "refresh_token_reused"
 
@@ -140,7 +140,7 @@ async def test_a_simultaneous_refresh_does_not_save_a_session_with_a_reused_toke
     second = await refreshed(shop, first["refresh_token"])
     shop.clock.ahead_s = GRACE_S + 1
     await asyncio.gather(refresh(shop, second["refresh_token"]), refresh(shop, first["refresh_token"]))
-    # Whichever came first, the reuse was noticed, and no token that was issued can be used.
+    # In either order, the reuse is detected and the session is deleted.
     found = await shop.store.range(prefix=sessions_prefix(ada.id))
     assert first["session_id"] not in [record.key.decode().rpartition("/")[2] for record in found.records]
 
@@ -174,7 +174,7 @@ async def test_bodies_of_refreshes_are_checked(shop: Shop) -> None:
 
 
 async def test_an_expired_access_token_does_not_prevent_a_refresh(shop: Shop) -> None:
-    """Clients send the access token with every request, and here it has often expired."""
+    """Clients send their access token with every request, and it has often expired by the time they refresh."""
     ada = await shop.register()
     first = await sign_in(shop, ada.email, Authorization="Bearer stale")
     assert (await refresh(shop, first["refresh_token"], Authorization="Bearer stale")).status == 200
@@ -231,7 +231,7 @@ async def test_the_audit_log_names_each_ended_session(shop: Shop) -> None:
     entries = [decode_entry(record.value) async for record in shop.store.scan(prefix=entries_prefix(Service.USERS))]
     said = {entry.action: (entry.actor, entry.subject, entry.details) for entry in entries}
     assert said["session_ended"] == (ada.id, ada.id, {"session": phone["session_id"]})
-    # Nobody knows which of the two people it was.
+    # There is no actor, because either the owner or the thief may have sent the request.
     assert said["refresh_token_reused"] == (0, ada.id, {"session": stolen["session_id"]})
 
 
@@ -240,7 +240,7 @@ async def test_signing_out(shop: Shop) -> None:
     assert (await shop.users.delete("/v1/sessions/current", headers=ada.at_users)).status == 204
     await problem(await shop.users.get("/v1/users/me", headers=ada.at_users), 401, "invalid_token")
     await problem(await shop.users.delete("/v1/sessions/current"), 401, "authentication_required")
-    nobody = await shop.customer()  # a token without a session
+    nobody = await shop.customer()
     await problem(await shop.users.delete("/v1/sessions/current", headers=nobody.at_users), 404, "not_found")
 
 
@@ -287,7 +287,7 @@ async def test_the_number_of_sessions_of_a_user_is_bounded(shop: Shop) -> None:
     await asyncio.gather(*(sign_in(shop, ada.email) for _ in range(4)))
     response = await shop.store.range(prefix=sessions_prefix(ada.id))
     template = response.records[0]
-    for number in range(SESSIONS_MAX - 5):  # written directly, because hashing passwords takes its time
+    for number in range(SESSIONS_MAX - 5):  # write them directly, because password hashing is slow
         name = f"{number:032x}"
         old = template.value.replace(template.key.rpartition(b"/")[2], name.encode())
         await shop.store.put(sessions_prefix(ada.id) + name.encode(), old)
@@ -298,7 +298,7 @@ async def test_the_number_of_sessions_of_a_user_is_bounded(shop: Shop) -> None:
     assert len((await shop.store.range(prefix=ended_prefix(Service.USERS))).records) == 3
 
 
-# --- how soon access tokens end with them -----------------------------------------------------------------------------
+# --- access token revocation ------------ -----------------------------------------------------------------------------
 
 
 async def test_other_processes_soon_refuse_the_tokens_of_an_ended_session(store: kvstore.Client) -> None:
@@ -308,9 +308,9 @@ async def test_other_processes_soon_refuse_the_tokens_of_an_ended_session(store:
     header = f"Bearer {key.sign(7, Role.CUSTOMER, 'a' * 32)}"
     other = f"Bearer {key.sign(7, Role.CUSTOMER, 'b' * 32)}"
     assert (await tokens.verify(header)).session_id == "a" * 32
-    await store.put(ended_key(Service.ORDERS, "a" * 32, now_ms()), b"")  # as another process would do it
+    await store.put(ended_key(Service.ORDERS, "a" * 32, now_ms()), b"")  # as another process would
     now_s += POLL_EVERY_S - 0.1
-    await tokens.verify(header)  # nothing is read within the interval, which saves that cost
+    await tokens.verify(header)  # still accepted, because the cache is not refreshed within the interval
     now_s += AGE_MAX_S - POLL_EVERY_S + 0.1
     for _ in range(2):
         with pytest.raises(Problem) as refused:
@@ -331,7 +331,7 @@ async def test_only_newly_ended_sessions_are_read_again(store: kvstore.Client) -
     ended = EndedSessions(store, Service.ORDERS, 600.0, lambda: now_s)
     await store.put(ended_key(Service.ORDERS, "old", now_ms() - 300_000), b"")
     assert await ended.is_revoked("old")
-    await store.put(ended_key(Service.ORDERS, "late", now_ms() - 299_000), b"")  # right clocks differ less
+    await store.put(ended_key(Service.ORDERS, "late", now_ms() - 299_000), b"")  # beyond normal clock skew
     await store.put(ended_key(Service.ORDERS, "new", now_ms()), b"")
     now_s += AGE_MAX_S
     assert await ended.is_revoked("new")
@@ -351,13 +351,15 @@ async def test_a_session_also_ends_if_a_clock_is_wrong_by_a_day(store: kvstore.C
     assert await ended.is_revoked("a")
 
 
-# --- what signing in costs --------------------------------------------------------------------------------------------
+# --- cost of signing in -- --------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
 def asked(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Records the store requests of the HTTP request with `TRACE`. All requests of a client go
-    through these two functions."""
+    """Record the store calls made for HTTP requests that carry `TRACE`.
+
+    Every client call goes through `_read` or `_write`.
+    """
     requests: list[str] = []
     for name in ("_read", "_write"):
         ask = getattr(kvstore.Client, name)

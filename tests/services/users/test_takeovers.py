@@ -1,4 +1,4 @@
-"""Nobody keeps an account that somebody else has taken back, or that was never theirs."""
+"""Account takeover: attackers must not gain access to an account, or keep it once the account is secured."""
 
 from __future__ import annotations
 
@@ -25,8 +25,10 @@ from tests.support.shop.shop import PASSWORD, Person, Shop, problem
 
 
 async def test_emails_from_before_an_account_was_secured_give_nothing(shop: Shop) -> None:
-    """Somebody who knows the password asks for another email, and for a new password. The emails are late. Before they
-    are sent, the owner or an admin secures the account."""
+    """An attacker who knows the password requests an email change and a password reset.
+
+    Both emails are delayed, and the owner or an admin secures the account before they are sent.
+    """
     admin = await shop.register(Role.ADMIN)
 
     async def reset(ada: Person) -> Any:
@@ -56,11 +58,11 @@ async def test_emails_from_before_an_account_was_secured_give_nothing(shop: Shop
         shop.outbox.failures = 2
         assert (await ask_email(shop, ada, f"thief-{ada.id}@example.com")).status == 202
         assert (await ask_reset(shop, ada.email)).status == 202
-        await until(emails_have_failed, PATIENCE_S, "two mails that could not be sent", poll_s=0.005)
+        await until(emails_have_failed, PATIENCE_S, "two failed deliveries", poll_s=0.005)
         response = await secure(ada)
         assert response.status in (200, 204), (secure, await response.text())
     assert await no_jobs(shop.store)
-    # On a slow machine, an email may be sent again before the account is secured. Then its token must be gone.
+    # On a slow machine an email may be retried before the account is secured, in which case its token must be deleted.
     tokens = [split_token(message.token) for message in shop.outbox.mails if message.token]
     assert [await shop.store.get(emailed_token_key(int(user_id), secret)) for user_id, secret in tokens] == [
         None
@@ -68,7 +70,7 @@ async def test_emails_from_before_an_account_was_secured_give_nothing(shop: Shop
 
 
 async def test_a_token_from_before_the_account_was_secured_is_refused(shop: Shop) -> None:
-    """That holds even if the record of the token is still there."""
+    """The token is rejected even if its record still exists."""
     ada = await shop.register()
     token = await emailed_token(shop, ada.email)
     key = emailed_token_key(ada.id, split_token(token)[1])
@@ -95,7 +97,7 @@ async def test_only_the_owner_of_a_mailbox_gets_rights(shop: Shop) -> None:
     ada = await shop.sign_in(email, NEW)
     await problem(await confirm(shop, ada, late.token), 422, "invalid_mail_token")
 
-    # With a new email, the account has to prove itself again before it gets more rights.
+    # After an email change, ownership must be proved again before any promotion.
     assert (await ask_email(shop, ada, "ada@example.org", NEW)).status == 202
     assert (await confirm(shop, ada, (await shop.outbox.next("email-change")).token)).status == 204
     await problem(await give(shop, admin, ada.id, "admin"), 409, "email_not_confirmed")

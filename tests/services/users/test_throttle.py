@@ -1,4 +1,4 @@
-"""Throttles: how attempts are counted, and that nobody can lock out others."""
+"""Throttling: how attempts are counted, and protection against locking out other users."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ async def records(store: kvstore.Client) -> tuple[kvstore.Record, ...]:
 class Setup:
     def __init__(self, store: kvstore.Client) -> None:
         self.now_ms = 1_000_000
-        self.throttles = [Throttle(store, lambda: self.now_ms) for _ in range(2)]  # like two processes
+        self.throttles = [Throttle(store, lambda: self.now_ms) for _ in range(2)]  # simulate two processes
 
     async def wait_s(self, *counts: AttemptCounter) -> int:
-        """Make an attempt. Return the seconds to wait, or 0 if it was allowed and counted."""
+        """Make an attempt, and return the delay in seconds, or 0 if it was allowed."""
         self.throttles.reverse()
         try:
             await self.throttles[0].count_attempt("sign_in_throttled", counts)
@@ -71,7 +71,7 @@ async def test_old_attempts_lose_their_weight_slowly(store: kvstore.Client) -> N
     assert await setup.wait_s(count) == 1
     setup.now_ms += int(SIGN_IN_PAIR.leak_s * 1000 * 2)
     assert [await setup.wait_s(count) for _ in range(3)] == [0, 0, 1]
-    setup.now_ms -= 3_600_000  # a clock that goes back
+    setup.now_ms -= 3_600_000  # the clock jumps backwards
     assert await setup.wait_s(count) <= SIGN_IN_PAIR.delay_max_s
 
 
@@ -91,7 +91,7 @@ async def test_simultaneous_attempts_of_others_stay_counted(store: kvstore.Clien
     await setup.throttles[0].undo(taken)
     levels = {record.key: msgspec.json.decode(record.value)["level"] for record in await records(store)}
     assert levels == {one.key: 3, other.key: 0}
-    # A count that has ended by itself need not be taken back.
+    # Undoing an attempt does not recreate an expired counter.
     taken = await setup.throttles[0].count_attempt("sign_in_throttled", [one])
     await store.delete(one.key)
     await setup.throttles[0].undo(taken)
@@ -124,7 +124,7 @@ async def sign_in(shop: Shop, email: str, password: str, address: str) -> Any:
 
 
 async def fill(shop: Shop, rule: Any, whom: str) -> None:
-    """Write the counts that as many attempts would leave as are free, because each real attempt takes 25 ms."""
+    """Use up a rule's free attempts directly, because each real attempt takes 25 ms."""
     throttle = Throttle(shop.store, shop.clock.now_ms)
     with contextlib.suppress(Problem):
         for _ in range(rule.free + 2):
@@ -144,12 +144,12 @@ async def test_a_guesser_locks_out_only_the_own_address(shop: Shop) -> None:
     found = await problem(responses[-1], 429, "sign_in_throttled")
     assert found["retryable"] is True
     assert responses[-1].headers["Retry-After"] == "1"
-    # now even the right password does not help
+    # Even the correct password is now throttled from this address.
     assert (await sign_in(shop, ada.email, PASSWORD, "203.0.113.66")).status == 429
     assert (await sign_in(shop, ada.email, PASSWORD, "203.0.113.7")).status == 201
     shop.clock.ahead_s = 2
     assert (await sign_in(shop, ada.email, PASSWORD, "203.0.113.66")).status == 201
-    # the right password has reset the count
+    # The successful sign-in reset the counter.
     assert (await sign_in(shop, ada.email, "guess", "203.0.113.66")).status == 401
 
 
@@ -215,7 +215,7 @@ async def test_emails_for_one_account(shop: Shop, email: str) -> None:
 
 
 async def test_confirming_the_password_is_throttled_like_a_sign_in(shop: Shop) -> None:
-    """A thief with a stolen access token must not be able to guess the password."""
+    """An attacker with a stolen access token must not be able to brute-force the password."""
     ada = await shop.register()
     headers = {**ada.at_users, "X-Forwarded-For": "203.0.113.66"}
     body = {"old_password": "guess", "new_password": "a new password"}
@@ -226,7 +226,6 @@ async def test_confirming_the_password_is_throttled_like_a_sign_in(shop: Shop) -
 
 
 async def test_every_count_of_attempts_ends(shop: Shop) -> None:
-    """This is true after a wrong password and after a right one, which resets its count."""
     ada = await shop.register()
     for password in ("guess", PASSWORD):
         body = {"email": ada.email, "password": password}

@@ -31,7 +31,7 @@ ADA = {"email": "Ada@Example.com", "password": PASSWORD, "name": "Ada", "age": 3
 
 @pytest.fixture
 def cheap_hashes() -> None:
-    """These tests use the real hashes."""
+    """Override the shared fixture, so that these tests use production hashing parameters."""
 
 
 # --- registering ------------------------------------------------------------------------------------------------------
@@ -69,7 +69,7 @@ async def test_only_the_argon2id_hash_of_a_password_is_stored(shop: Shop) -> Non
     record = await shop.store.get(user_key(ada.id))
     assert record is not None
     assert PASSWORD.encode() not in record.value
-    assert b"argon2" not in record.value  # it is also encrypted
+    assert b"argon2" not in record.value  # the hash is encrypted too
     found = await decode_stored_user(shop.store, record)
     assert found is not None
     stored = found.user.password_hash
@@ -103,7 +103,7 @@ async def test_bad_registrations(shop: Shop) -> None:
         ({"email": "ada\u0000@example.com"}, "/email"),
         ({"email": "a" * 65 + "@example.com"}, "/email"),
         ({"email": "a@" + "b" * 252 + ".c"}, "/email"),
-        ({"email": "a@" + "字" * 84 + ".c"}, "/email"),  # few characters, but a long key
+        ({"email": "a@" + "字" * 84 + ".c"}, "/email"),  # few characters, but too many bytes
         ({"email": "a@\u202eb.c"}, "/email"),
         ({"email": 7}, "/email"),
         ({"password": "short7!"}, "/password"),
@@ -158,7 +158,7 @@ async def test_wrong_password_and_unknown_email_look_alike(shop: Shop) -> None:
 
 
 async def test_wrong_password_and_unknown_email_need_the_same_work(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The test counts instead of measuring time: both need two reads and one argon2 verification."""
+    """Rather than measuring time, check that each performs one Argon2 verification with the same parameters."""
     ada = await shop.register()
     verified: list[str] = []
     matches = Passwords._matches
@@ -250,7 +250,7 @@ async def test_requests_without_a_bearer_token_are_refused(shop: Shop) -> None:
 
 
 def test_no_password_makes_its_estimate_costly() -> None:
-    """With zxcvbn's own table of signs, this one needs more than 700 passes over its dictionaries."""
+    """With zxcvbn's default l33t table, this password takes over 700 passes through the dictionaries."""
     with patch.object(matching, "dictionary_match", wraps=matching.dictionary_match) as passes:
         assert not is_weak(("4@8({[<3691!|7$5+%20" * 7)[:PASSWORD_CHARS_MAX], "ada@example.com")
     assert passes.call_count <= 30
@@ -258,16 +258,14 @@ def test_no_password_makes_its_estimate_costly() -> None:
 
 
 async def test_passwords_are_hashed_as_owasp_recommends() -> None:
-    """Argon2id with 19 MiB, two iterations and one thread. Less would be weaker, and with more, fewer people
-    could sign in at once."""
+    """Argon2id with 19 MiB, two iterations and one thread. A higher cost would allow fewer concurrent sign-ins."""
     passwords = Passwords()
     assert (await passwords.hash(PASSWORD)).startswith("$argon2id$v=19$m=19456,t=2,p=1$")
     passwords.close()
 
 
 def test_passwords_from_the_command_line_have_the_same_limits() -> None:
-    """This is the password of staff for the first data. It does not come from an HTTP body, so nothing
-    has checked it before."""
+    """The staff password used for seeding bypasses HTTP body validation."""
     for length in (PASSWORD_CHARS_MIN, PASSWORD_CHARS_MAX):
         check_length("x" * length)
     for length in (PASSWORD_CHARS_MIN - 1, PASSWORD_CHARS_MAX + 1):

@@ -47,7 +47,7 @@ def test_state_machine_reports_the_root_cause_of_an_injected_bug(monkeypatch: py
         run_rules()
 
 
-# --- cases that were found --------------------------------------------------------------------------------------------
+# --- regressions --------- --------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
