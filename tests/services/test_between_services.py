@@ -49,7 +49,7 @@ from services.shared.work import jobs
 from services.users import orders_service
 from services.users.records import EVENTS, SESSIONS
 from tests.services.shared.events.test_delivery import run_delivery as delivering
-from tests.services.users.test_administration import block, give
+from tests.services.users.test_administration import block, set_role
 from tests.services.users.test_erasure import erase
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
@@ -303,8 +303,8 @@ async def test_answers_say_whether_orders_knows_and_it_is_told_later(
     with monkeypatch.context() as patch:
         patch.setattr(orders_service, "ACK_TIMEOUT_S", 0.05)
         for response in (
-            await give(shop, admin, sam.id, "customer"),
-            await give(shop, admin, sam.id, "customer"),  # it changes nothing, and must not say that all is well
+            await set_role(shop, admin, sam.id, "customer"),
+            await set_role(shop, admin, sam.id, "customer"),  # it changes nothing, and must not say that all is well
             await block(shop, admin, sam.id),
             await erase(shop, ada),
         ):
@@ -314,7 +314,7 @@ async def test_answers_say_whether_orders_knows_and_it_is_told_later(
 
     monkeypatch.setattr(orders_service, "ACK_TIMEOUT_S", PATIENCE_S)
     async with orders_again(shop, port, shop.store) as back:
-        assert (await (await give(shop, admin, sam.id, "customer")).json())["orders_acknowledged"] is True
+        assert (await (await set_role(shop, admin, sam.id, "customer")).json())["orders_acknowledged"] is True
         await problem(await back.orders.put("/v1/products/cup", json=CUP, headers=sam.headers), 401, "invalid_token")
         await problem(await back.order(ada, {"cup": 1}), 401, "invalid_token")
     assert (await read("/v1/waiting-erasures"))["data"] == []

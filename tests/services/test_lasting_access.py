@@ -21,7 +21,7 @@ from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from tests.services.orders.staff.test_api_keys import KEY_REQUEST, publish_user_event
 from tests.services.test_between_services import restored
-from tests.services.users.test_administration import give
+from tests.services.users.test_administration import set_role
 from tests.support.imports import ROOT
 from tests.support.patience import until
 from tests.support.shop.shop import PASSWORD, Person, Shop, problem, signed
@@ -94,7 +94,7 @@ async def test_a_former_admin_keeps_no_subscription(shop: Shop, service: Service
     await at.did(admin, "PATCH", f"/{taken_over['id']}", URL)
     await at.did(leaver, "PATCH", f"/{taken_over['id']}", {"name": "Ledger"})
 
-    assert (await give(shop, admin, leaver.id, "staff")).status == 200
+    assert (await set_role(shop, admin, leaver.id, "staff")).status == 200
     await shop.told_orders()
     assert await at.statuses(own, redirected, rotated, overlapping, same_url, taken_over) == [401] * 5 + [200]
     assert [one["is_suspended"] for one in (await at.did(admin, "GET", ""))["data"]] == [True] * 5 + [False]
@@ -123,12 +123,12 @@ async def test_a_subscription_of_1_0_0_is_suspended_when_any_admin_leaves(shop: 
     await shop.told_orders()
     assert await at.statuses(untouched, overlapping, same_url, taken_over) == [200] * 4
 
-    assert (await give(shop, admin, leaver.id, "staff")).status == 200
+    assert (await set_role(shop, admin, leaver.id, "staff")).status == 200
     await shop.told_orders()
     assert await at.statuses(untouched, overlapping, same_url, taken_over) == [401] * 3 + [200]
 
     resumed, next_leaver = await at.rotate(admin, same_url), await shop.register(Role.ADMIN)
-    assert (await give(shop, admin, next_leaver.id, "staff")).status == 200
+    assert (await set_role(shop, admin, next_leaver.id, "staff")).status == 200
     await shop.told_orders()
     assert await at.statuses(resumed) == [401], "it is still unknown who chose the URL"
 
@@ -139,7 +139,7 @@ async def test_a_former_admin_gets_no_emails_for_the_owner(shop: Shop) -> None:
         saved = await shop.orders.put("/v1/shop/owner-mails", json={"email": one.email}, headers=one.headers)
         assert saved.status == 200
     for leaver, address, alerts in ((first, last.email, []), (last, "", [Alarm.OWNER_EMAIL_REMOVED])):
-        assert (await give(shop, admin, leaver.id, "staff")).status == 200
+        assert (await set_role(shop, admin, leaver.id, "staff")).status == 200
         await shop.told_orders()
         assert (await read_owner(shop.store)).email == address
         assert list(await recent_alerts(shop.store)) == alerts
@@ -190,7 +190,7 @@ async def test_a_damaged_subscription_stops_no_other_and_can_be_deleted(shop: Sh
     damaged, kept = await at.create(admin), await at.create(admin)
     await shop.store.put(SubscriberKeys(Service.USERS, damaged["id"]).subscription, b"{")
     leaver = await shop.register(Role.ADMIN)
-    assert (await give(shop, admin, leaver.id, "staff")).status == 200
+    assert (await set_role(shop, admin, leaver.id, "staff")).status == 200
     await shop.told_orders()
     assert await at.statuses(damaged, kept) == [401, 200]
     assert [one["is_suspended"] for one in (await at.did(admin, "GET", ""))["data"]] == [True, False]

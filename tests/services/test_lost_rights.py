@@ -16,7 +16,7 @@ from services.shared.api.uploads import Media
 from services.shared.auth.tokens import Role
 from services.users import app as users
 from tests.services.orders.catalogue.test_images import RED, encode, solid_image
-from tests.services.users.test_administration import block, give
+from tests.services.users.test_administration import block, set_role
 from tests.support.shop.shop import Person, Shop, problem
 
 CUP = {"name": "A cup", "price": 0, "currency": "EUR"}
@@ -87,14 +87,14 @@ async def test_a_former_admin_can_do_nothing_more(shop: Shop, other: Shop) -> No
     of_import = f"/v1/imports/{(await sent.json())['id']}"
     assert (await shop.orders.post(f"{of_import}/stop", headers=admin.headers)).status == 200
     await has_heard(other, mallory)
-    assert (await give(shop, admin, mallory.id, "customer")).status == 200
+    assert (await set_role(shop, admin, mallory.id, "customer")).status == 200
     before = (await shop.store.range(b"users/user/", limit=1)).revision
 
     users, orders, mine = other.users, other.orders, mallory.headers
     of_ada, of_order = f"/v1/users/{ada.id}", f"/v1/orders/{order['id']}"
     for response in (
-        await give(other, mallory, ada.id, "admin"),
-        await give(other, mallory, mallory.id, "admin"),
+        await set_role(other, mallory, ada.id, "admin"),
+        await set_role(other, mallory, mallory.id, "admin"),
         await block(other, mallory, ada.id),
         await users.post(f"{of_ada}/second-factor-reset", json={"password": "x"}, headers=mallory.at_users),
         await users.post(f"{of_ada}/erasure", json={"password": "x"}, headers=mallory.at_users),
@@ -157,7 +157,7 @@ async def test_a_repeated_command_of_former_staff_is_not_answered(shop: Shop, ot
     await has_heard(other, sam)
     once, more = sam.once(), {"delta": 1, "reason": "found"}
     assert (await shop.orders.post("/v1/products/cup/stock", json=more, headers=once)).status == 201
-    assert (await give(shop, admin, sam.id, "customer")).status == 200
+    assert (await set_role(shop, admin, sam.id, "customer")).status == 200
     response = await other.orders.post("/v1/products/cup/stock", json=more, headers=once)
     await problem(response, 401, "invalid_token")
     assert await shop.on_hand("cup") == 6

@@ -90,7 +90,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/shared/http/test_bodies.py::test_field_name_resembling_an_error_message_is_rejected_quickly",
         "services/shared/http/test_bodies.py::test_api_patterns_do_not_backtrack_catastrophically",
         "services/shared/http/test_hostile_requests.py::test_pathological_content_type_is_rejected_quickly",
-        "services/users/test_users.py::test_no_password_makes_its_estimate_costly",
+        "services/users/test_users.py::test_password_strength_estimate_has_bounded_cost",
         "kvstore/protocol/test_codec.py::test_large_frame_fed_byte_by_byte_takes_linear_time",
     ),
     "unknown-keys": ("services/shared/http/test_tokens.py::test_unknown_key_ids_cause_at_most_one_fetch_per_second",),
@@ -141,7 +141,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "stored-secrets": (
         "services/users/test_users.py::test_only_the_argon2id_hash_of_a_password_is_stored",
-        "services/users/test_sessions.py::test_only_hashes_of_refresh_tokens_are_kept",
+        "services/users/test_sessions.py::test_only_hashes_of_refresh_tokens_are_stored",
     ),
     "customer-data": (
         "services/shared/store/test_personal_data.py::test_personal_data_never_appears_in_plaintext",
@@ -187,34 +187,34 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/admin/test_root.py::test_unprivileged_command_cannot_write_files_owned_by_root",
     ),
     # a stolen secret
-    "old-token": ("services/users/test_sessions.py::test_every_service_refuses_an_ended_sessions_token",),
-    "copied-token": ("services/users/test_sessions.py::test_a_reused_token_ends_its_session",),
-    "late-mail": ("services/users/test_takeovers.py::test_emails_from_before_an_account_was_secured_give_nothing",),
+    "old-token": ("services/users/test_sessions.py::test_order_service_rejects_token_of_an_ended_session",),
+    "copied-token": ("services/users/test_sessions.py::test_refresh_token_reuse_ends_the_session",),
+    "late-mail": ("services/users/test_takeovers.py::test_securing_an_account_invalidates_queued_emails",),
     "guessing": (
-        "services/users/test_throttle.py::test_a_guesser_locks_out_only_the_own_address",
-        "services/users/test_throttle.py::test_one_address_over_many_accounts",
-        "services/users/test_throttle.py::test_simultaneous_attempts_do_not_get_around_the_throttle",
+        "services/users/test_throttle.py::test_password_guessing_locks_out_only_the_attackers_address",
+        "services/users/test_throttle.py::test_sign_ins_are_throttled_per_address_across_accounts",
+        "services/users/test_throttle.py::test_concurrent_attempts_cannot_bypass_the_throttle",
     ),
     "copied-cookie": (
         "services/pages/staff/test_second_factor.py::test_password_change_invalidates_stolen_cookie",
-        "services/users/test_recovery.py::test_a_password_change_ends_all_sessions_and_begins_a_new_one",
+        "services/users/test_recovery.py::test_password_change_replaces_all_sessions_with_a_new_one",
     ),
     "staff-password": (
-        "services/users/test_second_factor.py::test_a_password_alone_gives_no_rights_of_staff",
-        "services/users/test_second_factor.py::test_guesses_of_codes_are_throttled_from_all_addresses",
-        "services/users/test_second_factor.py::test_slow_guesses_are_reported_though_the_mailbox_gets_no_more_notices",
-        "services/users/test_second_factor.py::test_a_stranger_cannot_hide_an_enrolment",
-        "services/users/test_second_factor.py::test_another_phone_needs_a_code_of_the_old_one",
+        "services/users/test_second_factor.py::test_password_alone_grants_no_staff_permissions",
+        "services/users/test_second_factor.py::test_code_guesses_are_throttled_across_ip_addresses",
+        "services/users/test_second_factor.py::test_slow_guesses_are_reported_even_if_notice_quota_is_exhausted",
+        "services/users/test_second_factor.py::test_enrolment_is_reported_even_if_notice_quota_is_exhausted",
+        "services/users/test_second_factor.py::test_enrolling_a_new_device_requires_an_existing_code",
     ),
     "seen-code": (
         "services/users/test_second_factor.py::test_no_code_is_accepted_twice",
-        "services/users/test_second_factor.py::test_a_restore_brings_no_used_recovery_code_back",
+        "services/users/test_second_factor.py::test_restore_does_not_revive_used_recovery_codes",
     ),
-    "staff-mailbox": ("services/users/test_second_factor.py::test_the_mailbox_does_not_get_around_the_second_factor",),
+    "staff-mailbox": ("services/users/test_second_factor.py::test_password_reset_does_not_bypass_the_second_factor",),
     "admin-session": (
-        "services/users/test_second_factor.py::test_a_stolen_session_of_an_admin_changes_no_role",
-        "services/users/test_second_factor.py::test_only_another_admin_or_the_operator_resets_it",
-        "services/users/test_second_factor.py::test_sessions_of_staff_end_after_hours_whatever_they_do",
+        "services/users/test_second_factor.py::test_role_change_requires_the_admins_password",
+        "services/users/test_second_factor.py::test_only_another_admin_or_the_operator_can_reset_second_factor",
+        "services/users/test_second_factor.py::test_staff_session_lifetime_cannot_be_extended",
     ),
     "lasting-access": (
         "services/test_lasting_access.py::test_a_stolen_session_gets_no_lasting_access",
@@ -281,7 +281,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/test_lasting_access.py::test_a_former_admin_keeps_no_subscription",
         "services/test_lasting_access.py::test_the_order_service_suspends_subscriptions_as_it_disables_keys",
     ),
-    "promotion": ("services/users/test_administration.py::test_each_role_has_its_rights",),
+    "promotion": ("services/users/test_administration.py::test_administration_endpoints_require_a_sufficient_role",),
     "coupons": (
         "services/orders/prices/test_selling.py::test_guessing_coupon_codes_is_rate_limited",
         "services/orders/prices/test_selling.py::test_500_concurrent_buyers_redeem_exactly_100_coupons",
@@ -303,7 +303,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "distributed-abuse": (
         "services/orders/payments/test_declines.py::test_declines_from_many_addresses_raise_an_alert",
         "services/users/test_mails.py::test_many_emails_to_different_mailboxes_raise_an_alert",
-        "services/users/test_mails.py::test_dotted_spellings_of_a_gmail_address_are_one_mailbox",
+        "services/users/test_mails.py::test_dotted_gmail_variants_share_one_quota",
     ),
     "changed-after-release": (
         "services/orders/fulfilment/test_holds.py::test_address_change_puts_a_released_order_back_on_hold",
@@ -334,7 +334,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/orders/checkout/test_carts.py::test_another_users_cart_is_not_found",
         "services/users/test_users.py::test_another_users_account_is_not_found",
     ),
-    "early-account": ("services/users/test_takeovers.py::test_only_the_owner_of_a_mailbox_gets_rights",),
+    "early-account": ("services/users/test_takeovers.py::test_promotion_requires_proof_of_mailbox_ownership",),
     "fill-the-store": ("services/shared/http/test_allowance.py",),
     "full-store": (
         "services/shared/store/test_full_store.py::test_existing_data_stays_usable_while_the_store_is_full",
@@ -342,9 +342,9 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "bait": ("services/users/test_mails.py",),
     "who-is-here": (
-        "services/users/test_users.py::test_wrong_password_and_unknown_email_look_alike",
-        "services/users/test_users.py::test_wrong_password_and_unknown_email_need_the_same_work",
-        "services/users/test_recovery.py::test_a_reset_request_does_not_reveal_whether_an_account_exists",
+        "services/users/test_users.py::test_wrong_password_and_unknown_email_get_the_same_response",
+        "services/users/test_users.py::test_wrong_password_and_unknown_email_cost_the_same",
+        "services/users/test_recovery.py::test_reset_request_does_not_reveal_whether_account_exists",
     ),
     "shared-cache": (
         "services/pages/test_cache.py::test_cached_responses_never_leak_data_between_visitors",

@@ -37,22 +37,22 @@ async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]
         yield paid
 
 
-def state_of(paid: PaidShop) -> State:
-    found: State = paid.shop.orders.server.app[STATE]  # type: ignore[attr-defined]
-    return found
+def app_state(paid: PaidShop) -> State:
+    state: State = paid.shop.orders.server.app[STATE]  # type: ignore[attr-defined]
+    return state
 
 
-def url_of(order: dict[str, Any]) -> str:
+def stream_url(order: dict[str, Any]) -> str:
     return f"/v1/orders/{order['id']}/events/stream"
 
 
-async def test_a_client_that_leaves_before_its_stream_begins_causes_no_error(
+async def test_disconnect_before_stream_starts_is_not_an_error(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def gone(*_: object) -> None:
+    async def reset_connection(*_: object) -> None:
         raise aiohttp.ClientConnectionResetError("Cannot write to closing transport")
 
-    monkeypatch.setattr(web.StreamResponse, "prepare", gone)
+    monkeypatch.setattr(web.StreamResponse, "prepare", reset_connection)
     request = make_mocked_request("GET", "/")
     request[NOTES] = Notes("1")
     order = Order(1, "", 7, OrderState.CONFIRMED, "EUR", (), 0, 0)
@@ -61,10 +61,10 @@ async def test_a_client_that_leaves_before_its_stream_begins_causes_no_error(
     assert not response.prepared
 
 
-async def test_a_stream_ends_soon_after_its_client_has_left(paid: PaidShop) -> None:
+async def test_stream_ends_soon_after_client_disconnects(paid: PaidShop) -> None:
     order = await paid.placed()
-    state = state_of(paid)
-    async with paid.shop.orders.get(url_of(order), headers=paid.buyer.headers) as response:
+    state = app_state(paid)
+    async with paid.shop.orders.get(stream_url(order), headers=paid.buyer.headers) as response:
         assert (await response.content.readline()).startswith(b"retry")
         assert (state.streams, state.in_flight) == (1, 0)
 
@@ -75,25 +75,25 @@ async def test_a_stream_ends_soon_after_its_client_has_left(paid: PaidShop) -> N
     assert state.in_flight == 0
 
 
-async def test_streams_have_their_own_limit_for_each_caller(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_streams_have_a_separate_per_caller_limit(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(in_flight, "IN_FLIGHT_MAX", 2)
     order, orders = await paid.placed(), paid.shop.orders
     async with AsyncExitStack() as stack:
         for _ in range(STREAMS_PER_CLIENT_MAX):
-            response = await stack.enter_async_context(orders.get(url_of(order), headers=paid.buyer.headers))
+            response = await stack.enter_async_context(orders.get(stream_url(order), headers=paid.buyer.headers))
             assert response.status == 200
-        refused = await orders.get(url_of(order), headers=paid.buyer.headers)
-        await problem(refused, 429, "too_many_streams")
-        assert int(refused.headers["Retry-After"]) > 0
-        assert (await orders.get(url_of(order), headers=paid.staff.headers)).status == 200  # another caller
+        rejected = await orders.get(stream_url(order), headers=paid.buyer.headers)
+        await problem(rejected, 429, "too_many_streams")
+        assert int(rejected.headers["Retry-After"]) > 0
+        assert (await orders.get(stream_url(order), headers=paid.staff.headers)).status == 200  # another caller
         assert (await orders.get(f"/v1/orders/{order['id']}", headers=paid.buyer.headers)).status == 200
-    state = state_of(paid)
+    state = app_state(paid)
 
     async def has_ended() -> bool:
         return state.streams <= 1
 
     await until(has_ended, HEARTBEAT_S / 3, "the streams end", poll_s=0.01)
-    assert (await orders.get(url_of(order), headers=paid.buyer.headers)).status == 200
+    assert (await orders.get(stream_url(order), headers=paid.buyer.headers)).status == 200
 
 
 async def test_closed_streams_do_not_count_towards_the_limit(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -103,72 +103,72 @@ async def test_closed_streams_do_not_count_towards_the_limit(paid: PaidShop, mon
     # Unlike production, aiohttp's test server cancels a handler when its client disconnects.
     orders.server.runner.server.handler_cancellation = False  # type: ignore[union-attr]
     async with AsyncExitStack() as stack:
-        mine = [
-            await stack.enter_async_context(orders.get(url_of(order), headers=paid.buyer.headers))
+        responses = [
+            await stack.enter_async_context(orders.get(stream_url(order), headers=paid.buyer.headers))
             for _ in range(STREAMS_PER_CLIENT_MAX)
         ]
         await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
-        for response in mine:  # wait until each stream is live
+        for response in responses:  # wait until each stream is live
             while await response.content.readline() != b"event: order.cancelled\n":
                 pass
-    assert state_of(paid).streams > 0
+    assert app_state(paid).streams > 0
 
-    async def may_open() -> bool:
-        response = await orders.get(url_of(order), headers=paid.buyer.headers)
+    async def can_open_stream() -> bool:
+        response = await orders.get(stream_url(order), headers=paid.buyer.headers)
         response.close()
         return response.status == 200
 
-    await until(may_open, PATIENCE_S, "another stream", poll_s=0.01)
+    await until(can_open_stream, PATIENCE_S, "another stream", poll_s=0.01)
 
 
-async def test_probes_are_answered_when_too_many_requests_are_in_flight(paid: PaidShop) -> None:
-    state_of(paid).in_flight += in_flight.IN_FLIGHT_MAX
+async def test_health_probes_bypass_the_in_flight_limit(paid: PaidShop) -> None:
+    app_state(paid).in_flight += in_flight.IN_FLIGHT_MAX
     assert (await paid.shop.orders.get("/readyz")).status == 200
     assert (await paid.shop.orders.get("/livez")).status == 200
     await problem(await paid.shop.orders.get("/v1/products"), 503, "overloaded")
-    state_of(paid).in_flight -= in_flight.IN_FLIGHT_MAX
+    app_state(paid).in_flight -= in_flight.IN_FLIGHT_MAX
 
 
-async def test_a_stream_refuses_head_requests(paid: PaidShop) -> None:
+async def test_stream_rejects_head_requests(paid: PaidShop) -> None:
     order = await paid.placed()
     async with asyncio.timeout(PATIENCE_S):
-        response = await paid.shop.orders.head(url_of(order), headers=paid.buyer.headers)
+        response = await paid.shop.orders.head(stream_url(order), headers=paid.buyer.headers)
     assert response.status == 405
     assert response.headers["Allow"] == "GET"
     assert (await paid.shop.orders.head(f"/v1/orders/{order['id']}", headers=paid.buyer.headers)).status == 200
 
 
-async def test_a_future_event_id_is_refused(paid: PaidShop) -> None:
+async def test_future_or_malformed_last_event_id_is_rejected(paid: PaidShop) -> None:
     order = await paid.placed()
-    for last in ("2", "900000", "1000000", "x"):
-        headers = {**paid.buyer.headers, "Last-Event-ID": last}
-        await problem(await paid.shop.orders.get(url_of(order), headers=headers), 400, "malformed_request")
-    response = await paid.shop.orders.get(url_of(order), headers={**paid.buyer.headers, "Last-Event-ID": "1"})
+    for last_id in ("2", "900000", "1000000", "x"):
+        headers = {**paid.buyer.headers, "Last-Event-ID": last_id}
+        await problem(await paid.shop.orders.get(stream_url(order), headers=headers), 400, "malformed_request")
+    response = await paid.shop.orders.get(stream_url(order), headers={**paid.buyer.headers, "Last-Event-ID": "1"})
     assert response.status == 200
     response.close()
 
 
-async def test_a_stream_ends_with_its_session(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stream_ends_on_sign_out(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ended_sessions, "POLL_EVERY_S", 0.0)
     paid.buyer = await paid.shop.register()
     order = await paid.placed()
-    async with paid.shop.orders.get(url_of(order), headers=paid.buyer.headers) as response:
+    async with paid.shop.orders.get(stream_url(order), headers=paid.buyer.headers) as response:
         assert (await response.content.readline()).startswith(b"retry")
-        gone = await paid.shop.users.delete("/v1/sessions/current", headers=paid.buyer.at_users)
-        assert gone.status == 204
+        sign_out = await paid.shop.users.delete("/v1/sessions/current", headers=paid.buyer.at_users)
+        assert sign_out.status == 204
         async with asyncio.timeout(HEARTBEAT_S / 3):
             await response.content.read()
 
 
-async def test_a_stream_ends_with_its_token(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stream_ends_when_token_expires(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
     order, ahead_s = await paid.placed(), 0.0
-    is_still_good = Tokens.is_still_valid
+    is_still_valid = Tokens.is_still_valid
 
-    async def later(tokens: Tokens, caller: Caller) -> bool:
-        return await is_still_good(tokens, caller._replace(valid_until_s=caller.valid_until_s - ahead_s))
+    async def is_valid_later(tokens: Tokens, caller: Caller) -> bool:
+        return await is_still_valid(tokens, caller._replace(valid_until_s=caller.valid_until_s - ahead_s))
 
-    monkeypatch.setattr(Tokens, "is_still_valid", later)
-    async with paid.shop.orders.get(url_of(order), headers=paid.buyer.headers) as response:
+    monkeypatch.setattr(Tokens, "is_still_valid", is_valid_later)
+    async with paid.shop.orders.get(stream_url(order), headers=paid.buyer.headers) as response:
         async with asyncio.timeout(HEARTBEAT_S / 3):
             while await response.content.readline() != b"\n":
                 pass

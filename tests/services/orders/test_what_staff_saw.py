@@ -13,64 +13,64 @@ from tests.support.shop.shop import problem
 CUP = [{"sku": "cup", "quantity": 1}]
 
 
-async def _paid(paid: PaidShop, cups: int) -> str:
+async def _paid_order_path(paid: PaidShop, cups: int) -> str:
     order = await paid.placed({"cup": cups})
     await paid.paid(order)
     await paid.becomes(order, payment_status="paid")
     return f"/v1/orders/{order['id']}"
 
 
-async def test_a_command_is_refused_if_the_order_has_changed_since_staff_saw_it(paid: PaidShop) -> None:
-    path = await _paid(paid, 2)
+async def test_staff_command_with_stale_version_is_rejected(paid: PaidShop) -> None:
+    path = await _paid_order_path(paid, 2)
 
-    async def look() -> dict[str, str]:
+    async def current_if_match() -> dict[str, str]:
         return {"If-Match": (await paid.get(f"{path}/overview", paid.staff))["version"]}
 
-    async def send(what: str, body: dict[str, Any], headers: dict[str, str]) -> ClientResponse:
-        return await paid.shop.orders.post(f"{path}/{what}", json=body, headers=paid.staff.once() | headers)
+    async def send(action: str, body: dict[str, Any], headers: dict[str, str]) -> ClientResponse:
+        return await paid.shop.orders.post(f"{path}/{action}", json=body, headers=paid.staff.once() | headers)
 
-    seen, parcel = await look(), {"lines": CUP, "carrier": "Post", "tracking": "P"}
+    if_match, parcel = await current_if_match(), {"lines": CUP, "carrier": "Post", "tracking": "P"}
     await paid.did(paid.buyer, f"{path}/ship-to", ADDRESS | {"line1": "2 Other Street"})
-    await problem(await send("shipments", parcel, seen), 412, "precondition_failed")
+    await problem(await send("shipments", parcel, if_match), 412, "precondition_failed")
 
-    seen, five = await look(), {"amount": 500, "reason": "late"}
-    first_tab = paid.staff.once() | seen
-    assert (await send("refunds", five, first_tab)).status == 201
-    await problem(await send("refunds", five, seen), 412, "precondition_failed")
-    assert (await send("refunds", five, first_tab)).status == 201  # a retry replays the stored response
+    if_match, refund = await current_if_match(), {"amount": 500, "reason": "late"}
+    first_tab = paid.staff.once() | if_match
+    assert (await send("refunds", refund, first_tab)).status == 201
+    await problem(await send("refunds", refund, if_match), 412, "precondition_failed")
+    assert (await send("refunds", refund, first_tab)).status == 201  # a retry replays the stored response
     assert len(await paid.get(f"{path}/refunds")) == 1
-    assert (await send("shipments", parcel, await look())).status == 201
+    assert (await send("shipments", parcel, await current_if_match())).status == 201
 
 
-async def test_staff_move_no_goods_and_no_money_without_saying_what_they_saw(paid: PaidShop) -> None:
-    path, why = await _paid(paid, 2), {"reason": "why"}
-    blind = paid.staff.headers | {"Idempotency-Key": "blind"}
-    for what, body in {
+async def test_staff_commands_that_move_goods_or_money_require_if_match(paid: PaidShop) -> None:
+    path, reason = await _paid_order_path(paid, 2), {"reason": "why"}
+    unconditional = paid.staff.headers | {"Idempotency-Key": "blind"}
+    for action, body in {
         "shipments": {"lines": CUP, "carrier": "Post", "tracking": "P"},
-        "shipments/1/lose": why,
-        "shipments/1/take-back": why,
+        "shipments/1/lose": reason,
+        "shipments/1/take-back": reason,
         "returns/1/receive": {"note": "fine"},
         "payments/1/capture": {},
         "payments/1/mark-paid": {"amount": 1, "reference": "7"},
-        "refunds": why,
+        "refunds": reason,
         "grants/1/pay": {"via": "outside", "note": "sent"},
-        "cancel-lines": {"lines": CUP, **why},
-        "cancel": why,
+        "cancel-lines": {"lines": CUP, **reason},
+        "cancel": reason,
     }.items():
-        response = await paid.shop.orders.post(f"{path}/{what}", json=body, headers=blind)
+        response = await paid.shop.orders.post(f"{path}/{action}", json=body, headers=unconditional)
         await problem(response, 428, "precondition_required")
-    own = paid.buyer.headers | {"Idempotency-Key": "own"}
-    unquoted = await paid.shop.orders.post(f"{path}/cancel", json=why, headers=own | {"If-Match": "7"})
+    buyer_headers = paid.buyer.headers | {"Idempotency-Key": "own"}
+    unquoted = await paid.shop.orders.post(f"{path}/cancel", json=reason, headers=buyer_headers | {"If-Match": "7"})
     await problem(unquoted, 400, "malformed_request")  # does not consume the idempotency key
-    assert (await paid.shop.orders.post(f"{path}/cancel", json=why, headers=own)).status == 200
+    assert (await paid.shop.orders.post(f"{path}/cancel", json=reason, headers=buyer_headers)).status == 200
 
 
-async def test_cancelled_units_that_are_broken_are_not_sold_again(paid: PaidShop) -> None:
-    path = await _paid(paid, 5)
+async def test_broken_cancelled_units_are_not_restocked(paid: PaidShop) -> None:
+    path = await _paid_order_path(paid, 5)
     on_hand, _, _ = await paid.stock_of("cup")
-    two = [{"sku": "cup", "quantity": 2}]
+    two_cups = [{"sku": "cup", "quantity": 2}]
     await paid.did(paid.staff, f"{path}/cancel-lines", {"lines": CUP, "reason": "broken"})
-    await paid.did(paid.staff, f"{path}/cancel-lines", {"lines": two, "restocked": CUP, "reason": "one is broken"})
+    await paid.did(paid.staff, f"{path}/cancel-lines", {"lines": two_cups, "restocked": CUP, "reason": "one is broken"})
     assert await paid.stock_of("cup") == (on_hand + 1, 0, 2)
     body = {"reason": "one more is broken", "written_off": CUP}
     await problem(await paid.say(paid.buyer, f"{path}/cancel", body), 403, "forbidden")

@@ -15,7 +15,7 @@ from tests.support.shop.shop import Shop
 HOME = {"name": "Ada", "line1": "12 Bell Yard", "postal_code": "WC2A 2JR", "city": "London", "country": "GB"}
 
 
-async def test_placing_orders_makes_no_request_to_users_or_its_store(
+async def test_placing_orders_does_not_contact_user_service_or_its_store(
     split_shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The user service polls its own store, so it is stopped and replaced by a stub that records requests."""
@@ -24,31 +24,31 @@ async def test_placing_orders_makes_no_request_to_users_or_its_store(
     buyers = [await shop.register(), *[await shop.customer() for _ in range(4)]]  # none of their tokens is cached yet
     port = shop.users.port
     await shop.users.close()
-    to_users: list[bytes] = []
-    to_store: list[object] = []
+    service_requests: list[bytes] = []
+    store_requests: list[object] = []
 
-    async def count(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def record_request(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         line = await reader.readline()
         if JWKS_PATH.encode() not in line:  # ignore the background refresh of signing keys
-            to_users.append(line)
+            service_requests.append(line)
         writer.close()
 
     node = cast(EmbeddedClient, shop.store_of_users)._embedded_connector.node
     assert node is not None
     handle = node.handle
 
-    def counted(frame: Any, *more: Any) -> None:
-        to_store.append(frame)
-        handle(frame, *more)
+    def record_frame(frame: Any, *args: Any) -> None:
+        store_requests.append(frame)
+        handle(frame, *args)
 
-    monkeypatch.setattr(node, "handle", counted)
-    async with await asyncio.start_server(count, "127.0.0.1", port), aiohttp.ClientSession() as session:
+    monkeypatch.setattr(node, "handle", record_frame)
+    async with await asyncio.start_server(record_request, "127.0.0.1", port), aiohttp.ClientSession() as session:
         for buyer in 2 * buyers:
             assert (await shop.order(buyer, {"cup": 1}, ship_to=HOME)).status == 201
-        assert (to_users, to_store) == ([], [])
+        assert (service_requests, store_requests) == ([], [])
 
         # Confirm that both recorders work.
         await shop.users_store.get(b"users/user/1")
         with pytest.raises(aiohttp.ClientError):
             await session.post(f"http://127.0.0.1:{port}/v1/sessions")
-        assert (len(to_users), len(to_store)) == (1, 1)
+        assert (len(service_requests), len(store_requests)) == (1, 1)

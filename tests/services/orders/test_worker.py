@@ -21,40 +21,42 @@ from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
 
 
-def started(store: kvstore.Client) -> asyncio.Task[None]:
+def start_worker(store: kvstore.Client) -> asyncio.Task[None]:
     return asyncio.create_task(worker._run(store, Worker(store, queue_of(Service.ORDERS), {}), asyncio.Event()))
 
 
-async def test_a_worker_makes_no_master_key_and_ends_without_the_right_one(
+async def test_worker_never_creates_master_key_and_exits_if_missing_or_wrong(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def is_waiting() -> bool:
-        return any("order service to create the master key" in line["event"] for line in lines)
+        return any("order service to create the master key" in line["event"] for line in logs)
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(worker, "RESTART_DELAY_S", 0.01)
     monkeypatch.delenv(MASTER_KEY[Service.ORDERS])
-    with capture_logs() as lines:
-        working = started(store)
+    with capture_logs() as logs:
+        task = start_worker(store)
         await until(is_waiting, PATIENCE_S, "a waiting worker", poll_s=0.01)
     assert await store.get(shop_keys_key(Service.ORDERS)) is None
-    working.cancel()
+    task.cancel()
 
     monkeypatch.setenv(MASTER_KEY[Service.ORDERS], "the-key-of-the-order-service-itself")
     await PersonalData(store, Service.ORDERS).poll()
-    for key, why in (("", "ORDERS_MASTER_KEY is missing"), ("another" * 5, "needs the master key")):
+    for key, message in (("", "ORDERS_MASTER_KEY is missing"), ("another" * 5, "needs the master key")):
         monkeypatch.setenv(MASTER_KEY[Service.ORDERS], key)
-        with pytest.raises(kvstore.StartupError, match=why):
-            await started(store)
+        with pytest.raises(kvstore.StartupError, match=message):
+            await start_worker(store)
 
 
-async def test_a_worker_keeps_the_index_without_a_search(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def has_a_block() -> bool:
+async def test_worker_updates_the_index_without_waiting_for_a_search(
+    paid: PaidShop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def has_index_block() -> bool:
         return bool((await paid.shop.store.range(prefix=index.BLOCKS)).records)
 
     monkeypatch.setattr(index, "_INTERVAL_S", 0.01)
-    working = started(paid.shop.store)
+    task = start_worker(paid.shop.store)
     await paid.placed()
-    await until(has_a_block, PATIENCE_S, "an index block", poll_s=0.01)
-    working.cancel()
-    await asyncio.wait((working,))
+    await until(has_index_block, PATIENCE_S, "an index block", poll_s=0.01)
+    task.cancel()
+    await asyncio.wait((task,))

@@ -42,24 +42,26 @@ async def test_sessions(story: AccountStory, monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(sessions, "SESSIONS_MAX", 2)
     monkeypatch.setattr(sessions, "LIFETIME_S", 40 * DAY_MS // 1000)
     monkeypatch.setattr(credentials, "_KNOWN_ADDRESSES_MAX", 2)
-    do, ada, of_users = story.do, story.ada, story.users.sessions
+    do, ada, user_sessions = story.do, story.ada, story.users.sessions
     await story.sign_in("A stranger tries an unknown email", CAFE, email="nobody@example.com")
     await story.sign_in("Ada mistypes", HOME, "wrong")
     first = await story.sign_in("She signs in at home", HOME)
     second = await story.sign_in("She signs in at a cafe", CAFE)
-    await do("She refreshes the first session at the cafe", of_users.refresh(first.refresh_token, CAFE))
-    assert [one.id for one in await of_users.list_active(ada)] == [first.session_id, second.session_id]
-    await do("A copy comes at the last moment", of_users.refresh(first.refresh_token, HOME), sessions.GRACE_S * 1000)
-    await do("A copy comes too late", of_users.refresh(first.refresh_token, HOME), 1)
-    await do("A token lacks its secret", of_users.refresh(second.refresh_token.rpartition(".")[0], HOME))
+    await do("She refreshes the first session at the cafe", user_sessions.refresh(first.refresh_token, CAFE))
+    assert [session.id for session in await user_sessions.list_active(ada)] == [first.session_id, second.session_id]
+    await do(
+        "A copy comes at the last moment", user_sessions.refresh(first.refresh_token, HOME), sessions.GRACE_S * 1000
+    )
+    await do("A copy comes too late", user_sessions.refresh(first.refresh_token, HOME), 1)
+    await do("A token lacks its secret", user_sessions.refresh(second.refresh_token.rpartition(".")[0], HOME))
     third = await story.sign_in("She signs in at a third place, so the first is forgotten", Origin("192.0.2.3", "", ""))
     last = await story.sign_in("One session too many ends the oldest", HOME)
-    await do("She ends the other sessions", of_users.end_others(ada, last.session_id, HOME))
-    await do("She ends a session that has ended", of_users.end(ada, third.session_id, HOME))
-    last = await do("A session has a longest life", of_users.refresh(last.refresh_token, HOME), 29 * DAY_MS)
-    await do("Its life is over", of_users.refresh(last.refresh_token, HOME), 11 * DAY_MS - 2000)
-    assert await of_users.list_active(ada) == []
-    await do("She signs out", of_users.end(ada, last.session_id, HOME))
+    await do("She ends the other sessions", user_sessions.end_others(ada, last.session_id, HOME))
+    await do("She ends a session that has ended", user_sessions.end(ada, third.session_id, HOME))
+    last = await do("A session has a longest life", user_sessions.refresh(last.refresh_token, HOME), 29 * DAY_MS)
+    await do("Its life is over", user_sessions.refresh(last.refresh_token, HOME), 11 * DAY_MS - 2000)
+    assert await user_sessions.list_active(ada) == []
+    await do("She signs out", user_sessions.end(ada, last.session_id, HOME))
     story.check("sessions")
 
 
@@ -86,22 +88,22 @@ async def test_recovery(story: AccountStory) -> None:
 
 async def test_administration_and_erasure(story: AccountStory, store: kvstore.Client) -> None:
     do, ada, admin = story.do, story.ada, story.users.administration
-    by = StaffRequest(Service.USERS, 2, "desk", 0, "", f"users/{ada}", CAFE)
-    await store.put(session_key(by.user_id, by.session_id), b"{}")
-    root = User(by.user_id, "root@example.com", "Root", 40, Role.ADMIN, await story.passwords.hash(PASSWORD), 0)
+    request = StaffRequest(Service.USERS, 2, "desk", 0, "", f"users/{ada}", CAFE)
+    await store.put(session_key(request.user_id, request.session_id), b"{}")
+    root = User(request.user_id, "root@example.com", "Root", 40, Role.ADMIN, await story.passwords.hash(PASSWORD), 0)
     await store.put(user_key(root.id), await personal_data(store, Service.USERS).encode(root, root.id))
     await do("An admin combines two filters", admin.page(UsersQuery(email=ADA, role=Role.STAFF)))
     assert await admin.page(UsersQuery(email=NEW_EMAIL)) == Page([], False, None)
-    await do("Ada's email is not confirmed, so she gets no role", admin.change_role(ada, Role.STAFF, PASSWORD, by))
+    await do("Ada's email is not confirmed, so she gets no role", admin.change_role(ada, Role.STAFF, PASSWORD, request))
     await do("She asks for a mail", story.users.recovery.request_reset(ADA, HOME))
     await do("She sets her password", story.users.recovery.reset(story.outbox.mails[0].token, PASSWORD, HOME))
     await story.sign_in("She signs in", HOME)
-    assert await do("The admin ends her sessions", admin.end_sessions(ada, by)) == 1
-    await do("She joins the staff", admin.change_role(ada, Role.STAFF, PASSWORD, by))
-    await do("She is blocked", admin.block(ada, "fraud", by))
-    await do("She cannot become an admin", admin.change_role(ada, Role.ADMIN, PASSWORD, by))
+    assert await do("The admin ends her sessions", admin.end_sessions(ada, request)) == 1
+    await do("She joins the staff", admin.change_role(ada, Role.STAFF, PASSWORD, request))
+    await do("She is blocked", admin.block(ada, "fraud", request))
+    await do("She cannot become an admin", admin.change_role(ada, Role.ADMIN, PASSWORD, request))
     await story.sign_in("She cannot sign in", CAFE)
-    await do("She is unblocked", admin.unblock(ada, by))
+    await do("She is unblocked", admin.unblock(ada, request))
     await do("She wants to leave, and mistypes", story.users.erasure.erase(ada, "wrong", HOME))
     erased = await do("She leaves, and only the work of staff stays", story.users.erasure.erase(ada, PASSWORD, HOME))
     story.check("administration")
@@ -113,7 +115,9 @@ async def test_administration_and_erasure(story: AccountStory, store: kvstore.Cl
     assert event.data == {"user_id": ada, "tokens_gone_ms": last_order_ms, "addresses_until_ms": until_ms}
 
 
-async def test_an_export_says_whether_it_has_all_activity(story: AccountStory, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_export_reports_whether_its_activity_is_complete(
+    story: AccountStory, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(erasure, "ACTIVITY_MAX", 4)
     monkeypatch.setattr(erasure, "_BATCH", 2)
     for count in range(1, 7):  # each export adds an entry
@@ -121,22 +125,22 @@ async def test_an_export_says_whether_it_has_all_activity(story: AccountStory, m
         export = await story.users.erasure.export(story.ada, HOME)
         assert (export.exported_at, export.activity_is_complete) == (timestamp(story.now_ms), count <= 4)
         newest = [(timestamp(story.now_ms - 1 - age), True, HOME.address) for age in range(min(count, 4))]
-        assert [(one.at, one.by_me, one.address) for one in export.activity] == newest
+        assert [(entry.at, entry.by_me, entry.address) for entry in export.activity] == newest
 
 
-async def test_a_password_that_changes_during_its_check_is_wrong(
+async def test_password_changed_during_verification_is_rejected(
     story: AccountStory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     verify, users = story.passwords.verify, story.users
 
-    async def overtaken(stored: str, password: str) -> bool:
+    async def change_then_verify(stored: str, password: str) -> bool:
         await users.accounts.ensure(ADA, PASSWORD, "Ada", 36, Role.CUSTOMER)  # rehashes with a new salt
         return await verify(stored, password)
 
-    monkeypatch.setattr(story.passwords, "verify", overtaken)
-    with pytest.raises(Problem) as erasing:
+    monkeypatch.setattr(story.passwords, "verify", change_then_verify)
+    with pytest.raises(Problem) as erasure_error:
         await users.erasure.erase(story.ada, PASSWORD, HOME)
-    with pytest.raises(Problem) as moving:
+    with pytest.raises(Problem) as email_change_error:
         await users.recovery.request_email_change(story.ada, PASSWORD, NEW_EMAIL, HOME)
-    for refused in (erasing, moving):
-        assert [(one.pointer, one.code) for one in refused.value.errors] == [("/password", "wrong_password")]
+    for raised in (erasure_error, email_change_error):
+        assert [(error.pointer, error.code) for error in raised.value.errors] == [("/password", "wrong_password")]

@@ -17,13 +17,13 @@ from services.users.service import create_staff, rotate_keys
 from tests.support.shop.shop import PASSWORD, Person, Shop, problem
 
 
-async def read(shop: Shop, path: str, person: Person) -> Any:
+async def get_json(shop: Shop, path: str, person: Person) -> Any:
     response = await shop.users.get(path, headers=person.at_users)
     assert response.status == 200, await response.text()
     return await response.json()
 
 
-async def give(shop: Shop, admin: Person, user_id: int, role: str) -> Any:
+async def set_role(shop: Shop, admin: Person, user_id: int, role: str) -> Any:
     return await shop.users.put(
         f"/v1/users/{user_id}/role", json={"role": role, "password": PASSWORD}, headers=admin.at_users
     )
@@ -40,33 +40,33 @@ async def is_signed_in(shop: Shop, person: Person) -> bool:
 # --- search -----------------------------------------------------------------------------------------------------------
 
 
-async def test_staff_find_accounts(shop: Shop) -> None:
+async def test_staff_can_list_and_filter_accounts(shop: Shop) -> None:
     people = [await shop.register() for _ in range(3)]
     staff = await shop.register(Role.STAFF)
-    page = await read(shop, "/v1/users?limit=3", staff)
-    rest = await read(shop, f"/v1/users?starting_after={page['next_cursor']}", staff)
-    found = [one["id"] for one in page["data"] + rest["data"]]
-    assert found == [staff.id, *(person.id for person in reversed(people))]
-    assert [one["id"] for one in (await read(shop, "/v1/users?role=staff", staff))["data"]] == [staff.id]
-    assert (await read(shop, "/v1/users?role=admin", staff))["data"] == []
+    page = await get_json(shop, "/v1/users?limit=3", staff)
+    rest = await get_json(shop, f"/v1/users?starting_after={page['next_cursor']}", staff)
+    ids = [user["id"] for user in page["data"] + rest["data"]]
+    assert ids == [staff.id, *(person.id for person in reversed(people))]
+    assert [user["id"] for user in (await get_json(shop, "/v1/users?role=staff", staff))["data"]] == [staff.id]
+    assert (await get_json(shop, "/v1/users?role=admin", staff))["data"] == []
     email = people[1].email.replace("@", "%40").upper()
-    assert [one["id"] for one in (await read(shop, f"/v1/users?email={email}", staff))["data"]] == [people[1].id]
-    assert (await read(shop, "/v1/users?email=nobody%40example.com", staff))["data"] == []
-    one = await read(shop, f"/v1/users/{people[0].id}", staff)
-    assert (one["email"], one["is_blocked"]) == (people[0].email, False)
-    assert "password" not in str(one)
+    assert [user["id"] for user in (await get_json(shop, f"/v1/users?email={email}", staff))["data"]] == [people[1].id]
+    assert (await get_json(shop, "/v1/users?email=nobody%40example.com", staff))["data"] == []
+    account = await get_json(shop, f"/v1/users/{people[0].id}", staff)
+    assert (account["email"], account["is_blocked"]) == (people[0].email, False)
+    assert "password" not in str(account)
     for query in ("email=a&role=staff", "email=", "role=god", "limit=0"):
         await problem(await shop.users.get(f"/v1/users?{query}", headers=staff.at_users), 400, "invalid_parameter")
 
 
-async def test_each_role_has_its_rights(shop: Shop) -> None:
+async def test_administration_endpoints_require_a_sufficient_role(shop: Shop) -> None:
     ada, staff = await shop.register(), await shop.staff()
     users = shop.users
     for path in ("/v1/users", f"/v1/users/{ada.id}", "/v1/audit"):
         await problem(await users.get(path), 401, "authentication_required")
         await problem(await users.get(path, headers=ada.at_users), 403, "forbidden")
     for person in (ada, staff):
-        await problem(await give(shop, person, ada.id, "admin"), 403, "forbidden")
+        await problem(await set_role(shop, person, ada.id, "admin"), 403, "forbidden")
         await problem(await block(shop, person, ada.id), 403, "forbidden")
         for path in (f"/v1/users/{ada.id}/block", f"/v1/users/{ada.id}/sessions"):
             await problem(await users.delete(path, headers=person.at_users), 403, "forbidden")
@@ -76,37 +76,41 @@ async def test_each_role_has_its_rights(shop: Shop) -> None:
 # --- roles ------------------------------------------------------------------------------------------------------------
 
 
-async def test_a_role_is_given_and_old_tokens_end(shop: Shop) -> None:
+async def test_role_change_revokes_existing_tokens(shop: Shop) -> None:
     admin, ada = await shop.register(Role.ADMIN), await shop.register()
     await shop.trust(ada.id)
-    response = await give(shop, admin, ada.id, "staff")
+    response = await set_role(shop, admin, ada.id, "staff")
     assert (await response.json())["role"] == "staff"
     assert not await is_signed_in(shop, ada)
     ada = await shop.sign_in(ada.email)
-    assert [one["id"] for one in (await read(shop, "/v1/users?role=staff", ada))["data"]] == [ada.id]
-    assert [one["id"] for one in (await read(shop, "/v1/users?role=customer", ada))["data"]] == []
-    assert (await give(shop, admin, ada.id, "staff")).status == 200
+    assert [user["id"] for user in (await get_json(shop, "/v1/users?role=staff", ada))["data"]] == [ada.id]
+    assert [user["id"] for user in (await get_json(shop, "/v1/users?role=customer", ada))["data"]] == []
+    assert (await set_role(shop, admin, ada.id, "staff")).status == 200
     assert await is_signed_in(shop, ada)  # an unchanged role keeps the session
-    await problem(await give(shop, admin, 7, "staff"), 404, "not_found")
-    found = await problem(await give(shop, admin, ada.id, "god"), 422, "invalid_body")
-    assert found["errors"][0]["pointer"] == "/role"
+    await problem(await set_role(shop, admin, 7, "staff"), 404, "not_found")
+    error = await problem(await set_role(shop, admin, ada.id, "god"), 422, "invalid_body")
+    assert error["errors"][0]["pointer"] == "/role"
 
 
-async def test_there_is_always_an_admin(shop: Shop) -> None:
+async def test_last_admin_cannot_be_demoted_blocked_or_erased(shop: Shop) -> None:
     admins = [await shop.register(Role.ADMIN) for _ in range(2)]
     first, second = admins
     # Two admins demote each other concurrently.
-    responses = await asyncio.gather(give(shop, first, second.id, "staff"), give(shop, second, first.id, "customer"))
+    responses = await asyncio.gather(
+        set_role(shop, first, second.id, "staff"), set_role(shop, second, first.id, "customer")
+    )
     assert sorted(response.status for response in responses) in ([200, 401], [200, 409])
-    left = second if responses[1].status == 200 else first
-    await problem(await give(shop, left, left.id, "staff"), 409, "last_admin")
-    await problem(await block(shop, left, left.id), 409, "admin_account")
-    erasure = await shop.users.post("/v1/users/me/erasure", json={"password": PASSWORD}, headers=left.at_users)
+    last_admin = second if responses[1].status == 200 else first
+    await problem(await set_role(shop, last_admin, last_admin.id, "staff"), 409, "last_admin")
+    await problem(await block(shop, last_admin, last_admin.id), 409, "admin_account")
+    erasure = await shop.users.post("/v1/users/me/erasure", json={"password": PASSWORD}, headers=last_admin.at_users)
     await problem(erasure, 409, "admin_account")
-    assert [one["id"] for one in (await read(shop, "/v1/users?role=admin", left))["data"]] == [left.id]
+    assert [user["id"] for user in (await get_json(shop, "/v1/users?role=admin", last_admin))["data"]] == [
+        last_admin.id
+    ]
 
 
-async def test_operators_make_admins(store: kvstore.Client) -> None:
+async def test_create_staff_can_promote_but_not_demote_the_last_admin(store: kvstore.Client) -> None:
     async def create(role: Role, *, replace: bool) -> tuple[int, Role]:
         user = await create_staff(store, "boss@example.com", PASSWORD, "Boss", 50, role, replace=replace)
         return user.id, user.role
@@ -114,32 +118,32 @@ async def test_operators_make_admins(store: kvstore.Client) -> None:
     user_id, role = await create(Role.STAFF, replace=True)
     assert role is Role.STAFF
     assert await create(Role.ADMIN, replace=True) == (user_id, Role.ADMIN)
-    with pytest.raises(Problem) as refused:
+    with pytest.raises(Problem) as raised:
         await create(Role.STAFF, replace=True)
-    assert refused.value.code == "last_admin"
-    with pytest.raises(Problem) as refused:
+    assert raised.value.code == "last_admin"
+    with pytest.raises(Problem) as raised:
         await create(Role.ADMIN, replace=False)
-    assert refused.value.code == "email_taken"
+    assert raised.value.code == "email_taken"
 
 
 # --- blocking ---------------------------------------------------------------------------------------------------------
 
 
-async def test_a_blocked_account_cannot_sign_in_until_it_is_unblocked(shop: Shop) -> None:
+async def test_blocked_account_cannot_sign_in_until_unblocked(shop: Shop) -> None:
     admin, ada = await shop.register(Role.ADMIN), await shop.register()
     assert (await (await block(shop, admin, ada.id)).json())["is_blocked"] is True
     assert not await is_signed_in(shop, ada)
     body = {"email": ada.email, "password": PASSWORD}
     await problem(await shop.users.post("/v1/sessions", json=body), 403, "account_blocked")
-    wrong = {**body, "password": "guess"}
+    wrong_password = {**body, "password": "guess"}
     # A wrong password does not reveal the block.
-    await problem(await shop.users.post("/v1/sessions", json=wrong), 401, "wrong_credentials")
-    await problem(await give(shop, admin, ada.id, "admin"), 403, "account_blocked")
-    shown = await read(shop, f"/v1/users/{ada.id}", admin)
-    assert (shown["is_blocked"], shown["blocked_reason"]) == (True, "fraud")
+    await problem(await shop.users.post("/v1/sessions", json=wrong_password), 401, "wrong_credentials")
+    await problem(await set_role(shop, admin, ada.id, "admin"), 403, "account_blocked")
+    account = await get_json(shop, f"/v1/users/{ada.id}", admin)
+    assert (account["is_blocked"], account["blocked_reason"]) == (True, "fraud")
     assert (await shop.users.delete(f"/v1/users/{ada.id}/block", headers=admin.at_users)).status == 200
     ada = await shop.sign_in(ada.email)
-    actions = [one["action"] for one in (await read(shop, "/v1/users/me/activity", ada))["data"]]
+    actions = [entry["action"] for entry in (await get_json(shop, "/v1/users/me/activity", ada))["data"]]
     assert actions == [
         "signed_in",
         "unblocked",
@@ -149,16 +153,16 @@ async def test_a_blocked_account_cannot_sign_in_until_it_is_unblocked(shop: Shop
         "signed_in",
         "registered",
     ]
-    seen = (await read(shop, "/v1/users/me/activity", ada))["data"][4]
-    assert (seen["by_me"], seen["address"], seen["user_agent"]) == (False, "", "")  # the admin's IP is hidden
+    entry = (await get_json(shop, "/v1/users/me/activity", ada))["data"][4]
+    assert (entry["by_me"], entry["address"], entry["user_agent"]) == (False, "", "")  # the admin's IP is hidden
     for path in ("/v1/users/7/block",):
         await problem(await shop.users.delete(path, headers=admin.at_users), 404, "not_found")
     await problem(await block(shop, admin, 7), 404, "not_found")
-    found = await problem(await block(shop, admin, ada.id, ""), 422, "invalid_body")
-    assert found["errors"][0]["pointer"] == "/reason"
+    error = await problem(await block(shop, admin, ada.id, ""), 422, "invalid_body")
+    assert error["errors"][0]["pointer"] == "/reason"
 
 
-async def test_a_user_who_signs_in_while_being_blocked_gets_no_session(shop: Shop) -> None:
+async def test_sign_in_racing_with_a_block_leaves_no_session(shop: Shop) -> None:
     admin, ada = await shop.register(Role.ADMIN), await shop.register()
     body = {"email": ada.email, "password": PASSWORD}
 
@@ -168,11 +172,11 @@ async def test_a_user_who_signs_in_while_being_blocked_gets_no_session(shop: Sho
     signed, blocked, _ = await asyncio.gather(sign_in(), block(shop, admin, ada.id), sign_in())
     assert blocked.status == 200
     assert signed.status in (201, 403)
-    found = await shop.store.range(prefix=b"users/session/%d/" % ada.id)
-    assert found.records == ()
+    sessions = await shop.store.range(prefix=b"users/session/%d/" % ada.id)
+    assert sessions.records == ()
 
 
-async def test_an_admin_ends_a_users_sessions(shop: Shop) -> None:
+async def test_admin_can_end_a_users_sessions(shop: Shop) -> None:
     admin, ada = await shop.register(Role.ADMIN), await shop.register()
     response = await shop.users.delete(f"/v1/users/{ada.id}/sessions", headers=admin.at_users)
     assert await response.json() == {"ended": 1, "orders_acknowledged": True}
@@ -184,7 +188,7 @@ async def test_an_admin_ends_a_users_sessions(shop: Shop) -> None:
 # --- audit log --------------------------------------------------------------------------------------------------------
 
 
-async def test_the_audit_log_names_person_action_and_address(shop: Shop) -> None:
+async def test_audit_log_records_actor_action_and_ip_address(shop: Shop) -> None:
     admin, ada = await shop.register(Role.ADMIN), await shop.register()
     await shop.trust(ada.id)
     headers = {
@@ -195,7 +199,7 @@ async def test_the_audit_log_names_person_action_and_address(shop: Shop) -> None
     }
     await shop.users.put(f"/v1/users/{ada.id}/role", json={"role": "staff", "password": PASSWORD}, headers=headers)
     await shop.users.post("/v1/sessions", json={"email": "nobody@example.com", "password": "guess"})
-    page = await read(shop, "/v1/audit?limit=2", admin)
+    page = await get_json(shop, "/v1/audit?limit=2", admin)
     failed, changed = page["data"]
     assert (failed["action"], failed["actor"], failed["subject"]) == ("sign_in_failed", None, None)
     assert "nobody@example.com" not in str(page)
@@ -205,8 +209,8 @@ async def test_the_audit_log_names_person_action_and_address(shop: Shop) -> None
         "user_agent": "Browser", "request_id": "trace-0123", "details": {"from": "customer", "to": "staff"},
         "target": f"users/{ada.id}", "before": {}, "after": {},
     }  # fmt: skip
-    rest = await read(shop, f"/v1/audit?starting_after={page['next_cursor']}", admin)
-    assert [one["action"] for one in rest["data"]] == [
+    rest = await get_json(shop, f"/v1/audit?starting_after={page['next_cursor']}", admin)
+    assert [entry["action"] for entry in rest["data"]] == [
         "signed_in",
         "registered",
         "signed_in",
@@ -218,8 +222,8 @@ async def test_the_audit_log_names_person_action_and_address(shop: Shop) -> None
         (admin.id, ["role_changed", "signed_in", "role_changed", "registered"]),
         (0, ["sign_in_failed"]),
     ):
-        page = await read(shop, f"/v1/audit?user={user_id}", admin)
-        assert [one["action"] for one in page["data"]] == actions
+        page = await get_json(shop, f"/v1/audit?user={user_id}", admin)
+        assert [entry["action"] for entry in page["data"]] == actions
     for record in (await shop.store.range(prefix=entries_prefix(Service.USERS))).records:
         assert (await shop.store.lease_status(record.lease)).ttl_ms >= RETENTION_S * 1000
         assert ada.email.encode() not in record.value
@@ -228,19 +232,19 @@ async def test_the_audit_log_names_person_action_and_address(shop: Shop) -> None
 # --- keys and ids -----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("drop_old", "said"), [(False, "kept until their tokens have expired"), (True, "deleted")])
-async def test_a_rotation_is_in_the_audit_log(shop: Shop, drop_old: bool, said: str) -> None:
+@pytest.mark.parametrize(("drop_old", "old_keys"), [(False, "kept until their tokens have expired"), (True, "deleted")])
+async def test_signing_key_rotation_is_audited(shop: Shop, drop_old: bool, old_keys: str) -> None:
     admin = await shop.register(Role.ADMIN)
     kid = await rotate_keys(shop.store, drop_old=drop_old)
     page = await (await shop.users.get("/v1/audit?user=0", headers=admin.at_users)).json()
     (entry,) = page["data"]
     assert (entry["action"], entry["actor"], entry["subject"]) == ("signing_keys_rotated", None, None)
-    assert (entry["user_agent"], entry["details"]) == ("python -m services", {"key": kid, "old_keys": said})
+    assert (entry["user_agent"], entry["details"]) == ("python -m services", {"key": kid, "old_keys": old_keys})
 
 
-async def test_an_id_of_an_erased_account_is_not_used_again(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    drawn = iter([7, 8])
-    monkeypatch.setattr("services.shared.store.ids.Ids.next", lambda self: next(drawn))
+async def test_id_of_erased_account_is_not_reused(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    ids = iter([7, 8])
+    monkeypatch.setattr("services.shared.store.ids.Ids.next", lambda self: next(ids))
     await shop.store.put(erased_key(Service.USERS, 7), b"{}")
     body = {"email": "a@example.com", "password": PASSWORD, "name": "Ada", "age": 36}
     response = await shop.users.post("/v1/users", json=body)
@@ -248,9 +252,9 @@ async def test_an_id_of_an_erased_account_is_not_used_again(shop: Shop, monkeypa
     assert await shop.store.get(user_key(7)) is None
 
 
-async def test_a_damaged_account_does_not_stop_the_list(shop: Shop) -> None:
+async def test_account_list_skips_damaged_records(shop: Shop) -> None:
     damaged, staff = await shop.register(), await shop.register(Role.ADMIN)
     await shop.store.put(b"users/user/%d" % damaged.id, b"{")
-    listed = await shop.users.get("/v1/users", headers=staff.at_users)
-    assert listed.ok, await listed.text()
-    assert [one["id"] for one in (await listed.json())["data"]] == [staff.id]
+    response = await shop.users.get("/v1/users", headers=staff.at_users)
+    assert response.ok, await response.text()
+    assert [user["id"] for user in (await response.json())["data"]] == [staff.id]

@@ -34,7 +34,7 @@ from tests.support.shop.shop import PASSWORD, Person, Shop, problem
 
 ME = "/v1/users/me"
 NAME = "Augusta Ada King"
-HERE = "203.0.113.7"
+CLIENT_IP = "203.0.113.7"
 HOME = {
     "name": NAME,
     "line1": "12 St James's Square",
@@ -45,32 +45,32 @@ HOME = {
 }
 
 
-async def everything(shop: Shop) -> bytes:
+async def dump_store(shop: Shop) -> bytes:
     return b"\n".join([record.key + b" " + record.value async for record in shop.store.scan(b"", b"")])
 
 
-async def everything_readable(shop: Shop) -> bytes:
+async def dump_decrypted(shop: Shop) -> bytes:
     """Return all records, both raw and decrypted, in lower case.
 
     Throttle counters are skipped, because they retain an IP address for a few hours without identifying its user.
     """
-    personal, found = PersonalData(shop.store, Service.USERS), []
+    personal, chunks = PersonalData(shop.store, Service.USERS), []
     async for record in shop.store.scan(b"", b""):
         if record.key.startswith(b"users/throttle/"):
             continue
-        found += [record.key, record.value]
+        chunks += [record.key, record.value]
         sealed = sealed_part(record.value) if record.value.startswith(b"{") else None
         if sealed is not None and sealed.data:
             key = (await personal._load({sealed.owner}))[sealed.owner]
-            found.append(key.decrypt(sealed.data) if key is not None else b"")
-    return b"\n".join(found).lower()
+            chunks.append(key.decrypt(sealed.data) if key is not None else b"")
+    return b"\n".join(chunks).lower()
 
 
-async def someone_with_everything(shop: Shop) -> Person:
+async def create_full_user(shop: Shop) -> Person:
     """Create a user with a record of every kind."""
     body = {"email": "ada@lovelace.example", "password": PASSWORD, "name": NAME, "age": 36}
     assert (await shop.users.post("/v1/users", json=body)).status == 201
-    from_home = {"X-Forwarded-For": HERE, "User-Agent": "Ada's own browser"}
+    from_home = {"X-Forwarded-For": CLIENT_IP, "User-Agent": "Ada's own browser"}
     credentials = {"email": body["email"], "password": PASSWORD}
     response = await shop.users.post("/v1/sessions", json=credentials, headers=from_home)
     session = await response.json()
@@ -88,28 +88,30 @@ async def erase(shop: Shop, person: Person, password: str = PASSWORD) -> Any:
     return await shop.users.post(f"{ME}/erasure", json={"password": password}, headers=person.at_users)
 
 
-async def test_an_export_contains_the_data_of_every_record(shop: Shop) -> None:
-    ada = await someone_with_everything(shop)
+async def test_export_covers_every_kind_of_record(shop: Shop) -> None:
+    ada = await create_full_user(shop)
     await shop.register()  # another user
     response = await shop.users.get(f"{ME}/export", headers=ada.at_users)
     assert response.headers["Content-Disposition"].startswith("attachment")
-    found = await response.json()
-    account = found["account"]
+    export = await response.json()
+    account = export["account"]
     assert (account["id"], account["email"], account["name"], account["age"]) == (ada.id, ada.email, NAME, 36)
-    assert [(one["name"], one["phone"]) for one in found["addresses"]] == [(NAME, HOME["phone"])]
-    assert [(one["address"], one["user_agent"]) for one in found["sessions"]] == [(HERE, "Ada's own browser")]
-    assert found["known_addresses"] == [HERE]
-    assert found["waiting_email"] == "countess@lovelace.example"
-    assert {(one["purpose"], one["email"]) for one in found["mailed"]} == {
+    assert [(address["name"], address["phone"]) for address in export["addresses"]] == [(NAME, HOME["phone"])]
+    assert [(session["address"], session["user_agent"]) for session in export["sessions"]] == [
+        (CLIENT_IP, "Ada's own browser")
+    ]
+    assert export["known_addresses"] == [CLIENT_IP]
+    assert export["waiting_email"] == "countess@lovelace.example"
+    assert {(token["purpose"], token["email"]) for token in export["mailed"]} == {
         ("password-reset", ada.email),
         ("email-change", "countess@lovelace.example"),
     }
-    assert [one["action"] for one in found["activity"]] == [
+    assert [entry["action"] for entry in export["activity"]] == [
         "email_change_requested", "password_reset_requested", "address_added", "signed_in", "registered",
     ]  # fmt: skip
-    assert found["activity_is_complete"] is True
+    assert export["activity_is_complete"] is True
     # The successful sign-in cleared the per-address counter. The counters for the two emails remain.
-    assert [(one["rule"], one["address"], one["level"]) for one in found["attempts"]] == [
+    assert [(counter["rule"], counter["address"], counter["level"]) for counter in export["attempts"]] == [
         ("sign-in-account", "", 0.0), ("mail-account", "", 1.0), ("mail-account", "", 1.0),
     ]  # fmt: skip
     # If you add a kind of per-user record, add it both here and to the export.
@@ -118,28 +120,28 @@ async def test_an_export_contains_the_data_of_every_record(shop: Shop) -> None:
     assert kinds == {
         b"user", b"session", b"known-address", b"address", b"mailed", b"email-change", b"audit", b"customer-key",
     }  # fmt: skip
-    assert "password_hash" not in str(found)
+    assert "password_hash" not in str(export)
 
 
-async def test_an_export_lists_the_addresses_that_tried_passwords(shop: Shop) -> None:
+async def test_export_lists_ip_addresses_of_failed_sign_ins(shop: Shop) -> None:
     ada, bob = await shop.register(), await shop.register()
-    for person, address in ((ada, "203.0.113.66"), (ada, "203.0.113.66"), (ada, "203.0.113.67"), (bob, HERE)):
+    for person, address in ((ada, "203.0.113.66"), (ada, "203.0.113.66"), (ada, "203.0.113.67"), (bob, CLIENT_IP)):
         guess = {"email": person.email, "password": "guess"}
         assert (await shop.users.post("/v1/sessions", json=guess, headers={"X-Forwarded-For": address})).status == 401
-    found = await (await shop.users.get(f"{ME}/export", headers=ada.at_users)).json()
-    levels = {(one["rule"], one["address"]): round(one["level"]) for one in found["attempts"]}
+    export = await (await shop.users.get(f"{ME}/export", headers=ada.at_users)).json()
+    levels = {(counter["rule"], counter["address"]): round(counter["level"]) for counter in export["attempts"]}
     assert levels == {
         ("sign-in-account-address", "203.0.113.66"): 2,
         ("sign-in-account-address", "203.0.113.67"): 1,
         ("sign-in-account", ""): 3,
     }
-    assert all(one["last_at"] <= one["next_at"] for one in found["attempts"])
+    assert all(counter["last_at"] <= counter["next_at"] for counter in export["attempts"])
 
 
-async def test_erasure_leaves_nothing_of_a_person_in_the_current_state(shop: Shop) -> None:
-    ada, bob = await someone_with_everything(shop), await shop.register()
-    traces = [b"lovelace", b"own browser", *(text.lower().encode() for text in (NAME, HERE, HOME["phone"]))]
-    before = await everything_readable(shop)
+async def test_erasure_removes_all_personal_data_from_current_records(shop: Shop) -> None:
+    ada, bob = await create_full_user(shop), await shop.register()
+    traces = [b"lovelace", b"own browser", *(text.lower().encode() for text in (NAME, CLIENT_IP, HOME["phone"]))]
+    before = await dump_decrypted(shop)
     assert [trace for trace in traces if trace not in before] == []
     response = await erase(shop, ada)
     assert response.status == 200
@@ -155,21 +157,21 @@ async def test_erasure_leaves_nothing_of_a_person_in_the_current_state(shop: Sho
     # An open order may retain its address for longer, and backups extend that period.
     assert tombstone.orders_free_by_ms - tombstone.free_by_ms == Retention().orders_s * 1000 + CLAIM_MS
     [(job, by_ms)] = [
-        (found, found.arguments["by_ms"])
+        (queued, queued.arguments["by_ms"])
         for record in (await shop.store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
-        if (found := decode_job(record.value)).kind == FORGET_CUSTOMER
+        if (queued := decode_job(record.value)).kind == FORGET_CUSTOMER
     ]
-    gone_ms = job.arguments["tokens_gone_ms"]
-    assert gone_ms == tombstone.erased_ms + TOKEN_AGE_MAX_S * 1000
-    assert by_ms == gone_ms + Retention().orders_s * 1000
+    tokens_gone_ms = job.arguments["tokens_gone_ms"]
+    assert tokens_gone_ms == tombstone.erased_ms + TOKEN_AGE_MAX_S * 1000
+    assert by_ms == tokens_gone_ms + Retention().orders_s * 1000
     await problem(await shop.users.get(ME, headers=ada.at_users), 401, "invalid_token")
-    again = await shop.users.post("/v1/sessions", json={"email": ada.email, "password": PASSWORD})
-    await problem(again, 401, "wrong_credentials")
+    sign_in = await shop.users.post("/v1/sessions", json={"email": ada.email, "password": PASSWORD})
+    await problem(sign_in, 401, "wrong_credentials")
 
     assert await no_jobs(shop.store)
-    after = await everything_readable(shop)
+    after = await dump_decrypted(shop)
     assert [trace for trace in traces if trace in after] == []
-    assert b"lovelace" not in (await everything(shop)).lower()
+    assert b"lovelace" not in (await dump_store(shop)).lower()
     for key in (
         user_key(ada.id),
         known_addresses_key(ada.id),
@@ -181,17 +183,17 @@ async def test_erasure_leaves_nothing_of_a_person_in_the_current_state(shop: Sho
         assert (await shop.store.range(prefix=prefix)).records == ()
     # The audit entries remain, but no longer identify the person.
     entries = (await AuditReader(shop.store, Service.USERS).page(AuditQuery(limit=100))).data
-    about = [entry for entry in entries if entry.subject == ada.id]
-    assert {"erased", "signed_in", "registered"} <= {entry.action for entry in about}
+    ada_entries = [entry for entry in entries if entry.subject == ada.id]
+    assert {"erased", "signed_in", "registered"} <= {entry.action for entry in ada_entries}
     origins = {record.key[-16:].decode() async for record in shop.store.scan(prefix=origins_prefix(Service.USERS))}
     assert origins == {entry.id for entry in entries if entry.subject != ada.id}
     assert (await shop.users.get(ME, headers=bob.at_users)).status == 200
 
 
-async def test_the_log_of_staff_actions_survives_an_erasure(shop: Shop) -> None:
+async def test_audit_entries_for_staff_actions_survive_erasure(shop: Shop) -> None:
     admin, ada = await shop.register(Role.ADMIN), await shop.register()
     await shop.trust(ada.id)
-    from_office = {**admin.at_users, "X-Forwarded-For": HERE, "User-Agent": "office"}
+    from_office = {**admin.at_users, "X-Forwarded-For": CLIENT_IP, "User-Agent": "office"}
     response = await shop.users.put(
         f"/v1/users/{ada.id}/role", json={"role": "staff", "password": PASSWORD}, headers=from_office
     )
@@ -199,17 +201,17 @@ async def test_the_log_of_staff_actions_survives_an_erasure(shop: Shop) -> None:
     assert (await erase(shop, await shop.sign_in(ada.email))).status == 200
     assert await no_jobs(shop.store)
     entries = (await AuditReader(shop.store, Service.USERS).page(AuditQuery(limit=100))).data
-    about = {entry.action: entry for entry in entries if entry.subject == ada.id}
-    changed = about["role_changed"]
+    by_action = {entry.action: entry for entry in entries if entry.subject == ada.id}
+    changed = by_action["role_changed"]
     assert (changed.address, changed.user_agent, changed.details) == (
-        HERE,
+        CLIENT_IP,
         "office",
         {"from": "customer", "to": "staff"},
     )
-    assert about["registered"].address == ""
+    assert by_action["registered"].address == ""
 
 
-async def test_after_an_erasure_the_email_can_be_reused_but_not_the_id(shop: Shop) -> None:
+async def test_erased_email_can_register_again_with_a_new_id(shop: Shop) -> None:
     ada = await shop.register()
     assert (await erase(shop, ada)).status == 200
     body = {"email": ada.email, "password": PASSWORD, "name": "Ada", "age": 36}
@@ -218,17 +220,17 @@ async def test_after_an_erasure_the_email_can_be_reused_but_not_the_id(shop: Sho
     assert (await response.json())["id"] != ada.id
 
 
-async def test_refused_erasures(shop: Shop) -> None:
+async def test_erasure_requires_the_password_and_succeeds_only_once(shop: Shop) -> None:
     ada = await shop.register()
-    found = await problem(await erase(shop, ada, "guess"), 403, "wrong_password")
-    assert found["errors"][0]["pointer"] == "/password"
+    error = await problem(await erase(shop, ada, "guess"), 403, "wrong_password")
+    assert error["errors"][0]["pointer"] == "/password"
     responses = await asyncio.gather(*(erase(shop, ada) for _ in range(3)))
     assert sorted(response.status for response in responses)[0] == 200
     assert {response.status for response in responses} <= {200, 401, 404}
     assert [response.status for response in responses].count(200) == 1
 
 
-async def test_an_address_that_is_added_during_erasure_does_not_stay(shop: Shop) -> None:
+async def test_address_added_during_erasure_is_not_retained(shop: Shop) -> None:
     ada = await shop.register()
 
     async def add() -> Any:
@@ -239,14 +241,14 @@ async def test_an_address_that_is_added_during_erasure_does_not_stay(shop: Shop)
     assert (await shop.store.range(prefix=addresses_prefix(ada.id))).records == ()
 
 
-def test_the_date_of_an_erasure_is_that_of_the_last_remaining_data() -> None:
+def test_erasure_deadline_follows_the_longest_retention_period() -> None:
     day_ms = 24 * 3600 * 1000
     assert Retention(backups_s=90 * 24 * 3600).free_by_ms(0) == 90 * day_ms
     assert Retention(backups_s=0, log_s=2 * 24 * 3600).free_by_ms(0) == 2 * day_ms
     assert Retention(backups_s=0, log_s=0, history_s=0).free_by_ms(0) == 26 * 3600 * 1000  # self-expiring records
 
 
-async def test_an_erased_customer_cannot_order_before_the_order_service_has_heard_of_it(
+async def test_erased_customer_cannot_order_despite_stale_revocation_cache(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("POLL_EVERY_S", "AGE_MAX_S"):
@@ -255,7 +257,7 @@ async def test_an_erased_customer_cannot_order_before_the_order_service_has_hear
     await shop.stock(await shop.staff(), "cup", 10)
     assert (await shop.order(ada, {"cup": 1})).status == 201
     assert (await erase(shop, ada)).status == 200
-    refused = await shop.order(ada, {"cup": 1})
-    await problem(refused, 401, "invalid_token")
-    assert "WWW-Authenticate" in refused.headers
+    response = await shop.order(ada, {"cup": 1})
+    await problem(response, 401, "invalid_token")
+    assert "WWW-Authenticate" in response.headers
     assert await shop.reserved("cup") == 1

@@ -10,28 +10,28 @@ from services.orders.records.alerts import Alarm, recent_alerts
 from services.users import email_jobs
 from services.users.email_jobs import NOTICE_PASSWORD, email_job
 from services.users.throttle import EMAIL_ACCOUNT, EMAIL_NOTICE
-from tests.services.users.test_recovery import ask_reset, complete, emailed_token, no_jobs
+from tests.services.users.test_recovery import complete_reset, get_reset_token, no_jobs, request_reset
 from tests.support.shop.shop import PASSWORD, Shop
 
 
-async def test_an_email_has_nothing_that_a_user_has_written(shop: Shop) -> None:
+async def test_emails_contain_no_user_supplied_text(shop: Shop) -> None:
     """An attacker registers with the victim's address and puts spam in the account name."""
     name = "Jackpot! evil.example 0900-123456"
     body = {"email": "victim@example.com", "password": PASSWORD, "name": name, "age": 36}
     assert (await shop.users.post("/v1/users", json=body)).status == 201
-    stranger = await shop.sign_in("victim@example.com")
+    attacker = await shop.sign_in("victim@example.com")
     change = {"password": PASSWORD, "email": "another.victim@example.com"}
-    assert (await shop.users.post("/v1/users/me/email", json=change, headers=stranger.at_users)).status == 202
-    assert (await shop.users.post("/v1/password-resets", json={"email": stranger.email})).status == 202
-    await shop.store.txn(success=[email_job(NOTICE_PASSWORD, stranger.id)])
+    assert (await shop.users.post("/v1/users/me/email", json=change, headers=attacker.at_users)).status == 202
+    assert (await shop.users.post("/v1/password-resets", json={"email": attacker.email})).status == 202
+    await shop.store.txn(success=[email_job(NOTICE_PASSWORD, attacker.id)])
     for kind in ("email-change", "password-reset", "password-changed"):
         message = await shop.outbox.next(kind)
-        written = " ".join([message.id, message.subject, message.text])
-        assert [word for word in name.split() if word in written] == []
+        content = " ".join([message.id, message.subject, message.text])
+        assert [word for word in name.split() if word in content] == []
         assert message.subject.isprintable()
 
 
-async def test_a_mailbox_gets_only_some_notices(shop: Shop) -> None:
+async def test_security_notices_are_rate_limited_per_mailbox(shop: Shop) -> None:
     """Password changes are unlimited, so the notices about them need their own limit."""
     ada = await shop.register()
     for _ in range(EMAIL_NOTICE.free + 3):
@@ -41,39 +41,42 @@ async def test_a_mailbox_gets_only_some_notices(shop: Shop) -> None:
     assert len(shop.outbox.mails) == EMAIL_NOTICE.free + 1
 
 
-async def test_a_stranger_cannot_use_up_the_emails_of_an_account(shop: Shop) -> None:
+async def test_attacker_cannot_exhaust_an_accounts_email_quota(shop: Shop) -> None:
     """Requests for an unregistered `ada+1@` send nothing, and must not stop Ada from resetting her password."""
     ada = await shop.register()
-    invented = ada.email.replace("@", "+1@")
-    assert [(await ask_reset(shop, invented)).status for _ in range(EMAIL_ACCOUNT.free + 2)][-1] == 429
-    assert (await ask_reset(shop, ada.email)).status == 202
+    unregistered = ada.email.replace("@", "+1@")
+    assert [(await request_reset(shop, unregistered)).status for _ in range(EMAIL_ACCOUNT.free + 2)][-1] == 429
+    assert (await request_reset(shop, ada.email)).status == 202
     assert (await shop.outbox.next("password-reset")).to == ada.email
 
 
-async def test_accounts_with_other_tags_get_few_emails_and_leave_a_verified_one_its_own(shop: Shop) -> None:
-    own, *others = [f"ada+{number}@example.com" for number in range(EMAIL_ACCOUNT.free + 4)]
-    for email in (own, *others):
+async def test_plus_addresses_share_a_quota_that_exempts_verified_accounts(shop: Shop) -> None:
+    verified, *others = [f"ada+{number}@example.com" for number in range(EMAIL_ACCOUNT.free + 4)]
+    for email in (verified, *others):
         body = {"email": email, "password": PASSWORD, "name": "Ada", "age": 36}
         assert (await shop.users.post("/v1/users", json=body)).status == 201
-    assert (await complete(shop, await emailed_token(shop, own))).ok  # this verifies the address
+    assert (await complete_reset(shop, await get_reset_token(shop, verified))).ok  # this verifies the address
     for email in others:
-        assert (await ask_reset(shop, email)).status == 202
+        assert (await request_reset(shop, email)).status == 202
         assert await no_jobs(shop.store)
     assert sum(message.kind == "password-reset" for message in shop.outbox.mails) == EMAIL_ACCOUNT.free
 
     shop.outbox.mails.clear()
-    assert await emailed_token(shop, own)
+    assert await get_reset_token(shop, verified)
 
 
-async def test_dotted_spellings_of_a_gmail_address_are_one_mailbox(shop: Shop) -> None:
+async def test_dotted_gmail_variants_share_one_quota(shop: Shop) -> None:
     shop.clock.stop()
     statuses = []
-    for email in ("adalove@gmail.com", *(f"{'adalove'[:at]}.{'adalove'[at:]}@googlemail.com" for at in range(1, 6))):
+    for email in (
+        "adalove@gmail.com",
+        *(f"{'adalove'[:index]}.{'adalove'[index:]}@googlemail.com" for index in range(1, 6)),
+    ):
         body = {"email": email, "password": PASSWORD, "name": "Ada", "age": 36}
         assert (await shop.users.post("/v1/users", json=body)).status == 201
         headers = (await shop.sign_in(email)).at_users
         statuses.append((await shop.users.post("/v1/email-verifications", headers=headers)).status)
-        assert (await ask_reset(shop, email)).status == 202
+        assert (await request_reset(shop, email)).status == 202
         assert await no_jobs(shop.store)
     assert statuses == [202] * (EMAIL_ACCOUNT.free + 1) + [429] * 2
     assert sum(message.kind == "password-reset" for message in shop.outbox.mails) == 1 + EMAIL_ACCOUNT.free + 1
@@ -96,5 +99,5 @@ async def test_many_emails_to_different_mailboxes_raise_an_alert(shop: Shop, mon
     "email",
     ["a@example.com\r\nBcc: b@example.com", "a@example.com, b@example.com", "A <a@example.com>", '"a\\nb"@example.com'],
 )
-def test_an_address_cannot_add_a_header_or_a_receiver(email: str) -> None:
+def test_address_cannot_inject_headers_or_recipients(email: str) -> None:
     assert email_or_none(email) is None

@@ -16,7 +16,7 @@ ME = "/v1/users/me"
 HOME = {"name": "Ada", "line1": "12 St James's Square", "city": "London", "country": "GB", "postal_code": "SW1Y 4JH"}
 
 
-async def tag(shop: Shop, person: Person, path: str = ME) -> str:
+async def get_etag(shop: Shop, person: Person, path: str = ME) -> str:
     return str((await shop.users.get(path, headers=person.at_users)).headers["ETag"])
 
 
@@ -28,15 +28,15 @@ async def patch(shop: Shop, person: Person, body: Any, if_match: str | None) -> 
 # --- the profile ------------------------------------------------------------------------------------------------------
 
 
-async def test_a_profile_changes_only_if_the_client_has_its_latest_version(shop: Shop) -> None:
+async def test_profile_update_requires_the_current_etag(shop: Shop) -> None:
     ada = await shop.register()
-    read = await tag(shop, ada)
-    response = await patch(shop, ada, {"name": "Augusta"}, read)
+    etag = await get_etag(shop, ada)
+    response = await patch(shop, ada, {"name": "Augusta"}, etag)
     assert response.status == 200
     changed = await response.json()
     assert (changed["name"], changed["age"], changed["email"]) == ("Augusta", 36, ada.email)
-    assert response.headers["ETag"] == await tag(shop, ada) != read
-    await problem(await patch(shop, ada, {"age": 37}, read), 412, "precondition_failed")
+    assert response.headers["ETag"] == await get_etag(shop, ada) != etag
+    await problem(await patch(shop, ada, {"age": 37}, etag), 412, "precondition_failed")
     await problem(await patch(shop, ada, {"age": 37}, None), 428, "precondition_required")
     await problem(await patch(shop, ada, {"age": 37}, "x"), 400, "malformed_request")
     assert (await patch(shop, ada, {"age": 37, "name": None}, "*")).status == 200
@@ -60,16 +60,16 @@ async def test_a_profile_changes_only_if_the_client_has_its_latest_version(shop:
         ({"is_blocked": False}, "/is_blocked"),
     ],
 )
-async def test_refused_changes(shop: Shop, body: dict[str, Any], pointer: str) -> None:
-    ghost = await shop.customer()
-    found = await problem(await patch(shop, ghost, body, "*"), 422, "invalid_body")
-    assert [error["pointer"] for error in found["errors"]] == [pointer]
+async def test_invalid_profile_update_is_rejected(shop: Shop, body: dict[str, Any], pointer: str) -> None:
+    customer = await shop.customer()
+    details = await problem(await patch(shop, customer, body, "*"), 422, "invalid_body")
+    assert [error["pointer"] for error in details["errors"]] == [pointer]
 
 
-async def test_changes_at_once(shop: Shop) -> None:
+async def test_concurrent_profile_updates_are_not_lost(shop: Shop) -> None:
     ada = await shop.register()
-    read = await tag(shop, ada)
-    responses = await asyncio.gather(*(patch(shop, ada, {"age": age}, read) for age in range(5)))
+    etag = await get_etag(shop, ada)
+    responses = await asyncio.gather(*(patch(shop, ada, {"age": age}, etag) for age in range(5)))
     assert sorted(response.status for response in responses) == [200, 412, 412, 412, 412]
     responses = await asyncio.gather(patch(shop, ada, {"age": 7}, "*"), patch(shop, ada, {"name": "Both"}, "*"))
     assert [response.status for response in responses] == [200, 200]
@@ -77,40 +77,40 @@ async def test_changes_at_once(shop: Shop) -> None:
     assert (me["name"], me["age"]) == ("Both", 7)
 
 
-async def test_requests_with_the_token_of_an_erased_account_fail(shop: Shop) -> None:
-    ghost = await shop.customer()
-    await problem(await patch(shop, ghost, {"age": 7}, "*"), 404, "not_found")
-    await problem(await shop.users.get(ME, headers=ghost.at_users), 404, "not_found")
-    await problem(await shop.users.post(f"{ME}/addresses", json=HOME, headers=ghost.at_users), 404, "not_found")
-    await problem(await shop.users.get(f"{ME}/export", headers=ghost.at_users), 404, "not_found")
+async def test_token_of_nonexistent_account_gets_404(shop: Shop) -> None:
+    missing_user = await shop.customer()
+    await problem(await patch(shop, missing_user, {"age": 7}, "*"), 404, "not_found")
+    await problem(await shop.users.get(ME, headers=missing_user.at_users), 404, "not_found")
+    await problem(await shop.users.post(f"{ME}/addresses", json=HOME, headers=missing_user.at_users), 404, "not_found")
+    await problem(await shop.users.get(f"{ME}/export", headers=missing_user.at_users), 404, "not_found")
 
 
 # --- postal addresses -------------------------------------------------------------------------------------------------
 
 
-async def add(shop: Shop, person: Person, **change: Any) -> Any:
-    return await shop.users.post(f"{ME}/addresses", json={**HOME, **change}, headers=person.at_users)
+async def add_address(shop: Shop, person: Person, **overrides: Any) -> Any:
+    return await shop.users.post(f"{ME}/addresses", json={**HOME, **overrides}, headers=person.at_users)
 
 
 async def test_addresses_are_added_listed_changed_and_deleted(shop: Shop) -> None:
     ada, bob = await shop.register(), await shop.register()
-    response = await add(shop, ada)
+    response = await add_address(shop, ada)
     assert response.status == 201
     home = await response.json()
     path = response.headers["Location"]
     assert {name: home[name] for name in HOME} == HOME
     assert (home["line2"], home["region"], home["phone"]) == ("", "", "")
     shop.clock.ahead_s = 1
-    office = await (await add(shop, ada, line1="1 Lombard Street", phone="+44 20 7946 0000")).json()
-    listed = await (await shop.users.get(f"{ME}/addresses", headers=ada.at_users)).json()
-    assert [one["id"] for one in listed["data"]] == [office["id"], home["id"]]  # newest first
-    read = await tag(shop, ada, path)
-    known = await shop.users.get(path, headers={**ada.at_users, "If-None-Match": read})
-    assert known.status == 304
+    office = await (await add_address(shop, ada, line1="1 Lombard Street", phone="+44 20 7946 0000")).json()
+    page = await (await shop.users.get(f"{ME}/addresses", headers=ada.at_users)).json()
+    assert [address["id"] for address in page["data"]] == [office["id"], home["id"]]  # newest first
+    etag = await get_etag(shop, ada, path)
+    cached = await shop.users.get(path, headers={**ada.at_users, "If-None-Match": etag})
+    assert cached.status == 304
 
     moved = {**HOME, "line1": "St James's Square"}
     await problem(await shop.users.put(path, json=moved, headers=ada.at_users), 428, "precondition_required")
-    headers = {**ada.at_users, "If-Match": read}
+    headers = {**ada.at_users, "If-Match": etag}
     response = await shop.users.put(path, json=moved, headers=headers)
     assert (await response.json())["line1"] == "St James's Square"
     assert (await response.json())["created_at"] == home["created_at"]
@@ -123,27 +123,27 @@ async def test_addresses_are_added_listed_changed_and_deleted(shop: Shop) -> Non
     await problem(await shop.users.put(path, json=moved, headers=headers), 404, "not_found")
     responses = await asyncio.gather(*(shop.users.delete(path, headers=ada.at_users) for _ in range(2)))
     assert sorted(response.status for response in responses) == [204, 404]
-    listed = await (await shop.users.get(f"{ME}/addresses", headers=ada.at_users)).json()
-    assert listed == {"data": [office], "has_more": False, "next_cursor": None}
+    page = await (await shop.users.get(f"{ME}/addresses", headers=ada.at_users)).json()
+    assert page == {"data": [office], "has_more": False, "next_cursor": None}
 
 
-async def test_the_number_of_addresses_is_bounded_even_for_simultaneous_requests(shop: Shop) -> None:
+async def test_address_limit_holds_under_concurrent_requests(shop: Shop) -> None:
     ada = await shop.register()
-    responses = await asyncio.gather(*(add(shop, ada) for _ in range(ADDRESSES_MAX - 2)))
+    responses = await asyncio.gather(*(add_address(shop, ada) for _ in range(ADDRESSES_MAX - 2)))
     assert {response.status for response in responses} == {201}
-    responses = await asyncio.gather(*(add(shop, ada) for _ in range(4)))
+    responses = await asyncio.gather(*(add_address(shop, ada) for _ in range(4)))
     assert sorted(response.status for response in responses) == [201, 201, 409, 409]
-    await problem(await add(shop, ada), 409, "too_many_addresses")
+    await problem(await add_address(shop, ada), 409, "too_many_addresses")
     assert len((await shop.store.range(prefix=addresses_prefix(ada.id))).records) == ADDRESSES_MAX
     first = await (await shop.users.get(f"{ME}/addresses?limit=15", headers=ada.at_users)).json()
-    rest = f"{ME}/addresses?limit=15&starting_after={first['next_cursor']}"
-    second = await (await shop.users.get(rest, headers=ada.at_users)).json()
-    assert len({one["id"] for one in itertools.chain(first["data"], second["data"])}) == ADDRESSES_MAX
+    next_url = f"{ME}/addresses?limit=15&starting_after={first['next_cursor']}"
+    second = await (await shop.users.get(next_url, headers=ada.at_users)).json()
+    assert len({address["id"] for address in itertools.chain(first["data"], second["data"])}) == ADDRESSES_MAX
 
 
-async def test_invalid_postal_addresses(shop: Shop) -> None:
-    ghost = await shop.customer()
-    for change, pointer in (
+async def test_invalid_postal_address_is_rejected(shop: Shop) -> None:
+    customer = await shop.customer()
+    for overrides, pointer in (
         ({"name": ""}, "/name"),
         ({"line1": " "}, "/line1"),
         ({"line2": "a\tb"}, "/line2"),
@@ -156,27 +156,27 @@ async def test_invalid_postal_addresses(shop: Shop) -> None:
         ({"phone": "call me"}, "/phone"),
         ({"id": 7}, "/id"),
     ):
-        found = await problem(await add(shop, ghost, **change), 422, "invalid_body")
-        assert [error["pointer"] for error in found["errors"]] == [pointer]
+        details = await problem(await add_address(shop, customer, **overrides), 422, "invalid_body")
+        assert [error["pointer"] for error in details["errors"]] == [pointer]
 
 
 # --- activity ---------------------------------------------------------------------------------------------------------
 
 
-async def test_a_user_sees_only_the_activity_of_the_own_account(shop: Shop) -> None:
+async def test_users_see_only_their_own_activity(shop: Shop) -> None:
     ada, bob = await shop.register(), await shop.register()
-    here = {"X-Forwarded-For": "203.0.113.7", "User-Agent": "A browser"}
-    wrong = {"email": ada.email, "password": "guess"}
-    assert (await shop.users.post("/v1/sessions", json=wrong, headers=here)).status == 401
+    headers = {"X-Forwarded-For": "203.0.113.7", "User-Agent": "A browser"}
+    wrong_password = {"email": ada.email, "password": "guess"}
+    assert (await shop.users.post("/v1/sessions", json=wrong_password, headers=headers)).status == 401
     await patch(shop, ada, {"age": 37}, "*")
     response = await shop.users.get(f"{ME}/activity?limit=2", headers=ada.at_users)
     page = await response.json()
-    assert [(one["action"], one["by_me"]) for one in page["data"]] == [
+    assert [(entry["action"], entry["by_me"]) for entry in page["data"]] == [
         ("profile_changed", True),
         ("sign_in_failed", False),
     ]
     assert (page["data"][1]["address"], page["data"][1]["user_agent"]) == ("203.0.113.7", "A browser")
     rest = await shop.users.get(f"{ME}/activity?starting_after={page['next_cursor']}", headers=ada.at_users)
-    assert [one["action"] for one in (await rest.json())["data"]] == ["signed_in", "registered"]
+    assert [entry["action"] for entry in (await rest.json())["data"]] == ["signed_in", "registered"]
     other = await (await shop.users.get(f"{ME}/activity", headers=bob.at_users)).json()
-    assert [one["action"] for one in other["data"]] == ["signed_in", "registered"]
+    assert [entry["action"] for entry in other["data"]] == ["signed_in", "registered"]

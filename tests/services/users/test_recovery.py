@@ -21,7 +21,7 @@ from services.users.records import email_change_key, emailed_tokens_prefix, sess
 from tests.support.patience import PATIENCE_S
 from tests.support.shop.shop import PASSWORD, Person, Shop, plain_headers, problem
 
-NEW = "a quite different phrase"
+NEW_PASSWORD = "a quite different phrase"
 
 
 async def sign_in_status(shop: Shop, email: str, password: str) -> int:
@@ -33,60 +33,62 @@ async def change(shop: Shop, person: Person, old: str, new: str) -> Any:
     return await shop.users.post("/v1/users/me/password", json=body, headers=person.at_users)
 
 
-async def ask_reset(shop: Shop, email: str, **headers: str) -> Any:
+async def request_reset(shop: Shop, email: str, **headers: str) -> Any:
     return await shop.users.post("/v1/password-resets", json={"email": email}, headers=headers)
 
 
-async def complete(shop: Shop, token: str, password: str = NEW) -> Any:
+async def complete_reset(shop: Shop, token: str, password: str = NEW_PASSWORD) -> Any:
     return await shop.users.post("/v1/password-resets/completion", json={"token": token, "password": password})
 
 
-async def emailed_token(shop: Shop, email: str) -> str:
-    assert (await ask_reset(shop, email)).status == 202
+async def get_reset_token(shop: Shop, email: str) -> str:
+    assert (await request_reset(shop, email)).status == 202
     return (await shop.outbox.next("password-reset")).token
 
 
 # --- with the old password --------------------------------------------------------------------------------------------
 
 
-async def test_a_password_change_ends_all_sessions_and_begins_a_new_one(shop: Shop) -> None:
+async def test_password_change_replaces_all_sessions_with_a_new_one(shop: Shop) -> None:
     ada = await shop.register()
     other = await shop.sign_in(ada.email)
-    new = await (await change(shop, ada, PASSWORD, NEW)).json()
-    listed = await shop.users.get("/v1/sessions", headers={"Authorization": f"Bearer {new['account_token']}"})
-    assert [one["id"] for one in (await listed.json())["data"]] == [new["session_id"]]
+    new_session = await (await change(shop, ada, PASSWORD, NEW_PASSWORD)).json()
+    response = await shop.users.get("/v1/sessions", headers={"Authorization": f"Bearer {new_session['account_token']}"})
+    assert [session["id"] for session in (await response.json())["data"]] == [new_session["session_id"]]
     for old in (ada, other):
         await problem(await shop.users.get("/v1/users/me", headers=old.at_users), 401, "invalid_token")
-    assert (await shop.users.post("/v1/sessions/refresh", json={"refresh_token": new["refresh_token"]})).status == 200
+    assert (
+        await shop.users.post("/v1/sessions/refresh", json={"refresh_token": new_session["refresh_token"]})
+    ).status == 200
     assert await sign_in_status(shop, ada.email, PASSWORD) == 401
-    assert await sign_in_status(shop, ada.email, NEW) == 201
+    assert await sign_in_status(shop, ada.email, NEW_PASSWORD) == 201
     assert (await shop.outbox.next("password-changed")).to == ada.email
 
 
-async def test_refused_password_changes(shop: Shop) -> None:
+async def test_invalid_password_change_is_rejected(shop: Shop) -> None:
     ada = await shop.register()
-    found = await problem(await change(shop, ada, "not it", NEW), 403, "wrong_password")
-    assert found["errors"][0]["pointer"] == "/old_password"
+    error = await problem(await change(shop, ada, "not it", NEW_PASSWORD), 403, "wrong_password")
+    assert error["errors"][0]["pointer"] == "/old_password"
     for common in ("password1", ada.email):
-        found = await problem(await change(shop, ada, PASSWORD, common), 422, "common_password")
-        assert found["errors"][0]["pointer"] == "/new_password"
-    found = await problem(await change(shop, ada, PASSWORD, "short"), 422, "invalid_body")
-    assert found["errors"][0]["pointer"] == "/new_password"
-    ghost = await shop.customer()
-    await problem(await change(shop, ghost, PASSWORD, NEW), 404, "not_found")
+        error = await problem(await change(shop, ada, PASSWORD, common), 422, "common_password")
+        assert error["errors"][0]["pointer"] == "/new_password"
+    error = await problem(await change(shop, ada, PASSWORD, "short"), 422, "invalid_body")
+    assert error["errors"][0]["pointer"] == "/new_password"
+    missing_user = await shop.customer()
+    await problem(await change(shop, missing_user, PASSWORD, NEW_PASSWORD), 404, "not_found")
     activity = await (await shop.users.get("/v1/users/me/activity", headers=ada.at_users)).json()
-    assert [one["action"] for one in activity["data"]] == ["password_wrong", "signed_in", "registered"]
+    assert [entry["action"] for entry in activity["data"]] == ["password_wrong", "signed_in", "registered"]
 
 
-async def test_only_one_of_two_simultaneous_password_changes_succeeds(shop: Shop) -> None:
+async def test_only_one_of_two_concurrent_password_changes_succeeds(shop: Shop) -> None:
     ada = await shop.register()
-    responses = await asyncio.gather(*(change(shop, ada, PASSWORD, f"{NEW} {number}") for number in range(2)))
+    responses = await asyncio.gather(*(change(shop, ada, PASSWORD, f"{NEW_PASSWORD} {number}") for number in range(2)))
     assert sorted(response.status for response in responses) == [200, 403]
     winner = [response.status for response in responses].index(200)
-    assert await sign_in_status(shop, ada.email, f"{NEW} {winner}") == 201
+    assert await sign_in_status(shop, ada.email, f"{NEW_PASSWORD} {winner}") == 201
 
 
-async def test_a_refresh_during_a_password_change_fails(shop: Shop) -> None:
+async def test_refresh_racing_with_password_change_does_not_keep_the_session(shop: Shop) -> None:
     ada = await shop.register()
     body = {"email": ada.email, "password": PASSWORD}
     other = await (await shop.users.post("/v1/sessions", json=body)).json()
@@ -95,7 +97,7 @@ async def test_a_refresh_during_a_password_change_fails(shop: Shop) -> None:
         token = {"refresh_token": other["refresh_token"]}
         return await shop.users.post("/v1/sessions/refresh", json=token)
 
-    changed, *_ = await asyncio.gather(change(shop, ada, PASSWORD, NEW), *(refresh() for _ in range(5)))
+    changed, *_ = await asyncio.gather(change(shop, ada, PASSWORD, NEW_PASSWORD), *(refresh() for _ in range(5)))
     assert changed.status == 200
     assert (await refresh()).status == 401
     assert len((await shop.store.range(prefix=sessions_prefix(ada.id))).records) == 1
@@ -105,49 +107,49 @@ async def test_a_refresh_during_a_password_change_fails(shop: Shop) -> None:
 # ----------------------------------------------------------------------------------------------------------
 
 
-async def test_a_forgotten_password(shop: Shop) -> None:
+async def test_password_reset_sets_new_password_and_ends_sessions(shop: Shop) -> None:
     ada = await shop.register()
-    token = await emailed_token(shop, f" {ada.email.upper()} ")
+    token = await get_reset_token(shop, f" {ada.email.upper()} ")
     stored = b"\n".join([record.key + record.value async for record in shop.store.scan(b"", b"")])
     assert token.rpartition(".")[2].encode() not in stored
-    assert (await complete(shop, token)).status == 204
+    assert (await complete_reset(shop, token)).status == 204
     await problem(await shop.users.get("/v1/users/me", headers=ada.at_users), 401, "invalid_token")
     assert await sign_in_status(shop, ada.email, PASSWORD) == 401
-    assert await sign_in_status(shop, ada.email, NEW) == 201
-    found = await problem(await complete(shop, token, PASSWORD), 422, "invalid_mail_token")
-    assert found["errors"][0]["pointer"] == "/token"
+    assert await sign_in_status(shop, ada.email, NEW_PASSWORD) == 201
+    error = await problem(await complete_reset(shop, token, PASSWORD), 422, "invalid_mail_token")
+    assert error["errors"][0]["pointer"] == "/token"
     assert (await shop.outbox.next("password-changed")).token == ""
 
 
-async def test_a_reset_request_does_not_reveal_whether_an_account_exists(
+async def test_reset_request_does_not_reveal_whether_account_exists(
     quiet_shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The status, headers, body and sequence of store operations must all be identical."""
     shop = quiet_shop
     ada = await shop.register()
-    asked: list[str] = []
+    calls: list[str] = []
     txn, get = shop.users_store.txn, shop.users_store.get
 
-    async def counting(compare: Any = (), success: Any = (), failure: Any = (), **more: Any) -> Any:
-        asked.append(" ".join([type(operation).__name__ for operation in success]))
-        return await txn(compare, success, failure, **more)
+    async def record_txn(compare: Any = (), success: Any = (), failure: Any = (), **kwargs: Any) -> Any:
+        calls.append(" ".join([type(operation).__name__ for operation in success]))
+        return await txn(compare, success, failure, **kwargs)
 
-    async def getting(key: bytes, **more: Any) -> Any:
-        asked.append("get")
-        return await get(key, **more)
+    async def record_get(key: bytes, **kwargs: Any) -> Any:
+        calls.append("get")
+        return await get(key, **kwargs)
 
-    seen = []
+    observations = []
     for email in (ada.email, "nobody@example.com", "no email"):
-        monkeypatch.setattr(shop.users_store, "txn", counting)
-        monkeypatch.setattr(shop.users_store, "get", getting)
-        asked.clear()
-        response = await ask_reset(shop, email)
-        by_request = asked[: asked.index("Put Put Put Put") + 1]  # up to the write of the job and audit entry
+        monkeypatch.setattr(shop.users_store, "txn", record_txn)
+        monkeypatch.setattr(shop.users_store, "get", record_get)
+        calls.clear()
+        response = await request_reset(shop, email)
+        request_calls = calls[: calls.index("Put Put Put Put") + 1]  # up to the write of the job and audit entry
         monkeypatch.undo()
         assert await no_jobs(shop.store)  # let the worker finish before recording again
-        seen.append((response.status, await response.text(), plain_headers(response), by_request))
-    assert seen[0] == seen[1] == seen[2]
-    assert seen[0][0] == 202
+        observations.append((response.status, await response.text(), plain_headers(response), request_calls))
+    assert observations[0] == observations[1] == observations[2]
+    assert observations[0][0] == 202
     assert [message.to for message in shop.outbox.mails] == [ada.email]
 
 
@@ -158,109 +160,109 @@ async def no_jobs(store: kvstore.Client) -> bool:
     return True
 
 
-async def test_an_emailed_token_expires_and_has_only_one_purpose(shop: Shop) -> None:
+async def test_emailed_token_expires_and_is_bound_to_its_purpose(shop: Shop) -> None:
     ada = await shop.register()
-    token = await emailed_token(shop, ada.email)
+    token = await get_reset_token(shop, ada.email)
     user_id, _, secret = token.partition(".")
-    for wrong in ("x", f"{user_id}.x", f"{int(user_id) + 1}.{secret}", f"0.{secret}", secret, "."):
-        await problem(await complete(shop, wrong), 422, "invalid_mail_token")
-    await problem(await confirm(shop, ada, token), 422, "invalid_mail_token")
+    for invalid in ("x", f"{user_id}.x", f"{int(user_id) + 1}.{secret}", f"0.{secret}", secret, "."):
+        await problem(await complete_reset(shop, invalid), 422, "invalid_mail_token")
+    await problem(await confirm_email(shop, ada, token), 422, "invalid_mail_token")
     for common in ("password1", ada.email):
-        found = await problem(await complete(shop, token, common), 422, "common_password")
-        assert found["errors"][0]["pointer"] == "/password"
+        error = await problem(await complete_reset(shop, token, common), 422, "common_password")
+        assert error["errors"][0]["pointer"] == "/password"
     (record,) = (await shop.store.range(prefix=emailed_tokens_prefix(ada.id))).records
     assert (await shop.store.lease_status(record.lease)).ttl_ms <= 3 * TOKEN_TTL_S * 1000
     shop.clock.ahead_s = TOKEN_TTL_S
-    await problem(await complete(shop, token), 422, "invalid_mail_token")
+    await problem(await complete_reset(shop, token), 422, "invalid_mail_token")
     shop.clock.ahead_s = TOKEN_TTL_S - 5
-    assert (await complete(shop, token)).status == 204
+    assert (await complete_reset(shop, token)).status == 204
 
 
-async def test_an_emailed_token_can_be_used_only_once_even_simultaneously(shop: Shop) -> None:
+async def test_emailed_token_is_single_use_under_concurrent_requests(shop: Shop) -> None:
     ada = await shop.register()
-    token = await emailed_token(shop, ada.email)
-    responses = await asyncio.gather(*(complete(shop, token, f"{NEW} {number}") for number in range(2)))
+    token = await get_reset_token(shop, ada.email)
+    responses = await asyncio.gather(*(complete_reset(shop, token, f"{NEW_PASSWORD} {number}") for number in range(2)))
     assert sorted(response.status for response in responses) == [204, 422]
     winner = [response.status for response in responses].index(204)
-    assert await sign_in_status(shop, ada.email, f"{NEW} {winner}") == 201
+    assert await sign_in_status(shop, ada.email, f"{NEW_PASSWORD} {winner}") == 201
 
 
-async def test_a_password_change_ends_all_emailed_tokens(shop: Shop) -> None:
+async def test_password_change_invalidates_all_emailed_tokens(shop: Shop) -> None:
     ada = await shop.register()
-    tokens = [await emailed_token(shop, ada.email) for _ in range(2)]  # both are valid at this point
-    assert (await change(shop, ada, PASSWORD, NEW)).status == 200
+    tokens = [await get_reset_token(shop, ada.email) for _ in range(2)]  # both are valid at this point
+    assert (await change(shop, ada, PASSWORD, NEW_PASSWORD)).status == 200
     for token in tokens:
-        await problem(await complete(shop, token, PASSWORD), 422, "invalid_mail_token")
+        await problem(await complete_reset(shop, token, PASSWORD), 422, "invalid_mail_token")
 
 
-async def test_a_failed_email_is_repeated_with_another_token(shop: Shop) -> None:
+async def test_failed_email_is_retried_with_a_new_token(shop: Shop) -> None:
     ada = await shop.register()
     shop.outbox.failures = 1
-    token = await emailed_token(shop, ada.email)
+    token = await get_reset_token(shop, ada.email)
     assert (
         len((await shop.store.range(prefix=emailed_tokens_prefix(ada.id))).records) == 2
     )  # the first token stays valid, because its email may have arrived
-    assert (await complete(shop, token)).status == 204
+    assert (await complete_reset(shop, token)).status == 204
 
 
-async def test_an_email_that_is_late_has_a_link_that_works(shop: Shop) -> None:
+async def test_delayed_email_still_contains_a_valid_token(shop: Shop) -> None:
     ada = await shop.register()
     put = email_job("password-reset", ada.id)
     job = json.loads(put.value)
-    long_ago = now_ms() - 3_600_000
-    old = json.dumps({**job, "created_ms": long_ago, "due_ms": long_ago}).encode()
-    await shop.store.put(jobs.queue_of(Service.USERS).key(KIND, job["subject"], long_ago), old)
-    assert (await complete(shop, (await shop.outbox.next("password-reset")).token)).status == 204
+    hour_ago_ms = now_ms() - 3_600_000
+    old_job = json.dumps({**job, "created_ms": hour_ago_ms, "due_ms": hour_ago_ms}).encode()
+    await shop.store.put(jobs.queue_of(Service.USERS).key(KIND, job["subject"], hour_ago_ms), old_job)
+    assert (await complete_reset(shop, (await shop.outbox.next("password-reset")).token)).status == 204
 
 
 # --- email changes ----------------------------------------------------------------------------------------------------
 
 
-async def ask_email(shop: Shop, person: Person, email: str, password: str = PASSWORD) -> Any:
+async def request_email_change(shop: Shop, person: Person, email: str, password: str = PASSWORD) -> Any:
     body = {"email": email, "password": password}
     return await shop.users.post("/v1/users/me/email", json=body, headers=person.at_users)
 
 
-async def confirm(shop: Shop, person: Person, token: str) -> Any:
+async def confirm_email(shop: Shop, person: Person, token: str) -> Any:
     return await shop.users.post("/v1/email-confirmations", json={"token": token}, headers=person.at_users)
 
 
-async def test_an_email_changes_after_the_new_address_is_confirmed(shop: Shop) -> None:
+async def test_email_changes_only_after_new_address_is_confirmed(shop: Shop) -> None:
     ada = await shop.register()
-    reset = await emailed_token(shop, ada.email)
-    assert (await ask_email(shop, ada, "Countess@Example.com")).status == 202
+    reset_token = await get_reset_token(shop, ada.email)
+    assert (await request_email_change(shop, ada, "Countess@Example.com")).status == 202
     message = await shop.outbox.next("email-change")
     assert message.to == "Countess@Example.com"
     me = await (await shop.users.get("/v1/users/me", headers=ada.at_users)).json()
     assert me["email"] == ada.email
-    assert (await confirm(shop, ada, message.token)).status == 204
+    assert (await confirm_email(shop, ada, message.token)).status == 204
     me = await (await shop.users.get("/v1/users/me", headers=ada.at_users)).json()
     assert me["email"] == "Countess@Example.com"
     assert await sign_in_status(shop, ada.email, PASSWORD) == 401
     assert await sign_in_status(shop, "countess@example.com", PASSWORD) == 201
     assert (await shop.outbox.next("email-changed")).to == ada.email
-    await problem(await confirm(shop, ada, message.token), 422, "invalid_mail_token")
+    await problem(await confirm_email(shop, ada, message.token), 422, "invalid_mail_token")
     # The reset token was sent to the old address, so it is no longer valid.
-    await problem(await complete(shop, reset), 422, "invalid_mail_token")
+    await problem(await complete_reset(shop, reset_token), 422, "invalid_mail_token")
     assert await find_account(shop.store, ada.email) is None
 
 
-async def test_only_the_owner_learns_that_an_email_is_taken(shop: Shop) -> None:
+async def test_taken_email_is_revealed_only_on_confirmation(shop: Shop) -> None:
     ada, bob = await shop.register(), await shop.register()
-    assert (await ask_email(shop, ada, bob.email)).status == 202
+    assert (await request_email_change(shop, ada, bob.email)).status == 202
     token = (await shop.outbox.next("email-change")).token
-    await problem(await confirm(shop, ada, token), 409, "email_taken")
+    await problem(await confirm_email(shop, ada, token), 409, "email_taken")
     assert await sign_in_status(shop, bob.email, PASSWORD) == 201
 
 
-async def test_only_the_later_email_change_counts_and_can_be_confirmed_twice(shop: Shop) -> None:
+async def test_only_latest_email_change_can_be_confirmed_and_only_once(shop: Shop) -> None:
     ada = await shop.register()
-    await ask_email(shop, ada, "one@example.com")
+    await request_email_change(shop, ada, "one@example.com")
     first = await shop.outbox.next("email-change")
-    await ask_email(shop, ada, "two@example.com")
+    await request_email_change(shop, ada, "two@example.com")
     second = await shop.outbox.next("email-change")
-    await problem(await confirm(shop, ada, first.token), 422, "invalid_mail_token")
-    responses = await asyncio.gather(*(confirm(shop, ada, second.token) for _ in range(3)))
+    await problem(await confirm_email(shop, ada, first.token), 422, "invalid_mail_token")
+    responses = await asyncio.gather(*(confirm_email(shop, ada, second.token) for _ in range(3)))
     assert sorted(response.status for response in responses) == [204, 422, 422]
 
 
@@ -268,49 +270,49 @@ async def test_only_one_of_two_users_gets_the_same_new_email(shop: Shop) -> None
     people = [await shop.register() for _ in range(2)]
     tokens = []
     for person in people:
-        await ask_email(shop, person, "wanted@example.com")
+        await request_email_change(shop, person, "wanted@example.com")
         tokens.append((await shop.outbox.next("email-change")).token)
     responses = await asyncio.gather(
-        *(confirm(shop, person, token) for person, token in zip(people, tokens, strict=True))
+        *(confirm_email(shop, person, token) for person, token in zip(people, tokens, strict=True))
     )
     assert sorted(response.status for response in responses) == [204, 409]
 
 
-async def test_refused_email_changes(shop: Shop) -> None:
+async def test_invalid_email_change_is_rejected(shop: Shop) -> None:
     ada = await shop.register()
-    found = await problem(await ask_email(shop, ada, "no email"), 422, "invalid_body")
-    assert found["errors"][0]["pointer"] == "/email"
-    found = await problem(await ask_email(shop, ada, "a@example.com", "not it"), 403, "wrong_password")
-    assert found["errors"][0]["pointer"] == "/password"
+    error = await problem(await request_email_change(shop, ada, "no email"), 422, "invalid_body")
+    assert error["errors"][0]["pointer"] == "/email"
+    error = await problem(await request_email_change(shop, ada, "a@example.com", "not it"), 403, "wrong_password")
+    assert error["errors"][0]["pointer"] == "/password"
 
 
 # --- mailers ----------------------------------------------------------------------------------------------------------
 
 
-async def test_emails_as_files(tmp_path: Path) -> None:
+async def test_file_mailer_writes_each_message_once(tmp_path: Path) -> None:
     mailer = FileMailer(tmp_path / "mail")
     message = EmailMessage("password-reset/7/ab", "password-reset", "a@example.com", "7.token", "Subject", "Text")
     await mailer.send(message)
     await mailer.send(message)
-    (written,) = (tmp_path / "mail").iterdir()
-    assert json.loads(written.read_text())["token"] == "7.token"
+    (file,) = (tmp_path / "mail").iterdir()
+    assert json.loads(file.read_text())["token"] == "7.token"
 
 
-async def test_a_pending_email_change_outlasts_a_weekend_without_an_email_server(shop: Shop) -> None:
+async def test_pending_email_change_outlasts_a_weekend_mail_outage(shop: Shop) -> None:
     ada = await shop.register()
-    assert (await ask_email(shop, ada, "new@example.com", PASSWORD)).status == 202
-    waiting = await shop.store.get(email_change_key(ada.id))
-    assert waiting is not None
-    assert (await shop.store.lease_status(waiting.lease)).ttl_ms >= 4 * 24 * 3600 * 1000
+    assert (await request_email_change(shop, ada, "new@example.com", PASSWORD)).status == 202
+    pending = await shop.store.get(email_change_key(ada.id))
+    assert pending is not None
+    assert (await shop.store.lease_status(pending.lease)).ttl_ms >= 4 * 24 * 3600 * 1000
 
 
-async def test_the_audit_log_has_changes_of_emails_and_passwords(shop: Shop) -> None:
+async def test_email_and_password_changes_are_audited(shop: Shop) -> None:
     ada = await shop.register()
-    assert (await ask_email(shop, ada, "new@example.com")).status == 202
+    assert (await request_email_change(shop, ada, "new@example.com")).status == 202
     token = (await shop.outbox.next("email-change")).token
-    assert (await confirm(shop, ada, token)).status == 204
-    assert (await complete(shop, await emailed_token(shop, "new@example.com"))).status == 204
+    assert (await confirm_email(shop, ada, token)).status == 204
+    assert (await complete_reset(shop, await get_reset_token(shop, "new@example.com"))).status == 204
     entries = [decode_entry(record.value) async for record in shop.store.scan(prefix=entries_prefix(Service.USERS))]
-    who = {entry.action: (entry.actor, entry.subject) for entry in entries}
+    by_action = {entry.action: (entry.actor, entry.subject) for entry in entries}
     for action in ("email_change_requested", "email_changed", "password_reset"):
-        assert who[action] == (ada.id, ada.id)
+        assert by_action[action] == (ada.id, ada.id)

@@ -47,7 +47,7 @@ async def refresh(shop: Shop, token: str, **headers: str) -> Any:
     return await shop.users.post("/v1/sessions/refresh", json={"refresh_token": token}, headers=headers)
 
 
-async def refreshed(shop: Shop, token: str) -> dict[str, Any]:
+async def refresh_ok(shop: Shop, token: str) -> dict[str, Any]:
     response = await refresh(shop, token)
     assert response.status == 200, await response.text()
     session: dict[str, Any] = await response.json()
@@ -58,7 +58,7 @@ async def is_signed_in(shop: Shop, session: dict[str, Any]) -> bool:
     return bool((await shop.users.get("/v1/users/me", headers=bearer(session))).status == 200)
 
 
-async def listed(shop: Shop, person: Person) -> list[dict[str, Any]]:
+async def list_sessions(shop: Shop, person: Person) -> list[dict[str, Any]]:
     response = await shop.users.get("/v1/sessions", headers=person.at_users)
     assert response.status == 200, await response.text()
     data: list[dict[str, Any]] = (await response.json())["data"]
@@ -68,7 +68,7 @@ async def listed(shop: Shop, person: Person) -> list[dict[str, Any]]:
 # --- refreshing -------------------------------------------------------------------------------------------------------
 
 
-async def test_a_refresh_token_can_be_used_once_and_gives_a_new_one(shop: Shop) -> None:
+async def test_refresh_rotates_the_refresh_token(shop: Shop) -> None:
     ada = await shop.register()
     first = await sign_in(shop, ada.email)
     assert set(first) == {
@@ -76,138 +76,141 @@ async def test_a_refresh_token_can_be_used_once_and_gives_a_new_one(shop: Shop) 
         "refresh_expires_in", "session_id", "needs_second_factor",
     }  # fmt: skip
     assert first["refresh_expires_in"] in (IDLE_TIMEOUT_S - 1, IDLE_TIMEOUT_S)
-    second = await refreshed(shop, first["refresh_token"])
-    third = await refreshed(shop, second["refresh_token"])
-    assert len({one["refresh_token"] for one in (first, second, third)}) == 3
-    assert {one["session_id"] for one in (first, second, third)} == {first["session_id"]}
+    second = await refresh_ok(shop, first["refresh_token"])
+    third = await refresh_ok(shop, second["refresh_token"])
+    assert len({session["refresh_token"] for session in (first, second, third)}) == 3
+    assert {session["session_id"] for session in (first, second, third)} == {first["session_id"]}
     assert third["user_id"] == ada.id
-    for one in (first, second, third):
-        assert await is_signed_in(shop, one)
+    for session in (first, second, third):
+        assert await is_signed_in(shop, session)
 
 
-async def test_only_hashes_of_refresh_tokens_are_kept(shop: Shop) -> None:
+async def test_only_hashes_of_refresh_tokens_are_stored(shop: Shop) -> None:
     ada = await shop.register()
     first = await sign_in(shop, ada.email)
-    second = await refreshed(shop, first["refresh_token"])
-    everything = b"\n".join([record.key + record.value async for record in shop.store.scan(b"", b"")])
+    second = await refresh_ok(shop, first["refresh_token"])
+    stored = b"\n".join([record.key + record.value async for record in shop.store.scan(b"", b"")])
     for session in (first, second):
         _, family, secret = session["refresh_token"].split(".")
         assert len(secret) == 43  # 256 bits
-        assert family.encode() not in everything
-        assert secret.encode() not in everything
+        assert family.encode() not in stored
+        assert secret.encode() not in stored
 
 
-async def test_a_lost_response_is_given_again_for_a_while(shop: Shop) -> None:
+async def test_refresh_retried_within_grace_period_returns_the_same_token(shop: Shop) -> None:
     ada = await shop.register()
     first = await sign_in(shop, ada.email)
-    second = await refreshed(shop, first["refresh_token"])
+    second = await refresh_ok(shop, first["refresh_token"])
     shop.clock.ahead_s = GRACE_S - 1
-    again = await refreshed(shop, first["refresh_token"])
-    assert again["refresh_token"] == second["refresh_token"]
-    assert (await refreshed(shop, again["refresh_token"]))["refresh_token"] != second["refresh_token"]
+    retry = await refresh_ok(shop, first["refresh_token"])
+    assert retry["refresh_token"] == second["refresh_token"]
+    assert (await refresh_ok(shop, retry["refresh_token"]))["refresh_token"] != second["refresh_token"]
 
 
-async def test_two_tabs_that_refresh_at_once_get_the_same_successor(shop: Shop) -> None:
+async def test_concurrent_refreshes_return_the_same_token(shop: Shop) -> None:
     ada = await shop.register()
     first = await sign_in(shop, ada.email)
-    both = await asyncio.gather(*(refreshed(shop, first["refresh_token"]) for _ in range(5)))
-    assert len({one["refresh_token"] for one in both}) == 1
-    assert await refreshed(shop, both[0]["refresh_token"])
+    sessions = await asyncio.gather(*(refresh_ok(shop, first["refresh_token"]) for _ in range(5)))
+    assert len({session["refresh_token"] for session in sessions}) == 1
+    assert await refresh_ok(shop, sessions[0]["refresh_token"])
 
 
-@pytest.mark.parametrize("how", ["after the grace", "when its successor was used"])
-async def test_a_reused_token_ends_its_session(shop: Shop, how: str) -> None:
+@pytest.mark.parametrize("when", ["after the grace", "when its successor was used"])
+async def test_refresh_token_reuse_ends_the_session(shop: Shop, when: str) -> None:
     ada = await shop.register()
     first = await sign_in(shop, ada.email)
-    second = await refreshed(shop, first["refresh_token"])
+    second = await refresh_ok(shop, first["refresh_token"])
     newest = second
-    if how == "after the grace":
+    if when == "after the grace":
         shop.clock.ahead_s = GRACE_S + 1
     else:
-        newest = await refreshed(shop, second["refresh_token"])
+        newest = await refresh_ok(shop, second["refresh_token"])
     await problem(await refresh(shop, first["refresh_token"]), 401, "refresh_token_reused")
     for session in (first, second, newest):
         await problem(await refresh(shop, session["refresh_token"]), 401, "invalid_refresh_token")
         assert not await is_signed_in(shop, session)
-    assert [one["id"] for one in await listed(shop, ada)] != []  # other sessions are unaffected
+    assert [other["id"] for other in await list_sessions(shop, ada)] != []  # other sessions are unaffected
     response = await shop.users.get("/v1/users/me/activity", headers=ada.at_users)
     assert (await response.json())["data"][0]["action"] == "refresh_token_reused"
 
 
-async def test_a_simultaneous_refresh_does_not_save_a_session_with_a_reused_token(shop: Shop) -> None:
+async def test_token_reuse_ends_the_session_despite_a_concurrent_refresh(shop: Shop) -> None:
     ada = await shop.register()
     first = await sign_in(shop, ada.email)
-    second = await refreshed(shop, first["refresh_token"])
+    second = await refresh_ok(shop, first["refresh_token"])
     shop.clock.ahead_s = GRACE_S + 1
     await asyncio.gather(refresh(shop, second["refresh_token"]), refresh(shop, first["refresh_token"]))
     # In either order, the reuse is detected and the session is deleted.
-    found = await shop.store.range(prefix=sessions_prefix(ada.id))
-    assert first["session_id"] not in [record.key.decode().rpartition("/")[2] for record in found.records]
+    sessions = await shop.store.range(prefix=sessions_prefix(ada.id))
+    assert first["session_id"] not in [record.key.decode().rpartition("/")[2] for record in sessions.records]
 
 
 @pytest.mark.parametrize(
     "token", ["x", "1", "1.2", "1.2.3", "0.a.b", "9" * 16 + ".a.b", "1..x", "..", "é.ü.ß", "1.a.b.c.d"]
 )
-async def test_invalid_refresh_tokens(shop: Shop, token: str) -> None:
+async def test_invalid_refresh_token_is_rejected(shop: Shop, token: str) -> None:
     await problem(await refresh(shop, token), 401, "invalid_refresh_token")
 
 
-async def test_a_wrong_token_with_a_known_session_id_does_not_end_the_session(shop: Shop) -> None:
+async def test_forged_token_with_known_session_id_does_not_end_the_session(shop: Shop) -> None:
     ada = await shop.register()
     first = await sign_in(shop, ada.email)
     user_id, family, secret = first["refresh_token"].split(".")
     for forged in (f"{user_id}.{first['session_id']}.{secret}", f"{int(user_id) + 1}.{family}.{secret}"):
         await problem(await refresh(shop, forged), 401, "invalid_refresh_token")
-    assert await refreshed(shop, first["refresh_token"])
+    assert await refresh_ok(shop, first["refresh_token"])
 
 
-async def test_bodies_of_refreshes_are_checked(shop: Shop) -> None:
-    wrong: list[tuple[dict[str, Any], str]] = [
+async def test_invalid_refresh_body_is_rejected(shop: Shop) -> None:
+    cases: list[tuple[dict[str, Any], str]] = [
         ({}, "/refresh_token"),
         ({"refresh_token": ""}, "/refresh_token"),
         ({"refresh_token": "x" * 200}, "/refresh_token"),
         ({"refresh_token": "x", "y": 1}, "/y"),
     ]
-    for body, pointer in wrong:
-        found = await problem(await shop.users.post("/v1/sessions/refresh", json=body), 422, "invalid_body")
-        assert [error["pointer"] for error in found["errors"]] == [pointer]
+    for body, pointer in cases:
+        details = await problem(await shop.users.post("/v1/sessions/refresh", json=body), 422, "invalid_body")
+        assert [error["pointer"] for error in details["errors"]] == [pointer]
 
 
-async def test_an_expired_access_token_does_not_prevent_a_refresh(shop: Shop) -> None:
+async def test_stale_access_token_does_not_prevent_a_refresh(shop: Shop) -> None:
     """Clients send their access token with every request, and it has often expired by the time they refresh."""
     ada = await shop.register()
     first = await sign_in(shop, ada.email, Authorization="Bearer stale")
     assert (await refresh(shop, first["refresh_token"], Authorization="Bearer stale")).status == 200
 
 
-async def test_a_refresh_with_an_unknown_outcome_can_be_repeated_at_once(
+async def test_refresh_with_unknown_outcome_can_be_retried_immediately(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ada = await shop.register()
     first = await sign_in(shop, ada.email)
     run_transaction = shop.users_store.run_transaction
 
-    async def lost(body: Any, **more: Any) -> Any:
-        await run_transaction(body, **more)
+    async def drop_response(body: Any, **kwargs: Any) -> Any:
+        await run_transaction(body, **kwargs)
         raise kvstore.OutcomeUnknown("no answer came")
 
-    monkeypatch.setattr(shop.users_store, "run_transaction", lost)
-    found = await problem(await refresh(shop, first["refresh_token"]), 503, "outcome_unknown")
-    assert found["retryable"] is True
+    monkeypatch.setattr(shop.users_store, "run_transaction", drop_response)
+    error = await problem(await refresh(shop, first["refresh_token"]), 503, "outcome_unknown")
+    assert error["retryable"] is True
     monkeypatch.undo()
-    second = await refreshed(shop, first["refresh_token"])
-    assert await refreshed(shop, second["refresh_token"])
+    second = await refresh_ok(shop, first["refresh_token"])
+    assert await refresh_ok(shop, second["refresh_token"])
 
 
 # --- how sessions end -------------------------------------------------------------------------------------------------
 
 
-async def test_sessions_are_listed_and_ended_one_by_one(shop: Shop) -> None:
+async def test_sessions_can_be_listed_and_ended_individually(shop: Shop) -> None:
     ada, bob = await shop.register(), await shop.register()
-    here = {"User-Agent": "Firefox\u00e9 on the moon", "X-Forwarded-For": "203.0.113.7"}
-    phone = await sign_in(shop, ada.email, **here)
-    sessions = await listed(shop, ada)
-    assert [(one["is_current"], one["address"]) for one in sessions] == [(False, "203.0.113.7"), (True, "127.0.0.1")]
+    headers = {"User-Agent": "Firefox\u00e9 on the moon", "X-Forwarded-For": "203.0.113.7"}
+    phone = await sign_in(shop, ada.email, **headers)
+    sessions = await list_sessions(shop, ada)
+    assert [(session["is_current"], session["address"]) for session in sessions] == [
+        (False, "203.0.113.7"),
+        (True, "127.0.0.1"),
+    ]
     assert sessions[0]["id"] == phone["session_id"]
     assert sessions[0]["user_agent"].startswith("Firefox")
     assert sessions[0]["created_at"] <= sessions[0]["last_used_at"] < sessions[0]["expires_at"]
@@ -218,33 +221,33 @@ async def test_sessions_are_listed_and_ended_one_by_one(shop: Shop) -> None:
     assert sorted(response.status for response in responses) == [204, 404, 404]
     assert not await is_signed_in(shop, phone)
     await problem(await refresh(shop, phone["refresh_token"]), 401, "invalid_refresh_token")
-    assert [one["is_current"] for one in await listed(shop, ada)] == [True]
+    assert [session["is_current"] for session in await list_sessions(shop, ada)] == [True]
 
 
-async def test_the_audit_log_names_each_ended_session(shop: Shop) -> None:
+async def test_audit_log_identifies_each_ended_session(shop: Shop) -> None:
     ada = await shop.register()
     phone, stolen = [await sign_in(shop, ada.email) for _ in range(2)]
     assert (await shop.users.delete(f"/v1/sessions/{phone['session_id']}", headers=ada.at_users)).status == 204
-    for token in (stolen["refresh_token"], (await refreshed(shop, stolen["refresh_token"]))["refresh_token"]):
-        await refreshed(shop, token)
+    for token in (stolen["refresh_token"], (await refresh_ok(shop, stolen["refresh_token"]))["refresh_token"]):
+        await refresh_ok(shop, token)
     await problem(await refresh(shop, stolen["refresh_token"]), 401, "refresh_token_reused")
     entries = [decode_entry(record.value) async for record in shop.store.scan(prefix=entries_prefix(Service.USERS))]
-    said = {entry.action: (entry.actor, entry.subject, entry.details) for entry in entries}
-    assert said["session_ended"] == (ada.id, ada.id, {"session": phone["session_id"]})
+    by_action = {entry.action: (entry.actor, entry.subject, entry.details) for entry in entries}
+    assert by_action["session_ended"] == (ada.id, ada.id, {"session": phone["session_id"]})
     # There is no actor, because either the owner or the thief may have sent the request.
-    assert said["refresh_token_reused"] == (0, ada.id, {"session": stolen["session_id"]})
+    assert by_action["refresh_token_reused"] == (0, ada.id, {"session": stolen["session_id"]})
 
 
-async def test_signing_out(shop: Shop) -> None:
+async def test_sign_out_revokes_the_token(shop: Shop) -> None:
     ada = await shop.register()
     assert (await shop.users.delete("/v1/sessions/current", headers=ada.at_users)).status == 204
     await problem(await shop.users.get("/v1/users/me", headers=ada.at_users), 401, "invalid_token")
     await problem(await shop.users.delete("/v1/sessions/current"), 401, "authentication_required")
-    nobody = await shop.customer()
-    await problem(await shop.users.delete("/v1/sessions/current", headers=nobody.at_users), 404, "not_found")
+    sessionless = await shop.customer()
+    await problem(await shop.users.delete("/v1/sessions/current", headers=sessionless.at_users), 404, "not_found")
 
 
-async def test_a_user_can_end_all_other_sessions(shop: Shop) -> None:
+async def test_user_can_end_all_other_sessions(shop: Shop) -> None:
     ada = await shop.register()
     others = [await sign_in(shop, ada.email) for _ in range(2)]
     responses = await asyncio.gather(*(shop.users.delete("/v1/sessions", headers=ada.at_users) for _ in range(2)))
@@ -254,54 +257,54 @@ async def test_a_user_can_end_all_other_sessions(shop: Shop) -> None:
     assert (await shop.users.get("/v1/users/me", headers=ada.at_users)).status == 200
 
 
-async def test_a_session_ends_by_itself(shop: Shop) -> None:
+async def test_idle_session_expires(shop: Shop) -> None:
     ada = await shop.register()
     first = await sign_in(shop, ada.email)
     (record, _) = (await shop.store.range(prefix=sessions_prefix(ada.id))).records
     status = await shop.store.lease_status(record.lease)
     assert IDLE_TIMEOUT_S * 1000 <= status.ttl_ms <= (IDLE_TIMEOUT_S + 2 * 24 * 3600) * 1000
     shop.clock.ahead_s = IDLE_TIMEOUT_S - 60
-    second = await refreshed(shop, first["refresh_token"])
-    assert len(await listed(shop, ada)) == 2
+    second = await refresh_ok(shop, first["refresh_token"])
+    assert len(await list_sessions(shop, ada)) == 2
     shop.clock.ahead_s = 2 * IDLE_TIMEOUT_S - 120  # counted from the refresh, not from the sign-in
-    third = await refreshed(shop, second["refresh_token"])
-    assert len(await listed(shop, ada)) == 1
+    third = await refresh_ok(shop, second["refresh_token"])
+    assert len(await list_sessions(shop, ada)) == 1
     shop.clock.ahead_s = 3 * IDLE_TIMEOUT_S
     await problem(await refresh(shop, third["refresh_token"]), 401, "invalid_refresh_token")
-    assert await listed(shop, ada) == []
+    assert await list_sessions(shop, ada) == []
 
 
-async def test_no_session_lives_for_longer_than_a_year(shop: Shop) -> None:
+async def test_session_expires_after_maximum_lifetime_despite_refreshes(shop: Shop) -> None:
     ada = await shop.register()
     token = (await sign_in(shop, ada.email))["refresh_token"]
     while shop.clock.ahead_s < LIFETIME_S - IDLE_TIMEOUT_S:
         shop.clock.ahead_s += IDLE_TIMEOUT_S - 60
-        session = await refreshed(shop, token)
+        session = await refresh_ok(shop, token)
         token = session["refresh_token"]
     shop.clock.ahead_s = LIFETIME_S + 60
     await problem(await refresh(shop, token), 401, "invalid_refresh_token")
 
 
-async def test_the_number_of_sessions_of_a_user_is_bounded(shop: Shop) -> None:
+async def test_sessions_per_user_are_limited(shop: Shop) -> None:
     ada = await shop.register()
     await asyncio.gather(*(sign_in(shop, ada.email) for _ in range(4)))
     response = await shop.store.range(prefix=sessions_prefix(ada.id))
     template = response.records[0]
     for number in range(SESSIONS_MAX - 5):  # write them directly, because password hashing is slow
-        name = f"{number:032x}"
-        old = template.value.replace(template.key.rpartition(b"/")[2], name.encode())
-        await shop.store.put(sessions_prefix(ada.id) + name.encode(), old)
+        session_id = f"{number:032x}"
+        value = template.value.replace(template.key.rpartition(b"/")[2], session_id.encode())
+        await shop.store.put(sessions_prefix(ada.id) + session_id.encode(), value)
     assert len((await shop.store.range(prefix=sessions_prefix(ada.id))).records) == SESSIONS_MAX
     await asyncio.gather(*(sign_in(shop, ada.email) for _ in range(3)))
-    left = (await shop.store.range(prefix=sessions_prefix(ada.id))).records
-    assert len(left) == SESSIONS_MAX
+    remaining = (await shop.store.range(prefix=sessions_prefix(ada.id))).records
+    assert len(remaining) == SESSIONS_MAX
     assert len((await shop.store.range(prefix=ended_prefix(Service.USERS))).records) == 3
 
 
 # --- access token revocation ------------ -----------------------------------------------------------------------------
 
 
-async def test_other_processes_soon_refuse_the_tokens_of_an_ended_session(store: kvstore.Client) -> None:
+async def test_other_processes_soon_reject_tokens_of_an_ended_session(store: kvstore.Client) -> None:
     now_s = 100.0
     tokens, key = Tokens(SigningKeys(store)), await SigningKeys(store).current()
     tokens.ended = EndedSessions(store, Service.ORDERS, 600.0, lambda: now_s)
@@ -313,20 +316,20 @@ async def test_other_processes_soon_refuse_the_tokens_of_an_ended_session(store:
     await tokens.verify(header)  # still accepted, because the cache is not refreshed within the interval
     now_s += AGE_MAX_S - POLL_EVERY_S + 0.1
     for _ in range(2):
-        with pytest.raises(Problem) as refused:
+        with pytest.raises(Problem) as raised:
             await tokens.verify(header)
-        assert refused.value.code == "invalid_token"
+        assert raised.value.code == "invalid_token"
     assert (await tokens.verify(other)).user_id == 7
 
 
-async def test_every_service_refuses_an_ended_sessions_token(shop: Shop) -> None:
+async def test_order_service_rejects_token_of_an_ended_session(shop: Shop) -> None:
     ada = await shop.register()
     assert (await shop.users.delete("/v1/sessions/current", headers=ada.at_users)).status == 204
     await shop.told_orders()
     await problem(await shop.orders.get("/v1/orders/7", headers=ada.headers), 401, "invalid_token")
 
 
-async def test_only_newly_ended_sessions_are_read_again(store: kvstore.Client) -> None:
+async def test_incremental_poll_reads_only_recently_ended_sessions(store: kvstore.Client) -> None:
     now_s = 100.0
     ended = EndedSessions(store, Service.ORDERS, 600.0, lambda: now_s)
     await store.put(ended_key(Service.ORDERS, "old", now_ms() - 300_000), b"")
@@ -339,12 +342,12 @@ async def test_only_newly_ended_sessions_are_read_again(store: kvstore.Client) -
     assert not await ended.is_revoked("late")
 
 
-@pytest.mark.parametrize("wrong_by_h", [-24, 24])
-async def test_a_session_also_ends_if_a_clock_is_wrong_by_a_day(store: kvstore.Client, wrong_by_h: int) -> None:
+@pytest.mark.parametrize("skew_h", [-24, 24])
+async def test_full_reload_finds_revocation_despite_a_day_of_clock_skew(store: kvstore.Client, skew_h: int) -> None:
     now_s = 100.0
     ended = EndedSessions(store, Service.ORDERS, 600.0, lambda: now_s)
     assert not await ended.is_revoked("a")
-    await store.put(ended_key(Service.ORDERS, "a", now_ms() + wrong_by_h * 3_600_000), b"")
+    await store.put(ended_key(Service.ORDERS, "a", now_ms() + skew_h * 3_600_000), b"")
     now_s += FULL_RELOAD_EVERY_S
     assert await ended.is_revoked("a")
     now_s += AGE_MAX_S
@@ -355,25 +358,29 @@ async def test_a_session_also_ends_if_a_clock_is_wrong_by_a_day(store: kvstore.C
 
 
 @pytest.fixture
-def asked(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+def store_calls(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Record the store calls made for HTTP requests that carry `TRACE`.
 
     Every client call goes through `_read` or `_write`.
     """
     requests: list[str] = []
     for name in ("_read", "_write"):
-        ask = getattr(kvstore.Client, name)
+        original = getattr(kvstore.Client, name)
 
-        async def counting(self: kvstore.Client, *given: Any, _ask: Any = ask, _name: str = name, **more: Any) -> Any:
+        async def spy(
+            self: kvstore.Client, *args: Any, _original: Any = original, _name: str = name, **kwargs: Any
+        ) -> Any:
             if tracing.traceparent() == TRACE:
                 requests.append(_name)
-            return await _ask(self, *given, **more)
+            return await _original(self, *args, **kwargs)
 
-        monkeypatch.setattr(kvstore.Client, name, counting)
+        monkeypatch.setattr(kvstore.Client, name, spy)
     return requests
 
 
-async def test_signing_in_asks_the_store_four_times_whether_it_succeeds_or_not(shop: Shop, asked: list[str]) -> None:
+async def test_sign_in_makes_the_same_four_store_calls_on_success_and_failure(
+    shop: Shop, store_calls: list[str]
+) -> None:
     ada = await shop.register()
     await sign_in(shop, ada.email, **{"X-Forwarded-For": "203.0.113.7"})
     for email, password, address, status in (
@@ -384,15 +391,15 @@ async def test_signing_in_asks_the_store_four_times_whether_it_succeeds_or_not(s
         ("nobody@example.com", "a wrong password", "203.0.113.66", 401),
         ("no email", "a wrong password", "203.0.113.66", 401),
     ):
-        asked.clear()
+        store_calls.clear()
         headers = {"X-Forwarded-For": address, "traceparent": TRACE}
         body = {"email": email, "password": password}
         assert (await shop.users.post("/v1/sessions", json=body, headers=headers)).status == status
-        assert asked[:4] == ["_read", "_read", "_write", "_write"], (email, password)
-        assert asked[4:] == (["_read"] if status == 201 else []), "only a success reads the signing key"
+        assert store_calls[:4] == ["_read", "_read", "_write", "_write"], (email, password)
+        assert store_calls[4:] == (["_read"] if status == 201 else []), "only a success reads the signing key"
 
 
-async def test_simultaneous_sign_ins_succeed_and_leave_no_count_of_attempts(shop: Shop) -> None:
+async def test_concurrent_sign_ins_succeed_and_leave_throttles_at_zero(shop: Shop) -> None:
     ada = await shop.register()
     await asyncio.gather(*(sign_in(shop, ada.email, **{"X-Forwarded-For": "203.0.113.7"}) for _ in range(4)))
     assert len((await shop.store.range(prefix=sessions_prefix(ada.id))).records) == 5
@@ -400,21 +407,21 @@ async def test_simultaneous_sign_ins_succeed_and_leave_no_count_of_attempts(shop
         assert b'"level":0.0' in record.value
 
 
-async def test_a_sign_in_fails_if_the_password_changes_during_the_check(
+async def test_sign_in_fails_if_password_changes_during_verification(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ada = await shop.register()
     verify = Passwords.verify
 
-    async def slowly(self: Passwords, password_hash: str, password: str) -> bool:
-        is_right = await verify(self, password_hash, password)
+    async def verify_then_change_password(self: Passwords, password_hash: str, password: str) -> bool:
+        is_valid = await verify(self, password_hash, password)
         monkeypatch.setattr(Passwords, "verify", verify)
         body = {"old_password": PASSWORD, "new_password": "another good password"}
         changed = await shop.users.post("/v1/users/me/password", json=body, headers=ada.at_users)
         assert changed.status == 200
-        return is_right
+        return is_valid
 
-    monkeypatch.setattr(Passwords, "verify", slowly)
+    monkeypatch.setattr(Passwords, "verify", verify_then_change_password)
     body = {"email": ada.email, "password": PASSWORD}
     await problem(await shop.users.post("/v1/sessions", json=body), 401, "wrong_credentials")
     assert len((await shop.store.range(prefix=sessions_prefix(ada.id))).records) == 1

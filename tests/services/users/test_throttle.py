@@ -25,91 +25,91 @@ from services.users.throttle import (
 from tests.support.shop.shop import PASSWORD, Shop, plain_headers, problem
 
 
-async def records(store: kvstore.Client) -> tuple[kvstore.Record, ...]:
+async def throttle_records(store: kvstore.Client) -> tuple[kvstore.Record, ...]:
     return (await store.range(prefix=b"users/throttle/")).records
 
 
-class Setup:
+class Harness:
     def __init__(self, store: kvstore.Client) -> None:
         self.now_ms = 1_000_000
         self.throttles = [Throttle(store, lambda: self.now_ms) for _ in range(2)]  # simulate two processes
 
-    async def wait_s(self, *counts: AttemptCounter) -> int:
+    async def attempt(self, *counters: AttemptCounter) -> int:
         """Make an attempt, and return the delay in seconds, or 0 if it was allowed."""
         self.throttles.reverse()
         try:
-            await self.throttles[0].count_attempt("sign_in_throttled", counts)
-        except Problem as refused:
-            return _wait_of(refused)
+            await self.throttles[0].count_attempt("sign_in_throttled", counters)
+        except Problem as error:
+            return _retry_after_s(error)
         return 0
 
 
-def _wait_of(refused: Problem) -> int:
-    assert refused.code == "sign_in_throttled"
-    assert refused.headers is not None
-    return int(refused.headers["Retry-After"])
+def _retry_after_s(error: Problem) -> int:
+    assert error.code == "sign_in_throttled"
+    assert error.headers is not None
+    return int(error.headers["Retry-After"])
 
 
-async def test_pauses_double_after_the_free_attempts(store: kvstore.Client) -> None:
-    setup, count = Setup(store), AttemptCounter(SIGN_IN_PAIR, "a/203.0.113.7")
-    pauses = []
+async def test_delay_doubles_after_the_free_attempts(store: kvstore.Client) -> None:
+    harness, counter = Harness(store), AttemptCounter(SIGN_IN_PAIR, "a/203.0.113.7")
+    delays = []
     for _ in range(18):
-        while (wait_s := await setup.wait_s(count)) > 0:
-            assert await setup.wait_s(count) == wait_s
-            pauses.append(wait_s)
-            setup.now_ms += wait_s * 1000
-    assert pauses[:5] == [1, 2, 4, 8, 16]
-    assert pauses == sorted(pauses)
-    assert 500 < max(pauses) <= SIGN_IN_PAIR.delay_max_s
-    assert await setup.wait_s(AttemptCounter(SIGN_IN_PAIR, "a/203.0.113.8")) == 0
+        while (wait_s := await harness.attempt(counter)) > 0:
+            assert await harness.attempt(counter) == wait_s
+            delays.append(wait_s)
+            harness.now_ms += wait_s * 1000
+    assert delays[:5] == [1, 2, 4, 8, 16]
+    assert delays == sorted(delays)
+    assert 500 < max(delays) <= SIGN_IN_PAIR.delay_max_s
+    assert await harness.attempt(AttemptCounter(SIGN_IN_PAIR, "a/203.0.113.8")) == 0
 
 
-async def test_old_attempts_lose_their_weight_slowly(store: kvstore.Client) -> None:
-    setup, count = Setup(store), AttemptCounter(SIGN_IN_PAIR, "a/203.0.113.7")
+async def test_old_attempts_decay_over_time(store: kvstore.Client) -> None:
+    harness, counter = Harness(store), AttemptCounter(SIGN_IN_PAIR, "a/203.0.113.7")
     for _ in range(SIGN_IN_PAIR.free + 1):
-        assert await setup.wait_s(count) == 0
-    assert await setup.wait_s(count) == 1
-    setup.now_ms += int(SIGN_IN_PAIR.leak_s * 1000 * 2)
-    assert [await setup.wait_s(count) for _ in range(3)] == [0, 0, 1]
-    setup.now_ms -= 3_600_000  # the clock jumps backwards
-    assert await setup.wait_s(count) <= SIGN_IN_PAIR.delay_max_s
+        assert await harness.attempt(counter) == 0
+    assert await harness.attempt(counter) == 1
+    harness.now_ms += int(SIGN_IN_PAIR.leak_s * 1000 * 2)
+    assert [await harness.attempt(counter) for _ in range(3)] == [0, 0, 1]
+    harness.now_ms -= 3_600_000  # the clock jumps backwards
+    assert await harness.attempt(counter) <= SIGN_IN_PAIR.delay_max_s
 
 
-async def test_a_correct_password_does_not_count_as_an_attempt(store: kvstore.Client) -> None:
-    setup, count = Setup(store), AttemptCounter(SIGN_IN_ADDRESS, "203.0.113.7")
+async def test_undone_attempts_do_not_count(store: kvstore.Client) -> None:
+    harness, counter = Harness(store), AttemptCounter(SIGN_IN_ADDRESS, "203.0.113.7")
     for _ in range(3 * SIGN_IN_ADDRESS.free // 2):
-        taken = await setup.throttles[0].count_attempt("sign_in_throttled", [count])
-        await setup.throttles[1].undo(taken)
+        attempt = await harness.throttles[0].count_attempt("sign_in_throttled", [counter])
+        await harness.throttles[1].undo(attempt)
 
 
-async def test_simultaneous_attempts_of_others_stay_counted(store: kvstore.Client) -> None:
-    setup = Setup(store)
-    one, other = AttemptCounter(SIGN_IN_ADDRESS, "203.0.113.7"), AttemptCounter(SIGN_IN_ACCOUNT, "a")
-    taken = await setup.throttles[0].count_attempt("sign_in_throttled", [one, other])
+async def test_undo_preserves_concurrent_attempts(store: kvstore.Client) -> None:
+    harness = Harness(store)
+    by_address, by_account = AttemptCounter(SIGN_IN_ADDRESS, "203.0.113.7"), AttemptCounter(SIGN_IN_ACCOUNT, "a")
+    attempt = await harness.throttles[0].count_attempt("sign_in_throttled", [by_address, by_account])
     for _ in range(3):
-        await setup.throttles[1].count_attempt("sign_in_throttled", [one])
-    await setup.throttles[0].undo(taken)
-    levels = {record.key: msgspec.json.decode(record.value)["level"] for record in await records(store)}
-    assert levels == {one.key: 3, other.key: 0}
+        await harness.throttles[1].count_attempt("sign_in_throttled", [by_address])
+    await harness.throttles[0].undo(attempt)
+    levels = {record.key: msgspec.json.decode(record.value)["level"] for record in await throttle_records(store)}
+    assert levels == {by_address.key: 3, by_account.key: 0}
     # Undoing an attempt does not recreate an expired counter.
-    taken = await setup.throttles[0].count_attempt("sign_in_throttled", [one])
-    await store.delete(one.key)
-    await setup.throttles[0].undo(taken)
-    assert await store.get(one.key) is None
+    attempt = await harness.throttles[0].count_attempt("sign_in_throttled", [by_address])
+    await store.delete(by_address.key)
+    await harness.throttles[0].undo(attempt)
+    assert await store.get(by_address.key) is None
 
 
-async def test_a_refused_attempt_raises_no_count(store: kvstore.Client) -> None:
-    setup, full, other = Setup(store), AttemptCounter(SIGN_IN_PAIR, "a/x"), AttemptCounter(SIGN_IN_ADDRESS, "x")
+async def test_throttled_attempt_increments_no_counter(store: kvstore.Client) -> None:
+    harness, full, other = Harness(store), AttemptCounter(SIGN_IN_PAIR, "a/x"), AttemptCounter(SIGN_IN_ADDRESS, "x")
     for _ in range(SIGN_IN_PAIR.free + 1):
-        await setup.wait_s(full)
+        await harness.attempt(full)
     for _ in range(5):
-        assert await setup.wait_s(full, other) == 1
+        assert await harness.attempt(full, other) == 1
     assert await store.get(other.key) is None
 
 
-async def test_simultaneous_attempts_do_not_get_around_the_throttle(store: kvstore.Client) -> None:
-    setup, count = Setup(store), AttemptCounter(SIGN_IN_PAIR, "a/x")
-    waits = await asyncio.gather(*(setup.wait_s(count) for _ in range(20)))
+async def test_concurrent_attempts_cannot_bypass_the_throttle(store: kvstore.Client) -> None:
+    harness, counter = Harness(store), AttemptCounter(SIGN_IN_PAIR, "a/x")
+    waits = await asyncio.gather(*(harness.attempt(counter) for _ in range(20)))
     assert waits.count(0) <= SIGN_IN_PAIR.free + 1
     (record,) = (await store.range(prefix=b"users/throttle/")).records
     assert (await store.lease_status(record.lease)).ttl_ms >= SIGN_IN_PAIR.level_max * SIGN_IN_PAIR.leak_s * 1000
@@ -123,26 +123,26 @@ async def sign_in(shop: Shop, email: str, password: str, address: str) -> Any:
     return await shop.users.post("/v1/sessions", json=body, headers={"X-Forwarded-For": address})
 
 
-async def fill(shop: Shop, rule: Any, whom: str) -> None:
+async def exhaust_throttle(shop: Shop, rule: Any, subject: str) -> None:
     """Use up a rule's free attempts directly, because each real attempt takes 25 ms."""
     throttle = Throttle(shop.store, shop.clock.now_ms)
     with contextlib.suppress(Problem):
         for _ in range(rule.free + 2):
-            await throttle.count_attempt("sign_in_throttled", [AttemptCounter(rule, whom)])
+            await throttle.count_attempt("sign_in_throttled", [AttemptCounter(rule, subject)])
 
 
 async def account_names(shop: Shop) -> list[str]:
-    found = await shop.store.range(prefix=f"users/throttle/{SIGN_IN_ACCOUNT.name}/".encode(), keys_only=True)
-    return [record.key.decode().rpartition("/")[2] for record in found.records]
+    page = await shop.store.range(prefix=f"users/throttle/{SIGN_IN_ACCOUNT.name}/".encode(), keys_only=True)
+    return [record.key.decode().rpartition("/")[2] for record in page.records]
 
 
-async def test_a_guesser_locks_out_only_the_own_address(shop: Shop) -> None:
+async def test_password_guessing_locks_out_only_the_attackers_address(shop: Shop) -> None:
     ada = await shop.register()
     shop.clock.stop()
     responses = [await sign_in(shop, ada.email, "guess", "203.0.113.66") for _ in range(SIGN_IN_PAIR.free + 2)]
     assert [response.status for response in responses] == [401] * (SIGN_IN_PAIR.free + 1) + [429]
-    found = await problem(responses[-1], 429, "sign_in_throttled")
-    assert found["retryable"] is True
+    error = await problem(responses[-1], 429, "sign_in_throttled")
+    assert error["retryable"] is True
     assert responses[-1].headers["Retry-After"] == "1"
     # Even the correct password is now throttled from this address.
     assert (await sign_in(shop, ada.email, PASSWORD, "203.0.113.66")).status == 429
@@ -153,10 +153,10 @@ async def test_a_guesser_locks_out_only_the_own_address(shop: Shop) -> None:
     assert (await sign_in(shop, ada.email, "guess", "203.0.113.66")).status == 401
 
 
-async def test_an_email_that_nobody_has_is_throttled_in_the_same_way(shop: Shop) -> None:
+async def test_unknown_email_is_throttled_like_a_registered_one(shop: Shop) -> None:
     ada = await shop.register()
     shop.clock.stop()
-    seen = []
+    observations = []
     for number, email in enumerate((ada.email, "nobody@example.com", "no email")):
         responses = [await sign_in(shop, email, "guess", f"203.0.113.{number}") for _ in range(SIGN_IN_PAIR.free + 2)]
         bodies = []
@@ -164,8 +164,8 @@ async def test_an_email_that_nobody_has_is_throttled_in_the_same_way(shop: Shop)
             body = await response.json(content_type=None)
             del body["request_id"]
             bodies.append((response.status, body, plain_headers(response)))
-        seen.append(bodies)
-    assert seen[0] == seen[1] == seen[2]
+        observations.append(bodies)
+    assert observations[0] == observations[1] == observations[2]
 
 
 async def test_attempts_from_other_addresses_do_not_lock_out_a_known_one(shop: Shop) -> None:
@@ -173,28 +173,34 @@ async def test_attempts_from_other_addresses_do_not_lock_out_a_known_one(shop: S
     assert (await sign_in(shop, ada.email, PASSWORD, "203.0.113.7")).status == 201
     assert (await sign_in(shop, ada.email, "guess", "203.0.113.66")).status == 401
     (name,) = set(await account_names(shop))
-    await fill(shop, SIGN_IN_ACCOUNT, name)
+    await exhaust_throttle(shop, SIGN_IN_ACCOUNT, name)
     await problem(await sign_in(shop, ada.email, PASSWORD, "203.0.113.8"), 429, "sign_in_throttled")
     assert (await sign_in(shop, ada.email, PASSWORD, "203.0.113.7")).status == 201
     # From a new address, a user can still reset the password by email.
     assert (await shop.users.post("/v1/password-resets", json={"email": ada.email})).status == 202
     token = (await shop.outbox.next("password-reset")).token
     body, headers = {"token": token, "password": "a new password"}, {"X-Forwarded-For": "203.0.113.8"}
-    done = await shop.users.post("/v1/password-resets/completion", json=body, headers=headers)
-    assert done.status == 204
+    response = await shop.users.post("/v1/password-resets/completion", json=body, headers=headers)
+    assert response.status == 204
     assert (await sign_in(shop, ada.email, "a new password", "203.0.113.8")).status == 201
 
 
-async def test_one_address_over_many_accounts(shop: Shop) -> None:
-    await fill(shop, SIGN_IN_ADDRESS, await personal_data(shop.store, Service.USERS).encrypt_name("203.0.113.66"))
+async def test_sign_ins_are_throttled_per_address_across_accounts(shop: Shop) -> None:
+    await exhaust_throttle(
+        shop, SIGN_IN_ADDRESS, await personal_data(shop.store, Service.USERS).encrypt_name("203.0.113.66")
+    )
     await problem(await sign_in(shop, "a@example.com", "guess", "203.0.113.66"), 429, "sign_in_throttled")
     assert (await sign_in(shop, "a@example.com", "guess", "203.0.113.67")).status == 401
-    await fill(shop, SIGN_IN_ADDRESS, await personal_data(shop.store, Service.USERS).encrypt_name("2001:db8:1:200::"))
+    await exhaust_throttle(
+        shop, SIGN_IN_ADDRESS, await personal_data(shop.store, Service.USERS).encrypt_name("2001:db8:1:200::")
+    )
     await problem(await sign_in(shop, "a@example.com", "guess", "2001:db8:1:2ff::99"), 429, "sign_in_throttled")
 
 
-async def test_registrations_from_one_address(shop: Shop) -> None:
-    await fill(shop, REGISTRATION, await personal_data(shop.store, Service.USERS).encrypt_name("203.0.113.66"))
+async def test_registrations_are_throttled_per_address(shop: Shop) -> None:
+    await exhaust_throttle(
+        shop, REGISTRATION, await personal_data(shop.store, Service.USERS).encrypt_name("203.0.113.66")
+    )
     body = {"email": "a@example.com", "password": PASSWORD, "name": "Ada", "age": 36}
     headers = {"X-Forwarded-For": "203.0.113.66"}
     response = await shop.users.post("/v1/users", json=body, headers=headers)
@@ -204,17 +210,17 @@ async def test_registrations_from_one_address(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("email", ["known", "nobody@example.com", "no email"])
-async def test_emails_for_one_account(shop: Shop, email: str) -> None:
-    given = (await shop.register()).email if email == "known" else email
+async def test_reset_requests_are_throttled_per_email(shop: Shop, email: str) -> None:
+    recipient = (await shop.register()).email if email == "known" else email
     responses = [
-        await shop.users.post("/v1/password-resets", json={"email": given}) for _ in range(EMAIL_ACCOUNT.free + 2)
+        await shop.users.post("/v1/password-resets", json={"email": recipient}) for _ in range(EMAIL_ACCOUNT.free + 2)
     ]
     assert [response.status for response in responses] == [202] * (EMAIL_ACCOUNT.free + 1) + [429]
     await problem(responses[-1], 429, "mail_throttled")
     assert responses[-1].headers["Retry-After"] == "60"
 
 
-async def test_confirming_the_password_is_throttled_like_a_sign_in(shop: Shop) -> None:
+async def test_password_confirmation_is_throttled_like_a_sign_in(shop: Shop) -> None:
     """An attacker with a stolen access token must not be able to brute-force the password."""
     ada = await shop.register()
     headers = {**ada.at_users, "X-Forwarded-For": "203.0.113.66"}
@@ -225,11 +231,11 @@ async def test_confirming_the_password_is_throttled_like_a_sign_in(shop: Shop) -
     assert [response.status for response in responses] == [403] * (SIGN_IN_PAIR.free + 1) + [429]
 
 
-async def test_every_count_of_attempts_ends(shop: Shop) -> None:
+async def test_every_throttle_counter_has_a_lease(shop: Shop) -> None:
     ada = await shop.register()
     for password in ("guess", PASSWORD):
         body = {"email": ada.email, "password": password}
         await shop.users.post("/v1/sessions", json=body, headers={"X-Forwarded-For": "203.0.113.7"})
-        counts = (await shop.store.range(prefix=b"users/throttle/")).records
-        assert counts
-        assert [record.key for record in counts if not record.lease] == []
+        counters = (await shop.store.range(prefix=b"users/throttle/")).records
+        assert counters
+        assert [record.key for record in counters if not record.lease] == []

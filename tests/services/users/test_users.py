@@ -37,7 +37,7 @@ def cheap_hashes() -> None:
 # --- registering ------------------------------------------------------------------------------------------------------
 
 
-async def test_register_sign_in_read_self(shop: Shop) -> None:
+async def test_user_can_register_sign_in_and_read_their_account(shop: Shop) -> None:
     response = await shop.users.post("/v1/users", json=ADA)
     assert response.status == 201
     account = await response.json()
@@ -57,8 +57,8 @@ async def test_register_sign_in_read_self(shop: Shop) -> None:
     response = await shop.users.get("/v1/users/me", headers=ada.at_users)
     assert response.status == 200
     assert await response.json() == account
-    again = await shop.users.get("/v1/users/me", headers={**ada.at_users, "If-None-Match": response.headers["ETag"]})
-    assert again.status == 304
+    cached = await shop.users.get("/v1/users/me", headers={**ada.at_users, "If-None-Match": response.headers["ETag"]})
+    assert cached.status == 304
 
     response = await shop.users.get(f"/user/{ada.id}", headers=ada.at_users)
     assert await response.json() == {"id": ada.id, "name": "Ada", "age": 36}
@@ -70,29 +70,29 @@ async def test_only_the_argon2id_hash_of_a_password_is_stored(shop: Shop) -> Non
     assert record is not None
     assert PASSWORD.encode() not in record.value
     assert b"argon2" not in record.value  # the hash is encrypted too
-    found = await decode_stored_user(shop.store, record)
-    assert found is not None
-    stored = found.user.password_hash
-    parameters = argon2.extract_parameters(stored)
-    assert stored.startswith("$argon2id$")
+    decoded = await decode_stored_user(shop.store, record)
+    assert decoded is not None
+    password_hash = decoded.user.password_hash
+    parameters = argon2.extract_parameters(password_hash)
+    assert password_hash.startswith("$argon2id$")
     assert (parameters.memory_cost, parameters.time_cost, parameters.parallelism) == (19456, 2, 1)
 
 
-async def test_an_email_is_registered_once_in_any_spelling(shop: Shop) -> None:
+async def test_email_uniqueness_ignores_case_and_unicode_variants(shop: Shop) -> None:
     assert (await shop.users.post("/v1/users", json=ADA)).status == 201
     for email in ("ada@example.com", "ADA@EXAMPLE.COM", "ada@example．com"):
         await problem(await shop.users.post("/v1/users", json={**ADA, "email": email}), 409, "email_taken")
 
 
-async def test_only_one_of_many_simultaneous_registrations_gets_the_email(shop: Shop) -> None:
+async def test_concurrent_registrations_with_same_email_create_one_account(shop: Shop) -> None:
     responses = await asyncio.gather(*(shop.users.post("/v1/users", json=ADA) for _ in range(8)))
     assert sorted(response.status for response in responses) == [201] + [409] * 7
     users = await shop.store.range(prefix=b"users/user/")
     assert len(users.records) == 1
 
 
-async def test_bad_registrations(shop: Shop) -> None:
-    for change, pointer in (
+async def test_invalid_registration_is_rejected(shop: Shop) -> None:
+    for overrides, pointer in (
         ({"email": "ada"}, "/email"),
         ({"email": "ada@"}, "/email"),
         ({"email": "@example.com"}, "/email"),
@@ -118,8 +118,8 @@ async def test_bad_registrations(shop: Shop) -> None:
         ({"role": "staff"}, "/role"),  # users cannot choose their role
         ({"id": 1}, "/id"),
     ):
-        found = await problem(await shop.users.post("/v1/users", json={**ADA, **change}), 422, "invalid_body")
-        assert [error["pointer"] for error in found["errors"]] == [pointer], change
+        details = await problem(await shop.users.post("/v1/users", json={**ADA, **overrides}), 422, "invalid_body")
+        assert [error["pointer"] for error in details["errors"]] == [pointer], overrides
     assert (await shop.store.range(prefix=b"users/user")).records == ()
 
 
@@ -137,37 +137,37 @@ async def test_bad_registrations(shop: Shop) -> None:
         "Ｐａｓｓｗｏｒｄ１！",
     ],
 )
-async def test_common_passwords_are_refused(shop: Shop, password: str) -> None:
+async def test_common_password_is_rejected(shop: Shop, password: str) -> None:
     response = await shop.users.post("/v1/users", json={**ADA, "password": password})
-    found = await problem(response, 422, "common_password")
-    assert found["errors"][0]["pointer"] == "/password"
+    error = await problem(response, 422, "common_password")
+    assert error["errors"][0]["pointer"] == "/password"
 
 
 # --- signing in -------------------------------------------------------------------------------------------------------
 
 
-async def test_wrong_password_and_unknown_email_look_alike(shop: Shop) -> None:
+async def test_wrong_password_and_unknown_email_get_the_same_response(shop: Shop) -> None:
     ada = await shop.register()
-    found = []
+    bodies = []
     for email, password in ((ada.email, "not the password"), ("nobody@example.com", PASSWORD), ("no email", PASSWORD)):
         response = await shop.users.post("/v1/sessions", json={"email": email, "password": password})
         body = await problem(response, 401, "wrong_credentials")
         del body["request_id"]
-        found.append(body)
-    assert found[0] == found[1] == found[2]
+        bodies.append(body)
+    assert bodies[0] == bodies[1] == bodies[2]
 
 
-async def test_wrong_password_and_unknown_email_need_the_same_work(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_wrong_password_and_unknown_email_cost_the_same(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     """Rather than measuring time, check that each performs one Argon2 verification with the same parameters."""
     ada = await shop.register()
     verified: list[str] = []
     matches = Passwords._matches
 
-    def counting(self: Passwords, stored: str, password: str) -> bool:
+    def record_verification(self: Passwords, stored: str, password: str) -> bool:
         verified.append(stored)
         return matches(self, stored, password)
 
-    monkeypatch.setattr(Passwords, "_matches", counting)
+    monkeypatch.setattr(Passwords, "_matches", record_verification)
     costs = []
     for email in (ada.email, "nobody@example.com"):
         verified.clear()
@@ -178,7 +178,7 @@ async def test_wrong_password_and_unknown_email_need_the_same_work(shop: Shop, m
     assert len(costs[0]) == 1
 
 
-async def test_a_hash_of_older_parameters_is_renewed(shop: Shop) -> None:
+async def test_outdated_password_hash_is_upgraded_on_sign_in(shop: Shop) -> None:
     ada = await shop.register()
     weak = argon2.PasswordHasher(time_cost=1, memory_cost=8192, parallelism=1).hash(PASSWORD)
     async with shop.store.transaction() as txn:
@@ -191,7 +191,7 @@ async def test_a_hash_of_older_parameters_is_renewed(shop: Shop) -> None:
     await shop.sign_in(ada.email)
 
 
-async def test_hashing_is_bounded() -> None:
+async def test_concurrent_hashing_is_limited() -> None:
     passwords = Passwords()
     try:
         stored = await passwords.hash(PASSWORD)
@@ -199,8 +199,8 @@ async def test_hashing_is_bounded() -> None:
         results = await asyncio.gather(*tasks, return_exceptions=True)
     finally:
         passwords.close()
-    refused = [result for result in results if isinstance(result, Problem)]
-    assert [result.code for result in refused] == ["overloaded"] * 5
+    rejected = [result for result in results if isinstance(result, Problem)]
+    assert [result.code for result in rejected] == ["overloaded"] * 5
     assert results.count(True) == HASHING_MAX
 
 
@@ -227,12 +227,12 @@ async def test_another_users_account_is_not_found(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("user_id", ["0", "-1", "me", "1.0", str(2**53), "9" * 500, "%00", "1%2f..", "%F0%9F"])
-async def test_invalid_user_ids(shop: Shop, user_id: str) -> None:
+async def test_invalid_user_id_returns_404(shop: Shop, user_id: str) -> None:
     staff = await shop.staff()
-    await problem_404(shop, f"/user/{user_id}", staff.at_users)
+    await assert_not_found(shop, f"/user/{user_id}", staff.at_users)
 
 
-async def problem_404(shop: Shop, path: str, headers: dict[str, str]) -> None:
+async def assert_not_found(shop: Shop, path: str, headers: dict[str, str]) -> None:
     response = await shop.users.get(URL(path, encoded=True), headers=headers)
     assert response.status == 404
     assert (await response.json(content_type=None))["code"] == "not_found"
@@ -241,7 +241,7 @@ async def problem_404(shop: Shop, path: str, headers: dict[str, str]) -> None:
 # --- tokens -----------------------------------------------------------------------------------------------------------
 
 
-async def test_requests_without_a_bearer_token_are_refused(shop: Shop) -> None:
+async def test_missing_or_malformed_bearer_token_is_rejected(shop: Shop) -> None:
     response = await shop.users.get("/v1/users/me")
     await problem(response, 401, "authentication_required")
     assert response.headers["WWW-Authenticate"] == "Bearer"
@@ -249,7 +249,7 @@ async def test_requests_without_a_bearer_token_are_refused(shop: Shop) -> None:
         await problem(await shop.users.get("/v1/users/me", headers={"Authorization": header}), 401, "invalid_token")
 
 
-def test_no_password_makes_its_estimate_costly() -> None:
+def test_password_strength_estimate_has_bounded_cost() -> None:
     """With zxcvbn's default l33t table, this password takes over 700 passes through the dictionaries."""
     with patch.object(matching, "dictionary_match", wraps=matching.dictionary_match) as passes:
         assert not is_weak(("4@8({[<3691!|7$5+%20" * 7)[:PASSWORD_CHARS_MAX], "ada@example.com")
@@ -264,7 +264,7 @@ async def test_passwords_are_hashed_as_owasp_recommends() -> None:
     passwords.close()
 
 
-def test_passwords_from_the_command_line_have_the_same_limits() -> None:
+def test_command_line_passwords_have_the_same_length_limits() -> None:
     """The staff password used for seeding bypasses HTTP body validation."""
     for length in (PASSWORD_CHARS_MIN, PASSWORD_CHARS_MAX):
         check_length("x" * length)

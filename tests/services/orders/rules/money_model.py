@@ -257,7 +257,7 @@ class Refunds(RuleBasedStateMachine):
         assert self.sale.accepts(refund_rules.refund, amount, "sorry", lines, shipping, **options) == is_allowed
         return is_allowed
 
-    def granted(self, debt: Debt, *, credit: bool, is_manual: bool = True) -> None:
+    def record_grant(self, debt: Debt, *, credit: bool, is_manual: bool = True) -> None:
         debt.is_manual = is_manual
         if credit and not self.model.disputed and self.model.owed(debt):
             self.model.pay(debt, "store_credit")
@@ -265,14 +265,14 @@ class Refunds(RuleBasedStateMachine):
     @rule(amount=amounts, credit=st.booleans())
     def give_goodwill(self, amount: int, credit: bool) -> None:
         if self.refund(amount <= self.model.ungranted, amount, credit=credit):
-            self.granted(self.model.grant({}, amount), credit=credit)
+            self.record_grant(self.model.grant({}, amount), credit=credit)
 
     @rule(name=st.sampled_from([*RATES, SHIPPING]), amount=amounts, credit=st.booleans())
     def reduce_price(self, name: str, amount: int, credit: bool) -> None:
         lines = () if name == SHIPPING else (RefundLine(name, 0, amount),)
         is_allowed = amount <= min(self.model.ungranted, self.model.refundable(name))
         if self.refund(is_allowed, None, *lines, shipping=0 if lines else amount, credit=credit):
-            self.granted(self.model.grant({name: amount}), credit=credit)
+            self.record_grant(self.model.grant({name: amount}), credit=credit)
 
     @precondition(lambda self: self.model.delivered)
     @rule(sku=skus, count=counts, credit=st.booleans())
@@ -281,13 +281,13 @@ class Refunds(RuleBasedStateMachine):
         price = model.price(sku, sum(debt.units[sku] for debt in model.valid_debts if debt.is_manual), count)
         is_allowed = before + count <= model.delivered[sku] and min(price, model.ungranted) > 0
         if self.refund(is_allowed, None, RefundLine(sku, count, 0), credit=credit):
-            self.granted(model.grant({sku: price}, **{sku: count}), credit=credit)
+            self.record_grant(model.grant({sku: price}, **{sku: count}), credit=credit)
 
     @precondition(lambda self: len(self.model.debts) > 2)  # keep it rare: it leaves nothing to grant
     @rule(credit=st.booleans())
     def refund_everything(self, credit: bool) -> None:
         if self.refund(self.model.ungranted > 0, None, credit=credit):
-            self.granted(self.model.grant_everything(), credit=credit)
+            self.record_grant(self.model.grant_everything(), credit=credit)
 
     @precondition(lambda self: self.model.ordered - self.model.delivered - self.model.cancelled)
     @rule(sku=skus, count=counts)
@@ -326,7 +326,7 @@ class Refunds(RuleBasedStateMachine):
         debt = model.grant(due, agreed, **{sku: count if due[sku] else 0})
         if agreed is not None:
             model.waive(Counter(due), debt.itemised)
-        self.granted(debt, credit=credit, is_manual=False)
+        self.record_grant(debt, credit=credit, is_manual=False)
 
     @precondition(lambda self: self.model.shortfall)
     @rule()

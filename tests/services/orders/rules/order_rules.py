@@ -367,15 +367,15 @@ class OrderRules(RuleBasedStateMachine):
     def deliver(self, number: int) -> None:
         self.try_command(lambda draft: fulfilment_rules.deliver(draft, number))
 
-    @rule(number=st.integers(1, 3), some=st.none() | quantity)
-    def lose_parcel(self, number: int, some: int | None = None) -> None:
+    @rule(number=st.integers(1, 3), count=st.none() | quantity)
+    def lose_parcel(self, number: int, count: int | None = None) -> None:
         """Mark a parcel as lost, or only `count` units of its first product."""
         before = self.full_order()
         shipment = before.shipments.get(number)
         lost = (
             None
-            if some is None or shipment is None
-            else (LineItem((shipment.lines or shipment.replacements)[0].sku, some),)
+            if count is None or shipment is None
+            else (LineItem((shipment.lines or shipment.replacements)[0].sku, count),)
         )
         if self.try_command(lambda draft: fulfilment_rules.mark_lost(draft, number, lost, "nobody has seen it")):
             assert shipment is not None
@@ -638,8 +638,8 @@ class OrderRules(RuleBasedStateMachine):
     # --- late responses about an old state of a payment
     # -----------------------------------------------------------------
 
-    @rule(attempt=st.integers(1, 3), number=st.integers(1, 4), what=st.integers(0, 6))
-    def apply_stale_response(self, attempt: int, number: int, what: int) -> None:
+    @rule(attempt=st.integers(1, 3), number=st.integers(1, 4), index=st.integers(0, 6))
+    def apply_stale_response(self, attempt: int, number: int, index: int) -> None:
         """Check that the rules reject a stale response, even though job fencing already prevents one."""
         full_order = self.full_order()
         payment, refund = full_order.payments.get(attempt), full_order.refunds.get(number)
@@ -665,8 +665,8 @@ class OrderRules(RuleBasedStateMachine):
             ),
             (lambda draft: payment_rules.on_voided(draft, attempt), {"voiding"}),
             (lambda draft: refund_rules.refund_succeeded(draft, number, "re"), {"pending"}),
-        ][what]
-        subject = refund if what == 6 else payment
+        ][index]
+        subject = refund if index == 6 else payment
         if subject is None or subject.state not in expected:
             assert not self.try_command(response)
 

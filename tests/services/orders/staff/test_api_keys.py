@@ -25,7 +25,7 @@ from services.shared.store.ids import now_ms
 from services.users.records import EVENTS
 from tests.services.orders.fulfilment.test_holds import place_paid_order
 from tests.services.orders.test_restores import confirm_restore, restored_shop
-from tests.services.users.test_administration import give
+from tests.services.users.test_administration import set_role
 from tests.support.imports import ROOT
 from tests.support.patience import PATIENCE_S
 from tests.support.shop.paid_shop import PaidShop
@@ -178,7 +178,7 @@ async def test_demoting_an_admin_permanently_disables_their_keys(shop: Shop) -> 
     admin, leaver = await shop.register(Role.ADMIN), await shop.register(Role.ADMIN)
     admin_key, leaver_key = await new_key(shop, admin), await new_key(shop, leaver)
     for role in ("staff", "admin"):
-        assert (await give(shop, admin, leaver.id, role)).status == 200
+        assert (await set_role(shop, admin, leaver.id, role)).status == 200
         await shop.told_orders()
         assert await request_statuses(shop, admin_key, leaver_key) == [200, 401]
     assert await key_states(shop, admin) == {admin_key.id: "active", leaver_key.id: "admin_left"}

@@ -14,7 +14,7 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, PersonalData, erased_key, personal_data
 from tests.services.orders.test_delivery_addresses import order_path, run_erasure
 from tests.services.shared.store.test_audit_log import read_audit_log
-from tests.services.users.test_erasure import everything
+from tests.services.users.test_erasure import dump_store
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Shop, problem
 
@@ -42,7 +42,7 @@ async def test_notes_are_visible_to_staff_but_not_to_the_customer(paid: PaidShop
     await problem(await paid.say(paid.buyer, path, {"text": "mine"}), 403, "forbidden")
     await problem(await orders.get("/v1/orders/1/notes", headers=colleague.headers), 404, "not_found")
     await problem(await paid.say(colleague, "/v1/orders/1/notes", {"text": "a"}), 404, "not_found")
-    assert b"lovelace" not in (await everything(paid.shop)).lower()
+    assert b"lovelace" not in (await dump_store(paid.shop)).lower()
 
 
 async def test_audit_log_records_note_access_but_not_the_text(shop: Shop) -> None:

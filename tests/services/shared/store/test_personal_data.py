@@ -38,7 +38,7 @@ from services.users.email_index import find_account
 from services.users.erasure.erased_list import ErasedList
 from services.users.records import erased_key, user_key
 from services.users.service import Settings, UserService
-from tests.services.users.test_erasure import HERE, HOME, erase, everything, someone_with_everything
+from tests.services.users.test_erasure import CLIENT_IP, HOME, create_full_user, dump_store, erase
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, until
 from tests.support.shop.shop import PASSWORD, Shop, compare_erased, problem
@@ -48,7 +48,7 @@ from tests.support.shop.shop import PASSWORD, Shop, compare_erased, problem
 PERSONAL_STRINGS = (
     b"lovelace",
     b"augusta ada",
-    HERE.encode(),
+    CLIENT_IP.encode(),
     b"own browser",
     b"+44 20 7946 0000",
     b"st james's square",
@@ -76,7 +76,7 @@ async def test_personal_data_never_appears_in_plaintext(
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    ada, staff = await someone_with_everything(shop), await shop.staff()
+    ada, staff = await create_full_user(shop), await shop.staff()
     await load_users(store, 1, 5, PASSWORD, lambda _: None)
     await shop.stock(staff, "cup", 5)
     order = await (await shop.order(ada, {"cup": 1}, ship_to=HOME)).json()
@@ -89,7 +89,7 @@ async def test_personal_data_never_appears_in_plaintext(
     details = await (await shop.orders.get(f"/v1/orders/{order['id']}/details", headers=staff.headers)).json()
     assert details["ship_to"]["line1"] == "12 Bell Yard"
 
-    assert find_leaks(await everything(shop)) == []
+    assert find_leaks(await dump_store(shop)) == []
     await store.backup(str(tmp_path / "backup"))
     files = [path for path in tmp_path.rglob("*") if path.is_file()]
     assert len(files) > (3 if attacked is None else 0)  # external nodes keep their files elsewhere
@@ -261,7 +261,7 @@ async def test_restore_does_not_resurrect_an_erased_customer(
         await compare_erased(client, erased_file)
 
     async with Shop(store) as shop:
-        ada, bob = await someone_with_everything(shop), await shop.register()
+        ada, bob = await create_full_user(shop), await shop.register()
         await store.backup(str(tmp_path / "backup"))
         await sync_erasures(store)
         assert (await erase(shop, ada)).status == 200
