@@ -156,7 +156,7 @@ def confirm_at_bank(customer: Person) -> None:
 
 
 def open_order(staff: Person, customer: Person) -> None:
-    """Open the order that the customer is viewing in the back office."""
+    """Find the customer's current order in the back office, and open it."""
     number = customer.page.get_by_role("heading", level=1).inner_text().split()[-1]
     staff.page.goto("/staff/orders")
     staff.type({"Name, phone, email or number": number})

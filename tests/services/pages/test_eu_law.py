@@ -78,7 +78,7 @@ async def test_setup_lists_eu_obligations_until_they_are_met(pages: Pages, monke
     assert not (await guest.open("/products/oil")).page.select("s") + (await guest.open("/?q=oil")).page.select("s")
 
     await admin.open("/staff/eu-law")
-    # Changed after the page was loaded.
+    # This price changes after the page has loaded, so it must stay unconfirmed.
     await run_import(pages.store, "Variant SKU,Variant Compare At Price\nrope,30\n")
     assert "confirmed: 2" in (await admin.submit("confirm")).text("#notice")
     assert [price.text for price in admin.page.select("#prior-prices s")] == ["€30.00"]

@@ -1,8 +1,9 @@
 """Fuzz every HTTP port. No request may cause a 5xx response or go unanswered.
 
 Each case injects a hostile value into the path, query, headers or body of a valid request. Requests are derived from
-the routes, OpenAPI documents and forms, so new ones are covered automatically. For a longer run, use `python -m
-tests.campaigns.security hostile-input --minutes 1`.
+the routes, OpenAPI documents and forms, so new ones are covered automatically. For a longer run:
+
+    python -m tests.campaigns.security hostile-input --minutes 1
 """
 
 from __future__ import annotations

@@ -281,7 +281,7 @@ async def test_failing_personal_fragment_is_omitted(pages: Pages, tmp_path: Path
         "templates/base.html": '{% extends "original/base.html" %}' + footer,
     }
     await pages.serve(overlay=Overlay(write_files(tmp_path / "overlay", files)), has_cache=True)
-    customer = await (await pages.customer()).open("/")  # clears the notice, which bypasses the cache
+    customer = await (await pages.customer()).open("/")  # consume the notice; pages with one are not cached
     with capture_logs() as logs:
         await customer.open("/")
     assert (customer.status, "Sign out" in customer.html) == (200, True)

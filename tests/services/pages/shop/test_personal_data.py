@@ -87,7 +87,7 @@ async def test_free_text_is_encrypted_exported_and_erased(pages: Pages) -> None:
 
     stored = b"\n".join([record.key + record.value async for record in pages.store.scan(prefix=b"")])
     assert MARKER.encode() not in stored
-    # Some are stored more than once.
+    # Some texts are stored more than once.
     assert (await decrypt_strings(pages.store, stored)).count(MARKER.encode()) > len(sent_texts)
     await (await admin.open(f"/staff/customers/{buyer.id}")).submit("export")
     exported = json.dumps(json.loads(admin.html), ensure_ascii=False)

@@ -92,7 +92,7 @@ async def test_resaving_keeps_concurrent_edits_and_adjusts_stock_once(pages: Pag
         assert (await staff.request("POST", staff.url, data=lost | {f"price{small}": "x"})).status == 422
         await staff.request("POST", staff.url, data=staff.fields("save", {f"price{small}": "15", "reason": reason}))
         await staff.submit("save")
-    # Must not add to the other variant's stock.
+    # A duplicate SKU must not add units to the other variant's stock.
     await staff.submit("save", {f"sku{medium}": "shirt-S", f"delta{medium}": 100}, 422)
     assert re.findall("Available: ([0-9]+)", staff.text(".variant")) == ["23", "0"]
 

@@ -69,7 +69,7 @@ class Things:
 
     @post("/things/{id}", {201: ThingBody}, access=Access.SIGNED_IN, idempotent=True)
     async def create(self, call: Call, id: Id, body: Thing) -> web.Response:
-        """Make a thing"""
+        """Create a thing"""
         return _respond(call.command.key.decode())
 
     @put("/things/{id}", {200: ThingBody}, access=Access.STAFF, condition=Condition.REQUIRED)
@@ -372,7 +372,7 @@ class Parts:
 
     @post("/v1/parts", {201: Part})
     async def make_part(self, call: Call, body: Thing) -> web.Response:
-        """Make a part"""
+        """Create a part"""
         raise NotImplementedError
 
     @get("/v1/parts", {200: Page[Part]})

@@ -320,7 +320,7 @@ async def test_internal_addresses_are_blocked_in_every_notation(
     for host in (*hosts, "[::1]", "169.254.169.254", "LOCALHOST.", "user@example.com", "", "[", "a..b"):
         assert webhook_url_error(f"https://{host}/", ()), host
     assert webhook_url_error("http://example.com/", ())
-    assert not webhook_url_error("https://turns.example.com/", ())  # resolves to this machine below
+    assert not webhook_url_error("https://turns.example.com/", ())  # patched below to resolve to this machine
     getaddrinfo = socket.getaddrinfo
     monkeypatch.setattr(
         socket, "getaddrinfo", lambda host, *rest: getaddrinfo(host.replace("turns.example.com", "0"), *rest)

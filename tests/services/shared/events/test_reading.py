@@ -84,8 +84,7 @@ async def test_expired_or_unknown_cursor_is_rejected(publisher: Publisher) -> No
     body = await read_page(publisher, token, f"?starting_after={second}")  # this cursor has not missed any events
     assert event_numbers(body) == [3]
 
-    # Simulate restores. After a second restore of the same backup, the key holds a different event. After the first, it
-    # does not exist.
+    # Simulate two possible results of a restore: the cursor's key holds a different event, or no longer exists.
     [record] = (await store.range(prefix=EVENT_LOG.prefix)).records
     await store.put(record.key, b'[1,[["order.expired","orders/2",{}]]]')
     await problem(await get_events(publisher, token, f"?starting_after={body['next_cursor']}"), 410, "cursor_unknown")

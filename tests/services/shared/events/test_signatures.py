@@ -25,7 +25,7 @@ def test_secrets_are_rotated_without_a_gap() -> None:
     assert (
         verify(VALID_HEADERS, [OLD, NEW], BODY, NOW_S - TOLERANCE_S) == "evt_1"
     )  # the receiver gets the new secret first
-    verify(sign([NEW, OLD], "evt_1", BODY, NOW_S), [OLD], BODY, NOW_S + TOLERANCE_S)  # or the sender does
+    verify(sign([NEW, OLD], "evt_1", BODY, NOW_S), [OLD], BODY, NOW_S + TOLERANCE_S)  # the sender gets it first
     verify(VALID_HEADERS | {"webhook-signature": f"v1a,abc {VALID_HEADERS['webhook-signature']}"}, [NEW], BODY, NOW_S)
 
 
