@@ -60,10 +60,10 @@ class Visitor:
         defaults = {str(control["name"]): value for control in controls if (value := _value(control)) is not None}
         return {name: str(value) for name, value in {**defaults, **values}.items() if value is not None}
 
-    async def submit(self, form_id: str, typed: Mapping[str, object] = {}, status: int = 200) -> Visitor:
+    async def submit(self, form_id: str, values: Mapping[str, object] = {}, status: int = 200) -> Visitor:
         target = self.url.join(URL(str(self._form(form_id).get("action", ""))))
         origin = {"Origin": str(self.url.origin())}
-        await self.request("POST", target, data=self.fields(form_id, typed), headers=origin)
+        await self.request("POST", target, data=self.fields(form_id, values), headers=origin)
         assert self.status == status, self.text()
         return self
 

@@ -371,7 +371,7 @@ class Parts:
     """Endpoints for testing links and routing. The handlers are never called."""
 
     @post("/v1/parts", {201: Part})
-    async def make_part(self, call: Call, body: Thing) -> web.Response:
+    async def create_part(self, call: Call, body: Thing) -> web.Response:
         """Create a part"""
         raise NotImplementedError
 
