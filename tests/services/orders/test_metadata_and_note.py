@@ -94,9 +94,8 @@ async def test_metadata_is_encrypted_at_rest_and_erasure_clears_every_copy(paid:
             await paid.shop.orders.post(f"/v1/{subject}/{name}", json=payload, headers=headers)
             for name, payload, headers in commands
         ]
-        return [(await one.json())["metadata"] for one in responses] + [
-            one for _, one in await event_metadata(paid, subject)
-        ]
+        in_responses = [(await response.json())["metadata"] for response in responses]
+        return in_responses + [metadata for _, metadata in await event_metadata(paid, subject)]
 
     assert all(metadata["for-grace"] == "With love" for metadata in await metadata_copies())
     stored = b"".join([record.value async for record in paid.shop.store.scan(prefix=b"")])

@@ -55,7 +55,6 @@ class Crowd:
         self.paid = paid
         self.rng = random.Random(seed)
         self.orders: list[int] = []
-        self.done: Counter[str] = Counter()
 
     async def act(self) -> None:
         for _ in range(ACTIONS_EACH):
@@ -133,7 +132,6 @@ class Crowd:
         assert codes <= EXPECTED_ERRORS, (name, bodies)
         if "contended" not in codes:  # this error is not stored, so the duplicate may have succeeded
             assert all(body == bodies[0] for body in bodies if not codes), (name, bodies)
-        self.done[name if not codes else f"{name} refused"] += 1
         return [] if codes else bodies
 
     async def _answer_bank_challenge(self, path: str) -> None:
@@ -141,7 +139,7 @@ class Crowd:
             if payment["action_url"]:
                 decision = {"decision": self.rng.choice(["approve", "approve", "refuse"])}
                 async with self.paid.session.post(payment["action_url"], data=decision, allow_redirects=False):
-                    self.done["3-D Secure"] += 1
+                    pass
 
     def _random_lines(self, count: int) -> list[dict[str, Any]]:
         return [{"sku": sku, "quantity": self.rng.randint(1, 2)} for sku in self.rng.sample(SKUS, count)]
@@ -201,9 +199,8 @@ async def test_concurrent_commands_leave_the_store_consistent(
             states = Counter[str]()
             async for record in store.scan(prefix=b"orders/order-state/", keys_only=True):
                 states[record.key.split(b"/")[2].decode()] += 1
-            assert not states["pending_payment"], (
-                states
-            )  # `cancelling` is allowed, because a failed refund needs staff action
+            # An order may still be `cancelling`, because a failed refund needs staff action.
+            assert not states["pending_payment"], states
             outcomes = {
                 "completed": states["completed"],
                 "ended early": states["cancelled"] + states["expired"],

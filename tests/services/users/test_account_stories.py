@@ -43,23 +43,23 @@ async def test_sessions(story: AccountStory, monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(sessions, "LIFETIME_S", 40 * DAY_MS // 1000)
     monkeypatch.setattr(credentials, "_KNOWN_ADDRESSES_MAX", 2)
     do, ada, user_sessions = story.do, story.ada, story.users.sessions
-    await story.sign_in("A stranger tries an unknown email", CAFE, email="nobody@example.com")
+    await story.sign_in("An attacker tries an unknown email", CAFE, email="nobody@example.com")
     await story.sign_in("Ada mistypes", HOME, "wrong")
     first = await story.sign_in("She signs in at home", HOME)
     second = await story.sign_in("She signs in at a cafe", CAFE)
     await do("She refreshes the first session at the cafe", user_sessions.refresh(first.refresh_token, CAFE))
     assert [session.id for session in await user_sessions.list_active(ada)] == [first.session_id, second.session_id]
     await do(
-        "A copy comes at the last moment", user_sessions.refresh(first.refresh_token, HOME), sessions.GRACE_S * 1000
+        "A duplicate arrives just in time", user_sessions.refresh(first.refresh_token, HOME), sessions.GRACE_S * 1000
     )
-    await do("A copy comes too late", user_sessions.refresh(first.refresh_token, HOME), 1)
+    await do("A duplicate arrives too late", user_sessions.refresh(first.refresh_token, HOME), 1)
     await do("A token lacks its secret", user_sessions.refresh(second.refresh_token.rpartition(".")[0], HOME))
-    third = await story.sign_in("She signs in at a third place, so the first is forgotten", Origin("192.0.2.3", "", ""))
-    last = await story.sign_in("One session too many ends the oldest", HOME)
+    third = await story.sign_in("A sign-in from a third address evicts the first", Origin("192.0.2.3", "", ""))
+    last = await story.sign_in("Exceeding the session limit ends the oldest session", HOME)
     await do("She ends the other sessions", user_sessions.end_others(ada, last.session_id, HOME))
-    await do("She ends a session that has ended", user_sessions.end(ada, third.session_id, HOME))
-    last = await do("A session has a longest life", user_sessions.refresh(last.refresh_token, HOME), 29 * DAY_MS)
-    await do("Its life is over", user_sessions.refresh(last.refresh_token, HOME), 11 * DAY_MS - 2000)
+    await do("She ends a session that has already ended", user_sessions.end(ada, third.session_id, HOME))
+    last = await do("The lifetime caps a refresh", user_sessions.refresh(last.refresh_token, HOME), 29 * DAY_MS)
+    await do("The session expires", user_sessions.refresh(last.refresh_token, HOME), 11 * DAY_MS - 2000)
     assert await user_sessions.list_active(ada) == []
     await do("She signs out", user_sessions.end(ada, last.session_id, HOME))
     story.check("sessions")
@@ -70,11 +70,12 @@ async def test_recovery(story: AccountStory) -> None:
     caller = Caller(ada, Role.CUSTOMER, (await story.sign_in("Ada signs in", HOME)).session_id)
     await do("She asks for a new email, and mistypes", recovery.request_email_change(ada, "wrong", NEW_EMAIL, CAFE))
     await do(
-        "The right password clears the count", recovery.request_email_change(ada, PASSWORD, "typo@example.com", CAFE)
+        "The correct password resets the counter",
+        recovery.request_email_change(ada, PASSWORD, "typo@example.com", CAFE),
     )
     await do("She corrects the email", recovery.request_email_change(ada, PASSWORD, NEW_EMAIL, HOME))
-    await do("The first token is of no use", recovery.confirm_email(caller, messages[0].token, HOME))
-    await do("The second token sets no password", recovery.reset(messages[1].token, PASSWORD, HOME))
+    await do("The first token is no longer valid", recovery.confirm_email(caller, messages[0].token, HOME))
+    await do("The second token cannot reset the password", recovery.reset(messages[1].token, PASSWORD, HOME))
     await do("She confirms the email", recovery.confirm_email(caller, messages[1].token, HOME))
     await story.sign_in("She has forgotten her password", CAFE, "wrong", NEW_EMAIL)
     await do("She asks for a new one", recovery.request_reset(NEW_EMAIL, CAFE))
@@ -95,7 +96,7 @@ async def test_administration_and_erasure(story: AccountStory, store: kvstore.Cl
     await do("An admin combines two filters", admin.page(UsersQuery(email=ADA, role=Role.STAFF)))
     assert await admin.page(UsersQuery(email=NEW_EMAIL)) == Page([], False, None)
     await do("Ada's email is not confirmed, so she gets no role", admin.change_role(ada, Role.STAFF, PASSWORD, request))
-    await do("She asks for a mail", story.users.recovery.request_reset(ADA, HOME))
+    await do("She requests a password reset", story.users.recovery.request_reset(ADA, HOME))
     await do("She sets her password", story.users.recovery.reset(story.outbox.mails[0].token, PASSWORD, HOME))
     await story.sign_in("She signs in", HOME)
     assert await do("The admin ends her sessions", admin.end_sessions(ada, request)) == 1
@@ -104,8 +105,8 @@ async def test_administration_and_erasure(story: AccountStory, store: kvstore.Cl
     await do("She cannot become an admin", admin.change_role(ada, Role.ADMIN, PASSWORD, request))
     await story.sign_in("She cannot sign in", CAFE)
     await do("She is unblocked", admin.unblock(ada, request))
-    await do("She wants to leave, and mistypes", story.users.erasure.erase(ada, "wrong", HOME))
-    erased = await do("She leaves, and only the work of staff stays", story.users.erasure.erase(ada, PASSWORD, HOME))
+    await do("She requests erasure with the wrong password", story.users.erasure.erase(ada, "wrong", HOME))
+    erased = await do("Erasure keeps only the staff's actions", story.users.erasure.erase(ada, PASSWORD, HOME))
     story.check("administration")
 
     last_order_ms = story.now_ms + TOKEN_AGE_MAX_S * 1000

@@ -103,8 +103,7 @@ async def test_refresh_racing_with_password_change_does_not_keep_the_session(sho
     assert len((await shop.store.range(prefix=sessions_prefix(ada.id))).records) == 1
 
 
-# --- by email
-# ----------------------------------------------------------------------------------------------------------
+# --- password resets --------------------------------------------------------------------------------------------------
 
 
 async def test_password_reset_sets_new_password_and_ends_sessions(shop: Shop) -> None:

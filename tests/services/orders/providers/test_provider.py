@@ -41,7 +41,6 @@ from tests.support.rig.cluster import free_ports
 from tests.support.shop.psp import Psp, a_payment, of
 
 NOW_S = 1_800_000_000.5
-BODY = b'{"id":"evt_1"}'
 SECRET = new_secret()
 
 

@@ -28,7 +28,7 @@ import kvstore
 from demo.sandbox.adapter import CARD
 from kvstore.unstable import Job
 from services.admin.audit.findings import Findings
-from services.admin.audit.orders import orders as _declares_the_checks  # noqa: F401
+from services.admin.audit.orders import orders as _order_checks  # noqa: F401 (registers the checks)
 from services.admin.audit.orders.order_case import ORDER_CHECKS, Case, DurableJobs
 from services.admin.audit.orders.order_indexes import attention_index_key, expected_order_number, state_index_key
 from services.admin.audit.orders.stock import PRODUCT_CHECKS, ExpectedStock, ProductStock
@@ -110,17 +110,17 @@ class OrderRules(RuleBasedStateMachine):
         outcome=outcomes,
         lost=st.booleans(),
         shortfall=st.sampled_from([0, 0, 1]),
-        at_once=st.booleans(),
+        immediate_capture=st.booleans(),
     )
     def set_up(
         self, quantities: list[int], prices: list[int], capture: CaptureMode, stage: int,
-        outcome: str = "authorised", lost: bool = False, shortfall: int = 0, at_once: bool = False,
+        outcome: str = "authorised", lost: bool = False, shortfall: int = 0, immediate_capture: bool = False,
     ) -> None:  # fmt: skip
         """Place an order and advance it to `stage`, because random commands rarely get far.
 
         The stages are 0 (placed), 1 (payment sent), 2 (payment processed), 3 (shipped) and 4 (delivered).
         """
-        self.captures_immediately = at_once
+        self.captures_immediately = immediate_capture
         self.place(quantities, prices)
         if stage >= 1:
             self.pay(capture)
@@ -475,13 +475,13 @@ class OrderRules(RuleBasedStateMachine):
         for _ in range(5):
             self.run_due_job(0, "authorised", 0, lost=False, twice=False)
 
-    @rule(yes=st.booleans())
-    def resolve_pending(self, yes: bool) -> None:
-        self.decide("pending", yes=yes)
+    @rule(approve=st.booleans())
+    def resolve_pending(self, approve: bool) -> None:
+        self.decide("pending", approve=approve)
 
-    @rule(yes=st.booleans())
-    def resolve_challenge(self, yes: bool) -> None:
-        self.decide("action", yes=yes)
+    @rule(approve=st.booleans())
+    def resolve_challenge(self, approve: bool) -> None:
+        self.decide("action", approve=approve)
 
     @rule(skip=st.integers(0, 3))
     def capture_at_bank(self, skip: int) -> None:
@@ -516,11 +516,11 @@ class OrderRules(RuleBasedStateMachine):
                 account.state = "lapsed"
             self.shelf.write([jobs.put(Service.ORDERS, "payment", f"{ORDER_ID}-{payment.attempt}", once=True)])
 
-    def decide(self, state: str, *, yes: bool) -> None:
+    def decide(self, state: str, *, approve: bool) -> None:
         for payment in self.full_order().payments.values():
             account = self.bank.accounts.get(f"{ORDER_ID}:{payment.attempt}:authorise")
             if account is not None and account.state == state:
-                self.bank.decide(account, payment.amount, yes=yes)
+                self.bank.decide(account, payment.amount, yes=approve)
 
     def run_job(self, job: Job, outcome: str, shortfall: int, *, lost: bool) -> None:
         match job.kind:
@@ -635,8 +635,7 @@ class OrderRules(RuleBasedStateMachine):
         key = write_of(job).key
         self.shelf.write([*operations, *([] if key in written else [kvstore.Delete(key)])])
 
-    # --- late responses about an old state of a payment
-    # -----------------------------------------------------------------
+    # --- stale responses ----------------------------------------------------------------------------------------------
 
     @rule(attempt=st.integers(1, 3), number=st.integers(1, 4), index=st.integers(0, 6))
     def apply_stale_response(self, attempt: int, number: int, index: int) -> None:

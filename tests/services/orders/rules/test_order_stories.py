@@ -57,13 +57,13 @@ def items(**quantities: int) -> tuple[LineItem, ...]:
     return tuple(LineItem(sku, quantity) for sku, quantity in quantities.items())
 
 
-def the_customer_cancels(draft: Draft) -> None:
+def customer_cancels(draft: Draft) -> None:
     cancel(draft, "too slow")
 
 
 async def test_authorisations(story: OrderStory) -> None:
     do, work = story.do, story.work
-    await story.begin("The customer confirms at the bank, and the link to the bank goes away")
+    await story.begin("The customer completes the bank challenge, which clears the action URL")
     await do(pay, "visa", AUTOMATIC, "https://shop.example")
     await do(pay, "visa", AUTOMATIC)
     await work(TIMEOUT)
@@ -79,7 +79,7 @@ async def test_authorisations(story: OrderStory) -> None:
     await work(charged(TOTAL))
     await do(pay, "amex", AUTOMATIC)
 
-    await story.begin("Each failure tells its reason", "paying")
+    await story.begin("Each failed payment records its reason", "paying")
     await work(ACTION)
     await work(DECLINED)
     await do(pay, "amex", AUTOMATIC)
@@ -90,26 +90,26 @@ async def test_authorisations(story: OrderStory) -> None:
     for obsolete_job in ("payment 7-1", "payment 7-9", "payment 8-1", "refund 7-1", "refund 8-1", "expire 8"):
         await work(job=obsolete_job)
 
-    await story.begin("Too little is held, so it is voided", "paying")
+    await story.begin("An insufficient hold is voided", "paying")
     await work(charged(authorised=TOTAL - 1))
-    await story.begin("Too little was taken, so it goes back", "paying")
+    await story.begin("An insufficient capture is refunded", "paying")
     await work(charged(5, 5))
     await do(pay, "amex", AUTOMATIC)
     for captured in (5, TOTAL):
-        await story.begin("Somebody was faster with the capture, so the shop captures nothing")
+        await story.begin("The shop does not capture a charge that was already captured externally")
         await do(pay, "visa", AUTOMATIC)
         await work(charged(captured))
 
     story.method = CARD
-    await story.begin("One request takes the money. It is refused as a copy, but the first one has had its effect")
+    await story.begin("A one-step charge is rejected as a duplicate of a request that succeeded")
     await do(pay, "visa", AUTOMATIC, "https://shop.example/{order_id}")
     await work(REFUSED, charged(TOTAL))
-    await story.begin("Staff capture later, whatever the provider can do", "paying")
+    await story.begin("Manual capture is honoured even if the provider supports one-step charges", "paying")
     await work(charged())
-    await story.begin("The money is taken while the customer cancels, so it goes back")
+    await story.begin("A charge that races with a cancellation is refunded")
     await do(pay, "visa", AUTOMATIC)
-    await work(the_customer_cancels, charged(TOTAL))
-    await story.begin("Somebody has refunded a part before the shop knew the result")
+    await work(customer_cancels, charged(TOTAL))
+    await story.begin("A charge is partly refunded before the shop learns its result")
     await do(pay, "visa", AUTOMATIC)
     await work(Succeeded(Charge("ch", "EUR", TOTAL, TOTAL, 5)), once=True)
     story.check("authorisations")
@@ -133,9 +133,9 @@ async def test_voids_and_expiry(story: OrderStory) -> None:
     await do(pay, "amex", AUTOMATIC)
     await work(REFUSED, charged(TOTAL))
 
-    await story.begin("The order is cancelled while the provider answers", "paying")
+    await story.begin("The order is cancelled during a provider call", "paying")
     await work(ACTION)
-    await work(the_customer_cancels, charged())
+    await work(customer_cancels, charged())
     await work(REFUSED, DECLINED)
 
     await story.begin("The customer never confirms", "paying")
@@ -155,7 +155,7 @@ async def test_voids_and_expiry(story: OrderStory) -> None:
     await work(DECLINED)
     await work(job="expire 7")
 
-    await story.begin("A card that waits for another one is not sent after the time to pay", "paying")
+    await story.begin("A queued card is not charged after the payment deadline", "paying")
     await do(pay, "amex", AUTOMATIC)
     story.now_ms = PAY_BY_MS
     await work(None, DECLINED)
@@ -168,7 +168,7 @@ async def test_voids_and_expiry(story: OrderStory) -> None:
 
 async def test_captures(story: OrderStory) -> None:
     do, work = story.do, story.work
-    await story.begin("Somebody captures a part at the provider", "authorised")
+    await story.begin("A partial capture is made at the provider", "authorised")
     await work(charged(TOTAL - 1))
     await do(refund, 1, "sorry")
     await do(capture, 1)
@@ -185,10 +185,10 @@ async def test_captures(story: OrderStory) -> None:
     await do(capture, 1)
     await work(REFUSED, charged(TOTAL - 1))
     await do(capture, 1)
-    await story.begin("A refused capture of a cancelled order is voided", "authorised")
+    await story.begin("After a rejected capture, a cancelled order's hold is voided", "authorised")
     await do(capture, 1)
-    await work(the_customer_cancels, REFUSED, charged())
-    await story.begin("A refused capture is voided if only the sample is left", "authorised")
+    await work(customer_cancels, REFUSED, charged())
+    await story.begin("After a rejected capture, the hold is voided if only the sample remains", "authorised")
     await do(capture, 1)
     await do(cancel_lines, items(cup=4, pin=2), "broken")
     await work(DECLINED)
@@ -221,7 +221,7 @@ async def test_refunds(story: OrderStory) -> None:
     await do(goods.ship, items(cup=1), "DHL", "1Z")
     await do(goods.ship, items(tea=1), "DHL", "1Z")
 
-    await story.begin("A webhook tells of a refund at the provider", "captured")
+    await story.begin("A webhook reports a refund made at the provider", "captured")
     await work(TIMEOUT, once=True)
     await work(TIMEOUT, once=True, is_regular=True)
     await work(TIMEOUT)
@@ -239,7 +239,7 @@ async def test_refunds(story: OrderStory) -> None:
 
 async def test_shipments(story: OrderStory) -> None:
     do = story.do
-    await story.begin("Nothing moves before the payment")
+    await story.begin("An unpaid order cannot be fulfilled")
     await do(goods.ship, items(cup=1), "DHL", "1Z")
     await do(cancel_lines, items(cup=1), "broken")
     await do(goods.request_return, items(cup=1), "ugly")
@@ -277,13 +277,13 @@ async def test_shipments(story: OrderStory) -> None:
     await do(goods.deliver, 1)
     await do(goods.take_back, 1, items(cup=2), "found")
 
-    await story.begin("Lost pieces are replaced only while there are some on hand", "captured")
+    await story.begin("Lost units are replaced only while stock is on hand", "captured")
     for number in (1, 2):
         await do(goods.ship, items(pin=2), "DHL", "1Z")
         await do(goods.mark_lost, number, None, "stolen")
     await do(goods.ship, items(cup=1, pin=2), "DHL", "1Z")
 
-    await story.begin("An erased customer's address cannot come back after the last date", "captured")
+    await story.begin("An erased customer's address cannot be restored after the deadline", "captured")
     await do(Draft.forget_contact)
     await do(goods.ship, items(cup=1), "DHL", "1Z")
     deadline_ms = story.now_ms + 4
