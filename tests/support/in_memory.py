@@ -1,6 +1,6 @@
-"""Prints a folder for the temporary files of the quick tests: one in memory, if the system has one with enough room.
+"""Print a temporary directory for the quick tests, preferring a RAM disk if one has enough space.
 
-Most of these tests open a store, and none of them can tell whether its files reach a disk. The clusters use a real one.
+Most of these tests open a store, but none depends on its files reaching a disk. Cluster tests use a real disk.
 """
 
 from __future__ import annotations
@@ -8,16 +8,16 @@ from __future__ import annotations
 import os
 import tempfile
 
-_IN_MEMORY = "/dev/shm"  # pytest makes a private folder in it
-# Four workers have some stores open at a time, and the files of failed tests stay. Containers often have only 64 MiB.
+_IN_MEMORY = "/dev/shm"  # pytest creates a private subdirectory
+# Four workers keep several stores open, and failed tests leave their files behind. Containers often have only 64 MiB.
 _FREE_BYTES_MIN = 4 * 1024**3
 _SEGMENT_BYTES = 1024 * 1024
-# The table of a full-size cache takes megabytes until the garbage collector finds the closed store.
+# A full-size cache's table occupies several megabytes until the closed store is garbage collected.
 _BLOCK_CACHE_BYTES = 4 * 1024 * 1024
 
 
 def folder() -> str:
-    """Return the folder. `TMPDIR` goes first."""
+    """Return the RAM disk if it is usable and `TMPDIR` is unset, or else the default temporary directory."""
     if "TMPDIR" not in os.environ and os.access(_IN_MEMORY, os.W_OK):
         found = os.statvfs(_IN_MEMORY)
         if found.f_bavail * found.f_frsize >= _FREE_BYTES_MIN and not found.f_flag & os.ST_NOEXEC:
@@ -26,8 +26,7 @@ def folder() -> str:
 
 
 def use_small_stores() -> None:
-    """Let the stores of this process reserve little room for their logs and caches, if their files are in memory.
-    There, to reserve 64 MiB takes longer than most tests."""
+    """Shrink log segments and caches when on the RAM disk, where allocating 64 MiB takes longer than most tests."""
     from kvstore.raft.log.wal import Wal
     from kvstore.server import identity
     from kvstore.state.storage import storage

@@ -1,4 +1,4 @@
-"""How long the tests run that repeat one trial many times: short in `make test`, and long in `make verify`."""
+"""Sizes for repetitive tests: short under `make test`, and long under `make verify`."""
 
 from __future__ import annotations
 
@@ -9,5 +9,5 @@ T = TypeVar("T")
 
 
 def length(*, short: T, long: T) -> T:
-    """Return the rounds, seeds or examples for this run. Both forms make the same checks."""
+    """Return `long` if `LONG_TESTS` is set, else `short`. Use it for counts of rounds, seeds or examples."""
     return long if os.environ.get("LONG_TESTS") else short

@@ -1,4 +1,4 @@
-"""The event loops of the tests."""
+"""Event loops for tests."""
 
 from __future__ import annotations
 
@@ -11,8 +11,10 @@ import uvloop
 
 
 class CheckedLoop(uvloop.Loop):
-    """The usual loop: uvloop, as in the product. If a test leaves a listener open, `close` closes it and raises
-    AssertionError. uvloop alone may wait for such a listener for ever."""
+    """The default test loop: uvloop, as in production, with a check for leaked listeners.
+
+    `close` closes them and raises AssertionError, whereas plain uvloop could wait for them for ever.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -33,10 +35,11 @@ class CheckedLoop(uvloop.Loop):
 
 
 class IdleClockLoop(asyncio.SelectorEventLoop):
-    """A loop whose clock runs only while the loop has nothing to do. Use it with `pytest.mark.idle_clock`.
+    """A loop whose clock advances only while it is idle. Select it with `pytest.mark.idle_clock`.
 
-    It is for tests with short timeouts, in which the client and its servers share the loop. However slow the machine
-    is, a timeout cannot pass before all work is done that is possible without waiting."""
+    Use it to test short timeouts when the client and servers share a loop. However slow the machine is, no timeout
+    fires while there is still work ready to run.
+    """
 
     def __init__(self) -> None:
         self._idle = _IdleSelector()
@@ -52,7 +55,7 @@ class _IdleSelector(selectors.DefaultSelector):
         self.now_s = time.monotonic()
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        """If nothing happens within `timeout`, move the clock by exactly that much."""
+        """Advance the clock by exactly `timeout` if no event occurs."""
         events = super().select(timeout)
         if not events and timeout:
             self.now_s += timeout

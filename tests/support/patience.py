@@ -1,8 +1,7 @@
-"""How long a test waits for a condition.
+"""Helpers that wait for a condition.
 
-A test waits for a condition, or it controls the clock. It never races the machine, which may be slow or busy. So this
-limit is far above the time that any machine needs. It only ends a wait that would last for ever, and names the missing
-condition. Without it, pytest's own limit would end the test without a reason.
+Tests either wait for a condition or control the clock, and never depend on the machine's speed. `PATIENCE_S` is
+therefore far longer than any machine needs. It exists only to turn a hang into a failure that points at the condition.
 """
 
 from __future__ import annotations
@@ -16,8 +15,7 @@ _POLL_S = 0.002
 
 
 async def until(condition: Callable[[], object], within_s: float = PATIENCE_S) -> None:
-    """Wait for a condition that depends on other callbacks of this loop. Raise AssertionError if it does not hold in
-    time."""
+    """Poll `condition` without blocking the event loop. Raise AssertionError on timeout."""
     deadline = asyncio.get_running_loop().time() + within_s
     while not condition():
         assert asyncio.get_running_loop().time() < deadline, "the condition did not hold in time"
@@ -25,7 +23,7 @@ async def until(condition: Callable[[], object], within_s: float = PATIENCE_S) -
 
 
 def block_until(condition: Callable[[], object]) -> None:
-    """Do the same for a condition that depends on other threads."""
+    """Block until another thread makes `condition` true. Raise AssertionError on timeout."""
     deadline = time.monotonic() + PATIENCE_S
     while not condition():
         assert time.monotonic() < deadline, "the condition did not hold in time"

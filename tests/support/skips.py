@@ -1,4 +1,4 @@
-"""A pytest plugin with which CI notices a test that was skipped, for example because a program is missing."""
+"""A pytest plugin that makes CI fail on unexpected skips, such as those caused by a missing program."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def _unexpected_skips(config: pytest.Config) -> list[str]:
     reporter = config.pluginmanager.get_plugin("terminalreporter")
     if reporter is None or not config.getoption("fail_on_skip"):
         return []
-    reports = reporter.stats.get("skipped", [])  # the report of a whole module has no keywords
+    reports = reporter.stats.get("skipped", [])  # module-level reports have no keywords
     return [report.nodeid for report in reports if "may_skip" not in getattr(report, "keywords", ())]
 
 

@@ -1,11 +1,11 @@
-"""A pytest plugin that ends a test that hangs, and says where it hangs.
+"""A pytest plugin that aborts hung tests and reports where they hang.
 
-The setup, the body and the teardown of a test have a limit each, and so has the end of the process. So a limit also
-holds after a test has failed, and while its event loop is closed. When a limit has passed, standard error gets the name
-of the test, its failure if it had one, and the stacks of all tasks and threads. Then the process ends with exit code 1,
-and so do the processes that it has started.
+Setup, the test body, teardown and interpreter exit each have their own limit, so hangs are also caught after a failure
+and while the event loop is closing. On timeout, the plugin prints the test's name, any earlier failure, and all task
+and thread stacks to stderr. It then kills all child processes and exits with code 1.
 
-A thread does this, because a signal does not wake uvloop. If that thread cannot run either, `faulthandler` takes over.
+The watchdog is a thread, because signals do not wake uvloop. If that thread cannot run either, `faulthandler` takes
+over.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ import pytest
 
 from tests.support.patience import PATIENCE_S
 
-# The longest test computes for a minute or two, and needs five times as long on a slow or busy machine.
+# The slowest test takes a minute or two, or five times that on a slow or busy machine.
 TEST_S = 900.0
-# A teardown only stops things. If it waits for a condition, `tests/support/patience.py` names that before this limit.
+# Longer than `PATIENCE_S`, so that a failed wait is reported with its own, more specific message.
 TEARDOWN_S = 2.5 * PATIENCE_S
 _POLL_S = 0.5
-_REPORT_S = 30.0  # the time that the thread has for its report
+_REPORT_S = 30.0  # grace period for the watchdog's report
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    text = "Seconds for each part of a test, instead of the usual limits."
+    text = "Override the time limit for each phase of a test."
     parser.addoption("--time-limit", type=float, metavar="SECONDS", help=text)
 
 
@@ -48,7 +48,7 @@ class _Watchdog:
         self._limit_s = limit_s
         self._deadline_s = math.inf
         self._what = self._failure = ""
-        self._stderr = os.dup(2)  # while a test runs, pytest captures the usual one
+        self._stderr = os.dup(2)  # bypass pytest's output capture
         threading.Thread(target=self._watch, name="time limits", daemon=True).start()
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)
@@ -73,12 +73,12 @@ class _Watchdog:
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)
     def pytest_sessionfinish(self) -> Generator[None]:
-        """After an interruption, this is where the remaining fixtures end."""
+        """Limit the teardown of the fixtures that remain after an interruption."""
         with self._limited("The end of the session", TEARDOWN_S):
             return (yield)
 
     def pytest_unconfigure(self) -> None:
-        """Python waits at its end for all threads that a test has left. These functions run before it waits."""
+        """Limit interpreter exit. The hook runs before Python joins any threads that tests have leaked."""
         threading._register_atexit(self._begin, "The end of the process", TEARDOWN_S)  # type: ignore[attr-defined]
 
     @contextmanager
@@ -101,7 +101,7 @@ class _Watchdog:
         with open(self._stderr, "w", errors="backslashreplace", closefd=False) as out:
             print(f"\nTIME LIMIT: {self._what}.", file=out)
             if self._failure:
-                print(f"It had failed before:\n{self._failure}", file=out)
+                print(f"Earlier failure:\n{self._failure}", file=out)
             for task in gc.get_objects():
                 if type(task) is asyncio.Task and not task.done():
                     print(f"Task {task.get_name()} (most recent call last):", *_awaits(task), sep="\n", file=out)
@@ -111,20 +111,20 @@ class _Watchdog:
 
 
 def _kill_children(parent: int) -> None:
-    """Kill all processes below this one. Otherwise the nodes of a test would run for ever."""
+    """Kill all descendants of `parent`, so that a test's nodes do not outlive it."""
     for status in Path("/proc").glob("[0-9]*/status"):
-        with suppress(OSError):  # it has ended meanwhile
+        with suppress(OSError):  # the process has already exited
             if b"\nPPid:\t%d\n" % parent in status.read_bytes():
                 _kill_children(child := int(status.parent.name))
                 os.kill(child, signal.SIGKILL)
 
 
-# Tests may replace the functions of `time`.
+# Keep the originals, because tests may patch `time`.
 _monotonic, _sleep = time.monotonic, time.sleep
 
 
 def _awaits(task: asyncio.Task[object]) -> Generator[str]:
-    """Yield a line for each coroutine that a task waits in. (`Task.print_stack` shows only the outermost.)"""
+    """Yield a line for each coroutine in a task's await chain. `Task.print_stack` shows only the outermost."""
     waiting: object = task.get_coro()
     while (frame := getattr(waiting, "cr_frame", None)) is not None:
         yield f'  File "{frame.f_code.co_filename}", line {frame.f_lineno} in {frame.f_code.co_name}'

@@ -1,7 +1,7 @@
-"""Real processes on loopback, for tests, campaigns and benchmarks. It does not import pytest.
+"""Real processes on loopback for tests, campaigns and benchmarks. Only `namespaces.py` depends on pytest.
 
-Each file builds on the one before: `process.py` has `Process`, one child process with its log. `cluster.py` has
-`Cluster`, the nodes of a store. `shop.py` has `Shop`, the programs of a shop on such clusters.
+There are three layers: `Process` is a child process with a log file, `Cluster` runs a store's nodes, and `Shop` runs
+the shop's programs on top of clusters.
 
 `damage.py` and `read_errors.py` inject disk faults, and `supervisor.py` restarts nodes that exit.
 """

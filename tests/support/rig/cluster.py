@@ -5,9 +5,8 @@
         cluster.kill(leader)
         ...
 
-Each node is `python -m kvstore.cli.main serve …` with its own directory, log file and free ports. Nothing here
-sleeps for a fixed time: the harness waits for conditions, with a time limit. When a test fails, the last log lines
-of all nodes are printed.
+Each node runs `python -m kvstore.cli.main serve …` with its own directory, log file and ports. If the block raises an
+exception, the tail of every node's log is printed.
 """
 
 from __future__ import annotations
@@ -41,20 +40,22 @@ from tests.support.rig.process import Process, launch, python
 ROOT = Path(__file__).parents[3]
 TOKEN = "a token for tests"
 _POLL_S = 0.02
-# The first bytes that a client sends.
 GREETING = codec.encode_frame(codec.Hello(1, codec.PROTOCOL_VERSION))
-# With this limit, only empty files can still be written.
+# A file size limit that simulates a full disk.
 _FULL_BYTES = 1
 
 Main = str
-"""The module that runs in a node's process: the command, or a variant of it with the same arguments."""
+"""The module that a node runs: the real CLI, or a variant that takes the same arguments."""
 COMMAND: Main = "kvstore.cli.main"
 
 
 @functools.cache
 def _port_sequence(pid: int) -> Iterator[int]:
-    """Return the ports that this process tries, in a random cycle. A port looks free until its program has started,
-    so it must not come up again soon, either here or in another pytest worker."""
+    """Return this process's candidate ports as a shuffled cycle.
+
+    A port looks free until its program has started, so neither this process nor another pytest worker may reuse it
+    soon.
+    """
     ephemeral = int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
     ports = range(10_000 + worker, max(ephemeral, 20_000), int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")))
@@ -62,10 +63,10 @@ def _port_sequence(pid: int) -> Iterator[int]:
 
 
 def free_ports(count: int) -> list[int]:
-    """Return ports on which nothing listens now. All are held until all are found, so they differ.
+    """Return `count` distinct free ports below the ephemeral range.
 
-    They are below the ports that the system gives to outgoing connections. Otherwise a client that keeps dialling a
-    dead node's port could get that port itself, connect to itself, and prevent the node from coming back.
+    With an ephemeral port, a client redialling a dead node could be assigned that same port, connect to itself, and
+    prevent the node from restarting.
     """
     candidates = itertools.islice(_port_sequence(os.getpid()), 1000)
     sockets: list[socket.socket] = []
@@ -86,30 +87,29 @@ def free_ports(count: int) -> list[int]:
 
 
 def free_base_port(other_than: int = 0) -> int:
-    """Return a base port at which `kvstore dev` finds the ports of three nodes free. They lie as low as those of
-    `free_ports`, so no outgoing connection takes one meanwhile."""
+    """Return a base port, below the ephemeral range, at which `kvstore dev` can run three nodes."""
     for base in random.SystemRandom().sample(range(20_000, 30_000, 40), 50):
         with ExitStack() as held, suppress(OSError):
             for offset in (0, 1, 2, 10, 11, 12, 30, 31, 32):  # for peers, clients and metrics
                 held.enter_context(socket.socket()).bind(("127.0.0.1", base + offset))
             if base != other_than:
                 return base
-    raise AssertionError("no free ports in fifty draws")
+    raise AssertionError("found no free base port in 50 attempts")
 
 
 async def until(
     condition: Callable[[], Awaitable[object]], within_s: float, what: str, poll_s: float = _POLL_S
 ) -> None:
-    """Wait until the condition holds. Raises AssertionError past the limit."""
+    """Poll `condition` until it holds. Raise AssertionError on timeout."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + within_s
     while not await condition():
-        assert loop.time() < deadline, f"not within {within_s:g} s: {what}"
+        assert loop.time() < deadline, f"timed out after {within_s:g} s waiting for: {what}"
         await asyncio.sleep(poll_s)
 
 
 class NodeProcess(Process):
-    """One node: its directory, its ports and its process."""
+    """A node's process, data directory and addresses."""
 
     def __init__(self, name: str, path: Path, peer_port: int, client_port: int) -> None:
         super().__init__(path / f"{name}.log")
@@ -125,7 +125,7 @@ class NodeProcess(Process):
 
 
 class Cluster:
-    """See the module's docstring. The nodes are called n1, n2, …"""
+    """A cluster of node processes named n1, n2, and so on."""
 
     def __init__(
         self,
@@ -138,8 +138,10 @@ class Cluster:
         certificates: CertificateFiles | None = None,
         ports: Sequence[int] = (),
     ) -> None:
-        """`certificates` are those of a client. Give them if `arguments` let the nodes use TLS. Give `ports`, two for
-        each node, if the directories are those of an earlier run.
+        """Configure the nodes without starting them.
+
+        Pass client `certificates` if `arguments` enable TLS. To reuse the data directories of an earlier run, pass its
+        `ports`, two per node.
         """
         self.path = path
         self._main = main
@@ -153,9 +155,9 @@ class Cluster:
             for number in range(nodes)
         }
         self._initial = tuple(self.nodes)
-        self.knowing: set[str] = set()  # nodes whose directory already has the cluster's id
+        self.knowing: set[str] = set()  # nodes that know the cluster id and need no --peers
 
-    # --- life ---------------------------------------------------------------------------------------------------------
+    # --- lifecycle ----------------------------------------------------------------------------------------------------
 
     async def __aenter__(self) -> Cluster:
         try:
@@ -193,13 +195,13 @@ class Cluster:
 
     @property
     def cluster_id(self) -> str:
-        """The id in the first directory that has one."""
+        """The cluster id stored in the first initialised data directory."""
         metas = (read_meta_if_exists(SystemFiles(), str(node.data_dir)) for node in self.nodes.values())
         return next(meta.cluster_id for meta in metas if meta is not None)
 
     @property
     def peers(self) -> str:
-        """The initial members, in the form of --peers."""
+        """The initial members, formatted for --peers."""
         initial = (self.nodes[name] for name in self._initial)
         return ",".join(f"{node.name}={node.peer_address}/{node.client_address}" for node in initial)
 
@@ -213,7 +215,7 @@ class Cluster:
         return ["serve", *where, *self.arguments]
 
     def start(self, name: str) -> None:
-        """Start a node, for the first time or again."""
+        """Start or restart a node."""
         self.nodes[name].run(self._main, self.serve_arguments(name), self._environment)
 
     def join(self, name: str, *options: str) -> NodeProcess:
@@ -229,7 +231,7 @@ class Cluster:
         return node
 
     def kill(self, name: str) -> None:
-        """Send SIGKILL, and wait until the process is gone."""
+        """Send SIGKILL and wait for the node to exit."""
         self.nodes[name].kill()
 
     def pause(self, name: str) -> None:
@@ -239,11 +241,11 @@ class Cluster:
         self.nodes[name].signal(signal.SIGCONT)
 
     def stop(self, name: str) -> int | None:
-        """Send SIGTERM and wait. Return the exit code."""
+        """Send SIGTERM and return the node's exit code."""
         return self.nodes[name].stop()
 
     def fill_disk(self, name: str) -> None:
-        """Let no file of this node grow from now on."""
+        """Simulate a full disk by preventing the node's files from growing."""
         self._limit_files(name, _FULL_BYTES)
 
     def free_disk(self, name: str) -> None:
@@ -255,19 +257,20 @@ class Cluster:
         soft = hard if size_bytes == resource.RLIM_INFINITY else size_bytes
         resource.prlimit(pid, resource.RLIMIT_FSIZE, (soft, hard))
 
-    # --- the state of the cluster -------------------------------------------------------------------------------------
+    # --- cluster state ------------------------------------------------------------------------------------------------
 
     def client(self, timeout_s: float = PATIENCE_S) -> Client:
         return kvstore.connect(self.endpoints, timeout_s=timeout_s)
 
     async def ask(self, name: str, frame: codec.ClientFrame, timeout_s: float) -> codec.ServerFrame | None:
-        """Return the response of one node, without a client that would try the others. None if it
-        does not respond in time."""
+        """Send a frame directly to one node, without failover. Return its response, or None if there is none."""
         return await self.exchange(name, GREETING + codec.encode_frame(frame), frame.id, timeout_s)
 
     async def exchange(self, name: str, data: bytes, response_id: int, timeout_s: float) -> codec.ServerFrame | None:
-        """Send any bytes to one node. Return the response with this id, or the failure that closes the connection. None
-        if neither comes in time."""
+        """Send raw bytes to one node and return the response with `response_id`, or a connection-level failure.
+
+        Return None on a timeout or connection error.
+        """
         host, port = self.nodes[name].client_address.split(":")
         with suppress(OSError, EOFError):  # TimeoutError is an OSError, IncompleteReadError an EOFError
             async with asyncio.timeout(timeout_s):
@@ -296,11 +299,11 @@ class Cluster:
         return {alarm for status in statuses if status is not None for alarm in status.alarms}
 
     async def is_reported_as_stalled(self, name: str) -> bool:
-        """Return whether an alarm names this node: its own, or the leader's if the node cannot respond."""
+        """Return whether the node has raised a stall alarm, or the leader has raised one for it."""
         return bool({f"disk_stalled:{name}", f"follower_stalled:{name}"} & await self.alarms())
 
     async def leader(self, within_s: float = PATIENCE_S, *, other_than: str = "") -> str:
-        """Return the name of the leader on which a majority of the running nodes agrees."""
+        """Wait until a majority of the members follow one leader, and return its name."""
         found = ""
 
         async def agreed() -> bool:
@@ -321,7 +324,7 @@ class Cluster:
         return found
 
     async def converged(self, within_s: float = PATIENCE_S) -> str:
-        """Wait until all running nodes have applied the same entries and have the same state. Return its digest."""
+        """Wait until all running nodes have applied the same entries, and return their common state digest."""
         found = ""
 
         async def same() -> bool:
@@ -335,7 +338,7 @@ class Cluster:
             found = states.pop()[1]
             return True
 
-        await until(same, within_s, "all nodes having applied the same")
+        await until(same, within_s, "all nodes to apply the same entries")
         return found
 
 
@@ -347,9 +350,10 @@ async def run_command(
     inside: Sequence[str] = (),
     within_s: float = PATIENCE_S,
 ) -> tuple[int, str, str]:
-    """Run a `kvstore` command to its end. Return (exit code, stdout, stderr). Raises TimeoutError.
+    """Run a `kvstore` command and return (exit code, stdout, stderr). Raise TimeoutError after `within_s`.
 
-    `inside` is a command that runs another one elsewhere, such as `ip netns exec NAME`."""
+    `wrapper` is a command prefix, such as `ip netns exec NAME`.
+    """
     with TemporaryFile() as source, TemporaryFile() as out, TemporaryFile() as err:
         source.write(stdin)
         source.seek(0)

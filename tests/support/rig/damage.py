@@ -1,4 +1,4 @@
-"""Flips bits in the RocksDB table files or the log of a real node, and follows its repair."""
+"""Helpers that flip bits in a real node's log or RocksDB tables, and wait for the repair."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def flip_flushed_entry(data_dir: Path) -> int:
 
 
 async def clear_alarm(cluster: Cluster, name: str, kept: Path) -> None:
-    """Wait for a repaired node's alarm, delete the folder `kept` as an operator does, and wait until the alarm ends."""
+    """Wait for a repaired node's alarm, then clear it by deleting `damaged_dir`, as an operator would."""
     alarm = f"state_damaged:{name}"
 
     async def has_alarm() -> bool:
@@ -52,31 +52,33 @@ async def clear_alarm(cluster: Cluster, name: str, kept: Path) -> None:
 
     await until(has_alarm, _ALARM_S, f"the alarm {alarm}", _POLL_S)
     shutil.rmtree(kept)
-    await until(is_quiet, _ALARM_S, f"{alarm} ends after the damaged files are deleted", _POLL_S)
+    await until(is_quiet, _ALARM_S, f"{alarm} to clear after the damaged files were deleted", _POLL_S)
 
 
 class TableDamage:
-    """Damage to one node, which must be under load and scrub every `scrub_s` seconds. Call `flip`, then `repaired`."""
+    """Corrupts one node, which must be under load and scrub every `scrub_s` seconds.
+
+    Call `flip`, then `wait_for_repair`.
+    """
 
     def __init__(self, cluster: Cluster, name: str, chance: Random, scrub_s: float) -> None:
         self._cluster = cluster
         self._name = name
         self._chance = chance
         self._directory = cluster.nodes[name].data_dir / "state"
-        self._found_within_s = 2 * scrub_s + 10  # one scrub may just have passed the file, and a scrub takes time
+        self._found_within_s = 2 * scrub_s + 10  # allow for a scrub that has just passed the file
         self.flips = 0
 
     async def flip(self) -> None:
-        """Flip a bit anywhere in a table file. Waits until the node has one."""
+        """Wait until the node has a table file, then flip a random bit in it."""
 
         async def is_flipped() -> bool:
             return self._flip(in_records=False)
 
-        await until(is_flipped, self._found_within_s, f"{self._name} has a table file", _POLL_S)
+        await until(is_flipped, self._found_within_s, f"a table file on {self._name}", _POLL_S)
 
     async def repaired(self) -> None:
-        """Wait until the node has found the damage, raised its alarm and repaired itself. Then delete the damaged
-        files as an operator does, and wait until the alarm is off. Raises AssertionError."""
+        """Wait for the node to detect and repair the damage, then clear its alarm. Raise AssertionError on failure."""
         name = self._name
 
         async def is_repaired() -> bool:
@@ -86,37 +88,37 @@ class TableDamage:
             return status is not None and status.role in ("follower", "leader")
 
         await self.found()
-        await until(is_repaired, _REPAIR_S, f"{name} repairs itself", _POLL_S)
+        await until(is_repaired, _REPAIR_S, f"{name} to repair itself", _POLL_S)
         kept = list(self._directory.glob("damaged-*"))
-        assert len(kept) == 1, f"{name} was damaged once, but keeps {kept}"
-        assert any(kept[0].rglob("*.sst")), f"{name} has not kept its damaged table files in {kept[0]}"
+        assert len(kept) == 1, f"expected one damaged directory on {name}, found {kept}"
+        assert any(kept[0].rglob("*.sst")), f"{name} did not preserve its damaged table files in {kept[0]}"
         await clear_alarm(self._cluster, name, kept[0])
 
     async def found(self) -> None:
         """Wait until the node has noticed damage, and flip another bit whenever the last one turns out to be harmless.
 
         A flip is harmless if its file is deleted unread, for example by a compaction that had already passed it. The
-        first flip may also hit bytes that nobody reads, such as the padding of the footer. All later ones hit records.
+        first flip may also hit bytes that are never read, such as footer padding. All later ones hit records.
         """
         is_in_records = False
         while not self._is_noticed():
             is_overdue = time.monotonic() - self._flipped_at > self._found_within_s
             assert not (is_overdue and is_in_records), (
-                f"{self._name} has not noticed a flipped bit in {self._table} within {self._found_within_s:g} s"
+                f"{self._name} did not detect a flipped bit in {self._table} within {self._found_within_s:g} s"
             )
             if (is_overdue or not self._table.exists()) and self._flip(in_records=True):
                 is_in_records = True
             await asyncio.sleep(_POLL_S)
 
     def _is_noticed(self) -> bool:
-        """Return whether the state has a damage note, or its repair has started or ended."""
+        """Return whether the state is marked as damaged, is being repaired, or has been repaired."""
         return any(
             path.name.startswith(("repair", "damaged-")) or (path / "DAMAGED").exists()
             for path in self._directory.iterdir()
         )
 
     def _flip(self, *, in_records: bool) -> bool:
-        """Flip one bit in the current state. Returns False if it has no table file, or is known to be damaged."""
+        """Flip one bit in the current state. Return False if it has no table file or is known to be damaged."""
         try:
             current = (self._directory / "CURRENT").read_text().split()[0]
         except FileNotFoundError:  # a repair has just moved it

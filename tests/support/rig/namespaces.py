@@ -14,7 +14,7 @@ from tests.support.imports import ROOT
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.process import Process, wait_until
 
-# All ports are free in a new network namespace, and all processes in a PID namespace end with the first one.
+# A new network namespace has all ports free, and a PID namespace kills all its processes when the first one exits.
 _UNSHARE = ("unshare", "--map-root-user", "--net", "--pid", "--fork", "--mount-proc", "--kill-child")
 _DONE = "end of block"
 
@@ -27,7 +27,7 @@ def isolated_shell(directory: Path, *programs: str) -> Process:
     if missing := [name for name in (*programs, "ip", "unshare") if shutil.which(name) is None]:
         pytest.skip(f"needs {', '.join(missing)}")
     if subprocess.run([*_UNSHARE, "true"], capture_output=True, check=False).returncode:
-        pytest.skip("needs the right to create namespaces")
+        pytest.skip("needs permission to create namespaces")
     for name, target in {".venv": sys.prefix, "Procfile": ROOT / "Procfile", "examples": ROOT / "examples"}.items():
         (directory / name).symlink_to(target)
     environment = {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}", "no_proxy": "*"}

@@ -1,10 +1,10 @@
-"""A child process with a log file: a node, a service, a peer of a benchmark, or any other program.
+"""A child process with a log file, such as a node, a service or a benchmark peer.
 
     with Process(tmp_path / "gateway.log", python("kvstore.cli.main", "redis")) as gateway:
         gateway.wait_for_log("listening")
         assert gateway.stop() == 0
 
-If the block fails, the end of the log is printed. A process that still runs at the end of the block is killed.
+Leaving the block kills the process if it is still running. On an exception, the tail of its log is printed.
 """
 
 from __future__ import annotations
@@ -25,21 +25,21 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.forks import Fork, can_fork
 
 _T = TypeVar("_T")
-_POLL_S = 0.02  # short compared with every start, which takes 0.3 s and more
+_POLL_S = 0.02  # short relative to start-up, which takes at least 0.3 s
 _LOG_LINES_SHOWN = 40
 
 
 class ProcessError(AssertionError):
-    """A process has ended by itself, or has not done in time what it should. The message has the end of its log."""
+    """A process exited unexpectedly or timed out. The message includes the tail of its log."""
 
 
 def python(module: str, *arguments: str) -> list[str]:
-    """Return the command that runs a module with our own interpreter."""
+    """Return the command that runs `module` with the current interpreter."""
     return [sys.executable, "-m", module, *arguments]
 
 
 def limited(command: list[str], descriptors_max: int) -> list[str]:
-    """Return `command` as it would run after `ulimit -n`. 0: no limit of its own."""
+    """Wrap `command` in `ulimit -n`, unless `descriptors_max` is 0."""
     return ["sh", "-c", 'ulimit -n "$0"; exec "$@"', str(descriptors_max), *command] if descriptors_max else command
 
 
@@ -55,15 +55,15 @@ def launch(
 
 
 class Process:
-    """A program that can be started several times. Each start uses the attributes as they are at that moment.
+    """A restartable child process. Changes to its attributes take effect on the next start.
 
-    - `environment` is added to ours. A value of None removes a variable.
-    - `directory` is the working directory. The default is `working_directory()`, outside the checkout.
-    - `descriptors_max`: how many files it may open; 0 means as many as we may.
-    - `process` is None before the start, and after `reap`, `stop` or `kill`.
+    - `environment` extends the inherited environment. A value of None removes a variable.
+    - `directory` defaults to `working_directory()`, which is outside the checkout.
+    - `descriptors_max` limits the number of open files. 0 inherits the limit.
+    - `process` is None before `start`, and after `reap`, `stop` or `kill`.
     """
 
-    has_own_session = True  # so Ctrl-C reaches only us, and we stop the processes in order
+    has_own_session = True  # shield children from Ctrl-C, so that we can stop them in order
 
     def __init__(
         self,
@@ -92,13 +92,13 @@ class Process:
             print(self.describe(), file=sys.stderr)
         self.kill()
 
-    # --- start and end ------------------------------------------------------------------------------------------------
+    # --- lifecycle ----------------------------------------------------------------------------------------------------
 
     def start(self) -> Self:
         """Start the process, without waiting until it is ready."""
-        assert not self.running, f"{self.name} runs already"
+        assert not self.running, f"{self.name} is already running"
         self.reap()
-        outside = working_directory()  # this also sets PYTHONPATH, so it comes before the environment is read
+        outside = working_directory()  # sets PYTHONPATH, so call it before reading the environment
         environment = {**os.environ, **self.environment}
         with self.log_path.open("ab") as log:
             self._log_from = log.tell()
@@ -106,7 +106,7 @@ class Process:
                 limited(self.command, self.descriptors_max),
                 cwd=self.directory or outside,
                 env={name: value for name, value in environment.items() if value is not None},
-                # The pipe closes when we end, even if we are killed. A program with `--with-parent` then ends as well.
+                # The pipe closes even if we are killed, which stops programs run with `--with-parent`.
                 stdin=subprocess.PIPE,
                 stdout=log.fileno(),
                 stderr=log.fileno(),
@@ -120,22 +120,24 @@ class Process:
         self.process.send_signal(number)
 
     def reap(self, within_s: float = PATIENCE_S) -> int | None:
-        """Wait for the process to end. Return its exit code (negative: the signal), or None if there is no process.
-        Raises ProcessError if it does not end in time."""
+        """Wait for the process to exit and return its exit code, or None if there is no process.
+
+        A negative code is the signal that killed it. Raise ProcessError on timeout.
+        """
         process = self.process
         if process is None:
             return None
         try:
             code = process.wait(within_s)
         except subprocess.TimeoutExpired:
-            raise ProcessError(f"{self.name} did not end within {within_s:g} s\n{self.describe()}") from None
+            raise ProcessError(f"{self.name} did not exit within {within_s:g} s\n{self.describe()}") from None
         assert process.stdin is not None
         process.stdin.close()
         self.process = None
         return code
 
     def stop(self, number: int = SIGTERM) -> int | None:
-        """Send a signal if the process runs, and `reap` it. If that fails, the process is killed."""
+        """Signal the process and `reap` it, killing it if that fails."""
         process = self.process
         if process is None:
             return None
@@ -143,17 +145,17 @@ class Process:
         try:
             return self.reap()
         finally:
-            process.kill()  # does nothing if it has ended
+            process.kill()  # a no-op if it has exited
 
     def kill(self) -> None:
-        """Send SIGKILL if the process runs, and wait until it is gone."""
+        """Send SIGKILL and wait for the process to exit."""
         self.stop(SIGKILL)
 
     async def terminate(self) -> int | None:
-        """Do what `stop` does, without blocking the event loop."""
+        """Run `stop` without blocking the event loop."""
         return await asyncio.to_thread(self.stop)
 
-    # --- its state ----------------------------------------------------------------------------------------------------
+    # --- status and logs ----------------------------------------------------------------------------------------------
 
     @property
     def running(self) -> bool:
@@ -162,7 +164,7 @@ class Process:
 
     @property
     def exit_code(self) -> int | None:
-        """The exit code of a process that has ended and is not reaped yet. Otherwise None."""
+        """The exit code if the process has exited but has not been reaped, or else None."""
         return None if self.process is None else self.process.poll()
 
     @property
@@ -171,16 +173,16 @@ class Process:
         return self.process.pid
 
     def check(self) -> None:
-        """Raise ProcessError unless the process runs."""
+        """Raise ProcessError unless the process is running."""
         if not self.running:
-            raise ProcessError(f"{self.name} ended with code {self.exit_code}\n{self.describe()}")
+            raise ProcessError(f"{self.name} exited with code {self.exit_code}\n{self.describe()}")
 
     def log(self) -> str:
-        """Return the output of all starts."""
+        """Return the output of all runs."""
         return self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
 
     def has_logged(self, text: str, times: int = 1) -> bool:
-        """Return whether the output since the last start has this text. Raises ProcessError if it has ended."""
+        """Return whether the current run has logged `text` at least `times` times. Raise ProcessError if it exited."""
         self.check()
         with self.log_path.open("rb") as log:
             log.seek(self._log_from)
@@ -190,11 +192,11 @@ class Process:
         wait_until(f"{self.name} to log {text!r}", lambda: self.has_logged(text, times), [self])
 
     def wait_for_port(self, port: int, within_s: float = PATIENCE_S) -> None:
-        """Wait until something listens on this loopback port. Raises ProcessError."""
+        """Wait until the loopback port accepts connections. Raise ProcessError on exit or timeout."""
         wait_until(f"{self.name} to listen", lambda: _accepts(port), [self], within_s)
 
     def describe(self) -> str:
-        """Return a heading and the end of the log."""
+        """Return a status line followed by the tail of the log."""
         heading = f"--- {self.name}: {'running' if self.running else 'not running'}"
         return "\n".join([heading, *self.log().splitlines()[-_LOG_LINES_SHOWN:]])
 
@@ -202,8 +204,10 @@ class Process:
 def wait_until(
     what: str, look: Callable[[], _T | None], processes: Iterable[Process] = (), within_s: float = PATIENCE_S
 ) -> _T:
-    """Block until `look` returns a true value, and return it. Raises ProcessError if one of the processes ends first,
-    or if the time is over."""
+    """Block until `condition` returns a truthy value, and return that value.
+
+    Raise ProcessError on timeout, or if one of `processes` exits first.
+    """
     deadline, watched = time.monotonic() + within_s, list(processes)
     while True:
         for process in watched:

@@ -25,7 +25,7 @@ IS_SUPPORTED = sys.platform == "linux" and shutil.which("cc") is not None
 
 @functools.cache
 def preload_environment() -> dict[str, str]:
-    """Compile the library, and return the variables that load it. Return none if it is not supported."""
+    """Compile the library and return the environment variables that preload it, or {} if unsupported."""
     if not IS_SUPPORTED:
         return {}
     library, source = working_directory() / "read_errors.so", Path(__file__).with_suffix(".c")
@@ -34,7 +34,7 @@ def preload_environment() -> dict[str, str]:
 
 
 class ReadErrors:
-    """A switch for the files below `directory`, in all processes that were started with `environment`."""
+    """Injects read errors for files under `directory` into every process started with `environment`."""
 
     def __init__(self, directory: Path) -> None:
         self._flag = directory.resolve() / "read-errors"

@@ -1,12 +1,14 @@
-"""The programs of a shop as real processes on loopback: one at a time, or all together as a `Shop`.
+"""The shop's programs as real processes on loopback, individually or together as a `Shop`.
 
-sandbox = SandboxProcess(path)
-shop = Shop({Service.ORDERS: cluster}, sandbox_variables(sandbox.url))
-shop.add("psp", sandbox)
-shop.add("orders", ServiceProcess("orders", cluster.endpoints, path))
-async with shop:
-    shop.kill("orders", "n1 of orders")
-    await shop.start("orders", "n1 of orders")
+Example:
+
+    sandbox = SandboxProcess(path)
+    shop = Shop({Service.ORDERS: cluster}, sandbox_variables(sandbox.url))
+    shop.add("psp", sandbox)
+    shop.add("orders", ServiceProcess("orders", cluster.endpoints, path))
+    async with shop:
+        shop.kill("orders", "n1 of orders")
+        await shop.start("orders", "n1 of orders")
 """
 
 from __future__ import annotations
@@ -39,25 +41,27 @@ _P = TypeVar("_P", bound="ShopProcess")
 
 
 def sandbox_variables(url: str) -> dict[str, str]:
-    """Return the variables with which the order service and a worker take the test cards of the sandbox at `url`. The
-    auditor also needs `SANDBOX_BOOKS`."""
+    """Return the environment that points the order service and workers at the sandbox provider at `url`.
+
+    The auditor also needs `SANDBOX_AUDIT_OPTION`.
+    """
     return {"PAYMENT_PROVIDERS": PROVIDERS[0], "SANDBOX_PSP_URL": url}
 
 
 async def command(*arguments: str, stdin: str = "", main: str = "services", **environment: str) -> tuple[int, str]:
-    """Run `python -m MAIN …` to its end. Return (exit code, all output)."""
+    """Run `python -m MAIN …` and return (exit code, stdout + stderr)."""
     code, out, err = await run_command(*arguments, main=main, stdin=stdin.encode(), environment=environment)
     return code, out + err
 
 
 class ShopProcess(Process):
-    """A program of the shop. `async with` starts it and waits until it is ready, and can be used several times."""
+    """A shop program. As a reusable async context manager, it starts the process and waits until it is ready."""
 
     def __init__(self, log_path: Path, command: Sequence[str]) -> None:
         super().__init__(log_path, command, environment={"KVSTORE_CLUSTER_FILE": str(log_path.with_name("cluster-id"))})
 
     async def ready(self) -> None:
-        """Wait until the process does its work. Raises AssertionError."""
+        """Wait until the process is ready. Raise AssertionError on exit or timeout."""
         raise NotImplementedError
 
     async def __aenter__(self) -> Self:
@@ -72,7 +76,7 @@ class ShopProcess(Process):
 
 
 class HttpProcess(ShopProcess):
-    """A program that is ready when the path `wait_for` responds with 200. It keeps its port for all starts."""
+    """A server that is ready once the path `wait_for` returns 200. It keeps its port across restarts."""
 
     def __init__(self, name: str, path: Path, command: Sequence[str], port: int | None, wait_for: str) -> None:
         self.port = free_ports(1)[0] if port is None else port
@@ -94,19 +98,19 @@ class HttpProcess(ShopProcess):
 
 
 class ServiceProcess(HttpProcess):
-    """`async with ServiceProcess("orders", endpoints, tmp_path) as orders: ... orders.url`"""
+    """The HTTP service started by `python -m services NAME`."""
 
     def __init__(
         self, name: str, endpoints: str, path: Path, *arguments: str, wait_for: str = "/readyz", port: int | None = None
     ) -> None:
-        # The default is the port of `make run`. To connect the two services, give another --orders-url.
+        # Clear --orders-url, which defaults to the port of `make run`. Override it to connect the two services.
         of_users = ["--no-second-factor", f"--email-directory={path / 'mail'}", "--orders-url="]
         options = ["--endpoints", endpoints, *(of_users if name == "users" else []), *arguments]
         super().__init__(name, path, python("services", name, *options), port, wait_for)
 
 
 class SandboxProcess(HttpProcess):
-    """The sandbox provider, with its books in `path / "psp"`. It sends its webhooks to `orders_port`, if given."""
+    """The sandbox provider. It stores its data in `path / "psp"`, and sends webhooks to `orders_port` if set."""
 
     def __init__(self, path: Path, *arguments: str, orders_port: int = 0, port: int | None = None) -> None:
         webhooks = [f"--webhook-url=http://127.0.0.1:{orders_port}/v1/webhooks/sandbox"] if orders_port else []
@@ -115,7 +119,7 @@ class SandboxProcess(HttpProcess):
 
 
 class WorkerProcess(ShopProcess):
-    """`async with WorkerProcess(endpoints, tmp_path):`"""
+    """A background job worker."""
 
     def __init__(self, endpoints: str, path: Path, *arguments: str, name: str = "worker") -> None:
         super().__init__(path / f"{name}.log", python("services", "worker", "--endpoints", endpoints, *arguments))
@@ -124,18 +128,19 @@ class WorkerProcess(ShopProcess):
         async def says_so() -> bool:
             return self.has_logged('"working"')
 
-        await until(says_so, PATIENCE_S, "the worker begins")
+        await until(says_so, PATIENCE_S, "the worker to start")
 
 
 def nodes_of(service: Service) -> tuple[str, ...]:
-    """Return the names by which a `Shop` knows the nodes of a service's cluster."""
+    """Return the names that `Shop` uses for the nodes of a service's cluster."""
     return tuple(f"n{number} of {service}" for number in (1, 2, 3))
 
 
 class Shop:
-    """The programs of a shop, on clusters that run already. `async with` starts them, and kills them at the end.
+    """The shop's programs on already running clusters. `async with` starts them, and kills them on exit.
 
-    `environment` and `directory` are those of each program. `down` has the names that were killed and stay down.
+    `environment` and `directory` apply to every program. `down` names the processes that were killed on purpose and
+    have not been restarted.
     """
 
     def __init__(
@@ -176,20 +181,22 @@ class Shop:
             service.__exit__(kind, error, trace)
 
     def stop(self) -> None:
-        """Stop all programs with SIGTERM, the last one first."""
+        """Stop all programs with SIGTERM, in reverse order."""
         with ExitStack() as stack:
             for service in self.services.values():
                 stack.callback(service.stop)
 
     def kill(self, *names: str) -> None:
-        """Kill programs or nodes (SIGKILL), and wait until they are gone."""
+        """Send SIGKILL to the named programs or nodes, and wait for them to exit."""
         self.down.update(names)
         for name in names:
             self._processes()[name].kill()
 
     async def start(self, *names: str) -> None:
-        """Start programs or killed nodes together, and wait until they do their work. Raises AssertionError or
-        TimeoutError if they do not."""
+        """Start the named programs or nodes concurrently, and wait until they are ready.
+
+        Raise AssertionError or TimeoutError if they fail to start.
+        """
         self.down.difference_update(names)
         for name in names:
             if name in self.services:
@@ -204,8 +211,7 @@ class Shop:
                 await self.leader(_node(name)[1])
 
     async def leader(self, service: Service) -> str:
-        """Return the node that leads in the newest term that any node of this service knows. Raises AssertionError if
-        there is none."""
+        """Return the leader of the highest term known to the service's nodes. Raise AssertionError on timeout."""
         cluster, found = self.clusters[service], ""
 
         async def is_known() -> bool:
@@ -221,16 +227,16 @@ class Shop:
         return f"{found} of {service}"
 
     def check(self) -> None:
-        """Raise ProcessError if a process has ended by itself."""
+        """Raise ProcessError if a process has exited unexpectedly."""
         for name in self.fallen():
             self._processes()[name].check()
 
     def fallen(self) -> list[str]:
-        """Return the processes that ended by themselves."""
+        """Return the names of the processes that exited without being killed."""
         return sorted({name for name, one in self._processes().items() if not one.running} - self.down)
 
     def outcries(self) -> list[str]:
-        """Return the lines of the programs' logs with unexpected exceptions."""
+        """Return the programs' log lines that report an unexpected exception."""
         found = []
         for name, service in self.services.items():
             with service.log_path.open("rb") as log:

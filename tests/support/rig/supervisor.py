@@ -14,7 +14,7 @@ _RESTART_S = 0.5
 
 @asynccontextmanager
 async def supervised(cluster: Cluster) -> AsyncIterator[None]:
-    """Restart each node that exits by itself during the block, unless its exit code is final."""
+    """Restart any node that exits during the block, unless its exit code is in `FINAL_EXIT_CODES`."""
 
     async def supervise() -> None:
         while True:

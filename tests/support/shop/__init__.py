@@ -1,4 +1,4 @@
-"""The shop inside the test's process, on an embedded store. Begin with `shop.py`; `paid_shop.py` adds payments.
+"""An in-process shop on an embedded store. Start with `shop.py`; `paid_shop.py` adds payments.
 
-For a shop of real processes, see `tests/support/rig/shop.py`.
+To run the shop as separate processes, see `tests/support/rig/shop.py`.
 """

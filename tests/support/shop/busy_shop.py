@@ -1,5 +1,4 @@
-"""A store and a provider's books in which every possible history of an order has happened once.
-Used to test the auditor."""
+"""Test data for the auditor: a store and provider ledger with one order for each lifecycle scenario."""
 
 from __future__ import annotations
 
@@ -23,7 +22,7 @@ from tests.support.stores import embedded_store
 
 @dataclass(frozen=True)
 class Snapshot:
-    """Name -> order id; the names say what happened to the order. Records have lost their leases."""
+    """The store's records, without leases, and the provider's ledger. `orders` maps scenario names to order ids."""
 
     records: dict[bytes, bytes]
     charges: list[ChargeEntry]
@@ -37,7 +36,7 @@ class Snapshot:
 
 
 class FixedBooks:
-    """The provider's books as they were at that time."""
+    """A fixed copy of the provider's ledger, served in pages."""
 
     method = CARD
 
@@ -56,7 +55,7 @@ class FixedBooks:
 
 
 def take_snapshot() -> Snapshot:
-    """Takes some seconds."""
+    """Run every scenario in a temporary shop and capture the result. This takes several seconds."""
 
     async def run() -> Snapshot:
         with tempfile.TemporaryDirectory() as path:
@@ -81,7 +80,7 @@ def take_snapshot() -> Snapshot:
 
 
 async def be_busy(paid: PaidShop) -> dict[str, int]:
-    """Return the ids of the orders by name. The names say what happened to them."""
+    """Run the scenarios that need a worker, and return the order ids by scenario name."""
     staff, buyer = paid.staff, paid.buyer
     await paid.shop.stock(staff, "cup", 100, price=1250)
     await paid.shop.stock(staff, "pot", 50, price=4000)
@@ -129,7 +128,7 @@ async def be_busy(paid: PaidShop) -> dict[str, int]:
     await paid.did(staff, f"{path('returned')}/notes", {"text": "She prefers green."})
     await paid.becomes(order, state="completed", payment_status="partially_refunded")
 
-    # One of two units came back. Another return was closed, because nothing came.
+    # Only one of two units arrived back. A second return was closed because nothing arrived.
     order = await begin("short return", {"cup": 3}, "tok_ok")
     await paid.becomes(order, payment_status="paid")
     parcel = {"lines": some("cup", 3), "carrier": "Post", "tracking": "P"}
@@ -193,7 +192,7 @@ async def be_busy(paid: PaidShop) -> dict[str, int]:
         details = await paid.get(f"{path('refund failed')}/details", staff)
         return bool(details["needs_attention"])
 
-    await until(needs_attention, PATIENCE_S, "a refund that failed", poll_s=0.02)
+    await until(needs_attention, PATIENCE_S, "the refund to fail", poll_s=0.02)
 
     order = await begin("at the bank", {"cup": 1}, "tok_requires_action")
     await paid.payment_becomes(order, "requires_action")
@@ -202,13 +201,13 @@ async def be_busy(paid: PaidShop) -> dict[str, int]:
 
 
 async def _asleep(paid: PaidShop, orders: dict[str, int]) -> None:
-    """Add orders that stay as they are, because no worker runs any more."""
+    """Add orders that stay in an intermediate state because the workers have stopped."""
     order = await paid.placed({"cup": 1})
     orders["placed"] = order["id"]
     order = await paid.placed({"cup": 3})
     orders["just paid"] = order["id"]
     await paid.paid(order)
-    await paid.paid({"id": orders["at the bank"]}, "tok_ok")  # another card, which waits for the end of the first
+    await paid.paid({"id": orders["at the bank"]}, "tok_ok")  # a second card, queued behind the first
     pending = {"amount": 300, "reason": "late"}
     await paid.did(paid.staff, f"/v1/orders/{orders['second attempt']}/refunds", pending)
     order = await paid.placed({"cup": 1})
@@ -233,7 +232,7 @@ async def _with_tax_and_coupon(paid: PaidShop, orders: dict[str, int]) -> None:
 
 
 async def _expire(paid: PaidShop, order_id: int) -> None:
-    """Let an order expire, as its job would do later."""
+    """Expire an order now instead of waiting for its job."""
     from services.orders.order.order_store import OrderStore
     from services.orders.rules import cancellation_rules
     from services.orders.rules.draft import Draft

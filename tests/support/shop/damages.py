@@ -1,5 +1,8 @@
-"""Damages to a store and to the provider's books. Each is registered under the code of the check that must find it. Its
-function returns the key that the check must name."""
+"""Ways to corrupt a store or the provider's ledger, for testing the auditor.
+
+Each function is registered under the code of the check that must detect it, and returns the key that the check must
+report.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ LARGEST: Final = 2**53 - 1
 
 
 class Damaged:
-    """A correct store with the provider's books, which the damages change."""
+    """An initially consistent store and provider ledger, with helpers for corrupting them."""
 
     def __init__(self, store: kvstore.Client, snapshot: Snapshot) -> None:
         self.store = store
@@ -40,7 +43,7 @@ class Damaged:
         return found
 
     async def set(self, key: str, **fields: Any) -> str:
-        """Change fields of a record. Return its key."""
+        """Update fields of a record and return its key."""
         await self.put(key, {**await self.read(key), **fields})
         return key
 
@@ -65,14 +68,13 @@ class Damaged:
         return f"orders/{kind}/{self.orders[name]}/{number:06d}"
 
     async def line(self, name: str, position: int = 0, **fields: Any) -> str:
-        """Change a line of an order."""
+        """Update fields of an order line and return the order's key."""
         key = self.order(name)
         lines = (await self.read(key))["lines"]
         lines[position] |= fields
         return await self.set(key, lines=lines)
 
     def charge_of(self, name: str, attempt: int = 1) -> int:
-        """Return the place of a charge in the books."""
         key = f"{self.orders[name]}:{attempt}:authorise"
         return next(at for at, entry in enumerate(self.charges) if entry.key == key)
 
@@ -454,7 +456,7 @@ async def a_guest_has_a_coupon_for_customers(it: Damaged) -> str:
 async def one_customer_has_tried_a_hundred_cards(it: Damaged) -> str:
     paid = await it.read(it.part("payment", "returned"))
     declined = {**paid, "state": "failed", "authorised": 0, "failure": "stolen_card"}
-    for attempt in range(2, 202):  # with a good card after each
+    for attempt in range(2, 202):  # alternate declined and successful payments
         await it.put(
             it.part("payment", "returned", attempt), {**(paid if attempt % 2 else declined), "attempt": attempt}
         )
@@ -793,7 +795,7 @@ async def a_response_about_a_missing_order(it: Damaged) -> str:
     for key in await it.keys("orders/idem/"):
         if (await it.read(key))["location"] == f"/v1/orders/{it.orders['placed']}":
             return await it.set(key, location="/v1/orders/7")
-    raise AssertionError("no response names the order")
+    raise AssertionError("no stored response refers to the order")
 
 
 @damage("answered_order")
@@ -801,7 +803,7 @@ async def a_response_about_a_missing_grant(it: Damaged) -> str:
     for key in await it.keys("orders/idem/"):
         if (await it.read(key))["location"] == f"/v1/orders/{it.orders['second attempt']}/grants/1":
             return await it.set(key, location=f"/v1/orders/{it.orders['second attempt']}/grants/2")
-    raise AssertionError("no response names the grant")
+    raise AssertionError("no stored response refers to the grant")
 
 
 @damage("answered_order")
@@ -811,7 +813,7 @@ async def a_response_about_another_users_order(it: Damaged) -> str:
             other = "orders/idem/999 " + key.partition(" ")[2]
             await it.put(other, await it.read(key))
             return other
-    raise AssertionError("no response names the order")
+    raise AssertionError("no stored response refers to the order")
 
 
 @damage("ordered_cart")
@@ -1081,7 +1083,7 @@ async def an_admin_without_any_entry(it: Damaged) -> str:
 
 @damage("forged_role")
 async def a_customer_with_a_token_of_staff(it: Damaged) -> str:
-    await _account(it, LARGEST, "customer")  # a small id may be that of the shop's own staff
+    await _account(it, LARGEST, "customer")  # a small id could belong to existing staff
     key = "orders/audit/entry/0000000000000001/a"
     await it.put(key, {**await it.read((await it.keys("orders/audit/entry/"))[0]), "actor": LARGEST, "origin_hash": ""})
     return key

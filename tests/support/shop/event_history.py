@@ -20,7 +20,7 @@ from services.orders.records.stock import read_in_flight
 from services.users.records import EVENTS
 
 _FIGURES = ("on_hand", "reserved", "allocated")
-# The records whose changes have events. The group is the id in the subject.
+# Keys whose changes must emit an event, with the type of its subject. The capture group is the subject's id.
 _TOLD = (
     (re.compile(r"orders/(?:order-event|order-note)/(\d+)/"), "orders"),
     (re.compile(r"orders/user-orders/\d+/\d+/(\d+)"), "orders"),
@@ -31,13 +31,15 @@ _TOLD = (
 
 
 def assert_has_type(data: dict[str, Any], kind: type) -> None:
-    """Check that the data of an event has the type of the OpenAPI document, and no field that this type lacks."""
+    """Assert that event data matches its OpenAPI type and has no extra fields."""
     assert json.loads(msgspec.json.encode(msgspec.convert(data, kind))) == data
 
 
 async def check_every_change_has_its_event(store: kvstore.Client) -> set[re.Pattern[str]]:
-    """Check that each transaction has an event for each thing that it changed, and that the events of stock add up to
-    the stock. The store must still have its whole history. Return the kinds of records that never changed."""
+    """Check that every change emitted an event in its transaction, and that stock events add up to the stock levels.
+
+    The store must not have been compacted. Return the key patterns that no change matched.
+    """
     told: dict[int, set[str]] = defaultdict(set)
     stock: Counter[str] = Counter()
     for log, types in ((EVENT_LOG, ORDER_TYPES), (EVENTS, USER_TYPES)):
@@ -65,7 +67,7 @@ async def check_every_change_has_its_event(store: kvstore.Client) -> set[re.Patt
                 if found := pattern.match(change.key.decode(errors="replace")):
                     seen.add(pattern)
                     if f"{kind}/{quote_segment(name := unquote(found[1]))}" not in told[change.revision]:
-                        # Units in flight may move to this counter, which changes no figure (`records/stock.py`).
+                        # Moving in-flight units to this counter leaves the levels unchanged (`records/stock.py`).
                         assert change.key == reserved_key(name), f"{change.key!r} has no event"
                         before, after = [await _reserved(store, name, change.revision - back) for back in (1, 0)]
                         assert before == after, f"{change.key!r} has no event"

@@ -1,4 +1,4 @@
-"""Checks that items, handles and pictures agree with the products."""
+"""A check that items, handles and images are consistent with their products."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from services.admin.audit.view import View
 
 
 async def check_indexes(store: kvstore.Client) -> int:
-    """Run the auditor's checks of the catalogue. Return the number of products."""
+    """Run the auditor's catalogue checks and return the number of products."""
     findings = Findings()
     count, _ = await check_catalogue(View(store, 0, findings))
     assert not findings.violations, findings.violations

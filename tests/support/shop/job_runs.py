@@ -1,4 +1,4 @@
-"""Lets a test read jobs, and call a handler without a worker."""
+"""Helpers for reading jobs and calling their handlers without a worker."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ decode_parked = msgspec.json.Decoder(unstable.ParkedJob).decode
 
 
 def run_of(store: kvstore.Client, service: Service, record: kvstore.Record) -> unstable.JobRun:
-    """Return an attempt at the job of a record, by a worker that never loses its lease."""
+    """Return a run of the job stored in `record`, as if by a worker that never loses its lease."""
     queue = queue_of(service)
     return unstable.JobRun(store, queue, record, kvstore.absent(queue.workers_prefix))
 
 
 def write_of(job: unstable.Job) -> kvstore.Put:
-    """Return the write of a job of the order service."""
+    """Return the `Put` that enqueues `job` for the order service."""
     return queue_of(Service.ORDERS).write(job)

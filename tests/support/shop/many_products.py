@@ -1,4 +1,4 @@
-"""As many products as an order may have, with the longest texts."""
+"""The maximum number of products in an order, with maximum-length names and SKUs."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.inputs import ProductInput, VariantInput
 
 SKUS = [f"Sku{number:05}" + "😀" * (SKU_BYTES_MAX // 4 - 2) for number in range(LINES_MAX)]
-COOKIE_SKUS = [f"Sku{number:03}".ljust(64, "x") for number in range(LINES_MAX)]  # they fill the cookies of a guest
-LONGEST_NAME = "😀" * 200  # of a carrier, and the like
+COOKIE_SKUS = [f"Sku{number:03}".ljust(64, "x") for number in range(LINES_MAX)]  # enough to fill a guest's cookies
+LONGEST_NAME = "😀" * 200  # for carriers and similar fields
 LONGEST_ITEM_NAME = "😀" * ITEM_NAME_CHARS_MAX
 
 
 async def stock_all(
     store: kvstore.Client, name: str = LONGEST_ITEM_NAME, description: str = "", skus: list[str] = SKUS
 ) -> None:
-    """Write the products `skus`, each with ten million units at 10,000 euros."""
+    """Create a product for each SKU, with ten million units at 10,000 euros each."""
     catalogue = Catalogue(store)
 
     async def write(sku: str) -> None:
@@ -31,5 +31,4 @@ async def stock_all(
 
 
 def each(quantity: int, **more: str) -> list[dict[str, object]]:
-    """Return lines with this quantity of each of the products."""
     return [{"sku": sku, "quantity": quantity, **more} for sku in SKUS]

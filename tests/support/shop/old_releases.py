@@ -1,4 +1,4 @@
-"""Turns an order into the records that 1.0.0 and 2.0.0 would have stored, for tests of the migrations."""
+"""Helpers for migration tests that rewrite an order as 1.0.0 or 2.0.0 would have stored it."""
 
 from __future__ import annotations
 
@@ -17,8 +17,10 @@ from services.orders.rules.draft import Draft
 
 
 async def without_grants(store: kvstore.Client, order_id: int, **refund_fields: Any) -> None:
-    """Move the purpose of each grant into its refunds, delete the grants with their events, and reset the migrations.
-    Each refund also gets `refund_fields`."""
+    """Fold each grant into its refunds, delete the grants and their events, and reset the migration cursor.
+
+    `refund_fields` are set on every refund.
+    """
 
     async def read(prefix: bytes) -> dict[bytes, Any]:
         return {one.key: msgspec.json.decode(one.value) async for one in store.scan(prefix=prefix)}

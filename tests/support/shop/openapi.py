@@ -1,4 +1,4 @@
-"""The OpenAPI documents of the services, read without a store."""
+"""The services' OpenAPI documents, generated without a store."""
 
 from __future__ import annotations
 

@@ -1,12 +1,12 @@
-"""Finds the command lines of the pages in docs/shop, and runs them as a reader would: in a shell, with curl.
+"""Extract the curl examples from docs/shop and run them in a shell, as a reader would.
 
-A line in a ```sh block is run by a test if it begins with `curl`. It may continue over several lines, as in a shell. It
-ends with a comment that has the expected status, and the values to remember from the response:
+Every command in a ```sh block that starts with `curl` is run, and may span several lines. It must end with a comment
+that gives the expected status and any values to capture from the response:
 
     curl $ORDERS/v1/orders/$ORDER --oauth2-bearer $TOKEN        # 200 TOTAL=.total
 
-`.total` is a field of the body (`.data.0.id` goes deeper). If the response to a GET does not have that field yet, the
-line is repeated until it does. `until X` is for a stream of events: the line ends when the event X has arrived.
+`.total` is a path into the JSON body, and may be nested (`.data.0.id`). A GET is repeated until the field appears. For
+an event stream, `until X` stops the command once event X arrives.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _HEADER: Final = re.compile(rb"\AHTTP/1\.1 (\d{3}).*?\r\n\r\n", re.DOTALL)
 
 
 class Line(Struct, frozen=True):
-    """One command of the page. `keep` maps variables to the places of their values in the response."""
+    """A documented command. `captures` maps shell variables to JSON paths in the response."""
 
     number: int
     command: str
@@ -51,7 +51,7 @@ def functions_of(page: str) -> str:
 
 
 def lines_of(page: str) -> list[Line]:
-    """Return the lines to run. Raises ValueError for a curl line without an expected status."""
+    """Return the page's curl commands. Raise ValueError if one has no expected status."""
     found: list[Line] = []
     for block in _BLOCK.finditer(page):
         first = page.count("\n", 0, block.start(1)) + 1
@@ -85,19 +85,19 @@ def _line(number: int, text: str) -> Line:
 
 
 class Shell:
-    """Runs lines one after the other. `variables` are shared by all of them."""
+    """Runs commands in sequence, carrying `variables` from one to the next."""
 
     def __init__(self, functions: str, variables: dict[str, str], directory: Path) -> None:
         self._functions = functions
         self._directory = directory
         self.variables = variables
-        # Print what a reader would see, and limit the time.
+        # Include the response headers, hide the progress meter, and set a timeout.
         (directory / ".curlrc").write_text("silent\nshow-error\ninclude\nmax-time = 30\n")
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         self._environment = {"PATH": path, "CURL_HOME": str(directory), "NO_PROXY": "*"}
 
     async def run(self, line: Line) -> None:
-        """Run a line. Raises AssertionError with its number if the response differs from the page."""
+        """Run a command. Raise AssertionError if the response is not the documented one."""
 
         async def answered() -> bool:
             status, body = await self._answer(line)
@@ -111,7 +111,7 @@ class Shell:
                 self.variables[name] = value
             return True
 
-        await until(answered, PATIENCE_S, f"the response that line {line.number} of the page waits for", poll_s=0.05)
+        await until(answered, PATIENCE_S, f"the expected response to line {line.number} of the page", poll_s=0.05)
 
     async def _answer(self, line: Line) -> tuple[int, bytes]:
         process = await asyncio.create_subprocess_exec(

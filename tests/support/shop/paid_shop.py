@@ -45,9 +45,11 @@ ADDRESS = {"name": "Ada", "line1": "1 Street", "postal_code": "12345", "city": "
 
 
 class PaidShop:
-    """`async with PaidShop(store, tmp_path) as paid` starts it. The keyword arguments are the sandbox's settings for
-    failures. `paid.shop` is the usual `Shop`, and `paid.worker` is the worker that was started last. With
-    `all_methods` the shop also has the sandbox's page and QR code, bank transfer, and cash on delivery."""
+    """A `Shop` with payments. Start it with `async with PaidShop(store, tmp_path)`.
+
+    Extra keyword arguments configure the sandbox's fault injection. `all_methods` adds the sandbox's hosted page and QR
+    code, bank transfer, and cash on delivery. `worker` is the most recently started worker.
+    """
 
     def __init__(
         self,
@@ -84,8 +86,7 @@ class PaidShop:
 
     async def __aenter__(self) -> PaidShop:
         async with AsyncExitStack() as stack:
-            # The provider must know the address before the service starts. So the port is kept, and nobody else gets
-            # it.
+            # Reserve the port now, because the provider needs the webhook URL before the service starts.
             listener = stack.enter_context(get_unused_port_socket("127.0.0.1"))
             url = f"http://127.0.0.1:{listener.getsockname()[1]}/v1/webhooks/sandbox" if self._webhooks else ""
             options = psp_options(self._path, webhook_url=url, settings=self._psp_settings)
@@ -109,7 +110,7 @@ class PaidShop:
             await stack.enter_async_context(self.shop)
             self.session = await stack.enter_async_context(aiohttp.ClientSession())
             self.provider = self.open_provider(self.session)
-            # For tests that read the provider's books: the response must come even on a busy machine.
+            # A client with a long timeout, so that tests can read the provider's ledger even on a busy machine.
             url = str(self.psp.make_url(""))
             self.books = SandboxProvider(self.session, url, API_KEY, [WEBHOOK_SECRET], timeout_s=PATIENCE_S)
             self.start_workers(self._workers)
@@ -133,7 +134,7 @@ class PaidShop:
         return StoreCredit(session, str(self.shop.users.make_url("")), CREDIT_SECRETS.copy)
 
     def capture_separately(self) -> None:
-        """From now on, the provider does not declare that it can capture at once."""
+        """Stop the provider from advertising immediate capture."""
         assert isinstance(self.provider, SandboxProvider)
         abilities = CARD.abilities - {Ability.CAPTURE_AT_ONCE}
         self.provider.method = msgspec.structs.replace(CARD, abilities=abilities)
@@ -153,8 +154,7 @@ class PaidShop:
         return asyncio.create_task(self.worker.run())
 
     def start_patient_worker(self) -> None:
-        """Start a worker that makes no second attempt on a busy machine: it waits for the provider, and keeps its
-        lease."""
+        """Start a worker with a long provider timeout and lease, so that a busy machine cannot cause retries."""
         self.provider, self._lease_s = self.books, PATIENCE_S
         self.start_workers(1)
 
@@ -168,7 +168,7 @@ class PaidShop:
             await asyncio.wait(self._working)
         self._working = []
 
-    # --- commands of customers and staff ------------------------------------------------------------------------------
+    # --- customer and staff requests ----------------------------------------------------------------------------------
 
     async def say(self, who: Person, path: str, body: dict[str, Any] | None = None) -> ClientResponse:
         """Send an idempotent POST to the order service."""
@@ -194,12 +194,12 @@ class PaidShop:
         return order
 
     async def paid(self, order: dict[str, Any], token: str = "tok_ok", **more: Any) -> dict[str, Any]:
-        """Pay an order: as its buyer, or as staff if the money is to be captured later."""
+        """Pay for an order as its buyer, or as staff if capture is manual."""
         who = self.staff if more.get("capture") == "manual" else self.buyer
         return await self.did(who, f"/v1/orders/{order['id']}/payments", {"token": token, **more})
 
     async def becomes(self, order: dict[str, Any], **expected: Any) -> dict[str, Any]:
-        """Wait until the order has these fields. Return it."""
+        """Wait until the order has the expected field values, and return it."""
         found: dict[str, Any] = {}
 
         async def is_so() -> bool:
@@ -213,7 +213,7 @@ class PaidShop:
         return found
 
     async def end_time_to_pay(self, order: dict[str, Any]) -> None:
-        """Let the time to pay an order end now. With a short `pay_within_s`, a test would race the clock."""
+        """Move the order's payment deadline to now, which avoids racing a short `pay_within_s`."""
 
         async def body(txn: kvstore.Transaction) -> None:
             record = await txn.get(order_key(int(order["id"])))
@@ -230,11 +230,11 @@ class PaidShop:
             found.update(await self.get(f"/v1/orders/{order['id']}/payments/{attempt}"))
             return bool(found["state"] == state)
 
-        await until(is_so, PATIENCE_S, f"a payment that is {state}", poll_s=0.02)
+        await until(is_so, PATIENCE_S, f"a payment in state {state}", poll_s=0.02)
         return found
 
     async def stock_of(self, sku: str) -> tuple[int, int, int]:
-        """Return the numbers on hand, reserved and allocated."""
+        """Return the units (on hand, reserved, allocated)."""
         level = (await Catalogue(self._store).stocks([sku], for_staff=True))[sku]
         return level.on_hand, level.reserved, level.allocated
 
@@ -244,7 +244,7 @@ class PaidShop:
         return [event["type"] for event in reversed(page["data"])]
 
     async def fail_refund(self) -> None:
-        """Wait until the provider has a refund, and let it fail. It must be the only one."""
+        """Wait for the provider to receive exactly one refund, then make it fail."""
 
         async def is_there() -> bool:
             return bool(await self.books.refunds())

@@ -1,7 +1,7 @@
-"""Runs the parts of the shop in this process as `python -m services access` lets them run: each with its own rights.
+"""Per-program access keys for the in-process shop, with the permissions that `python -m services access` grants.
 
-So if a program lacks a right, the test that needs it fails with `access_denied`. The test's own client is the one of
-the embedded store, and may do everything.
+If a program lacks a permission, any test that needs it fails with `access_denied`. The test's own client is
+unrestricted.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ _clients: WeakKeyDictionary[kvstore.Client, dict[str, kvstore.Client]] = WeakKey
 
 @asynccontextmanager
 async def with_programs(store: kvstore.Client) -> AsyncIterator[kvstore.Client]:
-    """Give each program an access key of the embedded store. `as_program` finds the clients that use them."""
+    """Create an access key and a client for each program. Use `as_program` to retrieve a client."""
     made = {name: _client(cast(EmbeddedClient, store), name) for name in _PROGRAMS}
-    await asyncio.gather(  # these are one log entry
+    await asyncio.gather(  # batched into one log entry
         store.access_add("admin", admin=True),
         *(store.access_add(name, secret=_SECRET, **PERMISSIONS[name].as_arguments()) for name in _PROGRAMS),
     )
@@ -38,7 +38,7 @@ async def with_programs(store: kvstore.Client) -> AsyncIterator[kvstore.Client]:
 
 
 def as_program(store: kvstore.Client, name: str) -> kvstore.Client:
-    """Return the client of one of `_PROGRAMS`. If the store has no access keys, return `store`."""
+    """Return the named program's client, or `store` itself if it has no access keys."""
     return _clients[store][name] if store in _clients else store
 
 

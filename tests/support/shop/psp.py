@@ -1,4 +1,4 @@
-"""The sandbox provider in this process, its adapter, and a merchant who receives its webhooks."""
+"""An in-process sandbox provider, with its adapter and a webhook receiver."""
 
 from __future__ import annotations
 
@@ -24,30 +24,30 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 
 API_KEY, WEBHOOK_SECRET = SECRETS["SANDBOX_PSP_API_KEY"], encode_secret(SECRETS["SANDBOX_PSP_WEBHOOK_SECRETS"].encode())
-# How long to wait for a response that does not come. Real responses take a few milliseconds.
+# For requests that are expected to time out. Real responses take a few milliseconds.
 IMPATIENT_S = 0.3
 _orders = count(1)
 
 
 def psp_options(path: Path, **more: Any) -> Options:
-    """Return options of the sandbox, with its books in `path / "psp"`."""
+    """Return options for a sandbox that stores its data in `path / "psp"`."""
     return Options(**{"data_dir": path / "psp", "api_key": API_KEY, "webhook_secrets": (WEBHOOK_SECRET,), **more})
 
 
 def a_payment(token: str = "tok_ok", amount: int = 1000, *, order: int | None = None) -> Authorise:
-    """Return a payment of a new order, unless one is given."""
+    """Return an authorisation request for `order`, or for a new order by default."""
     key = request_key(next(_orders) if order is None else order, 1, Operation.AUTHORISE)
     return Authorise(key=key, amount=amount, currency="EUR", token=token, reference="Order 0A2C-4E6G")
 
 
 def of(authorise: Authorise, operation: Operation, number: int = 1) -> str:
-    """Return the key of another operation on the same payment."""
+    """Return the request key for another operation on the same payment."""
     order, attempt, _ = authorise.key.split(":")
     return request_key(int(order), int(attempt), operation, number)
 
 
 class Merchant:
-    """Receives webhooks. Answers with the next status in `answers`, and with 204 when that is empty."""
+    """Records webhooks. It responds with the next status in `statuses`, or 204 once those run out."""
 
     def __init__(self) -> None:
         self.taken: list[tuple[CIMultiDictProxy[str], bytes]] = []
@@ -58,12 +58,11 @@ class Merchant:
 
     @property
     def told(self) -> list[tuple[str, str]]:
-        """The (kind, key) of each delivery, in order."""
+        """The (type, key) of each delivery, in order."""
         taken = [json.loads(body) for _, body in self.taken]
         return [(event["type"], event["key"]) for event in taken]
 
     async def has(self, number: int) -> None:
-        """Wait until this many deliveries have arrived."""
 
         async def enough() -> bool:
             return len(self.taken) >= number
@@ -76,8 +75,10 @@ class Merchant:
 
 
 class Psp:
-    """`async with Psp(tmp_path, hold_ms=60_000, …) as psp` starts the provider. The keyword arguments are those of
-    `Settings`. To restart it, leave the block and enter another one with the same directory."""
+    """The sandbox provider as an async context manager. Extra keyword arguments are passed to `Settings`.
+
+    To simulate a restart, exit the block and open a new `Psp` on the same directory.
+    """
 
     def __init__(self, path: Path, *, wants_webhooks: bool = True, **settings: Any) -> None:
         self._path = path
@@ -99,7 +100,7 @@ class Psp:
             self._stack = stack.pop_all()
         self.url = str(self.server.make_url("/")).rstrip("/")
         self.provider = self.connect()
-        self.impatient = self.connect(timeout_s=IMPATIENT_S)  # for a response that does not come
+        self.impatient = self.connect(timeout_s=IMPATIENT_S)
         return self
 
     async def __aexit__(
@@ -111,7 +112,7 @@ class Psp:
         return SandboxProvider(self.session, self.url, api_key, [WEBHOOK_SECRET], timeout_s=timeout_s)
 
     async def ask(self, method: str, path: str, **more: Any) -> tuple[int, Any]:
-        """Send a request with the API key. Return the status and the JSON."""
+        """Send an authenticated request and return (status, JSON body)."""
         headers = {"Authorization": f"Bearer {API_KEY}", **more.pop("headers", {})}
         async with self.session.request(method, self.url + path, headers=headers, **more) as response:
             return response.status, await response.json()
@@ -122,7 +123,7 @@ class Psp:
         return part
 
     async def settled(self, **expected: int) -> None:
-        """Wait until the webhooks have ended in these ways."""
+        """Wait until the counts of webhook outcomes match `expected`."""
 
         async def like_this() -> bool:
             counts = await self.counted("webhooks")
@@ -131,7 +132,7 @@ class Psp:
         await until(like_this, PATIENCE_S, f"webhooks {expected}", poll_s=0.01)
 
     async def authorised(self, request: Authorise) -> Charge:
-        """Return the charge of a request, which must be authorised at once."""
+        """Authorise a payment, which must succeed immediately, and return its charge."""
         result = await self.provider.authorise(request)
         assert isinstance(result, Succeeded), result
         return result.charge

@@ -1,4 +1,4 @@
-"""A service with two endpoints and no store, and clients that send it exactly the given bytes."""
+"""A minimal HTTP service without a store, and a client that sends it raw bytes."""
 
 from __future__ import annotations
 
@@ -37,12 +37,12 @@ class Large(Struct, frozen=True):
 class Things:
     @post("/things", {200: Thing})
     async def make(self, call: Call, body: Thing) -> web.Response:
-        """Make a thing"""
+        """Create a thing"""
         return json_response(msgspec.json.encode(body))
 
     @get("/large", {200: Large})
     async def read_large(self, call: Call) -> web.Response:
-        """Read more than the system's buffers hold"""
+        """Return a body larger than the socket buffers"""
         return json_response(msgspec.json.encode(Large("x" * 20_000_000)))
 
 
@@ -53,14 +53,14 @@ class Response(NamedTuple):
 
 
 class Client:
-    """One connection, which sends exactly the given bytes."""
+    """A connection that sends raw bytes."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader = reader
         self.writer = writer
 
     async def send(self, request: bytes = b"") -> Response:
-        """Send these bytes, and return the next response. Its status is 0 if the connection is closed."""
+        """Send `request` and return the next response, which has status 0 if the connection was closed."""
         self.writer.write(request)
         async with asyncio.timeout(PATIENCE_S):
             try:
@@ -73,7 +73,7 @@ class Client:
         return Response(int(first.split()[1]), headers, body)
 
     async def status(self, request: bytes = b"") -> int:
-        """Send these bytes, and return the status of the next response, or 0 if the connection is closed."""
+        """Send `request` and return only the response's status."""
         return (await self.send(request)).status
 
 
@@ -84,7 +84,7 @@ class Service:
         self._stack = stack
 
     async def client(self, request: bytes = b"") -> Client:
-        """Open a connection, and send these bytes. The client reads only when it is asked to, up to 4 KiB ahead."""
+        """Connect and send `request`. The client reads on demand, buffering at most 4 KiB ahead."""
         reader, writer = await asyncio.open_connection(*self._address, limit=2048)
         self._stack.push_async_callback(_closed, writer)
         writer.write(request)
@@ -99,7 +99,7 @@ async def _closed(writer: asyncio.StreamWriter) -> None:
 
 @asynccontextmanager
 async def service() -> AsyncIterator[Service]:
-    """A service without a store. These endpoints need none."""
+    """Run the service with a store client that never connects."""
     async with kvstore.connect("127.0.0.1:1") as store, AsyncExitStack() as stack:
         api = Api("Things", "For tests.", Tokens(SigningKeys(store)), Idempotency(store, owners.Service.ORDERS))
         api.add(Things(), tag="Things")

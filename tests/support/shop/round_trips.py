@@ -1,9 +1,9 @@
-"""Counts the sequential round trips to the store (the critical path) of work in this process, without a clock.
+"""Count the sequential store round trips (the critical path) of in-process work, without using a clock.
 
-Every request to the store is held until nothing else can run. Then all held requests are sent together, which is one
-round trip. So concurrent requests count once, and those of a worker count if a customer waits for them.
+Store requests are held until nothing else can run, and then released together as one round trip. Concurrent requests
+therefore count once, and a worker's requests count if a customer is waiting for them.
 
-It needs a selector event loop, which `pytest.mark.idle_clock` provides.
+This requires a selector event loop, which `pytest.mark.idle_clock` provides.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ async def round_trips(clients: Collection[kvstore.Client]) -> AsyncIterator[list
     loop: Any = asyncio.get_running_loop()
     trips: list[list[object]] = []
     held: list[tuple[object, asyncio.Event]] = []
-    running = 0  # requests of any client, also the sandbox provider's. The store's threads work on them
+    running = 0  # requests in flight from any client, including the sandbox provider
 
     def gated(send: Callable[..., Awaitable[object]]) -> Callable[..., Awaitable[object]]:
         async def wait_and_send(client: kvstore.Client, request: object, *arguments: object) -> object:

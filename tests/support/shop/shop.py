@@ -1,4 +1,4 @@
-"""Both services in this process on one embedded store or on two, with helpers to call them."""
+"""The user and order services, running in-process on one or two embedded stores."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ from tests.support.shop.programs import as_program
 PASSWORD = "correct horse battery staple"
 _EVENTS_SECRET = new_secret()
 CREDIT_SECRETS = [new_secret()]
-# Ids of users. They begin above the small ids that tests write by hand for "another user".
+# Start above the small ids that tests hard-code for other users.
 _numbers = itertools.count(1_000_001)
 
 NO_BUDGET = kvstore.Put(BUDGET_KEY, encode(StoredBudget(100, 10**9, 10**9)))  # for tests with many unpaid orders
@@ -71,7 +71,7 @@ class Person:
 
     @property
     def at_users(self) -> dict[str, str]:
-        """The headers for the user service. `headers` are those for the order service."""
+        """Headers for the user service. Use `headers` for the order service."""
         return {"Authorization": f"Bearer {self.account_token}"}
 
     @property
@@ -79,13 +79,12 @@ class Person:
         return {"Authorization": f"Bearer {self.token}"}
 
     def once(self, key: str | None = None) -> dict[str, str]:
-        """Return headers with an Idempotency-Key, which is new unless one is given. A command with them counts for any
-        version of an order."""
+        """Return `headers` plus an Idempotency-Key (random by default) and `If-Match: *`."""
         return {**self.headers, "Idempotency-Key": key or uuid.uuid4().hex, "If-Match": "*"}
 
 
 class Clock:
-    """The user service's clock: the real time plus `ahead_s`. Stop it if a slow machine could change the result."""
+    """The user service's clock: real time plus `ahead_s`. Call `stop` to freeze it in timing-sensitive tests."""
 
     def __init__(self) -> None:
         self.ahead_s = 0.0
@@ -99,7 +98,7 @@ class Clock:
 
 
 class Outbox:
-    """A mailer that keeps its emails."""
+    """A mailer that records emails, after failing the next `failures` attempts."""
 
     def __init__(self) -> None:
         self.mails: list[EmailMessage] = []
@@ -114,7 +113,7 @@ class Outbox:
         self._came.set()
 
     async def next(self, kind: str) -> EmailMessage:
-        """Wait for an email of this kind, remove the first one, and return it."""
+        """Wait for an email of this kind, then remove and return the oldest one."""
         async with asyncio.timeout(PATIENCE_S):
             while True:
                 for message in self.mails:
@@ -126,16 +125,17 @@ class Outbox:
 
 
 def _server(app: web.Application, listener: socket.socket | None) -> TestServer:
-    """A server on `listener`, a socket that is bound already. Without it, on any free port."""
+    """Return a server on the already bound `listener`, or on any free port."""
     return TestServer(app, socket_factory=lambda *_: listener) if listener is not None else TestServer(app)
 
 
 class Shop:
-    """Both services, each with its own access key if the store has them (`programs.py`).
+    """Both services, each using its own access key if the store has any (see `programs.py`).
 
-    `customer`, `staff` and `admin` return people with tokens but without accounts. That is enough for orders, and saves
-    the time for hashing a password. `register` creates a real account. Staff also have a session, because their
-    changes at the user service need one."""
+    `customer`, `staff` and `admin` return users with tokens but no accounts, which is enough for orders and avoids
+    hashing a password. Staff also get a session, which the user service requires for changes. Use `register` to create
+    a real account.
+    """
 
     def __init__(
         self,
@@ -150,8 +150,11 @@ class Shop:
         requires_second_factor: bool = False,
         erased_list: Path | None = None,
     ) -> None:
-        """With `store_of_users`, the user service has that store, and `store` is only for orders. `allowance` is that
-        of the user service. Without `tells_orders`, it has no background work that sends events."""
+        """Create the services without starting them.
+
+        `store_of_users` gives the user service a separate store, and `allowance` is also passed to that service. With
+        `notifies_orders=False`, it sends no events to the order service.
+        """
         self.store, self.store_of_users = store, store_of_users or store
         self.users_store, self.orders_store = as_program(self.store_of_users, "users"), as_program(store, "orders")
         self._with_users = with_users
@@ -161,7 +164,7 @@ class Shop:
         self._access_log = AccessLog("tests", self._access_lines)
         orders_socket = orders_socket or get_unused_port_socket("127.0.0.1")
         self.secrets = [_EVENTS_SECRET]
-        """The secrets that sign the events of the user service to the order service."""
+        """The secrets that sign the user service's events for the order service."""
         orders_settings = orders_settings or OrdersSettings()
         providers = orders_settings.providers or (open_sandbox,)
         orders_settings = msgspec.structs.replace(orders_settings, providers=providers, users_secrets=self.secrets.copy)
@@ -181,7 +184,7 @@ class Shop:
         self._delivery = Delivery(self.store_of_users, EVENTS, (subscriber,))
         users = create_users(self.users_store, self._access_log, settings=settings)
         users_socket = get_unused_port_socket("127.0.0.1") if with_users else None
-        users[PROXIES] = Proxies(["127.0.0.1"])  # so that tests can choose the address of a client
+        users[PROXIES] = Proxies(["127.0.0.1"])  # lets tests choose the client address
         self.users: TestClient[Any, Any] = TestClient(_server(users, users_socket))
         if users_socket is not None:
             users_url = f"http://127.0.0.1:{users_socket.getsockname()[1]}"
@@ -191,7 +194,7 @@ class Shop:
         self.orders: TestClient[Any, Any] = TestClient(_server(orders, orders_socket))
 
     async def signing_key(self) -> SigningKey:
-        """Return the key that signs tokens. If no user service runs, also give its public key to the order service."""
+        """Return the token signing key. Without a user service, also install its public key for the order service."""
         if self._key is None:
             self._key = await (
                 SigningKeys(self.store_of_users).current() if self._with_users else trusted_key(self.store)
@@ -215,11 +218,11 @@ class Shop:
         self._access_log.flush()
 
     async def told_orders(self) -> None:
-        """Wait until the order service has acknowledged all events of the user service."""
+        """Wait until the order service has acknowledged all of the user service's events."""
         assert await self._delivery.wait_acknowledged(ORDERS, None, PATIENCE_S)
 
     def access_log(self) -> bytes:
-        """Return the lines of the access log so far, of both services."""
+        """Return the combined access log of both services."""
         self._access_log.flush()
         return self._access_lines.getvalue()
 
@@ -242,8 +245,7 @@ class Shop:
         return Person(number, email, sign(email=email, is_email_verified=is_verified), sign(Audience.USERS))
 
     async def register(self, role: Role = Role.CUSTOMER) -> Person:
-        """Return a new, signed-in user with an account. Another role than customer is given as
-        an operator would do it."""
+        """Register an account with `role` and sign in to it."""
         email = f"customer{next(_numbers)}@example.com"
         body = {"email": email, "password": PASSWORD, "name": "Ada", "age": 36}
         response = await self.users.post("/v1/users", json=body)
@@ -253,7 +255,7 @@ class Shop:
         return await self.sign_in(email)
 
     async def trust(self, user_id: int, role: Role = Role.CUSTOMER) -> None:
-        """Confirm the email of an account, and give it a role, as an operator would do it."""
+        """Confirm an account's email address and set its role, as an operator would."""
 
         async def body(txn: kvstore.Transaction) -> None:
             before = (await read_user(self.store_of_users, txn, user_id)).user
@@ -297,7 +299,7 @@ class Shop:
         return await self._number(on_hand_key(sku))
 
     async def reserved(self, sku: str) -> int:
-        """Return the figure that staff see, with the units in flight."""
+        """Return the reserved units as staff see them, including those in flight."""
         return await self._number(reserved_key(sku)) + (await read_in_flight(self.store, 0))[sku]
 
     async def _number(self, key: bytes) -> int:
@@ -306,7 +308,7 @@ class Shop:
 
 
 def signed(key: SigningKey, *, typ: str = "JWT", **changed: Any) -> str:
-    """Return an Authorization header with a token for an admin. A claim that is changed to None is left out."""
+    """Return an Authorization header with an admin token. Override a claim with None to omit it."""
     now = int(time.time())
     claims = {"iss": ISSUER, "aud": "services", "sub": "7", "role": "admin", "iat": now, "exp": now + TOKEN_TTL_S}
     claims = {name: value for name, value in {**claims, **changed}.items() if value is not None}
@@ -315,26 +317,26 @@ def signed(key: SigningKey, *, typ: str = "JWT", **changed: Any) -> str:
 
 
 async def trusted_key(store: kvstore.Client) -> SigningKey:
-    """Return a key whose tokens the order service on this store accepts, without a user service."""
+    """Return a signing key that the order service on `store` trusts, without running a user service."""
     keys = SigningKeys(store)
     await store.put(COPY_KEY, encode(await keys.published()))
     return await keys.current()
 
 
 async def compare_erased(store: kvstore.Client, listed: Path) -> None:
-    """Compare the store with the list of erased accounts, as the user service does regularly."""
+    """Synchronise the store with the list of erased accounts, as the user service does periodically."""
     with closing(Passwords()) as passwords:
         service = UserService(store, passwords, Settings())
         await ErasedList(store, service.erasure, service.sessions, listed).sync()
 
 
 def plain_headers(answer: ClientResponse) -> dict[str, str]:
-    """Return the headers without those that differ in every response."""
+    """Return the response's headers, except those that differ on every request."""
     return {name: value for name, value in answer.headers.items() if name.lower() not in ("x-request-id", "date")}
 
 
 async def problem(answer: ClientResponse, status: int, code: str) -> dict[str, Any]:
-    """Check that `answer` is this problem. Return its body."""
+    """Assert that `response` is a well-formed problem with this status and code, and return its body."""
     body = await answer.text()
     assert answer.status == status, body
     assert answer.content_type == "application/problem+json", body

@@ -1,5 +1,4 @@
-"""Client programs whose responses can be checked: see `base.Workload`. `all_workloads` is the mix for every
-campaign."""
+"""Client workloads that record checkable histories. See `base.Workload` and `all_workloads`."""
 
 from __future__ import annotations
 
@@ -29,7 +28,7 @@ from tests.support.workloads.watches import WatchWorkload
 
 __all__ = ["Workload", "all_workloads", "redis_workloads"]
 
-# The share of orders among the steps of a sale. The other steps are reads.
+# The fraction of the sale workload's steps that place an order. The rest are reads.
 _ORDERS_SHARE = 0.75
 
 
@@ -43,11 +42,11 @@ def all_workloads(
     backups: bool = True,
     connect: Callable[[Credentials], Client] | None = None,
 ) -> list[Workload]:
-    """Return one workload of each kind, for a run of about `size` steps that they share equally.
+    """Return one workload of each kind, sized for a run of about `size` steps in total.
 
-    `chance` decides how often their keys are used. `timeout_s` is the timeout of each call. `prefix` separates several
-    runs on one cluster. `backups`: also take backups of the whole store in this process. `connect`
-    returns a client with an access key; the cluster then has access keys.
+    `rng` varies the contention on their keys, `timeout_s` applies to each call, and `prefix` isolates runs that share a
+    cluster. `backups` adds in-process backups of the whole store. `connect`, a factory for authenticated clients, adds
+    the access workload, which enables access control on the cluster.
     """
     share = max(1, size // 10)
     products = max(1, round(share * _ORDERS_SHARE / ORDERS_PER_PRODUCT))
@@ -80,8 +79,10 @@ def all_workloads(
 
 
 def redis_workloads(history: History, chance: Random, *, stall_share: float = 0.0) -> list[Workload]:
-    """Return the workloads that use Redis's protocol. Finish them in this order, because the last one looks at the
-    records of all. After the share `stall_share` of script runs, the gateway waits before it commits."""
+    """Return the Redis workloads. Finish them in this order, because the last one inspects all their records.
+
+    `stall_share` is the fraction of script runs that stall before committing.
+    """
     gateways = Gateways(chance, stall_share)
     return [
         RedisKeysWorkload(history, gateways, hot=chance.randint(1, 3)),

@@ -1,6 +1,6 @@
-"""An access key whose rights change under way, and a client that uses it all the time.
+"""A workload that changes an access key's permissions while a client keeps using it.
 
-The cluster has access keys then. All other clients go on without one: the key `anybody` gives them every right.
+This enables access control on the cluster. Other clients remain anonymous, with full access through the key `anybody`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from tests.support.workloads.base import insist, noted
 
 NAME, SECRET = "subject", "secret-of-the-subject-of-this-workload"
 DENIED = "access_denied"
-# How long a watch stays. The rights change a few times meanwhile.
+# Long enough for the permissions to change several times during a watch.
 STAY_MAX_S = 4.0
 
 
@@ -34,7 +34,6 @@ class AccessWorkload:
         connect: Callable[[Credentials], Client],
         prefix: bytes = b"access/",
     ) -> None:
-        """`connect` returns a client with this access key."""
         self.history = history.part(self.name)
         self._timeout_s = timeout_s
         self._connect = connect
@@ -50,7 +49,7 @@ class AccessWorkload:
         async def create(name: str, **rights: object) -> None:
             try:
                 await kv.access_add(name, timeout=self._timeout_s, **rights)  # type: ignore[arg-type]
-            except Refused as refused:  # an earlier attempt has succeeded
+            except Refused as refused:  # an earlier attempt may have succeeded
                 if refused.code != "access_key_exists":
                     raise
 
@@ -61,9 +60,7 @@ class AccessWorkload:
 
     async def step(self, kv: Client, worker: int, chance: Random) -> None:
         kind = chance.random()
-        number = max(
-            1, self._current + chance.choice([1, 0, 0, -1, -2])
-        )  # the next right, the present one, or an old one
+        number = max(1, self._current + chance.choice([1, 0, 0, -1, -2]))
         if kind < 0.25 and not self._is_changing:
             await self._change(kv, worker, chance)
         elif kind < 0.4:
@@ -83,7 +80,7 @@ class AccessWorkload:
         return self._prefix + b"%d/" % number
 
     async def _change(self, kv: Client, worker: int, chance: Random) -> None:
-        """Give the key another right. Sometimes remove the key, and create it again."""
+        """Move the key's permissions to a new prefix, sometimes by removing and recreating the key."""
         self._is_changing = True
         number = next(self._numbers)
         entry = self.history.begin(worker, Change(number))
@@ -107,7 +104,7 @@ class AccessWorkload:
             self._is_changing = False
 
     async def _restore(self, kv: Client) -> None:
-        """Create the key again if a change has stopped half way."""
+        """Recreate the key in case a failed change removed it."""
         try:
             await kv.access_add(NAME, secret=SECRET, timeout=self._timeout_s)
         except (Refused, Unavailable, OutcomeUnknown):

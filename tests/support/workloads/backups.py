@@ -1,8 +1,7 @@
-"""Backups of the whole store, taken with the client's own code while everything else goes on. They are kept in memory.
+"""A workload that takes in-memory backups with the real backup client while the other workloads run.
 
-The workload also changes a few keys of its own, so that each backup has some records of which everything is known. Each
-backup is compared with a replica's digest at that revision. At the end it is compared with a scan at that revision, if
-the history still has it.
+It also modifies a few keys of its own, so that every backup contains records whose full history is known. Each backup
+is compared with a replica's digest, and the last few also with a final scan, unless their revision has been compacted.
 """
 
 from __future__ import annotations
@@ -35,13 +34,13 @@ from tests.support.checkers.verdict import Inconsistent
 from tests.support.workloads.base import BackedUp, insist, noted, one_or_several
 
 KEYS = 12
-# Only a few in each run, because each reads the whole store.
+# The fraction of steps that take a backup. It is small because each backup reads the whole store.
 SHARE = 0.05
-# Small pages, so that most backups take several, and history may be compacted between two of them.
+# Small enough that most backups span several pages, between which history may be compacted.
 PAGES_RECORDS = (30, 100, 1000)
-# Some backups are slow to write their pages. So much can happen between two pages.
+# Slow writers widen the window for changes between pages.
 PAUSES_S = (0.0, 0.0, 0.1)
-# This many backups are kept for another comparison at the end.
+# The number of backups kept for the final comparison.
 KEPT = 2
 
 
@@ -65,7 +64,7 @@ class BackupWorkload:
     def __init__(
         self, history: History, *, timeout_s: float, readers: Sequence[BackedUp] = (), prefix: bytes = b"backups/"
     ) -> None:
-        """`readers`: the workloads for which each backup is one more read."""
+        """Create the workload. Each backup is also recorded as a read in the histories of `readers`."""
         self.history = history.part(self.name)
         self._timeout_s = timeout_s
         self._readers = readers
@@ -76,7 +75,7 @@ class BackupWorkload:
         self._wrong: Inconsistent | None = None
 
     async def set_up(self, kv: Client) -> None:
-        """Nothing to do: its keys do not exist at first."""
+        """Do nothing, because the keys start out absent."""
 
     async def step(self, kv: Client, worker: int, chance: Random) -> None:
         if chance.random() < SHARE and not self._is_busy:
@@ -103,7 +102,7 @@ class BackupWorkload:
                 await asyncio.sleep(pause_s)
 
         try:
-            # Read no clock: everything in a run must follow from its seed.
+            # Use a fixed timestamp to keep the run deterministic.
             made = await back_up(client, file, "simulated", wall_ms=lambda: 0, in_thread=write)
         except (Refused, Unavailable, OutcomeUnknown) as error:
             for open_entry in (entry, *(reading for reading, _ in readings)):
@@ -119,7 +118,7 @@ class BackupWorkload:
         await self._compare(kv, backup, chance)
 
     async def _compare(self, kv: Client, backup: Backup, chance: Random) -> None:
-        """Compare the backup with a replica's own digest at that revision, if the replica has one."""
+        """Compare the backup with a random replica's digest at the same revision, if available."""
         hashed, start, where = PagedHash(), b"", ""
         try:
             where = chance.choice([member.client_address for member in (await kv.status()).members])

@@ -1,12 +1,10 @@
-"""The common parts of all workloads, and how an operation and its outcome get into the history.
+"""The workload interface, and helpers for recording outcomes in a history.
 
-A workload is a client program whose responses can be checked. It runs on any `kvstore.Client`: of a
-simulated cluster, of real processes, or of an embedded store. It takes all random numbers from the given
-`Random`, and reads no clock.
+A workload is a client program whose responses can be checked. It runs on any `kvstore.Client`: simulated, networked or
+embedded. To stay deterministic, it takes all randomness from the `Random` passed to it and never reads a real clock.
 
-Exceptions of `kvstore` have these meanings in a history: `Refused` and `Unavailable` surely changed nothing, and
-`OutcomeUnknown` may take effect later. Any other exception is a bug, and is passed on to the caller. A cancelled
-operation stays open, so its outcome is unknown as well.
+`Refused` and `Unavailable` are recorded as failures, and `OutcomeUnknown` as unknown. Any other exception is a bug, and
+propagates. A cancelled operation stays open, which also counts as unknown.
 """
 
 from __future__ import annotations
@@ -19,25 +17,25 @@ from typing import Protocol, TypeVar
 from kvstore import Client, Compare, OutcomeUnknown, Put, Record, Refused, Relation, Target, Unavailable
 from tests.support.checkers.history import Entry, History
 
-# Number of attempts for the first and the last requests, when nothing is broken. Each attempt waits for its whole
-# timeout, in which a healthy cluster could elect several leaders.
+# Attempts for setup and final requests, which run without faults. Each attempt's timeout is long enough for several
+# elections.
 ATTEMPTS = 5
 
-# Share of steps that do several at once: dozens in each run, but most operations have the cluster for themselves.
+# The fraction of steps that issue a concurrent burst, and its maximum size. This gives dozens of bursts per run while
+# leaving most operations uncontended.
 BURST_SHARE, BURST_MAX = 0.1, 4
 
-# The response of a replica that has not applied the first state yet. An empty store is also a past state.
-NOT_THERE_YET = "not there yet"
+# The failure reason for a local read from a replica that has not applied the initial state yet, which is legal.
+NOT_THERE_YET = "replica not initialised yet"
 
 _T = TypeVar("_T")
 
 
 class BackedUp(Protocol):
-    """A workload whose checker accepts a backup as one more read of everything at one moment."""
+    """A workload whose checker can treat a backup as a snapshot read of all its keys."""
 
     def begin_reading(self, worker: int) -> tuple[Entry, Callable[[Sequence[Record]], object]]:
-        """Begin the history's entry for this read. Returns the entry, and a function that makes its result from
-        all records of the store."""
+        """Record the start of the read. Return its entry, and a function that builds its result from the records."""
 
 
 class Workload(Protocol):
@@ -48,19 +46,20 @@ class Workload(Protocol):
         """Write everything that must exist before the first step."""
 
     async def step(self, kv: Client, worker: int, chance: Random) -> None:
-        """Do one operation or transaction, sometimes a few at once, and record it. Any number of workers may call
-        this at the same time."""
+        """Run and record one operation or transaction, or a small burst. Workers may call this concurrently."""
 
     async def finish(self, kv: Client) -> None:
-        """Do the last reads, when everything is healed and all workers have stopped."""
+        """Perform the final reads, after all faults have healed and all workers have stopped."""
 
     def check(self) -> None:
-        """Check the history. Raises `checkers.verdict.Inconsistent`, or `CheckBudgetExceeded` if it cannot decide."""
+        """Check the history. Raise `Inconsistent` on a violation, or `CheckBudgetExceeded` if inconclusive."""
 
 
 async def one_or_several(step: Callable[[], Awaitable[None]], chance: Random) -> None:
-    """Do one step, or sometimes several at once, as a client does that serves several users. These race much more
-    closely than workers that wait for their responses, and they share one session."""
+    """Run `step` once or, occasionally, several times concurrently, like a client serving several users.
+
+    The steps of a burst share a session and race more tightly than separate workers do.
+    """
     if chance.random() >= BURST_SHARE:
         await step()
         return
@@ -68,10 +67,9 @@ async def one_or_several(step: Callable[[], Awaitable[None]], chance: Random) ->
 
 
 async def noted(entry: Entry, call: Awaitable[_T], answers: Collection[str] = ()) -> _T | Refused | None:
-    """Await a call and record how it ended if there was no response. Then return None.
+    """Await `call` and return its response for the caller to record. On failure, complete `entry` and return None.
 
-    A response is returned, for the caller to record. So is a refusal whose code is in `answers`, because it says
-    something about the store's state.
+    A `Refused` error whose code is in `expected_codes` is returned as a response, because it reveals the store's state.
     """
     try:
         return await call
@@ -87,7 +85,7 @@ async def noted(entry: Entry, call: Awaitable[_T], answers: Collection[str] = ()
 
 
 async def insist(attempt: Callable[[], Awaitable[_T]]) -> _T:
-    """Repeat a call until it is answered. It must be safe to do twice. Raises the error of the last attempt."""
+    """Retry an idempotent call up to `ATTEMPTS` times, raising the last error if all attempts fail."""
     for _ in range(ATTEMPTS - 1):
         try:
             return await attempt()
@@ -100,14 +98,16 @@ async def insist(attempt: Callable[[], Awaitable[_T]]) -> _T:
 
 
 async def establish(kv: Client, puts: Sequence[Put], timeout_s: float) -> None:
-    """Write the first state once. A repeated attempt finds it and changes nothing."""
+    """Apply `puts` unless the first key already exists, which makes retries safe."""
     absent = Compare(puts[0].key, Target.VERSION, Relation.EQUAL, 0)
     await insist(lambda: kv.txn(compare=[absent], success=puts, timeout=timeout_s))
 
 
 async def all_ended(steps: Iterable[Awaitable[None]]) -> None:
-    """Run the steps together. Raise the first failure only when all have ended, so that no thread of a script outlives
-    the loop."""
+    """Run `steps` concurrently, and raise the first error only after all have finished.
+
+    This prevents a script's thread from outliving the event loop.
+    """
     for failure in await asyncio.gather(*steps, return_exceptions=True):
         if failure is not None:
             raise failure

@@ -1,5 +1,4 @@
-"""Runs workloads to their end in a simple way, for tests without faults of their own. Campaigns
-have their own drivers."""
+"""A simple workload driver for tests that inject no faults. Campaigns have their own drivers."""
 
 from __future__ import annotations
 
@@ -11,7 +10,7 @@ from tests.support.workloads.base import Workload, all_ended
 
 
 async def drive(clients: Sequence[Client], workloads: Sequence[Workload], chance: Random, steps: int) -> None:
-    """Set up, do `steps` steps with one worker per client, and finish. A client may be in the list several times."""
+    """Run the workloads for `steps` steps in total, with one worker per item of `clients`, which may repeat."""
     for workload in workloads:
         await workload.set_up(clients[0])
     left = steps

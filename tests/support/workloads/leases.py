@@ -1,6 +1,6 @@
-"""Leases that are granted, kept alive, revoked or abandoned. Each has one record.
+"""A workload that grants, renews, revokes and abandons leases, each with one attached record.
 
-A record with a time to live is checked as a lease that nobody keeps or revokes.
+A record with a TTL is checked as a lease that is never renewed or revoked.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from tests.support.checkers.leases import (
 )
 from tests.support.workloads.base import noted, one_or_several
 
-# Short, so that many end during a run, but long enough to be kept alive through an election.
+# Short enough that many leases expire during a run, but long enough to be renewed across an election.
 TTLS_S = (1.0, 2.0, 4.0)
-# At the end a lease must end within its time and a second or two, in which the leader notices and proposes the end.
+# At the end, every lease must expire within its TTL plus a second or two for the leader to propose the expiry.
 LAST_LOOKS, LAST_LOOK_EVERY_S = 30, 0.5
 
 
@@ -49,7 +49,7 @@ class LeaseWorkload:
         self._granted: list[_Granted] = []
 
     async def set_up(self, kv: Client) -> None:
-        """Nothing to do: there are no leases at first."""
+        """Do nothing, because leases are granted during the run."""
 
     async def step(self, kv: Client, worker: int, chance: Random) -> None:
         await one_or_several(lambda: self._step(kv, worker, chance), chance)
@@ -117,7 +117,7 @@ class LeaseWorkload:
         try:
             return await kv.get(lease.key, timeout=self._timeout_s) is not None
         except (Unavailable, OutcomeUnknown):
-            return True  # not known, so ask again
+            return True  # unknown, so poll again
 
     def check(self) -> None:
         for lease in self._granted:

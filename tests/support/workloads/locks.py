@@ -1,8 +1,8 @@
-"""Locks for which several clients compete, with the client's own code: `async with kv.lock(...)`.
+"""A workload in which clients compete for locks through the real `Client.lock`.
 
-Holders write a register under the fence of `lock.held`. Some write once more after they have released the lock. Other
-clients die while they wait, or somebody ends their lease. The contenders run in tasks of their own beside the workers'
-steps, because a worker that waits for a lock could do nothing else.
+Holders write to a register, fenced by `lock.held`, and some try again after releasing the lock. Other clients crash
+while waiting or have their lease revoked. Contenders run in background tasks, so that waiting for a lock does not block
+a worker.
 """
 
 from __future__ import annotations
@@ -34,25 +34,25 @@ from tests.support.checkers.locks import (
 from tests.support.checkers.verdict import Inconsistent
 from tests.support.workloads.base import noted
 
-# Some are short, so that many are lost during a run. The others live through an election.
+# Short TTLs make many locks expire during a run, and the longer ones survive an election.
 TTLS_S = (1.0, 2.0, 4.0)
 WAITS_S = (0.0, 1.0, 4.0)
 HOLDS_MAX_S = 0.6
 # Enough contenders that some wait behind another waiting client.
 CONTENDERS_MAX = 4
 BEGIN_SHARE, DIE_SHARE, LATE_SHARE, END_SHARE = 0.3, 0.15, 0.1, 0.02
-# So late that most of the lease's time is over. The holder must notice that.
+# A delayed grant uses up most of the TTL, which the holder must take into account.
 LATE_SHARE_OF_TTL = 0.7
-# At the end, the leases of dead clients end within their time and a second or two. Then this many clients get the lock
-# in turn, in several rounds, so that some leave just when another begins to wait for them.
+# At the end, abandoned leases must expire within their TTL plus a second or two. A few clients then take turns for
+# several rounds, so that some release the lock just as another starts waiting.
 LAST_CONTENDERS, LAST_ROUNDS, LAST_PAUSE_S, LAST_S = 3, 3, 0.02, 12.0
 
-# The client logs a failed release as a warning for people. Here that happens all the time.
+# Silence the client's warnings about failed releases, which are routine here.
 logging.getLogger("kvstore").addHandler(logging.NullHandler())
 
 
 class _Late:
-    """A client that receives the response to its grant late, and whose keep-alives all fail."""
+    """A client whose lease grants are delayed and whose keep-alives always fail."""
 
     def __init__(self, kv: Client, late_s: float) -> None:
         self._kv = kv
@@ -68,7 +68,7 @@ class _Late:
 
     async def keep_lease(self, lease: int, *, timeout: float) -> LeaseResult:
         await asyncio.sleep(timeout)
-        raise Unavailable("it was not sent", code="timeout")
+        raise Unavailable("the request was not sent", code="timeout")
 
 
 class LockWorkload:
@@ -86,7 +86,7 @@ class LockWorkload:
         self._failed: BaseException | None = None  # an unexpected exception in a contender
 
     async def set_up(self, kv: Client) -> None:
-        """Nothing to do: locks are free at first."""
+        """Do nothing, because the locks start out free."""
 
     async def step(self, kv: Client, worker: int, chance: Random) -> None:
         lock = chance.choice(self._locks)
@@ -148,8 +148,10 @@ class LockWorkload:
     async def _hold_once(
         self, kv: Client, worker: int, name: str, ttl_s: float, wait_s: float | None, chance: Random, holds: int
     ) -> bool:
-        """Acquire the lock, use it, and return whether that worked. `holds`: the number of writes. -1: write nothing,
-        and wait until the lock is lost."""
+        """Acquire, use and release the lock, and return whether it was acquired.
+
+        With `writes=-1`, write nothing and hold the lock until it is lost.
+        """
         lock = Client.lock(kv, self._name(name), ttl_s=ttl_s, wait_s=wait_s)
         entry = self.history.begin(worker, Acquire(name, ttl_s))
         if await noted(entry, lock.__aenter__()) is None:
@@ -161,18 +163,18 @@ class LockWorkload:
                 await self._write(kv, worker, name, held, key, token, lock)
                 await asyncio.sleep(HOLDS_MAX_S * chance.random())
             while holds < 0 and not lock.lost:
-                # the remaining time may be smaller than a clock's resolution
+                # Add a margin, because the remaining time may be below the clock's resolution.
                 await asyncio.sleep(lock.valid_for_s + 0.001)
         finally:
             release = self.history.begin(worker, Release(name, token, lock.valid_for_s))
             if await noted(release, _left(lock)):
                 release.ok()
         if chance.random() < 0.3:
-            await self._write(kv, worker, name, held, key, token, lock)  # it has not noticed the loss
+            await self._write(kv, worker, name, held, key, token, lock)  # a stale write, which must be fenced
         return True
 
     async def _die(self, kv: Client, worker: int, name: str) -> None:
-        """Ask for the lock as `Lock` does, but keep no lease alive."""
+        """Join the lock's queue as `Lock` does, but never renew the lease."""
         entry = self.history.begin(worker, Abandon(name))
 
         async def ask() -> bool:

@@ -1,10 +1,8 @@
-"""Single keys: put, get, delete, compare-and-put, addition, and reads from replicas. They are
-checked for linearizability.
+"""A linearizability workload on single keys: put, get, delete, compare-and-put, addition and local reads.
 
-Only a few keys are in use at a time. Some are registers, in which every value is written only once, and some are
-numbers. After some operations a key is replaced by a new one, because the checker must find an order of all operations
-on a key. Every operation shows the value before it or does not depend on it. That keeps the search short (see
-`RegisterModel.useful`).
+A few keys are active at a time: registers, whose values are all unique, and counters. To keep the checker's search
+small, keys are retired regularly, and most operations either reveal the previous value or ignore it (see
+`RegisterModel.filter_relevant`).
 """
 
 from __future__ import annotations
@@ -34,16 +32,15 @@ from tests.support.checkers.models import RegisterModel, Seen, Sum, SwapResult, 
 from tests.support.checkers.revisions import check_revisions
 from tests.support.workloads.base import insist, noted, one_or_several
 
-# Long enough that a key lives through several faults, and short enough that its order is found in milliseconds.
+# Enough for a key to live through several faults, yet few enough to check in milliseconds.
 OPERATIONS_PER_KEY = 80
-# Only a few different values, so that unknown additions lead to few different sums. Negative ones
-# often reach the minimum.
+# A small set limits the sums that unknown additions can produce. The negative deltas often hit the lower bound.
 DELTAS = (1, 1, -1, 10, -10)
 _REFUSALS = ("out_of_range", "overflow", "not_a_number")
 
 
 class _Slot:
-    """A key in use, and the value that some worker last saw there. A compare-and-put expects that value."""
+    """An active key and its last observed value, which the next compare-and-put will expect."""
 
     def __init__(self, key: bytes, *, is_number: bool) -> None:
         self.key = key
@@ -78,7 +75,7 @@ class RegisterWorkload:
         return _Slot(key, is_number=is_number)
 
     async def set_up(self, kv: Client) -> None:
-        """Nothing to do: keys do not exist at first."""
+        """Do nothing, because the keys start out absent."""
 
     async def step(self, kv: Client, worker: int, chance: Random) -> None:
         await one_or_several(lambda: self._step(kv, worker, chance), chance)
@@ -124,7 +121,7 @@ class RegisterWorkload:
             return
         record = await noted(entry, kv.get(slot.key, timeout=self._timeout_s))
         assert not isinstance(record, Refused)
-        if not entry.is_failed and not entry.reason:  # None is also a response
+        if not entry.is_failed and not entry.reason:  # None may also mean that the key is absent
             slot.last = _seen((record,) if record is not None else ())
             entry.ok(slot.last)
 

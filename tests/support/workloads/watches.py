@@ -1,4 +1,4 @@
-"""Watches while records change. One watcher stays for the whole run; others come, leave, and resume later."""
+"""A workload that watches changing records. One watcher runs throughout, while others disconnect and resume."""
 
 from __future__ import annotations
 
@@ -16,15 +16,14 @@ from tests.support.workloads.base import ATTEMPTS, noted, one_or_several
 
 # Only a few keys, so that transactions touch the same ones, and most changes have a previous record.
 KEYS = 6
-# How long a temporary watcher stays.
+# The longest that an intermittent watcher stays connected.
 STAY_MAX_S = 1.0
-# Time for a new connection, a barrier and the events, when everything is healed.
+# Enough to reconnect, pass a read barrier and receive the remaining events once all faults have healed.
 LAST_LOOK_S = 10.0
 
 
 class _View:
-    """One watcher, over all its breaks. If a compaction has removed the history that it needs,
-    it begins a new segment."""
+    """A watcher that resumes across disconnections, and starts a new segment if its position has been compacted."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -36,7 +35,7 @@ class _View:
         return self.segments[-1]
 
     async def look(self, kv: Client, prefix: bytes, timeout_s: float, until_revision: int = 0) -> None:
-        """Read events until the task is cancelled, until an error that allows another try, or up to a revision."""
+        """Collect events until cancellation, a retryable error, or `until_revision` if it is set."""
         segment = self.segment
         watch = kv.watch(prefix=prefix, from_revision=segment.next, prev=True, marks=True, timeout=timeout_s)
         try:
@@ -54,9 +53,7 @@ class _View:
         except Unavailable:
             return
         except Refused as refusal:
-            if (
-                refusal.code == "wrong_cluster"
-            ):  # all disks are unavailable, and an empty cluster responds in place of ours
+            if refusal.code == "wrong_cluster":  # an empty cluster took over while our disks are unavailable
                 await asyncio.sleep(timeout_s / 10)
                 return
             oldest = re.search(r"oldest available revision is (\d+)", refusal.message)
@@ -75,10 +72,10 @@ class WatchWorkload:
         self._timeout_s = timeout_s
         self._prefix = prefix
         self._numbers = itertools.count(1)
-        self._standing = _View("the one that stays")
-        self._views = [_View(f"view {number}") for number in range(1, views + 1)]
+        self._standing = _View("permanent watcher")
+        self._views = [_View(f"watcher {number}") for number in range(1, views + 1)]
         self._task: asyncio.Task[None] | None = None
-        self._wrong: Inconsistent | None = None  # an inconsistency that a watcher noticed itself
+        self._wrong: Inconsistent | None = None  # a violation detected while watching
 
     async def set_up(self, kv: Client) -> None:
         self._task = asyncio.get_running_loop().create_task(self._stay(kv))
@@ -94,7 +91,7 @@ class WatchWorkload:
         if chance.random() < 0.2:
             free = [view for view in self._views if not view.is_busy]
             if free:
-                # Sometimes all temporary watchers resume together, each from its own place.
+                # Sometimes resume all idle watchers concurrently, each from its own revision.
                 views = free if chance.random() < 0.4 else [chance.choice(free)]
                 for view in views:
                     view.is_busy = True
@@ -144,7 +141,7 @@ class WatchWorkload:
                 self._wrong = wrong
 
     async def _put_last(self, kv: Client) -> int:
-        """Write a value that every watcher must see. Return its revision."""
+        """Write a value that every watcher must see, and return its revision."""
         key = self._prefix + b"last"
         for _ in range(ATTEMPTS):
             writes: dict[bytes, bytes | None] = {key: b"%d" % next(self._numbers)}
@@ -153,7 +150,7 @@ class WatchWorkload:
             if result is not None and not isinstance(result, Refused):
                 entry.ok(writes, revision=result.revision, changed=True)
                 return result.revision
-        raise AssertionError(f"{ATTEMPTS} writes were not acknowledged, though everything is healed")
+        raise AssertionError(f"{ATTEMPTS} writes failed although all faults have healed")
 
     def check(self) -> None:
         if self._wrong is not None:

@@ -1,1 +1,1 @@
-"""Stories of one order or one account, compared with their transcripts. Begin with `transcript.py`."""
+"""Scripted order and account scenarios, compared with golden transcripts. Start with `transcript.py`."""

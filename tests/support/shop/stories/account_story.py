@@ -1,5 +1,7 @@
-"""One account in the user service, without HTTP and with a clock that the test owns. After each action, the transcript
-(`transcript.py`) gets the changes in the account's export, in the audit log, and in the mailbox."""
+"""Scripted scenarios for one account, run against the user service without HTTP and on a fake clock.
+
+After each action, the transcript records changes to the account's data export, the audit log and the mailbox.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +51,7 @@ class AccountStory(Transcript):
         self.now_ms, self.ada = _NEW_YEAR_MS, 0
         self.outbox, self.passwords = Outbox(), Passwords()
         self.passwords._hasher = PasswordHasher(time_cost=1, memory_cost=8, parallelism=1)
-        self.names: dict[str, str] = {}  # for random ids
+        self.names: dict[str, str] = {}  # stable aliases for random ids
         settings = Settings(requires_second_factor=False, clock_ms=lambda: self.now_ms)
         self.users, onlooker = (UserService(store, self.passwords, settings) for _ in "12")
         onlooker.erasure._audit = _NoAuditLog(store, Service.USERS)
@@ -72,7 +74,7 @@ class AccountStory(Transcript):
         return await self.do(title, self.users.accounts.sign_in(email, password, origin, lambda *_: None))
 
     async def do(self, title: str, action: Awaitable[Any], after_ms: int = 1000) -> Any:
-        """Let time pass, and carry out the action and its jobs. Return its result, or None if it is refused."""
+        """Advance the clock, then run `action` and its jobs. Return its result, or None if it was rejected."""
         self.now_ms += after_ms
         self.action(title)
         result = None

@@ -1,7 +1,6 @@
-"""The surroundings in which the order rules are tested: a store that is a dict, and a bank that carries out each
-request once for each key.
+"""Minimal fakes for testing the order rules: a dict-backed store and an idempotent bank.
 
-Both are so simple that they cannot be wrong. Each request to the bank says how the bank's customer decides.
+The caller supplies the outcome of each request to the bank.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from services.orders.rules.draft import FullOrder, base_reads, build_full_order,
 
 
 class Shelf:
-    """A store. Operations are done in one transaction or not at all, and ranges are read as in the real store."""
+    """An in-memory store with atomic writes and range reads."""
 
     def __init__(self) -> None:
         self.records: dict[bytes, kvstore.Record] = {}
@@ -43,7 +42,7 @@ class Shelf:
                 case kvstore.Append(prefix=prefix, value=value):
                     key, new = unstable.append_key(prefix, self.revision + 1), value
                 case _:
-                    raise AssertionError(f"no such operation here: {operation}")
+                    raise AssertionError(f"unsupported operation: {operation}")
             assert key not in written, f"{key!r} is written twice"
             written[key] = new
         self.revision += bool(written)
@@ -81,16 +80,16 @@ class Shelf:
 
 @dataclass
 class Account:
-    """A charge in the bank's books. `state` is the response of the customer's bank so far."""
+    """The bank's record of one charge."""
 
     id: str
     state: str  # pending, action, authorised, declined, voided, lapsed
     authorised: int = 0
     captured: int = 0
     refunds: dict[str, tuple[int, str]] = field(default_factory=dict)  # key -> (amount, state)
-    done: dict[str, int] = field(default_factory=dict)  # key of a capture -> the total captured by then
-    by_hand: bool = False  # somebody took the money at the bank, and we may not know it yet
-    at_once: bool = False  # the bank captures as soon as it has authorised
+    done: dict[str, int] = field(default_factory=dict)  # capture key -> cumulative amount captured
+    by_hand: bool = False  # captured outside the shop, which may not know yet
+    at_once: bool = False
     refunded_by_hand: int = 0
     charged_back: int = 0
     lost: int = 0
@@ -101,23 +100,23 @@ class Account:
 
     @property
     def left(self) -> int:
-        """The money that the customer has paid and not got back."""
+        """The captured amount that has been neither refunded nor charged back."""
         return self.captured - self.refunded - self.charged_back
 
     @property
     def holds(self) -> bool:
-        """Whether the bank holds money of the customer that was neither given up nor given back."""
+        """Whether the authorisation is still open, with nothing captured."""
         return self.state == "authorised" and self.captured == 0
 
 
 class Bank:
-    """The charges by request key. Asserts that callers never make impossible requests."""
+    """Tracks charges by request key, and asserts that the shop never sends an invalid request."""
 
     def __init__(self) -> None:
         self.accounts: dict[str, Account] = {}
 
     def authorise(self, key: str, amount: int, outcome: str, less: int = 0, *, at_once: bool = False) -> Account:
-        """Authorise once. If asked again, return the state of the charge."""
+        """Authorise a payment, or return the existing charge if `key` was used before."""
         if key not in self.accounts:
             account = Account(f"ch-{len(self.accounts) + 1}", outcome, at_once=at_once)
             self.accounts[key] = account
@@ -127,35 +126,35 @@ class Bank:
         return self.accounts[key]
 
     def decide(self, account: Account, amount: int, *, yes: bool) -> None:
-        """The customer or their bank decides."""
+        """Resolve a pending authorisation."""
         account.state = "authorised" if yes else "declined"
         account.authorised = amount if yes else 0
         self._take_at_once(account)
 
     def _take_at_once(self, account: Account) -> None:
-        """For the shop this is the same as a capture by hand: the money is taken before the shop knows it."""
+        """Model automatic capture as an external one: either way, it happens before the shop knows."""
         if account.at_once:
             self.take_by_hand(account)
 
     def take_by_hand(self, account: Account) -> None:
-        """Somebody else takes the money, at the bank's own desk."""
+        """Capture the full amount without involving the shop."""
         if account.holds:
             account.captured, account.by_hand = account.authorised, True
 
     def capture(self, key: str, account: Account, amount: int) -> Charge | None:
-        """Capture an amount. None: refused, because somebody else took the money, or the hold has lapsed."""
+        """Capture `amount`. Return None if the charge was captured externally or its authorisation has lapsed."""
         if (account.by_hand or account.state == "lapsed") and key not in account.done:
             return None
         if key not in account.done:
-            assert account.state == "authorised", f"capture of a charge that is {account.state}"
-            assert account.captured + amount <= account.authorised, "more is captured than is authorised"
+            assert account.state == "authorised", f"cannot capture a charge in state {account.state}"
+            assert account.captured + amount <= account.authorised, "the capture exceeds the authorised amount"
             account.captured += amount
             account.done[key] = account.captured
         return self.charge(account, account.done[key])
 
     def void(self, account: Account) -> bool:
-        """Give the hold up. False: refused, because there is nothing to give up."""
-        assert account.captured == 0 or account.by_hand, "captured money cannot be given up"
+        """Release the authorisation. Return False if there is nothing to release."""
+        assert account.captured == 0 or account.by_hand, "cannot void a captured charge"
         if account.state in ("declined", "lapsed") or account.captured:
             return False
         account.state = "voided"
@@ -167,9 +166,9 @@ class Bank:
             if amount > account.left and (account.refunded_by_hand or account.charged_back):
                 outcome = "failed"  # other refunds came first
             else:
-                assert amount <= account.left, "more is refunded than is captured"
+                assert amount <= account.left, "the refund exceeds the captured amount"
         else:
-            assert before[0] == amount, "one key, two amounts"
+            assert before[0] == amount, "a refund key was reused with a different amount"
         if before is None or before[1] == "pending":
             account.refunds[key] = (amount, outcome)
         return account.refunds[key][1]
@@ -180,7 +179,7 @@ class Bank:
         return Charge(account.id, "EUR", account.authorised, taken, 0, is_voided)
 
     def charge_now(self, account: Account) -> Charge:
-        """Return the charge with all its refunds."""
+        """Return the charge, including its refunds and chargebacks."""
         now = self.charge(account)
         gone = {"refunded": account.refunded, "charged_back": account.charged_back, "lost": account.lost}
         return msgspec.structs.replace(now, **gone)

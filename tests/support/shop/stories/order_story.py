@@ -1,5 +1,7 @@
-"""One order in a store that is a dict, with the real commands and job handlers. The test gives the responses of the
-provider and owns the clock. All effects go into a transcript (`transcript.py`)."""
+"""Scripted scenarios for one order, run through the real commands and job handlers on a dict-backed store.
+
+The test supplies the provider's responses and controls the clock. All effects are recorded in a transcript.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +43,7 @@ def charged(captured: int = 0, authorised: int = TOTAL, *, is_voided: bool = Fal
 
 
 class _Store(Shelf):
-    """`rivals` is the number of transactions before which somebody else writes the order."""
+    """A store that injects a concurrent write to the order before each of the next `conflicts` transactions on it."""
 
     rivals = 0
 
@@ -64,7 +66,7 @@ def pay(draft: Draft, *arguments: Any) -> Payment:
 
 
 class OrderStory(Transcript):
-    """It also plays the provider, and the `IdempotentRequest` of a member of staff."""
+    """Drives one order, and also stands in for the provider and for a staff member's `IdempotentRequest`."""
 
     staff = _STAFF
     method = replace(CARD, abilities=frozenset({Ability.CAPTURE_LATER}))
@@ -73,11 +75,11 @@ class OrderStory(Transcript):
         super().__init__()
         self.now_ms = 0
         self.store = _Store()
-        self.store.records[RESTORE_KEY] = kvstore.Record(RESTORE_KEY, b"{}", 0, 0, 1)  # it was never restored
+        self.store.records[RESTORE_KEY] = kvstore.Record(RESTORE_KEY, b"{}", 0, 0, 1)  # never restored
         self._responses: list[Any] = []
 
     async def begin(self, title: str, state: str = "placed") -> None:
-        """Begin with a new order that is `placed`, `paying`, `authorised` or `captured`."""
+        """Start a scenario with a new order that is `placed`, `paying`, `authorised` or `captured`."""
         self.title(f"{title} (the order is {state})")
         told = len(self._lines)
         self.now_ms, self.store = 100, _Store()
@@ -97,7 +99,7 @@ class OrderStory(Transcript):
         del self._lines[told:]
 
     async def do(self, rule: Callable[..., Any], *arguments: Any, **options: Any) -> None:
-        """Carry out a rule as a command."""
+        """Run a rule as a staff command."""
         self.now_ms += 1
         shown = msgspec.to_builtins(arguments, builtin_types=[bytes])
         self.action(rule.__name__, *map(repr, shown), options or "", f"(at {self.now_ms})")
@@ -109,10 +111,10 @@ class OrderStory(Transcript):
             self.refusal(problem)
         self._tell(*before, _STAFF.user_id)
 
-    check_match = None  # the story stands for a command without `If-Match`
+    check_match = None  # as for a request without `If-Match`
 
     async def shop_key(self) -> None:
-        """Without a key, the texts stay readable in the transcript."""
+        """Return no encryption key, so that free text stays readable in the transcript."""
 
     async def run(self, store: _Store, prepare: Prepare) -> Response:
         attempt = await prepare(())
@@ -128,8 +130,11 @@ class OrderStory(Transcript):
         return response
 
     async def work(self, *answers: Any, job: str = "payment 7-1", **options: Any) -> None:
-        """Run a job, which need not be due. The provider returns or raises `answers`. A rule among them is carried out
-        while the provider thinks. `options` are those of `jobs.put`."""
+        """Run a job, whether or not it is due. `options` are passed to `jobs.put`.
+
+        The provider returns or raises each of `responses` in turn. A rule in the list is applied while the provider
+        call is in flight.
+        """
         self.now_ms += 1
         self.action("worker:", job, options or "", f"(at {self.now_ms})")
         kind, subject = job.split()

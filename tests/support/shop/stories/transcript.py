@@ -1,10 +1,10 @@
-"""Transcripts: a test writes down each action and all its effects, and a file in `transcripts/` has the right text.
+"""Golden-file testing: a test records each action and its effects, and compares them with a file in `transcripts/`.
 
     > cancel 'too late'
       order: state='cancelled' cancel_reason='too late'
 
-So no field, event or error code can change unnoticed. If you change one on purpose, run the test with
-`WRITE_TRANSCRIPTS=1`, and read `git diff`.
+This catches any change to a field, event or error code. After an intentional change, run the test with
+`WRITE_TRANSCRIPTS=1` and review `git diff`.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class Transcript:
         self.effect("refused:", problem.code, *errors, repr(problem.detail), problem.headers or "")
 
     def check(self, name: str) -> None:
-        """Compare the transcript with the file of this name."""
+        """Assert that the transcript matches `transcripts/{name}.txt`."""
         file, text = _FOLDER / f"{name}.txt", "\n".join(self._lines).strip() + "\n"
         if os.environ.get("WRITE_TRANSCRIPTS"):
             file.write_text(text)
@@ -48,7 +48,7 @@ class Transcript:
 
 
 def changed_fields(before: dict[str, Any], after: dict[str, Any]) -> str:
-    """Return the fields that have a new value, as `name=value`. New fields that are 0 or empty are left out."""
+    """Format the changed fields as `name=value`, omitting new fields that are 0 or empty."""
     return " ".join(
         f"{name}={msgspec.to_builtins(value)!r}"
         for name, value in after.items()

@@ -1,1 +1,1 @@
-"""Workloads that use Redis's protocol. Begin with `redis_calls.py`."""
+"""Workloads that use the Redis protocol. Start with `redis_calls.py`."""

@@ -1,4 +1,4 @@
-"""Raffles: scripts whose effect depends on chance and on the time. See `checkers/redis/raffle.py`."""
+"""A workload of scripts that depend on randomness and time. See `checkers/redis/raffle.py`."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from tests.support.fakes.gateway import RedisClient
 from tests.support.workloads.redis.redis_calls import Gateways, answered, failure_in, insist
 
 TICKETS = frozenset(b"ticket%d" % number for number in range(16))
-# After this many operations, the bag is mostly empty.
+# Usually enough to empty the bag.
 OPERATIONS_PER_RAFFLE = 30
 
-# If this script comes late for a second time, the tickets that were drawn meanwhile do not return into the bag.
+# Idempotent, so that a delayed duplicate cannot put drawn tickets back into the bag.
 BEGIN = b"""
 if redis.call('EXISTS', KEYS[1]) == 0 then
     redis.call('XGROUP', 'CREATE', KEYS[1], 'readers', '0', 'MKSTREAM')
@@ -44,7 +44,7 @@ class RaffleWorkload:
         self._prefix = prefix
         self._numbers = itertools.count(1)
         self._raffles: list[str] = []
-        self._operations = 0  # in the last raffle
+        self._operations = 0  # in the current raffle
 
     async def set_up(self, kv: Client) -> None:
         with self._gateways.of(kv).connected() as redis:

@@ -1,5 +1,4 @@
-"""The common parts of the workloads that use Redis's protocol: a gateway for each client of the store, and the meaning
-of its replies in a history."""
+"""Shared helpers for the Redis workloads: per-client gateways, and the mapping from error replies to outcomes."""
 
 from __future__ import annotations
 
@@ -18,18 +17,17 @@ from tests.support.checkers.history import Entry
 from tests.support.fakes.gateway import InProcessGateway, InProcessSandbox
 from tests.support.workloads.base import ATTEMPTS
 
-# The gateway's errors if the store surely did not run a command, and if nobody knows
-# (`kvstore/redis/gateway/cluster/store.py`).
+# Prefixes of the gateway's errors for commands that definitely did not run, and for those whose outcome is unknown (see
+# `kvstore/redis/gateway/cluster/store.py`).
 _FAILED, _UNKNOWN = ("LOADING ", "ERR not run"), "ERR outcome unknown"
-# While all disks are unavailable, an empty cluster responds in place of ours. The client refuses it, so nothing has
-# run.
+# While all disks are unavailable, an empty cluster takes the place of ours. The client rejects it, so nothing runs.
 _OTHER_CLUSTER = "[wrong_cluster]"
-# In the short stalls, others write the keys of a script, or the keys expire. In the longest one, its turn ends.
+# Short stalls let a script's keys change or expire. The longest one outlasts the script's turn.
 _STALLS_S = (0.01, 0.04, 0.04, 0.04, 0.1, 1.2)
 
 
 class _StallingSandbox(InProcessSandbox):
-    """Stands still after this share of its tasks. So time passes between the reads of a script and its commit."""
+    """A sandbox that stalls a fraction `share` of scripts between their reads and their commit."""
 
     def __init__(self, chance: Random, share: float) -> None:
         super().__init__()
@@ -44,7 +42,7 @@ class _StallingSandbox(InProcessSandbox):
 
 
 class Gateways:
-    """Each client of the store has a gateway of its own, as if it were a process."""
+    """A separate gateway for each store client, as if each were its own process."""
 
     def __init__(self, chance: Random, stall_share: float) -> None:
         self._chance = chance
@@ -52,7 +50,7 @@ class Gateways:
         self._by_client: dict[tuple[Client, int], InProcessGateway] = {}
 
     def of(self, kv: Client, number: int = 0) -> InProcessGateway:
-        """Return the gateway of a client, or with another `number` a further one."""
+        """Return a client's gateway. Each distinct `number` selects a different one."""
         gateway = self._by_client.get((kv, number))
         if gateway is None:
             gateway = self._by_client[kv, number] = InProcessGateway(kv, self._chance, self._sandbox)
@@ -60,11 +58,11 @@ class Gateways:
 
 
 class Unexpected(Exception):
-    """The gateway refused a command that it has to run."""
+    """The gateway failed a command that should have succeeded."""
 
 
 def failure_in(replies: list[Any]) -> str:
-    """Return the first error that says how a request has ended, or empty. Raises `Unexpected` for any other error."""
+    """Return the first availability error in `replies`, or "". Raise `UnexpectedReply` for any other error."""
     for reply in replies:
         if isinstance(reply, hiredis.ReplyError):
             text = str(reply)
@@ -77,7 +75,7 @@ def failure_in(replies: list[Any]) -> str:
 
 
 async def answered(entry: Entry, call: Awaitable[list[Any]]) -> list[Any] | None:
-    """Await replies. If there are none, record how the operation has ended, and return None."""
+    """Await `call` and return its replies. On an availability error, complete `entry` and return None."""
     replies = await call
     failure = failure_in(replies)
     if not failure:
@@ -90,11 +88,11 @@ async def answered(entry: Entry, call: Awaitable[list[Any]]) -> list[Any] | None
 
 
 async def insist(attempt: Callable[[], Awaitable[list[Any]]]) -> list[Any]:
-    """Repeat commands until they are answered. It must be safe to run them twice."""
+    """Retry idempotent commands up to `ATTEMPTS` times, and return their replies."""
     failure = ""
     for _ in range(ATTEMPTS):
         replies = await attempt()
         failure = failure_in(replies)
         if not failure:
             return replies
-    raise Unexpected(f"{ATTEMPTS} attempts did not succeed: {failure}")
+    raise Unexpected(f"all {ATTEMPTS} attempts failed: {failure}")

@@ -1,6 +1,6 @@
-"""Keys of all sizes that expire or are deleted, and the cleanup that removes what is left of them.
+"""A workload that expires and deletes Redis keys of various sizes while running the cleanup.
 
-In the end, nothing may be left of these keys, and the records of all Redis keys must fit together.
+At the end, no trace of these keys may remain, and the records of all Redis keys must be consistent.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from tests.support.fakes.gateway import Command
 from tests.support.workloads.redis.redis_calls import Gateways, Unexpected, answered, insist
 
 TTL_MAX_S = 2.0
-# Log time may have fallen behind, but then it runs as fast as real time. So all keys expire in their time.
+# Log time may lag, but without faults it advances at the rate of real time, so every key expires within its TTL.
 GONE_WITHIN_S = 3 * TTL_MAX_S
 _HOT = 8
 _MEMBERS = [b"%d" % number for number in range(10)]
@@ -37,7 +37,7 @@ class RedisExpiryWorkload:
         self._records: dict[bytes, bytes] = {}
 
     async def set_up(self, kv: Client) -> None:
-        """Nothing to do: keys do not exist at first."""
+        """Do nothing, because the keys start out absent."""
 
     async def step(self, kv: Client, worker: int, chance: Random) -> None:
         gateway = self._gateways.of(kv)
@@ -55,7 +55,7 @@ class RedisExpiryWorkload:
                 entry.ok()
 
     def _commands(self, chance: Random) -> list[Command]:
-        """Return commands that leave a key with a time to live, or no key."""
+        """Return random commands that never leave a key without a TTL."""
         key, other = (self._prefix + b"%d" % number for number in chance.sample(range(_HOT), 2))
         ttl_ms = b"%d" % (1000 * TTL_MAX_S * chance.random() ** 2 + 1)
         expire: Command = (b"PEXPIRE", key, ttl_ms)
@@ -73,7 +73,7 @@ class RedisExpiryWorkload:
         )
 
     async def finish(self, kv: Client) -> None:
-        """Let all keys expire soon. Then clean up until nothing is left to do, and read all records."""
+        """Expire all keys, run the cleanup to completion, and read the remaining records."""
         gateway, until_s = self._gateways.of(kv), self.history.now_s() + GONE_WITHIN_S
         with gateway.connected() as redis:
             expire = [(b"PEXPIRE", self._prefix + b"%d" % number, b"50") for number in range(_HOT)]
@@ -83,7 +83,7 @@ class RedisExpiryWorkload:
                 while await gateway.delete_expired():
                     pass
             except _FAILED as error:
-                raise Unexpected(f"the cleanup fails: {error}") from error
+                raise Unexpected(f"cleanup failed: {error}") from error
             self._records = {record.key: record.value async for record in kv.scan(prefix=REDIS_ROOT)}
             if not leftovers(self._records, REDIS_ROOT) or self.history.now_s() > until_s:
                 return
@@ -92,6 +92,6 @@ class RedisExpiryWorkload:
     def check(self) -> None:
         if left := leftovers(self._records, REDIS_ROOT):
             raise Inconsistent(
-                "redis_leftovers", f"after {GONE_WITHIN_S} s without faults, these are still there: {left}"
+                "redis_leftovers", f"these records remain after {GONE_WITHIN_S} s without faults: {left}"
             )
         check_records(self._records, REDIS_ROOT)

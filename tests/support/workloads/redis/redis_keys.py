@@ -1,8 +1,6 @@
-"""Strings, hashes, lists and sorted sets in Redis: single commands, transactions and scripts. They are checked for
-linearizability.
+"""A linearizability workload of commands, transactions and scripts on Redis strings, hashes, lists and sorted sets.
 
-The keys that are used together make a group. After some operations a group is replaced by a new one, because the
-checker must find an order of all operations on a group.
+Keys that are used together form a group. Groups are retired regularly to keep the checker's search small.
 """
 
 from __future__ import annotations
@@ -24,13 +22,13 @@ from tests.support.fakes.gateway import InProcessGateway, RedisClient
 from tests.support.workloads.base import all_ended
 from tests.support.workloads.redis.redis_calls import Gateways, answered, failure_in, insist
 
-# With more, or with more unknown outcomes, the search for an order takes long.
+# Beyond these limits, the linearizability search becomes slow.
 OPERATIONS_PER_GROUP, UNKNOWN_PER_GROUP = 60, 5
-# The programs that use a gateway at the same time. Their commands travel together.
+# Concurrent connections per step. The gateway batches their commands.
 TOGETHER_MAX = 5
 _PAUSE_S = 0.01
 _BOTH = (True, False)
-# Runs the commands that it gets, each of them as a list of its words.
+# Runs each argument as a MessagePack-encoded command.
 SCRIPT = b"""
 local replies = {}
 for number, command in ipairs(ARGV) do
@@ -45,14 +43,13 @@ _READS: tuple[Command, ...] = (
     (b"LRANGE", b"l", b"0", b"-1"),
     (b"ZRANGE", b"z", b"0", b"-1", b"WITHSCORES"),
 )
-# In the end, clients wait for a list that gets an element after this time, or some multiple of it. No client waits for
-# longer than `WAITS_S`.
+# At the end, each waiter blocks on a list that receives an element after a different multiple of this delay.
 _STAGGER_S, _WAITERS = 0.0005, 20
 WAITS_S = 8
 
 
 class _Group:
-    """Some keys in use."""
+    """Keys that are used and checked together."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -79,7 +76,7 @@ class RedisKeysWorkload:
         self._put_back: list[model.Block] = []
 
     async def set_up(self, kv: Client) -> None:
-        """Nothing to do: keys do not exist at first."""
+        """Do nothing, because the keys start out absent."""
 
     async def step(self, kv: Client, worker: int, chance: Random) -> None:
         gateway = self._gateways.of(kv)
@@ -91,7 +88,7 @@ class RedisKeysWorkload:
         group = self._hot[place]
         if not group.entries:
             with gateway.connected() as redis:
-                # If these are too many for the records of their keys, both keys get tables at the same moment.
+                # If these members exceed the inline limit, both keys get tables in the same transaction.
                 await self._transact(redis, worker, group, (self._push(8), self._set_fields(4)))
 
         async def use(act: Callable[[RedisClient, int, _Group, Random], Awaitable[None]]) -> None:
@@ -112,8 +109,10 @@ class RedisKeysWorkload:
         await all_ended(map(use, acts))
 
     def _observe(self, gateway: InProcessGateway) -> None:
-        """If a BLPOP with an unknown outcome has taken an element, the gateway puts it back. Record that as an
-        operation of its own, which may take effect once."""
+        """Record the gateway's compensating pushes as operations with an unknown outcome.
+
+        The gateway pushes an element back if a BLPOP with an unknown outcome turns out to have popped it.
+        """
         if gateway in self._observed:
             return
         self._observed.add(gateway)
@@ -125,7 +124,7 @@ class RedisKeysWorkload:
                 group = next((group for group in self._groups if key == self._key(group, b"l")), None)
                 if group is not None and not any(block is known for known in self._put_back):
                     self._put_back.append(block)
-                    self._begin(-2, group, [(b"LPUSH", b"l", element)]).unknown("it is put back")
+                    self._begin(-2, group, [(b"LPUSH", b"l", element)]).unknown("compensating push")
             run(block, *args, **options)
 
         gateway.backend.default_store.run = observed  # type: ignore[method-assign]
@@ -142,7 +141,7 @@ class RedisKeysWorkload:
         elif kind < 0.75:
             await self._change_watched(redis, worker, group, chance, read=chance.choice(_READS))
         elif kind < 0.85:
-            # Many do this at the same time, because it is what queues do.
+            # Exercise the contended pop-and-push pattern that is typical of queues.
             await self._run_script(redis, worker, group, ((b"LPOP", b"l"), self._push(1)), chance)
         else:
             await self._run_script(redis, worker, group, self._commands(chance), chance)
@@ -150,7 +149,7 @@ class RedisKeysWorkload:
     async def _contend(
         self, gateway: InProcessGateway, worker: int, group: _Group, chance: Random, *, by_script: bool
     ) -> None:
-        """Change the list a few times without a pause. Scripts take turns then, and the leader defers the writes."""
+        """Modify the list in quick succession, which makes scripts take turns and the leader defer writes."""
         with gateway.connected() as redis:
             for _ in range(3):
                 if group.is_worn_out:
@@ -171,21 +170,21 @@ class RedisKeysWorkload:
         await asyncio.gather(*(self._wait_and_get(gateway, number) for number in range(_WAITERS)))
 
     async def _wait_and_get(self, gateway: InProcessGateway, number: int) -> None:
-        """Wait for an element that comes soon."""
+        """Check that a blocked BLPOP receives an element pushed shortly afterwards."""
         key = self._prefix + b"last%d" % number
         with gateway.connected() as redis, gateway.connected() as other:
             waiting = asyncio.ensure_future(redis.run((b"BLPOP", key, b"%d" % WAITS_S)))
             await asyncio.sleep(_STAGGER_S * number)
             await insist(lambda: other.run((b"RPUSH", key, b"element")))
             if (found := await waiting) != [[key, b"element"]]:
-                self._stuck = f"a client waited for {WAITS_S} s beside an element that it should have got: {found!r}"
+                self._stuck = f"BLPOP did not receive an available element within {WAITS_S} s: {found!r}"
 
     def check(self) -> None:
         if self._stuck:
             raise Inconsistent("redis_wait", self._stuck)
         check(RedisModel(), self.history.entries)
 
-    # --- what to do ---------------------------------------------------------------------------------------------------
+    # --- generating commands ------------------------------------------------------------------------------------------
 
     def _command(self, chance: Random) -> Command:
         number = next(self._values)
@@ -210,7 +209,7 @@ class RedisKeysWorkload:
         )
 
     def _commands(self, chance: Random) -> tuple[Command, ...]:
-        """Return some commands that can run in a transaction or a script."""
+        """Return random non-blocking commands for a transaction or script."""
         drawn = [self._command(chance) for _ in range(chance.randint(1, 4))]
         return tuple([(b"LPOP", b"l") if command[0] == b"BLPOP" else command for command in drawn])
 
@@ -221,7 +220,7 @@ class RedisKeysWorkload:
         numbers = [next(self._values) for _ in range(count)]
         return (b"HSET", b"h", *[part for number in numbers for part in (b"f%d" % (number % 4), b"v%d" % number)])
 
-    # --- how to do it -------------------------------------------------------------------------------------------------
+    # --- running commands ---------------------------------------------------------------------------------------------
 
     def _begin(self, worker: int, group: _Group, commands: Sequence[Command], seen: tuple[Any, ...] = ()) -> Entry:
         entry = self.history.begin(worker, Block(group.name, tuple(commands), seen))
@@ -229,7 +228,7 @@ class RedisKeysWorkload:
         return entry
 
     def _loop_state(self, group: _Group, command: Command) -> Command:
-        """Return the command with the whole name of its key."""
+        """Return `command` with its key expanded to the full name."""
         name, key, *args = command
         return (name, self._key(group, key), *args)
 
@@ -237,7 +236,7 @@ class RedisKeysWorkload:
         return self._prefix + group.name.encode() + b"/" + key
 
     async def _run_plain(self, redis: RedisClient, worker: int, group: _Group, commands: Sequence[Command]) -> None:
-        """Send commands together. Each takes effect by itself."""
+        """Pipeline `commands`, recording each as a separate operation."""
         entries = [self._begin(worker, group, [command]) for command in commands]
         replies = await redis.run(*[self._loop_state(group, command) for command in commands])
         for entry, command, reply in zip(entries, commands, replies, strict=True):
@@ -251,12 +250,11 @@ class RedisKeysWorkload:
             entry.ok(_seen(commands, replies[0]))
 
     async def _send(self, redis: RedisClient, group: _Group, commands: Sequence[Command]) -> list[Any]:
-        """Run a transaction, and return the reply to EXEC: a list, or null if a watched key has changed."""
+        """Run a transaction and return only EXEC's reply, in a list. It is None if a watched key changed."""
         wired = [self._loop_state(group, command) for command in commands]
         return (await redis.run((b"MULTI",), *wired, (b"EXEC",)))[-1:]
 
     async def _come_and_go(self, redis: RedisClient, worker: int, group: _Group, chance: Random) -> None:
-        """Make a key, and soon delete it."""
         for command in ((b"SET", b"s", b"v%d" % next(self._values)), (b"DEL", b"s")):
             await self._run_plain(redis, worker, group, [command])
             await _pause(chance)
@@ -264,7 +262,7 @@ class RedisKeysWorkload:
     async def _change_watched(
         self, redis: RedisClient, worker: int, group: _Group, chance: Random, *, read: Command
     ) -> None:
-        """Read a key, and change something if nobody else has changed the key meanwhile."""
+        """WATCH and read a key, then run a transaction that commits only if the key is unchanged."""
         if failure_in(await redis.run((b"WATCH", self._key(group, read[1])))):
             return
         await _pause(chance)
@@ -286,7 +284,7 @@ class RedisKeysWorkload:
     async def _run_script(
         self, redis: RedisClient, worker: int, group: _Group, commands: Sequence[Command], chance: Random
     ) -> None:
-        """Run a script. It names its keys, or lets the gateway find out which ones it uses."""
+        """Run `commands` as a script, which sometimes leaves its keys undeclared for the gateway to discover."""
         keys = [self._key(group, key) for key in dict.fromkeys(command[1] for command in commands)]
         if chance.random() < 0.3:
             keys = []
@@ -298,7 +296,7 @@ class RedisKeysWorkload:
 
 
 async def _pause(chance: Random) -> None:
-    """Wait for as long as others need for a command or two, or not at all."""
+    """Usually sleep long enough for other clients to run a command or two."""
     if chance.random() < 0.7:
         await asyncio.sleep(_PAUSE_S * chance.random())
 
@@ -308,7 +306,7 @@ async def _ready(replies: list[Any]) -> list[Any]:
 
 
 def _seen(commands: Sequence[Command], replies: Sequence[Any]) -> tuple[Any, ...]:
-    """Return the replies as the model has them."""
+    """Convert replies to the form that `RedisModel` produces."""
     return tuple([_as_in_model(command, reply) for command, reply in zip(commands, replies, strict=True)])
 
 
@@ -321,7 +319,7 @@ def _as_in_model(command: Command, reply: Any) -> Any:
 
 
 def _packed(command: Command) -> bytes:
-    """Return a list of strings in MessagePack, for the script."""
+    """Encode a command as a MessagePack array of strings."""
     return b"\xdc%b%b" % (
         len(command).to_bytes(2, "big"),
         b"".join([b"\xda%b%b" % (len(part).to_bytes(2, "big"), part) for part in command]),

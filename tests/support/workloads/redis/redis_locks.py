@@ -1,9 +1,7 @@
-"""Locks as programs have them in Redis: a key with a token that expires. Its owner extends or releases it with a script
-that compares the token first.
+"""A workload for the usual Redis lock: an expiring key that contains a token, with scripts to extend and release it.
 
-Some owners let their lock expire. Then they look again and again, and so do others, until it is gone and a little
-longer, because no node may show it again. Others extend it at its last moment, so that it may expire between the read
-of their script and its commit.
+Some owners let their lock expire while several clients poll it, to check that it never reappears. Others extend it at
+the last moment, so that it may expire between the script's read and its commit.
 """
 
 from __future__ import annotations
@@ -23,10 +21,10 @@ from tests.support.workloads.redis.redis_calls import Gateways, answered, failur
 
 OPERATIONS_PER_LOCK = 60
 TTLS_S = (0.2, 0.5, 2.0)
-# Looks at a lock around its end: a few while it should still be there, and a few more when it is gone.
+# Polling starts `_LEAD_TIME_S` before a lock expires, and continues briefly afterwards.
 _LOOKS, _LOOKS_AFTER, _LOOK_EVERY_S = 25, 4, 0.01
 _BEFORE_S = 0.02
-# Others join the looking if it begins within this time.
+# Other workers join the polling if the lock expires within this time.
 _JOIN_S = 0.5
 
 TAKE = b"return redis.call('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2])"
@@ -45,10 +43,10 @@ class RedisLockWorkload:
         self._numbers = itertools.count(1)
         self._locks = [f"k{next(self._numbers)}" for _ in range(hot)]
         self._used = dict.fromkeys(self._locks, 0)
-        self._ends_at_s: dict[str, float] = {}  # when the locks expire that nobody will release
+        self._ends_at_s: dict[str, float] = {}  # for abandoned locks
 
     async def set_up(self, kv: Client) -> None:
-        """Nothing to do: all locks are free at first."""
+        """Do nothing, because the locks start out free."""
 
     async def step(self, kv: Client, worker: int, chance: Random) -> None:
         place = chance.randrange(len(self._locks))
@@ -112,8 +110,11 @@ class RedisLockWorkload:
             await self._run(redis, worker, operation, (b"EVAL", RELEASE, b"1", *args))
 
     async def _look_after_a_write(self, kv: Client, worker: int, lock: str) -> None:
-        """Look at a lock that may just have expired. The write moves Redis time on, so the look need not go through the
-        log. There it would delete the lock, and a late script would fail for that reason alone."""
+        """Read a lock that may just have expired, after advancing Redis time with an unrelated write.
+
+        Without the write, the read would go through the log and delete the lock, which alone would make a late script
+        fail.
+        """
         await asyncio.sleep(_BEFORE_S)
         with self._gateways.of(kv, 1).connected() as redis:
             if not failure_in(await redis.run((b"SET", self._key("other"), b""))):
@@ -134,7 +135,7 @@ class RedisLockWorkload:
     async def _run(
         self, redis: RedisClient, worker: int, operation: Acquire | Extend | Release | ReadOwner, command: Command
     ) -> Any:
-        """Run a command, and record it. Returns the result, or None if it is not known."""
+        """Run and record a command. Return its result, or None if it failed or its outcome is unknown."""
         self._used[operation.lock] += 1
         entry = self.history.begin(worker, operation)
         replies = await answered(entry, redis.run(command))

@@ -1,1 +1,1 @@
-"""Workloads that use transactions over several keys."""
+"""Workloads that use multi-key transactions."""

@@ -1,8 +1,8 @@
-"""Transactions over several keys that append to lists and read lists. They are checked for strict serializability.
+"""A strict serializability workload of multi-key transactions that read and append to lists.
 
-Half of them are a single `Txn`. It compares the lists with what some worker last saw, and writes longer ones. If a list
-has changed, it reads all of them instead. The other half are the client's optimistic transactions: read, append and
-read again. Some append two elements to one list. A reader who sees only one of them has seen a half-done transaction.
+Half of the transactions are a single `Txn`, which appends if the lists are unchanged since they were last seen, and
+otherwise reads them. The rest use the client's optimistic transactions. Some append two elements to one list, which
+exposes partially visible transactions.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ from tests.support.checkers.revisions import check_revisions
 from tests.support.checkers.transactions.append import Append, Lists, Read, Steps, check_append
 from tests.support.workloads.base import insist, noted, one_or_several
 
-# Every read returns the whole list. With this many elements, a list lives through several faults.
+# Bounded because every read returns the whole list, but large enough for a list to live through several faults.
 ELEMENTS_PER_LIST = 40
-# Only a few retries, as a user would have. A transaction that always loses must not hide behind retries.
+# A realistic, low limit, so that retries do not mask a transaction that always conflicts.
 ATTEMPTS = 4
 
 
@@ -55,7 +55,7 @@ class AppendWorkload:
         self._elements = itertools.count(1)
         self._names = itertools.count(1)
         self._all: list[str] = []
-        self._known: dict[str, _Known] = {}  # for each hot list, what some worker last saw
+        self._known: dict[str, _Known] = {}
         self._hot = [self._new_list() for _ in range(hot_lists)]
 
     def _new_list(self) -> str:
@@ -65,7 +65,7 @@ class AppendWorkload:
         return name
 
     async def set_up(self, kv: Client) -> None:
-        """Nothing to do: the lists do not exist at first."""
+        """Do nothing, because the lists start out absent."""
 
     async def step(self, kv: Client, worker: int, chance: Random) -> None:
         await one_or_several(lambda: self._step(kv, worker, chance), chance)
@@ -90,7 +90,6 @@ class AppendWorkload:
         await insist(read_all)
 
     def begin_reading(self, worker: int) -> tuple[Entry, Callable[[Sequence[Record]], Lists]]:
-        """See `base.BackedUp`."""
         names = tuple(self._all)
         entry = self.history.begin(worker, Steps(tuple(Read(name) for name in names)))
 
@@ -104,7 +103,7 @@ class AppendWorkload:
         check_revisions(self.history.root.entries)
         check_append(self.history.entries)
 
-    # --- one Txn ------------------------------------------------------------------------------------------------------
+    # --- single requests ----------------------------------------------------------------------------------------------
 
     async def _at_once(self, kv: Client, worker: int, chance: Random, lists: list[str]) -> None:
         appended = [name for name in lists if chance.random() < 0.6]
@@ -115,7 +114,7 @@ class AppendWorkload:
                 steps.append(Read(name))
                 success.append(Range(self._key(name)))
             if name in appended:
-                # One Put appends all the elements, and its response counts for each of them.
+                # A single Put writes all the new elements.
                 more = [Append(name, next(self._elements)) for _ in range(_how_many(chance))]
                 steps += more
                 longer = (*self._known[name].elements, *(append.element for append in more))
@@ -141,7 +140,7 @@ class AppendWorkload:
         told = (_answered(next(responses)) if isinstance(step, Read) else None for step in entry.operation.steps)
         entry.ok(Lists(tuple(told)), revision=result.revision, changed=result.succeeded and bool(appended))
 
-    # --- the client's transactions ------------------------------------------------------------------------------------
+    # --- optimistic transactions --------------------------------------------------------------------------------------
 
     async def _optimistic(self, kv: Client, worker: int, chance: Random, lists: list[str]) -> None:
         only_reads = chance.random() < 0.25
@@ -185,7 +184,7 @@ class AppendWorkload:
         revision = txn.result.revision if txn.result is not None else txn.revision
         entry.ok(Lists(tuple(told)), revision=revision or 0, changed=changed)
 
-    # --- inside -------------------------------------------------------------------------------------------------------
+    # --- helpers ------------------------------------------------------------------------------------------------------
 
     def _key(self, name: str) -> bytes:
         return self._prefix + name.encode()

@@ -1,9 +1,8 @@
-"""Transfers between a few accounts, and reads of all accounts. The sum of the money must stay the same.
+"""A workload that transfers money between a few accounts and checks that the total never changes.
 
-There are three kinds of transfer: a `Txn` of two bounded additions that reads nothing, a `Txn` that compares the
-balance first, and an optimistic transaction that reads both accounts. Each writes a ledger entry. There are five kinds
-of read: one range, a read-only `Txn`, a read-only transaction of single gets, a read from a replica's own state, and a
-scan in pages at the end.
+A transfer is a blind `Txn` of two additions, a `Txn` that first compares the balance, or an optimistic transaction.
+Each writes a ledger entry. Accounts are read with a range, a local range, a read-only `Txn`, an optimistic transaction
+and, at the end, a paginated scan.
 """
 
 from __future__ import annotations
@@ -32,10 +31,10 @@ from tests.support.checkers.transactions.bank import ReadAccounts, Statement, Tr
 from tests.support.workloads.base import NOT_THERE_YET, establish, insist, noted, one_or_several
 
 INITIAL = 50
-# Large amounts, compared with the balances, so that accounts often run dry.
+# Large relative to the balances, so that accounts often run dry.
 AMOUNT_MAX = 30
 ATTEMPTS = 4
-# Reads during the run include the ledger only while it is short. Otherwise it would be most of what is read.
+# Reads during the run include the ledger only up to this size, beyond which it would dominate the traffic.
 LEDGER_MAX = 300
 
 
@@ -88,7 +87,6 @@ class BankWorkload:
         await insist(read_all)
 
     def begin_reading(self, worker: int) -> tuple[Entry, Callable[[Sequence[Record]], Statement]]:
-        """See `base.BackedUp`."""
         entry = self.history.begin(worker, ReadAccounts(with_ledger=True, method="backup"))
         own = self._prefix
 
@@ -109,7 +107,7 @@ class BankWorkload:
             Add(self._account(transfer.target), transfer.amount),
             Put(self._ledger(transfer.id), transfer.text()),
         ]
-        chance.shuffle(success)  # in any order, because a refused addition must also undo the operations before it
+        chance.shuffle(success)  # a rejected addition must also roll back the operations before it
         result = await noted(entry, kv.txn(success=success, timeout=self._timeout_s))
         if isinstance(result, TxnResult):
             entry.ok(revision=result.revision, changed=True)
@@ -154,7 +152,7 @@ class BankWorkload:
         else:
             entry.failed("not enough money")
 
-    # --- readings -----------------------------------------------------------------------------------------------------
+    # --- reads --------------------------------------------------------------------------------------------------------
 
     async def _read_range(self, kv: Client, worker: int, *, with_ledger: bool, is_local: bool) -> None:
         with_ledger = with_ledger and self._transfers < LEDGER_MAX
@@ -164,7 +162,7 @@ class BankWorkload:
         call = kv.range(prefix=prefix, level=level, timeout=self._timeout_s)  # type: ignore[arg-type]
         result = await noted(entry, call)
         if isinstance(result, RangeResult):
-            assert not result.more, "a short ledger fits one result"
+            assert not result.more, "the ledger must fit in one page"
             if is_local and not result.records:
                 entry.failed(NOT_THERE_YET)
                 return
@@ -198,7 +196,7 @@ class BankWorkload:
         if isinstance(response, tuple):
             entry.ok(Statement(response[0]), revision=response[1])
 
-    # --- inside -------------------------------------------------------------------------------------------------------
+    # --- helpers ------------------------------------------------------------------------------------------------------
 
     def _account(self, name: str) -> bytes:
         return self._prefix + b"account/" + name.encode()

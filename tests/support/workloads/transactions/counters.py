@@ -1,8 +1,7 @@
-"""Additions of 1, each with a receipt in the same transaction. The sum must equal the number of receipts.
+"""A workload that atomically increments a counter and writes a receipt. The counter must equal the receipt count.
 
-They differ if a retry applied an addition twice, if an acknowledged addition was lost, or if only half a
-transaction took effect. Some transactions count the receipts first. If such a one misses a receipt that appears
-meanwhile, the numbers also differ.
+This exposes duplicate, lost and partial transactions. Some transactions derive the new value by counting the receipts,
+which also exposes phantom reads.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from tests.support.checkers.transactions.receipts import check_receipts
 from tests.support.workloads.base import one_or_several
 from tests.support.workloads.transactions.receipts import Receipts
 
-# Every read returns all receipts. After this many, the workload goes on with a new counter.
+# Switch to a new counter after this many, because every read returns all receipts.
 RECEIPTS_PER_COUNTER = 60
 
 
@@ -37,7 +36,7 @@ class CounterWorkload:
         return name
 
     async def set_up(self, kv: Client) -> None:
-        """Nothing to do: an absent number is 0."""
+        """Do nothing, because an absent counter reads as 0."""
 
     async def step(self, kv: Client, worker: int, chance: Random) -> None:
         await one_or_several(lambda: self._step(kv, worker, chance), chance)

@@ -1,7 +1,7 @@
-"""A work queue: jobs are put, and transactions take them from a range and delete them. Every job must be done once.
+"""A work queue workload in which transactions take jobs from a key range. Every job must be done exactly once.
 
-A take reads a range of one record. Another taker may delete that record, or a producer may add an earlier one. Only the
-comparison of the range prevents two takers from doing one job.
+A take reads a range with a limit of one, while other takers may delete that job and producers may add an earlier one.
+Only the transaction's validation of the range stops two takers from doing the same job.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from tests.support.checkers.revisions import check_revisions
 from tests.support.checkers.transactions.queue import PutJob, QueueState, ReadQueue, Take, check_queue
 from tests.support.workloads.base import insist, noted, one_or_several
 
-# Every read returns all jobs. After this many, the workload goes on with a new queue.
+# Switch to a new queue after this many, because every read returns all jobs.
 JOBS_PER_QUEUE = 60
 ATTEMPTS = 4
 
@@ -31,10 +31,10 @@ class QueueWorkload:
         self._jobs = itertools.count(1)
         self._takers = itertools.count(1)
         self._queues = ["q1"]
-        self._put = 0  # number of jobs in the last queue
+        self._put = 0  # in the current queue
 
     async def set_up(self, kv: Client) -> None:
-        """Nothing to do: a queue is empty at first."""
+        """Do nothing, because the queue starts out empty."""
 
     async def step(self, kv: Client, worker: int, chance: Random) -> None:
         await one_or_several(lambda: self._step(kv, worker, chance), chance)
@@ -110,13 +110,13 @@ class QueueWorkload:
         if isinstance(result, RangeResult):
             entry.ok(self._standing(queue, result), revision=0 if is_local else result.revision)
 
-    # --- inside -------------------------------------------------------------------------------------------------------
+    # --- helpers ------------------------------------------------------------------------------------------------------
 
     def _key(self, queue: str, state: str = "", job: str = "") -> bytes:
         return self._prefix + "/".join([queue, state, job] if state else [queue, ""]).encode()
 
     def _standing(self, queue: str, result: RangeResult) -> QueueState:
-        assert not result.more, "a queue fits one result"
+        assert not result.more, "the queue must fit in one page"
         prefix, skip = self._key(queue, "waiting", ""), len(self._key(queue, "done", ""))
         waiting: list[str] = []
         done: dict[str, str] = {}

@@ -1,7 +1,6 @@
-"""Transactions that change a number and write a receipt. The flash sale (`SaleWorkload`) and the exactly-once counters
-(`CounterWorkload`) both use them, but are checked by different rules.
+"""Transactions that change a counter and write a receipt, shared by `SaleWorkload` and `CounterWorkload`.
 
-The key of the number NAME is PREFIX NAME `/number`. The keys of its receipts begin with PREFIX NAME `/receipt/`.
+A counter is stored at `{prefix}{name}/number`, and its receipts under `{prefix}{name}/receipt/`.
 """
 
 from __future__ import annotations
@@ -15,12 +14,12 @@ from tests.support.checkers.history import Entry, History
 from tests.support.checkers.transactions.receipts import Issue, ReadCounter, Reading
 from tests.support.workloads.base import NOT_THERE_YET, insist, noted
 
-# For a transaction that loses against others.
+# The retry limit for conflicting transactions.
 ATTEMPTS = 4
 
 
 class Receipts:
-    """The calls of both workloads. Each records one operation."""
+    """Counter operations that record themselves in a history."""
 
     def __init__(self, history: History, timeout_s: float, prefix: bytes) -> None:
         self.history = history
@@ -42,8 +41,11 @@ class Receipts:
         receipt_first: bool,
         answers: Collection[str] = (),
     ) -> tuple[Entry, Refused | None]:
-        """Do `add` and write a receipt, in any order, because a refused addition must also undo the operations before
-        it. If a refusal has a code in `answers`, the caller records it."""
+        """Atomically apply `add` and write a receipt. Return the entry and any expected rejection, for the caller to
+        record.
+
+        `receipt_first` checks that a rejected addition rolls back the operations before it.
+        """
         receipt = f"{worker}-{next(self._ids)}"
         put = Put(self._receipt_key(name, receipt), receipt.encode())
         entry = self.history.begin(worker, Issue(name, receipt))
@@ -69,8 +71,10 @@ class Receipts:
         return txn.result
 
     async def issue_counted(self, kv: Client, worker: int, name: str) -> None:
-        """Count the receipts, write one more, and write their number. This transaction sees others only by the range
-        that it read. So a receipt that appears there meanwhile would be a phantom."""
+        """Count the receipts, add another, and store the new count.
+
+        The range read is this transaction's only source of conflicts, so it tests phantom detection.
+        """
         receipt = f"{worker}-{next(self._ids)}"
         entry = self.history.begin(worker, Issue(name, receipt))
         used: list[Transaction] = []
@@ -117,7 +121,7 @@ class Receipts:
         return self._all(name) + b"receipt/" + receipt.encode()
 
     def _reading(self, name: str, result: RangeResult) -> Reading:
-        assert not result.more, "a number and its receipts fit one result"
+        assert not result.more, "a counter and its receipts must fit in one page"
         value = 0
         receipts: list[str] = []
         broken: list[str] = []

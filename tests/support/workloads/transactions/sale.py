@@ -1,6 +1,6 @@
-"""The flash sale: everybody buys the same product until it is sold out. Then the next one goes on sale.
+"""A flash sale workload: all clients order the same product until it has sold out, then move on to the next.
 
-An order is a single transaction: "take one from the stock if there is one, and write the order". It reads nothing.
+An order is a blind transaction that decrements the stock, if any is left, and writes the order.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from tests.support.workloads.base import establish, one_or_several
 from tests.support.workloads.transactions.receipts import Receipts
 
 STOCK = 20
-# Orders go on for a while after the last unit is sold, because that is when overselling would happen.
+# More than `STOCK`, because overselling would happen after the last unit is sold.
 ORDERS_PER_PRODUCT = 30
 
 
@@ -23,7 +23,7 @@ class SaleWorkload:
     name = "sale"
 
     def __init__(self, history: History, *, timeout_s: float, products: int, prefix: bytes = b"sale/") -> None:
-        """When all products are sold out, clients go on ordering the last one."""
+        """Create a sale of `products` products. Once all have sold out, clients keep ordering the last one."""
         self.history = history.part(self.name)
         self._receipts = Receipts(self.history, timeout_s, prefix)
         self._products = [f"p{number}" for number in range(1, products + 1)]
