@@ -50,7 +50,7 @@ from services.users.authentication.signing_keys import SIGNING_KEYS
 from tests.support.rig.cluster import free_ports
 from tests.support.rig.process import Process, python
 from tests.support.rig.shop import (
-    SANDBOX_BOOKS,
+    SANDBOX_AUDIT_OPTION,
     ServiceProcess,
     Shop,
     WorkerProcess,
@@ -124,7 +124,7 @@ class OurShop:
             for name in self._cluster.nodes:
                 self._cluster.stop(name)
                 self._cluster.start(name)
-        setup, options = self._setup, ("--json", "--declined-cards=0", SANDBOX_BOOKS)
+        setup, options = self._setup, ("--json", "--declined-cards=0", SANDBOX_AUDIT_OPTION)
         command = python("services", "audit", "--endpoints", self._url("audit"), *options)
         environment = os.environ | setup.environment | sandbox_variables(setup.provider_url)
         done = subprocess.run(command, env=environment, cwd=setup.directory, capture_output=True, text=True)

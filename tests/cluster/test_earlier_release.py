@@ -23,7 +23,7 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import ROOT, Cluster, NodeProcess, free_ports, run_command, until
 from tests.support.rig.process import Process, python
 from tests.support.rig.shop import (
-    SANDBOX_BOOKS,
+    SANDBOX_AUDIT_OPTION,
     SandboxProcess,
     ServiceProcess,
     Shop,
@@ -207,11 +207,11 @@ async def test_a_shop_goes_on_and_its_backup_has_all_records(cluster: Cluster) -
                     "--endpoints",
                     store,
                     "--declined-cards=0",
-                    SANDBOX_BOOKS,
+                    SANDBOX_AUDIT_OPTION,
                     **sandbox_variables(provider.url),
                 )
                 assert code == 0, output
-                assert (shop.fallen(), shop.outcries()) == ([], [])
+                assert (shop.unexpected_exits(), shop.logged_exceptions()) == ([], [])
             await cluster.converged()
 
 

@@ -18,7 +18,7 @@ from kvstore.protocol.model import Record
 from tests.support import patience
 from tests.support.length import length
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import COMMAND, Cluster, run_command, until
+from tests.support.rig.cluster import CLI_MODULE, Cluster, run_command, until
 from tests.support.rig.damage import TableDamage
 
 NEXT = "tests.cluster.programs.next_version"
@@ -40,7 +40,7 @@ class MixedCluster(Cluster):
         self.new: set[str] = set()
 
     def start(self, name: str) -> None:
-        self.nodes[name].run(NEXT if name in self.new else COMMAND, self.serve_arguments(name), {})
+        self.nodes[name].run(NEXT if name in self.new else CLI_MODULE, self.serve_arguments(name), {})
 
     async def restart_as(self, name: str, *, new: bool) -> None:
         assert self.stop(name) == 0
@@ -195,7 +195,7 @@ async def test_a_cluster_of_2_0_0_is_upgraded_node_by_node_under_load(tmp_path: 
 
         damage = TableDamage(cluster, "n2", Random(1), SCRUB_S)
         await damage.flip()
-        await damage.repaired()  # although n3 knows nothing of repairs
+        await damage.wait_for_repair()  # although n3 knows nothing of repairs
 
         # While n3 is old, a node can go back with the files that this program has written, and lead.
         await cluster.restart_as("n1", new=False)
@@ -233,7 +233,7 @@ async def test_a_cluster_of_3_0_0_is_upgraded_node_by_node_under_load(tmp_path: 
         await cluster.restart_from_snapshot(kv, "n1", new=True, sender="n3")
         damage = TableDamage(cluster, "n1", Random(1), SCRUB_S)
         await damage.flip()
-        await damage.repaired()  # by an old node
+        await damage.wait_for_repair()  # by an old node
         await cluster.restart_from_snapshot(kv, "n3", new=False, sender="n1")
         for name in ("n2", "n3"):
             await cluster.restart_as(name, new=True)
@@ -247,7 +247,7 @@ async def test_an_older_program_does_not_join(tmp_path: Path) -> None:
     would then have no quorum."""
     async with Cluster(tmp_path, nodes=1, main=NEXT) as cluster, cluster.client() as kv:
         await until_version(cluster, NEXT_VERSION)
-        cluster._main = COMMAND
+        cluster._main = CLI_MODULE
         node = cluster.join("n2")
         assert await asyncio.to_thread(node.reap) == 5
         assert "[data_format_newer]" in node.log()
@@ -259,7 +259,7 @@ async def test_an_older_program_refuses_a_log_that_raises_the_version(tmp_path: 
     async with Cluster(tmp_path, nodes=1, main=NEXT) as cluster:
         await until_version(cluster, NEXT_VERSION)
         cluster.kill("n1")  # its state on the disk is older
-        cluster._main = COMMAND
+        cluster._main = CLI_MODULE
         cluster.start("n1")
         assert await asyncio.to_thread(cluster.nodes["n1"].reap) == 5
         assert "[data_format_newer]" in cluster.nodes["n1"].log()
@@ -283,10 +283,10 @@ async def test_members_restored_by_two_versions_form_one_cluster(tmp_path: Path)
     for name, node in cluster.nodes.items():
         code, _, err = await run_command(
             "restore", str(tmp_path / "backup"), "--name", name, "--data-dir", str(node.data_dir),
-            "--peers", cluster.peers, main=NEXT if name in cluster.new else COMMAND,
+            "--peers", cluster.peers, main=NEXT if name in cluster.new else CLI_MODULE,
         )  # fmt: skip
         assert code == 0, err
-        cluster.knowing.add(name)
+        cluster.initialised.add(name)
     async with cluster, cluster.client() as kv:
         await kv.put(b"on", b"")
         await cluster.converged()

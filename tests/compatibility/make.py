@@ -41,11 +41,11 @@ from tests.support.environment import working_directory
 from tests.support.fakes.gateway import InProcessGateway
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import ROOT, until
-from tests.support.shop.busy_shop import be_busy
+from tests.support.shop.busy_shop import run_scenarios
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.programs import with_programs
 from tests.support.shop.psp import API_KEY
-from tests.support.shop.shop import PASSWORD, Outbox, Person, compare_erased
+from tests.support.shop.shop import PASSWORD, Outbox, Person, sync_erased_list
 from tests.support.stores import embedded_store
 
 # The shop lives on this day. So its data are old for each test, and no test behaves differently when they get older.
@@ -92,7 +92,7 @@ async def _make(directory: Path, keys: dict[str, str]) -> Facts:
         await ensure_reconciliation_jobs(store)
         await create_staff(store, "owner@example.com", PASSWORD, "Owner", 0, Role.ADMIN, replace=False)
         paid.staff, paid.buyer = await paid.shop.sign_in("owner@example.com"), await paid.shop.register()
-        orders = await be_busy(paid)
+        orders = await run_scenarios(paid)
         paths = await _set_up(paid) + await _add_tea(paid)
         orders |= await _sell(paid) | await _sell_tea(paid) | await _grant(paid)
         orders["withdrawn"] = await _withdraw(paid, orders["unreserved"])
@@ -107,7 +107,7 @@ async def _make(directory: Path, keys: dict[str, str]) -> Facts:
         await paid.did(paid.staff, f"/v1/orders/{orders['express']}/refunds", {"shipping": 1290, "reason": "late"})
         await issue_all(store)
         assert await OrderIndex(store).catch_up()
-        await compare_erased(store, directory / "erased-accounts")
+        await sync_erased_list(store, directory / "erased-accounts")
         for name in (
             "returned",
             "cancelled",
@@ -425,7 +425,7 @@ async def _erase_somebody(paid: PaidShop) -> tuple[str, int]:
     await paid.did(person, f"{path}/cancel", {"reason": "call me at 030 123456"})
     await _until(paid, path, "state", "cancelled")
     await _at_users(paid, person, "POST", "/v1/users/me/erasure", {"password": PASSWORD})
-    await paid.shop.told_orders()
+    await paid.shop.wait_for_user_events()
     # The order service's own job waits until the account's tokens have ended. It stays in the archive.
     job = jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(person.id), by_ms=now_ms())
     await paid.shop.store.txn(success=[job])
@@ -438,7 +438,7 @@ async def _enrol_somebody(paid: PaidShop) -> dict[str, str]:
     person, path = await paid.shop.register(Role.STAFF), "/v1/users/me/second-factor"
     secret = (await _at_users(paid, person, "POST", path, {"password": PASSWORD}))["secret"]
     await _at_users(paid, person, "POST", f"{path}/confirmation", {"code": pyotp.TOTP(secret).now()})
-    await paid.shop.told_orders()
+    await paid.shop.wait_for_user_events()
     return {person.email: secret}
 
 
@@ -463,7 +463,7 @@ async def _at_provider(paid: PaidShop, order: dict[str, Any], path: str, body: o
 
 
 async def _at_users(paid: PaidShop, who: Person, method: str, path: str, body: object = None) -> Any:
-    response = await paid.shop.users.request(method, path, json=body, headers=who.at_users)
+    response = await paid.shop.users.request(method, path, json=body, headers=who.account_headers)
     assert response.ok, await response.text()
     return await response.json()
 

@@ -37,9 +37,9 @@ from services.shared.work.worker import Worker
 from tests.compatibility.archive import RELEASES, Facts, unpack
 from tests.support.fakes.gateway import InProcessGateway
 from tests.support.imports import ROOT
-from tests.support.shop.job_runs import run_of
+from tests.support.shop.job_runs import create_job_run
 from tests.support.shop.paid_shop import PaidShop
-from tests.support.shop.shop import compare_erased, problem
+from tests.support.shop.shop import problem, sync_erased_list
 from tests.support.stores import embedded_store
 
 _ARCHIVES = sorted(RELEASES.glob("*.zip"))
@@ -97,7 +97,7 @@ async def test_the_shop_of_a_release_goes_on(
         await MIGRATIONS.run(store)
         assert (await audit(store)).violations == []
         assert await _with_unknown_fields(store) == {}
-        await compare_erased(store, tmp_path / "erased-accounts")
+        await sync_erased_list(store, tmp_path / "erased-accounts")
         async with PaidShop(store, tmp_path, workers=0, with_users=True, all_methods=True, with_credit=True) as paid:
             await _has_all_data(paid, facts, has_old_names=archive.stem in _BEFORE_3)
             await _has_stock(paid, stock)
@@ -107,7 +107,7 @@ async def test_the_shop_of_a_release_goes_on(
             # An import has set this stock, and nothing has changed it. A later import sees that from the revisions.
             (imported,) = (await store.range(prefix=adjustments_prefix("bowl"))).records
             assert revision_of(await store.get(on_hand_key("bowl"))) == imported.mod_revision
-            await paid.shop.told_orders()
+            await paid.shop.wait_for_user_events()
             restored = await paid.get("/v1/restore", paid.staff)
             assert restored["is_open"] is (source == "backup")
             if restored["is_open"]:
@@ -200,7 +200,7 @@ async def test_the_jobs_queued_by_3_0_0_still_run(tmp_path: Path, monkeypatch: p
         await MIGRATIONS.run(store)
         worker = Worker(store, queue, OrderJobs(store).handlers)
         for record in records:
-            run = run_of(store, Service.ORDERS, record)
+            run = create_job_run(store, Service.ORDERS, record)
             # Jobs that need the payment provider get as far as looking for it.
             assert (await worker.attempt(run))[1] in ("", PROVIDER_MISSING), run.job
 
@@ -218,13 +218,15 @@ async def _has_all_data(paid: PaidShop, facts: Facts, *, has_old_names: bool) ->
             overview = await paid.get(f"/v1/orders/{facts.orders[name]}/overview", paid.staff)
             assert [overview["balance"][figure] for figure in ("granted", "paid_out", "pending", "owed")] == owed, name
     for path, then in facts.own_responses.items():
-        assert _as_then(await (await shop.users.get(path, headers=paid.buyer.at_users)).json(), then) == then, path
+        assert _as_then(await (await shop.users.get(path, headers=paid.buyer.account_headers)).json(), then) == then, (
+            path
+        )
     for email, secret in facts.second_factors.items():
         body = {"email": email, "password": facts.password}
         await problem(await shop.users.post("/v1/sessions", json=body), 403, "code_required")
         assert (await shop.users.post("/v1/sessions", json={**body, "code": pyotp.TOTP(secret).now()})).ok
     for path, email in (("/v1/users?role=admin", facts.admin), ("/v1/users", facts.customer)):
-        assert email in await (await shop.users.get(path, headers=paid.staff.at_users)).text(), path
+        assert email in await (await shop.users.get(path, headers=paid.staff.account_headers)).text(), path
     assert (await paid.get("/v1/imports/latest", paid.staff))["state"] == "done"
     (shirt,) = (await paid.get("/v1/products?q=linen"))["data"]
     shirt = await paid.get(f"/v1/catalogue/products/{shirt['id']}")

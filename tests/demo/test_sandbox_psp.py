@@ -31,7 +31,7 @@ from services.orders.providers.provider import (
 )
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
-from tests.support.shop.psp import API_KEY, Psp, a_payment, of
+from tests.support.shop.psp import API_KEY, Psp, operation_key, payment_request
 
 EUR = {"amount": 100, "currency": "EUR"}
 NOT_ACTED_ON = (Failure.TIMEOUT_BEFORE, Failure.ERROR_BEFORE, Failure.RESET_BEFORE)
@@ -103,17 +103,17 @@ async def test_a_key_is_needed(tmp_path: Path) -> None:
 
 async def test_look_ups_and_lists(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
-        payment = a_payment()
+        payment = payment_request()
         charge = await psp.authorised(payment)
         assert (await psp.ask("GET", f"/v1/charges/{charge.id}"))[1]["key"] == payment.key
         assert (await psp.ask("GET", "/v1/charges/ch_9"))[0] == 404
         assert (await psp.ask("GET", "/v1/refunds/re_9"))[0] == 404
         money: dict[str, Any] = {"charge": charge.id, "amount": 1000, "currency": "EUR"}
-        await psp.provider.capture(Capture(key=of(payment, Operation.CAPTURE), **money))
-        await psp.provider.refund(Refund(key=of(payment, Operation.REFUND), **money))
+        await psp.provider.capture(Capture(key=operation_key(payment, Operation.CAPTURE), **money))
+        await psp.provider.refund(Refund(key=operation_key(payment, Operation.REFUND), **money))
         refund = (await psp.ask("GET", "/v1/refunds/re_0000000001"))[1]
         assert (refund["charge"], refund["amount"], refund["status"]) == (charge.id, 1000, "succeeded")
-        await psp.authorised(a_payment())
+        await psp.authorised(payment_request())
         status, page = await psp.ask("GET", "/v1/charges?limit=1")
         assert (status, len(page["data"]), page["has_more"]) == (200, 1, True)
         _, page = await psp.ask("GET", f"/v1/charges?limit=1&starting_after={charge.id}")
@@ -134,7 +134,7 @@ async def test_cards_become_tokens_without_a_key(tmp_path: Path) -> None:
 
 async def test_operations_that_the_state_does_not_allow(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
-        payment = a_payment(amount=1000)
+        payment = payment_request(amount=1000)
         charge = await psp.authorised(payment)
 
         async def refused(result: Any, code: str) -> None:
@@ -143,11 +143,11 @@ async def test_operations_that_the_state_does_not_allow(tmp_path: Path) -> None:
             assert caught.value.code == code
 
         def capture(number: int, amount: int, currency: str = "EUR") -> Any:
-            key = of(payment, Operation.CAPTURE, number)
+            key = operation_key(payment, Operation.CAPTURE, number)
             return psp.provider.capture(Capture(key=key, charge=charge.id, amount=amount, currency=currency))
 
         def refund(number: int, amount: int, currency: str = "EUR") -> Any:
-            key = of(payment, Operation.REFUND, number)
+            key = operation_key(payment, Operation.REFUND, number)
             return psp.provider.refund(Refund(key=key, charge=charge.id, amount=amount, currency=currency))
 
         await refused(refund(1, 1), "charge_state")
@@ -155,14 +155,16 @@ async def test_operations_that_the_state_does_not_allow(tmp_path: Path) -> None:
         await refused(capture(2, 1, "USD"), "currency_mismatch")
         await capture(3, 700)
         await refused(capture(4, 300), "charge_state")
-        await refused(psp.provider.void(Void(key=of(payment, Operation.VOID), charge=charge.id)), "charge_state")
+        await refused(
+            psp.provider.void(Void(key=operation_key(payment, Operation.VOID), charge=charge.id)), "charge_state"
+        )
         await refused(refund(2, 701), "amount_too_large")
         await refused(refund(3, 1, "USD"), "currency_mismatch")
         await refund(4, 700)
         await refused(refund(5, 1), "amount_too_large")
         # A refused request stays refused: a delayed copy does nothing, even if the request would be allowed by now.
         await refused(refund(1, 1), "charge_state")
-        nobody = Void(key=of(payment, Operation.VOID, 2), charge="ch_0000000009")
+        nobody = Void(key=operation_key(payment, Operation.VOID, 2), charge="ch_0000000009")
         await refused(psp.provider.void(nobody), "not_found")
         (entry,) = await psp.provider.charges()
         assert (entry.charge.authorised, entry.charge.captured, entry.charge.refunded) == (1000, 700, 700)
@@ -191,7 +193,7 @@ async def test_the_address_to_which_the_customer_returns(tmp_path: Path) -> None
 
 async def test_copies_of_a_payment_make_only_one_charge(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
-        payment = a_payment()
+        payment = payment_request()
         body = {"amount": 1000, "currency": "EUR", "token": "tok_ok", "reference": "Order 0A2C-4E6G"}
 
         async def ask() -> tuple[bytes, bool]:
@@ -206,8 +208,8 @@ async def test_copies_of_a_payment_make_only_one_charge(tmp_path: Path) -> None:
         assert (await psp.counted("books")) == {"charges": 1, "refunds": 0, "operations": 1}
         # Copies of later requests get their own responses. The response to the first request stays the same.
         charge = json.loads(responses[0][0])["charge"]["id"]
-        capture = Capture(key=of(payment, Operation.CAPTURE), charge=charge, amount=400, currency="EUR")
-        refund = Refund(key=of(payment, Operation.REFUND), charge=charge, amount=300, currency="EUR")
+        capture = Capture(key=operation_key(payment, Operation.CAPTURE), charge=charge, amount=400, currency="EUR")
+        refund = Refund(key=operation_key(payment, Operation.REFUND), charge=charge, amount=300, currency="EUR")
         assert len({await one for one in [psp.provider.capture(capture) for _ in range(5)]}) == 1
         assert len({await one for one in [psp.provider.refund(refund) for _ in range(5)]}) == 1
         assert await ask() == (responses[0][0], True)
@@ -217,7 +219,7 @@ async def test_copies_of_a_payment_make_only_one_charge(tmp_path: Path) -> None:
 
 async def test_a_key_belongs_to_one_request(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
-        payment = a_payment(amount=1000)
+        payment = payment_request(amount=1000)
         charge = await psp.authorised(payment)
         body = {"currency": "EUR", "token": "tok_ok", "reference": "Order 0A2C-4E6G"}
         for path, other in (
@@ -236,9 +238,9 @@ async def test_a_key_belongs_to_one_request(tmp_path: Path) -> None:
 @pytest.mark.parametrize("failure", [*NOT_ACTED_ON, *ACTED_ON])
 async def test_failing_answers_by_token(tmp_path: Path, failure: Failure) -> None:
     async with Psp(tmp_path) as psp:
-        payment = a_payment(f"tok_{failure}")
+        payment = payment_request(f"tok_{failure}")
         with pytest.raises(ProviderUnknown):
-            await psp.impatient.authorise(payment)
+            await psp.short_timeout_provider.authorise(payment)
         assert (await psp.counted("failures")) == {failure: 1}
         at_first = await psp.provider.find(Lookup(payment.key))
         assert (at_first is not None) == (failure in ACTED_ON)
@@ -252,12 +254,12 @@ async def test_failing_answers_by_token(tmp_path: Path, failure: Failure) -> Non
 @pytest.mark.parametrize("failure", [Failure.TIMEOUT_AFTER, Failure.RESET_BEFORE])
 async def test_failing_answers_to_later_operations(tmp_path: Path, operation: Operation, failure: Failure) -> None:
     async with Psp(tmp_path) as psp:
-        payment = a_payment(f"tok_{operation}_{failure}", 1000)
+        payment = payment_request(f"tok_{operation}_{failure}", 1000)
         charge = await psp.authorised(payment)
         money: dict[str, Any] = {"charge": charge.id, "amount": 1000, "currency": "EUR"}
         if operation is Operation.REFUND:
-            await psp.provider.capture(Capture(key=of(payment, Operation.CAPTURE), **money))
-        key = of(payment, operation)
+            await psp.provider.capture(Capture(key=operation_key(payment, Operation.CAPTURE), **money))
+        key = operation_key(payment, operation)
 
         async def ask(provider: SandboxProvider) -> Result:
             if operation is Operation.VOID:
@@ -267,7 +269,7 @@ async def test_failing_answers_to_later_operations(tmp_path: Path, operation: Op
             return await provider.refund(Refund(key=key, **money))
 
         with pytest.raises(ProviderUnknown):
-            await ask(psp.impatient)
+            await ask(psp.short_timeout_provider)
         assert (await psp.provider.find(Lookup(key)) is not None) == (failure in ACTED_ON)
         done = await ask(psp.provider)
         assert isinstance(done, Succeeded)
@@ -278,7 +280,7 @@ async def test_failing_answers_to_later_operations(tmp_path: Path, operation: Op
 async def test_a_request_can_be_carried_out_after_its_caller_gave_up(tmp_path: Path) -> None:
     """An empty look-up does not prove that the request will never be carried out. Sending it again shows the truth."""
     async with Psp(tmp_path, late_ms=600) as psp:
-        alone, with_copy = a_payment("tok_acts_late"), a_payment("tok_acts_late")
+        alone, with_copy = payment_request("tok_acts_late"), payment_request("tok_acts_late")
         for payment in (alone, with_copy):
             with pytest.raises(ProviderUnknown):
                 await psp.connect(timeout_s=0.1).authorise(payment)
@@ -291,13 +293,13 @@ async def test_a_request_can_be_carried_out_after_its_caller_gave_up(tmp_path: P
 
 async def test_a_slow_response(tmp_path: Path) -> None:
     async with Psp(tmp_path, slow_ms=60_000) as psp:
-        payment = a_payment("tok_slow")
+        payment = payment_request("tok_slow")
         with pytest.raises(ProviderUnknown):
-            await psp.impatient.authorise(payment)
+            await psp.short_timeout_provider.authorise(payment)
         assert isinstance(await psp.provider.find(Lookup(payment.key)), Succeeded)
         await psp.ask("PUT", "/control/failures", json={"slow_ms": 50})
         started = time.monotonic()
-        await psp.authorised(a_payment("tok_slow"))
+        await psp.authorised(payment_request("tok_slow"))
         assert time.monotonic() - started >= 0.05
 
 
@@ -325,7 +327,7 @@ async def test_failures_are_set_and_read(tmp_path: Path) -> None:
 @pytest.mark.parametrize("failure", [Failure.ERROR_BEFORE, Failure.RESET_AFTER])
 async def test_with_a_rate_of_one_only_control_and_lists_work(tmp_path: Path, failure: Failure) -> None:
     async with Psp(tmp_path, rates={failure: 1.0}) as psp:
-        payment = a_payment()
+        payment = payment_request()
         for number in (1, 2):
             with pytest.raises(ProviderUnknown):
                 await psp.provider.authorise(payment)
@@ -340,7 +342,7 @@ async def test_with_a_rate_of_one_only_control_and_lists_work(tmp_path: Path, fa
 
 async def test_declines_by_chance_stay(tmp_path: Path) -> None:
     async with Psp(tmp_path, rates={"decline": 1.0}) as psp:
-        payment = a_payment()
+        payment = payment_request()
         declined = await psp.provider.authorise(payment)
         assert isinstance(declined, Declined)
         await psp.ask("PUT", "/control/failures", json={})
@@ -373,7 +375,7 @@ async def test_with_all_failures_there_is_still_one_charge_per_key(tmp_path: Pat
                     pass
             raise AssertionError("a hundred failures in a row")
 
-        payments = [a_payment() for _ in range(100)]
+        payments = [payment_request() for _ in range(100)]
         results = await asyncio.gather(*(pay(payment) for payment in payments))
         entries = await psp.provider.charges()
         assert sorted(entry.key for entry in entries) == sorted(payment.key for payment in payments)

@@ -34,20 +34,24 @@ from services.shared.serving.serve import CannotServe
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.rig.shop import SandboxProcess
-from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET, Psp, a_payment, of, psp_options
+from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET, Psp, operation_key, payment_request, psp_options
 
 
 async def test_a_restart_keeps_the_books(tmp_path: Path) -> None:
-    payment, late, thinking = a_payment(), a_payment("tok_webhook_late"), a_payment("tok_requires_action")
-    pending = a_payment("tok_pending")
+    payment, late, thinking = (
+        payment_request(),
+        payment_request("tok_webhook_late"),
+        payment_request("tok_requires_action"),
+    )
+    pending = payment_request("tok_pending")
     nothing_goes_on = {"late_ms": 600_000, "settle_ms": 600_000}
     async with Psp(tmp_path, **nothing_goes_on) as psp:
         charge = await psp.authorised(payment)
         money: dict[str, Any] = {"charge": charge.id, "amount": 1000, "currency": "EUR"}
-        await psp.provider.capture(Capture(key=of(payment, Operation.CAPTURE), **money))
-        await psp.provider.refund(Refund(key=of(payment, Operation.REFUND), **money))
+        await psp.provider.capture(Capture(key=operation_key(payment, Operation.CAPTURE), **money))
+        await psp.provider.refund(Refund(key=operation_key(payment, Operation.REFUND), **money))
         with pytest.raises(ProviderRefused):
-            await psp.provider.void(Void(key=of(payment, Operation.VOID), charge=charge.id))
+            await psp.provider.void(Void(key=operation_key(payment, Operation.VOID), charge=charge.id))
         action = await psp.provider.authorise(thinking)
         assert isinstance(action, RequiresAction)
         await psp.provider.authorise(pending)
@@ -61,7 +65,7 @@ async def test_a_restart_keeps_the_books(tmp_path: Path) -> None:
         assert _without(addresses, again) == _without(addresses, books)
         assert await psp.counted("books") == counted
         with pytest.raises(ProviderRefused, match="charge_state"):
-            await psp.provider.void(Void(key=of(payment, Operation.VOID), charge=charge.id))
+            await psp.provider.void(Void(key=operation_key(payment, Operation.VOID), charge=charge.id))
     async with Psp(tmp_path, settle_ms=10, late_ms=0) as psp:
         async with psp.session.post(
             f"{psp.url}/actions/{action.url.rpartition('/')[2]}", data={"decision": "approve"}
@@ -70,7 +74,7 @@ async def test_a_restart_keeps_the_books(tmp_path: Path) -> None:
         # Pending work goes on: the delayed webhook, and pending payments.
         await psp.merchant.has(3)
         assert {key for _, key in psp.merchant.told} == {late.key, thinking.key, pending.key}
-        assert (await psp.authorised(a_payment())).id == "ch_0000000005"
+        assert (await psp.authorised(payment_request())).id == "ch_0000000005"
 
 
 def _without(pattern: str, value: Any) -> Any:
@@ -111,7 +115,7 @@ async def test_nothing_is_answered_before_it_is_on_the_disk(tmp_path: Path, monk
         write(journal, data)
 
     async with Psp(tmp_path) as psp:
-        payment = a_payment()
+        payment = payment_request()
         monkeypatch.setattr(Journal, "_write", slowly)
         first = asyncio.ensure_future(psp.provider.authorise(payment))
         assert await asyncio.to_thread(writing.wait, PATIENCE_S)
@@ -133,7 +137,7 @@ async def test_after_a_failed_write_nothing_is_answered(tmp_path: Path, monkeypa
     def fail(*arguments: object) -> None:
         raise OSError("no space")
 
-    kept, lost = a_payment(), a_payment()
+    kept, lost = payment_request(), payment_request()
     psp = Psp(tmp_path, wants_webhooks=False)
     async with psp:
         await psp.authorised(kept)
@@ -165,7 +169,7 @@ async def test_the_provider_recovers_from_a_full_disk(tmp_path: Path, monkeypatc
             raise OSError(errno.ENOSPC, "No space left on device")
         return write(file, data[: len(data) // 2])
 
-    before, meanwhile = a_payment(), [a_payment(), a_payment()]
+    before, meanwhile = payment_request(), [payment_request(), payment_request()]
     async with Psp(tmp_path, wants_webhooks=False) as psp:
         await psp.authorised(before)
         with monkeypatch.context() as full:
@@ -183,7 +187,7 @@ async def test_the_provider_recovers_from_a_full_disk(tmp_path: Path, monkeypatc
 async def test_there_is_one_charge_per_key_even_after_a_kill(tmp_path: Path) -> None:
     """Many payments are sent several times at once, with `kill -9` in the middle. Then all of
     them are sent once more."""
-    payments = [a_payment() for _ in range(100)]
+    payments = [payment_request() for _ in range(100)]
     psp = SandboxProcess(tmp_path)
     answered: dict[str, str] = {}
     unknown: set[str] = set()
@@ -250,12 +254,12 @@ async def test_the_real_process_also_resets_and_holds_connections(tmp_path: Path
     async with psp, aiohttp.ClientSession() as session:
         impatient = SandboxProvider(session, psp.url, API_KEY, [WEBHOOK_SECRET], timeout_s=0.3)
         for failure in ("reset_after", "timeout_after"):
-            payment = a_payment(f"tok_{failure}")
+            payment = payment_request(f"tok_{failure}")
             with pytest.raises(ProviderUnknown):
                 await impatient.authorise(payment)
             assert isinstance(await impatient.find(Lookup(payment.key)), Succeeded)
         patient = SandboxProvider(session, psp.url, API_KEY, [WEBHOOK_SECRET])
-        held = asyncio.ensure_future(patient.authorise(a_payment("tok_timeout_after")))
+        held = asyncio.ensure_future(patient.authorise(payment_request("tok_timeout_after")))
 
         async def is_held() -> bool:
             return len(await patient.charges()) == 3

@@ -14,20 +14,20 @@ from standardwebhooks import Webhook
 
 from demo.sandbox import webhooks
 from services.orders.providers.provider import Capture, Operation, Refund, RequiresAction, Void
-from tests.support.shop.psp import WEBHOOK_SECRET, Psp, a_payment, of
+from tests.support.shop.psp import WEBHOOK_SECRET, Psp, operation_key, payment_request
 
 
 async def test_each_change_has_a_webhook(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
-        payment, declined, voided = a_payment(), a_payment("tok_declined"), a_payment()
-        thinking = a_payment("tok_requires_action")
+        payment, declined, voided = payment_request(), payment_request("tok_declined"), payment_request()
+        thinking = payment_request("tok_requires_action")
         charge = await psp.authorised(payment)
         money: dict[str, Any] = {"charge": charge.id, "currency": "EUR"}
-        await psp.provider.capture(Capture(key=of(payment, Operation.CAPTURE), amount=600, **money))
-        await psp.provider.refund(Refund(key=of(payment, Operation.REFUND), amount=600, **money))
+        await psp.provider.capture(Capture(key=operation_key(payment, Operation.CAPTURE), amount=600, **money))
+        await psp.provider.refund(Refund(key=operation_key(payment, Operation.REFUND), amount=600, **money))
         await psp.provider.authorise(declined)
         other = await psp.authorised(voided)
-        await psp.provider.void(Void(key=of(voided, Operation.VOID), charge=other.id))
+        await psp.provider.void(Void(key=operation_key(voided, Operation.VOID), charge=other.id))
         action = await psp.provider.authorise(thinking)
         assert isinstance(action, RequiresAction)
         async with psp.session.post(action.url, data={"decision": "refuse"}):
@@ -38,11 +38,11 @@ async def test_each_change_has_a_webhook(tmp_path: Path) -> None:
         assert Counter(psp.merchant.told) == Counter(
             {
                 ("charge.authorised", payment.key): 1,
-                ("charge.captured", of(payment, Operation.CAPTURE)): 1,
-                ("refund.succeeded", of(payment, Operation.REFUND)): 1,
+                ("charge.captured", operation_key(payment, Operation.CAPTURE)): 1,
+                ("refund.succeeded", operation_key(payment, Operation.REFUND)): 1,
                 ("charge.declined", declined.key): 1,
                 ("charge.authorised", voided.key): 1,
-                ("charge.voided", of(voided, Operation.VOID)): 1,
+                ("charge.voided", operation_key(voided, Operation.VOID)): 1,
                 ("charge.declined", thinking.key): 1,
             }
         )
@@ -53,7 +53,7 @@ async def test_a_refused_webhook_is_repeated(tmp_path: Path, monkeypatch: pytest
     monkeypatch.setattr(webhooks, "BACKOFF_MIN_S", 0.01)
     async with Psp(tmp_path) as psp:
         psp.merchant.answers = [500, 302, 404]
-        await psp.authorised(a_payment())
+        await psp.authorised(payment_request())
         await psp.settled(delivered=1, failed_attempts=3)
         assert len({json.loads(body)["id"] for _, body in psp.merchant.taken}) == 1
         for headers, body in psp.merchant.taken:
@@ -65,7 +65,7 @@ async def test_a_webhook_that_is_always_refused_is_given_up(tmp_path: Path, monk
     monkeypatch.setattr(webhooks, "ATTEMPTS_MAX", 3)
     async with Psp(tmp_path) as psp:
         psp.merchant.answers = [503] * 3
-        await psp.authorised(a_payment())
+        await psp.authorised(payment_request())
         await psp.settled(given_up=1, failed_attempts=3)
     async with Psp(tmp_path) as psp:  # after a restart it is not sent again
         await psp.settled(waiting=0)
@@ -76,14 +76,14 @@ async def test_the_number_of_waiting_webhooks_is_bounded(tmp_path: Path, monkeyp
     monkeypatch.setattr(webhooks, "WAITING_MAX", 2)
     async with Psp(tmp_path, late_ms=600_000) as psp:
         for _ in range(3):
-            await psp.authorised(a_payment("tok_webhook_late"))
+            await psp.authorised(payment_request("tok_webhook_late"))
         await psp.settled(waiting=2, overflown=1)
 
 
 async def test_duplicated_and_lost_webhooks(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
-        await psp.authorised(a_payment("tok_webhook_lost"))
-        twice = a_payment("tok_webhook_duplicate")
+        await psp.authorised(payment_request("tok_webhook_lost"))
+        twice = payment_request("tok_webhook_duplicate")
         await psp.authorised(twice)
         await psp.merchant.has(2)
         await psp.settled(delivered=1, lost=1)
@@ -94,7 +94,11 @@ async def test_duplicated_and_lost_webhooks(tmp_path: Path) -> None:
 
 async def test_late_and_reordered_webhooks(tmp_path: Path) -> None:
     async with Psp(tmp_path, late_ms=400) as psp:
-        overtaken, late, next_one = a_payment("tok_webhook_reordered"), a_payment("tok_webhook_late"), a_payment()
+        overtaken, late, next_one = (
+            payment_request("tok_webhook_reordered"),
+            payment_request("tok_webhook_late"),
+            payment_request(),
+        )
         started = time.monotonic()
         for payment in (overtaken, late):
             await psp.authorised(payment)
@@ -107,5 +111,5 @@ async def test_late_and_reordered_webhooks(tmp_path: Path) -> None:
 
 async def test_a_reordered_webhook_is_sent_even_if_no_other_follows(tmp_path: Path) -> None:
     async with Psp(tmp_path, late_ms=20) as psp:
-        await psp.authorised(a_payment("tok_webhook_reordered"))
+        await psp.authorised(payment_request("tok_webhook_reordered"))
         await psp.merchant.has(1)

@@ -169,11 +169,11 @@ async def test_users_sign_in_and_have_their_addresses(shop: Shop) -> None:
         assert len(await keys(shop.store, prefix)) >= 40, prefix
     wanted = generate_user(1, 7, PASSWORD)
     person = await shop.sign_in(wanted.account.email, PASSWORD)
-    me = await (await shop.users.get("/v1/users/me", headers=person.at_users)).json()
+    me = await (await shop.users.get("/v1/users/me", headers=person.account_headers)).json()
     assert (me["name"], me["age"], me["role"]) == (wanted.account.name, wanted.account.age, "customer")
-    listed = await (await shop.users.get("/v1/users/me/addresses", headers=person.at_users)).json()
+    listed = await (await shop.users.get("/v1/users/me/addresses", headers=person.account_headers)).json()
     assert [one["line1"] for one in listed["data"]] == [one.line1 for one in wanted.addresses][::-1]
-    activity = await (await shop.users.get("/v1/users/me/activity", headers=person.at_users)).json()
+    activity = await (await shop.users.get("/v1/users/me/activity", headers=person.account_headers)).json()
     actions = [one["action"] for one in activity["data"]]
     assert sorted(actions) == sorted(["signed_in", "registered", *["address_added"] * len(wanted.addresses)])
     assert await can_sign_in(shop.store, wanted.account.email, PASSWORD)

@@ -39,7 +39,7 @@ async def test_the_rigs_leave_the_checkout(tmp_path: Path, monkeypatch: pytest.M
 
     monkeypatch.chdir(ROOT)  # as under `make`
     await Looking(msgspec.Struct(), tmp_path / "out").run()
-    folders.append((await run_command(inside=("sh", "-c", "pwd; cat")))[1].strip())
+    folders.append((await run_command(wrapper=("sh", "-c", "pwd; cat")))[1].strip())
     process = Process(tmp_path / "log", ["sh", "-c", "pwd"])
     process.start().reap()
     folders.append(process.log().strip())

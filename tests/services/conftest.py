@@ -59,7 +59,7 @@ async def shop(store: kvstore.Client) -> AsyncIterator[Shop]:
 @pytest.fixture
 async def quiet_shop(store: kvstore.Client) -> AsyncIterator[Shop]:
     """For tests that count the user service's requests to the store: it sends no events meanwhile."""
-    async with Shop(store, tells_orders=False) as both:
+    async with Shop(store, notifies_orders=False) as both:
         yield both
 
 

@@ -53,9 +53,9 @@ from tests.services.users.test_administration import block, set_role
 from tests.services.users.test_erasure import erase
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
-from tests.support.shop.job_runs import decode_job, run_of
+from tests.support.shop.job_runs import create_job_run, decode_job
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
-from tests.support.shop.shop import PASSWORD, Clock, Person, Shop, compare_erased, problem, signed
+from tests.support.shop.shop import PASSWORD, Clock, Person, Shop, bearer_header, problem, sync_erased_list
 from tests.support.stores import embedded_store
 
 CUP = {"name": "A cup", "price": 0, "currency": "EUR"}
@@ -192,7 +192,9 @@ async def test_the_end_of_all_sessions_stops_staff_in_processes_that_have_not_he
     monkeypatch.setattr(ended_sessions, "POLL_EVERY_S", PATIENCE_S)
     monkeypatch.setattr(ended_sessions, "AGE_MAX_S", PATIENCE_S)
     async with Shop(store, with_users=False) as told, Shop(store, with_users=False) as other:
-        older = signed(await other.signing_key(), iat=int(time.time()) - 60, exp=int(time.time()) + 60, sid="old")
+        older = bearer_header(
+            await other.signing_key(), iat=int(time.time()) - 60, exp=int(time.time()) + 60, sid="old"
+        )
         sam = Person(7, "", older.removeprefix("Bearer "))
         await other.stock(sam, "cup", 5)
         assert (await post(told, 1, events.ALL_SESSIONS_ENDED, {"ended_ms": now_ms()})).status == 204
@@ -236,7 +238,7 @@ async def test_without_its_position_orders_gets_the_marks_back(shop: Shop, posit
     """That is the repair after a worker was taken over (docs/operate/security.md)."""
     ada = await shop.register()
     await erase(shop, ada)
-    await shop.told_orders()
+    await shop.wait_for_user_events()
     marks = [erased_key(Service.ORDERS, ada.id), signed_out_key(Service.ORDERS, _session_of(ada))]
     lost = kvstore.Delete(POSITION_KEY) if position is None else kvstore.Put(POSITION_KEY, position)
     await shop.store.txn(success=[*map(kvstore.Delete, marks), lost])
@@ -247,8 +249,8 @@ async def test_without_its_position_orders_gets_the_marks_back(shop: Shop, posit
 async def test_a_wrong_line_in_the_list_of_erased_accounts_holds_up_no_event(shop: Shop, tmp_path: Path) -> None:
     listed = tmp_path / "erased"
     listed.write_text("".join(f'{{"erased": {user_id}}}\n' for user_id in (0, -1, 2**53, 7)))
-    await compare_erased(shop.store_of_users, listed)
-    await shop.told_orders()
+    await sync_erased_list(shop.store_of_users, listed)
+    await shop.wait_for_user_events()
     assert await jobs_to_forget(shop.store) == ["7"]
 
 
@@ -297,7 +299,7 @@ async def test_answers_say_whether_orders_knows_and_it_is_told_later(
     await shop.stock(sam, "cup", 5)
 
     async def read(path: str) -> Any:
-        return await (await shop.users.get(path, headers=admin.at_users)).json()
+        return await (await shop.users.get(path, headers=admin.account_headers)).json()
 
     port = await stop_orders(shop)
     with monkeypatch.context() as patch:
@@ -360,7 +362,7 @@ async def test_a_restored_order_service_gets_its_events_again(
         await EVENTS.sweep(second_store, now_ms() + age_s * 1000)
         if not age_s:
             assert (await block(shop, admin, sam.id)).status == 200
-        await shop.told_orders()
+        await shop.wait_for_user_events()
         port = await stop_orders(shop)
         async with embedded_store(await restored(tmp_path / "backup")) as new, orders_again(shop, port, new):
             await soon(lambda: new.get(erased_key(Service.ORDERS, ada.id)))
@@ -392,11 +394,13 @@ async def test_a_restore_does_not_bring_an_erased_guest_back(
         async with Shop(store, store_of_users=of_users) as shop:
             erasure = {"password": PASSWORD, "order_ids": [*ids[:3], 7]}  # also an account's order, and an unknown one
             await problem(
-                await shop.users.post("/v1/guest-erasures", json=erasure, headers=ada.at_users), 403, "forbidden"
+                await shop.users.post("/v1/guest-erasures", json=erasure, headers=ada.account_headers), 403, "forbidden"
             )
-            assert (await shop.users.post("/v1/guest-erasures", json=erasure, headers=admin.at_users)).status == 204
-            await shop.told_orders()
-            await compare_erased(shop.store_of_users, listed)
+            assert (
+                await shop.users.post("/v1/guest-erasures", json=erasure, headers=admin.account_headers)
+            ).status == 204
+            await shop.wait_for_user_events()
+            await sync_erased_list(shop.store_of_users, listed)
             assert (await audit(store, users_store=shop.store_of_users)).violations == []
     await EVENTS.sweep(second_store, now_ms() + 2 * log.RETENTION_S * 1000)
 
@@ -404,7 +408,7 @@ async def test_a_restore_does_not_bring_an_erased_guest_back(
         embedded_store(await restored(tmp_path / "backup")) as store,
         Shop(store, store_of_users=store if is_shared else second_store) as shop,
     ):
-        await compare_erased(shop.store_of_users, listed)
+        await sync_erased_list(shop.store_of_users, listed)
 
         async def have_arrived() -> bool:
             return len(await jobs_of_guests(store)) == 4
@@ -412,7 +416,7 @@ async def test_a_restore_does_not_bring_an_erased_guest_back(
         await soon(have_arrived)
         assert await store.get(address_key(ended)) is not None
         for record in await jobs_of_guests(store):
-            await forget_order(store, OrderStore(store), run_of(store, Service.ORDERS, record))
+            await forget_order(store, OrderStore(store), create_job_run(store, Service.ORDERS, record))
         assert [await store.get(address_key(one)) is not None for one in ids] == [True, False, True, True]
         assert [decode_job(one.value).subject for one in await jobs_of_guests(store)] == [str(still_open)]
         staff = await shop.register(Role.STAFF)
@@ -448,15 +452,15 @@ async def test_a_restore_of_users_ends_all_sessions_and_repeats_erasures(
             patch.setattr(orders_service, "ACK_TIMEOUT_S", 0.0)
             for person in (ada, eve):
                 assert (await erase(shop, person)).status == 200
-        await compare_erased(shop.store_of_users, listed)
+        await sync_erased_list(shop.store_of_users, listed)
 
     async with running(await restored(tmp_path / "backup")) as shop:
         await problem(await shop.users.post("/v1/sessions/refresh", json=refresh), 401, "invalid_refresh_token")
         for _ in range(2):
-            await compare_erased(shop.store_of_users, listed)
+            await sync_erased_list(shop.store_of_users, listed)
         assert (await shop.store_of_users.range(prefix=SESSIONS)).records == ()
-        await problem(await shop.users.get("/v1/users/me", headers=bob.at_users), 401, "invalid_token")
-        await shop.told_orders()
+        await problem(await shop.users.get("/v1/users/me", headers=bob.account_headers), 401, "invalid_token")
+        await shop.wait_for_user_events()
         assert sorted(await jobs_to_forget(shop.store)) == sorted((str(ada.id), str(eve.id)))
         assert len((await EVENTS.read(shop.store_of_users, "", 9, [events.ALL_SESSIONS_ENDED])).events) == 1
         restore = await read_restore(shop.store)  # blocks may be lost, so shipping stops
@@ -464,7 +468,7 @@ async def test_a_restore_of_users_ends_all_sessions_and_repeats_erasures(
         assert restore.accounts is not None
         assert 0 < restore.accounts.from_ms < restore.accounts.until_ms
         # The event alone refuses older tokens, also if the order service still knows their key.
-        older = signed(await shop.signing_key(), iat=int(time.time()) - 60, exp=int(time.time()) + 60, sid="old")
+        older = bearer_header(await shop.signing_key(), iat=int(time.time()) - 60, exp=int(time.time()) + 60, sid="old")
         await problem(await shop.orders.get("/v1/orders", headers={"Authorization": older}), 401, "invalid_token")
         assert (await shop.orders.get("/v1/orders", headers=(await shop.sign_in(bob.email)).headers)).status == 200
 
@@ -479,9 +483,9 @@ async def test_recoveries_and_restores_of_both_stores_lose_no_erasure(tmp_path: 
             embedded_store(of_orders) as orders,
             Shop(orders, store_of_users=users) as shop,
         ):
-            await compare_erased(users, listed)
+            await sync_erased_list(users, listed)
             yield shop
-            await compare_erased(users, listed)
+            await sync_erased_list(users, listed)
 
     users, orders = tmp_path / "users", tmp_path / "orders"
     async with running(users, orders) as shop:
@@ -489,13 +493,13 @@ async def test_recoveries_and_restores_of_both_stores_lose_no_erasure(tmp_path: 
         await shop.store_of_users.backup(tmp_path / "backup")
     survivor = shutil.copytree(orders, tmp_path / "survivor")  # it misses all that follows
     async with running(await recovered(users), orders) as shop:
-        await problem(await shop.users.get("/v1/users/me", headers=people[0].at_users), 401, "invalid_token")
+        await problem(await shop.users.get("/v1/users/me", headers=people[0].account_headers), 401, "invalid_token")
         await erase(shop, await shop.sign_in(people[0].email))
     # The same backup twice: the two stores use the same revisions for different events.
     async with running(await restored(tmp_path / "backup"), orders) as shop:
         await erase(shop, await shop.sign_in(people[1].email))
     async with running(await restored(tmp_path / "backup"), await recovered(survivor)) as shop:
-        await shop.told_orders()
+        await shop.wait_for_user_events()
         assert sorted(await jobs_to_forget(shop.store)) == sorted(str(one.id) for one in people[:2])
         await shop.stock(await shop.staff(), "cup", 1)
         assert (await shop.order(await shop.sign_in(people[2].email), {"cup": 1})).status == 201

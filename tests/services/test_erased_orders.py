@@ -19,7 +19,7 @@ from services.shared.work import jobs
 from tests.services.test_between_services import quick, restored, soon
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.psp import API_KEY
-from tests.support.shop.shop import PASSWORD, Person, compare_erased, problem
+from tests.support.shop.shop import PASSWORD, Person, problem, sync_erased_list
 from tests.support.stores import embedded_store
 
 __all__ = ["quick"]
@@ -130,7 +130,7 @@ async def test_a_restore_brings_back_no_contact_that_a_guest_has_erased(
     listed = tmp_path / "erased"
     async with embedded_store(tmp_path / "orders") as store:
         of_users = store if lost == "one cluster" else second_store
-        await compare_erased(of_users, listed)
+        await sync_erased_list(of_users, listed)
         async with PaidShop(store, tmp_path, store_of_users=of_users) as paid:
             await paid.shop.stock(paid.staff, "cup", 5)
             path, guest = await ordered(paid, token="tok_ok"), paid.buyer
@@ -145,7 +145,7 @@ async def test_a_restore_brings_back_no_contact_that_a_guest_has_erased(
         embedded_store(await restored(tmp_path / "of-users")) as older,
     ):
         of_users = {"one cluster": store, "orders": second_store, "both clusters": older}[lost]
-        await compare_erased(of_users, listed)
+        await sync_erased_list(of_users, listed)
         async with PaidShop(store, tmp_path, store_of_users=of_users, with_users=True) as paid:
             await soon(lambda: is_missing(paid, f"{path}/contact", paid.staff))
             assert (await paid.get(path, paid.staff))["proof_kept_until"]
@@ -157,7 +157,7 @@ async def test_an_account_s_orders_are_hidden_at_once_and_added_to_the_list(
 ) -> None:
     monkeypatch.setattr(erasure_reports, "REPORT_INTERVAL_S", 0.02)
     listed = tmp_path / "erased"
-    await compare_erased(store, listed)
+    await sync_erased_list(store, listed)
     async with PaidShop(store, tmp_path, with_users=True, erased_list=listed) as paid:
         await paid.shop.stock(paid.staff, "cup", 5)
         paid.buyer = await paid.shop.register()
@@ -167,7 +167,9 @@ async def test_an_account_s_orders_are_hidden_at_once_and_added_to_the_list(
         await problem(
             await paid.shop.users.post("/v1/erased-contacts", json={"order_ids": [7]}), 400, "invalid_webhook"
         )
-        await paid.shop.users.post("/v1/users/me/erasure", json={"password": PASSWORD}, headers=paid.buyer.at_users)
+        await paid.shop.users.post(
+            "/v1/users/me/erasure", json={"password": PASSWORD}, headers=paid.buyer.account_headers
+        )
         assert f'{{"erased":{paid.buyer.id}}}' in listed.read_text()
 
         async def is_listed() -> bool:

@@ -24,7 +24,7 @@ from tests.services.test_between_services import restored
 from tests.services.users.test_administration import set_role
 from tests.support.imports import ROOT
 from tests.support.patience import until
-from tests.support.shop.shop import PASSWORD, Person, Shop, problem, signed
+from tests.support.shop.shop import PASSWORD, Person, Shop, bearer_header, problem
 from tests.support.stores import embedded_store
 
 BOOKS = {"name": "Books"}
@@ -39,7 +39,9 @@ class Subscriptions:
         self._client = shop.users if self._is_users else shop.orders
 
     async def ask(self, admin: Person, method: str, path: str, body: Any = None, key: str = "") -> ClientResponse:
-        headers = (admin.at_users if self._is_users else admin.headers) | {"Idempotency-Key": key or uuid.uuid4().hex}
+        headers = (admin.account_headers if self._is_users else admin.headers) | {
+            "Idempotency-Key": key or uuid.uuid4().hex
+        }
         return await self._client.request(method, f"/v1/subscriptions{path}", json=body, headers=headers)
 
     async def did(self, admin: Person, method: str, path: str, body: Any = None, key: str = "") -> Any:
@@ -66,7 +68,7 @@ async def test_a_stolen_session_gets_no_lasting_access(shop: Shop) -> None:
     admin = await shop.sign_in(email)  # this does not help the older session
     new = await (await shop.users.post("/v1/sessions/refresh", json={"refresh_token": stolen["refresh_token"]})).json()
     thief = Person(admin.id, "", new["access_token"], new["account_token"])
-    without_claim = Person(7, "", signed(await shop.signing_key()).removeprefix("Bearer "))
+    without_claim = Person(7, "", bearer_header(await shop.signing_key()).removeprefix("Bearer "))
     for who in (thief, without_claim):
         refused = await shop.orders.post("/v1/api-keys", json=KEY_REQUEST, headers=who.once())
         await problem(refused, 401, "sign_in_too_old")
@@ -95,14 +97,14 @@ async def test_a_former_admin_keeps_no_subscription(shop: Shop, service: Service
     await at.did(leaver, "PATCH", f"/{taken_over['id']}", {"name": "Ledger"})
 
     assert (await set_role(shop, admin, leaver.id, "staff")).status == 200
-    await shop.told_orders()
+    await shop.wait_for_user_events()
     assert await at.statuses(own, redirected, rotated, overlapping, same_url, taken_over) == [401] * 5 + [200]
     assert [one["is_suspended"] for one in (await at.did(admin, "GET", ""))["data"]] == [True] * 5 + [False]
     assert not [one for one in (await audit(shop.store)).violations if "subscription" in str(one)]
 
     resumed = await at.rotate(admin, same_url)
     await shop.trust(leaver.id, Role.CUSTOMER)
-    await shop.told_orders()
+    await shop.wait_for_user_events()
     assert await at.statuses(same_url, resumed) == [401, 200]
 
 
@@ -120,16 +122,16 @@ async def test_a_subscription_of_1_0_0_is_suspended_when_any_admin_leaves(shop: 
     untouched, overlapping = await old(), await at.rotate(admin, await old())
     same_url, taken_over = [await at.rotate(admin, await old(**more), overlap_s=0) for more in (URL, {})]
     await shop.register(Role.STAFF)  # a change of a role, but no admin leaves
-    await shop.told_orders()
+    await shop.wait_for_user_events()
     assert await at.statuses(untouched, overlapping, same_url, taken_over) == [200] * 4
 
     assert (await set_role(shop, admin, leaver.id, "staff")).status == 200
-    await shop.told_orders()
+    await shop.wait_for_user_events()
     assert await at.statuses(untouched, overlapping, same_url, taken_over) == [401] * 3 + [200]
 
     resumed, next_leaver = await at.rotate(admin, same_url), await shop.register(Role.ADMIN)
     assert (await set_role(shop, admin, next_leaver.id, "staff")).status == 200
-    await shop.told_orders()
+    await shop.wait_for_user_events()
     assert await at.statuses(resumed) == [401], "it is still unknown who chose the URL"
 
 
@@ -140,7 +142,7 @@ async def test_a_former_admin_gets_no_emails_for_the_owner(shop: Shop) -> None:
         assert saved.status == 200
     for leaver, address, alerts in ((first, last.email, []), (last, "", [Alarm.OWNER_EMAIL_REMOVED])):
         assert (await set_role(shop, admin, leaver.id, "staff")).status == 200
-        await shop.told_orders()
+        await shop.wait_for_user_events()
         assert (await read_owner(shop.store)).email == address
         assert list(await recent_alerts(shop.store)) == alerts
 
@@ -191,7 +193,7 @@ async def test_a_damaged_subscription_stops_no_other_and_can_be_deleted(shop: Sh
     await shop.store.put(SubscriberKeys(Service.USERS, damaged["id"]).subscription, b"{")
     leaver = await shop.register(Role.ADMIN)
     assert (await set_role(shop, admin, leaver.id, "staff")).status == 200
-    await shop.told_orders()
+    await shop.wait_for_user_events()
     assert await at.statuses(damaged, kept) == [401, 200]
     assert [one["is_suspended"] for one in (await at.did(admin, "GET", ""))["data"]] == [True, False]
     await at.did(admin, "DELETE", f"/{damaged['id']}")

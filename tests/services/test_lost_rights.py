@@ -69,7 +69,7 @@ async def other(shop: Shop) -> AsyncIterator[Shop]:
 
 async def has_heard(other: Shop, person: Person) -> None:
     """Let the other processes read the list of ended sessions. They read it again after five seconds."""
-    assert (await other.users.get("/v1/sessions", headers=person.at_users)).status == 200
+    assert (await other.users.get("/v1/sessions", headers=person.account_headers)).status == 200
     assert (await other.orders.get("/v1/orders", headers=person.headers)).status == 200
 
 
@@ -96,17 +96,19 @@ async def test_a_former_admin_can_do_nothing_more(shop: Shop, other: Shop) -> No
         await set_role(other, mallory, ada.id, "admin"),
         await set_role(other, mallory, mallory.id, "admin"),
         await block(other, mallory, ada.id),
-        await users.post(f"{of_ada}/second-factor-reset", json={"password": "x"}, headers=mallory.at_users),
-        await users.post(f"{of_ada}/erasure", json={"password": "x"}, headers=mallory.at_users),
-        await users.post("/v1/guest-erasures", json={"password": "x", "order_ids": [1]}, headers=mallory.at_users),
-        await users.get(f"{of_ada}/export", headers=mallory.at_users),
+        await users.post(f"{of_ada}/second-factor-reset", json={"password": "x"}, headers=mallory.account_headers),
+        await users.post(f"{of_ada}/erasure", json={"password": "x"}, headers=mallory.account_headers),
+        await users.post(
+            "/v1/guest-erasures", json={"password": "x", "order_ids": [1]}, headers=mallory.account_headers
+        ),
+        await users.get(f"{of_ada}/export", headers=mallory.account_headers),
         await orders.get(f"/v1/order-exports?user_id={ada.id}", headers=mine),
-        await users.delete(f"{of_ada}/block", headers=mallory.at_users),
-        await users.delete(f"{of_ada}/sessions", headers=mallory.at_users),
-        await users.get("/v1/users", headers=mallory.at_users),
-        await users.get(of_ada, headers=mallory.at_users),
-        await users.get(f"/user/{ada.id}", headers=mallory.at_users),
-        await users.get("/v1/audit", headers=mallory.at_users),
+        await users.delete(f"{of_ada}/block", headers=mallory.account_headers),
+        await users.delete(f"{of_ada}/sessions", headers=mallory.account_headers),
+        await users.get("/v1/users", headers=mallory.account_headers),
+        await users.get(of_ada, headers=mallory.account_headers),
+        await users.get(f"/user/{ada.id}", headers=mallory.account_headers),
+        await users.get("/v1/audit", headers=mallory.account_headers),
         await orders.put("/v1/products/cup", json=CUP, headers=mine),
         await orders.post(f"{of_cup}/pictures", data=encode(solid_image(RED)), headers=mine),
         await orders.post("/v1/imports?currency=EUR", data=b"Handle\ncup", headers=mine),

@@ -35,7 +35,7 @@ from tests.services.shared.store.test_full_store import QUOTA_BYTES, fill_store,
 from tests.services.test_between_services import restored
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
-from tests.support.shop.old_releases import charge_back_as_in_1_0_0, without_grants
+from tests.support.shop.old_releases import charge_back_as_in_1_0_0, strip_grants
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.programs import as_program
 from tests.support.shop.shop import Shop, problem
@@ -150,7 +150,7 @@ async def test_the_stock_is_right_though_a_process_was_faster_than_its_migration
     for _ in range(2):
         await store.delete(MIGRATIONS.position_key)
         await MIGRATIONS.run(store)
-        assert await paid.stock_of("mug") == (14, 4, 2)
+        assert await paid.stock_levels("mug") == (14, 4, 2)
 
 
 async def test_the_reservations_of_2_0_0_keep_their_goods_and_are_counted_by_product(paid: PaidShop) -> None:
@@ -168,7 +168,7 @@ async def test_the_reservations_of_2_0_0_keep_their_goods_and_are_counted_by_pro
         counts = [(one.key, one.value) async for one in store.scan(prefix=b"orders/") if b"/count/" in one.key]
         assert counts == [(b"orders/unpaid/count/product/mug", b"4")]
     await paid.did(paid.buyer, f"/v1/orders/{orders[0]['id']}/cancel", {})
-    assert await paid.stock_of("mug") == (2, 8, 0)
+    assert await paid.stock_levels("mug") == (2, 8, 0)
     assert not (await audit(store)).violations
 
 
@@ -304,7 +304,7 @@ async def test_an_old_failed_refund_is_owed_unless_a_later_one_may_have_paid_it(
     await paid.stop_workers()
     for sku in ("cup", later):
         await OrderStore(store).apply(order["id"], partial(refund, sku))
-    await without_grants(store, order["id"])
+    await strip_grants(store, order["id"])
     await MIGRATIONS.run(store)
     found = await OrderStore(store).read(order["id"])
     assert found is not None

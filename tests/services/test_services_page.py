@@ -30,7 +30,7 @@ from services.users.command import create_staff as create_staff_command
 from services.users.service import create_staff
 from tests.support.rig.cluster import ROOT
 from tests.support.shop.event_history import check_every_change_has_its_event
-from tests.support.shop.page_lines import Shell, functions_of, lines_of
+from tests.support.shop.page_lines import Shell, extract_commands, extract_functions
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET
 from tests.support.time_limits import TEST_S
@@ -55,7 +55,7 @@ async def test_every_curl_line_gets_the_response_that_the_page_shows(
 ) -> None:
     monkeypatch.setattr("services.shared.auth.tokens.RECENT_SIGN_IN_S", TEST_S)  # a slow machine needs minutes
     shell = await _shell(store, paid, tmp_path)
-    for line in lines_of(TEXT):
+    for line in extract_commands(TEXT):
         await shell.run(line)
     assert shell.variables["SAME"] == shell.variables["FIRST"]
     unchanged = await check_every_change_has_its_event(store)
@@ -74,7 +74,7 @@ async def _shell(store: kvstore.Client, paid: PaidShop, tmp_path: Path) -> Shell
     variables = {name: str(client.make_url("")).rstrip("/") for name, client in clients.items()}
     directory = tmp_path / "shell"
     directory.mkdir()
-    return Shell(functions_of(TEXT), variables, directory)
+    return Shell(extract_functions(TEXT), variables, directory)
 
 
 def _staff_of(page: str) -> Iterator[tuple[str, str, Role]]:

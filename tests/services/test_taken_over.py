@@ -73,7 +73,7 @@ async def assert_no_account(shop: Shop, victim: Person, tokens: list[str]) -> No
         if operation.get("security") and {} not in operation["security"]
     ]
     assert ("put", f"/v1/users/{victim.id}/role") in guarded
-    assert (await shop.users.get("/v1/users/me", headers=victim.at_users)).status == 200
+    assert (await shop.users.get("/v1/users/me", headers=victim.account_headers)).status == 200
     for number, token in enumerate(tokens):
         # All endpoints share the code that verifies a token. So one token is enough to find an endpoint without it.
         for method, path in guarded if number == 0 else [("get", "/v1/users/me")]:
@@ -194,7 +194,7 @@ async def test_orders_gets_no_account_by_what_it_is_sent_or_answers(pages: Pages
 async def test_the_secret_of_the_events_is_of_no_use_at_users(pages: Pages) -> None:
     shop = pages.paid.shop
     admin = await shop.register(Role.ADMIN)
-    [real, *_] = (await (await shop.users.get("/v1/events", headers=admin.at_users)).json())["data"]
+    [real, *_] = (await (await shop.users.get("/v1/events", headers=admin.account_headers)).json())["data"]
     body = encode({**real, "type": ACCOUNT_ERASED, "data": {"user_id": admin.id, "role": "admin"}})
     headers = {"Content-Type": "application/json", **sign(shop.secrets, real["id"], body, int(time.time()))}
     paths = (await (await shop.users.get("/openapi.json")).json())["paths"]

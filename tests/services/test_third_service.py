@@ -100,7 +100,7 @@ async def test_two_copies_keep_exact_balances_through_kills_and_continue_the_tra
                 return response.status == status
 
         await until(partial(responds, "/points", 200), PATIENCE_S, "a balance")
-        assert (await shop.users.delete("/v1/sessions/current", headers=customers[1].at_users)).status == 204
+        assert (await shop.users.delete("/v1/sessions/current", headers=customers[1].account_headers)).status == 204
         await until(partial(responds, "/points", 401), PATIENCE_S, "the revocation")
         await kv.close()
         cluster.kill_all()

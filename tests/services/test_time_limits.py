@@ -23,7 +23,7 @@ from services.users.authentication import passwords
 from services.users.authentication.passwords import Passwords, check_length
 from services.users.authentication.signing_keys import SigningKeys
 from services.users.throttle import AttemptCounter, Rule, Throttle
-from tests.support.shop.shop import signed
+from tests.support.shop.shop import bearer_header
 
 OFFICE = "192.0.2.1"
 
@@ -127,7 +127,7 @@ async def test_a_token_is_valid_up_to_its_last_second(store: kvstore.Client) -> 
     assert len(claims["jti"]) == 16
 
     def forged(typ: str = "JWT", **changes: Any) -> str:
-        return signed(key, typ=typ, **claims | changes)
+        return bearer_header(key, typ=typ, **claims | changes)
 
     async def refusal(sent: str) -> str:
         assert tokens.cached_caller(sent) is None

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import tempfile
 
-_IN_MEMORY = "/dev/shm"  # pytest creates a private subdirectory
+_RAM_DISK = "/dev/shm"  # pytest creates a private subdirectory
 # Four workers keep several stores open, and failed tests leave their files behind. Containers often have only 64 MiB.
 _FREE_BYTES_MIN = 4 * 1024**3
 _SEGMENT_BYTES = 1024 * 1024
@@ -16,12 +16,12 @@ _SEGMENT_BYTES = 1024 * 1024
 _BLOCK_CACHE_BYTES = 4 * 1024 * 1024
 
 
-def folder() -> str:
+def choose_temp_dir() -> str:
     """Return the RAM disk if it is usable and `TMPDIR` is unset, or else the default temporary directory."""
-    if "TMPDIR" not in os.environ and os.access(_IN_MEMORY, os.W_OK):
-        found = os.statvfs(_IN_MEMORY)
-        if found.f_bavail * found.f_frsize >= _FREE_BYTES_MIN and not found.f_flag & os.ST_NOEXEC:
-            return _IN_MEMORY
+    if "TMPDIR" not in os.environ and os.access(_RAM_DISK, os.W_OK):
+        stats = os.statvfs(_RAM_DISK)
+        if stats.f_bavail * stats.f_frsize >= _FREE_BYTES_MIN and not stats.f_flag & os.ST_NOEXEC:
+            return _RAM_DISK
     return tempfile.gettempdir()
 
 
@@ -31,10 +31,10 @@ def use_small_stores() -> None:
     from kvstore.server import identity
     from kvstore.state.storage import storage
 
-    if tempfile.gettempdir() == _IN_MEMORY:
+    if tempfile.gettempdir() == _RAM_DISK:
         vars(identity)["SEGMENT_BYTES"] = vars(Wal)["open"].__func__.__kwdefaults__["segment_bytes"] = _SEGMENT_BYTES
         vars(storage)["_BLOCK_CACHE_BYTES"] = _BLOCK_CACHE_BYTES
 
 
 if __name__ == "__main__":
-    print(folder())
+    print(choose_temp_dir())

@@ -26,12 +26,12 @@ class CheckedLoop(uvloop.Loop):
         return listener
 
     def close(self) -> None:
-        left = [listener for listener in self._listeners if listener.sockets]
+        leaked = [listener for listener in self._listeners if listener.sockets]
         self._listeners = []
-        for listener in left:
+        for listener in leaked:
             listener.close()
         super().close()
-        assert not left, f"the test has left {len(left)} listeners open"
+        assert not leaked, f"the test has left {len(leaked)} listeners open"
 
 
 class IdleClockLoop(asyncio.SelectorEventLoop):

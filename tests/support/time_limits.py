@@ -35,8 +35,8 @@ _REPORT_S = 30.0  # grace period for the watchdog's report
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    text = "Override the time limit for each phase of a test."
-    parser.addoption("--time-limit", type=float, metavar="SECONDS", help=text)
+    help_text = "Override the time limit for each phase of a test."
+    parser.addoption("--time-limit", type=float, metavar="SECONDS", help=help_text)
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -47,24 +47,24 @@ class _Watchdog:
     def __init__(self, limit_s: float | None) -> None:
         self._limit_s = limit_s
         self._deadline_s = math.inf
-        self._what = self._failure = ""
+        self._message = self._failure = ""
         self._stderr = os.dup(2)  # bypass pytest's output capture
         threading.Thread(target=self._watch, name="time limits", daemon=True).start()
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)
     def pytest_runtest_setup(self, item: pytest.Item) -> Generator[None]:
         self._failure = ""
-        with self._limited(f"The setup of {item.nodeid}", TEST_S):
+        with self._time_limit(f"The setup of {item.nodeid}", TEST_S):
             return (yield)
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)
     def pytest_runtest_call(self, item: pytest.Item) -> Generator[None]:
-        with self._limited(item.nodeid, TEST_S):
+        with self._time_limit(item.nodeid, TEST_S):
             return (yield)
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)
     def pytest_runtest_teardown(self, item: pytest.Item) -> Generator[None]:
-        with self._limited(f"The teardown of {item.nodeid}", TEARDOWN_S):
+        with self._time_limit(f"The teardown of {item.nodeid}", TEARDOWN_S):
             return (yield)
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
@@ -74,37 +74,42 @@ class _Watchdog:
     @pytest.hookimpl(wrapper=True, tryfirst=True)
     def pytest_sessionfinish(self) -> Generator[None]:
         """Limit the teardown of the fixtures that remain after an interruption."""
-        with self._limited("The end of the session", TEARDOWN_S):
+        with self._time_limit("The end of the session", TEARDOWN_S):
             return (yield)
 
     def pytest_unconfigure(self) -> None:
         """Limit interpreter exit. The hook runs before Python joins any threads that tests have leaked."""
-        threading._register_atexit(self._begin, "The end of the process", TEARDOWN_S)  # type: ignore[attr-defined]
+        threading._register_atexit(self._arm, "The end of the process", TEARDOWN_S)  # type: ignore[attr-defined]
 
     @contextmanager
-    def _limited(self, what: str, limit_s: float) -> Generator[None]:
-        self._begin(what, limit_s)
+    def _time_limit(self, phase: str, limit_s: float) -> Generator[None]:
+        self._arm(phase, limit_s)
         try:
             yield
         finally:
             self._deadline_s = math.inf
             faulthandler.cancel_dump_traceback_later()
 
-    def _begin(self, what: str, limit_s: float) -> None:
+    def _arm(self, phase: str, limit_s: float) -> None:
         limit_s = self._limit_s or limit_s
-        self._what, self._deadline_s = f"{what} took more than {limit_s:g} s", _monotonic() + limit_s
+        self._message, self._deadline_s = f"{phase} took more than {limit_s:g} s", _monotonic() + limit_s
         faulthandler.dump_traceback_later(limit_s + _REPORT_S, exit=True, file=self._stderr)
 
     def _watch(self) -> None:
         while _monotonic() < self._deadline_s:
             _sleep(_POLL_S)
         with open(self._stderr, "w", errors="backslashreplace", closefd=False) as out:
-            print(f"\nTIME LIMIT: {self._what}.", file=out)
+            print(f"\nTIME LIMIT: {self._message}.", file=out)
             if self._failure:
                 print(f"Earlier failure:\n{self._failure}", file=out)
             for task in gc.get_objects():
                 if type(task) is asyncio.Task and not task.done():
-                    print(f"Task {task.get_name()} (most recent call last):", *_awaits(task), sep="\n", file=out)
+                    print(
+                        f"Task {task.get_name()} (most recent call last):",
+                        *_format_await_chain(task),
+                        sep="\n",
+                        file=out,
+                    )
         faulthandler.dump_traceback(self._stderr)
         _kill_children(os.getpid())
         os._exit(1)
@@ -123,9 +128,9 @@ def _kill_children(parent: int) -> None:
 _monotonic, _sleep = time.monotonic, time.sleep
 
 
-def _awaits(task: asyncio.Task[object]) -> Generator[str]:
+def _format_await_chain(task: asyncio.Task[object]) -> Generator[str]:
     """Yield a line for each coroutine in a task's await chain. `Task.print_stack` shows only the outermost."""
-    waiting: object = task.get_coro()
-    while (frame := getattr(waiting, "cr_frame", None)) is not None:
+    coroutine: object = task.get_coro()
+    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
         yield f'  File "{frame.f_code.co_filename}", line {frame.f_lineno} in {frame.f_code.co_name}'
-        waiting = getattr(waiting, "cr_await", None)
+        coroutine = getattr(coroutine, "cr_await", None)

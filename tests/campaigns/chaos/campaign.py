@@ -42,7 +42,7 @@ from tests.campaigns.chaos.schedule import ROUND, Planned, chosen, only_leader_k
 from tests.campaigns.runner import Campaign, Promise, Violation, checking, clock, option, rounds, table, together
 from tests.cluster.programs import hanging_disk
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import COMMAND, until
+from tests.support.rig.cluster import CLI_MODULE, until
 
 # Writes go on as soon as a majority is connected. But a client may first wait for a deaf connection (2 s), a node may
 # have to start (1 s), and the machine may be busy.
@@ -62,7 +62,7 @@ DISK_BYTES_MAX = 4 * 1024**3
 _LOOK_S = 0.05
 _ALARMS_LOOK_S = 0.5
 # With small limits, logs are cut, stores flushed and snapshots sent all the time.
-MAINS = {"small": "tests.cluster.programs.small_limits", "product": COMMAND}
+MAINS = {"small": "tests.cluster.programs.small_limits", "product": CLI_MODULE}
 EVENTS = [event for feature in (Rights, Restores, Jobs, Gateway) for event in feature.events]
 SCRUBS = "a scrub compares the replicas"
 KINDS = [*(entry.fault.kind for entry in ROUND), *EVENTS]
@@ -123,7 +123,7 @@ class Chaos(Campaign[Options]):
     async def play(self) -> None:
         options = self.options
         main = options.main or MAINS[options.limits]
-        command, environment = COMMAND, {}
+        command, environment = CLI_MODULE, {}
         if options.without:
             main = command = "tests.campaigns.chaos.without"
             environment = {"WITHOUT": options.without}

@@ -24,7 +24,7 @@ from types import TracebackType
 from tests.campaigns.chaos.network import Network
 from tests.campaigns.chaos.proxy import Listener
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import COMMAND, Cluster, Main, NodeProcess, free_ports, until
+from tests.support.rig.cluster import CLI_MODULE, Cluster, Main, NodeProcess, free_ports, until
 
 
 class ProxiedCluster(Cluster):
@@ -36,7 +36,7 @@ class ProxiedCluster(Cluster):
         nodes: int = 3,
         *,
         seed: int = 0,
-        main: Main = COMMAND,
+        main: Main = CLI_MODULE,
         arguments: tuple[str, ...] = (),
         environment: Mapping[str, str] | None = None,
     ) -> None:

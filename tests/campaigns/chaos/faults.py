@@ -471,7 +471,7 @@ class _BitFlip(SickDisk):
 
     async def end(self) -> None:
         with checking("a damaged node repairs itself"):
-            await self.damage.repaired()
+            await self.damage.wait_for_repair()
         self.note += f", found after flip {self.damage.flips}"
 
 

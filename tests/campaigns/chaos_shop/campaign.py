@@ -63,9 +63,9 @@ from tests.support.fakes.fake_stripe import API_KEY, WEBHOOK_SECRET
 from tests.support.fakes.mail_server import SMTP_OK, EmailServer
 from tests.support.rig.cluster import run_command, until
 from tests.support.rig.shop import (
-    SANDBOX_BOOKS,
+    SANDBOX_AUDIT_OPTION,
     Shop,
-    nodes_of,
+    node_names,
     sandbox_variables,
 )
 
@@ -266,13 +266,13 @@ class ShopChaos(Campaign[Options]):
                 await self._kill(shop, provider, kill)
 
     async def _kill(self, shop: Shop, provider: ProviderControl, kill: Kill) -> None:
-        if fallen := shop.fallen():
+        if fallen := shop.unexpected_exits():
             raise Violation("a process ended by itself", ", ".join(fallen))
         what, killed = kill.target.name, self.figures.kills
         with checking(f"a killed process did not come back ({what})"):
             service = kill.chance.choice(list(Service))
             leader = await shop.leader(service)
-            followers = [name for name in nodes_of(service) if name != leader]
+            followers = [name for name in node_names(service) if name != leader]
             names = kill.target.victims(Scene(leader, followers, kill.chance))
             if "psp" in names:
                 await provider.ends()
@@ -472,7 +472,7 @@ class ShopChaos(Campaign[Options]):
         try:
             code, out, err = await run_command(
                 "audit", "--declined-cards=1000", "--json", "--endpoints", shop.clusters[Service.ORDERS].endpoints,
-                "--users-endpoints", shop.clusters[Service.USERS].endpoints, SANDBOX_BOOKS,
+                "--users-endpoints", shop.clusters[Service.USERS].endpoints, SANDBOX_AUDIT_OPTION,
                 "--provider", stripe_adapter.NAME,
                 main="services", within_s=AUDIT_WITHIN_S,
                 environment={**_finding(stripe), **sandbox_variables(shop.url("psp"))},
@@ -495,9 +495,9 @@ class ShopChaos(Campaign[Options]):
         if tally is not None and tally.error_count:
             text = f"{tally.error_count}, the first:\n" + "\n".join(tally.error_messages[:_STORIES_MAX])
             self.found("shoppers met errors", text)
-        if fallen := shop.fallen():
+        if fallen := shop.unexpected_exits():
             self.found("a process ended by itself", ", ".join(fallen))
-        if outcries := shop.outcries():
+        if outcries := shop.logged_exceptions():
             text = f"{len(outcries)}, the first:\n" + "\n".join(outcries[:_STORIES_MAX])
             self.found("exceptions in the services' logs", text)
 

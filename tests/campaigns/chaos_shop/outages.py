@@ -16,7 +16,7 @@ from services.shared.store.owners import Service
 from tests.campaigns.chaos_shop.shop import PROCESSES
 from tests.campaigns.runner import rounds
 from tests.support.rig.shop import (
-    nodes_of,
+    node_names,
 )
 
 # All four outages come once in this time, for a minute each. A shorter campaign has them all, in proportion.
@@ -45,7 +45,7 @@ class Outage(NamedTuple):
 
 OUTAGES: Final = (
     *(Outage(f"the service {service}", service, PROCESSES[service]) for service in Service),
-    *(Outage(f"the cluster of {service}", service, nodes_of(service)) for service in Service),
+    *(Outage(f"the cluster of {service}", service, node_names(service)) for service in Service),
 )
 
 

@@ -25,7 +25,7 @@ from tests.campaigns.runner import Violation, checking
 from tests.support.rig.cluster import run_command, until
 from tests.support.rig.shop import (
     Shop,
-    nodes_of,
+    node_names,
 )
 
 _LOST_ORDERS: Final = 3
@@ -47,13 +47,13 @@ async def restore_orders(shop: Shop, simulation: Simulation, provider: ProviderC
     await _do(guest, _ORDER + "/erase-contact", gone)
     lost = {await _paid(customer, sku) for _ in range(_LOST_ORDERS)}
 
-    shop.kill(*nodes_of(Service.ORDERS))
+    shop.kill(*node_names(Service.ORDERS))
     for name, node in cluster.nodes.items():
         shutil.rmtree(node.data_dir)
         await _run("restore", str(file), "--name", name, "--data-dir", str(node.data_dir), "--peers", cluster.peers)
-        cluster.knowing.add(name)
+        cluster.initialised.add(name)
     with checking("the restored cluster does not start"):
-        await shop.start(*nodes_of(Service.ORDERS))
+        await shop.start(*node_names(Service.ORDERS))
 
     with suppress(Refused):
         await _do(admin, _ORDER + "/shipments", waiting, body={}, allowed=("order_held",))

@@ -10,7 +10,7 @@ from demo import sandbox
 from services.shared.emails.writing import SHOP_URL
 from services.shared.store.owners import Service
 from tests.campaigns.runner import together
-from tests.support.rig.cluster import COMMAND, Cluster, Main, free_ports
+from tests.support.rig.cluster import CLI_MODULE, Cluster, Main, free_ports
 from tests.support.rig.shop import SandboxProcess, ServiceProcess, Shop, WorkerProcess
 
 # The names of the processes of each service.
@@ -26,7 +26,7 @@ async def open_shop(
     seed: int,
     rates: dict[str, float],
     shares_cluster: bool = False,
-    node_main: Main = COMMAND,
+    node_main: Main = CLI_MODULE,
     email_url: str = "",
     more_providers: Sequence[str] = (),
     environment: Mapping[str, str] | None = None,

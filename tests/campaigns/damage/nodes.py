@@ -68,6 +68,6 @@ class ForkedCluster(Cluster):
             process.kill()
 
     def rejoin(self, name: str) -> None:
-        self.knowing.add(name)
+        self.initialised.add(name)
         arguments = ["join", *self.serve_arguments(name)[1:], "--endpoints", self.endpoints, "--timeout", "30"]
         self.nodes[name].run(_PROGRAM, arguments, self._environment)

@@ -46,7 +46,7 @@ class Trial:
         self._nodes, self._chance = self._cluster.nodes, Random(case.seed)
         self._victims = sorted(self._chance.sample(list(self._nodes), case.victims))
         if self._chance.random() < 0.5:
-            self._cluster.knowing.update(self._nodes)  # they start without --peers
+            self._cluster.initialised.update(self._nodes)  # they start without --peers
         self._history = template.history
         self._acknowledged: set[bytes] = set()
         self._states: dict[str, str] = {}
@@ -236,7 +236,7 @@ class Trial:
             self._outcome = "leave and join"
             return
         await cluster.shut_down()
-        cluster.knowing.update(self._nodes)
+        cluster.initialised.update(self._nodes)
         if intact or self._case.file in ("meta", "key"):
             require("kvstore recover")
             survivor = await self._most_complete(intact or broken)

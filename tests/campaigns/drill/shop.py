@@ -33,8 +33,8 @@ from tests.campaigns.drill.traces import Traces
 from tests.campaigns.drill.versions import MARK
 from tests.support.environment import working_directory
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import COMMAND, run_command, until
-from tests.support.rig.shop import SANDBOX, SANDBOX_BOOKS, sandbox_variables
+from tests.support.rig.cluster import CLI_MODULE, run_command, until
+from tests.support.rig.shop import SANDBOX, SANDBOX_AUDIT_OPTION, sandbox_variables
 
 PEERS, CLIENTS, HTTP = 7411, 7421, 7441
 USERS_CLIENTS: Final = 7422  # the proxy leads to both clusters, so they need different ports
@@ -145,12 +145,12 @@ class Deployment:
         self._traces.add("access key", secret)
 
     async def command(
-        self, *arguments: str, key: str = ADMIN, at: Service = Service.ORDERS, main: str = COMMAND,
+        self, *arguments: str, key: str = ADMIN, at: Service = Service.ORDERS, main: str = CLI_MODULE,
         inside: Sequence[str] = (), **environment: str,
     ) -> str:  # fmt: skip
         """Run a command with an access key of one cluster, and return its output. Raises AssertionError if it fails."""
         environment |= {**self.secrets, "KVSTORE_URL": self.url_of(key, at=at)}
-        code, out, error = await run_command(*arguments, environment=environment, main=main, inside=inside)
+        code, out, error = await run_command(*arguments, environment=environment, main=main, wrapper=inside)
         assert code == 0, f"{' '.join(arguments)}: {error or out}"
         return out
 
@@ -220,7 +220,7 @@ class Deployment:
     def _start_node(self, machine: Machine, name: str, *how: str, port: int = CLIENTS, **environment: str) -> Program:
         """Start a node with the options of kvstore-node.service."""
         return self.start(
-            machine, "node", COMMAND, *how, "--name", name, "--data-dir", str(machine.path / "data"),
+            machine, "node", CLI_MODULE, *how, "--name", name, "--data-dir", str(machine.path / "data"),
             "--certs", str(machine.certs), "--listen", f"{machine.address}:{PEERS}",
             "--client-listen", f"{machine.address}:{port}", "--http-listen", f"{machine.address}:{HTTP}",
             **environment,
@@ -479,7 +479,7 @@ class Deployment:
     async def audit(self) -> Any:
         """Return the report of the auditor, who also looks into the provider's books. Raises AssertionError if there is
         a violation."""
-        arguments = ("audit", SANDBOX_BOOKS, "--json")
+        arguments = ("audit", SANDBOX_AUDIT_OPTION, "--json")
         users = self.url_of("audit", at=Service.USERS)
         return msgspec.json.decode(
             await self.command(

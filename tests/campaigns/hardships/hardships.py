@@ -164,7 +164,7 @@ class Setting:
             await self._command(
                 "restore", file, "--name", name, "--data-dir", str(node.data_dir), "--peers", cluster.peers
             )
-            cluster.knowing.add(name)
+            cluster.initialised.add(name)
         for name in cluster.nodes:
             cluster.start(name)
 

@@ -11,7 +11,7 @@ import redis
 
 from tests.campaigns.redis_suites.service import running
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import COMMAND, Cluster, free_ports, until
+from tests.support.rig.cluster import CLI_MODULE, Cluster, free_ports, until
 
 # `kvstore dev --restart-after 2` leaves a dead node alone for as long.
 _AWAY_S = 2.0
@@ -69,7 +69,7 @@ async def killed_cluster(path: Path, every_s: float, gateways: int = 1) -> Async
         with ExitStack() as ends:
             for port in ports:
                 arguments = ("redis", "--listen", f"127.0.0.1:{port}", "--endpoints", cluster.endpoints)
-                ends.enter_context(running(path, f"gateway-{port}", COMMAND, *arguments))
+                ends.enter_context(running(path, f"gateway-{port}", CLI_MODULE, *arguments))
             await asyncio.gather(*map(responding, ports))
             kills = Kills(cluster, every_s)
             killing = asyncio.create_task(kills.run())

@@ -22,7 +22,7 @@ import redis
 from msgspec import Struct
 
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import COMMAND, ROOT, Cluster, free_ports, until
+from tests.support.rig.cluster import CLI_MODULE, ROOT, Cluster, free_ports, until
 from tests.support.rig.process import Process, python
 
 WRK = shutil.which("wrk")
@@ -62,7 +62,7 @@ async def run(path: Path, seconds: int, kills: int) -> Result:
             "--threads", str(_CONNECTIONS), "--bind", address, "--chdir", str(ROOT / "examples"), "plain_redis:app",
         )  # fmt: skip
         with (
-            running(path, "gateway", COMMAND, *gateway),
+            running(path, "gateway", CLI_MODULE, *gateway),
             running(path, "service", "gunicorn", *service, REDIS_PORT=str(redis_port)),
         ):
             for each in (redis_address, address):

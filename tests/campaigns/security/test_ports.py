@@ -37,7 +37,7 @@ from tests.kvstore.raft.wire import test_transport
 from tests.kvstore.system.tls import test_tls
 from tests.support.fakes.pki import Pki
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import GREETING, Cluster
+from tests.support.rig.cluster import HELLO_FRAME, Cluster
 
 # The most CPU time of one case. Usual ones take some milliseconds.
 CASE_S: Final = 2.0
@@ -93,7 +93,7 @@ def frame_of(number: int, chance: Random) -> codec.ClientFrame:
 
 def stream_of(chance: Random) -> bytes:
     """Return frames, some of them damaged, and then a request to which the node has to respond."""
-    frames = [GREETING]
+    frames = [HELLO_FRAME]
     for number in range(2, 30):
         body = codec.encode_frame(frame_of(number, chance))[4:]
         if chance.random() < 0.05:

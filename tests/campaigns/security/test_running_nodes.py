@@ -19,7 +19,7 @@ from tests.campaigns.security.test_ports import peer_frame
 from tests.kvstore.raft.wire.test_transport import PREFIX
 from tests.support.fakes.pki import Pki
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import GREETING, Cluster, until
+from tests.support.rig.cluster import HELLO_FRAME, Cluster, until
 
 SECRET = b"only for the client"
 READ = codec.encode_frame(codec.Read(2, codec.ReadLevel.LOCAL, 0, Raw(codec.encode_request(model.Range(b"a", b"z")))))
@@ -69,10 +69,10 @@ async def test_a_copy_of_all_bytes_is_of_no_use(tls_cluster: Cluster, monkeypatc
         before = await kv.add(b"count", 0)
         with monkeypatch.context() as patch:
             patch.setattr(node, "client_address", address)
-            response = await tls_cluster.exchange(leader, GREETING + READ, 2, PATIENCE_S)
+            response = await tls_cluster.exchange(leader, HELLO_FRAME + READ, 2, PATIENCE_S)
             assert isinstance(response, codec.Answer)
             assert SECRET in bytes(response.result)
-            assert isinstance(await tls_cluster.exchange(leader, GREETING + ADD, 3, PATIENCE_S), codec.Answer)
+            assert isinstance(await tls_cluster.exchange(leader, HELLO_FRAME + ADD, 3, PATIENCE_S), codec.Answer)
         assert len(back) > len(SECRET)
         assert SECRET not in back
         await response_of(node.client_address, None, bytes(there))
@@ -89,7 +89,7 @@ async def test_strangers_learn_nothing(tls_cluster: Cluster, pki: Pki) -> None:
             hello = Hello(Identity(tls_cluster.cluster_id, "n2", "id"), node.name, Purpose.SNAPSHOT)
             greeting = peer_frame(2, PREFIX + msgspec.msgpack.encode(hello))
             for context in (None, nobody, foreign):
-                assert SECRET not in await response_of(node.client_address, context, GREETING + READ + ADD)
+                assert SECRET not in await response_of(node.client_address, context, HELLO_FRAME + READ + ADD)
             for context in (None, nobody, foreign, client):
                 response = await response_of(node.peer_address, context, greeting)
                 assert PREFIX not in response, "the node has greeted the stranger"

@@ -71,4 +71,4 @@ async def test_only_a_page_of_the_named_origin_completes_the_sale(tmp_path: Path
                 }  # fmt: skip
                 reads = [await frame.evaluate(READ, f"{orders.url}/v1/products") for frame in page.frames]
                 assert reads == ["read", "blocked"]
-            assert not shop.outcries()
+            assert not shop.logged_exceptions()

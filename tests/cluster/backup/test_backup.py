@@ -80,7 +80,7 @@ async def test_a_lost_cluster_is_restored_from_a_backup(tmp_path: Path) -> None:
             code, _, err = await run_command(*restore)
             assert code == 5
             assert "data_dir_not_empty" in err
-            cluster.knowing.add(name)
+            cluster.initialised.add(name)
         for name in cluster.nodes:
             cluster.start(name)
         await cluster.leader()
@@ -153,7 +153,7 @@ async def test_a_cluster_is_recovered_from_one_surviving_node(tmp_path: Path) ->
         recovered = await command(cluster, "recover", str(survivor.data_dir), "--name", "n2", "--yes")
         assert recovered["lost_members"] == ["n1", "n3"]
         lost = [cluster.nodes.pop(name) for name in ("n1", "n3")]
-        cluster.knowing.add("n2")
+        cluster.initialised.add("n2")
         cluster.start("n2")
         await cluster.leader()
         assert (await verified(cluster))[0] == digest
@@ -165,7 +165,7 @@ async def test_a_cluster_is_recovered_from_one_surviving_node(tmp_path: Path) ->
             await kv.put(b"after", b"")
         # If a node of the old cluster comes back after all, every new node refuses it.
         cluster.nodes["n1"] = lost[0]
-        cluster.knowing.add("n1")
+        cluster.initialised.add("n1")
         cluster.start("n1")
 
         async def refused() -> bool:

@@ -54,7 +54,7 @@ async def test_a_compaction_leaves_no_gap_and_a_narrow_key_keeps_its_lease_in_a_
             assert DirectoryReader(backups, None, ()).check()
             assert not (await kv.status()).alarms
             await kv.backup(file)
-        cluster.knowing.add("n1")
+        cluster.initialised.add("n1")
         async with app, other:
             for source in (backups, file):
                 cluster.kill("n1")

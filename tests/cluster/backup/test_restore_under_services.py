@@ -61,7 +61,7 @@ async def test_the_services_go_on_with_a_restored_store(tmp_path: Path) -> None:
                 "restore", file, "--name", name, "--data-dir", str(node.data_dir), "--peers", cluster.peers
             )
             assert code == 0, err
-            cluster.knowing.add(name)
+            cluster.initialised.add(name)
         for name in cluster.nodes:
             cluster.start(name)
 
@@ -83,7 +83,7 @@ async def test_the_services_go_on_with_a_restored_store(tmp_path: Path) -> None:
             await until(customers_are_back, PATIENCE_S, "customers can use their accounts")
             await until(orders_knows, PATIENCE_S, "the order service learns that all sessions have ended")
         await shop_for_a_while(shop, seed=3)
-        assert shop.fallen() == []
-        assert shop.outcries() == []
+        assert shop.unexpected_exits() == []
+        assert shop.logged_exceptions() == []
         # A request that was in flight may repeat these words in its error.
         assert len(re.findall(r'"event":"cluster \w+ has replaced cluster', shop.services["orders 1"].log())) == 1

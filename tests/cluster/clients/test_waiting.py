@@ -10,7 +10,7 @@ from pathlib import Path
 from kvstore import Lock
 from kvstore.client.coordination.lock import lock_prefix
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import COMMAND, ROOT, Cluster, until
+from tests.support.rig.cluster import CLI_MODULE, ROOT, Cluster, until
 
 # Calls give up after this time. The outage is several times as long.
 TIMEOUT_S, OUTAGE_S = 1.0, 4.0
@@ -42,7 +42,7 @@ async def test_an_outage_ends_no_wait_while_the_leases_last(tmp_path: Path) -> N
             # Its next keep-alives happen during the outage.
             lease = (await holder.grant_lease(3 * OUTAGE_S / 2)).lease
             keeper = await asyncio.create_subprocess_exec(
-                sys.executable, "-m", COMMAND, "lease", "keep-alive", str(lease), "--timeout", str(TIMEOUT_S),
+                sys.executable, "-m", CLI_MODULE, "lease", "keep-alive", str(lease), "--timeout", str(TIMEOUT_S),
                 cwd=ROOT, env={**os.environ, "KVSTORE_ENDPOINTS": cluster.endpoints},
                 stdout=asyncio.subprocess.PIPE,
             )  # fmt: skip

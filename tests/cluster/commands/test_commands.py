@@ -15,7 +15,7 @@ import pytest_asyncio
 
 from kvstore.client.coordination.lock import lock_prefix
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import COMMAND, ROOT, Cluster, run_command, until
+from tests.support.rig.cluster import CLI_MODULE, ROOT, Cluster, run_command, until
 
 # Two cores may be shared with much other work.
 
@@ -207,7 +207,7 @@ async def begin(cluster: Cluster) -> AsyncIterator[Begin]:
 
     async def begin(script: str, under: tuple[str, ...] = ()) -> Locked:
         process = await asyncio.create_subprocess_exec(
-            *under, sys.executable, "-m", COMMAND, "lock", "job", "--ttl", "2", "--", "sh", "-c", f"echo $$; {script}",
+            *under, sys.executable, "-m", CLI_MODULE, "lock", "job", "--ttl", "2", "--", "sh", "-c", f"echo $$; {script}",
             cwd=ROOT, env={**os.environ, "KVSTORE_ENDPOINTS": cluster.endpoints},
             stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE,
         )  # fmt: skip

@@ -122,7 +122,7 @@ async def test_two_of_three_nodes_are_repaired_at_their_start_without_a_leader(t
         await fill(cluster)
         for name in ("n1", "n2"):
             cluster.kill(name)
-        cluster.knowing.update(cluster.nodes)  # so they must remember their peers
+        cluster.initialised.update(cluster.nodes)  # so they must remember their peers
         next(state_of(cluster, "n1").glob("*.sst")).unlink()
         shutil.rmtree(cluster.nodes["n2"].data_dir / "state")
         for name in ("n1", "n2"):
@@ -246,7 +246,7 @@ async def test_a_node_that_cannot_know_its_peers_does_not_claim_to_have_the_only
         await fill(cluster)
         node = cluster.nodes["n1"]
         cluster.kill("n1")
-        cluster.knowing.add("n1")
+        cluster.initialised.add("n1")
         (node.data_dir / "MEMBERS").write_bytes(b"damaged")
         (state_of(cluster, "n1") / "CURRENT").write_bytes(b"damaged")
         cluster.start("n1")

@@ -34,7 +34,7 @@ async def test_a_cluster_goes_on_without_its_fatal_entry(tmp_path: Path) -> None
         code, _, told = await run_command(*recover, "--skip-entry", index, main=WITH_A_BUG)
         assert (code, f"skipping entry {index}" in told) == (0, True)
 
-        cluster.knowing.add("n1")
+        cluster.initialised.add("n1")
         cluster.start("n1")
         await cluster.leader()
         cluster.join("n2")  # it has the same bug, so it must not get the entry

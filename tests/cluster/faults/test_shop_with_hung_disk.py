@@ -19,7 +19,7 @@ from tests.cluster.programs import hanging_disk
 from tests.support import patience
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, until
-from tests.support.rig.shop import SANDBOX_BOOKS, command, sandbox_variables
+from tests.support.rig.shop import SANDBOX_AUDIT_OPTION, command, sandbox_variables
 
 pytestmark = pytest.mark.slow
 
@@ -76,10 +76,10 @@ async def test_the_shop_keeps_selling_while_the_disk_of_the_leader_hangs(tmp_pat
             await simulation.read_back()
         assert not simulation.tally.error_messages
         code, output = await command(
-            "audit", "--json", "--declined-cards=1000", "--endpoints", cluster.endpoints, SANDBOX_BOOKS,
+            "audit", "--json", "--declined-cards=1000", "--endpoints", cluster.endpoints, SANDBOX_AUDIT_OPTION,
             **sandbox_variables(shop.url("psp")),
         )  # fmt: skip
         assert code == 0, output
         assert json.loads(output)["checked"]["orders"] >= len(simulation.ledger.orders)
-        assert (shop.fallen(), shop.outcries()) == ([], [])
+        assert (shop.unexpected_exits(), shop.logged_exceptions()) == ([], [])
         await cluster.converged()

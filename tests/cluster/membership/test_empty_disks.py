@@ -51,7 +51,7 @@ async def test_an_empty_majority_waits_and_the_survivor_keeps_the_data(tmp_path:
         cluster.stop("n1")
         code, _, err = await run_command("recover", str(cluster.nodes["n1"].data_dir), "--name", "n1", "--yes")
         assert code == 0, err
-        cluster.knowing.add("n1")
+        cluster.initialised.add("n1")
         cluster.start("n1")
         record = await kv.get(b"order", timeout=PATIENCE_S)
         assert record is not None, "the program follows the recovered cluster"
@@ -97,6 +97,6 @@ async def test_data_without_meta_does_not_count_as_empty_and_can_be_recovered(tm
         )
         code, _, err = await run_command("recover", str(node.data_dir), "--name", "n1", "--yes")
         assert code == 0, err
-        cluster.knowing.add("n1")
+        cluster.initialised.add("n1")
         cluster.start("n1")
         assert await kv.get(b"order") is not None

@@ -102,7 +102,7 @@ async def test_an_unreachable_member_gets_no_vote_and_no_other_node_answers_for_
 
     # Then n2 moves to the address that belongs to p4.
     cluster.stop("n2")
-    cluster.knowing.add("n2")
+    cluster.initialised.add("n2")
     n2.peer_address, n2.client_address = peer, client
     cluster.start("n2")
 

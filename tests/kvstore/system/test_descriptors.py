@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.system.descriptors import DEFAULT_SHARES, LIMIT_MAX, allocate_shares
 from tests.support.rig.cluster import ROOT
-from tests.support.rig.process import limited
+from tests.support.rig.process import with_file_limit
 
 
 @pytest.mark.parametrize("limit", [160, 256, 1024, 4096, LIMIT_MAX])
@@ -26,5 +26,7 @@ def test_default_shares_are_the_full_limits() -> None:
 @pytest.mark.parametrize(("ulimit_args", "expected"), [("-Sn 200", 300), ("-n 250", 250)])
 def test_soft_limit_is_raised_to_the_hard_limit(ulimit_args: str, expected: int) -> None:
     program = "from kvstore.system.descriptors import *; raise_limit(); print(current_limit())"
-    command = limited(["sh", "-c", f'ulimit {ulimit_args}; exec "$@"', "sh", sys.executable, "-c", program], 300)
+    command = with_file_limit(
+        ["sh", "-c", f'ulimit {ulimit_args}; exec "$@"', "sh", sys.executable, "-c", program], 300
+    )
     assert subprocess.run(command, cwd=ROOT, check=True, capture_output=True, text=True).stdout == f"{expected}\n"

@@ -180,7 +180,7 @@ class Deaf:
 
 
 async def test_a_lock_that_nobody_can_get_at_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(workload, "LAST_S", 0.01)
+    monkeypatch.setattr(workload, "FINAL_TIMEOUT_S", 0.01)
     locks = workload.LockWorkload(History(asyncio.get_running_loop().time), timeout_s=0.01, locks=1)
     await locks.finish(cast(Client, Deaf()))
     with pytest.raises(Inconsistent) as caught:

@@ -26,7 +26,7 @@ from tests.support.length import length
 from tests.support.stores import embedded_store
 from tests.support.workloads import redis_workloads
 from tests.support.workloads.drive import drive
-from tests.support.workloads.redis.redis_calls import Unexpected
+from tests.support.workloads.redis.redis_calls import UnexpectedReply
 
 pytestmark = pytest.mark.slow
 
@@ -237,6 +237,6 @@ async def test_a_fault_is_found(tmp_path: Path, name: str) -> None:
         for seed in range(RUNS_MAX):
             try:
                 await run_workloads(tmp_path, seed)
-            except (Inconsistent, Unexpected):  # a script that meets damaged records fails at once
+            except (Inconsistent, UnexpectedReply):  # a script that meets damaged records fails at once
                 return
     pytest.fail(f"{RUNS_MAX} runs did not show it")

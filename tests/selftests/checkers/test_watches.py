@@ -131,7 +131,7 @@ class FakeWatches:
 async def test_a_watch_that_stalls_or_is_refused(
     refusal: Refused | None, rule: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(workload, "LAST_LOOK_S", 0.01)
+    monkeypatch.setattr(workload, "CATCH_UP_TIMEOUT_S", 0.01)
     kv = cast(Client, FakeWatches(refusal))
     watches = workload.WatchWorkload(History(asyncio.get_running_loop().time), timeout_s=1.0)
     await watches.set_up(kv)

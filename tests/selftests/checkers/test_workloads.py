@@ -22,7 +22,7 @@ from tests.support.checkers.history import History, Outcome
 from tests.support.checkers.verdict import Inconsistent
 from tests.support.fakes.server import FakeCluster, FakeNode, FakeStore, apply_without_reply, respond, swallow
 from tests.support.workloads import Workload, all_workloads
-from tests.support.workloads.base import noted
+from tests.support.workloads.base import try_call
 from tests.support.workloads.drive import drive
 
 pytestmark = pytest.mark.slow
@@ -289,15 +289,15 @@ async def test_the_outcome_that_each_error_means() -> None:
     }
     for error, outcome in outcomes.items():
         entry = history.begin(1, "an operation")
-        assert await noted(entry, raising(error)) is None
+        assert await try_call(entry, raising(error)) is None
         assert entry.outcome is outcome
         assert error.code in str(entry)
     refusal = kvstore.Refused("no", code="out_of_range")
     entry = history.begin(1, "an operation")
-    assert await noted(entry, raising(refusal), {"out_of_range"}) is refusal
+    assert await try_call(entry, raising(refusal), {"out_of_range"}) is refusal
     assert entry.outcome is Outcome.OPEN
     for other in (kvstore.InternalError("a bug"), ZeroDivisionError()):
         entry = history.begin(1, "an operation")
         with pytest.raises(type(other)):
-            await noted(entry, raising(other))
+            await try_call(entry, raising(other))
         assert entry.is_unknown

@@ -22,7 +22,7 @@ from tests.services.users.test_erasure import erase
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.busy_shop import FixedBooks, Snapshot, take_snapshot
-from tests.support.shop.damages import DAMAGES, Damage, Damaged
+from tests.support.shop.damages import DAMAGES, Damage, DamagedShop
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Shop
 
@@ -33,9 +33,9 @@ def snapshot() -> Snapshot:
 
 
 @pytest.fixture
-async def damaged(store: kvstore.Client, snapshot: Snapshot) -> Damaged:
+async def damaged(store: kvstore.Client, snapshot: Snapshot) -> DamagedShop:
     await snapshot.restore(store)
-    return Damaged(store, snapshot)
+    return DamagedShop(store, snapshot)
 
 
 def format_violations(report: Report) -> str:
@@ -45,7 +45,7 @@ def format_violations(report: Report) -> str:
     )
 
 
-async def test_undamaged_store_has_no_violations(damaged: Damaged) -> None:
+async def test_undamaged_store_has_no_violations(damaged: DamagedShop) -> None:
     report = await damaged.audit()
     assert report.is_clean, format_violations(report)
     assert report.checked["orders"] == len(damaged.orders)
@@ -57,7 +57,7 @@ async def test_undamaged_store_has_no_violations(damaged: Damaged) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("code", "make"), DAMAGES, ids=[f"{code}-{make.__name__}" for code, make in DAMAGES])
-async def test_auditor_reports_each_kind_of_damage(damaged: Damaged, code: str, make: Damage) -> None:
+async def test_auditor_reports_each_kind_of_damage(damaged: DamagedShop, code: str, make: Damage) -> None:
     key = await make(damaged)
     report = await damaged.audit()
     assert (code, key) in {(violation.code, violation.key) for violation in report.violations}, format_violations(
@@ -91,7 +91,7 @@ def test_every_check_has_a_damage_case() -> None:
 # --- running an audit -------------------------------------------------------------------------------------------------
 
 
-async def test_report_caps_listed_violations_but_counts_all(damaged: Damaged) -> None:
+async def test_report_caps_listed_violations_but_counts_all(damaged: DamagedShop) -> None:
     for number in range(VIOLATIONS_PER_CODE_MAX + 10):
         await damaged.put(f"orders/order-state/confirmed/{number:016d}", b"")
     report = await damaged.audit()
@@ -99,7 +99,7 @@ async def test_report_caps_listed_violations_but_counts_all(damaged: Damaged) ->
     assert len(report.violations) == VIOLATIONS_PER_CODE_MAX
 
 
-async def test_auditor_reads_at_a_single_revision(damaged: Damaged, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_auditor_reads_at_a_single_revision(damaged: DamagedShop, monkeypatch: pytest.MonkeyPatch) -> None:
     """The orders are deleted after the audit starts but before it reads them."""
     read_jobs = run.missing_jobs.read_jobs
 
@@ -117,7 +117,7 @@ async def test_auditor_reads_at_a_single_revision(damaged: Damaged, monkeypatch:
 
 @pytest.mark.parametrize("times", [1, run.RUNS_MAX])
 async def test_audit_restarts_at_newer_revision_after_compaction(
-    damaged: Damaged, monkeypatch: pytest.MonkeyPatch, times: int
+    damaged: DamagedShop, monkeypatch: pytest.MonkeyPatch, times: int
 ) -> None:
     read_jobs, runs = run.missing_jobs.read_jobs, 0
 
@@ -138,7 +138,7 @@ async def test_audit_restarts_at_newer_revision_after_compaction(
         assert (report.is_clean, report.runs) == (True, times + 1)
 
 
-async def test_order_that_disagrees_with_provider_is_rechecked(damaged: Damaged) -> None:
+async def test_order_that_disagrees_with_provider_is_rechecked(damaged: DamagedShop) -> None:
     """The provider's books may be newer than the audited revision, so only a persistent mismatch is a violation."""
     payment, order = damaged.part("payment", "in parts"), damaged.order("in parts")
 
@@ -153,14 +153,14 @@ async def test_order_that_disagrees_with_provider_is_rechecked(damaged: Damaged)
                 self._charges[index] = after_capture
             return await super().charges(after)
 
-    index = damaged.charge_of("in parts")
+    index = damaged.charge_index("in parts")
     entry = damaged.charges[index]
     after_capture = ChargeEntry(entry.key, msgspec.structs.replace(entry.charge, captured=2000))
     report = await audit(damaged.store, ChangingBooks(damaged.charges, damaged.refunds, page=100))
     assert (report.is_clean, report.books_unsettled) == (True, 0), format_violations(report)
 
 
-async def test_charges_from_other_applications_are_ignored(damaged: Damaged) -> None:
+async def test_charges_from_other_applications_are_ignored(damaged: DamagedShop) -> None:
     damaged.charges.append(ChargeEntry("invoice 7", Charge("ch_7", "EUR", 100, 100, 0)))
     report = await damaged.audit()
     assert (report.is_clean, report.checked["charges of others"]) == (True, 1)
@@ -180,7 +180,7 @@ async def test_split_store_audit_distinguishes_pending_from_lost_events(
     sam, ada, bob = await shop.register(Role.STAFF), await shop.register(), await shop.register()
     await shop.stock(sam, "cup", 5)
     assert (await erase(shop, ada)).status == 200
-    await shop.told_orders()
+    await shop.wait_for_user_events()
     assert await violations_and_pending() == ({}, 0)
 
     await shop.orders.close()

@@ -93,14 +93,14 @@ async def test_plus_addresses_share_one_email_rate_limit(shop: Shop) -> None:
     statuses = []
     for number, person in enumerate(people):
         body = {"email": f"victim+{number}@example.com", "password": PASSWORD}
-        statuses.append((await shop.users.post("/v1/users/me/email", json=body, headers=person.at_users)).status)
+        statuses.append((await shop.users.post("/v1/users/me/email", json=body, headers=person.account_headers)).status)
     assert statuses == [202] * (EMAIL_ACCOUNT.free + 1) + [429]
 
 
 @pytest.mark.parametrize("name", ["O'Brien", "李", "ʻOkina", "👩‍🚀", "x" * 200, "Nguyễn Thị Minh Khai", "محمد"])
 async def test_personal_names_are_stored_unchanged(shop: Shop, name: str) -> None:
     person = await shop.register()
-    headers = {**person.at_users, "If-Match": "*"}
+    headers = {**person.account_headers, "If-Match": "*"}
     response = await shop.users.patch("/v1/users/me", json={"name": name}, headers=headers)
     assert (response.status, (await response.json())["name"]) == (200, name)
 
@@ -109,7 +109,7 @@ async def test_personal_names_are_stored_unchanged(shop: Shop, name: str) -> Non
 async def test_invisible_name_is_rejected(shop: Shop, name: str) -> None:
     customer = await shop.customer()
     response = await shop.users.patch(
-        "/v1/users/me", json={"name": name}, headers={**customer.at_users, "If-Match": "*"}
+        "/v1/users/me", json={"name": name}, headers={**customer.account_headers, "If-Match": "*"}
     )
     await problem(response, 422, "invalid_body")
 

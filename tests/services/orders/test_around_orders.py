@@ -96,7 +96,7 @@ async def test_order_event_stream_can_be_resumed(paid: PaidShop) -> None:
         reader = asyncio.create_task(read("order.confirmed"))
         await paid.paid(order)
         live = await reader
-        assert [name for _, name in live] == (await paid.types_of(order))
+        assert [name for _, name in live] == (await paid.event_types(order))
         assert [number for number, _ in live] == list(range(1, len(live) + 1))
         assert await read("order.confirmed", last_id=live[1][0]) == live[2:]
     malformed = await paid.shop.orders.get(url, headers={**paid.buyer.headers, "Last-Event-ID": "x"})
@@ -123,7 +123,7 @@ async def test_cart_can_be_ordered_only_once(paid: PaidShop) -> None:
     assert (order["total"], order["cart_id"]) == (6500, cart["id"])
     ordered_cart = await paid.get(f"/v1/carts/{cart['id']}")
     assert (ordered_cart["state"], ordered_cart["order_id"]) == ("ordered", order["id"])
-    assert await paid.stock_of("cup") == (8, 2, 0)
+    assert await paid.stock_levels("cup") == (8, 2, 0)
 
 
 async def test_orders_can_be_filtered_by_state_number_user_and_attention(paid: PaidShop) -> None:

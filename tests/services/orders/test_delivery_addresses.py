@@ -20,7 +20,7 @@ from services.shared.store.records import encode
 from services.shared.work import jobs
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
-from tests.support.shop.job_runs import write_of
+from tests.support.shop.job_runs import job_put
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import PASSWORD, problem
 
@@ -80,7 +80,7 @@ async def test_order_cannot_ship_until_it_has_an_address(paid: PaidShop) -> None
     order = await place_paid_order(paid, ship_to=None)
     path = order_path(order)
     before = await stored_order(paid, order)
-    stock = await paid.stock_of("cup")
+    stock = await paid.stock_levels("cup")
     headers = paid.staff.once()
     for _ in range(2):  # error responses are replayed too
         response = await paid.shop.orders.post(f"{path}/shipments", json=parcel(), headers=headers)
@@ -89,7 +89,7 @@ async def test_order_cannot_ship_until_it_has_an_address(paid: PaidShop) -> None
         assert error["retryable"] is False
     assert response.headers["Idempotent-Replayed"] == "true"
     assert await stored_order(paid, order) == before
-    assert await paid.stock_of("cup") == stock
+    assert await paid.stock_levels("cup") == stock
     assert await paid.get(f"{path}/shipments") == []
 
     await paid.did(paid.staff, f"{path}/ship-to", ADDRESS)
@@ -288,7 +288,7 @@ async def test_any_open_order_keeps_the_erasure_job_scheduled(
     [job] = await erasure_jobs(paid)
     assert (job.due_ms, job.arguments) == (by_ms, {"by_ms": by_ms})
     # Simulate the job becoming due.
-    await paid.shop.store.delete(write_of(job).key)
+    await paid.shop.store.delete(job_put(job).key)
     await run_erasure(paid, by_ms=now_ms())
     assert not await has_address(paid, open_order)
     assert await erasure_jobs(paid) == []
@@ -300,7 +300,7 @@ async def test_erasure_returns_its_deadlines_and_schedules_the_job(store: kvstor
         paid.buyer = await paid.shop.register()
         order = await place_paid_order(paid)
         response = await paid.shop.users.post(
-            "/v1/users/me/erasure", json={"password": PASSWORD}, headers=paid.buyer.at_users
+            "/v1/users/me/erasure", json={"password": PASSWORD}, headers=paid.buyer.account_headers
         )
         assert response.status == 200, await response.text()
         dates = await response.json()
@@ -309,7 +309,7 @@ async def test_erasure_returns_its_deadlines_and_schedules_the_job(store: kvstor
         # Simulate the job becoming due, which happens once the account's last token has expired.
         await store.txn(
             success=[
-                kvstore.Delete(write_of(job).key),
+                kvstore.Delete(job_put(job).key),
                 jobs.put(Service.ORDERS, FORGET_CUSTOMER, job.subject, due_ms=now_ms(), **job.arguments),
             ]
         )

@@ -58,7 +58,7 @@ async def test_invalid_metadata_or_note_without_address_is_rejected(paid: PaidSh
     megabyte = CUP | {"metadata": {"a": "x" * 10**6}}
     await problem(await paid.say(paid.buyer, "/v1/orders", megabyte), 413, "body_too_large")
     await problem(await paid.say(paid.buyer, "/v1/orders", CUP | {"note": "Ring"}), 422, "invalid_body")
-    assert await paid.stock_of("cup") == (10, 0, 0)
+    assert await paid.stock_levels("cup") == (10, 0, 0)
 
 
 async def test_note_is_encrypted_exported_and_erased_along_with_metadata(paid: PaidShop) -> None:

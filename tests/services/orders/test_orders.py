@@ -18,7 +18,7 @@ import kvstore
 from services.orders.app import create_app
 from services.orders.checkout.placement import OrderInput
 from services.shared.store.ids import Ids, parse_order_number
-from tests.support.shop.shop import Person, Shop, problem, signed
+from tests.support.shop.shop import Person, Shop, bearer_header, problem
 
 
 @pytest.fixture
@@ -601,7 +601,7 @@ async def test_invalid_order_id_returns_404(shop: Shop, order_id: str) -> None:
 async def test_expired_token_cannot_place_or_read_orders(shop: Shop) -> None:
     ada, order_id = await place_order(shop)
     now = int(time.time())
-    expired_token = signed(await shop.signing_key(), sub=str(ada.id), iat=now - 700, exp=now - 100).removeprefix(
+    expired_token = bearer_header(await shop.signing_key(), sub=str(ada.id), iat=now - 700, exp=now - 100).removeprefix(
         "Bearer "
     )
     expired_user = Person(ada.id, ada.email, expired_token)

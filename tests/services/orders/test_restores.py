@@ -37,7 +37,7 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.psp import API_KEY
-from tests.support.shop.shop import Outbox, Person, compare_erased, problem
+from tests.support.shop.shop import Outbox, Person, problem, sync_erased_list
 from tests.support.stores import embedded_store
 
 
@@ -113,7 +113,7 @@ async def test_nothing_ships_or_expires_until_an_admin_confirms_the_restore(tmp_
         await until(are_listed, PATIENCE_S, "the list of unknown payments", poll_s=0.02)
         assert await unknown_orders(paid) == [lost["id"]]
 
-        await paid.end_time_to_pay(transfer)
+        await paid.expire_payment_deadline(transfer)
         await store.txn(success=[jobs.put(Service.ORDERS, "payment", f"{transfer['id']}-1")])
 
         async def no_job_is_due() -> bool:
@@ -279,14 +279,14 @@ async def test_mistyped_email_revived_by_restore_receives_no_link(
         await store.backup(tmp_path / "backup")
         await paid.did(paid.staff, f"{path}/email", {"email": "right@example.com"})
         await until(is_reported, PATIENCE_S, "the reports", poll_s=0.02)
-        await compare_erased(store, erasure_list)
+        await sync_erased_list(store, erasure_list)
 
     async with embedded_store(await restored(tmp_path / "backup")) as store:
-        await compare_erased(store, erasure_list)
+        await sync_erased_list(store, erasure_list)
         async with PaidShop(store, tmp_path, with_users=True, mailer=outbox) as paid:
             old_headers = {"Authorization": f"Bearer {lost['token']}"}
             await problem(await paid.shop.orders.get(path, headers=old_headers), 401, "invalid_token")
-            await paid.shop.told_orders()
+            await paid.shop.wait_for_user_events()
             await until(no_job_is_due, PATIENCE_S, "the replayed corrections", poll_s=0.02)
             assert [await attention_codes(paid, placed["order"]) for placed in (lost, kept)] == [
                 ["email_correction_lost"],

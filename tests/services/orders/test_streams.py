@@ -154,7 +154,7 @@ async def test_stream_ends_on_sign_out(paid: PaidShop, monkeypatch: pytest.Monke
     order = await paid.placed()
     async with paid.shop.orders.get(stream_url(order), headers=paid.buyer.headers) as response:
         assert (await response.content.readline()).startswith(b"retry")
-        sign_out = await paid.shop.users.delete("/v1/sessions/current", headers=paid.buyer.at_users)
+        sign_out = await paid.shop.users.delete("/v1/sessions/current", headers=paid.buyer.account_headers)
         assert sign_out.status == 204
         async with asyncio.timeout(HEARTBEAT_S / 3):
             await response.content.read()

@@ -67,14 +67,14 @@ async def test_staff_commands_that_move_goods_or_money_require_if_match(paid: Pa
 
 async def test_broken_cancelled_units_are_not_restocked(paid: PaidShop) -> None:
     path = await _paid_order_path(paid, 5)
-    on_hand, _, _ = await paid.stock_of("cup")
+    on_hand, _, _ = await paid.stock_levels("cup")
     two_cups = [{"sku": "cup", "quantity": 2}]
     await paid.did(paid.staff, f"{path}/cancel-lines", {"lines": CUP, "reason": "broken"})
     await paid.did(paid.staff, f"{path}/cancel-lines", {"lines": two_cups, "restocked": CUP, "reason": "one is broken"})
-    assert await paid.stock_of("cup") == (on_hand + 1, 0, 2)
+    assert await paid.stock_levels("cup") == (on_hand + 1, 0, 2)
     body = {"reason": "one more is broken", "written_off": CUP}
     await problem(await paid.say(paid.buyer, f"{path}/cancel", body), 403, "forbidden")
     await paid.becomes(await paid.did(paid.staff, f"{path}/cancel", body), state="cancelled")
-    assert await paid.stock_of("cup") == (on_hand + 2, 0, 0)
+    assert await paid.stock_levels("cup") == (on_hand + 2, 0, 0)
     report = await audit(paid.shop.store)
     assert report.is_clean, report.violations

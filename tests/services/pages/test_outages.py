@@ -138,7 +138,7 @@ async def test_admins_see_changes_the_order_service_has_not_confirmed(
     shop, admin = pages.paid.shop, await pages.staff(Role.ADMIN)
     ada, bob = await shop.register(), await shop.register()
     await shop.orders.close()
-    await shop.users.post("/v1/users/me/erasure", json={"password": PASSWORD}, headers=ada.at_users)
+    await shop.users.post("/v1/users/me/erasure", json={"password": PASSWORD}, headers=ada.account_headers)
     assert "awaiting confirmation from the order service: 1" in (await admin.open("/staff/customers")).text()
     await (await admin.open(f"/staff/customers/{bob.id}")).submit("block", {"reason": "fraud"})
     assert "Account blocked. The order service has not confirmed the change" in admin.text()

@@ -49,7 +49,7 @@ async def test_held_checkout_form_is_restored_only_for_its_author(pages: Pages) 
     assert (ada.forms(), "Bell Yard" in ada.html) == ({"sign-in"}, False)
     await ada.submit("sign-in", {"email": ADA, "password": PASSWORD})
     assert (ada.fields("order").items() >= ADDRESS.items(), PASSWORD in ada.html) == (True, False)
-    assert await pages.paid.stock_of("cup") == (10, 0, 0)  # nothing has been ordered yet
+    assert await pages.paid.stock_levels("cup") == (10, 0, 0)  # nothing has been ordered yet
     assert "Your order has been placed" in (await ada.submit("order")).text()
 
 

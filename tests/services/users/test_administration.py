@@ -18,23 +18,23 @@ from tests.support.shop.shop import PASSWORD, Person, Shop, problem
 
 
 async def get_json(shop: Shop, path: str, person: Person) -> Any:
-    response = await shop.users.get(path, headers=person.at_users)
+    response = await shop.users.get(path, headers=person.account_headers)
     assert response.status == 200, await response.text()
     return await response.json()
 
 
 async def set_role(shop: Shop, admin: Person, user_id: int, role: str) -> Any:
     return await shop.users.put(
-        f"/v1/users/{user_id}/role", json={"role": role, "password": PASSWORD}, headers=admin.at_users
+        f"/v1/users/{user_id}/role", json={"role": role, "password": PASSWORD}, headers=admin.account_headers
     )
 
 
 async def block(shop: Shop, admin: Person, user_id: int, reason: str = "fraud") -> Any:
-    return await shop.users.put(f"/v1/users/{user_id}/block", json={"reason": reason}, headers=admin.at_users)
+    return await shop.users.put(f"/v1/users/{user_id}/block", json={"reason": reason}, headers=admin.account_headers)
 
 
 async def is_signed_in(shop: Shop, person: Person) -> bool:
-    return bool((await shop.users.get("/v1/users/me", headers=person.at_users)).status == 200)
+    return bool((await shop.users.get("/v1/users/me", headers=person.account_headers)).status == 200)
 
 
 # --- search -----------------------------------------------------------------------------------------------------------
@@ -56,7 +56,9 @@ async def test_staff_can_list_and_filter_accounts(shop: Shop) -> None:
     assert (account["email"], account["is_blocked"]) == (people[0].email, False)
     assert "password" not in str(account)
     for query in ("email=a&role=staff", "email=", "role=god", "limit=0"):
-        await problem(await shop.users.get(f"/v1/users?{query}", headers=staff.at_users), 400, "invalid_parameter")
+        await problem(
+            await shop.users.get(f"/v1/users?{query}", headers=staff.account_headers), 400, "invalid_parameter"
+        )
 
 
 async def test_administration_endpoints_require_a_sufficient_role(shop: Shop) -> None:
@@ -64,13 +66,13 @@ async def test_administration_endpoints_require_a_sufficient_role(shop: Shop) ->
     users = shop.users
     for path in ("/v1/users", f"/v1/users/{ada.id}", "/v1/audit"):
         await problem(await users.get(path), 401, "authentication_required")
-        await problem(await users.get(path, headers=ada.at_users), 403, "forbidden")
+        await problem(await users.get(path, headers=ada.account_headers), 403, "forbidden")
     for person in (ada, staff):
         await problem(await set_role(shop, person, ada.id, "admin"), 403, "forbidden")
         await problem(await block(shop, person, ada.id), 403, "forbidden")
         for path in (f"/v1/users/{ada.id}/block", f"/v1/users/{ada.id}/sessions"):
-            await problem(await users.delete(path, headers=person.at_users), 403, "forbidden")
-    await problem(await users.get("/v1/audit", headers=staff.at_users), 403, "forbidden")
+            await problem(await users.delete(path, headers=person.account_headers), 403, "forbidden")
+    await problem(await users.get("/v1/audit", headers=staff.account_headers), 403, "forbidden")
 
 
 # --- roles ------------------------------------------------------------------------------------------------------------
@@ -103,7 +105,9 @@ async def test_last_admin_cannot_be_demoted_blocked_or_erased(shop: Shop) -> Non
     last_admin = second if responses[1].status == 200 else first
     await problem(await set_role(shop, last_admin, last_admin.id, "staff"), 409, "last_admin")
     await problem(await block(shop, last_admin, last_admin.id), 409, "admin_account")
-    erasure = await shop.users.post("/v1/users/me/erasure", json={"password": PASSWORD}, headers=last_admin.at_users)
+    erasure = await shop.users.post(
+        "/v1/users/me/erasure", json={"password": PASSWORD}, headers=last_admin.account_headers
+    )
     await problem(erasure, 409, "admin_account")
     assert [user["id"] for user in (await get_json(shop, "/v1/users?role=admin", last_admin))["data"]] == [
         last_admin.id
@@ -141,7 +145,7 @@ async def test_blocked_account_cannot_sign_in_until_unblocked(shop: Shop) -> Non
     await problem(await set_role(shop, admin, ada.id, "admin"), 403, "account_blocked")
     account = await get_json(shop, f"/v1/users/{ada.id}", admin)
     assert (account["is_blocked"], account["blocked_reason"]) == (True, "fraud")
-    assert (await shop.users.delete(f"/v1/users/{ada.id}/block", headers=admin.at_users)).status == 200
+    assert (await shop.users.delete(f"/v1/users/{ada.id}/block", headers=admin.account_headers)).status == 200
     ada = await shop.sign_in(ada.email)
     actions = [entry["action"] for entry in (await get_json(shop, "/v1/users/me/activity", ada))["data"]]
     assert actions == [
@@ -156,7 +160,7 @@ async def test_blocked_account_cannot_sign_in_until_unblocked(shop: Shop) -> Non
     entry = (await get_json(shop, "/v1/users/me/activity", ada))["data"][4]
     assert (entry["by_me"], entry["address"], entry["user_agent"]) == (False, "", "")  # the admin's IP is hidden
     for path in ("/v1/users/7/block",):
-        await problem(await shop.users.delete(path, headers=admin.at_users), 404, "not_found")
+        await problem(await shop.users.delete(path, headers=admin.account_headers), 404, "not_found")
     await problem(await block(shop, admin, 7), 404, "not_found")
     error = await problem(await block(shop, admin, ada.id, ""), 422, "invalid_body")
     assert error["errors"][0]["pointer"] == "/reason"
@@ -178,10 +182,10 @@ async def test_sign_in_racing_with_a_block_leaves_no_session(shop: Shop) -> None
 
 async def test_admin_can_end_a_users_sessions(shop: Shop) -> None:
     admin, ada = await shop.register(Role.ADMIN), await shop.register()
-    response = await shop.users.delete(f"/v1/users/{ada.id}/sessions", headers=admin.at_users)
+    response = await shop.users.delete(f"/v1/users/{ada.id}/sessions", headers=admin.account_headers)
     assert await response.json() == {"ended": 1, "orders_acknowledged": True}
     assert not await is_signed_in(shop, ada)
-    response = await shop.users.delete(f"/v1/users/{ada.id}/sessions", headers=admin.at_users)
+    response = await shop.users.delete(f"/v1/users/{ada.id}/sessions", headers=admin.account_headers)
     assert await response.json() == {"ended": 0, "orders_acknowledged": True}
 
 
@@ -192,7 +196,7 @@ async def test_audit_log_records_actor_action_and_ip_address(shop: Shop) -> None
     admin, ada = await shop.register(Role.ADMIN), await shop.register()
     await shop.trust(ada.id)
     headers = {
-        **admin.at_users,
+        **admin.account_headers,
         "X-Forwarded-For": "203.0.113.7",
         "X-Request-Id": "trace-0123",
         "User-Agent": "Browser",
@@ -236,7 +240,7 @@ async def test_audit_log_records_actor_action_and_ip_address(shop: Shop) -> None
 async def test_signing_key_rotation_is_audited(shop: Shop, drop_old: bool, old_keys: str) -> None:
     admin = await shop.register(Role.ADMIN)
     kid = await rotate_keys(shop.store, drop_old=drop_old)
-    page = await (await shop.users.get("/v1/audit?user=0", headers=admin.at_users)).json()
+    page = await (await shop.users.get("/v1/audit?user=0", headers=admin.account_headers)).json()
     (entry,) = page["data"]
     assert (entry["action"], entry["actor"], entry["subject"]) == ("signing_keys_rotated", None, None)
     assert (entry["user_agent"], entry["details"]) == ("python -m services", {"key": kid, "old_keys": old_keys})
@@ -255,6 +259,6 @@ async def test_id_of_erased_account_is_not_reused(shop: Shop, monkeypatch: pytes
 async def test_account_list_skips_damaged_records(shop: Shop) -> None:
     damaged, staff = await shop.register(), await shop.register(Role.ADMIN)
     await shop.store.put(b"users/user/%d" % damaged.id, b"{")
-    response = await shop.users.get("/v1/users", headers=staff.at_users)
+    response = await shop.users.get("/v1/users", headers=staff.account_headers)
     assert response.ok, await response.text()
     assert [user["id"] for user in (await response.json())["data"]] == [staff.id]

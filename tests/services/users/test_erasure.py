@@ -75,23 +75,23 @@ async def create_full_user(shop: Shop) -> Person:
     response = await shop.users.post("/v1/sessions", json=credentials, headers=from_home)
     session = await response.json()
     ada = Person(session["user_id"], str(body["email"]), session["access_token"], session["account_token"])
-    assert (await shop.users.post(f"{ME}/addresses", json=HOME, headers=ada.at_users)).status == 201
+    assert (await shop.users.post(f"{ME}/addresses", json=HOME, headers=ada.account_headers)).status == 201
     assert (await shop.users.post("/v1/password-resets", json={"email": ada.email})).status == 202
     await shop.outbox.next("password-reset")
     change = {"email": "countess@lovelace.example", "password": PASSWORD}
-    assert (await shop.users.post(f"{ME}/email", json=change, headers=ada.at_users)).status == 202
+    assert (await shop.users.post(f"{ME}/email", json=change, headers=ada.account_headers)).status == 202
     await shop.outbox.next("email-change")
     return ada
 
 
 async def erase(shop: Shop, person: Person, password: str = PASSWORD) -> Any:
-    return await shop.users.post(f"{ME}/erasure", json={"password": password}, headers=person.at_users)
+    return await shop.users.post(f"{ME}/erasure", json={"password": password}, headers=person.account_headers)
 
 
 async def test_export_covers_every_kind_of_record(shop: Shop) -> None:
     ada = await create_full_user(shop)
     await shop.register()  # another user
-    response = await shop.users.get(f"{ME}/export", headers=ada.at_users)
+    response = await shop.users.get(f"{ME}/export", headers=ada.account_headers)
     assert response.headers["Content-Disposition"].startswith("attachment")
     export = await response.json()
     account = export["account"]
@@ -128,7 +128,7 @@ async def test_export_lists_ip_addresses_of_failed_sign_ins(shop: Shop) -> None:
     for person, address in ((ada, "203.0.113.66"), (ada, "203.0.113.66"), (ada, "203.0.113.67"), (bob, CLIENT_IP)):
         guess = {"email": person.email, "password": "guess"}
         assert (await shop.users.post("/v1/sessions", json=guess, headers={"X-Forwarded-For": address})).status == 401
-    export = await (await shop.users.get(f"{ME}/export", headers=ada.at_users)).json()
+    export = await (await shop.users.get(f"{ME}/export", headers=ada.account_headers)).json()
     levels = {(counter["rule"], counter["address"]): round(counter["level"]) for counter in export["attempts"]}
     assert levels == {
         ("sign-in-account-address", "203.0.113.66"): 2,
@@ -164,7 +164,7 @@ async def test_erasure_removes_all_personal_data_from_current_records(shop: Shop
     tokens_gone_ms = job.arguments["tokens_gone_ms"]
     assert tokens_gone_ms == tombstone.erased_ms + TOKEN_AGE_MAX_S * 1000
     assert by_ms == tokens_gone_ms + Retention().orders_s * 1000
-    await problem(await shop.users.get(ME, headers=ada.at_users), 401, "invalid_token")
+    await problem(await shop.users.get(ME, headers=ada.account_headers), 401, "invalid_token")
     sign_in = await shop.users.post("/v1/sessions", json={"email": ada.email, "password": PASSWORD})
     await problem(sign_in, 401, "wrong_credentials")
 
@@ -187,13 +187,13 @@ async def test_erasure_removes_all_personal_data_from_current_records(shop: Shop
     assert {"erased", "signed_in", "registered"} <= {entry.action for entry in ada_entries}
     origins = {record.key[-16:].decode() async for record in shop.store.scan(prefix=origins_prefix(Service.USERS))}
     assert origins == {entry.id for entry in entries if entry.subject != ada.id}
-    assert (await shop.users.get(ME, headers=bob.at_users)).status == 200
+    assert (await shop.users.get(ME, headers=bob.account_headers)).status == 200
 
 
 async def test_audit_entries_for_staff_actions_survive_erasure(shop: Shop) -> None:
     admin, ada = await shop.register(Role.ADMIN), await shop.register()
     await shop.trust(ada.id)
-    from_office = {**admin.at_users, "X-Forwarded-For": CLIENT_IP, "User-Agent": "office"}
+    from_office = {**admin.account_headers, "X-Forwarded-For": CLIENT_IP, "User-Agent": "office"}
     response = await shop.users.put(
         f"/v1/users/{ada.id}/role", json={"role": "staff", "password": PASSWORD}, headers=from_office
     )
@@ -234,7 +234,7 @@ async def test_address_added_during_erasure_is_not_retained(shop: Shop) -> None:
     ada = await shop.register()
 
     async def add() -> Any:
-        return await shop.users.post(f"{ME}/addresses", json=HOME, headers=ada.at_users)
+        return await shop.users.post(f"{ME}/addresses", json=HOME, headers=ada.account_headers)
 
     erased, *_ = await asyncio.gather(erase(shop, ada), *(add() for _ in range(8)))
     assert erased.status == 200

@@ -21,7 +21,7 @@ async def test_emails_contain_no_user_supplied_text(shop: Shop) -> None:
     assert (await shop.users.post("/v1/users", json=body)).status == 201
     attacker = await shop.sign_in("victim@example.com")
     change = {"password": PASSWORD, "email": "another.victim@example.com"}
-    assert (await shop.users.post("/v1/users/me/email", json=change, headers=attacker.at_users)).status == 202
+    assert (await shop.users.post("/v1/users/me/email", json=change, headers=attacker.account_headers)).status == 202
     assert (await shop.users.post("/v1/password-resets", json={"email": attacker.email})).status == 202
     await shop.store.txn(success=[email_job(NOTICE_PASSWORD, attacker.id)])
     for kind in ("email-change", "password-reset", "password-changed"):
@@ -74,7 +74,7 @@ async def test_dotted_gmail_variants_share_one_quota(shop: Shop) -> None:
     ):
         body = {"email": email, "password": PASSWORD, "name": "Ada", "age": 36}
         assert (await shop.users.post("/v1/users", json=body)).status == 201
-        headers = (await shop.sign_in(email)).at_users
+        headers = (await shop.sign_in(email)).account_headers
         statuses.append((await shop.users.post("/v1/email-verifications", headers=headers)).status)
         assert (await request_reset(shop, email)).status == 202
         assert await no_jobs(shop.store)
@@ -87,10 +87,10 @@ async def test_many_emails_to_different_mailboxes_raise_an_alert(shop: Shop, mon
     shop.clock.stop()
     for number in range(3):
         assert await recent_alerts(shop.store) == {}
-        headers = (await shop.register()).at_users | {"X-Forwarded-For": f"203.0.113.{number}"}
+        headers = (await shop.register()).account_headers | {"X-Forwarded-For": f"203.0.113.{number}"}
         assert (await shop.users.post("/v1/email-verifications", headers=headers)).status == 202
         await shop.outbox.next("email-verification")
-        await shop.told_orders()
+        await shop.wait_for_user_events()
     assert list(await recent_alerts(shop.store)) == [Alarm.ACCOUNT_EMAILS]
     assert (await audit(shop.store)).violations == []
 

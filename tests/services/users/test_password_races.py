@@ -43,7 +43,7 @@ async def test_action_fails_if_password_changes_after_verification(
         return authenticated
 
     monkeypatch.setattr(Credentials, "confirm", confirm_then_change_password)
-    await problem(await shop.users.post(path, json=body, headers=ada.at_users), 403, "wrong_password")
+    await problem(await shop.users.post(path, json=body, headers=ada.account_headers), 403, "wrong_password")
     stored = await decode_stored_user(shop.store, await shop.store.get(user_key(ada.id)))
     assert stored is not None
     assert stored.user.password_hash == "of another one"

@@ -17,11 +17,11 @@ HOME = {"name": "Ada", "line1": "12 St James's Square", "city": "London", "count
 
 
 async def get_etag(shop: Shop, person: Person, path: str = ME) -> str:
-    return str((await shop.users.get(path, headers=person.at_users)).headers["ETag"])
+    return str((await shop.users.get(path, headers=person.account_headers)).headers["ETag"])
 
 
 async def patch(shop: Shop, person: Person, body: Any, if_match: str | None) -> Any:
-    headers = person.at_users if if_match is None else {**person.at_users, "If-Match": if_match}
+    headers = person.account_headers if if_match is None else {**person.account_headers, "If-Match": if_match}
     return await shop.users.patch(ME, json=body, headers=headers)
 
 
@@ -40,9 +40,9 @@ async def test_profile_update_requires_the_current_etag(shop: Shop) -> None:
     await problem(await patch(shop, ada, {"age": 37}, None), 428, "precondition_required")
     await problem(await patch(shop, ada, {"age": 37}, "x"), 400, "malformed_request")
     assert (await patch(shop, ada, {"age": 37, "name": None}, "*")).status == 200
-    me = await (await shop.users.get(ME, headers=ada.at_users)).json()
+    me = await (await shop.users.get(ME, headers=ada.account_headers)).json()
     assert (me["name"], me["age"]) == ("Augusta", 37)
-    assert await (await shop.users.get(f"/user/{ada.id}", headers=ada.at_users)).json() == {
+    assert await (await shop.users.get(f"/user/{ada.id}", headers=ada.account_headers)).json() == {
         "id": ada.id, "name": "Augusta", "age": 37,
     }  # fmt: skip
 
@@ -73,23 +73,25 @@ async def test_concurrent_profile_updates_are_not_lost(shop: Shop) -> None:
     assert sorted(response.status for response in responses) == [200, 412, 412, 412, 412]
     responses = await asyncio.gather(patch(shop, ada, {"age": 7}, "*"), patch(shop, ada, {"name": "Both"}, "*"))
     assert [response.status for response in responses] == [200, 200]
-    me = await (await shop.users.get(ME, headers=ada.at_users)).json()
+    me = await (await shop.users.get(ME, headers=ada.account_headers)).json()
     assert (me["name"], me["age"]) == ("Both", 7)
 
 
 async def test_token_of_nonexistent_account_gets_404(shop: Shop) -> None:
     missing_user = await shop.customer()
     await problem(await patch(shop, missing_user, {"age": 7}, "*"), 404, "not_found")
-    await problem(await shop.users.get(ME, headers=missing_user.at_users), 404, "not_found")
-    await problem(await shop.users.post(f"{ME}/addresses", json=HOME, headers=missing_user.at_users), 404, "not_found")
-    await problem(await shop.users.get(f"{ME}/export", headers=missing_user.at_users), 404, "not_found")
+    await problem(await shop.users.get(ME, headers=missing_user.account_headers), 404, "not_found")
+    await problem(
+        await shop.users.post(f"{ME}/addresses", json=HOME, headers=missing_user.account_headers), 404, "not_found"
+    )
+    await problem(await shop.users.get(f"{ME}/export", headers=missing_user.account_headers), 404, "not_found")
 
 
 # --- postal addresses -------------------------------------------------------------------------------------------------
 
 
 async def add_address(shop: Shop, person: Person, **overrides: Any) -> Any:
-    return await shop.users.post(f"{ME}/addresses", json={**HOME, **overrides}, headers=person.at_users)
+    return await shop.users.post(f"{ME}/addresses", json={**HOME, **overrides}, headers=person.account_headers)
 
 
 async def test_addresses_are_added_listed_changed_and_deleted(shop: Shop) -> None:
@@ -102,15 +104,15 @@ async def test_addresses_are_added_listed_changed_and_deleted(shop: Shop) -> Non
     assert (home["line2"], home["region"], home["phone"]) == ("", "", "")
     shop.clock.ahead_s = 1
     office = await (await add_address(shop, ada, line1="1 Lombard Street", phone="+44 20 7946 0000")).json()
-    page = await (await shop.users.get(f"{ME}/addresses", headers=ada.at_users)).json()
+    page = await (await shop.users.get(f"{ME}/addresses", headers=ada.account_headers)).json()
     assert [address["id"] for address in page["data"]] == [office["id"], home["id"]]  # newest first
     etag = await get_etag(shop, ada, path)
-    cached = await shop.users.get(path, headers={**ada.at_users, "If-None-Match": etag})
+    cached = await shop.users.get(path, headers={**ada.account_headers, "If-None-Match": etag})
     assert cached.status == 304
 
     moved = {**HOME, "line1": "St James's Square"}
-    await problem(await shop.users.put(path, json=moved, headers=ada.at_users), 428, "precondition_required")
-    headers = {**ada.at_users, "If-Match": etag}
+    await problem(await shop.users.put(path, json=moved, headers=ada.account_headers), 428, "precondition_required")
+    headers = {**ada.account_headers, "If-Match": etag}
     response = await shop.users.put(path, json=moved, headers=headers)
     assert (await response.json())["line1"] == "St James's Square"
     assert (await response.json())["created_at"] == home["created_at"]
@@ -118,12 +120,12 @@ async def test_addresses_are_added_listed_changed_and_deleted(shop: Shop) -> Non
     await problem(await shop.users.delete(path, headers=headers), 412, "precondition_failed")
 
     for method in (shop.users.get, shop.users.delete):
-        await problem(await method(path, headers=bob.at_users), 404, "not_found")
-    headers = {**bob.at_users, "If-Match": "*"}
+        await problem(await method(path, headers=bob.account_headers), 404, "not_found")
+    headers = {**bob.account_headers, "If-Match": "*"}
     await problem(await shop.users.put(path, json=moved, headers=headers), 404, "not_found")
-    responses = await asyncio.gather(*(shop.users.delete(path, headers=ada.at_users) for _ in range(2)))
+    responses = await asyncio.gather(*(shop.users.delete(path, headers=ada.account_headers) for _ in range(2)))
     assert sorted(response.status for response in responses) == [204, 404]
-    page = await (await shop.users.get(f"{ME}/addresses", headers=ada.at_users)).json()
+    page = await (await shop.users.get(f"{ME}/addresses", headers=ada.account_headers)).json()
     assert page == {"data": [office], "has_more": False, "next_cursor": None}
 
 
@@ -135,9 +137,9 @@ async def test_address_limit_holds_under_concurrent_requests(shop: Shop) -> None
     assert sorted(response.status for response in responses) == [201, 201, 409, 409]
     await problem(await add_address(shop, ada), 409, "too_many_addresses")
     assert len((await shop.store.range(prefix=addresses_prefix(ada.id))).records) == ADDRESSES_MAX
-    first = await (await shop.users.get(f"{ME}/addresses?limit=15", headers=ada.at_users)).json()
+    first = await (await shop.users.get(f"{ME}/addresses?limit=15", headers=ada.account_headers)).json()
     next_url = f"{ME}/addresses?limit=15&starting_after={first['next_cursor']}"
-    second = await (await shop.users.get(next_url, headers=ada.at_users)).json()
+    second = await (await shop.users.get(next_url, headers=ada.account_headers)).json()
     assert len({address["id"] for address in itertools.chain(first["data"], second["data"])}) == ADDRESSES_MAX
 
 
@@ -169,14 +171,14 @@ async def test_users_see_only_their_own_activity(shop: Shop) -> None:
     wrong_password = {"email": ada.email, "password": "guess"}
     assert (await shop.users.post("/v1/sessions", json=wrong_password, headers=headers)).status == 401
     await patch(shop, ada, {"age": 37}, "*")
-    response = await shop.users.get(f"{ME}/activity?limit=2", headers=ada.at_users)
+    response = await shop.users.get(f"{ME}/activity?limit=2", headers=ada.account_headers)
     page = await response.json()
     assert [(entry["action"], entry["by_me"]) for entry in page["data"]] == [
         ("profile_changed", True),
         ("sign_in_failed", False),
     ]
     assert (page["data"][1]["address"], page["data"][1]["user_agent"]) == ("203.0.113.7", "A browser")
-    rest = await shop.users.get(f"{ME}/activity?starting_after={page['next_cursor']}", headers=ada.at_users)
+    rest = await shop.users.get(f"{ME}/activity?starting_after={page['next_cursor']}", headers=ada.account_headers)
     assert [entry["action"] for entry in (await rest.json())["data"]] == ["signed_in", "registered"]
-    other = await (await shop.users.get(f"{ME}/activity", headers=bob.at_users)).json()
+    other = await (await shop.users.get(f"{ME}/activity", headers=bob.account_headers)).json()
     assert [entry["action"] for entry in other["data"]] == ["signed_in", "registered"]

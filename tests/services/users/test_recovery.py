@@ -19,7 +19,7 @@ from services.users.email_index import find_account
 from services.users.email_jobs import KIND, TOKEN_TTL_S, email_job
 from services.users.records import email_change_key, emailed_tokens_prefix, sessions_prefix
 from tests.support.patience import PATIENCE_S
-from tests.support.shop.shop import PASSWORD, Person, Shop, plain_headers, problem
+from tests.support.shop.shop import PASSWORD, Person, Shop, problem, stable_headers
 
 NEW_PASSWORD = "a quite different phrase"
 
@@ -30,7 +30,7 @@ async def sign_in_status(shop: Shop, email: str, password: str) -> int:
 
 async def change(shop: Shop, person: Person, old: str, new: str) -> Any:
     body = {"old_password": old, "new_password": new}
-    return await shop.users.post("/v1/users/me/password", json=body, headers=person.at_users)
+    return await shop.users.post("/v1/users/me/password", json=body, headers=person.account_headers)
 
 
 async def request_reset(shop: Shop, email: str, **headers: str) -> Any:
@@ -56,7 +56,7 @@ async def test_password_change_replaces_all_sessions_with_a_new_one(shop: Shop) 
     response = await shop.users.get("/v1/sessions", headers={"Authorization": f"Bearer {new_session['account_token']}"})
     assert [session["id"] for session in (await response.json())["data"]] == [new_session["session_id"]]
     for old in (ada, other):
-        await problem(await shop.users.get("/v1/users/me", headers=old.at_users), 401, "invalid_token")
+        await problem(await shop.users.get("/v1/users/me", headers=old.account_headers), 401, "invalid_token")
     assert (
         await shop.users.post("/v1/sessions/refresh", json={"refresh_token": new_session["refresh_token"]})
     ).status == 200
@@ -76,7 +76,7 @@ async def test_invalid_password_change_is_rejected(shop: Shop) -> None:
     assert error["errors"][0]["pointer"] == "/new_password"
     missing_user = await shop.customer()
     await problem(await change(shop, missing_user, PASSWORD, NEW_PASSWORD), 404, "not_found")
-    activity = await (await shop.users.get("/v1/users/me/activity", headers=ada.at_users)).json()
+    activity = await (await shop.users.get("/v1/users/me/activity", headers=ada.account_headers)).json()
     assert [entry["action"] for entry in activity["data"]] == ["password_wrong", "signed_in", "registered"]
 
 
@@ -112,7 +112,7 @@ async def test_password_reset_sets_new_password_and_ends_sessions(shop: Shop) ->
     stored = b"\n".join([record.key + record.value async for record in shop.store.scan(b"", b"")])
     assert token.rpartition(".")[2].encode() not in stored
     assert (await complete_reset(shop, token)).status == 204
-    await problem(await shop.users.get("/v1/users/me", headers=ada.at_users), 401, "invalid_token")
+    await problem(await shop.users.get("/v1/users/me", headers=ada.account_headers), 401, "invalid_token")
     assert await sign_in_status(shop, ada.email, PASSWORD) == 401
     assert await sign_in_status(shop, ada.email, NEW_PASSWORD) == 201
     error = await problem(await complete_reset(shop, token, PASSWORD), 422, "invalid_mail_token")
@@ -146,7 +146,7 @@ async def test_reset_request_does_not_reveal_whether_account_exists(
         request_calls = calls[: calls.index("Put Put Put Put") + 1]  # up to the write of the job and audit entry
         monkeypatch.undo()
         assert await no_jobs(shop.store)  # let the worker finish before recording again
-        observations.append((response.status, await response.text(), plain_headers(response), request_calls))
+        observations.append((response.status, await response.text(), stable_headers(response), request_calls))
     assert observations[0] == observations[1] == observations[2]
     assert observations[0][0] == 202
     assert [message.to for message in shop.outbox.mails] == [ada.email]
@@ -219,11 +219,11 @@ async def test_delayed_email_still_contains_a_valid_token(shop: Shop) -> None:
 
 async def request_email_change(shop: Shop, person: Person, email: str, password: str = PASSWORD) -> Any:
     body = {"email": email, "password": password}
-    return await shop.users.post("/v1/users/me/email", json=body, headers=person.at_users)
+    return await shop.users.post("/v1/users/me/email", json=body, headers=person.account_headers)
 
 
 async def confirm_email(shop: Shop, person: Person, token: str) -> Any:
-    return await shop.users.post("/v1/email-confirmations", json={"token": token}, headers=person.at_users)
+    return await shop.users.post("/v1/email-confirmations", json={"token": token}, headers=person.account_headers)
 
 
 async def test_email_changes_only_after_new_address_is_confirmed(shop: Shop) -> None:
@@ -232,10 +232,10 @@ async def test_email_changes_only_after_new_address_is_confirmed(shop: Shop) -> 
     assert (await request_email_change(shop, ada, "Countess@Example.com")).status == 202
     message = await shop.outbox.next("email-change")
     assert message.to == "Countess@Example.com"
-    me = await (await shop.users.get("/v1/users/me", headers=ada.at_users)).json()
+    me = await (await shop.users.get("/v1/users/me", headers=ada.account_headers)).json()
     assert me["email"] == ada.email
     assert (await confirm_email(shop, ada, message.token)).status == 204
-    me = await (await shop.users.get("/v1/users/me", headers=ada.at_users)).json()
+    me = await (await shop.users.get("/v1/users/me", headers=ada.account_headers)).json()
     assert me["email"] == "Countess@Example.com"
     assert await sign_in_status(shop, ada.email, PASSWORD) == 401
     assert await sign_in_status(shop, "countess@example.com", PASSWORD) == 201

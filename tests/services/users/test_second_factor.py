@@ -22,7 +22,7 @@ from services.users.authentication.second_factor import ENROLMENT_TTL_S, STEP_S
 from services.users.authentication.sessions import STAFF_LIFETIME_S
 from services.users.service import reset_second_factor
 from services.users.throttle import EMAIL_NOTICE, SECOND_FACTOR, AttemptCounter, Throttle, account_subject
-from tests.support.shop.shop import PASSWORD, Person, Shop, compare_erased, problem
+from tests.support.shop.shop import PASSWORD, Person, Shop, problem, sync_erased_list
 from tests.support.stores import embedded_store
 
 FACTOR_PATH = "/v1/users/me/second-factor"
@@ -61,11 +61,11 @@ async def sign_in(shop: Shop, person: Person, code: str | None = None, password:
 
 
 async def start_enrolment(shop: Shop, person: Person, **fields: str) -> ClientResponse:
-    return await shop.users.post(FACTOR_PATH, json={"password": PASSWORD, **fields}, headers=person.at_users)
+    return await shop.users.post(FACTOR_PATH, json={"password": PASSWORD, **fields}, headers=person.account_headers)
 
 
 async def confirm_enrolment(shop: Shop, person: Person, code: str) -> ClientResponse:
-    return await shop.users.post(f"{FACTOR_PATH}/confirmation", json={"code": code}, headers=person.at_users)
+    return await shop.users.post(f"{FACTOR_PATH}/confirmation", json={"code": code}, headers=person.account_headers)
 
 
 async def enrol(shop: Shop, role: Role = Role.STAFF) -> Enrolled:
@@ -76,7 +76,7 @@ async def enrol(shop: Shop, role: Role = Role.STAFF) -> Enrolled:
 
 
 async def actions(shop: Shop, person: Person) -> list[str]:
-    page = await ok_json(await shop.users.get("/v1/users/me/activity?limit=100", headers=person.at_users))
+    page = await ok_json(await shop.users.get("/v1/users/me/activity?limit=100", headers=person.account_headers))
     return [entry["action"] for entry in page["data"]]
 
 
@@ -95,7 +95,7 @@ async def test_password_alone_grants_no_staff_permissions(shop: Shop) -> None:
         await shop.users.post("/v1/sessions/refresh", json={"refresh_token": first["refresh_token"]})
     )
     assert [(tokens["role"], tokens["needs_second_factor"]) for tokens in (first, renewed)] == [("customer", True)] * 2
-    await problem(await shop.users.get("/v1/users", headers=root.at_users), 403, "forbidden")
+    await problem(await shop.users.get("/v1/users", headers=root.account_headers), 403, "forbidden")
     await problem(await shop.orders.get("/v1/parked-jobs", headers=root.headers), 403, "forbidden")
 
     await problem(await start_enrolment(shop, root, password="not the password"), 403, "wrong_password")
@@ -128,7 +128,9 @@ async def test_no_code_is_accepted_twice(shop: Shop) -> None:
     for valid_code in (totp(shop, sam.secret, -1), sam.recovery_codes[0].upper()):
         responses = await asyncio.gather(*(sign_in(shop, sam.person, f" {valid_code}") for _ in range(2)))
         assert sorted(response.status for response in responses) == [201, 403]
-    assert (await ok_json(await shop.users.get(FACTOR_PATH, headers=sam.person.at_users)))["recovery_codes_left"] == 9
+    assert (await ok_json(await shop.users.get(FACTOR_PATH, headers=sam.person.account_headers)))[
+        "recovery_codes_left"
+    ] == 9
     assert {"second_factor_enrolled", "code_wrong", "recovery_code_used"} <= set(await actions(shop, sam.person))
 
 
@@ -171,13 +173,13 @@ async def test_restore_does_not_revive_used_recovery_codes(tmp_path: Path) -> No
         sam = await enrol(shop)
         await store.backup(tmp_path / "backup")
         await ok_json(await sign_in(shop, sam.person, sam.recovery_codes[0]))
-        await compare_erased(store, tmp_path / "erased")
+        await sync_erased_list(store, tmp_path / "erased")
     assert await asyncio.to_thread(run, ["restore", str(tmp_path / "backup"), "--data-dir", str(tmp_path / "new")]) == 0
     async with embedded_store(tmp_path / "new") as store, Shop(store, requires_second_factor=True) as shop:
-        await compare_erased(store, tmp_path / "erased")
+        await sync_erased_list(store, tmp_path / "erased")
         await problem(await sign_in(shop, sam.person, sam.recovery_codes[0]), 403, "wrong_code")
         session = await ok_json(await sign_in(shop, sam.person, totp(shop, sam.secret, 1)))
-        status = await ok_json(await shop.users.get(FACTOR_PATH, headers=session_user("", session).at_users))
+        status = await ok_json(await shop.users.get(FACTOR_PATH, headers=session_user("", session).account_headers))
         assert status["recovery_codes_left"] == 0
 
 
@@ -208,13 +210,13 @@ async def test_only_another_admin_or_the_operator_can_reset_second_factor(shop: 
 
     async def reset(actor: Person, target: Person, password: str = PASSWORD) -> ClientResponse:
         path = f"/v1/users/{target.id}/second-factor-reset"
-        return await shop.users.post(path, json={"password": password}, headers=actor.at_users)
+        return await shop.users.post(path, json={"password": password}, headers=actor.account_headers)
 
     await problem(await reset(sam, root), 403, "forbidden")
     await problem(await reset(root, root), 409, "own_account")
     await problem(await reset(root, sam, "not the password"), 403, "wrong_password")
     assert (await ok_json(await reset(root, sam)))["has_second_factor"] is False
-    await problem(await shop.users.get("/v1/users", headers=sam.at_users), 401, "invalid_token")
+    await problem(await shop.users.get("/v1/users", headers=sam.account_headers), 401, "invalid_token")
     await reset_second_factor(shop.users_store, root.email)
     for person in (root, sam):
         session = await ok_json(await sign_in(shop, person))
@@ -225,11 +227,11 @@ async def test_only_another_admin_or_the_operator_can_reset_second_factor(shop: 
 async def test_role_change_requires_the_admins_password(shop: Shop) -> None:
     root, sam = (await enrol(shop, Role.ADMIN)).person, (await enrol(shop)).person
     path = f"/v1/users/{sam.id}/role"
-    await problem(await shop.users.put(path, json={"role": "admin"}, headers=root.at_users), 422, "invalid_body")
+    await problem(await shop.users.put(path, json={"role": "admin"}, headers=root.account_headers), 422, "invalid_body")
     guessed = {"role": "admin", "password": "not the password"}
-    await problem(await shop.users.put(path, json=guessed, headers=root.at_users), 403, "wrong_password")
+    await problem(await shop.users.put(path, json=guessed, headers=root.account_headers), 403, "wrong_password")
     changed = await ok_json(
-        await shop.users.put(path, json={"role": "customer", "password": PASSWORD}, headers=root.at_users)
+        await shop.users.put(path, json={"role": "customer", "password": PASSWORD}, headers=root.account_headers)
     )
     assert (changed["role"], changed["has_second_factor"]) == ("customer", False)
 
@@ -243,7 +245,9 @@ async def test_staff_session_lifetime_cannot_be_extended(shop: Shop) -> None:
 
     async def change_password(old: str, new: str) -> ClientResponse:
         body = {"old_password": old, "new_password": new}
-        return await shop.users.post("/v1/users/me/password", json=body, headers=session_user("", session).at_users)
+        return await shop.users.post(
+            "/v1/users/me/password", json=body, headers=session_user("", session).account_headers
+        )
 
     shop.clock.ahead_s += STAFF_LIFETIME_S - 1
     session = await ok_json(await refresh())

@@ -59,7 +59,7 @@ async def is_signed_in(shop: Shop, session: dict[str, Any]) -> bool:
 
 
 async def list_sessions(shop: Shop, person: Person) -> list[dict[str, Any]]:
-    response = await shop.users.get("/v1/sessions", headers=person.at_users)
+    response = await shop.users.get("/v1/sessions", headers=person.account_headers)
     assert response.status == 200, await response.text()
     data: list[dict[str, Any]] = (await response.json())["data"]
     return data
@@ -130,7 +130,7 @@ async def test_refresh_token_reuse_ends_the_session(shop: Shop, when: str) -> No
         await problem(await refresh(shop, session["refresh_token"]), 401, "invalid_refresh_token")
         assert not await is_signed_in(shop, session)
     assert [other["id"] for other in await list_sessions(shop, ada)] != []  # other sessions are unaffected
-    response = await shop.users.get("/v1/users/me/activity", headers=ada.at_users)
+    response = await shop.users.get("/v1/users/me/activity", headers=ada.account_headers)
     assert (await response.json())["data"][0]["action"] == "refresh_token_reused"
 
 
@@ -215,9 +215,9 @@ async def test_sessions_can_be_listed_and_ended_individually(shop: Shop) -> None
     assert sessions[0]["user_agent"].startswith("Firefox")
     assert sessions[0]["created_at"] <= sessions[0]["last_used_at"] < sessions[0]["expires_at"]
     url = f"/v1/sessions/{phone['session_id']}"
-    await problem(await shop.users.delete(url, headers=bob.at_users), 404, "not_found")
-    await problem(await shop.users.delete("/v1/sessions/x", headers=ada.at_users), 404, "not_found")
-    responses = await asyncio.gather(*(shop.users.delete(url, headers=ada.at_users) for _ in range(3)))
+    await problem(await shop.users.delete(url, headers=bob.account_headers), 404, "not_found")
+    await problem(await shop.users.delete("/v1/sessions/x", headers=ada.account_headers), 404, "not_found")
+    responses = await asyncio.gather(*(shop.users.delete(url, headers=ada.account_headers) for _ in range(3)))
     assert sorted(response.status for response in responses) == [204, 404, 404]
     assert not await is_signed_in(shop, phone)
     await problem(await refresh(shop, phone["refresh_token"]), 401, "invalid_refresh_token")
@@ -227,7 +227,7 @@ async def test_sessions_can_be_listed_and_ended_individually(shop: Shop) -> None
 async def test_audit_log_identifies_each_ended_session(shop: Shop) -> None:
     ada = await shop.register()
     phone, stolen = [await sign_in(shop, ada.email) for _ in range(2)]
-    assert (await shop.users.delete(f"/v1/sessions/{phone['session_id']}", headers=ada.at_users)).status == 204
+    assert (await shop.users.delete(f"/v1/sessions/{phone['session_id']}", headers=ada.account_headers)).status == 204
     for token in (stolen["refresh_token"], (await refresh_ok(shop, stolen["refresh_token"]))["refresh_token"]):
         await refresh_ok(shop, token)
     await problem(await refresh(shop, stolen["refresh_token"]), 401, "refresh_token_reused")
@@ -240,21 +240,25 @@ async def test_audit_log_identifies_each_ended_session(shop: Shop) -> None:
 
 async def test_sign_out_revokes_the_token(shop: Shop) -> None:
     ada = await shop.register()
-    assert (await shop.users.delete("/v1/sessions/current", headers=ada.at_users)).status == 204
-    await problem(await shop.users.get("/v1/users/me", headers=ada.at_users), 401, "invalid_token")
+    assert (await shop.users.delete("/v1/sessions/current", headers=ada.account_headers)).status == 204
+    await problem(await shop.users.get("/v1/users/me", headers=ada.account_headers), 401, "invalid_token")
     await problem(await shop.users.delete("/v1/sessions/current"), 401, "authentication_required")
     sessionless = await shop.customer()
-    await problem(await shop.users.delete("/v1/sessions/current", headers=sessionless.at_users), 404, "not_found")
+    await problem(
+        await shop.users.delete("/v1/sessions/current", headers=sessionless.account_headers), 404, "not_found"
+    )
 
 
 async def test_user_can_end_all_other_sessions(shop: Shop) -> None:
     ada = await shop.register()
     others = [await sign_in(shop, ada.email) for _ in range(2)]
-    responses = await asyncio.gather(*(shop.users.delete("/v1/sessions", headers=ada.at_users) for _ in range(2)))
+    responses = await asyncio.gather(
+        *(shop.users.delete("/v1/sessions", headers=ada.account_headers) for _ in range(2))
+    )
     assert sorted([(await response.json())["ended"] for response in responses]) == [0, 2]
     for session in others:
         assert not await is_signed_in(shop, session)
-    assert (await shop.users.get("/v1/users/me", headers=ada.at_users)).status == 200
+    assert (await shop.users.get("/v1/users/me", headers=ada.account_headers)).status == 200
 
 
 async def test_idle_session_expires(shop: Shop) -> None:
@@ -324,8 +328,8 @@ async def test_other_processes_soon_reject_tokens_of_an_ended_session(store: kvs
 
 async def test_order_service_rejects_token_of_an_ended_session(shop: Shop) -> None:
     ada = await shop.register()
-    assert (await shop.users.delete("/v1/sessions/current", headers=ada.at_users)).status == 204
-    await shop.told_orders()
+    assert (await shop.users.delete("/v1/sessions/current", headers=ada.account_headers)).status == 204
+    await shop.wait_for_user_events()
     await problem(await shop.orders.get("/v1/orders/7", headers=ada.headers), 401, "invalid_token")
 
 
@@ -417,7 +421,7 @@ async def test_sign_in_fails_if_password_changes_during_verification(
         is_valid = await verify(self, password_hash, password)
         monkeypatch.setattr(Passwords, "verify", verify)
         body = {"old_password": PASSWORD, "new_password": "another good password"}
-        changed = await shop.users.post("/v1/users/me/password", json=body, headers=ada.at_users)
+        changed = await shop.users.post("/v1/users/me/password", json=body, headers=ada.account_headers)
         assert changed.status == 200
         return is_valid
 

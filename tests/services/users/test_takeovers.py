@@ -38,10 +38,10 @@ async def test_securing_an_account_invalidates_queued_emails(shop: Shop) -> None
         return await change(shop, ada, PASSWORD, NEW_PASSWORD)
 
     async def owner_ends_sessions(ada: Person) -> Any:
-        return await shop.users.delete("/v1/sessions", headers=ada.at_users)
+        return await shop.users.delete("/v1/sessions", headers=ada.account_headers)
 
     async def admin_ends_sessions(ada: Person) -> Any:
-        return await shop.users.delete(f"/v1/users/{ada.id}/sessions", headers=admin.at_users)
+        return await shop.users.delete(f"/v1/users/{ada.id}/sessions", headers=admin.account_headers)
 
     async def admin_changes_role(ada: Person) -> Any:
         return await set_role(shop, admin, ada.id, "staff")

@@ -22,7 +22,7 @@ from services.users.throttle import (
     AttemptCounter,
     Throttle,
 )
-from tests.support.shop.shop import PASSWORD, Shop, plain_headers, problem
+from tests.support.shop.shop import PASSWORD, Shop, problem, stable_headers
 
 
 async def throttle_records(store: kvstore.Client) -> tuple[kvstore.Record, ...]:
@@ -163,7 +163,7 @@ async def test_unknown_email_is_throttled_like_a_registered_one(shop: Shop) -> N
         for response in responses:
             body = await response.json(content_type=None)
             del body["request_id"]
-            bodies.append((response.status, body, plain_headers(response)))
+            bodies.append((response.status, body, stable_headers(response)))
         observations.append(bodies)
     assert observations[0] == observations[1] == observations[2]
 
@@ -223,7 +223,7 @@ async def test_reset_requests_are_throttled_per_email(shop: Shop, email: str) ->
 async def test_password_confirmation_is_throttled_like_a_sign_in(shop: Shop) -> None:
     """An attacker with a stolen access token must not be able to brute-force the password."""
     ada = await shop.register()
-    headers = {**ada.at_users, "X-Forwarded-For": "203.0.113.66"}
+    headers = {**ada.account_headers, "X-Forwarded-For": "203.0.113.66"}
     body = {"old_password": "guess", "new_password": "a new password"}
     responses = [
         await shop.users.post("/v1/users/me/password", json=body, headers=headers) for _ in range(SIGN_IN_PAIR.free + 2)

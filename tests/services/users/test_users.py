@@ -54,13 +54,15 @@ async def test_user_can_register_sign_in_and_read_their_account(shop: Shop) -> N
 
     ada = await shop.sign_in(" aDa@example.COM ")
     assert ada.id == account["id"]
-    response = await shop.users.get("/v1/users/me", headers=ada.at_users)
+    response = await shop.users.get("/v1/users/me", headers=ada.account_headers)
     assert response.status == 200
     assert await response.json() == account
-    cached = await shop.users.get("/v1/users/me", headers={**ada.at_users, "If-None-Match": response.headers["ETag"]})
+    cached = await shop.users.get(
+        "/v1/users/me", headers={**ada.account_headers, "If-None-Match": response.headers["ETag"]}
+    )
     assert cached.status == 304
 
-    response = await shop.users.get(f"/user/{ada.id}", headers=ada.at_users)
+    response = await shop.users.get(f"/user/{ada.id}", headers=ada.account_headers)
     assert await response.json() == {"id": ada.id, "name": "Ada", "age": 36}
 
 
@@ -217,19 +219,19 @@ async def test_another_users_account_is_not_found(shop: Shop) -> None:
     unknown = max(ada.id, bob.id) + 1
     bodies = []
     for user_id in (bob.id, unknown):
-        body = await problem(await shop.users.get(f"/user/{user_id}", headers=ada.at_users), 404, "not_found")
+        body = await problem(await shop.users.get(f"/user/{user_id}", headers=ada.account_headers), 404, "not_found")
         bodies.append(body["detail"])
     assert bodies[0] == bodies[1]
-    response = await shop.users.get(f"/user/{bob.id}", headers=staff.at_users)
+    response = await shop.users.get(f"/user/{bob.id}", headers=staff.account_headers)
     assert response.status == 200
     assert (await response.json())["id"] == bob.id
-    await problem(await shop.users.get(f"/user/{unknown}", headers=staff.at_users), 404, "not_found")
+    await problem(await shop.users.get(f"/user/{unknown}", headers=staff.account_headers), 404, "not_found")
 
 
 @pytest.mark.parametrize("user_id", ["0", "-1", "me", "1.0", str(2**53), "9" * 500, "%00", "1%2f..", "%F0%9F"])
 async def test_invalid_user_id_returns_404(shop: Shop, user_id: str) -> None:
     staff = await shop.staff()
-    await assert_not_found(shop, f"/user/{user_id}", staff.at_users)
+    await assert_not_found(shop, f"/user/{user_id}", staff.account_headers)
 
 
 async def assert_not_found(shop: Shop, path: str, headers: dict[str, str]) -> None:

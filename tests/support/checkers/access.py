@@ -24,7 +24,7 @@ class Use(Struct, frozen=True):
     """A request that needs access to the prefix `number`. The result is whether it was allowed."""
 
     number: int
-    how: str
+    method: str
 
 
 class Publish(Struct, frozen=True):

@@ -40,13 +40,13 @@ from tests.support.rig.process import Process, launch, python
 ROOT = Path(__file__).parents[3]
 TOKEN = "a token for tests"
 _POLL_S = 0.02
-GREETING = codec.encode_frame(codec.Hello(1, codec.PROTOCOL_VERSION))
+HELLO_FRAME = codec.encode_frame(codec.Hello(1, codec.PROTOCOL_VERSION))
 # A file size limit that simulates a full disk.
 _FULL_BYTES = 1
 
 Main = str
 """The module that a node runs: the real CLI, or a variant that takes the same arguments."""
-COMMAND: Main = "kvstore.cli.main"
+CLI_MODULE: Main = "kvstore.cli.main"
 
 
 @functools.cache
@@ -80,31 +80,31 @@ def free_ports(count: int) -> list[int]:
             except OSError:
                 sockets.pop().close()
         assert len(sockets) == count, f"only {len(sockets)} of 1000 ports are free"
-        return [int(each.getsockname()[1]) for each in sockets]
+        return [int(sock.getsockname()[1]) for sock in sockets]
     finally:
-        for each in sockets:
-            each.close()
+        for sock in sockets:
+            sock.close()
 
 
 def free_base_port(other_than: int = 0) -> int:
     """Return a base port, below the ephemeral range, at which `kvstore dev` can run three nodes."""
     for base in random.SystemRandom().sample(range(20_000, 30_000, 40), 50):
-        with ExitStack() as held, suppress(OSError):
+        with ExitStack() as sockets, suppress(OSError):
             for offset in (0, 1, 2, 10, 11, 12, 30, 31, 32):  # for peers, clients and metrics
-                held.enter_context(socket.socket()).bind(("127.0.0.1", base + offset))
+                sockets.enter_context(socket.socket()).bind(("127.0.0.1", base + offset))
             if base != other_than:
                 return base
     raise AssertionError("found no free base port in 50 attempts")
 
 
 async def until(
-    condition: Callable[[], Awaitable[object]], within_s: float, what: str, poll_s: float = _POLL_S
+    condition: Callable[[], Awaitable[object]], within_s: float, description: str, poll_s: float = _POLL_S
 ) -> None:
     """Poll `condition` until it holds. Raise AssertionError on timeout."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + within_s
     while not await condition():
-        assert loop.time() < deadline, f"timed out after {within_s:g} s waiting for: {what}"
+        assert loop.time() < deadline, f"timed out after {within_s:g} s waiting for: {description}"
         await asyncio.sleep(poll_s)
 
 
@@ -132,7 +132,7 @@ class Cluster:
         path: Path,
         nodes: int = 3,
         *,
-        main: Main = COMMAND,
+        main: Main = CLI_MODULE,
         arguments: tuple[str, ...] = (),
         environment: Mapping[str, str] | None = None,
         certificates: CertificateFiles | None = None,
@@ -155,7 +155,7 @@ class Cluster:
             for number in range(nodes)
         }
         self._initial = tuple(self.nodes)
-        self.knowing: set[str] = set()  # nodes that know the cluster id and need no --peers
+        self.initialised: set[str] = set()  # nodes that know the cluster id and need no --peers
 
     # --- lifecycle ----------------------------------------------------------------------------------------------------
 
@@ -171,7 +171,7 @@ class Cluster:
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         if error is not None:
             self.show_logs()
@@ -207,12 +207,12 @@ class Cluster:
 
     def serve_arguments(self, name: str) -> list[str]:
         node = self.nodes[name]
-        where = ["--name", name, "--data-dir", str(node.data_dir)]
-        if name in self._initial and name not in self.knowing:
-            where += ["--peers", self.peers]
+        options = ["--name", name, "--data-dir", str(node.data_dir)]
+        if name in self._initial and name not in self.initialised:
+            options += ["--peers", self.peers]
         else:
-            where += ["--listen", node.peer_address, "--client-listen", node.client_address]
-        return ["serve", *where, *self.arguments]
+            options += ["--listen", node.peer_address, "--client-listen", node.client_address]
+        return ["serve", *options, *self.arguments]
 
     def start(self, name: str) -> None:
         """Start or restart a node."""
@@ -221,11 +221,11 @@ class Cluster:
     def join(self, name: str, *options: str) -> NodeProcess:
         """Start a new node with `kvstore join`."""
         peer_port, client_port = free_ports(2)
-        through = self.endpoints
+        endpoints = self.endpoints
         node = self.nodes[name] = NodeProcess(name, self.path, peer_port, client_port)
         arguments = [
             "join", "--name", name, "--data-dir", str(node.data_dir), "--listen", node.peer_address,
-            "--client-listen", node.client_address, "--endpoints", through, *options,
+            "--client-listen", node.client_address, "--endpoints", endpoints, *options,
         ]  # fmt: skip
         node.run(self._main, arguments, self._environment)
         return node
@@ -264,7 +264,7 @@ class Cluster:
 
     async def ask(self, name: str, frame: codec.ClientFrame, timeout_s: float) -> codec.ServerFrame | None:
         """Send a frame directly to one node, without failover. Return its response, or None if there is none."""
-        return await self.exchange(name, GREETING + codec.encode_frame(frame), frame.id, timeout_s)
+        return await self.exchange(name, HELLO_FRAME + codec.encode_frame(frame), frame.id, timeout_s)
 
     async def exchange(self, name: str, data: bytes, response_id: int, timeout_s: float) -> codec.ServerFrame | None:
         """Send raw bytes to one node and return the response with `response_id`, or a connection-level failure.
@@ -304,50 +304,52 @@ class Cluster:
 
     async def leader(self, within_s: float = PATIENCE_S, *, other_than: str = "") -> str:
         """Wait until a majority of the members follow one leader, and return its name."""
-        found = ""
+        leader = ""
 
-        async def agreed() -> bool:
-            nonlocal found
+        async def has_leader() -> bool:
+            nonlocal leader
             running = [name for name, node in self.nodes.items() if node.running]
             responses = await asyncio.gather(*(self.status(name) for name in running))
             for response in responses:
                 if response is None or response.role != "leader" or response.name == other_than:
                     continue
                 term = response.term
-                following = [a for a in responses if a is not None and (a.leader, a.term) == (response.name, term)]
-                if 2 * len(following) > len(response.members):
-                    found = response.name
+                followers = [
+                    peer for peer in responses if peer is not None and (peer.leader, peer.term) == (response.name, term)
+                ]
+                if 2 * len(followers) > len(response.members):
+                    leader = response.name
                     return True
             return False
 
-        await until(agreed, within_s, "a leader that a majority follows")
-        return found
+        await until(has_leader, within_s, "a leader that a majority follows")
+        return leader
 
     async def converged(self, within_s: float = PATIENCE_S) -> str:
         """Wait until all running nodes have applied the same entries, and return their common state digest."""
-        found = ""
+        digest = ""
 
-        async def same() -> bool:
-            nonlocal found
+        async def has_converged() -> bool:
+            nonlocal digest
             running = [name for name, node in self.nodes.items() if node.running]
-            looks = await asyncio.gather(*(self.status(name, digest=True, timeout_s=5.0) for name in running))
-            states = {(look.applied_index, look.digest) for look in looks if look is not None}
-            if None in looks or len({index for index, _ in states}) != 1:
+            statuses = await asyncio.gather(*(self.status(name, digest=True, timeout_s=5.0) for name in running))
+            states = {(status.applied_index, status.digest) for status in statuses if status is not None}
+            if None in statuses or len({index for index, _ in states}) != 1:
                 return False
             assert len(states) == 1, f"nodes applied the same entries but have different states: {states}"
-            found = states.pop()[1]
+            digest = states.pop()[1]
             return True
 
-        await until(same, within_s, "all nodes to apply the same entries")
-        return found
+        await until(has_converged, within_s, "all nodes to apply the same entries")
+        return digest
 
 
 async def run_command(
     *arguments: str,
     environment: Mapping[str, str] | None = None,
     stdin: bytes = b"",
-    main: Main = COMMAND,
-    inside: Sequence[str] = (),
+    main: Main = CLI_MODULE,
+    wrapper: Sequence[str] = (),
     within_s: float = PATIENCE_S,
 ) -> tuple[int, str, str]:
     """Run a `kvstore` command and return (exit code, stdout, stderr). Raise TimeoutError after `within_s`.
@@ -358,7 +360,7 @@ async def run_command(
         source.write(stdin)
         source.seek(0)
         process = launch(
-            [*inside, *python(main, *arguments)],
+            [*wrapper, *python(main, *arguments)],
             cwd=working_directory(), env={**os.environ, "KVSTORE_CLUSTER_TOKEN": TOKEN, **(environment or {})},
             stdin=source.fileno(), stdout=out.fileno(), stderr=err.fileno(),
         )  # fmt: skip

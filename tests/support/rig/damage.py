@@ -27,18 +27,18 @@ _POLL_S = 0.05
 def flip_flushed_entry(data_dir: Path) -> int:
     """Flip a bit in the oldest flushed payload of a stopped node's log. Return its index, or 0 if there is none."""
     with open_checked(SystemFiles(), str(data_dir), partial(open_read_only, RocksStorage)) as (wal, machine):
-        at = int(wal.entries[0][0] == RESET_PAYLOAD)  # a snapshot's placeholder has no payload on the disk
-        if machine is None or wal.first_index + at > min(machine.applied_index, wal.last_index - 1):
+        offset = int(wal.entries[0][0] == RESET_PAYLOAD)  # a snapshot's placeholder has no payload on the disk
+        if machine is None or wal.first_index + offset > min(machine.applied_index, wal.last_index - 1):
             return 0
-    position = wal._positions[at]
+    position = wal._positions[offset]
     start, path = max(segment for segment in wal._segments if segment.start_position <= position)
     content = bytearray(Path(path).read_bytes())
     content[decode_segment_header(bytes(content))[1] + position - start + RECORD_HEADER_BYTES] ^= 1
     Path(path).write_bytes(content)
-    return wal.first_index + at
+    return wal.first_index + offset
 
 
-async def clear_alarm(cluster: Cluster, name: str, kept: Path) -> None:
+async def clear_alarm(cluster: Cluster, name: str, damaged_dir: Path) -> None:
     """Wait for a repaired node's alarm, then clear it by deleting `damaged_dir`, as an operator would."""
     alarm = f"state_damaged:{name}"
 
@@ -46,13 +46,13 @@ async def clear_alarm(cluster: Cluster, name: str, kept: Path) -> None:
         status = await cluster.status(name)
         return status is not None and alarm in status.alarms
 
-    async def is_quiet() -> bool:
+    async def is_cleared() -> bool:
         status = await cluster.status(name)
         return status is not None and alarm not in (*status.alarms, *await cluster.alarms())  # peers raise it too
 
     await until(has_alarm, _ALARM_S, f"the alarm {alarm}", _POLL_S)
-    shutil.rmtree(kept)
-    await until(is_quiet, _ALARM_S, f"{alarm} to clear after the damaged files were deleted", _POLL_S)
+    shutil.rmtree(damaged_dir)
+    await until(is_cleared, _ALARM_S, f"{alarm} to clear after the damaged files were deleted", _POLL_S)
 
 
 class TableDamage:
@@ -61,12 +61,12 @@ class TableDamage:
     Call `flip`, then `wait_for_repair`.
     """
 
-    def __init__(self, cluster: Cluster, name: str, chance: Random, scrub_s: float) -> None:
+    def __init__(self, cluster: Cluster, name: str, rng: Random, scrub_s: float) -> None:
         self._cluster = cluster
         self._name = name
-        self._chance = chance
+        self._rng = rng
         self._directory = cluster.nodes[name].data_dir / "state"
-        self._found_within_s = 2 * scrub_s + 10  # allow for a scrub that has just passed the file
+        self._detection_timeout_s = 2 * scrub_s + 10  # allow for a scrub that has just passed the file
         self.flips = 0
 
     async def flip(self) -> None:
@@ -75,9 +75,9 @@ class TableDamage:
         async def is_flipped() -> bool:
             return self._flip(in_records=False)
 
-        await until(is_flipped, self._found_within_s, f"a table file on {self._name}", _POLL_S)
+        await until(is_flipped, self._detection_timeout_s, f"a table file on {self._name}", _POLL_S)
 
-    async def repaired(self) -> None:
+    async def wait_for_repair(self) -> None:
         """Wait for the node to detect and repair the damage, then clear its alarm. Raise AssertionError on failure."""
         name = self._name
 
@@ -89,10 +89,12 @@ class TableDamage:
 
         await self.found()
         await until(is_repaired, _REPAIR_S, f"{name} to repair itself", _POLL_S)
-        kept = list(self._directory.glob("damaged-*"))
-        assert len(kept) == 1, f"expected one damaged directory on {name}, found {kept}"
-        assert any(kept[0].rglob("*.sst")), f"{name} did not preserve its damaged table files in {kept[0]}"
-        await clear_alarm(self._cluster, name, kept[0])
+        damaged_dirs = list(self._directory.glob("damaged-*"))
+        assert len(damaged_dirs) == 1, f"expected one damaged directory on {name}, found {damaged_dirs}"
+        assert any(damaged_dirs[0].rglob("*.sst")), (
+            f"{name} did not preserve its damaged table files in {damaged_dirs[0]}"
+        )
+        await clear_alarm(self._cluster, name, damaged_dirs[0])
 
     async def found(self) -> None:
         """Wait until the node has noticed damage, and flip another bit whenever the last one turns out to be harmless.
@@ -101,16 +103,16 @@ class TableDamage:
         first flip may also hit bytes that are never read, such as footer padding. All later ones hit records.
         """
         is_in_records = False
-        while not self._is_noticed():
-            is_overdue = time.monotonic() - self._flipped_at > self._found_within_s
+        while not self._is_detected():
+            is_overdue = time.monotonic() - self._flipped_at > self._detection_timeout_s
             assert not (is_overdue and is_in_records), (
-                f"{self._name} did not detect a flipped bit in {self._table} within {self._found_within_s:g} s"
+                f"{self._name} did not detect a flipped bit in {self._table} within {self._detection_timeout_s:g} s"
             )
             if (is_overdue or not self._table.exists()) and self._flip(in_records=True):
                 is_in_records = True
             await asyncio.sleep(_POLL_S)
 
-    def _is_noticed(self) -> bool:
+    def _is_detected(self) -> bool:
         """Return whether the state is marked as damaged, is being repaired, or has been repaired."""
         return any(
             path.name.startswith(("repair", "damaged-")) or (path / "DAMAGED").exists()
@@ -124,15 +126,15 @@ class TableDamage:
         except FileNotFoundError:  # a repair has just moved it
             return False
         tables = sorted((self._directory / current).glob("*.sst"))
-        if not tables or self._is_noticed():  # checked after reading CURRENT, so a repaired state is never hit
+        if not tables or self._is_detected():  # checked after reading CURRENT, so a repaired state is never hit
             return False
-        table = self._chance.choice(tables)
+        table = self._rng.choice(tables)
         with suppress(FileNotFoundError), table.open("r+b", buffering=0) as file:  # a compaction may have deleted it
             if size_bytes := os.fstat(file.fileno()).st_size:
                 # The records come first, and make up far more than a tenth of a table that was written under load.
-                offset = self._chance.randrange(1 + size_bytes // 10 if in_records else size_bytes)
+                offset = self._rng.randrange(1 + size_bytes // 10 if in_records else size_bytes)
                 (byte,) = os.pread(file.fileno(), 1, offset)
-                os.pwrite(file.fileno(), bytes([byte ^ 1 << self._chance.randrange(8)]), offset)
+                os.pwrite(file.fileno(), bytes([byte ^ 1 << self._rng.randrange(8)]), offset)
                 self._table, self._flipped_at = table, time.monotonic()
                 self.flips += 1
                 return True

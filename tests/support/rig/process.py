@@ -38,7 +38,7 @@ def python(module: str, *arguments: str) -> list[str]:
     return [sys.executable, "-m", module, *arguments]
 
 
-def limited(command: list[str], descriptors_max: int) -> list[str]:
+def with_file_limit(command: list[str], descriptors_max: int) -> list[str]:
     """Wrap `command` in `ulimit -n`, unless `descriptors_max` is 0."""
     return ["sh", "-c", 'ulimit -n "$0"; exec "$@"', str(descriptors_max), *command] if descriptors_max else command
 
@@ -82,12 +82,12 @@ class Process:
         self.descriptors_max = 0
         self.process: subprocess.Popen[bytes] | Fork | None = None
         self._user = user
-        self._log_from = 0
+        self._log_offset = 0
 
     def __enter__(self) -> Self:
         return self.start()
 
-    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+    def __exit__(self, error_type: object, error: BaseException | None, traceback: object) -> None:
         if error is not None:
             print(self.describe(), file=sys.stderr)
         self.kill()
@@ -98,13 +98,13 @@ class Process:
         """Start the process, without waiting until it is ready."""
         assert not self.running, f"{self.name} is already running"
         self.reap()
-        outside = working_directory()  # sets PYTHONPATH, so call it before reading the environment
+        default_directory = working_directory()  # sets PYTHONPATH, so call it before reading the environment
         environment = {**os.environ, **self.environment}
         with self.log_path.open("ab") as log:
-            self._log_from = log.tell()
+            self._log_offset = log.tell()
             self.process = launch(
-                limited(self.command, self.descriptors_max),
-                cwd=self.directory or outside,
+                with_file_limit(self.command, self.descriptors_max),
+                cwd=self.directory or default_directory,
                 env={name: value for name, value in environment.items() if value is not None},
                 # The pipe closes even if we are killed, which stops programs run with `--with-parent`.
                 stdin=subprocess.PIPE,
@@ -185,7 +185,7 @@ class Process:
         """Return whether the current run has logged `text` at least `times` times. Raise ProcessError if it exited."""
         self.check()
         with self.log_path.open("rb") as log:
-            log.seek(self._log_from)
+            log.seek(self._log_offset)
             return log.read().count(text.encode()) >= times
 
     def wait_for_log(self, text: str, times: int = 1) -> None:
@@ -193,7 +193,7 @@ class Process:
 
     def wait_for_port(self, port: int, within_s: float = PATIENCE_S) -> None:
         """Wait until the loopback port accepts connections. Raise ProcessError on exit or timeout."""
-        wait_until(f"{self.name} to listen", lambda: _accepts(port), [self], within_s)
+        wait_until(f"{self.name} to listen", lambda: _is_listening(port), [self], within_s)
 
     def describe(self) -> str:
         """Return a status line followed by the tail of the log."""
@@ -202,7 +202,10 @@ class Process:
 
 
 def wait_until(
-    what: str, look: Callable[[], _T | None], processes: Iterable[Process] = (), within_s: float = PATIENCE_S
+    description: str,
+    condition: Callable[[], _T | None],
+    processes: Iterable[Process] = (),
+    within_s: float = PATIENCE_S,
 ) -> _T:
     """Block until `condition` returns a truthy value, and return that value.
 
@@ -212,14 +215,14 @@ def wait_until(
     while True:
         for process in watched:
             process.check()
-        if found := look():
-            return found
+        if result := condition():
+            return result
         if time.monotonic() > deadline:
-            raise ProcessError("\n".join([f"waited {within_s:g} s for {what}", *map(Process.describe, watched)]))
+            raise ProcessError("\n".join([f"waited {within_s:g} s for {description}", *map(Process.describe, watched)]))
         time.sleep(_POLL_S)
 
 
-def _accepts(port: int) -> bool:
+def _is_listening(port: int) -> bool:
     with socket.socket() as probe:
         probe.settimeout(1.0)
         return probe.connect_ex(("127.0.0.1", port)) == 0

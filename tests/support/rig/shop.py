@@ -31,12 +31,12 @@ from tests.support.rig.process import Process, python
 
 # The module and the command that run the sandbox provider.
 SANDBOX = ("demo", "sandbox-psp")
-SANDBOX_BOOKS = f"--provider={PROVIDERS[0]}"
+SANDBOX_AUDIT_OPTION = f"--provider={PROVIDERS[0]}"
 # Longer than a cold start on two busy cores, or an election while all processes compete for them.
 _READY_S = 60.0
 _STATUS_S = 5.0
-_NEVER_IN_A_LOG = re.compile(rb'"exception":"|Traceback \(most recent call last\)')
-_LINE_CHARS = 1500
+_LOGGED_EXCEPTION = re.compile(rb'"exception":"|Traceback \(most recent call last\)')
+_LINE_CHARS_MAX = 1500
 _P = TypeVar("_P", bound="ShopProcess")
 
 
@@ -65,14 +65,14 @@ class ShopProcess(Process):
         raise NotImplementedError
 
     async def __aenter__(self) -> Self:
-        with ExitStack() as unless_ready:
-            unless_ready.enter_context(self)
+        with ExitStack() as cleanup:
+            cleanup.enter_context(self)
             await self.ready()
-            unless_ready.pop_all()
+            cleanup.pop_all()
         return self
 
-    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        self.__exit__(kind, error, trace)
+    async def __aexit__(self, error_type: object, error: BaseException | None, traceback: object) -> None:
+        self.__exit__(error_type, error, traceback)
 
 
 class HttpProcess(ShopProcess):
@@ -104,8 +104,8 @@ class ServiceProcess(HttpProcess):
         self, name: str, endpoints: str, path: Path, *arguments: str, wait_for: str = "/readyz", port: int | None = None
     ) -> None:
         # Clear --orders-url, which defaults to the port of `make run`. Override it to connect the two services.
-        of_users = ["--no-second-factor", f"--email-directory={path / 'mail'}", "--orders-url="]
-        options = ["--endpoints", endpoints, *(of_users if name == "users" else []), *arguments]
+        users_options = ["--no-second-factor", f"--email-directory={path / 'mail'}", "--orders-url="]
+        options = ["--endpoints", endpoints, *(users_options if name == "users" else []), *arguments]
         super().__init__(name, path, python("services", name, *options), port, wait_for)
 
 
@@ -125,13 +125,13 @@ class WorkerProcess(ShopProcess):
         super().__init__(path / f"{name}.log", python("services", "worker", "--endpoints", endpoints, *arguments))
 
     async def ready(self) -> None:
-        async def says_so() -> bool:
+        async def is_working() -> bool:
             return self.has_logged('"working"')
 
-        await until(says_so, PATIENCE_S, "the worker to start")
+        await until(is_working, PATIENCE_S, "the worker to start")
 
 
-def nodes_of(service: Service) -> tuple[str, ...]:
+def node_names(service: Service) -> tuple[str, ...]:
     """Return the names that `Shop` uses for the nodes of a service's cluster."""
     return tuple(f"n{number} of {service}" for number in (1, 2, 3))
 
@@ -176,9 +176,9 @@ class Shop:
             raise
         return self
 
-    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+    async def __aexit__(self, error_type: object, error: BaseException | None, traceback: object) -> None:
         for service in self.services.values():
-            service.__exit__(kind, error, trace)
+            service.__exit__(error_type, error, traceback)
 
     def stop(self) -> None:
         """Stop all programs with SIGTERM, in reverse order."""
@@ -202,57 +202,57 @@ class Shop:
             if name in self.services:
                 self.services[name].start()
             else:
-                node, service = _node(name)
+                node, service = _parse_node_name(name)
                 self.clusters[service].start(node)
         for name in names:
             if name in self.services:
                 await asyncio.wait_for(self.services[name].ready(), _READY_S)
             else:
-                await self.leader(_node(name)[1])
+                await self.leader(_parse_node_name(name)[1])
 
     async def leader(self, service: Service) -> str:
         """Return the leader of the highest term known to the service's nodes. Raise AssertionError on timeout."""
-        cluster, found = self.clusters[service], ""
+        cluster, leader = self.clusters[service], ""
 
-        async def is_known() -> bool:
-            nonlocal found
+        async def has_leader() -> bool:
+            nonlocal leader
             running = [name for name, node in cluster.nodes.items() if node.running]
             responses = await asyncio.gather(*(cluster.status(name, timeout_s=_STATUS_S) for name in running))
-            looks = [response for response in responses if response is not None]
-            term = max((look.term for look in looks), default=0)
-            found = next((look.name for look in looks if look.role == "leader" and look.term == term), "")
-            return bool(found)
+            statuses = [response for response in responses if response is not None]
+            term = max((status.term for status in statuses), default=0)
+            leader = next((status.name for status in statuses if status.role == "leader" and status.term == term), "")
+            return bool(leader)
 
-        await until(is_known, _READY_S, "a leader", poll_s=0.1)
-        return f"{found} of {service}"
+        await until(has_leader, _READY_S, "a leader", poll_s=0.1)
+        return f"{leader} of {service}"
 
     def check(self) -> None:
         """Raise ProcessError if a process has exited unexpectedly."""
-        for name in self.fallen():
+        for name in self.unexpected_exits():
             self._processes()[name].check()
 
-    def fallen(self) -> list[str]:
+    def unexpected_exits(self) -> list[str]:
         """Return the names of the processes that exited without being killed."""
-        return sorted({name for name, one in self._processes().items() if not one.running} - self.down)
+        return sorted({name for name, process in self._processes().items() if not process.running} - self.down)
 
-    def outcries(self) -> list[str]:
+    def logged_exceptions(self) -> list[str]:
         """Return the programs' log lines that report an unexpected exception."""
-        found = []
+        lines = []
         for name, service in self.services.items():
             with service.log_path.open("rb") as log:
-                found += [
-                    f"{name}: {line[:_LINE_CHARS].decode(errors='replace').strip()}"
+                lines += [
+                    f"{name}: {line[:_LINE_CHARS_MAX].decode(errors='replace').strip()}"
                     for line in log
-                    if _NEVER_IN_A_LOG.search(line)
+                    if _LOGGED_EXCEPTION.search(line)
                 ]
-        return found
+        return lines
 
     def _processes(self) -> dict[str, Process]:
         clusters = self.clusters.items()
-        nodes = {f"{name} of {service}": node for service, one in clusters for name, node in one.nodes.items()}
+        nodes = {f"{name} of {service}": node for service, cluster in clusters for name, node in cluster.nodes.items()}
         return {**nodes, **self.services}
 
 
-def _node(name: str) -> tuple[str, Service]:
+def _parse_node_name(name: str) -> tuple[str, Service]:
     node, _, service = name.partition(" of ")
     return node, Service(service)

@@ -16,7 +16,7 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.programs import with_programs
-from tests.support.shop.shop import NO_BUDGET
+from tests.support.shop.shop import UNLIMITED_BUDGET
 from tests.support.stores import embedded_store
 
 
@@ -31,8 +31,8 @@ class Snapshot:
 
     async def restore(self, store: kvstore.Client) -> None:
         items = list(self.records.items())
-        for at in range(0, len(items), 500):
-            await store.txn(success=[kvstore.Put(key, value) for key, value in items[at : at + 500]])
+        for start in range(0, len(items), 500):
+            await store.txn(success=[kvstore.Put(key, value) for key, value in items[start : start + 500]])
 
 
 class FixedBooks:
@@ -45,13 +45,13 @@ class FixedBooks:
 
     async def charges(self, after: str = "") -> list[ChargeEntry]:
         ids = [entry.charge.id for entry in self._charges]
-        at = ids.index(after) + 1 if after else 0
-        return self._charges[at : at + self._page]
+        start = ids.index(after) + 1 if after else 0
+        return self._charges[start : start + self._page]
 
     async def refunds(self, after: str = "") -> list[RefundEntry]:
         ids = [entry.id for entry in self._refunds]
-        at = ids.index(after) + 1 if after else 0
-        return self._refunds[at : at + self._page]
+        start = ids.index(after) + 1 if after else 0
+        return self._refunds[start : start + self._page]
 
 
 def take_snapshot() -> Snapshot:
@@ -64,11 +64,11 @@ def take_snapshot() -> Snapshot:
                 with_programs(store),
                 PaidShop(store, Path(path)) as paid,
             ):
-                await store.txn(success=[NO_BUDGET])
-                orders = await be_busy(paid)
+                await store.txn(success=[UNLIMITED_BUDGET])
+                orders = await run_scenarios(paid)
                 await paid.stop_workers()
                 await issue_all(store)
-                await _asleep(paid, orders)
+                await _add_unprocessed_orders(paid, orders)
                 charges = await paid.books.charges()
                 refunds = await paid.books.refunds()
                 records = {record.key: record.value async for record in store.scan(b"\0", b"")}
@@ -79,7 +79,7 @@ def take_snapshot() -> Snapshot:
     return asyncio.run(run())
 
 
-async def be_busy(paid: PaidShop) -> dict[str, int]:
+async def run_scenarios(paid: PaidShop) -> dict[str, int]:
     """Run the scenarios that need a worker, and return the order ids by scenario name."""
     staff, buyer = paid.staff, paid.buyer
     await paid.shop.stock(staff, "cup", 100, price=1250)
@@ -92,14 +92,14 @@ async def be_busy(paid: PaidShop) -> dict[str, int]:
     def path(name: str) -> str:
         return f"/v1/orders/{orders[name]}"
 
-    async def begin(name: str, lines: dict[str, int], token: str = "", **more: str) -> dict[str, int]:
+    async def start_order(name: str, lines: dict[str, int], token: str = "", **payment_fields: str) -> dict[str, int]:
         order = await paid.placed(lines)
         orders[name] = order["id"]
         if token:
-            await paid.paid(order, token, **more)
+            await paid.paid(order, token, **payment_fields)
         return order
 
-    def some(sku: str, quantity: int) -> list[dict[str, object]]:
+    def units(sku: str, quantity: int) -> list[dict[str, object]]:
         return [{"sku": sku, "quantity": quantity}]
 
     # Ordered from a cart, shipped, delivered, and half of it returned.
@@ -111,80 +111,80 @@ async def be_busy(paid: PaidShop) -> dict[str, int]:
     await paid.paid(order, "tok_ok")
     await paid.becomes(order, payment_status="paid")
     for quantity in (3, 1):
-        parcel = {"lines": some("cup", quantity), "carrier": "Post", "tracking": "P"}
+        parcel = {"lines": units("cup", quantity), "carrier": "Post", "tracking": "P"}
         await paid.did(staff, f"{path('returned')}/shipments", parcel)
     for number in (1, 2):
         await paid.did(staff, f"{path('returned')}/shipments/{number}/deliver")
     for number, quantity in ((1, 2), (2, 1), (3, 1)):
-        back = {"lines": some("cup", quantity), "reason": "too blue"}
-        await paid.did(buyer, f"{path('returned')}/returns", back)
+        request = {"lines": units("cup", quantity), "reason": "too blue"}
+        await paid.did(buyer, f"{path('returned')}/returns", request)
         if number == 2:
             await paid.did(staff, f"{path('returned')}/returns/2/reject", {"note": "no"})
         elif number == 1:
             await paid.did(staff, f"{path('returned')}/returns/1/approve", {"note": "send it"})
             await paid.did(
-                staff, f"{path('returned')}/returns/1/receive", {"note": "one is broken", "restocked": some("cup", 1)}
+                staff, f"{path('returned')}/returns/1/receive", {"note": "one is broken", "restocked": units("cup", 1)}
             )
     await paid.did(staff, f"{path('returned')}/notes", {"text": "She prefers green."})
     await paid.becomes(order, state="completed", payment_status="partially_refunded")
 
     # Only one of two units arrived back. A second return was closed because nothing arrived.
-    order = await begin("short return", {"cup": 3}, "tok_ok")
+    order = await start_order("short return", {"cup": 3}, "tok_ok")
     await paid.becomes(order, payment_status="paid")
-    parcel = {"lines": some("cup", 3), "carrier": "Post", "tracking": "P"}
+    parcel = {"lines": units("cup", 3), "carrier": "Post", "tracking": "P"}
     await paid.did(staff, f"{path('short return')}/shipments", parcel)
     await paid.did(staff, f"{path('short return')}/shipments/1/deliver")
     for number, quantity, ending in ((1, 2, "receive"), (2, 1, "close")):
-        back = {"lines": some("cup", quantity), "reason": "too blue"}
-        await paid.did(buyer, f"{path('short return')}/returns", back)
+        request = {"lines": units("cup", quantity), "reason": "too blue"}
+        await paid.did(buyer, f"{path('short return')}/returns", request)
         await paid.did(staff, f"{path('short return')}/returns/{number}/approve", {"note": "send it"})
-        came = {"received": some("cup", 1)} if ending == "receive" else {}
-        await paid.did(staff, f"{path('short return')}/returns/{number}/{ending}", {"note": "checked", **came})
+        received = {"received": units("cup", 1)} if ending == "receive" else {}
+        await paid.did(staff, f"{path('short return')}/returns/{number}/{ending}", {"note": "checked", **received})
     await paid.becomes(order, state="completed", refunded=1250)
 
     # One parcel is lost, and one came back with a broken unit. One of the two lost units has been shipped again.
-    order = await begin("lost parcel", {"cup": 4}, "tok_ok")
+    order = await start_order("lost parcel", {"cup": 4}, "tok_ok")
     await paid.becomes(order, payment_status="paid")
     for quantity in (2, 2):
-        parcel = {"lines": some("cup", quantity), "carrier": "Post", "tracking": "P"}
+        parcel = {"lines": units("cup", quantity), "carrier": "Post", "tracking": "P"}
         await paid.did(staff, f"{path('lost parcel')}/shipments", parcel)
     await paid.did(staff, f"{path('lost parcel')}/shipments/1/lose", {"reason": "nobody has seen it"})
-    came_back = {"reason": "moved", "restocked": some("cup", 1)}
-    await paid.did(staff, f"{path('lost parcel')}/shipments/2/take-back", came_back)
-    parcel = {"lines": some("cup", 2), "carrier": "Post", "tracking": "P"}
+    undeliverable = {"reason": "moved", "restocked": units("cup", 1)}
+    await paid.did(staff, f"{path('lost parcel')}/shipments/2/take-back", undeliverable)
+    parcel = {"lines": units("cup", 2), "carrier": "Post", "tracking": "P"}
     await paid.did(staff, f"{path('lost parcel')}/shipments", parcel)
 
-    order = await begin("lines cancelled", {"cup": 2, "pot": 2}, "tok_ok")
+    order = await start_order("lines cancelled", {"cup": 2, "pot": 2}, "tok_ok")
     await paid.becomes(order, payment_status="paid")
-    parcel = {"lines": some("cup", 1), "carrier": "Post", "tracking": "P"}
+    parcel = {"lines": units("cup", 1), "carrier": "Post", "tracking": "P"}
     await paid.did(staff, f"{path('lines cancelled')}/shipments", parcel)
-    lines = {"lines": some("pot", 1), "reason": "dropped"}
+    lines = {"lines": units("pot", 1), "reason": "dropped"}
     await paid.did(staff, f"{path('lines cancelled')}/cancel-lines", lines)
     await paid.becomes(order, refunded=4000)
 
-    order = await begin("in parts", {"pot": 2}, "tok_ok", capture="manual")
+    order = await start_order("in parts", {"pot": 2}, "tok_ok", capture="manual")
     await paid.becomes(order, state="confirmed")
-    (charge,) = (one.charge.id for one in await paid.books.charges() if one.key == f"{order['id']}:1:authorise")
+    (charge,) = (entry.charge.id for entry in await paid.books.charges() if entry.key == f"{order['id']}:1:authorise")
     await paid.books.capture(Capture(key=f"{order['id']}:1:capture", amount=1000, currency="EUR", charge=charge))
     await paid.did(staff, f"{path('in parts')}/payments/1/complete")
     await paid.becomes(order, captured=1000)
 
-    order = await begin("cancelled", {"cup": 1}, "tok_ok")
+    order = await start_order("cancelled", {"cup": 1}, "tok_ok")
     await paid.becomes(order, payment_status="paid")
     await paid.did(buyer, f"{path('cancelled')}/cancel", {"reason": "no"})
     await paid.becomes(order, state="cancelled")
 
-    order = await begin("voided", {"cup": 1}, "tok_ok", capture="manual")
+    order = await start_order("voided", {"cup": 1}, "tok_ok", capture="manual")
     await paid.becomes(order, state="confirmed")
     await paid.did(buyer, f"{path('voided')}/cancel", {"reason": "no"})
     await paid.becomes(order, state="cancelled")
 
-    order = await begin("second attempt", {"pot": 1}, "tok_insufficient_funds")
+    order = await start_order("second attempt", {"pot": 1}, "tok_insufficient_funds")
     await paid.payment_becomes(order, "failed")
     await paid.paid(order, "tok_timeout_after")
     await paid.becomes(order, payment_status="paid")
 
-    order = await begin("refund failed", {"cup": 2}, "tok_refund_fails")
+    order = await start_order("refund failed", {"cup": 2}, "tok_refund_fails")
     await paid.becomes(order, payment_status="paid")
     await paid.did(staff, f"{path('refund failed')}/refunds", {"amount": 100, "reason": "late"})
 
@@ -194,13 +194,13 @@ async def be_busy(paid: PaidShop) -> dict[str, int]:
 
     await until(needs_attention, PATIENCE_S, "the refund to fail", poll_s=0.02)
 
-    order = await begin("at the bank", {"cup": 1}, "tok_requires_action")
+    order = await start_order("at the bank", {"cup": 1}, "tok_requires_action")
     await paid.payment_becomes(order, "requires_action")
-    await begin("free", {"leaflet": 1})
+    await start_order("free", {"leaflet": 1})
     return orders
 
 
-async def _asleep(paid: PaidShop, orders: dict[str, int]) -> None:
+async def _add_unprocessed_orders(paid: PaidShop, orders: dict[str, int]) -> None:
     """Add orders that stay in an intermediate state because the workers have stopped."""
     order = await paid.placed({"cup": 1})
     orders["placed"] = order["id"]
@@ -214,10 +214,10 @@ async def _asleep(paid: PaidShop, orders: dict[str, int]) -> None:
     orders["expired"] = order["id"]
     await _expire(paid, order["id"])
     await paid.did(paid.buyer, "/v1/carts")
-    await _with_tax_and_coupon(paid, orders)
+    await _add_coupon_orders(paid, orders)
 
 
-async def _with_tax_and_coupon(paid: PaidShop, orders: dict[str, int]) -> None:
+async def _add_coupon_orders(paid: PaidShop, orders: dict[str, int]) -> None:
     tables = {
         "home": "DE",
         "tax_rates": [{"countries": ["DE"], "rate": 19000}],

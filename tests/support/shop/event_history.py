@@ -19,9 +19,9 @@ from services.orders.records.public_events import EVENT_LOG
 from services.orders.records.stock import read_in_flight
 from services.users.records import EVENTS
 
-_FIGURES = ("on_hand", "reserved", "allocated")
+_STOCK_FIELDS = ("on_hand", "reserved", "allocated")
 # Keys whose changes must emit an event, with the type of its subject. The capture group is the subject's id.
-_TOLD = (
+_TRACKED_KEYS = (
     (re.compile(r"orders/(?:order-event|order-note)/(\d+)/"), "orders"),
     (re.compile(r"orders/user-orders/\d+/\d+/(\d+)"), "orders"),
     (re.compile(r"orders/product/0*(\d+)"), "products"),
@@ -40,40 +40,40 @@ async def check_every_change_has_its_event(store: kvstore.Client) -> set[re.Patt
 
     The store must not have been compacted. Return the key patterns that no change matched.
     """
-    told: dict[int, set[str]] = defaultdict(set)
+    subjects: dict[int, set[str]] = defaultdict(set)
     stock: Counter[str] = Counter()
     for log, types in ((EVENT_LOG, ORDER_TYPES), (EVENTS, USER_TYPES)):
         async for record in store.scan(prefix=log.prefix):
             for event in log.events_of(record):
                 assert_has_type(event.data, types[event.type])
                 assert "@" not in str(event.data)
-                told[event.revision].add(event.subject)
+                subjects[event.revision].add(event.subject)
                 if event.type == "stock.changed":
-                    stock.update({f"{event.subject}/{name}": event.data[name] for name in _FIGURES})
-    skus = {unquote(one.key.decode().split("/")[2]) async for one in store.scan(prefix=b"orders/units/")}
+                    stock.update({f"{event.subject}/{name}": event.data[name] for name in _STOCK_FIELDS})
+    skus = {unquote(counter.key.decode().split("/")[2]) async for counter in store.scan(prefix=b"orders/units/")}
     levels = await Catalogue(store).stocks(sorted(skus), for_staff=True)
     assert stock == Counter(
         {
             f"stock/{quote_segment(sku)}/{name}": getattr(level, name)
             for sku, level in levels.items()
-            for name in _FIGURES
+            for name in _STOCK_FIELDS
         }
     )
-    last = max(told)
+    last = max(subjects)
     seen = set()
     async with store.watch(b"", b"", from_revision=1) as changes:
         async for change in changes:
-            for pattern, kind in _TOLD:
-                if found := pattern.match(change.key.decode(errors="replace")):
+            for pattern, kind in _TRACKED_KEYS:
+                if match := pattern.match(change.key.decode(errors="replace")):
                     seen.add(pattern)
-                    if f"{kind}/{quote_segment(name := unquote(found[1]))}" not in told[change.revision]:
+                    if f"{kind}/{quote_segment(name := unquote(match[1]))}" not in subjects[change.revision]:
                         # Moving in-flight units to this counter leaves the levels unchanged (`records/stock.py`).
                         assert change.key == reserved_key(name), f"{change.key!r} has no event"
-                        before, after = [await _reserved(store, name, change.revision - back) for back in (1, 0)]
+                        before, after = [await _reserved(store, name, change.revision - offset) for offset in (1, 0)]
                         assert before == after, f"{change.key!r} has no event"
             if change.revision >= last:
                 break
-    return {pattern for pattern, _ in _TOLD} - seen
+    return {pattern for pattern, _ in _TRACKED_KEYS} - seen
 
 
 async def _reserved(store: kvstore.Client, sku: str, revision: int) -> int:

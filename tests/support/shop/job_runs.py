@@ -13,12 +13,12 @@ decode_job = msgspec.json.Decoder(unstable.Job).decode
 decode_parked = msgspec.json.Decoder(unstable.ParkedJob).decode
 
 
-def run_of(store: kvstore.Client, service: Service, record: kvstore.Record) -> unstable.JobRun:
+def create_job_run(store: kvstore.Client, service: Service, record: kvstore.Record) -> unstable.JobRun:
     """Return a run of the job stored in `record`, as if by a worker that never loses its lease."""
     queue = queue_of(service)
     return unstable.JobRun(store, queue, record, kvstore.absent(queue.workers_prefix))
 
 
-def write_of(job: unstable.Job) -> kvstore.Put:
+def job_put(job: unstable.Job) -> kvstore.Put:
     """Return the `Put` that enqueues `job` for the order service."""
     return queue_of(Service.ORDERS).write(job)

@@ -24,11 +24,13 @@ async def stock_all(
 
     async def write(sku: str) -> None:
         variants = (VariantInput(sku=sku, price=1_000_000),)
-        given = ProductInput(name=name, currency="EUR", variants=variants, handle=sku.lower(), description=description)
-        await catalogue.save(given, None, None, stock={sku: 10_000_000}, reason="received")
+        product = ProductInput(
+            name=name, currency="EUR", variants=variants, handle=sku.lower(), description=description
+        )
+        await catalogue.save(product, None, None, stock={sku: 10_000_000}, reason="received")
 
     await asyncio.gather(*map(write, skus))
 
 
-def each(quantity: int, **more: str) -> list[dict[str, object]]:
-    return [{"sku": sku, "quantity": quantity, **more} for sku in SKUS]
+def lines_for_all_skus(quantity: int, **fields: str) -> list[dict[str, object]]:
+    return [{"sku": sku, "quantity": quantity, **fields} for sku in SKUS]

@@ -16,14 +16,14 @@ from services.orders.rules import refund_rules
 from services.orders.rules.draft import Draft
 
 
-async def without_grants(store: kvstore.Client, order_id: int, **refund_fields: Any) -> None:
+async def strip_grants(store: kvstore.Client, order_id: int, **refund_fields: Any) -> None:
     """Fold each grant into its refunds, delete the grants and their events, and reset the migration cursor.
 
     `refund_fields` are set on every refund.
     """
 
     async def read(prefix: bytes) -> dict[bytes, Any]:
-        return {one.key: msgspec.json.decode(one.value) async for one in store.scan(prefix=prefix)}
+        return {record.key: msgspec.json.decode(record.value) async for record in store.scan(prefix=prefix)}
 
     order = (await read(order_key(order_id)))[order_key(order_id)]
     grants, refunds = [await read(part_prefix(kind, order_id)) for kind in ("grant", "refund")]
@@ -32,12 +32,12 @@ async def without_grants(store: kvstore.Client, order_id: int, **refund_fields: 
         refund |= {name: grant[name] for name in ("lines", "shipping", "by_rate", "return_number") if name in grant}
         refund |= refund_fields
     events = await read(order_events_prefix(order_id))
-    kept = [one for one in events.values() if not one["type"].startswith("grant.")]
-    kept = [one | {"seq": old["seq"]} for one, old in zip(kept, events.values(), strict=False)]
+    remaining = [event for event in events.values() if not event["type"].startswith("grant.")]
+    remaining = [event | {"seq": old["seq"]} for event, old in zip(remaining, events.values(), strict=False)]
     order = {name: value for name, value in order.items() if name not in ("grants", "outstanding")}
-    order["events"] -= len(events) - len(kept)
-    records = {order_key(order_id): order, **refunds, **dict(zip(events, kept, strict=False))}
-    deleted = [*grants, *list(events)[len(kept) :], MIGRATIONS.position_key]
+    order["events"] -= len(events) - len(remaining)
+    records = {order_key(order_id): order, **refunds, **dict(zip(events, remaining, strict=False))}
+    deleted = [*grants, *list(events)[len(remaining) :], MIGRATIONS.position_key]
     puts = [kvstore.Put(key, msgspec.json.encode(value)) for key, value in records.items()]
     await store.txn(success=[*puts, *map(kvstore.Delete, deleted)])
 
@@ -51,4 +51,4 @@ async def charge_back_as_in_1_0_0(store: kvstore.Client, order_id: int, *amounts
             refund_rules.rebalance(draft)
 
     await OrderStore(store).apply(order_id, record)
-    await without_grants(store, order_id, origin="chargeback")
+    await strip_grants(store, order_id, origin="chargeback")

@@ -19,15 +19,15 @@ def documents() -> list[dict[str, Any]]:
     async def read() -> list[dict[str, Any]]:
         # The services do not use the store before they are started.
         store = kvstore.connect("127.0.0.1:1")
-        found = []
+        specs = []
         for app in (create_users(store), create_orders(store)):
             request = make_mocked_request("GET", "/openapi.json")
-            handler = next(route.handler for route in app.router.routes() if _path_of(route) == "/openapi.json")
-            found.append(msgspec.json.decode((await handler(request)).body))
-        return found
+            handler = next(route.handler for route in app.router.routes() if _route_path(route) == "/openapi.json")
+            specs.append(msgspec.json.decode((await handler(request)).body))
+        return specs
 
     return asyncio.run(read())
 
 
-def _path_of(route: Any) -> str:
+def _route_path(route: Any) -> str:
     return str(route.resource.canonical) if route.resource is not None else ""

@@ -37,7 +37,7 @@ class Line(Struct, frozen=True):
     number: int
     command: str
     status: int
-    keep: dict[str, str]
+    captures: dict[str, str]
     event: str
 
     @property
@@ -45,30 +45,30 @@ class Line(Struct, frozen=True):
         return not {"-X", "--json"} & set(shlex.split(self.command))
 
 
-def functions_of(page: str) -> str:
+def extract_functions(page: str) -> str:
     """Return the shell functions that the page defines."""
     return "\n".join(_FUNCTION.findall(page))
 
 
-def lines_of(page: str) -> list[Line]:
+def extract_commands(page: str) -> list[Line]:
     """Return the page's curl commands. Raise ValueError if one has no expected status."""
-    found: list[Line] = []
+    commands: list[Line] = []
     for block in _BLOCK.finditer(page):
         first = page.count("\n", 0, block.start(1)) + 1
         joined, number = "", first
         for offset, text in enumerate(block[1].splitlines()):
             number = number if joined else first + offset
             joined += text
-            if joined.endswith("\\") or _in_quotes(joined):
+            if joined.endswith("\\") or _has_open_quote(joined):
                 joined = joined.removesuffix("\\")
                 continue
             if joined.startswith("curl "):
-                found.append(_line(number, joined))
+                commands.append(_parse_command(number, joined))
             joined = ""
-    return found
+    return commands
 
 
-def _in_quotes(text: str) -> bool:
+def _has_open_quote(text: str) -> bool:
     try:
         shlex.split(text)
     except ValueError:
@@ -76,12 +76,12 @@ def _in_quotes(text: str) -> bool:
     return False
 
 
-def _line(number: int, text: str) -> Line:
+def _parse_command(number: int, text: str) -> Line:
     comment = _COMMENT.search(text)
     if comment is None:
         raise ValueError(f"line {number} has no expected status: {text}")
-    keep = dict(pair.split("=", 1) for pair in comment["keep"].split())
-    return Line(number, text[: comment.start()].rstrip(), int(comment["status"]), keep, comment["event"] or "")
+    captures = dict(pair.split("=", 1) for pair in comment["keep"].split())
+    return Line(number, text[: comment.start()].rstrip(), int(comment["status"]), captures, comment["event"] or "")
 
 
 class Shell:
@@ -99,21 +99,21 @@ class Shell:
     async def run(self, line: Line) -> None:
         """Run a command. Raise AssertionError if the response is not the documented one."""
 
-        async def answered() -> bool:
-            status, body = await self._answer(line)
-            said = body.decode(errors="replace")
-            assert status == line.status, f"line {line.number} of the page: {line.command}\n{status}: {said}"
-            for name, place in line.keep.items():
-                value = _value(place, body)
+        async def attempt() -> bool:
+            status, body = await self._execute(line)
+            text = body.decode(errors="replace")
+            assert status == line.status, f"line {line.number} of the page: {line.command}\n{status}: {text}"
+            for name, json_path in line.captures.items():
+                value = _extract_value(json_path, body)
                 if value is None:
-                    assert line.is_get, f"line {line.number} of the page: {said} has no {place}"
+                    assert line.is_get, f"line {line.number} of the page: {text} has no {json_path}"
                     return False
                 self.variables[name] = value
             return True
 
-        await until(answered, PATIENCE_S, f"the expected response to line {line.number} of the page", poll_s=0.05)
+        await until(attempt, PATIENCE_S, f"the expected response to line {line.number} of the page", poll_s=0.05)
 
-    async def _answer(self, line: Line) -> tuple[int, bytes]:
+    async def _execute(self, line: Line) -> tuple[int, bytes]:
         process = await asyncio.create_subprocess_exec(
             "sh", "-c", f"{self._functions}\nexec {line.command}",
             cwd=self._directory, env={**self._environment, **self.variables},
@@ -124,11 +124,11 @@ class Shell:
         try:
             async with asyncio.timeout(PATIENCE_S):
                 if line.event:
-                    wanted = f"event: {line.event}\n".encode()
+                    marker = f"event: {line.event}\n".encode()
                     output = b""
-                    while wanted not in output and (more := await process.stdout.read(65_536)):
-                        output += more
-                    assert wanted in output, f"line {line.number} of the page: no {line.event} in {output.decode()}"
+                    while marker not in output and (chunk := await process.stdout.read(65_536)):
+                        output += chunk
+                    assert marker in output, f"line {line.number} of the page: no {line.event} in {output.decode()}"
                 else:
                     output, errors = await process.communicate()
                     assert process.returncode == 0, f"line {line.number} of the page: {errors.decode()}"
@@ -141,11 +141,11 @@ class Shell:
         return int(head[1]), output[head.end() :]
 
 
-def _value(place: str, body: bytes) -> str | None:
-    found: Any = msgspec.json.decode(body)
-    for name in place[1:].split("."):
-        if isinstance(found, list):
-            found = found[int(name)] if int(name) < len(found) else None
+def _extract_value(json_path: str, body: bytes) -> str | None:
+    value: Any = msgspec.json.decode(body)
+    for name in json_path[1:].split("."):
+        if isinstance(value, list):
+            value = value[int(name)] if int(name) < len(value) else None
         else:
-            found = found.get(name) if found is not None else None
-    return None if found is None else str(found)
+            value = value.get(name) if value is not None else None
+    return None if value is None else str(value)

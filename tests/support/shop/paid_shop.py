@@ -66,7 +66,7 @@ class PaidShop:
         declined_cards: int = 0,
         mailer: Mailer | None = None,
         erased_list: Path | None = None,
-        others: Sequence[ProviderFactory] = (),
+        extra_providers: Sequence[ProviderFactory] = (),
         **psp_settings: Any,
     ) -> None:
         self._store, self._path, self._workers = store, path, workers
@@ -75,14 +75,14 @@ class PaidShop:
         self._psp_settings = failures.Settings(**psp_settings)
         self._lease_s, self.mailer = 2.0, mailer
         self._declined_cards = declined_cards
-        self._others: list[ProviderFactory] = list(others)
+        self._extra_providers: list[ProviderFactory] = list(extra_providers)
         if all_methods:
-            self._others += [partial(self.open_provider, method=method) for method in (PAGE, QR_CODE)]
-            self._others += [lambda _: BankTransfer("IBAN DE00 1234"), lambda _: CashOnDelivery()]
+            self._extra_providers += [partial(self.open_provider, method=method) for method in (PAGE, QR_CODE)]
+            self._extra_providers += [lambda _: BankTransfer("IBAN DE00 1234"), lambda _: CashOnDelivery()]
         if with_credit:
-            self._others.append(self.open_credit)
+            self._extra_providers.append(self.open_credit)
         self._stack = AsyncExitStack()
-        self._working: list[asyncio.Task[None]] = []
+        self._worker_tasks: list[asyncio.Task[None]] = []
 
     async def __aenter__(self) -> PaidShop:
         async with AsyncExitStack() as stack:
@@ -94,7 +94,9 @@ class PaidShop:
             await self.psp.start_server()
             stack.push_async_callback(self.psp.close)
             settings = Settings(
-                providers=[self.open_provider, *self._others], pay_within_s=self._pay_within_s, mailer=self.mailer
+                providers=[self.open_provider, *self._extra_providers],
+                pay_within_s=self._pay_within_s,
+                mailer=self.mailer,
             )
             settings = msgspec.structs.replace(
                 settings, declined_cards=self._declined_cards, return_origins=["https://shop.example"]
@@ -121,7 +123,7 @@ class PaidShop:
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self._stack.aclose()
 
@@ -141,15 +143,15 @@ class PaidShop:
 
     def start_worker(self, seed: int = 0) -> asyncio.Task[None]:
         store = as_program(self._store, "worker")
-        work = OrderJobs(store, self.provider, *(open_other(self.session) for open_other in self._others))
+        order_jobs = OrderJobs(store, self.provider, *(factory(self.session) for factory in self._extra_providers))
         self.worker = Worker(
             store,
             queue_of(Service.ORDERS),
-            work.handlers,
+            order_jobs.handlers,
             lease_s=self._lease_s,
             stop_s=0,
             rng=random.Random(seed),
-            on_dead_letter=work.on_dead_letter,
+            on_dead_letter=order_jobs.on_dead_letter,
         )
         return asyncio.create_task(self.worker.run())
 
@@ -159,29 +161,29 @@ class PaidShop:
         self.start_workers(1)
 
     def start_workers(self, count: int) -> None:
-        self._working += [self.start_worker(number) for number in range(count)]
+        self._worker_tasks += [self.start_worker(number) for number in range(count)]
 
     async def stop_workers(self) -> None:
-        for task in self._working:
+        for task in self._worker_tasks:
             task.cancel()
-        if self._working:
-            await asyncio.wait(self._working)
-        self._working = []
+        if self._worker_tasks:
+            await asyncio.wait(self._worker_tasks)
+        self._worker_tasks = []
 
     # --- customer and staff requests ----------------------------------------------------------------------------------
 
-    async def say(self, who: Person, path: str, body: dict[str, Any] | None = None) -> ClientResponse:
+    async def say(self, person: Person, path: str, body: dict[str, Any] | None = None) -> ClientResponse:
         """Send an idempotent POST to the order service."""
-        return await self.shop.orders.post(path, json=body, headers=who.once())
+        return await self.shop.orders.post(path, json=body, headers=person.once())
 
-    async def did(self, who: Person, path: str, body: dict[str, Any] | None = None) -> dict[str, Any]:
-        response = await self.say(who, path, body)
+    async def did(self, person: Person, path: str, body: dict[str, Any] | None = None) -> dict[str, Any]:
+        response = await self.say(person, path, body)
         assert response.status in (200, 201), await response.text()
-        found: dict[str, Any] = await response.json()
-        return found
+        result: dict[str, Any] = await response.json()
+        return result
 
-    async def get(self, path: str, who: Person | None = None) -> Any:
-        response = await self.shop.orders.get(path, headers=(who or self.buyer).headers)
+    async def get(self, path: str, person: Person | None = None) -> Any:
+        response = await self.shop.orders.get(path, headers=(person or self.buyer).headers)
         assert response.status == 200, await response.text()
         return await response.json()
 
@@ -193,26 +195,26 @@ class PaidShop:
         order: dict[str, Any] = await response.json()
         return order
 
-    async def paid(self, order: dict[str, Any], token: str = "tok_ok", **more: Any) -> dict[str, Any]:
+    async def paid(self, order: dict[str, Any], token: str = "tok_ok", **fields: Any) -> dict[str, Any]:
         """Pay for an order as its buyer, or as staff if capture is manual."""
-        who = self.staff if more.get("capture") == "manual" else self.buyer
-        return await self.did(who, f"/v1/orders/{order['id']}/payments", {"token": token, **more})
+        payer = self.staff if fields.get("capture") == "manual" else self.buyer
+        return await self.did(payer, f"/v1/orders/{order['id']}/payments", {"token": token, **fields})
 
     async def becomes(self, order: dict[str, Any], **expected: Any) -> dict[str, Any]:
         """Wait until the order has the expected field values, and return it."""
-        found: dict[str, Any] = {}
+        current: dict[str, Any] = {}
 
-        async def is_so() -> bool:
-            found.update(await self.get(f"/v1/orders/{order['id']}"))
-            return all(found[name] == value for name, value in expected.items())
+        async def matches() -> bool:
+            current.update(await self.get(f"/v1/orders/{order['id']}"))
+            return all(current[name] == value for name, value in expected.items())
 
         try:
-            await until(is_so, PATIENCE_S, f"an order with {expected}", poll_s=0.02)
+            await until(matches, PATIENCE_S, f"an order with {expected}", poll_s=0.02)
         except AssertionError as error:
-            raise AssertionError(f"{error}: {found}") from None
-        return found
+            raise AssertionError(f"{error}: {current}") from None
+        return current
 
-    async def end_time_to_pay(self, order: dict[str, Any]) -> None:
+    async def expire_payment_deadline(self, order: dict[str, Any]) -> None:
         """Move the order's payment deadline to now, which avoids racing a short `pay_within_s`."""
 
         async def body(txn: kvstore.Transaction) -> None:
@@ -224,21 +226,21 @@ class PaidShop:
         await self._store.run_transaction(body)
 
     async def payment_becomes(self, order: dict[str, Any], state: str, attempt: int = 1) -> dict[str, Any]:
-        found: dict[str, Any] = {}
+        payment: dict[str, Any] = {}
 
-        async def is_so() -> bool:
-            found.update(await self.get(f"/v1/orders/{order['id']}/payments/{attempt}"))
-            return bool(found["state"] == state)
+        async def matches() -> bool:
+            payment.update(await self.get(f"/v1/orders/{order['id']}/payments/{attempt}"))
+            return bool(payment["state"] == state)
 
-        await until(is_so, PATIENCE_S, f"a payment in state {state}", poll_s=0.02)
-        return found
+        await until(matches, PATIENCE_S, f"a payment in state {state}", poll_s=0.02)
+        return payment
 
-    async def stock_of(self, sku: str) -> tuple[int, int, int]:
+    async def stock_levels(self, sku: str) -> tuple[int, int, int]:
         """Return the units (on hand, reserved, allocated)."""
         level = (await Catalogue(self._store).stocks([sku], for_staff=True))[sku]
         return level.on_hand, level.reserved, level.allocated
 
-    async def types_of(self, order: dict[str, Any]) -> list[str]:
+    async def event_types(self, order: dict[str, Any]) -> list[str]:
         """Return the types of an order's events, oldest first."""
         page = await self.get(f"/v1/orders/{order['id']}/events?limit=100")
         return [event["type"] for event in reversed(page["data"])]
@@ -246,12 +248,12 @@ class PaidShop:
     async def fail_refund(self) -> None:
         """Wait for the provider to receive exactly one refund, then make it fail."""
 
-        async def is_there() -> bool:
+        async def has_refund() -> bool:
             return bool(await self.books.refunds())
 
-        await until(is_there, PATIENCE_S, "a refund at the provider", poll_s=0.02)
-        (sent,) = await self.books.refunds()
-        url = self.psp.make_url(f"/control/refunds/{sent.id}/fail")
+        await until(has_refund, PATIENCE_S, "a refund at the provider", poll_s=0.02)
+        (refund,) = await self.books.refunds()
+        url = self.psp.make_url(f"/control/refunds/{refund.id}/fail")
         async with self.session.post(url, headers={"Authorization": f"Bearer {API_KEY}"}) as response:
             assert response.ok, await response.text()
 

@@ -25,16 +25,16 @@ _clients: WeakKeyDictionary[kvstore.Client, dict[str, kvstore.Client]] = WeakKey
 @asynccontextmanager
 async def with_programs(store: kvstore.Client) -> AsyncIterator[kvstore.Client]:
     """Create an access key and a client for each program. Use `as_program` to retrieve a client."""
-    made = {name: _client(cast(EmbeddedClient, store), name) for name in _PROGRAMS}
+    clients = {name: _client(cast(EmbeddedClient, store), name) for name in _PROGRAMS}
     await asyncio.gather(  # batched into one log entry
         store.access_add("admin", admin=True),
         *(store.access_add(name, secret=_SECRET, **PERMISSIONS[name].as_arguments()) for name in _PROGRAMS),
     )
-    _clients[store] = made
+    _clients[store] = clients
     try:
         yield store
     finally:
-        await asyncio.gather(*(client.close() for client in made.values()))
+        await asyncio.gather(*(client.close() for client in clients.values()))
 
 
 def as_program(store: kvstore.Client, name: str) -> kvstore.Client:

@@ -25,22 +25,22 @@ from tests.support.rig.cluster import until
 
 API_KEY, WEBHOOK_SECRET = SECRETS["SANDBOX_PSP_API_KEY"], encode_secret(SECRETS["SANDBOX_PSP_WEBHOOK_SECRETS"].encode())
 # For requests that are expected to time out. Real responses take a few milliseconds.
-IMPATIENT_S = 0.3
-_orders = count(1)
+SHORT_TIMEOUT_S = 0.3
+_order_ids = count(1)
 
 
-def psp_options(path: Path, **more: Any) -> Options:
+def psp_options(path: Path, **overrides: Any) -> Options:
     """Return options for a sandbox that stores its data in `path / "psp"`."""
-    return Options(**{"data_dir": path / "psp", "api_key": API_KEY, "webhook_secrets": (WEBHOOK_SECRET,), **more})
+    return Options(**{"data_dir": path / "psp", "api_key": API_KEY, "webhook_secrets": (WEBHOOK_SECRET,), **overrides})
 
 
-def a_payment(token: str = "tok_ok", amount: int = 1000, *, order: int | None = None) -> Authorise:
+def payment_request(token: str = "tok_ok", amount: int = 1000, *, order: int | None = None) -> Authorise:
     """Return an authorisation request for `order`, or for a new order by default."""
-    key = request_key(next(_orders) if order is None else order, 1, Operation.AUTHORISE)
+    key = request_key(next(_order_ids) if order is None else order, 1, Operation.AUTHORISE)
     return Authorise(key=key, amount=amount, currency="EUR", token=token, reference="Order 0A2C-4E6G")
 
 
-def of(authorise: Authorise, operation: Operation, number: int = 1) -> str:
+def operation_key(authorise: Authorise, operation: Operation, number: int = 1) -> str:
     """Return the request key for another operation on the same payment."""
     order, attempt, _ = authorise.key.split(":")
     return request_key(int(order), int(attempt), operation, number)
@@ -53,23 +53,23 @@ class Merchant:
         self.taken: list[tuple[CIMultiDictProxy[str], bytes]] = []
         self.answers: list[int] = []
         app = web.Application()
-        app.add_routes([web.post("/webhooks", self._take)])
+        app.add_routes([web.post("/webhooks", self._receive)])
         self.server = TestServer(app)
 
     @property
     def told(self) -> list[tuple[str, str]]:
         """The (type, key) of each delivery, in order."""
-        taken = [json.loads(body) for _, body in self.taken]
-        return [(event["type"], event["key"]) for event in taken]
+        events = [json.loads(body) for _, body in self.taken]
+        return [(event["type"], event["key"]) for event in events]
 
     async def has(self, number: int) -> None:
 
-        async def enough() -> bool:
+        async def has_enough() -> bool:
             return len(self.taken) >= number
 
-        await until(enough, PATIENCE_S, f"{number} webhooks", poll_s=0.01)
+        await until(has_enough, PATIENCE_S, f"{number} webhooks", poll_s=0.01)
 
-    async def _take(self, request: web.Request) -> web.Response:
+    async def _receive(self, request: web.Request) -> web.Response:
         self.taken.append((request.headers, await request.read()))
         return web.Response(status=self.answers.pop(0) if self.answers else 204)
 
@@ -100,36 +100,36 @@ class Psp:
             self._stack = stack.pop_all()
         self.url = str(self.server.make_url("/")).rstrip("/")
         self.provider = self.connect()
-        self.impatient = self.connect(timeout_s=IMPATIENT_S)
+        self.short_timeout_provider = self.connect(timeout_s=SHORT_TIMEOUT_S)
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self._stack.aclose()
 
     def connect(self, *, api_key: str = API_KEY, timeout_s: float = PATIENCE_S) -> SandboxProvider:
         return SandboxProvider(self.session, self.url, api_key, [WEBHOOK_SECRET], timeout_s=timeout_s)
 
-    async def ask(self, method: str, path: str, **more: Any) -> tuple[int, Any]:
+    async def ask(self, method: str, path: str, **options: Any) -> tuple[int, Any]:
         """Send an authenticated request and return (status, JSON body)."""
-        headers = {"Authorization": f"Bearer {API_KEY}", **more.pop("headers", {})}
-        async with self.session.request(method, self.url + path, headers=headers, **more) as response:
+        headers = {"Authorization": f"Bearer {API_KEY}", **options.pop("headers", {})}
+        async with self.session.request(method, self.url + path, headers=headers, **options) as response:
             return response.status, await response.json()
 
-    async def counted(self, what: str) -> dict[str, int]:
+    async def counted(self, category: str) -> dict[str, int]:
         _, counts = await self.ask("GET", "/control/counts")
-        part: dict[str, int] = counts[what]
-        return part
+        category_counts: dict[str, int] = counts[category]
+        return category_counts
 
     async def settled(self, **expected: int) -> None:
         """Wait until the counts of webhook outcomes match `expected`."""
 
-        async def like_this() -> bool:
+        async def matches() -> bool:
             counts = await self.counted("webhooks")
             return {name: counts.get(name, 0) for name in expected} == expected
 
-        await until(like_this, PATIENCE_S, f"webhooks {expected}", poll_s=0.01)
+        await until(matches, PATIENCE_S, f"webhooks {expected}", poll_s=0.01)
 
     async def authorised(self, request: Authorise) -> Charge:
         """Authorise a payment, which must succeed immediately, and return its charge."""

@@ -67,10 +67,10 @@ class Client:
                 head = await self.reader.readuntil(b"\r\n\r\n")
             except (asyncio.IncompleteReadError, ConnectionError):
                 return Response(0, {}, b"")
-            first, *lines = head.splitlines()[:-1]
+            status_line, *lines = head.splitlines()[:-1]
             headers = dict(line.split(b": ", 1) for line in lines)
             body = await self.reader.readexactly(int(headers[b"Content-Length"]))
-        return Response(int(first.split()[1]), headers, body)
+        return Response(int(status_line.split()[1]), headers, body)
 
     async def status(self, request: bytes = b"") -> int:
         """Send `request` and return only the response's status."""
@@ -86,12 +86,12 @@ class Service:
     async def client(self, request: bytes = b"") -> Client:
         """Connect and send `request`. The client reads on demand, buffering at most 4 KiB ahead."""
         reader, writer = await asyncio.open_connection(*self._address, limit=2048)
-        self._stack.push_async_callback(_closed, writer)
+        self._stack.push_async_callback(_abort, writer)
         writer.write(request)
         return Client(reader, writer)
 
 
-async def _closed(writer: asyncio.StreamWriter) -> None:
+async def _abort(writer: asyncio.StreamWriter) -> None:
     writer.transport.abort()
     with contextlib.suppress(ConnectionError):
         await writer.wait_closed()
@@ -104,8 +104,8 @@ async def service() -> AsyncIterator[Service]:
         api = Api("Things", "For tests.", Tokens(SigningKeys(store)), Idempotency(store, owners.Service.ORDERS))
         api.add(Things(), tag="Things")
         app = create_api_app(store, api)
-        running = ServiceRunner(app)
-        await running.setup()
-        stack.push_async_callback(running.cleanup)
-        await web.TCPSite(running, "127.0.0.1", 0).start()
-        yield Service(app[STATE], running.addresses[0][:2], stack)
+        runner = ServiceRunner(app)
+        await runner.setup()
+        stack.push_async_callback(runner.cleanup)
+        await web.TCPSite(runner, "127.0.0.1", 0).start()
+        yield Service(app[STATE], runner.addresses[0][:2], stack)

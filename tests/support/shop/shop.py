@@ -57,9 +57,9 @@ PASSWORD = "correct horse battery staple"
 _EVENTS_SECRET = new_secret()
 CREDIT_SECRETS = [new_secret()]
 # Start above the small ids that tests hard-code for other users.
-_numbers = itertools.count(1_000_001)
+_user_ids = itertools.count(1_000_001)
 
-NO_BUDGET = kvstore.Put(BUDGET_KEY, encode(StoredBudget(100, 10**9, 10**9)))  # for tests with many unpaid orders
+UNLIMITED_BUDGET = kvstore.Put(BUDGET_KEY, encode(StoredBudget(100, 10**9, 10**9)))  # for tests with many unpaid orders
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +70,7 @@ class Person:
     account_token: str = ""
 
     @property
-    def at_users(self) -> dict[str, str]:
+    def account_headers(self) -> dict[str, str]:
         """Headers for the user service. Use `headers` for the order service."""
         return {"Authorization": f"Bearer {self.account_token}"}
 
@@ -103,14 +103,14 @@ class Outbox:
     def __init__(self) -> None:
         self.mails: list[EmailMessage] = []
         self.failures = 0
-        self._came = asyncio.Event()
+        self._mail_arrived = asyncio.Event()
 
     async def send(self, mail: EmailMessage) -> None:
         if self.failures > 0:
             self.failures -= 1
             raise OSError("the mail server is down")
         self.mails.append(mail)
-        self._came.set()
+        self._mail_arrived.set()
 
     async def next(self, kind: str) -> EmailMessage:
         """Wait for an email of this kind, then remove and return the oldest one."""
@@ -120,8 +120,8 @@ class Outbox:
                     if message.kind == kind:
                         self.mails.remove(message)
                         return message
-                self._came.clear()
-                await self._came.wait()
+                self._mail_arrived.clear()
+                await self._mail_arrived.wait()
 
 
 def _server(app: web.Application, listener: socket.socket | None) -> TestServer:
@@ -143,7 +143,7 @@ class Shop:
         *,
         store_of_users: kvstore.Client | None = None,
         with_users: bool = True,
-        tells_orders: bool = True,
+        notifies_orders: bool = True,
         orders_settings: OrdersSettings | None = None,
         orders_socket: socket.socket | None = None,
         allowance: Allowance | None = None,
@@ -173,9 +173,9 @@ class Shop:
         settings = Settings(
             requires_second_factor=requires_second_factor,
             mailer=self.outbox,
-            orders_url=orders_url if tells_orders else "",
+            orders_url=orders_url if notifies_orders else "",
             allowance=allowance,
-            subscribers=(subscriber,) if tells_orders else (),
+            subscribers=(subscriber,) if notifies_orders else (),
             orders_secrets=self.secrets.copy,
             erased_list=erased_list,
             credit_secrets=CREDIT_SECRETS.copy,
@@ -202,22 +202,22 @@ class Shop:
         return self._key
 
     async def __aenter__(self) -> Shop:
-        async with AsyncExitStack() as unless_started:
-            unless_started.push_async_exit(self)
+        async with AsyncExitStack() as cleanup:
+            cleanup.push_async_exit(self)
             if self._with_users:
                 await self.users.start_server()
             await self.orders.start_server()
-            unless_started.pop_all()
+            cleanup.pop_all()
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self.users.close()
         await self.orders.close()
         self._access_log.flush()
 
-    async def told_orders(self) -> None:
+    async def wait_for_user_events(self) -> None:
         """Wait until the order service has acknowledged all of the user service's events."""
         assert await self._delivery.wait_acknowledged(ORDERS, None, PATIENCE_S)
 
@@ -236,17 +236,17 @@ class Shop:
         return await self._person(Role.ADMIN)
 
     async def _person(self, role: Role, is_verified: bool = True) -> Person:
-        number = next(_numbers)
+        user_id = next(_user_ids)
         session = "" if role is Role.CUSTOMER else uuid.uuid4().hex
         if session:
-            await self.store_of_users.put(session_key(number, session), blank_session(number, session))
-        sign = partial((await self.signing_key()).sign, number, role, session)
-        email = f"{role}{number}@example.com"
-        return Person(number, email, sign(email=email, is_email_verified=is_verified), sign(Audience.USERS))
+            await self.store_of_users.put(session_key(user_id, session), blank_session(user_id, session))
+        sign = partial((await self.signing_key()).sign, user_id, role, session)
+        email = f"{role}{user_id}@example.com"
+        return Person(user_id, email, sign(email=email, is_email_verified=is_verified), sign(Audience.USERS))
 
     async def register(self, role: Role = Role.CUSTOMER) -> Person:
         """Register an account with `role` and sign in to it."""
-        email = f"customer{next(_numbers)}@example.com"
+        email = f"customer{next(_user_ids)}@example.com"
         body = {"email": email, "password": PASSWORD, "name": "Ada", "age": 36}
         response = await self.users.post("/v1/users", json=body)
         assert response.status == 201, await response.text()
@@ -296,22 +296,22 @@ class Shop:
         return decode_item(record.value).product_id
 
     async def on_hand(self, sku: str) -> int:
-        return await self._number(on_hand_key(sku))
+        return await self._read_counter(on_hand_key(sku))
 
     async def reserved(self, sku: str) -> int:
         """Return the reserved units as staff see them, including those in flight."""
-        return await self._number(reserved_key(sku)) + (await read_in_flight(self.store, 0))[sku]
+        return await self._read_counter(reserved_key(sku)) + (await read_in_flight(self.store, 0))[sku]
 
-    async def _number(self, key: bytes) -> int:
+    async def _read_counter(self, key: bytes) -> int:
         record = await self.store.get(key)
         return 0 if record is None else int(record.value)
 
 
-def signed(key: SigningKey, *, typ: str = "JWT", **changed: Any) -> str:
+def bearer_header(key: SigningKey, *, typ: str = "JWT", **overrides: Any) -> str:
     """Return an Authorization header with an admin token. Override a claim with None to omit it."""
     now = int(time.time())
     claims = {"iss": ISSUER, "aud": "services", "sub": "7", "role": "admin", "iat": now, "exp": now + TOKEN_TTL_S}
-    claims = {name: value for name, value in {**claims, **changed}.items() if value is not None}
+    claims = {name: value for name, value in {**claims, **overrides}.items() if value is not None}
     private = Ed25519PrivateKey.from_private_bytes(key.secret)
     return "Bearer " + jwt.encode(claims, private, "EdDSA", headers={"kid": key.kid, "typ": typ})
 
@@ -323,35 +323,35 @@ async def trusted_key(store: kvstore.Client) -> SigningKey:
     return await keys.current()
 
 
-async def compare_erased(store: kvstore.Client, listed: Path) -> None:
+async def sync_erased_list(store: kvstore.Client, list_path: Path) -> None:
     """Synchronise the store with the list of erased accounts, as the user service does periodically."""
     with closing(Passwords()) as passwords:
         service = UserService(store, passwords, Settings())
-        await ErasedList(store, service.erasure, service.sessions, listed).sync()
+        await ErasedList(store, service.erasure, service.sessions, list_path).sync()
 
 
-def plain_headers(answer: ClientResponse) -> dict[str, str]:
+def stable_headers(response: ClientResponse) -> dict[str, str]:
     """Return the response's headers, except those that differ on every request."""
-    return {name: value for name, value in answer.headers.items() if name.lower() not in ("x-request-id", "date")}
+    return {name: value for name, value in response.headers.items() if name.lower() not in ("x-request-id", "date")}
 
 
-async def problem(answer: ClientResponse, status: int, code: str) -> dict[str, Any]:
+async def problem(response: ClientResponse, status: int, code: str) -> dict[str, Any]:
     """Assert that `response` is a well-formed problem with this status and code, and return its body."""
-    body = await answer.text()
-    assert answer.status == status, body
-    assert answer.content_type == "application/problem+json", body
-    found: dict[str, Any] = await answer.json(content_type=None)
-    assert found["code"] == code, body
-    assert found["status"] == status
-    assert found["type"] == f"/problems/{code}"
-    assert found["title"]
-    assert found["detail"]
-    assert found["instance"] == answer.url.path
-    assert found["request_id"]
-    assert isinstance(found["retryable"], bool)
-    assert isinstance(found["errors"], list)
-    assert all(error["code"] and error["message"] and isinstance(error["pointer"], str) for error in found["errors"])
-    return found
+    body = await response.text()
+    assert response.status == status, body
+    assert response.content_type == "application/problem+json", body
+    details: dict[str, Any] = await response.json(content_type=None)
+    assert details["code"] == code, body
+    assert details["status"] == status
+    assert details["type"] == f"/problems/{code}"
+    assert details["title"]
+    assert details["detail"]
+    assert details["instance"] == response.url.path
+    assert details["request_id"]
+    assert isinstance(details["retryable"], bool)
+    assert isinstance(details["errors"], list)
+    assert all(error["code"] and error["message"] and isinstance(error["pointer"], str) for error in details["errors"])
+    return details
 
 
 def blank_session(user_id: int, session_id: str) -> bytes:

@@ -34,7 +34,7 @@ _ORDERS_SHARE = 0.75
 
 def all_workloads(
     history: History,
-    chance: Random,
+    rng: Random,
     size: int,
     *,
     timeout_s: float = 5.0,
@@ -48,26 +48,26 @@ def all_workloads(
     cluster. `backups` adds in-process backups of the whole store. `connect`, a factory for authenticated clients, adds
     the access workload, which enables access control on the cluster.
     """
-    share = max(1, size // 10)
-    products = max(1, round(share * _ORDERS_SHARE / ORDERS_PER_PRODUCT))
-    append = AppendWorkload(history, timeout_s=timeout_s, hot_lists=chance.randint(2, 5), prefix=prefix + b"append/")
-    bank = BankWorkload(history, timeout_s=timeout_s, accounts=chance.randint(2, 5), prefix=prefix + b"bank/")
+    steps_each = max(1, size // 10)
+    products = max(1, round(steps_each * _ORDERS_SHARE / ORDERS_PER_PRODUCT))
+    append = AppendWorkload(history, timeout_s=timeout_s, hot_lists=rng.randint(2, 5), prefix=prefix + b"append/")
+    bank = BankWorkload(history, timeout_s=timeout_s, accounts=rng.randint(2, 5), prefix=prefix + b"bank/")
     workloads: list[Workload] = [
         RegisterWorkload(
             history,
             timeout_s=timeout_s,
-            hot_registers=chance.randint(1, 3),
-            hot_numbers=chance.randint(1, 2),
+            hot_registers=rng.randint(1, 3),
+            hot_numbers=rng.randint(1, 2),
             prefix=prefix + b"register/",
         ),
         append,
         bank,
         SaleWorkload(history, timeout_s=timeout_s, products=products, prefix=prefix + b"sale/"),
-        CounterWorkload(history, timeout_s=timeout_s, hot=chance.randint(1, 3), prefix=prefix + b"counters/"),
+        CounterWorkload(history, timeout_s=timeout_s, hot=rng.randint(1, 3), prefix=prefix + b"counters/"),
         QueueWorkload(history, timeout_s=timeout_s, prefix=prefix + b"queue/"),
-        LeaseWorkload(history, timeout_s=timeout_s, hot=chance.randint(1, 4), prefix=prefix + b"leases/"),
-        WatchWorkload(history, timeout_s=timeout_s, views=chance.randint(2, 4), prefix=prefix + b"watches/"),
-        LockWorkload(history, timeout_s=timeout_s, locks=chance.randint(1, 2), prefix=prefix + b"locks/"),
+        LeaseWorkload(history, timeout_s=timeout_s, hot=rng.randint(1, 4), prefix=prefix + b"leases/"),
+        WatchWorkload(history, timeout_s=timeout_s, watchers=rng.randint(2, 4), prefix=prefix + b"watches/"),
+        LockWorkload(history, timeout_s=timeout_s, locks=rng.randint(1, 2), prefix=prefix + b"locks/"),
     ]
     if backups:
         workloads.append(
@@ -78,15 +78,15 @@ def all_workloads(
     return workloads
 
 
-def redis_workloads(history: History, chance: Random, *, stall_share: float = 0.0) -> list[Workload]:
+def redis_workloads(history: History, rng: Random, *, stall_share: float = 0.0) -> list[Workload]:
     """Return the Redis workloads. Finish them in this order, because the last one inspects all their records.
 
     `stall_share` is the fraction of script runs that stall before committing.
     """
-    gateways = Gateways(chance, stall_share)
+    gateways = Gateways(rng, stall_share)
     return [
-        RedisKeysWorkload(history, gateways, hot=chance.randint(1, 3)),
-        RedisLockWorkload(history, gateways, hot=chance.randint(1, 3)),
+        RedisKeysWorkload(history, gateways, hot=rng.randint(1, 3)),
+        RedisLockWorkload(history, gateways, hot=rng.randint(1, 3)),
         RaffleWorkload(history, gateways),
         RedisExpiryWorkload(history, gateways),
     ]

@@ -31,20 +31,20 @@ from tests.support.checkers.backups import (
 from tests.support.checkers.history import History
 from tests.support.checkers.revisions import check_revisions
 from tests.support.checkers.verdict import Inconsistent
-from tests.support.workloads.base import BackedUp, insist, noted, one_or_several
+from tests.support.workloads.base import BackupReader, retry, run_step_or_burst, try_call
 
 KEYS = 12
 # The fraction of steps that take a backup. It is small because each backup reads the whole store.
-SHARE = 0.05
+BACKUP_SHARE = 0.05
 # Small enough that most backups span several pages, between which history may be compacted.
-PAGES_RECORDS = (30, 100, 1000)
+PAGE_SIZES = (30, 100, 1000)
 # Slow writers widen the window for changes between pages.
-PAUSES_S = (0.0, 0.0, 0.1)
+PAGE_DELAYS_S = (0.0, 0.0, 0.1)
 # The number of backups kept for the final comparison.
-KEPT = 2
+RETAINED_MAX = 2
 
 
-class _Paged:
+class _SmallPageClient:
     """A client that reads backups in small pages."""
 
     def __init__(self, kv: Client, page_records: int) -> None:
@@ -62,7 +62,7 @@ class BackupWorkload:
     name = "backups"
 
     def __init__(
-        self, history: History, *, timeout_s: float, readers: Sequence[BackedUp] = (), prefix: bytes = b"backups/"
+        self, history: History, *, timeout_s: float, readers: Sequence[BackupReader] = (), prefix: bytes = b"backups/"
     ) -> None:
         """Create the workload. Each backup is also recorded as a read in the histories of `readers`."""
         self.history = history.part(self.name)
@@ -71,97 +71,97 @@ class BackupWorkload:
         self._keys = [prefix + b"%d" % number for number in range(KEYS)]
         self._numbers = itertools.count(1)
         self._is_busy = False
-        self._kept: list[Backup] = []
-        self._wrong: Inconsistent | None = None
+        self._retained: list[Backup] = []
+        self._violation: Inconsistent | None = None
 
     async def set_up(self, kv: Client) -> None:
         """Do nothing, because the keys start out absent."""
 
-    async def step(self, kv: Client, worker: int, chance: Random) -> None:
-        if chance.random() < SHARE and not self._is_busy:
+    async def step(self, kv: Client, worker: int, rng: Random) -> None:
+        if rng.random() < BACKUP_SHARE and not self._is_busy:
             self._is_busy = True
             try:
-                await self._take(kv, worker, chance)
-            except Inconsistent as wrong:
-                self._wrong = self._wrong or wrong
+                await self._take_backup(kv, worker, rng)
+            except Inconsistent as violation:
+                self._violation = self._violation or violation
             finally:
                 self._is_busy = False
         else:
-            await one_or_several(lambda: self._change(kv, worker, chance), chance)
+            await run_step_or_burst(lambda: self._change(kv, worker, rng), rng)
 
-    async def _take(self, kv: Client, worker: int, chance: Random) -> None:
+    async def _take_backup(self, kv: Client, worker: int, rng: Random) -> None:
         file = io.BytesIO()
         entry = self.history.begin(worker, TakeBackup(next(self._numbers)))
-        readings = [reader.begin_reading(worker) for reader in self._readers]
-        client = cast(Client, _Paged(kv, chance.choice(PAGES_RECORDS)))
-        pause_s = chance.choice(PAUSES_S)
+        readings = [reader.start_backup_read(worker) for reader in self._readers]
+        client = cast(Client, _SmallPageClient(kv, rng.choice(PAGE_SIZES)))
+        delay_s = rng.choice(PAGE_DELAYS_S)
 
         async def write(work: Callable[[Sequence[Record]], None], records: Sequence[Record]) -> None:
             work(records)
-            if pause_s:
-                await asyncio.sleep(pause_s)
+            if delay_s:
+                await asyncio.sleep(delay_s)
 
         try:
             # Use a fixed timestamp to keep the run deterministic.
-            made = await back_up(client, file, "simulated", wall_ms=lambda: 0, in_thread=write)
+            summary = await back_up(client, file, "simulated", wall_ms=lambda: 0, in_thread=write)
         except (Refused, Unavailable, OutcomeUnknown) as error:
             for open_entry in (entry, *(reading for reading, _ in readings)):
                 open_entry.failed(error.code)
             check_failed(file.getvalue())
             return
-        backup = read_verified(file.getvalue(), made.revision, made.digest)
-        for reading, result_of in readings:
-            reading.ok(result_of(backup.records), revision=backup.revision)
+        backup = read_verified(file.getvalue(), summary.revision, summary.digest)
+        for reading, build_result in readings:
+            reading.ok(build_result(backup.records), revision=backup.revision)
         entry.ok(f"{len(backup.records)} records", revision=backup.revision)
-        self._kept = [*self._kept, backup][-KEPT:]
+        self._retained = [*self._retained, backup][-RETAINED_MAX:]
         check_changes(backup, self._keys, [entry for entry in self.history.entries if _is_change(entry.operation)])
-        await self._compare(kv, backup, chance)
+        await self._compare(kv, backup, rng)
 
-    async def _compare(self, kv: Client, backup: Backup, chance: Random) -> None:
+    async def _compare(self, kv: Client, backup: Backup, rng: Random) -> None:
         """Compare the backup with a random replica's digest at the same revision, if available."""
-        hashed, start, where = PagedHash(), b"", ""
+        hasher, start, address = PagedHash(), b"", ""
         try:
-            where = chance.choice([member.client_address for member in (await kv.status()).members])
+            address = rng.choice([member.client_address for member in (await kv.status()).members])
             while backup.revision:
-                page = await kv.digest(start, revision=backup.revision, address=where, timeout=self._timeout_s)
-                hashed.add_page(page.digest, page.count)
+                page = await kv.digest(start, revision=backup.revision, address=address, timeout=self._timeout_s)
+                hasher.add_page(page.digest, page.count)
                 if not page.last:
                     break
                 start = key_after(page.last)
         except KvError:
             return  # compacted, not reachable, or too far behind
-        check_digest(backup, hashed.digest(), where)
+        check_digest(backup, hasher.digest(), address)
 
-    async def _change(self, kv: Client, worker: int, chance: Random) -> None:
+    async def _change(self, kv: Client, worker: int, rng: Random) -> None:
         writes: dict[bytes, bytes | None] = {}
-        for key in chance.sample(self._keys, chance.randint(1, 4)):
-            writes[key] = None if chance.random() < 0.2 else b"%d" % next(self._numbers)
+        for key in rng.sample(self._keys, rng.randint(1, 4)):
+            writes[key] = None if rng.random() < 0.2 else b"%d" % next(self._numbers)
         operations: list[Operation] = [
             Delete(key) if value is None else Put(key, value) for key, value in writes.items()
         ]
         entry = self.history.begin(worker, Change(writes))
-        result = await noted(entry, kv.txn(success=operations, timeout=self._timeout_s))
+        result = await try_call(entry, kv.txn(success=operations, timeout=self._timeout_s))
         if isinstance(result, TxnResult):
             changed = any(getattr(part, "deleted", 1) for part in result.results)
             entry.ok(revision=result.revision, changed=changed)
 
     async def finish(self, kv: Client) -> None:
-        for backup in self._kept:
+        for backup in self._retained:
 
             async def scan(backup: Backup = backup) -> list[Record]:
                 return [record async for record in kv.scan(prefix=b"", revision=backup.revision)]
 
             try:
-                records = await insist(scan) if backup.revision else []
+                records = await retry(scan) if backup.revision else []
                 check_same(backup, records, "a scan")
             except Refused:
                 continue  # the history has been compacted
-            except Inconsistent as wrong:
-                self._wrong = self._wrong or wrong
+            except Inconsistent as violation:
+                self._violation = self._violation or violation
 
     def check(self) -> None:
-        if self._wrong is not None:
-            raise self._wrong
+        if self._violation is not None:
+            raise self._violation
         check_revisions(self.history.root.entries)
 
 

@@ -26,15 +26,15 @@ ATTEMPTS = 5
 BURST_SHARE, BURST_MAX = 0.1, 4
 
 # The failure reason for a local read from a replica that has not applied the initial state yet, which is legal.
-NOT_THERE_YET = "replica not initialised yet"
+NOT_INITIALISED = "replica not initialised yet"
 
 _T = TypeVar("_T")
 
 
-class BackedUp(Protocol):
+class BackupReader(Protocol):
     """A workload whose checker can treat a backup as a snapshot read of all its keys."""
 
-    def begin_reading(self, worker: int) -> tuple[Entry, Callable[[Sequence[Record]], object]]:
+    def start_backup_read(self, worker: int) -> tuple[Entry, Callable[[Sequence[Record]], object]]:
         """Record the start of the read. Return its entry, and a function that builds its result from the records."""
 
 
@@ -45,7 +45,7 @@ class Workload(Protocol):
     async def set_up(self, kv: Client) -> None:
         """Write everything that must exist before the first step."""
 
-    async def step(self, kv: Client, worker: int, chance: Random) -> None:
+    async def step(self, kv: Client, worker: int, rng: Random) -> None:
         """Run and record one operation or transaction, or a small burst. Workers may call this concurrently."""
 
     async def finish(self, kv: Client) -> None:
@@ -55,28 +55,28 @@ class Workload(Protocol):
         """Check the history. Raise `Inconsistent` on a violation, or `CheckBudgetExceeded` if inconclusive."""
 
 
-async def one_or_several(step: Callable[[], Awaitable[None]], chance: Random) -> None:
+async def run_step_or_burst(step: Callable[[], Awaitable[None]], rng: Random) -> None:
     """Run `step` once or, occasionally, several times concurrently, like a client serving several users.
 
     The steps of a burst share a session and race more tightly than separate workers do.
     """
-    if chance.random() >= BURST_SHARE:
+    if rng.random() >= BURST_SHARE:
         await step()
         return
-    await asyncio.gather(*(step() for _ in range(chance.randint(2, BURST_MAX))))
+    await asyncio.gather(*(step() for _ in range(rng.randint(2, BURST_MAX))))
 
 
-async def noted(entry: Entry, call: Awaitable[_T], answers: Collection[str] = ()) -> _T | Refused | None:
+async def try_call(entry: Entry, call: Awaitable[_T], expected_codes: Collection[str] = ()) -> _T | Refused | None:
     """Await `call` and return its response for the caller to record. On failure, complete `entry` and return None.
 
     A `Refused` error whose code is in `expected_codes` is returned as a response, because it reveals the store's state.
     """
     try:
         return await call
-    except Refused as refusal:
-        if refusal.code in answers:
-            return refusal
-        entry.failed(refusal.code)
+    except Refused as rejection:
+        if rejection.code in expected_codes:
+            return rejection
+        entry.failed(rejection.code)
     except Unavailable as error:
         entry.failed(error.code)
     except OutcomeUnknown as error:
@@ -84,26 +84,26 @@ async def noted(entry: Entry, call: Awaitable[_T], answers: Collection[str] = ()
     return None
 
 
-async def insist(attempt: Callable[[], Awaitable[_T]]) -> _T:
+async def retry(attempt: Callable[[], Awaitable[_T]]) -> _T:
     """Retry an idempotent call up to `ATTEMPTS` times, raising the last error if all attempts fail."""
     for _ in range(ATTEMPTS - 1):
         try:
             return await attempt()
         except (Unavailable, OutcomeUnknown):
             continue
-        except Refused as refusal:
-            if refusal.code != "revision_compacted":  # between two pages of a scan
+        except Refused as error:
+            if error.code != "revision_compacted":  # between two pages of a scan
                 raise
     return await attempt()
 
 
-async def establish(kv: Client, puts: Sequence[Put], timeout_s: float) -> None:
+async def write_initial_state(kv: Client, puts: Sequence[Put], timeout_s: float) -> None:
     """Apply `puts` unless the first key already exists, which makes retries safe."""
     absent = Compare(puts[0].key, Target.VERSION, Relation.EQUAL, 0)
-    await insist(lambda: kv.txn(compare=[absent], success=puts, timeout=timeout_s))
+    await retry(lambda: kv.txn(compare=[absent], success=puts, timeout=timeout_s))
 
 
-async def all_ended(steps: Iterable[Awaitable[None]]) -> None:
+async def gather_all(steps: Iterable[Awaitable[None]]) -> None:
     """Run `steps` concurrently, and raise the first error only after all have finished.
 
     This prevents a script's thread from outliving the event loop.

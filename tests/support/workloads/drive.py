@@ -6,26 +6,26 @@ from collections.abc import Sequence
 from random import Random
 
 from kvstore import Client
-from tests.support.workloads.base import Workload, all_ended
+from tests.support.workloads.base import Workload, gather_all
 
 
-async def drive(clients: Sequence[Client], workloads: Sequence[Workload], chance: Random, steps: int) -> None:
+async def drive(clients: Sequence[Client], workloads: Sequence[Workload], rng: Random, steps: int) -> None:
     """Run the workloads for `steps` steps in total, with one worker per item of `clients`, which may repeat."""
     for workload in workloads:
         await workload.set_up(clients[0])
-    left = steps
+    remaining = steps
 
-    async def work(worker: int, kv: Client, own_chance: Random) -> None:
-        nonlocal left
-        while left > 0:
-            left -= 1
+    async def work(worker: int, kv: Client, worker_rng: Random) -> None:
+        nonlocal remaining
+        while remaining > 0:
+            remaining -= 1
             try:
-                await own_chance.choice(workloads).step(kv, worker, own_chance)
+                await worker_rng.choice(workloads).step(kv, worker, worker_rng)
             except Exception:
-                left = 0
+                remaining = 0
                 raise
 
-    workers = [work(number, kv, Random(chance.getrandbits(64))) for number, kv in enumerate(clients)]
-    await all_ended(workers)
+    workers = [work(number, kv, Random(rng.getrandbits(64))) for number, kv in enumerate(clients)]
+    await gather_all(workers)
     for workload in workloads:
         await workload.finish(clients[0])

@@ -23,15 +23,15 @@ from tests.support.checkers.leases import (
     Revoke,
     check_lease,
 )
-from tests.support.workloads.base import noted, one_or_several
+from tests.support.workloads.base import run_step_or_burst, try_call
 
 # Short enough that many leases expire during a run, but long enough to be renewed across an election.
 TTLS_S = (1.0, 2.0, 4.0)
 # At the end, every lease must expire within its TTL plus a second or two for the leader to propose the expiry.
-LAST_LOOKS, LAST_LOOK_EVERY_S = 30, 0.5
+FINAL_POLLS, FINAL_POLL_INTERVAL_S = 30, 0.5
 
 
-class _Granted(Struct):
+class _Lease(Struct):
     name: str
     id: int  # 0 for a record with a time to live
     key: bytes
@@ -46,74 +46,78 @@ class LeaseWorkload:
         self._hot = hot
         self._prefix = prefix
         self._numbers = itertools.count(1)
-        self._granted: list[_Granted] = []
+        self._granted: list[_Lease] = []
 
     async def set_up(self, kv: Client) -> None:
         """Do nothing, because leases are granted during the run."""
 
-    async def step(self, kv: Client, worker: int, chance: Random) -> None:
-        await one_or_several(lambda: self._step(kv, worker, chance), chance)
+    async def step(self, kv: Client, worker: int, rng: Random) -> None:
+        await run_step_or_burst(lambda: self._step(kv, worker, rng), rng)
 
-    async def _step(self, kv: Client, worker: int, chance: Random) -> None:
-        kind = chance.random()
-        if kind < 0.15 or not self._granted:
-            begin = self._put_with_ttl if kind < 0.04 else self._grant
-            await begin(kv, worker, chance.choice(TTLS_S))
+    async def _step(self, kv: Client, worker: int, rng: Random) -> None:
+        roll = rng.random()
+        if roll < 0.15 or not self._granted:
+            create = self._put_with_ttl if roll < 0.04 else self._grant
+            await create(kv, worker, rng.choice(TTLS_S))
             return
-        lease = chance.choice(self._granted[-self._hot :])
-        if kind < 0.5 and lease.id:
+        lease = rng.choice(self._granted[-self._hot :])
+        if roll < 0.5 and lease.id:
             entry = self.history.begin(worker, KeepAlive(lease.name))
-            result = await noted(entry, kv.keep_lease(lease.id, timeout=self._timeout_s), answers=(LEASE_NOT_FOUND,))
+            result = await try_call(
+                entry, kv.keep_lease(lease.id, timeout=self._timeout_s), expected_codes=(LEASE_NOT_FOUND,)
+            )
             if result is not None:
                 entry.ok(LEASE_NOT_FOUND if isinstance(result, Refused) else None)
-        elif kind < 0.95 or not lease.id:
+        elif roll < 0.95 or not lease.id:
             entry = self.history.begin(worker, Read(lease.name))
-            record = await noted(entry, kv.range(lease.key, timeout=self._timeout_s))
+            record = await try_call(entry, kv.range(lease.key, timeout=self._timeout_s))
             if record is not None and not isinstance(record, Refused):
                 entry.ok(bool(record.records))
         else:
             entry = self.history.begin(worker, Revoke(lease.name))
-            revoked = await noted(entry, kv.revoke_lease(lease.id, timeout=self._timeout_s), answers=(LEASE_NOT_FOUND,))
+            revoked = await try_call(
+                entry, kv.revoke_lease(lease.id, timeout=self._timeout_s), expected_codes=(LEASE_NOT_FOUND,)
+            )
             if revoked is not None:
                 entry.ok(LEASE_NOT_FOUND if isinstance(revoked, Refused) else None)
 
     async def _grant(self, kv: Client, worker: int, ttl_s: float) -> None:
         name = f"l{next(self._numbers)}"
         entry = self.history.begin(worker, Grant(name, ttl_s))
-        result = await noted(entry, kv.grant_lease(ttl_s, timeout=self._timeout_s))
+        result = await try_call(entry, kv.grant_lease(ttl_s, timeout=self._timeout_s))
         if result is None or isinstance(result, Refused):
             return
         entry.ok()
-        lease = _Granted(name, result.lease, self._prefix + name.encode())
+        lease = _Lease(name, result.lease, self._prefix + name.encode())
         self._granted.append(lease)
         entry = self.history.begin(worker, Attach(name))
-        put = await noted(
-            entry, kv.put(lease.key, b"", lease=lease.id, timeout=self._timeout_s), answers=(LEASE_NOT_FOUND,)
+        put = await try_call(
+            entry, kv.put(lease.key, b"", lease=lease.id, timeout=self._timeout_s), expected_codes=(LEASE_NOT_FOUND,)
         )
         if put is not None:
             entry.ok(LEASE_NOT_FOUND if isinstance(put, Refused) else None)
 
     async def _put_with_ttl(self, kv: Client, worker: int, ttl_s: float) -> None:
         name = f"l{next(self._numbers)}"
-        record = _Granted(name, 0, self._prefix + name.encode())
+        record = _Lease(name, 0, self._prefix + name.encode())
         entry = self.history.begin(worker, Grant(name, ttl_s))
-        result = await noted(entry, kv.put(record.key, b"", ttl=ttl_s, timeout=self._timeout_s))
+        result = await try_call(entry, kv.put(record.key, b"", ttl=ttl_s, timeout=self._timeout_s))
         if result is not None and not isinstance(result, Refused):
             entry.ok()
             self.history.begin(worker, Attach(name)).ok()
             self._granted.append(record)
 
     async def finish(self, kv: Client) -> None:
-        left = list(self._granted)
-        for _ in range(LAST_LOOKS):
-            left = [lease for lease in left if await self._is_there(kv, lease)]
-            if not left:
+        surviving = list(self._granted)
+        for _ in range(FINAL_POLLS):
+            surviving = [lease for lease in surviving if await self._record_exists(kv, lease)]
+            if not surviving:
                 break
-            await asyncio.sleep(LAST_LOOK_EVERY_S)
+            await asyncio.sleep(FINAL_POLL_INTERVAL_S)
         for lease in self._granted:
-            self.history.begin(-1, FinalRead(lease.name)).ok(lease in left)
+            self.history.begin(-1, FinalRead(lease.name)).ok(lease in surviving)
 
-    async def _is_there(self, kv: Client, lease: _Granted) -> bool:
+    async def _record_exists(self, kv: Client, lease: _Lease) -> bool:
         try:
             return await kv.get(lease.key, timeout=self._timeout_s) is not None
         except (Unavailable, OutcomeUnknown):

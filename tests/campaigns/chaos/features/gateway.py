@@ -15,9 +15,9 @@ from tests.campaigns.chaos.features.base import Feature
 from tests.support.checkers.history import History
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import free_ports
-from tests.support.workloads.base import all_ended
+from tests.support.workloads.base import gather_all
 from tests.support.workloads.redis.raffle import RaffleWorkload
-from tests.support.workloads.redis.redis_calls import Gateways, failure_in
+from tests.support.workloads.redis.redis_calls import Gateways, find_failure
 
 
 class Gateway(Feature):
@@ -37,9 +37,9 @@ class Gateway(Feature):
         self._process.launch("redis", "--listen", f"127.0.0.1:{self._port}")
 
     async def step(self) -> None:
-        await all_ended(self._raffles.step(self.kv, worker, self.chance) for worker in range(2))
+        await gather_all(self._raffles.step(self.kv, worker, self.chance) for worker in range(2))
         key = b"list/%d" % self.chance.randrange(100)
-        failure_in(await self.run((b"RPUSH", key, b"x"), (b"PEXPIRE", key, b"2000")))
+        find_failure(await self.run((b"RPUSH", key, b"x"), (b"PEXPIRE", key, b"2000")))
 
     async def finish(self) -> None:
         await self._raffles.finish(self.kv)
@@ -49,7 +49,7 @@ class Gateway(Feature):
 
     # --- for the workload, this object is the gateways, the gateway and the connection --------------------------------
 
-    def of(self, kv: object) -> Self:
+    def for_client(self, kv: object) -> Self:
         return self
 
     @contextmanager

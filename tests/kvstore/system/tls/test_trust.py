@@ -33,7 +33,7 @@ from tests.kvstore.server.access.test_access import SingleNodeCluster, code_of, 
 from tests.kvstore.server.listeners.test_certificate import client
 from tests.support.fakes.pki import Pki
 from tests.support.patience import PATIENCE_S, until
-from tests.support.rig.cluster import GREETING
+from tests.support.rig.cluster import HELLO_FRAME
 
 DAY_S = 86400
 
@@ -58,7 +58,7 @@ async def raw_connection(address: str, files: CertificateFiles) -> AsyncIterator
     """Yield a connection whose Hello the node has accepted. Unlike a client, it never reconnects."""
     reader, writer = await asyncio.open_connection(*address.split(":"), ssl=client_context(files))
     try:
-        writer.write(GREETING)
+        writer.write(HELLO_FRAME)
         assert b"certificate" not in await reader.read(4096)
         yield reader
     finally:

@@ -48,7 +48,7 @@ async def test_second_adjustment_with_the_same_etag_is_rejected(paid: PaidShop) 
     tag = (await paid.shop.orders.get(path, headers=paid.staff.headers)).headers["ETag"]
     await problem(await race(adjust(tag), lambda: adjust(tag, "first")), 412, "precondition_failed")
     assert (await adjust(tag, "first")).status == 201  # a retry
-    assert await paid.stock_of("cup") == (15, 0, 0)
+    assert await paid.stock_levels("cup") == (15, 0, 0)
     assert (await adjust((await paid.shop.orders.get(path)).headers["ETag"])).status == 201
 
 
@@ -65,7 +65,7 @@ async def test_count_includes_unshipped_units_and_is_atomic(paid: PaidShop) -> N
     await problem(await post_counts(paid, pots, cups | {"expected": 9}), 409, "stock_changed")
     await problem(await post_counts(paid, pots, {"sku": "pan", "on_shelf": 1}), 422, "unknown_product")
     await problem(await post_counts(paid, pots, pots | {"sku": "Pot"}), 422, "invalid_body")
-    assert (await paid.stock_of("cup"), await paid.stock_of("pot")) == ((5, 1, 0), (5, 0, 0))
+    assert (await paid.stock_levels("cup"), await paid.stock_levels("pot")) == ((5, 1, 0), (5, 0, 0))
     assert await recent_alerts(paid.shop.store) == {}
     assert (await audit(paid.shop.store, paid.books)).violations == []
 
@@ -89,7 +89,7 @@ async def test_count_neither_overwrites_nor_repeats_a_concurrent_change(paid: Pa
     for on_shelf, rival, expected in races:
         assert await recent_alerts(paid.shop.store) == {}
         assert (await race(post_counts(paid, {"sku": "cup", "on_shelf": on_shelf}), rival)).status == 200
-        assert await paid.stock_of("cup") == expected
+        assert await paid.stock_levels("cup") == expected
     assert list(await recent_alerts(paid.shop.store)) == [Alarm.STOCK_SHORT]
     assert (await audit(paid.shop.store, paid.books)).violations == []
 
@@ -101,7 +101,7 @@ async def test_conditional_count_is_rejected_after_a_concurrent_delivery(paid: P
     await problem(
         await race(post_counts(paid, {"sku": "cup", "on_shelf": 15, "expected": 10}), deliver), 409, "stock_changed"
     )
-    assert await paid.stock_of("cup") == (15, 0, 0)
+    assert await paid.stock_levels("cup") == (15, 0, 0)
 
 
 async def test_missing_units_are_not_sold_again_after_a_cancellation(paid: PaidShop) -> None:
@@ -109,14 +109,14 @@ async def test_missing_units_are_not_sold_again_after_a_cancellation(paid: PaidS
     assert (await post_counts(paid, {"sku": "cup", "on_shelf": 1})).status == 200
     await paid.did(paid.buyer, f"/v1/orders/{unpaid['id']}/cancel", {})
     await paid.did(paid.staff, "/v1/products/cup/stock", {"delta": 1, "reason": "found"})
-    assert await paid.stock_of("cup") == (-2, 0, 4)
+    assert await paid.stock_levels("cup") == (-2, 0, 4)
     await problem(await paid.shop.order(paid.buyer, {"cup": 1}), 409, "insufficient_stock")
     assert (await paid.get("/v1/products/cup/stock"))["available"] == 0
     assert [product["available"] for product in (await paid.get("/v1/products?q=cup"))["data"]] == [0]
     await paid.did(paid.staff, f"{order}/shipments", {})  # a count that was too low must not block shipping
     assert (await audit(paid.shop.store, paid.books)).violations == []
     assert (await post_counts(paid, {"sku": "cup", "on_shelf": 3})).status == 200
-    assert await paid.stock_of("cup") == (3, 0, 0)
+    assert await paid.stock_levels("cup") == (3, 0, 0)
 
 
 async def test_largest_count_fits_in_one_transaction(paid: PaidShop) -> None:
@@ -126,4 +126,4 @@ async def test_largest_count_fits_in_one_transaction(paid: PaidShop) -> None:
     await paid.did(paid.staff, "/v1/catalogue/products", product)
     for on_shelf in (9, 8):
         assert (await post_counts(paid, *({"sku": sku, "on_shelf": on_shelf} for sku in skus))).status == 200
-    assert await paid.stock_of(skus[-1]) == (8, 0, 0)
+    assert await paid.stock_levels(skus[-1]) == (8, 0, 0)

@@ -102,17 +102,21 @@ async def test_transfer_over_budget_allocates_stock_once_paid(paid: PaidShop) ->
     await paid.shop.stock(paid.staff, "mug", 20, price=100)
     first, second = [await place_order(paid, {"mug": 12}, TRANSFER) for _ in range(2)]
     assert first["is_unreserved"]
-    assert await paid.stock_of("mug") == (20, 0, 0)
+    assert await paid.stock_levels("mug") == (20, 0, 0)
     await problem(await submit_order(paid, None, {"mug": 21}, TRANSFER), 409, "insufficient_stock")
     updated = await mark_paid(paid, first)
-    assert (updated["state"], updated["is_unreserved"], await paid.stock_of("mug")) == ("confirmed", False, (8, 0, 12))
+    assert (updated["state"], updated["is_unreserved"], await paid.stock_levels("mug")) == (
+        "confirmed",
+        False,
+        (8, 0, 12),
+    )
 
     assert (await paid.get(f"/v1/orders/{second['id']}/overview"))["is_sold_out"]
     await problem(await paid.say(paid.buyer, f"/v1/orders/{second['id']}/payments", CARD), 409, "insufficient_stock")
     updated = await mark_paid(paid, second, if_sold_out="refund")
     assert (updated["state"], updated["cancel_reason"], updated["captured"]) == ("cancelling", "sold_out", 1200)
     assert (await paid.get(f"/v1/orders/{second['id']}/overview"))["balance"]["owed"] == 1200
-    assert await paid.stock_of("mug") == (8, 0, 12)
+    assert await paid.stock_levels("mug") == (8, 0, 12)
 
 
 @pytest.mark.parametrize("payment", [TRANSFER, CASH])
@@ -132,7 +136,7 @@ async def test_staff_action_that_loses_a_race_for_stock_changes_nothing(
     await problem(
         await paid.shop.orders.post(f"{path}/{action}", json=body, headers=headers), 409, "insufficient_stock"
     )
-    assert (stale_reads, await paid.get(f"{path}/overview"), await paid.stock_of("mug")) == ([], before, (11, 9, 0))
+    assert (stale_reads, await paid.get(f"{path}/overview"), await paid.stock_levels("mug")) == ([], before, (11, 9, 0))
 
 
 async def test_transfer_awaiting_stock_cannot_be_dismissed_or_expire(paid: PaidShop, store: kvstore.Client) -> None:
@@ -190,11 +194,11 @@ async def test_unreserved_cash_on_delivery_can_be_reduced_and_ships_once_accepte
     await move_to_the_eu(paid)
     await paid.did(paid.buyer, f"{path}/withdrawals", {**mug, "name": "Ada"})
     await paid.did(paid.staff, f"{path}/cancel-lines", {**mug, "reason": "sold out"})
-    assert await paid.stock_of("mug") == (11, 9, 0)
+    assert await paid.stock_levels("mug") == (11, 9, 0)
     assert not (await audit(paid.shop.store)).violations
     await paid.did(paid.staff, f"{path}/release")
     await paid.did(paid.staff, f"{path}/shipments", mug)
-    assert await paid.stock_of("mug") == (1, 9, 9)
+    assert await paid.stock_levels("mug") == (1, 9, 9)
 
 
 async def test_accepting_cash_on_delivery_redeems_the_coupon(paid: PaidShop) -> None:
@@ -207,7 +211,7 @@ async def test_accepting_cash_on_delivery_redeems_the_coupon(paid: PaidShop) -> 
     await problem(await paid.say(paid.staff, f"/v1/orders/{second['id']}/release"), 409, "insufficient_stock")
     await paid.did(paid.buyer, f"/v1/orders/{second['id']}/cancel", {})
     await paid.becomes(second, state="cancelled")
-    assert ((await paid.get("/v1/coupons/ONE", paid.staff))["used"], await paid.stock_of("mug")) == (1, (70, 0, 30))
+    assert ((await paid.get("/v1/coupons/ONE", paid.staff))["used"], await paid.stock_levels("mug")) == (1, (70, 0, 30))
 
 
 async def test_unreserved_card_order_and_records_from_3_0_0_are_cleaned_up(
@@ -268,18 +272,18 @@ async def test_changing_the_payment_method_updates_the_reservation(paid: PaidSho
     await paid.shop.stock(paid.staff, "mug", 100, price=100)
     order = await place_order(paid, {"mug": 30}, None)
     path = f"/v1/orders/{order['id']}"
-    assert await paid.stock_of("mug") == (70, 30, 0)
+    assert await paid.stock_levels("mug") == (70, 30, 0)
     await paid.did(paid.buyer, f"{path}/payments", TRANSFER)
     await paid.payment_becomes(order, "requires_action")
     with_transfer = await paid.get(path)
-    assert (with_transfer["is_unreserved"], await paid.stock_of("mug")) == (True, (100, 0, 0))
+    assert (with_transfer["is_unreserved"], await paid.stock_levels("mug")) == (True, (100, 0, 0))
     await paid.did(paid.buyer, f"{path}/payments", PAGE)
     with_page = await paid.get(path)
-    assert (with_page["is_unreserved"], await paid.stock_of("mug")) == (False, (70, 30, 0))
+    assert (with_page["is_unreserved"], await paid.stock_levels("mug")) == (False, (70, 30, 0))
     assert with_page["expires_at"][:10] < with_transfer["expires_at"][:10]
     await paid.did(paid.buyer, f"{path}/payments", CASH)
     await paid.becomes(order, state="confirmed", is_unreserved=True)
-    assert await paid.stock_of("mug") == (100, 0, 0)
+    assert await paid.stock_levels("mug") == (100, 0, 0)
 
 
 async def test_unreserved_order_redeems_its_coupon_once_paid(paid: PaidShop) -> None:
@@ -295,7 +299,7 @@ async def test_unreserved_order_redeems_its_coupon_once_paid(paid: PaidShop) -> 
     await problem(await paid.say(paid.staff, f"/v1/orders/{third['id']}/cancel", write_off), 409, "order_state")
     await paid.did(paid.buyer, f"/v1/orders/{third['id']}/cancel", {})
     await paid.becomes(third, state="cancelled")
-    assert await paid.stock_of("mug") == (70, 0, 30)
+    assert await paid.stock_levels("mug") == (70, 0, 30)
 
 
 async def test_flood_of_unreserved_orders_does_not_evict_earlier_ones(paid: PaidShop, store: kvstore.Client) -> None:

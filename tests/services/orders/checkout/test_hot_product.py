@@ -19,7 +19,7 @@ import aiohttp
 from services.shared.auth.tokens import Role
 from tests.support.rig.cluster import Cluster
 from tests.support.rig.shop import ServiceProcess
-from tests.support.shop.shop import NO_BUDGET, trusted_key
+from tests.support.shop.shop import UNLIMITED_BUDGET, trusted_key
 
 BUYERS = 64
 STOCK = 500
@@ -99,7 +99,7 @@ async def test_exactly_the_available_units_of_a_hot_product_are_sold(tmp_path: P
         aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as session,
     ):
         key = await trusted_key(store)
-        await store.txn(success=[NO_BUDGET])  # these buyers never pay
+        await store.txn(success=[UNLIMITED_BUDGET])  # these buyers never pay
         staff = {"Authorization": f"Bearer {key.sign(1, Role.STAFF, 'shift')}"}
         product = {"name": "The hot one", "price": 100, "currency": "EUR"}
         async with session.put(f"{service_a.url}/v1/products/{SKU}", json=product, headers=staff) as response:

@@ -211,7 +211,7 @@ async def test_cancellation_email_includes_the_reason_only_if_from_staff(store: 
         headers = {"Authorization": f"Bearer {placed[1]['token']}", "Idempotency-Key": secrets.token_hex(16)}
         await paid.shop.orders.post(second, json={"reason": "Jackpot"}, headers=headers)
         assert "Jackpot" not in (await outbox.next("order-cancelled")).text
-        await paid.end_time_to_pay(placed[2]["order"])
+        await paid.expire_payment_deadline(placed[2]["order"])
         assert (await outbox.next("order-expired")).to == "c@example.com"
 
 

@@ -140,7 +140,7 @@ async def test_each_stripe_warning_holds_the_order_once(store: kvstore.Client, t
         intent = await fake.pay((await paid.payment_becomes(order, "requires_action"))["action_url"])
         return order, intent, fake.events[-1]
 
-    async with fake_stripe() as fake, PaidShop(store, tmp_path, others=[fake.provider]) as paid:
+    async with fake_stripe() as fake, PaidShop(store, tmp_path, extra_providers=[fake.provider]) as paid:
         await paid.shop.stock(paid.staff, "cup", 100)
         order, intent, result = await pay_with_stripe()
         fake.ledger.warn("review.opened", intent)
@@ -176,10 +176,10 @@ async def test_blocking_a_customer_holds_all_orders_from_their_mailbox(
 
     async def change_block(method: str, body: dict[str, str] | None = None) -> None:
         response = await paid.shop.users.request(
-            method, f"/v1/users/{thief.id}/block", json=body, headers=admin.at_users
+            method, f"/v1/users/{thief.id}/block", json=body, headers=admin.account_headers
         )
         assert response.ok, await response.text()
-        await paid.shop.told_orders()
+        await paid.shop.wait_for_user_events()
 
     monkeypatch.setattr(blocked_customers, "_PAGE_SIZE", 2)
     async with PaidShop(store, tmp_path, with_users=True) as paid:

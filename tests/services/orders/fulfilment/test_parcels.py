@@ -35,17 +35,17 @@ def parcel(quantity: int) -> dict[str, Any]:
 
 async def test_lost_parcel_can_be_reshipped(paid: PaidShop) -> None:
     order, path = await shipped_order(paid)
-    assert await paid.stock_of("cup") == (8, 0, 0)
+    assert await paid.stock_levels("cup") == (8, 0, 0)
     lost = await paid.did(paid.staff, f"{path}/shipments/1/lose", {"reason": "nobody has seen it"})
     assert (lost["state"], lost["reason"], lost["restocked"]) == ("lost", "nobody has seen it", [])
     current = await paid.get(path)
     assert (current["state"], current["fulfilment_status"], current["lines"][0]["shipped"]) == ("confirmed", "none", 0)
-    assert await paid.stock_of("cup") == (8, 0, 0)  # lost units are not restocked
+    assert await paid.stock_levels("cup") == (8, 0, 0)  # lost units are not restocked
     await ship(paid, path, 2)
-    assert await paid.stock_of("cup") == (6, 0, 0)
+    assert await paid.stock_levels("cup") == (6, 0, 0)
     await paid.did(paid.staff, f"{path}/shipments/2/deliver")
     await paid.becomes(order, state="completed", fulfilment_status="delivered", refunded=0)
-    assert [type_ for type_ in await paid.types_of(order) if type_.startswith("shipment.")] == [
+    assert [type_ for type_ in await paid.event_types(order) if type_.startswith("shipment.")] == [
         "shipment.shipped", "shipment.lost", "shipment.shipped", "shipment.delivered",
     ]  # fmt: skip
 
@@ -61,7 +61,7 @@ async def test_lost_parcel_can_be_refunded_when_out_of_stock(paid: PaidShop) -> 
     await paid.did(paid.staff, f"{path}/cancel-lines", {"lines": goods(1), "reason": "sold out"})
     await paid.did(paid.staff, f"{path}/shipments/2/deliver")
     await paid.becomes(order, state="completed", refunded=1250)
-    assert await paid.stock_of("cup") == (0, 0, 0)
+    assert await paid.stock_levels("cup") == (0, 0, 0)
 
 
 async def test_an_order_whose_only_parcel_is_lost_can_be_cancelled(paid: PaidShop) -> None:
@@ -69,7 +69,7 @@ async def test_an_order_whose_only_parcel_is_lost_can_be_cancelled(paid: PaidSho
     await paid.did(paid.staff, f"{path}/shipments/1/lose", {"reason": "lost"})
     await paid.did(paid.buyer, f"{path}/cancel", {"reason": "I do not wait any longer"})
     await paid.becomes(order, state="cancelled", payment_status="refunded")
-    assert await paid.stock_of("cup") == (8, 0, 0)
+    assert await paid.stock_levels("cup") == (8, 0, 0)
 
 
 async def test_parcel_returned_to_sender_can_be_reshipped_to_a_new_address(paid: PaidShop) -> None:
@@ -85,10 +85,10 @@ async def test_parcel_returned_to_sender_can_be_reshipped_to_a_new_address(paid:
             for person in (paid.staff, paid.buyer)
         ]
         assert ["'restocked': [{" in view for view in views] == [True, False]
-    assert await paid.stock_of("cup") == (7, 0, 2)  # two cups stay allocated to this order
+    assert await paid.stock_levels("cup") == (7, 0, 2)  # two cups stay allocated to this order
     await paid.did(paid.buyer, f"{path}/ship-to", corrected)
     await ship(paid, path, 3)
-    assert await paid.stock_of("cup") == (6, 0, 0)  # the third cup comes from stock on hand
+    assert await paid.stock_levels("cup") == (6, 0, 0)  # the third cup comes from stock on hand
     await problem(await paid.say(paid.buyer, f"{path}/ship-to", ADDRESS), 409, "order_state")
     await paid.did(paid.staff, f"{path}/shipments/2/deliver")
     await paid.becomes(order, state="completed", refunded=0)
@@ -108,7 +108,7 @@ async def test_unit_missing_from_a_parcel_can_be_reshipped(paid: PaidShop) -> No
     assert (line["shipped"], line["delivered"]) == (2, 2)
     await problem(await paid.say(paid.staff, f"{path}/shipments", parcel(2)), 422, "not_in_order")
     await ship(paid, path, 1)
-    assert await paid.stock_of("cup") == (6, 0, 0)
+    assert await paid.stock_levels("cup") == (6, 0, 0)
     await paid.did(paid.staff, f"{path}/shipments/2/deliver")
     await paid.becomes(order, state="completed", refunded=0)
 
@@ -119,7 +119,7 @@ async def test_lost_parcel_can_still_be_marked_as_delivered(paid: PaidShop) -> N
     shipment = await paid.did(paid.staff, f"{path}/shipments/1/deliver")
     assert (shipment["state"], shipment["reason"]) == ("delivered", None)
     await paid.becomes(order, state="completed")
-    assert await paid.stock_of("cup") == (8, 0, 0)
+    assert await paid.stock_levels("cup") == (8, 0, 0)
 
 
 async def test_lost_parcel_that_arrives_after_reshipping_must_be_taken_back(paid: PaidShop) -> None:
@@ -131,7 +131,7 @@ async def test_lost_parcel_that_arrives_after_reshipping_must_be_taken_back(paid
     await paid.did(paid.staff, f"{path}/shipments/2/deliver")
     await paid.becomes(order, state="completed")
     await paid.did(paid.staff, f"{path}/shipments/1/take-back", {"reason": "sent back", "restocked": goods(2)})
-    assert await paid.stock_of("cup") == (8, 0, 0)
+    assert await paid.stock_levels("cup") == (8, 0, 0)
     current = await paid.get(path)
     assert (current["state"], current["refunded"], current["lines"][0]["delivered"]) == ("completed", 0, 2)
 
@@ -153,7 +153,7 @@ async def test_a_parcel_cannot_be_both_lost_and_delivered(paid: PaidShop) -> Non
     assert delivered.status == 200
     assert lost.status in (200, 409)
     await paid.becomes(order, state="completed")
-    assert await paid.stock_of("cup") == (8, 0, 0)
+    assert await paid.stock_levels("cup") == (8, 0, 0)
 
 
 @pytest.mark.parametrize("action", ["lose", "take-back"])

@@ -41,7 +41,7 @@ async def test_received_units_are_refunded_and_the_rest_can_follow(paid: PaidSho
     assert (result["state"], result["received"], result["restocked"]) == ("partially_received", cups(2), cups(1))
     line = (await paid.becomes(order, refunded=2 * 1250, return_status="partially_received"))["lines"][0]
     assert line["returned"] == 2
-    assert await paid.stock_of("cup") == (8, 0, 0)
+    assert await paid.stock_levels("cup") == (8, 0, 0)
     # The third cup still belongs to this return, so another return cannot include it.
     duplicate = {"lines": cups(1), "reason": "too blue"}
     await problem(await paid.say(paid.buyer, f"{path}/returns", duplicate), 422, "not_in_order")
@@ -54,8 +54,8 @@ async def test_received_units_are_refunded_and_the_rest_can_follow(paid: PaidSho
         ]
         assert ["'restocked': [{" in view for view in views] == [True, False]
     await paid.becomes(order, refunded=3 * 1250, return_status="received")
-    assert await paid.stock_of("cup") == (9, 0, 0)
-    assert [type_ for type_ in await paid.types_of(order) if type_.startswith("return.")] == [
+    assert await paid.stock_levels("cup") == (9, 0, 0)
+    assert [type_ for type_ in await paid.event_types(order) if type_.startswith("return.")] == [
         "return.requested", "return.approved", "return.partially_received", "return.received",
     ]  # fmt: skip
 
@@ -116,6 +116,6 @@ async def test_each_receipt_for_a_return_emits_an_event(paid: PaidShop) -> None:
         assert result["grant"] == number
     result = await paid.did(paid.staff, f"{return_path}/receive", {"note": "it was worn", "refund_amount": 0})
     assert result["grant"] == 2  # the newest grant
-    event_types = [type_ for type_ in await paid.types_of(order) if "received" in type_]
+    event_types = [type_ for type_ in await paid.event_types(order) if "received" in type_]
     assert event_types == ["return.partially_received", "return.partially_received", "return.received"]
     await paid.becomes(order, refunded=2 * 1250)

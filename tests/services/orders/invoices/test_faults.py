@@ -22,7 +22,7 @@ from services.orders.rules import refund_rules
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from tests.services.orders.invoices.test_invoices import ADDRESS, all_jobs, export_rows, paid, record_sale, run_job
-from tests.support.shop.job_runs import decode_job, run_of
+from tests.support.shop.job_runs import create_job_run, decode_job
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import problem
 
@@ -39,7 +39,7 @@ async def record_refund(paid: PaidShop, order_id: int, amount: int) -> None:
 async def retry_failed_documents(store: kvstore.Client) -> None:
     for record in await all_jobs(store):
         if b"/failed-documents/" in record.key:
-            await OrderJobs(store).handlers["failed-documents"](run_of(store, Service.ORDERS, record))
+            await OrderJobs(store).handlers["failed-documents"](create_job_run(store, Service.ORDERS, record))
 
 
 async def test_invoice_can_be_reissued_with_a_corrected_name(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -21,7 +21,7 @@ from services.orders.rules.fulfilment_rules import RETURNS_MAX, SHIPMENTS_MAX
 from services.orders.staff import search
 from services.shared.problems import Problem
 from tests.services.orders.test_delivery_addresses import run_erasure
-from tests.support.shop.many_products import LONGEST_ITEM_NAME, LONGEST_NAME, SKUS, each, stock_all
+from tests.support.shop.many_products import LONGEST_ITEM_NAME, LONGEST_NAME, SKUS, lines_for_all_skus, stock_all
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import problem
 
@@ -62,7 +62,9 @@ async def test_largest_order_completes_with_maximum_shipments_and_returns(
     await stock_all(store, description="😀" * 2000)
     async with PaidShop(store, tmp_path) as paid:
         staff, buyer, client = paid.staff, paid.buyer, paid.shop.orders
-        too_large = await paid.say(buyer, "/v1/orders", {"lines": [*each(1), {"sku": "cup", "quantity": 1}]})
+        too_large = await paid.say(
+            buyer, "/v1/orders", {"lines": [*lines_for_all_skus(1), {"sku": "cup", "quantity": 1}]}
+        )
         assert f"send at most {LINES_MAX}" in (await problem(too_large, 422, "invalid_body"))["detail"]
 
         # The cart spells the SKUs in lower case. Ordering it needs an internal retry, because a price changes first.
@@ -72,7 +74,9 @@ async def test_largest_order_completes_with_maximum_shipments_and_returns(
         body = json.dumps({"lines": lines}, ensure_ascii=False)
         filled = await client.patch(f"/v1/carts/{cart['id']}", data=body, headers=json_headers)
         assert (await filled.json())["can_be_ordered"]
-        body = json.dumps({"lines": each(QUANTITY_MAX, name=LONGEST_ITEM_NAME), "ship_to": ADDRESS}, ensure_ascii=False)
+        body = json.dumps(
+            {"lines": lines_for_all_skus(QUANTITY_MAX, name=LONGEST_ITEM_NAME), "ship_to": ADDRESS}, ensure_ascii=False
+        )
         response = await client.post(
             "/v1/orders", data=body, headers={**buyer.once(), "Content-Type": "application/json"}
         )
@@ -102,10 +106,10 @@ async def test_largest_order_completes_with_maximum_shipments_and_returns(
             for _ in range(count - 1):
                 await OrderStore(store).apply(order["id"], rule)
         path = f"/v1/orders/{order['id']}"
-        parcel = {"lines": each(40_000), "carrier": LONGEST_NAME, "tracking": LONGEST_NAME}
+        parcel = {"lines": lines_for_all_skus(40_000), "carrier": LONGEST_NAME, "tracking": LONGEST_NAME}
         last = f"{path}/shipments/{SHIPMENTS_MAX}"
         await paid.did(staff, f"{path}/shipments", parcel)
-        await paid.did(staff, f"{last}/lose", {"lines": each(10_000), "reason": LONGEST_REASON})
+        await paid.did(staff, f"{last}/lose", {"lines": lines_for_all_skus(10_000), "reason": LONGEST_REASON})
         full_order = await OrderStore(store).read(order["id"])
         assert full_order is not None
         draft = Draft(full_order, 0)  # receiving a return and delivering this parcel do not fit in one transaction
@@ -114,17 +118,23 @@ async def test_largest_order_completes_with_maximum_shipments_and_returns(
         )
         with pytest.raises(Problem, match=f"mark shipment {SHIPMENTS_MAX} as delivered first"):
             rules.receive_return(draft, RETURNS_MAX, None, (), None, LONGEST_REASON)
-        await paid.did(staff, f"{last}/take-back", {"restocked": each(20_000), "reason": LONGEST_REASON})
+        await paid.did(staff, f"{last}/take-back", {"restocked": lines_for_all_skus(20_000), "reason": LONGEST_REASON})
         last = f"{path}/returns/{RETURNS_MAX}"
-        await paid.did(buyer, f"{path}/returns", {"lines": each(1000), "reason": LONGEST_REASON})
+        await paid.did(buyer, f"{path}/returns", {"lines": lines_for_all_skus(1000), "reason": LONGEST_REASON})
         await paid.did(staff, f"{last}/approve", {"note": LONGEST_REASON})
         await paid.did(
-            staff, f"{last}/receive", {"received": each(1000), "restocked": each(1000), "note": LONGEST_REASON}
+            staff,
+            f"{last}/receive",
+            {"received": lines_for_all_skus(1000), "restocked": lines_for_all_skus(1000), "note": LONGEST_REASON},
         )
         await paid.becomes(order, payment_status="partially_refunded")
         assert len((await paid.get(f"{path}/overview", staff))["returns"]) == RETURNS_MAX
         await run_erasure(paid)
-        await paid.did(staff, f"{path}/cancel-lines", {"lines": each(QUANTITY_MAX - 30_000), "reason": LONGEST_REASON})
+        await paid.did(
+            staff,
+            f"{path}/cancel-lines",
+            {"lines": lines_for_all_skus(QUANTITY_MAX - 30_000), "reason": LONGEST_REASON},
+        )
         await paid.becomes(order, state="completed")
         assert (await paid.get(f"{path}/details", staff))["ship_to"] is None
         report = await audit(store, paid.books)

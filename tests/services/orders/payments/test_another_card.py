@@ -78,7 +78,7 @@ async def test_double_submission_charges_once(paid: PaidShop) -> None:
     await paid.paid(order)
     duplicate = await paid.say(paid.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"})
     await problem(duplicate, 409, "payment_in_progress")
-    paid._working = [paid.start_worker()]
+    paid._worker_tasks = [paid.start_worker()]
     await _assert_paid_once(paid, order)
 
 
@@ -104,7 +104,7 @@ async def test_second_card_is_not_charged_if_first_was_captured(paid: PaidShop) 
     (charge,) = await paid.charges()
     assert charge.captured == 2500
     await paid.paid(order)
-    paid._working = [paid.start_worker()]
+    paid._worker_tasks = [paid.start_worker()]
     await _assert_paid_once(paid, order)
     first, second = await paid.get(f"/v1/orders/{order['id']}/payments")
     assert (first["state"], second["state"], second["failure"]) == ("captured", "failed", "withdrawn")
@@ -124,7 +124,7 @@ async def test_second_card_waits_until_first_payment_is_resolved(paid: PaidShop)
     await paid.stop_workers()
     async with aiohttp.ClientSession() as session:
         paid.provider = _VoidRejectingProvider(session, str(paid.psp.make_url("")), API_KEY, [WEBHOOK_SECRET])
-        paid._working = [paid.start_worker()]
+        paid._worker_tasks = [paid.start_worker()]
         order = await paid.placed()
         payment = await _start_bank_challenge(paid, order)
         await paid.paid(order)
@@ -149,4 +149,4 @@ async def test_cancelling_an_order_also_ends_its_queued_payment(paid: PaidShop) 
     await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
     await paid.becomes(order, state="cancelled")
     assert all(charge.captured == charge.refunded for charge in await paid.charges())
-    assert await paid.stock_of("cup") == (10, 0, 0)
+    assert await paid.stock_levels("cup") == (10, 0, 0)

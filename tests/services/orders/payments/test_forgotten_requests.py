@@ -27,7 +27,7 @@ def _no_webhooks(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_refund_lost_in_restore_is_neither_misattributed_nor_repeated(
     store: kvstore.Client, tmp_path: Path, name: str, forgets_keys: bool, amount: int
 ) -> None:
-    async with fake_stripe() as fake, PaidShop(store, tmp_path, others=[fake.provider]) as paid:
+    async with fake_stripe() as fake, PaidShop(store, tmp_path, extra_providers=[fake.provider]) as paid:
         await paid.shop.stock(paid.staff, "cup", 10, price=1000)
         order = await paid.placed()
         path, provider = f"/v1/orders/{order['id']}", fake.provider() if name == "stripe" else paid.books

@@ -55,7 +55,7 @@ async def ended_order(paid: PaidShop, how: str = "expired", **fields: Any) -> Bo
     order = await place_order(paid, payment={"provider": "bank_transfer"}, **fields)
     await paid.payment_becomes(order, "requires_action")
     if how == "expired":
-        await paid.end_time_to_pay(order)
+        await paid.expire_payment_deadline(order)
     else:
         await paid.did(getattr(paid, how), path(order, "/cancel"), {"reason": "not paid"})
     return await paid.becomes(order, state="expired" if how == "expired" else "cancelled")
@@ -77,7 +77,7 @@ async def test_accepting_late_transfer_confirms_the_order(paid: PaidShop, how: s
     assert (await accept(paid, order)).status == 200
     await paid.becomes(order, state="confirmed", payment_status="paid", cancel_reason=None)
     await wait_for_attention(paid, order)
-    assert (await paid.stock_of("cup"), await coupon_uses(paid)) == ((98, 0, 2), 1)
+    assert (await paid.stock_levels("cup"), await coupon_uses(paid)) == ((98, 0, 2), 1)
     await problem(await accept(paid, order), 409, "order_state")
     await issue_all(paid.shop.store)
     assert [document["total"] for document in await paid.get(path(order, "/documents"))] == [1800]
@@ -101,7 +101,7 @@ async def test_late_transfer_is_rejected_if_stock_or_coupon_ran_out(paid: PaidSh
             await problem(await accept(paid, order), 409, "insufficient_stock")
             assert (await paid.becomes(order, state="expired"))["captured"] == 0
     assert (await accept(paid, order)).status == 200
-    assert await paid.stock_of("cup") == (0, 2, 2)
+    assert await paid.stock_levels("cup") == (0, 2, 2)
 
 
 async def test_late_transfer_is_rejected_if_customer_cancelled_or_was_erased(paid: PaidShop) -> None:

@@ -18,7 +18,7 @@ from services.shared.store.owners import Service
 from services.shared.work import jobs
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
-from tests.support.shop.job_runs import decode_job, run_of, write_of
+from tests.support.shop.job_runs import create_job_run, decode_job, job_put
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET
 from tests.support.shop.shop import problem
@@ -112,7 +112,7 @@ async def test_refund_at_provider_counts_towards_cancellation_refund(paid: PaidS
     await paid.stop_workers()
     await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
     await _act_at_provider(paid, "refunds", {"amount": amount, "currency": "EUR"})
-    paid._working = [paid.start_worker()]
+    paid._worker_tasks = [paid.start_worker()]
     if amount < 2500:  # the provider rejected the full refund, so staff retry for the remainder
         await _wait_for_attention(paid, order, "refunded_at_provider")
         await paid.did(paid.staff, f"/v1/orders/{order['id']}/grants/1/pay", {"via": "provider"})
@@ -205,17 +205,17 @@ async def test_customer_can_pay_again_after_hold_is_lost(paid: PaidShop, scenari
         await paid.stop_workers()
         await _act_at_provider(paid, "lapse", api="control")
         await paid.did(paid.staff, f"{path}/payments/1/capture", {})
-        paid._working = [paid.start_worker()]
+        paid._worker_tasks = [paid.start_worker()]
     reopened = await paid.becomes(order, state="pending_payment", payment_status="none")
     assert reopened["expires_at"] > order["created_at"]
     await _wait_for_attention(paid, order, "hold_lost")
-    assert await paid.stock_of("cup") == (8, 2, 0)
+    assert await paid.stock_levels("cup") == (8, 2, 0)
     first = await paid.get(f"{path}/payments/1")
     assert (first["state"], first["failure"]) == ("voided", "hold_lost")
     await _assert_audit_clean(paid)
     await paid.paid(order)
     await paid.becomes(order, state="confirmed", payment_status="paid")
-    assert await paid.stock_of("cup") == (8, 0, 2)
+    assert await paid.stock_levels("cup") == (8, 0, 2)
     await paid.did(paid.staff, f"{path}/shipments", SHIPMENT)
     await _assert_audit_clean(paid)
 
@@ -234,7 +234,7 @@ async def test_hold_reported_as_declined_is_treated_as_lost(paid: PaidShop) -> N
     await paid.stop_workers()
     url = str(paid.psp.make_url(""))
     paid.provider = _DecliningProvider(paid.session, url, API_KEY, [WEBHOOK_SECRET], timeout_s=PATIENCE_S)
-    paid._working = [paid.start_worker()]
+    paid._worker_tasks = [paid.start_worker()]
     order = await _paid_order(paid, capture="manual")
     await _act_at_provider(paid, "lapse", api="control")
     await paid.becomes(order, state="pending_payment")
@@ -263,7 +263,7 @@ async def test_order_expires_if_not_paid_again_after_hold_is_lost(
     order = await _paid_order(paid, capture="manual")
     await _act_at_provider(paid, "lapse", api="control")
     await paid.becomes(order, state="expired")
-    assert await paid.stock_of("cup") == (10, 0, 0)
+    assert await paid.stock_levels("cup") == (10, 0, 0)
     await _assert_audit_clean(paid)
 
 
@@ -330,10 +330,10 @@ async def test_reconciliation_skips_orders_past_the_chargeback_window(
         await paid.stop_workers()
         monkeypatch.setattr(reconciliation_rounds, "CHARGEBACK_WINDOW_MS", 0)
         job = unstable.Job(reconciliation_rounds.RECONCILE_JOB, "completed", 1, 1)
-        await store.txn(success=[write_of(job)])
-        record = await store.get(write_of(job).key)
+        await store.txn(success=[job_put(job)])
+        record = await store.get(job_put(job).key)
         assert record is not None
-        await reconciliation_rounds.reconcile_page(store, run_of(store, Service.ORDERS, record))
+        await reconciliation_rounds.reconcile_page(store, create_job_run(store, Service.ORDERS, record))
         (remaining,) = (await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
         assert decode_job(remaining.value).kind == reconciliation_rounds.RECONCILE_JOB
 
@@ -350,7 +350,7 @@ async def test_failed_lookup_is_retried_unless_it_is_periodic(paid: PaidShop, is
     await store.txn(success=[enqueue])
     # Nothing listens on port 1.
     paid.provider = SandboxProvider(paid.session, "http://127.0.0.1:1", API_KEY, [WEBHOOK_SECRET])
-    paid._working = [paid.start_worker()]
+    paid._worker_tasks = [paid.start_worker()]
 
     async def is_job_done() -> bool:
         return await store.get(enqueue.key) is None
@@ -378,7 +378,7 @@ async def test_repeated_requests_during_provider_outage_leave_one_job(
         await store.delete(record.key)
     # Nothing listens on port 1.
     paid.provider = SandboxProvider(paid.session, "http://127.0.0.1:1", API_KEY, [WEBHOOK_SECRET])
-    paid._working = [paid.start_worker()]
+    paid._worker_tasks = [paid.start_worker()]
 
     async def is_job_done() -> bool:
         return await store.get(jobs.queue_of(Service.ORDERS).key("payment", f"{order['id']}-1", 0)) is None

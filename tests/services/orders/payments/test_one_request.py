@@ -57,10 +57,10 @@ async def test_sale_is_idempotent_and_needs_one_provider_call_and_no_read(paid: 
     replay = await paid.shop.orders.post("/v1/orders", json=sale(), headers=headers)
     assert (replay.status, await replay.read()) == (201, await first.read())
     history = ["order.pending_payment", "payment.authorising", "payment.captured", "order.confirmed"]
-    assert await paid.types_of(order) == history
+    assert await paid.event_types(order) == history
     log = await EVENT_LOG.read(paid.shop.store, "", 100)
     assert [event.type for event in log.events if event.subject.startswith("orders/")] == ["order.placed", *history[1:]]
-    assert await paid.stock_of("cup") == (8, 0, 2)
+    assert await paid.stock_levels("cup") == (8, 0, 2)
     await assert_audit_clean(paid)
 
 

@@ -33,19 +33,19 @@ from tests.support.shop.shop import problem
 
 async def test_order_is_paid_shipped_delivered_and_completed(paid: PaidShop) -> None:
     order = await paid.placed({"cup": 2, "pot": 1})
-    assert await paid.stock_of("cup") == (8, 2, 0)
+    assert await paid.stock_levels("cup") == (8, 2, 0)
     payment = await paid.paid(order)
     assert (payment["state"], payment["amount"], payment["attempt"]) == ("authorising", 6500, 1)
     order = await paid.becomes(order, state="confirmed", payment_status="paid")
     assert (order["authorised"], order["captured"], order["expires_at"]) == (6500, 6500, None)
-    assert await paid.stock_of("cup") == (8, 0, 2)
+    assert await paid.stock_levels("cup") == (8, 0, 2)
 
     path = f"/v1/orders/{order['id']}"
     first_parcel = {"lines": [{"sku": "cup", "quantity": 1}], "carrier": "Post", "tracking": "P 1"}
     shipment = await paid.did(paid.staff, f"{path}/shipments", first_parcel)
     assert shipment["state"] == "shipped"
     assert (await paid.get(path))["fulfilment_status"] == "partial"
-    assert await paid.stock_of("cup") == (8, 0, 1)
+    assert await paid.stock_levels("cup") == (8, 0, 1)
     second_parcel = {
         "lines": [{"sku": "cup", "quantity": 1}, {"sku": "pot", "quantity": 1}],
         "carrier": "Post",
@@ -58,8 +58,8 @@ async def test_order_is_paid_shipped_delivered_and_completed(paid: PaidShop) -> 
     await paid.did(paid.staff, f"{path}/shipments/2/deliver")
     order = await paid.get(path)
     assert (order["state"], order["fulfilment_status"]) == ("completed", "delivered")
-    assert await paid.stock_of("cup") == (8, 0, 0)
-    assert await paid.types_of(order) == [
+    assert await paid.stock_levels("cup") == (8, 0, 0)
+    assert await paid.event_types(order) == [
         "order.pending_payment", "payment.authorising", "payment.captured", "order.confirmed", "shipment.shipped",
         "shipment.shipped", "shipment.delivered", "shipment.delivered", "order.completed",
     ]  # fmt: skip
@@ -96,7 +96,7 @@ async def test_goodwill_refund_and_return_refund_add_up(paid: PaidShop) -> None:
     updated = await paid.becomes(order, refunded=500 + 1250)
     assert updated["return_status"] == "received"
     assert updated["lines"][0]["returned"] == 1
-    assert await paid.stock_of("cup") == (9, 0, 0)
+    assert await paid.stock_levels("cup") == (9, 0, 0)
     (charge,) = await paid.charges()
     assert (charge.captured, charge.refunded) == (2500, 1750)
 
@@ -220,7 +220,7 @@ async def test_payment_and_refund_stay_pending_while_api_key_is_invalid(paid: Pa
         paid.provider = SandboxProvider(
             paid.session, str(server.make_url("")), "sk_wrong", [WEBHOOK_SECRET], timeout_s=0.5
         )
-        paid._working = [paid.start_worker()]
+        paid._worker_tasks = [paid.start_worker()]
         await paid.did(paid.staff, f"/v1/orders/{order['id']}/refunds", {"reason": "late", "amount": 10})
         other = await paid.placed({"cup": 1})
         await paid.paid(other)
@@ -233,7 +233,7 @@ async def test_payment_and_refund_stay_pending_while_api_key_is_invalid(paid: Pa
         assert (await paid.get(f"/v1/orders/{other['id']}/payments/1"))["failure"] is None
         await paid.stop_workers()
     paid.provider = original_provider
-    paid._working = [paid.start_worker()]
+    paid._worker_tasks = [paid.start_worker()]
     await paid.becomes(order, refunded=10)
     await paid.becomes(other, payment_status="paid")
 
@@ -242,7 +242,7 @@ async def test_cancelling_unpaid_order_releases_stock_and_is_final(paid: PaidSho
     order = await paid.placed()
     cancelled = await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
     assert cancelled["state"] == "cancelled"
-    assert await paid.stock_of("cup") == (10, 0, 0)
+    assert await paid.stock_levels("cup") == (10, 0, 0)
     late = await paid.say(paid.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"})
     await problem(late, 409, "order_state")
     twice = await paid.say(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "again"})
@@ -256,7 +256,7 @@ async def test_cancelling_paid_order_refunds_or_voids_the_charge(paid: PaidShop,
     await paid.becomes(order, payment_status=status)
     await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
     cancelled = await paid.becomes(order, state="cancelled")
-    assert await paid.stock_of("cup") == (10, 0, 0)
+    assert await paid.stock_levels("cup") == (10, 0, 0)
     (charge,) = await paid.charges()
     if capture == "automatic":
         assert (charge.captured, charge.refunded, cancelled["payment_status"]) == (2500, 2500, "refunded")
@@ -270,7 +270,7 @@ async def test_cancelling_during_payment_leaves_nothing_charged_or_held(paid: Pa
     await paid.paid(order, token)
     await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
     await paid.becomes(order, state="cancelled")
-    assert await paid.stock_of("cup") == (10, 0, 0)
+    assert await paid.stock_levels("cup") == (10, 0, 0)
     for charge in await paid.charges():
         assert charge.captured == charge.refunded
         assert charge.is_voided or charge.captured or not charge.authorised
@@ -289,7 +289,7 @@ async def test_only_unshipped_lines_can_be_cancelled(paid: PaidShop) -> None:
     await paid.becomes(order, refunded=8000)
     await paid.did(paid.staff, f"{path}/shipments/1/deliver")
     await paid.becomes(order, state="completed", payment_status="partially_refunded")
-    assert await paid.stock_of("pot") == (3, 0, 0)  # the broken units are not restocked
+    assert await paid.stock_levels("pot") == (3, 0, 0)  # the broken units are not restocked
 
 
 async def test_failed_refund_flags_order_for_attention(paid: PaidShop) -> None:
@@ -335,7 +335,7 @@ async def test_cancellation_completes_once_staff_settle_the_failed_refund(paid: 
     assert (refund["state"], refund["note"], refund["grant"]) == ("settled_outside", "by transfer", 1)
     cancelled = await paid.get(path)
     assert (cancelled["state"], cancelled["payment_status"], cancelled["refunded"]) == ("cancelled", "refunded", 2500)
-    assert await paid.stock_of("cup") == (10, 0, 0)
+    assert await paid.stock_levels("cup") == (10, 0, 0)
     await problem(await paid.say(paid.staff, f"{path}/grants/1/pay", settlement), 409, "order_state")
     report = await audit(paid.shop.store, paid.books)
     assert report.is_clean, report.violations
@@ -369,10 +369,10 @@ async def test_unpaid_order_expires(store: kvstore.Client, tmp_path: Path) -> No
     async with PaidShop(store, tmp_path, workers=0, pay_within_s=0.3) as paid:
         await paid.shop.stock(paid.staff, "cup", 10)
         order = await paid.placed()
-        assert await paid.stock_of("cup") == (8, 2, 0)
+        assert await paid.stock_levels("cup") == (8, 2, 0)
         paid.start_workers(1)
         await paid.becomes(order, state="expired")
-        assert await paid.stock_of("cup") == (10, 0, 0)
+        assert await paid.stock_levels("cup") == (10, 0, 0)
         late = await paid.say(paid.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"})
         await problem(late, 409, "order_state")
 
@@ -383,9 +383,9 @@ async def test_order_expires_if_bank_challenge_is_abandoned(store: kvstore.Clien
         order = await paid.placed()
         await paid.paid(order, "tok_requires_action")
         await paid.payment_becomes(order, "requires_action")
-        await paid.end_time_to_pay(order)
+        await paid.expire_payment_deadline(order)
         await paid.becomes(order, state="expired")
-        assert await paid.stock_of("cup") == (10, 0, 0)
+        assert await paid.stock_levels("cup") == (10, 0, 0)
         assert (await paid.payment_becomes(order, "voided"))["action_url"] is None
 
 
@@ -404,7 +404,7 @@ async def test_payment_approved_before_deadline_counts_even_if_detected_late(
         ) as response:
             assert response.status < 400
         assert (await paid.get(f"/v1/orders/{order['id']}"))["state"] == "pending_payment"
-        await paid.end_time_to_pay(order)
+        await paid.expire_payment_deadline(order)
         paid.start_workers(1)
         await paid.becomes(order, state="confirmed", payment_status="paid")
 
@@ -446,13 +446,13 @@ async def test_payment_in_progress_at_deadline_still_counts(store: kvstore.Clien
         await paid.shop.stock(paid.staff, "cup", 10)
         order = await paid.placed()
         await paid.paid(order, "tok_pending")
-        await paid.end_time_to_pay(order)
+        await paid.expire_payment_deadline(order)
         other = await paid.placed()
         await paid.paid(other, "tok_pending_declined")
-        await paid.end_time_to_pay(other)
+        await paid.expire_payment_deadline(other)
         await paid.becomes(order, state="confirmed")
         await paid.becomes(other, state="expired")
-        assert await paid.stock_of("cup") == (8, 0, 2)
+        assert await paid.stock_levels("cup") == (8, 0, 2)
 
 
 @pytest.mark.parametrize(
@@ -478,7 +478,7 @@ async def test_free_order_is_confirmed_immediately(paid: PaidShop) -> None:
     await paid.shop.stock(paid.staff, "sample", 3, price=0)
     order = await paid.placed({"sample": 1})
     assert (order["state"], order["payment_status"]) == ("confirmed", "paid")
-    assert await paid.stock_of("sample") == (2, 0, 1)
+    assert await paid.stock_levels("sample") == (2, 0, 1)
     shipping = {"lines": [{"sku": "sample", "quantity": 1}], "carrier": "Post", "tracking": "P"}
     await paid.did(paid.staff, f"/v1/orders/{order['id']}/shipments", shipping)
     await paid.did(paid.staff, f"/v1/orders/{order['id']}/shipments/1/deliver")
@@ -545,7 +545,7 @@ async def test_order_with_dead_lettered_job_is_flagged_and_can_be_cancelled(
             assert response.status == 200, await response.text()
         await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "it takes too long"})
         await paid.becomes(order, state="cancelled")
-        assert await paid.stock_of("cup") == (10, 0, 0)
+        assert await paid.stock_levels("cup") == (10, 0, 0)
         assert not await has_dead_letter()
 
 
@@ -593,7 +593,7 @@ async def test_external_capture_satisfies_our_capture_request(paid: PaidShop) ->
     await paid.stop_workers()  # or a worker might detect it before staff request the capture
     await _act_at_provider(paid, "captures", {"amount": 2500, "currency": "EUR"})
     await paid.did(paid.staff, f"/v1/orders/{order['id']}/payments/1/capture", {})
-    paid._working = [paid.start_worker()]
+    paid._worker_tasks = [paid.start_worker()]
     await paid.becomes(order, payment_status="paid", captured=2500)
     assert (await paid.get(f"/v1/orders/{order['id']}/details", paid.staff))["needs_attention"] is None
 
@@ -608,7 +608,7 @@ async def test_external_capture_is_refunded_on_cancellation(paid: PaidShop, amou
     await paid.becomes(order, state="cancelled", captured=amount, refunded=amount)
     (charge,) = await paid.charges()
     assert (charge.captured, charge.refunded) == (amount, amount)
-    assert await paid.stock_of("cup") == (10, 0, 0)
+    assert await paid.stock_levels("cup") == (10, 0, 0)
     report = await audit(paid.shop.store, paid.books)
     assert report.is_clean, report.violations
 
@@ -633,7 +633,7 @@ async def test_order_with_rejected_capture_is_flagged_and_can_be_cancelled(paid:
     assert (await paid.get(f"{path}/payments/1"))["state"] == "authorised"
     await paid.did(paid.buyer, f"{path}/cancel", {"reason": "no"})
     await paid.becomes(order, state="cancelled")
-    assert await paid.stock_of("cup") == (10, 0, 0)
+    assert await paid.stock_levels("cup") == (10, 0, 0)
 
 
 @pytest.mark.parametrize("has_queued_capture", [False, True])

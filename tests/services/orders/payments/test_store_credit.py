@@ -59,7 +59,7 @@ async def paid(store: kvstore.Client, second_store: kvstore.Client, tmp_path: Pa
 
 
 async def balance(paid: PaidShop) -> list[tuple[int, int]]:
-    response = await paid.shop.users.get(f"/v1/users/{paid.buyer.id}/credit", headers=paid.staff.at_users)
+    response = await paid.shop.users.get(f"/v1/users/{paid.buyer.id}/credit", headers=paid.staff.account_headers)
     return [(entry["available"], entry["held"]) for entry in (await response.json())["balances"]]
 
 
@@ -131,7 +131,7 @@ async def test_credit_is_spent_once_and_only_in_its_currency(paid: PaidShop) -> 
 
 async def test_credit_requests_and_responses_are_authenticated(paid: PaidShop) -> None:
     body = encode(CreditRequest("1:1:refund", CreditOperation.GRANT, 1000, "EUR", paid.buyer.id))
-    for headers in ((await paid.shop.admin()).at_users, sign(paid.shop.secrets, "1", body, time.time())):
+    for headers in ((await paid.shop.admin()).account_headers, sign(paid.shop.secrets, "1", body, time.time())):
         await problem(await paid.shop.users.post(REQUESTS_PATH, data=body, headers=headers), 400, "invalid_webhook")
     assert await balance(paid) == []
 
@@ -252,7 +252,9 @@ async def test_revoking_credit_already_spent_leaves_a_negative_balance(paid: Pai
     order = await buy(paid, 1, "store_credit")
     await reconcile(paid.shop.store, paid.shop.store_of_users)
     assert (await balance(paid), await violations(paid)) == ([(-1000, 0)], {})
-    entries = await (await paid.shop.users.get("/v1/users/me/credit-entries", headers=paid.buyer.at_users)).json()
+    entries = await (
+        await paid.shop.users.get("/v1/users/me/credit-entries", headers=paid.buyer.account_headers)
+    ).json()
     assert [entries["data"][0][name] for name in ("operation", "order_id", "amount")] == ["correction", 1, -1500]
     await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "x"})
     await paid.becomes(order, state="cancelled")

@@ -23,7 +23,7 @@ from services.orders.rules import cancellation_rules
 from services.orders.rules.draft import Draft
 from services.shared.problems import Problem
 from services.shared.store.ids import timestamp
-from tests.support.shop.shop import NO_BUDGET, Person, Shop, problem
+from tests.support.shop.shop import UNLIMITED_BUDGET, Person, Shop, problem
 
 TABLES: dict[str, Any] = {
     "home": "DE",
@@ -222,7 +222,7 @@ def test_current_tax_rate_and_cheapest_eligible_shipping_apply() -> None:
 
 async def test_cancellation_or_expiry_releases_a_coupon_exactly_once(seller: Seller) -> None:
     shop, ada, bob = seller.shop, await seller.shop.customer(), await seller.shop.customer()
-    await shop.store.txn(success=[NO_BUDGET])
+    await shop.store.txn(success=[UNLIMITED_BUDGET])
     await seller.set("coupons/ONCE", percent=10, limit=2, customer_limit=1)
     assert (await seller.quote(coupon="ONCE"))["problem"] == "coupon_needs_account"
     first = await (await seller.order(ada, coupon="ONCE")).json()
@@ -248,7 +248,7 @@ async def test_cancellation_or_expiry_releases_a_coupon_exactly_once(seller: Sel
 async def test_500_concurrent_buyers_redeem_exactly_100_coupons(
     seller: Seller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await seller.shop.store.txn(success=[NO_BUDGET])
+    await seller.shop.store.txn(success=[UNLIMITED_BUDGET])
     await seller.set("coupons/HUNDRED", percent=10, limit=100, customer_limit=1)
     buyers = [await seller.shop.customer() for _ in range(500)]
     await seller.quote(coupon="HUNDRED")  # warms the cache of price tables

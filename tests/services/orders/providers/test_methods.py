@@ -82,7 +82,7 @@ async def test_payment_methods_are_limited_to_amounts_they_support(paid: PaidSho
     ):
         body = {"lines": [{"sku": "pin", "quantity": 1}], "payment": payment}
         await problem(await paid.say(paid.buyer, "/v1/orders", body), 422, code)
-    assert await paid.stock_of("pin") == (5, 0, 0)
+    assert await paid.stock_levels("pin") == (5, 0, 0)
 
 
 @pytest.mark.parametrize(("provider", "field"), [("sandbox_page", "action_url"), ("sandbox_qr", "action_qr")])
@@ -99,12 +99,12 @@ async def test_payment_after_expiry_is_refunded_and_flagged(
     paid: PaidShop, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     order, _ = await start_payment(paid, "sandbox_qr")
-    await paid.end_time_to_pay(order)
+    await paid.expire_payment_deadline(order)
     await paid.becomes(order, state="expired")
     await control_sandbox(paid, f"charges/{(await paid.charges())[0].id}/pay-late")
     await paid.becomes(order, state="expired", captured=TOTAL, refunded=TOTAL)
     await wait_for_attention(paid, order, "late_capture")
-    assert await paid.stock_of("cup") == (100, 0, 0)
+    assert await paid.stock_levels("cup") == (100, 0, 0)
     # The refund fails later, and its webhook is lost.
     monkeypatch.setattr(Webhooks, "deliver", lambda *_: None)
     monkeypatch.setattr(reconciliation_rounds, "PAGE_DELAY_MS", 10)
@@ -242,7 +242,7 @@ async def test_auto_delivered_cash_parcel_stays_unpaid_and_returnable(
     await paid.did(paid.staff, path(order, "/returns/1/receive"), {"note": "x", "restocked": PARCEL["lines"]})
     await paid.did(paid.staff, path(order, "/cancel"), {"reason": "never paid"})
     await paid.becomes(order, state="cancelled", captured=0, refunded=0)
-    assert await paid.stock_of("cup") == (100, 0, 0)
+    assert await paid.stock_levels("cup") == (100, 0, 0)
 
 
 async def order_with_refund_due(paid: PaidShop, *, is_completed: bool) -> Body:
@@ -286,7 +286,7 @@ async def test_staff_can_write_off_cash_on_delivery(paid: PaidShop) -> None:
     await problem(await paid.say(paid.buyer, path(order, "/write-off"), body), 403, "forbidden")
     await paid.did(paid.staff, path(order, "/write-off"), body)
     await paid.becomes(order, state="cancelled")
-    assert await paid.stock_of("cup") == (99, 0, 0)
+    assert await paid.stock_levels("cup") == (99, 0, 0)
     late = await paid.say(paid.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "1"})
     await problem(late, 409, "order_state")
 

@@ -38,7 +38,7 @@ from services.orders.providers.provider import (
 )
 from services.shared.events.signatures import TOLERANCE_S, new_secret, sign
 from tests.support.rig.cluster import free_ports
-from tests.support.shop.psp import Psp, a_payment, of
+from tests.support.shop.psp import Psp, operation_key, payment_request
 
 NOW_S = 1_800_000_000.5
 SECRET = new_secret()
@@ -68,7 +68,7 @@ def test_request_key_format() -> None:
 )
 def test_invalid_provider_request_is_rejected(overrides: dict[str, Any]) -> None:
     with pytest.raises(ValueError):
-        msgspec.structs.replace(a_payment(), **overrides)
+        msgspec.structs.replace(payment_request(), **overrides)
 
 
 def test_charge_with_inconsistent_amounts_is_rejected() -> None:
@@ -85,16 +85,18 @@ def test_charge_with_inconsistent_amounts_is_rejected() -> None:
 async def test_payment_is_authorised_captured_and_refunded(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
         provider: Provider = psp.provider
-        payment = a_payment(amount=1000)
+        payment = payment_request(amount=1000)
         assert await provider.find(Lookup(payment.key)) is None
         authorised = await provider.authorise(payment)
         assert isinstance(authorised, Succeeded)
         charge = authorised.charge
         assert charge == Charge(charge.id, "EUR", 1000, 0, 0)
-        capture = Capture(key=of(payment, Operation.CAPTURE), charge=charge.id, amount=600, currency="EUR")
+        capture = Capture(key=operation_key(payment, Operation.CAPTURE), charge=charge.id, amount=600, currency="EUR")
         assert await provider.capture(capture) == Succeeded(Charge(charge.id, "EUR", 1000, 600, 0))
         for number, total_refunded in ((1, 300), (2, 600)):
-            refund = Refund(key=of(payment, Operation.REFUND, number), charge=charge.id, amount=300, currency="EUR")
+            refund = Refund(
+                key=operation_key(payment, Operation.REFUND, number), charge=charge.id, amount=300, currency="EUR"
+            )
             refunded = await provider.refund(refund)
             assert refunded == Succeeded(Charge(charge.id, "EUR", 1000, 600, total_refunded), f"re_{number:010d}", 300)
             assert await provider.find(Lookup(refund.key)) == refunded
@@ -104,20 +106,20 @@ async def test_payment_is_authorised_captured_and_refunded(tmp_path: Path) -> No
 
 async def test_voided_charge_cannot_be_captured(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
-        payment = a_payment()
+        payment = payment_request()
         charge = await psp.authorised(payment)
-        void = Void(key=of(payment, Operation.VOID), charge=charge.id)
+        void = Void(key=operation_key(payment, Operation.VOID), charge=charge.id)
         voided = Succeeded(msgspec.structs.replace(charge, is_voided=True))
         assert await psp.provider.void(void) == voided
         assert await psp.provider.find(Lookup(void.key)) == voided
         assert await psp.provider.find(Lookup(payment.key)) == voided
         with pytest.raises(ProviderRefused) as caught:
             await psp.provider.capture(
-                Capture(key=of(payment, Operation.CAPTURE), charge=charge.id, amount=1, currency="EUR")
+                Capture(key=operation_key(payment, Operation.CAPTURE), charge=charge.id, amount=1, currency="EUR")
             )
         assert caught.value.code == "charge_state"
         assert not caught.value.is_retryable
-        assert await psp.provider.find(Lookup(of(payment, Operation.CAPTURE))) is None
+        assert await psp.provider.find(Lookup(operation_key(payment, Operation.CAPTURE))) is None
 
 
 @pytest.mark.parametrize(
@@ -132,7 +134,7 @@ async def test_voided_charge_cannot_be_captured(tmp_path: Path) -> None:
 )
 async def test_declined_payment_reports_its_decline_code(tmp_path: Path, token: str, code: DeclineCode) -> None:
     async with Psp(tmp_path) as psp:
-        payment = a_payment(token)
+        payment = payment_request(token)
         result = await psp.provider.authorise(payment)
         assert isinstance(result, Declined)
         assert result.code is code
@@ -141,18 +143,18 @@ async def test_declined_payment_reports_its_decline_code(tmp_path: Path, token: 
 
 async def test_pending_payments_and_refunds_settle_later(tmp_path: Path) -> None:
     async with Psp(tmp_path, settle_ms=600_000) as psp:
-        good, bad = a_payment("tok_pending"), a_payment("tok_pending_declined")
+        good, bad = payment_request("tok_pending"), payment_request("tok_pending_declined")
         for payment in (good, bad):
             pending = await psp.provider.authorise(payment)
             assert isinstance(pending, Pending)
             assert await psp.provider.find(Lookup(payment.key)) == pending
         refunds = []
         for token in ("tok_refund_pending", "tok_refund_fails"):
-            payment = a_payment(token)
+            payment = payment_request(token)
             charge = await psp.authorised(payment)
             charge_args: dict[str, Any] = {"charge": charge.id, "amount": 1000, "currency": "EUR"}
-            await psp.provider.capture(Capture(key=of(payment, Operation.CAPTURE), **charge_args))
-            refunds.append(of(payment, Operation.REFUND))
+            await psp.provider.capture(Capture(key=operation_key(payment, Operation.CAPTURE), **charge_args))
+            refunds.append(operation_key(payment, Operation.REFUND))
             refund = await psp.provider.refund(Refund(key=refunds[-1], **charge_args))
             assert refund == Pending(charge.id, f"re_{len(refunds):010d}", 1000)
         assert (await psp.ask("POST", "/control/settle"))[1] == {"settled": 4}
@@ -170,7 +172,7 @@ async def test_pending_payments_and_refunds_settle_later(tmp_path: Path) -> None
 async def test_payment_requiring_action_follows_the_first_decision(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
         for decision, result_type in (("approve", Succeeded), ("refuse", Declined)):
-            payment = a_payment("tok_requires_action")
+            payment = payment_request("tok_requires_action")
             result = await psp.provider.authorise(payment)
             assert isinstance(result, RequiresAction)
             async with psp.session.get(result.url) as page:
@@ -187,10 +189,10 @@ async def test_payment_requiring_action_follows_the_first_decision(tmp_path: Pat
 
 async def test_voided_payment_cannot_be_approved_by_customer(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
-        payment = a_payment("tok_requires_action")
+        payment = payment_request("tok_requires_action")
         result = await psp.provider.authorise(payment)
         assert isinstance(result, RequiresAction)
-        await psp.provider.void(Void(key=of(payment, Operation.VOID), charge=result.charge_id))
+        await psp.provider.void(Void(key=operation_key(payment, Operation.VOID), charge=result.charge_id))
         async with psp.session.post(result.url, data={"decision": "approve"}) as response:
             assert "voided" in await response.text()
         outcome = await psp.provider.find(Lookup(payment.key))
@@ -202,7 +204,7 @@ async def test_charge_listing_is_paginated(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setattr(adapter, "LIST_MAX", 2)
     async with Psp(tmp_path) as psp:
         books: Books = psp.provider
-        payments = [a_payment() for _ in range(5)]
+        payments = [payment_request() for _ in range(5)]
         for payment in payments:
             await psp.authorised(payment)
         keys: list[str] = []
@@ -217,7 +219,7 @@ async def test_charge_listing_is_paginated(tmp_path: Path, monkeypatch: pytest.M
 
 async def test_sandbox_webhooks_are_verified_and_parsed(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
-        payment = a_payment()
+        payment = payment_request()
         charge = await psp.authorised(payment)
         await psp.merchant.has(1)
         headers, body = psp.merchant.taken[0]
@@ -258,7 +260,7 @@ async def test_signed_but_malformed_webhooks_are_rejected() -> None:
 async def test_invalid_api_key_rejects_requests_and_leaves_lookups_unknown(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
         unauthorised = psp.connect(api_key="sk_other")
-        payment = a_payment()
+        payment = payment_request()
         with pytest.raises(ProviderRefused) as rejected:
             await unauthorised.authorise(payment)
         assert rejected.value.code == "unauthorised"
@@ -317,7 +319,7 @@ OPERATION = b'{"kind":"%s","http_status":201,"charge":%s,"refund":null}'
 async def test_ambiguous_response_raises_provider_unknown(status: int, body: bytes, code: str) -> None:
     async with stub_provider(status, body, Location="/elsewhere") as (provider, requests):
         with pytest.raises(ProviderUnknown) as caught:
-            await provider.authorise(a_payment())
+            await provider.authorise(payment_request())
         assert caught.value.code == code
         assert len(requests) == 1  # neither retried nor redirected
 
@@ -326,7 +328,7 @@ async def test_ambiguous_response_raises_provider_unknown(status: int, body: byt
 async def test_definite_rejection_raises_provider_refused(status: int, is_retryable: bool) -> None:
     async with stub_provider(status, ERROR) as (provider, requests):
         with pytest.raises(ProviderRefused) as caught:
-            await provider.authorise(a_payment())
+            await provider.authorise(payment_request())
         assert (caught.value.code, caught.value.is_retryable) == ("some_rule", is_retryable)
         assert len(requests) == 1
         with pytest.raises(ProviderUnknown):  # a rejected lookup says nothing about the charge
@@ -335,10 +337,10 @@ async def test_definite_rejection_raises_provider_refused(status: int, is_retrya
 
 async def test_adapter_sends_expected_headers_and_escapes_paths() -> None:
     async with stub_provider(201, OPERATION % (b"authorise", CHARGE % (b"authorised", 5, 0))) as (provider, requests):
-        payment = a_payment()
+        payment = payment_request()
         parent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
         await provider.authorise(payment, traceparent=parent)
-        await provider.void(Void(key=of(payment, Operation.VOID), charge="ch/../1?x"))
+        await provider.void(Void(key=operation_key(payment, Operation.VOID), charge="ch/../1?x"))
         first, second = requests
         assert first.headers["Idempotency-Key"] == payment.key
         assert first.headers["traceparent"] == parent
@@ -352,7 +354,7 @@ async def test_unreachable_provider_raises_provider_unknown() -> None:
     async with aiohttp.ClientSession() as session:
         provider = SandboxProvider(session, f"http://127.0.0.1:{port}", "sk", [SECRET])
         with pytest.raises(ProviderUnknown) as caught:
-            await provider.authorise(a_payment())
+            await provider.authorise(payment_request())
         assert caught.value.code == "connection_lost"
         for call in (provider.find(Lookup("1:1:authorise")), provider.charges(), provider.refunds()):
             with pytest.raises(ProviderUnknown):

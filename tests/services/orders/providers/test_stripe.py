@@ -246,7 +246,7 @@ async def test_delayed_payment_blocks_shipping_and_is_refunded_if_cancelled(
     async def was_requested(pattern: str) -> bool:
         return any(re.search(pattern, exchange.path) for exchange in fake.exchanges)
 
-    async with PaidShop(store, tmp_path, others=[fake.provider]) as paid:
+    async with PaidShop(store, tmp_path, extra_providers=[fake.provider]) as paid:
         order = await order_for_stripe(paid)
         confirm = await fake.pay_by_debit((await paid.payment_becomes(order, "requires_action"))["action_url"])
         assert fake.exchanges[0].parameters["customer_email"] == "ada@example.com"
@@ -268,7 +268,7 @@ async def test_delayed_payment_blocks_shipping_and_is_refunded_if_cancelled(
 async def test_request_is_not_sent_with_different_content_after_erasure(
     fake: FakeStripe, store: kvstore.Client, tmp_path: Path
 ) -> None:
-    async with PaidShop(store, tmp_path, others=[fake.provider]) as paid:
+    async with PaidShop(store, tmp_path, extra_providers=[fake.provider]) as paid:
         await paid.stop_workers()
         order = await order_for_stripe(paid)
         await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {})
@@ -291,7 +291,7 @@ async def test_shop_sells_refunds_and_detects_chargebacks_without_webhooks(
         assert (await paid.shop.orders.post("/v1/webhooks/stripe", data=body, headers=headers)).status == 204
         return await paid.becomes(order, state="confirmed", payment_status="paid"), intent
 
-    async with PaidShop(store, tmp_path, others=[fake.provider]) as paid:
+    async with PaidShop(store, tmp_path, extra_providers=[fake.provider]) as paid:
         await paid.shop.stock(paid.staff, "cup", 100, price=1000)
         (cancelled, _), *disputed = [await sell() for _ in range(3)]
         await paid.did(paid.buyer, f"/v1/orders/{cancelled['id']}/cancel", {"reason": "no"})

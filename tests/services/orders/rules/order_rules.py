@@ -55,8 +55,8 @@ from services.shared.store.owners import Service
 from services.shared.store.records import encode
 from services.shared.work import jobs
 from tests.services.orders.order_events import checked_operations
-from tests.support.shop.job_runs import decode_job, write_of
-from tests.support.shop.stories.order_shelf import Account, Bank, Shelf
+from tests.support.shop.job_runs import decode_job, job_put
+from tests.support.shop.stories.order_shelf import Account, Bank, DictStore
 
 ORDER_ID = 12
 STOCK = 100
@@ -79,7 +79,7 @@ def total_granted(full_order: FullOrder) -> int:
 class OrderRules(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
-        self.shelf, self.bank = Shelf(), Bank()
+        self.shelf, self.bank = DictStore(), Bank()
         self.now_ms = 1
         self.captures_immediately = False
         self.patches = [patch.object(payment_rules, "PAYMENTS_MAX", 3), patch.object(refund_rules, "GRANTS_MAX", 3)]
@@ -488,7 +488,7 @@ class OrderRules(RuleBasedStateMachine):
         for payment in self.full_order().payments.values():
             account = self.bank.accounts.get(f"{ORDER_ID}:{payment.attempt}:authorise")
             if account is not None and not skip:
-                self.bank.take_by_hand(account)
+                self.bank.capture_externally(account)
 
     @rule(
         amount=st.integers(1, 9),
@@ -503,7 +503,7 @@ class OrderRules(RuleBasedStateMachine):
             if account is None:
                 continue
             if event == "refund":
-                account.refunded_by_hand += min(amount, max(0, account.left))
+                account.refunded_externally += min(amount, max(0, account.left))
             elif event == "charge back":
                 account.charged_back += min(amount, max(0, account.left))
             elif event == "charge back what was refunded":
@@ -520,7 +520,7 @@ class OrderRules(RuleBasedStateMachine):
         for payment in self.full_order().payments.values():
             account = self.bank.accounts.get(f"{ORDER_ID}:{payment.attempt}:authorise")
             if account is not None and account.state == state:
-                self.bank.decide(account, payment.amount, yes=approve)
+                self.bank.decide(account, payment.amount, approve=approve)
 
     def run_job(self, job: Job, outcome: str, shortfall: int, *, lost: bool) -> None:
         match job.kind:
@@ -542,7 +542,7 @@ class OrderRules(RuleBasedStateMachine):
             case "authorising" | "unknown":
                 immediate_capture = self.captures_immediately and payment.capture is CaptureMode.AUTOMATIC
                 account = self.bank.authorise(
-                    payment.request_key, payment.amount, outcome, shortfall, at_once=immediate_capture
+                    payment.request_key, payment.amount, outcome, shortfall, auto_capture=immediate_capture
                 )
                 if lost:
                     self.apply(lambda draft: payment_rules.on_no_response(draft, attempt))
@@ -552,7 +552,7 @@ class OrderRules(RuleBasedStateMachine):
                 self.record_authorisation(job, payment, self.account(payment))
             case "capturing" if (
                 outcome == "declined"
-                and not self.account(payment).by_hand
+                and not self.account(payment).is_captured_externally
                 and payment.request_key not in self.account(payment).done
             ):
                 if not lost:
@@ -573,7 +573,7 @@ class OrderRules(RuleBasedStateMachine):
                 elif not lost:
                     self.finish(job, lambda draft: payment_rules.on_voided(draft, attempt))
             case "authorised" | "partially_captured" | "captured":
-                current = self.bank.charge_now(self.account(payment))
+                current = self.bank.current_charge(self.account(payment))
                 self.finish(job, lambda draft: reconciliation_rules.reconcile(draft, attempt, current))
             case _:
                 self.finish(job, lambda draft: None)
@@ -632,7 +632,7 @@ class OrderRules(RuleBasedStateMachine):
         operations = checked_operations(draft)
         written = {op.key if isinstance(op, kvstore.Put) else op.start for op in operations
                    if isinstance(op, kvstore.Put | kvstore.Delete)}  # fmt: skip
-        key = write_of(job).key
+        key = job_put(job).key
         self.shelf.write([*operations, *([] if key in written else [kvstore.Delete(key)])])
 
     # --- stale responses ----------------------------------------------------------------------------------------------
@@ -702,7 +702,7 @@ class OrderRules(RuleBasedStateMachine):
                     )
                 assert payment.authorised == 0
                 continue
-            if account.by_hand:
+            if account.is_captured_externally:
                 assert payment.captured in (0, account.captured)
             elif payment.state == "capturing":
                 assert account.captured in (payment.captured, payment.captured + payment.capture_amount)

@@ -160,7 +160,7 @@ async def test_voids_and_expiry(story: OrderStory) -> None:
     story.now_ms = PAY_BY_MS
     await work(None, DECLINED)
     story.now_ms = PAY_BY_MS
-    story.store.rivals = order_store.ATTEMPTS_MAX
+    story.store.conflicts = order_store.ATTEMPTS_MAX
     await work(job="expire 7")
     await work(job="expire 7")
     story.check("voids")
@@ -225,7 +225,7 @@ async def test_refunds(story: OrderStory) -> None:
     await work(TIMEOUT, once=True)
     await work(TIMEOUT, once=True, is_regular=True)
     await work(TIMEOUT)
-    story.store.rivals = 2
+    story.store.conflicts = 2
     await work(PENDING, PENDING)
     await work(Succeeded(Charge("ch", "EUR", TOTAL, TOTAL, 5)))
     await do(goods.ship, items(cup=1), "DHL", "1Z")

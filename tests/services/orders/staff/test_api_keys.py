@@ -158,7 +158,7 @@ async def test_restore_does_not_revive_a_revoked_key(tmp_path: Path) -> None:
 
 async def publish_user_event(shop: Shop, type_: str, **data: Any) -> None:
     await shop.store.txn(success=[EVENTS.append((type_, "users", data))])
-    await shop.told_orders()
+    await shop.wait_for_user_events()
 
 
 async def test_restoring_accounts_disables_keys_created_since_the_backup(shop: Shop) -> None:
@@ -179,7 +179,7 @@ async def test_demoting_an_admin_permanently_disables_their_keys(shop: Shop) -> 
     admin_key, leaver_key = await new_key(shop, admin), await new_key(shop, leaver)
     for role in ("staff", "admin"):
         assert (await set_role(shop, admin, leaver.id, role)).status == 200
-        await shop.told_orders()
+        await shop.wait_for_user_events()
         assert await request_statuses(shop, admin_key, leaver_key) == [200, 401]
     assert await key_states(shop, admin) == {admin_key.id: "active", leaver_key.id: "admin_left"}
     leaver = await shop.sign_in(leaver.email)

@@ -27,7 +27,7 @@ async def test_notes_are_visible_to_staff_but_not_to_the_customer(paid: PaidShop
 
     async def customer_view() -> list[Any]:
         response = await orders.get(order_path(order), headers=paid.buyer.headers)
-        return [response.headers["ETag"], await response.json(), await paid.types_of(order)]
+        return [response.headers["ETag"], await response.json(), await paid.event_types(order)]
 
     before, headers = await customer_view(), paid.staff.once()
     assert await paid.get(path, paid.staff) == []

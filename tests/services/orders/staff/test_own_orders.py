@@ -70,7 +70,7 @@ async def test_staff_cannot_make_financial_decisions_on_their_own_order(paid: Pa
     assert "own_order" not in await attention_codes(paid, order)
 
     order = await place_order(paid, thief)
-    await paid.end_time_to_pay(order)
+    await paid.expire_payment_deadline(order)
     await paid.becomes(order, state="expired")
     await assert_needs_colleague(paid, order, "/payments/1/accept-late", RECEIPT)
 

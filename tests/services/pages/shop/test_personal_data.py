@@ -113,7 +113,7 @@ async def test_free_text_is_encrypted_exported_and_erased(pages: Pages) -> None:
         assert MARKER.encode() not in await personal_data(pages.store, Service.ORDERS).open_json(body)
     assert MARKER not in json.dumps(await paid.get(f"/v1/order-exports?user_id={buyer.id}", await paid.shop.admin()))
     log = await paid.shop.users.get(
-        f"/v1/audit?user={buyer.id}", headers=(await paid.shop.register(Role.ADMIN)).at_users
+        f"/v1/audit?user={buyer.id}", headers=(await paid.shop.register(Role.ADMIN)).account_headers
     )
     admin_actions = {entry["action"] for entry in (await log.json())["data"] if entry["actor"] != buyer.id}
     assert admin_actions == {"exported", "erased"}

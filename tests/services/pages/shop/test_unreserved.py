@@ -37,7 +37,7 @@ async def test_staff_accept_unreserved_cash_on_delivery(pages: Pages) -> None:
     staff = await (await pages.staff()).open(f"/staff/orders/{first['id']}")
     assert "Accept order" in staff.text("#hold")
     await staff.submit("release", {})
-    assert await pages.paid.stock_of("cup") == (4, 0, 6)
+    assert await pages.paid.stock_levels("cup") == (4, 0, 6)
     assert "restock" in (await staff.open(f"/staff/orders/{second['id']}")).text("#sold-out")
     assert staff.text("#hold").endswith("or cancel it.")  # neither "Accept order" nor "Put on hold"
 
@@ -52,4 +52,4 @@ async def test_bulk_cancellation_skips_orders_paid_in_the_meantime(pages: Pages)
     assert "2 of 3" in staff.text("main")
     for order in fake_orders:
         await paid.becomes(order, state="cancelled")
-    assert await paid.stock_of("cup") == (9, 0, 1)
+    assert await paid.stock_levels("cup") == (9, 0, 1)

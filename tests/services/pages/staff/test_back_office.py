@@ -56,7 +56,7 @@ async def test_staff_can_process_an_order_from_capture_to_return(pages: Pages) -
     await staff.submit("refund", {"amount": "2,5"})
     await staff.wait_for_text("Total €90.00 Paid €90.00 Refunds approved €55.00 Refunded €55.00", "#sums")
     assert "No action needed" in staff.text("#waits")
-    assert await paid.stock_of("cup") == (6, 0, 0)
+    assert await paid.stock_levels("cup") == (6, 0, 0)
     await staff.open("/staff")
     assert "Revenue by hour, less refunds €35.00" in staff.text("#statistics")
 
@@ -240,7 +240,7 @@ async def test_staff_cannot_accept_late_transfer_for_their_own_order(pages: Page
     await (await buyer.open("/checkout")).submit("order", {**ADDRESS, "way": "bank_transfer"})
     await buyer.wait_for_text("IBAN")
     address = f"/staff{buyer.url.path}"
-    await pages.paid.end_time_to_pay({"id": buyer.url.name})
+    await pages.paid.expire_payment_deadline({"id": buyer.url.name})
     await (await colleague.open(address)).wait_for_text("Accept late payment")
     assert "your own order" in (await buyer.open(address)).text("#own-order")
     assert not {"accept-late-1", "mark-paid-1"} & buyer.forms()

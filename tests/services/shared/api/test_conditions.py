@@ -38,7 +38,9 @@ async def test_no_write_endpoint_ignores_a_precondition(store: kvstore.Client, t
     async with PaidShop(store, tmp_path, with_users=True) as paid:
         shop, admin = paid.shop, await paid.shop.register(Role.ADMIN)
         await shop.stock(admin, "cup", 10)
-        address = await shop.users.post("/v1/users/me/addresses", json=ADDRESS, headers=admin.once() | admin.at_users)
+        address = await shop.users.post(
+            "/v1/users/me/addresses", json=ADDRESS, headers=admin.once() | admin.account_headers
+        )
         ids = {
             "/v1/orders": (await place_paid_order(paid, paid.buyer))["id"],
             "/v1/carts": (await paid.did(admin, "/v1/carts"))["id"],
@@ -46,7 +48,7 @@ async def test_no_write_endpoint_ignores_a_precondition(store: kvstore.Client, t
             "/v1/users/me/addresses": (await address.json())["id"],
         }
         failures, enforced = [], set()
-        for client, token in ((shop.orders, admin.headers), (shop.users, admin.at_users)):
+        for client, token in ((shop.orders, admin.headers), (shop.users, admin.account_headers)):
             document = await (await client.get("/openapi.json")).json()
             for path, operations in document["paths"].items():
                 for method in operations.keys() - {"get"}:

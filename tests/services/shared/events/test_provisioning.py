@@ -48,14 +48,14 @@ async def test_subscription_is_audited_survives_demotions_and_stays_revoked(shop
     )
     token = await provision(shop.store, service)
     await shop.trust(former_admin.id, Role.CUSTOMER)
-    await shop.told_orders()
+    await shop.wait_for_user_events()
     assert await provision(shop.store, service, token) == token
     assert await api.statuses({"token": token}) == [200]
     rotated = await provision(shop.store, service, token, rotate=True)
     assert await api.statuses({"token": token}, {"token": rotated}) == [401, 200]
 
     (subscription,) = (await api.did(admin, "GET", ""))["data"]
-    client, headers = (shop.users, admin.at_users) if service is Service.USERS else (shop.orders, admin.headers)
+    client, headers = (shop.users, admin.account_headers) if service is Service.USERS else (shop.orders, admin.headers)
     log = await (await client.get(f"/v1/audit?about=subscriptions/{subscription['id']}", headers=headers)).json()
     assert [entry["action"] for entry in log["data"]] == ["rotate_subscription", "create_subscription"]
     assert not (await audit(shop.store)).violations

@@ -113,7 +113,7 @@ async def test_active_account_cannot_fill_the_audit_log(store: kvstore.Client, e
         ada = await shop.register()  # this also signs in
         method, _, path = endpoint.partition(" ")
         body = {"email": ada.email, "password": PASSWORD} if method == "POST" else None
-        responses = [await shop.users.request(method, path, json=body, headers=ada.at_users) for _ in range(4)]
+        responses = [await shop.users.request(method, path, json=body, headers=ada.account_headers) for _ in range(4)]
         assert [response.ok for response in responses] == [True, True, False, False]
         await problem(responses[-1], 429, "rate_limited")
         assert (

@@ -27,7 +27,7 @@ from services.users.authentication.signing_keys import (
     SigningKeys,
     rotate,
 )
-from tests.support.shop.shop import Shop, problem, signed
+from tests.support.shop.shop import Shop, bearer_header, problem
 from tests.support.stores import embedded_store
 
 THIRTY_YEARS_S = 30 * 365 * 24 * 3600
@@ -67,8 +67,8 @@ async def test_correctly_signed_token_with_invalid_claims_is_rejected(store: kvs
         {"aud": "users"},
         *({name: None} for name in ("iss", "aud", "sub", "role", "iat", "exp")),
     ]
-    assert [claims for claims in accepted if await is_rejected(tokens, signed(key, **claims))] == []
-    assert [claims for claims in rejected if not await is_rejected(tokens, signed(key, **claims))] == []
+    assert [claims for claims in accepted if await is_rejected(tokens, bearer_header(key, **claims))] == []
+    assert [claims for claims in rejected if not await is_rejected(tokens, bearer_header(key, **claims))] == []
 
 
 async def test_tokens_cannot_be_forged_from_public_keys(shop: Shop) -> None:
@@ -96,8 +96,8 @@ async def test_token_is_valid_for_only_one_service(shop: Shop) -> None:
     """A compromised order service must not be able to use admin tokens against the user service."""
     root = await shop.register(Role.ADMIN)
     await problem(await shop.users.get("/v1/users/me", headers=root.headers), 401, "invalid_token")
-    await problem(await shop.orders.get("/v1/orders", headers=root.at_users), 401, "invalid_token")
-    assert (await shop.users.get("/v1/users/me", headers=root.at_users)).status == 200
+    await problem(await shop.orders.get("/v1/orders", headers=root.account_headers), 401, "invalid_token")
+    assert (await shop.users.get("/v1/users/me", headers=root.account_headers)).status == 200
     assert (await shop.orders.get("/v1/orders", headers=root.headers)).status == 200
 
 
@@ -122,7 +122,7 @@ async def test_key_is_published_in_advance_and_signs_for_a_day(
 
 async def test_dropped_key_invalidates_cached_tokens_after_reload(store: kvstore.Client) -> None:
     now_s = 1000.0
-    tokens, token = Tokens(SigningKeys(store, lambda: now_s)), signed(await SigningKeys(store).current())
+    tokens, token = Tokens(SigningKeys(store, lambda: now_s)), bearer_header(await SigningKeys(store).current())
     await tokens.verify(token)
     await rotate(store, drop_old=True)
     await tokens.verify(token)
@@ -140,17 +140,17 @@ async def test_order_service_follows_rotation_and_starts_without_user_service(
     def fetch_count() -> int:
         return shop.access_log().count(JWKS_PATH.encode())
 
-    tokens, first = Tokens(FetchedKeys(shop.orders_store, url)), signed(await signer.current())
+    tokens, first = Tokens(FetchedKeys(shop.orders_store, url)), bearer_header(await signer.current())
     assert (await shop.orders.get("/v1/orders", headers={"Authorization": first})).status == 200
     await tokens.verify(first)
     before = fetch_count()
     await rotate(shop.store)
-    assert not await is_rejected(tokens, signed(await signer.current()))
+    assert not await is_rejected(tokens, bearer_header(await signer.current()))
     assert fetch_count() == before, "the key should have been fetched before its first use"
 
     await rotate(shop.store, drop_old=True)
-    new = signed(await signer.current())
-    headers = [*(signed(SigningKey.new()) for _ in range(50)), new]
+    new = bearer_header(await signer.current())
+    headers = [*(bearer_header(SigningKey.new()) for _ in range(50)), new]
     assert await asyncio.gather(*(is_rejected(tokens, header) for header in headers)) == [True] * 50 + [False]
     assert fetch_count() <= before + 2
     assert await is_rejected(tokens, first)
@@ -189,12 +189,12 @@ async def test_signing_keys_from_a_backup_are_invalid_after_restore(tmp_path: Pa
         await store.backup(tmp_path / "first")
     async with embedded_store(await restore_backup(tmp_path / "first", tmp_path / "new")) as store:
         tokens = Tokens(SigningKeys(store))
-        assert await is_rejected(tokens, signed(stolen))
+        assert await is_rejected(tokens, bearer_header(stolen))
         assert (
             await tokens.verify(f"Bearer {(await SigningKeys(store).current()).sign(7, Role.CUSTOMER)}")
         ).user_id == 7
-        assert await is_rejected(Tokens(SigningKeys(store)), signed(stolen))
+        assert await is_rejected(Tokens(SigningKeys(store)), bearer_header(stolen))
         stolen_later = await SigningKeys(store).current()
         await store.backup(tmp_path / "second")
     async with embedded_store(await restore_backup(tmp_path / "second", tmp_path / "newer")) as store:
-        assert await is_rejected(Tokens(SigningKeys(store)), signed(stolen_later))
+        assert await is_rejected(Tokens(SigningKeys(store)), bearer_header(stolen_later))

@@ -28,7 +28,7 @@ from services.shared.work.jobs import queue_of
 from services.shared.work.worker import Worker
 from services.users.authentication.signing_keys import SigningKeys
 from tests.support.patience import PATIENCE_S
-from tests.support.shop.shop import plain_headers, problem
+from tests.support.shop.shop import problem, stable_headers
 
 INCOMING = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 GENERATED_PATTERN = re.compile(r"00-[0-9a-f]{32}-[0-9a-f]{16}-00\Z")
@@ -92,8 +92,8 @@ async def test_trace_continues_from_a_request_to_its_jobs(store: kvstore.Client)
         assert response.status == 204
         # The next request on this connection runs in the same task, but must not inherit the context.
         other = await client.get("/livez")
-        assert "traceparent" not in plain_headers(response)
-        assert "traceparent" not in plain_headers(other)
+        assert "traceparent" not in stable_headers(response)
+        assert "traceparent" not in stable_headers(other)
     access_log.flush()
     lines = [json.loads(line) for line in stream.getvalue().splitlines()]
     assert lines[0]["traceparent"] == INCOMING

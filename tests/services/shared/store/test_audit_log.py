@@ -37,7 +37,7 @@ ADDRESS = {"name": "Ada King", "line1": "12 Bell Yard", "postal_code": "WC2A 2JR
 async def read_audit_log(shop: Shop, admin: Person, **query: Any) -> list[Any]:
     """Return the matching entries from both services, oldest first, excluding reads of the log itself."""
     entries = []
-    for service, headers in ((shop.users, admin.at_users), (shop.orders, admin.headers)):
+    for service, headers in ((shop.users, admin.account_headers), (shop.orders, admin.headers)):
         response = await service.get("/v1/audit", params={"limit": 100, **query}, headers=headers)
         assert response.status == 200, await response.text()
         entries += [entry for entry in (await response.json())["data"] if entry["action"] != "read_audit"]
@@ -81,7 +81,7 @@ async def test_order_changes_and_reads_of_customer_data_are_recorded(shop: Shop)
         assert (await shop.orders.get(path, headers=sam.headers)).status == 200
         assert (await shop.orders.get(path.partition("/details")[0], headers=ada.headers)).status == 200
     for path in ("/v1/users", f"/v1/users/{ada.id}", f"/user/{ada.id}"):
-        assert (await shop.users.get(path, headers=sam.at_users)).status == 200
+        assert (await shop.users.get(path, headers=sam.account_headers)).status == 200
     body = {"reason": "Ada King called"}
     assert (await shop.orders.post(f"{order_path}/cancel", json=body, headers=sam.once())).status == 200
     entries = await read_audit_log(shop, admin, about=f"users/{ada.id}")
@@ -138,7 +138,7 @@ async def test_log_filters_can_be_combined(shop: Shop) -> None:
         cursor = {"starting_after": page["next_cursor"]}
     assert seen == [3, 1]
     for invalid_query in ({"since": "2026-02-30T00:00:00Z"}, {"about": "cup"}, {"action": "?"}):
-        response = await shop.users.get("/v1/audit", params=invalid_query, headers=admin.at_users)
+        response = await shop.users.get("/v1/audit", params=invalid_query, headers=admin.account_headers)
         await problem(response, 400, "invalid_parameter")
 
 
@@ -152,14 +152,14 @@ async def test_erasing_staff_keeps_their_actions_but_not_their_ip_address(paid: 
     shop = paid.shop
     admin, sam, ada = await shop.admin(), await shop.register(Role.STAFF), await shop.register()
     await put_cup(shop, sam, price=0)
-    assert (await shop.users.get(f"/v1/users/{ada.id}", headers=sam.at_users)).status == 200
+    assert (await shop.users.get(f"/v1/users/{ada.id}", headers=sam.account_headers)).status == 200
     before = await read_audit_log(shop, admin, about=f"staff/{sam.id}")
     assert [entry["action"] for entry in before] == ["put_product", "read_account"]
     assert all(entry["address"] for entry in before)
 
     async def log_after_erasure(person: Person) -> list[Any]:
         body = {"password": PASSWORD}
-        assert (await shop.users.post("/v1/users/me/erasure", json=body, headers=person.at_users)).status == 200
+        assert (await shop.users.post("/v1/users/me/erasure", json=body, headers=person.account_headers)).status == 200
         assert await no_jobs(shop.store)
         await run_erasure(paid, user_id=person.id)
         return await read_audit_log(shop, admin, about=f"staff/{sam.id}")

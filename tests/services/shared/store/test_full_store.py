@@ -80,7 +80,7 @@ async def test_existing_data_stays_usable_while_the_store_is_full(shop: Shop, st
     account = {"email": "bob@example.com", "password": PASSWORD, "name": "Bob", "age": 40}
     await assert_unavailable(await shop.users.post("/v1/users", json=account))
     address = {"name": "Ada", "line1": "12 Bell Yard", "postal_code": "WC2A 2JR", "city": "London", "country": "GB"}
-    await assert_unavailable(await shop.users.post("/v1/users/me/addresses", json=address, headers=ada.at_users))
+    await assert_unavailable(await shop.users.post("/v1/users/me/addresses", json=address, headers=ada.account_headers))
     await assert_unavailable(
         await shop.orders.put(
             "/v1/products/pot", json={"name": "A", "price": 1, "currency": "EUR"}, headers=staff.headers
@@ -95,10 +95,10 @@ async def test_existing_data_stays_usable_while_the_store_is_full(shop: Shop, st
     assert (await shop.orders.delete(f"{carts[0]}/lines/cup", headers=ada.headers)).status == 200
     assert (await shop.orders.delete(carts[1], headers=ada.headers)).status == 204
     other = await shop.sign_in(ada.email)
-    assert (await shop.users.delete("/v1/sessions/current", headers=other.at_users)).status == 204
-    erasure = await shop.users.post("/v1/users/me/erasure", json={"password": PASSWORD}, headers=ada.at_users)
+    assert (await shop.users.delete("/v1/sessions/current", headers=other.account_headers)).status == 204
+    erasure = await shop.users.post("/v1/users/me/erasure", json={"password": PASSWORD}, headers=ada.account_headers)
     assert erasure.status == 200, await erasure.text()
-    await shop.told_orders()
+    await shop.wait_for_user_events()
 
     await free_space(store)
     assert (await shop.order(bob, {"cup": 1}, "k1")).status == 201, "the 503 must not be replayed"
@@ -120,7 +120,7 @@ async def test_exhausted_reserve_returns_503_but_allows_deletion(shop: Shop, sto
         await shop.orders.put(f"{cart}/lines/cup", json={"quantity": 1}, headers=ada.headers),
         await shop.orders.post(f"/v1/orders/{order['id']}/cancel", json={"reason": "late"}, headers=ada.once()),
         await shop.users.post("/v1/sessions", json=credentials),
-        await shop.users.delete("/v1/sessions/current", headers=ada.at_users),
+        await shop.users.delete("/v1/sessions/current", headers=ada.account_headers),
         await shop.users.post("/v1/password-resets", json={"email": ada.email}),
     ):
         await assert_unavailable(response)

@@ -23,7 +23,7 @@ from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
 from services.shared.work import jobs
-from tests.support.shop.job_runs import decode_parked, write_of
+from tests.support.shop.job_runs import decode_parked, job_put
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import Person, Shop, problem
 
@@ -174,9 +174,9 @@ async def test_replayed_run_request_stays_rejected(shop: Shop) -> None:
     run = RejectedCommand(shop, staff, RUN_PATH)
     await run.assert_rejected(404, "not_found")
     job = Job("payment", "1-1", now_ms() + 240_000, now_ms(), attempt=9, code="provider_unknown")
-    await shop.store.txn(success=[write_of(job)])
+    await shop.store.txn(success=[job_put(job)])
     await run.assert_replay_rejected()
-    assert await shop.store.get(write_of(job).key) is not None
+    assert await shop.store.get(job_put(job).key) is not None
     await run.assert_new_key_succeeds()
 
 

@@ -41,7 +41,7 @@ from services.users.service import Settings, UserService
 from tests.services.users.test_erasure import CLIENT_IP, HOME, create_full_user, dump_store, erase
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, until
-from tests.support.shop.shop import PASSWORD, Shop, compare_erased, problem
+from tests.support.shop.shop import PASSWORD, Shop, problem, sync_erased_list
 
 # Strings that identify the test and seed customers. Each is too long to occur by chance in ciphertext or in the store's
 # files.
@@ -94,7 +94,7 @@ async def test_personal_data_never_appears_in_plaintext(
     files = [path for path in tmp_path.rglob("*") if path.is_file()]
     assert len(files) > (3 if attacked is None else 0)  # external nodes keep their files elsewhere
     assert {path.name: leaks for path in files if (leaks := find_leaks(path.read_bytes()))} == {}
-    search_response = await shop.users.get("/v1/users", params={"email": ada.email}, headers=staff.at_users)
+    search_response = await shop.users.get("/v1/users", params={"email": ada.email}, headers=staff.account_headers)
     assert (await search_response.json())["data"][0]["id"] == ada.id
     metrics = b"".join(service.app[METRICS].text() for service in (shop.users, shop.orders))
     for output in (metrics, shop.access_log()):
@@ -258,7 +258,7 @@ async def test_restore_does_not_resurrect_an_erased_customer(
     erased_file = tmp_path / "lists" / "erased"
 
     async def sync_erasures(client: kvstore.Client) -> None:
-        await compare_erased(client, erased_file)
+        await sync_erased_list(client, erased_file)
 
     async with Shop(store) as shop:
         ada, bob = await create_full_user(shop), await shop.register()

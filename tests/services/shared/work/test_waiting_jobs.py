@@ -19,7 +19,7 @@ from services.shared.work import jobs
 from services.shared.work.waiting import run_now
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
-from tests.support.shop.job_runs import decode_job, write_of
+from tests.support.shop.job_runs import decode_job, job_put
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.psp import API_KEY
 from tests.support.shop.shop import Person, Shop, problem
@@ -41,7 +41,7 @@ def failed_job(subject: str, due_in_ms: int = FOUR_MINUTES_MS, **overrides: Any)
 
 
 async def put_jobs(store: kvstore.Client, *new_jobs: Job) -> None:
-    await store.txn(success=[write_of(job) for job in new_jobs])
+    await store.txn(success=[job_put(job) for job in new_jobs])
 
 
 async def all_jobs(store: kvstore.Client) -> list[Job]:
@@ -129,7 +129,7 @@ async def test_replayed_request_runs_a_job_only_once(shop: Shop) -> None:
     [rescheduled] = await all_jobs(shop.store)
     # The job fails again, and a late replay must not reschedule it.
     failed_again = failed_job("12-1", attempt=10)
-    await shop.store.txn(success=[kvstore.Delete(write_of(rescheduled).key), write_of(failed_again)])
+    await shop.store.txn(success=[kvstore.Delete(job_put(rescheduled).key), job_put(failed_again)])
     assert (await shop.orders.post(path, headers=headers)).status == 200
     assert await all_jobs(shop.store) == [failed_again]
 
@@ -159,9 +159,9 @@ async def test_only_a_failed_job_can_be_run_now(shop: Shop) -> None:
 async def test_job_that_is_already_due_is_left_unchanged(store: kvstore.Client) -> None:
     job = failed_job("12-1", -1)
     await put_jobs(store, job)
-    record = await store.get(write_of(job).key)
+    record = await store.get(job_put(job).key)
     assert await run_payment_job(store, "12-1") == job
-    assert await store.get(write_of(job).key) == record
+    assert await store.get(job_put(job).key) == record
 
 
 @pytest.mark.parametrize("method", ["get", "txn"])
@@ -176,7 +176,7 @@ async def test_job_retried_concurrently_is_looked_up_again(
         nonlocal has_raced
         if not has_raced:
             has_raced = True
-            await txn(success=[kvstore.Delete(write_of(first).key), write_of(second)])
+            await txn(success=[kvstore.Delete(job_put(first).key), job_put(second)])
         return await original(*args, **kwargs)
 
     monkeypatch.setattr(type(store), method, lambda _, *args, **kwargs: race_then_call(*args, **kwargs))

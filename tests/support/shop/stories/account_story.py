@@ -31,7 +31,7 @@ from services.users.email_jobs import EmailJobs
 from services.users.erasure.erasure import FORGET_KIND
 from services.users.service import Settings, UserService
 from services.users.throttle import Throttle
-from tests.support.shop.job_runs import run_of
+from tests.support.shop.job_runs import create_job_run
 from tests.support.shop.shop import PASSWORD, Outbox
 from tests.support.shop.stories.transcript import Transcript, changed_fields
 
@@ -53,10 +53,10 @@ class AccountStory(Transcript):
         self.passwords._hasher = PasswordHasher(time_cost=1, memory_cost=8, parallelism=1)
         self.names: dict[str, str] = {}  # stable aliases for random ids
         settings = Settings(requires_second_factor=False, clock_ms=lambda: self.now_ms)
-        self.users, onlooker = (UserService(store, self.passwords, settings) for _ in "12")
-        onlooker.erasure._audit = _NoAuditLog(store, Service.USERS)
-        self._export = onlooker.erasure.export
-        self._mailing = EmailJobs(
+        self.users, observer = (UserService(store, self.passwords, settings) for _ in "12")
+        observer.erasure._audit = _NoAuditLog(store, Service.USERS)
+        self._export = observer.erasure.export
+        self._email_jobs = EmailJobs(
             store, self.outbox, settings.templates, Throttle(store, settings.clock_ms), settings.clock_ms
         )
         self._store = store
@@ -68,7 +68,7 @@ class AccountStory(Transcript):
         self.ada = (await self.users.accounts.register(ADA, PASSWORD, "Ada", 36, HOME)).id
         self.names[str(self.ada)] = "ada"
         self.action("Ada registers")
-        await self._tell()
+        await self._record_changes()
 
     async def sign_in(self, title: str, origin: Origin, password: str = PASSWORD, email: str = ADA) -> Any:
         return await self.do(title, self.users.accounts.sign_in(email, password, origin, lambda *_: None))
@@ -81,26 +81,26 @@ class AccountStory(Transcript):
         try:
             result = await action
         except Problem as problem:
-            self.refusal(problem)
+            self.rejection(problem)
         if isinstance(result, SessionGrant):
             self.names.setdefault(result.session_id, f"session-{len(self.names)}")
             assert re.fullmatch(rf"{result.user_id}\.[\w-]{{22}}\.[\w-]{{43}}", result.refresh_token)
             self.effect("granted:", result.role, result.session_id, f"for {result.expires_ms - self.now_ms} ms")
-        await self._work()
-        await self._tell()
+        await self._run_jobs()
+        await self._record_changes()
         return result
 
     def effect(self, *words: object) -> None:
-        super().effect(*map(self._named, words))
+        super().effect(*map(self._normalise, words))
 
-    def _named(self, value: object) -> str:
+    def _normalise(self, value: object) -> str:
         return re.sub(r"\w+", lambda word: self.names.get(word[0], word[0]), str(value)).replace("2030-01-01T", "")
 
-    async def _work(self) -> None:
+    async def _run_jobs(self) -> None:
         sent = len(self.outbox.mails)
         for record in (await self._store.range(prefix=jobs.queue_of(Service.USERS).jobs_prefix)).records:
-            run = run_of(self._store, Service.USERS, record)
-            await (self.users.erasure.forget_activity if run.job.kind == FORGET_KIND else self._mailing.handle)(run)
+            run = create_job_run(self._store, Service.USERS, record)
+            await (self.users.erasure.forget_activity if run.job.kind == FORGET_KIND else self._email_jobs.handle)(run)
         for message in self.outbox.mails[sent:]:
             self.effect("mail:", message.kind, "to", message.to)
 
@@ -109,10 +109,10 @@ class AccountStory(Transcript):
         minutes = (await self._store.lease_status(lease)).ttl_ms // 60_000
         return f"{minutes // 1440} days" if minutes >= 1440 else f"{minutes} min"
 
-    async def _tell(self) -> None:
-        found = await self._store.range(b"", b"", reverse=True)
-        written = [record for record in found.records if record.mod_revision > self._revision]
-        self._revision = found.revision
+    async def _record_changes(self) -> None:
+        snapshot = await self._store.range(b"", b"", reverse=True)
+        written = [record for record in snapshot.records if record.mod_revision > self._revision]
+        self._revision = snapshot.revision
         for record in written:
             if record.key.startswith(entries_prefix(Service.USERS)):
                 origin = await self._store.get(
@@ -124,9 +124,9 @@ class AccountStory(Transcript):
                     entry |= msgspec.structs.asdict(await personal.decode(EntryOrigin, origin.value))
                 self.effect("audit log:", changed_fields({}, entry))
         leases = {(record.key.split(b"/")[1].decode(), record.lease) for record in written if record.lease}
-        kept = {f"{kind} {await self._ttl(lease)}" for kind, lease in leases}
-        if kept:
-            self.effect("kept:", ", ".join(sorted(kept)))
+        lifetimes = {f"{kind} {await self._ttl(lease)}" for kind, lease in leases}
+        if lifetimes:
+            self.effect("kept:", ", ".join(sorted(lifetimes)))
         try:
             export = msgspec.to_builtins(await self._export(self.ada, HOME))
         except Problem as problem:
@@ -135,7 +135,7 @@ class AccountStory(Transcript):
         del export["exported_at"], export["activity"]
         export |= export.pop("account")
         for name in ("sessions", "mailed", "attempts"):
-            export[name] = sorted(self._named(" ".join(map(str, one.values()))) for one in export[name])
+            export[name] = sorted(self._normalise(" ".join(map(str, item.values()))) for item in export[name])
         for name, value in export.items():
             if changed := changed_fields(self._seen, {name: value}):
                 self.effect("export:", changed)

@@ -17,7 +17,7 @@ from services.orders.records.orders import Part, Payment, decode_order
 from services.orders.rules.draft import FullOrder, base_reads, build_full_order, extra_part_prefixes
 
 
-class Shelf:
+class DictStore:
     """An in-memory store with atomic writes and range reads."""
 
     def __init__(self) -> None:
@@ -35,9 +35,9 @@ class Shelf:
                 case kvstore.Delete(start=start, end=bytes(end)):
                     written |= dict.fromkeys(key for key in self.records if start <= key < end)
                     continue
-                case kvstore.Add(key=key, delta=delta, min=least):
+                case kvstore.Add(key=key, delta=delta, min=minimum):
                     number = self.number(key) + delta
-                    assert least is None or number >= least, f"{key.decode()} would be {number}"
+                    assert minimum is None or number >= minimum, f"{key.decode()} would be {number}"
                     new = b"%d" % number
                 case kvstore.Append(prefix=prefix, value=value):
                     key, new = unstable.append_key(prefix, self.revision + 1), value
@@ -55,23 +55,23 @@ class Shelf:
         record = self.records.get(key)
         return int(record.value) if record is not None else 0
 
-    def range(self, asked: kvstore.Range) -> kvstore.RangeResult:
-        if asked.end is None:
-            found = [self.records[asked.start]] if asked.start in self.records else []
+    def range(self, request: kvstore.Range) -> kvstore.RangeResult:
+        if request.end is None:
+            records = [self.records[request.start]] if request.start in self.records else []
         else:
             keys = sorted(self.records)
-            found = [
+            records = [
                 self.records[key]
-                for key in keys[bisect.bisect_left(keys, asked.start) : bisect.bisect_left(keys, asked.end)]
+                for key in keys[bisect.bisect_left(keys, request.start) : bisect.bisect_left(keys, request.end)]
             ]
-        return kvstore.RangeResult(self.revision, tuple(found), len(found))
+        return kvstore.RangeResult(self.revision, tuple(records), len(records))
 
     def prefixed(self, prefix: bytes) -> tuple[kvstore.Record, ...]:
         return self.range(kvstore.Range(prefix, kvstore.prefix_end(prefix))).records
 
     def full_order(self, order_id: int) -> FullOrder:
         """Read an order as `OrderStore.read` does."""
-        (record,), address, payment = (self.range(one).records for one in base_reads(order_id))
+        (record,), address, payment = (self.range(read).records for read in base_reads(order_id))
         order = decode_order(record.value)
         parts: dict[type[Part], tuple[kvstore.Record, ...]] = {Payment: payment}
         parts |= {kind: self.prefixed(prefix) for kind, prefix in extra_part_prefixes(order).items()}
@@ -88,15 +88,15 @@ class Account:
     captured: int = 0
     refunds: dict[str, tuple[int, str]] = field(default_factory=dict)  # key -> (amount, state)
     done: dict[str, int] = field(default_factory=dict)  # capture key -> cumulative amount captured
-    by_hand: bool = False  # captured outside the shop, which may not know yet
-    at_once: bool = False
-    refunded_by_hand: int = 0
+    is_captured_externally: bool = False  # captured outside the shop, which may not know yet
+    auto_capture: bool = False
+    refunded_externally: int = 0
     charged_back: int = 0
     lost: int = 0
 
     @property
     def refunded(self) -> int:
-        return self.refunded_by_hand + sum(amount for amount, state in self.refunds.values() if state != "failed")
+        return self.refunded_externally + sum(amount for amount, state in self.refunds.values() if state != "failed")
 
     @property
     def left(self) -> int:
@@ -115,35 +115,37 @@ class Bank:
     def __init__(self) -> None:
         self.accounts: dict[str, Account] = {}
 
-    def authorise(self, key: str, amount: int, outcome: str, less: int = 0, *, at_once: bool = False) -> Account:
+    def authorise(
+        self, key: str, amount: int, outcome: str, shortfall: int = 0, *, auto_capture: bool = False
+    ) -> Account:
         """Authorise a payment, or return the existing charge if `key` was used before."""
         if key not in self.accounts:
-            account = Account(f"ch-{len(self.accounts) + 1}", outcome, at_once=at_once)
+            account = Account(f"ch-{len(self.accounts) + 1}", outcome, auto_capture=auto_capture)
             self.accounts[key] = account
             if outcome == "authorised":
-                account.authorised = max(1, amount - less)
-                self._take_at_once(account)
+                account.authorised = max(1, amount - shortfall)
+                self._apply_auto_capture(account)
         return self.accounts[key]
 
-    def decide(self, account: Account, amount: int, *, yes: bool) -> None:
+    def decide(self, account: Account, amount: int, *, approve: bool) -> None:
         """Resolve a pending authorisation."""
-        account.state = "authorised" if yes else "declined"
-        account.authorised = amount if yes else 0
-        self._take_at_once(account)
+        account.state = "authorised" if approve else "declined"
+        account.authorised = amount if approve else 0
+        self._apply_auto_capture(account)
 
-    def _take_at_once(self, account: Account) -> None:
+    def _apply_auto_capture(self, account: Account) -> None:
         """Model automatic capture as an external one: either way, it happens before the shop knows."""
-        if account.at_once:
-            self.take_by_hand(account)
+        if account.auto_capture:
+            self.capture_externally(account)
 
-    def take_by_hand(self, account: Account) -> None:
+    def capture_externally(self, account: Account) -> None:
         """Capture the full amount without involving the shop."""
         if account.holds:
-            account.captured, account.by_hand = account.authorised, True
+            account.captured, account.is_captured_externally = account.authorised, True
 
     def capture(self, key: str, account: Account, amount: int) -> Charge | None:
         """Capture `amount`. Return None if the charge was captured externally or its authorisation has lapsed."""
-        if (account.by_hand or account.state == "lapsed") and key not in account.done:
+        if (account.is_captured_externally or account.state == "lapsed") and key not in account.done:
             return None
         if key not in account.done:
             assert account.state == "authorised", f"cannot capture a charge in state {account.state}"
@@ -154,32 +156,32 @@ class Bank:
 
     def void(self, account: Account) -> bool:
         """Release the authorisation. Return False if there is nothing to release."""
-        assert account.captured == 0 or account.by_hand, "cannot void a captured charge"
+        assert account.captured == 0 or account.is_captured_externally, "cannot void a captured charge"
         if account.state in ("declined", "lapsed") or account.captured:
             return False
         account.state = "voided"
         return True
 
     def refund(self, key: str, account: Account, amount: int, outcome: str) -> str:
-        before = account.refunds.get(key)
-        if before is None:
-            if amount > account.left and (account.refunded_by_hand or account.charged_back):
+        previous = account.refunds.get(key)
+        if previous is None:
+            if amount > account.left and (account.refunded_externally or account.charged_back):
                 outcome = "failed"  # other refunds came first
             else:
                 assert amount <= account.left, "the refund exceeds the captured amount"
         else:
-            assert before[0] == amount, "a refund key was reused with a different amount"
-        if before is None or before[1] == "pending":
+            assert previous[0] == amount, "a refund key was reused with a different amount"
+        if previous is None or previous[1] == "pending":
             account.refunds[key] = (amount, outcome)
         return account.refunds[key][1]
 
     def charge(self, account: Account, captured: int | None = None) -> Charge:
-        taken = account.captured if captured is None else captured
+        amount = account.captured if captured is None else captured
         is_voided = account.state in ("voided", "lapsed")
-        return Charge(account.id, "EUR", account.authorised, taken, 0, is_voided)
+        return Charge(account.id, "EUR", account.authorised, amount, 0, is_voided)
 
-    def charge_now(self, account: Account) -> Charge:
+    def current_charge(self, account: Account) -> Charge:
         """Return the charge, including its refunds and chargebacks."""
-        now = self.charge(account)
-        gone = {"refunded": account.refunded, "charged_back": account.charged_back, "lost": account.lost}
-        return msgspec.structs.replace(now, **gone)
+        charge = self.charge(account)
+        repaid = {"refunded": account.refunded, "charged_back": account.charged_back, "lost": account.lost}
+        return msgspec.structs.replace(charge, **repaid)

@@ -27,8 +27,8 @@ from services.shared.problems import Problem
 from services.shared.store.idempotency import Prepare, Response
 from services.shared.store.owners import Service
 from services.shared.work import jobs
-from tests.support.shop.job_runs import decode_job, run_of
-from tests.support.shop.stories.order_shelf import Shelf
+from tests.support.shop.job_runs import create_job_run, decode_job
+from tests.support.shop.stories.order_shelf import DictStore
 from tests.support.shop.stories.transcript import Transcript, changed_fields
 
 ORDER_ID, PAY_BY_MS = 7, 60_000
@@ -42,23 +42,25 @@ def charged(captured: int = 0, authorised: int = TOTAL, *, is_voided: bool = Fal
     return Succeeded(Charge("ch", "EUR", authorised, captured, 0, is_voided), refund)
 
 
-class _Store(Shelf):
+class _Store(DictStore):
     """A store that injects a concurrent write to the order before each of the next `conflicts` transactions on it."""
 
-    rivals = 0
+    conflicts = 0
 
     async def txn(
         self, compare: Sequence[kvstore.Compare] = (), success: Sequence[Any] = (), failure: Sequence[Any] = ()
     ) -> kvstore.TxnResult:
         key = order_key(ORDER_ID)
-        if self.rivals and any(one.key == key for one in compare):
-            self.rivals -= 1
+        if self.conflicts and any(condition.key == key for condition in compare):
+            self.conflicts -= 1
             self.write([kvstore.Put(key, self.records[key].value)])
-        holds = all(getattr(self.records.get(one.key), "mod_revision", 0) == one.operand for one in compare)
-        branch = success if holds else failure
-        self.write([one for one in branch if not isinstance(one, kvstore.Range)])
-        found = tuple(self.range(one) for one in branch if isinstance(one, kvstore.Range))
-        return kvstore.TxnResult(self.revision, holds, found)
+        succeeded = all(
+            getattr(self.records.get(condition.key), "mod_revision", 0) == condition.operand for condition in compare
+        )
+        branch = success if succeeded else failure
+        self.write([operation for operation in branch if not isinstance(operation, kvstore.Range)])
+        results = tuple(self.range(operation) for operation in branch if isinstance(operation, kvstore.Range))
+        return kvstore.TxnResult(self.revision, succeeded, results)
 
 
 def pay(draft: Draft, *arguments: Any) -> Payment:
@@ -81,13 +83,13 @@ class OrderStory(Transcript):
     async def begin(self, title: str, state: str = "placed") -> None:
         """Start a scenario with a new order that is `placed`, `paying`, `authorised` or `captured`."""
         self.title(f"{title} (the order is {state})")
-        told = len(self._lines)
+        line_count = len(self._lines)
         self.now_ms, self.store = 100, _Store()
         order = Order(ORDER_ID, "7", 1, OrderState.PENDING_PAYMENT, "EUR", _LINES, TOTAL, 100, PAY_BY_MS, events=1)
         self.store.write(new_order_writes(order, b"London"))
-        for name, times in (("reserved", 1), ("on_hand", 1), ("total", 2)):
+        for name, multiplier in (("reserved", 1), ("on_hand", 1), ("total", 2)):
             self.store.write(
-                [kvstore.Add(f"orders/units/{one.sku}/{name}".encode(), times * one.quantity) for one in _LINES]
+                [kvstore.Add(f"orders/units/{line.sku}/{name}".encode(), multiplier * line.quantity) for line in _LINES]
             )
         if state != "placed":
             await self.do(pay, "visa", CaptureMode.MANUAL)
@@ -96,20 +98,20 @@ class OrderStory(Transcript):
         if state == "captured":
             await self.do(payment_rules.capture, 1)
             await self.work(charged(TOTAL))
-        del self._lines[told:]
+        del self._lines[line_count:]
 
     async def do(self, rule: Callable[..., Any], *arguments: Any, **options: Any) -> None:
         """Run a rule as a staff command."""
         self.now_ms += 1
-        shown = msgspec.to_builtins(arguments, builtin_types=[bytes])
-        self.action(rule.__name__, *map(repr, shown), options or "", f"(at {self.now_ms})")
+        printable = msgspec.to_builtins(arguments, builtin_types=[bytes])
+        self.action(rule.__name__, *map(repr, printable), options or "", f"(at {self.now_ms})")
         before = self._order(), dict(self.store.records)
         orders = OrderStore(cast(Any, self.store))
         try:
             await orders.change(cast(Any, self), _STAFF, ORDER_ID, rule, *arguments, **options)
         except Problem as problem:
-            self.refusal(problem)
-        self._tell(*before, _STAFF.user_id)
+            self.rejection(problem)
+        self._record_changes(*before, _STAFF.user_id)
 
     check_match = None  # as for a request without `If-Match`
 
@@ -118,8 +120,12 @@ class OrderStory(Transcript):
 
     async def run(self, store: _Store, prepare: Prepare) -> Response:
         attempt = await prepare(())
-        for position, one in enumerate(attempt.success):
-            if isinstance(one, kvstore.Add) and one.min is not None and store.number(one.key) + one.delta < one.min:
+        for position, operation in enumerate(attempt.success):
+            if (
+                isinstance(operation, kvstore.Add)
+                and operation.min is not None
+                and store.number(operation.key) + operation.delta < operation.min
+            ):
                 raise cast(Any, attempt).refused(kvstore.Refused("", code="out_of_range", operation=(position,)))
         assert (await store.txn(attempt.compare, attempt.success)).succeeded
         response, change = attempt.response, attempt.change
@@ -129,7 +135,7 @@ class OrderStory(Transcript):
             self.effect("audit log:", msgspec.to_builtins(change.before), "->", msgspec.to_builtins(change.after))
         return response
 
-    async def work(self, *answers: Any, job: str = "payment 7-1", **options: Any) -> None:
+    async def work(self, *responses: Any, job: str = "payment 7-1", **options: Any) -> None:
         """Run a job, whether or not it is due. `options` are passed to `jobs.put`.
 
         The provider returns or raises each of `responses` in turn. A rule in the list is applied while the provider
@@ -143,8 +149,8 @@ class OrderStory(Transcript):
         store.write([kvstore.Delete(key) for key in older])
         before = self._order(), dict(store.records)
         store.write([put])
-        run = run_of(store, Service.ORDERS, store.records[put.key])
-        self._responses = list(answers)
+        run = create_job_run(store, Service.ORDERS, store.records[put.key])
+        self._responses = list(responses)
         handlers = OrderJobs(store, cast(Any, self))
         try:
             await handlers.handlers[kind](run)
@@ -156,7 +162,7 @@ class OrderStory(Transcript):
             await run.finish(*await handlers.on_dead_letter(run.job, park.code))
         assert run.is_ended
         assert not self._responses
-        self._tell(*before, 0)
+        self._record_changes(*before, 0)
 
     async def find(self, request: object, *, traceparent: str | None = None) -> Any:
         assert traceparent == TRACE
@@ -175,14 +181,14 @@ class OrderStory(Transcript):
     def _order(self) -> FullOrder:
         return self.store.full_order(ORDER_ID)
 
-    def _tell(self, before: FullOrder, old: dict[bytes, kvstore.Record], actor: int) -> None:
+    def _record_changes(self, before: FullOrder, old: dict[bytes, kvstore.Record], actor: int) -> None:
         after, new = self._order(), self.store.records
-        self._tell_fields("order", before.order, after.order, "lines", "events")
-        for was, line in zip(before.order.lines, after.order.lines, strict=True):
-            self._tell_fields(f"line {line.sku}", was, line)
+        self._record_fields("order", before.order, after.order, "lines", "events")
+        for old_line, line in zip(before.order.lines, after.order.lines, strict=True):
+            self._record_fields(f"line {line.sku}", old_line, line)
         for kind in DECODERS:
             for number, part in parts_of(after, kind).items():
-                self._tell_fields(f"{kind.machine.noun} {number}", parts_of(before, kind).get(number), part)
+                self._record_fields(f"{kind.machine.noun} {number}", parts_of(before, kind).get(number), part)
         events, others = [], []
         for key in sorted(key for key in old.keys() | new.keys() if old.get(key) != new.get(key)):
             if key.startswith(EVENTS):
@@ -197,11 +203,11 @@ class OrderStory(Transcript):
                 others.append(
                     f"{key.decode().removeprefix('orders/')}={new[key].value.decode() if key in new else None}"
                 )
-        for name, found in (("events:", events), ("store:", others)):
-            if found:
-                self.effect(name, ", ".join(found))
+        for name, items in (("events:", events), ("store:", others)):
+            if items:
+                self.effect(name, ", ".join(items))
 
-    def _tell_fields(self, name: str, before: Any, after: Any, *hidden: str) -> None:
+    def _record_fields(self, name: str, before: Any, after: Any, *hidden: str) -> None:
         fields = {field: value for field, value in asdict(after).items() if field not in hidden}
         updated_ms = fields.pop("updated_ms", self.now_ms)
         if changed := changed_fields(asdict(before) if before else {}, fields):

@@ -17,7 +17,7 @@ import msgspec
 
 from services.shared.problems import Problem
 
-_FOLDER = Path(__file__).with_name("transcripts")
+_DIRECTORY = Path(__file__).with_name("transcripts")
 
 
 class Transcript:
@@ -33,18 +33,20 @@ class Transcript:
     def effect(self, *words: object) -> None:
         self._lines.append(_line(" ", *words))
 
-    def refusal(self, problem: Problem) -> None:
+    def rejection(self, problem: Problem) -> None:
         assert all(error.message for error in problem.errors)
         errors = [f"[{error.pointer} {error.code}]" for error in problem.errors]
         self.effect("refused:", problem.code, *errors, repr(problem.detail), problem.headers or "")
 
     def check(self, name: str) -> None:
         """Assert that the transcript matches `transcripts/{name}.txt`."""
-        file, text = _FOLDER / f"{name}.txt", "\n".join(self._lines).strip() + "\n"
+        file, text = _DIRECTORY / f"{name}.txt", "\n".join(self._lines).strip() + "\n"
         if os.environ.get("WRITE_TRANSCRIPTS"):
             file.write_text(text)
-        for number, (found, right) in enumerate(zip(text.split("\n"), file.read_text().split("\n"), strict=True), 1):
-            assert found == right, f"{file.name}:{number}\n- {right}\n+ {found}"
+        for number, (actual, expected) in enumerate(
+            zip(text.split("\n"), file.read_text().split("\n"), strict=True), 1
+        ):
+            assert actual == expected, f"{file.name}:{number}\n- {expected}\n+ {actual}"
 
 
 def changed_fields(before: dict[str, Any], after: dict[str, Any]) -> str:

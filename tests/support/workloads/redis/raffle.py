@@ -10,21 +10,21 @@ from kvstore import Client
 from tests.support.checkers.history import History
 from tests.support.checkers.redis.raffle import Draw, RaffleState, ReadNew, ReadRaffle, check_raffle
 from tests.support.fakes.gateway import RedisClient
-from tests.support.workloads.redis.redis_calls import Gateways, answered, failure_in, insist
+from tests.support.workloads.redis.redis_calls import Gateways, find_failure, retry, try_commands
 
 TICKETS = frozenset(b"ticket%d" % number for number in range(16))
 # Usually enough to empty the bag.
 OPERATIONS_PER_RAFFLE = 30
 
 # Idempotent, so that a delayed duplicate cannot put drawn tickets back into the bag.
-BEGIN = b"""
+CREATE_SCRIPT = b"""
 if redis.call('EXISTS', KEYS[1]) == 0 then
     redis.call('XGROUP', 'CREATE', KEYS[1], 'readers', '0', 'MKSTREAM')
     redis.call('SADD', KEYS[2], unpack(ARGV))
 end
 return 1
 """
-DRAW = b"""
+DRAW_SCRIPT = b"""
 local ticket = redis.call('SPOP', KEYS[2])
 if not ticket then
     return false
@@ -47,39 +47,39 @@ class RaffleWorkload:
         self._operations = 0  # in the current raffle
 
     async def set_up(self, kv: Client) -> None:
-        with self._gateways.of(kv).connected() as redis:
+        with self._gateways.for_client(kv).connected() as redis:
             name = f"r{next(self._numbers)}"
-            await insist(lambda: self._begin(redis, name))
+            await retry(lambda: self._create(redis, name))
             self._raffles.append(name)
 
-    async def _begin(self, redis: RedisClient, name: str) -> list[Any]:
-        return await redis.run((b"EVAL", BEGIN, b"2", *self._keys(name)[:2], *sorted(TICKETS)))
+    async def _create(self, redis: RedisClient, name: str) -> list[Any]:
+        return await redis.run((b"EVAL", CREATE_SCRIPT, b"2", *self._keys(name)[:2], *sorted(TICKETS)))
 
-    async def _begin_next(self, redis: RedisClient) -> None:
+    async def _start_next(self, redis: RedisClient) -> None:
         self._operations = 0
         name = f"r{next(self._numbers)}"
-        if not failure_in(await self._begin(redis, name)):
+        if not find_failure(await self._create(redis, name)):
             self._raffles.append(name)
 
-    async def step(self, kv: Client, worker: int, chance: Random) -> None:
-        name, kind = self._raffles[-1], chance.random()
+    async def step(self, kv: Client, worker: int, rng: Random) -> None:
+        name, roll = self._raffles[-1], rng.random()
         self._operations += 1
-        with self._gateways.of(kv).connected() as redis:
+        with self._gateways.for_client(kv).connected() as redis:
             if self._operations > OPERATIONS_PER_RAFFLE:
-                await self._begin_next(redis)
-            elif kind < 0.7:
+                await self._start_next(redis)
+            elif roll < 0.7:
                 await self._draw(redis, worker, name)
-            elif kind < 0.85:
+            elif roll < 0.85:
                 await self._read_new(redis, worker, name)
             else:
-                await self._look(redis, worker, name)
+                await self._observe(redis, worker, name)
 
     async def finish(self, kv: Client) -> None:
-        with self._gateways.of(kv).connected() as redis:
+        with self._gateways.for_client(kv).connected() as redis:
             for name in self._raffles:
                 entry = self.history.begin(-1, ReadRaffle(name))
-                replies = await insist(lambda name=name: self._read(redis, name))  # type: ignore[misc]
-                entry.ok(_standing(replies[0]))
+                replies = await retry(lambda name=name: self._read(redis, name))  # type: ignore[misc]
+                entry.ok(_parse_state(replies[0]))
 
     def check(self) -> None:
         for name in self._raffles:
@@ -89,7 +89,7 @@ class RaffleWorkload:
 
     async def _draw(self, redis: RedisClient, worker: int, name: str) -> None:
         entry = self.history.begin(worker, Draw(name))
-        replies = await answered(entry, redis.run((b"EVAL", DRAW, b"3", *self._keys(name))))
+        replies = await try_commands(entry, redis.run((b"EVAL", DRAW_SCRIPT, b"3", *self._keys(name))))
         if replies is not None:
             entry.ok(tuple(replies[0] or ()))
 
@@ -97,15 +97,15 @@ class RaffleWorkload:
         entry = self.history.begin(worker, ReadNew(name))
         stream, reader = self._keys(name)[0], b"worker%d" % worker
         command = (b"XREADGROUP", b"GROUP", b"readers", reader, b"COUNT", b"2", b"STREAMS", stream, b">")
-        replies = await answered(entry, redis.run(command))
+        replies = await try_commands(entry, redis.run(command))
         if replies is not None:
-            entry.ok(tuple([found[0] for found in replies[0][0][1]]) if replies[0] else ())
+            entry.ok(tuple([message[0] for message in replies[0][0][1]]) if replies[0] else ())
 
-    async def _look(self, redis: RedisClient, worker: int, name: str) -> None:
+    async def _observe(self, redis: RedisClient, worker: int, name: str) -> None:
         entry = self.history.begin(worker, ReadRaffle(name))
-        replies = await answered(entry, self._read(redis, name))
+        replies = await try_commands(entry, self._read(redis, name))
         if replies is not None:
-            entry.ok(_standing(replies[0]))
+            entry.ok(_parse_state(replies[0]))
 
     async def _read(self, redis: RedisClient, name: str) -> list[Any]:
         stream, bag, ids = self._keys(name)
@@ -117,7 +117,7 @@ class RaffleWorkload:
         return key + b"/stream", key + b"/bag", key + b"/ids"
 
 
-def _standing(replies: list[Any]) -> RaffleState:
+def _parse_state(replies: list[Any]) -> RaffleState:
     bag, drawn, ids = replies
     entries = tuple([(entry_id, fields[1]) for entry_id, fields in drawn])
     return RaffleState(frozenset(bag), entries, dict(zip(ids[::2], ids[1::2], strict=True)))

@@ -29,55 +29,55 @@ _STALLS_S = (0.01, 0.04, 0.04, 0.04, 0.1, 1.2)
 class _StallingSandbox(InProcessSandbox):
     """A sandbox that stalls a fraction `share` of scripts between their reads and their commit."""
 
-    def __init__(self, chance: Random, share: float) -> None:
+    def __init__(self, rng: Random, share: float) -> None:
         super().__init__()
-        self._chance = chance
+        self._rng = rng
         self._share = share
 
     async def run(self, task: Task, answer: QueryHandler, limit_s: float) -> Outcome:
         outcome = await super().run(task, answer, limit_s)
-        if self._chance.random() < self._share:
-            await asyncio.sleep(self._chance.choice(_STALLS_S))
+        if self._rng.random() < self._share:
+            await asyncio.sleep(self._rng.choice(_STALLS_S))
         return outcome
 
 
 class Gateways:
     """A separate gateway for each store client, as if each were its own process."""
 
-    def __init__(self, chance: Random, stall_share: float) -> None:
-        self._chance = chance
-        self._sandbox = partial(_StallingSandbox, chance, stall_share)
+    def __init__(self, rng: Random, stall_share: float) -> None:
+        self._rng = rng
+        self._sandbox = partial(_StallingSandbox, rng, stall_share)
         self._by_client: dict[tuple[Client, int], InProcessGateway] = {}
 
-    def of(self, kv: Client, number: int = 0) -> InProcessGateway:
+    def for_client(self, kv: Client, number: int = 0) -> InProcessGateway:
         """Return a client's gateway. Each distinct `number` selects a different one."""
         gateway = self._by_client.get((kv, number))
         if gateway is None:
-            gateway = self._by_client[kv, number] = InProcessGateway(kv, self._chance, self._sandbox)
+            gateway = self._by_client[kv, number] = InProcessGateway(kv, self._rng, self._sandbox)
         return gateway
 
 
-class Unexpected(Exception):
+class UnexpectedReply(Exception):
     """The gateway failed a command that should have succeeded."""
 
 
-def failure_in(replies: list[Any]) -> str:
+def find_failure(replies: list[Any]) -> str:
     """Return the first availability error in `replies`, or "". Raise `UnexpectedReply` for any other error."""
     for reply in replies:
         if isinstance(reply, hiredis.ReplyError):
             text = str(reply)
             if not text.startswith((*_FAILED, _UNKNOWN)) and not text.endswith(_OTHER_CLUSTER):
-                raise Unexpected(text)
+                raise UnexpectedReply(text)
             return text
-        if isinstance(reply, list) and (text := failure_in(reply)):
+        if isinstance(reply, list) and (text := find_failure(reply)):
             return text
     return ""
 
 
-async def answered(entry: Entry, call: Awaitable[list[Any]]) -> list[Any] | None:
+async def try_commands(entry: Entry, call: Awaitable[list[Any]]) -> list[Any] | None:
     """Await `call` and return its replies. On an availability error, complete `entry` and return None."""
     replies = await call
-    failure = failure_in(replies)
+    failure = find_failure(replies)
     if not failure:
         return replies
     if failure.startswith(_FAILED) or (failure.endswith(_OTHER_CLUSTER) and not failure.startswith(_UNKNOWN)):
@@ -87,12 +87,12 @@ async def answered(entry: Entry, call: Awaitable[list[Any]]) -> list[Any] | None
     return None
 
 
-async def insist(attempt: Callable[[], Awaitable[list[Any]]]) -> list[Any]:
+async def retry(attempt: Callable[[], Awaitable[list[Any]]]) -> list[Any]:
     """Retry idempotent commands up to `ATTEMPTS` times, and return their replies."""
     failure = ""
     for _ in range(ATTEMPTS):
         replies = await attempt()
-        failure = failure_in(replies)
+        failure = find_failure(replies)
         if not failure:
             return replies
-    raise Unexpected(f"all {ATTEMPTS} attempts failed: {failure}")
+    raise UnexpectedReply(f"all {ATTEMPTS} attempts failed: {failure}")

@@ -16,14 +16,14 @@ from tests.support.checkers.history import History
 from tests.support.checkers.redis.redis_records import check_records, leftovers
 from tests.support.checkers.verdict import Inconsistent
 from tests.support.fakes.gateway import Command
-from tests.support.workloads.redis.redis_calls import Gateways, Unexpected, answered, insist
+from tests.support.workloads.redis.redis_calls import Gateways, UnexpectedReply, retry, try_commands
 
 TTL_MAX_S = 2.0
 # Log time may lag, but without faults it advances at the rate of real time, so every key expires within its TTL.
-GONE_WITHIN_S = 3 * TTL_MAX_S
-_HOT = 8
+CLEANUP_TIMEOUT_S = 3 * TTL_MAX_S
+_KEY_COUNT = 8
 _MEMBERS = [b"%d" % number for number in range(10)]
-_FAILED = (KvError, ValueError)
+_CLEANUP_ERRORS = (KvError, ValueError)
 
 
 class RedisExpiryWorkload:
@@ -39,27 +39,27 @@ class RedisExpiryWorkload:
     async def set_up(self, kv: Client) -> None:
         """Do nothing, because the keys start out absent."""
 
-    async def step(self, kv: Client, worker: int, chance: Random) -> None:
-        gateway = self._gateways.of(kv)
-        if chance.random() < 0.4:
+    async def step(self, kv: Client, worker: int, rng: Random) -> None:
+        gateway = self._gateways.for_client(kv)
+        if rng.random() < 0.4:
             entry = self.history.begin(worker, "cleanup")
             try:
                 entry.ok(await gateway.delete_expired())
-            except _FAILED as error:
+            except _CLEANUP_ERRORS as error:
                 entry.unknown(str(error))
             return
         with gateway.connected() as redis:
-            commands = self._commands(chance)
+            commands = self._commands(rng)
             entry = self.history.begin(worker, b"; ".join(command[0] for command in commands).decode())
-            if await answered(entry, redis.run((b"MULTI",), *commands, (b"EXEC",))) is not None:
+            if await try_commands(entry, redis.run((b"MULTI",), *commands, (b"EXEC",))) is not None:
                 entry.ok()
 
-    def _commands(self, chance: Random) -> list[Command]:
+    def _commands(self, rng: Random) -> list[Command]:
         """Return random commands that never leave a key without a TTL."""
-        key, other = (self._prefix + b"%d" % number for number in chance.sample(range(_HOT), 2))
-        ttl_ms = b"%d" % (1000 * TTL_MAX_S * chance.random() ** 2 + 1)
+        key, other = (self._prefix + b"%d" % number for number in rng.sample(range(_KEY_COUNT), 2))
+        ttl_ms = b"%d" % (1000 * TTL_MAX_S * rng.random() ** 2 + 1)
         expire: Command = (b"PEXPIRE", key, ttl_ms)
-        return chance.choice(
+        return rng.choice(
             [
                 [(b"SET", key, b"value", b"PX", ttl_ms)],
                 [(b"DEL", key), (b"RPUSH", key, *_MEMBERS), expire],
@@ -74,24 +74,24 @@ class RedisExpiryWorkload:
 
     async def finish(self, kv: Client) -> None:
         """Expire all keys, run the cleanup to completion, and read the remaining records."""
-        gateway, until_s = self._gateways.of(kv), self.history.now_s() + GONE_WITHIN_S
+        gateway, until_s = self._gateways.for_client(kv), self.history.now_s() + CLEANUP_TIMEOUT_S
         with gateway.connected() as redis:
-            expire = [(b"PEXPIRE", self._prefix + b"%d" % number, b"50") for number in range(_HOT)]
-            await insist(lambda: redis.run(*expire))
+            expire = [(b"PEXPIRE", self._prefix + b"%d" % number, b"50") for number in range(_KEY_COUNT)]
+            await retry(lambda: redis.run(*expire))
         while True:
             try:
                 while await gateway.delete_expired():
                     pass
-            except _FAILED as error:
-                raise Unexpected(f"cleanup failed: {error}") from error
+            except _CLEANUP_ERRORS as error:
+                raise UnexpectedReply(f"cleanup failed: {error}") from error
             self._records = {record.key: record.value async for record in kv.scan(prefix=REDIS_ROOT)}
             if not leftovers(self._records, REDIS_ROOT) or self.history.now_s() > until_s:
                 return
             await asyncio.sleep(0.1)
 
     def check(self) -> None:
-        if left := leftovers(self._records, REDIS_ROOT):
+        if remaining := leftovers(self._records, REDIS_ROOT):
             raise Inconsistent(
-                "redis_leftovers", f"these records remain after {GONE_WITHIN_S} s without faults: {left}"
+                "redis_leftovers", f"these records remain after {CLEANUP_TIMEOUT_S} s without faults: {remaining}"
             )
         check_records(self._records, REDIS_ROOT)

@@ -19,14 +19,14 @@ from tests.support.checkers.linearizability import check
 from tests.support.checkers.redis.redis_keys import Block, Command, RedisModel
 from tests.support.checkers.verdict import Inconsistent
 from tests.support.fakes.gateway import InProcessGateway, RedisClient
-from tests.support.workloads.base import all_ended
-from tests.support.workloads.redis.redis_calls import Gateways, answered, failure_in, insist
+from tests.support.workloads.base import gather_all
+from tests.support.workloads.redis.redis_calls import Gateways, find_failure, retry, try_commands
 
 # Beyond these limits, the linearizability search becomes slow.
 OPERATIONS_PER_GROUP, UNKNOWN_PER_GROUP = 60, 5
 # Concurrent connections per step. The gateway batches their commands.
-TOGETHER_MAX = 5
-_PAUSE_S = 0.01
+CONCURRENCY_MAX = 5
+_DELAY_MAX_S = 0.01
 _BOTH = (True, False)
 # Runs each argument as a MessagePack-encoded command.
 SCRIPT = b"""
@@ -45,7 +45,7 @@ _READS: tuple[Command, ...] = (
 )
 # At the end, each waiter blocks on a list that receives an element after a different multiple of this delay.
 _STAGGER_S, _WAITERS = 0.0005, 20
-WAITS_S = 8
+BLPOP_TIMEOUT_S = 8
 
 
 class _Group:
@@ -56,7 +56,7 @@ class _Group:
         self.entries: list[Entry] = []
 
     @property
-    def is_worn_out(self) -> bool:
+    def is_exhausted(self) -> bool:
         unknown = sum(not (entry.is_ok or entry.is_failed) for entry in self.entries)
         return len(self.entries) >= OPERATIONS_PER_GROUP or unknown >= UNKNOWN_PER_GROUP
 
@@ -71,42 +71,46 @@ class RedisKeysWorkload:
         self._values = itertools.count(1)
         self._groups = [_Group(f"g{number}") for number in range(1, hot + 1)]
         self._hot = list(self._groups)
-        self._stuck = ""
+        self._missed_wakeup = ""
         self._observed: set[InProcessGateway] = set()
-        self._put_back: list[model.Block] = []
+        self._compensations: list[model.Block] = []
 
     async def set_up(self, kv: Client) -> None:
         """Do nothing, because the keys start out absent."""
 
-    async def step(self, kv: Client, worker: int, chance: Random) -> None:
-        gateway = self._gateways.of(kv)
+    async def step(self, kv: Client, worker: int, rng: Random) -> None:
+        gateway = self._gateways.for_client(kv)
         self._observe(gateway)
-        place = chance.randrange(len(self._hot))
-        if self._hot[place].is_worn_out:
-            self._hot[place] = _Group(f"g{len(self._groups) + 1}")
-            self._groups.append(self._hot[place])
-        group = self._hot[place]
+        index = rng.randrange(len(self._hot))
+        if self._hot[index].is_exhausted:
+            self._hot[index] = _Group(f"g{len(self._groups) + 1}")
+            self._groups.append(self._hot[index])
+        group = self._hot[index]
         if not group.entries:
             with gateway.connected() as redis:
                 # If these members exceed the inline limit, both keys get tables in the same transaction.
                 await self._transact(redis, worker, group, (self._push(8), self._set_fields(4)))
 
-        async def use(act: Callable[[RedisClient, int, _Group, Random], Awaitable[None]]) -> None:
-            await _pause(chance)
+        async def run_action(action: Callable[[RedisClient, int, _Group, Random], Awaitable[None]]) -> None:
+            await _random_delay(rng)
             with gateway.connected() as redis:
-                await act(redis, worker, group, chance)
+                await action(redis, worker, group, rng)
 
-        kind = chance.random()
-        if kind > 0.8:
-            gateways = [gateway, self._gateways.of(kv, 1)]
-            await all_ended(self._contend(one, worker, group, chance, by_script=by) for one in gateways for by in _BOTH)
+        roll = rng.random()
+        if roll > 0.8:
+            gateways = [gateway, self._gateways.for_client(kv, 1)]
+            await gather_all(
+                self._contend(contender, worker, group, rng, by_script=by_script)
+                for contender in gateways
+                for by_script in _BOTH
+            )
             return
-        acts: list[Callable[[RedisClient, int, _Group, Random], Awaitable[None]]]
-        if kind < 0.2:
-            acts = [self._come_and_go, *[partial(self._change_watched, read=(b"GET", b"s"))] * 2]
+        actions: list[Callable[[RedisClient, int, _Group, Random], Awaitable[None]]]
+        if roll < 0.2:
+            actions = [self._set_then_delete, *[partial(self._change_watched, read=(b"GET", b"s"))] * 2]
         else:
-            acts = [self._step] * chance.randint(1, TOGETHER_MAX)
-        await all_ended(map(use, acts))
+            actions = [self._step] * rng.randint(1, CONCURRENCY_MAX)
+        await gather_all(map(run_action, actions))
 
     def _observe(self, gateway: InProcessGateway) -> None:
         """Record the gateway's compensating pushes as operations with an unknown outcome.
@@ -118,81 +122,83 @@ class RedisKeysWorkload:
         self._observed.add(gateway)
         run = gateway.backend.default_store.run
 
-        def observed(block: model.Block, *args: Any, **options: Any) -> None:
+        def recording_run(block: model.Block, *args: Any, **options: Any) -> None:
             if options.get("on_late") and block.commands[0][0] == b"LPUSH":
                 _, key, element = block.commands[0]
                 group = next((group for group in self._groups if key == self._key(group, b"l")), None)
-                if group is not None and not any(block is known for known in self._put_back):
-                    self._put_back.append(block)
+                if group is not None and not any(block is known for known in self._compensations):
+                    self._compensations.append(block)
                     self._begin(-2, group, [(b"LPUSH", b"l", element)]).unknown("compensating push")
             run(block, *args, **options)
 
-        gateway.backend.default_store.run = observed  # type: ignore[method-assign]
+        gateway.backend.default_store.run = recording_run  # type: ignore[method-assign]
 
-    async def _step(self, redis: RedisClient, worker: int, group: _Group, chance: Random) -> None:
-        kind = chance.random()
-        if kind < 0.4:
-            commands = [self._command(chance) for _ in range(chance.choice((1, 1, 3)))]
+    async def _step(self, redis: RedisClient, worker: int, group: _Group, rng: Random) -> None:
+        roll = rng.random()
+        if roll < 0.4:
+            commands = [self._command(rng) for _ in range(rng.choice((1, 1, 3)))]
             await self._run_plain(redis, worker, group, commands)
-        elif kind < 0.5:
+        elif roll < 0.5:
             await self._transact(redis, worker, group, _READS)
-        elif kind < 0.6:
-            await self._transact(redis, worker, group, self._commands(chance))
-        elif kind < 0.75:
-            await self._change_watched(redis, worker, group, chance, read=chance.choice(_READS))
-        elif kind < 0.85:
+        elif roll < 0.6:
+            await self._transact(redis, worker, group, self._commands(rng))
+        elif roll < 0.75:
+            await self._change_watched(redis, worker, group, rng, read=rng.choice(_READS))
+        elif roll < 0.85:
             # Exercise the contended pop-and-push pattern that is typical of queues.
-            await self._run_script(redis, worker, group, ((b"LPOP", b"l"), self._push(1)), chance)
+            await self._run_script(redis, worker, group, ((b"LPOP", b"l"), self._push(1)), rng)
         else:
-            await self._run_script(redis, worker, group, self._commands(chance), chance)
+            await self._run_script(redis, worker, group, self._commands(rng), rng)
 
     async def _contend(
-        self, gateway: InProcessGateway, worker: int, group: _Group, chance: Random, *, by_script: bool
+        self, gateway: InProcessGateway, worker: int, group: _Group, rng: Random, *, by_script: bool
     ) -> None:
         """Modify the list in quick succession, which makes scripts take turns and the leader defer writes."""
         with gateway.connected() as redis:
             for _ in range(3):
-                if group.is_worn_out:
+                if group.is_exhausted:
                     return
                 if by_script:
-                    scripts = [((b"LPOP", b"l"), (b"INCRBY", b"n", b"1"))] * chance.choice((1, 1, 2))
-                    await all_ended(self._run_script(redis, worker, group, one, chance) for one in scripts)
+                    scripts = [((b"LPOP", b"l"), (b"INCRBY", b"n", b"1"))] * rng.choice((1, 1, 2))
+                    await gather_all(self._run_script(redis, worker, group, script, rng) for script in scripts)
                 else:
                     await self._run_plain(redis, worker, group, [(b"RPUSH", b"l", b"v%d" % next(self._values))])
 
     async def finish(self, kv: Client) -> None:
-        gateway = self._gateways.of(kv)
+        gateway = self._gateways.for_client(kv)
         with gateway.connected() as redis:
             for group in self._groups:
                 entry = self._begin(-1, group, _READS)
-                (replies,) = await insist(lambda group=group: self._send(redis, group, _READS))  # type: ignore[misc]
-                entry.ok(_seen(_READS, replies))
-        await asyncio.gather(*(self._wait_and_get(gateway, number) for number in range(_WAITERS)))
+                (replies,) = await retry(lambda group=group: self._send(redis, group, _READS))  # type: ignore[misc]
+                entry.ok(_normalise_replies(_READS, replies))
+        await asyncio.gather(*(self._check_blpop_wakes(gateway, number) for number in range(_WAITERS)))
 
-    async def _wait_and_get(self, gateway: InProcessGateway, number: int) -> None:
+    async def _check_blpop_wakes(self, gateway: InProcessGateway, number: int) -> None:
         """Check that a blocked BLPOP receives an element pushed shortly afterwards."""
         key = self._prefix + b"last%d" % number
         with gateway.connected() as redis, gateway.connected() as other:
-            waiting = asyncio.ensure_future(redis.run((b"BLPOP", key, b"%d" % WAITS_S)))
+            waiting = asyncio.ensure_future(redis.run((b"BLPOP", key, b"%d" % BLPOP_TIMEOUT_S)))
             await asyncio.sleep(_STAGGER_S * number)
-            await insist(lambda: other.run((b"RPUSH", key, b"element")))
-            if (found := await waiting) != [[key, b"element"]]:
-                self._stuck = f"BLPOP did not receive an available element within {WAITS_S} s: {found!r}"
+            await retry(lambda: other.run((b"RPUSH", key, b"element")))
+            if (replies := await waiting) != [[key, b"element"]]:
+                self._missed_wakeup = (
+                    f"BLPOP did not receive an available element within {BLPOP_TIMEOUT_S} s: {replies!r}"
+                )
 
     def check(self) -> None:
-        if self._stuck:
-            raise Inconsistent("redis_wait", self._stuck)
+        if self._missed_wakeup:
+            raise Inconsistent("redis_wait", self._missed_wakeup)
         check(RedisModel(), self.history.entries)
 
     # --- generating commands ------------------------------------------------------------------------------------------
 
-    def _command(self, chance: Random) -> Command:
+    def _command(self, rng: Random) -> Command:
         number = next(self._values)
         value = b"v%d" % number
-        return chance.choice(
+        return rng.choice(
             (
                 *_READS,
-                (b"INCRBY", b"n", b"%d" % chance.choice((1, 10))),
+                (b"INCRBY", b"n", b"%d" % rng.choice((1, 10))),
                 (b"SET", b"s", value),
                 (b"DEL", b"s"),
                 self._set_fields(1),
@@ -208,10 +214,10 @@ class RedisKeysWorkload:
             )
         )
 
-    def _commands(self, chance: Random) -> tuple[Command, ...]:
+    def _commands(self, rng: Random) -> tuple[Command, ...]:
         """Return random non-blocking commands for a transaction or script."""
-        drawn = [self._command(chance) for _ in range(chance.randint(1, 4))]
-        return tuple([(b"LPOP", b"l") if command[0] == b"BLPOP" else command for command in drawn])
+        commands = [self._command(rng) for _ in range(rng.randint(1, 4))]
+        return tuple([(b"LPOP", b"l") if command[0] == b"BLPOP" else command for command in commands])
 
     def _push(self, count: int) -> Command:
         return (b"RPUSH", b"l", *[b"v%d" % next(self._values) for _ in range(count)])
@@ -227,7 +233,7 @@ class RedisKeysWorkload:
         group.entries.append(entry)
         return entry
 
-    def _loop_state(self, group: _Group, command: Command) -> Command:
+    def _qualify(self, group: _Group, command: Command) -> Command:
         """Return `command` with its key expanded to the full name."""
         name, key, *args = command
         return (name, self._key(group, key), *args)
@@ -238,79 +244,79 @@ class RedisKeysWorkload:
     async def _run_plain(self, redis: RedisClient, worker: int, group: _Group, commands: Sequence[Command]) -> None:
         """Pipeline `commands`, recording each as a separate operation."""
         entries = [self._begin(worker, group, [command]) for command in commands]
-        replies = await redis.run(*[self._loop_state(group, command) for command in commands])
+        replies = await redis.run(*[self._qualify(group, command) for command in commands])
         for entry, command, reply in zip(entries, commands, replies, strict=True):
-            if await answered(entry, _ready([reply])):
-                entry.ok(_seen([command], [reply]))
+            if await try_commands(entry, _as_awaitable([reply])):
+                entry.ok(_normalise_replies([command], [reply]))
 
     async def _transact(self, redis: RedisClient, worker: int, group: _Group, commands: Sequence[Command]) -> None:
         entry = self._begin(worker, group, commands)
-        replies = await answered(entry, self._send(redis, group, commands))
+        replies = await try_commands(entry, self._send(redis, group, commands))
         if replies is not None:
-            entry.ok(_seen(commands, replies[0]))
+            entry.ok(_normalise_replies(commands, replies[0]))
 
     async def _send(self, redis: RedisClient, group: _Group, commands: Sequence[Command]) -> list[Any]:
         """Run a transaction and return only EXEC's reply, in a list. It is None if a watched key changed."""
-        wired = [self._loop_state(group, command) for command in commands]
-        return (await redis.run((b"MULTI",), *wired, (b"EXEC",)))[-1:]
+        qualified = [self._qualify(group, command) for command in commands]
+        return (await redis.run((b"MULTI",), *qualified, (b"EXEC",)))[-1:]
 
-    async def _come_and_go(self, redis: RedisClient, worker: int, group: _Group, chance: Random) -> None:
+    async def _set_then_delete(self, redis: RedisClient, worker: int, group: _Group, rng: Random) -> None:
         for command in ((b"SET", b"s", b"v%d" % next(self._values)), (b"DEL", b"s")):
             await self._run_plain(redis, worker, group, [command])
-            await _pause(chance)
+            await _random_delay(rng)
 
     async def _change_watched(
-        self, redis: RedisClient, worker: int, group: _Group, chance: Random, *, read: Command
+        self, redis: RedisClient, worker: int, group: _Group, rng: Random, *, read: Command
     ) -> None:
         """WATCH and read a key, then run a transaction that commits only if the key is unchanged."""
-        if failure_in(await redis.run((b"WATCH", self._key(group, read[1])))):
+        if find_failure(await redis.run((b"WATCH", self._key(group, read[1])))):
             return
-        await _pause(chance)
+        await _random_delay(rng)
         first = self._begin(worker, group, [read])
-        replies = await answered(first, redis.run(self._loop_state(group, read)))
+        replies = await try_commands(first, redis.run(self._qualify(group, read)))
         if replies is None:
             return
-        seen = _seen([read], replies)
+        seen = _normalise_replies([read], replies)
         first.ok(seen)
-        await _pause(chance)
-        commands = (read, *self._commands(chance))
+        await _random_delay(rng)
+        commands = (read, *self._commands(rng))
         entry = self._begin(worker, group, commands, seen)
-        found = await answered(entry, self._send(redis, group, commands[1:]))
-        if found == [None]:
+        exec_replies = await try_commands(entry, self._send(redis, group, commands[1:]))
+        if exec_replies == [None]:
             entry.failed("changed")
-        elif found is not None:
-            entry.ok(seen + _seen(commands[1:], found[0]))
+        elif exec_replies is not None:
+            entry.ok(seen + _normalise_replies(commands[1:], exec_replies[0]))
 
     async def _run_script(
-        self, redis: RedisClient, worker: int, group: _Group, commands: Sequence[Command], chance: Random
+        self, redis: RedisClient, worker: int, group: _Group, commands: Sequence[Command], rng: Random
     ) -> None:
         """Run `commands` as a script, which sometimes leaves its keys undeclared for the gateway to discover."""
         keys = [self._key(group, key) for key in dict.fromkeys(command[1] for command in commands)]
-        if chance.random() < 0.3:
+        if rng.random() < 0.3:
             keys = []
-        packed = [_packed(self._loop_state(group, command)) for command in commands]
+        packed = [_pack(self._qualify(group, command)) for command in commands]
         entry = self._begin(worker, group, commands)
-        replies = await answered(entry, redis.run((b"EVAL", SCRIPT, b"%d" % len(keys), *keys, *packed)))
+        replies = await try_commands(entry, redis.run((b"EVAL", SCRIPT, b"%d" % len(keys), *keys, *packed)))
         if replies is not None:
-            entry.ok(_seen(commands, replies[0]))
+            entry.ok(_normalise_replies(commands, replies[0]))
 
 
-async def _pause(chance: Random) -> None:
+async def _random_delay(rng: Random) -> None:
     """Usually sleep long enough for other clients to run a command or two."""
-    if chance.random() < 0.7:
-        await asyncio.sleep(_PAUSE_S * chance.random())
+    if rng.random() < 0.7:
+        await asyncio.sleep(_DELAY_MAX_S * rng.random())
 
 
-async def _ready(replies: list[Any]) -> list[Any]:
+async def _as_awaitable(replies: list[Any]) -> list[Any]:
     return replies
 
 
-def _seen(commands: Sequence[Command], replies: Sequence[Any]) -> tuple[Any, ...]:
+def _normalise_replies(commands: Sequence[Command], replies: Sequence[Any]) -> tuple[Any, ...]:
     """Convert replies to the form that `RedisModel` produces."""
-    return tuple([_as_in_model(command, reply) for command, reply in zip(commands, replies, strict=True)])
+    return tuple([_normalise_reply(command, reply) for command, reply in zip(commands, replies, strict=True)])
 
 
-def _as_in_model(command: Command, reply: Any) -> Any:
+def _normalise_reply(command: Command, reply: Any) -> Any:
     if not isinstance(reply, list):
         return reply
     if command[0] == b"BLPOP":
@@ -318,7 +324,7 @@ def _as_in_model(command: Command, reply: Any) -> Any:
     return tuple(sorted(zip(reply[::2], reply[1::2], strict=True))) if command[0] == b"HGETALL" else tuple(reply)
 
 
-def _packed(command: Command) -> bytes:
+def _pack(command: Command) -> bytes:
     """Encode a command as a MessagePack array of strings."""
     return b"\xdc%b%b" % (
         len(command).to_bytes(2, "big"),

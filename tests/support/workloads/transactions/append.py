@@ -29,7 +29,7 @@ from kvstore import (
 from tests.support.checkers.history import Entry, History
 from tests.support.checkers.revisions import check_revisions
 from tests.support.checkers.transactions.append import Append, Lists, Read, Steps, check_append
-from tests.support.workloads.base import insist, noted, one_or_several
+from tests.support.workloads.base import retry, run_step_or_burst, try_call
 
 # Bounded because every read returns the whole list, but large enough for a list to live through several faults.
 ELEMENTS_PER_LIST = 40
@@ -37,12 +37,12 @@ ELEMENTS_PER_LIST = 40
 ATTEMPTS = 4
 
 
-class _Known(NamedTuple):
+class _ListState(NamedTuple):
     mod_revision: int
     elements: tuple[int, ...]
 
 
-_ABSENT = _Known(0, ())
+_EMPTY = _ListState(0, ())
 
 
 class AppendWorkload:
@@ -54,50 +54,50 @@ class AppendWorkload:
         self._prefix = prefix
         self._elements = itertools.count(1)
         self._names = itertools.count(1)
-        self._all: list[str] = []
-        self._known: dict[str, _Known] = {}
+        self._all_lists: list[str] = []
+        self._last_seen: dict[str, _ListState] = {}
         self._hot = [self._new_list() for _ in range(hot_lists)]
 
     def _new_list(self) -> str:
         name = f"l{next(self._names)}"
-        self._all.append(name)
-        self._known[name] = _ABSENT
+        self._all_lists.append(name)
+        self._last_seen[name] = _EMPTY
         return name
 
     async def set_up(self, kv: Client) -> None:
         """Do nothing, because the lists start out absent."""
 
-    async def step(self, kv: Client, worker: int, chance: Random) -> None:
-        await one_or_several(lambda: self._step(kv, worker, chance), chance)
+    async def step(self, kv: Client, worker: int, rng: Random) -> None:
+        await run_step_or_burst(lambda: self._step(kv, worker, rng), rng)
 
-    async def _step(self, kv: Client, worker: int, chance: Random) -> None:
-        lists = chance.sample(self._hot, chance.randint(1, min(3, len(self._hot))))
-        if chance.random() < 0.5:
-            await self._at_once(kv, worker, chance, lists)
+    async def _step(self, kv: Client, worker: int, rng: Random) -> None:
+        lists = rng.sample(self._hot, rng.randint(1, min(3, len(self._hot))))
+        if rng.random() < 0.5:
+            await self._single_txn(kv, worker, rng, lists)
         else:
-            await self._optimistic(kv, worker, chance, lists)
-        for place, name in enumerate(self._hot):
-            if len(self._known[name].elements) >= ELEMENTS_PER_LIST:
-                self._hot[place] = self._new_list()
+            await self._optimistic(kv, worker, rng, lists)
+        for index, name in enumerate(self._hot):
+            if len(self._last_seen[name].elements) >= ELEMENTS_PER_LIST:
+                self._hot[index] = self._new_list()
 
     async def finish(self, kv: Client) -> None:
         async def read_all() -> None:
-            entry = self.history.begin(-1, Steps(tuple(Read(name) for name in self._all)))
+            entry = self.history.begin(-1, Steps(tuple(Read(name) for name in self._all_lists)))
             pages = kv.scan(prefix=self._prefix, timeout=self._timeout_s)
-            found = {record.key: _elements(record.value) async for record in pages}
-            entry.ok(Lists(tuple(found.get(self._key(name), ()) for name in self._all)))
+            lists = {record.key: _decode_list(record.value) async for record in pages}
+            entry.ok(Lists(tuple(lists.get(self._key(name), ()) for name in self._all_lists)))
 
-        await insist(read_all)
+        await retry(read_all)
 
-    def begin_reading(self, worker: int) -> tuple[Entry, Callable[[Sequence[Record]], Lists]]:
-        names = tuple(self._all)
+    def start_backup_read(self, worker: int) -> tuple[Entry, Callable[[Sequence[Record]], Lists]]:
+        names = tuple(self._all_lists)
         entry = self.history.begin(worker, Steps(tuple(Read(name) for name in names)))
 
-        def made(records: Sequence[Record]) -> Lists:
+        def build_result(records: Sequence[Record]) -> Lists:
             values = {record.key: record.value for record in records}
-            return Lists(tuple(_elements(values.get(self._key(name), b"")) for name in names))
+            return Lists(tuple(_decode_list(values.get(self._key(name), b"")) for name in names))
 
-        return entry, made
+        return entry, build_result
 
     def check(self) -> None:
         check_revisions(self.history.root.entries)
@@ -105,69 +105,71 @@ class AppendWorkload:
 
     # --- single requests ----------------------------------------------------------------------------------------------
 
-    async def _at_once(self, kv: Client, worker: int, chance: Random, lists: list[str]) -> None:
-        appended = [name for name in lists if chance.random() < 0.6]
+    async def _single_txn(self, kv: Client, worker: int, rng: Random, lists: list[str]) -> None:
+        appended = [name for name in lists if rng.random() < 0.6]
         steps: list[Append | Read] = []
         success: list[Operation] = []
         for name in lists:
-            if name not in appended or chance.random() < 0.3:
+            if name not in appended or rng.random() < 0.3:
                 steps.append(Read(name))
                 success.append(Range(self._key(name)))
             if name in appended:
                 # A single Put writes all the new elements.
-                more = [Append(name, next(self._elements)) for _ in range(_how_many(chance))]
-                steps += more
-                longer = (*self._known[name].elements, *(append.element for append in more))
-                success.append(Put(self._key(name), _value(longer)))
+                appends = [Append(name, next(self._elements)) for _ in range(_append_count(rng))]
+                steps += appends
+                extended = (*self._last_seen[name].elements, *(append.element for append in appends))
+                success.append(Put(self._key(name), _encode_list(extended)))
         compare = [
-            Compare(self._key(name), Target.MOD_REVISION, Relation.EQUAL, self._known[name].mod_revision)
+            Compare(self._key(name), Target.MOD_REVISION, Relation.EQUAL, self._last_seen[name].mod_revision)
             for name in appended
         ]
         failure = [Range(self._key(name)) for name in lists] if appended else []
         entry = self.history.begin(worker, Steps(tuple(steps)))
-        result = await noted(entry, kv.txn(compare, success, failure, timeout=self._timeout_s))
+        result = await try_call(entry, kv.txn(compare, success, failure, timeout=self._timeout_s))
         if not isinstance(result, TxnResult):
             return
         for operation, response in zip(success if result.succeeded else failure, result.results, strict=True):
             if isinstance(operation, Range):
                 assert isinstance(response, RangeResult)
-                self._note(operation.start, response)
+                self._remember(operation.start, response)
             elif isinstance(operation, Put):
-                self._known[self._name(operation.key)] = _Known(result.revision, _elements(operation.value))
+                self._last_seen[self._name(operation.key)] = _ListState(result.revision, _decode_list(operation.value))
         responses = iter(response for response in result.results if isinstance(response, RangeResult))
         if not result.succeeded:
             entry.operation = Steps(tuple(Read(name) for name in lists))
-        told = (_answered(next(responses)) if isinstance(step, Read) else None for step in entry.operation.steps)
-        entry.ok(Lists(tuple(told)), revision=result.revision, changed=result.succeeded and bool(appended))
+        results = (
+            _result_elements(next(responses)) if isinstance(step, Read) else None for step in entry.operation.steps
+        )
+        entry.ok(Lists(tuple(results)), revision=result.revision, changed=result.succeeded and bool(appended))
 
     # --- optimistic transactions --------------------------------------------------------------------------------------
 
-    async def _optimistic(self, kv: Client, worker: int, chance: Random, lists: list[str]) -> None:
-        only_reads = chance.random() < 0.25
+    async def _optimistic(self, kv: Client, worker: int, rng: Random, lists: list[str]) -> None:
+        is_read_only = rng.random() < 0.25
         steps: list[Append | Read] = []
         for name in lists:
             steps.append(Read(name))
-            if not only_reads and chance.random() < 0.6:
-                steps += [Append(name, next(self._elements)) for _ in range(_how_many(chance))]
-        if chance.random() < 0.3:
-            steps.append(Read(chance.choice(lists)))
+            if not is_read_only and rng.random() < 0.6:
+                steps += [Append(name, next(self._elements)) for _ in range(_append_count(rng))]
+        if rng.random() < 0.3:
+            steps.append(Read(rng.choice(lists)))
         entry = self.history.begin(worker, Steps(tuple(steps)))
-        told: list[tuple[int, ...] | None] = []
-        used: list[Transaction] = []
+        results: list[tuple[int, ...] | None] = []
+        last_txn: list[Transaction] = []
 
         async def body(txn: Transaction) -> None:
-            told.clear()
-            used[:] = [txn]
+            results.clear()
+            last_txn[:] = [txn]
             for step in steps:
                 record = await txn.get(self._key(step.key))
-                elements = _elements(record.value) if record is not None else ()
+                elements = _decode_list(record.value) if record is not None else ()
                 if isinstance(step, Append):
-                    txn.put(self._key(step.key), _value((*elements, step.element)))
-                    told.append(None)
+                    txn.put(self._key(step.key), _encode_list((*elements, step.element)))
+                    results.append(None)
                 else:
-                    told.append(elements)
+                    results.append(elements)
 
-        async def once() -> bool:
+        async def without_retries() -> bool:
             async with kv.transaction(timeout=self._timeout_s) as txn:
                 await body(txn)
             return True
@@ -176,13 +178,13 @@ class AppendWorkload:
             await kv.run_transaction(body, attempts=ATTEMPTS, timeout=self._timeout_s)
             return True
 
-        done = await noted(entry, once() if chance.random() < 0.3 else with_retries())
-        if done is None or isinstance(done, Refused):
+        committed = await try_call(entry, without_retries() if rng.random() < 0.3 else with_retries())
+        if committed is None or isinstance(committed, Refused):
             return
-        (txn,) = used
+        (txn,) = last_txn
         changed = txn.result is not None
         revision = txn.result.revision if txn.result is not None else txn.revision
-        entry.ok(Lists(tuple(told)), revision=revision or 0, changed=changed)
+        entry.ok(Lists(tuple(results)), revision=revision or 0, changed=changed)
 
     # --- helpers ------------------------------------------------------------------------------------------------------
 
@@ -192,24 +194,24 @@ class AppendWorkload:
     def _name(self, key: bytes) -> str:
         return key[len(self._prefix) :].decode()
 
-    def _note(self, key: bytes, answer: RangeResult) -> None:
-        known = _ABSENT
-        if answer.records:
-            known = _Known(answer.records[0].mod_revision, _elements(answer.records[0].value))
-        self._known[self._name(key)] = known
+    def _remember(self, key: bytes, response: RangeResult) -> None:
+        state = _EMPTY
+        if response.records:
+            state = _ListState(response.records[0].mod_revision, _decode_list(response.records[0].value))
+        self._last_seen[self._name(key)] = state
 
 
-def _how_many(chance: Random) -> int:
-    return 2 if chance.random() < 0.15 else 1
+def _append_count(rng: Random) -> int:
+    return 2 if rng.random() < 0.15 else 1
 
 
-def _answered(answer: RangeResult) -> tuple[int, ...]:
-    return _elements(answer.records[0].value) if answer.records else ()
+def _result_elements(response: RangeResult) -> tuple[int, ...]:
+    return _decode_list(response.records[0].value) if response.records else ()
 
 
-def _elements(value: bytes) -> tuple[int, ...]:
+def _decode_list(value: bytes) -> tuple[int, ...]:
     return tuple(map(int, value.split()))
 
 
-def _value(elements: tuple[int, ...]) -> bytes:
+def _encode_list(elements: tuple[int, ...]) -> bytes:
     return b" ".join(b"%d" % element for element in elements)

@@ -28,9 +28,9 @@ from kvstore import (
 from tests.support.checkers.history import Entry, History
 from tests.support.checkers.revisions import check_revisions
 from tests.support.checkers.transactions.bank import ReadAccounts, Statement, Transfer, check_bank
-from tests.support.workloads.base import NOT_THERE_YET, establish, insist, noted, one_or_several
+from tests.support.workloads.base import NOT_INITIALISED, retry, run_step_or_burst, try_call, write_initial_state
 
-INITIAL = 50
+INITIAL_BALANCE = 50
 # Large relative to the balances, so that accounts often run dry.
 AMOUNT_MAX = 30
 ATTEMPTS = 4
@@ -45,35 +45,35 @@ class BankWorkload:
         self.history = history.part(self.name)
         self._timeout_s = timeout_s
         self._prefix = prefix
-        self._initial = {f"a{number}": INITIAL for number in range(1, accounts + 1)}
+        self._initial = {f"a{number}": INITIAL_BALANCE for number in range(1, accounts + 1)}
         self._names = list(self._initial)
         self._transfers = 0
 
     async def set_up(self, kv: Client) -> None:
-        puts = [Put(self._account(name), b"%d" % amount) for name, amount in self._initial.items()]
-        await establish(kv, puts, self._timeout_s)
+        puts = [Put(self._account_key(name), b"%d" % amount) for name, amount in self._initial.items()]
+        await write_initial_state(kv, puts, self._timeout_s)
 
-    async def step(self, kv: Client, worker: int, chance: Random) -> None:
-        await one_or_several(lambda: self._step(kv, worker, chance), chance)
+    async def step(self, kv: Client, worker: int, rng: Random) -> None:
+        await run_step_or_burst(lambda: self._step(kv, worker, rng), rng)
 
-    async def _step(self, kv: Client, worker: int, chance: Random) -> None:
-        kind = chance.random()
-        if kind < 0.65:
-            source, target = chance.sample(self._names, 2)
+    async def _step(self, kv: Client, worker: int, rng: Random) -> None:
+        roll = rng.random()
+        if roll < 0.65:
+            source, target = rng.sample(self._names, 2)
             self._transfers += 1
-            transfer = Transfer(f"t{self._transfers}", source, target, chance.randint(1, AMOUNT_MAX))
+            transfer = Transfer(f"t{self._transfers}", source, target, rng.randint(1, AMOUNT_MAX))
             entry = self.history.begin(worker, transfer)
-            if kind < 0.25:
-                await self._transfer_blind(kv, entry, transfer, chance)
-            elif kind < 0.35:
+            if roll < 0.25:
+                await self._transfer_blind(kv, entry, transfer, rng)
+            elif roll < 0.35:
                 await self._transfer_compared(kv, entry, transfer)
             else:
                 await self._transfer_optimistic(kv, entry, transfer)
-        elif kind < 0.80:
-            await self._read_range(kv, worker, with_ledger=chance.random() < 0.3, is_local=False)
-        elif kind < 0.88:
-            await self._read_range(kv, worker, with_ledger=chance.random() < 0.3, is_local=True)
-        elif kind < 0.94:
+        elif roll < 0.80:
+            await self._read_range(kv, worker, with_ledger=rng.random() < 0.3, is_local=False)
+        elif roll < 0.88:
+            await self._read_range(kv, worker, with_ledger=rng.random() < 0.3, is_local=True)
+        elif roll < 0.94:
             await self._read_txn(kv, worker)
         else:
             await self._read_optimistic(kv, worker)
@@ -84,16 +84,16 @@ class BankWorkload:
             records = [record async for record in kv.scan(prefix=self._prefix, timeout=self._timeout_s)]
             entry.ok(self._statement(records, with_ledger=True))
 
-        await insist(read_all)
+        await retry(read_all)
 
-    def begin_reading(self, worker: int) -> tuple[Entry, Callable[[Sequence[Record]], Statement]]:
+    def start_backup_read(self, worker: int) -> tuple[Entry, Callable[[Sequence[Record]], Statement]]:
         entry = self.history.begin(worker, ReadAccounts(with_ledger=True, method="backup"))
-        own = self._prefix
+        prefix = self._prefix
 
-        def made(records: Sequence[Record]) -> Statement:
-            return self._statement([record for record in records if record.key.startswith(own)], with_ledger=True)
+        def build_result(records: Sequence[Record]) -> Statement:
+            return self._statement([record for record in records if record.key.startswith(prefix)], with_ledger=True)
 
-        return entry, made
+        return entry, build_result
 
     def check(self) -> None:
         check_revisions(self.history.root.entries)
@@ -101,25 +101,25 @@ class BankWorkload:
 
     # --- transfers ----------------------------------------------------------------------------------------------------
 
-    async def _transfer_blind(self, kv: Client, entry: Entry, transfer: Transfer, chance: Random) -> None:
+    async def _transfer_blind(self, kv: Client, entry: Entry, transfer: Transfer, rng: Random) -> None:
         success: list[Operation] = [
-            Add(self._account(transfer.source), -transfer.amount, min=0),
-            Add(self._account(transfer.target), transfer.amount),
-            Put(self._ledger(transfer.id), transfer.text()),
+            Add(self._account_key(transfer.source), -transfer.amount, min=0),
+            Add(self._account_key(transfer.target), transfer.amount),
+            Put(self._ledger_key(transfer.id), transfer.text()),
         ]
-        chance.shuffle(success)  # a rejected addition must also roll back the operations before it
-        result = await noted(entry, kv.txn(success=success, timeout=self._timeout_s))
+        rng.shuffle(success)  # a rejected addition must also roll back the operations before it
+        result = await try_call(entry, kv.txn(success=success, timeout=self._timeout_s))
         if isinstance(result, TxnResult):
             entry.ok(revision=result.revision, changed=True)
 
     async def _transfer_compared(self, kv: Client, entry: Entry, transfer: Transfer) -> None:
-        compare = [Compare(self._account(transfer.source), Target.NUMBER, Relation.GREATER, transfer.amount - 1)]
+        compare = [Compare(self._account_key(transfer.source), Target.NUMBER, Relation.GREATER, transfer.amount - 1)]
         success: list[Operation] = [
-            Put(self._ledger(transfer.id), transfer.text()),
-            Add(self._account(transfer.target), transfer.amount),
-            Add(self._account(transfer.source), -transfer.amount),
+            Put(self._ledger_key(transfer.id), transfer.text()),
+            Add(self._account_key(transfer.target), transfer.amount),
+            Add(self._account_key(transfer.source), -transfer.amount),
         ]
-        result = await noted(entry, kv.txn(compare, success, timeout=self._timeout_s))
+        result = await try_call(entry, kv.txn(compare, success, timeout=self._timeout_s))
         if not isinstance(result, TxnResult):
             return
         if result.succeeded:
@@ -128,27 +128,27 @@ class BankWorkload:
             entry.failed("not enough money")
 
     async def _transfer_optimistic(self, kv: Client, entry: Entry, transfer: Transfer) -> None:
-        used: list[Transaction] = []
+        last_txn: list[Transaction] = []
 
         async def body(txn: Transaction) -> bool:
-            used[:] = [txn]
+            last_txn[:] = [txn]
             balance = {}
             for account in (transfer.source, transfer.target):
-                record = await txn.get(self._account(account))
+                record = await txn.get(self._account_key(account))
                 balance[account] = int(record.value) if record is not None else 0
             if balance[transfer.source] < transfer.amount:
                 return False
-            txn.put(self._account(transfer.source), b"%d" % (balance[transfer.source] - transfer.amount))
-            txn.put(self._account(transfer.target), b"%d" % (balance[transfer.target] + transfer.amount))
-            txn.put(self._ledger(transfer.id), transfer.text())
+            txn.put(self._account_key(transfer.source), b"%d" % (balance[transfer.source] - transfer.amount))
+            txn.put(self._account_key(transfer.target), b"%d" % (balance[transfer.target] + transfer.amount))
+            txn.put(self._ledger_key(transfer.id), transfer.text())
             return True
 
-        moved = await noted(entry, kv.run_transaction(body, attempts=ATTEMPTS, timeout=self._timeout_s))
+        moved = await try_call(entry, kv.run_transaction(body, attempts=ATTEMPTS, timeout=self._timeout_s))
         if moved is None or isinstance(moved, Refused):
             return
         if moved:
-            assert used[0].result is not None
-            entry.ok(revision=used[0].result.revision, changed=True)
+            assert last_txn[0].result is not None
+            entry.ok(revision=last_txn[0].result.revision, changed=True)
         else:
             entry.failed("not enough money")
 
@@ -157,22 +157,22 @@ class BankWorkload:
     async def _read_range(self, kv: Client, worker: int, *, with_ledger: bool, is_local: bool) -> None:
         with_ledger = with_ledger and self._transfers < LEDGER_MAX
         entry = self.history.begin(worker, ReadAccounts(with_ledger, is_local, "range"))
-        prefix = self._prefix if with_ledger else self._account("")
+        prefix = self._prefix if with_ledger else self._account_key("")
         level = "local" if is_local else "linearizable"
         call = kv.range(prefix=prefix, level=level, timeout=self._timeout_s)  # type: ignore[arg-type]
-        result = await noted(entry, call)
+        result = await try_call(entry, call)
         if isinstance(result, RangeResult):
             assert not result.more, "the ledger must fit in one page"
             if is_local and not result.records:
-                entry.failed(NOT_THERE_YET)
+                entry.failed(NOT_INITIALISED)
                 return
             revision = 0 if is_local else result.revision
             entry.ok(self._statement(result.records, with_ledger=with_ledger), revision=revision)
 
     async def _read_txn(self, kv: Client, worker: int) -> None:
         entry = self.history.begin(worker, ReadAccounts(method="txn"))
-        looks = [Range(self._account(name)) for name in self._names]
-        result = await noted(entry, kv.txn(success=looks, timeout=self._timeout_s))
+        reads = [Range(self._account_key(name)) for name in self._names]
+        result = await try_call(entry, kv.txn(success=reads, timeout=self._timeout_s))
         if isinstance(result, TxnResult):
             balances: dict[str, int] = {}
             for name, response in zip(self._names, result.results, strict=True):
@@ -187,25 +187,25 @@ class BankWorkload:
             balances: dict[str, int] = {}
             async with kv.transaction(timeout=self._timeout_s) as txn:
                 for name in self._names:
-                    record = await txn.get(self._account(name))
+                    record = await txn.get(self._account_key(name))
                     if record is not None:
                         balances[name] = int(record.value)
             return balances, txn.revision or 0
 
-        response = await noted(entry, read())
+        response = await try_call(entry, read())
         if isinstance(response, tuple):
             entry.ok(Statement(response[0]), revision=response[1])
 
     # --- helpers ------------------------------------------------------------------------------------------------------
 
-    def _account(self, name: str) -> bytes:
+    def _account_key(self, name: str) -> bytes:
         return self._prefix + b"account/" + name.encode()
 
-    def _ledger(self, id: str) -> bytes:
+    def _ledger_key(self, id: str) -> bytes:
         return self._prefix + b"ledger/" + id.encode()
 
     def _statement(self, records: Sequence[Record], *, with_ledger: bool) -> Statement:
-        accounts, ledger = self._account(""), self._ledger("")
+        accounts, ledger = self._account_key(""), self._ledger_key("")
         balances: dict[str, int] = {}
         entries: dict[str, bytes] = {}
         for record in records:

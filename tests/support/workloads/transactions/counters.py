@@ -13,7 +13,7 @@ from kvstore import Add, Client
 from tests.support.checkers.history import History
 from tests.support.checkers.revisions import check_revisions
 from tests.support.checkers.transactions.receipts import check_receipts
-from tests.support.workloads.base import one_or_several
+from tests.support.workloads.base import run_step_or_burst
 from tests.support.workloads.transactions.receipts import Receipts
 
 # Switch to a new counter after this many, because every read returns all receipts.
@@ -38,30 +38,30 @@ class CounterWorkload:
     async def set_up(self, kv: Client) -> None:
         """Do nothing, because an absent counter reads as 0."""
 
-    async def step(self, kv: Client, worker: int, chance: Random) -> None:
-        await one_or_several(lambda: self._step(kv, worker, chance), chance)
+    async def step(self, kv: Client, worker: int, rng: Random) -> None:
+        await run_step_or_burst(lambda: self._step(kv, worker, rng), rng)
 
-    async def _step(self, kv: Client, worker: int, chance: Random) -> None:
-        place = chance.randrange(len(self._hot))
-        name = self._hot[place]
-        kind = chance.random()
-        if kind >= 0.8:
-            await self._receipts.look(kv, worker, name, is_local=kind >= 0.9)
+    async def _step(self, kv: Client, worker: int, rng: Random) -> None:
+        index = rng.randrange(len(self._hot))
+        name = self._hot[index]
+        roll = rng.random()
+        if roll >= 0.8:
+            await self._receipts.read(kv, worker, name, is_local=roll >= 0.9)
             return
         self._issued[name] += 1
         if self._issued[name] == RECEIPTS_PER_COUNTER:
-            self._hot[place] = self._new_counter()
-        if kind < 0.2:
+            self._hot[index] = self._new_counter()
+        if roll < 0.2:
             await self._receipts.issue_counted(kv, worker, name)
             return
-        one = Add(self._receipts.number_key(name), 1)
+        increment = Add(self._receipts.number_key(name), 1)
         await self._receipts.issue(
-            kv, worker, name, one, optimistic=chance.random() < 0.2, receipt_first=chance.random() < 0.5
+            kv, worker, name, increment, optimistic=rng.random() < 0.2, receipt_first=rng.random() < 0.5
         )
 
     async def finish(self, kv: Client) -> None:
         for name in self._issued:
-            await self._receipts.last_look(kv, name)
+            await self._receipts.final_read(kv, name)
 
     def check(self) -> None:
         check_revisions(self.history.root.entries)

@@ -14,7 +14,7 @@ from kvstore import Client, RangeResult, Refused, Transaction
 from tests.support.checkers.history import History
 from tests.support.checkers.revisions import check_revisions
 from tests.support.checkers.transactions.queue import PutJob, QueueState, ReadQueue, Take, check_queue
-from tests.support.workloads.base import insist, noted, one_or_several
+from tests.support.workloads.base import retry, run_step_or_burst, try_call
 
 # Switch to a new queue after this many, because every read returns all jobs.
 JOBS_PER_QUEUE = 60
@@ -31,28 +31,28 @@ class QueueWorkload:
         self._jobs = itertools.count(1)
         self._takers = itertools.count(1)
         self._queues = ["q1"]
-        self._put = 0  # in the current queue
+        self._job_count = 0  # in the current queue
 
     async def set_up(self, kv: Client) -> None:
         """Do nothing, because the queue starts out empty."""
 
-    async def step(self, kv: Client, worker: int, chance: Random) -> None:
-        await one_or_several(lambda: self._step(kv, worker, chance), chance)
+    async def step(self, kv: Client, worker: int, rng: Random) -> None:
+        await run_step_or_burst(lambda: self._step(kv, worker, rng), rng)
 
-    async def _step(self, kv: Client, worker: int, chance: Random) -> None:
-        kind = chance.random()
+    async def _step(self, kv: Client, worker: int, rng: Random) -> None:
+        roll = rng.random()
         queue = self._queues[-1]
-        if kind < 0.42:
-            if self._put == JOBS_PER_QUEUE:
+        if roll < 0.42:
+            if self._job_count == JOBS_PER_QUEUE:
                 queue = f"q{len(self._queues) + 1}"
                 self._queues.append(queue)
-                self._put = 0
-            self._put += 1
+                self._job_count = 0
+            self._job_count += 1
             await self._produce(kv, worker, queue)
-        elif kind < 0.87:
-            await self._take(kv, worker, queue, newest=chance.random() < 0.3)
+        elif roll < 0.87:
+            await self._take(kv, worker, queue, newest=rng.random() < 0.3)
         else:
-            await self._look(kv, worker, queue, is_local=kind < 0.93)
+            await self._observe(kv, worker, queue, is_local=roll < 0.93)
 
     async def finish(self, kv: Client) -> None:
         for queue in self._queues:
@@ -60,9 +60,9 @@ class QueueWorkload:
             async def read(queue: str = queue) -> None:
                 entry = self.history.begin(-1, ReadQueue(queue))
                 result = await kv.range(prefix=self._key(queue), timeout=self._timeout_s)
-                entry.ok(self._standing(queue, result), revision=result.revision)
+                entry.ok(self._parse_state(queue, result), revision=result.revision)
 
-            await insist(read)
+            await retry(read)
 
     def check(self) -> None:
         check_revisions(self.history.root.entries)
@@ -74,48 +74,48 @@ class QueueWorkload:
     async def _produce(self, kv: Client, worker: int, queue: str) -> None:
         job = f"{next(self._jobs):06}"
         entry = self.history.begin(worker, PutJob(queue, job))
-        result = await noted(entry, kv.put(self._key(queue, "waiting", job), b"to do", timeout=self._timeout_s))
+        result = await try_call(entry, kv.put(self._key(queue, "waiting", job), b"to do", timeout=self._timeout_s))
         if result is not None and not isinstance(result, Refused):
             entry.ok(revision=result.revision, changed=True)
 
     async def _take(self, kv: Client, worker: int, queue: str, *, newest: bool) -> None:
         taker = f"{worker}-{next(self._takers)}"
         entry = self.history.begin(worker, Take(queue, taker, newest))
-        used: list[Transaction] = []
+        last_txn: list[Transaction] = []
 
         async def body(txn: Transaction) -> str:
-            used[:] = [txn]
+            last_txn[:] = [txn]
             waiting = self._key(queue, "waiting", "")
-            found = await txn.range(prefix=waiting, limit=1, reverse=newest)
-            if not found.records:
+            page = await txn.range(prefix=waiting, limit=1, reverse=newest)
+            if not page.records:
                 return ""
-            key = found.records[0].key
+            key = page.records[0].key
             job = key[len(waiting) :].decode()
             txn.delete(key)
             txn.put(self._key(queue, "done", job), taker.encode())
             return job
 
-        job = await noted(entry, kv.run_transaction(body, attempts=ATTEMPTS, timeout=self._timeout_s))
+        job = await try_call(entry, kv.run_transaction(body, attempts=ATTEMPTS, timeout=self._timeout_s))
         if isinstance(job, str):
-            (txn,) = used
+            (txn,) = last_txn
             if txn.result is not None:
                 entry.ok(job, revision=txn.result.revision, changed=True)
             else:
                 entry.ok(None, revision=txn.revision or 0)
 
-    async def _look(self, kv: Client, worker: int, queue: str, *, is_local: bool) -> None:
+    async def _observe(self, kv: Client, worker: int, queue: str, *, is_local: bool) -> None:
         entry = self.history.begin(worker, ReadQueue(queue, is_local))
         level: Any = "local" if is_local else "linearizable"
-        result = await noted(entry, kv.range(prefix=self._key(queue), level=level, timeout=self._timeout_s))
+        result = await try_call(entry, kv.range(prefix=self._key(queue), level=level, timeout=self._timeout_s))
         if isinstance(result, RangeResult):
-            entry.ok(self._standing(queue, result), revision=0 if is_local else result.revision)
+            entry.ok(self._parse_state(queue, result), revision=0 if is_local else result.revision)
 
     # --- helpers ------------------------------------------------------------------------------------------------------
 
     def _key(self, queue: str, state: str = "", job: str = "") -> bytes:
         return self._prefix + "/".join([queue, state, job] if state else [queue, ""]).encode()
 
-    def _standing(self, queue: str, result: RangeResult) -> QueueState:
+    def _parse_state(self, queue: str, result: RangeResult) -> QueueState:
         assert not result.more, "the queue must fit in one page"
         prefix, skip = self._key(queue, "waiting", ""), len(self._key(queue, "done", ""))
         waiting: list[str] = []

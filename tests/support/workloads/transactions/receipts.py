@@ -12,7 +12,7 @@ from typing import Any
 from kvstore import Add, AddResult, Client, Put, RangeResult, Refused, Transaction, TxnResult
 from tests.support.checkers.history import Entry, History
 from tests.support.checkers.transactions.receipts import Issue, ReadCounter, Reading
-from tests.support.workloads.base import NOT_THERE_YET, insist, noted
+from tests.support.workloads.base import NOT_INITIALISED, retry, try_call
 
 # The retry limit for conflicting transactions.
 ATTEMPTS = 4
@@ -39,7 +39,7 @@ class Receipts:
         *,
         optimistic: bool,
         receipt_first: bool,
-        answers: Collection[str] = (),
+        expected_codes: Collection[str] = (),
     ) -> tuple[Entry, Refused | None]:
         """Atomically apply `add` and write a receipt. Return the entry and any expected rejection, for the caller to
         record.
@@ -49,20 +49,20 @@ class Receipts:
         receipt = f"{worker}-{next(self._ids)}"
         put = Put(self._receipt_key(name, receipt), receipt.encode())
         entry = self.history.begin(worker, Issue(name, receipt))
-        both: tuple[Put | Add, ...] = (put, add) if receipt_first else (add, put)
-        call = self._optimistic(kv, both) if optimistic else kv.txn(success=both, timeout=self.timeout_s)
-        result = await noted(entry, call, answers)
+        operations: tuple[Put | Add, ...] = (put, add) if receipt_first else (add, put)
+        call = self._optimistic(kv, operations) if optimistic else kv.txn(success=operations, timeout=self.timeout_s)
+        result = await try_call(entry, call, expected_codes)
         if isinstance(result, Refused):
             return entry, result
         if result is not None:
-            added = result.results[both.index(add)]
+            added = result.results[operations.index(add)]
             assert isinstance(added, AddResult)
             entry.ok(added.value, revision=result.revision, changed=True)
         return entry, None
 
-    async def _optimistic(self, kv: Client, both: Sequence[Put | Add]) -> TxnResult:
+    async def _optimistic(self, kv: Client, operations: Sequence[Put | Add]) -> TxnResult:
         async with kv.transaction(timeout=self.timeout_s) as txn:
-            for operation in both:
+            for operation in operations:
                 if isinstance(operation, Add):
                     txn.add(operation.key, operation.delta, min=operation.min, max=operation.max)
                 else:
@@ -77,50 +77,50 @@ class Receipts:
         """
         receipt = f"{worker}-{next(self._ids)}"
         entry = self.history.begin(worker, Issue(name, receipt))
-        used: list[Transaction] = []
+        last_txn: list[Transaction] = []
 
         async def body(txn: Transaction) -> int:
-            used[:] = [txn]
-            found = await txn.range(prefix=self._receipt_key(name, ""), keys_only=True)
-            txn.put(self.number_key(name), b"%d" % (found.count + 1))
+            last_txn[:] = [txn]
+            existing = await txn.range(prefix=self._receipt_key(name, ""), keys_only=True)
+            txn.put(self.number_key(name), b"%d" % (existing.count + 1))
             txn.put(self._receipt_key(name, receipt), receipt.encode())
-            return found.count + 1
+            return existing.count + 1
 
         call = kv.run_transaction(body, attempts=ATTEMPTS, timeout=self.timeout_s)
-        value = await noted(entry, call)
+        value = await try_call(entry, call)
         if isinstance(value, int):
-            result = used[0].result
+            result = last_txn[0].result
             assert result is not None
             entry.ok(value, revision=result.revision, changed=True)
 
-    async def look(self, kv: Client, worker: int, name: str, *, is_local: bool) -> None:
+    async def read(self, kv: Client, worker: int, name: str, *, is_local: bool) -> None:
         entry = self.history.begin(worker, ReadCounter(name, is_local))
         level: Any = "local" if is_local else "linearizable"
-        result = await noted(entry, kv.range(prefix=self._all(name), level=level, timeout=self.timeout_s))
+        result = await try_call(entry, kv.range(prefix=self._counter_prefix(name), level=level, timeout=self.timeout_s))
         if isinstance(result, RangeResult):
             if is_local and not result.records:
-                entry.failed(NOT_THERE_YET)
+                entry.failed(NOT_INITIALISED)
                 return
-            entry.ok(self._reading(name, result), revision=0 if is_local else result.revision)
+            entry.ok(self._parse_reading(name, result), revision=0 if is_local else result.revision)
 
-    async def last_look(self, kv: Client, name: str) -> None:
+    async def final_read(self, kv: Client, name: str) -> None:
         async def read() -> None:
             entry = self.history.begin(-1, ReadCounter(name))
-            result = await kv.range(prefix=self._all(name), timeout=self.timeout_s)
-            entry.ok(self._reading(name, result), revision=result.revision)
+            result = await kv.range(prefix=self._counter_prefix(name), timeout=self.timeout_s)
+            entry.ok(self._parse_reading(name, result), revision=result.revision)
 
-        await insist(read)
+        await retry(read)
 
     def entries(self, name: str) -> list[Entry]:
         return [entry for entry in self.history.entries if entry.operation.number == name]
 
-    def _all(self, name: str) -> bytes:
+    def _counter_prefix(self, name: str) -> bytes:
         return self._prefix + name.encode() + b"/"
 
     def _receipt_key(self, name: str, receipt: str) -> bytes:
-        return self._all(name) + b"receipt/" + receipt.encode()
+        return self._counter_prefix(name) + b"receipt/" + receipt.encode()
 
-    def _reading(self, name: str, result: RangeResult) -> Reading:
+    def _parse_reading(self, name: str, result: RangeResult) -> Reading:
         assert not result.more, "a counter and its receipts must fit in one page"
         value = 0
         receipts: list[str] = []

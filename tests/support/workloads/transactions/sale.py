@@ -11,7 +11,7 @@ from kvstore import Add, Client, Put
 from tests.support.checkers.history import History
 from tests.support.checkers.revisions import check_revisions
 from tests.support.checkers.transactions.sale import SoldOut, check_sale
-from tests.support.workloads.base import establish, one_or_several
+from tests.support.workloads.base import run_step_or_burst, write_initial_state
 from tests.support.workloads.transactions.receipts import Receipts
 
 STOCK = 20
@@ -31,34 +31,34 @@ class SaleWorkload:
 
     async def set_up(self, kv: Client) -> None:
         puts = [Put(self._receipts.number_key(product), b"%d" % STOCK) for product in self._products]
-        await establish(kv, puts, self._receipts.timeout_s)
+        await write_initial_state(kv, puts, self._receipts.timeout_s)
 
-    async def step(self, kv: Client, worker: int, chance: Random) -> None:
-        await one_or_several(lambda: self._step(kv, worker, chance), chance)
+    async def step(self, kv: Client, worker: int, rng: Random) -> None:
+        await run_step_or_burst(lambda: self._step(kv, worker, rng), rng)
 
-    async def _step(self, kv: Client, worker: int, chance: Random) -> None:
+    async def _step(self, kv: Client, worker: int, rng: Random) -> None:
         product = self._products[min(self._orders // ORDERS_PER_PRODUCT, len(self._products) - 1)]
-        kind = chance.random()
-        if kind >= 0.75:
-            await self._receipts.look(kv, worker, product, is_local=kind >= 0.87)
+        roll = rng.random()
+        if roll >= 0.75:
+            await self._receipts.read(kv, worker, product, is_local=roll >= 0.87)
             return
         self._orders += 1
-        take = Add(self._receipts.number_key(product), -1, min=0)
-        entry, refusal = await self._receipts.issue(
+        decrement = Add(self._receipts.number_key(product), -1, min=0)
+        entry, rejection = await self._receipts.issue(
             kv,
             worker,
             product,
-            take,
-            optimistic=chance.random() < 0.3,
-            receipt_first=chance.random() < 0.5,
-            answers=("out_of_range",),
+            decrement,
+            optimistic=rng.random() < 0.3,
+            receipt_first=rng.random() < 0.5,
+            expected_codes=("out_of_range",),
         )
-        if refusal is not None:
+        if rejection is not None:
             entry.ok(SoldOut())
 
     async def finish(self, kv: Client) -> None:
         for product in self._products:
-            await self._receipts.last_look(kv, product)
+            await self._receipts.final_read(kv, product)
 
     def check(self) -> None:
         check_revisions(self.history.root.entries)

@@ -18,7 +18,7 @@ from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work.jobs import queue_of
 from tests.services.orders.catalogue.import_export.files import read_products
-from tests.support.shop.job_runs import decode_job, run_of
+from tests.support.shop.job_runs import create_job_run, decode_job
 from tests.support.shop.programs import as_program
 from tests.support.shop.shop import Person, Shop, problem
 
@@ -44,7 +44,7 @@ async def run_import_jobs(store: kvstore.Client) -> None:
     worker = as_program(store, "worker")
     for record in (await store.range(prefix=queue_of(Service.ORDERS).jobs_prefix)).records:
         if decode_job(record.value).kind == IMPORT_JOB:
-            await OrderJobs(worker).handlers[IMPORT_JOB](run_of(worker, Service.ORDERS, record))
+            await OrderJobs(worker).handlers[IMPORT_JOB](create_job_run(worker, Service.ORDERS, record))
 
 
 def run_before_fourth_product(monkeypatch: pytest.MonkeyPatch, hook: Any) -> None:
@@ -106,8 +106,8 @@ async def test_import_stops_when_its_uploader_signs_out(
     path = f"/v1/imports/{(await (await upload(shop, uploader)).json())['id']}"
 
     async def sign_out() -> None:
-        assert (await shop.users.delete("/v1/sessions/current", headers=uploader.at_users)).status == 204
-        await shop.told_orders()
+        assert (await shop.users.delete("/v1/sessions/current", headers=uploader.account_headers)).status == 204
+        await shop.wait_for_user_events()
 
     run_before_fourth_product(monkeypatch, sign_out)
     await run_import_jobs(store)
