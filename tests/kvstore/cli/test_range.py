@@ -97,3 +97,8 @@ def test_uuid_keys_use_python_syntax(kv: Command, tmp_path: Path) -> None:
     assert kv("range", f"(UUID('{id}'),)", "--prefix", "--keys-only")[0] == f'(UUID("{id}"), b"x")\n'
     (tmp_path / "txn").write_text('{"success": [{"delete": {"start": [{}]}}]}')
     assert run(["txn", str(tmp_path / "txn")]) == 2
+
+
+def test_reverse_range_after_empty_key_is_empty(kv: Command) -> None:
+    kv("put", "a", "1")
+    assert kv("range", "", "--prefix", "--keys-only", "--reverse", "--after", "")[0] == ""

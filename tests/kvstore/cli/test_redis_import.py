@@ -228,3 +228,9 @@ async def test_database_given_as_url_parameter_is_copied_once(source: str, targe
     await asyncio.to_thread(Server(source, 3).execute_one, ("SET", "a", "1"))
     assert await run_import(f"{source}?db=3", "--to", target) == 0
     assert [await asyncio.to_thread(Server(target, number).execute_one, ("DBSIZE",)) for number in (0, 3)] == [0, 1]
+
+
+def test_connection_error_names_the_unix_socket() -> None:
+    with pytest.raises(redis.ConnectionError) as raised:
+        Server("unix://:secret@/missing/redis.sock").execute_one(("PING",))
+    assert raised.value.__notes__ == ["/missing/redis.sock"]

@@ -1,0 +1,29 @@
+"""Tests for how the simulated shoppers count and print errors."""
+
+from __future__ import annotations
+
+from random import Random
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from rich.console import Console
+
+from demo.shoppers.client import UnexpectedResponse
+from demo.shoppers.command import show_report
+from demo.shoppers.staff import ReturnsDesk, Staff
+from demo.shoppers.tally import Tally
+
+
+async def test_staff_search_miss_counts_as_an_error() -> None:
+    row = {"order": {"id": 7, "number": "000007"}, "contact": None}
+    bodies = [{"data": [row]}, {"data": [], "is_complete": True, "has_more": False}, row]
+    account = Mock(request=AsyncMock(side_effect=[Mock(body=body) for body in bodies]))
+    tally = Tally()
+    with pytest.raises(UnexpectedResponse):
+        await Staff(account, (), Mock(), tally, ReturnsDesk(), Random(1))._simulate_support_call()
+    assert tally.error_messages == ["staff search did not find order 7"]
+
+
+def test_report_prints_errors_without_markup(capsys: pytest.CaptureFixture[str]) -> None:
+    show_report(Console(color_system=None), Mock(endpoints=[], outcomes={}, stories=["failed [timeout]"], lasted_s=1))
+    assert "✗ failed [timeout]" in capsys.readouterr().out.splitlines()
