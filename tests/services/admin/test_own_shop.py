@@ -267,6 +267,6 @@ def test_public_shop_rejects_test_payment_providers() -> None:
 
 
 def test_order_emails_are_never_written_to_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise customers would need a link from an email that never reaches them to see the bank details."""
+    """Customers see the bank details only through an emailed link, which they cannot open if it is in a file."""
     monkeypatch.chdir(tmp_path)
     assert "--email-directory" not in _build_commands({}, OWNER, 8000, 7411)["orders"]

@@ -98,7 +98,7 @@ def test_only_delivered_units_can_be_returned(rules: OrderRules) -> None:
 
 
 def test_line_can_only_be_cancelled_in_full_at_the_refund_limit(rules: OrderRules) -> None:
-    """Without this exception, an underpaid line could be neither cancelled nor shipped."""
+    """Full cancellation must remain possible, or an underpaid line could be neither cancelled nor shipped."""
     rules.set_up([1, 3], [3, 3], CaptureMode.AUTOMATIC, 2)
     for _ in range(3):
         assert error_code(rules, lambda draft: refund_rules.refund(draft, 1, "")) == ""

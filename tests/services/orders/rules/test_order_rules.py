@@ -1,4 +1,4 @@
-"""Run the state machine in `order_rules.py`, plus regressions that it found and cases that it rarely reaches."""
+"""Run the state machine in `order_rules.py`, and test regressions and cases that it rarely reaches."""
 
 from __future__ import annotations
 
