@@ -56,9 +56,9 @@ async def test_undamaged_store_has_no_violations(damaged: DamagedShop) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("code", "make"), DAMAGES, ids=[f"{code}-{make.__name__}" for code, make in DAMAGES])
-async def test_auditor_reports_each_kind_of_damage(damaged: DamagedShop, code: str, make: Damage) -> None:
-    key = await make(damaged)
+@pytest.mark.parametrize(("code", "inject"), DAMAGES, ids=[f"{code}-{inject.__name__}" for code, inject in DAMAGES])
+async def test_auditor_reports_each_kind_of_damage(damaged: DamagedShop, code: str, inject: Damage) -> None:
+    key = await inject(damaged)
     report = await damaged.audit()
     assert (code, key) in {(violation.code, violation.key) for violation in report.violations}, format_violations(
         report

@@ -261,12 +261,12 @@ def test_non_utf8_file_name_is_reported(machine: Machine) -> None:
     assert "gr\\xfcn.png' is not UTF-8" in machine.backup.save_files(machine.backup.generation("cluster"))
 
 
-@pytest.mark.parametrize("left", [(), ("data/admin", "data/access/admin")])
+@pytest.mark.parametrize("leftover_files", [(), ("data/admin", "data/access/admin")])
 def test_lost_store_is_not_replaced_by_an_empty_shop(
-    machine: Machine, monkeypatch: pytest.MonkeyPatch, left: tuple[str, ...]
+    machine: Machine, monkeypatch: pytest.MonkeyPatch, leftover_files: tuple[str, ...]
 ) -> None:
     shutil.rmtree(machine.shop_dir / "data")
-    for name in left:
+    for name in leftover_files:
         machine.write(name, "")
     monkeypatch.setattr(server, "SERVER_DIR", machine.shop_dir)
     for command, option in ((main, "--directory"), (server.install, "--my-shop")):

@@ -105,19 +105,19 @@ def test_reinstall_does_not_prompt_even_if_backup_disk_is_missing() -> None:
 
 
 @pytest.mark.parametrize(
-    ("earlier", "typed", "chosen"), [("/no/disk", "/usr", "/usr"), ("/no/disk", "", ""), ("/usr", "", "/usr")]
+    ("previous", "typed", "expected"), [("/no/disk", "/usr", "/usr"), ("/no/disk", "", ""), ("/usr", "", "/usr")]
 )
 @pytest.mark.parametrize(
     ("url", "is_first"), [("https://a.example", True), ("http://127.0.0.1:8000", False)], ids=["first", "killed"]
 )
 def test_installing_a_copied_shop_prompts_for_backup_directory(
-    earlier: str, typed: str, chosen: str, url: str, is_first: bool
+    previous: str, typed: str, expected: str, url: str, is_first: bool
 ) -> None:
     with CliRunner().isolation(f"{typed}\n"):
         answers = _prompt_for_settings(
-            {"SHOP_URL": url, "BACKUP_DIRECTORY": earlier}, "a.example", None, is_first=is_first
+            {"SHOP_URL": url, "BACKUP_DIRECTORY": previous}, "a.example", None, is_first=is_first
         )
-    assert answers["BACKUP_DIRECTORY"] == chosen
+    assert answers["BACKUP_DIRECTORY"] == expected
 
 
 @pytest.mark.parametrize(("pages_target", "code"), [(ROOT, 0), (ROOT.parent, 1)], ids=["whole", "killed"])

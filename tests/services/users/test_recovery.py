@@ -28,7 +28,7 @@ async def sign_in_status(shop: Shop, email: str, password: str) -> int:
     return (await shop.users.post("/v1/sessions", json={"email": email, "password": password})).status
 
 
-async def change(shop: Shop, person: Person, old: str, new: str) -> Any:
+async def change_password(shop: Shop, person: Person, old: str, new: str) -> Any:
     body = {"old_password": old, "new_password": new}
     return await shop.users.post("/v1/users/me/password", json=body, headers=person.account_headers)
 
@@ -52,7 +52,7 @@ async def get_reset_token(shop: Shop, email: str) -> str:
 async def test_password_change_replaces_all_sessions_with_a_new_one(shop: Shop) -> None:
     ada = await shop.register()
     other = await shop.sign_in(ada.email)
-    new_session = await (await change(shop, ada, PASSWORD, NEW_PASSWORD)).json()
+    new_session = await (await change_password(shop, ada, PASSWORD, NEW_PASSWORD)).json()
     response = await shop.users.get("/v1/sessions", headers={"Authorization": f"Bearer {new_session['account_token']}"})
     assert [session["id"] for session in (await response.json())["data"]] == [new_session["session_id"]]
     for old in (ada, other):
@@ -67,22 +67,24 @@ async def test_password_change_replaces_all_sessions_with_a_new_one(shop: Shop) 
 
 async def test_invalid_password_change_is_rejected(shop: Shop) -> None:
     ada = await shop.register()
-    error = await problem(await change(shop, ada, "not it", NEW_PASSWORD), 403, "wrong_password")
+    error = await problem(await change_password(shop, ada, "not it", NEW_PASSWORD), 403, "wrong_password")
     assert error["errors"][0]["pointer"] == "/old_password"
     for common in ("password1", ada.email):
-        error = await problem(await change(shop, ada, PASSWORD, common), 422, "common_password")
+        error = await problem(await change_password(shop, ada, PASSWORD, common), 422, "common_password")
         assert error["errors"][0]["pointer"] == "/new_password"
-    error = await problem(await change(shop, ada, PASSWORD, "short"), 422, "invalid_body")
+    error = await problem(await change_password(shop, ada, PASSWORD, "short"), 422, "invalid_body")
     assert error["errors"][0]["pointer"] == "/new_password"
     missing_user = await shop.customer()
-    await problem(await change(shop, missing_user, PASSWORD, NEW_PASSWORD), 404, "not_found")
+    await problem(await change_password(shop, missing_user, PASSWORD, NEW_PASSWORD), 404, "not_found")
     activity = await (await shop.users.get("/v1/users/me/activity", headers=ada.account_headers)).json()
     assert [entry["action"] for entry in activity["data"]] == ["password_wrong", "signed_in", "registered"]
 
 
 async def test_only_one_of_two_concurrent_password_changes_succeeds(shop: Shop) -> None:
     ada = await shop.register()
-    responses = await asyncio.gather(*(change(shop, ada, PASSWORD, f"{NEW_PASSWORD} {number}") for number in range(2)))
+    responses = await asyncio.gather(
+        *(change_password(shop, ada, PASSWORD, f"{NEW_PASSWORD} {number}") for number in range(2))
+    )
     assert sorted(response.status for response in responses) == [200, 403]
     winner = [response.status for response in responses].index(200)
     assert await sign_in_status(shop, ada.email, f"{NEW_PASSWORD} {winner}") == 201
@@ -97,7 +99,9 @@ async def test_refresh_racing_with_password_change_does_not_keep_the_session(sho
         token = {"refresh_token": other["refresh_token"]}
         return await shop.users.post("/v1/sessions/refresh", json=token)
 
-    changed, *_ = await asyncio.gather(change(shop, ada, PASSWORD, NEW_PASSWORD), *(refresh() for _ in range(5)))
+    changed, *_ = await asyncio.gather(
+        change_password(shop, ada, PASSWORD, NEW_PASSWORD), *(refresh() for _ in range(5))
+    )
     assert changed.status == 200
     assert (await refresh()).status == 401
     assert len((await shop.store.range(prefix=sessions_prefix(ada.id))).records) == 1
@@ -189,7 +193,7 @@ async def test_emailed_token_is_single_use_under_concurrent_requests(shop: Shop)
 async def test_password_change_invalidates_all_emailed_tokens(shop: Shop) -> None:
     ada = await shop.register()
     tokens = [await get_reset_token(shop, ada.email) for _ in range(2)]  # both are valid at this point
-    assert (await change(shop, ada, PASSWORD, NEW_PASSWORD)).status == 200
+    assert (await change_password(shop, ada, PASSWORD, NEW_PASSWORD)).status == 200
     for token in tokens:
         await problem(await complete_reset(shop, token, PASSWORD), 422, "invalid_mail_token")
 

@@ -10,7 +10,7 @@ from services.users.records import emailed_token_key
 from tests.services.users.test_administration import block, is_signed_in, set_role
 from tests.services.users.test_recovery import (
     NEW_PASSWORD,
-    change,
+    change_password,
     complete_reset,
     confirm_email,
     get_reset_token,
@@ -35,7 +35,7 @@ async def test_securing_an_account_invalidates_queued_emails(shop: Shop) -> None
         return await complete_reset(shop, await get_reset_token(shop, ada.email))
 
     async def owner_changes_password(ada: Person) -> Any:
-        return await change(shop, ada, PASSWORD, NEW_PASSWORD)
+        return await change_password(shop, ada, PASSWORD, NEW_PASSWORD)
 
     async def owner_ends_sessions(ada: Person) -> Any:
         return await shop.users.delete("/v1/sessions", headers=ada.account_headers)
@@ -83,7 +83,7 @@ async def test_token_issued_before_account_was_secured_is_rejected(shop: Shop) -
     key = emailed_token_key(ada.id, split_token(token)[1])
     record = await shop.store.get(key)
     assert record is not None
-    assert (await change(shop, ada, PASSWORD, NEW_PASSWORD)).status == 200
+    assert (await change_password(shop, ada, PASSWORD, NEW_PASSWORD)).status == 200
     await shop.store.put(key, record.value)
     await problem(await complete_reset(shop, token), 422, "invalid_mail_token")
 

@@ -98,9 +98,9 @@ async def test_authorisation_is_rejected_if_its_idempotency_key_is_unusable(fake
         fake.failures = [web.json_response(error_body("bug"), status=500, headers={"Idempotent-Replayed": replayed})]
         with pytest.raises(error_type):
             await fake.provider().authorise(payment_request())
-    for status, kind in ((409, ProviderUnknown), (400, ProviderRefused)):  # in use, or used by an earlier release
+    for status, error_type in ((409, ProviderUnknown), (400, ProviderRefused)):  # in use, or used by an earlier release
         fake.failures = [web.json_response(error_body("the key", "idempotency_error"), status=status)]
-        with pytest.raises(kind):
+        with pytest.raises(error_type):
             await fake.provider().authorise(payment_request())
 
 
@@ -118,12 +118,12 @@ async def test_concurrent_lookups_share_the_session_listing(fake: FakeStripe) ->
     assert await provider.find(Lookup(requests[-2].key, now_ms() - 86_400_000)) == old
 
 
-@pytest.mark.parametrize("seen_open", [False, True])
-async def test_void_releases_payment_that_was_just_authorised(fake: FakeStripe, seen_open: bool) -> None:
+@pytest.mark.parametrize("appears_open", [False, True])
+async def test_void_releases_payment_that_was_just_authorised(fake: FakeStripe, appears_open: bool) -> None:
     request = payment_request(capture=False)
     action = await fake.provider().authorise(request)
     assert isinstance(action, RequiresAction)
-    fake.failures = [web.json_response(fake.sessions[action.charge_id])] if seen_open else []
+    fake.failures = [web.json_response(fake.sessions[action.charge_id])] if appears_open else []
     intent = await fake.pay(action.url)
     voided = await fake.provider().void(Void(key=request.key.replace("authorise", "void"), charge=action.charge_id))
     assert isinstance(voided, Succeeded)
