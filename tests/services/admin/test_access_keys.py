@@ -34,9 +34,8 @@ def test_commands_default_to_the_make_run_store(tmp_path: Path, monkeypatch: pyt
     assert endpoints("--endpoints", "127.0.0.1:1") == "127.0.0.1:1"
     monkeypatch.setenv("KVSTORE_URL", "127.0.0.1:2")
     assert endpoints() == "127.0.0.1:2"
-    monkeypatch.setenv(
-        "KVSTORE_URL", MAIN_STORE.url(EXAMPLES_KEY)
-    )  # as if the user had pasted the line printed by `make run`
+    # As if the user had pasted the line printed by `make run`.
+    monkeypatch.setenv("KVSTORE_URL", MAIN_STORE.url(EXAMPLES_KEY))
     assert endpoints() == MAIN_STORE.url("users")
 
     def both_endpoints(command: click.Command, *arguments: str) -> tuple[str, str]:

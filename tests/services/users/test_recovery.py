@@ -202,9 +202,8 @@ async def test_failed_email_is_retried_with_a_new_token(shop: Shop) -> None:
     ada = await shop.register()
     shop.outbox.failures = 1
     token = await get_reset_token(shop, ada.email)
-    assert (
-        len((await shop.store.range(prefix=emailed_tokens_prefix(ada.id))).records) == 2
-    )  # the first token stays valid, because its email may have arrived
+    # The first token stays valid, because its email may have arrived.
+    assert len((await shop.store.range(prefix=emailed_tokens_prefix(ada.id))).records) == 2
     assert (await complete_reset(shop, token)).status == 204
 
 

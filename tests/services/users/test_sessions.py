@@ -305,7 +305,7 @@ async def test_sessions_per_user_are_limited(shop: Shop) -> None:
     assert len((await shop.store.range(prefix=ended_prefix(Service.USERS))).records) == 3
 
 
-# --- access token revocation ------------ -----------------------------------------------------------------------------
+# --- access token revocation ------------------------------------------------------------------------------------------
 
 
 async def test_other_processes_soon_reject_tokens_of_an_ended_session(store: kvstore.Client) -> None:
@@ -358,7 +358,7 @@ async def test_full_reload_finds_revocation_despite_a_day_of_clock_skew(store: k
     assert await ended.is_revoked("a")
 
 
-# --- cost of signing in -- --------------------------------------------------------------------------------------------
+# --- cost of signing in -----------------------------------------------------------------------------------------------
 
 
 @pytest.fixture

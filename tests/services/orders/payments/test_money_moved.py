@@ -368,9 +368,8 @@ async def test_repeated_requests_during_provider_outage_leave_one_job(
     paid: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Regression test: every return from the bank's page used to add a job that was retried for hours."""
-    monkeypatch.setattr(
-        "services.orders.payments.payment_jobs.POLL_AGAIN_MS", 10**13
-    )  # keep the whole test within one polling interval
+    # Keep the whole test within one polling interval.
+    monkeypatch.setattr("services.orders.payments.payment_jobs.POLL_AGAIN_MS", 10**13)
     order = await _paid_order(paid)
     await paid.stop_workers()
     store = paid.shop.store

@@ -254,7 +254,7 @@ async def test_signed_but_malformed_webhooks_are_rejected() -> None:
                 SandboxProvider(session, "http://127.0.0.1", "", secrets)
 
 
-# --- rejections and inconclusive responses --- ------------------------------------------------------------------------
+# --- rejections and inconclusive responses ----------------------------------------------------------------------------
 
 
 async def test_invalid_api_key_rejects_requests_and_leaves_lookups_unknown(tmp_path: Path) -> None:

@@ -413,7 +413,7 @@ class Refunds(RuleBasedStateMachine):
             self.sale.fail(number)
         payout.state, payout.debt.needs_staff = "failed", True
 
-    # --- changes made at the provider --- -----------------------------------------------------------------------------
+    # --- changes made at the provider ---------------------------------------------------------------------------------
 
     def notify_shop(self) -> None:
         self.sale.reconcile(dashboard=sum(self.model.dashboard), disputed=self.model.disputed, lost=self.model.lost)
@@ -490,8 +490,7 @@ class Refunds(RuleBasedStateMachine):
         assert sum(gross.values()) == model.ungranted - provisional
         for rate, amount in gross.items():
             assert 0 <= tax[rate] <= amount
-            assert abs(tax[rate] - Fraction(amount * rate, 100_000 + rate)) <= 3 + len(
-                summaries
-            )  # rounding per document
+            # Each document is rounded separately.
+            assert abs(tax[rate] - Fraction(amount * rate, 100_000 + rate)) <= 3 + len(summaries)
         if not provisional and all(debt.itemised.total() == debt.amount for debt in model.debts):
             assert all(gross[rate] >= model.refundable(sku) for sku, rate in RATES.items())

@@ -169,7 +169,7 @@ class OrderRules(RuleBasedStateMachine):
             writes.append(jobs.put(Service.ORDERS, "expire", str(ORDER_ID), due_ms=EXPIRES_MS))
         self.shelf.write(writes)
 
-    # --- current state --- --------------------------------------------------------------------------------------------
+    # --- current state ------------------------------------------------------------------------------------------------
 
     def full_order(self) -> FullOrder:
         return self.shelf.full_order(ORDER_ID)
@@ -184,7 +184,7 @@ class OrderRules(RuleBasedStateMachine):
     def account(self, payment: Payment) -> Account:
         return self.bank.accounts[f"{ORDER_ID}:{payment.attempt}:authorise"]
 
-    # --- commands: applied, or rejected without side effects ------ ---------------------------------------------------
+    # --- commands: applied, or rejected without side effects ----------------------------------------------------------
 
     def try_command(self, decide: Callable[[Draft], object]) -> bool:
         full_order = self.full_order()
@@ -451,7 +451,7 @@ class OrderRules(RuleBasedStateMachine):
             if job.kind == "expire" and job.due_ms <= self.now_ms:
                 self.run_job(job, "", 0, lost=False)
 
-    # --- workers, modelled on `payment_jobs.py` -- --------------------------------------------------------------------
+    # --- workers, modelled on `payment_jobs.py` -----------------------------------------------------------------------
 
     @rule(
         choice=st.integers(0, 9), outcome=outcomes, shortfall=st.sampled_from([0, 0, 0, 1]),
@@ -669,7 +669,7 @@ class OrderRules(RuleBasedStateMachine):
         if subject is None or subject.state not in expected:
             assert not self.try_command(response)
 
-    # --- invariants -------- ------------------------------------------------------------------------------------------
+    # --- invariants ---------------------------------------------------------------------------------------------------
 
     @precondition(lambda self: self.shelf.records)
     @invariant()
@@ -806,7 +806,7 @@ class OrderRules(RuleBasedStateMachine):
                 assert self.shelf.number(f"orders/units/{line.sku}/on_hand".encode()) == remaining
 
 
-# --- liveness: staff can always complete or cancel an order, and resolve its returns ----- ----------------------------
+# --- liveness: staff can always complete or cancel an order, and resolve its returns ----------------------------------
 
 # In each round, staff capture, ship and deliver (or cancel, if shipping is rejected), and then all jobs run.
 ROUNDS_MAX: Final = 6

@@ -47,7 +47,7 @@ def test_state_machine_reports_the_root_cause_of_an_injected_bug(monkeypatch: py
         run_rules()
 
 
-# --- regressions --------- --------------------------------------------------------------------------------------------
+# --- regressions ------------------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -288,7 +288,7 @@ def test_lost_parcel_found_after_compensation_can_only_be_taken_back(shipped: Or
     assert shipped.order.refunded == before.refunded
 
 
-# --- free goods ------------ ------------------------------------------------------------------------------------------
+# --- free goods -------------------------------------------------------------------------------------------------------
 
 
 def test_free_goods_are_shipped_even_if_the_rest_is_cancelled(rules: OrderRules) -> None:
@@ -366,7 +366,7 @@ def test_only_the_price_of_the_remaining_goods_is_captured(rules: OrderRules) ->
     assert rules.order.captured == 3
 
 
-# --- changes made at the provider ------------- -----------------------------------------------------------------------
+# --- changes made at the provider -------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("removal", ["returned", "cancelled"])
