@@ -327,8 +327,8 @@ class ProcessMonitor:
             deliver(peer, message)
             after_step()
 
-        def deliver_ack_hook(peer: str, next_index: int, success: bool, is_news: bool = True) -> None:
-            deliver_ack(peer, next_index, success, is_news)
+        def deliver_ack_hook(peer: str, next_index: int, success: bool, is_fresh: bool = True) -> None:
+            deliver_ack(peer, next_index, success, is_fresh)
             match = (self.leader_term, engine.match_index(peer))
             if match != matched.get(peer):
                 matched[peer] = match
