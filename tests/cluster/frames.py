@@ -1,4 +1,4 @@
-"""Requests to one chosen node, without a client that would try the others: see `Cluster.ask`."""
+"""Requests to one chosen node, without a client that would try the others: see `Cluster.request`."""
 
 from __future__ import annotations
 

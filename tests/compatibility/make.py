@@ -102,9 +102,9 @@ async def _make(directory: Path, keys: dict[str, str]) -> Facts:
         await _correct_email(paid, orders["guest"])
         erased, orders["erased"] = await _erase_somebody(paid)
         factors = await _enrol_somebody(paid)
-        key = await paid.did(paid.staff, "/v1/api-keys", {"name": "Warehouse", "scopes": ["orders:read"]})
+        key = await paid.post_ok(paid.staff, "/v1/api-keys", {"name": "Warehouse", "scopes": ["orders:read"]})
         await paid.stop_workers()
-        await paid.did(paid.staff, f"/v1/orders/{orders['express']}/refunds", {"shipping": 1290, "reason": "late"})
+        await paid.post_ok(paid.staff, f"/v1/orders/{orders['express']}/refunds", {"shipping": 1290, "reason": "late"})
         await issue_all(store)
         assert await OrderIndex(store).catch_up()
         await sync_erased_list(store, directory / "erased-accounts")
@@ -171,9 +171,9 @@ async def _set_up(paid: PaidShop) -> list[str]:
     for path in _UPLOADS:
         await _as_staff(paid, "PUT", path, data=_IMAGE)
     await _as_staff(paid, "POST", "/v1/shop/test-mail", json={"email": paid.staff.email})
-    await paid.did(paid.staff, "/v1/subscriptions", {"name": "Books", "types": ["order.*"]})
-    parent = await paid.did(paid.staff, "/v1/categories", {"name": "Home & Garden"})
-    category = await paid.did(paid.staff, "/v1/categories", {"name": "Men's", "parent_id": parent["id"]})
+    await paid.post_ok(paid.staff, "/v1/subscriptions", {"name": "Books", "types": ["order.*"]})
+    parent = await paid.post_ok(paid.staff, "/v1/categories", {"name": "Home & Garden"})
+    category = await paid.post_ok(paid.staff, "/v1/categories", {"name": "Men's", "parent_id": parent["id"]})
     shirt = {
         "name": "Linen shirt", "currency": "EUR", "description": "<p>Pure <b>linen</b></p>", "brand": "Flax",
         "tags": ["summer"], "category_ids": [category["id"]], "options": ["Size"], "metadata": {"erp_id": "A-17"},
@@ -182,13 +182,13 @@ async def _set_up(paid: PaidShop) -> list[str]:
             {"sku": _SHIRTS[1], "options": ["M"], "price": 4200, "is_counted": False, "barcode": "4006381333931"},
         ],
     }  # fmt: skip
-    product_id = (await paid.did(paid.staff, "/v1/catalogue/products", shirt))["id"]
+    product_id = (await paid.post_ok(paid.staff, "/v1/catalogue/products", shirt))["id"]
     product = f"/v1/catalogue/products/{product_id}"
     await _as_staff(paid, "POST", f"{product}/pictures", data=_IMAGE)
-    await paid.did(paid.staff, "/v1/products/SHIRT%20S%2Fblue/stock", {"delta": 9, "reason": "received"})
+    await paid.post_ok(paid.staff, "/v1/products/SHIRT%20S%2Fblue/stock", {"delta": 9, "reason": "received"})
     revision = (await paid.get("/v1/catalogue/prior-prices", paid.staff))["revision"]
     confirmation = {"revision": revision, "product_id": product_id}
-    assert (await paid.did(paid.staff, "/v1/catalogue/prior-prices", confirmation))["products"] == 1
+    assert (await paid.post_ok(paid.staff, "/v1/catalogue/prior-prices", confirmation))["products"] == 1
     home = {"headline": "Slow days", "intro": "For home", "product_ids": [product_id], "category_ids": [category["id"]]}
     await _as_staff(paid, "PUT", "/v1/shop/home", json=home)
     file = "SKU,Name,Regular price,Stock\nbowl,Bowl 1.5 l + lid ä,9.50,5\nbad,Bad,none,5\n"
@@ -210,12 +210,14 @@ async def _add_tea(paid: PaidShop) -> list[str]:
     """Add a product with a unit price, a price history and a manufacturer. Return the paths that show them."""
     variant = {"sku": "tea", "price": 1000, "net_quantity": "250 g"}
     tea = {"name": "Green tea", "currency": "EUR", "brand": "Hill", "safety_information": "Contains caffeine."}
-    created = await paid.did(paid.staff, "/v1/catalogue/products", {**tea, "variants": [variant]})
+    created = await paid.post_ok(paid.staff, "/v1/catalogue/products", {**tea, "variants": [variant]})
     product = f"/v1/catalogue/products/{created['id']}"
     for prices in ({"price": 1500}, {"price": 800, "former_price": 1500}):
-        await paid.shop.orders.put(product, json={**tea, "variants": [variant | prices]}, headers=paid.staff.once())
+        await paid.shop.orders.put(
+            product, json={**tea, "variants": [variant | prices]}, headers=paid.staff.command_headers()
+        )
     assert (await paid.get(product, paid.staff))["variants"][0]["prior_price"] == 1000
-    await paid.did(paid.staff, "/v1/stock/counts", {"counts": [{"sku": "tea", "on_shelf": 20, "expected": 0}]})
+    await paid.post_ok(paid.staff, "/v1/stock/counts", {"counts": [{"sku": "tea", "on_shelf": 20, "expected": 0}]})
     maker = {"name": "Hill Tea", "address": "1 Hill Road", "country": "CN", "electronic_address": "hill@example.com"}
     importer = {"name": "Import", "address": "2 Quay", "country": "DE", "electronic_address": "import@example.com"}
     manufacturer = "/v1/catalogue/manufacturer?brand=Hill"
@@ -227,24 +229,24 @@ async def _sell(paid: PaidShop) -> dict[str, int]:
     """Add orders with variants, a coupon, a guest, store credit and a bank transfer. Return their ids."""
     await _at_users(paid, paid.buyer, "POST", "/v1/users/me/addresses", ADDRESS)
     lines = [{"sku": sku, "quantity": 1} for sku in _SHIRTS]
-    to_ship = await paid.did(paid.buyer, "/v1/orders", {"lines": lines, "ship_to": ADDRESS, "coupon": "FIVE"})
-    await paid.paid(to_ship)
-    await paid.becomes(to_ship, payment_status="paid")
+    to_ship = await paid.post_ok(paid.buyer, "/v1/orders", {"lines": lines, "ship_to": ADDRESS, "coupon": "FIVE"})
+    await paid.pay(to_ship)
+    await paid.wait_for_order(to_ship, payment_status="paid")
 
-    credited = await paid.placed({"pot": 1})
-    await paid.paid(credited)
-    await paid.becomes(credited, payment_status="paid")
+    credited = await paid.place_order({"pot": 1})
+    await paid.pay(credited)
+    await paid.wait_for_order(credited, payment_status="paid")
     refund = {"amount": 3000, "reason": "a crack", "to_credit": True}
-    await paid.did(paid.staff, f"/v1/orders/{credited['id']}/refunds", refund)
-    await paid.becomes(credited, refunded=3000)
-    by_credit = await paid.placed({"cup": 1})
-    await paid.paid(by_credit, "", provider="store_credit")
-    await paid.becomes(by_credit, payment_status="paid")
+    await paid.post_ok(paid.staff, f"/v1/orders/{credited['id']}/refunds", refund)
+    await paid.wait_for_order(credited, refunded=3000)
+    by_credit = await paid.place_order({"cup": 1})
+    await paid.pay(by_credit, "", provider="store_credit")
+    await paid.wait_for_order(by_credit, payment_status="paid")
 
     cup = [{"sku": "cup", "quantity": 1}]
-    transfer = await paid.did(paid.buyer, "/v1/orders", {"lines": cup, "ship_to": ADDRESS, "coupon": "TEN"})
-    await paid.paid(transfer, "", provider="bank_transfer")
-    await paid.payment_becomes(transfer, "requires_action")
+    transfer = await paid.post_ok(paid.buyer, "/v1/orders", {"lines": cup, "ship_to": ADDRESS, "coupon": "TEN"})
+    await paid.pay(transfer, "", provider="bank_transfer")
+    await paid.wait_for_payment(transfer, "requires_action")
 
     body = {"lines": lines, "ship_to": ADDRESS, "contact": {"email": "guest@example.net", "language": "zh"}}
     body |= {"ship_to": {**ADDRESS, "district": "Mitte"}, "note": "Ring twice", "metadata": {"source": "app"}}
@@ -252,7 +254,7 @@ async def _sell(paid: PaidShop) -> dict[str, int]:
         "/v1/guest-orders", json=body, headers={"Idempotency-Key": secrets.token_hex()}
     )
     of_guest = await response.json()
-    await paid.did(
+    await paid.post_ok(
         Person(0, "", of_guest["token"]), f"/v1/orders/{of_guest['order']['id']}/payments", {"token": "tok_ok"}
     )
     await _until(paid, f"/v1/orders/{of_guest['order']['id']}", "payment_status", "paid")
@@ -263,20 +265,20 @@ async def _sell(paid: PaidShop) -> dict[str, int]:
 async def _sell_tea(paid: PaidShop) -> dict[str, int]:
     """Add a pickup, an express order that staff have released, and a transfer without a reservation. Then count
     less tea than the orders hold. Return their ids."""
-    orders = {"unreserved": await paid.placed({"tea": 12})}
-    await paid.paid(orders["unreserved"], "", provider="bank_transfer")
-    await paid.payment_becomes(orders["unreserved"], "requires_action")
-    await paid.becomes(orders["unreserved"], is_unreserved=True)
+    orders = {"unreserved": await paid.place_order({"tea": 12})}
+    await paid.pay(orders["unreserved"], "", provider="bank_transfer")
+    await paid.wait_for_payment(orders["unreserved"], "requires_action")
+    await paid.wait_for_order(orders["unreserved"], is_unreserved=True)
     lines = [{"sku": "tea", "quantity": 2}]
-    for option in (await paid.did(paid.buyer, "/v1/quote", {"lines": lines, "country": "DE"}))["shipping_options"]:
+    for option in (await paid.post_ok(paid.buyer, "/v1/quote", {"lines": lines, "country": "DE"}))["shipping_options"]:
         if name := "pickup" if option["method"].get("is_pickup") else option["method"].get("name", "").lower():
             body = {"lines": lines, "ship_to": ADDRESS, "shipping_method": option["id"]}
-            orders[name] = await paid.did(paid.buyer, "/v1/orders", body)
-            await paid.paid(orders[name])
-            await paid.becomes(orders[name], payment_status="paid")
+            orders[name] = await paid.post_ok(paid.buyer, "/v1/orders", body)
+            await paid.pay(orders[name])
+            await paid.wait_for_order(orders[name], payment_status="paid")
     for action in ("hold", "release"):
-        await paid.did(paid.staff, f"/v1/orders/{orders['express']['id']}/{action}")
-    counted = await paid.did(paid.staff, "/v1/stock/counts", {"counts": [{"sku": "tea", "on_shelf": 3}]})
+        await paid.post_ok(paid.staff, f"/v1/orders/{orders['express']['id']}/{action}")
+    counted = await paid.post_ok(paid.staff, "/v1/stock/counts", {"counts": [{"sku": "tea", "on_shelf": 3}]})
     assert counted["counts"][0]["on_hand"] == -1
     return {name: order["id"] for name, order in orders.items()}
 
@@ -284,29 +286,31 @@ async def _sell_tea(paid: PaidShop) -> dict[str, int]:
 async def _grant(paid: PaidShop) -> dict[str, int]:
     """Add an order whose failed refunds staff have resolved in three ways, and one whose grant is set off against a
     refund in the provider's dashboard. Return their ids."""
-    order = await paid.placed({"pot": 1})
+    order = await paid.place_order({"pot": 1})
     path = f"/v1/orders/{order['id']}"
-    await paid.paid(order, "tok_refund_fails")
-    await paid.becomes(order, payment_status="paid")
+    await paid.pay(order, "tok_refund_fails")
+    await paid.wait_for_order(order, payment_status="paid")
     endings = (
         ("pay", {"via": "outside", "note": "in cash"}),
         ("pay", {"via": "store_credit"}),
         ("withdraw", {"note": "granted by mistake"}),
     )
     for number, (action, body) in enumerate(endings, 1):
-        await paid.did(paid.staff, f"{path}/refunds", {"amount": 100 * number, "reason": "late", "in_addition": True})
+        await paid.post_ok(
+            paid.staff, f"{path}/refunds", {"amount": 100 * number, "reason": "late", "in_addition": True}
+        )
         await _until(paid, f"{path}/grants/{number}", "state", "open")
-        await paid.did(paid.staff, f"{path}/grants/{number}/{action}", body)
-    await paid.becomes(order, refunded=300)
+        await paid.post_ok(paid.staff, f"{path}/grants/{number}/{action}", body)
+    await paid.wait_for_order(order, refunded=300)
 
-    set_off = await paid.placed({"pot": 2})
-    await paid.paid(set_off)
-    await paid.becomes(set_off, payment_status="paid")
+    set_off = await paid.place_order({"pot": 2})
+    await paid.pay(set_off)
+    await paid.wait_for_order(set_off, payment_status="paid")
     await _at_provider(paid, set_off, "/v1/charges/{}/refunds", {"amount": 1000, "currency": "EUR"})
-    await paid.becomes(set_off, refunded=1000)
+    await paid.wait_for_order(set_off, refunded=1000)
     cancellation = {"lines": [{"sku": "pot", "quantity": 1}], "reason": "dropped"}
-    await paid.did(paid.staff, f"/v1/orders/{set_off['id']}/cancel-lines", cancellation)
-    await paid.becomes(set_off, refunded=4000)
+    await paid.post_ok(paid.staff, f"/v1/orders/{set_off['id']}/cancel-lines", cancellation)
+    await paid.wait_for_order(set_off, refunded=4000)
     return {"grants": order["id"], "set off": set_off["id"]}
 
 
@@ -314,15 +318,15 @@ async def _withdraw(paid: PaidShop, unpaid_id: int) -> int:
     """Add withdrawals in each state and from each source, and one that matches no order. Return the id of the paid
     order that has most of them."""
     part = {"name": "Ada", "lines": [{"sku": "tea", "quantity": 1}]}
-    assert (await paid.did(paid.buyer, f"/v1/orders/{unpaid_id}/withdrawals", part))["state"] == "open"
+    assert (await paid.post_ok(paid.buyer, f"/v1/orders/{unpaid_id}/withdrawals", part))["state"] == "open"
     body = {"lines": [{"sku": "cup", "quantity": 3}], "ship_to": ADDRESS, "contact": {"email": paid.buyer.email}}
-    order = await paid.did(paid.buyer, "/v1/orders", body)
+    order = await paid.post_ok(paid.buyer, "/v1/orders", body)
     path = f"/v1/orders/{order['id']}"
-    await paid.paid(order)
-    await paid.becomes(order, payment_status="paid")
-    await paid.did(paid.staff, f"{path}/shipments", {"lines": [{"sku": "cup", "quantity": 2}]})
-    await paid.did(paid.buyer, f"{path}/withdrawals", {"name": "Ada", "lines": [{"sku": "cup", "quantity": 2}]})
-    await paid.becomes(order, refunded=1250)
+    await paid.pay(order)
+    await paid.wait_for_order(order, payment_status="paid")
+    await paid.post_ok(paid.staff, f"{path}/shipments", {"lines": [{"sku": "cup", "quantity": 2}]})
+    await paid.post_ok(paid.buyer, f"{path}/withdrawals", {"name": "Ada", "lines": [{"sku": "cup", "quantity": 2}]})
+    await paid.wait_for_order(order, refunded=1250)
 
     async def are_matched() -> bool:
         return len((await paid.shop.store.range(prefix=DECLARATIONS)).records) == 1
@@ -330,7 +334,7 @@ async def _withdraw(paid: PaidShop, unpaid_id: int) -> int:
     for number, email in (("unknown", "eve@example.net"), (order["number"], "eve@example.net")):
         await _declare(paid, str(number), email)
     await until(are_matched, PATIENCE_S, "a matched withdrawal")
-    await paid.did(paid.staff, f"{path}/withdrawals/2/close", {"note": "not from the customer"})
+    await paid.post_ok(paid.staff, f"{path}/withdrawals/2/close", {"note": "not from the customer"})
     await _declare(paid, str(order["number"]), paid.buyer.email)
     await until(are_matched, PATIENCE_S, "a matched withdrawal")
     # Its lease of 90 days could expire as soon as a test opens the archive, so the record is kept without one.
@@ -341,24 +345,24 @@ async def _withdraw(paid: PaidShop, unpaid_id: int) -> int:
 
 async def _declare(paid: PaidShop, number: str, email: str) -> None:
     body = {"order": number, "name": "Ada", "email": email, "items": "the blue cup"}
-    assert (await paid.say(paid.buyer, "/v1/withdrawals", body)).status == 202
+    assert (await paid.post(paid.buyer, "/v1/withdrawals", body)).status == 202
 
 
 async def _dispute(paid: PaidShop) -> int:
     """Add an order with an open grant, a return for nothing, and an open dispute. Return its id."""
-    order = await paid.placed({"pot": 2})
+    order = await paid.place_order({"pot": 2})
     path, lines = f"/v1/orders/{order['id']}", [{"sku": "pot", "quantity": 1}]
-    await paid.paid(order, "tok_refund_fails")
-    await paid.becomes(order, payment_status="paid")
-    await paid.did(paid.staff, f"{path}/refunds", {"amount": 100, "reason": "late"})
+    await paid.pay(order, "tok_refund_fails")
+    await paid.wait_for_order(order, payment_status="paid")
+    await paid.post_ok(paid.staff, f"{path}/refunds", {"amount": 100, "reason": "late"})
     await _until(paid, f"{path}/refunds/1", "state", "failed")
-    await paid.did(paid.staff, f"{path}/grants/1/pay", {"via": "provider"})
+    await paid.post_ok(paid.staff, f"{path}/grants/1/pay", {"via": "provider"})
     await _until(paid, f"{path}/refunds/2", "state", "failed")
-    await paid.did(paid.staff, f"{path}/shipments", {})
-    await paid.did(paid.staff, f"{path}/shipments/1/deliver")
-    await paid.did(paid.buyer, f"{path}/returns", {"lines": lines, "reason": "too small"})
-    await paid.did(paid.staff, f"{path}/returns/1/approve", {"note": "send it"})
-    await paid.did(paid.staff, f"{path}/returns/1/receive", {"note": "it is broken", "refund_amount": 0})
+    await paid.post_ok(paid.staff, f"{path}/shipments", {})
+    await paid.post_ok(paid.staff, f"{path}/shipments/1/deliver")
+    await paid.post_ok(paid.buyer, f"{path}/returns", {"lines": lines, "reason": "too small"})
+    await paid.post_ok(paid.staff, f"{path}/returns/1/approve", {"note": "send it"})
+    await paid.post_ok(paid.staff, f"{path}/returns/1/receive", {"note": "it is broken", "refund_amount": 0})
     await _at_provider(paid, order, "/control/charges/{}/chargeback", {})
     await _until(paid, f"{path}/overview", "disputes", {"open": order["total"]})
     return int(order["id"])
@@ -366,26 +370,28 @@ async def _dispute(paid: PaidShop) -> int:
 
 async def _hand_over(paid: PaidShop) -> dict[str, int]:
     """Add an order at the warehouse whose cancellation waits for staff. Return its id."""
-    order = await paid.placed({"cup": 1})
-    await paid.paid(order)
-    await paid.becomes(order, payment_status="paid")
-    await paid.did(paid.staff, f"/v1/orders/{order['id']}/hand-over")
-    assert (await paid.say(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "too slow"})).status == 202
+    order = await paid.place_order({"cup": 1})
+    await paid.pay(order)
+    await paid.wait_for_order(order, payment_status="paid")
+    await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/hand-over")
+    assert (await paid.post(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "too slow"})).status == 202
     return {"handed over": order["id"]}
 
 
 async def _replace_and_return(paid: PaidShop) -> dict[str, int]:
     """Add an order with a free replacement, and a return that staff refund in part, as store credit. Return its id."""
-    order = await paid.placed({"cup": 1})
+    order = await paid.place_order({"cup": 1})
     path, lines = f"/v1/orders/{order['id']}", [{"sku": "cup", "quantity": 1}]
-    await paid.paid(order)
-    await paid.becomes(order, payment_status="paid")
-    await paid.did(paid.staff, f"{path}/shipments", {})
-    await paid.did(paid.staff, f"{path}/shipments/1/deliver")
-    await paid.did(paid.staff, f"{path}/replacements", {"lines": lines, "carrier": "Post", "tracking": "2"})
-    await paid.did(paid.buyer, f"{path}/returns", {"lines": lines, "reason": "chipped again"})
-    await paid.did(paid.staff, f"{path}/returns/1/approve", {"note": "send it"})
-    await paid.did(paid.staff, f"{path}/returns/1/receive", {"note": "used", "refund_amount": 500, "to_credit": True})
+    await paid.pay(order)
+    await paid.wait_for_order(order, payment_status="paid")
+    await paid.post_ok(paid.staff, f"{path}/shipments", {})
+    await paid.post_ok(paid.staff, f"{path}/shipments/1/deliver")
+    await paid.post_ok(paid.staff, f"{path}/replacements", {"lines": lines, "carrier": "Post", "tracking": "2"})
+    await paid.post_ok(paid.buyer, f"{path}/returns", {"lines": lines, "reason": "chipped again"})
+    await paid.post_ok(paid.staff, f"{path}/returns/1/approve", {"note": "send it"})
+    await paid.post_ok(
+        paid.staff, f"{path}/returns/1/receive", {"note": "used", "refund_amount": 500, "to_credit": True}
+    )
     await _until(paid, f"{path}/refunds/1", "state", "succeeded")
     return {"replaced": order["id"]}
 
@@ -394,14 +400,14 @@ async def _wait_for_stock(paid: PaidShop) -> dict[str, int]:
     """Add unreserved cash on delivery, and a transfer that arrived after its goods were gone. Return their ids."""
     await paid.shop.stock(paid.staff, "mug", 8)
     body = {"lines": [{"sku": "mug", "quantity": 6}], "ship_to": ADDRESS, "payment": {"provider": "cash_on_delivery"}}
-    cash = await paid.did(await paid.shop.customer(is_verified=True), "/v1/orders?wait=10", body)
+    cash = await paid.post_ok(await paid.shop.customer(is_verified=True), "/v1/orders?wait=10", body)
     assert (cash["state"], cash["is_unreserved"]) == ("confirmed", True)
-    transfer = await paid.placed({"mug": 6})
-    await paid.paid(transfer, "", provider="bank_transfer")
-    await paid.payment_becomes(transfer, "requires_action")
-    await paid.did(paid.staff, "/v1/stock/counts", {"counts": [{"sku": "mug", "on_shelf": 2}]})
+    transfer = await paid.place_order({"mug": 6})
+    await paid.pay(transfer, "", provider="bank_transfer")
+    await paid.wait_for_payment(transfer, "requires_action")
+    await paid.post_ok(paid.staff, "/v1/stock/counts", {"counts": [{"sku": "mug", "on_shelf": 2}]})
     received = {"amount": transfer["total"], "reference": "statement 1", "if_sold_out": "wait"}
-    await paid.did(paid.staff, f"/v1/orders/{transfer['id']}/payments/1/mark-paid", received)
+    await paid.post_ok(paid.staff, f"/v1/orders/{transfer['id']}/payments/1/mark-paid", received)
     return {"to accept": cash["id"], "without stock": transfer["id"]}
 
 
@@ -411,7 +417,7 @@ async def _correct_email(paid: PaidShop, order_id: int) -> None:
     async def is_reported() -> bool:
         return not (await paid.shop.store.range(prefix=UNREPORTED)).records
 
-    await paid.did(paid.staff, f"/v1/orders/{order_id}/email", {"email": "guest@example.org"})
+    await paid.post_ok(paid.staff, f"/v1/orders/{order_id}/email", {"email": "guest@example.org"})
     await until(is_reported, PATIENCE_S, "the report of the correction")
 
 
@@ -420,9 +426,9 @@ async def _erase_somebody(paid: PaidShop) -> tuple[str, int]:
     person = await paid.shop.register()
     order = await (await paid.shop.order(person, {"cup": 1}, ship_to=ADDRESS)).json()
     path = f"/v1/orders/{order['id']}"
-    await paid.did(person, f"{path}/payments", {"token": "tok_ok"})
+    await paid.post_ok(person, f"{path}/payments", {"token": "tok_ok"})
     await _until(paid, path, "payment_status", "paid")
-    await paid.did(person, f"{path}/cancel", {"reason": "call me at 030 123456"})
+    await paid.post_ok(person, f"{path}/cancel", {"reason": "call me at 030 123456"})
     await _until(paid, path, "state", "cancelled")
     await _at_users(paid, person, "POST", "/v1/users/me/erasure", {"password": PASSWORD})
     await paid.shop.wait_for_user_events()

@@ -111,7 +111,7 @@ async def test_the_shop_of_a_release_goes_on(
             restored = await paid.get("/v1/restore", paid.staff)
             assert restored["is_open"] is (source == "backup")
             if restored["is_open"]:
-                await paid.did(paid.staff, "/v1/restore/confirm", {"noticed_at": restored["noticed_at"]})
+                await paid.post_ok(paid.staff, "/v1/restore/confirm", {"noticed_at": restored["noticed_at"]})
             await _ends_orders(paid, facts, stock)
             paid.start_patient_worker()
             await _sells(paid, facts)
@@ -148,16 +148,16 @@ async def _has_stock(paid: PaidShop, stock: dict[str, dict[str, int]]) -> None:
 async def _ends_orders(paid: PaidShop, facts: Facts, stock: dict[str, dict[str, int]]) -> None:
     """Cancel a paid order of the release, and let an unpaid one expire. Their units are on hand again."""
     cancelled, expired = ({"id": facts.orders[name]} for name in ("guest", "transfer"))
-    response = await paid.did(paid.staff, f"/v1/orders/{cancelled['id']}/cancel", {"reason": "no"})
+    response = await paid.post_ok(paid.staff, f"/v1/orders/{cancelled['id']}/cancel", {"reason": "no"})
     assert response["state"] == "cancelling"
     await _has_stock(paid, stock)
     paid.start_patient_worker()
-    await paid.becomes(expired, state="expired")
+    await paid.wait_for_order(expired, state="expired")
     if "unreserved" in facts.orders:  # since 3.0.0, which also left a refund for the worker to send
-        await paid.becomes({"id": facts.orders["unreserved"]}, state="expired")
-        await paid.becomes({"id": facts.orders["express"]}, refunded=1290)
+        await paid.wait_for_order({"id": facts.orders["unreserved"]}, state="expired")
+        await paid.wait_for_order({"id": facts.orders["express"]}, refunded=1290)
     buyer, paid.buyer = paid.buyer, paid.staff  # who may read the order of a guest
-    await paid.becomes(cancelled, state="cancelled")
+    await paid.wait_for_order(cancelled, state="cancelled")
     paid.buyer = buyer
     await paid.stop_workers()
     now = {sku: {"on_hand": sum(figures.values()), "reserved": 0, "allocated": 0} for sku, figures in stock.items()}
@@ -244,14 +244,14 @@ async def _sells(paid: PaidShop, facts: Facts) -> None:
     old = await paid.get(f"/v1/orders/{facts.orders['to ship']}")
     goods = {line["sku"]: line["quantity"] for line in old["lines"]}
     lines = [{"sku": sku, "quantity": quantity} for sku, quantity in goods.items()]
-    await paid.did(
+    await paid.post_ok(
         paid.staff, f"/v1/orders/{old['id']}/shipments", {"lines": lines, "carrier": "Post", "tracking": "1"}
     )
-    await paid.becomes(old, fulfilment_status="shipped")
+    await paid.wait_for_order(old, fulfilment_status="shipped")
     newest = (await paid.get("/v1/documents?limit=1", paid.staff))["data"][0]
-    new = await paid.placed(goods)
-    await paid.paid(new)
-    await paid.becomes(new, payment_status="paid")
+    new = await paid.place_order(goods)
+    await paid.pay(new)
+    await paid.wait_for_order(new, payment_status="paid")
     (invoice,) = await paid.get(f"/v1/orders/{new['id']}/documents")
     assert invoice["number"] > newest["number"]
 

@@ -63,8 +63,8 @@ async def test_requests_without_the_api_key_are_refused(tmp_path: Path) -> None:
                     assert (await response.json())["error"]["code"] == "unauthorised"
         async with psp.session.get(psp.url + "/readyz") as response:
             assert response.status == 200
-        assert (await psp.ask("GET", "/nowhere"))[0] == 404
-        assert (await psp.ask("PUT", "/v1/charges"))[0] == 405
+        assert (await psp.request("GET", "/nowhere"))[0] == 404
+        assert (await psp.request("PUT", "/v1/charges"))[0] == 405
 
 
 @pytest.mark.parametrize(
@@ -87,39 +87,39 @@ async def test_requests_without_the_api_key_are_refused(tmp_path: Path) -> None:
 )
 async def test_bodies_that_are_refused(tmp_path: Path, body: bytes, status: int, code: str) -> None:
     async with Psp(tmp_path) as psp:
-        got, response = await psp.ask("POST", "/v1/charges", data=body, headers={"Idempotency-Key": "k"})
+        got, response = await psp.request("POST", "/v1/charges", data=body, headers={"Idempotency-Key": "k"})
         assert (got, response["error"]["code"]) == (status, code)
-        assert (await psp.counted("books"))["charges"] == 0
+        assert (await psp.counts("books"))["charges"] == 0
 
 
 async def test_a_key_is_needed(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
         body = {**EUR, "token": "tok_ok", "reference": "r"}
         for headers in ({}, {"Idempotency-Key": ""}, {"Idempotency-Key": "k" * 256}, {"Idempotency-Key": "a b"}):
-            status, response = await psp.ask("POST", "/v1/charges", json=body, headers=headers)
+            status, response = await psp.request("POST", "/v1/charges", json=body, headers=headers)
             assert (status, response["error"]["code"]) == (400, "idempotency_key")
-        assert (await psp.ask("GET", "/v1/operations"))[0] == 400
+        assert (await psp.request("GET", "/v1/operations"))[0] == 400
 
 
 async def test_look_ups_and_lists(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
         payment = payment_request()
-        charge = await psp.authorised(payment)
-        assert (await psp.ask("GET", f"/v1/charges/{charge.id}"))[1]["key"] == payment.key
-        assert (await psp.ask("GET", "/v1/charges/ch_9"))[0] == 404
-        assert (await psp.ask("GET", "/v1/refunds/re_9"))[0] == 404
+        charge = await psp.authorise(payment)
+        assert (await psp.request("GET", f"/v1/charges/{charge.id}"))[1]["key"] == payment.key
+        assert (await psp.request("GET", "/v1/charges/ch_9"))[0] == 404
+        assert (await psp.request("GET", "/v1/refunds/re_9"))[0] == 404
         money: dict[str, Any] = {"charge": charge.id, "amount": 1000, "currency": "EUR"}
         await psp.provider.capture(Capture(key=operation_key(payment, Operation.CAPTURE), **money))
         await psp.provider.refund(Refund(key=operation_key(payment, Operation.REFUND), **money))
-        refund = (await psp.ask("GET", "/v1/refunds/re_0000000001"))[1]
+        refund = (await psp.request("GET", "/v1/refunds/re_0000000001"))[1]
         assert (refund["charge"], refund["amount"], refund["status"]) == (charge.id, 1000, "succeeded")
-        await psp.authorised(payment_request())
-        status, page = await psp.ask("GET", "/v1/charges?limit=1")
+        await psp.authorise(payment_request())
+        status, page = await psp.request("GET", "/v1/charges?limit=1")
         assert (status, len(page["data"]), page["has_more"]) == (200, 1, True)
-        _, page = await psp.ask("GET", f"/v1/charges?limit=1&starting_after={charge.id}")
+        _, page = await psp.request("GET", f"/v1/charges?limit=1&starting_after={charge.id}")
         assert (len(page["data"]), page["has_more"]) == (1, False)
         for query in ("limit=0", "limit=101", "limit=x", "limits=1"):
-            assert (await psp.ask("GET", f"/v1/charges?{query}"))[0] == 400
+            assert (await psp.request("GET", f"/v1/charges?{query}"))[0] == 400
 
 
 async def test_cards_become_tokens_without_a_key(tmp_path: Path) -> None:
@@ -129,13 +129,13 @@ async def test_cards_become_tokens_without_a_key(tmp_path: Path) -> None:
                 assert (response.status, await response.json()) == (201, {"token": token})
         async with psp.session.post(f"{psp.url}/v1/tokens", json={"card": "4111111111111111"}) as response:
             assert response.status == 422
-        assert set((await psp.ask("GET", "/control/tokens"))[1]) == set(TOKENS) >= set(CARDS.values())
+        assert set((await psp.request("GET", "/control/tokens"))[1]) == set(TOKENS) >= set(CARDS.values())
 
 
 async def test_operations_that_the_state_does_not_allow(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
         payment = payment_request(amount=1000)
-        charge = await psp.authorised(payment)
+        charge = await psp.authorise(payment)
 
         async def refused(result: Any, code: str) -> None:
             with pytest.raises(ProviderRefused) as caught:
@@ -173,7 +173,7 @@ async def test_operations_that_the_state_does_not_allow(tmp_path: Path) -> None:
 async def test_the_address_to_which_the_customer_returns(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
         body = {**EUR, "token": "tok_requires_action", "reference": "<b>", "return_url": "https://shop.test/back?o=1"}
-        status, response = await psp.ask("POST", "/v1/charges", json=body, headers={"Idempotency-Key": "k"})
+        status, response = await psp.request("POST", "/v1/charges", json=body, headers={"Idempotency-Key": "k"})
         assert status == 201
         url = response["charge"]["action_url"]
         async with psp.session.get(url) as page:
@@ -205,7 +205,7 @@ async def test_copies_of_a_payment_make_only_one_charge(tmp_path: Path) -> None:
         responses = [*await asyncio.gather(*(ask() for _ in range(50))), await ask()]
         assert len({response for response, _ in responses}) == 1
         assert Counter(replayed for _, replayed in responses) == {False: 1, True: 50}
-        assert (await psp.counted("books")) == {"charges": 1, "refunds": 0, "operations": 1}
+        assert (await psp.counts("books")) == {"charges": 1, "refunds": 0, "operations": 1}
         # Copies of later requests get their own responses. The response to the first request stays the same.
         charge = json.loads(responses[0][0])["charge"]["id"]
         capture = Capture(key=operation_key(payment, Operation.CAPTURE), charge=charge, amount=400, currency="EUR")
@@ -220,13 +220,13 @@ async def test_copies_of_a_payment_make_only_one_charge(tmp_path: Path) -> None:
 async def test_a_key_belongs_to_one_request(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
         payment = payment_request(amount=1000)
-        charge = await psp.authorised(payment)
+        charge = await psp.authorise(payment)
         body = {"currency": "EUR", "token": "tok_ok", "reference": "Order 0A2C-4E6G"}
         for path, other in (
             ("/v1/charges", {**body, "amount": 1001}),
             (f"/v1/charges/{charge.id}/captures", {"amount": 1000, "currency": "EUR"}),
         ):
-            status, response = await psp.ask("POST", path, json=other, headers={"Idempotency-Key": payment.key})
+            status, response = await psp.request("POST", path, json=other, headers={"Idempotency-Key": payment.key})
             assert (status, response["error"]["code"]) == (409, "idempotency_key_reused")
         (entry,) = await psp.provider.charges()
         assert (entry.charge.authorised, entry.charge.captured) == (1000, 0)
@@ -241,7 +241,7 @@ async def test_failing_answers_by_token(tmp_path: Path, failure: Failure) -> Non
         payment = payment_request(f"tok_{failure}")
         with pytest.raises(ProviderUnknown):
             await psp.short_timeout_provider.authorise(payment)
-        assert (await psp.counted("failures")) == {failure: 1}
+        assert (await psp.counts("failures")) == {failure: 1}
         at_first = await psp.provider.find(Lookup(payment.key))
         assert (at_first is not None) == (failure in ACTED_ON)
         again = await psp.provider.authorise(payment)
@@ -255,7 +255,7 @@ async def test_failing_answers_by_token(tmp_path: Path, failure: Failure) -> Non
 async def test_failing_answers_to_later_operations(tmp_path: Path, operation: Operation, failure: Failure) -> None:
     async with Psp(tmp_path) as psp:
         payment = payment_request(f"tok_{operation}_{failure}", 1000)
-        charge = await psp.authorised(payment)
+        charge = await psp.authorise(payment)
         money: dict[str, Any] = {"charge": charge.id, "amount": 1000, "currency": "EUR"}
         if operation is Operation.REFUND:
             await psp.provider.capture(Capture(key=operation_key(payment, Operation.CAPTURE), **money))
@@ -297,9 +297,9 @@ async def test_a_slow_response(tmp_path: Path) -> None:
         with pytest.raises(ProviderUnknown):
             await psp.short_timeout_provider.authorise(payment)
         assert isinstance(await psp.provider.find(Lookup(payment.key)), Succeeded)
-        await psp.ask("PUT", "/control/failures", json={"slow_ms": 50})
+        await psp.request("PUT", "/control/failures", json={"slow_ms": 50})
         started = time.monotonic()
-        await psp.authorised(payment_request("tok_slow"))
+        await psp.authorise(payment_request("tok_slow"))
         assert time.monotonic() - started >= 0.05
 
 
@@ -308,10 +308,10 @@ async def test_a_slow_response(tmp_path: Path) -> None:
 
 async def test_failures_are_set_and_read(tmp_path: Path) -> None:
     async with Psp(tmp_path, seed=7) as psp:
-        _, before = await psp.ask("GET", "/control/failures")
+        _, before = await psp.request("GET", "/control/failures")
         assert (before["seed"], before["rates"]) == (7, {})
         rates = {"decline": 1.0, "timeout_before": 0.5, "webhook_lost": 0.5}
-        status, settings = await psp.ask("PUT", "/control/failures", json={"seed": 8, "rates": rates})
+        status, settings = await psp.request("PUT", "/control/failures", json={"seed": 8, "rates": rates})
         assert (status, settings["seed"], settings["rates"]) == (200, 8, rates)
         for wrong in (
             {"rates": {"nonsense": 0.5}},
@@ -320,8 +320,8 @@ async def test_failures_are_set_and_read(tmp_path: Path) -> None:
             {"hold_ms": -1},
             {"speed": 1},
         ):
-            assert (await psp.ask("PUT", "/control/failures", json=wrong))[0] == 422
-        assert (await psp.ask("GET", "/control/failures"))[1] == settings
+            assert (await psp.request("PUT", "/control/failures", json=wrong))[0] == 422
+        assert (await psp.request("GET", "/control/failures"))[1] == settings
 
 
 @pytest.mark.parametrize("failure", [Failure.ERROR_BEFORE, Failure.RESET_AFTER])
@@ -331,12 +331,12 @@ async def test_with_a_rate_of_one_only_control_and_lists_work(tmp_path: Path, fa
         for number in (1, 2):
             with pytest.raises(ProviderUnknown):
                 await psp.provider.authorise(payment)
-            assert await psp.counted("failures") == {failure: number}  # the adapter did not retry by itself
+            assert await psp.counts("failures") == {failure: number}  # the adapter did not retry by itself
         with pytest.raises(ProviderUnknown):
             await psp.provider.find(Lookup(payment.key))
         assert len(await psp.provider.charges()) == (1 if failure in ACTED_ON else 0)
-        await psp.ask("PUT", "/control/failures", json={})
-        await psp.authorised(payment)
+        await psp.request("PUT", "/control/failures", json={})
+        await psp.authorise(payment)
         assert len(await psp.provider.charges()) == 1
 
 
@@ -345,7 +345,7 @@ async def test_declines_by_chance_stay(tmp_path: Path) -> None:
         payment = payment_request()
         declined = await psp.provider.authorise(payment)
         assert isinstance(declined, Declined)
-        await psp.ask("PUT", "/control/failures", json={})
+        await psp.request("PUT", "/control/failures", json={})
         assert await psp.provider.authorise(payment) == declined
 
 
@@ -383,7 +383,7 @@ async def test_with_all_failures_there_is_still_one_charge_per_key(tmp_path: Pat
         for payment, result in zip(payments, results, strict=True):
             assert isinstance(result, Succeeded | Declined)
             assert by_key[payment.key].authorised == (1000 if isinstance(result, Succeeded) else 0)
-        assert set(await psp.counted("failures")) == set(rates)
+        assert set(await psp.counts("failures")) == set(rates)
 
 
 async def test_thousands_of_slow_answers_wait_at_once() -> None:

@@ -46,7 +46,7 @@ async def test_a_restart_keeps_the_books(tmp_path: Path) -> None:
     pending = payment_request("tok_pending")
     nothing_goes_on = {"late_ms": 600_000, "settle_ms": 600_000}
     async with Psp(tmp_path, **nothing_goes_on) as psp:
-        charge = await psp.authorised(payment)
+        charge = await psp.authorise(payment)
         money: dict[str, Any] = {"charge": charge.id, "amount": 1000, "currency": "EUR"}
         await psp.provider.capture(Capture(key=operation_key(payment, Operation.CAPTURE), **money))
         await psp.provider.refund(Refund(key=operation_key(payment, Operation.REFUND), **money))
@@ -55,15 +55,15 @@ async def test_a_restart_keeps_the_books(tmp_path: Path) -> None:
         action = await psp.provider.authorise(thinking)
         assert isinstance(action, RequiresAction)
         await psp.provider.authorise(pending)
-        await psp.settled(delivered=3)
-        await psp.authorised(late)
-        books = await psp.ask("GET", "/v1/charges"), await psp.ask("GET", "/v1/refunds")
-        counted = await psp.counted("books")
+        await psp.wait_for_webhooks(delivered=3)
+        await psp.authorise(late)
+        books = await psp.request("GET", "/v1/charges"), await psp.request("GET", "/v1/refunds")
+        counted = await psp.counts("books")
     async with Psp(tmp_path, **nothing_goes_on) as psp:
-        again = await psp.ask("GET", "/v1/charges"), await psp.ask("GET", "/v1/refunds")
+        again = await psp.request("GET", "/v1/charges"), await psp.request("GET", "/v1/refunds")
         addresses = r"http://127\.0\.0\.1:\d+"  # the port differs
         assert _without(addresses, again) == _without(addresses, books)
-        assert await psp.counted("books") == counted
+        assert await psp.counts("books") == counted
         with pytest.raises(ProviderRefused, match="charge_state"):
             await psp.provider.void(Void(key=operation_key(payment, Operation.VOID), charge=charge.id))
     async with Psp(tmp_path, settle_ms=10, late_ms=0) as psp:
@@ -72,9 +72,9 @@ async def test_a_restart_keeps_the_books(tmp_path: Path) -> None:
         ) as response:
             assert response.status == 200
         # Pending work goes on: the delayed webhook, and pending payments.
-        await psp.merchant.has(3)
-        assert {key for _, key in psp.merchant.told} == {late.key, thinking.key, pending.key}
-        assert (await psp.authorised(payment_request())).id == "ch_0000000005"
+        await psp.merchant.wait_for_deliveries(3)
+        assert {key for _, key in psp.merchant.events} == {late.key, thinking.key, pending.key}
+        assert (await psp.authorise(payment_request())).id == "ch_0000000005"
 
 
 def _without(pattern: str, value: Any) -> Any:
@@ -125,12 +125,12 @@ async def test_nothing_is_answered_before_it_is_on_the_disk(tmp_path: Path, monk
         ]
         answered, _ = await asyncio.wait([first, *others], timeout=0.2)
         assert not answered
-        assert psp.merchant.taken == []
+        assert psp.merchant.deliveries == []
         may_write.set()
         results = await asyncio.gather(first, *others)
         assert isinstance(results[0], Succeeded)
         assert results == [results[0]] * 3
-        await psp.merchant.has(1)
+        await psp.merchant.wait_for_deliveries(1)
 
 
 async def test_after_a_failed_write_nothing_is_answered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -140,7 +140,7 @@ async def test_after_a_failed_write_nothing_is_answered(tmp_path: Path, monkeypa
     kept, lost = payment_request(), payment_request()
     psp = Psp(tmp_path, wants_webhooks=False)
     async with psp:
-        await psp.authorised(kept)
+        await psp.authorise(kept)
         with monkeypatch.context() as broken:
             broken.setattr(Journal, "_write", fail)
             with pytest.raises(ProviderUnknown):
@@ -171,7 +171,7 @@ async def test_the_provider_recovers_from_a_full_disk(tmp_path: Path, monkeypatc
 
     before, meanwhile = payment_request(), [payment_request(), payment_request()]
     async with Psp(tmp_path, wants_webhooks=False) as psp:
-        await psp.authorised(before)
+        await psp.authorise(before)
         with monkeypatch.context() as full:
             full.setattr(os, "write", half)
             for payment in meanwhile:

@@ -21,21 +21,21 @@ async def test_each_change_has_a_webhook(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
         payment, declined, voided = payment_request(), payment_request("tok_declined"), payment_request()
         thinking = payment_request("tok_requires_action")
-        charge = await psp.authorised(payment)
+        charge = await psp.authorise(payment)
         money: dict[str, Any] = {"charge": charge.id, "currency": "EUR"}
         await psp.provider.capture(Capture(key=operation_key(payment, Operation.CAPTURE), amount=600, **money))
         await psp.provider.refund(Refund(key=operation_key(payment, Operation.REFUND), amount=600, **money))
         await psp.provider.authorise(declined)
-        other = await psp.authorised(voided)
+        other = await psp.authorise(voided)
         await psp.provider.void(Void(key=operation_key(voided, Operation.VOID), charge=other.id))
         action = await psp.provider.authorise(thinking)
         assert isinstance(action, RequiresAction)
         async with psp.session.post(action.url, data={"decision": "refuse"}):
             pass
-        await psp.settled(delivered=7)
+        await psp.wait_for_webhooks(delivered=7)
         # Copies of requests send no further webhooks.
         await psp.provider.authorise(payment)
-        assert Counter(psp.merchant.told) == Counter(
+        assert Counter(psp.merchant.events) == Counter(
             {
                 ("charge.authorised", payment.key): 1,
                 ("charge.captured", operation_key(payment, Operation.CAPTURE)): 1,
@@ -46,17 +46,17 @@ async def test_each_change_has_a_webhook(tmp_path: Path) -> None:
                 ("charge.declined", thinking.key): 1,
             }
         )
-        assert (await psp.counted("webhooks"))["delivered"] == 7
+        assert (await psp.counts("webhooks"))["delivered"] == 7
 
 
 async def test_a_refused_webhook_is_repeated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(webhooks, "BACKOFF_MIN_S", 0.01)
     async with Psp(tmp_path) as psp:
-        psp.merchant.answers = [500, 302, 404]
-        await psp.authorised(payment_request())
-        await psp.settled(delivered=1, failed_attempts=3)
-        assert len({json.loads(body)["id"] for _, body in psp.merchant.taken}) == 1
-        for headers, body in psp.merchant.taken:
+        psp.merchant.statuses = [500, 302, 404]
+        await psp.authorise(payment_request())
+        await psp.wait_for_webhooks(delivered=1, failed_attempts=3)
+        assert len({json.loads(body)["id"] for _, body in psp.merchant.deliveries}) == 1
+        for headers, body in psp.merchant.deliveries:
             Webhook(WEBHOOK_SECRET).verify(body, dict(headers))
 
 
@@ -64,32 +64,32 @@ async def test_a_webhook_that_is_always_refused_is_given_up(tmp_path: Path, monk
     monkeypatch.setattr(webhooks, "BACKOFF_MIN_S", 0.001)
     monkeypatch.setattr(webhooks, "ATTEMPTS_MAX", 3)
     async with Psp(tmp_path) as psp:
-        psp.merchant.answers = [503] * 3
-        await psp.authorised(payment_request())
-        await psp.settled(given_up=1, failed_attempts=3)
+        psp.merchant.statuses = [503] * 3
+        await psp.authorise(payment_request())
+        await psp.wait_for_webhooks(given_up=1, failed_attempts=3)
     async with Psp(tmp_path) as psp:  # after a restart it is not sent again
-        await psp.settled(waiting=0)
-        assert psp.merchant.taken == []
+        await psp.wait_for_webhooks(waiting=0)
+        assert psp.merchant.deliveries == []
 
 
 async def test_the_number_of_waiting_webhooks_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(webhooks, "WAITING_MAX", 2)
     async with Psp(tmp_path, late_ms=600_000) as psp:
         for _ in range(3):
-            await psp.authorised(payment_request("tok_webhook_late"))
-        await psp.settled(waiting=2, overflown=1)
+            await psp.authorise(payment_request("tok_webhook_late"))
+        await psp.wait_for_webhooks(waiting=2, overflown=1)
 
 
 async def test_duplicated_and_lost_webhooks(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
-        await psp.authorised(payment_request("tok_webhook_lost"))
+        await psp.authorise(payment_request("tok_webhook_lost"))
         twice = payment_request("tok_webhook_duplicate")
-        await psp.authorised(twice)
-        await psp.merchant.has(2)
-        await psp.settled(delivered=1, lost=1)
-        assert psp.merchant.told == [("charge.authorised", twice.key)] * 2
-        assert len({json.loads(body)["id"] for _, body in psp.merchant.taken}) == 1
-        assert await psp.counted("failures") == {"webhook_lost": 1, "webhook_duplicate": 1}
+        await psp.authorise(twice)
+        await psp.merchant.wait_for_deliveries(2)
+        await psp.wait_for_webhooks(delivered=1, lost=1)
+        assert psp.merchant.events == [("charge.authorised", twice.key)] * 2
+        assert len({json.loads(body)["id"] for _, body in psp.merchant.deliveries}) == 1
+        assert await psp.counts("failures") == {"webhook_lost": 1, "webhook_duplicate": 1}
 
 
 async def test_late_and_reordered_webhooks(tmp_path: Path) -> None:
@@ -101,15 +101,15 @@ async def test_late_and_reordered_webhooks(tmp_path: Path) -> None:
         )
         started = time.monotonic()
         for payment in (overtaken, late):
-            await psp.authorised(payment)
-        await psp.settled(waiting=2)
-        await psp.authorised(next_one)
-        await psp.merchant.has(3)
-        assert [key for _, key in psp.merchant.told] == [next_one.key, overtaken.key, late.key]
+            await psp.authorise(payment)
+        await psp.wait_for_webhooks(waiting=2)
+        await psp.authorise(next_one)
+        await psp.merchant.wait_for_deliveries(3)
+        assert [key for _, key in psp.merchant.events] == [next_one.key, overtaken.key, late.key]
         assert time.monotonic() - started >= 0.4
 
 
 async def test_a_reordered_webhook_is_sent_even_if_no_other_follows(tmp_path: Path) -> None:
     async with Psp(tmp_path, late_ms=20) as psp:
-        await psp.authorised(payment_request("tok_webhook_reordered"))
-        await psp.merchant.has(1)
+        await psp.authorise(payment_request("tok_webhook_reordered"))
+        await psp.merchant.wait_for_deliveries(1)

@@ -202,7 +202,7 @@ async def test_the_end_of_all_sessions_stops_staff_in_processes_that_have_not_he
         for response in (
             await other.orders.put("/v1/products/cup", json=CUP, headers=sam.headers),
             await other.orders.put("/v1/products/pot", json=CUP, headers=sam.headers),
-            await other.orders.post("/v1/products/cup/stock", json=received, headers=sam.once()),
+            await other.orders.post("/v1/products/cup/stock", json=received, headers=sam.command_headers()),
             await other.orders.get("/v1/audit", headers=sam.headers),
         ):
             await problem(response, 401, "invalid_token")
@@ -334,11 +334,11 @@ async def test_orders_sells_ships_and_restarts_without_users_and_its_store(
             settings = Settings(users_url=str(paid.shop.users.make_url("")))
             await paid.shop.users.close()
             await users.aclose()
-            order = await paid.placed()
-            await paid.paid(order)
-            await paid.payment_becomes(order, "captured")
+            order = await paid.place_order()
+            await paid.pay(order)
+            await paid.wait_for_payment(order, "captured")
             parcel = {"carrier": "Post", "tracking": "1", "lines": [{"sku": "cup", "quantity": 2}]}
-            await paid.did(paid.staff, f"/v1/orders/{order['id']}/shipments", parcel)
+            await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/shipments", parcel)
     async with Shop(store, with_users=False, orders_settings=settings) as restarted:
         await restarted.stock(paid.staff, "cup", 1)
         assert (await restarted.order(paid.buyer, {"cup": 4})).status == 201
@@ -389,7 +389,7 @@ async def test_a_restore_does_not_bring_an_erased_guest_back(
                 placed = await shop.orders.post("/v1/guest-orders?wait=15", json=body, headers=key)
                 ids.append((await placed.json())["order"]["id"])
             _, ended, still_open, _ = ids
-            await shop.orders.post(f"/v1/orders/{ended}/cancel", json={"reason": "x"}, headers=admin.once())
+            await shop.orders.post(f"/v1/orders/{ended}/cancel", json={"reason": "x"}, headers=admin.command_headers())
         await store.backup(tmp_path / "backup")  # now it has no lease of a worker, for which the test would wait
         async with Shop(store, store_of_users=of_users) as shop:
             erasure = {"password": PASSWORD, "order_ids": [*ids[:3], 7]}  # also an account's order, and an unknown one
@@ -420,7 +420,7 @@ async def test_a_restore_does_not_bring_an_erased_guest_back(
         assert [await store.get(address_key(one)) is not None for one in ids] == [True, False, True, True]
         assert [decode_job(one.value).subject for one in await jobs_of_guests(store)] == [str(still_open)]
         staff = await shop.register(Role.STAFF)
-        await shop.orders.post(f"/v1/orders/{still_open}/cancel", json={"reason": "x"}, headers=staff.once())
+        await shop.orders.post(f"/v1/orders/{still_open}/cancel", json={"reason": "x"}, headers=staff.command_headers())
         assert await store.get(address_key(still_open)) is None
 
 

@@ -38,8 +38,8 @@ async def ordered(paid: PaidShop, **payment: str) -> str:
 
 
 async def delivered(paid: PaidShop, path: str) -> None:
-    await paid.did(paid.staff, f"{path}/shipments", {"lines": CUP, "carrier": "Post", "tracking": "TRACK-1"})
-    await paid.did(paid.staff, f"{path}/shipments/1/deliver")
+    await paid.post_ok(paid.staff, f"{path}/shipments", {"lines": CUP, "carrier": "Post", "tracking": "TRACK-1"})
+    await paid.post_ok(paid.staff, f"{path}/shipments/1/deliver")
 
 
 async def is_missing(paid: PaidShop, path: str, who: Person) -> bool:
@@ -78,7 +78,7 @@ async def test_the_proof_of_a_delivery_is_hidden_at_once_and_deleted_when_claims
         await paid.shop.stock(paid.staff, "cup", 5)
         admin, path = await paid.shop.admin(), await ordered(paid, token="tok_ok")
         await delivered(paid, path)
-        erased = await paid.did(paid.buyer, f"{path}/erase-contact")
+        erased = await paid.post_ok(paid.buyer, f"{path}/erase-contact")
         assert erased["proof_kept_until"] >= timestamp(now_ms() + 179 * DAY_MS)
         lists = ("/v1/staff-orders?q=ada", f"/v1/order-exports?user_id={paid.buyer.id}")
         for shown in (f"{path}/details", f"{path}/overview", f"{path}/events", *lists):
@@ -86,7 +86,7 @@ async def test_the_proof_of_a_delivery_is_hidden_at_once_and_deleted_when_claims
             assert [word for word in ("ada@", "Street", "TRACK") if word in text] == [], shown
         for who in (await paid.shop.customer(), paid.staff):
             await problem(await paid.shop.orders.get(f"{path}/proof", headers=who.headers), 403, "forbidden")
-        await problem(await paid.say(paid.staff, f"{path}/shipments/1/tracking", {}), 409, "customer_erased")
+        await problem(await paid.post(paid.staff, f"{path}/shipments/1/tracking", {}), 409, "customer_erased")
         assert (await audit(store)).violations == []
 
         await days_later(paid, path, 179, monkeypatch)
@@ -106,20 +106,20 @@ async def test_the_proof_of_a_delivery_is_hidden_at_once_and_deleted_when_claims
 
 async def test_an_order_without_claims_keeps_nothing_that_the_customer_has_sent(paid: PaidShop) -> None:
     path = await ordered(paid, token="tok_call-0171", return_url="https://shop.example/back?call-0171")
-    await paid.did(paid.buyer, f"{path}/cancel", {"reason": "no"})
-    erased = await paid.did(paid.buyer, f"{path}/erase-contact")
+    await paid.post_ok(paid.buyer, f"{path}/cancel", {"reason": "no"})
+    erased = await paid.post_ok(paid.buyer, f"{path}/erase-contact")
     assert [one.key async for one in paid.shop.store.scan(prefix=b"") if b"call-0171" in one.value] == []
     assert erased["proof_kept_until"] is None
 
 
 async def test_a_return_url_must_lead_to_the_shop(paid: PaidShop) -> None:
-    order = await paid.placed()
+    order = await paid.place_order()
     tricks = ("shop.example.evil.test", "shop.example@evil.test", "evil.test\\@shop.example", "evil.test#@shop.example")
     for host in ("evil.test", "shop.example:8443", "/shop.example", "localhost.evil.test", *tricks):
         how = {"token": "tok_ok", "return_url": f"https://{host}/back"}
-        await problem(await paid.say(paid.buyer, f"/v1/orders/{order['id']}/payments", how), 422, "unusable_value")
-    await problem(await paid.say(paid.buyer, "/v1/orders", {"lines": CUP, "payment": how}), 422, "unusable_value")
-    await paid.paid(order, return_url="https://Shop.example:443?back")
+        await problem(await paid.post(paid.buyer, f"/v1/orders/{order['id']}/payments", how), 422, "unusable_value")
+    await problem(await paid.post(paid.buyer, "/v1/orders", {"lines": CUP, "payment": how}), 422, "unusable_value")
+    await paid.pay(order, return_url="https://Shop.example:443?back")
 
 
 @pytest.mark.parametrize("lost", ["one cluster", "orders", "both clusters"])
@@ -138,7 +138,7 @@ async def test_a_restore_brings_back_no_contact_that_a_guest_has_erased(
         await second_store.backup(tmp_path / "of-users")
         async with PaidShop(store, tmp_path, store_of_users=of_users, with_users=True, erased_list=listed) as paid:
             await delivered(paid, path)
-            await paid.did(guest, f"{path}/erase-contact")
+            await paid.post_ok(guest, f"{path}/erase-contact")
 
     async with (
         embedded_store(await restored(tmp_path / "backup")) as store,
@@ -162,7 +162,7 @@ async def test_an_account_s_orders_are_hidden_at_once_and_added_to_the_list(
         await paid.shop.stock(paid.staff, "cup", 5)
         paid.buyer = await paid.shop.register()
         body = {"lines": CUP, "ship_to": ADDRESS, "payment": {"token": "tok_ok"}}
-        order_id = (await paid.did(paid.buyer, "/v1/orders?wait=15", body))["id"]
+        order_id = (await paid.post_ok(paid.buyer, "/v1/orders?wait=15", body))["id"]
         await delivered(paid, f"/v1/orders/{order_id}")
         await problem(
             await paid.shop.users.post("/v1/erased-contacts", json={"order_ids": [7]}), 400, "invalid_webhook"

@@ -70,7 +70,7 @@ async def test_a_stolen_session_gets_no_lasting_access(shop: Shop) -> None:
     thief = Person(admin.id, "", new["access_token"], new["account_token"])
     without_claim = Person(7, "", bearer_header(await shop.signing_key()).removeprefix("Bearer "))
     for who in (thief, without_claim):
-        refused = await shop.orders.post("/v1/api-keys", json=KEY_REQUEST, headers=who.once())
+        refused = await shop.orders.post("/v1/api-keys", json=KEY_REQUEST, headers=who.command_headers())
         await problem(refused, 401, "sign_in_too_old")
         assert "insufficient_user_authentication" in refused.headers["WWW-Authenticate"]
     redirected = await shop.orders.put("/v1/shop/owner-mails", json={"email": "a@example.com"}, headers=thief.headers)
@@ -103,7 +103,7 @@ async def test_a_former_admin_keeps_no_subscription(shop: Shop, service: Service
     assert not [one for one in (await audit(shop.store)).violations if "subscription" in str(one)]
 
     resumed = await at.rotate(admin, same_url)
-    await shop.trust(leaver.id, Role.CUSTOMER)
+    await shop.confirm_account(leaver.id, Role.CUSTOMER)
     await shop.wait_for_user_events()
     assert await at.statuses(same_url, resumed) == [401, 200]
 

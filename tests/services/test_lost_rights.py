@@ -75,13 +75,15 @@ async def has_heard(other: Shop, person: Person) -> None:
 
 async def test_a_former_admin_can_do_nothing_more(shop: Shop, other: Shop) -> None:
     admin, mallory, ada = await shop.register(Role.ADMIN), await shop.register(Role.ADMIN), await shop.register()
-    await shop.trust(ada.id)
+    await shop.confirm_account(ada.id)
     await shop.stock(admin, "cup", 5)
     order = await (await shop.order(ada, {"cup": 1})).json()
     of_cup = f"/v1/catalogue/products/{await shop.product_id('cup')}"
     of_category = f"/v1/categories/{await Categories(shop.store).ensure(['Tea'], None)}"
     reduced = {"name": "A pot", "currency": "EUR", "variants": [{"sku": "pot", "price": 1, "former_price": 2}]}
-    assert (await shop.orders.post("/v1/catalogue/products", json=reduced, headers=admin.once())).status == 201
+    assert (
+        await shop.orders.post("/v1/catalogue/products", json=reduced, headers=admin.command_headers())
+    ).status == 201
     whole = {"name": "A cup", "currency": "EUR", "variants": [{"sku": "cup", "price": 0}]}
     sent = await shop.orders.post("/v1/imports?currency=EUR", data=b"Handle\ncup", headers=admin.headers)
     of_import = f"/v1/imports/{(await sent.json())['id']}"
@@ -136,9 +138,11 @@ async def test_a_former_admin_can_do_nothing_more(shop: Shop, other: Shop) -> No
         await orders.put(of_cup, json=whole, headers=mine),
         await orders.put(of_category, json={"name": "Mine"}, headers=mine),
         await orders.delete(of_category, headers=mine),
-        await orders.post("/v1/products/cup/stock", json={"delta": 1, "reason": "x"}, headers=mallory.once()),
-        await orders.post(f"{of_order}/cancel", json={"reason": "x"}, headers=mallory.once()),
-        await orders.post(f"{of_order}/attended", headers=mallory.once()),
+        await orders.post(
+            "/v1/products/cup/stock", json={"delta": 1, "reason": "x"}, headers=mallory.command_headers()
+        ),
+        await orders.post(f"{of_order}/cancel", json={"reason": "x"}, headers=mallory.command_headers()),
+        await orders.post(f"{of_order}/attended", headers=mallory.command_headers()),
         await orders.get(f"{of_order}/details", headers=mine),
         await orders.get(f"/v1/orders?user_id={ada.id}", headers=mine),
     ):
@@ -157,7 +161,7 @@ async def test_a_repeated_command_of_former_staff_is_not_answered(shop: Shop, ot
     admin, sam = await shop.register(Role.ADMIN), await shop.register(Role.STAFF)
     await shop.stock(sam, "cup", 5)
     await has_heard(other, sam)
-    once, more = sam.once(), {"delta": 1, "reason": "found"}
+    once, more = sam.command_headers(), {"delta": 1, "reason": "found"}
     assert (await shop.orders.post("/v1/products/cup/stock", json=more, headers=once)).status == 201
     assert (await set_role(shop, admin, sam.id, "customer")).status == 200
     response = await other.orders.post("/v1/products/cup/stock", json=more, headers=once)

@@ -146,7 +146,7 @@ async def test_the_stock_is_right_though_a_process_was_faster_than_its_migration
     await store.txn(success=[kvstore.Put(b"orders/stock/mug/" + name, value) for name, value in old.items()])
     await problem(await paid.shop.order(paid.buyer, {"mug": 1}), 409, "insufficient_stock")
     await paid.shop.stock(paid.staff, "mug", 10)
-    await paid.placed({"mug": 1})
+    await paid.place_order({"mug": 1})
     for _ in range(2):
         await store.delete(MIGRATIONS.position_key)
         await MIGRATIONS.run(store)
@@ -156,7 +156,7 @@ async def test_the_stock_is_right_though_a_process_was_faster_than_its_migration
 async def test_the_reservations_of_2_0_0_keep_their_goods_and_are_counted_by_product(paid: PaidShop) -> None:
     store, kinds = paid.shop.store, (b"days", b"days", b"small", b"large", b"minutes")
     await paid.shop.stock(paid.staff, "mug", 10)
-    orders = [await paid.placed({"mug": 2}) for _ in kinds]
+    orders = [await paid.place_order({"mug": 2}) for _ in kinds]
     for one, kind in zip(orders, kinds, strict=True):
         record = await store.get(order_key(one["id"]))
         assert record is not None
@@ -167,7 +167,7 @@ async def test_the_reservations_of_2_0_0_keep_their_goods_and_are_counted_by_pro
         await MIGRATIONS.run(store)
         counts = [(one.key, one.value) async for one in store.scan(prefix=b"orders/") if b"/count/" in one.key]
         assert counts == [(b"orders/unpaid/count/product/mug", b"4")]
-    await paid.did(paid.buyer, f"/v1/orders/{orders[0]['id']}/cancel", {})
+    await paid.post_ok(paid.buyer, f"/v1/orders/{orders[0]['id']}/cancel", {})
     assert await paid.stock_levels("mug") == (2, 8, 0)
     assert not (await audit(store)).violations
 
@@ -232,9 +232,9 @@ async def test_collected_links_are_deleted_and_other_emails_stay(store: kvstore.
 
 async def charged_back_in_1_0_0(paid: PaidShop) -> dict[str, Any]:
     """Return an order of 25.00 with two chargebacks of 10.00, as 1.0.0 recorded them. No worker runs afterwards."""
-    order = await paid.placed({"cup": 2})
-    await paid.paid(order)
-    await paid.becomes(order, payment_status="paid")
+    order = await paid.place_order({"cup": 2})
+    await paid.pay(order)
+    await paid.wait_for_order(order, payment_status="paid")
     await paid.stop_workers()
     await _act_at_provider(paid, "chargeback", {"amount": 2000}, at="control")
     await charge_back_as_in_1_0_0(paid.shop.store, order["id"], 1000, 1000)
@@ -255,8 +255,8 @@ async def test_chargebacks_become_one_dispute_and_the_money_stays_right(paid: Pa
         assert await money_of(store, order) == (0, 2000, 500)
         assert (await audit(store, paid.books)).violations == []
     paid.start_patient_worker()
-    await paid.did(paid.staff, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
-    assert (await paid.becomes(order, state="cancelled"))["refunded"] == 0  # until the dispute is decided
+    await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
+    assert (await paid.wait_for_order(order, state="cancelled"))["refunded"] == 0  # until the dispute is decided
     assert (await audit(store, paid.books)).violations == []
 
 
@@ -278,7 +278,7 @@ async def test_a_damaged_order_is_skipped_and_converted_after_its_repair(paid: P
     await store.txn(success=[poll])
     await until(has_polled, PATIENCE_S, "the worker has run the job")
     assert await money_of(store, order) == (2000, 0, 500)
-    assert (await paid.say(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})).status == 503
+    assert (await paid.post(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})).status == 503
     await MIGRATIONS.run(store)
     assert await money_of(store, order) == (0, 2000, 500)
     assert not (await store.range(prefix=b"orders/migration/skipped/")).records
@@ -298,9 +298,9 @@ async def test_an_old_failed_refund_is_owed_unless_a_later_one_may_have_paid_it(
 
     store = paid.shop.store
     await paid.shop.stock(paid.staff, "pot", 10, price=1250)
-    order = await paid.placed({"cup": 2, "pot": 1})
-    await paid.paid(order)
-    await paid.becomes(order, payment_status="paid")
+    order = await paid.place_order({"cup": 2, "pot": 1})
+    await paid.pay(order)
+    await paid.wait_for_order(order, payment_status="paid")
     await paid.stop_workers()
     for sku in ("cup", later):
         await OrderStore(store).apply(order["id"], partial(refund, sku))
@@ -323,9 +323,9 @@ async def test_underpaid_returns_of_3_0_0_are_flagged_unless_the_order_is_closed
 
     store, expected = paid.shop.store, {}
     for shipped, returning, code in (1, 1, "refund_incomplete"), (2, 2, "refund_incomplete"), (2, 1, ""):
-        order = await paid.placed({"cup": 2})
-        await paid.paid(order)
-        await paid.becomes(order, payment_status="paid")
+        order = await paid.place_order({"cup": 2})
+        await paid.pay(order)
+        await paid.wait_for_order(order, payment_status="paid")
         await OrderStore(store).apply(order["id"], partial(underpay, shipped, returning))
         expected[order["id"]] = code
     assert [violation.code for violation in (await audit(store)).violations] == ["grant_too_small"] * 3
@@ -338,14 +338,14 @@ async def test_underpaid_returns_of_3_0_0_are_flagged_unless_the_order_is_closed
 
 
 async def test_staff_decide_on_cancellations_of_orders_that_3_0_0_may_have_handed_over(paid: PaidShop) -> None:
-    confirmed, paid_later = await place_paid_order(paid, paid.buyer), await paid.placed({"cup": 1})
+    confirmed, paid_later = await place_paid_order(paid, paid.buyer), await paid.place_order({"cup": 1})
     await paid.shop.store.put(MIGRATIONS.position_key, encode(Position(9)))
     await MIGRATIONS.run(paid.shop.store)
-    await paid.paid(paid_later)
-    await paid.becomes(paid_later, payment_status="paid")
+    await paid.pay(paid_later)
+    await paid.wait_for_order(paid_later, payment_status="paid")
     assert await ids_to_pack(paid) == [confirmed["id"], paid_later["id"]]
     for order, status in (confirmed, 202), (paid_later, 200):
-        response = await paid.say(paid.buyer, f"/v1/orders/{order['id']}/cancel", {})
+        response = await paid.post(paid.buyer, f"/v1/orders/{order['id']}/cancel", {})
         assert (response.status, (await response.json())["is_handed_over"]) == (status, False)
 
 

@@ -158,6 +158,6 @@ async def test_the_example_of_a_provider_takes_money(
 
     async with Shop(store, tmp_path) as paid:
         await paid.shop.stock(paid.staff, "cup", 2)
-        order = await paid.placed({"cup": 1})
-        await paid.paid(order)
-        await paid.becomes(order, payment_status="paid")
+        order = await paid.place_order({"cup": 1})
+        await paid.pay(order)
+        await paid.wait_for_order(order, payment_status="paid")

@@ -95,7 +95,7 @@ def test_each_key_has_one_prefix() -> None:
 async def test_no_key_reads_or_writes_a_record_of_another_service(pages: Pages) -> None:
     paid, store = pages.paid, pages.store
     await paid.shop.register()
-    await paid.paid(await paid.placed())
+    await paid.pay(await paid.place_order())
     records = await records_of(store)
     assert {record.key.partition(b"/")[0].decode() for record in records} == set(Service), "each record has an owner"
     one_of_each_kind = {tuple(record.key.split(b"/")[:2]): record for record in records}.values()

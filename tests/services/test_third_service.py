@@ -52,7 +52,7 @@ async def test_two_copies_keep_exact_balances_through_kills_and_continue_the_tra
 
         async def redeem(customer: Person, key: str) -> bool:
             """Send the same redemption to both copies, and return whether either accepted it."""
-            send = partial(paid.session.post, json={"points": 3}, headers=customer.once(key))
+            send = partial(paid.session.post, json={"points": 3}, headers=customer.command_headers(key))
             statuses = set()
             for port in ports:
                 try:
@@ -66,7 +66,7 @@ async def test_two_copies_keep_exact_balances_through_kills_and_continue_the_tra
         async def buy_and_redeem(quantity: int, customer: Person) -> None:
             order = {"lines": [{"sku": "cup", "quantity": quantity}], "payment": {"token": "tok_ok"}}
             for number in range(ORDERS_EACH):
-                await paid.did(customer, "/v1/orders?wait=10", order)
+                await paid.post_ok(customer, "/v1/orders?wait=10", order)
                 await until(partial(redeem, customer, str(number)), PATIENCE_S, "a redemption")
 
         async def has_rewarded(count: int) -> bool:

@@ -142,7 +142,7 @@ class Trial:
         served = 0
         for group in GROUPS:
             request = Raw(codec.encode_request(model.Range(group, group + b"\xff")))
-            response = await self._cluster.ask(name, codec.Read(2, codec.ReadLevel.LOCAL, 0, request), 2.0)
+            response = await self._cluster.request(name, codec.Read(2, codec.ReadLevel.LOCAL, 0, request), 2.0)
             if response is None:
                 break
             if isinstance(response, codec.Answer):

@@ -36,10 +36,10 @@ async def test_a_full_disk_refuses_writes_serves_reads_and_loses_nothing(tmp_pat
         assert status is not None
         assert status.role == "failed"
         assert "No space left" in status.storage_error
-        local = await cluster.ask(full, read_of(codec.ReadLevel.LOCAL), 5)
+        local = await cluster.request(full, read_of(codec.ReadLevel.LOCAL), 5)
         assert isinstance(local, codec.Answer)
         assert value_in(local) == b"v"
-        refused = await cluster.ask(full, write_of(b"w"), 5)
+        refused = await cluster.request(full, write_of(b"w"), 5)
         assert isinstance(refused, codec.Failure)
         assert refused.code == "storage_failed"
         flag.unlink()
@@ -68,7 +68,7 @@ async def test_a_node_that_cannot_write_any_file_reports_a_failed_disk(tmp_path:
             return status is not None and status.role == "failed" and "File too large" in status.storage_error
 
         await until(says_so, PATIENCE_S, "the node reports that its disk has failed")
-        local = await cluster.ask(full, read_of(codec.ReadLevel.LOCAL), 5)
+        local = await cluster.request(full, read_of(codec.ReadLevel.LOCAL), 5)
         assert isinstance(local, codec.Answer)
         assert value_in(local) == b"v"
         cluster.free_disk(full)

@@ -29,9 +29,9 @@ async def test_a_cut_off_leader_acknowledges_nothing_and_the_majority_goes_on(tm
         # The cut-off leader may accept the write, and not know its outcome. But it must not acknowledge it, and must
         # serve no linearizable read.
         write, linearizable, local = await asyncio.gather(
-            cluster.ask(old, write_of(b"from the cut-off side"), 10),
-            cluster.ask(old, read_of(codec.ReadLevel.LINEARIZABLE), 10),
-            cluster.ask(old, read_of(codec.ReadLevel.LOCAL), 10),
+            cluster.request(old, write_of(b"from the cut-off side"), 10),
+            cluster.request(old, read_of(codec.ReadLevel.LINEARIZABLE), 10),
+            cluster.request(old, read_of(codec.ReadLevel.LOCAL), 10),
         )
         assert isinstance(write, codec.Failure)
         assert write.code in ("outcome_unknown", "not_leader", "no_leader")
@@ -42,7 +42,7 @@ async def test_a_cut_off_leader_acknowledges_nothing_and_the_majority_goes_on(tm
         # A client that can reach all nodes finds those that can serve it. So do linearizable reads through each node.
         await client.put(b"k", b"after")
         for name in others:
-            response = await cluster.ask(name, read_of(codec.ReadLevel.LINEARIZABLE), 10)
+            response = await cluster.request(name, read_of(codec.ReadLevel.LINEARIZABLE), 10)
             assert isinstance(response, codec.Answer)
             assert value_in(response) == b"after"
 
@@ -51,7 +51,7 @@ async def test_a_cut_off_leader_acknowledges_nothing_and_the_majority_goes_on(tm
             return status is not None and status.role != "leader"
 
         await until(stepped_down, PATIENCE_S, "the cut-off leader steps down")
-        refused = await cluster.ask(old, write_of(b"from the cut-off side again"), 10)
+        refused = await cluster.request(old, write_of(b"from the cut-off side again"), 10)
         assert isinstance(refused, codec.Failure)
         assert refused.code in ("not_leader", "no_leader")
         await cluster.network.heal()

@@ -24,7 +24,7 @@ def wipe(cluster: Cluster, *names: str) -> None:
 
 async def until_it_says(cluster: Cluster, name: str, words: str) -> None:
     async def says() -> bool:
-        response = await cluster.ask(name, codec.StatusRequest(2), PATIENCE_S)
+        response = await cluster.request(name, codec.StatusRequest(2), PATIENCE_S)
         return isinstance(response, codec.Failure) and words in response.message
 
     await until(says, PATIENCE_S, f"{name} says {words!r}")
@@ -62,7 +62,7 @@ async def test_an_empty_majority_waits_and_the_survivor_keeps_the_data(tmp_path:
         joined = cluster.join("n4")
 
         async def knows_the_ancestor() -> bool:
-            response = await cluster.ask(joined.name, codec.StatusRequest(2), PATIENCE_S)
+            response = await cluster.request(joined.name, codec.StatusRequest(2), PATIENCE_S)
             return isinstance(response, codec.StatusAnswer) and response.status.ancestors == (first,)
 
         await until(knows_the_ancestor, PATIENCE_S, "a node that joins names the ancestor as well")

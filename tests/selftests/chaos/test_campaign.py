@@ -97,7 +97,7 @@ class _UnannouncedBitFlip(LeaderBitFlip):
         self.expected_alarms.clear()
 
     async def end(self) -> None:
-        await self.damage.found()
+        await self.damage.wait_for_detection()
         await until(lambda: False)  # the campaign must end this
 
 

@@ -68,19 +68,19 @@ async def test_auditor_reports_each_kind_of_damage(damaged: DamagedShop, code: s
 
 async def test_retried_grant_counts_once(store: kvstore.Client, paid: PaidShop) -> None:
     """If the refund for one of two cups were counted twice, shipping the other would look like a violation."""
-    order = await paid.placed({"cup": 2})
+    order = await paid.place_order({"cup": 2})
     path = f"/v1/orders/{order['id']}"
-    await paid.paid(order, "tok_refund_fails")
-    await paid.becomes(order, payment_status="paid")
+    await paid.pay(order, "tok_refund_fails")
+    await paid.wait_for_order(order, payment_status="paid")
 
     async def is_open() -> bool:
         return bool((await paid.get(f"{path}/grants/1", paid.staff))["state"] == "open")
 
     cancellation = {"lines": [{"sku": "cup", "quantity": 1}], "reason": "broken"}
     for action, body in (("cancel-lines", cancellation), ("grants/1/pay", {"via": "provider"})):
-        await paid.did(paid.staff, f"{path}/{action}", body)
+        await paid.post_ok(paid.staff, f"{path}/{action}", body)
         await until(is_open, PATIENCE_S, "a failed refund")
-    await paid.did(paid.staff, f"{path}/shipments", {})
+    await paid.post_ok(paid.staff, f"{path}/shipments", {})
     assert (await audit(store)).violations == []
 
 

@@ -295,7 +295,7 @@ async def test_skus_are_case_insensitive(shop: Shop) -> None:
     error = await problem(await shop.order(ada, {"mug-1": 11}), 409, "insufficient_stock")
     assert error["errors"][0]["pointer"] == "/lines/0/quantity"
 
-    cart = await (await shop.orders.post("/v1/carts", headers=ada.once())).json()
+    cart = await (await shop.orders.post("/v1/carts", headers=ada.command_headers())).json()
     for sku in ("mug-1", "MUG-1"):
         path = f"/v1/carts/{cart['id']}/lines/{sku}"
         filled = await (await shop.orders.put(path, json={"quantity": 2}, headers=ada.headers)).json()

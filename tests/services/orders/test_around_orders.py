@@ -27,9 +27,9 @@ async def test_forged_webhook_is_rejected(paid: PaidShop) -> None:
 
 
 async def test_subresources_of_another_users_order_return_404(paid: PaidShop) -> None:
-    order = await paid.placed()
-    await paid.paid(order)
-    await paid.becomes(order, payment_status="paid")
+    order = await paid.place_order()
+    await paid.pay(order)
+    await paid.wait_for_order(order, payment_status="paid")
     eve = await paid.shop.customer()
     path = f"/v1/orders/{order['id']}"
     for suffix in ("", "/payments", "/payments/1", "/refunds", "/refunds/1", "/shipments", "/returns", "/events",
@@ -42,17 +42,17 @@ async def test_subresources_of_another_users_order_return_404(paid: PaidShop) ->
         ("/returns", {"lines": [{"sku": "cup", "quantity": 1}], "reason": "r"}),
         ("/payments/1/complete", None),
     ):
-        await problem(await paid.say(eve, path + suffix, body), 404, "not_found")
+        await problem(await paid.post(eve, path + suffix, body), 404, "not_found")
 
 
 async def test_erasure_keeps_orders_but_deletes_addresses_and_carts(paid: PaidShop) -> None:
     address = {"name": "Ada", "line1": "1 Street", "postal_code": "12345", "city": "Town", "country": "DE"}
     body = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": address}
-    order = await paid.did(paid.buyer, "/v1/orders", body)
+    order = await paid.post_ok(paid.buyer, "/v1/orders", body)
     invalid_body = {**body, "ship_to": {**address, "country": "XX"}}
-    error = await problem(await paid.say(paid.buyer, "/v1/orders", invalid_body), 422, "invalid_body")
+    error = await problem(await paid.post(paid.buyer, "/v1/orders", invalid_body), 422, "invalid_body")
     assert error["errors"][0]["pointer"] == "/ship_to/country"
-    cart = await paid.did(paid.buyer, "/v1/carts")
+    cart = await paid.post_ok(paid.buyer, "/v1/carts")
     details = await paid.get(f"/v1/orders/{order['id']}/details", paid.staff)
     assert details["ship_to"]["line1"] == "1 Street"
     await paid.shop.store.txn(success=[jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(paid.buyer.id), by_ms=0)])
@@ -73,7 +73,7 @@ async def test_erasure_keeps_orders_but_deletes_addresses_and_carts(paid: PaidSh
 
 
 async def test_order_event_stream_can_be_resumed(paid: PaidShop) -> None:
-    order = await paid.placed()
+    order = await paid.place_order()
     url = f"/v1/orders/{order['id']}/events/stream"
 
     async def read(stop_at: str, last_id: int = 0) -> list[tuple[int, str]]:
@@ -94,7 +94,7 @@ async def test_order_event_stream_can_be_resumed(paid: PaidShop) -> None:
 
     async with asyncio.timeout(PATIENCE_S):
         reader = asyncio.create_task(read("order.confirmed"))
-        await paid.paid(order)
+        await paid.pay(order)
         live = await reader
         assert [name for _, name in live] == (await paid.event_types(order))
         assert [number for number, _ in live] == list(range(1, len(live) + 1))
@@ -104,20 +104,20 @@ async def test_order_event_stream_can_be_resumed(paid: PaidShop) -> None:
 
 
 async def test_cart_can_be_ordered_only_once(paid: PaidShop) -> None:
-    cart = await paid.did(paid.buyer, "/v1/carts")
+    cart = await paid.post_ok(paid.buyer, "/v1/carts")
     headers = paid.buyer.headers
     for sku, quantity in (("cup", 2), ("pot", 1)):
         path = f"/v1/carts/{cart['id']}/lines/{sku}"
         assert (await paid.shop.orders.put(path, json={"quantity": quantity}, headers=headers)).status == 200
     filled_cart = await paid.get(f"/v1/carts/{cart['id']}")
     stale = {"cart_id": cart["id"], "cart_version": filled_cart["version"] - 1}
-    await problem(await paid.say(paid.buyer, "/v1/orders", stale), 409, "cart_changed")
+    await problem(await paid.post(paid.buyer, "/v1/orders", stale), 409, "cart_changed")
     wrong_total = {"cart_id": cart["id"], "expected_total": 1}
-    await problem(await paid.say(paid.buyer, "/v1/orders", wrong_total), 409, "total_changed")
+    await problem(await paid.post(paid.buyer, "/v1/orders", wrong_total), 409, "total_changed")
     eve = await paid.shop.customer()
-    await problem(await paid.say(eve, "/v1/orders", {"cart_id": cart["id"]}), 404, "not_found")
+    await problem(await paid.post(eve, "/v1/orders", {"cart_id": cart["id"]}), 404, "not_found")
     body = {"cart_id": cart["id"], "cart_version": filled_cart["version"], "expected_total": 6500}
-    responses = await asyncio.gather(*(paid.say(paid.buyer, "/v1/orders", body) for _ in range(4)))
+    responses = await asyncio.gather(*(paid.post(paid.buyer, "/v1/orders", body) for _ in range(4)))
     assert sorted(response.status for response in responses) == [201, 409, 409, 409]
     order = await next(response for response in responses if response.status == 201).json()
     assert (order["total"], order["cart_id"]) == (6500, cart["id"])
@@ -127,8 +127,8 @@ async def test_cart_can_be_ordered_only_once(paid: PaidShop) -> None:
 
 
 async def test_orders_can_be_filtered_by_state_number_user_and_attention(paid: PaidShop) -> None:
-    orders = [await paid.placed({"cup": 1}) for _ in range(5)]
-    await paid.did(paid.buyer, f"/v1/orders/{orders[1]['id']}/cancel", {"reason": "no"})
+    orders = [await paid.place_order({"cup": 1}) for _ in range(5)]
+    await paid.post_ok(paid.buyer, f"/v1/orders/{orders[1]['id']}/cancel", {"reason": "no"})
     eve = await paid.shop.customer()
     other = await (await paid.shop.order(eve, {"pot": 1})).json()
     newest_first = [order["id"] for order in reversed([*orders, other])]
@@ -161,22 +161,22 @@ async def test_orders_can_be_filtered_by_state_number_user_and_attention(paid: P
 
 
 async def test_address_can_be_changed_until_order_is_shipped(paid: PaidShop) -> None:
-    order = await paid.placed({"cup": 2}, ship_to=None)
+    order = await paid.place_order({"cup": 2}, ship_to=None)
     path = f"/v1/orders/{order['id']}"
     await problem(await paid.shop.orders.get(f"{path}/ship-to", headers=paid.buyer.headers), 404, "not_found")
     address = {"name": "Ada", "line1": "1 Street", "postal_code": "12345", "city": "Town", "country": "DE"}
-    await problem(await paid.say(paid.buyer, f"{path}/ship-to", {**address, "country": "XX"}), 422, "invalid_body")
+    await problem(await paid.post(paid.buyer, f"{path}/ship-to", {**address, "country": "XX"}), 422, "invalid_body")
     eve = await paid.shop.customer()
-    await problem(await paid.say(eve, f"{path}/ship-to", address), 404, "not_found")
-    saved_address = await paid.did(paid.buyer, f"{path}/ship-to", address)
+    await problem(await paid.post(eve, f"{path}/ship-to", address), 404, "not_found")
+    saved_address = await paid.post_ok(paid.buyer, f"{path}/ship-to", address)
     assert (await paid.get(f"{path}/ship-to")) == saved_address
     assert saved_address["line1"] == "1 Street"
-    await paid.paid(order)
-    await paid.becomes(order, payment_status="paid")
-    await paid.did(paid.staff, f"{path}/ship-to", {**address, "line1": "2 Street"})
+    await paid.pay(order)
+    await paid.wait_for_order(order, payment_status="paid")
+    await paid.post_ok(paid.staff, f"{path}/ship-to", {**address, "line1": "2 Street"})
     shipping = {"lines": [{"sku": "cup", "quantity": 1}], "carrier": "Post", "tracking": "P"}
-    await paid.did(paid.staff, f"{path}/shipments", shipping)
-    await problem(await paid.say(paid.buyer, f"{path}/ship-to", address), 409, "order_state")
+    await paid.post_ok(paid.staff, f"{path}/shipments", shipping)
+    await problem(await paid.post(paid.buyer, f"{path}/ship-to", address), 409, "order_state")
 
     events = (await paid.get(f"{path}/events?limit=100", paid.staff))["data"]
     actors = [(event["type"], event["actor"]) for event in events]
@@ -197,7 +197,7 @@ async def test_order_list_handles_very_large_orders(paid: PaidShop) -> None:
         response = await paid.shop.orders.put(f"/v1/products/p{number}", json=product, headers=paid.staff.headers)
         assert response.status == 201
         await paid.shop.store.put(f"orders/units/p{number}/on_hand".encode(), b"1000")
-    orders = [await paid.placed({f"p{number}": 1 for number in range(100)}) for _ in range(25)]
+    orders = [await paid.place_order({f"p{number}": 1 for number in range(100)}) for _ in range(25)]
     newest_first = [order["id"] for order in reversed(orders)]
     for query in (
         "?limit=100",

@@ -36,9 +36,9 @@ def parcel(quantity: int = 2, sku: str = "cup") -> dict[str, Any]:
 
 
 async def place_paid_order(paid: PaidShop, lines: dict[str, int] | None = None, **fields: Any) -> dict[str, Any]:
-    order = await paid.placed(lines, **fields)
-    await paid.paid(order)
-    return await paid.becomes(order, payment_status="paid")
+    order = await paid.place_order(lines, **fields)
+    await paid.pay(order)
+    return await paid.wait_for_order(order, payment_status="paid")
 
 
 async def stored_order(paid: PaidShop, order: dict[str, Any]) -> Order:
@@ -81,7 +81,7 @@ async def test_order_cannot_ship_until_it_has_an_address(paid: PaidShop) -> None
     path = order_path(order)
     before = await stored_order(paid, order)
     stock = await paid.stock_levels("cup")
-    headers = paid.staff.once()
+    headers = paid.staff.command_headers()
     for _ in range(2):  # error responses are replayed too
         response = await paid.shop.orders.post(f"{path}/shipments", json=parcel(), headers=headers)
         error = await problem(response, 409, "no_delivery_address")
@@ -92,17 +92,17 @@ async def test_order_cannot_ship_until_it_has_an_address(paid: PaidShop) -> None
     assert await paid.stock_levels("cup") == stock
     assert await paid.get(f"{path}/shipments") == []
 
-    await paid.did(paid.staff, f"{path}/ship-to", ADDRESS)
-    await paid.did(paid.staff, f"{path}/shipments", parcel())
+    await paid.post_ok(paid.staff, f"{path}/ship-to", ADDRESS)
+    await paid.post_ok(paid.staff, f"{path}/shipments", parcel())
     assert (await paid.get(path))["fulfilment_status"] == "shipped"
 
 
 async def test_missing_payment_is_reported_before_missing_address(paid: PaidShop) -> None:
-    order = await paid.placed(ship_to=None)
-    await problem(await paid.say(paid.staff, f"{order_path(order)}/shipments", parcel()), 409, "order_state")
-    await paid.paid(order, capture="manual")
-    await paid.becomes(order, state="confirmed")
-    await problem(await paid.say(paid.staff, f"{order_path(order)}/shipments", parcel()), 409, "not_paid")
+    order = await paid.place_order(ship_to=None)
+    await problem(await paid.post(paid.staff, f"{order_path(order)}/shipments", parcel()), 409, "order_state")
+    await paid.pay(order, capture="manual")
+    await paid.wait_for_order(order, state="confirmed")
+    await problem(await paid.post(paid.staff, f"{order_path(order)}/shipments", parcel()), 409, "not_paid")
 
 
 async def test_openapi_document_lists_no_delivery_address(paid: PaidShop) -> None:
@@ -115,19 +115,19 @@ async def test_openapi_document_lists_no_delivery_address(paid: PaidShop) -> Non
 async def test_missing_address_can_be_added_to_partly_shipped_order(paid: PaidShop) -> None:
     order = await place_paid_order(paid)
     path = order_path(order)
-    await paid.did(paid.staff, f"{path}/shipments", parcel(1))
+    await paid.post_ok(paid.staff, f"{path}/shipments", parcel(1))
     await paid.shop.store.delete(address_key(order["id"]))
-    await problem(await paid.say(paid.staff, f"{path}/shipments", parcel(1)), 409, "no_delivery_address")
-    await paid.did(paid.buyer, f"{path}/ship-to", ADDRESS)
-    await problem(await paid.say(paid.buyer, f"{path}/ship-to", ADDRESS), 409, "order_state")
-    await paid.did(paid.staff, f"{path}/shipments", parcel(1))
+    await problem(await paid.post(paid.staff, f"{path}/shipments", parcel(1)), 409, "no_delivery_address")
+    await paid.post_ok(paid.buyer, f"{path}/ship-to", ADDRESS)
+    await problem(await paid.post(paid.buyer, f"{path}/ship-to", ADDRESS), 409, "order_state")
+    await paid.post_ok(paid.staff, f"{path}/shipments", parcel(1))
 
 
 async def test_address_cannot_be_added_to_cancelled_order(paid: PaidShop) -> None:
-    order = await paid.placed(ship_to=None)
-    await paid.did(paid.buyer, f"{order_path(order)}/cancel", {"reason": "no"})
-    await paid.becomes(order, state="cancelled")
-    await problem(await paid.say(paid.staff, f"{order_path(order)}/ship-to", ADDRESS), 409, "order_state")
+    order = await paid.place_order(ship_to=None)
+    await paid.post_ok(paid.buyer, f"{order_path(order)}/cancel", {"reason": "no"})
+    await paid.wait_for_order(order, state="cancelled")
+    await problem(await paid.post(paid.staff, f"{order_path(order)}/ship-to", ADDRESS), 409, "order_state")
     assert not await has_address(paid, order)
 
 
@@ -144,11 +144,11 @@ async def test_erasure_keeps_address_until_order_is_delivered(paid: PaidShop) ->
     ]
     details = await paid.get(f"{path}/details", paid.staff)
     assert details["ship_to"]["line1"] == ADDRESS["line1"]
-    await paid.did(paid.staff, f"{path}/shipments", parcel())
-    await paid.did(paid.staff, f"{path}/shipments", parcel(1, "pot"))
-    await paid.did(paid.staff, f"{path}/shipments/1/deliver")
+    await paid.post_ok(paid.staff, f"{path}/shipments", parcel())
+    await paid.post_ok(paid.staff, f"{path}/shipments", parcel(1, "pot"))
+    await paid.post_ok(paid.staff, f"{path}/shipments/1/deliver")
     assert await has_address(paid, order)  # the other parcel is still in transit
-    await paid.did(paid.staff, f"{path}/shipments/2/deliver")
+    await paid.post_ok(paid.staff, f"{path}/shipments/2/deliver")
 
     store = paid.shop.store
     record = await store.get(order_key(order["id"]))
@@ -165,33 +165,35 @@ async def test_retained_address_is_deleted_when_order_is_cancelled(paid: PaidSho
     await run_erasure(paid)
     assert await has_address(paid, order)
     await paid.stop_workers()
-    response = await paid.did(paid.staff, f"{order_path(order)}/cancel", {"reason": "out of order"})
+    response = await paid.post_ok(paid.staff, f"{order_path(order)}/cancel", {"reason": "out of order"})
     assert response["state"] == "cancelling"
     assert await has_address(paid, order)  # the refund may still fail
     paid.start_patient_worker()
-    await paid.becomes(order, state="cancelled", payment_status="refunded")
+    await paid.wait_for_order(order, state="cancelled", payment_status="refunded")
     assert not await has_address(paid, order)
 
 
 async def test_retained_address_is_deleted_when_last_open_line_is_cancelled(paid: PaidShop) -> None:
     order = await place_paid_order(paid, {"cup": 2, "pot": 1})
     path = order_path(order)
-    await paid.did(paid.staff, f"{path}/shipments", parcel())
+    await paid.post_ok(paid.staff, f"{path}/shipments", parcel())
     await run_erasure(paid)
-    await paid.did(paid.staff, f"{path}/shipments/1/deliver")
+    await paid.post_ok(paid.staff, f"{path}/shipments/1/deliver")
     assert await has_address(paid, order)
-    await paid.did(paid.staff, f"{path}/cancel-lines", {"lines": [{"sku": "pot", "quantity": 1}], "reason": "broken"})
-    await paid.becomes(order, state="completed")  # once the refund succeeds
+    await paid.post_ok(
+        paid.staff, f"{path}/cancel-lines", {"lines": [{"sku": "pot", "quantity": 1}], "reason": "broken"}
+    )
+    await paid.wait_for_order(order, state="completed")  # once the refund succeeds
     assert not await has_address(paid, order)
 
 
 async def test_erasure_deletes_addresses_of_closed_orders_immediately(paid: PaidShop) -> None:
-    delivered, cancelled = await place_paid_order(paid), await paid.placed()
-    await paid.did(paid.staff, f"{order_path(delivered)}/shipments", parcel())
-    await paid.did(paid.staff, f"{order_path(delivered)}/shipments/1/deliver")
-    await paid.did(paid.buyer, f"{order_path(cancelled)}/cancel", {"reason": "no"})
-    await paid.becomes(delivered, state="completed")
-    await paid.becomes(cancelled, state="cancelled")
+    delivered, cancelled = await place_paid_order(paid), await paid.place_order()
+    await paid.post_ok(paid.staff, f"{order_path(delivered)}/shipments", parcel())
+    await paid.post_ok(paid.staff, f"{order_path(delivered)}/shipments/1/deliver")
+    await paid.post_ok(paid.buyer, f"{order_path(cancelled)}/cancel", {"reason": "no"})
+    await paid.wait_for_order(delivered, state="completed")
+    await paid.wait_for_order(cancelled, state="cancelled")
     assert await has_address(paid, delivered)  # registered customers can still view it
     await run_erasure(paid)
     assert not await has_address(paid, delivered)
@@ -200,26 +202,26 @@ async def test_erasure_deletes_addresses_of_closed_orders_immediately(paid: Paid
 
 
 async def test_unpaid_order_can_be_paid_and_shipped_after_erasure(paid: PaidShop) -> None:
-    order = await paid.placed()
+    order = await paid.place_order()
     await run_erasure(paid)
-    await paid.paid(order)
-    await paid.becomes(order, payment_status="paid")
-    await paid.did(paid.staff, f"{order_path(order)}/shipments", parcel())
-    await paid.did(paid.staff, f"{order_path(order)}/shipments/1/deliver")
-    await paid.becomes(order, state="completed")
+    await paid.pay(order)
+    await paid.wait_for_order(order, payment_status="paid")
+    await paid.post_ok(paid.staff, f"{order_path(order)}/shipments", parcel())
+    await paid.post_ok(paid.staff, f"{order_path(order)}/shipments/1/deliver")
+    await paid.wait_for_order(order, state="completed")
     assert not await has_address(paid, order)
 
 
 async def test_retained_address_is_deleted_when_order_expires(store: kvstore.Client, tmp_path: Path) -> None:
     async with PaidShop(store, tmp_path, workers=0, pay_within_s=0.2) as paid:
         await paid.shop.stock(paid.staff, "cup", 10)
-        order = await paid.placed()
+        order = await paid.place_order()
         record = await stored_order(paid, order)
         marked = encode(Order(**{**_fields(record), "forget_by_ms": now_ms() + HOUR_MS}))
         await store.put(order_key(order["id"]), marked)
         worker = paid.start_worker()
         try:
-            await paid.becomes(order, state="expired")
+            await paid.wait_for_order(order, state="expired")
         finally:
             worker.cancel()
         assert not await has_address(paid, order)
@@ -232,28 +234,28 @@ def _fields(order: Order) -> dict[str, Any]:
 async def test_erasure_deadline_deletes_address_and_flags_open_order(paid: PaidShop) -> None:
     order = await place_paid_order(paid, {"cup": 2, "pot": 1})
     path = order_path(order)
-    await paid.did(paid.staff, f"{path}/shipments", parcel(1))
+    await paid.post_ok(paid.staff, f"{path}/shipments", parcel(1))
     await run_erasure(paid)
     await run_erasure(paid, by_ms=now_ms())
     assert not await has_address(paid, order)
     details = await paid.get(f"{path}/details", paid.staff)
     assert (details["needs_attention"], details["ship_to"]) == (ADDRESS_ERASED, None)
-    error = await problem(await paid.say(paid.staff, f"{path}/shipments", parcel(1)), 409, "no_delivery_address")
+    error = await problem(await paid.post(paid.staff, f"{path}/shipments", parcel(1)), 409, "no_delivery_address")
     assert "cancel" in error["detail"]
     # After the deadline, not even staff can restore the address.
-    await problem(await paid.say(paid.staff, f"{path}/ship-to", ADDRESS), 409, "order_state")
+    await problem(await paid.post(paid.staff, f"{path}/ship-to", ADDRESS), 409, "order_state")
     unshipped = [{"sku": "cup", "quantity": 1}, {"sku": "pot", "quantity": 1}]
-    await paid.did(paid.staff, f"{path}/cancel-lines", {"lines": unshipped, "reason": "nobody knows where to"})
-    await paid.did(paid.staff, f"{path}/shipments/1/deliver")
-    await paid.becomes(order, state="completed")
+    await paid.post_ok(paid.staff, f"{path}/cancel-lines", {"lines": unshipped, "reason": "nobody knows where to"})
+    await paid.post_ok(paid.staff, f"{path}/shipments/1/deliver")
+    await paid.wait_for_order(order, state="completed")
 
 
 async def test_staff_can_correct_a_retained_address(paid: PaidShop) -> None:
     order = await place_paid_order(paid)
     await run_erasure(paid)
-    await paid.did(paid.staff, f"{order_path(order)}/ship-to", {**ADDRESS, "line1": "2 Street"})
-    await paid.did(paid.staff, f"{order_path(order)}/shipments", parcel())
-    await paid.did(paid.staff, f"{order_path(order)}/shipments/1/deliver")
+    await paid.post_ok(paid.staff, f"{order_path(order)}/ship-to", {**ADDRESS, "line1": "2 Street"})
+    await paid.post_ok(paid.staff, f"{order_path(order)}/shipments", parcel())
+    await paid.post_ok(paid.staff, f"{order_path(order)}/shipments/1/deliver")
     assert not await has_address(paid, order)
 
 
@@ -261,10 +263,10 @@ async def test_erasure_covers_every_batch_of_orders_and_is_idempotent(
     paid: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(erasure, "_BATCH", 2)
-    orders = [await paid.placed({"cup": 1}) for _ in range(5)]
+    orders = [await paid.place_order({"cup": 1}) for _ in range(5)]
     for order in orders[1:4]:
-        await paid.did(paid.buyer, f"{order_path(order)}/cancel", {"reason": "no"})
-        await paid.becomes(order, state="cancelled")
+        await paid.post_ok(paid.buyer, f"{order_path(order)}/cancel", {"reason": "no"})
+        await paid.wait_for_order(order, state="cancelled")
     by_ms = now_ms() + HOUR_MS
     for _ in range(2):
         await run_erasure(paid, by_ms)
@@ -279,10 +281,10 @@ async def test_any_open_order_keeps_the_erasure_job_scheduled(
 ) -> None:
     """If only the last order read were considered, the job could be dropped and an address kept for ever."""
     monkeypatch.setattr(erasure, "_BATCH", batch)
-    first, second = await paid.placed({"cup": 1}), await paid.placed({"cup": 1})
+    first, second = await paid.place_order({"cup": 1}), await paid.place_order({"cup": 1})
     closed_order, open_order = (second, first) if newest == "ended" else (first, second)
-    await paid.did(paid.buyer, f"{order_path(closed_order)}/cancel", {"reason": "no"})
-    await paid.becomes(closed_order, state="cancelled")
+    await paid.post_ok(paid.buyer, f"{order_path(closed_order)}/cancel", {"reason": "no"})
+    await paid.wait_for_order(closed_order, state="cancelled")
     by_ms = await run_erasure(paid)
     assert [await has_address(paid, order) for order in (closed_order, open_order)] == [False, True]
     [job] = await erasure_jobs(paid)
@@ -320,6 +322,6 @@ async def test_erasure_returns_its_deadlines_and_schedules_the_job(store: kvstor
 
         await until(is_marked, PATIENCE_S, "the order is marked for erasure", poll_s=0.02)
         assert await has_address(paid, order)
-        await paid.did(paid.staff, f"{order_path(order)}/shipments", parcel())
-        await paid.did(paid.staff, f"{order_path(order)}/shipments/1/deliver")
+        await paid.post_ok(paid.staff, f"{order_path(order)}/shipments", parcel())
+        await paid.post_ok(paid.staff, f"{order_path(order)}/shipments/1/deliver")
         assert not await has_address(paid, order)

@@ -33,18 +33,18 @@ async def event_metadata(paid: PaidShop, subject: str) -> list[tuple[str, Any]]:
 
 
 async def test_order_events_carry_the_metadata_current_at_the_time(paid: PaidShop) -> None:
-    first, second, headers = {"a": "1", "b": "茶"}, {"b": "茶", "c": "3"}, paid.buyer.once()
+    first, second, headers = {"a": "1", "b": "茶"}, {"b": "茶", "c": "3"}, paid.buyer.command_headers()
     for metadata in (first, dict(reversed(first.items()))):  # the second request is a retry
         body = CUP | {"metadata": metadata, "payment": {"token": "tok_ok"}}
         order = await (await paid.shop.orders.post("/v1/orders?wait=15", json=body, headers=headers)).json()
         assert order["metadata"] == first
-    await paid.becomes(order, state="confirmed")
+    await paid.wait_for_order(order, state="confirmed")
     path, change = f"/v1/orders/{order['id']}/metadata", {"metadata": {"a": "", "c": "3"}}
-    await problem(await paid.say(paid.buyer, path, change), 403, "forbidden")
+    await problem(await paid.post(paid.buyer, path, change), 403, "forbidden")
     for _ in range(2):
-        assert (await paid.did(paid.staff, path, change))["metadata"] == second
+        assert (await paid.post_ok(paid.staff, path, change))["metadata"] == second
     oversized = {"metadata": dict.fromkeys("de", "x" * 500)}
-    await problem(await paid.say(paid.staff, path, oversized), 422, "invalid_body")
+    await problem(await paid.post(paid.staff, path, oversized), 422, "invalid_body")
     *earlier, last = await event_metadata(paid, f"orders/{order['id']}")
     assert ("order.confirmed", first) in earlier
     assert all(metadata == first for _, metadata in earlier)
@@ -53,11 +53,11 @@ async def test_order_events_carry_the_metadata_current_at_the_time(paid: PaidSho
 
 async def test_invalid_metadata_or_note_without_address_is_rejected(paid: PaidShop) -> None:
     for metadata in ({"a": 1}, {"a b": "1"}, {"a": "\x011:AAAA"}, {"a": "茶" * 400}, {"a": "x" * 501}, ["a"]):
-        response = await paid.say(paid.buyer, "/v1/orders", CUP | {"metadata": metadata})
+        response = await paid.post(paid.buyer, "/v1/orders", CUP | {"metadata": metadata})
         assert (await problem(response, 422, "invalid_body"))["errors"][0]["pointer"] == "/metadata"
     megabyte = CUP | {"metadata": {"a": "x" * 10**6}}
-    await problem(await paid.say(paid.buyer, "/v1/orders", megabyte), 413, "body_too_large")
-    await problem(await paid.say(paid.buyer, "/v1/orders", CUP | {"note": "Ring"}), 422, "invalid_body")
+    await problem(await paid.post(paid.buyer, "/v1/orders", megabyte), 413, "body_too_large")
+    await problem(await paid.post(paid.buyer, "/v1/orders", CUP | {"note": "Ring"}), 422, "invalid_body")
     assert await paid.stock_levels("cup") == (10, 0, 0)
 
 
@@ -67,12 +67,12 @@ async def test_note_is_encrypted_exported_and_erased_along_with_metadata(paid: P
     placed = await (await paid.shop.orders.post("/v1/guest-orders", json=body | metadata, headers=key)).json()
     guest, admin = Person(placed["order"]["user_id"], "", placed["token"]), await paid.shop.admin()
     path, export = f"/v1/orders/{placed['order']['id']}", f"/v1/order-exports?user_id={guest.id}"
-    await paid.did(guest, f"{path}/ship-to", ADDRESS | {"line1": "2 Street"})
+    await paid.post_ok(guest, f"{path}/ship-to", ADDRESS | {"line1": "2 Street"})
     assert not [record.key async for record in paid.shop.store.scan(prefix=b"orders/") if b"Ring twice" in record.value]
     before = str(await paid.get(export, admin))
-    await paid.did(guest, f"{path}/cancel", {})
-    await paid.did(guest, f"{path}/erase-contact")
-    await problem(await paid.say(paid.staff, f"{path}/metadata", metadata), 409, "customer_erased")
+    await paid.post_ok(guest, f"{path}/cancel", {})
+    await paid.post_ok(guest, f"{path}/erase-contact")
+    await problem(await paid.post(paid.staff, f"{path}/metadata", metadata), 409, "customer_erased")
     after = str([await paid.get(export, admin), await paid.get(f"{path}/details", admin)])
     for text in ("Ring twice", "visit 17"):
         assert (text in before, text in after) == (True, False)
@@ -84,8 +84,8 @@ async def test_metadata_is_encrypted_at_rest_and_erasure_clears_every_copy(paid:
     placed = await (await paid.shop.orders.post("/v1/guest-orders", json=body, headers=key)).json()
     guest, subject = Person(placed["order"]["user_id"], "", placed["token"]), f"orders/{placed['order']['id']}"
     commands = [
-        ("metadata", {"metadata": {"number": "client 17"}}, paid.staff.once()),
-        ("cancel", {}, guest.once()),
+        ("metadata", {"metadata": {"number": "client 17"}}, paid.staff.command_headers()),
+        ("cancel", {}, guest.command_headers()),
     ]
 
     async def metadata_copies() -> list[Any]:
@@ -100,7 +100,7 @@ async def test_metadata_is_encrypted_at_rest_and_erasure_clears_every_copy(paid:
     assert all(metadata["for-grace"] == "With love" for metadata in await metadata_copies())
     stored = b"".join([record.value async for record in paid.shop.store.scan(prefix=b"")])
     assert not any(text in stored for text in (b"for-grace", b"With love", b"client 17"))
-    await paid.did(guest, f"/v1/{subject}/erase-contact")
+    await paid.post_ok(guest, f"/v1/{subject}/erase-contact")
     assert not any(await metadata_copies())
 
 

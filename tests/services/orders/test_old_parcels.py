@@ -23,7 +23,7 @@ async def test_old_parcel_completes_its_order_and_lets_erasure_finish(
     store, order = paid.shop.store, await place_paid_order(paid, {"cup": 2})
     path = f"{order_path(order)}/shipments"
     for _ in range(2):
-        await paid.did(paid.staff, path, parcel(1))
+        await paid.post_ok(paid.staff, path, parcel(1))
     await run_erasure(paid)
     orders = order_store.OrderStore(store)
     await orders.apply(order["id"], partial(old_parcels.deliver_if_old, number=1))
@@ -34,5 +34,5 @@ async def test_old_parcel_completes_its_order_and_lets_erasure_finish(
     later_ms = now_ms() + 3_600_000  # keep the workers from picking up the job
     job = jobs.put(Service.ORDERS, reconciliation_rounds.RECONCILE_JOB, "confirmed", due_ms=later_ms)
     await run_job(store, job, partial(reconciliation_rounds.reconcile_page, store))
-    await paid.becomes(order, state="completed")
+    await paid.wait_for_order(order, state="completed")
     assert not await has_address(paid, order)

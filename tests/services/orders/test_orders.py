@@ -94,7 +94,7 @@ async def test_product_put_honours_conditional_headers(shop: Shop) -> None:
 async def test_stock_adjustment_is_idempotent_and_records_its_reason(shop: Shop) -> None:
     staff = await shop.staff()
     await shop.stock(staff, "cup", 0)
-    headers = staff.once()
+    headers = staff.command_headers()
     body = {"delta": 10, "reason": "received"}
     first = await shop.orders.post("/v1/products/cup/stock", json=body, headers=headers)
     assert first.status == 201
@@ -109,7 +109,7 @@ async def test_stock_adjustment_is_idempotent_and_records_its_reason(shop: Shop)
     other = await shop.orders.post("/v1/products/cup/stock", json={**body, "delta": 11}, headers=headers)
     await problem(other, 422, "idempotency_key_reused")
     decrease = await shop.orders.post(
-        "/v1/products/cup/stock", json={"delta": -4, "reason": "broken"}, headers=staff.once()
+        "/v1/products/cup/stock", json={"delta": -4, "reason": "broken"}, headers=staff.command_headers()
     )
     assert decrease.status == 201
     assert await shop.on_hand("cup") == 6
@@ -123,7 +123,7 @@ async def test_stock_adjustment_is_idempotent_and_records_its_reason(shop: Shop)
 async def test_stock_adjustment_out_of_range_is_rejected(shop: Shop) -> None:
     staff = await shop.staff()
     await shop.stock(staff, "cup", 5)
-    headers = staff.once()
+    headers = staff.command_headers()
     body = {"delta": -6, "reason": "count"}
     response = await shop.orders.post("/v1/products/cup/stock", json=body, headers=headers)
     error = await problem(response, 409, "insufficient_stock")
@@ -138,7 +138,7 @@ async def test_stock_adjustment_out_of_range_is_rejected(shop: Shop) -> None:
 
     await shop.store.put(b"orders/units/cup/on_hand", b"%d" % (2**53 - 2))
     response = await shop.orders.post(
-        "/v1/products/cup/stock", json={"delta": 2, "reason": "count"}, headers=staff.once()
+        "/v1/products/cup/stock", json={"delta": 2, "reason": "count"}, headers=staff.command_headers()
     )
     await problem(response, 422, "stock_too_large")
 
@@ -160,7 +160,9 @@ async def test_only_staff_can_change_products_and_stock(shop: Shop) -> None:
     product = {"name": "A cup", "price": 1, "currency": "EUR"}
     stock = {"delta": 1, "reason": "mine"}
     await problem(await shop.orders.put("/v1/products/cup", json=product, headers=ada.headers), 403, "forbidden")
-    await problem(await shop.orders.post("/v1/products/cup/stock", json=stock, headers=ada.once()), 403, "forbidden")
+    await problem(
+        await shop.orders.post("/v1/products/cup/stock", json=stock, headers=ada.command_headers()), 403, "forbidden"
+    )
     await problem(await shop.orders.put("/v1/products/cup", json=product), 401, "authentication_required")
     assert (await shop.store.range(prefix=b"orders/product/")).records == ()
 
@@ -180,7 +182,7 @@ async def test_only_staff_can_change_products_and_stock(shop: Shop) -> None:
 async def test_invalid_stock_adjustment_is_rejected(shop: Shop, body: dict[str, Any], pointer: str) -> None:
     staff = await shop.staff()
     await shop.stock(staff, "cup", 1)
-    response = await shop.orders.post("/v1/products/cup/stock", json=body, headers=staff.once())
+    response = await shop.orders.post("/v1/products/cup/stock", json=body, headers=staff.command_headers())
     error = await problem(response, 422, "invalid_body")
     assert error["errors"][0]["pointer"] == pointer
     assert await shop.on_hand("cup") == 1
@@ -190,7 +192,7 @@ async def test_adjusting_stock_of_unknown_product_returns_404(shop: Shop) -> Non
     staff = await shop.staff()
     body = {"delta": 1, "reason": "received"}
     for path in ("/v1/products/cup/stock", "/v1/products/%2e%2e/stock", "/v1/products/a%00b/stock"):
-        response = await shop.orders.post(URL(path, encoded=True), json=body, headers=staff.once())
+        response = await shop.orders.post(URL(path, encoded=True), json=body, headers=staff.command_headers())
         assert response.status == 404
         assert (await response.json(content_type=None))["code"] == "not_found"
     assert (await shop.store.range(prefix=b"orders/stock/")).records == ()
@@ -254,7 +256,7 @@ _SALE = {"lines": [{"sku": "cup", "quantity": 1}], "payment": {"token": "tok_ok"
 async def test_order_with_payment_takes_one_store_round_trip(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 10)
-    assert (await shop.orders.post("/v1/orders", json=_SALE, headers=ada.once())).status == 201
+    assert (await shop.orders.post("/v1/orders", json=_SALE, headers=ada.command_headers())).status == 201
     calls: list[str] = []
     for name in ("txn", "get", "put", "range"):
         original = getattr(shop.orders_store, name)
@@ -264,7 +266,7 @@ async def test_order_with_payment_takes_one_store_round_trip(shop: Shop, monkeyp
             return await original(*args, **kwargs)
 
         monkeypatch.setattr(shop.orders_store, name, record_call)
-    assert (await shop.orders.post("/v1/orders", json=_SALE, headers=ada.once())).status == 201
+    assert (await shop.orders.post("/v1/orders", json=_SALE, headers=ada.command_headers())).status == 201
     assert calls == ["txn"]
 
 
@@ -273,12 +275,12 @@ async def test_lines_with_the_same_sku_are_summed(shop: Shop) -> None:
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 5)
     lines = [{"sku": "cup", "quantity": 3}, {"sku": "cup", "quantity": 3}]
-    response = await shop.orders.post("/v1/orders", json={"lines": lines}, headers=ada.once())
+    response = await shop.orders.post("/v1/orders", json={"lines": lines}, headers=ada.command_headers())
     body = await problem(response, 409, "insufficient_stock")
     assert [error["pointer"] for error in body["errors"]] == ["/lines/0/quantity", "/lines/1/quantity"]
     await assert_nothing_ordered(shop, "cup", 5)
     lines[1]["quantity"] = 2
-    response = await shop.orders.post("/v1/orders", json={"lines": lines}, headers=ada.once())
+    response = await shop.orders.post("/v1/orders", json={"lines": lines}, headers=ada.command_headers())
     assert response.status == 201
     assert [line["quantity"] for line in (await response.json())["lines"]] == [5]
     assert await shop.on_hand("cup") == 0
@@ -385,7 +387,9 @@ async def test_order_id_collision_is_retried_with_a_new_id(shop: Shop, monkeypat
 async def test_invalid_order_body_is_rejected(shop: Shop, body: dict[str, Any], pointer: str) -> None:
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 5)
-    details = await problem(await shop.orders.post("/v1/orders", json=body, headers=ada.once()), 422, "invalid_body")
+    details = await problem(
+        await shop.orders.post("/v1/orders", json=body, headers=ada.command_headers()), 422, "invalid_body"
+    )
     assert [error["pointer"] for error in details["errors"]] == [pointer]
     await assert_nothing_ordered(shop, "cup", 5)
 
@@ -405,13 +409,15 @@ async def test_malformed_or_oversized_body_is_rejected(
     shop: Shop, raw: bytes, content_type: str, status: int, code: str
 ) -> None:
     ada = await shop.customer()
-    response = await shop.orders.post("/v1/orders", data=raw, headers={**ada.once(), "Content-Type": content_type})
+    response = await shop.orders.post(
+        "/v1/orders", data=raw, headers={**ada.command_headers(), "Content-Type": content_type}
+    )
     await problem(response, status, code)
 
 
 async def test_compressed_body_is_rejected(shop: Shop) -> None:
     ada = await shop.customer()
-    headers = {**ada.once(), "Content-Type": "application/json", "Content-Encoding": "gzip"}
+    headers = {**ada.command_headers(), "Content-Type": "application/json", "Content-Encoding": "gzip"}
     response = await shop.orders.post("/v1/orders", data=gzip.compress(b"x" * 10_000_000), headers=headers)
     await problem(response, 415, "unsupported_media_type")
 
@@ -461,7 +467,7 @@ async def test_key_reused_with_different_body_is_rejected(shop: Shop) -> None:
 async def test_idempotency_ignores_json_whitespace_and_field_order(shop: Shop) -> None:
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 5)
-    headers = {**ada.once("k"), "Content-Type": "application/json"}
+    headers = {**ada.command_headers("k"), "Content-Type": "application/json"}
     encodings = (b'{"lines":[{"sku":"cup","quantity":1}]}', b' {"lines": [{"quantity": 1, "sku": "cup"}]}\n')
     responses = [await shop.orders.post("/v1/orders", data=raw, headers=headers) for raw in encodings]
     assert [response.status for response in responses] == [201, 201]
@@ -476,7 +482,7 @@ async def test_idempotency_key_is_scoped_to_caller_and_path(shop: Shop) -> None:
     assert other.status == 201
     assert "Idempotent-Replayed" not in other.headers
     body = {"delta": 1, "reason": "received"}
-    response = await shop.orders.post("/v1/products/cup/stock", json=body, headers=staff.once("k"))
+    response = await shop.orders.post("/v1/products/cup/stock", json=body, headers=staff.command_headers("k"))
     assert response.status == 201
     assert "Idempotent-Replayed" not in response.headers
     assert await shop.on_hand("cup") == 4
@@ -548,11 +554,11 @@ async def test_retry_resolves_an_unknown_outcome(shop: Shop, monkeypatch: pytest
         raise kvstore.OutcomeUnknown("the connection broke")
 
     monkeypatch.setattr(shop.orders_store, "txn", drop_response)
-    response = await shop.orders.post("/v1/orders", json=_SALE, headers=ada.once("k"))
+    response = await shop.orders.post("/v1/orders", json=_SALE, headers=ada.command_headers("k"))
     error = await problem(response, 503, "outcome_unknown")
     assert error["retryable"] is True
     assert response.headers["Retry-After"] == "1"
-    replay = await shop.orders.post("/v1/orders", json=_SALE, headers=ada.once("k"))
+    replay = await shop.orders.post("/v1/orders", json=_SALE, headers=ada.command_headers("k"))
     assert replay.status == 201
     assert replay.headers["Idempotent-Replayed"] == "true"
     assert [await shop.on_hand("cup"), await shop.reserved("cup")] == [3, 2]

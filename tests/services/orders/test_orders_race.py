@@ -68,7 +68,7 @@ class Crowd:
         lines = self._random_lines(self.rng.randint(1, 3))
         body: dict[str, Any] = {"lines": lines}
         if self.rng.random() < 0.3:
-            cart = await self.paid.did(self.paid.buyer, "/v1/carts")
+            cart = await self.paid.post_ok(self.paid.buyer, "/v1/carts")
             for line in lines:
                 response = await self.paid.shop.orders.put(
                     f"/v1/carts/{cart['id']}/lines/{line['sku']}",
@@ -125,7 +125,7 @@ class Crowd:
         key = uuid.UUID(int=self.rng.getrandbits(128)).hex
         times = 2 if self.rng.random() < 0.2 else 1
         responses = await asyncio.gather(
-            *(self.paid.shop.orders.post(path, json=body, headers=caller.once(key)) for _ in range(times))
+            *(self.paid.shop.orders.post(path, json=body, headers=caller.command_headers(key)) for _ in range(times))
         )
         bodies = [await response.json(content_type=None) for response in responses]
         codes = {body.get("code") for body, response in zip(bodies, responses, strict=True) if response.status >= 400}

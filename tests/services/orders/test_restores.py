@@ -67,7 +67,9 @@ async def are_queued(paid: PaidShop, kind: str, count: int) -> bool:
 
 
 async def confirm_restore(paid: PaidShop, admin: Person) -> None:
-    await paid.did(admin, "/v1/restore/confirm", {"noticed_at": (await paid.get("/v1/restore", admin))["noticed_at"]})
+    await paid.post_ok(
+        admin, "/v1/restore/confirm", {"noticed_at": (await paid.get("/v1/restore", admin))["noticed_at"]}
+    )
 
 
 async def test_nothing_ships_or_expires_until_an_admin_confirms_the_restore(tmp_path: Path, cheap_hashes: None) -> None:
@@ -75,11 +77,11 @@ async def test_nothing_ships_or_expires_until_an_admin_confirms_the_restore(tmp_
     async with embedded_store(tmp_path / "store") as store, PaidShop(store, tmp_path, all_methods=True) as paid:
         await paid.shop.stock(paid.staff, "cup", 100)
         shipped, unshipped = await place_paid_order(paid, paid.buyer), await place_paid_order(paid, paid.buyer)
-        transfer = await paid.did(paid.buyer, "/v1/orders?wait=10", by_transfer)
+        transfer = await paid.post_ok(paid.buyer, "/v1/orders?wait=10", by_transfer)
         assert not (await paid.get("/v1/restore", paid.staff))["is_open"]
         await store.backup(tmp_path / "first")
         backed_up_ms = now_ms()
-        await paid.did(paid.staff, f"/v1/orders/{shipped['id']}/shipments", {})
+        await paid.post_ok(paid.staff, f"/v1/orders/{shipped['id']}/shipments", {})
         lost = await place_paid_order(paid, paid.buyer)
 
     async with restored_shop(tmp_path / "first") as paid:
@@ -96,16 +98,16 @@ async def test_nothing_ships_or_expires_until_an_admin_confirms_the_restore(tmp_
         store, admin, ship = paid.shop.store, await paid.shop.admin(), f"/v1/orders/{shipped['id']}/shipments"
         assert (await paid.get("/v1/restore", admin))["orders"]["since"] == first_restore["orders"]["since"]
         assert (await paid.get(f"/v1/packing-slips?orders={shipped['id']}", admin))[0]["lines"] == []
-        await problem(await paid.say(admin, ship, {}), 409, "order_held")
-        await problem(await paid.say(paid.staff, ship, {"has_left": True}), 409, "order_held")
+        await problem(await paid.post(admin, ship, {}), 409, "order_held")
+        await problem(await paid.post(paid.staff, ship, {"has_left": True}), 409, "order_held")
         owner = Person(shipped["user_id"], "", (await paid.shop.signing_key()).sign(shipped["user_id"], Role.CUSTOMER))
         await problem(
-            await paid.say(owner, f"/v1/orders/{shipped['id']}/cancel", {"reason": "no"}), 409, "order_in_doubt"
+            await paid.post(owner, f"/v1/orders/{shipped['id']}/cancel", {"reason": "no"}), 409, "order_in_doubt"
         )
         url = paid.psp.make_url(f"/control/charges/{(await paid.charges())[0].id}/chargeback")
         async with paid.session.post(url, json={}, headers={"Authorization": f"Bearer {API_KEY}"}):
             await assert_held(paid, shipped, "charged_back")
-        await paid.did(admin, ship, {"has_left": True})
+        await paid.post_ok(admin, ship, {"has_left": True})
 
         async def are_listed() -> bool:
             return bool((await paid.get("/v1/restore", admin))["are_payments_listed"])
@@ -126,15 +128,15 @@ async def test_nothing_ships_or_expires_until_an_admin_confirms_the_restore(tmp_
         overview = await paid.get(f"/v1/orders/{transfer['id']}/overview", admin)
         assert (overview["payments"][0]["state"], overview["shipping_hold"]) == ("requires_action", "restored")
         received = {"amount": transfer["total"], "reference": "statement 1"}
-        await paid.did(admin, f"/v1/orders/{transfer['id']}/payments/1/mark-paid", received)
+        await paid.post_ok(admin, f"/v1/orders/{transfer['id']}/payments/1/mark-paid", received)
         assert await ids_to_pack(paid) == []
 
         stale_confirmation = {"noticed_at": first_restore["noticed_at"]}
-        await problem(await paid.say(paid.staff, "/v1/restore/confirm", stale_confirmation), 403, "forbidden")
-        await problem(await paid.say(admin, "/v1/restore/confirm", stale_confirmation), 409, "restore_changed")
+        await problem(await paid.post(paid.staff, "/v1/restore/confirm", stale_confirmation), 403, "forbidden")
+        await problem(await paid.post(admin, "/v1/restore/confirm", stale_confirmation), 409, "restore_changed")
         await confirm_restore(paid, admin)
         assert (await ids_to_pack(paid))[:-1] == [unshipped["id"], transfer["id"]]
-        await paid.did(paid.staff, f"/v1/orders/{unshipped['id']}/shipments", {})
+        await paid.post_ok(paid.staff, f"/v1/orders/{unshipped['id']}/shipments", {})
         await paid.stop_workers()
         assert (await audit(store)).violations == []
 
@@ -154,7 +156,7 @@ async def test_refund_is_not_paid_twice_if_restore_loses_its_retry(tmp_path: Pat
         await paid.shop.stock(paid.staff, "cup", 100)
         order = await place_paid_order(paid, paid.buyer)
         refunds = f"/v1/orders/{order['id']}/refunds"
-        await paid.did(paid.staff, refunds, goodwill)
+        await paid.post_ok(paid.staff, refunds, goodwill)
         await wait_for_refund(1, "succeeded")
         await paid.fail_refund()
         await wait_for_refund(1, "failed")
@@ -162,12 +164,12 @@ async def test_refund_is_not_paid_twice_if_restore_loses_its_retry(tmp_path: Pat
         await store.backup(tmp_path / "backup")
         paid.start_workers(1)
         pay = f"/v1/orders/{order['id']}/grants/1/pay"
-        await paid.did(paid.staff, pay, {"via": "provider"})
+        await paid.post_ok(paid.staff, pay, {"via": "provider"})
         await wait_for_refund(2, "succeeded")
 
     async with restored_shop(tmp_path / "backup") as paid:
         await wait_for_refund(2, "succeeded")
-        await problem(await paid.say(paid.staff, pay, {"via": "outside"}), 409, "order_state")
+        await problem(await paid.post(paid.staff, pay, {"via": "outside"}), 409, "order_state")
         assert (await paid.charges())[0].refunded == 300
 
 
@@ -206,9 +208,9 @@ async def test_revoked_guest_link_stays_invalid_and_is_replaced_after_restore(
         body = SALE | {"payment": {"provider": "bank_transfer"}, "contact": {"email": "bob@example.com"}}
         key = {"Idempotency-Key": uuid.uuid4().hex}
         unpaid = await (await paid.shop.orders.post("/v1/guest-orders?wait=10", json=body, headers=key)).json()
-        await paid.did(paid.staff, f"/v1/orders/{unpaid['order']['id']}/confirm-email", {})
+        await paid.post_ok(paid.staff, f"/v1/orders/{unpaid['order']['id']}/confirm-email", {})
         await store.backup(tmp_path / "backup")
-        await paid.did(paid.staff, f"{path}/withdraw-link")
+        await paid.post_ok(paid.staff, f"{path}/withdraw-link")
 
     async with restored_shop(tmp_path / "backup", outbox) as paid:
         old_headers = {"Authorization": f"Bearer {unpaid['token']}"}
@@ -219,7 +221,7 @@ async def test_revoked_guest_link_stays_invalid_and_is_replaced_after_restore(
             response = await paid.shop.orders.get(path, headers={"Authorization": f"Bearer {placed['token']}"})
             await problem(response, 401, "invalid_token")
         await until(lambda: are_queued(paid, "order-new-link", 2), PATIENCE_S, "postponed links", poll_s=0.02)
-        await paid.did(await paid.shop.admin(), f"{path}/shipments", {"has_left": True})
+        await paid.post_ok(await paid.shop.admin(), f"{path}/shipments", {"has_left": True})
         await until(lambda: are_queued(paid, "order-shipped", 1), PATIENCE_S, "a postponed email", poll_s=0.02)
         assert not {"order-new-link", "order-shipped"} & {message.kind for message in outbox.mails}
         await confirm_restore(paid, await paid.shop.admin())
@@ -234,9 +236,9 @@ async def test_cancelling_a_restored_paid_order_needs_staff_approval(tmp_path: P
     async with embedded_store(tmp_path / "store") as store, PaidShop(store, tmp_path, all_methods=True) as paid:
         await paid.shop.stock(paid.staff, "cup", 100)
         handed_over = await place_paid_order(paid, paid.buyer)
-        transfer, unpaid = [await paid.did(paid.buyer, "/v1/orders?wait=10", by_transfer) for _ in range(2)]
+        transfer, unpaid = [await paid.post_ok(paid.buyer, "/v1/orders?wait=10", by_transfer) for _ in range(2)]
         await store.backup(tmp_path / "backup")
-        await paid.did(paid.staff, f"/v1/orders/{handed_over['id']}/hand-over")
+        await paid.post_ok(paid.staff, f"/v1/orders/{handed_over['id']}/hand-over")
 
     async with restored_shop(tmp_path / "backup") as paid:
         owner = Person(
@@ -246,13 +248,13 @@ async def test_cancelling_a_restored_paid_order_needs_staff_approval(tmp_path: P
         new = await place_paid_order(paid, paid.buyer)
         await confirm_restore(paid, await paid.shop.admin())
         received = {"amount": transfer["total"], "reference": "statement 1"}
-        await paid.did(paid.staff, f"/v1/orders/{transfer['id']}/payments/1/mark-paid", received)
+        await paid.post_ok(paid.staff, f"/v1/orders/{transfer['id']}/payments/1/mark-paid", received)
         assert await ids_to_pack(paid) == [handed_over["id"], transfer["id"], new["id"]]
         for customer, order, status in (owner, handed_over, 202), (owner, unpaid, 200), (paid.buyer, new, 200):
-            response = await paid.say(customer, f"/v1/orders/{order['id']}/cancel", {})
+            response = await paid.post(customer, f"/v1/orders/{order['id']}/cancel", {})
             assert (response.status, (await response.json())["is_handed_over"]) == (status, False)
-        assert (await paid.say(owner, f"/v1/orders/{transfer['id']}/cancel", {})).status == 202
-        await paid.did(paid.staff, f"/v1/orders/{handed_over['id']}/shipments", {})
+        assert (await paid.post(owner, f"/v1/orders/{transfer['id']}/cancel", {})).status == 202
+        await paid.post_ok(paid.staff, f"/v1/orders/{handed_over['id']}/shipments", {})
         assert not (await paid.get(f"/v1/orders/{handed_over['id']}", owner))["may_have_left"]
         await paid.stop_workers()
         assert (await audit(paid.shop.store)).violations == []
@@ -275,9 +277,9 @@ async def test_mistyped_email_revived_by_restore_receives_no_link(
         await paid.shop.stock(paid.staff, "cup", 100)
         lost, kept = [await guest_order(paid, "typo@example.com") for _ in range(2)]
         path, kept_path = (f"/v1/orders/{placed['order']['id']}" for placed in (lost, kept))
-        await paid.did(paid.staff, f"{kept_path}/email", {"email": "kept@example.com"})
+        await paid.post_ok(paid.staff, f"{kept_path}/email", {"email": "kept@example.com"})
         await store.backup(tmp_path / "backup")
-        await paid.did(paid.staff, f"{path}/email", {"email": "right@example.com"})
+        await paid.post_ok(paid.staff, f"{path}/email", {"email": "right@example.com"})
         await until(is_reported, PATIENCE_S, "the reports", poll_s=0.02)
         await sync_erased_list(store, erasure_list)
 
@@ -294,9 +296,9 @@ async def test_mistyped_email_revived_by_restore_receives_no_link(
             ]
             await confirm_restore(paid, await paid.shop.admin())
             for order_path in (path, kept_path):
-                await paid.did(paid.staff, f"{order_path}/shipments", {})
+                await paid.post_ok(paid.staff, f"{order_path}/shipments", {})
             assert (await outbox.next("order-shipped")).to == "kept@example.com"
-            await paid.did(paid.staff, f"{path}/email", {"email": "right@example.com"})
+            await paid.post_ok(paid.staff, f"{path}/email", {"email": "right@example.com"})
             while (email := await outbox.next("order-new-link")).to != "right@example.com":
                 assert email.to == "kept@example.com"
             assert ("order-shipped", "typo@example.com") not in [(email.kind, email.to) for email in outbox.mails]

@@ -62,7 +62,7 @@ async def test_disconnect_before_stream_starts_is_not_an_error(
 
 
 async def test_stream_ends_soon_after_client_disconnects(paid: PaidShop) -> None:
-    order = await paid.placed()
+    order = await paid.place_order()
     state = app_state(paid)
     async with paid.shop.orders.get(stream_url(order), headers=paid.buyer.headers) as response:
         assert (await response.content.readline()).startswith(b"retry")
@@ -77,7 +77,7 @@ async def test_stream_ends_soon_after_client_disconnects(paid: PaidShop) -> None
 
 async def test_streams_have_a_separate_per_caller_limit(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(in_flight, "IN_FLIGHT_MAX", 2)
-    order, orders = await paid.placed(), paid.shop.orders
+    order, orders = await paid.place_order(), paid.shop.orders
     async with AsyncExitStack() as stack:
         for _ in range(STREAMS_PER_CLIENT_MAX):
             response = await stack.enter_async_context(orders.get(stream_url(order), headers=paid.buyer.headers))
@@ -99,7 +99,7 @@ async def test_streams_have_a_separate_per_caller_limit(paid: PaidShop, monkeypa
 async def test_closed_streams_do_not_count_towards_the_limit(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
     """This must hold before the handler notices the disconnect, or quickly switching orders would hit the limit."""
     monkeypatch.setattr(streams, "POLL_EVERY_S", 6.0)
-    order, orders = await paid.placed(), paid.shop.orders
+    order, orders = await paid.place_order(), paid.shop.orders
     # Unlike production, aiohttp's test server cancels a handler when its client disconnects.
     orders.server.runner.server.handler_cancellation = False  # type: ignore[union-attr]
     async with AsyncExitStack() as stack:
@@ -107,7 +107,7 @@ async def test_closed_streams_do_not_count_towards_the_limit(paid: PaidShop, mon
             await stack.enter_async_context(orders.get(stream_url(order), headers=paid.buyer.headers))
             for _ in range(STREAMS_PER_CLIENT_MAX)
         ]
-        await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
+        await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
         for response in responses:  # wait until each stream is live
             while await response.content.readline() != b"event: order.cancelled\n":
                 pass
@@ -130,7 +130,7 @@ async def test_health_probes_bypass_the_in_flight_limit(paid: PaidShop) -> None:
 
 
 async def test_stream_rejects_head_requests(paid: PaidShop) -> None:
-    order = await paid.placed()
+    order = await paid.place_order()
     async with asyncio.timeout(PATIENCE_S):
         response = await paid.shop.orders.head(stream_url(order), headers=paid.buyer.headers)
     assert response.status == 405
@@ -139,7 +139,7 @@ async def test_stream_rejects_head_requests(paid: PaidShop) -> None:
 
 
 async def test_future_or_malformed_last_event_id_is_rejected(paid: PaidShop) -> None:
-    order = await paid.placed()
+    order = await paid.place_order()
     for last_id in ("2", "900000", "1000000", "x"):
         headers = {**paid.buyer.headers, "Last-Event-ID": last_id}
         await problem(await paid.shop.orders.get(stream_url(order), headers=headers), 400, "malformed_request")
@@ -151,7 +151,7 @@ async def test_future_or_malformed_last_event_id_is_rejected(paid: PaidShop) -> 
 async def test_stream_ends_on_sign_out(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ended_sessions, "POLL_EVERY_S", 0.0)
     paid.buyer = await paid.shop.register()
-    order = await paid.placed()
+    order = await paid.place_order()
     async with paid.shop.orders.get(stream_url(order), headers=paid.buyer.headers) as response:
         assert (await response.content.readline()).startswith(b"retry")
         sign_out = await paid.shop.users.delete("/v1/sessions/current", headers=paid.buyer.account_headers)
@@ -161,7 +161,7 @@ async def test_stream_ends_on_sign_out(paid: PaidShop, monkeypatch: pytest.Monke
 
 
 async def test_stream_ends_when_token_expires(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
-    order, ahead_s = await paid.placed(), 0.0
+    order, ahead_s = await paid.place_order(), 0.0
     is_still_valid = Tokens.is_still_valid
 
     async def is_valid_later(tokens: Tokens, caller: Caller) -> bool:

@@ -14,9 +14,9 @@ CUP = [{"sku": "cup", "quantity": 1}]
 
 
 async def _paid_order_path(paid: PaidShop, cups: int) -> str:
-    order = await paid.placed({"cup": cups})
-    await paid.paid(order)
-    await paid.becomes(order, payment_status="paid")
+    order = await paid.place_order({"cup": cups})
+    await paid.pay(order)
+    await paid.wait_for_order(order, payment_status="paid")
     return f"/v1/orders/{order['id']}"
 
 
@@ -27,14 +27,16 @@ async def test_staff_command_with_stale_version_is_rejected(paid: PaidShop) -> N
         return {"If-Match": (await paid.get(f"{path}/overview", paid.staff))["version"]}
 
     async def send(action: str, body: dict[str, Any], headers: dict[str, str]) -> ClientResponse:
-        return await paid.shop.orders.post(f"{path}/{action}", json=body, headers=paid.staff.once() | headers)
+        return await paid.shop.orders.post(
+            f"{path}/{action}", json=body, headers=paid.staff.command_headers() | headers
+        )
 
     if_match, parcel = await current_if_match(), {"lines": CUP, "carrier": "Post", "tracking": "P"}
-    await paid.did(paid.buyer, f"{path}/ship-to", ADDRESS | {"line1": "2 Other Street"})
+    await paid.post_ok(paid.buyer, f"{path}/ship-to", ADDRESS | {"line1": "2 Other Street"})
     await problem(await send("shipments", parcel, if_match), 412, "precondition_failed")
 
     if_match, refund = await current_if_match(), {"amount": 500, "reason": "late"}
-    first_tab = paid.staff.once() | if_match
+    first_tab = paid.staff.command_headers() | if_match
     assert (await send("refunds", refund, first_tab)).status == 201
     await problem(await send("refunds", refund, if_match), 412, "precondition_failed")
     assert (await send("refunds", refund, first_tab)).status == 201  # a retry replays the stored response
@@ -69,12 +71,14 @@ async def test_broken_cancelled_units_are_not_restocked(paid: PaidShop) -> None:
     path = await _paid_order_path(paid, 5)
     on_hand, _, _ = await paid.stock_levels("cup")
     two_cups = [{"sku": "cup", "quantity": 2}]
-    await paid.did(paid.staff, f"{path}/cancel-lines", {"lines": CUP, "reason": "broken"})
-    await paid.did(paid.staff, f"{path}/cancel-lines", {"lines": two_cups, "restocked": CUP, "reason": "one is broken"})
+    await paid.post_ok(paid.staff, f"{path}/cancel-lines", {"lines": CUP, "reason": "broken"})
+    await paid.post_ok(
+        paid.staff, f"{path}/cancel-lines", {"lines": two_cups, "restocked": CUP, "reason": "one is broken"}
+    )
     assert await paid.stock_levels("cup") == (on_hand + 1, 0, 2)
     body = {"reason": "one more is broken", "written_off": CUP}
-    await problem(await paid.say(paid.buyer, f"{path}/cancel", body), 403, "forbidden")
-    await paid.becomes(await paid.did(paid.staff, f"{path}/cancel", body), state="cancelled")
+    await problem(await paid.post(paid.buyer, f"{path}/cancel", body), 403, "forbidden")
+    await paid.wait_for_order(await paid.post_ok(paid.staff, f"{path}/cancel", body), state="cancelled")
     assert await paid.stock_levels("cup") == (on_hand + 2, 0, 0)
     report = await audit(paid.shop.store)
     assert report.is_clean, report.violations

@@ -56,7 +56,7 @@ async def test_worker_updates_the_index_without_waiting_for_a_search(
 
     monkeypatch.setattr(index, "_INTERVAL_S", 0.01)
     task = start_worker(paid.shop.store)
-    await paid.placed()
+    await paid.place_order()
     await until(has_index_block, PATIENCE_S, "an index block", poll_s=0.01)
     task.cancel()
     await asyncio.wait((task,))

@@ -90,7 +90,7 @@ async def test_cached_responses_never_leak_data_between_visitors(pages: Pages, h
     form = aiohttp.FormData((await admin.open("/staff/home")).fields("save", {"banner": None}))
     form.add_field("banner", encode(solid_image(RED)), filename="banner.png")
     banner = str((await admin.request("POST", admin.url, data=form)).page.select("main img")[0]["src"])
-    category = await pages.paid.did(pages.paid.staff, "/v1/categories", {"name": "Kitchen"})
+    category = await pages.paid.post_ok(pages.paid.staff, "/v1/categories", {"name": "Kitchen"})
     headers = (await shop.admin()).headers
     assert (await shop.orders.put("/v1/price-tables", json=TABLES, headers=headers)).ok  # a shop in the EU
     assert (await shop.orders.put("/v1/shop/guarantee-notices/de", data=encode(solid_image(RED)), headers=headers)).ok

@@ -145,4 +145,6 @@ async def test_guests_can_buy_during_flood_that_impersonates_the_storefront(page
         await assert_guests_can_buy(pages)
         customer = await pages.paid.shop.customer()
         order = {"lines": [{"sku": "pot", "quantity": 1}]}
-        assert (await pages.paid.shop.orders.post("/v1/orders", json=order, headers=customer.once())).status == 201
+        assert (
+            await pages.paid.shop.orders.post("/v1/orders", json=order, headers=customer.command_headers())
+        ).status == 201

@@ -185,9 +185,9 @@ async def page_requests(visitor: Visitor, *addresses: str) -> AsyncIterator[Vali
 
 async def valid_requests(pages: Pages, node_port: int) -> list[ValidRequest]:
     paid, shop = pages.paid, pages.paid.shop
-    order = await paid.placed()
-    await paid.paid(order, "tok_requires_action")
-    action = "/actions/" + (await paid.payment_becomes(order, "requires_action"))["action_url"].rpartition("/")[2]
+    order = await paid.place_order()
+    await paid.pay(order, "tok_requires_action")
+    action = "/actions/" + (await paid.wait_for_payment(order, "requires_action"))["action_url"].rpartition("/")[2]
     requests = [
         *sandbox_requests(paid.psp, action, (await paid.charges())[0].id),
         ValidRequest(node_port, "GET", "/livez"),

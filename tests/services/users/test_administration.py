@@ -80,7 +80,7 @@ async def test_administration_endpoints_require_a_sufficient_role(shop: Shop) ->
 
 async def test_role_change_revokes_existing_tokens(shop: Shop) -> None:
     admin, ada = await shop.register(Role.ADMIN), await shop.register()
-    await shop.trust(ada.id)
+    await shop.confirm_account(ada.id)
     response = await set_role(shop, admin, ada.id, "staff")
     assert (await response.json())["role"] == "staff"
     assert not await is_signed_in(shop, ada)
@@ -194,7 +194,7 @@ async def test_admin_can_end_a_users_sessions(shop: Shop) -> None:
 
 async def test_audit_log_records_actor_action_and_ip_address(shop: Shop) -> None:
     admin, ada = await shop.register(Role.ADMIN), await shop.register()
-    await shop.trust(ada.id)
+    await shop.confirm_account(ada.id)
     headers = {
         **admin.account_headers,
         "X-Forwarded-For": "203.0.113.7",

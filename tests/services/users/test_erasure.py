@@ -192,7 +192,7 @@ async def test_erasure_removes_all_personal_data_from_current_records(shop: Shop
 
 async def test_audit_entries_for_staff_actions_survive_erasure(shop: Shop) -> None:
     admin, ada = await shop.register(Role.ADMIN), await shop.register()
-    await shop.trust(ada.id)
+    await shop.confirm_account(ada.id)
     from_office = {**admin.account_headers, "X-Forwarded-For": CLIENT_IP, "User-Agent": "office"}
     response = await shop.users.put(
         f"/v1/users/{ada.id}/role", json={"role": "staff", "password": PASSWORD}, headers=from_office

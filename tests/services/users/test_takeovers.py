@@ -61,7 +61,7 @@ async def test_securing_an_account_invalidates_queued_emails(shop: Shop) -> None
         admin_blocks_account,
     ):
         ada = await shop.register()
-        await shop.trust(ada.id)
+        await shop.confirm_account(ada.id)
         shop.outbox.failures = 2
         assert (await request_email_change(shop, ada, f"thief-{ada.id}@example.com")).status == 202
         assert (await request_reset(shop, ada.email)).status == 202

@@ -86,7 +86,7 @@ class Entry(Struct, eq=False):
         if self.is_ok:
             outcome = f"-> {self.result}"
             if self.revision:
-                outcome += f" {'made' if self.changed else 'at'} revision {self.revision}"
+                outcome += f" {'created' if self.changed else 'at'} revision {self.revision}"
         else:
             outcome = "-> failed" if self.is_failed else "-> unknown"
             outcome += f" ({self.reason})" if self.reason else ""

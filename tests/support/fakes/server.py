@@ -211,7 +211,7 @@ class FakeStore:
         if request.revision > self.revision:
             raise _Rejection("revision_in_future", "the revision does not exist yet")
         if request.revision and request.revision < self.compacted:
-            raise _Rejection("revision_compacted", "forgotten")
+            raise _Rejection("revision_compacted", "the revision was compacted")
         state = self.history[request.revision] if request.revision else newest
         matches = [state[key] for key in sorted(state) if _in_range(key, request.start, request.end)]
         if request.sort is not SortBy.KEY:

@@ -262,7 +262,7 @@ class Cluster:
     def client(self, timeout_s: float = PATIENCE_S) -> Client:
         return kvstore.connect(self.endpoints, timeout_s=timeout_s)
 
-    async def ask(self, name: str, frame: codec.ClientFrame, timeout_s: float) -> codec.ServerFrame | None:
+    async def request(self, name: str, frame: codec.ClientFrame, timeout_s: float) -> codec.ServerFrame | None:
         """Send a frame directly to one node, without failover. Return its response, or None if there is none."""
         return await self.exchange(name, HELLO_FRAME + codec.encode_frame(frame), frame.id, timeout_s)
 
@@ -290,7 +290,7 @@ class Cluster:
 
     async def status(self, name: str, *, digest: bool = False, timeout_s: float = 1.0) -> NodeStatus | None:
         """Return the status of one node, or None if it does not respond."""
-        response = await self.ask(name, codec.StatusRequest(2, digest), timeout_s)
+        response = await self.request(name, codec.StatusRequest(2, digest), timeout_s)
         return response.status if isinstance(response, codec.StatusAnswer) else None
 
     async def alarms(self) -> set[str]:

@@ -87,7 +87,7 @@ class TableDamage:
             status = await self._cluster.status(name)
             return status is not None and status.role in ("follower", "leader")
 
-        await self.found()
+        await self.wait_for_detection()
         await until(is_repaired, _REPAIR_S, f"{name} to repair itself", _POLL_S)
         damaged_dirs = list(self._directory.glob("damaged-*"))
         assert len(damaged_dirs) == 1, f"expected one damaged directory on {name}, found {damaged_dirs}"
@@ -96,7 +96,7 @@ class TableDamage:
         )
         await clear_alarm(self._cluster, name, damaged_dirs[0])
 
-    async def found(self) -> None:
+    async def wait_for_detection(self) -> None:
         """Wait until the node has noticed damage, and flip another bit whenever the last one turns out to be harmless.
 
         A flip is harmless if its file is deleted unread, for example by a compaction that had already passed it. The

@@ -85,7 +85,7 @@ async def run_scenarios(paid: PaidShop) -> dict[str, int]:
     await paid.shop.stock(staff, "cup", 100, price=1250)
     await paid.shop.stock(staff, "pot", 50, price=4000)
     await paid.shop.stock(staff, "leaflet", 50, price=0)
-    await paid.did(staff, "/v1/products/cup/stock", {"delta": -3, "reason": "broken"})
+    await paid.post_ok(staff, "/v1/products/cup/stock", {"delta": -3, "reason": "broken"})
     assert (await paid.shop.orders.put("/v1/invoicing", json=INVOICING, headers=(await paid.shop.admin()).headers)).ok
     orders: dict[str, int] = {}
 
@@ -93,100 +93,100 @@ async def run_scenarios(paid: PaidShop) -> dict[str, int]:
         return f"/v1/orders/{orders[name]}"
 
     async def start_order(name: str, lines: dict[str, int], token: str = "", **payment_fields: str) -> dict[str, int]:
-        order = await paid.placed(lines)
+        order = await paid.place_order(lines)
         orders[name] = order["id"]
         if token:
-            await paid.paid(order, token, **payment_fields)
+            await paid.pay(order, token, **payment_fields)
         return order
 
     def units(sku: str, quantity: int) -> list[dict[str, object]]:
         return [{"sku": sku, "quantity": quantity}]
 
     # Ordered from a cart, shipped, delivered, and half of it returned.
-    cart = await paid.did(buyer, "/v1/carts")
+    cart = await paid.post_ok(buyer, "/v1/carts")
     line = await paid.shop.orders.put(f"/v1/carts/{cart['id']}/lines/cup", json={"quantity": 4}, headers=buyer.headers)
     assert line.status == 200, await line.text()
-    order = await paid.did(buyer, "/v1/orders", {"cart_id": cart["id"], "ship_to": _ADDRESS})
+    order = await paid.post_ok(buyer, "/v1/orders", {"cart_id": cart["id"], "ship_to": _ADDRESS})
     orders["returned"] = order["id"]
-    await paid.paid(order, "tok_ok")
-    await paid.becomes(order, payment_status="paid")
+    await paid.pay(order, "tok_ok")
+    await paid.wait_for_order(order, payment_status="paid")
     for quantity in (3, 1):
         parcel = {"lines": units("cup", quantity), "carrier": "Post", "tracking": "P"}
-        await paid.did(staff, f"{path('returned')}/shipments", parcel)
+        await paid.post_ok(staff, f"{path('returned')}/shipments", parcel)
     for number in (1, 2):
-        await paid.did(staff, f"{path('returned')}/shipments/{number}/deliver")
+        await paid.post_ok(staff, f"{path('returned')}/shipments/{number}/deliver")
     for number, quantity in ((1, 2), (2, 1), (3, 1)):
         request = {"lines": units("cup", quantity), "reason": "too blue"}
-        await paid.did(buyer, f"{path('returned')}/returns", request)
+        await paid.post_ok(buyer, f"{path('returned')}/returns", request)
         if number == 2:
-            await paid.did(staff, f"{path('returned')}/returns/2/reject", {"note": "no"})
+            await paid.post_ok(staff, f"{path('returned')}/returns/2/reject", {"note": "no"})
         elif number == 1:
-            await paid.did(staff, f"{path('returned')}/returns/1/approve", {"note": "send it"})
-            await paid.did(
+            await paid.post_ok(staff, f"{path('returned')}/returns/1/approve", {"note": "send it"})
+            await paid.post_ok(
                 staff, f"{path('returned')}/returns/1/receive", {"note": "one is broken", "restocked": units("cup", 1)}
             )
-    await paid.did(staff, f"{path('returned')}/notes", {"text": "She prefers green."})
-    await paid.becomes(order, state="completed", payment_status="partially_refunded")
+    await paid.post_ok(staff, f"{path('returned')}/notes", {"text": "She prefers green."})
+    await paid.wait_for_order(order, state="completed", payment_status="partially_refunded")
 
     # Only one of two units arrived back. A second return was closed because nothing arrived.
     order = await start_order("short return", {"cup": 3}, "tok_ok")
-    await paid.becomes(order, payment_status="paid")
+    await paid.wait_for_order(order, payment_status="paid")
     parcel = {"lines": units("cup", 3), "carrier": "Post", "tracking": "P"}
-    await paid.did(staff, f"{path('short return')}/shipments", parcel)
-    await paid.did(staff, f"{path('short return')}/shipments/1/deliver")
+    await paid.post_ok(staff, f"{path('short return')}/shipments", parcel)
+    await paid.post_ok(staff, f"{path('short return')}/shipments/1/deliver")
     for number, quantity, ending in ((1, 2, "receive"), (2, 1, "close")):
         request = {"lines": units("cup", quantity), "reason": "too blue"}
-        await paid.did(buyer, f"{path('short return')}/returns", request)
-        await paid.did(staff, f"{path('short return')}/returns/{number}/approve", {"note": "send it"})
+        await paid.post_ok(buyer, f"{path('short return')}/returns", request)
+        await paid.post_ok(staff, f"{path('short return')}/returns/{number}/approve", {"note": "send it"})
         received = {"received": units("cup", 1)} if ending == "receive" else {}
-        await paid.did(staff, f"{path('short return')}/returns/{number}/{ending}", {"note": "checked", **received})
-    await paid.becomes(order, state="completed", refunded=1250)
+        await paid.post_ok(staff, f"{path('short return')}/returns/{number}/{ending}", {"note": "checked", **received})
+    await paid.wait_for_order(order, state="completed", refunded=1250)
 
     # One parcel is lost, and one came back with a broken unit. One of the two lost units has been shipped again.
     order = await start_order("lost parcel", {"cup": 4}, "tok_ok")
-    await paid.becomes(order, payment_status="paid")
+    await paid.wait_for_order(order, payment_status="paid")
     for quantity in (2, 2):
         parcel = {"lines": units("cup", quantity), "carrier": "Post", "tracking": "P"}
-        await paid.did(staff, f"{path('lost parcel')}/shipments", parcel)
-    await paid.did(staff, f"{path('lost parcel')}/shipments/1/lose", {"reason": "nobody has seen it"})
+        await paid.post_ok(staff, f"{path('lost parcel')}/shipments", parcel)
+    await paid.post_ok(staff, f"{path('lost parcel')}/shipments/1/lose", {"reason": "nobody has seen it"})
     undeliverable = {"reason": "moved", "restocked": units("cup", 1)}
-    await paid.did(staff, f"{path('lost parcel')}/shipments/2/take-back", undeliverable)
+    await paid.post_ok(staff, f"{path('lost parcel')}/shipments/2/take-back", undeliverable)
     parcel = {"lines": units("cup", 2), "carrier": "Post", "tracking": "P"}
-    await paid.did(staff, f"{path('lost parcel')}/shipments", parcel)
+    await paid.post_ok(staff, f"{path('lost parcel')}/shipments", parcel)
 
     order = await start_order("lines cancelled", {"cup": 2, "pot": 2}, "tok_ok")
-    await paid.becomes(order, payment_status="paid")
+    await paid.wait_for_order(order, payment_status="paid")
     parcel = {"lines": units("cup", 1), "carrier": "Post", "tracking": "P"}
-    await paid.did(staff, f"{path('lines cancelled')}/shipments", parcel)
+    await paid.post_ok(staff, f"{path('lines cancelled')}/shipments", parcel)
     lines = {"lines": units("pot", 1), "reason": "dropped"}
-    await paid.did(staff, f"{path('lines cancelled')}/cancel-lines", lines)
-    await paid.becomes(order, refunded=4000)
+    await paid.post_ok(staff, f"{path('lines cancelled')}/cancel-lines", lines)
+    await paid.wait_for_order(order, refunded=4000)
 
     order = await start_order("in parts", {"pot": 2}, "tok_ok", capture="manual")
-    await paid.becomes(order, state="confirmed")
+    await paid.wait_for_order(order, state="confirmed")
     (charge,) = (entry.charge.id for entry in await paid.books.charges() if entry.key == f"{order['id']}:1:authorise")
     await paid.books.capture(Capture(key=f"{order['id']}:1:capture", amount=1000, currency="EUR", charge=charge))
-    await paid.did(staff, f"{path('in parts')}/payments/1/complete")
-    await paid.becomes(order, captured=1000)
+    await paid.post_ok(staff, f"{path('in parts')}/payments/1/complete")
+    await paid.wait_for_order(order, captured=1000)
 
     order = await start_order("cancelled", {"cup": 1}, "tok_ok")
-    await paid.becomes(order, payment_status="paid")
-    await paid.did(buyer, f"{path('cancelled')}/cancel", {"reason": "no"})
-    await paid.becomes(order, state="cancelled")
+    await paid.wait_for_order(order, payment_status="paid")
+    await paid.post_ok(buyer, f"{path('cancelled')}/cancel", {"reason": "no"})
+    await paid.wait_for_order(order, state="cancelled")
 
     order = await start_order("voided", {"cup": 1}, "tok_ok", capture="manual")
-    await paid.becomes(order, state="confirmed")
-    await paid.did(buyer, f"{path('voided')}/cancel", {"reason": "no"})
-    await paid.becomes(order, state="cancelled")
+    await paid.wait_for_order(order, state="confirmed")
+    await paid.post_ok(buyer, f"{path('voided')}/cancel", {"reason": "no"})
+    await paid.wait_for_order(order, state="cancelled")
 
     order = await start_order("second attempt", {"pot": 1}, "tok_insufficient_funds")
-    await paid.payment_becomes(order, "failed")
-    await paid.paid(order, "tok_timeout_after")
-    await paid.becomes(order, payment_status="paid")
+    await paid.wait_for_payment(order, "failed")
+    await paid.pay(order, "tok_timeout_after")
+    await paid.wait_for_order(order, payment_status="paid")
 
     order = await start_order("refund failed", {"cup": 2}, "tok_refund_fails")
-    await paid.becomes(order, payment_status="paid")
-    await paid.did(staff, f"{path('refund failed')}/refunds", {"amount": 100, "reason": "late"})
+    await paid.wait_for_order(order, payment_status="paid")
+    await paid.post_ok(staff, f"{path('refund failed')}/refunds", {"amount": 100, "reason": "late"})
 
     async def needs_attention() -> bool:
         details = await paid.get(f"{path('refund failed')}/details", staff)
@@ -195,25 +195,25 @@ async def run_scenarios(paid: PaidShop) -> dict[str, int]:
     await until(needs_attention, PATIENCE_S, "the refund to fail", poll_s=0.02)
 
     order = await start_order("at the bank", {"cup": 1}, "tok_requires_action")
-    await paid.payment_becomes(order, "requires_action")
+    await paid.wait_for_payment(order, "requires_action")
     await start_order("free", {"leaflet": 1})
     return orders
 
 
 async def _add_unprocessed_orders(paid: PaidShop, orders: dict[str, int]) -> None:
     """Add orders that stay in an intermediate state because the workers have stopped."""
-    order = await paid.placed({"cup": 1})
+    order = await paid.place_order({"cup": 1})
     orders["placed"] = order["id"]
-    order = await paid.placed({"cup": 3})
+    order = await paid.place_order({"cup": 3})
     orders["just paid"] = order["id"]
-    await paid.paid(order)
-    await paid.paid({"id": orders["at the bank"]}, "tok_ok")  # a second card, queued behind the first
+    await paid.pay(order)
+    await paid.pay({"id": orders["at the bank"]}, "tok_ok")  # a second card, queued behind the first
     pending = {"amount": 300, "reason": "late"}
-    await paid.did(paid.staff, f"/v1/orders/{orders['second attempt']}/refunds", pending)
-    order = await paid.placed({"cup": 1})
+    await paid.post_ok(paid.staff, f"/v1/orders/{orders['second attempt']}/refunds", pending)
+    order = await paid.place_order({"cup": 1})
     orders["expired"] = order["id"]
     await _expire(paid, order["id"])
-    await paid.did(paid.buyer, "/v1/carts")
+    await paid.post_ok(paid.buyer, "/v1/carts")
     await _add_coupon_orders(paid, orders)
 
 
@@ -228,7 +228,7 @@ async def _add_coupon_orders(paid: PaidShop, orders: dict[str, int]) -> None:
     order = {"lines": [{"sku": "cup", "quantity": 1}, {"sku": "pot", "quantity": 1}], "coupon": "TEN"}
     buyer = await paid.shop.customer()
     for name in ("coupon", "coupon again"):
-        orders[name] = (await paid.did(buyer, "/v1/orders", order))["id"]
+        orders[name] = (await paid.post_ok(buyer, "/v1/orders", order))["id"]
 
 
 async def _expire(paid: PaidShop, order_id: int) -> None:

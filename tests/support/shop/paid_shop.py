@@ -172,12 +172,12 @@ class PaidShop:
 
     # --- customer and staff requests ----------------------------------------------------------------------------------
 
-    async def say(self, person: Person, path: str, body: dict[str, Any] | None = None) -> ClientResponse:
+    async def post(self, person: Person, path: str, body: dict[str, Any] | None = None) -> ClientResponse:
         """Send an idempotent POST to the order service."""
-        return await self.shop.orders.post(path, json=body, headers=person.once())
+        return await self.shop.orders.post(path, json=body, headers=person.command_headers())
 
-    async def did(self, person: Person, path: str, body: dict[str, Any] | None = None) -> dict[str, Any]:
-        response = await self.say(person, path, body)
+    async def post_ok(self, person: Person, path: str, body: dict[str, Any] | None = None) -> dict[str, Any]:
+        response = await self.post(person, path, body)
         assert response.status in (200, 201), await response.text()
         result: dict[str, Any] = await response.json()
         return result
@@ -187,7 +187,7 @@ class PaidShop:
         assert response.status == 200, await response.text()
         return await response.json()
 
-    async def placed(
+    async def place_order(
         self, lines: dict[str, int] | None = None, ship_to: dict[str, str] | None = ADDRESS
     ) -> dict[str, Any]:
         response = await self.shop.order(self.buyer, lines or {"cup": 2}, ship_to=ship_to)
@@ -195,12 +195,12 @@ class PaidShop:
         order: dict[str, Any] = await response.json()
         return order
 
-    async def paid(self, order: dict[str, Any], token: str = "tok_ok", **fields: Any) -> dict[str, Any]:
+    async def pay(self, order: dict[str, Any], token: str = "tok_ok", **fields: Any) -> dict[str, Any]:
         """Pay for an order as its buyer, or as staff if capture is manual."""
         payer = self.staff if fields.get("capture") == "manual" else self.buyer
-        return await self.did(payer, f"/v1/orders/{order['id']}/payments", {"token": token, **fields})
+        return await self.post_ok(payer, f"/v1/orders/{order['id']}/payments", {"token": token, **fields})
 
-    async def becomes(self, order: dict[str, Any], **expected: Any) -> dict[str, Any]:
+    async def wait_for_order(self, order: dict[str, Any], **expected: Any) -> dict[str, Any]:
         """Wait until the order has the expected field values, and return it."""
         current: dict[str, Any] = {}
 
@@ -225,7 +225,7 @@ class PaidShop:
 
         await self._store.run_transaction(body)
 
-    async def payment_becomes(self, order: dict[str, Any], state: str, attempt: int = 1) -> dict[str, Any]:
+    async def wait_for_payment(self, order: dict[str, Any], state: str, attempt: int = 1) -> dict[str, Any]:
         payment: dict[str, Any] = {}
 
         async def matches() -> bool:

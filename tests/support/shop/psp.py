@@ -50,28 +50,28 @@ class Merchant:
     """Records webhooks. It responds with the next status in `statuses`, or 204 once those run out."""
 
     def __init__(self) -> None:
-        self.taken: list[tuple[CIMultiDictProxy[str], bytes]] = []
-        self.answers: list[int] = []
+        self.deliveries: list[tuple[CIMultiDictProxy[str], bytes]] = []
+        self.statuses: list[int] = []
         app = web.Application()
         app.add_routes([web.post("/webhooks", self._receive)])
         self.server = TestServer(app)
 
     @property
-    def told(self) -> list[tuple[str, str]]:
+    def events(self) -> list[tuple[str, str]]:
         """The (type, key) of each delivery, in order."""
-        events = [json.loads(body) for _, body in self.taken]
+        events = [json.loads(body) for _, body in self.deliveries]
         return [(event["type"], event["key"]) for event in events]
 
-    async def has(self, number: int) -> None:
+    async def wait_for_deliveries(self, number: int) -> None:
 
         async def has_enough() -> bool:
-            return len(self.taken) >= number
+            return len(self.deliveries) >= number
 
         await until(has_enough, PATIENCE_S, f"{number} webhooks", poll_s=0.01)
 
     async def _receive(self, request: web.Request) -> web.Response:
-        self.taken.append((request.headers, await request.read()))
-        return web.Response(status=self.answers.pop(0) if self.answers else 204)
+        self.deliveries.append((request.headers, await request.read()))
+        return web.Response(status=self.statuses.pop(0) if self.statuses else 204)
 
 
 class Psp:
@@ -111,27 +111,27 @@ class Psp:
     def connect(self, *, api_key: str = API_KEY, timeout_s: float = PATIENCE_S) -> SandboxProvider:
         return SandboxProvider(self.session, self.url, api_key, [WEBHOOK_SECRET], timeout_s=timeout_s)
 
-    async def ask(self, method: str, path: str, **options: Any) -> tuple[int, Any]:
+    async def request(self, method: str, path: str, **options: Any) -> tuple[int, Any]:
         """Send an authenticated request and return (status, JSON body)."""
         headers = {"Authorization": f"Bearer {API_KEY}", **options.pop("headers", {})}
         async with self.session.request(method, self.url + path, headers=headers, **options) as response:
             return response.status, await response.json()
 
-    async def counted(self, category: str) -> dict[str, int]:
-        _, counts = await self.ask("GET", "/control/counts")
+    async def counts(self, category: str) -> dict[str, int]:
+        _, counts = await self.request("GET", "/control/counts")
         category_counts: dict[str, int] = counts[category]
         return category_counts
 
-    async def settled(self, **expected: int) -> None:
+    async def wait_for_webhooks(self, **expected: int) -> None:
         """Wait until the counts of webhook outcomes match `expected`."""
 
         async def matches() -> bool:
-            counts = await self.counted("webhooks")
+            counts = await self.counts("webhooks")
             return {name: counts.get(name, 0) for name in expected} == expected
 
         await until(matches, PATIENCE_S, f"webhooks {expected}", poll_s=0.01)
 
-    async def authorised(self, request: Authorise) -> Charge:
+    async def authorise(self, request: Authorise) -> Charge:
         """Authorise a payment, which must succeed immediately, and return its charge."""
         result = await self.provider.authorise(request)
         assert isinstance(result, Succeeded), result

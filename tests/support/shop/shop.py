@@ -78,7 +78,7 @@ class Person:
     def headers(self) -> dict[str, str]:
         return {"Authorization": f"Bearer {self.token}"}
 
-    def once(self, key: str | None = None) -> dict[str, str]:
+    def command_headers(self, key: str | None = None) -> dict[str, str]:
         """Return `headers` plus an Idempotency-Key (random by default) and `If-Match: *`."""
         return {**self.headers, "Idempotency-Key": key or uuid.uuid4().hex, "If-Match": "*"}
 
@@ -251,10 +251,10 @@ class Shop:
         response = await self.users.post("/v1/users", json=body)
         assert response.status == 201, await response.text()
         if role is not Role.CUSTOMER:
-            await self.trust((await response.json())["id"], role)
+            await self.confirm_account((await response.json())["id"], role)
         return await self.sign_in(email)
 
-    async def trust(self, user_id: int, role: Role = Role.CUSTOMER) -> None:
+    async def confirm_account(self, user_id: int, role: Role = Role.CUSTOMER) -> None:
         """Confirm an account's email address and set its role, as an operator would."""
 
         async def body(txn: kvstore.Transaction) -> None:
@@ -279,7 +279,7 @@ class Shop:
         assert response.status in (200, 201), await response.text()
         if quantity:
             body = {"delta": quantity, "reason": "received"}
-            response = await self.orders.post(f"/v1/products/{sku}/stock", json=body, headers=staff.once())
+            response = await self.orders.post(f"/v1/products/{sku}/stock", json=body, headers=staff.command_headers())
             assert response.status == 201, await response.text()
 
     async def order(
@@ -288,7 +288,7 @@ class Shop:
         body: dict[str, Any] = {"lines": [{"sku": sku, "quantity": quantity} for sku, quantity in lines.items()]}
         if ship_to is not None:
             body["ship_to"] = ship_to
-        return await self.orders.post("/v1/orders", json=body, headers=buyer.once(key))
+        return await self.orders.post("/v1/orders", json=body, headers=buyer.command_headers(key))
 
     async def product_id(self, sku: str) -> int:
         record = await self.store.get(item_key(sku))

@@ -111,7 +111,7 @@ async def test_adjustments_are_listed_newest_first(shop: Shop) -> None:
     adjustments = []
     for delta, reason in ((10, "delivery"), (-2, "broken"), (3, "found again")):
         body = {"delta": delta, "reason": reason}
-        response = await shop.orders.post("/v1/products/cup/stock", json=body, headers=staff.once())
+        response = await shop.orders.post("/v1/products/cup/stock", json=body, headers=staff.command_headers())
         adjustments.append(await response.json())
     first = await (await shop.orders.get(path, params={"limit": 2}, headers=staff.headers)).json()
     assert first["data"] == adjustments[:0:-1]

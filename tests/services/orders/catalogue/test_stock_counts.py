@@ -17,11 +17,11 @@ from tests.support.shop.shop import problem
 
 
 async def post_counts(paid: PaidShop, *counts: dict[str, Any]) -> ClientResponse:
-    return await paid.say(paid.staff, "/v1/stock/counts", {"counts": counts})
+    return await paid.post(paid.staff, "/v1/stock/counts", {"counts": counts})
 
 
 async def sell(paid: PaidShop, cups: int) -> str:
-    order = await paid.did(paid.buyer, "/v1/orders?wait=10", SALE | {"lines": [{"sku": "cup", "quantity": cups}]})
+    order = await paid.post_ok(paid.buyer, "/v1/orders?wait=10", SALE | {"lines": [{"sku": "cup", "quantity": cups}]})
     return f"/v1/orders/{order['id']}"
 
 
@@ -42,7 +42,7 @@ async def test_second_adjustment_with_the_same_etag_is_rejected(paid: PaidShop) 
     path = "/v1/products/cup/stock"
 
     async def adjust(tag: str, key: str | None = None) -> ClientResponse:
-        headers = paid.staff.once(key) | {"If-Match": tag}
+        headers = paid.staff.command_headers(key) | {"If-Match": tag}
         return await paid.shop.orders.post(path, json={"delta": 5, "reason": "sync"}, headers=headers)
 
     tag = (await paid.shop.orders.get(path, headers=paid.staff.headers)).headers["ETag"]
@@ -54,13 +54,13 @@ async def test_second_adjustment_with_the_same_etag_is_rejected(paid: PaidShop) 
 
 async def test_count_includes_unshipped_units_and_is_atomic(paid: PaidShop) -> None:
     order = await sell(paid, 3)
-    await paid.placed({"cup": 1})
+    await paid.place_order({"cup": 1})
     cups = {"sku": "CUP", "on_shelf": 9, "expected": 10}
     assert (await (await post_counts(paid, cups, {"sku": "pot", "on_shelf": 5})).json())["counts"] == [
         {"sku": "cup", "delta": -1, "on_hand": 5},
         {"sku": "pot", "delta": 0, "on_hand": 5},
     ]
-    await paid.did(paid.staff, f"{order}/shipments", {})
+    await paid.post_ok(paid.staff, f"{order}/shipments", {})
     pots = {"sku": "pot", "on_shelf": 1}
     await problem(await post_counts(paid, pots, cups | {"expected": 9}), 409, "stock_changed")
     await problem(await post_counts(paid, pots, {"sku": "pan", "on_shelf": 1}), 422, "unknown_product")
@@ -71,17 +71,17 @@ async def test_count_includes_unshipped_units_and_is_atomic(paid: PaidShop) -> N
 
 
 async def test_count_neither_overwrites_nor_repeats_a_concurrent_change(paid: PaidShop) -> None:
-    shipped, unpaid, cup = await sell(paid, 3), await paid.placed({"cup": 2}), [{"sku": "cup", "quantity": 1}]
+    shipped, unpaid, cup = await sell(paid, 3), await paid.place_order({"cup": 2}), [{"sku": "cup", "quantity": 1}]
 
     async def process_return() -> None:
-        await paid.did(paid.buyer, f"{shipped}/returns", {"lines": cup, "reason": "too small"})
-        await paid.did(paid.staff, f"{shipped}/returns/1/approve", {"note": "yes"})
-        await paid.did(paid.staff, f"{shipped}/returns/1/receive", {"note": "as new", "restocked": cup})
+        await paid.post_ok(paid.buyer, f"{shipped}/returns", {"lines": cup, "reason": "too small"})
+        await paid.post_ok(paid.staff, f"{shipped}/returns/1/approve", {"note": "yes"})
+        await paid.post_ok(paid.staff, f"{shipped}/returns/1/receive", {"note": "as new", "restocked": cup})
 
     races: list[tuple[int, Callable[[], Awaitable[object]], tuple[int, int, int]]] = [
         (20, lambda: sell(paid, 1), (14, 2, 4)),
-        (19, lambda: paid.did(paid.staff, f"{shipped}/shipments", {}), (13, 2, 1)),
-        (15, lambda: paid.did(paid.buyer, f"/v1/orders/{unpaid['id']}/cancel", {}), (14, 0, 1)),
+        (19, lambda: paid.post_ok(paid.staff, f"{shipped}/shipments", {}), (13, 2, 1)),
+        (15, lambda: paid.post_ok(paid.buyer, f"/v1/orders/{unpaid['id']}/cancel", {}), (14, 0, 1)),
         (14, process_return, (14, 0, 1)),
         (30, lambda: post_counts(paid, {"sku": "cup", "on_shelf": 30}), (29, 0, 1)),
         (2, lambda: sell(paid, 2), (-1, 0, 3)),
@@ -96,7 +96,7 @@ async def test_count_neither_overwrites_nor_repeats_a_concurrent_change(paid: Pa
 
 async def test_conditional_count_is_rejected_after_a_concurrent_delivery(paid: PaidShop) -> None:
     def deliver() -> Awaitable[object]:
-        return paid.did(paid.staff, "/v1/products/cup/stock", {"delta": 5, "reason": "delivery"})
+        return paid.post_ok(paid.staff, "/v1/products/cup/stock", {"delta": 5, "reason": "delivery"})
 
     await problem(
         await race(post_counts(paid, {"sku": "cup", "on_shelf": 15, "expected": 10}), deliver), 409, "stock_changed"
@@ -105,15 +105,15 @@ async def test_conditional_count_is_rejected_after_a_concurrent_delivery(paid: P
 
 
 async def test_missing_units_are_not_sold_again_after_a_cancellation(paid: PaidShop) -> None:
-    unpaid, order = await paid.placed({"cup": 1}), await sell(paid, 4)
+    unpaid, order = await paid.place_order({"cup": 1}), await sell(paid, 4)
     assert (await post_counts(paid, {"sku": "cup", "on_shelf": 1})).status == 200
-    await paid.did(paid.buyer, f"/v1/orders/{unpaid['id']}/cancel", {})
-    await paid.did(paid.staff, "/v1/products/cup/stock", {"delta": 1, "reason": "found"})
+    await paid.post_ok(paid.buyer, f"/v1/orders/{unpaid['id']}/cancel", {})
+    await paid.post_ok(paid.staff, "/v1/products/cup/stock", {"delta": 1, "reason": "found"})
     assert await paid.stock_levels("cup") == (-2, 0, 4)
     await problem(await paid.shop.order(paid.buyer, {"cup": 1}), 409, "insufficient_stock")
     assert (await paid.get("/v1/products/cup/stock"))["available"] == 0
     assert [product["available"] for product in (await paid.get("/v1/products?q=cup"))["data"]] == [0]
-    await paid.did(paid.staff, f"{order}/shipments", {})  # a count that was too low must not block shipping
+    await paid.post_ok(paid.staff, f"{order}/shipments", {})  # a count that was too low must not block shipping
     assert (await audit(paid.shop.store, paid.books)).violations == []
     assert (await post_counts(paid, {"sku": "cup", "on_shelf": 3})).status == 200
     assert await paid.stock_levels("cup") == (3, 0, 0)
@@ -123,7 +123,7 @@ async def test_largest_count_fits_in_one_transaction(paid: PaidShop) -> None:
     skus = [f"{number:03}".ljust(64, "x") for number in range(100)]
     variants = [{"sku": sku, "options": [sku[:3]], "price": 100} for sku in skus]
     product = {"name": "Screws", "currency": "EUR", "options": ["Size"], "variants": variants}
-    await paid.did(paid.staff, "/v1/catalogue/products", product)
+    await paid.post_ok(paid.staff, "/v1/catalogue/products", product)
     for on_shelf in (9, 8):
         assert (await post_counts(paid, *({"sku": sku, "on_shelf": on_shelf} for sku in skus))).status == 200
     assert await paid.stock_levels(skus[-1]) == (8, 0, 0)

@@ -39,37 +39,37 @@ def hoodie(*skus: str, **fields: Any) -> dict[str, Any]:
 
 async def test_item_name_labels_yes_or_no_options(store: kvstore.Client, tmp_path: Path) -> None:
     async with PaidShop(store, tmp_path) as paid:
-        await paid.did(paid.staff, PRODUCTS, hoodie(variants=[{"sku": "a", "price": 1000, "options": ["M", "No"]}]))
+        await paid.post_ok(paid.staff, PRODUCTS, hoodie(variants=[{"sku": "a", "price": 1000, "options": ["M", "No"]}]))
         assert (await (await paid.shop.orders.get("/v1/products/a")).json())["name"] == "Men's Hoodie (M, Logo: No)"
 
 
 async def test_special_character_skus_differing_in_case_are_distinct(store: kvstore.Client, tmp_path: Path) -> None:
     async with PaidShop(store, tmp_path) as paid:
         client, staff, buyer, skus = paid.shop.orders, paid.staff, paid.buyer, (ODD_SKU, ODD_SKU.upper(), "a")
-        product = await paid.did(staff, PRODUCTS, hoodie(*skus))
-        cart = await paid.did(buyer, "/v1/carts")
+        product = await paid.post_ok(staff, PRODUCTS, hoodie(*skus))
+        cart = await paid.post_ok(buyer, "/v1/carts")
         for units, sku in enumerate(skus, 1):
-            await paid.did(staff, f"/v1/products/{quote_segment(sku)}/stock", {"delta": 10, "reason": "delivery"})
+            await paid.post_ok(staff, f"/v1/products/{quote_segment(sku)}/stock", {"delta": 10, "reason": "delivery"})
             path = f"/v1/carts/{cart['id']}/lines/{quote_segment(sku)}"
             assert (await client.put(path, json={"quantity": units}, headers=buyer.headers)).status == 200
         await problem(
             await client.get(f"/v1/products/{quote_segment(ODD_SKU.capitalize())}"), 404, "not_found"
         )  # ambiguous
-        order = await paid.did(buyer, "/v1/orders", {"cart_id": cart["id"], "ship_to": ADDRESS})
+        order = await paid.post_ok(buyer, "/v1/orders", {"cart_id": cart["id"], "ship_to": ADDRESS})
         assert {(line["sku"], line["name"], line["unit_price"]) for line in order["lines"]} == {
             (sku, f"Men's Hoodie ({index})", 1000 + index) for index, sku in enumerate(skus)
         }
-        await paid.paid(order)
-        await paid.becomes(order, state="confirmed")
+        await paid.pay(order)
+        await paid.wait_for_order(order, state="confirmed")
         cancelled = [{"sku": ODD_SKU.upper(), "quantity": 2}]
-        await paid.did(
+        await paid.post_ok(
             staff, f"/v1/orders/{order['id']}/cancel-lines", {"lines": cancelled, "restocked": cancelled, "reason": "x"}
         )
         fetched = await (await client.get("/v1/catalogue/handles/mens-hoodie")).json()
         assert (fetched["id"], [variant["available"] for variant in fetched["variants"]]) == (product["id"], [9, 10, 7])
         levels = await (await client.get("/v1/stock", params={"skus": ",".join(map(quote_segment, skus))})).json()
         assert [level["sku"] for level in levels] == list(skus)
-        await paid.becomes(order, payment_status="partially_refunded")
+        await paid.wait_for_order(order, payment_status="partially_refunded")
         assert (await audit(store, paid.books)).violations == []
 
 
@@ -91,13 +91,13 @@ async def test_order_remembers_whether_its_stock_was_tracked(store: kvstore.Clie
         await problem(await shop.order(buyer, {"book": 1}), 409, "unpaid_limit")
         await put()
         await problem(await shop.order(buyer, {"book": 1}), 409, "insufficient_stock")
-        await paid.did(buyer, f"/v1/orders/{dropped['id']}/cancel", {"reason": "twice"})
-        await paid.paid(order)
-        await paid.becomes(order, state="confirmed")
+        await paid.post_ok(buyer, f"/v1/orders/{dropped['id']}/cancel", {"reason": "twice"})
+        await paid.pay(order)
+        await paid.wait_for_order(order, state="confirmed")
         path, one_book = f"/v1/orders/{order['id']}", [{"sku": "book", "quantity": 1}]
-        await paid.did(staff, f"{path}/shipments", {"lines": one_book})
-        await paid.did(staff, f"{path}/shipments/1/take-back", {"restocked": one_book, "reason": "moved"})
-        await paid.did(staff, f"{path}/shipments", {"lines": one_book})
+        await paid.post_ok(staff, f"{path}/shipments", {"lines": one_book})
+        await paid.post_ok(staff, f"{path}/shipments/1/take-back", {"restocked": one_book, "reason": "moved"})
+        await paid.post_ok(staff, f"{path}/shipments", {"lines": one_book})
         assert (await store.range(prefix=b"orders/units/book/")).records == ()
         assert (await audit(store, paid.books)).violations == []
         events = [
@@ -111,10 +111,12 @@ async def test_skus_and_handles_are_unique_across_products(store: kvstore.Client
         staff, buyer = await shop.staff(), await shop.customer()
 
         async def create(body: dict[str, Any]) -> Any:
-            return await shop.orders.post(PRODUCTS, json=body, headers=staff.once())
+            return await shop.orders.post(PRODUCTS, json=body, headers=staff.command_headers())
 
         first = await create(hoodie("s", "m"))
-        await shop.orders.post("/v1/products/m/stock", json={"delta": 5, "reason": "delivery"}, headers=staff.once())
+        await shop.orders.post(
+            "/v1/products/m/stock", json={"delta": 5, "reason": "delivery"}, headers=staff.command_headers()
+        )
         assert (await problem(await create(hoodie("l", "m")), 409, "sku_taken"))["errors"][0]["pointer"] == (
             "/variants/1/sku"
         )
@@ -182,7 +184,9 @@ async def test_categories_form_a_tree_and_allow_arbitrary_names(store: kvstore.C
     async with Shop(store, with_users=False) as shop:
         staff, categories = await shop.staff(), Categories(store)
         top, dvds = [await categories.ensure(("Home & Garden", "DVDs / 茶具")[:depth], None) for depth in (1, 2)]
-        created = await shop.orders.post(PRODUCTS, json=hoodie("s", category_ids=[dvds]), headers=staff.once())
+        created = await shop.orders.post(
+            PRODUCTS, json=hoodie("s", category_ids=[dvds]), headers=staff.command_headers()
+        )
 
         async def paths() -> list[list[str]]:
             return [

@@ -61,7 +61,7 @@ async def submit_order(
     email = email or (buyer.email if buyer else f"{uuid.uuid4().hex}@example.com")
     body |= {"ship_to": ADDRESS, "contact": {"email": email}} | ({"payment": payment} if payment else {})
     if buyer is not None:
-        return await paid.say(buyer, "/v1/orders", body)
+        return await paid.post(buyer, "/v1/orders", body)
     return await paid.shop.orders.post("/v1/guest-orders", json=body, headers={"Idempotency-Key": uuid.uuid4().hex})
 
 
@@ -71,9 +71,9 @@ async def place_order(paid: PaidShop, lines: dict[str, int], payment: dict[str, 
     assert response.status == 201, await response.text()
     body: Body = await response.json()
     if payment in (TRANSFER, PAGE):
-        await paid.payment_becomes(body, "requires_action")
+        await paid.wait_for_payment(body, "requires_action")
     elif payment == CASH:
-        await paid.becomes(body, state="confirmed")
+        await paid.wait_for_order(body, state="confirmed")
     return body
 
 
@@ -87,7 +87,9 @@ async def sold_out_order(paid: PaidShop, payment: dict[str, str]) -> Body:
 
 async def mark_paid(paid: PaidShop, order: Body, **fields: str) -> Body:
     path = f"/v1/orders/{order['id']}"
-    await paid.did(paid.staff, f"{path}/payments/1/mark-paid", {"amount": order["total"], "reference": "1", **fields})
+    await paid.post_ok(
+        paid.staff, f"{path}/payments/1/mark-paid", {"amount": order["total"], "reference": "1", **fields}
+    )
     updated: Body = await paid.get(path)
     return updated
 
@@ -112,7 +114,7 @@ async def test_transfer_over_budget_allocates_stock_once_paid(paid: PaidShop) ->
     )
 
     assert (await paid.get(f"/v1/orders/{second['id']}/overview"))["is_sold_out"]
-    await problem(await paid.say(paid.buyer, f"/v1/orders/{second['id']}/payments", CARD), 409, "insufficient_stock")
+    await problem(await paid.post(paid.buyer, f"/v1/orders/{second['id']}/payments", CARD), 409, "insufficient_stock")
     updated = await mark_paid(paid, second, if_sold_out="refund")
     assert (updated["state"], updated["cancel_reason"], updated["captured"]) == ("cancelling", "sold_out", 1200)
     assert (await paid.get(f"/v1/orders/{second['id']}/overview"))["balance"]["owed"] == 1200
@@ -142,9 +144,9 @@ async def test_staff_action_that_loses_a_race_for_stock_changes_nothing(
 async def test_transfer_awaiting_stock_cannot_be_dismissed_or_expire(paid: PaidShop, store: kvstore.Client) -> None:
     waiting = await mark_paid(paid, await sold_out_order(paid, TRANSFER), if_sold_out="wait")
     path = f"/v1/orders/{waiting['id']}"
-    await paid.did(paid.staff, f"{path}/attended")
+    await paid.post_ok(paid.staff, f"{path}/attended")
     for action, body in {"attended/paid_without_stock": None, "cancel": {"if_unpaid": True}, "payments": CARD}.items():
-        await problem(await paid.say(paid.staff, f"{path}/{action}", body), 409, "order_state")
+        await problem(await paid.post(paid.staff, f"{path}/{action}", body), 409, "order_state")
     stored = await OrderStore(store).read(waiting["id"])
     assert stored is not None
     overdue = Draft(stored, stored.order.expires_ms + 1)
@@ -162,7 +164,7 @@ async def test_cancelling_an_order_awaiting_stock_grants_a_refund(paid: PaidShop
     waiting = await mark_paid(paid, await sold_out_order(paid, TRANSFER), if_sold_out="wait")
     path = f"/v1/orders/{waiting['id']}"
     await move_to_the_eu(paid)
-    await paid.did(paid.buyer, f"{path}/{action}", body)
+    await paid.post_ok(paid.buyer, f"{path}/{action}", body)
     overview = await paid.get(f"{path}/overview", paid.staff)
     assert (overview["balance"]["owed"], overview["payments"][0]["reference"]) == (1200, "1")
     assert (await paid.get(f"{path}/details", paid.staff))["attention_codes"] == ["refund_by_hand"]
@@ -171,33 +173,33 @@ async def test_cancelling_an_order_awaiting_stock_grants_a_refund(paid: PaidShop
 async def test_staff_cannot_mark_their_own_transfer_as_awaiting_stock(paid: PaidShop) -> None:
     paid.buyer = paid.staff
     path = f"/v1/orders/{(await sold_out_order(paid, TRANSFER))['id']}/payments/1/mark-paid"
-    await problem(await paid.say(paid.staff, path, RECEIPT | {"if_sold_out": "wait"}), 403, "forbidden")
+    await problem(await paid.post(paid.staff, path, RECEIPT | {"if_sold_out": "wait"}), 403, "forbidden")
 
 
 @pytest.mark.parametrize("is_restocked", [False, True])
 async def test_late_payment_for_an_unreserved_order_is_recorded(paid: PaidShop, is_restocked: bool) -> None:
     order = await sold_out_order(paid, TRANSFER)
     path = f"/v1/orders/{order['id']}"
-    await paid.did(paid.staff, f"{path}/cancel", {"if_unpaid": True})
-    await paid.becomes(order, state="cancelled")
-    await problem(await paid.say(paid.staff, f"{path}/payments/1/accept-late", RECEIPT), 409, "insufficient_stock")
+    await paid.post_ok(paid.staff, f"{path}/cancel", {"if_unpaid": True})
+    await paid.wait_for_order(order, state="cancelled")
+    await problem(await paid.post(paid.staff, f"{path}/payments/1/accept-late", RECEIPT), 409, "insufficient_stock")
     if is_restocked:
         await paid.shop.stock(paid.staff, "mug", 1, price=100)
-    await paid.did(paid.staff, f"{path}/payments/1/{'accept-late' if is_restocked else 'mark-paid'}", RECEIPT)
-    await paid.becomes(order, state="confirmed" if is_restocked else "cancelled", captured=1200)
+    await paid.post_ok(paid.staff, f"{path}/payments/1/{'accept-late' if is_restocked else 'mark-paid'}", RECEIPT)
+    await paid.wait_for_order(order, state="confirmed" if is_restocked else "cancelled", captured=1200)
 
 
 async def test_unreserved_cash_on_delivery_can_be_reduced_and_ships_once_accepted(paid: PaidShop) -> None:
     path, mug = f"/v1/orders/{(await sold_out_order(paid, CASH))['id']}", {"lines": [{"sku": "mug", "quantity": 1}]}
-    await problem(await paid.say(paid.staff, f"{path}/shipments", mug), 409, "order_held")
-    await problem(await paid.say(paid.staff, f"{path}/payments/1/mark-paid", RECEIPT), 409, "order_state")
+    await problem(await paid.post(paid.staff, f"{path}/shipments", mug), 409, "order_held")
+    await problem(await paid.post(paid.staff, f"{path}/payments/1/mark-paid", RECEIPT), 409, "order_state")
     await move_to_the_eu(paid)
-    await paid.did(paid.buyer, f"{path}/withdrawals", {**mug, "name": "Ada"})
-    await paid.did(paid.staff, f"{path}/cancel-lines", {**mug, "reason": "sold out"})
+    await paid.post_ok(paid.buyer, f"{path}/withdrawals", {**mug, "name": "Ada"})
+    await paid.post_ok(paid.staff, f"{path}/cancel-lines", {**mug, "reason": "sold out"})
     assert await paid.stock_levels("mug") == (11, 9, 0)
     assert not (await audit(paid.shop.store)).violations
-    await paid.did(paid.staff, f"{path}/release")
-    await paid.did(paid.staff, f"{path}/shipments", mug)
+    await paid.post_ok(paid.staff, f"{path}/release")
+    await paid.post_ok(paid.staff, f"{path}/shipments", mug)
     assert await paid.stock_levels("mug") == (1, 9, 9)
 
 
@@ -207,10 +209,10 @@ async def test_accepting_cash_on_delivery_redeems_the_coupon(paid: PaidShop) -> 
         await paid.shop.orders.put("/v1/coupons/ONE", json={"percent": 10, "limit": 1}, headers=paid.staff.headers)
     ).ok
     first, second = [await place_order(paid, {"mug": 30}, CASH, coupon="ONE") for _ in range(2)]
-    await paid.did(paid.staff, f"/v1/orders/{first['id']}/release")
-    await problem(await paid.say(paid.staff, f"/v1/orders/{second['id']}/release"), 409, "insufficient_stock")
-    await paid.did(paid.buyer, f"/v1/orders/{second['id']}/cancel", {})
-    await paid.becomes(second, state="cancelled")
+    await paid.post_ok(paid.staff, f"/v1/orders/{first['id']}/release")
+    await problem(await paid.post(paid.staff, f"/v1/orders/{second['id']}/release"), 409, "insufficient_stock")
+    await paid.post_ok(paid.buyer, f"/v1/orders/{second['id']}/cancel", {})
+    await paid.wait_for_order(second, state="cancelled")
     assert ((await paid.get("/v1/coupons/ONE", paid.staff))["used"], await paid.stock_levels("mug")) == (1, (70, 0, 30))
 
 
@@ -230,7 +232,7 @@ async def test_unreserved_card_order_and_records_from_3_0_0_are_cleaned_up(
     await MIGRATIONS.run(store)
     assert not (await audit(store)).violations
     paid.start_workers(1)
-    await paid.becomes(unreserved, state="cancelled", cancel_reason="sold_out", refunded=2000)
+    await paid.wait_for_order(unreserved, state="cancelled", cancel_reason="sold_out", refunded=2000)
     assert not any(await store.get_many([put.key for put in legacy_puts]))
     assert not (await paid.get("/v1/parked-jobs", paid.staff))["data"]
 
@@ -246,7 +248,7 @@ async def test_guests_who_exhaust_the_budget_do_not_block_other_orders(paid: Pai
     assert not (await place_order(paid, {"lamp": 20}, TRANSFER))["is_unreserved"]
     await place_order(paid, {"mug": 5}, CASH)
     assert (await place_order(paid, {"mug": 1}, CASH))["is_unreserved"]
-    await paid.becomes(await place_order(paid, {"mug": 75}, CARD), state="confirmed")
+    await paid.wait_for_order(await place_order(paid, {"mug": 75}, CARD), state="confirmed")
 
 
 @pytest.mark.parametrize("action", ["cancel", "shipments"])
@@ -257,8 +259,8 @@ async def test_cash_order_uses_its_products_budget_until_cancelled_or_shipped(pa
     ]
     assert [body["is_unreserved"] for body in orders] == [False, False, True]
     command = {"if_unpaid": True} if action == "cancel" else {"lines": [{"sku": "p1", "quantity": 5}]}
-    await paid.did(paid.staff, f"/v1/orders/{orders[1]['id']}/{action}", command)
-    await paid.becomes(orders[1], state="cancelled" if action == "cancel" else "confirmed")
+    await paid.post_ok(paid.staff, f"/v1/orders/{orders[1]['id']}/{action}", command)
+    await paid.wait_for_order(orders[1], state="cancelled" if action == "cancel" else "confirmed")
     assert not (await place_order(paid, {"p1": 5}, CASH))["is_unreserved"]
 
 
@@ -273,16 +275,16 @@ async def test_changing_the_payment_method_updates_the_reservation(paid: PaidSho
     order = await place_order(paid, {"mug": 30}, None)
     path = f"/v1/orders/{order['id']}"
     assert await paid.stock_levels("mug") == (70, 30, 0)
-    await paid.did(paid.buyer, f"{path}/payments", TRANSFER)
-    await paid.payment_becomes(order, "requires_action")
+    await paid.post_ok(paid.buyer, f"{path}/payments", TRANSFER)
+    await paid.wait_for_payment(order, "requires_action")
     with_transfer = await paid.get(path)
     assert (with_transfer["is_unreserved"], await paid.stock_levels("mug")) == (True, (100, 0, 0))
-    await paid.did(paid.buyer, f"{path}/payments", PAGE)
+    await paid.post_ok(paid.buyer, f"{path}/payments", PAGE)
     with_page = await paid.get(path)
     assert (with_page["is_unreserved"], await paid.stock_levels("mug")) == (False, (70, 30, 0))
     assert with_page["expires_at"][:10] < with_transfer["expires_at"][:10]
-    await paid.did(paid.buyer, f"{path}/payments", CASH)
-    await paid.becomes(order, state="confirmed", is_unreserved=True)
+    await paid.post_ok(paid.buyer, f"{path}/payments", CASH)
+    await paid.wait_for_order(order, state="confirmed", is_unreserved=True)
     assert await paid.stock_levels("mug") == (100, 0, 0)
 
 
@@ -296,9 +298,9 @@ async def test_unreserved_order_redeems_its_coupon_once_paid(paid: PaidShop) -> 
     states = [(await mark_paid(paid, transfer, if_sold_out="refund"))["state"] for transfer in (first, second)]
     assert states == ["confirmed", "cancelling"]
     write_off = {"written_off": [{"sku": "mug", "quantity": 1}], "if_unpaid": True}
-    await problem(await paid.say(paid.staff, f"/v1/orders/{third['id']}/cancel", write_off), 409, "order_state")
-    await paid.did(paid.buyer, f"/v1/orders/{third['id']}/cancel", {})
-    await paid.becomes(third, state="cancelled")
+    await problem(await paid.post(paid.staff, f"/v1/orders/{third['id']}/cancel", write_off), 409, "order_state")
+    await paid.post_ok(paid.buyer, f"/v1/orders/{third['id']}/cancel", {})
+    await paid.wait_for_order(third, state="cancelled")
     assert await paid.stock_levels("mug") == (70, 0, 30)
 
 
@@ -324,14 +326,14 @@ async def test_owner_is_alerted_when_unpaid_orders_exhaust_a_product(
 
     await stock_products(paid, 2, 1)
     sold = await place_order(paid, {"p0": 1}, CARD)
-    await paid.becomes(sold, state="confirmed")
+    await paid.wait_for_order(sold, state="confirmed")
     abandoned = await place_order(paid, {"p1": 1}, PAGE)
     assert [await is_alerted("p0"), await is_alerted("p1")] == [False, True]
     await problem(
-        await paid.say(paid.staff, f"/v1/orders/{sold['id']}/cancel", {"if_unpaid": True}), 409, "order_state"
+        await paid.post(paid.staff, f"/v1/orders/{sold['id']}/cancel", {"if_unpaid": True}), 409, "order_state"
     )
-    await paid.did(paid.staff, f"/v1/orders/{abandoned['id']}/cancel", {"if_unpaid": True})
-    await paid.becomes(abandoned, state="cancelled")
+    await paid.post_ok(paid.staff, f"/v1/orders/{abandoned['id']}/cancel", {"if_unpaid": True})
+    await paid.wait_for_order(abandoned, state="cancelled")
 
 
 def test_default_payment_limits_scale_with_the_currency() -> None:

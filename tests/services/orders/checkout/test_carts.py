@@ -37,7 +37,7 @@ async def shop(store: kvstore.Client) -> AsyncIterator[Shop]:
 
 async def create_cart(shop: Shop, person: Person) -> str:
     """Create a cart and return its URL path."""
-    response = await shop.orders.post("/v1/carts", headers=person.once())
+    response = await shop.orders.post("/v1/carts", headers=person.command_headers())
     assert response.status == 201, await response.text()
     return response.headers["Location"]
 
@@ -70,7 +70,7 @@ async def archive(shop: Shop, staff: Person, sku: str) -> None:
 
 async def check_out(shop: Shop, person: Person, path: str, **fields: Any) -> ClientResponse:
     body = {"cart_id": int(path.rpartition("/")[2]), **fields}
-    return await shop.orders.post("/v1/orders", json=body, headers=person.once())
+    return await shop.orders.post("/v1/orders", json=body, headers=person.command_headers())
 
 
 async def place_order(shop: Shop, person: Person, path: str) -> int:
@@ -95,7 +95,7 @@ async def test_cart_can_be_created_edited_emptied_and_deleted(shop: Shop) -> Non
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 5, price=1250)
     await shop.stock(staff, "pot", 1, price=4999)
-    response = await shop.orders.post("/v1/carts", headers=ada.once())
+    response = await shop.orders.post("/v1/carts", headers=ada.command_headers())
     assert response.status == 201
     cart = await response.json()
     path = response.headers["Location"]
@@ -154,7 +154,7 @@ async def test_cart_can_be_created_edited_emptied_and_deleted(shop: Shop) -> Non
 
 async def test_repeated_request_creates_only_one_cart(shop: Shop) -> None:
     ada = await shop.customer()
-    headers = ada.once()
+    headers = ada.command_headers()
     responses = await asyncio.gather(*(shop.orders.post("/v1/carts", headers=headers) for _ in range(5)))
     assert {response.status for response in responses} == {201}
     assert len({response.headers["Location"] for response in responses}) == 1
@@ -314,9 +314,9 @@ async def test_active_cart_limit_holds_under_concurrent_requests(shop: Shop) -> 
     ada, bob = await shop.customer(), await shop.customer()
     await shop.stock(await shop.staff(), "cup", 9)
     paths = [await create_cart(shop, ada) for _ in range(CARTS_MAX - 2)]
-    responses = await asyncio.gather(*(shop.orders.post("/v1/carts", headers=ada.once()) for _ in range(5)))
+    responses = await asyncio.gather(*(shop.orders.post("/v1/carts", headers=ada.command_headers()) for _ in range(5)))
     assert sorted(response.status for response in responses) == [201, 201, 409, 409, 409]
-    headers = ada.once()
+    headers = ada.command_headers()
     await problem(await shop.orders.post("/v1/carts", headers=headers), 409, "too_many_carts")
     await create_cart(shop, bob)
     # An ordered cart no longer counts towards the limit, but a retry still replays the original rejection.
@@ -326,7 +326,7 @@ async def test_active_cart_limit_holds_under_concurrent_requests(shop: Shop) -> 
     await create_cart(shop, ada)
     assert (await shop.orders.delete(paths[1], headers=ada.headers)).status == 204
     await create_cart(shop, ada)
-    await problem(await shop.orders.post("/v1/carts", headers=ada.once()), 409, "too_many_carts")
+    await problem(await shop.orders.post("/v1/carts", headers=ada.command_headers()), 409, "too_many_carts")
     assert (await count_carts(shop, ada))[1:] == (CARTS_MAX + 1, CARTS_MAX)
 
 
@@ -437,7 +437,7 @@ async def test_bulk_line_update_is_atomic_unless_skip_refused_is_set(shop: Shop)
     staff, ada = await shop.staff(), await shop.customer()
     for sku, currency in (("cup", "EUR"), ("pot", "EUR"), ("vase", "JPY")):
         await shop.stock(staff, sku, 5, currency=currency)
-    path = (await shop.orders.post("/v1/carts", headers=ada.once())).headers["Location"]
+    path = (await shop.orders.post("/v1/carts", headers=ada.command_headers())).headers["Location"]
 
     async def patch_lines(quantities: dict[str, int], person: Person = ada, **options: bool) -> ClientResponse:
         lines = [{"sku": sku, "quantity": quantity} for sku, quantity in quantities.items()]

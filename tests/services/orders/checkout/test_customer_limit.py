@@ -50,7 +50,7 @@ async def test_order_and_customer_limits_are_enforced(store: kvstore.Client) -> 
         bob = await shop.customer()
         await problem(await shop.order(bob, {"mug": 3}), 422, "too_many_pieces")
         # A cart reports the problem before checkout.
-        cart = await (await shop.orders.post("/v1/carts", headers=bob.once())).json()
+        cart = await (await shop.orders.post("/v1/carts", headers=bob.command_headers())).json()
         for quantity, code in ((3, "too_many_pieces"), (2, None)):
             path = f"/v1/carts/{cart['id']}/lines/mug"
             updated = await (await shop.orders.put(path, json={"quantity": quantity}, headers=bob.headers)).json()
@@ -67,7 +67,9 @@ async def test_free_products_are_limited_only_by_their_customer_limit(shop: Shop
     sample = {"name": "A sample", "price": 0, "currency": "EUR", "customer_limit": 1}
     await shop.orders.put("/v1/products/sample", json=sample, headers=staff.headers)
     body = {"delta": 50, "reason": "received"}
-    assert (await shop.orders.post("/v1/products/sample/stock", json=body, headers=staff.once())).status == 201
+    assert (
+        await shop.orders.post("/v1/products/sample/stock", json=body, headers=staff.command_headers())
+    ).status == 201
     assert (await shop.order(ada, {"sample": 1})).status == 201
     await problem(await shop.order(ada, {"sample": 1}), 409, "unpaid_limit")
 
@@ -86,10 +88,10 @@ async def test_first_order_of_a_limited_product_takes_one_round_trip(
         trips += 1
         return await txn(self, *args, **kwargs)
 
-    assert (await shop.orders.post("/v1/orders", json=sale, headers=buyers[0].once())).ok  # warms the caches
+    assert (await shop.orders.post("/v1/orders", json=sale, headers=buyers[0].command_headers())).ok  # warms the caches
     monkeypatch.setattr(kvstore.Client, "txn", counting_txn)
     for buyer in buyers[1:]:
-        assert (await shop.orders.post("/v1/orders", json=sale, headers=buyer.once())).ok
+        assert (await shop.orders.post("/v1/orders", json=sale, headers=buyer.command_headers())).ok
     assert (await shop.on_hand("mug"), await shop.reserved("mug")) == (0, 40)
     assert trips <= len(buyers) + 5  # allow for the service's background tasks
 

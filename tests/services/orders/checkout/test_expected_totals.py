@@ -24,7 +24,7 @@ async def put_product(shop: Shop, staff: Person, **fields: Any) -> None:
 
 
 async def create_cart(shop: Shop, buyer: Person, quantity: int = 1) -> dict[str, Any]:
-    cart = await (await shop.orders.post("/v1/carts", headers=buyer.once())).json()
+    cart = await (await shop.orders.post("/v1/carts", headers=buyer.command_headers())).json()
     return await put_line(shop, buyer, cart["id"], quantity)
 
 
@@ -37,7 +37,7 @@ async def put_line(shop: Shop, buyer: Person, cart_id: int, quantity: int = 1) -
 
 
 async def place(shop: Shop, buyer: Person, **body: Any) -> Any:
-    return await shop.orders.post("/v1/orders", json=body, headers=buyer.once())
+    return await shop.orders.post("/v1/orders", json=body, headers=buyer.command_headers())
 
 
 def checkout_fields(cart: dict[str, Any]) -> dict[str, Any]:
@@ -104,7 +104,7 @@ async def test_order_without_a_cart_must_match_the_expected_total(shop: Shop) ->
 async def end_order(shop: Shop, buyer: Person, order: dict[str, Any], final_state: str) -> None:
     if final_state == "cancelled":
         path = f"/v1/orders/{order['id']}/cancel"
-        response = await shop.orders.post(path, json={"reason": "not now"}, headers=buyer.once())
+        response = await shop.orders.post(path, json={"reason": "not now"}, headers=buyer.command_headers())
         assert (await response.json())["state"] == final_state
     else:
         await OrderStore(shop.store).apply(order["id"], cancellation_rules.expire)

@@ -58,18 +58,18 @@ async def test_guest_token_grants_customer_access_to_one_order_only(
     (ada, path), (neighbour, other_path) = await order_as_guest(paid, key=key), await order_as_guest(paid)
     assert await order_as_guest(paid, OTHER_IP, key) == (ada, path)  # a phone retries after switching networks
     assert ada.id == neighbour.id
-    await paid.did(ada, f"{path}/payments", {"token": "tok_ok"})
+    await paid.post_ok(ada, f"{path}/payments", {"token": "tok_ok"})
     assert (await paid.get(f"{path}/payments/1?wait=15", ada))["state"] == "captured"
     for suffix in ("", "/contact", "/payments/1", "/overview", "/page"):
         await problem(await get(other_path + suffix, headers=ada.headers), 404, "not_found")
-    await problem(await paid.say(ada, f"{other_path}/cancel", {"reason": "not mine"}), 404, "not_found")
+    await problem(await paid.post(ada, f"{other_path}/cancel", {"reason": "not mine"}), 404, "not_found")
     for restricted in ("/v1/orders", "/v1/carts", "/v1/order-exports", f"{path}/details"):
         await problem(await get(restricted, headers=ada.headers), 401, "invalid_token")
     forged = Person(ada.id, "", ada.token.replace(path.rpartition("/")[2], other_path.rpartition("/")[2]))
     await problem(await get(other_path, headers=forged.headers), 401, "invalid_token")
     await problem(await submit_order(paid, key="1"), 400, "invalid_idempotency_key")
     assert (await audit(store)).violations == []
-    await paid.did(paid.staff, f"{other_path}/withdraw-link")
+    await paid.post_ok(paid.staff, f"{other_path}/withdraw-link")
     await problem(await get(other_path, headers=neighbour.headers), 401, "invalid_token")
     order_id = int(other_path.rpartition("/")[2])
     new_token = await contacts.signed_token(personal_data(store, Service.ORDERS), order_id, ada.id, now_ms() + 1)
@@ -82,7 +82,7 @@ async def test_contact_is_encrypted_survives_address_change_and_is_erasable(
     paid: PaidShop, store: kvstore.Client
 ) -> None:
     ada, path = await order_as_guest(paid, bill_to=OFFICE)
-    await paid.did(ada, f"{path}/ship-to", {**ADDRESS, "city": "Village"})
+    await paid.post_ok(ada, f"{path}/ship-to", {**ADDRESS, "city": "Village"})
     contact = await paid.get(f"{path}/contact", ada)
     assert (await paid.get(f"{path}/page", ada))["contact"] == contact
     assert (await paid.get(f"{path}/page", paid.staff))["contact"] is None  # withheld, because this read is not audited
@@ -90,12 +90,12 @@ async def test_contact_is_encrypted_survives_address_change_and_is_erasable(
     assert (contact["ship_to"]["city"], contact["bill_to"]["name"]) == ("Village", "Engines Ltd")
     stored = b"".join([record.key + record.value async for record in store.scan(prefix=b"orders/")])
     assert not [text for text in (b"ada@", b"Engines", HOME_IP.encode()) if text in stored]
-    await problem(await paid.say(ada, f"{path}/erase-contact"), 409, "order_state")
-    await paid.did(ada, f"{path}/cancel", {"reason": "changed my mind"})
-    await paid.did(ada, f"{path}/erase-contact")
+    await problem(await paid.post(ada, f"{path}/erase-contact"), 409, "order_state")
+    await paid.post_ok(ada, f"{path}/cancel", {"reason": "changed my mind"})
+    await paid.post_ok(ada, f"{path}/erase-contact")
     assert await store.get(address_key(contact["order_id"])) is None
 
-    own = await paid.did(paid.buyer, "/v1/orders", {**CUPS, "contact": CONTACT})
+    own = await paid.post_ok(paid.buyer, "/v1/orders", {**CUPS, "contact": CONTACT})
     exported = [export["contact"] for export in (await paid.get("/v1/order-exports"))["data"] if export["contact"]]
     assert [(entry["order_id"], entry["email"], entry["bill_to"]) for entry in exported] == [
         (own["id"], "ada@example.com", None)
@@ -106,22 +106,22 @@ async def test_guest_needs_a_plain_email_address_and_cannot_pay_on_delivery(paid
     await problem(await submit_order(paid, payment={"provider": "cash_on_delivery"}), 403, "payment_needs_account")
     await problem(await submit_order(paid, contact={"email": "Ada <a@example.com>"}), 422, "invalid_body")
     ada, path = await order_as_guest(paid)
-    response = await paid.say(ada, f"{path}/payments", {"provider": "cash_on_delivery"})
+    response = await paid.post(ada, f"{path}/payments", {"provider": "cash_on_delivery"})
     await problem(response, 403, "payment_needs_account")
 
 
 async def test_pending_card_payments_count_as_declines_until_they_succeed(paid: PaidShop) -> None:
     body = {**CUPS, "payment": {"token": "tok_ok"}}
     await paid.stop_workers()
-    first = await paid.did(paid.buyer, "/v1/orders", body)
-    second = await paid.did(paid.buyer, "/v1/orders", CUPS)
-    await paid.did(paid.buyer, f"/v1/orders/{second['id']}/payments", body["payment"])
-    await problem(await paid.say(paid.buyer, "/v1/orders", body), 429, "too_many_declines")
+    first = await paid.post_ok(paid.buyer, "/v1/orders", body)
+    second = await paid.post_ok(paid.buyer, "/v1/orders", CUPS)
+    await paid.post_ok(paid.buyer, f"/v1/orders/{second['id']}/payments", body["payment"])
+    await problem(await paid.post(paid.buyer, "/v1/orders", body), 429, "too_many_declines")
     paid.start_workers(1)
     for order in (first, second):
-        await paid.becomes(order, state="confirmed")
+        await paid.wait_for_order(order, state="confirmed")
     for _ in range(2):
-        await paid.did(paid.buyer, "/v1/orders", body)
+        await paid.post_ok(paid.buyer, "/v1/orders", body)
 
 
 async def test_declines_are_rate_limited_and_hide_that_a_card_is_stolen(paid: PaidShop) -> None:
@@ -132,11 +132,11 @@ async def test_declines_are_rate_limited_and_hide_that_a_card_is_stolen(paid: Pa
     for suffix in ("/payments", "/overview", "/events"):
         assert "stolen" not in str(await paid.get(path + suffix, thief)), suffix
     await problem(await submit_order(paid, payment={"token": "tok_ok"}), 429, "too_many_declines")
-    await problem(await paid.say(thief, f"{path}/payments", {"token": "tok_ok"}), 429, "too_many_declines")
-    await paid.did(thief, f"{path}/payments", {"provider": "bank_transfer"})
+    await problem(await paid.post(thief, f"{path}/payments", {"token": "tok_ok"}), 429, "too_many_declines")
+    await paid.post_ok(thief, f"{path}/payments", {"provider": "bank_transfer"})
 
     async def order_signed_in(person: Person, address: str) -> int:
-        headers = {**person.once(), "X-Forwarded-For": address}
+        headers = {**person.command_headers(), "X-Forwarded-For": address}
         body = {**CUPS, "payment": stolen}
         return (await paid.shop.orders.post("/v1/orders?wait=15", json=body, headers=headers)).status
 
@@ -153,7 +153,7 @@ async def test_declines_are_rate_limited_and_hide_that_a_card_is_stolen(paid: Pa
 async def test_hosted_payment_page_counts_as_a_decline_even_if_abandoned(paid: PaidShop) -> None:
     page = {"provider": "sandbox_page"}
     ada, path = await order_as_guest(paid, payment=page)
-    await paid.did(ada, f"{path}/cancel", {"reason": "no card worked"})
+    await paid.post_ok(ada, f"{path}/cancel", {"reason": "no card worked"})
 
     async def is_cancelled() -> bool:
         return bool((await paid.get(path, ada))["state"] == "cancelled")

@@ -21,13 +21,15 @@ LINES = [{"sku": "cup", "quantity": 1}]
 )
 async def test_order_must_specify_either_lines_or_a_cart(shop: Shop, body: dict[str, Any], pointer: str) -> None:
     buyer = await shop.customer()
-    result = await problem(await shop.orders.post("/v1/orders", json=body, headers=buyer.once()), 422, "invalid_body")
+    result = await problem(
+        await shop.orders.post("/v1/orders", json=body, headers=buyer.command_headers()), 422, "invalid_body"
+    )
     assert [error["pointer"] for error in result["errors"]] == [pointer]
 
 
 async def test_an_empty_cart_cannot_be_ordered(shop: Shop) -> None:
     buyer = await shop.customer()
-    cart = await (await shop.orders.post("/v1/carts", headers=buyer.once())).json()
-    response = await shop.orders.post("/v1/orders", json={"cart_id": cart["id"]}, headers=buyer.once())
+    cart = await (await shop.orders.post("/v1/carts", headers=buyer.command_headers())).json()
+    response = await shop.orders.post("/v1/orders", json={"cart_id": cart["id"]}, headers=buyer.command_headers())
     result = await problem(response, 409, "cart_empty")
     assert [error["pointer"] for error in result["errors"]] == ["/cart_id"]

@@ -72,7 +72,7 @@ async def test_deferred_email_is_dropped_if_its_order_has_ended(
         return not order.is_unpaid
 
     monkeypatch.setattr(budget.EmailBudget, "take", allow_unless_unpaid)
-    await paid.did(paid.staff, f"/v1/orders/{spam['order']['id']}/cancel", {"reason": "x"})
+    await paid.post_ok(paid.staff, f"/v1/orders/{spam['order']['id']}/cancel", {"reason": "x"})
     await drain_emails(store)
     assert outbox.mails == []
 
@@ -83,7 +83,7 @@ async def test_bank_details_stay_available_when_spam_exhausts_the_budget(paid: P
     assert "not reserved" in (await outbox.next("order-payment-due")).text
     genuine = await place_guest_order(paid, payment=TRANSFER)
     paid.buyer = Person(0, "", genuine["token"])
-    assert "IBAN" in (await paid.payment_becomes(genuine["order"], "requires_action"))["instructions"]
+    assert "IBAN" in (await paid.wait_for_payment(genuine["order"], "requires_action"))["instructions"]
     assert (await paid.get(f"/v1/orders/{genuine['order']['id']}"))["expires_at"][:10] > genuine["order"]["expires_at"][
         :10
     ]
@@ -109,15 +109,15 @@ async def test_an_unverified_mailbox_gets_few_emails_and_no_cash_on_delivery(
     guest, path = Person(0, "", spam["token"]), f"/v1/orders/{spam['order']['id']}"
     message = await outbox.next("order-payment-due")
     assert ("IBAN" in message.text, "Jackpot" in message.text, "not reserved" in message.text) == (True, False, False)
-    await problem(await paid.say(guest, f"{path}/confirm-email", {"code": "0" * 32}), 422, "unusable_value")
-    await problem(await paid.say(guest, f"{path}/confirm-email", {}), 422, "unusable_value")
+    await problem(await paid.post(guest, f"{path}/confirm-email", {"code": "0" * 32}), 422, "unusable_value")
+    await problem(await paid.post(guest, f"{path}/confirm-email", {}), 422, "unusable_value")
     paid.buyer, buyer = guest, paid.buyer
-    await paid.payment_becomes(spam["order"], "requires_action")
-    await paid.did(guest, f"{path}/payments", TRANSFER)
-    await paid.payment_becomes(spam["order"], "requires_action", 2)
+    await paid.wait_for_payment(spam["order"], "requires_action")
+    await paid.post_ok(guest, f"{path}/payments", TRANSFER)
+    await paid.wait_for_payment(spam["order"], "requires_action", 2)
     assert (await paid.get(path))["expires_at"][:10] > spam["order"]["expires_at"][:10]
-    await paid.did(guest, f"{path}/cancel", {"reason": "x"})
-    await paid.becomes(spam["order"], state="cancelled")
+    await paid.post_ok(guest, f"{path}/cancel", {"reason": "x"})
+    await paid.wait_for_order(spam["order"], state="cancelled")
     await drain_emails(store)
     assert outbox.mails == []
 
@@ -125,7 +125,7 @@ async def test_an_unverified_mailbox_gets_few_emails_and_no_cash_on_delivery(
     await verify_guest_email(paid, genuine)
     unverified = await place_guest_order(paid, payment=TRANSFER)
     await outbox.next("order-payment-due")
-    await paid.did(paid.staff, f"/v1/orders/{unverified['order']['id']}/cancel", {"if_unpaid": True})
+    await paid.post_ok(paid.staff, f"/v1/orders/{unverified['order']['id']}/cancel", {"if_unpaid": True})
     assert "do not pay" in (await outbox.next("order-cancelled")).text
 
     for person, email in ((await paid.shop.customer(is_verified=False), ""), (buyer, "other@example.com")):

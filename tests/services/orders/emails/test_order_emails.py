@@ -77,15 +77,15 @@ async def test_pickup_emails_give_the_location_instead_of_delivery_details(
         }
         tables = {"home": home, "shipping_rates": [rate]}
         assert (await paid.shop.orders.put("/v1/price-tables", json=tables, headers=paid.staff.headers)).ok
-        (option,) = (await paid.did(paid.buyer, "/v1/quote", {"lines": lines}))["shipping_options"]
+        (option,) = (await paid.post_ok(paid.buyer, "/v1/quote", {"lines": lines}))["shipping_options"]
         order = (await place_guest_order(paid, payment=CARD, shipping_method=option["id"]))["order"]
         assert "Local pickup\nReady for pickup: 2 business days\nGate 7" in (await outbox.next("order-paid")).text
-        await paid.did(paid.staff, f"/v1/orders/{order['id']}/shipments", {})
+        await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/shipments", {})
         ready = await outbox.next("order-shipped")
         assert (ready.subject.endswith("ready for pickup"), "Gate 7" in ready.text) == (True, True)
         body = {"lines": lines, "ship_to": ADDRESS, "shipping_method": option["id"]}
         body |= {"contact": {"email": paid.buyer.email}, "payment": {"provider": "cash_on_delivery"}}
-        await paid.did(paid.buyer, "/v1/orders", body)
+        await paid.post_ok(paid.buyer, "/v1/orders", body)
         assert "is due at pickup" in (await outbox.next("order-received")).text
 
 
@@ -95,12 +95,12 @@ async def test_shipping_email_is_resent_only_if_tracking_changes(store: kvstore.
         await paid.shop.stock(paid.staff, "cup", 1)
         path = f"/v1/orders/{(await place_guest_order(paid, payment=CARD))['order']['id']}/shipments"
         await outbox.next("order-paid")
-        await paid.did(paid.staff, path, {"tracking": "1Z 98"})
+        await paid.post_ok(paid.staff, path, {"tracking": "1Z 98"})
         first = await outbox.next("order-shipped")
-        await paid.did(paid.staff, f"{path}/1/tracking", {"tracking": "1Z 99"})
+        await paid.post_ok(paid.staff, f"{path}/1/tracking", {"tracking": "1Z 99"})
         second = await outbox.next("order-shipped")
         await drain_emails(store)
-        await paid.did(paid.staff, f"{path}/1/tracking", {"tracking": "1Z 99"})
+        await paid.post_ok(paid.staff, f"{path}/1/tracking", {"tracking": "1Z 99"})
         await drain_emails(store)
     assert (outbox.mails, "1Z 99" in second.text) == ([], True)
     assert first.id != second.id, "a mail client would discard the correction as a duplicate"
@@ -114,8 +114,8 @@ async def test_guest_is_notified_of_each_step(store: kvstore.Client, tmp_path: P
         order = placed["order"]
         messages = [await outbox.next("order-paid")]
         parcel = {"lines": [{"sku": "cup", "quantity": 1}], "carrier": "UPS", "tracking": "1Z 99"}
-        await paid.did(paid.staff, f"/v1/orders/{order['id']}/shipments", parcel)
-        await paid.did(paid.staff, f"/v1/orders/{order['id']}/refunds", {"amount": 500, "reason": "late"})
+        await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/shipments", parcel)
+        await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/refunds", {"amount": 500, "reason": "late"})
         messages += [await outbox.next("order-shipped"), await outbox.next("order-refunded")]
         await drain_emails(store)
     assert (outbox.mails, messages[0].subject) == ([], f"订单 {order['number']} 已付款")
@@ -147,7 +147,7 @@ async def test_cash_on_delivery_receipt_is_sent_only_after_payment(store: kvstor
         placed = await place_guest_order(paid, payment={"provider": "bank_transfer"})
         due = (await outbox.next("order-payment-due")).text
         assert ("IBAN" in due, "1 × " in due, "Jackpot" in due) == (True, True, False)
-        await paid.did(paid.staff, f"/v1/orders/{placed['order']['id']}/cancel", {"reason": "asked"})
+        await paid.post_ok(paid.staff, f"/v1/orders/{placed['order']['id']}/cancel", {"reason": "asked"})
         await outbox.next("order-cancelled")
         cancelled = await OrderStore(store).read(placed["order"]["id"])
         assert cancelled is not None
@@ -157,13 +157,13 @@ async def test_cash_on_delivery_receipt_is_sent_only_after_payment(store: kvstor
             "lines": [{"sku": "cup", "quantity": 1}], "ship_to": ADDRESS, "contact": {"email": paid.buyer.email},
             "payment": {"provider": "cash_on_delivery"},
         }  # fmt: skip
-        order = await paid.did(paid.buyer, "/v1/orders", body)
-        await paid.becomes(order, state="confirmed")
+        order = await paid.post_ok(paid.buyer, "/v1/orders", body)
+        await paid.wait_for_order(order, state="confirmed")
         await drain_emails(store)
         assert [(message.kind, "to the carrier" in message.text) for message in outbox.mails] == [
             ("order-received", True)
         ]
-        await paid.did(
+        await paid.post_ok(
             paid.staff,
             f"/v1/orders/{order['id']}/payments/1/mark-paid",
             {"reference": "receipt 1", "amount": order["total"]},
@@ -192,7 +192,7 @@ async def test_mail_server_failure_loses_no_email_and_delays_no_payment(
         await wait_for_count(store, QUEUE.parked_prefix, 1)
         outbox.code = ""
         for job in (await paid.get("/v1/parked-jobs", paid.staff))["data"]:
-            await paid.did(paid.staff, f"/v1/parked-jobs/{job['kind']}/{job['subject']}/retry")
+            await paid.post_ok(paid.staff, f"/v1/parked-jobs/{job['kind']}/{job['subject']}/retry")
         await outbox.next("order-paid")
 
 
@@ -205,7 +205,7 @@ async def test_cancellation_email_includes_the_reason_only_if_from_staff(store: 
             placed.append(await place_guest_order(paid, f"{name}@example.com", payment={"provider": "bank_transfer"}))
             await verify_guest_email(paid, placed[-1])
         first, second = (f"/v1/orders/{result['order']['id']}/cancel" for result in placed[:2])
-        await paid.did(paid.staff, first, {"reason": "Sold out"})
+        await paid.post_ok(paid.staff, first, {"reason": "Sold out"})
         text = (await outbox.next("order-cancelled")).text
         assert ("do not pay" in text, "Sold out" in text, "IBAN" in text) == (True, True, False)
         headers = {"Authorization": f"Bearer {placed[1]['token']}", "Idempotency-Key": secrets.token_hex(16)}
@@ -220,7 +220,7 @@ async def verify_guest_email(paid: PaidShop, placed: dict[str, Any]) -> None:
     assert isinstance(paid.mailer, Outbox)
     code = (await paid.mailer.next("order-payment-due")).text.partition("&confirm=")[2].split()[0]
     guest = Person(0, "", placed["token"])
-    await paid.did(guest, f"/v1/orders/{placed['order']['id']}/confirm-email", {"code": code})
+    await paid.post_ok(guest, f"/v1/orders/{placed['order']['id']}/confirm-email", {"code": code})
 
 
 async def test_email_job_queued_by_1_0_0_is_processed(store: kvstore.Client, tmp_path: Path) -> None:

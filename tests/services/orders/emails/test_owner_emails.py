@@ -50,10 +50,10 @@ async def test_owner_is_notified_of_orders_returns_and_holds(
             ("shipments", {}, ""),
             ("returns", {"lines": [{"sku": "cup", "quantity": 1}], "reason": "Jackpot"}, "Return requests"),
         ):
-            await paid.did(paid.staff, f"{path}/{command}", body)
+            await paid.post_ok(paid.staff, f"{path}/{command}", body)
             assert not heading or heading in (await outbox.next("owner-summary")).subject
         assert "Jackpot" not in (await outbox.next("order-return")).text
-        await paid.did(paid.staff, f"{path}/returns/1/approve", {"note": "Send it to 1 Yard."})
+        await paid.post_ok(paid.staff, f"{path}/returns/1/approve", {"note": "Send it to 1 Yard."})
         approved = await outbox.next("order-return")
         assert ("has been approved" in approved.subject, "Send it to 1 Yard." in approved.text) == (True, True)
 
@@ -61,7 +61,7 @@ async def test_owner_is_notified_of_orders_returns_and_holds(
 async def test_summary_omits_orders_that_staff_have_since_handled(paid: PaidShop) -> None:
     await paid.shop.stock(paid.staff, "cup", 100)
     shipped, waiting = await place_paid_order(paid, paid.buyer), await place_paid_order(paid, paid.buyer)
-    await paid.did(paid.staff, f"/v1/orders/{shipped['id']}/shipments", {})
+    await paid.post_ok(paid.staff, f"/v1/orders/{shipped['id']}/shipments", {})
     news = {"ship": {"count": 12, "ids": [shipped["id"], waiting["id"]]}, "held": {"count": 1, "ids": [waiting["id"]]}}
     job = decode_job(jobs.put(Service.ORDERS, jobs.EMAIL_JOB, "1", news=news, alarms=[]).value)
     (topic,) = (await owner.summary_values(paid.shop.store, job, "en", ""))["topics"]

@@ -32,7 +32,7 @@ SALE: dict[str, Any] = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": ADD
 
 
 async def place_paid_order(paid: PaidShop, buyer: Person) -> dict[str, Any]:
-    return await paid.did(buyer, "/v1/orders?wait=10", SALE)
+    return await paid.post_ok(buyer, "/v1/orders?wait=10", SALE)
 
 
 async def guest_order(paid: PaidShop, email: str) -> dict[str, Any]:
@@ -61,7 +61,7 @@ async def assert_held(paid: PaidShop, order: dict[str, Any], reason: str) -> Non
     await until(has_reason, PATIENCE_S, f"a hold for {reason}", poll_s=0.02)
     assert order["id"] not in await ids_to_pack(paid)
     assert (await paid.get(f"/v1/packing-slips?orders={order['id']}", paid.staff))[0]["lines"] == []
-    await problem(await paid.say(paid.staff, f"/v1/orders/{order['id']}/shipments", {}), 409, "order_held")
+    await problem(await paid.post(paid.staff, f"/v1/orders/{order['id']}/shipments", {}), 409, "order_held")
 
 
 @pytest.mark.parametrize("is_from_2_0_0", [False, True])
@@ -69,11 +69,11 @@ async def test_address_change_puts_a_released_order_back_on_hold(paid: PaidShop,
     editor = paid.staff if is_from_2_0_0 else paid.buyer  # an order from 2.0.0 may already be at the warehouse
     order, store = await place_paid_order(paid, paid.buyer), paid.shop.store
     path = f"/v1/orders/{order['id']}"
-    await paid.did(paid.buyer, f"{path}/ship-to", ADDRESS | {"name": "Bob"})
+    await paid.post_ok(paid.buyer, f"{path}/ship-to", ADDRESS | {"name": "Bob"})
     assert await attention_codes(paid, order) == []
-    await paid.did(paid.staff, f"{path}/hold")
+    await paid.post_ok(paid.staff, f"{path}/hold")
     for name in ("Eve", "Mallory"):
-        await paid.did(paid.staff, f"{path}/release")
+        await paid.post_ok(paid.staff, f"{path}/release")
         assert await ids_to_pack(paid) == [order["id"]]
         if is_from_2_0_0:
             stored = await store.get(order_key(order["id"]))
@@ -81,19 +81,19 @@ async def test_address_change_puts_a_released_order_back_on_hold(paid: PaidShop,
             await store.put(stored.key, stored.value.replace(b',"was_released":true', b""))
             await store.delete(ORDER_MIGRATIONS.position_key)
             await ORDER_MIGRATIONS.run(store)
-        await paid.did(editor, f"{path}/ship-to", ADDRESS | {"name": name})
+        await paid.post_ok(editor, f"{path}/ship-to", ADDRESS | {"name": name})
         await assert_held(paid, order, "changed_after_release")
     assert (await audit(store, paid.books)).violations == []
 
 
 async def test_new_card_puts_a_released_order_back_on_hold(paid: PaidShop) -> None:
-    order = await paid.placed()
-    await paid.paid(order, "tok_declined")
-    await paid.payment_becomes(order, "failed")
+    order = await paid.place_order()
+    await paid.pay(order, "tok_declined")
+    await paid.wait_for_payment(order, "failed")
     for verb in ("hold", "release"):
-        await paid.did(paid.staff, f"/v1/orders/{order['id']}/{verb}")
-    await paid.paid(order)
-    await paid.becomes(order, state="confirmed")
+        await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/{verb}")
+    await paid.pay(order)
+    await paid.wait_for_order(order, state="confirmed")
     await assert_held(paid, order, "changed_after_release")
 
 
@@ -102,16 +102,16 @@ async def test_hold_ends_only_when_released_by_staff_other_than_the_buyer(paid: 
     order, other = await place_paid_order(paid, clerk), await place_paid_order(paid, paid.buyer)
     path = f"/v1/orders/{order['id']}"
     old_version = (await paid.get(f"{path}/overview", paid.staff))["version"]
-    await paid.did(paid.staff, f"{path}/hold")
-    await paid.did(paid.staff, f"{path}/attended")
-    await problem(await paid.say(paid.staff, f"{path}/attended/held_by_staff"), 409, "order_state")
-    await problem(await paid.say(clerk, f"{path}/release"), 403, "forbidden")
+    await paid.post_ok(paid.staff, f"{path}/hold")
+    await paid.post_ok(paid.staff, f"{path}/attended")
+    await problem(await paid.post(paid.staff, f"{path}/attended/held_by_staff"), 409, "order_state")
+    await problem(await paid.post(clerk, f"{path}/release"), 403, "forbidden")
     stale_release = await paid.shop.orders.post(
-        f"{path}/release", headers=paid.staff.once() | {"If-Match": old_version}
+        f"{path}/release", headers=paid.staff.command_headers() | {"If-Match": old_version}
     )
     await problem(stale_release, 412, "precondition_failed")
     await assert_held(paid, order, "held_by_staff")
-    await paid.did(paid.staff, f"{path}/release")
+    await paid.post_ok(paid.staff, f"{path}/release")
     assert await ids_to_pack(paid) == [order["id"], other["id"]]
     [entry] = (await paid.get("/v1/audit?action=release_order", await paid.shop.admin()))["data"]
     assert "held_by_staff" in str(entry)
@@ -133,11 +133,11 @@ async def test_each_stripe_warning_holds_the_order_once(store: kvstore.Client, t
         assert (await paid.shop.orders.post("/v1/webhooks/stripe", data=body, headers=headers)).status == 204
 
     async def pay_with_stripe() -> tuple[dict[str, Any], str, dict[str, Any]]:
-        order = await paid.placed()
-        await paid.did(
+        order = await paid.place_order()
+        await paid.post_ok(
             paid.buyer, f"/v1/orders/{order['id']}/payments", {"provider": "stripe", "return_url": RETURN_URL}
         )
-        intent = await fake.pay((await paid.payment_becomes(order, "requires_action"))["action_url"])
+        intent = await fake.pay((await paid.wait_for_payment(order, "requires_action"))["action_url"])
         return order, intent, fake.events[-1]
 
     async with fake_stripe() as fake, PaidShop(store, tmp_path, extra_providers=[fake.provider]) as paid:
@@ -146,14 +146,14 @@ async def test_each_stripe_warning_holds_the_order_once(store: kvstore.Client, t
         fake.ledger.warn("review.opened", intent)
         await send(fake.events[-1])  # the warning arrives before the payment result
         await send(result)
-        await paid.becomes(order, state="confirmed")
+        await paid.wait_for_order(order, state="confirmed")
         await assert_held(paid, order, "payment_risky")
-        await paid.did(paid.staff, f"/v1/orders/{order['id']}/release")
+        await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/release")
 
         fake.ledger.dispute(intent, 2500, "warning_needs_response")
         await send(fake.events[-1])
         await assert_held(paid, order, "payment_inquiry")
-        await paid.did(paid.staff, f"/v1/orders/{order['id']}/release")
+        await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/release")
 
         fake.ledger.warn("radar.early_fraud_warning.created", intent)
         await lost_webhooks.ensure_polling_jobs(
@@ -164,7 +164,7 @@ async def test_each_stripe_warning_holds_the_order_once(store: kvstore.Client, t
         order, intent, result = await pay_with_stripe()
         fake.ledger.objects["payment_intents"][intent]["latest_charge"]["outcome"] = {"risk_level": "elevated"}
         await send(result)
-        await paid.becomes(order, state="confirmed")
+        await paid.wait_for_order(order, state="confirmed")
         await assert_held(paid, order, "payment_risky")
 
 
@@ -191,10 +191,10 @@ async def test_blocking_a_customer_holds_all_orders_from_their_mailbox(
             await place_paid_order(paid, thief),
             await order_as_guest("ada@example.com"),
         )
-        await paid.did(paid.staff, f"/v1/orders/{own['id']}/shipments", {})
+        await paid.post_ok(paid.staff, f"/v1/orders/{own['id']}/shipments", {})
         await change_block("PUT", {"reason": "stolen cards"})
         await assert_held(paid, earlier, "customer_blocked")
-        await paid.did(paid.staff, f"/v1/orders/{own['id']}/shipments/1/lose", {"reason": "it never came"})
+        await paid.post_ok(paid.staff, f"/v1/orders/{own['id']}/shipments/1/lose", {"reason": "it never came"})
         await assert_held(paid, own, "customer_blocked")
         hashed = mailbox_hash(thief.email).encode()
         assert [record.key async for record in store.scan(prefix=b"") if hashed in record.value] == []
@@ -207,10 +207,10 @@ async def test_blocking_a_customer_holds_all_orders_from_their_mailbox(
         after_unblock = await order_as_guest(thief.email)
         assert await ids_to_pack(paid) == [unrelated["id"], after_unblock["id"]]
 
-        await paid.did(admin, f"/v1/orders/{unrelated['id']}/block-email")
+        await paid.post_ok(admin, f"/v1/orders/{unrelated['id']}/block-email")
         await assert_held(paid, unrelated, "customer_blocked")
         await assert_held(paid, await order_as_guest("Ada@example.com"), "customer_blocked")
-        await paid.did(admin, f"/v1/orders/{unrelated['id']}/unblock-email")
+        await paid.post_ok(admin, f"/v1/orders/{unrelated['id']}/unblock-email")
         assert await attention_codes(paid, await order_as_guest("ada@example.com")) == []
         await paid.stop_workers()
         assert (await audit(store)).violations == []

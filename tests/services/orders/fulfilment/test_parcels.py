@@ -17,16 +17,16 @@ def goods(quantity: int, sku: str = "cup") -> list[dict[str, Any]]:
 
 async def shipped_order(paid: PaidShop, quantity: int = 2) -> tuple[dict[str, Any], str]:
     """Place, pay for and ship an order of cups in one parcel. Return the order and its URL path."""
-    order = await paid.placed({"cup": quantity})
-    await paid.paid(order)
-    await paid.becomes(order, payment_status="paid")
+    order = await paid.place_order({"cup": quantity})
+    await paid.pay(order)
+    await paid.wait_for_order(order, payment_status="paid")
     path = f"/v1/orders/{order['id']}"
     await ship(paid, path, quantity)
     return order, path
 
 
 async def ship(paid: PaidShop, path: str, quantity: int) -> dict[str, Any]:
-    return await paid.did(paid.staff, f"{path}/shipments", parcel(quantity))
+    return await paid.post_ok(paid.staff, f"{path}/shipments", parcel(quantity))
 
 
 def parcel(quantity: int) -> dict[str, Any]:
@@ -36,15 +36,15 @@ def parcel(quantity: int) -> dict[str, Any]:
 async def test_lost_parcel_can_be_reshipped(paid: PaidShop) -> None:
     order, path = await shipped_order(paid)
     assert await paid.stock_levels("cup") == (8, 0, 0)
-    lost = await paid.did(paid.staff, f"{path}/shipments/1/lose", {"reason": "nobody has seen it"})
+    lost = await paid.post_ok(paid.staff, f"{path}/shipments/1/lose", {"reason": "nobody has seen it"})
     assert (lost["state"], lost["reason"], lost["restocked"]) == ("lost", "nobody has seen it", [])
     current = await paid.get(path)
     assert (current["state"], current["fulfilment_status"], current["lines"][0]["shipped"]) == ("confirmed", "none", 0)
     assert await paid.stock_levels("cup") == (8, 0, 0)  # lost units are not restocked
     await ship(paid, path, 2)
     assert await paid.stock_levels("cup") == (6, 0, 0)
-    await paid.did(paid.staff, f"{path}/shipments/2/deliver")
-    await paid.becomes(order, state="completed", fulfilment_status="delivered", refunded=0)
+    await paid.post_ok(paid.staff, f"{path}/shipments/2/deliver")
+    await paid.wait_for_order(order, state="completed", fulfilment_status="delivered", refunded=0)
     assert [type_ for type_ in await paid.event_types(order) if type_.startswith("shipment.")] == [
         "shipment.shipped", "shipment.lost", "shipment.shipped", "shipment.delivered",
     ]  # fmt: skip
@@ -52,32 +52,32 @@ async def test_lost_parcel_can_be_reshipped(paid: PaidShop) -> None:
 
 async def test_lost_parcel_can_be_refunded_when_out_of_stock(paid: PaidShop) -> None:
     order, path = await shipped_order(paid)
-    await paid.did(paid.staff, f"{path}/shipments/1/lose", {"reason": "lost"})
-    await paid.did(paid.staff, "/v1/products/cup/stock", {"delta": -7, "reason": "broken"})
-    error = await problem(await paid.say(paid.staff, f"{path}/shipments", parcel(2)), 409, "insufficient_stock")
+    await paid.post_ok(paid.staff, f"{path}/shipments/1/lose", {"reason": "lost"})
+    await paid.post_ok(paid.staff, "/v1/products/cup/stock", {"delta": -7, "reason": "broken"})
+    error = await problem(await paid.post(paid.staff, f"{path}/shipments", parcel(2)), 409, "insufficient_stock")
     assert "2 units of cup" in error["detail"]
     assert (await paid.get(path))["lines"][0]["shipped"] == 0
     await ship(paid, path, 1)
-    await paid.did(paid.staff, f"{path}/cancel-lines", {"lines": goods(1), "reason": "sold out"})
-    await paid.did(paid.staff, f"{path}/shipments/2/deliver")
-    await paid.becomes(order, state="completed", refunded=1250)
+    await paid.post_ok(paid.staff, f"{path}/cancel-lines", {"lines": goods(1), "reason": "sold out"})
+    await paid.post_ok(paid.staff, f"{path}/shipments/2/deliver")
+    await paid.wait_for_order(order, state="completed", refunded=1250)
     assert await paid.stock_levels("cup") == (0, 0, 0)
 
 
 async def test_an_order_whose_only_parcel_is_lost_can_be_cancelled(paid: PaidShop) -> None:
     order, path = await shipped_order(paid)
-    await paid.did(paid.staff, f"{path}/shipments/1/lose", {"reason": "lost"})
-    await paid.did(paid.buyer, f"{path}/cancel", {"reason": "I do not wait any longer"})
-    await paid.becomes(order, state="cancelled", payment_status="refunded")
+    await paid.post_ok(paid.staff, f"{path}/shipments/1/lose", {"reason": "lost"})
+    await paid.post_ok(paid.buyer, f"{path}/cancel", {"reason": "I do not wait any longer"})
+    await paid.wait_for_order(order, state="cancelled", payment_status="refunded")
     assert await paid.stock_levels("cup") == (8, 0, 0)
 
 
 async def test_parcel_returned_to_sender_can_be_reshipped_to_a_new_address(paid: PaidShop) -> None:
     order, path = await shipped_order(paid, 3)
     corrected = {**ADDRESS, "line1": "11 Street"}
-    await problem(await paid.say(paid.buyer, f"{path}/ship-to", corrected), 409, "order_state")
+    await problem(await paid.post(paid.buyer, f"{path}/ship-to", corrected), 409, "order_state")
     body = {"reason": "no such house; one cup is broken", "restocked": goods(2)}
-    shipment = await paid.did(paid.staff, f"{path}/shipments/1/take-back", body)
+    shipment = await paid.post_ok(paid.staff, f"{path}/shipments/1/take-back", body)
     assert (shipment["state"], shipment["restocked"]) == ("returned_to_sender", goods(2))
     for suffix in ("shipments", f"shipments/{shipment['number']}", "overview"):
         views = [
@@ -86,51 +86,51 @@ async def test_parcel_returned_to_sender_can_be_reshipped_to_a_new_address(paid:
         ]
         assert ["'restocked': [{" in view for view in views] == [True, False]
     assert await paid.stock_levels("cup") == (7, 0, 2)  # two cups stay allocated to this order
-    await paid.did(paid.buyer, f"{path}/ship-to", corrected)
+    await paid.post_ok(paid.buyer, f"{path}/ship-to", corrected)
     await ship(paid, path, 3)
     assert await paid.stock_levels("cup") == (6, 0, 0)  # the third cup comes from stock on hand
-    await problem(await paid.say(paid.buyer, f"{path}/ship-to", ADDRESS), 409, "order_state")
-    await paid.did(paid.staff, f"{path}/shipments/2/deliver")
-    await paid.becomes(order, state="completed", refunded=0)
+    await problem(await paid.post(paid.buyer, f"{path}/ship-to", ADDRESS), 409, "order_state")
+    await paid.post_ok(paid.staff, f"{path}/shipments/2/deliver")
+    await paid.wait_for_order(order, state="completed", refunded=0)
 
 
 async def test_unit_missing_from_a_parcel_can_be_reshipped(paid: PaidShop) -> None:
     order, path = await shipped_order(paid, 3)
     missing = {"reason": "the box was open", "lines": goods(1)}
     for invalid_lines, pointer in ((goods(4), "/lines/0/quantity"), (goods(1, "pot"), "/lines/0/sku")):
-        response = await paid.say(paid.staff, f"{path}/shipments/1/lose", {**missing, "lines": invalid_lines})
+        response = await paid.post(paid.staff, f"{path}/shipments/1/lose", {**missing, "lines": invalid_lines})
         assert (await problem(response, 422, "not_in_order"))["errors"][0]["pointer"] == pointer
-    shipment = await paid.did(paid.staff, f"{path}/shipments/1/lose", missing)
+    shipment = await paid.post_ok(paid.staff, f"{path}/shipments/1/lose", missing)
     assert (shipment["state"], shipment["missing"]) == ("shipped", goods(1))
-    shipment = await paid.did(paid.staff, f"{path}/shipments/1/deliver")
+    shipment = await paid.post_ok(paid.staff, f"{path}/shipments/1/deliver")
     assert (shipment["state"], shipment["reason"]) == ("delivered", "the box was open")
     line = (await paid.get(path))["lines"][0]
     assert (line["shipped"], line["delivered"]) == (2, 2)
-    await problem(await paid.say(paid.staff, f"{path}/shipments", parcel(2)), 422, "not_in_order")
+    await problem(await paid.post(paid.staff, f"{path}/shipments", parcel(2)), 422, "not_in_order")
     await ship(paid, path, 1)
     assert await paid.stock_levels("cup") == (6, 0, 0)
-    await paid.did(paid.staff, f"{path}/shipments/2/deliver")
-    await paid.becomes(order, state="completed", refunded=0)
+    await paid.post_ok(paid.staff, f"{path}/shipments/2/deliver")
+    await paid.wait_for_order(order, state="completed", refunded=0)
 
 
 async def test_lost_parcel_can_still_be_marked_as_delivered(paid: PaidShop) -> None:
     order, path = await shipped_order(paid)
-    await paid.did(paid.staff, f"{path}/shipments/1/lose", {"reason": "lost"})
-    shipment = await paid.did(paid.staff, f"{path}/shipments/1/deliver")
+    await paid.post_ok(paid.staff, f"{path}/shipments/1/lose", {"reason": "lost"})
+    shipment = await paid.post_ok(paid.staff, f"{path}/shipments/1/deliver")
     assert (shipment["state"], shipment["reason"]) == ("delivered", None)
-    await paid.becomes(order, state="completed")
+    await paid.wait_for_order(order, state="completed")
     assert await paid.stock_levels("cup") == (8, 0, 0)
 
 
 async def test_lost_parcel_that_arrives_after_reshipping_must_be_taken_back(paid: PaidShop) -> None:
     order, path = await shipped_order(paid)
-    await paid.did(paid.staff, f"{path}/shipments/1/lose", {"reason": "lost"})
+    await paid.post_ok(paid.staff, f"{path}/shipments/1/lose", {"reason": "lost"})
     await ship(paid, path, 2)
-    error = await problem(await paid.say(paid.staff, f"{path}/shipments/1/deliver"), 409, "order_state")
+    error = await problem(await paid.post(paid.staff, f"{path}/shipments/1/deliver"), 409, "order_state")
     assert "take" in error["detail"]
-    await paid.did(paid.staff, f"{path}/shipments/2/deliver")
-    await paid.becomes(order, state="completed")
-    await paid.did(paid.staff, f"{path}/shipments/1/take-back", {"reason": "sent back", "restocked": goods(2)})
+    await paid.post_ok(paid.staff, f"{path}/shipments/2/deliver")
+    await paid.wait_for_order(order, state="completed")
+    await paid.post_ok(paid.staff, f"{path}/shipments/1/take-back", {"reason": "sent back", "restocked": goods(2)})
     assert await paid.stock_levels("cup") == (8, 0, 0)
     current = await paid.get(path)
     assert (current["state"], current["refunded"], current["lines"][0]["delivered"]) == ("completed", 0, 2)
@@ -138,61 +138,63 @@ async def test_lost_parcel_that_arrives_after_reshipping_must_be_taken_back(paid
 
 async def test_items_in_a_lost_parcel_cannot_be_returned(paid: PaidShop) -> None:
     _, path = await shipped_order(paid)
-    await paid.did(paid.staff, f"{path}/shipments/1/lose", {"reason": "lost"})
+    await paid.post_ok(paid.staff, f"{path}/shipments/1/lose", {"reason": "lost"})
     body = {"lines": goods(1), "reason": "too blue"}
-    await problem(await paid.say(paid.buyer, f"{path}/returns", body), 422, "not_in_order")
+    await problem(await paid.post(paid.buyer, f"{path}/returns", body), 422, "not_in_order")
 
 
 async def test_a_parcel_cannot_be_both_lost_and_delivered(paid: PaidShop) -> None:
     order, path = await shipped_order(paid)
     lost, delivered = await asyncio.gather(
-        paid.say(paid.staff, f"{path}/shipments/1/lose", {"reason": "lost"}),
-        paid.say(paid.staff, f"{path}/shipments/1/deliver"),
+        paid.post(paid.staff, f"{path}/shipments/1/lose", {"reason": "lost"}),
+        paid.post(paid.staff, f"{path}/shipments/1/deliver"),
     )
     # Delivery succeeds in either order: a lost parcel can turn up, but a delivered one cannot be marked as lost.
     assert delivered.status == 200
     assert lost.status in (200, 409)
-    await paid.becomes(order, state="completed")
+    await paid.wait_for_order(order, state="completed")
     assert await paid.stock_levels("cup") == (8, 0, 0)
 
 
 @pytest.mark.parametrize("action", ["lose", "take-back"])
 async def test_finished_shipment_cannot_be_lost_or_taken_back(paid: PaidShop, action: str) -> None:
     _, path = await shipped_order(paid)
-    await paid.did(paid.staff, f"{path}/shipments/1/take-back", {"reason": "moved", "restocked": goods(2)})
+    await paid.post_ok(paid.staff, f"{path}/shipments/1/take-back", {"reason": "moved", "restocked": goods(2)})
     await ship(paid, path, 2)
-    await paid.did(paid.staff, f"{path}/shipments/2/deliver")
+    await paid.post_ok(paid.staff, f"{path}/shipments/2/deliver")
     for number in (1, 2):
         await problem(
-            await paid.say(paid.staff, f"{path}/shipments/{number}/{action}", {"reason": "late"}), 409, "order_state"
+            await paid.post(paid.staff, f"{path}/shipments/{number}/{action}", {"reason": "late"}), 409, "order_state"
         )
-    await problem(await paid.say(paid.staff, f"{path}/shipments/3/{action}", {"reason": "late"}), 404, "not_found")
-    await problem(await paid.say(paid.buyer, f"{path}/shipments/2/{action}", {"reason": "late"}), 403, "forbidden")
+    await problem(await paid.post(paid.staff, f"{path}/shipments/3/{action}", {"reason": "late"}), 404, "not_found")
+    await problem(await paid.post(paid.buyer, f"{path}/shipments/2/{action}", {"reason": "late"}), 403, "forbidden")
 
 
 @pytest.mark.parametrize("capture", ["automatic", "manual"])
 async def test_a_free_sample_is_shipped_even_if_the_paid_line_is_cancelled(paid: PaidShop, capture: str) -> None:
     await paid.shop.stock(paid.staff, "sample", 3, price=0)
-    order = await paid.placed({"cup": 1, "sample": 1})
-    await paid.paid(order, capture=capture)
-    await paid.becomes(order, state="confirmed", payment_status="paid" if capture == "automatic" else "authorised")
+    order = await paid.place_order({"cup": 1, "sample": 1})
+    await paid.pay(order, capture=capture)
+    await paid.wait_for_order(
+        order, state="confirmed", payment_status="paid" if capture == "automatic" else "authorised"
+    )
     path = f"/v1/orders/{order['id']}"
-    await paid.did(paid.staff, f"{path}/cancel-lines", {"lines": goods(1), "reason": "broken"})
+    await paid.post_ok(paid.staff, f"{path}/cancel-lines", {"lines": goods(1), "reason": "broken"})
     # The packing list includes orders in either payment status.
-    await paid.becomes(order, payment_status="refunded" if capture == "automatic" else "paid")
+    await paid.wait_for_order(order, payment_status="refunded" if capture == "automatic" else "paid")
     sample = {"lines": goods(1, "sample"), "carrier": "Post", "tracking": "P"}
-    await paid.did(paid.staff, f"{path}/shipments", sample)
-    await paid.did(paid.staff, f"{path}/shipments/1/deliver")
-    await paid.becomes(order, state="completed")
+    await paid.post_ok(paid.staff, f"{path}/shipments", sample)
+    await paid.post_ok(paid.staff, f"{path}/shipments/1/deliver")
+    await paid.wait_for_order(order, state="completed")
 
 
 async def test_order_can_be_shipped_after_a_full_goodwill_refund(paid: PaidShop) -> None:
-    order = await paid.placed({"cup": 2})
-    await paid.paid(order)
-    await paid.becomes(order, payment_status="paid")
+    order = await paid.place_order({"cup": 2})
+    await paid.pay(order)
+    await paid.wait_for_order(order, payment_status="paid")
     path = f"/v1/orders/{order['id']}"
-    await paid.did(paid.staff, f"{path}/refunds", {"reason": "we are sorry", "amount": order["total"]})
-    await paid.becomes(order, payment_status="refunded")
+    await paid.post_ok(paid.staff, f"{path}/refunds", {"reason": "we are sorry", "amount": order["total"]})
+    await paid.wait_for_order(order, payment_status="refunded")
     await ship(paid, path, 2)
-    await paid.did(paid.staff, f"{path}/shipments/1/deliver")
-    await paid.becomes(order, state="completed", refunded=2500)
+    await paid.post_ok(paid.staff, f"{path}/shipments/1/deliver")
+    await paid.wait_for_order(order, state="completed", refunded=2500)

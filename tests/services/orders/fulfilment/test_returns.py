@@ -16,20 +16,20 @@ def cups(quantity: int, sku: str = "cup") -> list[dict[str, Any]]:
 
 async def delivered_order(paid: PaidShop, lines: dict[str, int]) -> tuple[dict[str, Any], str]:
     """Create a delivered order, and return it with its URL path."""
-    order = await paid.placed(lines)
-    await paid.paid(order)
-    await paid.becomes(order, payment_status="paid")
+    order = await paid.place_order(lines)
+    await paid.pay(order)
+    await paid.wait_for_order(order, payment_status="paid")
     path = f"/v1/orders/{order['id']}"
     goods = [line for sku, quantity in lines.items() for line in cups(quantity, sku)]
-    await paid.did(paid.staff, f"{path}/shipments", {"lines": goods, "carrier": "Post", "tracking": "P"})
-    await paid.did(paid.staff, f"{path}/shipments/1/deliver")
+    await paid.post_ok(paid.staff, f"{path}/shipments", {"lines": goods, "carrier": "Post", "tracking": "P"})
+    await paid.post_ok(paid.staff, f"{path}/shipments/1/deliver")
     return order, path
 
 
 async def approved_return(paid: PaidShop, path: str, lines: list[dict[str, Any]], number: int = 1) -> str:
     """Request and approve a return, and return its URL path."""
-    await paid.did(paid.buyer, f"{path}/returns", {"lines": lines, "reason": "too blue"})
-    await paid.did(paid.staff, f"{path}/returns/{number}/approve", {"note": "send it"})
+    await paid.post_ok(paid.buyer, f"{path}/returns", {"lines": lines, "reason": "too blue"})
+    await paid.post_ok(paid.staff, f"{path}/returns/{number}/approve", {"note": "send it"})
     return f"{path}/returns/{number}"
 
 
@@ -37,15 +37,15 @@ async def test_received_units_are_refunded_and_the_rest_can_follow(paid: PaidSho
     order, path = await delivered_order(paid, {"cup": 3})
     return_path = await approved_return(paid, path, cups(3))
     partial_receipt = {"note": "one is broken", "received": cups(2), "restocked": cups(1)}
-    result = await paid.did(paid.staff, f"{return_path}/receive", partial_receipt)
+    result = await paid.post_ok(paid.staff, f"{return_path}/receive", partial_receipt)
     assert (result["state"], result["received"], result["restocked"]) == ("partially_received", cups(2), cups(1))
-    line = (await paid.becomes(order, refunded=2 * 1250, return_status="partially_received"))["lines"][0]
+    line = (await paid.wait_for_order(order, refunded=2 * 1250, return_status="partially_received"))["lines"][0]
     assert line["returned"] == 2
     assert await paid.stock_levels("cup") == (8, 0, 0)
     # The third cup still belongs to this return, so another return cannot include it.
     duplicate = {"lines": cups(1), "reason": "too blue"}
-    await problem(await paid.say(paid.buyer, f"{path}/returns", duplicate), 422, "not_in_order")
-    result = await paid.did(paid.staff, f"{return_path}/receive", {"note": "the last one", "restocked": cups(1)})
+    await problem(await paid.post(paid.buyer, f"{path}/returns", duplicate), 422, "not_in_order")
+    result = await paid.post_ok(paid.staff, f"{return_path}/receive", {"note": "the last one", "restocked": cups(1)})
     assert (result["state"], result["received"], result["restocked"]) == ("received", cups(3), cups(2))
     for suffix in ("returns", f"returns/{result['number']}", "overview"):
         views = [
@@ -53,7 +53,7 @@ async def test_received_units_are_refunded_and_the_rest_can_follow(paid: PaidSho
             for person in (paid.staff, paid.buyer)
         ]
         assert ["'restocked': [{" in view for view in views] == [True, False]
-    await paid.becomes(order, refunded=3 * 1250, return_status="received")
+    await paid.wait_for_order(order, refunded=3 * 1250, return_status="received")
     assert await paid.stock_levels("cup") == (9, 0, 0)
     assert [type_ for type_ in await paid.event_types(order) if type_.startswith("return.")] == [
         "return.requested", "return.approved", "return.partially_received", "return.received",
@@ -65,22 +65,22 @@ async def test_outstanding_units_of_a_closed_return_can_be_returned_again(paid: 
     order, path = await delivered_order(paid, {"cup": 2})
     return_path = await approved_return(paid, path, cups(2))
     if received:
-        await paid.did(paid.staff, f"{return_path}/receive", {"note": "one", "received": cups(1)})
-    closed = await paid.did(paid.staff, f"{return_path}/close", {"note": "nothing came for a month"})
+        await paid.post_ok(paid.staff, f"{return_path}/receive", {"note": "one", "received": cups(1)})
+    closed = await paid.post_ok(paid.staff, f"{return_path}/close", {"note": "nothing came for a month"})
     assert (closed["state"], closed["received"]) == ("closed", cups(1) if received else [])
     for action in ("receive", "close", "approve", "reject"):
-        await problem(await paid.say(paid.staff, f"{return_path}/{action}", {"note": "late"}), 409, "order_state")
+        await problem(await paid.post(paid.staff, f"{return_path}/{action}", {"note": "late"}), 409, "order_state")
     too_many = {"lines": cups(3 - received), "reason": "again"}
-    await problem(await paid.say(paid.buyer, f"{path}/returns", too_many), 422, "not_in_order")
+    await problem(await paid.post(paid.buyer, f"{path}/returns", too_many), 422, "not_in_order")
     second_path = await approved_return(paid, path, cups(2 - received), number=2)
-    await paid.did(paid.staff, f"{second_path}/receive", {"note": "there it is"})
-    await paid.becomes(order, refunded=2 * 1250, payment_status="refunded", return_status="received")
+    await paid.post_ok(paid.staff, f"{second_path}/receive", {"note": "there it is"})
+    await paid.wait_for_order(order, refunded=2 * 1250, payment_status="refunded", return_status="received")
 
 
 async def test_only_an_approved_return_can_be_closed(paid: PaidShop) -> None:
     _, path = await delivered_order(paid, {"cup": 1})
-    await paid.did(paid.buyer, f"{path}/returns", {"lines": cups(1), "reason": "too blue"})
-    await problem(await paid.say(paid.staff, f"{path}/returns/1/close", {"note": "checked"}), 409, "order_state")
+    await paid.post_ok(paid.buyer, f"{path}/returns", {"lines": cups(1), "reason": "too blue"})
+    await problem(await paid.post(paid.staff, f"{path}/returns/1/close", {"note": "checked"}), 409, "order_state")
 
 
 @pytest.mark.parametrize(
@@ -100,7 +100,7 @@ async def test_receipt_that_does_not_match_the_return_is_rejected(
 ) -> None:
     order, path = await delivered_order(paid, {"cup": 2, "pot": 1})
     return_path = await approved_return(paid, path, cups(2))
-    response = await paid.say(paid.staff, f"{return_path}/receive", {"note": "checked", **receipt})
+    response = await paid.post(paid.staff, f"{return_path}/receive", {"note": "checked", **receipt})
     assert response.status == 422, await response.text()
     assert [error["pointer"] for error in (await response.json())["errors"]] == [pointer]
     assert (await paid.get(return_path))["state"] == "approved"
@@ -112,10 +112,10 @@ async def test_each_receipt_for_a_return_emits_an_event(paid: PaidShop) -> None:
     order, path = await delivered_order(paid, {"cup": 3})
     return_path = await approved_return(paid, path, cups(3))
     for number in (1, 2):
-        result = await paid.did(paid.staff, f"{return_path}/receive", {"note": "checked", "received": cups(1)})
+        result = await paid.post_ok(paid.staff, f"{return_path}/receive", {"note": "checked", "received": cups(1)})
         assert result["grant"] == number
-    result = await paid.did(paid.staff, f"{return_path}/receive", {"note": "it was worn", "refund_amount": 0})
+    result = await paid.post_ok(paid.staff, f"{return_path}/receive", {"note": "it was worn", "refund_amount": 0})
     assert result["grant"] == 2  # the newest grant
     event_types = [type_ for type_ in await paid.event_types(order) if "received" in type_]
     assert event_types == ["return.partially_received", "return.partially_received", "return.received"]
-    await paid.becomes(order, refunded=2 * 1250)
+    await paid.wait_for_order(order, refunded=2 * 1250)

@@ -276,30 +276,30 @@ async def test_withdrawal_without_the_order_link_is_recorded_but_not_applied(
     assert "Byron" not in (await outbox.next("order-withdrawal")).text  # paying does not verify the mailbox
     assert "Byron" not in str(await paid.get(f"{path}/overview", guest))
     assert "Byron" in str(await paid.get(f"{path}/overview", paid.staff))
-    await problem(await paid.say(paid.buyer, f"{path}/withdrawals/1/apply", {}), 404, "not_found")
-    await problem(await paid.say(paid.staff, f"{path}/withdrawals", {"name": "Ada"}), 403, "forbidden")
-    assert (await paid.did(guest, f"{path}/withdrawals/1/apply", {}))["state"] == "applied"
+    await problem(await paid.post(paid.buyer, f"{path}/withdrawals/1/apply", {}), 404, "not_found")
+    await problem(await paid.post(paid.staff, f"{path}/withdrawals", {"name": "Ada"}), 403, "forbidden")
+    assert (await paid.post_ok(guest, f"{path}/withdrawals/1/apply", {}))["state"] == "applied"
     await outbox.next("order-refunded")
 
     unmatched = (await paid.get("/v1/withdrawals", paid.staff))["data"]
     assert [withdrawal["order"] for withdrawal in unmatched] == [order_number(7), order["number"]]
     for withdrawal in unmatched:
-        await paid.did(paid.staff, f"/v1/withdrawals/{withdrawal['id']}/attended")
+        await paid.post_ok(paid.staff, f"/v1/withdrawals/{withdrawal['id']}/attended")
     exports = await paid.get("/v1/order-exports?guest_email=ada@example.com", await paid.shop.admin())
     assert exports["data"][0]["withdrawals"][0]["name"] == "Ada Byron"
     assert not [record.key async for record in store.scan(prefix=b"orders/") if b"Byron" in record.value]
-    await paid.did(guest, f"{path}/erase-contact")
+    await paid.post_ok(guest, f"{path}/erase-contact")
     assert (await paid.get(f"{path}/overview", paid.staff))["withdrawals"][0]["name"] == ""
     assert (await audit(store)).is_clean
 
 
 async def test_withdrawal_after_a_restore_is_left_to_staff(paid: PaidShop, store: kvstore.Client) -> None:
     await move_to_the_eu(paid)
-    order = await paid.placed()
-    await paid.paid(order)
-    await paid.becomes(order, state="confirmed")
+    order = await paid.place_order()
+    await paid.pay(order)
+    await paid.wait_for_order(order, state="confirmed")
     await store.put(RESTORE_KEY, encode(Restore(LostInterval(0, now_ms() + 1), orders_ms=now_ms() + 1)))
-    assert (await paid.did(paid.buyer, f"/v1/orders/{order['id']}/withdrawals", {"name": "Ada"}))["state"] == "open"
+    assert (await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/withdrawals", {"name": "Ada"}))["state"] == "open"
     await paid.get(f"/v1/orders/{order['id']}/overview", paid.staff)
     assert (await paid.get("/v1/audit?action=read_order_overview", await paid.shop.admin()))["data"]
     details = await paid.get(f"/v1/orders/{order['id']}/details", paid.staff)

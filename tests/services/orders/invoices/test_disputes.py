@@ -45,7 +45,7 @@ async def test_dispute_is_visible_only_to_staff_and_in_the_export(paid: PaidShop
     assert (overview["order"], overview["refunds"], overview["disputes"]) == (before, [], None)
     assert "refund" not in json.dumps(await paid.get(f"{path}/events"))
     assert (await paid.get(f"{path}/overview", paid.staff))["disputes"] == {"won": 2870, "lost": 1000}
-    assert (await paid.did(paid.staff, f"{path}/refunds", {"reason": "everything"}))["paid_out"] == 1870
+    assert (await paid.post_ok(paid.staff, f"{path}/refunds", {"reason": "everything"}))["paid_out"] == 1870
     assert await export_entries(paid) == [
         ("invoice", "4.58", "28.70"),
         ("dispute_opened", "0.00", "-28.70"),
@@ -61,7 +61,7 @@ async def test_dispute_is_visible_only_to_staff_and_in_the_export(paid: PaidShop
 async def test_cancelled_order_with_a_lost_dispute_nets_to_zero(paid: PaidShop, is_cancelled_first: bool) -> None:
     order_id = await record_sale(paid)
     await report_chargeback(paid, order_id, 2870, lost=0 if is_cancelled_first else 2870)
-    await paid.did(paid.staff, f"/v1/orders/{order_id}/cancel", {"reason": "stolen card"})
+    await paid.post_ok(paid.staff, f"/v1/orders/{order_id}/cancel", {"reason": "stolen card"})
     await report_chargeback(paid, order_id, 2870, lost=2870)
     rows = await export_entries(paid)
     assert [sum(Decimal(row[column]) for row in rows) for column in (1, 2)] == [0, 0]
@@ -72,7 +72,7 @@ async def test_cancellation_refunds_disputed_money_only_once_the_dispute_is_won(
     order_id = await record_sale(paid)
     path = f"/v1/orders/{order_id}"
     await report_chargeback(paid, order_id, 2870)
-    assert (await paid.did(paid.buyer, f"{path}/cancel", {"reason": "no"}))["state"] == "cancelled"
+    assert (await paid.post_ok(paid.buyer, f"{path}/cancel", {"reason": "no"}))["state"] == "cancelled"
     assert await paid.get(f"{path}/refunds") == []
     await report_chargeback(paid, order_id, 0)
     assert [(refund["state"], refund["amount"]) for refund in await paid.get(f"{path}/refunds")] == [("pending", 2870)]

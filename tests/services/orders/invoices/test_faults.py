@@ -46,8 +46,8 @@ async def test_invoice_can_be_reissued_with_a_corrected_name(paid: PaidShop, mon
     store, order_id = paid.shop.store, await record_sale(paid)
     path, corrected = f"/v1/orders/{order_id}", {**ADDRESS, "name": "Adah"}
     await record_refund(paid, order_id, 1190)
-    await problem(await paid.say(paid.buyer, f"{path}/reissue-invoice", corrected), 403, "forbidden")
-    await paid.did(paid.staff, f"{path}/reissue-invoice", corrected)
+    await problem(await paid.post(paid.buyer, f"{path}/reissue-invoice", corrected), 403, "forbidden")
+    await paid.post_ok(paid.staff, f"{path}/reissue-invoice", corrected)
     await record_refund(paid, order_id, 119)
     assert [(row["kind"], row["refers_to"], row["tax"]) for row in await export_rows(paid)] == [
         ("invoice", "", "4.58"),
@@ -66,8 +66,8 @@ async def test_invoice_can_be_reissued_with_a_corrected_name(paid: PaidShop, mon
     assert ">000001</ram:IssuerAssignedID>" in xml
 
     for _ in range(4):
-        await paid.did(paid.staff, f"{path}/reissue-invoice", corrected)
-    await problem(await paid.say(paid.staff, f"{path}/reissue-invoice", corrected), 409, "too_many_reissues")
+        await paid.post_ok(paid.staff, f"{path}/reissue-invoice", corrected)
+    await problem(await paid.post(paid.staff, f"{path}/reissue-invoice", corrected), 409, "too_many_reissues")
     assert await issuing.issue_all(store)
     assert not (await audit(store)).violations
     monkeypatch.setattr(issuing, "now_ms", lambda: 2**42)

@@ -70,7 +70,7 @@ async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]
 
 async def record_sale(paid: PaidShop, charge: str = "ch_1") -> int:
     """Place an order for 28.70 EUR, record its payment as a worker would, and return its id."""
-    order_id: int = (await paid.placed(ship_to=ADDRESS))["id"]
+    order_id: int = (await paid.place_order(ship_to=ADDRESS))["id"]
     await record_payment(paid, order_id, charge)
     return order_id
 
@@ -124,11 +124,11 @@ async def test_staff_can_find_an_order_by_invoice_number(paid: PaidShop) -> None
 
 async def test_invoice_and_credit_note_sum_to_the_providers_balance(paid: PaidShop) -> None:
     paid.start_workers(2)
-    order = await paid.placed(ship_to=ADDRESS)
+    order = await paid.place_order(ship_to=ADDRESS)
     path = f"/v1/orders/{order['id']}"
-    await paid.paid(order)
-    await paid.becomes(order, state="confirmed")
-    await paid.did(paid.staff, f"{path}/refunds", {"lines": [{"sku": "cup", "amount": 1190}], "reason": "broken"})
+    await paid.pay(order)
+    await paid.wait_for_order(order, state="confirmed")
+    await paid.post_ok(paid.staff, f"{path}/refunds", {"lines": [{"sku": "cup", "amount": 1190}], "reason": "broken"})
 
     async def has_both() -> bool:
         return len(await export_rows(paid)) == 2
@@ -141,7 +141,9 @@ async def test_invoice_and_credit_note_sum_to_the_providers_balance(paid: PaidSh
         ("shipping", 490),
     ]
     assert (invoice["buyer"]["name"], invoice["seller"]["vat_id"]) == ("Ada", "DE123456789")
-    await paid.becomes(order, refunded=1190)  # The credit note is issued for the grant, so it can precede the payout.
+    await paid.wait_for_order(
+        order, refunded=1190
+    )  # The credit note is issued for the grant, so it can precede the payout.
     rows, (charge,) = await export_rows(paid), await paid.charges()
     assert [(row["kind"], row["refers_to"], row["tax"]) for row in rows] == [
         ("invoice", "", "4.58"),
@@ -160,9 +162,9 @@ async def test_invoice_and_credit_note_sum_to_the_providers_balance(paid: PaidSh
         await problem(
             await paid.shop.orders.get(f"{path}/documents{suffix}", headers=other_customer.headers), 404, "not_found"
         )
-    uninvoiced = await paid.placed(ship_to=ADDRESS)
-    await paid.paid(uninvoiced)
-    await paid.becomes(uninvoiced, state="confirmed")
+    uninvoiced = await paid.place_order(ship_to=ADDRESS)
+    await paid.pay(uninvoiced)
+    await paid.wait_for_order(uninvoiced, state="confirmed")
     assert await paid.get(f"/v1/orders/{uninvoiced['id']}/documents") == []
     await problem(
         await paid.shop.orders.get(f"/v1/orders/{uninvoiced['id']}/documents/1", headers=paid.buyer.headers),
@@ -240,7 +242,7 @@ async def test_reversed_refund_and_chargeback_after_refund_get_documents(
 async def test_final_invoice_replaces_partial_ones_when_two_issuers_race(
     paid: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store, order_id = paid.shop.store, (await paid.placed(ship_to=ADDRESS))["id"]
+    store, order_id = paid.shop.store, (await paid.place_order(ship_to=ADDRESS))["id"]
 
     def pay_partially(draft: Draft) -> None:
         payment_rules.pay(draft, CARD, "tok_ok", CaptureMode.AUTOMATIC)
@@ -292,30 +294,30 @@ async def test_invoice_buyer_survives_erasure_until_retention_ends(
 
 async def test_invoice_for_cash_received_after_erasure_names_the_buyer(paid: PaidShop) -> None:
     store = paid.shop.store
-    order = await paid.placed(ship_to=ADDRESS)
+    order = await paid.place_order(ship_to=ADDRESS)
     path = f"/v1/orders/{order['id']}"
-    await paid.did(paid.buyer, f"{path}/payments", {"provider": "cash_on_delivery"})
+    await paid.post_ok(paid.buyer, f"{path}/payments", {"provider": "cash_on_delivery"})
     paid.start_workers(1)
-    await paid.becomes(order, state="confirmed")
+    await paid.wait_for_order(order, state="confirmed")
     await paid.stop_workers()
-    await paid.did(paid.staff, f"{path}/shipments", {"carrier": "DHL", "tracking": "1", "lines": CUPS})
+    await paid.post_ok(paid.staff, f"{path}/shipments", {"carrier": "DHL", "tracking": "1", "lines": CUPS})
     forget = jobs.put(Service.ORDERS, erasure.FORGET_CUSTOMER, str(paid.buyer.id), by_ms=now_ms() + 3_600_000)
     await run_job(store, forget, partial(erasure.forget_customer, store, OrderStore(store)))
-    await paid.did(paid.staff, f"{path}/shipments/1/deliver")
+    await paid.post_ok(paid.staff, f"{path}/shipments/1/deliver")
     assert await store.get(address_key(order["id"])) is None
-    await paid.did(paid.staff, f"{path}/payments/1/mark-paid", {"amount": order["total"], "reference": "receipt 1"})
+    await paid.post_ok(paid.staff, f"{path}/payments/1/mark-paid", {"amount": order["total"], "reference": "receipt 1"})
     assert await issuing.issue_all(store)
     assert (await paid.get(f"{path}/documents/1", paid.staff))["buyer"]["name"] == "Ada"
 
 
 async def test_buyer_is_frozen_at_the_first_invoice_and_erased_without_one(paid: PaidShop) -> None:
     store = paid.shop.store
-    unpaid, order = [await paid.placed(ship_to=ADDRESS) for _ in range(2)]
+    unpaid, order = [await paid.place_order(ship_to=ADDRESS) for _ in range(2)]
     path = f"/v1/orders/{order['id']}"
-    await paid.did(paid.buyer, f"{path}/ship-to", {**ADDRESS, "name": "Before"})
+    await paid.post_ok(paid.buyer, f"{path}/ship-to", {**ADDRESS, "name": "Before"})
     await record_payment(paid, order["id"])
-    await paid.did(paid.buyer, f"{path}/ship-to", {**ADDRESS, "name": "After"})
-    await paid.did(paid.buyer, f"/v1/orders/{unpaid['id']}/cancel", {"reason": "no"})
+    await paid.post_ok(paid.buyer, f"{path}/ship-to", {**ADDRESS, "name": "After"})
+    await paid.post_ok(paid.buyer, f"/v1/orders/{unpaid['id']}/cancel", {"reason": "no"})
     forget = jobs.put(Service.ORDERS, erasure.FORGET_CUSTOMER, str(paid.buyer.id), by_ms=now_ms())
     await run_job(store, forget, partial(erasure.forget_customer, store, OrderStore(store)))
     for record in [job for job in await all_jobs(store) if b"/forget-buyer/" in job.key]:
@@ -328,14 +330,14 @@ async def test_buyer_is_frozen_at_the_first_invoice_and_erased_without_one(paid:
 async def test_sale_stores_no_buyer_and_invoice_ignores_later_address_change(
     paid: PaidShop, ship_to: dict[str, str] | None
 ) -> None:
-    order = await paid.placed(ship_to=ship_to)
+    order = await paid.place_order(ship_to=ship_to)
     path = f"/v1/orders/{order['id']}"
     await record_payment(paid, order["id"])
     assert await issuing.issue_all(paid.shop.store)
     assert await paid.shop.store.get(buyer_key(order["id"])) is None
     invoice = await paid.get(f"{path}/documents/1", paid.staff)
     assert bool(invoice["buyer"]) == bool(ship_to)
-    await paid.did(paid.buyer, f"{path}/ship-to", {**ADDRESS, "name": "After"})
+    await paid.post_ok(paid.buyer, f"{path}/ship-to", {**ADDRESS, "name": "After"})
     assert await paid.get(f"{path}/documents/1", paid.staff) == invoice
 
 
@@ -370,10 +372,10 @@ async def test_guest_invoice_keeps_the_billing_address_after_erasure(paid: PaidS
         return bool((await paid.get(path, paid.staff))["state"] == state)
 
     await until(partial(has_state, "confirmed"), PATIENCE_S, "a paid order", poll_s=0.02)
-    await paid.did(paid.staff, f"{path}/cancel", {"reason": "no"})
+    await paid.post_ok(paid.staff, f"{path}/cancel", {"reason": "no"})
     await until(partial(has_state, "cancelled"), PATIENCE_S, "a cancelled order", poll_s=0.02)
     await paid.stop_workers()
-    await paid.did(paid.staff, f"{path}/erase-contact")
+    await paid.post_ok(paid.staff, f"{path}/erase-contact")
     assert await issuing.issue_all(paid.shop.store)
     invoice = await (await paid.shop.orders.get(f"{path}/documents/1", headers=guest)).json()
     record = await paid.shop.store.get(buyer_key(placed["order"]["id"]))

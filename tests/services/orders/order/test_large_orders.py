@@ -27,7 +27,7 @@ async def _delivered_order(shop: Shop, staff: Person, buyer: Person) -> tuple[st
     lines = [{"sku": sku, "quantity": 100} for sku in skus]
     parcel = {"lines": lines, "carrier": "Post", "tracking": "P"}
     for suffix, body in (("/shipments", parcel), ("/shipments/1/deliver", None)):
-        response = await shop.orders.post(path + suffix, json=body, headers=staff.once())
+        response = await shop.orders.post(path + suffix, json=body, headers=staff.command_headers())
         assert response.status < 300, await response.text()
     return path, [{"sku": sku, "quantity": 1} for sku in skus]
 
@@ -38,13 +38,15 @@ async def test_open_returns_per_order_are_limited(store: kvstore.Client) -> None
         path, lines = await _delivered_order(shop, staff, buyer)
         body = {"lines": lines, "reason": "😀" * 500}
         for _ in range(fulfilment_rules.OPEN_RETURNS_MAX):
-            response = await shop.orders.post(f"{path}/returns", json=body, headers=buyer.once())
+            response = await shop.orders.post(f"{path}/returns", json=body, headers=buyer.command_headers())
             assert response.status == 201, await response.text()
-        extra = await shop.orders.post(f"{path}/returns", json=body, headers=buyer.once())
+        extra = await shop.orders.post(f"{path}/returns", json=body, headers=buyer.command_headers())
         await problem(extra, 409, "order_state")
-        rejected = await shop.orders.post(f"{path}/returns/1/reject", json={"note": "no"}, headers=staff.once())
+        rejected = await shop.orders.post(
+            f"{path}/returns/1/reject", json={"note": "no"}, headers=staff.command_headers()
+        )
         assert rejected.status == 200
-        extra = await shop.orders.post(f"{path}/returns", json=body, headers=buyer.once())
+        extra = await shop.orders.post(f"{path}/returns", json=body, headers=buyer.command_headers())
         assert extra.status == 201
 
 
@@ -55,7 +57,7 @@ async def test_order_over_the_result_size_limit_can_be_read_and_updated(store: k
         path, lines = await _delivered_order(shop, staff, buyer)
         for _ in range(RETURN_COUNT):
             response = await shop.orders.post(
-                f"{path}/returns", json={"lines": lines, "reason": "r"}, headers=buyer.once()
+                f"{path}/returns", json={"lines": lines, "reason": "r"}, headers=buyer.command_headers()
             )
             assert response.status == 201
         order_id = int(path.rpartition("/")[2])
@@ -68,7 +70,9 @@ async def test_order_over_the_result_size_limit_can_be_read_and_updated(store: k
             await store.txn(success=[kvstore.Range(order_key(order_id)), kvstore.Range(b"orders/return/", b"return0")])
         returns = await shop.orders.get(f"{path}/returns", headers=buyer.headers)
         assert [return_["number"] for return_ in await returns.json()] == [1, 2, 3]
-        rejected = await shop.orders.post(f"{path}/returns/2/reject", json={"note": "no"}, headers=staff.once())
+        rejected = await shop.orders.post(
+            f"{path}/returns/2/reject", json={"note": "no"}, headers=staff.command_headers()
+        )
         assert (rejected.status, (await rejected.json())["state"]) == (200, "rejected")
 
 

@@ -62,13 +62,13 @@ async def test_largest_order_completes_with_maximum_shipments_and_returns(
     await stock_all(store, description="😀" * 2000)
     async with PaidShop(store, tmp_path) as paid:
         staff, buyer, client = paid.staff, paid.buyer, paid.shop.orders
-        too_large = await paid.say(
+        too_large = await paid.post(
             buyer, "/v1/orders", {"lines": [*lines_for_all_skus(1), {"sku": "cup", "quantity": 1}]}
         )
         assert f"send at most {LINES_MAX}" in (await problem(too_large, 422, "invalid_body"))["detail"]
 
         # The cart spells the SKUs in lower case. Ordering it needs an internal retry, because a price changes first.
-        cart = await paid.did(buyer, "/v1/carts")
+        cart = await paid.post_ok(buyer, "/v1/carts")
         lines = [{"sku": sku.lower(), "quantity": QUANTITY_MAX} for sku in SKUS]
         json_headers = {**buyer.headers, "Content-Type": "application/json"}
         body = json.dumps({"lines": lines}, ensure_ascii=False)
@@ -78,7 +78,7 @@ async def test_largest_order_completes_with_maximum_shipments_and_returns(
             {"lines": lines_for_all_skus(QUANTITY_MAX, name=LONGEST_ITEM_NAME), "ship_to": ADDRESS}, ensure_ascii=False
         )
         response = await client.post(
-            "/v1/orders", data=body, headers={**buyer.once(), "Content-Type": "application/json"}
+            "/v1/orders", data=body, headers={**buyer.command_headers(), "Content-Type": "application/json"}
         )
         assert response.status == 201, await response.text()
         order = await response.json()
@@ -89,17 +89,17 @@ async def test_largest_order_completes_with_maximum_shipments_and_returns(
             replace(to_input(before.product), variants=(VariantInput(SKUS[-1], 1_000_001),)), before, None
         )
         with_payment = {"cart_id": cart["id"], "ship_to": ADDRESS, "payment": {"token": "tok_ok"}}
-        cart_order = await paid.did(buyer, "/v1/orders", with_payment)
+        cart_order = await paid.post_ok(buyer, "/v1/orders", with_payment)
         assert cart_order["total"] == order["total"] + QUANTITY_MAX
-        await paid.paid(order)
+        await paid.pay(order)
         for placed in (order, cart_order):
-            await paid.becomes(placed, state="confirmed")
+            await paid.wait_for_order(placed, state="confirmed")
         monkeypatch.setattr(search, "_LINES_SHOWN_MAX", LINES_MAX)  # each of these orders fills a page
         first = await paid.get("/v1/orders")
         second = await paid.get(f"/v1/orders?starting_after={first['next_cursor']}")
         assert [[row["id"] for row in page["data"]] for page in (first, second)] == [[cart_order["id"]], [order["id"]]]
-        await paid.did(buyer, f"/v1/orders/{cart_order['id']}/cancel", {"reason": LONGEST_REASON})
-        await paid.becomes(cart_order, state="cancelled")
+        await paid.post_ok(buyer, f"/v1/orders/{cart_order['id']}/cancel", {"reason": LONGEST_REASON})
+        await paid.wait_for_order(cart_order, state="cancelled")
 
         # For speed, create all but the last shipment and return by applying the rules directly.
         for rule, count in ((_add_shipment, SHIPMENTS_MAX), (_add_return, RETURNS_MAX)):
@@ -108,8 +108,8 @@ async def test_largest_order_completes_with_maximum_shipments_and_returns(
         path = f"/v1/orders/{order['id']}"
         parcel = {"lines": lines_for_all_skus(40_000), "carrier": LONGEST_NAME, "tracking": LONGEST_NAME}
         last = f"{path}/shipments/{SHIPMENTS_MAX}"
-        await paid.did(staff, f"{path}/shipments", parcel)
-        await paid.did(staff, f"{last}/lose", {"lines": lines_for_all_skus(10_000), "reason": LONGEST_REASON})
+        await paid.post_ok(staff, f"{path}/shipments", parcel)
+        await paid.post_ok(staff, f"{last}/lose", {"lines": lines_for_all_skus(10_000), "reason": LONGEST_REASON})
         full_order = await OrderStore(store).read(order["id"])
         assert full_order is not None
         draft = Draft(full_order, 0)  # receiving a return and delivering this parcel do not fit in one transaction
@@ -118,24 +118,26 @@ async def test_largest_order_completes_with_maximum_shipments_and_returns(
         )
         with pytest.raises(Problem, match=f"mark shipment {SHIPMENTS_MAX} as delivered first"):
             rules.receive_return(draft, RETURNS_MAX, None, (), None, LONGEST_REASON)
-        await paid.did(staff, f"{last}/take-back", {"restocked": lines_for_all_skus(20_000), "reason": LONGEST_REASON})
+        await paid.post_ok(
+            staff, f"{last}/take-back", {"restocked": lines_for_all_skus(20_000), "reason": LONGEST_REASON}
+        )
         last = f"{path}/returns/{RETURNS_MAX}"
-        await paid.did(buyer, f"{path}/returns", {"lines": lines_for_all_skus(1000), "reason": LONGEST_REASON})
-        await paid.did(staff, f"{last}/approve", {"note": LONGEST_REASON})
-        await paid.did(
+        await paid.post_ok(buyer, f"{path}/returns", {"lines": lines_for_all_skus(1000), "reason": LONGEST_REASON})
+        await paid.post_ok(staff, f"{last}/approve", {"note": LONGEST_REASON})
+        await paid.post_ok(
             staff,
             f"{last}/receive",
             {"received": lines_for_all_skus(1000), "restocked": lines_for_all_skus(1000), "note": LONGEST_REASON},
         )
-        await paid.becomes(order, payment_status="partially_refunded")
+        await paid.wait_for_order(order, payment_status="partially_refunded")
         assert len((await paid.get(f"{path}/overview", staff))["returns"]) == RETURNS_MAX
         await run_erasure(paid)
-        await paid.did(
+        await paid.post_ok(
             staff,
             f"{path}/cancel-lines",
             {"lines": lines_for_all_skus(QUANTITY_MAX - 30_000), "reason": LONGEST_REASON},
         )
-        await paid.becomes(order, state="completed")
+        await paid.wait_for_order(order, state="completed")
         assert (await paid.get(f"{path}/details", staff))["ship_to"] is None
         report = await audit(store, paid.books)
         assert report.is_clean, report

@@ -18,11 +18,13 @@ CUPS = {"lines": [{"sku": "cup", "quantity": 2}]}
 async def test_retry_replays_the_original_response_after_the_order_changes(shop: Shop, price: int) -> None:
     buyer = await shop.customer()
     await shop.stock(await shop.staff(), "cup", 100, price=price)
-    headers = buyer.once()
+    headers = buyer.command_headers()
     first = await shop.orders.post("/v1/orders", json=CUPS, headers=headers)
     path, key = first.headers["Location"], order_key((await first.json())["id"])
     assert await (await shop.orders.get(path, headers=buyer.headers)).read() == await first.read()
-    assert (await shop.orders.post(f"{path}/cancel", json={"reason": "no"}, headers=buyer.once())).status == 200
+    assert (
+        await shop.orders.post(f"{path}/cancel", json={"reason": "no"}, headers=buyer.command_headers())
+    ).status == 200
     (record,) = (await shop.store.range(key)).records
     await shop.store.put(key, encode(msgspec.structs.replace(decode_order(record.value), expires_ms=1)))
     retry = await shop.orders.post("/v1/orders", json=CUPS, headers=headers)
@@ -30,11 +32,11 @@ async def test_retry_replays_the_original_response_after_the_order_changes(shop:
 
 
 async def test_first_event_is_listed_and_streamed_exactly_once(paid: PaidShop) -> None:
-    order = await paid.placed()
+    order = await paid.place_order()
     path = f"/v1/orders/{order['id']}"
     (first,) = (await paid.get(f"{path}/events"))["data"]
     assert first == {"seq": 1, "type": "order.pending_payment", "at": order["created_at"], "data": {}, "actor": None}
-    await paid.shop.orders.post(f"{path}/cancel", json={"reason": "no"}, headers=paid.buyer.once())
+    await paid.shop.orders.post(f"{path}/cancel", json={"reason": "no"}, headers=paid.buyer.command_headers())
     for limit in (1, 2, 3):
         pages = [await paid.get(f"{path}/events?limit={limit}")]
         while pages[-1]["has_more"]:
@@ -50,7 +52,7 @@ async def test_first_event_is_listed_and_streamed_exactly_once(paid: PaidShop) -
 
 async def test_new_order_stays_within_its_storage_budget(paid: PaidShop) -> None:
     """Check the size per node that docs/store/performance.md quotes."""
-    order = await paid.placed()
+    order = await paid.place_order()
     (placed,) = (await paid.shop.store.range(order_key(order["id"]))).records
     written = [record async for record in paid.shop.store.scan(b"", b"") if record.mod_revision == placed.mod_revision]
     size_bytes = sum(len(record.key) + len(record.value) for record in written)
@@ -67,12 +69,14 @@ async def test_completed_order_stays_within_its_storage_budget(paid: PaidShop) -
     """Check the size that docs/store/performance.md quotes, excluding records that expire."""
 
     async def size_after_an_order() -> int:
-        order = await paid.placed({"cup": 2})
-        await paid.paid(order)
-        await paid.becomes(order, payment_status="paid")
-        await paid.did(paid.staff, f"/v1/orders/{order['id']}/shipments", CUPS | {"carrier": "Post", "tracking": "1"})
-        await paid.did(paid.staff, f"/v1/orders/{order['id']}/shipments/1/deliver")
-        await paid.becomes(order, state="completed")
+        order = await paid.place_order({"cup": 2})
+        await paid.pay(order)
+        await paid.wait_for_order(order, payment_status="paid")
+        await paid.post_ok(
+            paid.staff, f"/v1/orders/{order['id']}/shipments", CUPS | {"carrier": "Post", "tracking": "1"}
+        )
+        await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/shipments/1/deliver")
+        await paid.wait_for_order(order, state="completed")
         records = [
             record async for record in paid.shop.store.scan(b"", b"") if not record.key.startswith(EVENT_LOG.prefix)
         ]

@@ -19,7 +19,7 @@ from tests.support.shop.shop import problem
 
 
 async def _assert_paid_once(paid: PaidShop, order: dict[str, Any]) -> None:
-    await paid.becomes(order, state="confirmed", payment_status="paid", captured=2500, refunded=0)
+    await paid.wait_for_order(order, state="confirmed", payment_status="paid", captured=2500, refunded=0)
 
     async def holds_are_released() -> bool:
         return all(charge.captured or charge.is_voided or not charge.authorised for charge in await paid.charges())
@@ -31,8 +31,8 @@ async def _assert_paid_once(paid: PaidShop, order: dict[str, Any]) -> None:
 
 
 async def _start_bank_challenge(paid: PaidShop, order: dict[str, Any]) -> dict[str, Any]:
-    await paid.paid(order, "tok_requires_action")
-    return await paid.payment_becomes(order, "requires_action")
+    await paid.pay(order, "tok_requires_action")
+    return await paid.wait_for_payment(order, "requires_action")
 
 
 async def _approve(paid: PaidShop, payment: dict[str, Any]) -> None:
@@ -43,19 +43,19 @@ async def _approve(paid: PaidShop, payment: dict[str, Any]) -> None:
 
 
 async def test_another_card_can_be_used_after_abandoning_bank_challenge(paid: PaidShop) -> None:
-    order = await paid.placed()
+    order = await paid.place_order()
     await _start_bank_challenge(paid, order)
-    second = await paid.paid(order)
+    second = await paid.pay(order)
     assert (second["attempt"], second["state"]) == (2, "created")
     await _assert_paid_once(paid, order)
     assert (await paid.get(f"/v1/orders/{order['id']}/payments/1"))["state"] == "voided"
 
 
 async def test_last_of_several_cards_is_charged(paid: PaidShop) -> None:
-    order = await paid.placed()
+    order = await paid.place_order()
     await _start_bank_challenge(paid, order)
     for token in ("tok_requires_action", "tok_ok"):
-        await paid.paid(order, token)
+        await paid.pay(order, token)
     await _assert_paid_once(paid, order)
     payments = await paid.get(f"/v1/orders/{order['id']}/payments")
     assert [payment["state"] for payment in payments][-1] == "captured"
@@ -65,18 +65,18 @@ async def test_last_of_several_cards_is_charged(paid: PaidShop) -> None:
     "token", ["tok_pending", "tok_timeout_after", "tok_timeout_before", "tok_acts_late", "tok_error_after", "tok_slow"]
 )
 async def test_new_card_supersedes_payment_in_progress(paid: PaidShop, token: str) -> None:
-    order = await paid.placed()
-    await paid.paid(order, token)
-    response = await paid.say(paid.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"})
+    order = await paid.place_order()
+    await paid.pay(order, token)
+    response = await paid.post(paid.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"})
     assert response.status in (201, 409), await response.text()  # 409 if the first payment won the race
     await _assert_paid_once(paid, order)
 
 
 async def test_double_submission_charges_once(paid: PaidShop) -> None:
-    order = await paid.placed()
+    order = await paid.place_order()
     await paid.stop_workers()
-    await paid.paid(order)
-    duplicate = await paid.say(paid.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"})
+    await paid.pay(order)
+    duplicate = await paid.post(paid.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"})
     await problem(duplicate, 409, "payment_in_progress")
     paid._worker_tasks = [paid.start_worker()]
     await _assert_paid_once(paid, order)
@@ -84,26 +84,26 @@ async def test_double_submission_charges_once(paid: PaidShop) -> None:
 
 async def test_bank_approval_racing_with_another_card_charges_once(paid: PaidShop) -> None:
     for _ in range(5):
-        order = await paid.placed({"cup": 1})
+        order = await paid.place_order({"cup": 1})
         payment = await _start_bank_challenge(paid, order)
         response, _ = await asyncio.gather(
-            paid.say(paid.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"}), _approve(paid, payment)
+            paid.post(paid.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"}), _approve(paid, payment)
         )
         assert response.status in (201, 409), await response.text()
-        await paid.becomes(order, state="confirmed", payment_status="paid", captured=1250, refunded=0)
+        await paid.wait_for_order(order, state="confirmed", payment_status="paid", captured=1250, refunded=0)
     assert sum(charge.captured for charge in await paid.charges()) == 5 * 1250
     report = await audit(paid.shop.store, paid.books)
     assert report.is_clean, report.violations
 
 
 async def test_second_card_is_not_charged_if_first_was_captured(paid: PaidShop) -> None:
-    order = await paid.placed()
+    order = await paid.place_order()
     payment = await _start_bank_challenge(paid, order)
     await paid.stop_workers()
     await _approve(paid, payment)
     (charge,) = await paid.charges()
     assert charge.captured == 2500
-    await paid.paid(order)
+    await paid.pay(order)
     paid._worker_tasks = [paid.start_worker()]
     await _assert_paid_once(paid, order)
     first, second = await paid.get(f"/v1/orders/{order['id']}/payments")
@@ -125,9 +125,9 @@ async def test_second_card_waits_until_first_payment_is_resolved(paid: PaidShop)
     async with aiohttp.ClientSession() as session:
         paid.provider = _VoidRejectingProvider(session, str(paid.psp.make_url("")), API_KEY, [WEBHOOK_SECRET])
         paid._worker_tasks = [paid.start_worker()]
-        order = await paid.placed()
+        order = await paid.place_order()
         payment = await _start_bank_challenge(paid, order)
-        await paid.paid(order)
+        await paid.pay(order)
 
         async def has_dead_letter() -> bool:
             return bool((await paid.get("/v1/parked-jobs", paid.staff))["data"])
@@ -137,16 +137,16 @@ async def test_second_card_waits_until_first_payment_is_resolved(paid: PaidShop)
         assert (job["code"], job["subject"]) == ("void_refused", f"{order['id']}-1")
         assert (await paid.get(f"/v1/orders/{order['id']}/payments/2"))["state"] == "created"
         await _approve(paid, payment)
-        await paid.did(paid.staff, f"/v1/parked-jobs/payment/{order['id']}-1/retry")
+        await paid.post_ok(paid.staff, f"/v1/parked-jobs/payment/{order['id']}-1/retry")
         await _assert_paid_once(paid, order)
         await paid.stop_workers()
 
 
 async def test_cancelling_an_order_also_ends_its_queued_payment(paid: PaidShop) -> None:
-    order = await paid.placed()
+    order = await paid.place_order()
     await _start_bank_challenge(paid, order)
-    await paid.paid(order)
-    await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
-    await paid.becomes(order, state="cancelled")
+    await paid.pay(order)
+    await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
+    await paid.wait_for_order(order, state="cancelled")
     assert all(charge.captured == charge.refunded for charge in await paid.charges())
     assert await paid.stock_levels("cup") == (10, 0, 0)

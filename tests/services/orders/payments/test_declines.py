@@ -96,6 +96,6 @@ async def test_declines_from_many_addresses_raise_an_alert(store: kvstore.Client
         body = {"lines": [{"sku": "cup", "quantity": 1}], "payment": {"token": "tok_declined"}}
         for number in range(5):
             assert not await has_alert()
-            headers = (await paid.shop.customer()).once() | {"X-Forwarded-For": f"203.0.113.{number}"}
+            headers = (await paid.shop.customer()).command_headers() | {"X-Forwarded-For": f"203.0.113.{number}"}
             assert (await paid.shop.orders.post("/v1/orders?wait=10", json=body, headers=headers)).status == 201
         await until(has_alert, PATIENCE_S, "the alert", poll_s=0.02)

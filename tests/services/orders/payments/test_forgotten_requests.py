@@ -29,15 +29,15 @@ async def test_refund_lost_in_restore_is_neither_misattributed_nor_repeated(
 ) -> None:
     async with fake_stripe() as fake, PaidShop(store, tmp_path, extra_providers=[fake.provider]) as paid:
         await paid.shop.stock(paid.staff, "cup", 10, price=1000)
-        order = await paid.placed()
+        order = await paid.place_order()
         path, provider = f"/v1/orders/{order['id']}", fake.provider() if name == "stripe" else paid.books
         if name == "stripe":
-            await paid.did(paid.buyer, f"{path}/payments", {"provider": name, "return_url": RETURN_URL})
-            await fake.pay((await paid.payment_becomes(order, "requires_action"))["action_url"])
-            await paid.did(paid.buyer, f"{path}/payments/1/complete")
+            await paid.post_ok(paid.buyer, f"{path}/payments", {"provider": name, "return_url": RETURN_URL})
+            await fake.pay((await paid.wait_for_payment(order, "requires_action"))["action_url"])
+            await paid.post_ok(paid.buyer, f"{path}/payments/1/complete")
         else:
-            await paid.paid(order)
-        await paid.becomes(order, payment_status="paid")
+            await paid.pay(order)
+        await paid.wait_for_order(order, payment_status="paid")
         await paid.stop_workers()
         charge = (await provider.charges())[0].charge.id
         await provider.refund(Refund(key=f"{order['id']}:1:refund", amount=300, currency="EUR", charge=charge))
@@ -47,9 +47,9 @@ async def test_refund_lost_in_restore_is_neither_misattributed_nor_repeated(
             async with paid.session.post(paid.psp.make_url("/control/forget-keys"), headers=headers) as response:
                 assert response.ok
 
-        await paid.did(paid.staff, f"{path}/refunds", {"amount": amount, "reason": "after the restore"})
+        await paid.post_ok(paid.staff, f"{path}/refunds", {"amount": amount, "reason": "after the restore"})
         paid.start_workers(1)
-        await paid.becomes(order, refunded=300)
+        await paid.wait_for_order(order, refunded=300)
         refunds = [
             (refund["amount"], refund["state"], refund["failure"]) for refund in await paid.get(f"{path}/refunds")
         ]
@@ -60,16 +60,16 @@ async def test_refund_lost_in_restore_is_neither_misattributed_nor_repeated(
         follow_up = (
             ("grants/1/pay", {"via": "provider"}) if rejected else ("refunds", {"amount": 200, "reason": "more"})
         )
-        await paid.did(paid.staff, f"{path}/{follow_up[0]}", follow_up[1])
-        await paid.becomes(order, refunded=500)
+        await paid.post_ok(paid.staff, f"{path}/{follow_up[0]}", follow_up[1])
+        await paid.wait_for_order(order, refunded=500)
         assert (await provider.charges())[0].charge.refunded == 500
 
 
 async def test_capture_lost_in_restore_is_recorded_with_its_original_amount(paid: PaidShop) -> None:
-    order = await paid.placed()
-    await paid.paid(order, capture="manual")
-    await paid.becomes(order, payment_status="authorised")
+    order = await paid.place_order()
+    await paid.pay(order, capture="manual")
+    await paid.wait_for_order(order, payment_status="authorised")
     (charge,) = await paid.charges()
     await paid.books.capture(Capture(key=f"{order['id']}:1:capture", amount=600, currency="EUR", charge=charge.id))
-    await paid.did(paid.staff, f"/v1/orders/{order['id']}/payments/1/capture", {})
-    await paid.becomes(order, captured=600)
+    await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/payments/1/capture", {})
+    await paid.wait_for_order(order, captured=600)

@@ -47,23 +47,23 @@ async def coupon_uses(paid: PaidShop) -> int:
 
 async def place_order(paid: PaidShop, **fields: Any) -> Body:
     goods = {} if "cart_id" in fields else {"lines": PARCEL["lines"]}
-    return await paid.did(paid.buyer, "/v1/orders", {**goods, "ship_to": ADDRESS, **fields})
+    return await paid.post_ok(paid.buyer, "/v1/orders", {**goods, "ship_to": ADDRESS, **fields})
 
 
 async def ended_order(paid: PaidShop, how: str = "expired", **fields: Any) -> Body:
     """Place a bank transfer order and end it. `how` is "expired", or who cancels it: "staff" or "buyer"."""
     order = await place_order(paid, payment={"provider": "bank_transfer"}, **fields)
-    await paid.payment_becomes(order, "requires_action")
+    await paid.wait_for_payment(order, "requires_action")
     if how == "expired":
         await paid.expire_payment_deadline(order)
     else:
-        await paid.did(getattr(paid, how), path(order, "/cancel"), {"reason": "not paid"})
-    return await paid.becomes(order, state="expired" if how == "expired" else "cancelled")
+        await paid.post_ok(getattr(paid, how), path(order, "/cancel"), {"reason": "not paid"})
+    return await paid.wait_for_order(order, state="expired" if how == "expired" else "cancelled")
 
 
 async def accept(paid: PaidShop, order: Body) -> ClientResponse:
     body = {"amount": order["total"], "reference": "statement 9"}
-    return await paid.say(paid.staff, path(order, "/payments/1/accept-late"), body)
+    return await paid.post(paid.staff, path(order, "/payments/1/accept-late"), body)
 
 
 @pytest.mark.parametrize("how", ["expired", "staff"])
@@ -75,7 +75,7 @@ async def test_accepting_late_transfer_confirms_the_order(paid: PaidShop, how: s
     actions = (await paid.get(path(order, "/overview"), paid.staff))["actions"]
     assert {"name": "accept_late", "number": 1, "amount": 1800} in actions
     assert (await accept(paid, order)).status == 200
-    await paid.becomes(order, state="confirmed", payment_status="paid", cancel_reason=None)
+    await paid.wait_for_order(order, state="confirmed", payment_status="paid", cancel_reason=None)
     await wait_for_attention(paid, order)
     assert (await paid.stock_levels("cup"), await coupon_uses(paid)) == ((98, 0, 2), 1)
     await problem(await accept(paid, order), 409, "order_state")
@@ -84,9 +84,9 @@ async def test_accepting_late_transfer_confirms_the_order(paid: PaidShop, how: s
     period = f"placed_from={timestamp(now_ms() - 600_000)}&placed_to={timestamp(now_ms() + 600_000)}"
     (totals,) = (await paid.get(f"/v1/order-statistics?{period}", paid.staff))["intervals"]
     assert (totals["paid"], totals["lost"], totals["revenue"]) == (1, 0, {"EUR": 1800})
-    await paid.did(paid.buyer, path(order, "/cancel"), {"reason": "too late now"})
-    await paid.did(paid.staff, path(order, "/grants/1/pay"), {"via": "outside", "note": "by transfer"})
-    await paid.becomes(order, state="cancelled")
+    await paid.post_ok(paid.buyer, path(order, "/cancel"), {"reason": "too late now"})
+    await paid.post_ok(paid.staff, path(order, "/grants/1/pay"), {"via": "outside", "note": "by transfer"})
+    await paid.wait_for_order(order, state="cancelled")
     assert await coupon_uses(paid) == 1
 
 
@@ -96,10 +96,10 @@ async def test_late_transfer_is_rejected_if_stock_or_coupon_ran_out(paid: PaidSh
     await problem(await accept(paid, order), 409, "coupon_used_up")
     await set_coupon(paid, limit=2)
     for delta in (-97, 1):
-        await paid.did(paid.staff, "/v1/products/cup/stock", {"delta": delta, "reason": "counted"})
+        await paid.post_ok(paid.staff, "/v1/products/cup/stock", {"delta": delta, "reason": "counted"})
         if delta < 0:
             await problem(await accept(paid, order), 409, "insufficient_stock")
-            assert (await paid.becomes(order, state="expired"))["captured"] == 0
+            assert (await paid.wait_for_order(order, state="expired"))["captured"] == 0
     assert (await accept(paid, order)).status == 200
     assert await paid.stock_levels("cup") == (0, 2, 2)
 
@@ -113,7 +113,7 @@ async def test_late_transfer_is_rejected_if_customer_cancelled_or_was_erased(pai
 
 async def test_reopened_order_of_blocked_customer_is_put_on_hold(paid: PaidShop) -> None:
     order = await ended_order(paid, contact={"email": paid.buyer.email})
-    await paid.did(await paid.shop.admin(), path(order, "/block-email"))
+    await paid.post_ok(await paid.shop.admin(), path(order, "/block-email"))
     assert (await accept(paid, order)).status == 200
     await wait_for_attention(paid, order, "customer_blocked")
 
@@ -127,7 +127,7 @@ async def test_reopened_order_of_blocked_account_is_held_regardless_of_contact(p
 
 
 async def test_late_transfer_is_accepted_even_if_cart_was_reordered(paid: PaidShop) -> None:
-    cart = await paid.did(paid.buyer, "/v1/carts")
+    cart = await paid.post_ok(paid.buyer, "/v1/carts")
     line, headers = f"/v1/carts/{cart['id']}/lines/cup", paid.buyer.headers
     assert (await paid.shop.orders.put(line, json={"quantity": 2}, headers=headers)).ok
     order = await ended_order(paid, cart_id=cart["id"])
@@ -141,7 +141,7 @@ async def test_coupon_of_paid_order_is_released_only_if_staff_cancel(
     paid: PaidShop, actor: str, expected_uses: int
 ) -> None:
     order = await place_order(paid, coupon="TEN", payment={"token": "tok_ok"})
-    await paid.becomes(order, payment_status="paid")
-    await paid.did(getattr(paid, actor), path(order, "/cancel"), {"reason": "x"})
-    await paid.becomes(order, state="cancelled")
+    await paid.wait_for_order(order, payment_status="paid")
+    await paid.post_ok(getattr(paid, actor), path(order, "/cancel"), {"reason": "x"})
+    await paid.wait_for_order(order, state="cancelled")
     assert await coupon_uses(paid) == expected_uses

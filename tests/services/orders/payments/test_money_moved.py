@@ -49,9 +49,9 @@ async def _assert_audit_clean(paid: PaidShop) -> None:
 
 
 async def _paid_order(paid: PaidShop, token: str = "tok_ok", **options: str) -> dict[str, Any]:
-    order = await paid.placed()
-    await paid.paid(order, token, **options)
-    return await paid.becomes(order, payment_status="authorised" if options else "paid")
+    order = await paid.place_order()
+    await paid.pay(order, token, **options)
+    return await paid.wait_for_order(order, payment_status="authorised" if options else "paid")
 
 
 @pytest.mark.parametrize("amount", [2500, 700])
@@ -60,12 +60,12 @@ async def test_refund_at_provider_is_recorded_and_puts_order_on_hold(paid: PaidS
     path = f"/v1/orders/{order['id']}"
     await _act_at_provider(paid, "refunds", {"amount": amount, "currency": "EUR"})
     await _wait_for_attention(paid, order, "refunded_at_provider")
-    await problem(await paid.say(paid.staff, f"{path}/shipments", SHIPMENT), 409, "order_held")
+    await problem(await paid.post(paid.staff, f"{path}/shipments", SHIPMENT), 409, "order_held")
     (refund,) = await paid.get(f"{path}/refunds")
     assert (refund["state"], refund["amount"], refund["origin"]) == ("succeeded", amount, "provider")
     await _assert_audit_clean(paid)
-    await paid.did(paid.staff, f"{path}/release")
-    response = await paid.say(paid.staff, f"{path}/shipments", SHIPMENT)
+    await paid.post_ok(paid.staff, f"{path}/release")
+    response = await paid.post(paid.staff, f"{path}/shipments", SHIPMENT)
     assert response.status == (409 if amount == 2500 else 201), await response.text()
 
 
@@ -75,22 +75,22 @@ async def test_refund_that_fails_after_succeeding_is_owed_again(
 ) -> None:
     order = await _paid_order(paid)
     path = f"/v1/orders/{order['id']}"
-    await paid.did(paid.buyer, f"{path}/cancel", {"reason": "no"})
-    await paid.becomes(order, state="cancelled")
+    await paid.post_ok(paid.buyer, f"{path}/cancel", {"reason": "no"})
+    await paid.wait_for_order(order, state="cancelled")
     if not with_webhook:
         monkeypatch.setattr(Webhooks, "deliver", lambda *_: None)
     await paid.fail_refund()
     if not with_webhook:  # queue the same job that reconciliation would
-        await paid.did(paid.buyer, f"{path}/payments/1/complete")
+        await paid.post_ok(paid.buyer, f"{path}/payments/1/complete")
     await _wait_for_attention(paid, order, "refund_failed")
     overview = await paid.get(f"{path}/overview")
     assert (overview["order"]["refunded"], overview["balance"]["owed"]) == (0, 2500)
     await _assert_audit_clean(paid)
-    await paid.did(paid.staff, f"{path}/grants/1/pay", {"via": "provider"})
+    await paid.post_ok(paid.staff, f"{path}/grants/1/pay", {"via": "provider"})
     await problem(
-        await paid.say(paid.staff, f"{path}/grants/1/pay", {"via": "outside", "note": "cash"}), 409, "order_state"
+        await paid.post(paid.staff, f"{path}/grants/1/pay", {"via": "outside", "note": "cash"}), 409, "order_state"
     )
-    await paid.becomes(order, refunded=2500)
+    await paid.wait_for_order(order, refunded=2500)
     await _assert_audit_clean(paid)
 
 
@@ -98,8 +98,8 @@ async def test_order_refunded_at_provider_can_be_cancelled(paid: PaidShop) -> No
     order = await _paid_order(paid)
     await _act_at_provider(paid, "refunds", {"amount": 700, "currency": "EUR"})
     await _wait_for_attention(paid, order, "refunded_at_provider")
-    await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
-    await paid.becomes(order, state="cancelled", refunded=2500)
+    await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
+    await paid.wait_for_order(order, state="cancelled", refunded=2500)
     (charge,) = await paid.charges()
     assert charge.refunded == 2500
     await _assert_audit_clean(paid)
@@ -110,13 +110,13 @@ async def test_refund_at_provider_counts_towards_cancellation_refund(paid: PaidS
     """The charge is fully or partly refunded at the provider before the worker sends the shop's own refund."""
     order = await _paid_order(paid)
     await paid.stop_workers()
-    await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
+    await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
     await _act_at_provider(paid, "refunds", {"amount": amount, "currency": "EUR"})
     paid._worker_tasks = [paid.start_worker()]
     if amount < 2500:  # the provider rejected the full refund, so staff retry for the remainder
         await _wait_for_attention(paid, order, "refunded_at_provider")
-        await paid.did(paid.staff, f"/v1/orders/{order['id']}/grants/1/pay", {"via": "provider"})
-    await paid.becomes(order, state="cancelled", refunded=2500)
+        await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/grants/1/pay", {"via": "provider"})
+    await paid.wait_for_order(order, state="cancelled", refunded=2500)
     await _assert_audit_clean(paid)
 
 
@@ -126,19 +126,19 @@ async def test_chargeback_and_its_outcome_are_recorded(paid: PaidShop, is_won: b
     path = f"/v1/orders/{order['id']}"
     await _act_at_provider(paid, "chargeback", api="control")
     await _wait_for_attention(paid, order, "charged_back")
-    await problem(await paid.say(paid.staff, f"{path}/shipments", SHIPMENT), 409, "order_held")
+    await problem(await paid.post(paid.staff, f"{path}/shipments", SHIPMENT), 409, "order_held")
     await _assert_audit_clean(paid)
     await _act_at_provider(paid, "chargeback/end", {"won": is_won}, api="control")
     if is_won:
         await _wait_for_attention(paid, order, "dispute_won")
-        await paid.did(paid.staff, f"{path}/release")
-        await paid.did(paid.staff, f"{path}/shipments", SHIPMENT)
+        await paid.post_ok(paid.staff, f"{path}/release")
+        await paid.post_ok(paid.staff, f"{path}/shipments", SHIPMENT)
     else:
         await _wait_for_attention(paid, order, "dispute_lost")
-        await paid.did(paid.staff, f"{path}/release")
-        await problem(await paid.say(paid.staff, f"{path}/shipments", SHIPMENT), 409, "not_paid")
-        await paid.did(paid.staff, f"{path}/cancel", {"reason": "charged back"})
-        await paid.becomes(order, state="cancelled")
+        await paid.post_ok(paid.staff, f"{path}/release")
+        await problem(await paid.post(paid.staff, f"{path}/shipments", SHIPMENT), 409, "not_paid")
+        await paid.post_ok(paid.staff, f"{path}/cancel", {"reason": "charged back"})
+        await paid.wait_for_order(order, state="cancelled")
     await _assert_audit_clean(paid)
 
 
@@ -146,11 +146,11 @@ async def test_chargeback_won_after_cancellation_is_refunded_to_customer(paid: P
     order = await _paid_order(paid)
     await _act_at_provider(paid, "chargeback", api="control")
     await _wait_for_attention(paid, order, "charged_back")
-    await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
-    await paid.becomes(order, state="cancelled")
+    await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
+    await paid.wait_for_order(order, state="cancelled")
     await _act_at_provider(paid, "chargeback/end", {"won": True}, api="control")
     await _wait_for_attention(paid, order, "dispute_won")
-    await paid.becomes(order, refunded=2500)
+    await paid.wait_for_order(order, refunded=2500)
     (charge,) = await paid.charges()
     assert (charge.refunded, charge.charged_back) == (2500, 0)
     await _assert_audit_clean(paid)
@@ -159,10 +159,10 @@ async def test_chargeback_won_after_cancellation_is_refunded_to_customer(paid: P
 async def test_auditor_accepts_chargeback_after_refund_by_transfer(paid: PaidShop) -> None:
     order = await _paid_order(paid, "tok_refund_fails")
     path = f"/v1/orders/{order['id']}"
-    await paid.did(paid.buyer, f"{path}/cancel", {"reason": "no"})
+    await paid.post_ok(paid.buyer, f"{path}/cancel", {"reason": "no"})
     await _wait_for_attention(paid, order, "refund_failed")
-    await paid.did(paid.staff, f"{path}/grants/1/pay", {"via": "outside", "note": "by transfer"})
-    await paid.becomes(order, state="cancelled")
+    await paid.post_ok(paid.staff, f"{path}/grants/1/pay", {"via": "outside", "note": "by transfer"})
+    await paid.wait_for_order(order, state="cancelled")
     await _act_at_provider(paid, "chargeback", api="control")
     await _wait_for_attention(paid, order, "given_twice")
     await _assert_audit_clean(paid)
@@ -174,22 +174,22 @@ async def test_auditor_accepts_chargeback_after_refund_by_transfer(paid: PaidSho
 async def test_full_chargeback_after_refund_is_flagged_as_double_repayment(paid: PaidShop) -> None:
     """Regression test: such a charge used to be rejected as inconsistent, so it was never reported."""
     order = await _paid_order(paid)
-    await paid.did(paid.staff, f"/v1/orders/{order['id']}/refunds", {"reason": "broken", "amount": 700})
-    await paid.becomes(order, refunded=700, payment_status="partially_refunded")
+    await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/refunds", {"reason": "broken", "amount": 700})
+    await paid.wait_for_order(order, refunded=700, payment_status="partially_refunded")
     await _act_at_provider(paid, "chargeback", {"amount": 2500}, api="control")
     await _wait_for_attention(paid, order, "given_twice")
-    await paid.becomes(order, refunded=700)
+    await paid.wait_for_order(order, refunded=700)
     await _assert_audit_clean(paid)
     await _act_at_provider(paid, "chargeback/end", {"won": True}, api="control")
     await _wait_for_attention(paid, order, "dispute_won")
-    await paid.becomes(order, refunded=700)
+    await paid.wait_for_order(order, refunded=700)
     await _assert_audit_clean(paid)
 
 
 async def test_capture_at_provider_is_recorded(paid: PaidShop) -> None:
     order = await _paid_order(paid, capture="manual")
     await _act_at_provider(paid, "captures", {"amount": 1000, "currency": "EUR"})
-    await paid.becomes(order, payment_status="partially_paid", captured=1000)
+    await paid.wait_for_order(order, payment_status="partially_paid", captured=1000)
     await _assert_audit_clean(paid)
 
 
@@ -204,19 +204,19 @@ async def test_customer_can_pay_again_after_hold_is_lost(paid: PaidShop, scenari
     else:
         await paid.stop_workers()
         await _act_at_provider(paid, "lapse", api="control")
-        await paid.did(paid.staff, f"{path}/payments/1/capture", {})
+        await paid.post_ok(paid.staff, f"{path}/payments/1/capture", {})
         paid._worker_tasks = [paid.start_worker()]
-    reopened = await paid.becomes(order, state="pending_payment", payment_status="none")
+    reopened = await paid.wait_for_order(order, state="pending_payment", payment_status="none")
     assert reopened["expires_at"] > order["created_at"]
     await _wait_for_attention(paid, order, "hold_lost")
     assert await paid.stock_levels("cup") == (8, 2, 0)
     first = await paid.get(f"{path}/payments/1")
     assert (first["state"], first["failure"]) == ("voided", "hold_lost")
     await _assert_audit_clean(paid)
-    await paid.paid(order)
-    await paid.becomes(order, state="confirmed", payment_status="paid")
+    await paid.pay(order)
+    await paid.wait_for_order(order, state="confirmed", payment_status="paid")
     assert await paid.stock_levels("cup") == (8, 0, 2)
-    await paid.did(paid.staff, f"{path}/shipments", SHIPMENT)
+    await paid.post_ok(paid.staff, f"{path}/shipments", SHIPMENT)
     await _assert_audit_clean(paid)
 
 
@@ -237,22 +237,22 @@ async def test_hold_reported_as_declined_is_treated_as_lost(paid: PaidShop) -> N
     paid._worker_tasks = [paid.start_worker()]
     order = await _paid_order(paid, capture="manual")
     await _act_at_provider(paid, "lapse", api="control")
-    await paid.becomes(order, state="pending_payment")
-    await paid.paid(order)
-    await paid.becomes(order, state="confirmed", payment_status="paid")
+    await paid.wait_for_order(order, state="pending_payment")
+    await paid.pay(order)
+    await paid.wait_for_order(order, state="confirmed", payment_status="paid")
 
 
 async def test_new_payment_excludes_cancelled_lines(paid: PaidShop) -> None:
-    order = await paid.placed({"cup": 2, "pot": 1})
-    await paid.paid(order, capture="manual")
-    await paid.becomes(order, state="confirmed")
+    order = await paid.place_order({"cup": 2, "pot": 1})
+    await paid.pay(order, capture="manual")
+    await paid.wait_for_order(order, state="confirmed")
     lines = {"lines": [{"sku": "pot", "quantity": 1}], "reason": "dropped"}
-    await paid.did(paid.staff, f"/v1/orders/{order['id']}/cancel-lines", lines)
+    await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/cancel-lines", lines)
     await _act_at_provider(paid, "lapse", api="control")
-    await paid.becomes(order, state="pending_payment")
-    second = await paid.paid(order)
+    await paid.wait_for_order(order, state="pending_payment")
+    second = await paid.pay(order)
     assert second["amount"] == 2500
-    await paid.becomes(order, state="confirmed", payment_status="paid", captured=2500)
+    await paid.wait_for_order(order, state="confirmed", payment_status="paid", captured=2500)
     await _assert_audit_clean(paid)
 
 
@@ -262,7 +262,7 @@ async def test_order_expires_if_not_paid_again_after_hold_is_lost(
     monkeypatch.setattr("services.orders.rules.payment_rules.PAY_AGAIN_MS", 200)
     order = await _paid_order(paid, capture="manual")
     await _act_at_provider(paid, "lapse", api="control")
-    await paid.becomes(order, state="expired")
+    await paid.wait_for_order(order, state="expired")
     assert await paid.stock_levels("cup") == (10, 0, 0)
     await _assert_audit_clean(paid)
 
@@ -281,14 +281,14 @@ async def test_reconciliation_finds_changes_without_webhooks(
             orders.append(await _paid_order(paid))
             if number < 3:
                 path = f"/v1/orders/{orders[-1]['id']}/shipments"
-                await paid.did(paid.staff, path, SHIPMENT)
-                await paid.did(paid.staff, f"{path}/1/deliver")
+                await paid.post_ok(paid.staff, path, SHIPMENT)
+                await paid.post_ok(paid.staff, f"{path}/1/deliver")
             await _act_at_provider(paid, "refunds", {"amount": 100 + number, "currency": "EUR"})
         assert not [order for order in orders if (await paid.get(f"/v1/orders/{order['id']}"))["refunded"]]
         for _ in range(2):  # a second call, as from another worker, must not duplicate the jobs
             await reconciliation_rounds.ensure_reconciliation_jobs(store)
         for number, order in enumerate(orders):
-            await paid.becomes(order, refunded=100 + number)
+            await paid.wait_for_order(order, refunded=100 + number)
         await paid.stop_workers()
         keys = [
             record.key
@@ -310,8 +310,8 @@ async def test_reconciliation_finds_chargeback_on_cancelled_order(
     async with PaidShop(store, tmp_path, webhooks=False) as paid:
         await paid.shop.stock(paid.staff, "cup", 100)
         order = await _paid_order(paid)
-        await paid.did(paid.staff, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
-        await paid.becomes(order, state="cancelled", refunded=2500)
+        await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
+        await paid.wait_for_order(order, state="cancelled", refunded=2500)
         await _act_at_provider(paid, "chargeback", {"amount": 2500}, api="control")
         await reconciliation_rounds.ensure_reconciliation_jobs(store)
         await _wait_for_attention(paid, order, "given_twice")
@@ -325,8 +325,8 @@ async def test_reconciliation_skips_orders_past_the_chargeback_window(
         await paid.shop.stock(paid.staff, "cup", 100)
         order = await _paid_order(paid)
         path = f"/v1/orders/{order['id']}/shipments"
-        await paid.did(paid.staff, path, SHIPMENT)
-        await paid.did(paid.staff, f"{path}/1/deliver")
+        await paid.post_ok(paid.staff, path, SHIPMENT)
+        await paid.post_ok(paid.staff, f"{path}/1/deliver")
         await paid.stop_workers()
         monkeypatch.setattr(reconciliation_rounds, "CHARGEBACK_WINDOW_MS", 0)
         job = unstable.Job(reconciliation_rounds.RECONCILE_JOB, "completed", 1, 1)
@@ -383,7 +383,7 @@ async def test_repeated_requests_during_provider_outage_leave_one_job(
         return await store.get(jobs.queue_of(Service.ORDERS).key("payment", f"{order['id']}-1", 0)) is None
 
     for _ in range(3):
-        await paid.did(paid.buyer, f"/v1/orders/{order['id']}/payments/1/complete")
+        await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/payments/1/complete")
         await until(is_job_done, PATIENCE_S, "the job finishes", poll_s=0.02)
     await paid.stop_workers()
     assert len((await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records) == 1

@@ -44,7 +44,7 @@ async def assert_audit_clean(paid: PaidShop) -> None:
 async def test_sale_is_idempotent_and_needs_one_provider_call_and_no_read(paid: PaidShop) -> None:
     await paid.stop_workers()
     paid.start_patient_worker()
-    headers = paid.buyer.once()
+    headers = paid.buyer.command_headers()
     with (
         patch.object(OrderStore, "read", side_effect=AssertionError("the job should already carry the order")),
         patch.object(paid.provider, "authorise", wraps=paid.provider.authorise) as authorise,
@@ -73,9 +73,9 @@ async def test_sale_transactions_have_the_documented_size(paid: PaidShop) -> Non
     await asyncio.gather(*(paid.shop.stock(paid.staff, sku, 10) for sku in skus))
 
     async def transaction_sizes(body: dict[str, Any]) -> list[tuple[int, int, int]]:
-        await paid.did(paid.buyer, path, body)  # warm the caches
+        await paid.post_ok(paid.buyer, path, body)  # warm the caches
         with patch.object(kvstore.Client, "txn", autospec=True, side_effect=kvstore.Client.txn) as txn:
-            order = await paid.did(paid.buyer, path, body)
+            order = await paid.post_ok(paid.buyer, path, body)
         assert order["state"] == "confirmed"
         transactions = [call.args[1:3] for call in txn.call_args_list if str(order["id"]) in repr(call.args[1:])]
         return [
@@ -100,9 +100,9 @@ async def test_stock_shows_as_reserved_while_card_payment_is_in_flight(paid: Pai
 
     await paid.stop_workers()
     tokens = ("tok_ok", "tok_declined", "tok_requires_action", "tok_ok")
-    *orders, cancelled = [await paid.did(paid.buyer, "/v1/orders", sale(token)) for token in tokens]
+    *orders, cancelled = [await paid.post_ok(paid.buyer, "/v1/orders", sale(token)) for token in tokens]
     await check_stock(2, 8, 0)
-    await paid.did(paid.buyer, f"/v1/orders/{cancelled['id']}/cancel", {"reason": "no"})
+    await paid.post_ok(paid.buyer, f"/v1/orders/{cancelled['id']}/cancel", {"reason": "no"})
     await check_stock(2, 8, 0)
     paid.start_patient_worker()
     assert [(await wait_for_payment(paid, order))["state"] for order in orders] == [
@@ -110,10 +110,10 @@ async def test_stock_shows_as_reserved_while_card_payment_is_in_flight(paid: Pai
         "failed",
         "requires_action",
     ]
-    await paid.becomes(cancelled, state="cancelled")
+    await paid.wait_for_order(cancelled, state="cancelled")
     await check_stock(4, 4, 2)
     await paid.stop_workers()
-    order = await paid.did(paid.buyer, "/v1/orders", sale())
+    order = await paid.post_ok(paid.buyer, "/v1/orders", sale())
     before = await check_stock(2, 6, 2)
     paid.start_patient_worker()
     await wait_for_payment(paid, order)
@@ -130,11 +130,11 @@ async def test_order_request_with_wait_returns_the_same_body_as_a_get(paid: Paid
         assert await response.json() == await paid.get(response.headers["Location"])
         return response.headers["Location"]
 
-    first_headers = paid.buyer.once()
+    first_headers = paid.buyer.command_headers()
     path = await place_and_check(first_headers, "tok_ok", "confirmed")
-    await place_and_check(paid.buyer.once(), "tok_declined", "pending_payment")
+    await place_and_check(paid.buyer.command_headers(), "tok_declined", "pending_payment")
     await paid.stop_workers()
-    await paid.did(paid.buyer, f"{path}/cancel", {"reason": "no"})
+    await paid.post_ok(paid.buyer, f"{path}/cancel", {"reason": "no"})
     assert await place_and_check(first_headers, "tok_ok", "cancelling") == path
 
 
@@ -155,7 +155,7 @@ async def test_waiting_request_watches_only_its_payment_and_sees_earlier_result(
             side_effect=AssertionError("the watch should have delivered the result"),
         ),
     ):
-        order = await paid.did(paid.buyer, f"/v1/orders?wait={waiting_requests.WAIT_MAX_S}", sale())
+        order = await paid.post_ok(paid.buyer, f"/v1/orders?wait={waiting_requests.WAIT_MAX_S}", sale())
     assert order["state"] == "confirmed"
     watched = {call.kwargs.get("prefix") or call.args[1] for call in watch.call_args_list}
     payment_keys = {key for key in watched if key.startswith(b"orders/payment") and key != DECLINED}
@@ -164,14 +164,14 @@ async def test_waiting_request_watches_only_its_payment_and_sees_earlier_result(
 
 async def test_event_stream_and_list_include_events_without_own_records(paid: PaidShop) -> None:
     await paid.stop_workers()
-    order = await paid.did(paid.buyer, "/v1/orders", sale())
+    order = await paid.post_ok(paid.buyer, "/v1/orders", sale())
     path = f"/v1/orders/{order['id']}"
     async with paid.shop.orders.get(f"{path}/events/stream", headers=paid.buyer.headers) as stream:
         received = await stream.content.readuntil(b"id: 2\n")
         paid.start_patient_worker()
         received += await stream.content.readuntil(b"id: 4\n")
         await paid.stop_workers()
-        await paid.did(paid.buyer, f"{path}/cancel", {"reason": "no"})
+        await paid.post_ok(paid.buyer, f"{path}/cancel", {"reason": "no"})
         received += await stream.content.readuntil(b"id: 7\n")
     assert [int(line[4:]) for line in received.splitlines() if line.startswith(b"id: ")] == [1, 2, 3, 4, 5, 6, 7]
     first = await paid.get(f"{path}/events?limit=4")
@@ -183,9 +183,9 @@ async def test_event_stream_and_list_include_events_without_own_records(paid: Pa
 
 
 async def test_expiry_job_is_created_if_order_is_not_paid_immediately(paid: PaidShop) -> None:
-    await problem(await paid.say(paid.buyer, "/v1/orders", sale(capture="manual")), 403, "forbidden")
+    await problem(await paid.post(paid.buyer, "/v1/orders", sale(capture="manual")), 403, "forbidden")
     for token, state in (("tok_declined", "failed"), ("tok_requires_action", "requires_action")):
-        order = await paid.did(paid.buyer, "/v1/orders", sale(token))
+        order = await paid.post_ok(paid.buyer, "/v1/orders", sale(token))
         assert (await wait_for_payment(paid, order))["state"] == state
         keys = [record.key async for record in paid.shop.store.scan(prefix=b"orders/job/")]
         assert sum(key.endswith(b"/expire/%d" % order["id"]) for key in keys) == 1
@@ -197,11 +197,11 @@ async def test_charge_request_arriving_after_cancellation_has_no_effect(paid: Pa
     await paid.stop_workers()
     assert isinstance(paid.provider, SandboxProvider)
     paid.provider.method = msgspec.structs.replace(CARD, abilities=CARD.abilities - {Ability.VOID_UNSEEN})
-    order = await paid.did(paid.buyer, "/v1/orders", sale())
-    cancelled = await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
+    order = await paid.post_ok(paid.buyer, "/v1/orders", sale())
+    cancelled = await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
     assert cancelled["state"] == "cancelling"
     paid.start_workers(1)
-    await paid.becomes(order, state="cancelled")
+    await paid.wait_for_order(order, state="cancelled")
     key, reference = f"{order['id']}:1:authorise", f"Order {order['number']}"
     await paid.books.authorise(
         Authorise(key=key, amount=2500, currency="EUR", token="tok_ok", reference=reference, capture=True)
@@ -211,10 +211,10 @@ async def test_charge_request_arriving_after_cancellation_has_no_effect(paid: Pa
 
 
 async def test_webhook_queues_a_job_only_if_it_may_carry_new_information(paid: PaidShop) -> None:
-    confirmed = await paid.did(paid.buyer, "/v1/orders", sale("tok_webhook_lost"))
-    await paid.becomes(confirmed, state="confirmed")
+    confirmed = await paid.post_ok(paid.buyer, "/v1/orders", sale("tok_webhook_lost"))
+    await paid.wait_for_order(confirmed, state="confirmed")
     await paid.stop_workers()
-    unsent = await paid.did(paid.buyer, "/v1/orders", sale())
+    unsent = await paid.post_ok(paid.buyer, "/v1/orders", sale())
 
     async def is_queued(name: str, order: dict[str, Any], kind: str, age_ms: int = 0, **fields: bool) -> bool:
         name = name.replace(",", "").replace(" ", "-")
@@ -245,22 +245,22 @@ async def test_late_webhook_recovers_request_lost_in_a_restore(paid: PaidShop) -
         headers = sign([WEBHOOK_SECRET], "late", body, time.time())
         assert (await paid.shop.orders.post("/v1/webhooks/sandbox", data=body, headers=headers)).status == 204
 
-    order = await paid.placed()
-    await paid.paid(order, "tok_webhook_lost", capture="manual")
-    await paid.becomes(order, payment_status="authorised")
+    order = await paid.place_order()
+    await paid.pay(order, "tok_webhook_lost", capture="manual")
+    await paid.wait_for_order(order, payment_status="authorised")
     charge_args: dict[str, Any] = {"amount": 2500, "currency": "EUR", "charge": (await paid.charges())[0].id}
     await paid.books.capture(Capture(key=f"{order['id']}:1:capture", **charge_args))
     await send_late(f"{order['id']}:1:capture", "charge.captured")
-    await paid.becomes(order, captured=2500)
+    await paid.wait_for_order(order, captured=2500)
     await paid.books.refund(Refund(key=f"{order['id']}:1:refund", **charge_args))
     await send_late(f"{order['id']}:1:refund", "refund.succeeded")
-    await paid.becomes(order, refunded=2500)
+    await paid.wait_for_order(order, refunded=2500)
 
 
 async def test_placed_order_returns_201_even_if_store_fails_during_wait(paid: PaidShop) -> None:
     """A 503 would imply that nothing had changed, so the customer would order and pay again."""
     await paid.stop_workers()
-    headers, error = paid.buyer.once(), kvstore.Refused("not now", code="too_many_sessions")
+    headers, error = paid.buyer.command_headers(), kvstore.Refused("not now", code="too_many_sessions")
     with patch.object(waiting_requests.PaymentResults, "wait", side_effect=error):
         for _ in ("the request", "its copy"):
             response = await paid.shop.orders.post("/v1/orders?wait=1", json=sale(), headers=headers)
@@ -269,7 +269,7 @@ async def test_placed_order_returns_201_even_if_store_fails_during_wait(paid: Pa
 
 async def test_waiting_requests_are_limited_per_user_and_end_on_shutdown(paid: PaidShop) -> None:
     await paid.stop_workers()
-    order = await paid.did(paid.buyer, "/v1/orders", sale())
+    order = await paid.post_ok(paid.buyer, "/v1/orders", sale())
     app, path = paid.shop.orders.app, f"/v1/orders/{order['id']}/payments/1?wait={waiting_requests.WAIT_MAX_S}"
     assert app is not None
     eve = await paid.shop.customer()
@@ -290,7 +290,7 @@ async def test_waiting_requests_are_limited_per_user_and_end_on_shutdown(paid: P
 
 
 async def test_request_with_etag_waits_for_bank_challenge_to_finish(paid: PaidShop) -> None:
-    order = await paid.did(paid.buyer, "/v1/orders", sale("tok_requires_action"))
+    order = await paid.post_ok(paid.buyer, "/v1/orders", sale("tok_requires_action"))
     await wait_for_payment(paid, order)
     await paid.stop_workers()
     path = f"/v1/orders/{order['id']}/payments/1?wait={waiting_requests.WAIT_MAX_S}"

@@ -32,17 +32,17 @@ from tests.support.shop.shop import problem
 
 
 async def test_order_is_paid_shipped_delivered_and_completed(paid: PaidShop) -> None:
-    order = await paid.placed({"cup": 2, "pot": 1})
+    order = await paid.place_order({"cup": 2, "pot": 1})
     assert await paid.stock_levels("cup") == (8, 2, 0)
-    payment = await paid.paid(order)
+    payment = await paid.pay(order)
     assert (payment["state"], payment["amount"], payment["attempt"]) == ("authorising", 6500, 1)
-    order = await paid.becomes(order, state="confirmed", payment_status="paid")
+    order = await paid.wait_for_order(order, state="confirmed", payment_status="paid")
     assert (order["authorised"], order["captured"], order["expires_at"]) == (6500, 6500, None)
     assert await paid.stock_levels("cup") == (8, 0, 2)
 
     path = f"/v1/orders/{order['id']}"
     first_parcel = {"lines": [{"sku": "cup", "quantity": 1}], "carrier": "Post", "tracking": "P 1"}
-    shipment = await paid.did(paid.staff, f"{path}/shipments", first_parcel)
+    shipment = await paid.post_ok(paid.staff, f"{path}/shipments", first_parcel)
     assert shipment["state"] == "shipped"
     assert (await paid.get(path))["fulfilment_status"] == "partial"
     assert await paid.stock_levels("cup") == (8, 0, 1)
@@ -51,11 +51,11 @@ async def test_order_is_paid_shipped_delivered_and_completed(paid: PaidShop) -> 
         "carrier": "Post",
         "tracking": "P 2",
     }
-    await paid.did(paid.staff, f"{path}/shipments", second_parcel)
+    await paid.post_ok(paid.staff, f"{path}/shipments", second_parcel)
     assert (await paid.get(path))["fulfilment_status"] == "shipped"
-    await paid.did(paid.staff, f"{path}/shipments/1/deliver")
+    await paid.post_ok(paid.staff, f"{path}/shipments/1/deliver")
     assert (await paid.get(path))["state"] == "confirmed"
-    await paid.did(paid.staff, f"{path}/shipments/2/deliver")
+    await paid.post_ok(paid.staff, f"{path}/shipments/2/deliver")
     order = await paid.get(path)
     assert (order["state"], order["fulfilment_status"]) == ("completed", "delivered")
     assert await paid.stock_levels("cup") == (8, 0, 0)
@@ -66,34 +66,34 @@ async def test_order_is_paid_shipped_delivered_and_completed(paid: PaidShop) -> 
 
 
 async def test_goodwill_refund_and_return_refund_add_up(paid: PaidShop) -> None:
-    order = await paid.placed({"cup": 2})
-    await paid.paid(order)
-    await paid.becomes(order, payment_status="paid")
+    order = await paid.place_order({"cup": 2})
+    await paid.pay(order)
+    await paid.wait_for_order(order, payment_status="paid")
     path = f"/v1/orders/{order['id']}"
     lines = [{"sku": "cup", "quantity": 2}]
     await problem(
-        await paid.say(paid.buyer, f"{path}/returns", {"lines": lines, "reason": "broken"}), 422, "not_in_order"
+        await paid.post(paid.buyer, f"{path}/returns", {"lines": lines, "reason": "broken"}), 422, "not_in_order"
     )
-    await paid.did(paid.staff, f"{path}/shipments", {"lines": lines, "carrier": "Post", "tracking": "P"})
-    await paid.did(paid.staff, f"{path}/shipments/1/deliver")
+    await paid.post_ok(paid.staff, f"{path}/shipments", {"lines": lines, "carrier": "Post", "tracking": "P"})
+    await paid.post_ok(paid.staff, f"{path}/shipments/1/deliver")
 
     goodwill = {"amount": 500, "reason": "late"}
-    refund = await paid.did(paid.staff, f"{path}/refunds", goodwill)
+    refund = await paid.post_ok(paid.staff, f"{path}/refunds", goodwill)
     assert (refund["state"], refund["amount"], refund["goodwill"]) == ("approved", 500, True)
-    await paid.becomes(order, payment_status="partially_refunded", refunded=500)
+    await paid.wait_for_order(order, payment_status="partially_refunded", refunded=500)
     assert (await paid.get(f"{path}/refunds/1"))["state"] == "succeeded"
 
-    return_request = await paid.did(
+    return_request = await paid.post_ok(
         paid.buyer, f"{path}/returns", {"lines": [{"sku": "cup", "quantity": 1}], "reason": "broken"}
     )
     assert return_request["state"] == "requested"
-    early = await paid.say(paid.staff, f"{path}/returns/1/receive", {"note": "came back"})
+    early = await paid.post(paid.staff, f"{path}/returns/1/receive", {"note": "came back"})
     await problem(early, 409, "order_state")
-    await paid.did(paid.staff, f"{path}/returns/1/approve", {"note": "send it"})
+    await paid.post_ok(paid.staff, f"{path}/returns/1/approve", {"note": "send it"})
     receipt = {"note": "as new", "restocked": [{"sku": "cup", "quantity": 1}]}
-    received = await paid.did(paid.staff, f"{path}/returns/1/receive", receipt)
+    received = await paid.post_ok(paid.staff, f"{path}/returns/1/receive", receipt)
     assert (received["state"], received["grant"]) == ("received", 2)
-    updated = await paid.becomes(order, refunded=500 + 1250)
+    updated = await paid.wait_for_order(order, refunded=500 + 1250)
     assert updated["return_status"] == "received"
     assert updated["lines"][0]["returned"] == 1
     assert await paid.stock_levels("cup") == (9, 0, 0)
@@ -102,108 +102,108 @@ async def test_goodwill_refund_and_return_refund_add_up(paid: PaidShop) -> None:
 
 
 async def test_refunded_unit_is_not_refunded_again_when_returned(paid: PaidShop) -> None:
-    order = await paid.placed({"cup": 2})
-    await paid.paid(order)
-    await paid.becomes(order, payment_status="paid")
+    order = await paid.place_order({"cup": 2})
+    await paid.pay(order)
+    await paid.wait_for_order(order, payment_status="paid")
     path = f"/v1/orders/{order['id']}"
     lines = [{"sku": "cup", "quantity": 2}]
-    await paid.did(paid.staff, f"{path}/shipments", {"lines": lines, "carrier": "Post", "tracking": "P"})
-    await paid.did(paid.staff, f"{path}/shipments/1/deliver")
+    await paid.post_ok(paid.staff, f"{path}/shipments", {"lines": lines, "carrier": "Post", "tracking": "P"})
+    await paid.post_ok(paid.staff, f"{path}/shipments/1/deliver")
     one_cup = [{"sku": "cup", "quantity": 1}]
-    await paid.did(paid.staff, f"{path}/refunds", {"lines": one_cup, "reason": "one is broken"})
+    await paid.post_ok(paid.staff, f"{path}/refunds", {"lines": one_cup, "reason": "one is broken"})
     for number, amount, refund in ((1, 0, None), (2, 1250, 2)):
-        await paid.did(paid.buyer, f"{path}/returns", {"lines": one_cup, "reason": "broken"})
-        await paid.did(paid.staff, f"{path}/returns/{number}/approve", {"note": "send it"})
-        received = await paid.did(paid.staff, f"{path}/returns/{number}/receive", {"refund_amount": amount})
+        await paid.post_ok(paid.buyer, f"{path}/returns", {"lines": one_cup, "reason": "broken"})
+        await paid.post_ok(paid.staff, f"{path}/returns/{number}/approve", {"note": "send it"})
+        received = await paid.post_ok(paid.staff, f"{path}/returns/{number}/receive", {"refund_amount": amount})
         assert received["grant"] == refund
-    await paid.becomes(order, refunded=2500)
+    await paid.wait_for_order(order, refunded=2500)
 
 
 async def test_refund_cannot_exceed_captured_amount(paid: PaidShop) -> None:
-    order = await paid.placed({"cup": 2})
+    order = await paid.place_order({"cup": 2})
     path = f"/v1/orders/{order['id']}/refunds"
-    await problem(await paid.say(paid.staff, path, {"reason": "early"}), 409, "order_state")
-    await paid.paid(order)
-    await paid.becomes(order, payment_status="paid")
-    await problem(await paid.say(paid.staff, path, {"amount": 2501, "reason": "r"}), 422, "amount_too_large")
-    await paid.did(paid.staff, path, {"amount": 2000, "reason": "r"})
-    await problem(await paid.say(paid.staff, path, {"amount": 501, "reason": "r"}), 422, "amount_too_large")
-    await paid.did(paid.staff, path, {"reason": "the rest"})
-    await paid.becomes(order, payment_status="refunded", refunded=2500)
+    await problem(await paid.post(paid.staff, path, {"reason": "early"}), 409, "order_state")
+    await paid.pay(order)
+    await paid.wait_for_order(order, payment_status="paid")
+    await problem(await paid.post(paid.staff, path, {"amount": 2501, "reason": "r"}), 422, "amount_too_large")
+    await paid.post_ok(paid.staff, path, {"amount": 2000, "reason": "r"})
+    await problem(await paid.post(paid.staff, path, {"amount": 501, "reason": "r"}), 422, "amount_too_large")
+    await paid.post_ok(paid.staff, path, {"reason": "the rest"})
+    await paid.wait_for_order(order, payment_status="refunded", refunded=2500)
     shipping = {"lines": [{"sku": "cup", "quantity": 1}], "carrier": "Post", "tracking": "P"}
-    response = await paid.say(paid.staff, f"/v1/orders/{order['id']}/shipments", shipping)
+    response = await paid.post(paid.staff, f"/v1/orders/{order['id']}/shipments", shipping)
     await problem(response, 409, "not_paid")
-    await problem(await paid.say(paid.staff, path, {"amount": 1, "reason": "r"}), 422, "amount_too_large")
-    await problem(await paid.say(paid.buyer, path, {"amount": 1, "reason": "r"}), 403, "forbidden")
+    await problem(await paid.post(paid.staff, path, {"amount": 1, "reason": "r"}), 422, "amount_too_large")
+    await problem(await paid.post(paid.buyer, path, {"amount": 1, "reason": "r"}), 403, "forbidden")
 
 
 async def test_customer_can_retry_after_declined_payment(paid: PaidShop) -> None:
-    order = await paid.placed()
-    await paid.paid(order, "tok_insufficient_funds")
-    failed = await paid.payment_becomes(order, "failed")
+    order = await paid.place_order()
+    await paid.pay(order, "tok_insufficient_funds")
+    failed = await paid.wait_for_payment(order, "failed")
     assert failed["failure"] == "insufficient_funds"
     assert (await paid.get(f"/v1/orders/{order['id']}"))["state"] == "pending_payment"
-    second = await paid.paid(order)
+    second = await paid.pay(order)
     assert second["attempt"] == 2
-    await paid.becomes(order, state="confirmed")
+    await paid.wait_for_order(order, state="confirmed")
 
 
 @pytest.mark.parametrize("decision", ["approve", "refuse"])
 async def test_bank_challenge_determines_payment_outcome(paid: PaidShop, decision: str) -> None:
-    order = await paid.placed()
-    await paid.paid(order, "tok_requires_action", return_url="https://shop.example/back")
-    payment = await paid.payment_becomes(order, "requires_action")
+    order = await paid.place_order()
+    await paid.pay(order, "tok_requires_action", return_url="https://shop.example/back")
+    payment = await paid.wait_for_payment(order, "requires_action")
     async with paid.session.post(payment["action_url"], data={"decision": decision}, allow_redirects=False) as response:
         assert response.status < 400, await response.text()
     if decision == "approve":
-        await paid.becomes(order, state="confirmed", payment_status="paid")
+        await paid.wait_for_order(order, state="confirmed", payment_status="paid")
     else:
-        assert (await paid.payment_becomes(order, "failed"))["failure"] == "action_refused"
+        assert (await paid.wait_for_payment(order, "failed"))["failure"] == "action_refused"
 
 
 async def test_returning_from_bank_confirms_order_without_a_webhook(store: kvstore.Client, tmp_path: Path) -> None:
     async with PaidShop(store, tmp_path, webhooks=False) as paid:
         await paid.shop.stock(paid.staff, "cup", 10)
-        order = await paid.placed()
-        await paid.paid(order, "tok_requires_action")
-        payment = await paid.payment_becomes(order, "requires_action")
+        order = await paid.place_order()
+        await paid.pay(order, "tok_requires_action")
+        payment = await paid.wait_for_payment(order, "requires_action")
         async with paid.session.post(
             payment["action_url"], data={"decision": "approve"}, allow_redirects=False
         ) as response:
             assert response.status < 400
-        await paid.did(paid.buyer, f"/v1/orders/{order['id']}/payments/1/complete")
-        await paid.becomes(order, state="confirmed")
+        await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/payments/1/complete")
+        await paid.wait_for_order(order, state="confirmed")
 
 
 async def test_capture_always_covers_the_full_amount_due(paid: PaidShop) -> None:
-    order = await paid.placed({"cup": 2})
-    await paid.paid(order, capture="manual")
-    await paid.becomes(order, state="confirmed", payment_status="authorised")
+    order = await paid.place_order({"cup": 2})
+    await paid.pay(order, capture="manual")
+    await paid.wait_for_order(order, state="confirmed", payment_status="authorised")
     path = f"/v1/orders/{order['id']}"
     shipping = {"lines": [{"sku": "cup", "quantity": 1}], "carrier": "Post", "tracking": "P"}
-    await problem(await paid.say(paid.staff, f"{path}/shipments", shipping), 409, "not_paid")
-    await problem(await paid.say(paid.staff, f"{path}/payments/1/capture", {"amount": 1000}), 422, "invalid_body")
-    await paid.did(paid.staff, f"{path}/payments/1/capture", {})
-    await paid.becomes(order, payment_status="paid", captured=2500)
+    await problem(await paid.post(paid.staff, f"{path}/shipments", shipping), 409, "not_paid")
+    await problem(await paid.post(paid.staff, f"{path}/payments/1/capture", {"amount": 1000}), 422, "invalid_body")
+    await paid.post_ok(paid.staff, f"{path}/payments/1/capture", {})
+    await paid.wait_for_order(order, payment_status="paid", captured=2500)
     (charge,) = await paid.charges()
     assert charge.captured == 2500
 
 
 async def test_only_staff_can_choose_manual_capture(paid: PaidShop) -> None:
-    order = await paid.placed()
+    order = await paid.place_order()
     body = {"token": "tok_ok", "capture": "manual"}
-    response = await paid.say(paid.buyer, f"/v1/orders/{order['id']}/payments", body)
+    response = await paid.post(paid.buyer, f"/v1/orders/{order['id']}/payments", body)
     await problem(response, 403, "forbidden")
     assert await paid.get(f"/v1/orders/{order['id']}/payments") == []
-    await paid.paid(order)
-    await paid.becomes(order, payment_status="paid")
+    await paid.pay(order)
+    await paid.wait_for_order(order, payment_status="paid")
 
 
 @pytest.mark.parametrize("status", [401, 403])
 async def test_payment_and_refund_stay_pending_while_api_key_is_invalid(paid: PaidShop, status: int) -> None:
-    order = await paid.placed()
-    await paid.paid(order)
-    await paid.becomes(order, payment_status="paid")
+    order = await paid.place_order()
+    await paid.pay(order)
+    await paid.wait_for_order(order, payment_status="paid")
     await paid.stop_workers()
     original_provider, request_count = paid.provider, 0
 
@@ -221,9 +221,9 @@ async def test_payment_and_refund_stay_pending_while_api_key_is_invalid(paid: Pa
             paid.session, str(server.make_url("")), "sk_wrong", [WEBHOOK_SECRET], timeout_s=0.5
         )
         paid._worker_tasks = [paid.start_worker()]
-        await paid.did(paid.staff, f"/v1/orders/{order['id']}/refunds", {"reason": "late", "amount": 10})
-        other = await paid.placed({"cup": 1})
-        await paid.paid(other)
+        await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/refunds", {"reason": "late", "amount": 10})
+        other = await paid.place_order({"cup": 1})
+        await paid.pay(other)
 
         async def has_retried() -> bool:
             return request_count >= 6
@@ -234,28 +234,28 @@ async def test_payment_and_refund_stay_pending_while_api_key_is_invalid(paid: Pa
         await paid.stop_workers()
     paid.provider = original_provider
     paid._worker_tasks = [paid.start_worker()]
-    await paid.becomes(order, refunded=10)
-    await paid.becomes(other, payment_status="paid")
+    await paid.wait_for_order(order, refunded=10)
+    await paid.wait_for_order(other, payment_status="paid")
 
 
 async def test_cancelling_unpaid_order_releases_stock_and_is_final(paid: PaidShop) -> None:
-    order = await paid.placed()
-    cancelled = await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
+    order = await paid.place_order()
+    cancelled = await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
     assert cancelled["state"] == "cancelled"
     assert await paid.stock_levels("cup") == (10, 0, 0)
-    late = await paid.say(paid.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"})
+    late = await paid.post(paid.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"})
     await problem(late, 409, "order_state")
-    twice = await paid.say(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "again"})
+    twice = await paid.post(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "again"})
     await problem(twice, 409, "order_state")
 
 
 @pytest.mark.parametrize(("capture", "status"), [("automatic", "paid"), ("manual", "authorised")])
 async def test_cancelling_paid_order_refunds_or_voids_the_charge(paid: PaidShop, capture: str, status: str) -> None:
-    order = await paid.placed()
-    await paid.paid(order, capture=capture)
-    await paid.becomes(order, payment_status=status)
-    await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
-    cancelled = await paid.becomes(order, state="cancelled")
+    order = await paid.place_order()
+    await paid.pay(order, capture=capture)
+    await paid.wait_for_order(order, payment_status=status)
+    await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
+    cancelled = await paid.wait_for_order(order, state="cancelled")
     assert await paid.stock_levels("cup") == (10, 0, 0)
     (charge,) = await paid.charges()
     if capture == "automatic":
@@ -266,10 +266,10 @@ async def test_cancelling_paid_order_refunds_or_voids_the_charge(paid: PaidShop,
 
 @pytest.mark.parametrize("token", ["tok_ok", "tok_timeout_after", "tok_timeout_before", "tok_pending", "tok_acts_late"])
 async def test_cancelling_during_payment_leaves_nothing_charged_or_held(paid: PaidShop, token: str) -> None:
-    order = await paid.placed()
-    await paid.paid(order, token)
-    await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
-    await paid.becomes(order, state="cancelled")
+    order = await paid.place_order()
+    await paid.pay(order, token)
+    await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
+    await paid.wait_for_order(order, state="cancelled")
     assert await paid.stock_levels("cup") == (10, 0, 0)
     for charge in await paid.charges():
         assert charge.captured == charge.refunded
@@ -277,52 +277,54 @@ async def test_cancelling_during_payment_leaves_nothing_charged_or_held(paid: Pa
 
 
 async def test_only_unshipped_lines_can_be_cancelled(paid: PaidShop) -> None:
-    order = await paid.placed({"cup": 2, "pot": 2})
-    await paid.paid(order)
-    await paid.becomes(order, payment_status="paid")
+    order = await paid.place_order({"cup": 2, "pot": 2})
+    await paid.pay(order)
+    await paid.wait_for_order(order, payment_status="paid")
     path = f"/v1/orders/{order['id']}"
     shipping = {"lines": [{"sku": "cup", "quantity": 2}], "carrier": "Post", "tracking": "P"}
-    await paid.did(paid.staff, f"{path}/shipments", shipping)
-    await problem(await paid.say(paid.buyer, f"{path}/cancel", {"reason": "late"}), 409, "order_state")
+    await paid.post_ok(paid.staff, f"{path}/shipments", shipping)
+    await problem(await paid.post(paid.buyer, f"{path}/cancel", {"reason": "late"}), 409, "order_state")
     body = {"lines": [{"sku": "pot", "quantity": 2}], "reason": "broken in the warehouse"}
-    await paid.did(paid.staff, f"{path}/cancel-lines", body)
-    await paid.becomes(order, refunded=8000)
-    await paid.did(paid.staff, f"{path}/shipments/1/deliver")
-    await paid.becomes(order, state="completed", payment_status="partially_refunded")
+    await paid.post_ok(paid.staff, f"{path}/cancel-lines", body)
+    await paid.wait_for_order(order, refunded=8000)
+    await paid.post_ok(paid.staff, f"{path}/shipments/1/deliver")
+    await paid.wait_for_order(order, state="completed", payment_status="partially_refunded")
     assert await paid.stock_levels("pot") == (3, 0, 0)  # the broken units are not restocked
 
 
 async def test_failed_refund_flags_order_for_attention(paid: PaidShop) -> None:
-    order = await paid.placed()
-    await paid.paid(order, "tok_refund_fails")
-    await paid.becomes(order, payment_status="paid")
-    await paid.did(paid.staff, f"/v1/orders/{order['id']}/refunds", {"amount": 100, "reason": "late"})
+    order = await paid.place_order()
+    await paid.pay(order, "tok_refund_fails")
+    await paid.wait_for_order(order, payment_status="paid")
+    await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/refunds", {"amount": 100, "reason": "late"})
 
     async def flagged_order_ids() -> list[int]:
         page = await paid.get("/v1/orders?needs_attention=true", paid.staff)
         return [flagged["id"] for flagged in page["data"]]
 
-    await paid.becomes(order, refunded=0, payment_status="paid")
+    await paid.wait_for_order(order, refunded=0, payment_status="paid")
     details: dict[str, Any] = {}
     while not details.get("needs_attention"):
         details = await paid.get(f"/v1/orders/{order['id']}/details", paid.staff)
     assert details["needs_attention"] == "refund_failed"
     assert await flagged_order_ids() == [order["id"]]
-    await paid.did(paid.staff, f"/v1/orders/{order['id']}/attended")
+    await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/attended")
     assert await flagged_order_ids() == [order["id"]]  # cannot be dismissed while money is owed
-    await paid.did(paid.staff, f"/v1/orders/{order['id']}/grants/1/withdraw", {"note": "the customer has waived it"})
+    await paid.post_ok(
+        paid.staff, f"/v1/orders/{order['id']}/grants/1/withdraw", {"note": "the customer has waived it"}
+    )
     assert await flagged_order_ids() == []
 
 
 async def test_cancellation_completes_once_staff_settle_the_failed_refund(paid: PaidShop) -> None:
-    order = await paid.placed()
+    order = await paid.place_order()
     path = f"/v1/orders/{order['id']}"
-    await paid.paid(order, "tok_refund_fails")
-    await paid.becomes(order, payment_status="paid")
+    await paid.pay(order, "tok_refund_fails")
+    await paid.wait_for_order(order, payment_status="paid")
     settlement = {"via": "outside", "note": "by transfer"}
-    await problem(await paid.say(paid.staff, f"{path}/grants/1/pay", settlement), 404, "not_found")
-    await paid.did(paid.buyer, f"{path}/cancel", {"reason": "no"})
-    early = await paid.say(paid.staff, f"{path}/grants/1/pay", settlement)
+    await problem(await paid.post(paid.staff, f"{path}/grants/1/pay", settlement), 404, "not_found")
+    await paid.post_ok(paid.buyer, f"{path}/cancel", {"reason": "no"})
+    early = await paid.post(paid.staff, f"{path}/grants/1/pay", settlement)
     await problem(early, 409, "order_state")
 
     async def has_failed() -> bool:
@@ -330,63 +332,63 @@ async def test_cancellation_completes_once_staff_settle_the_failed_refund(paid: 
 
     await until(has_failed, PATIENCE_S, "the refund has failed", poll_s=0.02)
     assert (await paid.get(path))["state"] == "cancelling"
-    await problem(await paid.say(paid.buyer, f"{path}/grants/1/pay", settlement), 403, "forbidden")
-    refund = await paid.did(paid.staff, f"{path}/grants/1/pay", settlement)
+    await problem(await paid.post(paid.buyer, f"{path}/grants/1/pay", settlement), 403, "forbidden")
+    refund = await paid.post_ok(paid.staff, f"{path}/grants/1/pay", settlement)
     assert (refund["state"], refund["note"], refund["grant"]) == ("settled_outside", "by transfer", 1)
     cancelled = await paid.get(path)
     assert (cancelled["state"], cancelled["payment_status"], cancelled["refunded"]) == ("cancelled", "refunded", 2500)
     assert await paid.stock_levels("cup") == (10, 0, 0)
-    await problem(await paid.say(paid.staff, f"{path}/grants/1/pay", settlement), 409, "order_state")
+    await problem(await paid.post(paid.staff, f"{path}/grants/1/pay", settlement), 409, "order_state")
     report = await audit(paid.shop.store, paid.books)
     assert report.is_clean, report.violations
 
 
 async def test_failed_refund_is_retried_rather_than_granted_again(paid: PaidShop) -> None:
-    order = await paid.placed()
+    order = await paid.place_order()
     path, goodwill = f"/v1/orders/{order['id']}", {"reason": "goodwill", "amount": 1000}
-    await paid.paid(order, "tok_refund_fails")
-    await paid.becomes(order, payment_status="paid")
+    await paid.pay(order, "tok_refund_fails")
+    await paid.wait_for_order(order, payment_status="paid")
 
     async def is_open() -> bool:
         return bool((await paid.get(f"{path}/grants/1"))["state"] == "open")
 
-    await paid.did(paid.staff, f"{path}/refunds", goodwill)
+    await paid.post_ok(paid.staff, f"{path}/refunds", goodwill)
     await until(is_open, PATIENCE_S, "the refund has failed", poll_s=0.02)
-    await problem(await paid.say(paid.staff, f"{path}/refunds", goodwill), 409, "refund_outstanding")
-    assert (await paid.did(paid.staff, f"{path}/grants/1/pay", {"via": "provider"}))["number"] == 2
+    await problem(await paid.post(paid.staff, f"{path}/refunds", goodwill), 409, "refund_outstanding")
+    assert (await paid.post_ok(paid.staff, f"{path}/grants/1/pay", {"via": "provider"}))["number"] == 2
     await until(is_open, PATIENCE_S, "the retry has failed", poll_s=0.02)
     await paid.stop_workers()
-    await paid.did(paid.staff, f"{path}/refunds", {**goodwill, "in_addition": True})
+    await paid.post_ok(paid.staff, f"{path}/refunds", {**goodwill, "in_addition": True})
     balance = {"paid": 2500, "granted": 2000, "paid_out": 0, "pending": 1000, "owed": 1000, "unassigned": 0}
     assert (await paid.get(f"{path}/overview"))["balance"] == balance
-    await problem(await paid.say(paid.buyer, f"{path}/grants/1/withdraw", {"note": "x"}), 403, "forbidden")
-    await paid.did(paid.staff, f"{path}/grants/1/withdraw", {"note": "entered twice"})
-    await problem(await paid.say(paid.staff, f"{path}/grants/1/pay", {"via": "outside"}), 409, "order_state")
+    await problem(await paid.post(paid.buyer, f"{path}/grants/1/withdraw", {"note": "x"}), 403, "forbidden")
+    await paid.post_ok(paid.staff, f"{path}/grants/1/withdraw", {"note": "entered twice"})
+    await problem(await paid.post(paid.staff, f"{path}/grants/1/pay", {"via": "outside"}), 409, "order_state")
     assert (await paid.get(f"{path}/overview"))["balance"] == balance | {"granted": 1000, "owed": 0}
 
 
 async def test_unpaid_order_expires(store: kvstore.Client, tmp_path: Path) -> None:
     async with PaidShop(store, tmp_path, workers=0, pay_within_s=0.3) as paid:
         await paid.shop.stock(paid.staff, "cup", 10)
-        order = await paid.placed()
+        order = await paid.place_order()
         assert await paid.stock_levels("cup") == (8, 2, 0)
         paid.start_workers(1)
-        await paid.becomes(order, state="expired")
+        await paid.wait_for_order(order, state="expired")
         assert await paid.stock_levels("cup") == (10, 0, 0)
-        late = await paid.say(paid.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"})
+        late = await paid.post(paid.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"})
         await problem(late, 409, "order_state")
 
 
 async def test_order_expires_if_bank_challenge_is_abandoned(store: kvstore.Client, tmp_path: Path) -> None:
     async with PaidShop(store, tmp_path) as paid:
         await paid.shop.stock(paid.staff, "cup", 10)
-        order = await paid.placed()
-        await paid.paid(order, "tok_requires_action")
-        await paid.payment_becomes(order, "requires_action")
+        order = await paid.place_order()
+        await paid.pay(order, "tok_requires_action")
+        await paid.wait_for_payment(order, "requires_action")
         await paid.expire_payment_deadline(order)
-        await paid.becomes(order, state="expired")
+        await paid.wait_for_order(order, state="expired")
         assert await paid.stock_levels("cup") == (10, 0, 0)
-        assert (await paid.payment_becomes(order, "voided"))["action_url"] is None
+        assert (await paid.wait_for_payment(order, "voided"))["action_url"] is None
 
 
 async def test_payment_approved_before_deadline_counts_even_if_detected_late(
@@ -395,9 +397,9 @@ async def test_payment_approved_before_deadline_counts_even_if_detected_late(
     """No webhook arrives, the customer does not return, and the next poll is not due until after the deadline."""
     async with PaidShop(store, tmp_path, webhooks=False) as paid:
         await paid.shop.stock(paid.staff, "cup", 10)
-        order = await paid.placed()
-        await paid.paid(order, "tok_requires_action")
-        payment = await paid.payment_becomes(order, "requires_action")
+        order = await paid.place_order()
+        await paid.pay(order, "tok_requires_action")
+        payment = await paid.wait_for_payment(order, "requires_action")
         await paid.stop_workers()
         async with paid.session.post(
             payment["action_url"], data={"decision": "approve"}, allow_redirects=False
@@ -406,11 +408,11 @@ async def test_payment_approved_before_deadline_counts_even_if_detected_late(
         assert (await paid.get(f"/v1/orders/{order['id']}"))["state"] == "pending_payment"
         await paid.expire_payment_deadline(order)
         paid.start_workers(1)
-        await paid.becomes(order, state="confirmed", payment_status="paid")
+        await paid.wait_for_order(order, state="confirmed", payment_status="paid")
 
 
 async def test_early_expiry_job_does_not_expire_the_order(paid: PaidShop) -> None:
-    order = await paid.placed()
+    order = await paid.place_order()
     early_job = jobs.put(Service.ORDERS, "expire", str(order["id"]))
     await paid.shop.store.txn(success=[early_job])
 
@@ -424,9 +426,9 @@ async def test_early_expiry_job_does_not_expire_the_order(paid: PaidShop) -> Non
 
 
 async def test_repeated_complete_requests_leave_one_job(paid: PaidShop) -> None:
-    order = await paid.placed()
-    await paid.paid(order, "tok_requires_action")
-    await paid.payment_becomes(order, "requires_action")
+    order = await paid.place_order()
+    await paid.pay(order, "tok_requires_action")
+    await paid.wait_for_payment(order, "requires_action")
 
     async def payment_jobs() -> list[unstable.Job]:
         records = (await paid.shop.store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
@@ -436,7 +438,7 @@ async def test_repeated_complete_requests_leave_one_job(paid: PaidShop) -> None:
         return all(job.due_ms for job in await payment_jobs())
 
     for _ in range(3):
-        await paid.did(paid.buyer, f"/v1/orders/{order['id']}/payments/1/complete")
+        await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/payments/1/complete")
         await until(no_immediate_jobs, PATIENCE_S, "the check is done", poll_s=0.02)
     assert len(await payment_jobs()) == 1
 
@@ -444,14 +446,14 @@ async def test_repeated_complete_requests_leave_one_job(paid: PaidShop) -> None:
 async def test_payment_in_progress_at_deadline_still_counts(store: kvstore.Client, tmp_path: Path) -> None:
     async with PaidShop(store, tmp_path, settle_ms=1500) as paid:
         await paid.shop.stock(paid.staff, "cup", 10)
-        order = await paid.placed()
-        await paid.paid(order, "tok_pending")
+        order = await paid.place_order()
+        await paid.pay(order, "tok_pending")
         await paid.expire_payment_deadline(order)
-        other = await paid.placed()
-        await paid.paid(other, "tok_pending_declined")
+        other = await paid.place_order()
+        await paid.pay(other, "tok_pending_declined")
         await paid.expire_payment_deadline(other)
-        await paid.becomes(order, state="confirmed")
-        await paid.becomes(other, state="expired")
+        await paid.wait_for_order(order, state="confirmed")
+        await paid.wait_for_order(other, state="expired")
         assert await paid.stock_levels("cup") == (8, 0, 2)
 
 
@@ -467,22 +469,22 @@ async def test_payment_in_progress_at_deadline_still_counts(store: kvstore.Clien
 async def test_customer_is_charged_once_despite_provider_faults(paid: PaidShop, token: str) -> None:
     if token.startswith("tok_capture_"):
         paid.capture_separately()
-    order = await paid.placed()
-    await paid.paid(order, token)
-    await paid.becomes(order, state="confirmed", payment_status="paid")
+    order = await paid.place_order()
+    await paid.pay(order, token)
+    await paid.wait_for_order(order, state="confirmed", payment_status="paid")
     (charge,) = await paid.charges()
     assert (charge.authorised, charge.captured, charge.refunded) == (2500, 2500, 0)
 
 
 async def test_free_order_is_confirmed_immediately(paid: PaidShop) -> None:
     await paid.shop.stock(paid.staff, "sample", 3, price=0)
-    order = await paid.placed({"sample": 1})
+    order = await paid.place_order({"sample": 1})
     assert (order["state"], order["payment_status"]) == ("confirmed", "paid")
     assert await paid.stock_levels("sample") == (2, 0, 1)
     shipping = {"lines": [{"sku": "sample", "quantity": 1}], "carrier": "Post", "tracking": "P"}
-    await paid.did(paid.staff, f"/v1/orders/{order['id']}/shipments", shipping)
-    await paid.did(paid.staff, f"/v1/orders/{order['id']}/shipments/1/deliver")
-    await paid.becomes(order, state="completed")
+    await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/shipments", shipping)
+    await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/shipments/1/deliver")
+    await paid.wait_for_order(order, state="completed")
 
 
 async def test_staff_can_list_and_retry_dead_lettered_jobs(
@@ -491,8 +493,8 @@ async def test_staff_can_list_and_retry_dead_lettered_jobs(
     monkeypatch.setattr(jobs.queue_of(Service.ORDERS), "attempts_max", 2)
     async with PaidShop(store, tmp_path, rates={"reset_before": 1.0}) as paid:
         await paid.shop.stock(paid.staff, "cup", 10)
-        order = await paid.placed()
-        await paid.paid(order)
+        order = await paid.place_order()
+        await paid.pay(order)
 
         async def dead_letters() -> list[dict[str, Any]]:
             entries: list[dict[str, Any]] = (await paid.get("/v1/parked-jobs", paid.staff))["data"]
@@ -509,10 +511,10 @@ async def test_staff_can_list_and_retry_dead_lettered_jobs(
             paid.psp.make_url("/control/failures"), json={"rates": {}}, headers={"Authorization": f"Bearer {API_KEY}"}
         ) as response:
             assert response.status == 200, await response.text()
-        await paid.did(paid.staff, f"/v1/parked-jobs/payment/{order['id']}-1/retry")
-        await paid.becomes(order, state="confirmed", payment_status="paid")
+        await paid.post_ok(paid.staff, f"/v1/parked-jobs/payment/{order['id']}-1/retry")
+        await paid.wait_for_order(order, state="confirmed", payment_status="paid")
         assert await dead_letters() == []
-        second_retry = await paid.say(paid.staff, f"/v1/parked-jobs/payment/{order['id']}-1/retry")
+        second_retry = await paid.post(paid.staff, f"/v1/parked-jobs/payment/{order['id']}-1/retry")
         await problem(second_retry, 404, "not_found")
 
 
@@ -522,8 +524,8 @@ async def test_order_with_dead_lettered_job_is_flagged_and_can_be_cancelled(
     monkeypatch.setattr(jobs.queue_of(Service.ORDERS), "attempts_max", 2)
     async with PaidShop(store, tmp_path, rates={"reset_before": 1.0}) as paid:
         await paid.shop.stock(paid.staff, "cup", 10)
-        order = await paid.placed()
-        await paid.paid(order)
+        order = await paid.place_order()
+        await paid.pay(order)
         name = f"payment/{order['id']}-1".encode()
 
         async def has_dead_letter() -> bool:
@@ -543,8 +545,8 @@ async def test_order_with_dead_lettered_job_is_flagged_and_can_be_cancelled(
             paid.psp.make_url("/control/failures"), json={"rates": {}}, headers={"Authorization": f"Bearer {API_KEY}"}
         ) as response:
             assert response.status == 200, await response.text()
-        await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "it takes too long"})
-        await paid.becomes(order, state="cancelled")
+        await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "it takes too long"})
+        await paid.wait_for_order(order, state="cancelled")
         assert await paid.stock_levels("cup") == (10, 0, 0)
         assert not await has_dead_letter()
 
@@ -565,47 +567,47 @@ async def test_void_or_capture_at_provider_before_our_request_is_honoured(
     async with PaidShop(store, tmp_path, webhooks=False) as paid:
         await paid.shop.stock(paid.staff, "cup", 10, price=1250)
         paid.capture_separately()
-        order = await paid.placed()
-        await paid.paid(order, "tok_requires_action")
-        payment = await paid.payment_becomes(order, "requires_action")
+        order = await paid.place_order()
+        await paid.pay(order, "tok_requires_action")
+        payment = await paid.wait_for_payment(order, "requires_action")
         async with paid.session.post(
             payment["action_url"], data={"decision": "approve"}, allow_redirects=False
         ) as response:
             assert response.status < 400
         await _act_at_provider(paid, action, {"amount": 2500, "currency": "EUR"} if action == "captures" else None)
-        await paid.did(paid.buyer, f"/v1/orders/{order['id']}/payments/1/complete")
+        await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/payments/1/complete")
         if action == "captures":
-            await paid.becomes(order, state="confirmed", payment_status="paid", captured=2500)
-            await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
-            await paid.becomes(order, state="cancelled", payment_status="refunded")
+            await paid.wait_for_order(order, state="confirmed", payment_status="paid", captured=2500)
+            await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
+            await paid.wait_for_order(order, state="cancelled", payment_status="refunded")
         else:
-            assert (await paid.payment_becomes(order, "failed"))["failure"] == "voided"
-            await paid.paid(order)
-            await paid.becomes(order, state="confirmed", payment_status="paid")
+            assert (await paid.wait_for_payment(order, "failed"))["failure"] == "voided"
+            await paid.pay(order)
+            await paid.wait_for_order(order, state="confirmed", payment_status="paid")
         report = await audit(store, paid.books)
         assert report.is_clean, report.violations
 
 
 async def test_external_capture_satisfies_our_capture_request(paid: PaidShop) -> None:
-    order = await paid.placed()
-    await paid.paid(order, capture="manual")
-    await paid.becomes(order, state="confirmed", payment_status="authorised")
+    order = await paid.place_order()
+    await paid.pay(order, capture="manual")
+    await paid.wait_for_order(order, state="confirmed", payment_status="authorised")
     await paid.stop_workers()  # or a worker might detect it before staff request the capture
     await _act_at_provider(paid, "captures", {"amount": 2500, "currency": "EUR"})
-    await paid.did(paid.staff, f"/v1/orders/{order['id']}/payments/1/capture", {})
+    await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/payments/1/capture", {})
     paid._worker_tasks = [paid.start_worker()]
-    await paid.becomes(order, payment_status="paid", captured=2500)
+    await paid.wait_for_order(order, payment_status="paid", captured=2500)
     assert (await paid.get(f"/v1/orders/{order['id']}/details", paid.staff))["needs_attention"] is None
 
 
 @pytest.mark.parametrize("amount", [100, 2500])
 async def test_external_capture_is_refunded_on_cancellation(paid: PaidShop, amount: int) -> None:
-    order = await paid.placed()
-    await paid.paid(order, capture="manual")
-    await paid.becomes(order, state="confirmed", payment_status="authorised")
+    order = await paid.place_order()
+    await paid.pay(order, capture="manual")
+    await paid.wait_for_order(order, state="confirmed", payment_status="authorised")
     await _act_at_provider(paid, "captures", {"amount": amount, "currency": "EUR"})
-    await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
-    await paid.becomes(order, state="cancelled", captured=amount, refunded=amount)
+    await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
+    await paid.wait_for_order(order, state="cancelled", captured=amount, refunded=amount)
     (charge,) = await paid.charges()
     assert (charge.captured, charge.refunded) == (amount, amount)
     assert await paid.stock_levels("cup") == (10, 0, 0)
@@ -614,16 +616,16 @@ async def test_external_capture_is_refunded_on_cancellation(paid: PaidShop, amou
 
 
 async def test_order_with_rejected_capture_is_flagged_and_can_be_cancelled(paid: PaidShop) -> None:
-    order = await paid.placed()
-    await paid.paid(order, capture="manual")
-    await paid.becomes(order, state="confirmed", payment_status="authorised")
+    order = await paid.place_order()
+    await paid.pay(order, capture="manual")
+    await paid.wait_for_order(order, state="confirmed", payment_status="authorised")
     path = f"/v1/orders/{order['id']}"
     (charge,) = await paid.charges()
     # Use up the shop's idempotency key, so that the provider rejects its capture but keeps the hold.
     key, amount = request_key(order["id"], 1, Operation.CAPTURE), 2501
     with pytest.raises(ProviderRefused):
         await paid.provider.capture(Capture(key=key, amount=amount, currency="EUR", charge=charge.id))
-    await paid.did(paid.staff, f"{path}/payments/1/capture", {})
+    await paid.post_ok(paid.staff, f"{path}/payments/1/capture", {})
 
     async def is_rejected() -> bool:
         details = await paid.get(f"{path}/details", paid.staff)
@@ -631,17 +633,17 @@ async def test_order_with_rejected_capture_is_flagged_and_can_be_cancelled(paid:
 
     await until(is_rejected, PATIENCE_S, "the capture is rejected", poll_s=0.02)
     assert (await paid.get(f"{path}/payments/1"))["state"] == "authorised"
-    await paid.did(paid.buyer, f"{path}/cancel", {"reason": "no"})
-    await paid.becomes(order, state="cancelled")
+    await paid.post_ok(paid.buyer, f"{path}/cancel", {"reason": "no"})
+    await paid.wait_for_order(order, state="cancelled")
     assert await paid.stock_levels("cup") == (10, 0, 0)
 
 
 @pytest.mark.parametrize("has_queued_capture", [False, True])
 async def test_payment_partially_captured_by_1_0_0_can_continue(paid: PaidShop, has_queued_capture: bool) -> None:
     """With `has_queued_capture`, version 1.0.0 also left a job for a second partial capture."""
-    order = await paid.placed({"cup": 2})
-    await paid.paid(order, capture="manual")
-    await paid.becomes(order, state="confirmed")
+    order = await paid.place_order({"cup": 2})
+    await paid.pay(order, capture="manual")
+    await paid.wait_for_order(order, state="confirmed")
     orders, path = OrderStore(paid.shop.store), f"/v1/orders/{order['id']}"
 
     async def capture_partially() -> None:
@@ -654,15 +656,17 @@ async def test_payment_partially_captured_by_1_0_0_can_continue(paid: PaidShop, 
 
     with patch.object(sandbox_rules, "capture", capture_and_keep_hold):
         await capture_partially()
-        await paid.becomes(order, captured=1000)
+        await paid.wait_for_order(order, captured=1000)
     if has_queued_capture:
         await capture_partially()
-        await paid.becomes(order, captured=2000)
-        await paid.did(paid.staff, f"{path}/cancel-lines", {"lines": [{"sku": "cup", "quantity": 1}], "reason": "x"})
-        await paid.becomes(order, refunded=750)
+        await paid.wait_for_order(order, captured=2000)
+        await paid.post_ok(
+            paid.staff, f"{path}/cancel-lines", {"lines": [{"sku": "cup", "quantity": 1}], "reason": "x"}
+        )
+        await paid.wait_for_order(order, refunded=750)
     else:
-        await paid.did(paid.staff, f"{path}/payments/1/capture", {})
-        await paid.becomes(order, payment_status="paid")
-    await paid.did(paid.staff, f"{path}/shipments", {"lines": [{"sku": "cup", "quantity": 1}], "carrier": "Post"})
+        await paid.post_ok(paid.staff, f"{path}/payments/1/capture", {})
+        await paid.wait_for_order(order, payment_status="paid")
+    await paid.post_ok(paid.staff, f"{path}/shipments", {"lines": [{"sku": "cup", "quantity": 1}], "carrier": "Post"})
     report = await audit(paid.shop.store, paid.books)
     assert report.is_clean, report.violations

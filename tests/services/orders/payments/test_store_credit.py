@@ -80,16 +80,16 @@ async def reconcile(orders_store: kvstore.Client, users_store: kvstore.Client, *
 
 
 async def buy(paid: PaidShop, cups: int, provider: str = "") -> dict[str, Any]:
-    order = await paid.placed({"cup": cups})
-    await (paid.paid(order, "", provider=provider) if provider else paid.paid(order))
-    await paid.payment_becomes(order, "captured")
+    order = await paid.place_order({"cup": cups})
+    await (paid.pay(order, "", provider=provider) if provider else paid.pay(order))
+    await paid.wait_for_payment(order, "captured")
     return order
 
 
 async def refund(paid: PaidShop, order: dict[str, Any], amount: int, *, to_credit: bool = False) -> None:
     """Request a refund and wait until it succeeds or fails."""
     body = {"reason": "x", "amount": amount, "to_credit": to_credit}
-    await paid.did(paid.staff, f"/v1/orders/{order['id']}/refunds", body)
+    await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/refunds", body)
 
     async def is_settled() -> bool:
         full_order = await OrderStore(paid.shop.store).read(order["id"])
@@ -160,23 +160,25 @@ async def test_refund_to_credit_pays_for_next_order_despite_lost_responses(
 
     monkeypatch.setattr(StoreCredit, "_send", drop_first_response)
     await paid.shop.stock(paid.staff, "cup", 10, price=1000)
-    first = await paid.placed({"cup": 3})
-    await paid.paid(first)
-    await paid.payment_becomes(first, "captured")
-    await paid.did(paid.staff, f"/v1/orders/{first['id']}/refunds", {"reason": "x", "amount": 2500, "to_credit": True})
-    await paid.becomes(first, refunded=2500)
+    first = await paid.place_order({"cup": 3})
+    await paid.pay(first)
+    await paid.wait_for_payment(first, "captured")
+    await paid.post_ok(
+        paid.staff, f"/v1/orders/{first['id']}/refunds", {"reason": "x", "amount": 2500, "to_credit": True}
+    )
+    await paid.wait_for_order(first, refunded=2500)
 
-    second, third = await paid.placed({"cup": 2}), await paid.placed({"cup": 1})
-    by_staff = await paid.say(paid.staff, f"/v1/orders/{second['id']}/payments", {"provider": "store_credit"})
+    second, third = await paid.place_order({"cup": 2}), await paid.place_order({"cup": 1})
+    by_staff = await paid.post(paid.staff, f"/v1/orders/{second['id']}/payments", {"provider": "store_credit"})
     await problem(by_staff, 403, "forbidden")
-    await paid.paid(second, "", provider="store_credit")
-    await paid.payment_becomes(second, "captured")
-    await paid.paid(third, "", provider="store_credit")
-    assert (await paid.payment_becomes(third, "failed"))["failure"] == "insufficient_credit"
+    await paid.pay(second, "", provider="store_credit")
+    await paid.wait_for_payment(second, "captured")
+    await paid.pay(third, "", provider="store_credit")
+    assert (await paid.wait_for_payment(third, "failed"))["failure"] == "insufficient_credit"
     assert await balance(paid) == [(500, 0)]
     for order in (first, second):
-        await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "x"})
-        await paid.becomes(order, state="cancelled")
+        await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "x"})
+        await paid.wait_for_order(order, state="cancelled")
         assert not (await paid.get(f"/v1/orders/{order['id']}/details", paid.staff))["attention_codes"]
     assert await balance(paid) == [(2500, 0)]
     assert [charge.refunded for charge in await paid.charges()] == [500]
@@ -199,8 +201,8 @@ async def test_refund_over_daily_credit_limit_fails_but_remains_owed(paid: PaidS
     assert (await paid.get(f"/v1/orders/{order['id']}/details", paid.staff))["attention_codes"] == ["refund_failed"]
     metrics = paid.shop.users.app[METRICS].registry
     assert metrics.get_sample_value("store_credit_stopped_total", {"reason": "daily_limit"}) == 1
-    await paid.did(paid.staff, f"/v1/orders/{order['id']}/grants/1/pay", {"via": "provider"})
-    await paid.becomes(order, refunded=1000)
+    await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/grants/1/pay", {"via": "provider"})
+    await paid.wait_for_order(order, refunded=1000)
 
     tomorrow = CreditLedger(paid.shop.store_of_users, lambda: now_ms() + 24 * 3_600_000)
     assert (
@@ -256,6 +258,6 @@ async def test_revoking_credit_already_spent_leaves_a_negative_balance(paid: Pai
         await paid.shop.users.get("/v1/users/me/credit-entries", headers=paid.buyer.account_headers)
     ).json()
     assert [entries["data"][0][name] for name in ("operation", "order_id", "amount")] == ["correction", 1, -1500]
-    await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "x"})
-    await paid.becomes(order, state="cancelled")
+    await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "x"})
+    await paid.wait_for_order(order, state="cancelled")
     assert await balance(paid) == [(0, 0)]

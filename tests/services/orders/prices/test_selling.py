@@ -63,7 +63,7 @@ class Seller:
 
     async def order(self, buyer: Person, country: str = "DE", key: str | None = None, **fields: Any) -> ClientResponse:
         body = {"lines": lines(cup=1), "ship_to": address(country), **fields}
-        return await self.shop.orders.post("/v1/orders", json=body, headers=buyer.once(key))
+        return await self.shop.orders.post("/v1/orders", json=body, headers=buyer.command_headers(key))
 
     async def coupon_uses(self, code: str) -> int:
         return int(
@@ -96,7 +96,7 @@ async def test_quote_cart_and_order_agree_and_order_amounts_are_frozen(seller: S
         {"rate": 19000, "net": 1209, "tax": 230, "gross": 1439},
         {"rate": 7000, "net": 1346, "tax": 94, "gross": 1440},
     ]
-    path = (await shop.orders.post("/v1/carts", headers=ada.once())).headers["Location"]
+    path = (await shop.orders.post("/v1/carts", headers=ada.command_headers())).headers["Location"]
     await shop.orders.patch(path, json={"lines": goods}, headers=ada.headers)
     cart = await (await shop.orders.get(f"{path}?country=DE&coupon=ODD", headers=ada.headers)).json()
     order = await (await seller.order(ada, key="k", lines=goods, coupon="oDD", expected_total=quoted["total"])).json()
@@ -111,8 +111,8 @@ async def test_quote_cart_and_order_agree_and_order_amounts_are_frozen(seller: S
         == await (await shop.orders.get(retry.headers["Location"], headers=ada.headers)).json()
     )
     change_address = partial(shop.orders.post, f"/v1/orders/{order['id']}/ship-to")
-    await problem(await change_address(json=address("AT"), headers=ada.once()), 409, "country_fixed")
-    assert (await change_address(json=address("DE"), headers=ada.once())).ok
+    await problem(await change_address(json=address("AT"), headers=ada.command_headers()), 409, "country_fixed")
+    assert (await change_address(json=address("DE"), headers=ada.command_headers())).ok
     assert await seller.is_clean()
 
 
@@ -237,7 +237,9 @@ async def test_cancellation_or_expiry_releases_a_coupon_exactly_once(seller: Sel
 
     cancel = partial(shop.orders.post, f"/v1/orders/{first['id']}/cancel", json={"reason": "no"})
     orders = OrderStore(shop.store)
-    await asyncio.gather(cancel(headers=ada.once()), cancel(headers=ada.once()), orders.apply(first["id"], expire))
+    await asyncio.gather(
+        cancel(headers=ada.command_headers()), cancel(headers=ada.command_headers()), orders.apply(first["id"], expire)
+    )
     assert await seller.coupon_uses("ONCE") == 1
     await asyncio.gather(orders.apply(second["id"], expire), orders.apply(second["id"], expire))
     assert await seller.coupon_uses("ONCE") == 0

@@ -53,14 +53,14 @@ class SandboxRig(Rig):
             assert response.status == (303 if action.url else 200)  # QR payments do not redirect to the shop
 
     async def forget_keys(self) -> bool:
-        return (await self._psp.ask("POST", "/control/forget-keys"))[0] == 200
+        return (await self._psp.request("POST", "/control/forget-keys"))[0] == 200
 
     async def fail_refund(self, refund_id: str) -> bool:
-        return (await self._psp.ask("POST", f"/control/refunds/{refund_id}/fail"))[0] == 200
+        return (await self._psp.request("POST", f"/control/refunds/{refund_id}/fail"))[0] == 200
 
     async def webhook(self, key: str) -> tuple[Mapping[str, str], bytes]:
         def matching_webhooks() -> list[tuple[Mapping[str, str], bytes]]:
-            return [delivery for delivery in self._psp.merchant.taken if json.loads(delivery[1])["key"] == key]
+            return [delivery for delivery in self._psp.merchant.deliveries if json.loads(delivery[1])["key"] == key]
 
         async def has_arrived() -> bool:
             return bool(matching_webhooks())

@@ -43,13 +43,13 @@ async def test_limiter_is_congested_while_calls_face_a_long_wait() -> None:
 async def test_worker_respects_the_rate_declared_by_the_adapter(store: kvstore.Client, tmp_path: Path) -> None:
     async with PaidShop(store, tmp_path, workers=0, webhooks=False) as paid:
         await paid.shop.stock(paid.staff, "cup", 100)
-        orders = [await paid.placed() for _ in range(3)]
+        orders = [await paid.place_order() for _ in range(3)]
         for order in orders:
-            await paid.paid(order)
+            await paid.pay(order)
         paid.books.method = replace(CARD, calls_per_s=4)
         start_s = asyncio.get_running_loop().time()
         paid.start_patient_worker()
         for order in orders:
-            await paid.becomes(order, payment_status="paid")
+            await paid.wait_for_order(order, payment_status="paid")
         assert asyncio.get_running_loop().time() - start_s >= 0.29  # two intervals of 0.25 s, minus the burst
         assert 0 < paid.worker.share <= 1

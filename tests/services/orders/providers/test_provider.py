@@ -107,7 +107,7 @@ async def test_payment_is_authorised_captured_and_refunded(tmp_path: Path) -> No
 async def test_voided_charge_cannot_be_captured(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
         payment = payment_request()
-        charge = await psp.authorised(payment)
+        charge = await psp.authorise(payment)
         void = Void(key=operation_key(payment, Operation.VOID), charge=charge.id)
         voided = Succeeded(msgspec.structs.replace(charge, is_voided=True))
         assert await psp.provider.void(void) == voided
@@ -151,13 +151,13 @@ async def test_pending_payments_and_refunds_settle_later(tmp_path: Path) -> None
         refunds = []
         for token in ("tok_refund_pending", "tok_refund_fails"):
             payment = payment_request(token)
-            charge = await psp.authorised(payment)
+            charge = await psp.authorise(payment)
             charge_args: dict[str, Any] = {"charge": charge.id, "amount": 1000, "currency": "EUR"}
             await psp.provider.capture(Capture(key=operation_key(payment, Operation.CAPTURE), **charge_args))
             refunds.append(operation_key(payment, Operation.REFUND))
             refund = await psp.provider.refund(Refund(key=refunds[-1], **charge_args))
             assert refund == Pending(charge.id, f"re_{len(refunds):010d}", 1000)
-        assert (await psp.ask("POST", "/control/settle"))[1] == {"settled": 4}
+        assert (await psp.request("POST", "/control/settle"))[1] == {"settled": 4}
         assert isinstance(await psp.provider.find(Lookup(good.key)), Succeeded)
         declined = await psp.provider.find(Lookup(bad.key))
         assert isinstance(declined, Declined)
@@ -206,7 +206,7 @@ async def test_charge_listing_is_paginated(tmp_path: Path, monkeypatch: pytest.M
         books: Books = psp.provider
         payments = [payment_request() for _ in range(5)]
         for payment in payments:
-            await psp.authorised(payment)
+            await psp.authorise(payment)
         keys: list[str] = []
         after = ""
         while page := await books.charges(after):
@@ -220,9 +220,9 @@ async def test_charge_listing_is_paginated(tmp_path: Path, monkeypatch: pytest.M
 async def test_sandbox_webhooks_are_verified_and_parsed(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
         payment = payment_request()
-        charge = await psp.authorised(payment)
-        await psp.merchant.has(1)
-        headers, body = psp.merchant.taken[0]
+        charge = await psp.authorise(payment)
+        await psp.merchant.wait_for_deliveries(1)
+        headers, body = psp.merchant.deliveries[0]
         signed_s = int(headers["webhook-timestamp"])
         (event,) = (await psp.provider.verify(headers, body, signed_s)).events
         assert event is not None

@@ -503,16 +503,16 @@ class OrderRules(RuleBasedStateMachine):
             if account is None:
                 continue
             if event == "refund":
-                account.refunded_externally += min(amount, max(0, account.left))
+                account.refunded_externally += min(amount, max(0, account.net_captured))
             elif event == "charge back":
-                account.charged_back += min(amount, max(0, account.left))
+                account.charged_back += min(amount, max(0, account.net_captured))
             elif event == "charge back what was refunded":
                 account.charged_back += min(amount, account.captured - account.charged_back)
             elif event == "win":
                 account.charged_back = account.lost
             elif event == "lose":
                 account.lost = account.charged_back
-            elif account.holds:
+            elif account.has_open_hold:
                 account.state = "lapsed"
             self.shelf.write([jobs.put(Service.ORDERS, "payment", f"{ORDER_ID}-{payment.attempt}", once=True)])
 
@@ -553,7 +553,7 @@ class OrderRules(RuleBasedStateMachine):
             case "capturing" if (
                 outcome == "declined"
                 and not self.account(payment).is_captured_externally
-                and payment.request_key not in self.account(payment).done
+                and payment.request_key not in self.account(payment).captures
             ):
                 if not lost:
                     self.finish(job, lambda draft: payment_rules.on_capture_rejected(draft, attempt))
@@ -686,9 +686,9 @@ class OrderRules(RuleBasedStateMachine):
         full_order = self.full_order()
         total = full_order.order.total
         assert sum(account.captured for account in self.bank.accounts.values()) <= total
-        assert len([account for account in self.bank.accounts.values() if account.holds or account.captured]) <= 1, (
-            "charged twice"
-        )
+        assert (
+            len([account for account in self.bank.accounts.values() if account.has_open_hold or account.captured]) <= 1
+        ), "charged twice"
         for payment in full_order.payments.values():
             account = self.bank.accounts.get(f"{ORDER_ID}:{payment.attempt}:authorise")
             if account is None:
@@ -782,7 +782,7 @@ class OrderRules(RuleBasedStateMachine):
         assert order.refunds_pending == 0
         settled = sum(refund.amount for refund in full_order.refunds.values() if refund.state == "settled_outside")
         repaid_twice = sum(payment.given_twice for payment in full_order.payments.values())
-        remaining = sum(account.left for account in self.bank.accounts.values())
+        remaining = sum(account.net_captured for account in self.bank.accounts.values())
         assert order.captured - order.refunded - order.disputes.taken == remaining - settled + repaid_twice
         assert order.state is not OrderState.PENDING_PAYMENT
         states = {grant.state for grant in full_order.grants.values() if grant.origin != "provider"}
@@ -793,11 +793,11 @@ class OrderRules(RuleBasedStateMachine):
             for payment in full_order.payments.values()
         )
         if order.state is OrderState.COMPLETED:
-            assert not any(account.holds for account in self.bank.accounts.values()), (
+            assert not any(account.has_open_hold for account in self.bank.accounts.values()), (
                 "a hold remains on a completed order"
             )
         if order.state in (OrderState.CANCELLED, OrderState.EXPIRED):
-            assert not any(account.holds for account in self.bank.accounts.values())
+            assert not any(account.has_open_hold for account in self.bank.accounts.values())
             assert order.refundable <= order.outstanding or "withdrawn" in states
             movements = ExpectedStock()  # accounts for parcels lost before the cancellation
             movements.add(self.audit_case())

@@ -15,7 +15,7 @@ async def test_overview_lists_the_actions_available_to_the_caller(store: kvstore
     async with PaidShop(store, tmp_path) as paid:
         await paid.shop.stock(paid.staff, "cup", 9)
         await paid.shop.stock(paid.staff, "leaflet", 9, price=0)
-        order = await paid.placed({"cup": 2, "leaflet": 1})
+        order = await paid.place_order({"cup": 2, "leaflet": 1})
         path = f"/v1/orders/{order['id']}"
 
         async def actions(caller: Person) -> dict[str, dict[str, Any]]:
@@ -24,15 +24,15 @@ async def test_overview_lists_the_actions_available_to_the_caller(store: kvstore
         assert await actions(paid.buyer) == {"pay": {}, "cancel": {}, "change_address": {}}
         other_customer = await paid.shop.customer()
         await problem(await paid.shop.orders.get(f"{path}/overview", headers=other_customer.headers), 404, "not_found")
-        await paid.paid(order)
-        await paid.becomes(order, payment_status="paid")
+        await paid.pay(order)
+        await paid.wait_for_order(order, payment_status="paid")
         assert set(await actions(paid.buyer)) == {"cancel", "change_address"}
         cups, leaflet = {"sku": "cup", "quantity": 2}, {"sku": "leaflet", "quantity": 1}
         staff_actions = await actions(paid.staff)
         assert staff_actions["ship"] == {"lines": [cups, leaflet]}
         assert staff_actions["refund"] == {"lines": [{"sku": "cup", "quantity": 0}], "amount": 2500}
 
-        await paid.did(paid.staff, f"{path}/refunds", {"reason": "all of it"})
+        await paid.post_ok(paid.staff, f"{path}/refunds", {"reason": "all of it"})
         staff_actions = await actions(paid.staff)
         assert (staff_actions["ship"], "refund" in staff_actions) == ({"lines": [leaflet]}, False)
         assert (await paid.get(f"{path}/overview"))["shipping_hold"] == "refunded"

@@ -38,14 +38,14 @@ DELIVERY = {"delta": 1, "reason": "delivery"}
 
 async def new_key(shop: Shop, admin: Person, *scopes: Scope) -> Person:
     body = KEY_REQUEST | {"scopes": list(scopes or Scope)}
-    response = await shop.orders.post("/v1/api-keys", json=body, headers=admin.once())
+    response = await shop.orders.post("/v1/api-keys", json=body, headers=admin.command_headers())
     assert response.status == 201, await response.text()
     created = await response.json()
     return Person(created["id"], "", created["secret"])
 
 
 async def revoke(shop: Shop, admin: Person, key: Person) -> None:
-    assert (await shop.orders.post(f"/v1/api-keys/{key.id}/revoke", headers=admin.once())).status == 200
+    assert (await shop.orders.post(f"/v1/api-keys/{key.id}/revoke", headers=admin.command_headers())).status == 200
 
 
 async def request_statuses(shop: Shop, *keys: Person) -> list[int]:
@@ -70,7 +70,9 @@ async def test_each_scope_allows_only_its_documented_operations(shop: Shop) -> N
         )
         for method, path, spec in operations:
             if spec["security"] and {} not in spec["security"]:
-                async with shop.orders.request(method, re.sub(r"{\w+}", "1", path), headers=key.once()) as response:
+                async with shop.orders.request(
+                    method, re.sub(r"{\w+}", "1", path), headers=key.command_headers()
+                ) as response:
                     assert response.status != 401
                     assert (response.status != 403) == (spec["operationId"] in documented), (scope, method, path)
         stock = await (await shop.orders.get("/v1/products/cup/stock", headers=key.headers)).json()
@@ -80,7 +82,7 @@ async def test_each_scope_allows_only_its_documented_operations(shop: Shop) -> N
 
 async def test_secret_is_shown_once_and_never_stored_or_logged(shop: Shop) -> None:
     admin = await shop.admin()
-    headers = admin.once()
+    headers = admin.command_headers()
     first, replay = [
         await (await shop.orders.post("/v1/api-keys", json=KEY_REQUEST, headers=headers)).json() for _ in range(2)
     ]
@@ -98,9 +100,11 @@ async def test_a_new_key_alerts_the_owner(shop: Shop) -> None:
 
 async def test_key_creation_requires_an_admin_and_is_limited(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     admin, staff = await shop.admin(), await shop.staff()
-    await problem(await shop.orders.post("/v1/api-keys", json=KEY_REQUEST, headers=staff.once()), 403, "forbidden")
+    await problem(
+        await shop.orders.post("/v1/api-keys", json=KEY_REQUEST, headers=staff.command_headers()), 403, "forbidden"
+    )
     monkeypatch.setattr(api_keys, "KEYS_MAX", 2)
-    requests = [shop.orders.post("/v1/api-keys", json=KEY_REQUEST, headers=admin.once()) for _ in range(4)]
+    requests = [shop.orders.post("/v1/api-keys", json=KEY_REQUEST, headers=admin.command_headers()) for _ in range(4)]
     assert sorted(response.status for response in await asyncio.gather(*requests)) == [201, 201, 409, 409]
 
 
@@ -134,7 +138,7 @@ async def test_revocation_stops_in_flight_requests_in_another_process(
         await shop.stock(admin, "cup", 5)
         assert b"stock.changed" in await stream.content.readuntil(b"stock.changed")
         is_armed = True
-        response = await other.orders.post("/v1/products/cup/stock", json=DELIVERY, headers=key.once())
+        response = await other.orders.post("/v1/products/cup/stock", json=DELIVERY, headers=key.command_headers())
         await problem(response, 401, "invalid_token")
         assert await shop.on_hand("cup") == 5
         assert await request_statuses(other, key) == [401]
@@ -185,7 +189,9 @@ async def test_demoting_an_admin_permanently_disables_their_keys(shop: Shop) -> 
     leaver = await shop.sign_in(leaver.email)
     await new_key(shop, leaver)
     await publish_user_event(shop, events.ROLE_CHANGED, user_id=leaver.id, role="staff")  # before `session.ended`
-    await problem(await shop.orders.post("/v1/api-keys", json=KEY_REQUEST, headers=leaver.once()), 401, "invalid_token")
+    await problem(
+        await shop.orders.post("/v1/api-keys", json=KEY_REQUEST, headers=leaver.command_headers()), 401, "invalid_token"
+    )
 
 
 async def test_erasing_an_admin_disables_their_keys_without_a_role_change(shop: Shop) -> None:
@@ -198,13 +204,13 @@ async def test_erasing_an_admin_disables_their_keys_without_a_role_change(shop: 
 async def test_write_only_key_cannot_read_personal_data(paid: PaidShop) -> None:
     admin, path = await paid.shop.admin(), f"/v1/orders/{(await place_paid_order(paid, paid.buyer))['id']}"
     key = await new_key(paid.shop, admin, Scope.SHIP_ORDERS, Scope.WRITE_STOCK)
-    await paid.did(paid.staff, f"{path}/shipments", {"carrier": "Ada's neighbour", "tracking": "Ada-1"})
-    assert "Ada" not in str(await paid.did(key, f"{path}/shipments/1/deliver"))
+    await paid.post_ok(paid.staff, f"{path}/shipments", {"carrier": "Ada's neighbour", "tracking": "Ada-1"})
+    assert "Ada" not in str(await paid.post_ok(key, f"{path}/shipments/1/deliver"))
     assert (await paid.get(f"{path}/shipments/1", paid.staff))["tracking"] == "Ada-1"
     response = await paid.shop.orders.get("/v1/products/cup/stock/adjustments", headers=key.headers)
     await problem(response, 403, "forbidden")
     key, metadata = await new_key(paid.shop, admin, Scope.WRITE_METADATA), {"metadata": {"erp_id": "A-17"}}
-    assert await paid.did(key, f"{path}/metadata", metadata) == metadata
+    assert await paid.post_ok(key, f"{path}/metadata", metadata) == metadata
 
 
 async def test_damaged_key_is_reported_and_does_not_block_events(shop: Shop) -> None:
@@ -240,18 +246,18 @@ async def test_warehouse_example_can_ship_but_not_refund(paid: PaidShop) -> None
     key = await new_key(paid.shop, admin, Scope.READ_EVENTS, Scope.READ_ORDERS, Scope.SHIP_ORDERS)
     held, first, second = [await place_paid_order(paid, paid.buyer) for _ in range(3)]
     for order in (held, second):
-        await paid.did(paid.staff, f"/v1/orders/{order['id']}/hold")
+        await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/hold")
     charges = await paid.charges()
     async with run_warehouse(paid.shop, key) as output:
         assert await output.readline() == f"shipped {first['number']} to Town\n".encode()
-    await paid.did(paid.staff, f"/v1/orders/{second['id']}/release")
+    await paid.post_ok(paid.staff, f"/v1/orders/{second['id']}/release")
     async with run_warehouse(paid.shop, key) as output:
         assert second["number"].encode() in await output.readline()
-        await paid.did(paid.staff, f"/v1/orders/{held['id']}/release")
+        await paid.post_ok(paid.staff, f"/v1/orders/{held['id']}/release")
         assert held["number"].encode() in await output.readline()
         path = f"/v1/orders/{first['id']}"
-        await problem(await paid.say(key, f"{path}/refunds", {"amount": 1, "reason": "x"}), 403, "forbidden")
-        await paid.did(key, f"{path}/shipments/1/deliver")
+        await problem(await paid.post(key, f"{path}/refunds", {"amount": 1, "reason": "x"}), 403, "forbidden")
+        await paid.post_ok(key, f"{path}/shipments/1/deliver")
         await revoke(paid.shop, admin, key)
         assert b"invalid_token" in await output.read()
     assert await paid.charges() == charges

@@ -109,7 +109,9 @@ async def test_staff_can_view_search_and_clear_attention_codes(shop: Shop) -> No
             cursor = f"&starting_after={page['next_cursor']}"
 
     async def attend(suffix: str, key: str | None = None) -> int:
-        response = await shop.orders.post(f"/v1/orders/{two_codes}/attended{suffix}", headers=staff.once(key))
+        response = await shop.orders.post(
+            f"/v1/orders/{two_codes}/attended{suffix}", headers=staff.command_headers(key)
+        )
         return response.status
 
     assert await details(two_codes) == ("void_refused", ["refund_failed", "void_refused"])
@@ -141,7 +143,7 @@ async def test_staff_can_view_search_and_clear_attention_codes(shop: Shop) -> No
     assert await search("needs_attention=true") == [legacy, one_code]
     assert await shop.store.get(attention_key(two_codes)) is None
     for person, suffix in ((ada, ""), (ada, "/void_refused")):
-        response = await shop.orders.post(f"/v1/orders/{two_codes}/attended{suffix}", headers=person.once())
+        response = await shop.orders.post(f"/v1/orders/{two_codes}/attended{suffix}", headers=person.command_headers())
         await problem(response, 403, "forbidden")
     for suffix in ("/Void", "/a%20b", "/" + "a" * 65):
         assert await attend(suffix) == 404

@@ -28,11 +28,11 @@ async def test_the_old_address_loses_all_access(store: kvstore.Client, tmp_path:
         await paid.shop.stock(paid.staff, "cup", 10)
         old_guest, path = await order_as_guest(paid, key=key, **MISTYPED)
         old_code = {"code": re.findall(r"confirm=(\w+)", (await outbox.next("order-payment-due")).text)[0]}
-        await paid.did(old_guest, f"{path}/confirm-email", old_code)
+        await paid.post_ok(old_guest, f"{path}/confirm-email", old_code)
         in_flight = await verify_guest(store, orders.apply, old_guest.token)
-        await problem(await paid.say(old_guest, f"{path}/email", CORRECT), 401, "invalid_token")
+        await problem(await paid.post(old_guest, f"{path}/email", CORRECT), 401, "invalid_token")
         async with paid.shop.orders.get(f"{path}/events/stream", headers=old_guest.headers) as stream:
-            await paid.did(paid.staff, f"{path}/email", CORRECT)
+            await paid.post_ok(paid.staff, f"{path}/email", CORRECT)
             assert stream.status == 200
             assert "email_changed" not in await stream.text()
         await problem(await paid.shop.orders.get(path, headers=old_guest.headers), 401, "invalid_token")
@@ -43,12 +43,12 @@ async def test_the_old_address_loses_all_access(store: kvstore.Client, tmp_path:
         assert email.to == CORRECT["email"]
         token, code = re.findall(r"token=(\S+)&confirm=(\w+)", email.text)[0]
         new_guest = Person(old_guest.id, "", token)
-        await problem(await paid.say(new_guest, f"{path}/confirm-email", old_code), 422, "unusable_value")
-        await paid.did(new_guest, f"{path}/confirm-email", {"code": code})
+        await problem(await paid.post(new_guest, f"{path}/confirm-email", old_code), 422, "unusable_value")
+        await paid.post_ok(new_guest, f"{path}/confirm-email", {"code": code})
         for query, count in (("typo@", 0), ("right@", 1)):
             assert len((await paid.get(f"/v1/staff-orders?q={query}", paid.staff))["data"]) == count
 
-        await paid.did(new_guest, f"{path}/cancel", {})
+        await paid.post_ok(new_guest, f"{path}/cancel", {})
         replay = await (await submit_order(paid, key=key, **MISTYPED)).json()
         assert (replay["token"], replay["order"]["state"]) == (old_guest.token, "pending_payment")
         stored = b"".join([record.value async for record in store.scan(prefix=b"orders/")])
@@ -61,16 +61,16 @@ async def test_correction_does_not_bypass_a_block_hold_or_erasure(store: kvstore
     async with PaidShop(store, tmp_path, with_users=True) as paid:
         await paid.shop.stock(paid.staff, "cup", 10)
         (_, blocked), (_, path) = await order_as_guest(paid), await order_as_guest(paid, contact=CORRECT)
-        await paid.did(await paid.shop.admin(), f"{blocked}/block-email")
-        await problem(await paid.say(paid.staff, f"{blocked}/email", CORRECT), 409, "order_state")
-        await problem(await paid.say(paid.staff, f"{path}/email", {"email": paid.staff.email}), 403, "forbidden")
-        await paid.did(paid.staff, f"{path}/hold")
-        await paid.did(paid.staff, f"{path}/email", {"email": "Ada+2@example.com"})
+        await paid.post_ok(await paid.shop.admin(), f"{blocked}/block-email")
+        await problem(await paid.post(paid.staff, f"{blocked}/email", CORRECT), 409, "order_state")
+        await problem(await paid.post(paid.staff, f"{path}/email", {"email": paid.staff.email}), 403, "forbidden")
+        await paid.post_ok(paid.staff, f"{path}/hold")
+        await paid.post_ok(paid.staff, f"{path}/email", {"email": "Ada+2@example.com"})
         codes = (await paid.get(f"{path}/details", paid.staff))["attention_codes"]
         assert codes == ["held_by_staff", "customer_blocked"]
 
         buyer, erased = await order_as_guest(paid, contact=CORRECT)
-        await paid.did(buyer, f"{erased}/cancel", {})
-        await paid.did(buyer, f"{erased}/erase-contact")
-        for path in (erased, f"/v1/orders/{(await paid.placed({'cup': 1}))['id']}"):
-            await problem(await paid.say(paid.staff, f"{path}/email", CORRECT), 409, "order_state")
+        await paid.post_ok(buyer, f"{erased}/cancel", {})
+        await paid.post_ok(buyer, f"{erased}/erase-contact")
+        for path in (erased, f"/v1/orders/{(await paid.place_order({'cup': 1}))['id']}"):
+            await problem(await paid.post(paid.staff, f"{path}/email", CORRECT), 409, "order_state")

@@ -98,20 +98,20 @@ async def test_erasure_clears_the_index_even_if_an_order_is_damaged(store: kvsto
 
 async def test_a_refunded_order_leaves_the_packing_list(paid: PaidShop) -> None:
     refunded, goodwill = await place_paid_order(paid), await place_paid_order(paid)
-    await paid.did(paid.staff, f"{order_path(refunded)}/refunds", {"reason": "sold out"})
-    await paid.did(paid.staff, f"{order_path(goodwill)}/refunds", {"reason": "late", "amount": 100})
-    await problem(await paid.say(paid.staff, f"{order_path(refunded)}/shipments", parcel(1)), 409, "not_paid")
+    await paid.post_ok(paid.staff, f"{order_path(refunded)}/refunds", {"reason": "sold out"})
+    await paid.post_ok(paid.staff, f"{order_path(goodwill)}/refunds", {"reason": "late", "amount": 100})
+    await problem(await paid.post(paid.staff, f"{order_path(refunded)}/shipments", parcel(1)), 409, "not_paid")
     page = await paid.get("/v1/staff-orders?waits_for=shipment", paid.staff)
     assert ([row["order"]["id"] for row in page["data"]], page["counts"]["shipment"]) == ([goodwill["id"]], 1)
     to_cancel = "/v1/staff-orders?waits_for=cancellation"
     assert [row["order"]["id"] for row in (await paid.get(to_cancel, paid.staff))["data"]] == [refunded["id"]]
-    await paid.did(paid.staff, f"{order_path(refunded)}/cancel", {"reason": "sold out"})
+    await paid.post_ok(paid.staff, f"{order_path(refunded)}/cancel", {"reason": "sold out"})
     assert (await paid.get(to_cancel, paid.staff))["counts"]["cancellation"] == 0
 
 
 async def test_unmatched_words_fall_back_to_approximate_results(paid: PaidShop) -> None:
     names = ("Anna Müller", "Frauke Smith", "张伟", "Jo Smith", "Al Schmidtke")
-    orders = [await paid.placed(ship_to={**ADDRESS, "name": name}) for name in names]
+    orders = [await paid.place_order(ship_to={**ADDRESS, "name": name}) for name in names]
 
     async def search(query: str, filters: str = "") -> tuple[list[int], bool]:
         page = await paid.get(f"/v1/staff-orders?q={quote(query)}{filters}", paid.staff)
@@ -153,9 +153,9 @@ async def test_searches_are_audited_and_erasure_removes_personal_terms(paid: Pai
 
     gift = {"ship_to": {**ADDRESS, "name": "Zoë Quill"}, "contact": {"email": "gone@example.com", "name": "Ida Giver"}}
     body = {"lines": [{"sku": "cup", "quantity": 2}], "payment": {"token": "tok_ok"}, **gift}
-    delivered, in_transit = [await paid.did(paid.buyer, "/v1/orders", body) for _ in range(2)]
+    delivered, in_transit = [await paid.post_ok(paid.buyer, "/v1/orders", body) for _ in range(2)]
     for order in (delivered, in_transit):
-        await paid.becomes(order, state="confirmed")
+        await paid.wait_for_order(order, state="confirmed")
     both = [delivered["id"], in_transit["id"]]
     assert await search("q=quill+zoe+giver+gone@example.com") == both[::-1]
     first = await paid.get("/v1/staff-orders?waits_for=shipment&oldest_first=true&limit=1", paid.staff)
@@ -168,14 +168,14 @@ async def test_searches_are_audited_and_erasure_removes_personal_terms(paid: Pai
     await problem(await paid.shop.orders.get("/v1/staff-orders", headers=paid.buyer.headers), 403, "forbidden")
 
     for order in (delivered, in_transit):
-        await paid.did(paid.staff, f"{order_path(order)}/shipments", {})
+        await paid.post_ok(paid.staff, f"{order_path(order)}/shipments", {})
     for tracking in ("JJD 0001 2345", "JJD 0001 2399"):
-        await paid.did(paid.staff, f"{order_path(delivered)}/shipments/1/tracking", {"tracking": tracking})
+        await paid.post_ok(paid.staff, f"{order_path(delivered)}/shipments/1/tracking", {"tracking": tracking})
     assert (await search("q=JJD00012399"), await search("q=JJD00012345")) == (both[:1], [])
-    await paid.did(paid.staff, f"{order_path(delivered)}/shipments/1/deliver")
+    await paid.post_ok(paid.staff, f"{order_path(delivered)}/shipments/1/deliver")
     await run_erasure(paid)
     assert await search("q=quill") == both[1:]
-    await paid.did(paid.staff, f"{order_path(in_transit)}/shipments/1/deliver")
+    await paid.post_ok(paid.staff, f"{order_path(in_transit)}/shipments/1/deliver")
     assert await search("q=quill") == []
     assert not re.search("quill|giver|jjd0", await indexed_text())
     assert await search(f"q={delivered['number'][-4:]}") == both[:1]
@@ -185,12 +185,12 @@ async def test_receiving_a_return_marks_its_shipment_as_delivered(paid: PaidShop
     order = await place_paid_order(paid, {"cup": 3})
     path = order_path(order)
     for _ in range(3):
-        await paid.did(paid.staff, f"{path}/shipments", parcel(1))
-    await paid.did(paid.buyer, f"{path}/returns", {"lines": [{"sku": "cup", "quantity": 2}], "reason": "blue"})
-    await paid.did(paid.staff, f"{path}/shipments/1/lose", {"reason": "gone"})
-    await problem(await paid.say(paid.staff, f"{path}/shipments/2/lose", {"reason": "gone"}), 409, "order_state")
-    await paid.did(paid.staff, f"{path}/returns/1/approve", {"note": "yes"})
+        await paid.post_ok(paid.staff, f"{path}/shipments", parcel(1))
+    await paid.post_ok(paid.buyer, f"{path}/returns", {"lines": [{"sku": "cup", "quantity": 2}], "reason": "blue"})
+    await paid.post_ok(paid.staff, f"{path}/shipments/1/lose", {"reason": "gone"})
+    await problem(await paid.post(paid.staff, f"{path}/shipments/2/lose", {"reason": "gone"}), 409, "order_state")
+    await paid.post_ok(paid.staff, f"{path}/returns/1/approve", {"note": "yes"})
     receipt: dict[str, Any] = {"note": "one", "received": [{"sku": "cup", "quantity": 1}]}
-    await paid.did(paid.staff, f"{path}/returns/1/receive", receipt)
+    await paid.post_ok(paid.staff, f"{path}/returns/1/receive", receipt)
     assert [shipment["state"] for shipment in await paid.get(f"{path}/shipments")] == ["lost", "delivered", "shipped"]
-    await paid.becomes(order, refunded=1250)
+    await paid.wait_for_order(order, refunded=1250)

@@ -22,26 +22,26 @@ TEXT = "Mrs Lovelace called.\nShe is in hospital until May."
 
 
 async def test_notes_are_visible_to_staff_but_not_to_the_customer(paid: PaidShop) -> None:
-    order, colleague = await paid.placed(), await paid.shop.staff()
+    order, colleague = await paid.place_order(), await paid.shop.staff()
     path, orders = f"{order_path(order)}/notes", paid.shop.orders
 
     async def customer_view() -> list[Any]:
         response = await orders.get(order_path(order), headers=paid.buyer.headers)
         return [response.headers["ETag"], await response.json(), await paid.event_types(order)]
 
-    before, headers = await customer_view(), paid.staff.once()
+    before, headers = await customer_view(), paid.staff.command_headers()
     assert await paid.get(path, paid.staff) == []
     responses = [await orders.post(path, json={"text": TEXT}, headers=headers) for _ in range(2)]
     assert [response.status for response in responses] == [201, 201]
     first, repeated = [await response.json() for response in responses]
     assert first == repeated == {"number": 1, "text": TEXT, "user_id": paid.staff.id, "created_at": first["created_at"]}
-    concurrent = await asyncio.gather(*(paid.did(colleague, path, {"text": text}) for text in "abc"))
+    concurrent = await asyncio.gather(*(paid.post_ok(colleague, path, {"text": text}) for text in "abc"))
     assert await paid.get(path, colleague) == [first, *sorted(concurrent, key=lambda note: note["number"])]
     assert await customer_view() == before
     await problem(await orders.get(path, headers=paid.buyer.headers), 403, "forbidden")
-    await problem(await paid.say(paid.buyer, path, {"text": "mine"}), 403, "forbidden")
+    await problem(await paid.post(paid.buyer, path, {"text": "mine"}), 403, "forbidden")
     await problem(await orders.get("/v1/orders/1/notes", headers=colleague.headers), 404, "not_found")
-    await problem(await paid.say(colleague, "/v1/orders/1/notes", {"text": "a"}), 404, "not_found")
+    await problem(await paid.post(colleague, "/v1/orders/1/notes", {"text": "a"}), 404, "not_found")
     assert b"lovelace" not in (await dump_store(paid.shop)).lower()
 
 
@@ -50,7 +50,7 @@ async def test_audit_log_records_note_access_but_not_the_text(shop: Shop) -> Non
     await shop.stock(staff, "cup", 1)
     path = order_path(await (await shop.order(ada, {"cup": 1})).json()) + "/notes"
     assert (await shop.orders.get(path, headers=staff.headers)).status == 200  # no notes yet, so not audited
-    assert (await shop.orders.post(path, json={"text": TEXT}, headers=staff.once())).status == 201
+    assert (await shop.orders.post(path, json={"text": TEXT}, headers=staff.command_headers())).status == 201
     assert (await shop.orders.get(path, headers=staff.headers)).status == 200
     entries = await read_audit_log(shop, await shop.admin(), about=f"users/{ada.id}")
     assert sorted(entry["action"] for entry in entries) == ["add_note", "list_notes"]
@@ -58,41 +58,41 @@ async def test_audit_log_records_note_access_but_not_the_text(shop: Shop) -> Non
 
 
 async def test_note_text_is_validated_and_note_count_is_limited(paid: PaidShop) -> None:
-    order, store = await paid.placed(), paid.shop.store
+    order, store = await paid.place_order(), paid.shop.store
     path, longest = f"{order_path(order)}/notes", "\U0001f600" * 2000
     for text in ("", " \n", "a\r\nb", "a\x00", "a\u202eb", longest + "a"):
-        await problem(await paid.say(paid.staff, path, {"text": text}), 422, "invalid_body")
+        await problem(await paid.post(paid.staff, path, {"text": text}), 422, "invalid_body")
     for number in range(1, NOTES_MAX):
         value = await personal_data(store, Service.ORDERS).encode(Note(order["id"], number, longest, 1, 1), SHOP)
         await store.put(note_key(order["id"], number), value)
-    assert (await paid.did(paid.staff, path, {"text": longest}))["number"] == NOTES_MAX
-    await problem(await paid.say(paid.staff, path, {"text": "one more"}), 409, "too_many_notes")
+    assert (await paid.post_ok(paid.staff, path, {"text": longest}))["number"] == NOTES_MAX
+    await problem(await paid.post(paid.staff, path, {"text": "one more"}), 409, "too_many_notes")
     assert [note["text"] for note in await paid.get(path, paid.staff)] == [longest] * NOTES_MAX
 
 
 async def test_notes_are_erased_with_the_customers_account(paid: PaidShop) -> None:
-    pending, cancelled = await paid.placed(), await paid.placed()
-    await paid.did(paid.buyer, f"{order_path(cancelled)}/cancel", {"reason": "no"})
+    pending, cancelled = await paid.place_order(), await paid.place_order()
+    await paid.post_ok(paid.buyer, f"{order_path(cancelled)}/cancel", {"reason": "no"})
     unrelated = await (await paid.shop.order(await paid.shop.customer(), {"cup": 1})).json()
     for order in (pending, pending, cancelled, unrelated):
-        await paid.did(paid.staff, f"{order_path(order)}/notes", {"text": TEXT})
+        await paid.post_ok(paid.staff, f"{order_path(order)}/notes", {"text": TEXT})
     await paid.shop.store.put(erased_key(Service.ORDERS, paid.buyer.id), b"{}")
     await run_erasure(paid)
     remaining = await paid.shop.store.range(prefix=NOTES)
     assert [record.key for record in remaining.records] == [note_key(unrelated["id"], 1)]
-    await problem(await paid.say(paid.staff, f"{order_path(cancelled)}/notes", {"text": TEXT}), 409, "customer_erased")
+    await problem(await paid.post(paid.staff, f"{order_path(cancelled)}/notes", {"text": TEXT}), 409, "customer_erased")
     assert (await audit(paid.shop.store)).is_clean
 
 
 async def test_note_is_rejected_if_the_customer_is_erased_concurrently(
     paid: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    order, encode = await paid.placed(), PersonalData.encode
+    order, encode = await paid.place_order(), PersonalData.encode
 
     async def erase_then_encode(self: PersonalData, record: Any, owner: int) -> bytes:
         await paid.shop.store.put(erased_key(Service.ORDERS, paid.buyer.id), b"{}")
         return await encode(self, record, owner)
 
     monkeypatch.setattr(PersonalData, "encode", erase_then_encode)
-    await problem(await paid.say(paid.staff, f"{order_path(order)}/notes", {"text": TEXT}), 409, "customer_erased")
+    await problem(await paid.post(paid.staff, f"{order_path(order)}/notes", {"text": TEXT}), 409, "customer_erased")
     assert not (await paid.shop.store.range(prefix=NOTES)).records

@@ -32,9 +32,9 @@ async def place_order(paid: PaidShop, buyer: Person, provider: str = "bank_trans
     """Place an order, and wait until its payment is captured or ready to be marked as paid."""
     payment = {"token": "tok_ok"} if provider == "sandbox" else {"provider": provider}
     body = {"lines": PARCEL["lines"], "ship_to": ADDRESS, "payment": payment, **fields}
-    order, paid.buyer = await paid.did(buyer, "/v1/orders", body), buyer
+    order, paid.buyer = await paid.post_ok(buyer, "/v1/orders", body), buyer
     states = {"sandbox": "captured", "bank_transfer": "requires_action", "cash_on_delivery": "authorised"}
-    await paid.payment_becomes(order, states[provider])
+    await paid.wait_for_payment(order, states[provider])
     return order
 
 
@@ -43,8 +43,8 @@ async def attention_codes(paid: PaidShop, order: Body) -> list[str]:
 
 
 async def assert_needs_colleague(paid: PaidShop, order: Body, action: str, body: Body | None = None) -> None:
-    await problem(await paid.say(paid.buyer, path(order, action), body), 403, "forbidden")
-    await paid.did(paid.staff, path(order, action), body)
+    await problem(await paid.post(paid.buyer, path(order, action), body), 403, "forbidden")
+    await paid.post_ok(paid.staff, path(order, action), body)
 
 
 async def test_staff_cannot_make_financial_decisions_on_their_own_order(paid: PaidShop) -> None:
@@ -59,36 +59,36 @@ async def test_staff_cannot_make_financial_decisions_on_their_own_order(paid: Pa
     await assert_needs_colleague(paid, order, "/refunds/1/mark-failed", {"note": "x"})
     await assert_needs_colleague(paid, order, "/grants/1/withdraw", {"note": "x"})
     await assert_needs_colleague(paid, order, "/cancel-lines", {"lines": CUP, "reason": "x"})
-    await paid.did(thief, path(order, "/hold"))
+    await paid.post_ok(thief, path(order, "/hold"))
     await assert_needs_colleague(paid, order, "/release")
-    await paid.did(paid.staff, path(order, "/shipments"), {"lines": CUP})
+    await paid.post_ok(paid.staff, path(order, "/shipments"), {"lines": CUP})
     await assert_needs_colleague(paid, order, "/shipments/1/lose", {"reason": "x"})
-    await paid.did(paid.staff, path(order, "/shipments"), {"lines": CUP})
-    await paid.did(thief, path(order, "/returns"), {"lines": CUP, "reason": "x"})
-    await paid.did(paid.staff, path(order, "/returns/1/approve"), {"note": "x"})
+    await paid.post_ok(paid.staff, path(order, "/shipments"), {"lines": CUP})
+    await paid.post_ok(thief, path(order, "/returns"), {"lines": CUP, "reason": "x"})
+    await paid.post_ok(paid.staff, path(order, "/returns/1/approve"), {"note": "x"})
     await assert_needs_colleague(paid, order, "/returns/1/receive", {"note": "x", "restocked": CUP, "refund_amount": 0})
     assert "own_order" not in await attention_codes(paid, order)
 
     order = await place_order(paid, thief)
     await paid.expire_payment_deadline(order)
-    await paid.becomes(order, state="expired")
+    await paid.wait_for_order(order, state="expired")
     await assert_needs_colleague(paid, order, "/payments/1/accept-late", RECEIPT)
 
 
 async def test_shipping_own_order_is_flagged_and_writing_it_off_is_denied(paid: PaidShop) -> None:
     thief = await paid.shop.staff()
     order = await place_order(paid, thief, "cash_on_delivery")
-    await paid.did(thief, path(order, "/shipments"), PARCEL)
-    await paid.did(thief, path(order, "/shipments/1/deliver"))
+    await paid.post_ok(thief, path(order, "/shipments"), PARCEL)
+    await paid.post_ok(thief, path(order, "/shipments/1/deliver"))
     assert await attention_codes(paid, order) == ["own_order"]
-    await problem(await paid.say(thief, path(order, "/attended")), 403, "forbidden")
+    await problem(await paid.post(thief, path(order, "/attended")), 403, "forbidden")
     await assert_needs_colleague(paid, order, "/write-off", {"reason": "x"})
 
 
 async def test_staff_who_order_with_a_coupon_are_flagged(paid: PaidShop) -> None:
     assert (await paid.shop.orders.put("/v1/coupons/ALL", json={"percent": 100}, headers=paid.staff.headers)).ok
     paid.buyer = await paid.shop.staff()
-    order = await paid.did(paid.buyer, "/v1/orders", {"lines": [{"sku": "cup", "quantity": 1}], "coupon": "ALL"})
+    order = await paid.post_ok(paid.buyer, "/v1/orders", {"lines": [{"sku": "cup", "quantity": 1}], "coupon": "ALL"})
     assert await attention_codes(paid, order) == ["own_order"]
     await assert_needs_colleague(paid, order, "/attended")
 
@@ -96,9 +96,9 @@ async def test_staff_who_order_with_a_coupon_are_flagged(paid: PaidShop) -> None
 async def test_staff_can_cancel_their_own_order_like_any_customer(paid: PaidShop) -> None:
     order = await place_order(paid, await paid.shop.staff(), "sandbox")
     write_off = {"reason": "x", "written_off": CUP}
-    await problem(await paid.say(paid.buyer, path(order, "/cancel"), write_off), 403, "forbidden")
-    await paid.did(paid.buyer, path(order, "/cancel"), {"reason": "x"})
-    await paid.becomes(order, state="cancelled", refunded=TOTAL)
+    await problem(await paid.post(paid.buyer, path(order, "/cancel"), write_off), 403, "forbidden")
+    await paid.post_ok(paid.buyer, path(order, "/cancel"), {"reason": "x"})
+    await paid.wait_for_order(order, state="cancelled", refunded=TOTAL)
     assert not await attention_codes(paid, order)
 
 
@@ -113,18 +113,18 @@ async def test_order_with_a_staff_members_email_counts_as_their_own(paid: PaidSh
 
 async def test_only_an_admin_can_refund_a_manual_payment_as_credit(paid: PaidShop) -> None:
     order = await place_order(paid, await paid.shop.register())
-    await paid.did(paid.staff, path(order, "/payments/1/mark-paid"), RECEIPT)
-    await problem(await paid.say(paid.staff, path(order, "/refunds"), AS_CREDIT), 403, "forbidden")
-    await paid.did(await paid.shop.admin(), path(order, "/refunds"), AS_CREDIT)
-    await paid.did(paid.staff, path(await place_order(paid, paid.buyer, "sandbox"), "/refunds"), AS_CREDIT)
+    await paid.post_ok(paid.staff, path(order, "/payments/1/mark-paid"), RECEIPT)
+    await problem(await paid.post(paid.staff, path(order, "/refunds"), AS_CREDIT), 403, "forbidden")
+    await paid.post_ok(await paid.shop.admin(), path(order, "/refunds"), AS_CREDIT)
+    await paid.post_ok(paid.staff, path(await place_order(paid, paid.buyer, "sandbox"), "/refunds"), AS_CREDIT)
 
 
 async def test_admin_decision_on_their_own_order_is_flagged(paid: PaidShop) -> None:
     admin = await paid.shop.register(Role.ADMIN)
     order = await place_order(paid, admin)
-    await paid.did(admin, path(order, "/payments/1/mark-paid"), RECEIPT)
+    await paid.post_ok(admin, path(order, "/payments/1/mark-paid"), RECEIPT)
     assert await attention_codes(paid, order) == ["own_order"]
-    await paid.did(admin, path(order, "/attended"))
+    await paid.post_ok(admin, path(order, "/attended"))
     assert not await attention_codes(paid, order)
     entries = (await paid.get(f"/v1/audit?about=orders/{order['id']}", admin))["data"]
     assert {entry["action"] for entry in entries if entry["after"].get("own_order")} == {"mark_paid", "attend_order"}
@@ -136,11 +136,11 @@ async def test_auditor_detects_staff_who_bypass_the_permission_check(
 ) -> None:
     monkeypatch.setattr("services.orders.rules.staff_permissions.check", lambda *_, **__: False)
     thief = await paid.shop.register(Role.STAFF)
-    await paid.did(thief, path(await place_order(paid, thief), "/payments/1/mark-paid"), RECEIPT)
+    await paid.post_ok(thief, path(await place_order(paid, thief), "/payments/1/mark-paid"), RECEIPT)
     order = await place_order(paid, await paid.shop.register())
-    await paid.did(paid.staff, path(order, "/payments/1/mark-paid"), RECEIPT)
-    await paid.did(await paid.shop.register(Role.STAFF), path(order, "/refunds"), AS_CREDIT)
-    await paid.becomes(order, refunded=TOTAL)
+    await paid.post_ok(paid.staff, path(order, "/payments/1/mark-paid"), RECEIPT)
+    await paid.post_ok(await paid.shop.register(Role.STAFF), path(order, "/refunds"), AS_CREDIT)
+    await paid.wait_for_order(order, refunded=TOTAL)
     assert [violation.code for violation in (await audit(paid.shop.store)).violations] == ["admins_decision"] * 2
 
 

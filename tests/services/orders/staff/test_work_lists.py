@@ -26,21 +26,21 @@ async def lists_containing(paid: PaidShop, order: dict[str, Any], **filters: Any
 async def order_with_return(paid: PaidShop) -> dict[str, Any]:
     """Create a completed order of three cups, with a return requested for two."""
     order = await place_paid_order(paid, {"cup": 3})
-    await paid.did(paid.staff, f"{order_path(order)}/shipments", parcel(3))
-    await paid.did(paid.staff, f"{order_path(order)}/shipments/1/deliver")
-    await paid.did(paid.buyer, f"{order_path(order)}/returns", {"lines": cups(2), "reason": "too blue"})
+    await paid.post_ok(paid.staff, f"{order_path(order)}/shipments", parcel(3))
+    await paid.post_ok(paid.staff, f"{order_path(order)}/shipments/1/deliver")
+    await paid.post_ok(paid.buyer, f"{order_path(order)}/returns", {"lines": cups(2), "reason": "too blue"})
     return order
 
 
 async def test_order_moves_between_work_lists_until_delivered(paid: PaidShop) -> None:
-    order = await paid.placed({"cup": 2})
+    order = await paid.place_order({"cup": 2})
     path = order_path(order)
     assert await lists_containing(paid, order) == set()
-    await paid.paid(order, capture="manual")
-    await paid.becomes(order, state="confirmed")
+    await paid.pay(order, capture="manual")
+    await paid.wait_for_order(order, state="confirmed")
     assert await lists_containing(paid, order) == {"capture"}
-    await paid.did(paid.staff, f"{path}/payments/1/capture", {})
-    await paid.becomes(order, captured=2500)
+    await paid.post_ok(paid.staff, f"{path}/payments/1/capture", {})
+    await paid.wait_for_order(order, captured=2500)
     assert await lists_containing(paid, order) == {"shipment"}
     assert await lists_containing(paid, order, state="completed") == set()
     for action, body, lists in (
@@ -50,7 +50,7 @@ async def test_order_moves_between_work_lists_until_delivered(paid: PaidShop) ->
         ("shipments/2/lose", {"reason": "gone"}, {"shipment"}),
         ("shipments/2/deliver", None, set()),
     ):
-        await paid.did(paid.staff, f"{path}/{action}", body)
+        await paid.post_ok(paid.staff, f"{path}/{action}", body)
         assert await lists_containing(paid, order) == lists, action
 
 
@@ -64,7 +64,7 @@ async def test_open_returns_are_listed_whichever_index_is_searched(paid: PaidSho
         ("/1/receive", {"note": "one", "received": cups(1)}, {"return_goods"}),
         ("/1/receive", {"note": "the other"}, set()),
     ):
-        await paid.did(paid.staff, f"{order_path(order)}/returns{action}", body)
+        await paid.post_ok(paid.staff, f"{order_path(order)}/returns{action}", body)
         for filters in (
             {},
             {"user_id": paid.buyer.id},

@@ -48,6 +48,6 @@ async def test_confirmation_includes_address_seller_terms_and_invoice(store: kvs
         files = [(part.get_filename(), part.get_content().split()) for part in message.iter_attachments()]
         assert files == [("terms.txt", ["条款", "--=_file"])]
 
-        await paid.did(paid.staff, f"{path}/refunds", {"amount": 500, "reason": "late"})
+        await paid.post_ok(paid.staff, f"{path}/refunds", {"amount": 500, "reason": "late"})
         await follow_document_link(2)
         assert "Credit note" in guest.text("#document")

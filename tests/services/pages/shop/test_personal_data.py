@@ -55,7 +55,7 @@ async def test_free_text_is_encrypted_exported_and_erased(pages: Pages) -> None:
     async def send(order: dict[str, Any], path: str, *text_fields: str, **body: Any) -> None:
         sent_texts.extend(f'{MARKER} "{len(sent_texts) + index}" 茶' for index in range(len(text_fields)))
         body |= dict(zip(text_fields, sent_texts[len(sent_texts) - len(text_fields) :], strict=True))
-        headers = paid.staff.once() | {"If-Match": "*"}
+        headers = paid.staff.command_headers() | {"If-Match": "*"}
         for _ in range(2):  # the second response is an idempotent replay
             response = await paid.shop.orders.post(
                 f"/v1/orders/{order['id']}/{path}", json=body or None, headers=headers
@@ -63,11 +63,11 @@ async def test_free_text_is_encrypted_exported_and_erased(pages: Pages) -> None:
             response_text = await response.text()
             assert (response.status < 300, "u0001" in response_text) == (True, False), response_text
 
-    cancelled = await paid.placed({"pot": 1})
+    cancelled = await paid.place_order({"pot": 1})
     await send(cancelled, "cancel", "reason")
-    order = await paid.placed({"cup": 6}, ADDRESS | {"line2": MARKER})
-    await paid.did(buyer, f"/v1/orders/{order['id']}/payments", {"provider": "bank_transfer"})
-    await paid.payment_becomes(order, "requires_action")
+    order = await paid.place_order({"cup": 6}, ADDRESS | {"line2": MARKER})
+    await paid.post_ok(buyer, f"/v1/orders/{order['id']}/payments", {"provider": "bank_transfer"})
+    await paid.wait_for_payment(order, "requires_action")
     await send(order, "payments/1/mark-paid", "reference", amount=order["total"])
     await send(order, "notes", "text")
     await send(order, "ship-to", **ADDRESS | {"line2": MARKER})
@@ -144,7 +144,7 @@ async def test_admin_can_export_and_erase_a_guest(pages: Pages, monkeypatch: pyt
     await admin.submit("erase-guest", {"email": "ada@example.com", "password": PASSWORD})
     assert len((await pages.store.range(prefix=ERASED_ORDERS)).records) == 2
     assert "personal data erased: 1. Still open or awaiting a refund: 1." in admin.text()
-    assert (await pages.paid.say(pages.paid.staff, f"/v1{paths[0]}/notes", {"text": MARKER})).status == 409
+    assert (await pages.paid.post(pages.paid.staff, f"/v1{paths[0]}/notes", {"text": MARKER})).status == 409
     assert (await exported_reasons("ada@example.com"), await exported_reasons("bob@example.com")) == ([None], [MARKER])
 
 
@@ -156,8 +156,8 @@ async def test_proof_of_delivery_survives_erasure_and_shows_its_expiry(pages: Pa
     await guest.submit("order", {**TYPED_ADDRESS, "email": "ada@example.com", "way": "sandbox:tok_ok"})
     await guest.wait_for_text("Paid €12.50", "#sums")
     path, paid = guest.url.path, pages.paid
-    await paid.did(paid.staff, f"/v1{path}/shipments", {"lines": CUP, "carrier": "Post", "tracking": MARKER})
-    await paid.did(paid.staff, f"/v1{path}/shipments/1/deliver")
+    await paid.post_ok(paid.staff, f"/v1{path}/shipments", {"lines": CUP, "carrier": "Post", "tracking": MARKER})
+    await paid.post_ok(paid.staff, f"/v1{path}/shipments/1/deliver")
     assert "deleted 180 days after delivery" in (await guest.open(path)).html
     await guest.submit("erase")
     for page in (guest, await admin.open(f"/staff{path}")):

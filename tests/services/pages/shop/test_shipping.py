@@ -65,16 +65,16 @@ async def test_guest_is_only_charged_the_shipping_price_shown(pages: Pages) -> N
 async def test_carrier_export_contains_only_shippable_orders(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
     await load_prices(pages.store)
     paid, lines = pages.paid, [{"sku": "cup", "quantity": 1}]
-    options = (await paid.did(paid.buyer, "/v1/quote", {"lines": lines}))["shipping_options"]
+    options = (await paid.post_ok(paid.buyer, "/v1/quote", {"lines": lines}))["shipping_options"]
     _, express, pickup = (option["id"] for option in options)
 
     async def place_paid_order(method: str, **address: str) -> dict[str, Any]:
         body = {"lines": lines, "ship_to": BERLIN_ADDRESS | address, "shipping_method": method}
-        order = await paid.did(paid.buyer, "/v1/orders?wait=10", body | {"payment": {"token": "tok_ok"}})
-        return await paid.becomes(order, payment_status="paid")
+        order = await paid.post_ok(paid.buyer, "/v1/orders?wait=10", body | {"payment": {"token": "tok_ok"}})
+        return await paid.wait_for_order(order, payment_status="paid")
 
     pickup_order = await place_paid_order(pickup)
-    await paid.did(paid.staff, f"/v1/orders/{(await place_paid_order(express))['id']}/hold")
+    await paid.post_ok(paid.staff, f"/v1/orders/{(await place_paid_order(express))['id']}/hold")
     order = await place_paid_order(express, name="=1+1", line1="Weg 1;@SUM(A1)", phone="+49 30 123456")
     assert order["quote"]["shipping_method"] == {"name": "Express", "days_min": 1, "days_max": 1}
     assert order["quote"]["shipping_surcharge"] == 800
@@ -97,7 +97,7 @@ async def test_carrier_export_contains_only_shippable_orders(pages: Pages, monke
     assert order["number"] in await response.text()
 
     monkeypatch.undo()
-    await paid.did(paid.staff, f"/v1/orders/{pickup_order['id']}/shipments", {})
+    await paid.post_ok(paid.staff, f"/v1/orders/{pickup_order['id']}/shipments", {})
     page = await staff.open(f"/staff/orders/{pickup_order['id']}")
     for part in ("#state", "#progress", "#shipment-1", "#story"):
         assert "Ready for pickup" in page.text(part)
@@ -108,10 +108,10 @@ async def test_carrier_export_contains_only_shippable_orders(pages: Pages, monke
         "ship_to": BERLIN_ADDRESS,
         "payment": {"provider": "cash_on_delivery"},
     }
-    order = await paid.becomes(await paid.did(paid.buyer, "/v1/orders", body), state="confirmed")
+    order = await paid.wait_for_order(await paid.post_ok(paid.buyer, "/v1/orders", body), state="confirmed")
     await (await staff.open("/staff/packing")).wait_for_text(order["number"])
     assert '"29.90","EUR"' in (await staff.submit("export")).html
-    await paid.did(paid.staff, f"/v1/orders/{order['id']}/shipments", {"lines": lines})
+    await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/shipments", {"lines": lines})
     response = await paid.shop.orders.get("/v1/shipping-export", headers=paid.staff.headers)
     assert order["number"] not in await response.text()  # a second label would collect the total again
 
@@ -124,4 +124,4 @@ async def test_carrier_export_contains_only_shippable_orders(pages: Pages, monke
     ):
         tables = {"home": "DE", "shipping_rates": rates}
         assert (await paid.shop.orders.put("/v1/price-tables", json=tables, headers=paid.staff.headers)).ok
-        await problem(await paid.say(paid.buyer, "/v1/orders", {"lines": lines, **selection}), 409, code)
+        await problem(await paid.post(paid.buyer, "/v1/orders", {"lines": lines, **selection}), 409, code)

@@ -51,5 +51,5 @@ async def test_bulk_cancellation_skips_orders_paid_in_the_meantime(pages: Pages)
     await staff.submit("cancel-unpaid", {f"order-{order['id']}": True for order in (genuine, *fake_orders)})
     assert "2 of 3" in staff.text("main")
     for order in fake_orders:
-        await paid.becomes(order, state="cancelled")
+        await paid.wait_for_order(order, state="cancelled")
     assert await paid.stock_levels("cup") == (9, 0, 1)

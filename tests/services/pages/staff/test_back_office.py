@@ -24,8 +24,8 @@ PARCEL = {"carrier": "Post", "tracking": "T-1"}
 
 async def test_staff_can_process_an_order_from_capture_to_return(pages: Pages) -> None:
     paid, staff = pages.paid, await pages.staff()
-    order = await paid.placed({"cup": 4, "pot": 1})
-    await paid.paid(order, capture="manual")
+    order = await paid.place_order({"cup": 4, "pot": 1})
+    await paid.pay(order, capture="manual")
     await staff.wait_for_text(order["number"], "#list-capture")
     await staff.open(f"/staff/orders/{order['id']}")
     assert staff.forms() == {"capture", "cancel-lines", "cancel", "address", "hold"}
@@ -63,11 +63,11 @@ async def test_staff_can_process_an_order_from_capture_to_return(pages: Pages) -
 
 async def test_form_is_rejected_if_order_changed_since_page_load(pages: Pages) -> None:
     paid, staff = pages.paid, await pages.staff()
-    order = await paid.placed()
-    await paid.paid(order)
-    await paid.becomes(order, payment_status="paid")
+    order = await paid.place_order()
+    await paid.pay(order)
+    await paid.wait_for_order(order, payment_status="paid")
     await staff.open(f"/staff/orders/{order['id']}")
-    await paid.did(paid.staff, f"/v1/orders/{order['id']}/refunds", {"amount": 500, "reason": "in another tab"})
+    await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/refunds", {"amount": 500, "reason": "in another tab"})
     await staff.submit("refund", {"reduction:cup": "5", "reason": "a scratch"}, 412)
     assert "The order has changed" in staff.text("[role=alert]")
     await staff.submit("refund")
@@ -109,9 +109,9 @@ async def test_order_page_shows_pending_cancellation_or_processing(
     pages: Pages, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     paid, staff = pages.paid, await pages.staff()
-    refunded, stuck = await paid.placed(), await paid.placed()
-    await paid.paid(refunded)
-    await paid.becomes(refunded, payment_status="paid")
+    refunded, stuck = await paid.place_order(), await paid.place_order()
+    await paid.pay(refunded)
+    await paid.wait_for_order(refunded, payment_status="paid")
     await (await staff.open(f"/staff/orders/{refunded['id']}")).submit(
         "refund", {"reason": "all of it", "everything": "on"}
     )
@@ -119,7 +119,7 @@ async def test_order_page_shows_pending_cancellation_or_processing(
     assert staff.forms() & {"ship", "cancel"} == {"cancel"}
 
     await paid.stop_workers()
-    await paid.paid(stuck)
+    await paid.pay(stuck)
     assert "payment is being processed" in (await staff.open(f"/staff/orders/{stuck['id']}")).text("#waits")
     monkeypatch.setattr(overview, "_OVERDUE_AFTER", timedelta(0))
     assert "Check that a worker is running" in (await staff.open("/staff")).text("#attention")
@@ -180,8 +180,8 @@ async def test_staff_can_record_and_refund_a_bank_transfer(store: kvstore.Client
         await paid.shop.stock(paid.staff, "cup", 10, price=1250)
         pages = Pages(store, paid, stack)
         await pages.serve()
-        order, staff = await paid.placed(), await pages.staff()
-        await paid.did(paid.buyer, f"/v1/orders/{order['id']}/payments", {"provider": "bank_transfer"})
+        order, staff = await paid.place_order(), await pages.staff()
+        await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/payments", {"provider": "bank_transfer"})
         await staff.open(f"/staff/orders/{order['id']}")
         await staff.wait_for_text("The bank transfer has not arrived yet", "#waits")
         await staff.submit("mark-paid-1", {"amount": "24.00", "reference": "statement 7"}, status=409)
@@ -191,9 +191,9 @@ async def test_staff_can_record_and_refund_a_bank_transfer(store: kvstore.Client
         await staff.submit("cancel", {"reason": "sold out"})
         await staff.wait_for_text("A refund of €25.00 is pending", "#waits")
         await staff.submit("settle-1", {"note": "sent on Monday"})
-        await paid.becomes(order, state="cancelled", refunded=2500)
+        await paid.wait_for_order(order, state="cancelled", refunded=2500)
         await staff.submit("mark-failed-1", {"note": "the account is closed"})
-        await paid.becomes(order, refunded=0)
+        await paid.wait_for_order(order, refunded=0)
 
 
 async def test_refund_to_store_credit_pays_for_the_next_order(pages: Pages) -> None:
@@ -214,14 +214,14 @@ async def test_refund_to_store_credit_pays_for_the_next_order(pages: Pages) -> N
 
 async def test_staff_can_write_off_cash_and_revoke_a_guest_link(pages: Pages) -> None:
     paid, staff = pages.paid, await pages.staff()
-    order = await paid.placed()
-    await paid.did(paid.buyer, f"/v1/orders/{order['id']}/payments", {"provider": "cash_on_delivery"})
-    await paid.payment_becomes(order, "authorised")
+    order = await paid.place_order()
+    await paid.post_ok(paid.buyer, f"/v1/orders/{order['id']}/payments", {"provider": "cash_on_delivery"})
+    await paid.wait_for_payment(order, "authorised")
     await (await staff.open(f"/staff/orders/{order['id']}")).submit("ship", PARCEL)
     assert not staff.forms() & {"write-off", "withdraw-link"}
     await staff.submit("deliver-1")
     await staff.submit("write-off", {"reason": "never paid"})
-    await paid.becomes(order, state="cancelled", cancel_reason="never paid")
+    await paid.wait_for_order(order, state="cancelled", cancel_reason="never paid")
 
     guest = await (await (await pages.guest()).add_to_cart("cup")).open("/checkout")
     await guest.submit("order", {**ADDRESS, "email": "zoe@example.com", "way": "sandbox:tok_ok"})

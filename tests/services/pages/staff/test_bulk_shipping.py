@@ -53,12 +53,12 @@ async def test_bad_rows_are_reported_and_nothing_ships_twice(pages: Pages, monke
     await (await staff.open("/staff/packing")).wait_for_text(racing["number"])
     export, cancellation = await asyncio.gather(
         paid.shop.orders.get("/v1/shipping-export", headers=paid.staff.headers),
-        paid.say(paid.buyer, f"/v1/orders/{racing['id']}/cancel", {}),
+        paid.post(paid.buyer, f"/v1/orders/{racing['id']}/cancel", {}),
     )
     assert cancellation.status == (202 if racing["number"] in await export.text() else 200)
-    assert (await paid.say(paid.buyer, f"/v1/orders/{late['id']}/cancel", {})).status == 202  # even outside the EU
-    await paid.did(paid.staff, f"/v1/orders/{held['id']}/hold")
-    await paid.did(paid.staff, f"/v1/orders/{partial['id']}/shipments", {"lines": [{"sku": "cup", "quantity": 1}]})
+    assert (await paid.post(paid.buyer, f"/v1/orders/{late['id']}/cancel", {})).status == 202  # even outside the EU
+    await paid.post_ok(paid.staff, f"/v1/orders/{held['id']}/hold")
+    await paid.post_ok(paid.staff, f"/v1/orders/{partial['id']}/shipments", {"lines": [{"sku": "cup", "quantity": 1}]})
     reasons = {
         f"{late['number']},3.40434E+17": "invalid",
         f"{order_number(7)},A": "invalid",

@@ -69,7 +69,7 @@ async def test_return_after_earlier_refund_requires_explicit_amount(pages: Pages
     assert "Already included in refund 1 · A cup: €3.00" in staff.text("#receive-1")
     assert "Paid per unit: €12.50" in staff.text("#receive-1")
     assert staff.page.select("#receive-1 [name=refund_amount][required]")
-    response = await pages.paid.say(pages.paid.staff, f"/v1{customer.url.path}/returns/1/receive", {"note": "here"})
+    response = await pages.paid.post(pages.paid.staff, f"/v1{customer.url.path}/returns/1/receive", {"note": "here"})
     await problem(response, 409, "refund_amount_required")
 
     await staff.submit("receive-1", {"refund_amount": "12.50", "to_credit": "on"})

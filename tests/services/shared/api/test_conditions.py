@@ -39,11 +39,11 @@ async def test_no_write_endpoint_ignores_a_precondition(store: kvstore.Client, t
         shop, admin = paid.shop, await paid.shop.register(Role.ADMIN)
         await shop.stock(admin, "cup", 10)
         address = await shop.users.post(
-            "/v1/users/me/addresses", json=ADDRESS, headers=admin.once() | admin.account_headers
+            "/v1/users/me/addresses", json=ADDRESS, headers=admin.command_headers() | admin.account_headers
         )
         ids = {
             "/v1/orders": (await place_paid_order(paid, paid.buyer))["id"],
-            "/v1/carts": (await paid.did(admin, "/v1/carts"))["id"],
+            "/v1/carts": (await paid.post_ok(admin, "/v1/carts"))["id"],
             "/v1/catalogue/products": await shop.product_id("cup"),
             "/v1/users/me/addresses": (await address.json())["id"],
         }
@@ -67,7 +67,7 @@ async def test_no_write_endpoint_ignores_a_precondition(store: kvstore.Client, t
                         body = content and example_value(content["application/json"]["schema"], document)
                         expected = "precondition_failed"
                         enforced.add(operation["operationId"])
-                    headers = admin.once() | token | {"If-Match": '"stale"'}
+                    headers = admin.command_headers() | token | {"If-Match": '"stale"'}
                     text = await (await client.request(method, url, json=body, headers=headers)).text()
                     if f'"code":"{expected}"' not in text:
                         failures.append(f"{method} {url}: {text}")
@@ -75,5 +75,5 @@ async def test_no_write_endpoint_ignores_a_precondition(store: kvstore.Client, t
         assert {"adjust_stock", "ship_order", "change_address"} <= enforced
 
         for url, header in (("/v1/carts", "If-None-Match"), ("/v1/products/cup/stock", "If-Unmodified-Since")):
-            response = await shop.orders.post(url, headers=admin.once() | {header: "*"})
+            response = await shop.orders.post(url, headers=admin.command_headers() | {header: "*"})
             await problem(response, 400, "precondition_unsupported")

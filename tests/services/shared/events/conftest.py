@@ -63,7 +63,9 @@ class Publisher:
         return (await self.shop.store.txn(success=[append])).revision
 
     async def request(self, method: str, path: str, body: dict[str, Any] | None = None) -> ClientResponse:
-        return await self.shop.orders.request(method, f"/v1/subscriptions{path}", json=body, headers=self.admin.once())
+        return await self.shop.orders.request(
+            method, f"/v1/subscriptions{path}", json=body, headers=self.admin.command_headers()
+        )
 
     async def request_ok(self, method: str, path: str, body: dict[str, Any] | None = None) -> Any:
         response = await self.request(method, path, body)

@@ -63,7 +63,11 @@ async def test_subscribers_get_metadata_only_while_the_order_key_exists(
         await shop.store.txn(success=[kvstore.Put(record.key, b"{")])
     else:
         for command, payload in (("cancel", {}), ("erase-contact", None)):
-            assert (await shop.orders.post(f"/v1/orders/{order_id}/{command}", json=payload, headers=guest.once())).ok
+            assert (
+                await shop.orders.post(
+                    f"/v1/orders/{order_id}/{command}", json=payload, headers=guest.command_headers()
+                )
+            ).ok
     await publisher.request_ok("POST", f"/{subscription_id}/replay", {})
     assert await visible_metadata() == [{}] * 3
     if is_damaged:

@@ -47,7 +47,7 @@ async def test_subscription_is_audited_survives_demotions_and_stays_revoked(shop
         await shop.register(Role.ADMIN),
     )
     token = await provision(shop.store, service)
-    await shop.trust(former_admin.id, Role.CUSTOMER)
+    await shop.confirm_account(former_admin.id, Role.CUSTOMER)
     await shop.wait_for_user_events()
     assert await provision(shop.store, service, token) == token
     assert await api.statuses({"token": token}) == [200]
@@ -104,13 +104,13 @@ async def test_order_confirmed_contains_the_total_and_identifies_guests(paid: Pa
     await paid.shop.stock(paid.staff, "jug", 50, price=price)
     order = {"lines": [{"sku": "jug", "quantity": 2}], "ship_to": ADDRESS, "contact": {"email": paid.buyer.email}}
     order |= {"payment": {"token": "tok_ok"}} if price else {}
-    await paid.becomes(await paid.did(paid.buyer, "/v1/orders", order), state="confirmed")
+    await paid.wait_for_order(await paid.post_ok(paid.buyer, "/v1/orders", order), state="confirmed")
     response = await paid.shop.orders.post(
         "/v1/guest-orders", json=order, headers={"Idempotency-Key": uuid.uuid4().hex}
     )
     assert response.status == 201, await response.text()
     paid.buyer = Person(0, "", (await response.json())["token"])
-    await paid.becomes((await response.json())["order"], state="confirmed")
+    await paid.wait_for_order((await response.json())["order"], state="confirmed")
     events = (await EVENT_LOG.read(paid.shop.store, "", 10, ["order.confirmed"])).events
     for event, is_guest in zip(events, (False, True), strict=True):
         assert (event.data["total"], event.data["currency"], event.data["is_guest"]) == (2 * price, "EUR", is_guest)

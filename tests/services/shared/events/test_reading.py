@@ -145,7 +145,9 @@ async def test_events_require_admin_or_current_subscription_token(
     old = await publisher.subscribe(url="https://books.example/a-password")
     await problem(await orders.get("/v1/events"), 401, "authentication_required")
     await problem(await get_events(publisher, staff.token), 403, "forbidden")
-    await problem(await orders.post("/v1/subscriptions", json={"name": "x"}, headers=staff.once()), 403, "forbidden")
+    await problem(
+        await orders.post("/v1/subscriptions", json={"name": "x"}, headers=staff.command_headers()), 403, "forbidden"
+    )
     for path in ("/v1/subscriptions", "/v1/orders"):
         await problem(await orders.get(path, headers={"Authorization": f"Bearer {old['token']}"}), 401, "invalid_token")
     new = await publisher.request_ok("POST", f"/{old['id']}/rotate", {})

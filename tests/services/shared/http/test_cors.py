@@ -49,7 +49,7 @@ async def test_configured_origin_can_be_a_return_url_and_read_streams(store: kvs
         buyer = await shop.customer()
         for site, status in (("https://evil.example", 422), (APP, 201)):
             body = {"lines": [{"sku": "cup", "quantity": 1}], "payment": {"token": "tok_ok", "return_url": f"{site}/a"}}
-            response = await shop.orders.post("/v1/orders", json=body, headers=buyer.once())
+            response = await shop.orders.post("/v1/orders", json=body, headers=buyer.command_headers())
             assert response.status == status
         path = f"{response.headers['Location']}/events/stream"
         async with shop.orders.get(path, headers={"Origin": APP, **buyer.headers}) as stream:

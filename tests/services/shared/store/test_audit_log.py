@@ -57,7 +57,9 @@ def cup_price(fields: dict[str, Any]) -> int | None:
 async def test_temporary_price_change_is_recorded(shop: Shop) -> None:
     admin, sam = await shop.admin(), await shop.staff()
     await put_cup(shop, sam)
-    await shop.orders.post("/v1/products/cup/stock", json={"delta": 5, "reason": "delivery"}, headers=sam.once())
+    await shop.orders.post(
+        "/v1/products/cup/stock", json={"delta": 5, "reason": "delivery"}, headers=sam.command_headers()
+    )
     await put_cup(shop, sam, price=0)
     order = await (await shop.order(sam, {"cup": 1})).json()
     await put_cup(shop, sam)
@@ -83,7 +85,7 @@ async def test_order_changes_and_reads_of_customer_data_are_recorded(shop: Shop)
     for path in ("/v1/users", f"/v1/users/{ada.id}", f"/user/{ada.id}"):
         assert (await shop.users.get(path, headers=sam.account_headers)).status == 200
     body = {"reason": "Ada King called"}
-    assert (await shop.orders.post(f"{order_path}/cancel", json=body, headers=sam.once())).status == 200
+    assert (await shop.orders.post(f"{order_path}/cancel", json=body, headers=sam.command_headers())).status == 200
     entries = await read_audit_log(shop, admin, about=f"users/{ada.id}")
     assert [entry["action"] for entry in entries] == [
         "read_order_details", "read_ship_to", "list_orders", "list_users", "read_account", "read_user", "cancel_order",

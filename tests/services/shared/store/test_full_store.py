@@ -70,7 +70,7 @@ async def test_existing_data_stays_usable_while_the_store_is_full(shop: Shop, st
     staff, ada, bob = await shop.staff(), await shop.register(), await shop.customer()
     await shop.stock(staff, "cup", 10)
     order = await (await shop.order(ada, {"cup": 1})).json()
-    carts = [(await shop.orders.post("/v1/carts", headers=ada.once())).headers["Location"] for _ in range(2)]
+    carts = [(await shop.orders.post("/v1/carts", headers=ada.command_headers())).headers["Location"] for _ in range(2)]
     assert (await shop.orders.put(f"{carts[0]}/lines/cup", json={"quantity": 1}, headers=ada.headers)).status == 200
 
     await fill_store(store)
@@ -90,8 +90,12 @@ async def test_existing_data_stays_usable_while_the_store_is_full(shop: Shop, st
     path = f"/v1/orders/{order['id']}"
     assert (await shop.orders.get(path, headers=ada.headers)).status == 200
     assert (await shop.orders.get("/v1/products/cup")).status == 200
-    assert (await shop.orders.post(f"{path}/payments", json={"token": "tok_ok"}, headers=ada.once())).status == 201
-    assert (await shop.orders.post(f"{path}/cancel", json={"reason": "late"}, headers=ada.once())).status == 200
+    assert (
+        await shop.orders.post(f"{path}/payments", json={"token": "tok_ok"}, headers=ada.command_headers())
+    ).status == 201
+    assert (
+        await shop.orders.post(f"{path}/cancel", json={"reason": "late"}, headers=ada.command_headers())
+    ).status == 200
     assert (await shop.orders.delete(f"{carts[0]}/lines/cup", headers=ada.headers)).status == 200
     assert (await shop.orders.delete(carts[1], headers=ada.headers)).status == 204
     other = await shop.sign_in(ada.email)
@@ -109,16 +113,18 @@ async def test_exhausted_reserve_returns_503_but_allows_deletion(shop: Shop, sto
     staff, ada = await shop.staff(), await shop.register()
     await shop.stock(staff, "cup", 10)
     order = await (await shop.order(ada, {"cup": 1})).json()
-    cart = (await shop.orders.post("/v1/carts", headers=ada.once())).headers["Location"]
+    cart = (await shop.orders.post("/v1/carts", headers=ada.command_headers())).headers["Location"]
     await fill_store(store)
     await fill_store(store, reserve=True)
     credentials = {"email": ada.email, "password": PASSWORD}
     for response in (
         await shop.order(ada, {"cup": 1}),
         await shop.order(ada, {"nothing": 1}),
-        await shop.orders.post("/v1/carts", headers=ada.once()),
+        await shop.orders.post("/v1/carts", headers=ada.command_headers()),
         await shop.orders.put(f"{cart}/lines/cup", json={"quantity": 1}, headers=ada.headers),
-        await shop.orders.post(f"/v1/orders/{order['id']}/cancel", json={"reason": "late"}, headers=ada.once()),
+        await shop.orders.post(
+            f"/v1/orders/{order['id']}/cancel", json={"reason": "late"}, headers=ada.command_headers()
+        ),
         await shop.users.post("/v1/sessions", json=credentials),
         await shop.users.delete("/v1/sessions/current", headers=ada.account_headers),
         await shop.users.post("/v1/password-resets", json={"email": ada.email}),

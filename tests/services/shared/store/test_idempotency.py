@@ -39,7 +39,7 @@ class RejectedCommand:
 
     def __init__(self, shop: Shop, caller: Person, path: str, body: dict[str, Any] | None = None) -> None:
         self._shop, self._caller, self._path, self._body = shop, caller, path, body
-        self._headers = caller.once()
+        self._headers = caller.command_headers()
         self._first_response: tuple[int, str] = (0, "")
 
     async def assert_rejected(self, status: int, code: str) -> None:
@@ -55,7 +55,7 @@ class RejectedCommand:
         assert replay.content_type == "application/problem+json"
 
     async def assert_new_key_succeeds(self) -> None:
-        response = await self._send(self._caller.once())
+        response = await self._send(self._caller.command_headers())
         assert response.status in (200, 201), await response.text()
 
     async def _send(self, headers: dict[str, str]) -> ClientResponse:
@@ -69,7 +69,7 @@ async def dead_letter_job(store: kvstore.Client) -> None:
 
 async def test_replayed_adjustment_of_unknown_product_stays_rejected(shop: Shop) -> None:
     staff = await shop.staff()
-    headers, body = staff.once(), {"delta": 5, "reason": "received"}
+    headers, body = staff.command_headers(), {"delta": 5, "reason": "received"}
     await problem(await shop.orders.post("/v1/products/new/stock", json=body, headers=headers), 404, "not_found")
     await shop.stock(staff, "new", 0)
     replay = await shop.orders.post("/v1/products/new/stock", json=body, headers=headers)
@@ -81,7 +81,7 @@ async def test_replayed_adjustment_of_unknown_product_stays_rejected(shop: Shop)
 async def test_replayed_retry_requeues_a_dead_letter_only_once(shop: Shop) -> None:
     staff = await shop.staff()
     await dead_letter_job(shop.store)
-    headers = staff.once()
+    headers = staff.command_headers()
     responses = await asyncio.gather(*(shop.orders.post(RETRY_PATH, headers=headers) for _ in range(5)))
     assert [response.status for response in responses] == [200] * 5
     assert sum("Idempotent-Replayed" in response.headers for response in responses) == 4
@@ -94,26 +94,26 @@ async def test_replayed_retry_requeues_a_dead_letter_only_once(shop: Shop) -> No
 
 async def test_replayed_retry_of_missing_dead_letter_stays_rejected(shop: Shop) -> None:
     staff = await shop.staff()
-    headers = staff.once()
+    headers = staff.command_headers()
     await problem(await shop.orders.post(RETRY_PATH, headers=headers), 404, "not_found")
     await dead_letter_job(shop.store)
     await problem(await shop.orders.post(RETRY_PATH, headers=headers), 404, "not_found")
-    assert (await shop.orders.post(RETRY_PATH, headers=staff.once())).status == 200
+    assert (await shop.orders.post(RETRY_PATH, headers=staff.command_headers())).status == 200
 
 
 async def test_replayed_refund_stays_rejected_after_capture(paid: PaidShop) -> None:
     """Unless the rejection is stored, a delayed duplicate would issue a refund that is no longer wanted."""
-    order = await paid.placed()
+    order = await paid.place_order()
     refund = RejectedCommand(
         paid.shop, paid.staff, f"/v1/orders/{order['id']}/refunds", {"amount": 500, "reason": "late"}
     )
     await refund.assert_rejected(409, "order_state")
-    await paid.paid(order)
-    await paid.becomes(order, captured=2500)
+    await paid.pay(order)
+    await paid.wait_for_order(order, captured=2500)
     await refund.assert_replay_rejected()
     assert await paid.get(f"/v1/orders/{order['id']}/refunds") == []
     await refund.assert_new_key_succeeds()
-    await paid.becomes(order, refunded=500)
+    await paid.wait_for_order(order, refunded=500)
 
 
 @pytest.mark.parametrize("is_known", [False, True])
@@ -138,7 +138,7 @@ async def test_idempotency_record_of_rejected_order_is_small(shop: Shop, is_know
     for sku in skus if is_known else ():
         await shop.store.put(item_key(sku), encode(Item(sku, 1, "A pot", 1, "EUR")))
     lines = [{"sku": sku, "quantity": QUANTITY_MAX, "name": "A cup"} for sku in skus]
-    headers = {**buyer.once(), "X-Request-Id": "r" * 128}
+    headers = {**buyer.command_headers(), "X-Request-Id": "r" * 128}
     first, second = [await shop.orders.post("/v1/orders", json={"lines": lines}, headers=headers) for _ in range(2)]
     body = await problem(first, *((409, "product_changed") if is_known else (422, "unknown_product")))
     assert [error["pointer"] for error in body["errors"]] == ["/lines/0/sku", "/lines/1/sku", "/lines/2/sku"]
@@ -161,7 +161,7 @@ async def test_replayed_adjustment_stays_rejected_after_restocking(shop: Shop) -
 async def test_replayed_cart_creation_stays_rejected(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(carts, "CARTS_MAX", 1)
     buyer = await shop.customer()
-    first = await shop.orders.post("/v1/carts", headers=buyer.once())
+    first = await shop.orders.post("/v1/carts", headers=buyer.command_headers())
     cart = RejectedCommand(shop, buyer, "/v1/carts")
     await cart.assert_rejected(409, "too_many_carts")
     assert (await shop.orders.delete(first.headers["Location"], headers=buyer.headers)).status == 204

@@ -81,7 +81,7 @@ async def test_personal_data_never_appears_in_plaintext(
     await shop.stock(staff, "cup", 5)
     order = await (await shop.order(ada, {"cup": 1}, ship_to=HOME)).json()
     path = f"/v1/orders/{order['id']}/ship-to"
-    new_address, headers = {**HOME, "line1": "12 Bell Yard"}, ada.once()
+    new_address, headers = {**HOME, "line1": "12 Bell Yard"}, ada.command_headers()
     responses = [await shop.orders.post(path, json=new_address, headers=headers) for _ in range(2)]
     assert [await response.json() for response in responses] == [
         {**new_address, "line2": "", "region": "", "district": ""}

@@ -110,7 +110,7 @@ async def test_running_a_job_now_preserves_its_attempt_count(shop: Shop) -> None
     job, other = failed_job("12-1"), failed_job("112-1")
     await put_jobs(shop.store, job, other)
     before = now_ms()
-    response = await shop.orders.post(RUN_PATH.format("payment", "12-1"), headers=staff.once())
+    response = await shop.orders.post(RUN_PATH.format("payment", "12-1"), headers=staff.command_headers())
     assert response.status == 200, await response.text()
     assert (await response.json())["attempts"] == 9
     rescheduled, untouched = await all_jobs(shop.store)
@@ -122,7 +122,7 @@ async def test_running_a_job_now_preserves_its_attempt_count(shop: Shop) -> None
 async def test_replayed_request_runs_a_job_only_once(shop: Shop) -> None:
     staff = await shop.staff()
     await put_jobs(shop.store, failed_job("12-1"))
-    headers, path = staff.once(), RUN_PATH.format("payment", "12-1")
+    headers, path = staff.command_headers(), RUN_PATH.format("payment", "12-1")
     responses = await asyncio.gather(*(shop.orders.post(path, headers=headers) for _ in range(5)))
     assert [response.status for response in responses] == [200] * 5
     assert sum("Idempotent-Replayed" in response.headers for response in responses) == 4
@@ -141,11 +141,13 @@ async def test_only_a_failed_job_can_be_run_now(shop: Shop) -> None:
     parked = unstable.ParkedJob(failed_job("8-1"), "provider_unknown", "no answer", 1)
     await put_jobs(shop.store, expiry)
     await shop.store.put(jobs.queue_of(Service.ORDERS).parked_prefix + b"payment/8-1", msgspec.json.encode(parked))
-    headers = staff.once()
+    headers = staff.command_headers()
     await problem(await shop.orders.post(RUN_PATH.format("expire", "7"), headers=headers), 404, "not_found")
     for subject in ("8-1", "9-1"):
         await problem(
-            await shop.orders.post(RUN_PATH.format("payment", subject), headers=staff.once()), 404, "not_found"
+            await shop.orders.post(RUN_PATH.format("payment", subject), headers=staff.command_headers()),
+            404,
+            "not_found",
         )
     assert await all_jobs(shop.store) == [expiry]
     await put_jobs(shop.store, msgspec.structs.replace(expiry, due_ms=expiry.due_ms + 1, attempt=1))
@@ -153,7 +155,9 @@ async def test_only_a_failed_job_can_be_run_now(shop: Shop) -> None:
     await problem(replay, 404, "not_found")
     assert replay.headers["Idempotent-Replayed"] == "true"
     buyer = await shop.customer()
-    await problem(await shop.orders.post(RUN_PATH.format("expire", "7"), headers=buyer.once()), 403, "forbidden")
+    await problem(
+        await shop.orders.post(RUN_PATH.format("expire", "7"), headers=buyer.command_headers()), 403, "forbidden"
+    )
 
 
 async def test_job_that_is_already_due_is_left_unchanged(store: kvstore.Client) -> None:
@@ -192,8 +196,8 @@ async def test_staff_can_retry_a_failed_payment_immediately(
     monkeypatch.setattr(jobs.queue_of(Service.ORDERS), "pause_min_s", jobs.queue_of(Service.ORDERS).pause_max_s)
     async with PaidShop(store, tmp_path, rates={"error_before": 1.0}) as paid:
         await paid.shop.stock(paid.staff, "cup", 10)
-        order = await paid.placed()
-        await paid.paid(order)
+        order = await paid.place_order()
+        await paid.pay(order)
 
         async def has_waiting_job() -> bool:
             return bool((await paid.get(LIST_PATH, paid.staff))["data"])
@@ -205,6 +209,6 @@ async def test_staff_can_retry_a_failed_payment_immediately(
             paid.psp.make_url("/control/failures"), json={"rates": {}}, headers={"Authorization": f"Bearer {API_KEY}"}
         ) as response:
             assert response.status == 200, await response.text()
-        await paid.did(paid.staff, RUN_PATH.format(job["kind"], job["subject"]))
-        await paid.becomes(order, state="confirmed", payment_status="paid")
+        await paid.post_ok(paid.staff, RUN_PATH.format(job["kind"], job["subject"]))
+        await paid.wait_for_order(order, state="confirmed", payment_status="paid")
         assert (await paid.get(LIST_PATH, paid.staff))["data"] == []

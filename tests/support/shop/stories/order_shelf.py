@@ -87,7 +87,7 @@ class Account:
     authorised: int = 0
     captured: int = 0
     refunds: dict[str, tuple[int, str]] = field(default_factory=dict)  # key -> (amount, state)
-    done: dict[str, int] = field(default_factory=dict)  # capture key -> cumulative amount captured
+    captures: dict[str, int] = field(default_factory=dict)  # capture key -> cumulative amount captured
     is_captured_externally: bool = False  # captured outside the shop, which may not know yet
     auto_capture: bool = False
     refunded_externally: int = 0
@@ -99,12 +99,12 @@ class Account:
         return self.refunded_externally + sum(amount for amount, state in self.refunds.values() if state != "failed")
 
     @property
-    def left(self) -> int:
+    def net_captured(self) -> int:
         """The captured amount that has been neither refunded nor charged back."""
         return self.captured - self.refunded - self.charged_back
 
     @property
-    def holds(self) -> bool:
+    def has_open_hold(self) -> bool:
         """Whether the authorisation is still open, with nothing captured."""
         return self.state == "authorised" and self.captured == 0
 
@@ -140,19 +140,19 @@ class Bank:
 
     def capture_externally(self, account: Account) -> None:
         """Capture the full amount without involving the shop."""
-        if account.holds:
+        if account.has_open_hold:
             account.captured, account.is_captured_externally = account.authorised, True
 
     def capture(self, key: str, account: Account, amount: int) -> Charge | None:
         """Capture `amount`. Return None if the charge was captured externally or its authorisation has lapsed."""
-        if (account.is_captured_externally or account.state == "lapsed") and key not in account.done:
+        if (account.is_captured_externally or account.state == "lapsed") and key not in account.captures:
             return None
-        if key not in account.done:
+        if key not in account.captures:
             assert account.state == "authorised", f"cannot capture a charge in state {account.state}"
             assert account.captured + amount <= account.authorised, "the capture exceeds the authorised amount"
             account.captured += amount
-            account.done[key] = account.captured
-        return self.charge(account, account.done[key])
+            account.captures[key] = account.captured
+        return self.charge(account, account.captures[key])
 
     def void(self, account: Account) -> bool:
         """Release the authorisation. Return False if there is nothing to release."""
@@ -165,10 +165,10 @@ class Bank:
     def refund(self, key: str, account: Account, amount: int, outcome: str) -> str:
         previous = account.refunds.get(key)
         if previous is None:
-            if amount > account.left and (account.refunded_externally or account.charged_back):
+            if amount > account.net_captured and (account.refunded_externally or account.charged_back):
                 outcome = "failed"  # other refunds came first
             else:
-                assert amount <= account.left, "the refund exceeds the captured amount"
+                assert amount <= account.net_captured, "the refund exceeds the captured amount"
         else:
             assert previous[0] == amount, "a refund key was reused with a different amount"
         if previous is None or previous[1] == "pending":

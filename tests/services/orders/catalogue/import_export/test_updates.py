@@ -180,9 +180,9 @@ async def test_shelf_count_includes_unshipped_units_and_applies_once(store: kvst
     async with PaidShop(store, tmp_path) as paid:
         await paid.shop.stock(paid.staff, "cup", 7)
         (row,) = csv.DictReader(io.StringIO((await export_csv(store)).lstrip("\ufeff")))
-        order = await paid.placed({"cup": 2})
+        order = await paid.place_order({"cup": 2})
         path = f"/v1/orders/{order['id']}"
-        await paid.did(paid.buyer, f"{path}/payments", {"token": "tok_ok"})
+        await paid.post_ok(paid.buyer, f"{path}/payments", {"token": "tok_ok"})
         await paid.get(f"{path}/payments/1?wait=15")
         assert await import_count("10") == await import_count("10") == []
         assert await import_count("") == ["stock_kept"]  # an older export has a stale quantity
@@ -190,7 +190,7 @@ async def test_shelf_count_includes_unshipped_units_and_applies_once(store: kvst
 
         (row,) = csv.DictReader(io.StringIO((await export_csv(store)).lstrip("\ufeff")))
         assert await import_count("11") == []
-        await paid.did(paid.staff, f"{path}/shipments", {"lines": [{"sku": "cup", "quantity": 1}]})
+        await paid.post_ok(paid.staff, f"{path}/shipments", {"lines": [{"sku": "cup", "quantity": 1}]})
         assert await import_count("11") == ["stock_kept"]  # even though the expected 10 are on the shelf again
         assert await paid.shop.on_hand("cup") == 9
 
