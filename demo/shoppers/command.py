@@ -120,7 +120,7 @@ def show_report(console: Console, report: ShoppersReport) -> None:
         outcomes.add_row(outcome, str(count))
     console.print(endpoints, "", outcomes, "")
     for message in report.stories:
-        console.print(f"[red]✗[/] {message}", markup=False, style="red", soft_wrap=True)
+        console.print(f"✗ {message}", markup=False, style="red", soft_wrap=True)
     mark = "[green]✓[/]" if report.passed else "[red]✗[/]"
     console.print(
         f"{mark} {report.visits} visits and {report.requests} requests in {report.lasted_s:.0f} s, seed {report.seed}; "

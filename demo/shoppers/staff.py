@@ -275,7 +275,9 @@ class Staff:
         if not is_found and results["is_complete"] and not results["has_more"]:
             details = (await self._account.request("GET", "/v1/orders/{}/details", order["id"])).body
             if details["contact"] == row["contact"]:  # otherwise it was changed concurrently
-                raise UnexpectedResponse(f"staff search did not find order {order['id']}")
+                message = f"staff search did not find order {order['id']}"
+                self._tally.error(message)
+                raise UnexpectedResponse(message)
         await self._account.request("GET", "/v1/packing-slips", query=f"?orders={order['id']}")
 
     async def _fulfil(self, summary: Any) -> None:

@@ -302,6 +302,8 @@ def _remaining_range(start: bytes, stop: bytes | None, after: bytes, reverse: bo
     """Return the bounds of the range that remains after a page ending at `after`. Raises `click.UsageError`."""
     if stop is None:
         raise click.UsageError("--after needs a range rather than a single key: pass END or --prefix")
+    if reverse and not after:
+        return b"\0", b"\0"  # no key precedes the empty key, but an empty end would mean "unbounded"
     if reverse:
         return start, max(start, min(after, stop) if stop else after)
     next_key = max(start, key_after(after))

@@ -49,7 +49,8 @@ class Server:
 
     def __init__(self, url: str, database: int = 0) -> None:
         """Create the client. A database in the URL overrides `database`. Raises `ValueError` for a malformed URL."""
-        self._address = urlsplit(url).netloc.rpartition("@")[2]  # without credentials
+        parts = urlsplit(url)
+        self._address = parts.netloc.rpartition("@")[2] or parts.path or "localhost"  # without credentials
         self._client = redis.Redis.from_url(
             url,
             db=database,

@@ -224,8 +224,10 @@ class PaymentJobs:
             join(full_order.order.trace)
             payment = full_order.payments[attempt]
             # An unmigrated order would count a chargeback twice. The migration enqueues this job again.
-            if not _may_change_at_provider(payment) or full_order.order.is_unmigrated:
-                break
+            if full_order.order.is_unmigrated:
+                raise Again(PAYMENT_MOVED)
+            if not _may_change_at_provider(payment):
+                break  # the retry handles the payment's new state
             try:
                 charge = await self._current_charge(payment)
                 failures = await self._late_failures(full_order, payment, charge, refund_number) if charge else {}

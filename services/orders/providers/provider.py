@@ -204,7 +204,8 @@ class Authorise(_Amount, frozen=True, kw_only=True):
     - `return_url`: where the provider redirects the customer after a `RequiresAction`.
     - `expires_ms`: the payment deadline, or 0 for the `token` flow. The provider does not have to enforce it, because
       the shop voids the payment at that time.
-    - `email`: the buyer's address, if the order has one and the method sets `wants_email`. Never log it.
+    - `email`: the buyer's address, if the order has one and the method sets `wants_email`. Never log it. If staff
+      correct the address, a retry has the new one under the same key.
     """
 
     reference: str
