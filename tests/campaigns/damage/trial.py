@@ -206,6 +206,9 @@ class Trial:
         node = self._nodes[name]
         has_served = "raft started" in node.output()
         for path, content in node.files_at_start.items():
+            is_checkpoint = path.parent.name.startswith("checkpoint-")
+            if has_served and is_checkpoint and any(node.data_dir.glob(f"state/state-*/{path.name}")):
+                continue  # a temporary hard link to a table that the state still contains
             if not has_served or (path.suffix == ".sst" and path not in self.damaged):
                 assert path.exists(), f"lost file: {path} was deleted"
                 assert path.read_bytes() == content, f"lost file: {path} was changed"
