@@ -49,8 +49,7 @@ class Backup(Struct):
 
 
 def read_verified(data: bytes, revision: int, digest: bytes) -> Backup:
-    """Parse a successful backup and verify it against the reported revision and digest. Raise `Inconsistent` if it is
-    invalid."""
+    """Parse a successful backup, raising `Inconsistent` unless it is valid and matches `revision` and `digest`."""
     header: Header | None = None
     records: list[Record] = []
     leases: set[int] = set()

@@ -92,7 +92,7 @@ def _record_entry(keys: dict[bytes, _KeyHistory], entry: Entry) -> None:
         if result.read_revision < operation.floor:
             raise Inconsistent(
                 "local_read_went_back",
-                f"revision {result.read_revision} was read after {operation.floor} had been seen:\n{format_entries([entry])}",
+                f"read revision {result.read_revision} after seeing {operation.floor}:\n{format_entries([entry])}",
             )
         observed = result.seen
         key.reads.append((observed, result.read_revision, entry))

@@ -11,12 +11,12 @@ Each host consists of a kernel and a process, which may stall or die at any mome
 
 - Every call into a host's code goes through `enter`, which may drop it. The exception is `pause_writing`, which runs
   inside the host's own call to `write`.
-- A host neither receives nor sends anything before its `ready_at` time.
+- A host's process neither receives nor sends anything before its `ready_at` time.
 - `kill` ends the process, and the kernel resets its streams. If power is lost too, peers hear nothing until `revive`
   boots a new kernel.
 
-Slow start, reordering and packet loss are not simulated, because TCP hides them from applications. A closed stream is
-dropped immediately, whereas a real kernel would first send its remaining data.
+Slow start, reordering and packet loss are not simulated, because TCP hides them from applications. A host forgets a
+closed stream immediately, without TCP's closing handshake.
 """
 
 from __future__ import annotations

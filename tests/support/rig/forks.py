@@ -35,7 +35,7 @@ from services.shared.installed import fast_imports
 
 _ROOT = Path(__file__).parents[3]
 _COMMANDS = ("nodes.commands", "nodes.serve", "nodes.join", "backup", "cluster")
-# The demo kills a node only if its command line, which is the server's, names kvstore within its first four words.
+# Children inherit the server's command line, and the demo kills a node only if its first four words mention kvstore.
 _STORE = (*(f"kvstore.cli.{name}" for name in _COMMANDS), "kvstore.embedded", "kvstore.server.assembly", "uvloop")
 _SHOP = tuple(f"services.{name}" for name in ("users.command", "users.app", "orders.command", "orders.app"))
 # The modules to preload for each program, or for each package of programs.
@@ -139,7 +139,7 @@ def _start_server(
 ) -> tuple[socket.socket, subprocess.Popen[str]]:
     control, remote = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with remote:
-        # Python remembers whether its streams are seekable. These are not, which suits any stream of a child.
+        # Python caches whether a stream is seekable. Unseekable ones are safe whatever a child redirects them to.
         server = subprocess.Popen(
             [sys.executable, "-m", __name__, *preloads],
             cwd=_ROOT,

@@ -102,7 +102,7 @@ async def run_scenarios(paid: PaidShop) -> dict[str, int]:
     def units(sku: str, quantity: int) -> list[dict[str, object]]:
         return [{"sku": sku, "quantity": quantity}]
 
-    # Ordered from a cart, shipped, delivered, and half of it returned.
+    # Ordered from a cart, shipped, delivered and partly returned.
     cart = await paid.post_ok(buyer, "/v1/carts")
     line = await paid.shop.orders.put(f"/v1/carts/{cart['id']}/lines/cup", json={"quantity": 4}, headers=buyer.headers)
     assert line.status == 200, await line.text()
@@ -142,7 +142,7 @@ async def run_scenarios(paid: PaidShop) -> dict[str, int]:
         await paid.post_ok(staff, f"{path('short return')}/returns/{number}/{ending}", {"note": "checked", **received})
     await paid.wait_for_order(order, state="completed", refunded=1250)
 
-    # One parcel is lost, and one came back with a broken unit. One of the two lost units has been shipped again.
+    # One parcel was lost, and another came back with a broken unit. Two units were then shipped again.
     order = await start_order("lost parcel", {"cup": 4}, "tok_ok")
     await paid.wait_for_order(order, payment_status="paid")
     for quantity in (2, 2):

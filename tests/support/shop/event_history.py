@@ -20,7 +20,7 @@ from services.orders.records.stock import read_in_flight
 from services.users.records import EVENTS
 
 _STOCK_FIELDS = ("on_hand", "reserved", "allocated")
-# Keys whose changes must emit an event, with the type of its subject. The capture group is the subject's id.
+# (key pattern, subject type) for each record whose changes must emit an event. The pattern captures the subject's id.
 _TRACKED_KEYS = (
     (re.compile(r"orders/(?:order-event|order-note)/(\d+)/"), "orders"),
     (re.compile(r"orders/user-orders/\d+/\d+/(\d+)"), "orders"),

@@ -1,4 +1,4 @@
-"""Helpers for migration tests that rewrite an order as 1.0.0 or 2.0.0 would have stored it."""
+"""Migration test helpers that rewrite an order as 1.0.0 or 2.0.0 would have stored it."""
 
 from __future__ import annotations
 

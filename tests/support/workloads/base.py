@@ -85,7 +85,7 @@ async def try_call(entry: Entry, call: Awaitable[_T], expected_codes: Collection
 
 
 async def retry(attempt: Callable[[], Awaitable[_T]]) -> _T:
-    """Retry an idempotent call up to `ATTEMPTS` times, raising the last error if all attempts fail."""
+    """Try an idempotent call up to `ATTEMPTS` times, raising the last error if all attempts fail."""
     for _ in range(ATTEMPTS - 1):
         try:
             return await attempt()

@@ -53,7 +53,7 @@ class _Watcher:
         except Unavailable:
             return
         except Refused as error:
-            if error.code == "wrong_cluster":  # an empty cluster took over while our disks are unavailable
+            if error.code == "wrong_cluster":  # an empty cluster responds while our disks are unavailable
                 await asyncio.sleep(timeout_s / 10)
                 return
             oldest = re.search(r"oldest available revision is (\d+)", error.message)

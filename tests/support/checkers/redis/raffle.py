@@ -20,7 +20,7 @@ from tests.support.checkers.verdict import Inconsistent
 
 
 class Draw(Struct, frozen=True, gc=False):
-    """Draw a ticket. The result is (entry id, ticket), or None if the bag is empty."""
+    """Draw a ticket. The result is (entry id, ticket), or empty if no tickets are left."""
 
     raffle: str
 

@@ -162,7 +162,8 @@ def _check_elements(key: str, entry: Entry, seen: tuple[int, ...], writers: dict
             )
         if writer.entry.is_failed:
             raise Inconsistent(
-                "failed_append_seen", f"{element} must not be in {key}:\n{format_entries([writer.entry, entry])}"
+                "failed_append_seen",
+                f"{element} appears in {key} although its append failed:\n{format_entries([writer.entry, entry])}",
             )
         if writer.entry.called > entry.returned:
             raise Inconsistent(
@@ -203,7 +204,7 @@ def _check_none_lost(entries: Sequence[Entry], reads: dict[str, list[tuple[Entry
                 if entry.returned < reader.called and step.element not in seen:
                     raise Inconsistent(
                         "lost_append",
-                        f"{step.element} was acknowledged, but is missing in {step.key} "
+                        f"{step.element} was acknowledged, but is missing from {step.key} "
                         f"later:\n{format_entries([entry, reader])}",
                     )
 

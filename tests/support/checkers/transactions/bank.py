@@ -102,7 +102,7 @@ def _check_ledger(read: Entry, initial: Mapping[str, int], transfers: Mapping[st
             if transfer.is_ok and transfer.returned < read.called and id not in statement.ledger:
                 raise Inconsistent(
                     "lost_transfer",
-                    f"transfer {id} was acknowledged, but is missing from the ledger:\n{format_entries([transfer, read])}",
+                    f"acknowledged transfer {id} is missing from the ledger:\n{format_entries([transfer, read])}",
                 )
     if expected != dict(statement.balances):
         balances = " ".join(f"{account}={amount}" for account, amount in sorted(expected.items()))

@@ -53,7 +53,7 @@ def check_sale(entries: Sequence[Entry], stock: int) -> None:
         if len(attempts) < stock:
             raise Inconsistent(
                 "refused_too_early",
-                f"sold out, but at most {len(attempts)} of {stock} units can have been sold:\n{format_entries([first])}",
+                f"sold out after at most {len(attempts)} sales of {stock} units:\n{format_entries([first])}",
             )
         for entry in sold:
             if entry.called > first.returned:

@@ -88,7 +88,7 @@ async def try_commands(entry: Entry, call: Awaitable[list[Any]]) -> list[Any] | 
 
 
 async def retry(attempt: Callable[[], Awaitable[list[Any]]]) -> list[Any]:
-    """Retry idempotent commands up to `ATTEMPTS` times, and return their replies."""
+    """Try idempotent commands up to `ATTEMPTS` times, and return their replies."""
     failure = ""
     for _ in range(ATTEMPTS):
         replies = await attempt()

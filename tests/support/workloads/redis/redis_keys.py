@@ -302,7 +302,7 @@ class RedisKeysWorkload:
 
 
 async def _random_delay(rng: Random) -> None:
-    """Usually sleep long enough for other clients to run a command or two."""
+    """Sleep for about as long as a command or two takes, or occasionally not at all."""
     if rng.random() < 0.7:
         await asyncio.sleep(_DELAY_MAX_S * rng.random())
 

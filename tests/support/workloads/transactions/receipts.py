@@ -41,10 +41,10 @@ class Receipts:
         receipt_first: bool,
         expected_codes: Collection[str] = (),
     ) -> tuple[Entry, Refused | None]:
-        """Atomically apply `add` and write a receipt. Return the entry and any expected rejection, for the caller to
-        record.
+        """Atomically apply `add` and write a receipt.
 
-        `receipt_first` checks that a rejected addition rolls back the operations before it.
+        Return the entry and any expected rejection, which the caller must record. `receipt_first` checks that a
+        rejected addition rolls back the operations before it.
         """
         receipt = f"{worker}-{next(self._ids)}"
         put = Put(self._receipt_key(name, receipt), receipt.encode())
