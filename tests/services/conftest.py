@@ -73,7 +73,7 @@ async def second_store(tmp_path: Path) -> AsyncIterator[kvstore.Client]:
 @pytest.fixture
 async def split_shop(store: kvstore.Client, second_store: kvstore.Client) -> AsyncIterator[Shop]:
     """Both services, each on its own store."""
-    async with Shop(store, store_of_users=second_store) as both:
+    async with Shop(store, accounts_store=second_store) as both:
         yield both
 
 

@@ -89,7 +89,7 @@ async def recovered(survivor: Path) -> Path:
 def orders_again(shop: Shop, port: int, store: kvstore.Client) -> Shop:
     """Return a new process of the order service, at the address that the user service of `shop` knows."""
     listener = socket.create_server(("127.0.0.1", port))
-    return Shop(store, store_of_users=shop.store_of_users, with_users=False, orders_socket=listener)
+    return Shop(store, accounts_store=shop.accounts_store, with_users=False, orders_socket=listener)
 
 
 async def stop_orders(shop: Shop) -> int:
@@ -249,7 +249,7 @@ async def test_without_its_position_orders_gets_the_marks_back(shop: Shop, posit
 async def test_a_wrong_line_in_the_list_of_erased_accounts_holds_up_no_event(shop: Shop, tmp_path: Path) -> None:
     listed = tmp_path / "erased"
     listed.write_text("".join(f'{{"erased": {user_id}}}\n' for user_id in (0, -1, 2**53, 7)))
-    await sync_erased_list(shop.store_of_users, listed)
+    await sync_erased_list(shop.accounts_store, listed)
     await shop.wait_for_user_events()
     assert await jobs_to_forget(shop.store) == ["7"]
 
@@ -329,7 +329,7 @@ async def test_orders_sells_ships_and_restarts_without_users_and_its_store(
 ) -> None:
     async with AsyncExitStack() as users:
         of_users = await users.enter_async_context(embedded_store(tmp_path / "users"))
-        async with PaidShop(store, tmp_path, store_of_users=of_users, with_users=True) as paid:
+        async with PaidShop(store, tmp_path, accounts_store=of_users, with_users=True) as paid:
             await paid.shop.stock(paid.staff, "cup", 5)
             settings = Settings(users_url=str(paid.shop.users.make_url("")))
             await paid.shop.users.close()
@@ -351,7 +351,7 @@ async def test_orders_sells_ships_and_restarts_without_users_and_its_store(
 async def test_a_restored_order_service_gets_its_events_again(
     second_store: kvstore.Client, tmp_path: Path, cheap_hashes: None, age_s: int
 ) -> None:
-    async with embedded_store(tmp_path / "orders") as store, Shop(store, store_of_users=second_store) as shop:
+    async with embedded_store(tmp_path / "orders") as store, Shop(store, accounts_store=second_store) as shop:
         admin, sam = await shop.register(Role.ADMIN), await shop.register(Role.STAFF)
         ada, bob = await shop.register(), await shop.register()
         await erase(shop, bob)
@@ -378,7 +378,7 @@ async def test_a_restore_does_not_bring_an_erased_guest_back(
     listed = tmp_path / "erased"
     async with embedded_store(tmp_path / "orders") as store:
         of_users = store if is_shared else second_store
-        async with Shop(store, store_of_users=of_users) as shop:
+        async with Shop(store, accounts_store=of_users) as shop:
             admin, ada = await shop.register(Role.ADMIN), await shop.register()
             await shop.stock(admin, "cup", 9)
             own = await (await shop.order(ada, {"cup": 1}, ship_to=ADDRESS)).json()
@@ -391,7 +391,7 @@ async def test_a_restore_does_not_bring_an_erased_guest_back(
             _, ended, still_open, _ = ids
             await shop.orders.post(f"/v1/orders/{ended}/cancel", json={"reason": "x"}, headers=admin.command_headers())
         await store.backup(tmp_path / "backup")  # now it has no lease of a worker, for which the test would wait
-        async with Shop(store, store_of_users=of_users) as shop:
+        async with Shop(store, accounts_store=of_users) as shop:
             erasure = {"password": PASSWORD, "order_ids": [*ids[:3], 7]}  # also an account's order, and an unknown one
             await problem(
                 await shop.users.post("/v1/guest-erasures", json=erasure, headers=ada.account_headers), 403, "forbidden"
@@ -400,15 +400,15 @@ async def test_a_restore_does_not_bring_an_erased_guest_back(
                 await shop.users.post("/v1/guest-erasures", json=erasure, headers=admin.account_headers)
             ).status == 204
             await shop.wait_for_user_events()
-            await sync_erased_list(shop.store_of_users, listed)
-            assert (await audit(store, users_store=shop.store_of_users)).violations == []
+            await sync_erased_list(shop.accounts_store, listed)
+            assert (await audit(store, users_store=shop.accounts_store)).violations == []
     await EVENTS.sweep(second_store, now_ms() + 2 * log.RETENTION_S * 1000)
 
     async with (
         embedded_store(await restored(tmp_path / "backup")) as store,
-        Shop(store, store_of_users=store if is_shared else second_store) as shop,
+        Shop(store, accounts_store=store if is_shared else second_store) as shop,
     ):
-        await sync_erased_list(shop.store_of_users, listed)
+        await sync_erased_list(shop.accounts_store, listed)
 
         async def have_arrived() -> bool:
             return len(await jobs_of_guests(store)) == 4
@@ -436,7 +436,7 @@ async def test_a_restore_of_users_ends_all_sessions_and_repeats_erasures(
     async def running(directory: Path) -> AsyncIterator[Shop]:
         async with (
             embedded_store(directory) as of_users,
-            Shop(of_users if is_shared else store, store_of_users=of_users) as shop,
+            Shop(of_users if is_shared else store, accounts_store=of_users) as shop,
         ):
             yield shop
 
@@ -445,24 +445,24 @@ async def test_a_restore_of_users_ends_all_sessions_and_repeats_erasures(
         ada, bob = await shop.register(), await shop.register()
         signed_in = await shop.users.post("/v1/sessions", json={"email": bob.email, "password": PASSWORD})
         refresh = {"refresh_token": (await signed_in.json())["refresh_token"]}
-        await shop.store_of_users.backup(tmp_path / "backup")
+        await shop.accounts_store.backup(tmp_path / "backup")
         eve = await shop.register()  # the backup has never heard of her
         await shop.orders.close()
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(orders_service, "ACK_TIMEOUT_S", 0.0)
             for person in (ada, eve):
                 assert (await erase(shop, person)).status == 200
-        await sync_erased_list(shop.store_of_users, listed)
+        await sync_erased_list(shop.accounts_store, listed)
 
     async with running(await restored(tmp_path / "backup")) as shop:
         await problem(await shop.users.post("/v1/sessions/refresh", json=refresh), 401, "invalid_refresh_token")
         for _ in range(2):
-            await sync_erased_list(shop.store_of_users, listed)
-        assert (await shop.store_of_users.range(prefix=SESSIONS)).records == ()
+            await sync_erased_list(shop.accounts_store, listed)
+        assert (await shop.accounts_store.range(prefix=SESSIONS)).records == ()
         await problem(await shop.users.get("/v1/users/me", headers=bob.account_headers), 401, "invalid_token")
         await shop.wait_for_user_events()
         assert sorted(await jobs_to_forget(shop.store)) == sorted((str(ada.id), str(eve.id)))
-        assert len((await EVENTS.read(shop.store_of_users, "", 9, [events.ALL_SESSIONS_ENDED])).events) == 1
+        assert len((await EVENTS.read(shop.accounts_store, "", 9, [events.ALL_SESSIONS_ENDED])).events) == 1
         restore = await read_restore(shop.store)  # blocks may be lost, so shipping stops
         assert (restore.orders is not None) is is_shared
         assert restore.accounts is not None
@@ -481,7 +481,7 @@ async def test_recoveries_and_restores_of_both_stores_lose_no_erasure(tmp_path: 
         async with (
             embedded_store(of_users) as users,
             embedded_store(of_orders) as orders,
-            Shop(orders, store_of_users=users) as shop,
+            Shop(orders, accounts_store=users) as shop,
         ):
             await sync_erased_list(users, listed)
             yield shop
@@ -490,7 +490,7 @@ async def test_recoveries_and_restores_of_both_stores_lose_no_erasure(tmp_path: 
     users, orders = tmp_path / "users", tmp_path / "orders"
     async with running(users, orders) as shop:
         people = [await shop.register() for _ in range(3)]
-        await shop.store_of_users.backup(tmp_path / "backup")
+        await shop.accounts_store.backup(tmp_path / "backup")
     survivor = shutil.copytree(orders, tmp_path / "survivor")  # it misses all that follows
     async with running(await recovered(users), orders) as shop:
         await problem(await shop.users.get("/v1/users/me", headers=people[0].account_headers), 401, "invalid_token")

@@ -131,12 +131,12 @@ async def test_a_restore_brings_back_no_contact_that_a_guest_has_erased(
     async with embedded_store(tmp_path / "orders") as store:
         of_users = store if lost == "one cluster" else second_store
         await sync_erased_list(of_users, listed)
-        async with PaidShop(store, tmp_path, store_of_users=of_users) as paid:
+        async with PaidShop(store, tmp_path, accounts_store=of_users) as paid:
             await paid.shop.stock(paid.staff, "cup", 5)
             path, guest = await ordered(paid, token="tok_ok"), paid.buyer
         await store.backup(tmp_path / "backup")
         await second_store.backup(tmp_path / "of-users")
-        async with PaidShop(store, tmp_path, store_of_users=of_users, with_users=True, erased_list=listed) as paid:
+        async with PaidShop(store, tmp_path, accounts_store=of_users, with_users=True, erased_list=listed) as paid:
             await delivered(paid, path)
             await paid.post_ok(guest, f"{path}/erase-contact")
 
@@ -146,7 +146,7 @@ async def test_a_restore_brings_back_no_contact_that_a_guest_has_erased(
     ):
         of_users = {"one cluster": store, "orders": second_store, "both clusters": older}[lost]
         await sync_erased_list(of_users, listed)
-        async with PaidShop(store, tmp_path, store_of_users=of_users, with_users=True) as paid:
+        async with PaidShop(store, tmp_path, accounts_store=of_users, with_users=True) as paid:
             await soon(lambda: is_missing(paid, f"{path}/contact", paid.staff))
             assert (await paid.get(path, paid.staff))["proof_kept_until"]
             assert (await audit(store, users_store=of_users)).violations == []

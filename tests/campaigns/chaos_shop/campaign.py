@@ -347,8 +347,8 @@ class ShopChaos(Campaign[Options]):
         healed_at = self.now()
         stripe.rates = {}
         await self._heal(provider)
-        async with shop.clusters[Service.USERS].client() as store_of_users:
-            stores = {Service.USERS: store_of_users, Service.ORDERS: store}
+        async with shop.clusters[Service.USERS].client() as accounts_store:
+            stores = {Service.USERS: accounts_store, Service.ORDERS: store}
             await self._quiet(stores, world)
             self.figures.quiet_after_s = self.now() - healed_at
             self.say(f"quiet after {self.figures.quiet_after_s:.0f} s; {self.options.orders_after} more orders")
@@ -370,7 +370,7 @@ class ShopChaos(Campaign[Options]):
             all_books: list[Books] = [
                 provider.books,
                 stripe.provider(),
-                CreditBooks(View(store_of_users, 0, Findings())),
+                CreditBooks(View(accounts_store, 0, Findings())),
             ]
             if twice := await books.paid_twice(all_books, late_money.refunded_at_desk):
                 self.found("paid twice", f"orders {twice[:_STORIES_MAX]}")

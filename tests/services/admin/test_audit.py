@@ -174,7 +174,7 @@ async def test_split_store_audit_distinguishes_pending_from_lost_events(
     monkeypatch.setattr("services.shared.events.log.sampled_traceparent", lambda: trace)
 
     async def violations_and_pending() -> tuple[dict[str, int], int]:
-        report = await audit(shop.store, users_store=shop.store_of_users)
+        report = await audit(shop.store, users_store=shop.accounts_store)
         return report.counts, report.checked["events on their way"]
 
     sam, ada, bob = await shop.register(Role.STAFF), await shop.register(), await shop.register()
@@ -191,10 +191,10 @@ async def test_split_store_audit_distinguishes_pending_from_lost_events(
     assert await violations_and_pending() == ({"erasure_lost": 1}, 2)
     await shop.store.delete(b"orders/user-events")  # as after a restore, which replays all events
     assert await violations_and_pending() == ({}, 3)
-    await shop.store_of_users.delete_prefix(b"users/events/")
+    await shop.accounts_store.delete_prefix(b"users/events/")
     assert await violations_and_pending() == ({"erasure_lost": 2, "sign_out_lost": 1}, 0)
 
-    for orders_store, users_store in ((shop.store, shop.store), (shop.store_of_users, shop.store)):
+    for orders_store, users_store in ((shop.store, shop.store), (shop.accounts_store, shop.store)):
         with pytest.raises(CannotAudit, match="--users-endpoints"):
             await require_both_services(orders_store, users_store)
 

@@ -33,7 +33,7 @@ async def test_placing_orders_does_not_contact_user_service_or_its_store(
             service_requests.append(line)
         writer.close()
 
-    node = cast(EmbeddedClient, shop.store_of_users)._embedded_connector.node
+    node = cast(EmbeddedClient, shop.accounts_store)._embedded_connector.node
     assert node is not None
     handle = node.handle
 

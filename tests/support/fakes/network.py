@@ -207,7 +207,7 @@ class _Stream(asyncio.Transport):
     def retransmit(self) -> None:
         """Resend data that was held up by a partition or a powered-off peer."""
         self._is_waiting = False
-        self.deliver_at(self.network.time.now_s + self.network.latency_of(self._link))
+        self.deliver_at(self.network.time.now_s + self.network.link_latency_s(self._link))
 
     def _deliver(self) -> None:
         """Deliver everything whose arrival time has passed."""
@@ -452,7 +452,7 @@ class _ConnectAttempt:
 
     def on_arrival(self) -> None:
         network = self.network
-        reply_at_s = network.time.now_s + network.latency_of(self.link_back)
+        reply_at_s = network.time.now_s + network.link_latency_s(self.link_back)
         is_reachable = not (
             network.is_cut(self.source, self.target)
             or network.is_cut(self.target, self.source)
@@ -607,7 +607,7 @@ class FakeNetwork:
             link = self._links[source, target] = _Link()
         return link
 
-    def latency_of(self, link: _Link) -> float:
+    def link_latency_s(self, link: _Link) -> float:
         return self.latency_s if link.latency_s is None else link.latency_s
 
     def call(self, host: str, callback: Callable[..., object], *args: Any) -> None:

@@ -36,10 +36,15 @@ from services.shared.installed import fast_imports
 _ROOT = Path(__file__).parents[3]
 _COMMANDS = ("nodes.commands", "nodes.serve", "nodes.join", "backup", "cluster")
 # Children inherit the server's command line, and the demo kills a node only if its first four words mention kvstore.
-_STORE = (*(f"kvstore.cli.{name}" for name in _COMMANDS), "kvstore.embedded", "kvstore.server.assembly", "uvloop")
-_SHOP = tuple(f"services.{name}" for name in ("users.command", "users.app", "orders.command", "orders.app"))
+_STORE_MODULES = (
+    *(f"kvstore.cli.{name}" for name in _COMMANDS),
+    "kvstore.embedded",
+    "kvstore.server.assembly",
+    "uvloop",
+)
+_SHOP_MODULES = tuple(f"services.{name}" for name in ("users.command", "users.app", "orders.command", "orders.app"))
 # The modules to preload for each program, or for each package of programs.
-_PRELOADS = {"kvstore.cli.main": _STORE, "tests.cluster.programs": _STORE, "services": _SHOP}
+_PRELOADS = {"kvstore.cli.main": _STORE_MODULES, "tests.cluster.programs": _STORE_MODULES, "services": _SHOP_MODULES}
 # Variables with these prefixes take effect before the fork, so each combination of values needs its own server.
 _STARTUP_VARIABLES = ("PYTHON", "LD_", "MALLOC_", "LANG", "LC_", "TZ", "SSL_CERT_")
 _REQUEST_BYTES_MAX = 1024 * 1024  # more than a socket's default send buffer
@@ -83,8 +88,8 @@ class Fork:
         control, self._server = _start_server(_preloads(command[2]), startup)
         self.stdin: IO[bytes] | None = None
         if stdin == subprocess.PIPE:
-            stdin, writing = os.pipe()
-            self.stdin = os.fdopen(writing, "wb")
+            stdin, write_end = os.pipe()
+            self.stdin = os.fdopen(write_end, "wb")
         self._status, status = os.pipe()
         weakref.finalize(self, os.close, self._status)
         request = json.dumps([command, cwd.absolute(), dict(env)], default=os.fspath)

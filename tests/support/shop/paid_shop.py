@@ -56,7 +56,7 @@ class PaidShop:
         store: kvstore.Client,
         path: Path,
         *,
-        store_of_users: kvstore.Client | None = None,
+        accounts_store: kvstore.Client | None = None,
         workers: int = 1,
         pay_within_s: float = 600.0,
         webhooks: bool = True,
@@ -71,7 +71,7 @@ class PaidShop:
     ) -> None:
         self._store, self._path, self._workers = store, path, workers
         self._pay_within_s, self._webhooks, self._with_users = pay_within_s, webhooks, with_users
-        self._store_of_users, self._erased_list = store_of_users, erased_list
+        self._accounts_store, self._erased_list = accounts_store, erased_list
         self._psp_settings = failures.Settings(**psp_settings)
         self._lease_s, self.mailer = 2.0, mailer
         self._declined_cards = declined_cards
@@ -103,7 +103,7 @@ class PaidShop:
             )
             self.shop = Shop(
                 self._store,
-                store_of_users=self._store_of_users,
+                accounts_store=self._accounts_store,
                 with_users=self._with_users,
                 orders_settings=settings,
                 orders_socket=listener,

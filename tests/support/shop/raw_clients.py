@@ -36,7 +36,7 @@ class Large(Struct, frozen=True):
 
 class Things:
     @post("/things", {200: Thing})
-    async def make(self, call: Call, body: Thing) -> web.Response:
+    async def create(self, call: Call, body: Thing) -> web.Response:
         """Create a thing"""
         return json_response(msgspec.json.encode(body))
 

@@ -141,7 +141,7 @@ class Shop:
         self,
         store: kvstore.Client,
         *,
-        store_of_users: kvstore.Client | None = None,
+        accounts_store: kvstore.Client | None = None,
         with_users: bool = True,
         notifies_orders: bool = True,
         orders_settings: OrdersSettings | None = None,
@@ -152,11 +152,11 @@ class Shop:
     ) -> None:
         """Create the services without starting them.
 
-        `store_of_users` gives the user service a separate store, and `allowance` is also passed to that service. With
+        `accounts_store` gives the user service a separate store, and `allowance` is also passed to that service. With
         `notifies_orders=False`, it sends no events to the order service.
         """
-        self.store, self.store_of_users = store, store_of_users or store
-        self.users_store, self.orders_store = as_program(self.store_of_users, "users"), as_program(store, "orders")
+        self.store, self.accounts_store = store, accounts_store or store
+        self.users_store, self.orders_store = as_program(self.accounts_store, "users"), as_program(store, "orders")
         self._with_users = with_users
         self._key: SigningKey | None = None
         self.clock, self.outbox = Clock(), Outbox()
@@ -181,7 +181,7 @@ class Shop:
             credit_secrets=CREDIT_SECRETS.copy,
             clock_ms=self.clock.now_ms,
         )
-        self._delivery = Delivery(self.store_of_users, EVENTS, (subscriber,))
+        self._delivery = Delivery(self.accounts_store, EVENTS, (subscriber,))
         users = create_users(self.users_store, self._access_log, settings=settings)
         users_socket = get_unused_port_socket("127.0.0.1") if with_users else None
         users[PROXIES] = Proxies(["127.0.0.1"])  # lets tests choose the client address
@@ -197,7 +197,7 @@ class Shop:
         """Return the token signing key. Without a user service, also install its public key for the order service."""
         if self._key is None:
             self._key = await (
-                SigningKeys(self.store_of_users).current() if self._with_users else trusted_key(self.store)
+                SigningKeys(self.accounts_store).current() if self._with_users else trusted_key(self.store)
             )
         return self._key
 
@@ -239,7 +239,7 @@ class Shop:
         user_id = next(_user_ids)
         session = "" if role is Role.CUSTOMER else uuid.uuid4().hex
         if session:
-            await self.store_of_users.put(session_key(user_id, session), blank_session(user_id, session))
+            await self.accounts_store.put(session_key(user_id, session), blank_session(user_id, session))
         sign = partial((await self.signing_key()).sign, user_id, role, session)
         email = f"{role}{user_id}@example.com"
         return Person(user_id, email, sign(email=email, is_email_verified=is_verified), sign(Audience.USERS))
@@ -258,14 +258,14 @@ class Shop:
         """Confirm an account's email address and set its role, as an operator would."""
 
         async def body(txn: kvstore.Transaction) -> None:
-            before = (await read_user(self.store_of_users, txn, user_id)).user
+            before = (await read_user(self.accounts_store, txn, user_id)).user
             user = await move_role(txn, before, role)
-            await write_user(self.store_of_users, txn, msgspec.structs.replace(user, is_email_confirmed=True))
+            await write_user(self.accounts_store, txn, msgspec.structs.replace(user, is_email_confirmed=True))
             if role is not before.role:
-                audit, details = AuditLog(self.store_of_users, Service.USERS), {"from": before.role, "to": role}
+                audit, details = AuditLog(self.accounts_store, Service.USERS), {"from": before.role, "to": role}
                 write(txn, await audit.puts(Action.ROLE_CHANGED, OPERATOR, user_id, details, actor=0))
 
-        await self.store_of_users.run_transaction(body)
+        await self.accounts_store.run_transaction(body)
 
     async def sign_in(self, email: str, password: str = PASSWORD) -> Person:
         response = await self.users.post("/v1/sessions", json={"email": email, "password": password})

@@ -53,7 +53,7 @@ from tests.support.stores import embedded_store
 
 @pytest.fixture
 async def paid(store: kvstore.Client, second_store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]:
-    async with PaidShop(store, tmp_path, store_of_users=second_store, with_users=True, with_credit=True) as paid:
+    async with PaidShop(store, tmp_path, accounts_store=second_store, with_users=True, with_credit=True) as paid:
         paid.buyer = await paid.shop.register()
         yield paid
 
@@ -72,7 +72,7 @@ def grant(amount: int, key: str = "1:1:refund") -> Refund:
 
 
 async def violations(paid: PaidShop) -> dict[str, Any]:
-    return (await audit(paid.shop.store, paid.books, users_store=paid.shop.store_of_users)).counts
+    return (await audit(paid.shop.store, paid.books, users_store=paid.shop.accounts_store)).counts
 
 
 async def reconcile(orders_store: kvstore.Client, users_store: kvstore.Client, *, apply: bool = True) -> list[str]:
@@ -185,11 +185,11 @@ async def test_refund_to_credit_pays_for_next_order_despite_lost_responses(
     assert await violations(paid) == {}
 
     await paid.stop_workers()
-    await paid.shop.store_of_users.delete_prefix(b"users/credit")  # as if only this cluster had been restored
+    await paid.shop.accounts_store.delete_prefix(b"users/credit")  # as if only this cluster had been restored
     assert await violations(paid) == {"charge_missing": 3}
-    assert len(await reconcile(paid.shop.store, paid.shop.store_of_users, apply=False)) == 1
+    assert len(await reconcile(paid.shop.store, paid.shop.accounts_store, apply=False)) == 1
     assert await balance(paid) == []
-    await reconcile(paid.shop.store, paid.shop.store_of_users)
+    await reconcile(paid.shop.store, paid.shop.accounts_store)
     assert (await balance(paid), await violations(paid)) == ([(2500, 0)], {})
 
 
@@ -204,7 +204,7 @@ async def test_refund_over_daily_credit_limit_fails_but_remains_owed(paid: PaidS
     await paid.post_ok(paid.staff, f"/v1/orders/{order['id']}/grants/1/pay", {"via": "provider"})
     await paid.wait_for_order(order, refunded=1000)
 
-    tomorrow = CreditLedger(paid.shop.store_of_users, lambda: now_ms() + 24 * 3_600_000)
+    tomorrow = CreditLedger(paid.shop.accounts_store, lambda: now_ms() + 24 * 3_600_000)
     assert (
         await tomorrow.execute(CreditRequest("2:1:refund", CreditOperation.GRANT, 1000, "EUR", paid.buyer.id))
     ).is_done
@@ -213,7 +213,7 @@ async def test_refund_over_daily_credit_limit_fails_but_remains_owed(paid: PaidS
 
 
 async def test_credit_is_reconciled_after_either_store_is_restored(paid: PaidShop, tmp_path: Path) -> None:
-    orders_store, users_store, user_id = paid.shop.store, paid.shop.store_of_users, paid.buyer.id
+    orders_store, users_store, user_id = paid.shop.store, paid.shop.accounts_store, paid.buyer.id
 
     async def reconciled_balance(orders_store: kvstore.Client, users_store: kvstore.Client) -> tuple[int, int]:
         assert (await audit(orders_store, users_store=users_store)).counts
@@ -252,7 +252,7 @@ async def test_revoking_credit_already_spent_leaves_a_negative_balance(paid: Pai
     await paid.open_credit(paid.session).grant(paid.buyer.id, grant(1500))  # not backed by any order
     await paid.shop.stock(paid.staff, "cup", 10, price=1000)
     order = await buy(paid, 1, "store_credit")
-    await reconcile(paid.shop.store, paid.shop.store_of_users)
+    await reconcile(paid.shop.store, paid.shop.accounts_store)
     assert (await balance(paid), await violations(paid)) == ([(-1000, 0)], {})
     entries = await (
         await paid.shop.users.get("/v1/users/me/credit-entries", headers=paid.buyer.account_headers)

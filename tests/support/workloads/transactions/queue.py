@@ -117,12 +117,12 @@ class QueueWorkload:
 
     def _parse_state(self, queue: str, result: RangeResult) -> QueueState:
         assert not result.more, "the queue must fit in one page"
-        prefix, skip = self._key(queue, "waiting", ""), len(self._key(queue, "done", ""))
+        prefix, prefix_length = self._key(queue, "waiting", ""), len(self._key(queue, "done", ""))
         waiting: list[str] = []
         done: dict[str, str] = {}
         for record in result.records:
             if record.key.startswith(prefix):
                 waiting.append(record.key[len(prefix) :].decode())
             else:
-                done[record.key[skip:].decode()] = record.value.decode()
+                done[record.key[prefix_length:].decode()] = record.value.decode()
         return QueueState(frozenset(waiting), done)

@@ -125,12 +125,12 @@ class Receipts:
         value = 0
         receipts: list[str] = []
         broken: list[str] = []
-        skip = len(self._receipt_key(name, ""))
+        prefix_length = len(self._receipt_key(name, ""))
         for record in result.records:
             if record.key == self.number_key(name):
                 value = int(record.value)
                 continue
-            receipts.append(record.key[skip:].decode())
-            if record.value != record.key[skip:]:
+            receipts.append(record.key[prefix_length:].decode())
+            if record.value != record.key[prefix_length:]:
                 broken.append(receipts[-1])
         return Reading(value, frozenset(receipts), tuple(broken))
