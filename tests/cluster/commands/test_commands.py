@@ -207,7 +207,8 @@ async def begin(cluster: Cluster) -> AsyncIterator[Begin]:
 
     async def begin(script: str, under: tuple[str, ...] = ()) -> Locked:
         process = await asyncio.create_subprocess_exec(
-            *under, sys.executable, "-m", CLI_MODULE, "lock", "job", "--ttl", "2", "--", "sh", "-c", f"echo $$; {script}",
+            *under, sys.executable, "-m", CLI_MODULE, "lock", "job", "--ttl", "2",
+            "--", "sh", "-c", f"echo $$; {script}",
             cwd=ROOT, env={**os.environ, "KVSTORE_ENDPOINTS": cluster.endpoints},
             stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE,
         )  # fmt: skip

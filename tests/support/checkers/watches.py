@@ -55,13 +55,7 @@ def check_watches(entries: Iterable[Entry], segments: Sequence[Segment]) -> None
         _check_order(segment)
         seen = {events[0].revision: events for events in segment.revisions}
         seen_per_segment.append(seen)
-        for revision, entry in committed.items():
-            if segment.first <= revision < segment.next:
-                observed = {event.key: _value(event) for event in seen.get(revision, ())}
-                if observed != entry.result:
-                    raise Inconsistent(
-                        "watch_misses", f"{segment} has {observed} at revision {revision}, but the change was {entry}"
-                    )
+        _check_complete(segment, seen, committed)
         for revision, events in seen.items():
             for event in events:
                 value = _value(event)
@@ -74,6 +68,20 @@ def check_watches(entries: Iterable[Entry], segments: Sequence[Segment]) -> None
                     raise Inconsistent(
                         "watch_invents", f"{segment}: {event} does not match the change that wrote its value: {writer}"
                     )
+    _check_agreement(segments, seen_per_segment)
+
+
+def _check_complete(segment: Segment, seen: dict[int, tuple[Event, ...]], committed: dict[int, Entry]) -> None:
+    for revision, entry in committed.items():
+        if segment.first <= revision < segment.next:
+            observed = {event.key: _value(event) for event in seen.get(revision, ())}
+            if observed != entry.result:
+                raise Inconsistent(
+                    "watch_misses", f"{segment} has {observed} at revision {revision}, but the change was {entry}"
+                )
+
+
+def _check_agreement(segments: Sequence[Segment], seen_per_segment: Sequence[dict[int, tuple[Event, ...]]]) -> None:
     all_events = {revision: events for seen in seen_per_segment for revision, events in seen.items()}
     for segment, seen in zip(segments, seen_per_segment, strict=True):
         for revision, events in all_events.items():

@@ -20,7 +20,6 @@ from kvstore.redis.storage.table import LargeTable, members_prefix
 from tests.support.checkers.verdict import Inconsistent
 
 _ID_BYTES = 12
-_TIME_BYTES = 8
 
 
 def leftovers(records: Mapping[bytes, bytes], root: bytes) -> list[bytes]:

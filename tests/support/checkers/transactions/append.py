@@ -218,10 +218,6 @@ def _check_cycles(
     observed = {id(writers[element].entry) for order in orders.values() for element in order}
     nodes = [entry for entry in entries if entry.is_ok or id(entry) in observed]
     node_by_id = {id(entry): index for index, entry in enumerate(nodes)}
-    events = sorted(
-        [(entry.called, index) for index, entry in enumerate(nodes)]
-        + [(entry.returned, ~index) for index, entry in enumerate(nodes) if entry.returned != NEVER]
-    )
     graph = Graph(len(nodes), len(nodes))
     unseen: dict[str, list[int]] = {}
     for index, entry in enumerate(nodes):
@@ -246,6 +242,18 @@ def _check_cycles(
             else:
                 for target in later_writers:
                     graph.add(reader, target, f"rw on {key}")
+    _add_real_time_edges(graph, nodes)
+    cycle = graph.cycle()
+    if cycle:
+        raise Inconsistent("cycle", _describe_cycle(cycle, nodes))
+
+
+def _add_real_time_edges(graph: Graph, nodes: Sequence[Entry]) -> None:
+    """Link each return to all later calls through a chain of helper nodes. Returns are tagged `~index`."""
+    events = sorted(
+        [(entry.called, index) for index, entry in enumerate(nodes)]
+        + [(entry.returned, ~index) for index, entry in enumerate(nodes) if entry.returned != NEVER]
+    )
     barrier = len(nodes) - 1
     for _, index in events:
         if index >= 0:
@@ -256,18 +264,16 @@ def _check_cycles(
                 graph.add(barrier, barrier + 1, "real time")
             barrier += 1
             graph.add(~index, barrier, "real time")
-    cycle = graph.cycle()
-    if cycle:
-        raise Inconsistent("cycle", _describe_cycle(cycle, nodes))
 
 
 def _describe_cycle(cycle: list[tuple[int, str]], nodes: Sequence[Entry]) -> str:
     steps = [(nodes[index], name) for index, name in cycle if index < len(nodes)]
     names = [name for _, name in steps]
     rw_count = sum(1 for name in names if name.startswith("rw"))
-    anomaly = (
-        "G2" if rw_count > 1 else "G-single" if rw_count else "G1c" if any(n.startswith("wr") for n in names) else "G0"
-    )
+    if rw_count:
+        anomaly = "G2" if rw_count > 1 else "G-single"
+    else:
+        anomaly = "G1c" if any(name.startswith("wr") for name in names) else "G0"
     if "real time" in names:
         anomaly += "-realtime"
     lines = [f"{anomaly}: each of these must come before the next, and the last before the first:"]

@@ -53,7 +53,7 @@ class AccountStory(Transcript):
         self.passwords._hasher = PasswordHasher(time_cost=1, memory_cost=8, parallelism=1)
         self.names: dict[str, str] = {}  # stable aliases for random ids
         settings = Settings(requires_second_factor=False, clock_ms=lambda: self.now_ms)
-        self.users, observer = (UserService(store, self.passwords, settings) for _ in "12")
+        self.users, observer = (UserService(store, self.passwords, settings) for _ in range(2))
         observer.erasure._audit = _NoAuditLog(store, Service.USERS)
         self._export = observer.erasure.export
         self._email_jobs = EmailJobs(

@@ -27,7 +27,6 @@ OPERATIONS_PER_GROUP, UNKNOWN_PER_GROUP = 60, 5
 # Concurrent connections per step. The gateway batches their commands.
 CONCURRENCY_MAX = 5
 _DELAY_MAX_S = 0.01
-_BOTH = (True, False)
 # Runs each argument as a MessagePack-encoded command.
 SCRIPT = b"""
 local replies = {}
@@ -102,7 +101,7 @@ class RedisKeysWorkload:
             await gather_all(
                 self._contend(contender, worker, group, rng, by_script=by_script)
                 for contender in gateways
-                for by_script in _BOTH
+                for by_script in (True, False)
             )
             return
         actions: list[Callable[[RedisClient, int, _Group, Random], Awaitable[None]]]
