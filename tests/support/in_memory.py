@@ -28,11 +28,10 @@ def choose_temp_dir() -> str:
 def use_small_stores() -> None:
     """Shrink log segments and caches when on the RAM disk, where allocating 64 MiB takes longer than most tests."""
     from kvstore.raft.log.wal import Wal
-    from kvstore.server import identity
     from kvstore.state.storage import storage
 
     if tempfile.gettempdir() == _RAM_DISK:
-        vars(identity)["SEGMENT_BYTES"] = vars(Wal)["open"].__func__.__kwdefaults__["segment_bytes"] = _SEGMENT_BYTES
+        vars(Wal)["open"].__func__.__kwdefaults__["segment_bytes"] = _SEGMENT_BYTES
         vars(storage)["_BLOCK_CACHE_BYTES"] = _BLOCK_CACHE_BYTES
 
 
