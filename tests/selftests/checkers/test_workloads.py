@@ -68,7 +68,7 @@ async def test_on_the_embedded_store_nothing_is_wrong(tmp_path: Path) -> None:
             workload.check()
             assert workload.history.count(Outcome.OK) > STEPS / 10, workload.name
         results = {type(entry.result).__name__ for entry in history.entries}
-        assert {"Refusal", "SoldOut", "Swapped"} <= results
+        assert {"Rejection", "SoldOut", "SwapResult"} <= results
         assert history.count(Outcome.UNKNOWN, Outcome.OPEN) == 0
         assert history.count() >= STEPS
         kinds |= {type(entry.operation).__name__ for entry in history.entries if entry.is_ok}
