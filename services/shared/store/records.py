@@ -106,7 +106,7 @@ def _field_getters(kind: type[Struct]) -> list[tuple[str, Callable[[Struct], Any
 
 def _field_getter(name: str, kind: Any) -> Callable[[Struct], Any]:
     if kind == Timestamp:
-        get_ms = attrgetter(f"{name.removesuffix('_act_on')}_ms")
+        get_ms = attrgetter(f"{name.removesuffix('_at')}_ms")
         return lambda record: timestamp(get_ms(record))
     get_value = attrgetter(name)
     return (lambda record: get_value(record) or None) if type(None) in get_args(kind) else get_value
