@@ -143,7 +143,7 @@ async def test_mismatched_record_names_its_key_without_stopping_iteration(kv: Cl
         await kv.txn(success=[kvstore.Put(("orders", 1), stored), orders.put_op(2, ADA), stray])
         changes = [await anext(watch) for _ in range(3)]
     for bad, good, not_a_tuple in (changes, [item async for item in orders.scan()], (await orders.page()).records):
-        with pytest.raises(RecordMismatch, match=r'\("orders", 1\) does not fit the type Order') as error:
+        with pytest.raises(RecordMismatch, match=r'\("orders", 1\) does not match the type Order') as error:
             _ = bad.value
         assert (error.value.key, error.value.code) == (orders.key(1), "record_mismatch")
         assert (bad.key, good.key, good.value) == (1, 2, ADA)

@@ -45,7 +45,7 @@ async def test_docstring_example_runs(name: str, tmp_path: Path, monkeypatch: py
         if name == "watch":
             raise StopExample
 
-    namespace: dict[str, Any] = {"kvstore": kvstore, "print": fake_print, "serve": noop, "run_the_billing": noop}
+    namespace: dict[str, Any] = {"kvstore": kvstore, "print": fake_print, "serve": noop, "run_billing": noop}
     namespace |= {"math": math, "time": time}
     exec("async def example(kv):\n" + textwrap.indent(EXAMPLES[name], "    "), namespace)
     async with kvstore.open_embedded("shop.data") as kv:

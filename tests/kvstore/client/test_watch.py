@@ -361,7 +361,7 @@ async def test_credit_is_sent_in_batches() -> None:
 
 
 def test_closing_watch_after_loop_is_closed_sends_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The garbage collector may close a watch at that point."""
+    """The garbage collector may close a watch after its event loop has been closed."""
     harness = Harness()
     harness.establish(1)
     sent = list(harness.links[0].sent)

@@ -124,7 +124,7 @@ class Model:
         self.log_time_ms = 0
         self.members = b""
         self.index = 0
-        self._checksum = self._entry_checksum = 0  # over entries that changed data, without and with the current entry
+        self._checksum = self._entry_checksum = 0  # of all writes, excluding and including the current entry
         self.sessions: dict[int, ModelSession] = {}
         self.leases: dict[int, ModelLease] = {}
 

@@ -48,7 +48,7 @@ async def fail_permanently(run: JobRun) -> None:
 
 
 def failing_dead_letter_hook(failure: str, attempts: list[int]) -> DeadLetterHook:
-    """Return a hook whose writes fail, and which appends the job's attempt number to `attempts` on each call."""
+    """Return a hook that records each attempt number in `attempts` and produces a transaction that fails."""
 
     async def hook(job: Job, code: str) -> tuple[list[kvstore.Compare], list[kvstore.Operation]]:
         attempts.append(job.attempt)

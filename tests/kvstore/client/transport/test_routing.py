@@ -264,7 +264,7 @@ async def test_client_switches_to_new_leader_before_silence_timeout(
 async def test_client_reconnects_to_followers_when_leader_is_silent(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Connections are opened on demand, so after a restart the client may not be connected to any follower."""
+    """Connections are opened on demand, so the client may have none to followers that have restarted."""
     first, second, third = cluster.nodes
     kv = await create_client_without_silence_limit(cluster.endpoints, monkeypatch)
     async with kv:

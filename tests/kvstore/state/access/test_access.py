@@ -71,7 +71,7 @@ class AccessNode(StateNode):
 
 
 def test_revoking_access_schedules_flush() -> None:
-    """Otherwise a crash would restore the access until the node hears from a leader. Granting needs no flush."""
+    """A crash must not undo a revocation until the node hears from a leader. Adding another key needs no flush."""
     node = AccessNode(is_open=True)
     for request, is_due in (
         (SetAccess("ops", admin=True, **NEW_KEY_ARGS), True),
