@@ -187,7 +187,7 @@ async def test_add_to_known_value_is_validated_immediately(store: _Store) -> Non
     assert store.commits[0].success == (Add(b"n", -5, 0), Put(b"p", b"2"), Put(b"q", b"1"))
 
 
-async def test_reading_key_after_blind_add_adds_compare(store: _Store) -> None:
+async def test_key_read_after_blind_add_is_compared_on_commit(store: _Store) -> None:
     store.put(b"n", b"5")
     async with store.transaction() as txn:
         txn.add(b"n", 1)

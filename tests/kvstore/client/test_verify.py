@@ -256,7 +256,7 @@ async def test_result_is_undecided_without_majority() -> None:
     assert diverged_at(result) == {"n2": 7, "n3": 7}
 
 
-async def test_result_is_not_undecided_if_no_replica_responds() -> None:
+async def test_all_replicas_failing_is_reported_as_unreachable() -> None:
     cluster = FakeClient(new_replica(), new_replica(), new_replica())
     for replica in cluster.replicas.values():
         replica.compacted_revision = 41

@@ -363,7 +363,7 @@ def test_sorted_range_uses_bounded_memory(limit: int, reverse: bool) -> None:
     packed = bytes(HEADER_BYTES + model.VALUE_BYTES_MAX // 2)
     for number in range(64):
         top.add((number, b"%03d" % number), packed)
-        assert len(top._first) <= 8
+        assert len(top._candidates) <= 8
     assert len(list(top.pairs())) == (limit or 2)
 
 

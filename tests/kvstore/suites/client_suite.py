@@ -271,7 +271,7 @@ class ClientSuite:
             await kv.txn(success=[Put(prefix + b"a", b""), Put(prefix + b"a", b"")])
         assert (await kv.range(prefix=prefix)).count == 0
 
-    async def test_nested_txn(self, kv: Client, prefix: bytes) -> None:
+    async def test_nested_txn_evaluates_its_own_compares(self, kv: Client, prefix: bytes) -> None:
         await kv.put(prefix + b"a", b"7")
         nested = Txn(
             (Compare(prefix + b"a", Target.NUMBER, Relation.GREATER, 5),),

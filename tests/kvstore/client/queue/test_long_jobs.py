@@ -392,7 +392,7 @@ async def test_finish_retries_are_bounded(store: kvstore.Client, monkeypatch: py
     await put(store, "kind", "a")
     async with worker_pool(store, kind=retry_forever):
         await wait_until_drained(store)
-    assert [parked.code for parked in await list_dead_letters(store)] == ["conflict"]
+    assert [letter.code for letter in await list_dead_letters(store)] == ["conflict"]
 
 
 # --- unhealthy workers ------------------------------------------------------------------------------------------------

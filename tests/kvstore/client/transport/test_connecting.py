@@ -74,8 +74,8 @@ async def test_dns_lookup_may_exceed_connect_timeout(cluster: FakeCluster, dns: 
 
 
 async def test_slow_lookup_times_out_without_blocking_other_endpoints(cluster: FakeCluster, dns: Resolvers) -> None:
-    response = threading.Event()
-    dns["slow"] = lambda: ["127.0.0.1"] if response.wait(PATIENCE_S) else []
+    resolved = threading.Event()
+    dns["slow"] = lambda: ["127.0.0.1"] if resolved.wait(PATIENCE_S) else []
     async with kvstore.connect(f"slow:{port_of(cluster)}", timeout_s=0.05) as kv:
         with pytest.raises(Unavailable) as caught:
             await kv.get(b"a")
@@ -83,8 +83,8 @@ async def test_slow_lookup_times_out_without_blocking_other_endpoints(cluster: F
         assert "slow" in caught.value.message
     async with kvstore.connect(f"slow:1,{cluster.endpoints}", timeout_s=PATIENCE_S) as kv:
         await kv.put(b"a", b"1")
-        assert not response.is_set()
-    response.set()
+        assert not resolved.is_set()
+    resolved.set()
 
 
 async def test_dead_address_is_skipped(cluster: FakeCluster, dns: Resolvers) -> None:
@@ -148,8 +148,8 @@ async def test_client_reports_unexpected_connect_error_and_recovers(
 
 async def test_client_survives_cancellation_of_its_connect_tasks(cluster: FakeCluster, dns: Resolvers) -> None:
     """Applications commonly cancel every task on the loop."""
-    response = threading.Event()
-    dns["node"] = lambda: ["127.0.0.1"] if response.wait(PATIENCE_S) else []
+    resolved = threading.Event()
+    dns["node"] = lambda: ["127.0.0.1"] if resolved.wait(PATIENCE_S) else []
     async with kvstore.connect(f"node:{port_of(cluster)}", timeout_s=PATIENCE_S) as kv:
         [link] = kv._loop_state().pool._links.values()
         await until(lambda: link.state is LinkState.OPENING)
@@ -157,7 +157,7 @@ async def test_client_survives_cancellation_of_its_connect_tasks(cluster: FakeCl
         assert isinstance(connector, TcpConnector)
         for task in tuple(connector._opening):
             task.cancel()
-        response.set()
+        resolved.set()
         await kv.put(b"a", b"1")
 
 
