@@ -364,9 +364,12 @@ async def test_slow_handler_fails_on_repeated_conflicts_without_taking_intent(
     monkeypatch.setattr("kvstore.client.queue.attempts._SLOW_S", 0.005)
     intent_calls: list[object] = []
     acquire_intent: Callable[..., Awaitable[bool]] = RetryState._acquire_intent
-    monkeypatch.setattr(
-        RetryState, "_acquire_intent", lambda *arguments: intent_calls.append(arguments) or acquire_intent(*arguments)
-    )  # type: ignore[func-returns-value]
+
+    def record_intent(*arguments: object) -> Awaitable[bool]:
+        intent_calls.append(arguments)
+        return acquire_intent(*arguments)
+
+    monkeypatch.setattr(RetryState, "_acquire_intent", record_intent)
     queue, attempts = store.queue("jobs", int, attempts_max=2, pause_min_s=0), list[int]()
 
     async def handler(txn: Transaction, job: TypedJob[int]) -> None:

@@ -71,7 +71,7 @@ class AccessNode(StateNode):
 
 
 def test_revoking_access_schedules_flush() -> None:
-    """A crash must not undo a revocation until the node hears from a leader. Adding another key needs no flush."""
+    """Otherwise a crash would undo the revocation until the node catches up. Adding another key needs no flush."""
     node = AccessNode(is_open=True)
     for request, is_due in (
         (SetAccess("ops", admin=True, **NEW_KEY_ARGS), True),
