@@ -1,1 +1,1 @@
-"""Suites of others, and programs of others, that show whether Redis clients can use the gateway."""
+"""Third-party test suites and libraries that check the gateway's compatibility with Redis clients."""

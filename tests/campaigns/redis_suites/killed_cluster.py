@@ -1,4 +1,4 @@
-"""Three nodes and their gateways, while the leader is killed again and again."""
+"""A three-node cluster with gateways, whose leader is killed repeatedly."""
 
 from __future__ import annotations
 
@@ -13,24 +13,24 @@ from tests.campaigns.redis_suites.service import running
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import CLI_MODULE, Cluster, free_ports, until
 
-# `kvstore dev --restart-after 2` leaves a dead node alone for as long.
+# How long a killed node stays down, as with `kvstore dev --restart-after 2`.
 _AWAY_S = 2.0
-# A node that lacks no more than this has caught up, because more entries come all the time.
+# New entries arrive constantly, so a node counts as caught up when it lags by fewer than this.
 _LACKS_MAX = 100
 
 
 class Kills:
-    """Kills the leader with SIGKILL every `every_s` seconds, and starts it again. 0: never.
+    """Kills the leader with SIGKILL and restarts it every `interval_s` seconds, or never if that is 0.
 
-    Three nodes can lose one of them. So the next kill waits until all have caught up, which takes long on a busy
-    machine.
+    Three nodes tolerate only one failure, so each kill waits until all nodes have caught up, which can be slow on a
+    busy machine.
     """
 
     def __init__(self, cluster: Cluster, every_s: float) -> None:
         self._cluster = cluster
         self.every_s = every_s
         self.count = 0
-        """The number of nodes that were killed and started again."""
+        """The number of completed kill-and-restart cycles."""
 
     async def run(self) -> None:
         loop = asyncio.get_running_loop()
@@ -45,7 +45,7 @@ class Kills:
             self.count += 1
 
     async def more(self, count: int) -> None:
-        """Wait for this number of kills. Return at once if there are none."""
+        """Wait for `count` more kills. Return immediately if killing is disabled."""
         last = self.count + count
 
         async def are_over() -> bool:
@@ -63,7 +63,7 @@ class Kills:
 
 @asynccontextmanager
 async def killed_cluster(path: Path, every_s: float, gateways: int = 1) -> AsyncIterator[tuple[list[int], Kills]]:
-    """Yield the ports of the gateways, and the kills."""
+    """Start the cluster, and yield the gateways' ports and the running `LeaderKiller`."""
     ports = free_ports(gateways)
     async with Cluster(path, arguments=("--with-parent",)) as cluster:
         with ExitStack() as ends:
@@ -83,8 +83,8 @@ async def killed_cluster(path: Path, every_s: float, gateways: int = 1) -> Async
 
 
 async def responding(port: int) -> None:
-    """Wait until a Redis client gets a response at this port."""
-    await until(lambda: asyncio.to_thread(_responses, port), PATIENCE_S, f"a response at port {port}")
+    """Wait until the server on `port` replies to PING."""
+    await until(lambda: asyncio.to_thread(_responses, port), PATIENCE_S, f"a reply to PING on port {port}")
 
 
 def _responses(port: int) -> bool:

@@ -1,15 +1,15 @@
-"""Runs programs that use Redis on the gateway: `python -m
-tests.campaigns.redis_suites.libraries --kill-every 10 rq celery`.
+"""Run Redis libraries against the gateway.
 
-Each of them is an ordinary use of one library, in a process of its own (`flows/`). With `--kill-every`, the leader dies
-again and again, and each program runs until it has seen that. It must go on as if nothing had happened.
+    python -m tests.campaigns.redis_suites.libraries --kill-every 10 rq celery
 
-`books` is another one: some tens of clients write, and at the end the books must balance (`books/`).
+Most names are flows: a typical use of one library, in its own process (`flows/`). With `--kill-every`, the leader is
+killed repeatedly, and each flow must keep working through a failover. The other names are:
 
-The names with `-load` are job queues under load, each on a cluster of its own with three gateways (`load/`). No job may
-be lost, fail, or run twice. `bullmq-speed` compares BullMQ's time through one gateway with that on a Redis server.
-
-`monitoring` checks what `redis_exporter` and `redis-cli --stat` show (`monitoring.py`).
+- `books`: dozens of clients write concurrently, and no write may be lost or applied twice (`flows/books/`).
+- `*-load`: a job queue under load, on its own cluster with three gateways (`load/`). No job may be lost, fail or run
+  twice.
+- `bullmq-speed`: compares BullMQ's speed on one gateway with its speed on Redis.
+- `monitoring`: checks the output of `redis_exporter` and `redis-cli --stat` (`monitoring.py`).
 """
 
 from __future__ import annotations
@@ -39,26 +39,23 @@ from tests.campaigns.redis_suites.packages import Missing, python_with_libraries
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import ROOT
 
-# Each has a database of its own, which is empty when it begins. More would leave too little of a small machine for the
-# nodes.
+# Concurrent flows, each with its own database. More would starve the nodes on a small machine.
 _TOGETHER = 4
 _LINES_SHOWN = 60
-# How many kills a program sees.
+# Flows that must survive more than one leader kill.
 _KILLS = {"books": 5}
 _SPEED = "bullmq-speed"
 _NAMES = (*FLOWS, "monitoring", *QUEUES, _SPEED)
 
 
 class Result(Struct, frozen=True):
-    """`output` is what the program has printed."""
-
     name: str
     is_good: bool
     output: str
 
 
 async def run_flow(python: Path, name: str, port: int, database: int, kills: Kills) -> Result:
-    """Run one program until it has seen enough kills."""
+    """Run one flow until it exits or has survived enough leader kills."""
     with redis.Redis(port=port, db=database) as client:
         await asyncio.to_thread(client.flushdb)
     process = await asyncio.create_subprocess_exec(
@@ -72,18 +69,18 @@ async def run_flow(python: Path, name: str, port: int, database: int, kills: Kil
     ended, killed = asyncio.create_task(process.wait()), asyncio.create_task(kills.more(_KILLS.get(name, 1)))
     try:
         await asyncio.wait([ended, killed], return_when=asyncio.FIRST_COMPLETED)
-        process.stdin.close()  # this tells the program to end after its present round
+        process.stdin.close()  # asks the flow to stop after its current round
         await asyncio.wait([ended], timeout=PATIENCE_S)
     finally:
         killed.cancel()
-        with suppress(ProcessLookupError):  # all have ended by themselves
-            os.killpg(process.pid, signal.SIGKILL)  # also ends workers that the program has started
+        with suppress(ProcessLookupError):  # already exited
+            os.killpg(process.pid, signal.SIGKILL)  # includes any workers that the flow started
     output = (await reading).decode(errors="replace").strip()
     return Result(name, await ended == 0, output)
 
 
 async def run_flows(names: Sequence[str], kill_every_s: float, report: Callable[[Result], None]) -> int:
-    """Run the programs on one cluster, and report each. Return how often the leader was killed."""
+    """Run the flows on one cluster and report each result. Return the number of leader kills."""
     python = await asyncio.to_thread(python_with_libraries)
     waiting = list(names)
     with tempfile.TemporaryDirectory(prefix="kvstore-libraries-") as path:
@@ -98,7 +95,7 @@ async def run_flows(names: Sequence[str], kill_every_s: float, report: Callable[
 
 
 async def run_load(name: str, options: argparse.Namespace, show: Show) -> Result:
-    """Run a job queue under load, compare its speed, or check the tools for monitoring."""
+    """Run a check that needs its own cluster: monitoring, the speed comparison or a load test."""
     try:
         if name == "monitoring":
             return Result(name, *await watched_by_tools())
@@ -110,10 +107,10 @@ async def run_load(name: str, options: argparse.Namespace, show: Show) -> Result
 
 
 async def run(names: Sequence[str], options: argparse.Namespace, console: Console) -> bool:
-    """Run the programs, and print how each has fared. Return whether all work."""
+    """Run the named checks and print their results. Return whether all passed."""
     task = asyncio.current_task()
-    assert task is not None, "this is a coroutine"
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)  # so all processes end
+    assert task is not None, "must run inside a task"
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)  # cancellation kills the subprocesses
     results = list[Result]()
 
     def show(name: str, text: str, verdict: str = "") -> None:
@@ -131,7 +128,7 @@ async def run(names: Sequence[str], options: argparse.Namespace, console: Consol
         if name not in FLOWS:
             report(await run_load(name, options, partial(show, name)))
     good = sum(result.is_good for result in results)
-    console.print(f"{good} of {len(results)} work")
+    console.print(f"{good} of {len(results)} passed")
     return good == len(results)
 
 
@@ -142,14 +139,20 @@ def main() -> int:
         formatter_class=argparse.RawDescriptionHelpFormatter,
         epilog=f"names: {', '.join(_NAMES)}",
     )
-    parser.add_argument("names", nargs="*", metavar="NAME", help="default: all; light: those without load")
-    parser.add_argument("--kill-every", type=float, default=0.0, metavar="S", help="kill the leader (default: never)")
-    parser.add_argument("--jobs", type=between(10, 10**7), default=20_000, help="under load (default: %(default)s)")
-    parser.add_argument("--rounds", type=between(1, 100), default=3, help=f"of {_SPEED} (default: %(default)s)")
+    parser.add_argument(
+        "names", nargs="*", metavar="NAME", help="checks to run, or 'light' for just the flows (default: all)"
+    )
+    parser.add_argument(
+        "--kill-every", type=float, default=0.0, metavar="S", help="seconds between leader kills (default: never)"
+    )
+    parser.add_argument(
+        "--jobs", type=between(10, 10**7), default=20_000, help="jobs per load test (default: %(default)s)"
+    )
+    parser.add_argument("--rounds", type=between(1, 100), default=3, help=f"rounds of {_SPEED} (default: %(default)s)")
     arguments = parser.parse_args()
     names = list(FLOWS) if arguments.names == ["light"] else arguments.names or _NAMES
     if unknown := set(names) - set(_NAMES):
-        parser.error(f"there is no program {', '.join(sorted(unknown))}; --help lists all of them")
+        parser.error(f"unknown names: {', '.join(sorted(unknown))} (see --help)")
     console = Console(highlight=False, soft_wrap=True, markup=False)
     try:
         return not asyncio.run(run(names, arguments, console))

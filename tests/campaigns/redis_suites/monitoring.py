@@ -1,4 +1,4 @@
-"""Checks what the real `redis_exporter` and `redis-cli --stat` show of a gateway whose keys and commands are known."""
+"""Checks what `redis_exporter` and `redis-cli --stat` report for a gateway after a known workload."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from tests.support.rig.cluster import free_ports, until
 
 _KEYS, _EXPIRING, _VALUE_BYTES = 3_001, 1_000, 1_000
 _BYTES = _KEYS * _VALUE_BYTES
-# The lowest and the highest value of each metric. Names of keys and headers of records add to the bytes.
+# The allowed range of each metric. Byte counts allow for key names and record headers.
 _EXPECTED = {
     "redis_up": (1, 1),
     "redis_db_keys db0": (_KEYS, _KEYS),
     "redis_db_keys_expiring db0": (_EXPIRING, _EXPIRING),
     "redis_db_keys db1": (0, 0),
     "redis_memory_used_bytes": (_BYTES, 1.1 * _BYTES),
-    "redis_connected_clients": (3, 3),  # one has written, one waits, and one is the exporter
+    "redis_connected_clients": (3, 3),  # the writer, the blocked client and the exporter
     "redis_blocked_clients": (1, 1),
     "redis_commands_total set": (_KEYS, _KEYS),
     "redis_commands_failed_calls_total llen": (1, 1),
@@ -39,7 +39,7 @@ _EXPECTED = {
 
 
 async def watched_by_tools() -> tuple[bool, str]:
-    """Return whether both programs show the truth, and what they have shown. Raises `Missing`."""
+    """Return whether both tools report the expected values, and a summary. Raises `NotInstalled`."""
     exporter = shutil.which("prometheus-redis-exporter") or shutil.which("redis_exporter")
     if exporter is None or not shutil.which("redis-cli"):
         raise Missing("redis_exporter or redis-cli is not installed: apt install prometheus-redis-exporter redis-tools")
@@ -59,18 +59,18 @@ async def watched_by_tools() -> tuple[bool, str]:
             await until(is_blocked, PATIENCE_S, "a blocked client")
             metrics, line = await _metrics(exporter, port), await _first_line(port)
     faults = [
-        f"{name} is {metrics.get(name)}, and should be from {low} to {high}"
+        f"{name} is {metrics.get(name)}, expected {low} to {high}"
         for name, (low, high) in _EXPECTED.items()
         if not low <= metrics.get(name, -1) <= high
     ]
     keys, memory, _, blocked, requests, *_ = line.split()
     if (keys, memory[-1], blocked) != (str(_KEYS), "M", "1") or not _KEYS < int(requests) < 2 * _KEYS:
-        faults.append("redis-cli --stat is wrong")
+        faults.append("redis-cli --stat reports unexpected values")
     return not faults, "\n".join([*faults, f"{len(_EXPECTED)} metrics checked; redis-cli --stat shows: {line}"])
 
 
 async def _metrics(exporter: str, port: int) -> dict[str, float]:
-    """Return the values of one scrape, by their name and the values of their labels."""
+    """Scrape the exporter once, and return the samples keyed by metric name and label values."""
     address, text = f"127.0.0.1:{free_ports(1)[0]}", ""
 
     async def scrape() -> bool:
@@ -83,7 +83,7 @@ async def _metrics(exporter: str, port: int) -> dict[str, float]:
         return True
 
     async with _running(exporter, f"-redis.addr=127.0.0.1:{port}", f"-web.listen-address={address}"):
-        await until(scrape, PATIENCE_S, "a response of the exporter")
+        await until(scrape, PATIENCE_S, "the exporter to respond")
     samples = [sample for family in text_string_to_metric_families(text) for sample in family.samples]
     return {" ".join([sample.name, *sample.labels.values()]): sample.value for sample in samples}
 

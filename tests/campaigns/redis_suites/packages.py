@@ -1,7 +1,7 @@
-"""Installs the libraries below `build/`: a virtual environment for those in Python, and BullMQ.
+"""Installs the libraries under `build/`: BullMQ, and a virtual environment for the Python ones.
 
-The bounds of those in Python contradict each other: some want redis-py 4, and some want 7. All work with redis-py 8.
-So `libraries.txt` names every package with its version, and pip installs them without a look at those bounds.
+The Python libraries declare conflicting requirements (redis-py 4 or 7), although all work with redis-py 8.
+`libraries.txt` therefore pins every package, and pip installs them with `--no-deps`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class Missing(Exception):
 
 
 def node_with_bullmq() -> tuple[str, ...]:
-    """Return the command of a Node.js that finds BullMQ. Raises `Missing` and `CalledProcessError`."""
+    """Return a Node.js command that can import BullMQ. Raises `NotInstalled` or `CalledProcessError`."""
     if not shutil.which("npm"):
         raise Missing("npm is not installed: apt install npm")
     folder = ROOT / "build" / "bullmq"
@@ -39,13 +39,15 @@ def node_with_bullmq() -> tuple[str, ...]:
 
 
 def python_with_libraries() -> Path:
-    """Return the path of a Python that has all of them. Raises `CalledProcessError`."""
+    """Return an interpreter with all the libraries installed. Raises `CalledProcessError`."""
     return python_with(LIST, FOLDER)
 
 
 def python_with(packages: Path, folder: Path) -> Path:
-    """Return the path of a Python in `folder` that has the packages of a list. If the list has changed, install them
-    again. Raises `CalledProcessError`; then `pip.log` in `folder` says more."""
+    """Return the interpreter of the virtual environment in `directory`, rebuilding it if `requirements` has changed.
+
+    Raises `CalledProcessError`; see `pip.log` in `directory` for details.
+    """
     python, installed = folder / "bin" / "python", folder / packages.name
     if not installed.exists() or installed.read_bytes() != packages.read_bytes():
         shutil.rmtree(folder, ignore_errors=True)

@@ -1,4 +1,4 @@
-"""The server that a suite runs on."""
+"""The server that the upstream suites run against."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Final
 from tests.kvstore.redis.gateway.test_gateway import gateway
 from tests.support.stores import embedded_store
 
-# Most tests send one write after the other. In memory, each takes a tenth of the time.
+# Most tests write sequentially, and writes are ten times faster on a RAM disk.
 _MEMORY: Final = Path("/dev/shm")
 
 

@@ -1,6 +1,6 @@
--- The wrk script of `service.py`. Argument: how many users and orders there are.
+-- The wrk script for `service.py`. Its argument is the number of users and of orders.
 --
--- Each thread has one connection. So a response belongs to the last request, and the script can tell whether it is right.
+-- Each thread has one connection, so a response can be checked against the thread's last request.
 
 local count, at, expected = 0, 0, ""
 local threads = {}

@@ -1,9 +1,11 @@
-"""Kills leaders under `examples/plain_redis.py`: `python -m tests.campaigns.redis_suites.service --seconds 60`.
+"""Kill leaders while `examples/plain_redis.py` is under load.
 
-A web service on Redis hashes runs on the gateway of a cluster of three nodes. wrk asks it all the time, and compares
-each response. The leader is killed again and again. No request may fail, and no response may be wrong.
+    python -m tests.campaigns.redis_suites.service --seconds 60
 
-It needs wrk: `apt install wrk`. `test_service.py` is a short run.
+The example is a web service backed by Redis hashes, here on the gateway of a three-node cluster. wrk sends it requests
+continuously and checks each response. No request may fail or return the wrong data.
+
+Requires wrk (`apt install wrk`). `test_service.py` runs a short version.
 """
 
 from __future__ import annotations
@@ -28,12 +30,12 @@ from tests.support.rig.process import Process, python
 WRK = shutil.which("wrk")
 _COUNT = 1_000  # users, and as many orders
 _CONNECTIONS = 8
-# Of the time between two kills, the dead node is unavailable for this part.
+# The fraction of the interval between kills for which the killed node stays down.
 _AWAY = 0.5
 
 
 class Result(Struct, frozen=True):
-    """`wrong` counts the responses that were wrong, late or missing."""
+    """`errors` counts the responses that were wrong, late or missing."""
 
     answers: int
     wrong: int
@@ -44,16 +46,16 @@ class Result(Struct, frozen=True):
 
 @contextmanager
 def running(path: Path, name: str, main: str, *arguments: str, **environment: str) -> Iterator[None]:
-    """Run a Python module beside the cluster, until the block ends."""
+    """Run a Python module in a subprocess for the duration of the block."""
     with Process(path / f"{name}.log", python(main, *arguments), environment=environment) as process:
         try:
             yield
         finally:
-            process.stop()  # SIGKILL would leave the workers of gunicorn behind
+            process.stop()  # SIGKILL would orphan gunicorn's workers
 
 
 async def run(path: Path, seconds: int, kills: int) -> Result:
-    """Run the service for some seconds, and kill the leader some times."""
+    """Load the service for `seconds`, killing the leader `kills` times."""
     redis_port, port = free_ports(2)
     redis_address, address = f"127.0.0.1:{redis_port}", f"127.0.0.1:{port}"
     async with Cluster(path, nodes=3) as cluster:
@@ -101,7 +103,7 @@ def _fill(port: int) -> None:
 
 
 async def _load(address: str, seconds: int) -> str:
-    """Return what wrk prints."""
+    """Run wrk and return its output."""
     assert WRK is not None, "wrk is not installed: apt install wrk"
     process = await asyncio.create_subprocess_exec(
         WRK, "--threads", str(_CONNECTIONS), "--connections", str(_CONNECTIONS), "--duration", f"{seconds}s",

@@ -1,4 +1,4 @@
-"""A short run of the programs that need only redis-py. `make verify` runs all, and kills nodes."""
+"""A short run of the flows that need only redis-py. `make verify` runs every flow and also kills nodes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def test_a_program_works(tmp_path: Path, name: str) -> None:
 
 
 def ledger() -> Ledger:
-    """Return one with three writes: acknowledged, refused and unknown."""
+    """Return a ledger with one acknowledged, one rejected and one unknown write."""
     written = Ledger()
     with written.write("sure", 5):
         pass
@@ -45,7 +45,7 @@ def test_a_sum_fits_if_only_the_unknown_may_be_in_it(found: int, fits: bool) -> 
     if fits:
         ledger().check_sum(found)
     else:
-        with pytest.raises(AssertionError, match="instead of 5 to 6"):
+        with pytest.raises(AssertionError, match="expected 5 to 6"):
             ledger().check_sum(found)
 
 
@@ -54,9 +54,9 @@ def test_names_fit_if_each_is_there_once() -> None:
     ledger().check_names(["unknown", "sure"])
     ledger().check_names([], may_lack=1)
     for found, wrong in (
-        ([], "1 are lost"),
-        (["sure", "sure"], "1 are there twice"),
-        (["sure", "refused"], "1 were refused or never written"),
+        ([], "1 lost"),
+        (["sure", "sure"], "1 duplicated"),
+        (["sure", "refused"], "1 rejected or never written"),
     ):
         with pytest.raises(AssertionError, match=wrong):
             ledger().check_names(found)

@@ -1,4 +1,4 @@
-"""The judge of job queues under load. `make verify` runs the queues themselves."""
+"""Tests of the load tests' journal. `make verify` runs the job queues themselves."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A short run of `service.py`: a web service on the gateway answers everything, although the leader dies."""
+"""A short run of `service.py`."""
 
 from __future__ import annotations
 

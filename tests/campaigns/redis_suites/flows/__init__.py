@@ -1,12 +1,12 @@
-"""One ordinary use of each library, written as its users write it.
+"""Flows: a typical use of each Redis library. To run one until you press Enter:
 
     python -m tests.campaigns.redis_suites.flows rq 6379
 
-runs one of them in this process until you press Enter. It needs the packages of `../libraries.txt`. Any server that
-speaks Redis's protocol will do, so a flow that fails can also be tried with a real Redis.
+This requires the packages in `../libraries.txt`. Any Redis-compatible server works, so a failing flow can also be tried
+against real Redis.
 
-A flow prepares what it needs, and then does the same again in each round of `Target.rounds`. So its connections and
-workers live on while nodes die.
+A flow sets up once and then repeats its steps for each of `Target.rounds`, so its connections and workers stay alive
+while nodes are killed.
 """
 
 from __future__ import annotations
@@ -17,27 +17,27 @@ from time import monotonic
 from typing import Final
 
 HOST: Final = "127.0.0.1"
-# A library may wait for a lost worker. This is longer than any of them waits.
+# Longer than any of the libraries waits for a lost worker.
 PATIENCE_S: Final = 30.0
 
 
 class Target:
-    """The server that a flow uses, and for how long it does. `is_over` tells when that is enough."""
+    """The server that a flow runs against, and the statistics of its rounds."""
 
     def __init__(self, port: int, database: int, is_over: Callable[[], bool]) -> None:
         self.port = port
         self.database = database
         self.url = f"redis://{HOST}:{port}/{database}"
         self.count = 0
-        """How many rounds are over."""
+        """The number of completed rounds."""
         self.longest_s = 0.0
-        """How long the slowest round took."""
+        """The duration of the slowest round."""
         self.note = ""
-        """Anything else that the flow has to say."""
+        """Appended to the flow's summary line."""
         self._is_over = is_over
 
     def rounds(self) -> Iterator[str]:
-        """Yield a new name for each round. There is always one."""
+        """Yield a unique name for each round until `should_stop` returns true. At least one round runs."""
         while not self.count or not self._is_over():
             began = monotonic()
             yield f"round-{self.count}"

@@ -1,5 +1,4 @@
-"""`python -m tests.campaigns.redis_suites.flows NAME PORT`: repeats one flow until a line or the end of the input
-comes."""
+"""Repeat one flow until standard input receives a line or is closed."""
 
 from __future__ import annotations
 
@@ -18,13 +17,13 @@ def has_input() -> bool:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.campaigns.redis_suites.flows", description=__doc__)
     parser.add_argument("name", choices=FLOWS)
-    parser.add_argument("port", type=int, help="of a server that speaks Redis's protocol")
-    parser.add_argument("--database", type=int, default=0, help="for its keys (default: 0)")
+    parser.add_argument("port", type=int, help="port of a Redis-compatible server")
+    parser.add_argument("--database", type=int, default=0, help="database number (default: 0)")
     arguments = parser.parse_args()
     target = Target(arguments.port, arguments.database, has_input)
     FLOWS[arguments.name](target)
     print(f"rounds: {target.count}, slowest: {target.longest_s:.1f} s{target.note}", flush=True)
-    os._exit(0)  # some libraries leave threads that never end
+    os._exit(0)  # some libraries leave threads that never exit
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Queues of jobs, whose workers are tasks of asyncio. They run during all rounds."""
+"""Job queues whose workers are asyncio tasks. The workers keep running across rounds."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.campaigns.redis_suites.flows import HOST, PATIENCE_S, Target, flow
 
 
 async def end(worker: asyncio.Task[object]) -> None:
-    """Cancel a worker, unless it has ended with an error. Raises that error."""
+    """Cancel a worker, re-raising its exception if it has already failed."""
     worker.cancel()
     with suppress(asyncio.CancelledError):
         await worker
@@ -17,7 +17,7 @@ async def end(worker: asyncio.Task[object]) -> None:
 
 @flow("arq")
 def arq(target: Target) -> None:
-    """Run jobs now and later."""
+    """Run immediate and deferred jobs."""
     from arq import create_pool
     from arq.connections import RedisSettings
     from arq.worker import Worker, func
@@ -73,7 +73,7 @@ def taskiq(target: Target) -> None:
 
 @flow("saq")
 def saq(target: Target) -> None:
-    """Run jobs now and later."""
+    """Run immediate and scheduled jobs."""
     import time
 
     from saq import Queue, Worker
@@ -99,7 +99,7 @@ def saq(target: Target) -> None:
 
 @flow("bullmq")
 def bullmq(target: Target) -> None:
-    """Run jobs now, later, and again when they fail."""
+    """Run immediate, delayed and retried jobs."""
     from bullmq import Queue, Worker
 
     done: asyncio.Queue[tuple[str, int]] = asyncio.Queue()

@@ -1,4 +1,4 @@
-"""Caches."""
+"""Flows for caching libraries."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.campaigns.redis_suites.flows import HOST, Target, flow
 
 @flow("flask-caching")
 def flask_caching(target: Target) -> None:
-    """Compute a page once."""
+    """Cache a view."""
     from flask import Flask
     from flask_caching import Cache
 
@@ -31,7 +31,7 @@ def flask_caching(target: Target) -> None:
 
 @flow("dogpile.cache")
 def dogpile(target: Target) -> None:
-    """Compute a value once, with a lock against many who want it at the same time."""
+    """Cache a value under a distributed dogpile lock."""
     from dogpile.cache import make_region
 
     region = make_region().configure(
@@ -50,7 +50,7 @@ def dogpile(target: Target) -> None:
 
 @flow("aiocache")
 def aiocache(target: Target) -> None:
-    """Keep values and counters, one by one and many at a time."""
+    """Use single and batch operations, a counter and a lock."""
     from aiocache import RedisCache
     from aiocache.lock import RedLock
 
@@ -72,7 +72,7 @@ def aiocache(target: Target) -> None:
 
 @flow("cashews")
 def cashews(target: Target) -> None:
-    """Compute a value once, and forget it by its tag."""
+    """Cache a function's result and invalidate it by tag."""
     from cashews import cache
 
     async def run() -> None:
@@ -98,7 +98,7 @@ def cashews(target: Target) -> None:
 
 @flow("fastapi-cache2")
 def fastapi_cache(target: Target) -> None:
-    """Compute a page once."""
+    """Cache a function's result."""
     from fastapi_cache import FastAPICache
     from fastapi_cache.backends.redis import RedisBackend
     from fastapi_cache.decorator import cache

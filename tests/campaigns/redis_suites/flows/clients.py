@@ -1,4 +1,4 @@
-"""redis-py itself, and libraries that make its keys look like objects."""
+"""Flows for redis-py itself, and for libraries that map Redis keys to Python objects."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.campaigns.redis_suites.flows import HOST, PATIENCE_S, Target, flow
 
 @flow("redis")
 def redis_py(target: Target) -> None:
-    """Count, change a record in a transaction, and read a page of keys."""
+    """Update a hash in a transaction, scan keys and increment a counter."""
     from redis import Redis
     from redis.client import Pipeline
 
@@ -33,7 +33,7 @@ def redis_py(target: Target) -> None:
 
 @flow("redis-asyncio")
 def redis_asyncio(target: Target) -> None:
-    """Send pipelines, and get what others publish."""
+    """Use pipelines and pub/sub."""
     from redis.asyncio import Redis
 
     async def run() -> None:
@@ -62,7 +62,7 @@ def redis_asyncio(target: Target) -> None:
 
 @flow("walrus")
 def walrus(target: Target) -> None:
-    """Use containers, a cache, a limit, a lock, and records that can be found by their fields."""
+    """Use containers, a cache, a rate limit, a lock and indexed models."""
     from walrus import Database, IntegerField, Model, TextField
 
     database = Database(host=HOST, port=target.port, db=target.database)
@@ -89,7 +89,7 @@ def walrus(target: Target) -> None:
 
 @flow("pottery")
 def pottery(target: Target) -> None:
-    """Use the containers of Python's standard library, and a lock."""
+    """Use Redis-backed collections, an id generator and a lock."""
     from pottery import NextID, RedisCounter, RedisDict, Redlock
     from redis import Redis
 

@@ -1,4 +1,4 @@
-"""Django with Redis for its cache, its sessions and its jobs."""
+"""Flows for Django's Redis-backed cache, sessions and jobs."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def use_cache_and_session(name: str) -> None:
 
 @flow("django")
 def django(target: Target) -> None:
-    """Use the cache that comes with Django."""
+    """Use Django's built-in cache backend."""
     set_up(target, "django.core.cache.backends.redis.RedisCache")
     for name in target.rounds():
         use_cache_and_session(name)
@@ -55,7 +55,7 @@ def django(target: Target) -> None:
 
 @flow("django-redis")
 def django_redis(target: Target) -> None:
-    """Use what django-redis has besides."""
+    """Use the django-redis backend, including its extensions to the cache API."""
     set_up(target, "django_redis.cache.RedisCache")
     from django.core.cache import cache
 
@@ -72,7 +72,7 @@ def django_redis(target: Target) -> None:
 
 @flow("django-rq")
 def django_rq(target: Target) -> None:
-    """Run jobs of Django's queue."""
+    """Run jobs through django-rq."""
     set_up(target, "django.core.cache.backends.redis.RedisCache")
     import django_rq as library
 

@@ -1,4 +1,4 @@
-"""The jobs of queues whose workers import them by name."""
+"""Job functions that workers import by name."""
 
 from __future__ import annotations
 
@@ -8,4 +8,4 @@ def add(left: int, right: int) -> int:
 
 
 def fail(left: int, right: int) -> int:
-    raise ValueError(f"{left} and {right} make no sum")
+    raise ValueError(f"cannot add {left} and {right}")

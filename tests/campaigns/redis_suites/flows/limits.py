@@ -1,4 +1,4 @@
-"""Rate limits."""
+"""Flows for rate limiters."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from tests.campaigns.redis_suites.flows import Target, flow
 
 @flow("limits")
 def limits(target: Target) -> None:
-    """Allow two calls a minute, by three ways to count them."""
+    """Allow two calls a minute under each of three strategies."""
     from limits import RateLimitItemPerMinute, storage, strategies
 
     store = storage.storage_from_string(target.url)
@@ -27,7 +27,7 @@ def limits(target: Target) -> None:
 
 @flow("flask-limiter")
 def flask_limiter(target: Target) -> None:
-    """Refuse the second request of a visitor."""
+    """Reject the second request for a path."""
     from flask import Flask, request
     from flask_limiter import Limiter
 

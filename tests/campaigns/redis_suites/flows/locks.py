@@ -1,4 +1,4 @@
-"""Locks."""
+"""Flows for distributed locks."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from tests.campaigns.redis_suites.flows import HOST, Target, flow
 
 @flow("redis-lock")
 def redis_py_lock(target: Target) -> None:
-    """Use the lock of redis-py."""
+    """Use redis-py's built-in lock."""
     from redis import Redis
 
     redis = Redis(port=target.port, db=target.database)
@@ -22,7 +22,7 @@ def redis_py_lock(target: Target) -> None:
 
 @flow("python-redis-lock")
 def python_redis_lock(target: Target) -> None:
-    """Hold a lock that is renewed by a thread, and wake the next one who wants it."""
+    """Hold an auto-renewing lock, then acquire it again after its release."""
     from redis import Redis
     from redis_lock import Lock
 
@@ -38,7 +38,7 @@ def python_redis_lock(target: Target) -> None:
 
 @flow("redlock-py")
 def redlock(target: Target) -> None:
-    """Use the algorithm for several servers, with one."""
+    """Run the Redlock algorithm against a single server."""
     from redlock import Redlock
 
     locks = Redlock([{"host": HOST, "port": target.port, "db": target.database}])

@@ -1,4 +1,4 @@
-"""Messages between processes."""
+"""Flows for messaging libraries."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def channels_redis(target: Target) -> None:
 
 @flow("kombu")
 def kombu(target: Target) -> None:
-    """Send to a queue and to all who listen. Keep a message that was not acknowledged."""
+    """Publish to direct and fanout exchanges, and requeue a message."""
     from kombu import Connection, Exchange, Queue
 
     with Connection(target.url) as connection, Connection(target.url) as other:

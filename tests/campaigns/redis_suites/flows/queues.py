@@ -1,6 +1,6 @@
-"""Queues of jobs, whose workers are threads or processes.
+"""Job queues whose workers are threads or processes.
 
-Each worker runs during all rounds. So it waits for a job when a node dies.
+The workers keep running across rounds, so they are waiting for jobs when a node is killed.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ def until(condition: Callable[[], object], what: str) -> None:
     """Wait until the condition holds."""
     end = time.monotonic() + PATIENCE_S
     while not condition():
-        assert time.monotonic() < end, f"not within {PATIENCE_S:g} s: {what}"
+        assert time.monotonic() < end, f"timed out after {PATIENCE_S:g} s waiting for {what}"
         time.sleep(0.05)
 
 
 @flow("celery")
 def celery(target: Target) -> None:
-    """Run tasks alone, in groups, with a chord, and later."""
+    """Run a single task, a group, a chord and a delayed task."""
     from celery import Celery, chord, group
     from celery.contrib.testing.worker import start_worker
 
@@ -50,7 +50,7 @@ def celery(target: Target) -> None:
 
 @flow("celery-redbeat")
 def redbeat(target: Target) -> None:
-    """Send what a timetable in Redis has, while another scheduler waits for its lock."""
+    """Send periodic tasks from a schedule stored in Redis."""
     from celery import Celery
     from celery.beat import Service
     from celery.schedules import schedule
@@ -71,7 +71,7 @@ def redbeat(target: Target) -> None:
 
 @flow("dramatiq")
 def dramatiq(target: Target) -> None:
-    """Run actors now and later, and try a failed one again."""
+    """Run immediate, delayed and retried actors."""
     import dramatiq as library
     from dramatiq.brokers.redis import RedisBroker
     from dramatiq.results import Results
@@ -103,7 +103,7 @@ def dramatiq(target: Target) -> None:
 
 @flow("huey")
 def huey(target: Target) -> None:
-    """Run tasks now and later, with priorities, and one at a time."""
+    """Run immediate, locked and scheduled tasks on a priority queue, and revoke a task."""
     from huey import PriorityRedisHuey
 
     queue = PriorityRedisHuey("shop", host=HOST, port=target.port, db=target.database)
@@ -128,12 +128,12 @@ def huey(target: Target) -> None:
 
 @contextmanager
 def rq_worker(target: Target) -> Iterator[None]:
-    """Run a worker of RQ in a process of its own."""
+    """Run an RQ worker in a subprocess."""
     command = [sys.executable, "-m", "rq.cli", "worker", "--url", target.url, "--worker-class", "rq.SimpleWorker"]
     process = subprocess.Popen([*command, "--with-scheduler", "--quiet"])
     try:
         yield
-        assert process.poll() is None, "the worker has ended"
+        assert process.poll() is None, "the worker exited early"
     finally:
         process.terminate()
         process.wait()
@@ -141,7 +141,7 @@ def rq_worker(target: Target) -> Iterator[None]:
 
 @flow("rq")
 def rq(target: Target) -> None:
-    """Run jobs now, later, after others, and again when they fail."""
+    """Run immediate, dependent, delayed and failing jobs."""
     from redis import Redis
     from rq import Queue, Retry
 
@@ -155,4 +155,4 @@ def rq(target: Target) -> None:
             for job, result in ((first, 3), (second, 7), (later, 11)):
                 until(lambda job=job: job.return_value(refresh=True), f"{job}")
                 assert job.return_value() == result
-            until(lambda job=broken: job in queue.failed_job_registry, "the job that fails")
+            until(lambda job=broken: job in queue.failed_job_registry, "the job to fail")

@@ -9,7 +9,7 @@ from tests.campaigns.redis_suites.flows import Target, flow
 
 @flow("flask")
 def flask(target: Target) -> None:
-    """Keep users in hashes, without any other library."""
+    """Store users in hashes with plain redis-py."""
     from flask import Flask, request
     from redis import Redis
 
@@ -33,7 +33,7 @@ def flask(target: Target) -> None:
 
 @flow("flask-session")
 def flask_session(target: Target) -> None:
-    """Count a visitor's pages."""
+    """Count page views in a session."""
     from flask import Flask, session
     from flask_session import Session
     from redis import Redis
@@ -60,7 +60,7 @@ def flask_session(target: Target) -> None:
 
 @flow("aiohttp-session")
 def aiohttp_session(target: Target) -> None:
-    """Count a visitor's pages."""
+    """Count page views in a session."""
     from aiohttp import web
     from aiohttp.test_utils import TestClient, TestServer
     from aiohttp_session import get_session, setup
@@ -94,7 +94,7 @@ def socketio(target: Target) -> None:
     from socketio import RedisManager, Server
 
     class Heard(RedisManager):  # type: ignore[misc]
-        """Tells when an event has come to this server."""
+        """Signals each event that reaches this server."""
 
         def _handle_emit(self, message: dict[str, object]) -> None:
             heard[message["event"]].set()
@@ -105,5 +105,5 @@ def socketio(target: Target) -> None:
     elsewhere = RedisManager(target.url, write_only=True)
     for name in target.rounds():
         heard[name] = Event()
-        while not heard[name].wait(0.5):  # the first server may not listen yet
+        while not heard[name].wait(0.5):  # the server may not have subscribed yet
             elsewhere.emit(name, {"price": 7}, room="everybody")

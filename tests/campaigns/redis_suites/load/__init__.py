@@ -2,5 +2,5 @@
 
     python -m tests.campaigns.redis_suites.libraries --kill-every 10 --jobs 500 bullmq-load
 
-`queues.py` names the libraries, `runs.py` runs one, and `journal.py` judges it. `drivers/` has a program for each.
+`queues.py` lists the libraries, `runs.py` runs one with its driver from `drivers/`, and `journal.py` checks the result.
 """

@@ -1,9 +1,9 @@
-"""The journal of the jobs of a run. The proof is in a file, so it does not depend on the store.
+"""A record of a run's jobs, kept in a file so that it is independent of the store under test.
 
 Workers and producers append these lines:
 
     ready           a worker has started
-    added NUMBER    the library has taken this job
+    added NUMBER    the library has accepted this job
     ran NUMBER      a worker has run it
     error TEXT      the library reports a failed job, or any other error
 """
@@ -17,7 +17,7 @@ _EXAMPLES = 5
 
 
 class Journal:
-    """Makes an empty file at `path`, for jobs with the numbers below `jobs`."""
+    """Creates an empty journal at `path` for the jobs numbered 0 to `jobs` - 1."""
 
     def __init__(self, path: Path, jobs: int) -> None:
         path.write_bytes(b"")
@@ -30,7 +30,7 @@ class Journal:
         self._offset = 0
 
     def read(self) -> None:
-        """Take in the lines that are new."""
+        """Parse the complete lines appended since the last call."""
         with self.path.open("rb") as file:
             file.seek(self._offset)
             *lines, rest = file.read().split(b"\n")
@@ -47,7 +47,7 @@ class Journal:
                 self.errors.append(about)
 
     def faults(self) -> list[str]:
-        """Return a sentence for each kind of fault. There is none if each job was added and ran exactly once."""
+        """Return one message per kind of fault: jobs that were not added, were lost or ran twice, and errors."""
         kinds = {
             "jobs were not added": sorted(set(range(self.jobs)) - self.added),
             "jobs were added and did not run": sorted(self.added - self.runs.keys()),

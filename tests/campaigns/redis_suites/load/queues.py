@@ -1,4 +1,4 @@
-"""The libraries: how to start each, and what it has in Redis after months of use."""
+"""The job queue libraries: how to start each one, and the records it accumulates over months of use."""
 
 from __future__ import annotations
 
@@ -13,26 +13,24 @@ from redis import Redis
 from tests.campaigns.redis_suites.packages import Missing, node_with_bullmq, python_with_libraries
 
 _DRIVERS = Path(__file__).with_name("drivers")
-# Old records are written in pipelines of this size.
 _TOGETHER = 500
 
 Command = tuple[str | Path, ...]
 
 
 class Queue(Struct, frozen=True):
-    """One library."""
+    """A job queue library."""
 
     commands: Callable[[], tuple[Command, Command]]
-    """Returns the commands of a worker and of a producer. It installs what it can, and raises `Missing` otherwise."""
+    """Returns the worker and producer commands. Installs dependencies where possible, or raises `NotInstalled`."""
     unfinished: tuple[str, ...]
-    """The keys of jobs that wait, run or have failed. None of them exists at the end."""
+    """The keys that hold waiting, running or failed jobs. None may exist at the end."""
     old_record: Callable[[int], tuple[str | int, ...]]
-    """Returns the command that writes one record of the past."""
+    """Returns the Redis command that writes one old record."""
     is_cleaned: Callable[[Redis], bool] = lambda _: True
-    """Tells whether the library has removed the old records that it should remove."""
+    """Returns whether the library has pruned the old records as expected."""
 
     def age(self, client: Redis, count: int) -> None:
-        """Write this number of old records."""
         for first in range(0, count, _TOGETHER):
             pipeline = client.pipeline(transaction=False)
             for number in range(first, min(first + _TOGETHER, count)):
@@ -78,7 +76,7 @@ QUEUES: Final = {
         ("celery", "unacked", "unacked_index"),
         lambda number: ("SETEX", f"celery-task-meta-{number:036}", 86_400, '{"status": "SUCCESS", "result": 0}'),
     ),
-    # When a worker starts, one command removes all finished jobs whose time is over.
+    # When a worker starts, one command removes all finished jobs that have expired.
     "rq-load": Queue(
         lambda: _python("rq_jobs"),
         tuple(f"rq:{state}:default" for state in ("queue", "scheduled", "wip", "failed")),

@@ -1,4 +1,4 @@
-"""Runs the jobs of one library, with three workers and three producers."""
+"""Runs one library's load test, with three workers and three producers."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ from tests.support.rig.process import Process
 GATEWAYS: Final = 3
 # Sidekiq's pool has five connections.
 _SENDERS = 5
-# Of the first half of the jobs, each fifth is delayed. So the end of a run does not wait for a delay.
+# Every fifth job is delayed, but only in the first half, so that delays do not prolong the run.
 _DELAYED_EACH = 5
 _DELAY_S = 1
 _OLD_RECORDS_PER_JOB = 1.5
-# Sidekiq looks for delayed jobs about every 15 s. After this time without any progress, the other jobs count as lost.
+# After this long without progress, the remaining jobs count as lost. Sidekiq polls for delayed jobs about every 15 s.
 _STANDSTILL_S = 60.0
 _POLL_S = 0.05
 _PROGRESS_S = 10.0
@@ -42,14 +42,14 @@ Show = Callable[[str], None]
 
 
 class Outcome(Struct, frozen=True):
-    """`seconds` is the time from the first job that was added to the last that ran."""
+    """`seconds` runs from when the first job was added until the last one ran."""
 
     seconds: float
     faults: list[str]
 
 
 class _Stopped(Exception):
-    """The run cannot go on."""
+    """The run cannot continue."""
 
 
 class _Run:
@@ -75,7 +75,7 @@ class _Run:
         return started
 
     async def until(self, condition: Callable[[], object], what: str, poll_s: float = _POLL_S) -> float:
-        """Wait for the condition and show the progress. Return the time when it held. Raises `_Stopped`."""
+        """Wait for the condition, logging progress, and return the time at which it held. Raises `_Aborted`."""
         journal, progress = self.journal, ""
         moved = shown = monotonic()
         while True:
@@ -85,12 +85,12 @@ class _Run:
                 return now
             for process in self.processes:
                 if process.exit_code:
-                    raise _Stopped(f"{process.name} ended with code {process.exit_code}")
+                    raise _Stopped(f"{process.name} exited with code {process.exit_code}")
             before, progress = progress, f"{len(journal.added):,} jobs added, {len(journal.runs):,} run"
             if progress != before:
                 moved = now
             if now - moved > _STANDSTILL_S:
-                raise _Stopped(f"nothing happened for {_STANDSTILL_S:g} s. Waited for {what}")
+                raise _Stopped(f"no progress for {_STANDSTILL_S:g} s while waiting for {what}")
             if now - shown > _PROGRESS_S:
                 self._show(f"{progress}, {len(journal.errors):,} errors")
                 shown = now
@@ -102,13 +102,13 @@ def _delay_s(number: int, jobs: int) -> int:
 
 
 def _kill(process: Process) -> None:
-    with suppress(ProcessLookupError):  # all have ended by themselves
-        os.killpg(process.pid, signal.SIGKILL)  # also ends its children
+    with suppress(ProcessLookupError):  # already exited
+        os.killpg(process.pid, signal.SIGKILL)  # includes its children
     process.reap()
 
 
 async def run_jobs(queue: Queue, ports: Sequence[int], jobs: int, show: Show) -> Outcome:
-    """Write the old records, and run the jobs. The server must be empty. Raises `Missing`."""
+    """Write the old records and run the jobs against an empty server. Raises `NotInstalled`."""
     worker, producer = await asyncio.to_thread(queue.commands)
     with ExitStack() as ends:
         run = _Run(Path(ends.enter_context(tempfile.TemporaryDirectory(prefix="kvstore-jobs-"))), jobs, show, ends)
@@ -121,14 +121,14 @@ async def run_jobs(queue: Queue, ports: Sequence[int], jobs: int, show: Show) ->
             producers = run.start("producer", producer, ports)
             began = await run.until(lambda: journal.added, "the first job")
             seconds = await run.until(lambda: len(journal.runs) == jobs, "all jobs to run") - began
-            await run.until(lambda: all(one.exit_code == 0 for one in producers), "the producers to end")
-            # A job that the library still has could run again. So go on until it has none, and no worker is left.
-            await run.until(lambda: not client.exists(*queue.unfinished), f"the end of {queue.unfinished}", 0.5)
+            await run.until(lambda: all(one.exit_code == 0 for one in producers), "the producers to exit")
+            # A job that the library still tracks could run again, so drain the queue and stop the workers first.
+            await run.until(lambda: not client.exists(*queue.unfinished), f"{queue.unfinished} to drain", 0.5)
             for one in workers:
                 one.signal(signal.SIGTERM)
-            await run.until(lambda: all(one.exit_code == 0 for one in workers), "the workers to end")
+            await run.until(lambda: all(one.exit_code == 0 for one in workers), "the workers to exit")
             if not await asyncio.to_thread(queue.is_cleaned, client):
-                faults.append("the library has not removed its old records")
+                faults.append("the library did not prune its old records")
         except (_Stopped, RedisError) as error:
             faults.append(str(error))
         journal.read()
@@ -139,7 +139,7 @@ async def run_jobs(queue: Queue, ports: Sequence[int], jobs: int, show: Show) ->
 
 
 async def under_load(queue: Queue, jobs: int, kill_every_s: float, show: Show) -> tuple[bool, str]:
-    """Run the jobs on a new cluster. Return whether all went well, and what happened. Raises `Missing`."""
+    """Run the jobs on a new cluster. Return whether the run passed, and a summary. Raises `NotInstalled`."""
     with tempfile.TemporaryDirectory(prefix="kvstore-load-") as path:
         async with killed_cluster(Path(path), kill_every_s, GATEWAYS) as (ports, kills):
             outcome = await run_jobs(queue, ports, jobs, show)
@@ -150,8 +150,10 @@ async def under_load(queue: Queue, jobs: int, kill_every_s: float, show: Show) -
 
 
 async def beside_redis(jobs: int, rounds: int, show: Show) -> tuple[bool, str]:
-    """Run BullMQ on Redis and on a cluster with one gateway in turn, without kills. Return whether each job has run
-    once, and the times. Raises `Missing`."""
+    """Time BullMQ alternately on Redis and on a cluster with one gateway, without kills.
+
+    Return whether every job ran exactly once, and a summary. Raises `NotInstalled`.
+    """
     queue, ratios = QUEUES["bullmq-load"], []
     for _ in range(rounds):
         with tempfile.TemporaryDirectory(prefix="kvstore-load-") as path:

@@ -1,1 +1,1 @@
-"""The test suites of Redis (`tcl.py`) and of fakeredis, run on the gateway, with their known failures."""
+"""Runs the Redis (`tcl.py`) and fakeredis test suites against the gateway, and tracks their known failures."""

@@ -1,11 +1,12 @@
-"""Runs the tests of fakeredis on the gateway: `python -m
-tests.campaigns.redis_suites.upstream.fakeredis_suite test_set_commands`.
+"""Run the fakeredis test suite against the gateway.
 
-fakeredis imitates a Redis server. Its tests can also run on a real one, and here the gateway takes its place. pip
-fetches the tests into `build/redis-suite`. Nothing of them is in this repository.
+    python -m tests.campaigns.redis_suites.upstream.fakeredis_suite test_set_commands
 
-`fakeredis.toml` says how many tests of each file pass on a real Redis server. It names those that fail here, and says
-why. If another one fails, or one of these does not, this ends with an error.
+The suite can target a real Redis server, and the gateway takes that role. The tests are not vendored: pip downloads
+them into `build/redis-suite`.
+
+`fakeredis.toml` records how many tests in each file pass on Redis, and which are expected to fail here and why. An
+unexpected failure or an unexpected pass fails the run.
 """
 
 from __future__ import annotations
@@ -34,25 +35,25 @@ from tests.support.rig.cluster import ROOT
 PACKAGES: Final = Path(__file__).with_name("fakeredis.txt")
 KNOWN: Final = Path(__file__).with_name("fakeredis.toml")
 FOLDER: Final = ROOT / "build" / "redis-suite" / "fakeredis"
-_PORT = b"6390"  # where the tests look for a server
-_SECONDS_MAX = 60  # of one test
+_PORT = b"6390"  # hard-coded in the tests
+_SECONDS_MAX = 60
 
 
 class Result(Struct, frozen=True):
-    """The tests of one file. `failed` has names such as `test_set_commands::test_sadd`."""
+    """The results of one file. `failed` contains names such as `test_set_commands::test_sadd`."""
 
     passed: int
     failed: list[str]
 
 
 def fetch(port: int) -> Path:
-    """Write the tests into the build folder, for a server at a port. Returns a Python that can run them.
+    """Extract the tests, pointing them at `port`, and return an interpreter that can run them.
 
     Raises `CalledProcessError`.
     """
     python = python_with(PACKAGES, FOLDER / "python")
     found = re.search("^fakeredis==(.+)$", PACKAGES.read_text(), re.MULTILINE)
-    assert found is not None, f"{PACKAGES} names no version of fakeredis"
+    assert found is not None, f"{PACKAGES} does not pin fakeredis"
     packed = FOLDER / f"fakeredis-{found[1]}.tar.gz"
     if not packed.exists():
         pip = (python, "-m", "pip", "download", "--quiet", "--no-deps", "--no-binary", "fakeredis", "--dest", FOLDER)
@@ -69,7 +70,7 @@ def fetch(port: int) -> Path:
 
 
 async def run_file(python: Path, path: Path) -> Result:
-    """Run the tests of a file. Its log stands beside it."""
+    """Run one test file, writing its log next to it."""
     report = path.with_suffix(".xml")
     report.unlink(missing_ok=True)
     with path.with_suffix(".log").open("wb") as log:
@@ -89,7 +90,7 @@ async def run_file(python: Path, path: Path) -> Result:
 
 
 async def run(names: Sequence[str], port: int, console: Console) -> bool:
-    """Run the files with these names, or all. Returns whether exactly the known tests have failed."""
+    """Run the named files, or all of them. Return whether the failures match the known ones."""
     expected: dict[str, int] = tomllib.loads(KNOWN.read_text())["passed_by_redis"]
     found: list[str] = []
     async with server(port) as listening:
@@ -104,7 +105,7 @@ async def run(names: Sequence[str], port: int, console: Console) -> bool:
             found += dict.fromkeys(result.failed) if port else surprises(KNOWN, result.failed, {name})
             missing = expected[name] - result.passed - len(result.failed)
             if missing > 0:
-                found.append(f"{missing} tests of {name} did not run")
+                found.append(f"{missing} tests in {name} did not run")
     for line in found:
         console.print(line)
     return not found
@@ -115,11 +116,11 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         prog="python -m tests.campaigns.redis_suites.upstream.fakeredis_suite", description=__doc__
     )
-    parser.add_argument("names", nargs="*", metavar="FILE", help=f"of {', '.join(known)} (default: all)")
-    parser.add_argument("--port", type=int, default=0, help="of another server, such as a real Redis, to compare with")
+    parser.add_argument("names", nargs="*", metavar="FILE", help=f"any of {', '.join(known)} (default: all)")
+    parser.add_argument("--port", type=int, default=0, help="test the server on this port instead, such as real Redis")
     arguments = parser.parse_args()
     if unknown := set(arguments.names) - known.keys():
-        parser.error(f"there is no file {', '.join(sorted(unknown))}")
+        parser.error(f"unknown files: {', '.join(sorted(unknown))}")
     console = Console(highlight=False, soft_wrap=True, markup=False)
     return not asyncio.run(run(arguments.names, arguments.port, console))
 

@@ -1,4 +1,4 @@
-"""The tests of a suite that are known to fail, each with a reason. A TOML file names them."""
+"""Compares a suite's failures with the known failures listed in a TOML file."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from pathlib import Path
 
 
 def surprises(path: Path, failed: Sequence[str], files: Collection[str]) -> Iterator[str]:
-    """Yield how the failures in some files differ from the known ones. Names are such as `file::test`."""
-    # Whether the tests with a name always fail. With `sometimes = true`, they may also pass.
+    """Yield a message for each unexpected failure or pass in `files`. Test names have the form `file::test`."""
+    # Maps each pattern to whether it must fail. Tests marked `sometimes = true` may also pass.
     known = {
         name: not reason.get("sometimes", False)
         for reason in tomllib.loads(path.read_text())["fails"]
@@ -18,7 +18,7 @@ def surprises(path: Path, failed: Sequence[str], files: Collection[str]) -> Iter
     }
     for test in dict.fromkeys(failed):
         if not any(fnmatch(test, name) for name in known):
-            yield f"{test} fails"
+            yield f"{test} failed unexpectedly"
     for name, always in known.items():
         if always and name.partition("::")[0] in files and not any(fnmatch(test, name) for test in failed):
-            yield f"{name} does not fail any more: take it out of {path.name}"
+            yield f"{name} no longer fails: remove it from {path.name}"

@@ -1,10 +1,11 @@
-"""Runs Redis's own tests on the gateway: `python -m tests.campaigns.redis_suites.upstream.tcl type/list multi`.
+"""Run Redis's own Tcl test suite against the gateway.
 
-They are written in Tcl, and can run on any server. Debian's source package has them, and apt fetches it into
-`build/redis-suite`. Nothing of them is in this repository.
+    python -m tests.campaigns.redis_suites.upstream.tcl type/list multi
 
-`tcl.toml` says how many tests of each unit pass on a real Redis server. It names those that fail here, and says why. If
-another one fails, or one of these does not, this ends with an error.
+The tests are not vendored: apt downloads Debian's source package into `build/redis-suite`.
+
+`tcl.toml` records how many tests in each unit pass on Redis, and which are expected to fail here and why. An unexpected
+failure or an unexpected pass fails the run.
 """
 
 from __future__ import annotations
@@ -39,41 +40,41 @@ _PACKAGES = (
     "deb-src [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] http://deb.debian.org/debian bookworm main"
 )
 _OPTIONS = ("--singledb", "--ignore-encoding", "--ignore-digest", "--durable", "--no-latency")
-# These need DEBUG, replicas, and a limit of the memory.
+# Skip slow tests, and those that need DEBUG, replication or `maxmemory`.
 _TAGS = "-needs:debug -needs:repl -needs:config-maxmemory -slow"
-# The unit is over if no test ends for so long. On a busy machine, `sort` writes for some minutes before its first test.
+# A unit is aborted if no test finishes for this long. On a busy machine, `sort` takes minutes to set up.
 _SILENCE_S = 900
 _OUTCOME = r"^\[(ok|err|exception|TIMEOUT)\]: (.*?)(?: \(\d+ ms\)| in tests/unit/\S+)?$"
 
 
 class Result(Struct, frozen=True):
-    """The tests of a unit. `failed` has names such as `type/list::LPUSH`."""
+    """The results of one unit. `failed` contains names such as `type/list::LPUSH`."""
 
     passed: int
     failed: list[str]
 
 
 def fetch() -> Path:
-    """Return the folder of Redis's source. Raises `CalledProcessError`."""
+    """Download the Redis source if necessary, and return its directory. Raises `CalledProcessError`."""
     source = FOLDER / RELEASE
     if not source.exists():
         FOLDER.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=FOLDER) as path:
             _download(Path(path))
-            # In the Python of Debian 12, tarfile cannot keep the files inside the folder. tar does.
+            # Use tar, because tarfile in Debian 12's Python does not prevent path traversal.
             packed = Path(path, f"{RELEASE.replace('-', '_')}.orig.tar.gz")
             subprocess.run(["tar", "--extract", "--no-same-owner", "--file", packed], cwd=FOLDER, check=True)
-    # This unit runs everything twice: with functions, which are left out here, and with EVAL.
+    # This unit runs each test with both functions and EVAL. Keep only the EVAL pass.
     scripting = source / "tests/unit/scripting.tcl"
     scripting.write_bytes(scripting.read_bytes().replace(b"foreach is_eval {0 1}", b"foreach is_eval {1}"))
     return source
 
 
 def _download(path: Path) -> None:
-    """Download the source package into an empty folder. Raises `CalledProcessError`."""
+    """Download the source package into an empty directory. Raises `CalledProcessError`."""
     (path / "debian.list").write_text(_PACKAGES + "\n")
     (path / "lists").mkdir()
-    # apt gets folders of its own. So this changes nothing of the system, and needs no rights.
+    # With private state directories, apt leaves the system untouched and needs no privileges.
     options = (
         f"Dir::Etc::sourcelist={path / 'debian.list'}", "Dir::Etc::sourceparts=/dev/null", f"Dir::Cache={path}",
         f"Dir::State::lists={path / 'lists'}", "APT::Sandbox::User=root",
@@ -84,9 +85,9 @@ def _download(path: Path) -> None:
 
 
 async def run_unit(source: Path, unit: str, port: int, skipped: Sequence[str]) -> Result:
-    """Run the tests of a unit. Its log is in the build folder."""
+    """Run one unit, writing its log to the build directory."""
     log = FOLDER / f"{unit.replace('/', '-')}.log"
-    (own_port,) = free_ports(1)  # for its own processes. It takes a free one of the 32 below the port that it gets
+    (own_port,) = free_ports(1)  # runtest listens on a free port among the 32 below --baseport
     with log.open("wb") as output:
         process = await asyncio.create_subprocess_exec(
             source / "runtest", "--host", "127.0.0.1", "--port", str(port), "--single", f"unit/{unit}", *_OPTIONS,
@@ -97,7 +98,7 @@ async def run_unit(source: Path, unit: str, port: int, skipped: Sequence[str]) -
         try:
             await process.wait()
         finally:
-            with suppress(ProcessLookupError):  # all have ended by themselves
+            with suppress(ProcessLookupError):  # already exited
                 os.killpg(process.pid, signal.SIGKILL)
     text = re.sub(r"\x1b\[[\d;]*m", "", log.read_text(errors="replace")).partition("\n                   The End")[0]
     ended = re.findall(_OUTCOME, text, re.MULTILINE)
@@ -108,7 +109,7 @@ async def run_unit(source: Path, unit: str, port: int, skipped: Sequence[str]) -
 
 
 async def run(units: Sequence[str], port: int, console: Console) -> bool:
-    """Run some units, or all. Returns whether exactly the known tests have failed."""
+    """Run the named units, or all of them. Return whether the failures match the known ones."""
     known: dict[str, Any] = tomllib.loads(KNOWN.read_text())
     skipped = [name for reason in known["skipped"] for name in reason["tests"]]
     source = await asyncio.to_thread(fetch)
@@ -129,7 +130,7 @@ async def run(units: Sequence[str], port: int, console: Console) -> bool:
         found += surprises(KNOWN, result.failed, {unit})
         missing = expected - result.passed - len(result.failed) - len(names)
         if missing > 0:
-            found.append(f"{missing} tests of {unit} did not run")
+            found.append(f"{missing} tests in {unit} did not run")
     for line in found:
         console.print(line)
     return not found
@@ -138,11 +139,11 @@ async def run(units: Sequence[str], port: int, console: Console) -> bool:
 def main() -> int:
     known = tomllib.loads(KNOWN.read_text())["passed_by_redis"]
     parser = argparse.ArgumentParser(prog="python -m tests.campaigns.redis_suites.upstream.tcl", description=__doc__)
-    parser.add_argument("units", nargs="*", metavar="UNIT", help=f"of {', '.join(known)} (default: all)")
-    parser.add_argument("--port", type=int, default=0, help="of another server, such as a real Redis, to compare with")
+    parser.add_argument("units", nargs="*", metavar="UNIT", help=f"any of {', '.join(known)} (default: all)")
+    parser.add_argument("--port", type=int, default=0, help="test the server on this port instead, such as real Redis")
     arguments = parser.parse_args()
     if unknown := set(arguments.units) - known.keys():
-        parser.error(f"there is no unit {', '.join(sorted(unknown))}")
+        parser.error(f"unknown units: {', '.join(sorted(unknown))}")
     console = Console(highlight=False, soft_wrap=True, markup=False)
     with asyncio.Runner(loop_factory=import_module("uvloop").new_event_loop) as runner:
         return not runner.run(run(arguments.units, arguments.port, console))

@@ -1,11 +1,9 @@
-"""Some tens of clients write all the time. In the end, the books must balance.
+"""Dozens of clients write concurrently, and no write may be lost or applied twice.
 
-Each client notes for each of its writes whether it was acknowledged or refused, or whether its outcome is unknown. So
-it is known which numbers there may be at the end, and which jobs. Nothing may be lost, and nothing may take effect
-twice.
+Clients record each write in a ledger as acknowledged, rejected or unknown, which bounds the values and jobs that may
+exist at the end.
 
-The clients have the usual settings of redis-py. Its own attempts are not seen here: an error counts if the program gets
-it.
+The clients use redis-py's default settings, including its retries. Only errors that reach the application count.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ from tests.campaigns.redis_suites.flows.books.queues import Benches, Priorities,
 from tests.campaigns.redis_suites.flows.books.work import Work
 
 KINDS = (Visits, Sales, Guarded, Accounts, Queue, Benches, Priorities, Stream)
-# So the clients leave time for the cluster on a small machine.
+# The maximum delay between steps. It leaves CPU time for the cluster on a small machine.
 _PAUSE_S = 0.05
 
 
@@ -40,14 +38,14 @@ def books(target: Target) -> None:
 
     def work_on(work: Work, client: Client) -> None:
         while not is_over.wait(client.chance.random() * _PAUSE_S):
-            with suppress(Refused, Unknown):  # the ledger knows
+            with suppress(Refused, Unknown):  # already recorded in the ledger
                 work.turn(client)
             turns[client] += 1
 
     with ThreadPoolExecutor(len(jobs)) as threads:
         working = [threads.submit(work_on, *job) for job in jobs]
         try:
-            for _ in target.rounds():  # in each, all clients get something done
+            for _ in target.rounds():  # a round lasts until every client has completed a step
                 before = turns.copy()
                 while any(turns[client] == before[client] for _, client in jobs):
                     is_over.wait(0.01)
@@ -70,7 +68,7 @@ def books(target: Target) -> None:
 
 
 def _wrong(work: Work, redis: Any) -> str:
-    """Return what does not fit, or an empty text."""
+    """Return the message of the workload's failed check, or an empty string if it passes."""
     try:
         work.check(redis)
     except AssertionError as wrong:

@@ -1,4 +1,4 @@
-"""The outcomes of writes, as far as their clients know them."""
+"""Tracks the outcome of each write as its client saw it."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from redis.exceptions import BusyLoadingError, RedisError, ResponseError, WatchE
 _T = TypeVar("_T")
 
 
-class Refused(Exception):  # it says what has happened
+class Refused(Exception):
     """The server did not run the command."""
 
 
-class Unknown(Exception):  # it says what has happened
+class Unknown(Exception):
     """The server may have run the command."""
 
 
 class Client:
-    """A client of redis-py with its usual settings. Measures its calls, and says what an error means."""
+    """A redis-py client with default settings that times its calls and classifies their errors."""
 
     def __init__(self, number: int, port: int, database: int) -> None:
         self.redis: Any = Redis(port=port, db=database, decode_responses=True)
@@ -32,25 +32,25 @@ class Client:
         self.chance = Random(number)
         self.calls = 0
         self.longest: tuple[float, str] = (0.0, "")
-        """How long the slowest call took, in seconds, and what it was."""
+        """The duration in seconds and the command name of the slowest call."""
         self.errors: Counter[str] = Counter()
         self._names = 0
 
     def new_name(self) -> str:
-        """Return a name that nothing else has."""
+        """Return a name that is unique across a workload's clients."""
         self._names += 1
         return f"{self.name}:{self._names}"
 
     def call(self, command: Callable[..., _T], *args: Any, may_wait_s: float = 0.0, **options: Any) -> _T:
-        """Run a method of `redis`. Raises `Refused`, `Unknown` or `WatchError`.
+        """Call a method of `redis`. Raises `Refused`, `Unknown` or `WatchError`.
 
-        `may_wait_s` is for how long the command asks to wait. That time does not count.
+        `block_s` is the timeout of a blocking command, and is subtracted from the measured duration.
         """
         self.calls += 1
         began = monotonic()
         try:
             return command(*args, **options)
-        except WatchError:  # no fault: another client was faster
+        except WatchError:  # an ordinary conflict with another client
             raise
         except RedisError as error:
             self.errors[str(error).partition(":")[0]] += 1
@@ -62,23 +62,23 @@ class Client:
             self.longest = max(self.longest, (monotonic() - began - may_wait_s, command.__name__))
 
     def ask(self, command: Callable[..., _T], *args: Any) -> _T:
-        """Run a command that may run twice, such as a read, until there is a response."""
+        """Retry an idempotent command until it succeeds."""
         while True:
             with suppress(Refused, Unknown):
                 return self.call(command, *args)
 
 
 class Ledger:
-    """Writes by name, each with an amount: those that took effect, and those that may have done so."""
+    """The amounts of acknowledged writes and of writes with an unknown outcome, by name."""
 
     def __init__(self) -> None:
-        # Each client writes other names, so this needs no lock.
+        # No lock is needed, because clients never share a name.
         self.acknowledged: dict[str, int] = {}
         self.unknown: dict[str, int] = {}
 
     @contextmanager
     def write(self, name: str, amount: int = 1) -> Iterator[None]:
-        """Note the outcome of the write in the block."""
+        """Record the outcome of the write inside the `with` block."""
         self.unknown[name] = amount
         try:
             yield
@@ -88,17 +88,17 @@ class Ledger:
         self.acknowledged[name] = self.unknown.pop(name)
 
     def check_sum(self, found: int) -> None:
-        """Check the sum of all amounts."""
+        """Check that `total` covers the acknowledged writes, plus at most the unknown ones."""
         least = sum(self.acknowledged.values())
         most = least + sum(self.unknown.values())
-        assert least <= found <= most, f"{found} instead of {least} to {most}"
+        assert least <= found <= most, f"expected {least} to {most}, got {found}"
 
     def check_names(self, found: Iterable[str], may_lack: int = 0) -> None:
-        """Check that each acknowledged write is there once. `may_lack` of them may be missing."""
+        """Check that each acknowledged write appears exactly once, allowing `missing_max` of them to be lost."""
         counts = Counter(found)
         twice = [name for name, count in counts.items() if count > 1]
-        assert not twice, f"{len(twice)} are there twice, such as {twice[0]}"
+        assert not twice, f"{len(twice)} duplicated, such as {twice[0]}"
         made_up = counts.keys() - self.acknowledged.keys() - self.unknown.keys()
-        assert not made_up, f"{len(made_up)} were refused or never written, such as {min(made_up)}"
+        assert not made_up, f"{len(made_up)} rejected or never written, such as {min(made_up)}"
         lost = self.acknowledged.keys() - counts.keys()
-        assert len(lost) <= may_lack, f"{len(lost)} are lost, such as {min(lost)}, but {may_lack} may be"
+        assert len(lost) <= may_lack, f"{len(lost)} lost, such as {min(lost)} (at most {may_lack} allowed)"

@@ -1,4 +1,4 @@
-"""Counters, a lock that guards a number, and accounts between which money moves."""
+"""Numeric workloads: counters, a lock-protected counter and transfers between accounts."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.campaigns.redis_suites.flows.books.work import Work
 
 
 class Visits(Work):
-    """INCR: each client gets another number."""
+    """INCR: no two calls return the same number."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -29,7 +29,7 @@ class Visits(Work):
 
 
 class Sales(Work):
-    """HINCRBY: sums of different amounts in the fields of one hash."""
+    """HINCRBY: random amounts are added to the fields of one hash."""
 
     def turn(self, client: Client) -> None:
         amount = client.chance.randint(1, 1000)
@@ -41,16 +41,15 @@ class Sales(Work):
 
 
 class Guarded(Work):
-    """SET NX, and a script that deletes the lock of its owner. The holder reads a number, and writes the next one. With
-    two holders at the same time, one number would be lost."""
+    """SET NX and a release script: a lock protects a read-modify-write, so two holders would lose an increment."""
 
     _RELEASE = "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) end return 0"
-    _EXPIRES_S = 60  # much longer than anybody holds the lock
+    _EXPIRES_S = 60  # much longer than the lock is ever held
 
     def turn(self, client: Client) -> None:
         owner, until = client.new_name(), monotonic() + self._EXPIRES_S
         while not self._take(client, owner):
-            assert monotonic() < until, "nobody releases the lock"
+            assert monotonic() < until, "timed out waiting for the lock"
             sleep(0.02)
         try:
             number = int(client.call(client.redis.get, "guarded") or 0)
@@ -71,7 +70,7 @@ class Guarded(Work):
         return bool(client.ask(client.redis.get, "lock") == owner)
 
     def check(self, redis: Any) -> None:
-        assert redis.get("lock") is None, "nobody has released the lock"
+        assert redis.get("lock") is None, "the lock was never released"
         self.ledger.check_sum(int(redis.get("guarded")))
 
 
@@ -92,7 +91,7 @@ class Accounts(Work):
                 pass
 
     def _move(self, client: Client, pipeline: Any, payer: str, payee: str, amount: int, name: str) -> bool:
-        """Move the money if there is enough. Returns False if another client was faster."""
+        """Transfer the amount if the payer's balance covers it. Return False on a conflict."""
         try:
             client.call(pipeline.watch, payer)
             left = int(client.call(pipeline.get, payer)) - amount
@@ -114,4 +113,4 @@ class Accounts(Work):
             expected[payer] -= int(amount)
             expected[payee] += int(amount)
         found = {account: int(redis.get(account)) for account in expected}
-        assert found == expected, f"{found} instead of {expected}"
+        assert found == expected, f"expected {expected}, got {found}"

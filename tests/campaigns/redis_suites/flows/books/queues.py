@@ -1,4 +1,4 @@
-"""Queues of jobs. Each client adds a job, and does one that may be of another client."""
+"""Job queue workloads. In each step a client adds a job and then takes one, possibly another client's."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ _WAIT_S = 1
 
 
 class Queue(Work):
-    """LPUSH and BRPOP. If the outcome of a BRPOP is unknown, one job may be gone."""
+    """LPUSH and BRPOP: each pop with an unknown outcome may lose one job."""
 
     def __init__(self) -> None:
         super().__init__()
         self.done: list[str] = []
-        self._unknown: list[str] = []  # the clients whose attempts to take a job had an unknown outcome
+        self._unknown: list[str] = []  # the client's name for each pop with an unknown outcome
 
     def turn(self, client: Client) -> None:
         self.add(client)
@@ -62,8 +62,10 @@ class Priorities(Queue):
 
 
 class Benches(Work):
-    """RPOPLPUSH: a job moves from the queue to the client's bench, and from there to the finished ones. It is always in
-    one of the lists, whatever is unknown."""
+    """RPOPLPUSH: a job moves from the queue to the client's processing list, and then to the finished list.
+
+    The job is always in one of the lists, even after an unknown outcome.
+    """
 
     def turn(self, client: Client) -> None:
         job, bench = client.new_name(), f"bench:{client.name}"
@@ -78,7 +80,7 @@ class Benches(Work):
 
 
 class Stream(Work):
-    """XADD, XREADGROUP and XACK. A job that a client got without knowing it is still pending at the end."""
+    """XADD, XREADGROUP and XACK: if a delivery's reply is lost, its job is still pending at the end."""
 
     def __init__(self) -> None:
         super().__init__()

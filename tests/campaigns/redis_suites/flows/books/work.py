@@ -1,4 +1,4 @@
-"""The kinds of clients: each does something again and again, and checks the result at the end."""
+"""The base class for workloads, which repeat an operation and verify the final state."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.campaigns.redis_suites.flows.books.ledger import Client, Ledger
 
 
 class Work:
-    """`clients` work at the same time, and share this object."""
+    """One instance is shared by `clients` concurrent clients."""
 
     clients = 4
 
@@ -16,12 +16,12 @@ class Work:
         self.ledger = Ledger()
 
     def prepare(self, redis: Any) -> None:
-        """Write what must be there before the clients begin."""
+        """Write the initial data before the clients start."""
 
     def turn(self, client: Client) -> None:
-        """Do it once. May raise `Refused` and `Unknown`."""
+        """Perform the operation once. May raise `Refused` or `Unknown`."""
         raise NotImplementedError
 
     def check(self, redis: Any) -> None:
-        """Raise `AssertionError` if something was lost, or took effect twice."""
+        """Raise `AssertionError` if a write was lost or applied twice."""
         raise NotImplementedError

@@ -1,14 +1,12 @@
-"""A program for each library, written as its users write it, with the library's default settings.
+"""One driver program per library, using the library's default settings. Drivers read these environment variables:
 
-Its environment has:
+    ROLE      `worker` runs jobs until SIGTERM; `producer` enqueues jobs one by one and exits
+    PORT      the server's port on 127.0.0.1
+    JOURNAL   the file that all drivers in a run append to (see `../journal.py`)
+    JOBS      producers only: a file with one `NUMBER DELAY_S` line per job
+    SENDERS   producers only: the number of jobs to enqueue concurrently
 
-    ROLE      `worker`: run jobs until SIGTERM. `producer`: add jobs, one command for each, and end.
-    PORT      of the server on 127.0.0.1
-    JOURNAL   a file to which all programs of a run append lines: see `../journal.py`
-    JOBS      for a producer: a file with a line `NUMBER DELAY_S` for each job
-    SENDERS   for a producer: how many jobs it adds at the same time
-
-This module has what the two programs in Python share.
+This module contains the helpers shared by the Python drivers.
 """
 
 from __future__ import annotations
@@ -26,7 +24,7 @@ def _journal() -> int:
 
 
 def note(event: str, about: object = "") -> None:
-    """Append a line to the journal. It is one write, so the lines of several processes do not mix."""
+    """Append a line to the journal in a single write, so that lines from different processes do not interleave."""
     text = str(about).replace("\n", " ")
     os.write(_journal(), f"{event} {text}\n".encode())
 
@@ -37,7 +35,7 @@ def job(number: int) -> int:
 
 
 def produce(add: Callable[[int, int], object]) -> None:
-    """Call `add(number, delay_s)` for each job. Raises what `add` raises."""
+    """Call `add(number, delay_s)` for each job, propagating any exception."""
 
     def send(line: str) -> None:
         number, delay_s = map(int, line.split())

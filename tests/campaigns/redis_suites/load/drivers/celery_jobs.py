@@ -1,4 +1,4 @@
-"""A worker or a producer of Celery. Results are kept in Redis as well."""
+"""A Celery worker or producer, with Redis as both broker and result backend."""
 
 from __future__ import annotations
 

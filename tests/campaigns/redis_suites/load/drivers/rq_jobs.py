@@ -1,6 +1,6 @@
-"""Workers or a producer of RQ.
+"""RQ workers or an RQ producer.
 
-One setting is not the default: `SimpleWorker` does not fork for each job. That would take most of a small machine.
+The only non-default setting is `SimpleWorker`, because forking for each job would saturate a small machine.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from rq import Queue, SimpleWorker
 
 from tests.campaigns.redis_suites.load.drivers import job, note, produce
 
-# A worker runs one job at a time, and waits for several writes for each.
+# Several are needed, because a worker runs one job at a time and each job waits for several writes.
 _WORKERS = 4
 
 
@@ -45,7 +45,7 @@ def main() -> None:
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGCHLD})
     note("ready")
     if signal.sigwait({signal.SIGTERM, signal.SIGCHLD}) == signal.SIGCHLD:
-        note("error", "a worker has ended")
+        note("error", "a worker exited early")
     for worker in workers:
         worker.terminate()
     for worker in workers:
