@@ -31,30 +31,30 @@ from rich.console import Console
 
 from bench.common.arguments import between
 from tests.campaigns.redis_suites.flows import FLOWS
-from tests.campaigns.redis_suites.killed_cluster import Kills, killed_cluster
+from tests.campaigns.redis_suites.killed_cluster import LeaderKiller, killed_cluster
 from tests.campaigns.redis_suites.load.queues import QUEUES
-from tests.campaigns.redis_suites.load.runs import Show, beside_redis, under_load
-from tests.campaigns.redis_suites.monitoring import watched_by_tools
-from tests.campaigns.redis_suites.packages import Missing, python_with_libraries
+from tests.campaigns.redis_suites.load.runs import LogFunction, compare_with_redis, run_load_test
+from tests.campaigns.redis_suites.monitoring import check_monitoring
+from tests.campaigns.redis_suites.packages import NotInstalled, python_with_libraries
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import ROOT
 
 # Concurrent flows, each with its own database. More would starve the nodes on a small machine.
-_TOGETHER = 4
-_LINES_SHOWN = 60
+_CONCURRENCY = 4
+_TAIL_LINES = 60
 # Flows that must survive more than one leader kill.
 _KILLS = {"books": 5}
-_SPEED = "bullmq-speed"
-_NAMES = (*FLOWS, "monitoring", *QUEUES, _SPEED)
+_SPEED_TEST = "bullmq-speed"
+_NAMES = (*FLOWS, "monitoring", *QUEUES, _SPEED_TEST)
 
 
 class Result(Struct, frozen=True):
     name: str
-    is_good: bool
+    passed: bool
     output: str
 
 
-async def run_flow(python: Path, name: str, port: int, database: int, kills: Kills) -> Result:
+async def run_flow(python: Path, name: str, port: int, database: int, killer: LeaderKiller) -> Result:
     """Run one flow until it exits or has survived enough leader kills."""
     with redis.Redis(port=port, db=database) as client:
         await asyncio.to_thread(client.flushdb)
@@ -65,44 +65,47 @@ async def run_flow(python: Path, name: str, port: int, database: int, kills: Kil
     )  # fmt: skip
     assert process.stdin is not None
     assert process.stdout is not None
-    reading = asyncio.create_task(process.stdout.read())
-    ended, killed = asyncio.create_task(process.wait()), asyncio.create_task(kills.more(_KILLS.get(name, 1)))
+    read_task = asyncio.create_task(process.stdout.read())
+    exited, kills_done = (
+        asyncio.create_task(process.wait()),
+        asyncio.create_task(killer.wait_for_kills(_KILLS.get(name, 1))),
+    )
     try:
-        await asyncio.wait([ended, killed], return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait([exited, kills_done], return_when=asyncio.FIRST_COMPLETED)
         process.stdin.close()  # asks the flow to stop after its current round
-        await asyncio.wait([ended], timeout=PATIENCE_S)
+        await asyncio.wait([exited], timeout=PATIENCE_S)
     finally:
-        killed.cancel()
+        kills_done.cancel()
         with suppress(ProcessLookupError):  # already exited
             os.killpg(process.pid, signal.SIGKILL)  # includes any workers that the flow started
-    output = (await reading).decode(errors="replace").strip()
-    return Result(name, await ended == 0, output)
+    output = (await read_task).decode(errors="replace").strip()
+    return Result(name, await exited == 0, output)
 
 
 async def run_flows(names: Sequence[str], kill_every_s: float, report: Callable[[Result], None]) -> int:
     """Run the flows on one cluster and report each result. Return the number of leader kills."""
     python = await asyncio.to_thread(python_with_libraries)
-    waiting = list(names)
+    pending = list(names)
     with tempfile.TemporaryDirectory(prefix="kvstore-libraries-") as path:
-        async with killed_cluster(Path(path), kill_every_s) as ((port,), kills):
+        async with killed_cluster(Path(path), kill_every_s) as ((port,), killer):
 
-            async def run_next(database: int) -> None:
-                while waiting:
-                    report(await run_flow(python, waiting.pop(0), port, database, kills))
+            async def run_pending(database: int) -> None:
+                while pending:
+                    report(await run_flow(python, pending.pop(0), port, database, killer))
 
-            await asyncio.gather(*(run_next(database) for database in range(_TOGETHER)))
-    return kills.count
+            await asyncio.gather(*(run_pending(database) for database in range(_CONCURRENCY)))
+    return killer.count
 
 
-async def run_load(name: str, options: argparse.Namespace, show: Show) -> Result:
+async def run_standalone(name: str, options: argparse.Namespace, log: LogFunction) -> Result:
     """Run a check that needs its own cluster: monitoring, the speed comparison or a load test."""
     try:
         if name == "monitoring":
-            return Result(name, *await watched_by_tools())
-        if name == _SPEED:
-            return Result(name, *await beside_redis(options.jobs, options.rounds, show))
-        return Result(name, *await under_load(QUEUES[name], options.jobs, options.kill_every, show))
-    except Missing as error:
+            return Result(name, *await check_monitoring())
+        if name == _SPEED_TEST:
+            return Result(name, *await compare_with_redis(options.jobs, options.rounds, log))
+        return Result(name, *await run_load_test(QUEUES[name], options.jobs, options.kill_every, log))
+    except NotInstalled as error:
         return Result(name, False, str(error))
 
 
@@ -119,17 +122,17 @@ async def run(names: Sequence[str], options: argparse.Namespace, console: Consol
     def report(result: Result) -> None:
         results.append(result)
         lines = result.output.splitlines()
-        shown = lines[-1:] if result.is_good else ["", *lines[-_LINES_SHOWN:]]
-        show(result.name, "\n       ".join(shown), "ok" if result.is_good else "FAILED")
+        tail = lines[-1:] if result.passed else ["", *lines[-_TAIL_LINES:]]
+        show(result.name, "\n       ".join(tail), "ok" if result.passed else "FAILED")
 
     if flows := [name for name in names if name in FLOWS]:
         console.print(f"the leader was killed {await run_flows(flows, options.kill_every, report)} times")
     for name in names:
         if name not in FLOWS:
-            report(await run_load(name, options, partial(show, name)))
-    good = sum(result.is_good for result in results)
-    console.print(f"{good} of {len(results)} passed")
-    return good == len(results)
+            report(await run_standalone(name, options, partial(show, name)))
+    passed = sum(result.passed for result in results)
+    console.print(f"{passed} of {len(results)} passed")
+    return passed == len(results)
 
 
 def main() -> int:
@@ -148,7 +151,9 @@ def main() -> int:
     parser.add_argument(
         "--jobs", type=between(10, 10**7), default=20_000, help="jobs per load test (default: %(default)s)"
     )
-    parser.add_argument("--rounds", type=between(1, 100), default=3, help=f"rounds of {_SPEED} (default: %(default)s)")
+    parser.add_argument(
+        "--rounds", type=between(1, 100), default=3, help=f"rounds of {_SPEED_TEST} (default: %(default)s)"
+    )
     arguments = parser.parse_args()
     names = list(FLOWS) if arguments.names == ["light"] else arguments.names or _NAMES
     if unknown := set(names) - set(_NAMES):

@@ -15,7 +15,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from redis.asyncio import Redis
 
 from tests.campaigns.redis_suites.killed_cluster import killed_cluster
-from tests.campaigns.redis_suites.packages import Missing
+from tests.campaigns.redis_suites.packages import NotInstalled
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import free_ports, until
 
@@ -38,11 +38,13 @@ _EXPECTED = {
 }
 
 
-async def watched_by_tools() -> tuple[bool, str]:
+async def check_monitoring() -> tuple[bool, str]:
     """Return whether both tools report the expected values, and a summary. Raises `NotInstalled`."""
     exporter = shutil.which("prometheus-redis-exporter") or shutil.which("redis_exporter")
     if exporter is None or not shutil.which("redis-cli"):
-        raise Missing("redis_exporter or redis-cli is not installed: apt install prometheus-redis-exporter redis-tools")
+        raise NotInstalled(
+            "redis_exporter or redis-cli is not installed: apt install prometheus-redis-exporter redis-tools"
+        )
     with tempfile.TemporaryDirectory(prefix="kvstore-monitoring-") as path:
         async with killed_cluster(Path(path), 0) as ((port,), _), Redis(port=port) as redis, Redis(port=port) as worker:
             pipe = redis.pipeline(transaction=False)
@@ -54,10 +56,10 @@ async def watched_by_tools() -> tuple[bool, str]:
             await connection.send_command("BLPOP", "jobs", 0)
 
             async def is_blocked() -> bool:
-                return any("b" in one["flags"] for one in await redis.client_list())
+                return any("b" in client["flags"] for client in await redis.client_list())
 
             await until(is_blocked, PATIENCE_S, "a blocked client")
-            metrics, line = await _metrics(exporter, port), await _first_line(port)
+            metrics, line = await _metrics(exporter, port), await _first_stat_line(port)
     faults = [
         f"{name} is {metrics.get(name)}, expected {low} to {high}"
         for name, (low, high) in _EXPECTED.items()
@@ -88,7 +90,7 @@ async def _metrics(exporter: str, port: int) -> dict[str, float]:
     return {" ".join([sample.name, *sample.labels.values()]): sample.value for sample in samples}
 
 
-async def _first_line(port: int) -> str:
+async def _first_stat_line(port: int) -> str:
     """Return the first line of numbers that `redis-cli --stat` prints."""
     async with _running("stdbuf", "-oL", "redis-cli", "-p", str(port), "--stat") as output, asyncio.timeout(PATIENCE_S):
         lines = [await output.readline() for _ in range(3)]

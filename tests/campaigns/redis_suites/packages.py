@@ -14,48 +14,48 @@ from typing import Final
 
 from tests.support.rig.cluster import ROOT
 
-LIST: Final = Path(__file__).with_name("libraries.txt")
-FOLDER: Final = ROOT / "build" / "redis-libraries"
+REQUIREMENTS: Final = Path(__file__).with_name("libraries.txt")
+VENV_DIR: Final = ROOT / "build" / "redis-libraries"
 _BULLMQ = Path(__file__).with_name("bullmq.json")
 
 
-class Missing(Exception):
+class NotInstalled(Exception):
     """A program is not installed. The message says how to install it."""
 
 
 def node_with_bullmq() -> tuple[str, ...]:
     """Return a Node.js command that can import BullMQ. Raises `NotInstalled` or `CalledProcessError`."""
     if not shutil.which("npm"):
-        raise Missing("npm is not installed: apt install npm")
-    folder = ROOT / "build" / "bullmq"
-    installed = folder / _BULLMQ.name
+        raise NotInstalled("npm is not installed: apt install npm")
+    directory = ROOT / "build" / "bullmq"
+    installed = directory / _BULLMQ.name
     if not installed.exists() or installed.read_bytes() != _BULLMQ.read_bytes():
-        folder.mkdir(parents=True, exist_ok=True)
-        shutil.copy(_BULLMQ, folder / "package.json")
+        directory.mkdir(parents=True, exist_ok=True)
+        shutil.copy(_BULLMQ, directory / "package.json")
         options = ("--no-package-lock", "--ignore-scripts", "--no-audit", "--no-fund", "--loglevel=error")
-        subprocess.run(["npm", "install", *options], cwd=folder, check=True, stdout=subprocess.DEVNULL)
+        subprocess.run(["npm", "install", *options], cwd=directory, check=True, stdout=subprocess.DEVNULL)
         shutil.copy(_BULLMQ, installed)
-    return "env", f"NODE_PATH={folder / 'node_modules'}", "node"
+    return "env", f"NODE_PATH={directory / 'node_modules'}", "node"
 
 
 def python_with_libraries() -> Path:
     """Return an interpreter with all the libraries installed. Raises `CalledProcessError`."""
-    return python_with(LIST, FOLDER)
+    return ensure_venv(REQUIREMENTS, VENV_DIR)
 
 
-def python_with(packages: Path, folder: Path) -> Path:
+def ensure_venv(requirements: Path, directory: Path) -> Path:
     """Return the interpreter of the virtual environment in `directory`, rebuilding it if `requirements` has changed.
 
     Raises `CalledProcessError`; see `pip.log` in `directory` for details.
     """
-    python, installed = folder / "bin" / "python", folder / packages.name
-    if not installed.exists() or installed.read_bytes() != packages.read_bytes():
-        shutil.rmtree(folder, ignore_errors=True)
-        subprocess.run([sys.executable, "-m", "venv", folder], check=True)
-        with (folder / "pip.log").open("wb") as output:
+    python, installed = directory / "bin" / "python", directory / requirements.name
+    if not installed.exists() or installed.read_bytes() != requirements.read_bytes():
+        shutil.rmtree(directory, ignore_errors=True)
+        subprocess.run([sys.executable, "-m", "venv", directory], check=True)
+        with (directory / "pip.log").open("wb") as output:
             subprocess.run(
-                [python, "-m", "pip", "install", "--no-deps", "--use-pep517", "--requirement", packages],
+                [python, "-m", "pip", "install", "--no-deps", "--use-pep517", "--requirement", requirements],
                 check=True, stdout=output, stderr=output,
             )  # fmt: skip
-        shutil.copy(packages, installed)
+        shutil.copy(requirements, installed)
     return python

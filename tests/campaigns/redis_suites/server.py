@@ -12,7 +12,7 @@ from tests.kvstore.redis.gateway.test_gateway import gateway
 from tests.support.stores import embedded_store
 
 # Most tests write sequentially, and writes are ten times faster on a RAM disk.
-_MEMORY: Final = Path("/dev/shm")
+_RAM_DISK: Final = Path("/dev/shm")
 
 
 @asynccontextmanager
@@ -21,6 +21,6 @@ async def server(port: int) -> AsyncIterator[int]:
     if port:
         yield port
         return
-    with tempfile.TemporaryDirectory(prefix="kvstore-", dir=_MEMORY if _MEMORY.is_dir() else None) as directory:
-        async with embedded_store(directory) as store, gateway(store) as opened:
-            yield int(opened.address.rpartition(":")[2])
+    with tempfile.TemporaryDirectory(prefix="kvstore-", dir=_RAM_DISK if _RAM_DISK.is_dir() else None) as directory:
+        async with embedded_store(directory) as store, gateway(store) as redis_gateway:
+            yield int(redis_gateway.address.rpartition(":")[2])

@@ -31,23 +31,23 @@ WRK = shutil.which("wrk")
 _COUNT = 1_000  # users, and as many orders
 _CONNECTIONS = 8
 # The fraction of the interval between kills for which the killed node stays down.
-_AWAY = 0.5
+_DOWNTIME_FRACTION = 0.5
 
 
 class Result(Struct, frozen=True):
     """`errors` counts the responses that were wrong, late or missing."""
 
-    answers: int
-    wrong: int
+    responses: int
+    errors: int
     slowest_ms: int
     kills: int
-    first_wrong: str
+    first_error: str
 
 
 @contextmanager
-def running(path: Path, name: str, main: str, *arguments: str, **environment: str) -> Iterator[None]:
+def running(path: Path, name: str, module: str, *arguments: str, **environment: str) -> Iterator[None]:
     """Run a Python module in a subprocess for the duration of the block."""
-    with Process(path / f"{name}.log", python(main, *arguments), environment=environment) as process:
+    with Process(path / f"{name}.log", python(module, *arguments), environment=environment) as process:
         try:
             yield
         finally:
@@ -67,24 +67,24 @@ async def run(path: Path, seconds: int, kills: int) -> Result:
             running(path, "gateway", CLI_MODULE, *gateway),
             running(path, "service", "gunicorn", *service, REDIS_PORT=str(redis_port)),
         ):
-            for each in (redis_address, address):
-                await until(partial(_listens, each), PATIENCE_S, f"a listener at {each}")
-            await asyncio.to_thread(_fill, redis_port)
-            load = asyncio.create_task(_load(address, seconds))
+            for endpoint in (redis_address, address):
+                await until(partial(_is_listening, endpoint), PATIENCE_S, f"a listener at {endpoint}")
+            await asyncio.to_thread(_populate, redis_port)
+            load = asyncio.create_task(_run_wrk(address, seconds))
             for _ in range(kills):
-                await asyncio.sleep(seconds / (kills + 1) * (1 - _AWAY))
+                await asyncio.sleep(seconds / (kills + 1) * (1 - _DOWNTIME_FRACTION))
                 leader = await cluster.leader()
                 cluster.kill(leader)
-                await asyncio.sleep(seconds / (kills + 1) * _AWAY)
+                await asyncio.sleep(seconds / (kills + 1) * _DOWNTIME_FRACTION)
                 cluster.start(leader)
-            printed = await load
-    found = re.search(r"RESULT (\d+) (\d+) (\d+)", printed)
-    assert found is not None, printed
-    first = re.search(r"WRONG (.*)", printed)
-    return Result(int(found[1]), int(found[2]), int(found[3]), kills, first[1] if first else "")
+            output = await load
+    match = re.search(r"RESULT (\d+) (\d+) (\d+)", output)
+    assert match is not None, output
+    error = re.search(r"WRONG (.*)", output)
+    return Result(int(match[1]), int(match[2]), int(match[3]), kills, error[1] if error else "")
 
 
-async def _listens(address: str) -> bool:
+async def _is_listening(address: str) -> bool:
     host, port = address.split(":")
     try:
         _, writer = await asyncio.open_connection(host, int(port))
@@ -94,7 +94,7 @@ async def _listens(address: str) -> bool:
     return True
 
 
-def _fill(port: int) -> None:
+def _populate(port: int) -> None:
     with redis.Redis(port=port) as store, store.pipeline(transaction=False) as pipeline:
         for number in range(_COUNT):
             for kind in ("user", "order"):
@@ -102,7 +102,7 @@ def _fill(port: int) -> None:
         pipeline.execute()
 
 
-async def _load(address: str, seconds: int) -> str:
+async def _run_wrk(address: str, seconds: int) -> str:
     """Run wrk and return its output."""
     assert WRK is not None, "wrk is not installed: apt install wrk"
     process = await asyncio.create_subprocess_exec(
@@ -110,8 +110,8 @@ async def _load(address: str, seconds: int) -> str:
         "--timeout", f"{PATIENCE_S:.0f}s", "--script", str(Path(__file__).with_suffix(".lua")), f"http://{address}",
         "--", str(_COUNT), stdout=asyncio.subprocess.PIPE,
     )  # fmt: skip
-    printed, _ = await process.communicate()
-    return printed.decode()
+    output, _ = await process.communicate()
+    return output.decode()
 
 
 def main() -> None:
@@ -122,7 +122,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as directory:
         result = asyncio.run(run(Path(directory), options.seconds, options.kills))
     print(result)
-    raise SystemExit(result.wrong > 0)
+    raise SystemExit(result.errors > 0)
 
 
 if __name__ == "__main__":

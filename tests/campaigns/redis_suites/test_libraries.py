@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("name", ["books", "redis", "redis-asyncio", "redis-lock", "flask"])
-async def test_a_program_works(tmp_path: Path, name: str) -> None:
+async def test_flow_completes_one_round(tmp_path: Path, name: str) -> None:
     async with embedded_store(tmp_path / "store") as store:
         gateway = Gateway(lambda _: store, None)
         await gateway.start("127.0.0.1:0")
@@ -28,35 +28,35 @@ async def test_a_program_works(tmp_path: Path, name: str) -> None:
         assert target.count == 1
 
 
-def ledger() -> Ledger:
+def sample_ledger() -> Ledger:
     """Return a ledger with one acknowledged, one rejected and one unknown write."""
-    written = Ledger()
-    with written.write("sure", 5):
+    ledger = Ledger()
+    with ledger.write("sure", 5):
         pass
-    with pytest.raises(Refused), written.write("refused", 7):
+    with pytest.raises(Refused), ledger.write("refused", 7):
         raise Refused
-    with pytest.raises(Unknown), written.write("unknown", 1):
+    with pytest.raises(Unknown), ledger.write("unknown", 1):
         raise Unknown
-    return written
+    return ledger
 
 
-@pytest.mark.parametrize(("found", "fits"), [(4, False), (5, True), (6, True), (7, False), (12, False)])
-def test_a_sum_fits_if_only_the_unknown_may_be_in_it(found: int, fits: bool) -> None:
-    if fits:
-        ledger().check_sum(found)
+@pytest.mark.parametrize(("total", "is_valid"), [(4, False), (5, True), (6, True), (7, False), (12, False)])
+def test_sum_may_include_unknown_but_not_rejected_writes(total: int, is_valid: bool) -> None:
+    if is_valid:
+        sample_ledger().check_sum(total)
     else:
         with pytest.raises(AssertionError, match="expected 5 to 6"):
-            ledger().check_sum(found)
+            sample_ledger().check_sum(total)
 
 
-def test_names_fit_if_each_is_there_once() -> None:
-    ledger().check_names(["sure"])
-    ledger().check_names(["unknown", "sure"])
-    ledger().check_names([], may_lack=1)
-    for found, wrong in (
+def test_lost_duplicated_and_rejected_names_are_detected() -> None:
+    sample_ledger().check_names(["sure"])
+    sample_ledger().check_names(["unknown", "sure"])
+    sample_ledger().check_names([], missing_max=1)
+    for names, message in (
         ([], "1 lost"),
         (["sure", "sure"], "1 duplicated"),
         (["sure", "refused"], "1 rejected or never written"),
     ):
-        with pytest.raises(AssertionError, match=wrong):
-            ledger().check_names(found)
+        with pytest.raises(AssertionError, match=message):
+            sample_ledger().check_names(names)

@@ -21,12 +21,10 @@ _GOOD = "ready \nadded 0\nran 1\nran 0\nadded 1\n"
         (_GOOD.replace("added 1\n", ""), ["1 jobs were not added, such as [1]"]),
     ],
 )
-def test_the_journal_finds_each_fault_even_if_lines_come_in_pieces(
-    tmp_path: Path, lines: str, faults: list[str]
-) -> None:
+def test_journal_detects_faults_when_lines_arrive_in_pieces(tmp_path: Path, lines: str, faults: list[str]) -> None:
     journal = Journal(tmp_path / "journal", 2)
     with journal.path.open("ab", buffering=0) as file:
-        for letter in lines:
-            file.write(letter.encode())
+        for char in lines:
+            file.write(char.encode())
             journal.read()
     assert journal.faults() == faults

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.skipif(WRK is None, reason="wrk is not installed: apt install wrk")
-async def test_a_service_on_the_gateway_survives_the_leader(tmp_path: Path) -> None:
+async def test_no_request_fails_when_leader_is_killed(tmp_path: Path) -> None:
     result = await run(tmp_path, seconds=length(short=3, long=6), kills=1)
-    assert (result.wrong, result.first_wrong) == (0, "")
-    assert result.answers > 0
+    assert (result.errors, result.first_error) == (0, "")
+    assert result.responses > 0

@@ -24,7 +24,7 @@ PATIENCE_S: Final = 30.0
 class Target:
     """The server that a flow runs against, and the statistics of its rounds."""
 
-    def __init__(self, port: int, database: int, is_over: Callable[[], bool]) -> None:
+    def __init__(self, port: int, database: int, should_stop: Callable[[], bool]) -> None:
         self.port = port
         self.database = database
         self.url = f"redis://{HOST}:{port}/{database}"
@@ -34,15 +34,15 @@ class Target:
         """The duration of the slowest round."""
         self.note = ""
         """Appended to the flow's summary line."""
-        self._is_over = is_over
+        self._should_stop = should_stop
 
     def rounds(self) -> Iterator[str]:
         """Yield a unique name for each round until `should_stop` returns true. At least one round runs."""
-        while not self.count or not self._is_over():
-            began = monotonic()
+        while not self.count or not self._should_stop():
+            start = monotonic()
             yield f"round-{self.count}"
             self.count += 1
-            self.longest_s = max(self.longest_s, monotonic() - began)
+            self.longest_s = max(self.longest_s, monotonic() - start)
 
 
 Flow = Callable[[Target], None]

@@ -8,7 +8,7 @@ from contextlib import suppress
 from tests.campaigns.redis_suites.flows import HOST, PATIENCE_S, Target, flow
 
 
-async def end(worker: asyncio.Task[object]) -> None:
+async def stop_worker(worker: asyncio.Task[object]) -> None:
     """Cancel a worker, re-raising its exception if it has already failed."""
     worker.cancel()
     with suppress(asyncio.CancelledError):
@@ -29,13 +29,13 @@ def arq(target: Target) -> None:
         settings = RedisSettings(host=HOST, port=target.port, database=target.database)
         pool = await create_pool(settings)
         worker = Worker([func(add, name="add")], redis_settings=settings, handle_signals=False, poll_delay=0.1)
-        working = asyncio.create_task(worker.async_run())
+        worker_task = asyncio.create_task(worker.async_run())
         for _ in target.rounds():
-            now = await pool.enqueue_job("add", 1, 2)
-            later = await pool.enqueue_job("add", 3, 4, _defer_by=1)
-            assert await now.result(timeout=PATIENCE_S) == 3
-            assert await later.result(timeout=PATIENCE_S) == 7
-        await end(working)
+            immediate = await pool.enqueue_job("add", 1, 2)
+            deferred = await pool.enqueue_job("add", 3, 4, _defer_by=1)
+            assert await immediate.result(timeout=PATIENCE_S) == 3
+            assert await deferred.result(timeout=PATIENCE_S) == 7
+        await stop_worker(worker_task)
         await worker.close()
         await pool.aclose()
 
@@ -53,8 +53,8 @@ def taskiq(target: Target) -> None:
 
     async def run() -> None:
         tasks, workers = [], []
-        for kind in (ListQueueBroker, RedisStreamBroker):
-            broker = kind(url=target.url, queue_name=kind.__name__)
+        for broker_class in (ListQueueBroker, RedisStreamBroker):
+            broker = broker_class(url=target.url, queue_name=broker_class.__name__)
             broker = broker.with_result_backend(RedisAsyncResultBackend(redis_url=target.url))
             broker.is_worker_process = True
             tasks.append(broker.task(task_name="add")(add))
@@ -63,10 +63,10 @@ def taskiq(target: Target) -> None:
             workers.append(asyncio.create_task(receiver.listen(asyncio.Event())))
         for _ in target.rounds():
             for task in tasks:
-                sent = await task.kiq(1, 2)
-                assert (await sent.wait_result(timeout=PATIENCE_S)).return_value == 3
+                job = await task.kiq(1, 2)
+                assert (await job.wait_result(timeout=PATIENCE_S)).return_value == 3
         for worker in workers:
-            await end(worker)
+            await stop_worker(worker)
 
     asyncio.run(run())
 
@@ -84,14 +84,14 @@ def saq(target: Target) -> None:
     async def run() -> None:
         queue = Queue.from_url(target.url)
         worker = Worker(queue, functions=[("add", add)], concurrency=2)
-        working = asyncio.create_task(worker.start())
+        worker_task = asyncio.create_task(worker.start())
         for _ in target.rounds():
             assert await queue.apply("add", timeout=PATIENCE_S, left=1, right=2) == 3
-            later = await queue.enqueue("add", left=3, right=4, scheduled=int(time.time()) + 1)
-            await later.refresh(PATIENCE_S)
-            assert later.result == 7
+            scheduled = await queue.enqueue("add", left=3, right=4, scheduled=int(time.time()) + 1)
+            await scheduled.refresh(PATIENCE_S)
+            assert scheduled.result == 7
         await worker.stop()
-        await end(working)
+        await stop_worker(worker_task)
         await queue.disconnect()
 
     asyncio.run(run())
@@ -117,8 +117,8 @@ def bullmq(target: Target) -> None:
             await queue.add("later", target.count, {"delay": 500})
             await queue.add("second-time", target.count, {"attempts": 3, "backoff": 100})
             async with asyncio.timeout(PATIENCE_S):
-                found = {await done.get() for _ in range(3)}
-            assert found == {(name, target.count) for name in ("now", "later", "second-time")}
+                processed = {await done.get() for _ in range(3)}
+            assert processed == {(name, target.count) for name in ("now", "later", "second-time")}
         await worker.close()
         await queue.close()
 

@@ -16,10 +16,10 @@ def redis_py(target: Target) -> None:
     redis = Redis(port=target.port, db=target.database, decode_responses=True, health_check_interval=1)
 
     def sell_one(pipeline: Pipeline) -> None:
-        left = int(pipeline.hget("cup", "stock"))
+        stock = int(pipeline.hget("cup", "stock"))
         pipeline.multi()
-        pipeline.hset("cup", "stock", left - 1)
-        pipeline.rpush("sold", left)
+        pipeline.hset("cup", "stock", stock - 1)
+        pipeline.rpush("sold", stock)
 
     for name in target.rounds():
         redis.hset("cup", mapping={"name": "Cup", "stock": 5})
@@ -48,9 +48,9 @@ def redis_asyncio(target: Target) -> None:
                     replies = await pipeline.incrby("total", 5).get(f"{name}:7").delete(f"{name}:7").execute()
                 assert replies == [5 * (target.count + 1), b"7", 1]
                 await redis.publish("news", name)
-                assert await _next_of(subscriber) == name.encode()
+                assert await next_message(subscriber) == name.encode()
 
-    async def _next_of(subscriber: object) -> bytes:
+    async def next_message(subscriber: object) -> bytes:
         async with asyncio.timeout(PATIENCE_S):
             async for message in subscriber.listen():  # type: ignore[attr-defined]
                 if message["type"] == "message":
@@ -95,14 +95,14 @@ def pottery(target: Target) -> None:
 
     redis = Redis(port=target.port, db=target.database)
     ids = NextID(key="invoices", masters={redis})
-    before = 0
+    previous = 0
     for name in target.rounds():
         person = RedisDict({"name": "Ada"}, redis=redis, key=f"{name}:person")
         person["born"] = 1815
         assert person == {"name": "Ada", "born": 1815}
-        words = RedisCounter("abracadabra", redis=redis, key=f"{name}:letters")
-        assert words.most_common(1) == [("a", 5)]
+        letters = RedisCounter("abracadabra", redis=redis, key=f"{name}:letters")
+        assert letters.most_common(1) == [("a", 5)]
         with Redlock(key=name, masters={redis}, auto_release_time=30):
             number = next(ids)
-        assert number > before
-        before = number
+        assert number > previous
+        previous = number

@@ -12,7 +12,7 @@ def limits(target: Target) -> None:
 
     store = storage.storage_from_string(target.url)
     assert store.check()
-    twice = RateLimitItemPerMinute(2)
+    limit = RateLimitItemPerMinute(2)
     for name in target.rounds():
         for strategy in (
             strategies.FixedWindowRateLimiter,
@@ -20,9 +20,9 @@ def limits(target: Target) -> None:
             strategies.SlidingWindowCounterRateLimiter,
         ):
             limiter = strategy(store)
-            assert [limiter.hit(twice, name) for _ in range(3)] == [True, True, False]
-            assert limiter.get_window_stats(twice, name).remaining == 0
-            limiter.clear(twice, name)
+            assert [limiter.hit(limit, name) for _ in range(3)] == [True, True, False]
+            assert limiter.get_window_stats(limit, name).remaining == 0
+            limiter.clear(limit, name)
 
 
 @flow("flask-limiter")

@@ -36,8 +36,8 @@ def kombu(target: Target) -> None:
     with Connection(target.url) as connection, Connection(target.url) as other:
         orders = Queue("orders", Exchange("orders", type="direct"), routing_key="orders")
         news = [Queue(f"news-{number}", Exchange("news", type="fanout")) for number in range(2)]
-        with connection.channel() as channel, other.channel() as listening:
-            queues = [queue(listening) for queue in (orders, *news)]
+        with connection.channel() as channel, other.channel() as consumer_channel:
+            queues = [queue(consumer_channel) for queue in (orders, *news)]
             for queue in queues:
                 queue.declare()
             producer = connection.Producer(channel)

@@ -17,11 +17,11 @@ from tests.campaigns.redis_suites.flows import HOST, PATIENCE_S, Target, flow
 from tests.campaigns.redis_suites.flows.jobs import add, fail
 
 
-def until(condition: Callable[[], object], what: str) -> None:
+def until(condition: Callable[[], object], description: str) -> None:
     """Wait until the condition holds."""
-    end = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + PATIENCE_S
     while not condition():
-        assert time.monotonic() < end, f"timed out after {PATIENCE_S:g} s waiting for {what}"
+        assert time.monotonic() < deadline, f"timed out after {PATIENCE_S:g} s waiting for {description}"
         time.sleep(0.05)
 
 
@@ -33,7 +33,7 @@ def celery(target: Target) -> None:
 
     app = Celery("shop", broker=target.url, backend=target.url)
     app.conf.update(broker_connection_retry_on_startup=True, worker_hijack_root_logger=False)
-    add_later = app.task(name="add")(add)
+    add_task = app.task(name="add")(add)
 
     @app.task(name="total")
     def total(numbers: list[int]) -> int:
@@ -41,11 +41,11 @@ def celery(target: Target) -> None:
 
     with start_worker(app, pool="threads", concurrency=4, perform_ping_check=False):
         for _ in target.rounds():
-            assert add_later.delay(1, 2).get(timeout=PATIENCE_S) == 3
-            sums = [add_later.s(number, number) for number in range(5)]
+            assert add_task.delay(1, 2).get(timeout=PATIENCE_S) == 3
+            sums = [add_task.s(number, number) for number in range(5)]
             assert group(sums)().get(timeout=PATIENCE_S) == [0, 2, 4, 6, 8]
             assert chord(sums, total.s())().get(timeout=PATIENCE_S) == 20
-            assert add_later.apply_async((1, 1), countdown=1).get(timeout=PATIENCE_S) == 2
+            assert add_task.apply_async((1, 1), countdown=1).get(timeout=PATIENCE_S) == 2
 
 
 @flow("celery-redbeat")
@@ -80,24 +80,24 @@ def dramatiq(target: Target) -> None:
     broker = RedisBroker(url=target.url)
     broker.add_middleware(Results(backend=RedisBackend(url=target.url)))
     library.set_broker(broker)
-    add_later = library.actor(add, store_results=True)
-    tried = []
+    add_actor = library.actor(add, store_results=True)
+    attempts = []
 
     @library.actor(store_results=True, max_retries=3, min_backoff=100, max_backoff=200)
-    def second_time(name: str) -> str:
-        tried.append(name)
-        if tried.count(name) == 1:
+    def fail_once(name: str) -> str:
+        attempts.append(name)
+        if attempts.count(name) == 1:
             raise ValueError("the first attempt fails")
         return name
 
     worker = library.Worker(broker, worker_threads=2)
     worker.start()
-    patience_ms = int(1000 * PATIENCE_S)
+    timeout_ms = int(1000 * PATIENCE_S)
     for name in target.rounds():
-        assert add_later.send(1, 2).get_result(block=True, timeout=patience_ms) == 3
-        later = add_later.send_with_options(args=(2, 2), delay=500)
-        assert second_time.send(name).get_result(block=True, timeout=patience_ms) == name
-        assert later.get_result(block=True, timeout=patience_ms) == 4
+        assert add_actor.send(1, 2).get_result(block=True, timeout=timeout_ms) == 3
+        delayed = add_actor.send_with_options(args=(2, 2), delay=500)
+        assert fail_once.send(name).get_result(block=True, timeout=timeout_ms) == name
+        assert delayed.get_result(block=True, timeout=timeout_ms) == 4
     worker.stop()
 
 
@@ -107,22 +107,22 @@ def huey(target: Target) -> None:
     from huey import PriorityRedisHuey
 
     queue = PriorityRedisHuey("shop", host=HOST, port=target.port, db=target.database)
-    add_later = queue.task(retries=1)(add)
+    add_task = queue.task(retries=1)(add)
 
     @queue.task()
     @queue.lock_task("alone")
-    def alone() -> str:
+    def exclusive() -> str:
         return "done"
 
     consumer = queue.create_consumer(workers=2, scheduler_interval=1)
     consumer.start()
     for _ in target.rounds():
-        assert add_later(1, 2)(blocking=True, timeout=PATIENCE_S) == 3
-        assert alone()(blocking=True, timeout=PATIENCE_S) == "done"
-        assert add_later.schedule((1, 1), delay=1)(blocking=True, timeout=PATIENCE_S) == 2
-        never = add_later.schedule((1, 1), delay=60)
-        never.revoke()
-        assert never.is_revoked()
+        assert add_task(1, 2)(blocking=True, timeout=PATIENCE_S) == 3
+        assert exclusive()(blocking=True, timeout=PATIENCE_S) == "done"
+        assert add_task.schedule((1, 1), delay=1)(blocking=True, timeout=PATIENCE_S) == 2
+        revoked = add_task.schedule((1, 1), delay=60)
+        revoked.revoke()
+        assert revoked.is_revoked()
     consumer.stop(graceful=True)
 
 
@@ -150,9 +150,9 @@ def rq(target: Target) -> None:
         for _ in target.rounds():
             first = queue.enqueue(add, 1, 2)
             second = queue.enqueue(add, 3, 4, depends_on=first)
-            later = queue.enqueue_in(timedelta(seconds=1), add, 5, 6)
-            broken = queue.enqueue(fail, 1, 2, retry=Retry(max=1))
-            for job, result in ((first, 3), (second, 7), (later, 11)):
+            delayed = queue.enqueue_in(timedelta(seconds=1), add, 5, 6)
+            failing = queue.enqueue(fail, 1, 2, retry=Retry(max=1))
+            for job, result in ((first, 3), (second, 7), (delayed, 11)):
                 until(lambda job=job: job.return_value(refresh=True), f"{job}")
                 assert job.return_value() == result
-            until(lambda job=broken: job in queue.failed_job_registry, "the job to fail")
+            until(lambda job=failing: job in queue.failed_job_registry, "the job to fail")

@@ -93,17 +93,17 @@ def socketio(target: Target) -> None:
 
     from socketio import RedisManager, Server
 
-    class Heard(RedisManager):  # type: ignore[misc]
+    class RecordingManager(RedisManager):  # type: ignore[misc]
         """Signals each event that reaches this server."""
 
         def _handle_emit(self, message: dict[str, object]) -> None:
-            heard[message["event"]].set()
+            received[message["event"]].set()
 
-    heard: dict[object, Event] = {}
-    server = Server(client_manager=Heard(target.url), async_mode="threading")
+    received: dict[object, Event] = {}
+    server = Server(client_manager=RecordingManager(target.url), async_mode="threading")
     server.manager.initialize()
-    elsewhere = RedisManager(target.url, write_only=True)
+    emitter = RedisManager(target.url, write_only=True)
     for name in target.rounds():
-        heard[name] = Event()
-        while not heard[name].wait(0.5):  # the server may not have subscribed yet
-            elsewhere.emit(name, {"price": 7}, room="everybody")
+        received[name] = Event()
+        while not received[name].wait(0.5):  # the server may not have subscribed yet
+            emitter.emit(name, {"price": 7}, room="everybody")

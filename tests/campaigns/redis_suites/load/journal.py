@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import Counter
 from pathlib import Path
 
-_EXAMPLES = 5
+_EXAMPLES_MAX = 5
 
 
 class Journal:
@@ -36,15 +36,15 @@ class Journal:
             *lines, rest = file.read().split(b"\n")
             self._offset = file.tell() - len(rest)
         for line in lines:
-            event, _, about = line.decode(errors="replace").partition(" ")
+            event, _, detail = line.decode(errors="replace").partition(" ")
             if event == "ready":
                 self.ready += 1
             elif event == "added":
-                self.added.add(int(about))
+                self.added.add(int(detail))
             elif event == "ran":
-                self.runs[int(about)] += 1
+                self.runs[int(detail)] += 1
             else:
-                self.errors.append(about)
+                self.errors.append(detail)
 
     def faults(self) -> list[str]:
         """Return one message per kind of fault: jobs that were not added, were lost or ran twice, and errors."""
@@ -54,4 +54,4 @@ class Journal:
             "jobs ran more than once": sorted(number for number, runs in self.runs.items() if runs > 1),
             "errors": self.errors,
         }
-        return [f"{len(found):,} {kind}, such as {found[:_EXAMPLES]}" for kind, found in kinds.items() if found]
+        return [f"{len(items):,} {kind}, such as {items[:_EXAMPLES_MAX]}" for kind, items in kinds.items() if items]

@@ -10,10 +10,10 @@ from typing import Final
 from msgspec import Struct
 from redis import Redis
 
-from tests.campaigns.redis_suites.packages import Missing, node_with_bullmq, python_with_libraries
+from tests.campaigns.redis_suites.packages import NotInstalled, node_with_bullmq, python_with_libraries
 
 _DRIVERS = Path(__file__).with_name("drivers")
-_TOGETHER = 500
+_PIPELINE_SIZE = 500
 
 Command = tuple[str | Path, ...]
 
@@ -23,17 +23,17 @@ class Queue(Struct, frozen=True):
 
     commands: Callable[[], tuple[Command, Command]]
     """Returns the worker and producer commands. Installs dependencies where possible, or raises `NotInstalled`."""
-    unfinished: tuple[str, ...]
+    unfinished_keys: tuple[str, ...]
     """The keys that hold waiting, running or failed jobs. None may exist at the end."""
     old_record: Callable[[int], tuple[str | int, ...]]
     """Returns the Redis command that writes one old record."""
     is_cleaned: Callable[[Redis], bool] = lambda _: True
     """Returns whether the library has pruned the old records as expected."""
 
-    def age(self, client: Redis, count: int) -> None:
-        for first in range(0, count, _TOGETHER):
+    def write_old_records(self, client: Redis, count: int) -> None:
+        for first in range(0, count, _PIPELINE_SIZE):
             pipeline = client.pipeline(transaction=False)
-            for number in range(first, min(first + _TOGETHER, count)):
+            for number in range(first, min(first + _PIPELINE_SIZE, count)):
                 pipeline.execute_command(*self.old_record(number))
             pipeline.execute()
 
@@ -45,7 +45,7 @@ def _bullmq() -> tuple[Command, Command]:
 
 def _sidekiq() -> tuple[Command, Command]:
     if not shutil.which("sidekiq"):
-        raise Missing("Sidekiq is not installed: apt install ruby-sidekiq")
+        raise NotInstalled("Sidekiq is not installed: apt install ruby-sidekiq")
     driver = _DRIVERS / "sidekiq_jobs.rb"
     return ("sidekiq", "--require", driver), ("ruby", driver)
 

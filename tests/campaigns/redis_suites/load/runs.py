@@ -17,10 +17,10 @@ from typing import Final
 from msgspec import Struct
 from redis import Redis, RedisError
 
-from tests.campaigns.redis_suites.killed_cluster import killed_cluster, responding
+from tests.campaigns.redis_suites.killed_cluster import killed_cluster, wait_for_redis
 from tests.campaigns.redis_suites.load.journal import Journal
 from tests.campaigns.redis_suites.load.queues import QUEUES, Command, Queue
-from tests.campaigns.redis_suites.packages import Missing
+from tests.campaigns.redis_suites.packages import NotInstalled
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import free_ports
 from tests.support.rig.process import Process
@@ -29,16 +29,16 @@ GATEWAYS: Final = 3
 # Sidekiq's pool has five connections.
 _SENDERS = 5
 # Every fifth job is delayed, but only in the first half, so that delays do not prolong the run.
-_DELAYED_EACH = 5
+_DELAY_EVERY = 5
 _DELAY_S = 1
 _OLD_RECORDS_PER_JOB = 1.5
 # After this long without progress, the remaining jobs count as lost. Sidekiq polls for delayed jobs about every 15 s.
-_STANDSTILL_S = 60.0
+_STALL_TIMEOUT_S = 60.0
 _POLL_S = 0.05
-_PROGRESS_S = 10.0
-_LINES_SHOWN = 8
+_PROGRESS_INTERVAL_S = 10.0
+_TAIL_LINES = 8
 
-Show = Callable[[str], None]
+LogFunction = Callable[[str], None]
 
 
 class Outcome(Struct, frozen=True):
@@ -48,36 +48,44 @@ class Outcome(Struct, frozen=True):
     faults: list[str]
 
 
-class _Stopped(Exception):
+class _Aborted(Exception):
     """The run cannot continue."""
 
 
 class _Run:
-    def __init__(self, path: Path, jobs: int, show: Show, ends: ExitStack) -> None:
+    def __init__(self, path: Path, jobs: int, log: LogFunction, stack: ExitStack) -> None:
         self.journal = Journal(path / "journal", jobs)
         self.processes: list[Process] = []
         self._path = path
-        self._show = show
-        self._ends = ends
+        self._log = log
+        self._ends = stack
 
     def start(self, role: str, command: Command, ports: Sequence[int]) -> list[Process]:
         """Start a process for each port."""
         started, jobs = [], self.journal.jobs
         for index, port in enumerate(ports):
-            share, log = self._path / f"jobs-{index}", self._path / f"{role}-{index}.log"
+            jobs_file, log_path = self._path / f"jobs-{index}", self._path / f"{role}-{index}.log"
             numbers = range(index, jobs, len(ports))
-            share.write_text("".join(f"{number} {_delay_s(number, jobs)}\n" for number in numbers))
-            told = {"ROLE": role, "PORT": port, "JOURNAL": self.journal.path, "JOBS": share, "SENDERS": _SENDERS}
-            process = Process(log, list(map(str, command)), environment={name: str(one) for name, one in told.items()})
+            jobs_file.write_text("".join(f"{number} {_delay_s(number, jobs)}\n" for number in numbers))
+            variables = {
+                "ROLE": role,
+                "PORT": port,
+                "JOURNAL": self.journal.path,
+                "JOBS": jobs_file,
+                "SENDERS": _SENDERS,
+            }
+            process = Process(
+                log_path, list(map(str, command)), environment={name: str(value) for name, value in variables.items()}
+            )
             self._ends.callback(_kill, process.start())
             started.append(process)
         self.processes += started
         return started
 
-    async def until(self, condition: Callable[[], object], what: str, poll_s: float = _POLL_S) -> float:
+    async def until(self, condition: Callable[[], object], description: str, poll_s: float = _POLL_S) -> float:
         """Wait for the condition, logging progress, and return the time at which it held. Raises `_Aborted`."""
         journal, progress = self.journal, ""
-        moved = shown = monotonic()
+        progressed_at = logged_at = monotonic()
         while True:
             journal.read()
             now = monotonic()
@@ -85,20 +93,20 @@ class _Run:
                 return now
             for process in self.processes:
                 if process.exit_code:
-                    raise _Stopped(f"{process.name} exited with code {process.exit_code}")
+                    raise _Aborted(f"{process.name} exited with code {process.exit_code}")
             before, progress = progress, f"{len(journal.added):,} jobs added, {len(journal.runs):,} run"
             if progress != before:
-                moved = now
-            if now - moved > _STANDSTILL_S:
-                raise _Stopped(f"no progress for {_STANDSTILL_S:g} s while waiting for {what}")
-            if now - shown > _PROGRESS_S:
-                self._show(f"{progress}, {len(journal.errors):,} errors")
-                shown = now
+                progressed_at = now
+            if now - progressed_at > _STALL_TIMEOUT_S:
+                raise _Aborted(f"no progress for {_STALL_TIMEOUT_S:g} s while waiting for {description}")
+            if now - logged_at > _PROGRESS_INTERVAL_S:
+                self._log(f"{progress}, {len(journal.errors):,} errors")
+                logged_at = now
             await asyncio.sleep(poll_s)
 
 
 def _delay_s(number: int, jobs: int) -> int:
-    return _DELAY_S if number < jobs // 2 and not number % _DELAYED_EACH else 0
+    return _DELAY_S if number < jobs // 2 and not number % _DELAY_EVERY else 0
 
 
 def _kill(process: Process) -> None:
@@ -107,49 +115,49 @@ def _kill(process: Process) -> None:
     process.reap()
 
 
-async def run_jobs(queue: Queue, ports: Sequence[int], jobs: int, show: Show) -> Outcome:
+async def run_jobs(queue: Queue, ports: Sequence[int], jobs: int, log: LogFunction) -> Outcome:
     """Write the old records and run the jobs against an empty server. Raises `NotInstalled`."""
     worker, producer = await asyncio.to_thread(queue.commands)
-    with ExitStack() as ends:
-        run = _Run(Path(ends.enter_context(tempfile.TemporaryDirectory(prefix="kvstore-jobs-"))), jobs, show, ends)
-        client = ends.enter_context(Redis(port=ports[0], socket_timeout=PATIENCE_S))
+    with ExitStack() as stack:
+        run = _Run(Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kvstore-jobs-"))), jobs, log, stack)
+        client = stack.enter_context(Redis(port=ports[0], socket_timeout=PATIENCE_S))
         journal, seconds, faults = run.journal, 0.0, []
         try:
-            await asyncio.to_thread(queue.age, client, round(jobs * _OLD_RECORDS_PER_JOB))
+            await asyncio.to_thread(queue.write_old_records, client, round(jobs * _OLD_RECORDS_PER_JOB))
             workers = run.start("worker", worker, ports)
             await run.until(lambda: journal.ready == len(workers), "the workers to start")
             producers = run.start("producer", producer, ports)
-            began = await run.until(lambda: journal.added, "the first job")
-            seconds = await run.until(lambda: len(journal.runs) == jobs, "all jobs to run") - began
-            await run.until(lambda: all(one.exit_code == 0 for one in producers), "the producers to exit")
+            start = await run.until(lambda: journal.added, "the first job")
+            seconds = await run.until(lambda: len(journal.runs) == jobs, "all jobs to run") - start
+            await run.until(lambda: all(process.exit_code == 0 for process in producers), "the producers to exit")
             # A job that the library still tracks could run again, so drain the queue and stop the workers first.
-            await run.until(lambda: not client.exists(*queue.unfinished), f"{queue.unfinished} to drain", 0.5)
-            for one in workers:
-                one.signal(signal.SIGTERM)
-            await run.until(lambda: all(one.exit_code == 0 for one in workers), "the workers to exit")
+            await run.until(lambda: not client.exists(*queue.unfinished_keys), f"{queue.unfinished_keys} to drain", 0.5)
+            for process in workers:
+                process.signal(signal.SIGTERM)
+            await run.until(lambda: all(process.exit_code == 0 for process in workers), "the workers to exit")
             if not await asyncio.to_thread(queue.is_cleaned, client):
                 faults.append("the library did not prune its old records")
-        except (_Stopped, RedisError) as error:
+        except (_Aborted, RedisError) as error:
             faults.append(str(error))
         journal.read()
         if faults := faults + journal.faults():
             for process in run.processes:
-                faults += [f"{process.name}: {line[:300]}" for line in process.log().splitlines()[-_LINES_SHOWN:]]
+                faults += [f"{process.name}: {line[:300]}" for line in process.log().splitlines()[-_TAIL_LINES:]]
         return Outcome(seconds, faults)
 
 
-async def under_load(queue: Queue, jobs: int, kill_every_s: float, show: Show) -> tuple[bool, str]:
+async def run_load_test(queue: Queue, jobs: int, kill_every_s: float, log: LogFunction) -> tuple[bool, str]:
     """Run the jobs on a new cluster. Return whether the run passed, and a summary. Raises `NotInstalled`."""
     with tempfile.TemporaryDirectory(prefix="kvstore-load-") as path:
-        async with killed_cluster(Path(path), kill_every_s, GATEWAYS) as (ports, kills):
-            outcome = await run_jobs(queue, ports, jobs, show)
-    killed = f"the leader was killed {kills.count} times"
+        async with killed_cluster(Path(path), kill_every_s, GATEWAYS) as (ports, killer):
+            outcome = await run_jobs(queue, ports, jobs, log)
+    kill_summary = f"the leader was killed {killer.count} times"
     if outcome.faults:
-        return False, "\n".join([*outcome.faults, killed])
-    return True, f"{jobs:,} jobs ran once each in {outcome.seconds:.1f} s; {killed}"
+        return False, "\n".join([*outcome.faults, kill_summary])
+    return True, f"{jobs:,} jobs ran once each in {outcome.seconds:.1f} s; {kill_summary}"
 
 
-async def beside_redis(jobs: int, rounds: int, show: Show) -> tuple[bool, str]:
+async def compare_with_redis(jobs: int, rounds: int, log: LogFunction) -> tuple[bool, str]:
     """Time BullMQ alternately on Redis and on a cluster with one gateway, without kills.
 
     Return whether every job ran exactly once, and a summary. Raises `NotInstalled`.
@@ -158,12 +166,12 @@ async def beside_redis(jobs: int, rounds: int, show: Show) -> tuple[bool, str]:
     for _ in range(rounds):
         with tempfile.TemporaryDirectory(prefix="kvstore-load-") as path:
             async with _redis_server(Path(path)) as port:
-                theirs = await run_jobs(queue, [port] * GATEWAYS, jobs, show)
+                theirs = await run_jobs(queue, [port] * GATEWAYS, jobs, log)
             async with killed_cluster(Path(path), 0) as (ports, _):
-                ours = await run_jobs(queue, ports * GATEWAYS, jobs, show)
+                ours = await run_jobs(queue, ports * GATEWAYS, jobs, log)
         if faults := [f"on Redis: {fault}" for fault in theirs.faults] + ours.faults:
             return False, "\n".join(faults)
-        show(f"{jobs:,} jobs: {ours.seconds:.1f} s, and {theirs.seconds:.1f} s on Redis")
+        log(f"{jobs:,} jobs: {ours.seconds:.1f} s, and {theirs.seconds:.1f} s on Redis")
         ratios.append(ours.seconds / max(theirs.seconds, _POLL_S))
     return True, f"{median(ratios):.1f} times as long as on Redis"
 
@@ -172,9 +180,9 @@ async def beside_redis(jobs: int, rounds: int, show: Show) -> tuple[bool, str]:
 async def _redis_server(path: Path) -> AsyncIterator[int]:
     """Yield the port of a Redis server that syncs each write."""
     if not shutil.which("redis-server"):
-        raise Missing("Redis is not installed: apt install redis-server")
+        raise NotInstalled("Redis is not installed: apt install redis-server")
     (port,) = free_ports(1)
     command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
     with Process(path / "redis.log", [*command, "--appendonly", "yes", "--appendfsync", "always"], directory=path):
-        await responding(port)
+        await wait_for_redis(port)
         yield port

@@ -27,16 +27,16 @@ from xml.etree import ElementTree
 from msgspec import Struct
 from rich.console import Console
 
-from tests.campaigns.redis_suites.packages import python_with
+from tests.campaigns.redis_suites.packages import ensure_venv
 from tests.campaigns.redis_suites.server import server
-from tests.campaigns.redis_suites.upstream.known import surprises
+from tests.campaigns.redis_suites.upstream.known import unexpected_results
 from tests.support.rig.cluster import ROOT
 
-PACKAGES: Final = Path(__file__).with_name("fakeredis.txt")
-KNOWN: Final = Path(__file__).with_name("fakeredis.toml")
-FOLDER: Final = ROOT / "build" / "redis-suite" / "fakeredis"
+REQUIREMENTS: Final = Path(__file__).with_name("fakeredis.txt")
+EXPECTATIONS: Final = Path(__file__).with_name("fakeredis.toml")
+BUILD_DIR: Final = ROOT / "build" / "redis-suite" / "fakeredis"
 _PORT = b"6390"  # hard-coded in the tests
-_SECONDS_MAX = 60
+_TEST_TIMEOUT_S = 60
 
 
 class Result(Struct, frozen=True):
@@ -51,19 +51,19 @@ def fetch(port: int) -> Path:
 
     Raises `CalledProcessError`.
     """
-    python = python_with(PACKAGES, FOLDER / "python")
-    found = re.search("^fakeredis==(.+)$", PACKAGES.read_text(), re.MULTILINE)
-    assert found is not None, f"{PACKAGES} does not pin fakeredis"
-    packed = FOLDER / f"fakeredis-{found[1]}.tar.gz"
-    if not packed.exists():
-        pip = (python, "-m", "pip", "download", "--quiet", "--no-deps", "--no-binary", "fakeredis", "--dest", FOLDER)
-        subprocess.run([*pip, f"fakeredis=={found[1]}"], check=True)
-    with tarfile.open(packed) as files:
-        for member in files:
+    python = ensure_venv(REQUIREMENTS, BUILD_DIR / "python")
+    match = re.search("^fakeredis==(.+)$", REQUIREMENTS.read_text(), re.MULTILINE)
+    assert match is not None, f"{REQUIREMENTS} does not pin fakeredis"
+    tarball = BUILD_DIR / f"fakeredis-{match[1]}.tar.gz"
+    if not tarball.exists():
+        pip = (python, "-m", "pip", "download", "--quiet", "--no-deps", "--no-binary", "fakeredis", "--dest", BUILD_DIR)
+        subprocess.run([*pip, f"fakeredis=={match[1]}"], check=True)
+    with tarfile.open(tarball) as archive:
+        for member in archive:
             name = member.name.partition("/")[2]
-            content = files.extractfile(member) if name.startswith("test/") or name == "pyproject.toml" else None
+            content = archive.extractfile(member) if name.startswith("test/") or name == "pyproject.toml" else None
             if content is not None:
-                path = FOLDER / name
+                path = BUILD_DIR / name
                 path.parent.mkdir(parents=True, exist_ok=True)
                 path.write_bytes(content.read().replace(_PORT, b"%d" % port))
     return python
@@ -76,7 +76,7 @@ async def run_file(python: Path, path: Path) -> Result:
     with path.with_suffix(".log").open("wb") as log:
         process = await asyncio.create_subprocess_exec(
             python, "-m", "pytest", path, "-m", "real", "-k", "not acl", "-p", "no:cacheprovider", "--tb=native",
-            "--timeout", str(_SECONDS_MAX), "--junitxml", report, cwd=FOLDER, stdout=log, stderr=log,
+            "--timeout", str(_TEST_TIMEOUT_S), "--junitxml", report, cwd=BUILD_DIR, stdout=log, stderr=log,
         )  # fmt: skip
         await process.wait()
     passed, failed = 0, []
@@ -91,28 +91,30 @@ async def run_file(python: Path, path: Path) -> Result:
 
 async def run(names: Sequence[str], port: int, console: Console) -> bool:
     """Run the named files, or all of them. Return whether the failures match the known ones."""
-    expected: dict[str, int] = tomllib.loads(KNOWN.read_text())["passed_by_redis"]
-    found: list[str] = []
-    async with server(port) as listening:
-        python = await asyncio.to_thread(fetch, listening)
+    expected: dict[str, int] = tomllib.loads(EXPECTATIONS.read_text())["passed_by_redis"]
+    problems: list[str] = []
+    async with server(port) as server_port:
+        python = await asyncio.to_thread(fetch, server_port)
         console.print(f"{'':30} Redis   here  failed")
         for name in names or expected:
-            before = time.monotonic()
-            (path,) = (FOLDER / "test" / "test_mixins").rglob(f"{name}.py")
+            start = time.monotonic()
+            (path,) = (BUILD_DIR / "test" / "test_mixins").rglob(f"{name}.py")
             result = await run_file(python, path)
-            numbers = f"{expected[name]:5}  {result.passed:5}  {len(result.failed):6}"
-            console.print(f"{name:30} {numbers} {time.monotonic() - before:5.0f} s")
-            found += dict.fromkeys(result.failed) if port else surprises(KNOWN, result.failed, {name})
+            counts = f"{expected[name]:5}  {result.passed:5}  {len(result.failed):6}"
+            console.print(f"{name:30} {counts} {time.monotonic() - start:5.0f} s")
+            problems += (
+                dict.fromkeys(result.failed) if port else unexpected_results(EXPECTATIONS, result.failed, {name})
+            )
             missing = expected[name] - result.passed - len(result.failed)
             if missing > 0:
-                found.append(f"{missing} tests in {name} did not run")
-    for line in found:
+                problems.append(f"{missing} tests in {name} did not run")
+    for line in problems:
         console.print(line)
-    return not found
+    return not problems
 
 
 def main() -> int:
-    known = tomllib.loads(KNOWN.read_text())["passed_by_redis"]
+    known = tomllib.loads(EXPECTATIONS.read_text())["passed_by_redis"]
     parser = argparse.ArgumentParser(
         prog="python -m tests.campaigns.redis_suites.upstream.fakeredis_suite", description=__doc__
     )

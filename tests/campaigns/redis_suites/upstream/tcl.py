@@ -30,20 +30,20 @@ from msgspec import Struct
 from rich.console import Console
 
 from tests.campaigns.redis_suites.server import server
-from tests.campaigns.redis_suites.upstream.known import surprises
+from tests.campaigns.redis_suites.upstream.known import unexpected_results
 from tests.support.rig.cluster import ROOT, free_ports
 
-KNOWN: Final = Path(__file__).with_name("tcl.toml")
-FOLDER: Final = ROOT / "build" / "redis-suite" / "tcl"
+EXPECTATIONS: Final = Path(__file__).with_name("tcl.toml")
+BUILD_DIR: Final = ROOT / "build" / "redis-suite" / "tcl"
 RELEASE: Final = "redis-7.0.15"
-_PACKAGES = (
+_APT_SOURCE = (
     "deb-src [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] http://deb.debian.org/debian bookworm main"
 )
 _OPTIONS = ("--singledb", "--ignore-encoding", "--ignore-digest", "--durable", "--no-latency")
 # Skip slow tests, and those that need DEBUG, replication or `maxmemory`.
 _TAGS = "-needs:debug -needs:repl -needs:config-maxmemory -slow"
 # A unit is aborted if no test finishes for this long. On a busy machine, `sort` takes minutes to set up.
-_SILENCE_S = 900
+_IDLE_TIMEOUT_S = 900
 _OUTCOME = r"^\[(ok|err|exception|TIMEOUT)\]: (.*?)(?: \(\d+ ms\)| in tests/unit/\S+)?$"
 
 
@@ -56,14 +56,14 @@ class Result(Struct, frozen=True):
 
 def fetch() -> Path:
     """Download the Redis source if necessary, and return its directory. Raises `CalledProcessError`."""
-    source = FOLDER / RELEASE
+    source = BUILD_DIR / RELEASE
     if not source.exists():
-        FOLDER.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=FOLDER) as path:
+        BUILD_DIR.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=BUILD_DIR) as path:
             _download(Path(path))
             # Use tar, because tarfile in Debian 12's Python does not prevent path traversal.
-            packed = Path(path, f"{RELEASE.replace('-', '_')}.orig.tar.gz")
-            subprocess.run(["tar", "--extract", "--no-same-owner", "--file", packed], cwd=FOLDER, check=True)
+            tarball = Path(path, f"{RELEASE.replace('-', '_')}.orig.tar.gz")
+            subprocess.run(["tar", "--extract", "--no-same-owner", "--file", tarball], cwd=BUILD_DIR, check=True)
     # This unit runs each test with both functions and EVAL. Keep only the EVAL pass.
     scripting = source / "tests/unit/scripting.tcl"
     scripting.write_bytes(scripting.read_bytes().replace(b"foreach is_eval {0 1}", b"foreach is_eval {1}"))
@@ -72,7 +72,7 @@ def fetch() -> Path:
 
 def _download(path: Path) -> None:
     """Download the source package into an empty directory. Raises `CalledProcessError`."""
-    (path / "debian.list").write_text(_PACKAGES + "\n")
+    (path / "debian.list").write_text(_APT_SOURCE + "\n")
     (path / "lists").mkdir()
     # With private state directories, apt leaves the system untouched and needs no privileges.
     options = (
@@ -86,12 +86,12 @@ def _download(path: Path) -> None:
 
 async def run_unit(source: Path, unit: str, port: int, skipped: Sequence[str]) -> Result:
     """Run one unit, writing its log to the build directory."""
-    log = FOLDER / f"{unit.replace('/', '-')}.log"
-    (own_port,) = free_ports(1)  # runtest listens on a free port among the 32 below --baseport
+    log = BUILD_DIR / f"{unit.replace('/', '-')}.log"
+    (runner_port,) = free_ports(1)  # runtest listens on a free port among the 32 below --baseport
     with log.open("wb") as output:
         process = await asyncio.create_subprocess_exec(
             source / "runtest", "--host", "127.0.0.1", "--port", str(port), "--single", f"unit/{unit}", *_OPTIONS,
-            "--tags", _TAGS, "--timeout", str(_SILENCE_S), "--baseport", str(own_port + 32),
+            "--tags", _TAGS, "--timeout", str(_IDLE_TIMEOUT_S), "--baseport", str(runner_port + 32),
             *[part for name in skipped for part in ("--skiptest", name)],
             cwd=source, stdout=output, stderr=output, start_new_session=True,
         )  # fmt: skip
@@ -101,43 +101,43 @@ async def run_unit(source: Path, unit: str, port: int, skipped: Sequence[str]) -
             with suppress(ProcessLookupError):  # already exited
                 os.killpg(process.pid, signal.SIGKILL)
     text = re.sub(r"\x1b\[[\d;]*m", "", log.read_text(errors="replace")).partition("\n                   The End")[0]
-    ended = re.findall(_OUTCOME, text, re.MULTILINE)
+    outcomes = re.findall(_OUTCOME, text, re.MULTILINE)
     return Result(
-        sum(outcome == "ok" for outcome, _ in ended),
-        [f"{unit}::{name}" for outcome, name in ended if outcome != "ok"],
+        sum(outcome == "ok" for outcome, _ in outcomes),
+        [f"{unit}::{name}" for outcome, name in outcomes if outcome != "ok"],
     )
 
 
 async def run(units: Sequence[str], port: int, console: Console) -> bool:
     """Run the named units, or all of them. Return whether the failures match the known ones."""
-    known: dict[str, Any] = tomllib.loads(KNOWN.read_text())
-    skipped = [name for reason in known["skipped"] for name in reason["tests"]]
+    known: dict[str, Any] = tomllib.loads(EXPECTATIONS.read_text())
+    skipped = [name for group in known["skipped"] for name in group["tests"]]
     source = await asyncio.to_thread(fetch)
-    found: list[str] = []
+    problems: list[str] = []
     console.print(f"{'':22} Redis   here  failed")
     for unit in units or known["passed_by_redis"]:
-        before, expected = time.monotonic(), known["passed_by_redis"][unit]
-        names = [name.partition("::")[2] for name in skipped if name.startswith(f"{unit}::")]
-        async with server(port) as listening:
-            result = await run_unit(source, unit, listening, [] if port else names)
+        start, expected = time.monotonic(), known["passed_by_redis"][unit]
+        unit_skips = [name.partition("::")[2] for name in skipped if name.startswith(f"{unit}::")]
+        async with server(port) as server_port:
+            result = await run_unit(source, unit, server_port, [] if port else unit_skips)
         console.print(
-            f"{unit:22} {expected:5}  {result.passed:5}  {len(result.failed):6} {time.monotonic() - before:5.0f} s"
+            f"{unit:22} {expected:5}  {result.passed:5}  {len(result.failed):6} {time.monotonic() - start:5.0f} s"
         )
         for name in result.failed:
             console.print(f"  {name}")
         if port:
             continue
-        found += surprises(KNOWN, result.failed, {unit})
-        missing = expected - result.passed - len(result.failed) - len(names)
+        problems += unexpected_results(EXPECTATIONS, result.failed, {unit})
+        missing = expected - result.passed - len(result.failed) - len(unit_skips)
         if missing > 0:
-            found.append(f"{missing} tests in {unit} did not run")
-    for line in found:
+            problems.append(f"{missing} tests in {unit} did not run")
+    for line in problems:
         console.print(line)
-    return not found
+    return not problems
 
 
 def main() -> int:
-    known = tomllib.loads(KNOWN.read_text())["passed_by_redis"]
+    known = tomllib.loads(EXPECTATIONS.read_text())["passed_by_redis"]
     parser = argparse.ArgumentParser(prog="python -m tests.campaigns.redis_suites.upstream.tcl", description=__doc__)
     parser.add_argument("units", nargs="*", metavar="UNIT", help=f"any of {', '.join(known)} (default: all)")
     parser.add_argument("--port", type=int, default=0, help="test the server on this port instead, such as real Redis")

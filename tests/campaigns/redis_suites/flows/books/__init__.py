@@ -18,43 +18,47 @@ from redis import Redis
 
 from tests.campaigns.redis_suites.flows import Target, flow
 from tests.campaigns.redis_suites.flows.books.ledger import Client, Refused, Unknown
-from tests.campaigns.redis_suites.flows.books.numbers import Accounts, Guarded, Sales, Visits
-from tests.campaigns.redis_suites.flows.books.queues import Benches, Priorities, Queue, Stream
-from tests.campaigns.redis_suites.flows.books.work import Work
+from tests.campaigns.redis_suites.flows.books.numbers import Accounts, LockedCounter, Sales, Visits
+from tests.campaigns.redis_suites.flows.books.queues import PriorityQueue, Queue, ReliableQueue, Stream
+from tests.campaigns.redis_suites.flows.books.work import Workload
 
-KINDS = (Visits, Sales, Guarded, Accounts, Queue, Benches, Priorities, Stream)
+WORKLOADS = (Visits, Sales, LockedCounter, Accounts, Queue, ReliableQueue, PriorityQueue, Stream)
 # The maximum delay between steps. It leaves CPU time for the cluster on a small machine.
-_PAUSE_S = 0.05
+_DELAY_S = 0.05
 
 
 @flow("books")
 def books(target: Target) -> None:
-    works = [kind() for kind in KINDS]
+    workloads = [workload_class() for workload_class in WORKLOADS]
     redis = Redis(port=target.port, db=target.database, decode_responses=True)
-    for work in works:
-        work.prepare(redis)
-    jobs = [(work, Client(number, target.port, target.database)) for work in works for number in range(work.clients)]
-    turns, is_over = Counter[Client](), Event()
+    for workload in workloads:
+        workload.prepare(redis)
+    jobs = [
+        (workload, Client(number, target.port, target.database))
+        for workload in workloads
+        for number in range(workload.clients)
+    ]
+    steps, stop = Counter[Client](), Event()
 
-    def work_on(work: Work, client: Client) -> None:
-        while not is_over.wait(client.chance.random() * _PAUSE_S):
+    def run_client(workload: Workload, client: Client) -> None:
+        while not stop.wait(client.rng.random() * _DELAY_S):
             with suppress(Refused, Unknown):  # already recorded in the ledger
-                work.turn(client)
-            turns[client] += 1
+                workload.step(client)
+            steps[client] += 1
 
-    with ThreadPoolExecutor(len(jobs)) as threads:
-        working = [threads.submit(work_on, *job) for job in jobs]
+    with ThreadPoolExecutor(len(jobs)) as pool:
+        futures = [pool.submit(run_client, *job) for job in jobs]
         try:
             for _ in target.rounds():  # a round lasts until every client has completed a step
-                before = turns.copy()
-                while any(turns[client] == before[client] for _, client in jobs):
-                    is_over.wait(0.01)
-                    for future in working:
+                before = steps.copy()
+                while any(steps[client] == before[client] for _, client in jobs):
+                    stop.wait(0.01)
+                    for future in futures:
                         if future.done():
                             future.result()
         finally:
-            is_over.set()
-        for future in working:
+            stop.set()
+        for future in futures:
             future.result()
     clients = [client for _, client in jobs]
     errors = sum((client.errors for client in clients), Counter[str]())
@@ -63,14 +67,16 @@ def books(target: Target) -> None:
         f"; {len(clients)} clients, {sum(client.calls for client in clients)} calls, "
         f"longest: {longest_s:.1f} s ({command}), errors: {dict(errors) or 'none'}"
     )
-    wrong = [f"{type(work).__name__}: {text}" for work in works if (text := _wrong(work, redis))]
-    assert not wrong, "\n".join(wrong) + target.note
+    failures = [
+        f"{type(workload).__name__}: {message}" for workload in workloads if (message := _check(workload, redis))
+    ]
+    assert not failures, "\n".join(failures) + target.note
 
 
-def _wrong(work: Work, redis: Any) -> str:
+def _check(workload: Workload, redis: Any) -> str:
     """Return the message of the workload's failed check, or an empty string if it passes."""
     try:
-        work.check(redis)
-    except AssertionError as wrong:
-        return str(wrong)
+        workload.check(redis)
+    except AssertionError as error:
+        return str(error)
     return ""

@@ -29,7 +29,7 @@ class Client:
     def __init__(self, number: int, port: int, database: int) -> None:
         self.redis: Any = Redis(port=port, db=database, decode_responses=True)
         self.name = f"client-{number}"
-        self.chance = Random(number)
+        self.rng = Random(number)
         self.calls = 0
         self.longest: tuple[float, str] = (0.0, "")
         """The duration in seconds and the command name of the slowest call."""
@@ -41,27 +41,27 @@ class Client:
         self._names += 1
         return f"{self.name}:{self._names}"
 
-    def call(self, command: Callable[..., _T], *args: Any, may_wait_s: float = 0.0, **options: Any) -> _T:
+    def call(self, command: Callable[..., _T], *args: Any, block_s: float = 0.0, **options: Any) -> _T:
         """Call a method of `redis`. Raises `Refused`, `Unknown` or `WatchError`.
 
         `block_s` is the timeout of a blocking command, and is subtracted from the measured duration.
         """
         self.calls += 1
-        began = monotonic()
+        start = monotonic()
         try:
             return command(*args, **options)
         except WatchError:  # an ordinary conflict with another client
             raise
         except RedisError as error:
             self.errors[str(error).partition(":")[0]] += 1
-            is_response = isinstance(error, BusyLoadingError | ResponseError)
-            if is_response and "outcome unknown" not in str(error):
+            is_error_reply = isinstance(error, BusyLoadingError | ResponseError)
+            if is_error_reply and "outcome unknown" not in str(error):
                 raise Refused from error
             raise Unknown from error
         finally:
-            self.longest = max(self.longest, (monotonic() - began - may_wait_s, command.__name__))
+            self.longest = max(self.longest, (monotonic() - start - block_s, command.__name__))
 
-    def ask(self, command: Callable[..., _T], *args: Any) -> _T:
+    def call_with_retry(self, command: Callable[..., _T], *args: Any) -> _T:
         """Retry an idempotent command until it succeeds."""
         while True:
             with suppress(Refused, Unknown):
@@ -87,18 +87,18 @@ class Ledger:
             raise
         self.acknowledged[name] = self.unknown.pop(name)
 
-    def check_sum(self, found: int) -> None:
+    def check_sum(self, total: int) -> None:
         """Check that `total` covers the acknowledged writes, plus at most the unknown ones."""
-        least = sum(self.acknowledged.values())
-        most = least + sum(self.unknown.values())
-        assert least <= found <= most, f"expected {least} to {most}, got {found}"
+        low = sum(self.acknowledged.values())
+        high = low + sum(self.unknown.values())
+        assert low <= total <= high, f"expected {low} to {high}, got {total}"
 
-    def check_names(self, found: Iterable[str], may_lack: int = 0) -> None:
+    def check_names(self, names: Iterable[str], missing_max: int = 0) -> None:
         """Check that each acknowledged write appears exactly once, allowing `missing_max` of them to be lost."""
-        counts = Counter(found)
-        twice = [name for name, count in counts.items() if count > 1]
-        assert not twice, f"{len(twice)} duplicated, such as {twice[0]}"
-        made_up = counts.keys() - self.acknowledged.keys() - self.unknown.keys()
-        assert not made_up, f"{len(made_up)} rejected or never written, such as {min(made_up)}"
+        counts = Counter(names)
+        duplicates = [name for name, count in counts.items() if count > 1]
+        assert not duplicates, f"{len(duplicates)} duplicated, such as {duplicates[0]}"
+        unexpected = counts.keys() - self.acknowledged.keys() - self.unknown.keys()
+        assert not unexpected, f"{len(unexpected)} rejected or never written, such as {min(unexpected)}"
         lost = self.acknowledged.keys() - counts.keys()
-        assert len(lost) <= may_lack, f"{len(lost)} lost, such as {min(lost)} (at most {may_lack} allowed)"
+        assert len(lost) <= missing_max, f"{len(lost)} lost, such as {min(lost)} (at most {missing_max} allowed)"

@@ -9,17 +9,17 @@ from typing import Any
 from redis.exceptions import WatchError
 
 from tests.campaigns.redis_suites.flows.books.ledger import Client, Refused, Unknown
-from tests.campaigns.redis_suites.flows.books.work import Work
+from tests.campaigns.redis_suites.flows.books.work import Workload
 
 
-class Visits(Work):
+class Visits(Workload):
     """INCR: no two calls return the same number."""
 
     def __init__(self) -> None:
         super().__init__()
         self._numbers: list[int] = []
 
-    def turn(self, client: Client) -> None:
+    def step(self, client: Client) -> None:
         with self.ledger.write(client.new_name()):
             self._numbers.append(client.call(client.redis.incr, "visits"))
 
@@ -28,78 +28,78 @@ class Visits(Work):
         assert len(set(self._numbers)) == len(self._numbers), "two clients got the same number"
 
 
-class Sales(Work):
+class Sales(Workload):
     """HINCRBY: random amounts are added to the fields of one hash."""
 
-    def turn(self, client: Client) -> None:
-        amount = client.chance.randint(1, 1000)
+    def step(self, client: Client) -> None:
+        amount = client.rng.randint(1, 1000)
         with self.ledger.write(client.new_name(), amount):
-            client.call(client.redis.hincrby, "sales", client.chance.choice("abc"), amount)
+            client.call(client.redis.hincrby, "sales", client.rng.choice("abc"), amount)
 
     def check(self, redis: Any) -> None:
         self.ledger.check_sum(sum(map(int, redis.hvals("sales"))))
 
 
-class Guarded(Work):
+class LockedCounter(Workload):
     """SET NX and a release script: a lock protects a read-modify-write, so two holders would lose an increment."""
 
     _RELEASE = "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) end return 0"
     _EXPIRES_S = 60  # much longer than the lock is ever held
 
-    def turn(self, client: Client) -> None:
-        owner, until = client.new_name(), monotonic() + self._EXPIRES_S
-        while not self._take(client, owner):
-            assert monotonic() < until, "timed out waiting for the lock"
+    def step(self, client: Client) -> None:
+        owner, deadline = client.new_name(), monotonic() + self._EXPIRES_S
+        while not self._acquire(client, owner):
+            assert monotonic() < deadline, "timed out waiting for the lock"
             sleep(0.02)
         try:
             number = int(client.call(client.redis.get, "guarded") or 0)
             with self.ledger.write(owner):
                 client.call(client.redis.set, "guarded", number + 1)
         finally:
-            while self._holds(client, owner):
+            while self._holds_lock(client, owner):
                 with suppress(Refused, Unknown):
                     assert client.call(client.redis.eval, self._RELEASE, 1, "lock", owner) == 1, "the lock was lost"
 
-    def _take(self, client: Client, owner: str) -> bool:
+    def _acquire(self, client: Client, owner: str) -> bool:
         try:
             return bool(client.call(client.redis.set, "lock", owner, nx=True, ex=self._EXPIRES_S))
         except Unknown:
-            return self._holds(client, owner)
+            return self._holds_lock(client, owner)
 
-    def _holds(self, client: Client, owner: str) -> bool:
-        return bool(client.ask(client.redis.get, "lock") == owner)
+    def _holds_lock(self, client: Client, owner: str) -> bool:
+        return bool(client.call_with_retry(client.redis.get, "lock") == owner)
 
     def check(self, redis: Any) -> None:
         assert redis.get("lock") is None, "the lock was never released"
         self.ledger.check_sum(int(redis.get("guarded")))
 
 
-class Accounts(Work):
+class Accounts(Workload):
     """WATCH, MULTI and EXEC: money moves between accounts, and each transaction leaves a receipt."""
 
     _ACCOUNTS = 8
-    _MONEY = 1000
+    _OPENING_BALANCE = 1000
 
     def prepare(self, redis: Any) -> None:
-        redis.mset({f"account:{number}": self._MONEY for number in range(self._ACCOUNTS)})
+        redis.mset({f"account:{number}": self._OPENING_BALANCE for number in range(self._ACCOUNTS)})
 
-    def turn(self, client: Client) -> None:
-        payer, payee = (f"account:{number}" for number in client.chance.sample(range(self._ACCOUNTS), 2))
-        amount, name = client.chance.randint(1, 300), client.new_name()
+    def step(self, client: Client) -> None:
+        payer, payee = (f"account:{number}" for number in client.rng.sample(range(self._ACCOUNTS), 2))
+        amount, name = client.rng.randint(1, 300), client.new_name()
         with self.ledger.write(name), client.redis.pipeline() as pipeline:
-            while not self._move(client, pipeline, payer, payee, amount, name):
+            while not self._transfer(client, pipeline, payer, payee, amount, name):
                 pass
 
-    def _move(self, client: Client, pipeline: Any, payer: str, payee: str, amount: int, name: str) -> bool:
+    def _transfer(self, client: Client, pipeline: Any, payer: str, payee: str, amount: int, name: str) -> bool:
         """Transfer the amount if the payer's balance covers it. Return False on a conflict."""
         try:
             client.call(pipeline.watch, payer)
-            left = int(client.call(pipeline.get, payer)) - amount
+            balance = int(client.call(pipeline.get, payer)) - amount
             pipeline.multi()
-            if left >= 0:
-                pipeline.set(payer, left)
+            if balance >= 0:
+                pipeline.set(payer, balance)
                 pipeline.incrby(payee, amount)
-            pipeline.rpush("receipts", f"{name} {payer} {payee} {amount if left >= 0 else 0}")
+            pipeline.rpush("receipts", f"{name} {payer} {payee} {amount if balance >= 0 else 0}")
             client.call(pipeline.execute)
         except WatchError:
             return False
@@ -108,9 +108,9 @@ class Accounts(Work):
     def check(self, redis: Any) -> None:
         receipts = [receipt.split() for receipt in redis.lrange("receipts", 0, -1)]
         self.ledger.check_names(name for name, *_ in receipts)
-        expected = {f"account:{number}": self._MONEY for number in range(self._ACCOUNTS)}
+        expected = {f"account:{number}": self._OPENING_BALANCE for number in range(self._ACCOUNTS)}
         for _, payer, payee, amount in receipts:
             expected[payer] -= int(amount)
             expected[payee] += int(amount)
-        found = {account: int(redis.get(account)) for account in expected}
-        assert found == expected, f"expected {expected}, got {found}"
+        balances = {account: int(redis.get(account)) for account in expected}
+        assert balances == expected, f"expected {expected}, got {balances}"

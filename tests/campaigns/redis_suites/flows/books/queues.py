@@ -6,12 +6,12 @@ from itertools import chain
 from typing import Any
 
 from tests.campaigns.redis_suites.flows.books.ledger import Client, Unknown
-from tests.campaigns.redis_suites.flows.books.work import Work
+from tests.campaigns.redis_suites.flows.books.work import Workload
 
 _WAIT_S = 1
 
 
-class Queue(Work):
+class Queue(Workload):
     """LPUSH and BRPOP: each pop with an unknown outcome may lose one job."""
 
     def __init__(self) -> None:
@@ -19,7 +19,7 @@ class Queue(Work):
         self.done: list[str] = []
         self._unknown: list[str] = []  # the client's name for each pop with an unknown outcome
 
-    def turn(self, client: Client) -> None:
+    def step(self, client: Client) -> None:
         self.add(client)
         try:
             job = self.take(client)
@@ -30,7 +30,7 @@ class Queue(Work):
             self.done.append(job)
 
     def check(self, redis: Any) -> None:
-        self.ledger.check_names(chain(self.done, self.left(redis)), may_lack=len(self._unknown))
+        self.ledger.check_names(chain(self.done, self.remaining(redis)), missing_max=len(self._unknown))
 
     def add(self, client: Client) -> None:
         job = client.new_name()
@@ -38,48 +38,48 @@ class Queue(Work):
             client.call(client.redis.lpush, "queue", job)
 
     def take(self, client: Client) -> str | None:
-        found = client.call(client.redis.brpop, "queue", timeout=_WAIT_S, may_wait_s=_WAIT_S)
-        return found[1] if found else None
+        reply = client.call(client.redis.brpop, "queue", timeout=_WAIT_S, block_s=_WAIT_S)
+        return reply[1] if reply else None
 
-    def left(self, redis: Any) -> list[str]:
+    def remaining(self, redis: Any) -> list[str]:
         return list(redis.lrange("queue", 0, -1))
 
 
-class Priorities(Queue):
+class PriorityQueue(Queue):
     """ZADD and ZPOPMIN."""
 
     def add(self, client: Client) -> None:
         job = client.new_name()
         with self.ledger.write(job):
-            client.call(client.redis.zadd, "priorities", {job: client.chance.randint(1, 9)})
+            client.call(client.redis.zadd, "priorities", {job: client.rng.randint(1, 9)})
 
     def take(self, client: Client) -> str | None:
-        found = client.call(client.redis.zpopmin, "priorities")
-        return found[0][0] if found else None
+        reply = client.call(client.redis.zpopmin, "priorities")
+        return reply[0][0] if reply else None
 
-    def left(self, redis: Any) -> list[str]:
+    def remaining(self, redis: Any) -> list[str]:
         return list(redis.zrange("priorities", 0, -1))
 
 
-class Benches(Work):
+class ReliableQueue(Workload):
     """RPOPLPUSH: a job moves from the queue to the client's processing list, and then to the finished list.
 
     The job is always in one of the lists, even after an unknown outcome.
     """
 
-    def turn(self, client: Client) -> None:
-        job, bench = client.new_name(), f"bench:{client.name}"
+    def step(self, client: Client) -> None:
+        job, processing = client.new_name(), f"bench:{client.name}"
         with self.ledger.write(job):
             client.call(client.redis.lpush, "orders", job)
-        client.call(client.redis.rpoplpush, "orders", bench)
-        client.call(client.redis.rpoplpush, bench, "finished")
+        client.call(client.redis.rpoplpush, "orders", processing)
+        client.call(client.redis.rpoplpush, processing, "finished")
 
     def check(self, redis: Any) -> None:
         lists = ["orders", "finished", *redis.scan_iter("bench:*")]
         self.ledger.check_names(chain.from_iterable(redis.lrange(name, 0, -1) for name in lists))
 
 
-class Stream(Work):
+class Stream(Workload):
     """XADD, XREADGROUP and XACK: if a delivery's reply is lost, its job is still pending at the end."""
 
     def __init__(self) -> None:
@@ -90,15 +90,15 @@ class Stream(Work):
     def prepare(self, redis: Any) -> None:
         redis.xgroup_create("stream", "workers", mkstream=True)
 
-    def turn(self, client: Client) -> None:
+    def step(self, client: Client) -> None:
         job = client.new_name()
         with self.ledger.write(job):
             client.call(client.redis.xadd, "stream", {"job": job})
         wait_ms = 1000 * _WAIT_S
-        found = client.call(
-            client.redis.xreadgroup, "workers", client.name, {"stream": ">"}, 1, wait_ms, may_wait_s=_WAIT_S
+        reply = client.call(
+            client.redis.xreadgroup, "workers", client.name, {"stream": ">"}, 1, wait_ms, block_s=_WAIT_S
         )
-        for entry, fields in _entries(found):
+        for entry, fields in _entries(reply):
             self._done.append(fields["job"])
             self._may_be_pending.add(fields["job"])
             assert client.call(client.redis.xack, "stream", "workers", entry) == 1, "the job was not pending"
@@ -107,12 +107,14 @@ class Stream(Work):
     def check(self, redis: Any) -> None:
         pending = []
         for consumer in redis.xinfo_consumers("stream", "workers"):
-            found = redis.xreadgroup("workers", consumer["name"], {"stream": "0"})
-            pending += [fields["job"] for _, fields in _entries(found)]
-        left = [fields["job"] for _, fields in _entries(redis.xreadgroup("workers", "auditor", {"stream": ">"}))]
-        self.ledger.check_names([*self._done, *left, *(job for job in pending if job not in self._may_be_pending)])
+            reply = redis.xreadgroup("workers", consumer["name"], {"stream": "0"})
+            pending += [fields["job"] for _, fields in _entries(reply)]
+        undelivered = [fields["job"] for _, fields in _entries(redis.xreadgroup("workers", "auditor", {"stream": ">"}))]
+        self.ledger.check_names(
+            [*self._done, *undelivered, *(job for job in pending if job not in self._may_be_pending)]
+        )
 
 
-def _entries(found: list[Any]) -> list[tuple[str, dict[str, str]]]:
+def _entries(reply: list[Any]) -> list[tuple[str, dict[str, str]]]:
     """Return the entries in the reply to XREADGROUP for one stream."""
-    return found[0][1] if found else []
+    return reply[0][1] if reply else []

@@ -7,7 +7,7 @@ from typing import Any
 from tests.campaigns.redis_suites.flows.books.ledger import Client, Ledger
 
 
-class Work:
+class Workload:
     """One instance is shared by `clients` concurrent clients."""
 
     clients = 4
@@ -18,7 +18,7 @@ class Work:
     def prepare(self, redis: Any) -> None:
         """Write the initial data before the clients start."""
 
-    def turn(self, client: Client) -> None:
+    def step(self, client: Client) -> None:
         """Perform the operation once. May raise `Refused` or `Unknown`."""
         raise NotImplementedError
 

@@ -23,14 +23,14 @@ def _journal() -> int:
     return os.open(os.environ["JOURNAL"], os.O_WRONLY | os.O_APPEND)
 
 
-def note(event: str, about: object = "") -> None:
+def record(event: str, detail: object = "") -> None:
     """Append a line to the journal in a single write, so that lines from different processes do not interleave."""
-    text = str(about).replace("\n", " ")
+    text = str(detail).replace("\n", " ")
     os.write(_journal(), f"{event} {text}\n".encode())
 
 
 def job(number: int) -> int:
-    note("ran", number)
+    record("ran", number)
     return number
 
 
@@ -40,7 +40,7 @@ def produce(add: Callable[[int, int], object]) -> None:
     def send(line: str) -> None:
         number, delay_s = map(int, line.split())
         add(number, delay_s)
-        note("added", number)
+        record("added", number)
 
     with ThreadPoolExecutor(int(os.environ["SENDERS"])) as senders:
         list(senders.map(send, Path(os.environ["JOBS"]).read_text().splitlines()))

@@ -6,7 +6,7 @@ import os
 
 from celery import Celery, signals
 
-from tests.campaigns.redis_suites.load.drivers import job, note, produce
+from tests.campaigns.redis_suites.load.drivers import job, produce, record
 
 
 def main() -> None:
@@ -16,9 +16,9 @@ def main() -> None:
     if os.environ["ROLE"] == "producer":
         produce(lambda number, delay_s: task.apply_async((number,), countdown=delay_s or None))
         return
-    signals.worker_ready.connect(lambda **_: note("ready"), weak=False)
+    signals.worker_ready.connect(lambda **_: record("ready"), weak=False)
     for failure in (signals.task_failure, signals.task_internal_error):
-        failure.connect(lambda exception, **_: note("error", repr(exception)), weak=False)
+        failure.connect(lambda exception, **_: record("error", repr(exception)), weak=False)
     app.worker_main(["--quiet", "worker", "--concurrency", "4", "--hostname", f"worker-{os.getpid()}"])
 
 

@@ -13,7 +13,7 @@ from datetime import timedelta
 from redis import Redis
 from rq import Queue, SimpleWorker
 
-from tests.campaigns.redis_suites.load.drivers import job, note, produce
+from tests.campaigns.redis_suites.load.drivers import job, produce, record
 
 # Several are needed, because a worker runs one job at a time and each job waits for several writes.
 _WORKERS = 4
@@ -25,7 +25,9 @@ def connect() -> Redis:
 
 def work() -> None:
     worker = SimpleWorker(
-        ["default"], connection=connect(), exception_handlers=[lambda _job, _type, error, _: note("error", repr(error))]
+        ["default"],
+        connection=connect(),
+        exception_handlers=[lambda _job, _type, error, _: record("error", repr(error))],
     )
     worker.work(with_scheduler=True, logging_level="WARNING")
 
@@ -43,9 +45,9 @@ def main() -> None:
     for worker in workers:
         worker.start()
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGCHLD})
-    note("ready")
+    record("ready")
     if signal.sigwait({signal.SIGTERM, signal.SIGCHLD}) == signal.SIGCHLD:
-        note("error", "a worker exited early")
+        record("error", "a worker exited early")
     for worker in workers:
         worker.terminate()
     for worker in workers:
