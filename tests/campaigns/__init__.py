@@ -1,4 +1,4 @@
-"""Long runs that search for faults, each in its own folder. `make verify` runs them all.
+"""Long-running tests, one package each. `make verify` runs them all.
 
-`verify/campaigns.py` lists their commands. `runner.py` has what they share: options, seed, violations and the report.
+`verify/campaigns.py` lists their commands. `runner.py` provides option parsing, violations and reports.
 """

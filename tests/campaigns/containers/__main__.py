@@ -1,4 +1,4 @@
-"""The operator's steps. A broken promise ends the campaign with an AssertionError."""
+"""Follows the operator's steps, and raises AssertionError if the deployment does not behave as documented."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ def say(text: str) -> None:
 
 
 def open_shop(terminal: Terminal, create_admin: str, visitors: Visitors, in_users: str, mail: str) -> None:
-    """Create the admin, pay for an order, and check an email. `in_users` prefixes a command for the user service."""
+    """Create the admin, pay for an order and check an email. `users_exec` runs a command in the user service."""
     terminal.run(f"{create_admin.strip()} --password-stdin <<< {PASSWORD}")
     visitors.pay_for_first_order(*blocks_of("The first order"))
     visitors.check_internal_paths_are_hidden()
     visitors.register()
     visitors.request_password_reset()
     terminal.run(f"eventually {in_users} grep -r {visitors.url}/ {mail}")
-    say(f"an order is paid at {visitors.url}, and emails link to that address")
+    say(f"paid for an order at {visitors.url}; emails link to that address")
 
 
 def run_compose(terminal: Terminal) -> None:
@@ -48,7 +48,7 @@ def run_compose(terminal: Terminal) -> None:
     output = terminal.run(start)
     assert not re.search(r"Pulling|pull access denied", output), output
     assert set(terminal.run("docker inspect --format '{{.RestartCount}}' $(dc ps --all --quiet)").split()) == {"0"}
-    say("Compose has started, without a pull or a crash")
+    say("Compose started without pulling an image or crashing")
     visitors = Visitors("localhost", 8443)
     open_shop(terminal, create_admin, visitors, "dc exec users", "/data/mail")
 
@@ -71,7 +71,7 @@ def run_compose(terminal: Terminal) -> None:
 
 def run_kubernetes(terminal: Terminal) -> None:
     def pods(but: str = "") -> dict[str, int]:
-        """Return how often each pod has crashed, by its unique id."""
+        """Return each pod's restart count, keyed by UID."""
         items = json.loads(terminal.run(f"k get pods --selector 'app!={but}' --output json"))["items"]
         return {pod["metadata"]["uid"]: pod["status"]["containerStatuses"][0]["restartCount"] for pod in items}
 
@@ -96,7 +96,7 @@ def run_kubernetes(terminal: Terminal) -> None:
     requests = [pod["spec"]["containers"][0]["resources"]["requests"]["cpu"] for pod in templates]
     cpus = sum(int(one[:-1]) if one.endswith("m") else 1000 * int(one) for one in requests) / 1000
     assert f"{cpus} CPUs" in PAGE.read_text()
-    say(f"Kubernetes runs {len(templates)} pods, which request {cpus} CPUs, without a crash")
+    say(f"Kubernetes started {len(templates)} pods requesting {cpus} CPUs; none crashed")
 
     visitors = Visitors("shop.example", 443)
     terminal.run("in_users() { for pod in $(k get pods -l app=users -o name); do k exec $pod -- $@ && return; done; }")
@@ -111,16 +111,16 @@ def run_kubernetes(terminal: Terminal) -> None:
             roll_out("deployment", name, f"k scale deployment/{name} --replicas 3", 3)
             roll_out("deployment", name, f"k scale deployment/{name} --replicas 2", 2)
             roll_out("deployment", name, f"k rollout restart deployment/{name}", 2)
-            say(f"{name} was scaled and restarted on its own")
+            say(f"scaled and restarted {name} without affecting other pods")
         roll_out("statefulset", "kvstore", *blocks_of("Replace a lost disk"), 3)
         assert "3 of 3" in terminal.run("kvstore health")
         leader = terminal.run("kvstore status --output json | jq -r '.[0].status.leader'")
         roll_out("statefulset", "kvstore", f"k delete pod {leader}", 3)
         roll_out("statefulset", "kvstore", "k rollout restart statefulset/kvstore", 3)
-        say("the store has survived a lost disk, a deleted leader and a rolling restart")
+        say("the store survived a lost disk, a deleted leader and a rolling restart")
     assert not visitors.failures, "\n".join(visitors.failures)
     terminal.run("k exec backup-0 -- kvstore backup --check /data/store")
-    say(f"Kubernetes: {len(visitors.orders)} orders, none lost, and no failed request")
+    say(f"Kubernetes: {len(visitors.orders)} orders, none lost, no failed requests")
 
 
 def main() -> None:

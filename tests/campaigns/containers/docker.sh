@@ -1,5 +1,5 @@
 # Starts Docker on a host, and builds substitutes for the three images that normally come from a registry.
-echo "nameserver 10.0.2.3" > /etc/resolv.conf  # of slirp4netns
+echo "nameserver 10.0.2.3" > /etc/resolv.conf  # slirp4netns's resolver
 mount --mkdir -t tmpfs tmpfs /cache/docker/volumes  # on the shared disk, building images would stall the store
 daemon dockerd --data-root /cache/docker
 eventually docker info

@@ -23,8 +23,8 @@ CACHE: Final = ROOT / "build/containers"
 RUN: Final = CACHE / "run"
 CONTROLLERS: Final = ("cpu", "cpuacct", "cpuset", "memory", "devices", "freezer", "blkio", "pids", "systemd")
 _HERE: Final = Path(__file__).parent
-_COMMAND_S: Final = 1200  # building the image on a busy machine
-_NODES: Final = "12345"  # each reports this machine's cores, and two each are enough for the pods' requests
+_COMMAND_S: Final = 1200  # allows for building the image on a busy machine
+_NODES: Final = "12345"  # at two cores each, five nodes cover the pods' CPU requests
 _PACKAGES: Final = (
     "docker.io,docker-cli,docker-buildx,docker-compose,containerd,runc,containernetworking-plugins,etcd-server,"
     "iptables,nftables,iproute2,conntrack,curl,jq,openssl,ca-certificates,procps,mount,catatonit"
@@ -36,7 +36,7 @@ eventually() { for _ in $(seq 600); do "$@" > /dev/null 2>&1 && return; sleep 0.
 
 
 def prepare() -> None:
-    """Download what the cache lacks, and replace the files of the last run with a copy of this checkout."""
+    """Download anything missing from the cache, and replace the last run's files with a copy of this checkout."""
     CACHE.mkdir(parents=True, exist_ok=True)
     # Debian 12's Docker is too old for compose.yaml, so the hosts run Debian 13.
     for name, command in {
@@ -60,7 +60,7 @@ class Terminal:
         self._process = process
 
     def run(self, commands: str) -> str:
-        """Return the output of commands. Raises AssertionError if one fails, which also ends the shell."""
+        """Run commands and return their output. If one fails, the shell exits and AssertionError is raised."""
         assert self._process.stdin
         assert self._process.stdout
         print(f"{{ {commands}\n}} < /dev/null; printf '\\n\\0\\n'", file=self._process.stdin, flush=True)
@@ -101,30 +101,30 @@ def _join(groups: list[Path]) -> list[str]:
 
 
 def _remove_cgroup(group: Path) -> None:
-    """Remove a cgroup and those below it, as soon as their processes have ended."""
+    """Remove a cgroup and its descendants once their processes have exited."""
     remove = ["find", str(group), "-depth", "-type", "d", "-delete"]
     block_until(lambda: not subprocess.run(remove, capture_output=True).returncode)
 
 
 @contextmanager
 def _host(name: str) -> Iterator[tuple[int, Terminal]]:
-    """Start a host with its own network, mounts, processes and cgroups. Yield its first process and a root shell."""
+    """Start a host with its own network, mounts, processes and cgroups. Yield its init PID and a root shell."""
     (RUN / name).mkdir()
     own = dict(re.findall(r"(\w+):(/.*)", Path("/proc/self/cgroup").read_text()))
-    # The groups are below those of this process, so that its limits still apply.
+    # Nest the groups under this process's own, so that its limits still apply.
     groups = [Path(f"/sys/fs/cgroup/{one}{own[one]}/kvstore-{os.getpid()}-{name}") for one in CONTROLLERS]
     with ExitStack() as stack:
         for group in groups:
             group.mkdir()
             stack.callback(_remove_cgroup, group)
-            for file in (*group.glob("cpuset.cpus"), *group.glob("cpuset.mems")):  # these are empty at first
+            for file in (*group.glob("cpuset.cpus"), *group.glob("cpuset.mems")):  # initially empty
                 file.write_text((group.parent / file.name).read_text())
         namespaces = ["--net", "--mount", "--pid", "--uts", "--ipc", "--cgroup", "--fork", "--kill-child"]
         command = [*_join(groups), "unshare", *namespaces, "bash", _HERE / "host.sh", CACHE, name, *CONTROLLERS]
         process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
         stack.callback(process.kill)
         assert process.stdout
-        assert process.stdout.readline() == b"ready\n", f"the host {name} did not start"
+        assert process.stdout.readline() == b"ready\n", f"host {name} did not start"
         pid = int(subprocess.check_output(["pgrep", "--parent", str(process.pid)]))
         enter = [*_join(groups), "nsenter", "--all", f"--target={pid}"]
         yield pid, stack.enter_context(_terminal(*enter, path="/usr/sbin:/usr/bin", run=Path("/cache/run")))
@@ -132,7 +132,7 @@ def _host(name: str) -> Iterator[tuple[int, Terminal]]:
 
 @contextmanager
 def _network_of(pid: int) -> Iterator[None]:
-    """Move this thread, and the threads and processes that it starts, into the network of a host."""
+    """Move this thread, and any threads and processes that it starts, into a host's network namespace."""
     setns = ctypes.CDLL(None).setns
     with open("/proc/thread-self/ns/net") as outside, open(f"/proc/{pid}/ns/net") as inside:
         assert setns(inside.fileno(), 0) == 0
@@ -144,7 +144,7 @@ def _network_of(pid: int) -> Iterator[None]:
 
 @contextmanager
 def docker() -> Iterator[Terminal]:
-    """Start Docker, and enter its host's network, from which connections can only go out. Yield a shell there."""
+    """Start Docker, enter its host's outbound-only network, and yield a shell on that host."""
     with _host("docker") as (pid, terminal):
         router = ["slirp4netns", "--configure", "--disable-host-loopback", "--exit-fd=0", str(pid), "tap0"]
         with subprocess.Popen(router, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL), _network_of(pid):
@@ -154,8 +154,10 @@ def docker() -> Iterator[Terminal]:
 
 @contextmanager
 def kubernetes() -> Iterator[Terminal]:
-    """Start a cluster whose nodes have the images of `RUN`/images.tar, and enter the network of its control plane.
-    Yield the operator's shell, which has kubectl and the programs of this machine."""
+    """Start a cluster preloaded with `RUN`/images.tar, and enter its control plane's network.
+
+    Yield the operator's shell, which can run kubectl and this machine's programs.
+    """
     functions = (_HERE / "kubernetes.sh").read_text()
     with ExitStack() as stack:
         control_pid, control = stack.enter_context(_host("control"))

@@ -73,7 +73,7 @@ class Visitors:
             time.sleep(0.5)
 
     def pay_for_first_order(self, products_csv: str) -> None:
-        """Follow the page's section "The first order" in a browser."""
+        """Follow the "The first order" section of deploy.md in a browser."""
         expect.set_options(timeout=PATIENCE_S * 1000)
         self.call("pages", "GET", "/readyz")
         options = ["--host-resolver-rules=MAP * 127.0.0.1"]
@@ -122,7 +122,7 @@ class Visitors:
         return self._session[f"{kind}_token"]
 
     def _buy(self) -> None:
-        """Use each service. The order is cancelled, because a customer may have only a few unpaid ones."""
+        """Exercise every service. The order is cancelled, because unpaid orders per customer are limited."""
         self.call("pages", "GET", "/")
         self.call("users", "GET", "/v1/users/me", token=self._token("account"))
         token, order = self._token("access"), {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": _ADDRESS}
@@ -135,7 +135,7 @@ class Visitors:
         done = threading.Event()
 
         def keep_buying() -> None:
-            while not done.wait(1):  # the customer's pace
+            while not done.wait(1):  # think time
                 self._buy()
 
         self._buy()

@@ -1,4 +1,4 @@
-"""Searches for the requests that cost a node most CPU time and memory: `make verify NAME=costs`.
+"""Searches for the requests that cost a node the most CPU time and memory: `make verify NAME=costs`.
 
-`inputs.py` makes requests, `trial.py` measures one of them, and `__main__.py` searches.
+`inputs.py` generates requests, `trial.py` measures one, and `__main__.py` drives the search.
 """

@@ -1,7 +1,7 @@
-"""Search for the requests that cost a node most, and list the worst ten. Exit code 1: one is above a limit.
+"""Search for the most expensive requests and list the worst ten. Exit with code 1 if any exceeds a limit.
 
-First each command and each kind of request gets random inputs. Then the most costly inputs are changed at random, and
-a change that costs more is kept. An input above a limit is measured three times, and the lowest values count.
+Every command and request type first gets a random input. The most expensive inputs are then mutated, keeping mutations
+that cost more. An input that exceeds a limit is measured up to three times, and the lowest values count.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.campaigns.costs import inputs, trial
 from tests.campaigns.costs.trial import Cost
 
 HOLD_MS_MAX = 100
-# Of a whole entry, which may have the work of one and a half requests.
+# Applies to a whole log entry, which may do 1.5 times the work allowed for one request.
 TOTAL_MS_MAX = 4000
 MEMORY_MIB_MAX = 400
 _WORST = 10
@@ -34,11 +34,11 @@ class Found(NamedTuple):
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.campaigns.costs", description=__doc__)
-    parser.add_argument("names", nargs="*", help="commands, or kinds of requests, such as SORT or Txn; default: all")
+    parser.add_argument("names", nargs="*", help="commands or request types, such as SORT or Txn (default: all)")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--minutes", type=float, default=10, help="each name is tried at least once")
-    parser.add_argument("--scale", type=float, default=1, help="the share of the usual sizes, and of the usual work")
-    parser.add_argument("--slack", type=float, default=1, help="allow this many times the time, on a busy machine")
+    parser.add_argument("--minutes", type=float, default=10, help="search duration; every name is tried at least once")
+    parser.add_argument("--scale", type=float, default=1, help="scale factor for data sizes and the work limit")
+    parser.add_argument("--slack", type=float, default=1, help="multiplier for the time limits, for busy machines")
     options = parser.parse_args()
     names = options.names or [*inputs.SYNTAX, inputs.EFFECTS, *inputs.NATIVE, *["Txn", "Range"] * 5]
     limits = (HOLD_MS_MAX * options.slack, TOTAL_MS_MAX * options.slack * options.scale, MEMORY_MIB_MAX)
@@ -57,14 +57,14 @@ def main() -> int:
         if name not in worst or share(cost) > share(worst[name].cost):
             worst[name] = Found(name, genes, cost)
             if share(cost) > 1:
-                print("above a limit:", _line(worst[name], options.scale), flush=True)
+                print("limit exceeded:", _line(worst[name], options.scale), flush=True)
 
     def ranked() -> list[Found]:
         return sorted(worst.values(), key=lambda found: -share(found.cost))
 
     with tempfile.TemporaryDirectory(prefix="kvstore-costs-") as directory:
         store = Path(directory, "state")
-        assert trial.in_child(lambda: trial.fill(store, options.scale)), "the store could not be filled"
+        assert trial.in_child(lambda: trial.fill(store, options.scale)), "could not populate the store"
         for tried in count():
             if tried >= len(names) and time.monotonic() >= until:
                 break
@@ -74,7 +74,7 @@ def main() -> int:
             else:
                 name, genes, _ = chance.choice(ranked()[: 4 * _WORST])
                 attempt(name, [chance.getrandbits(16) if chance.random() < 0.2 else gene for gene in genes])
-    print(f"The worst of {tried} inputs. Limits: {limits[0]:g} ms at once, {limits[1]:g} ms in all, {limits[2]} MiB")
+    print(f"The worst of {tried} inputs. Limits: {limits[0]:g} ms blocking, {limits[1]:g} ms total, {limits[2]} MiB")
     for found in ranked()[:_WORST]:
         print(_line(found, options.scale))
     return int(share(ranked()[0].cost) > 1)
@@ -92,8 +92,8 @@ def _line(found: Found, scale: float) -> str:
             for word in commands[-1][:9]
         ]
         what = f"{len(commands)} x {' '.join(words)} ({len(commands[-1])} words, {len(request.blocks)} blocks)"
-    how = ", narrow key" * given.is_narrow + ", events" * given.events
-    figures = f"{cost.hold_ms:6.0f} ms at once {cost.total_ms:6.0f} ms in all {cost.memory_mib:5.0f} MiB"
+    how = ", restricted key" * given.is_narrow + ", events" * given.events
+    figures = f"{cost.hold_ms:6.0f} ms blocking {cost.total_ms:6.0f} ms total {cost.memory_mib:5.0f} MiB"
     return f"{figures}  {len(given.requests)} x {what}{how} -> {cost.answer}"
 
 

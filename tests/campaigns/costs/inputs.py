@@ -1,7 +1,7 @@
-"""The records that the store has at the start, and hostile requests for them.
+"""The store's initial records, and adversarial requests against them.
 
-A request is made from a name and a list of `genes`: numbers, of which each decides one choice. So the search can change
-one choice of a costly request, and keep the others.
+A request is generated from a name and a list of `genes`: numbers that each decide one choice. This lets the search
+mutate one choice of an expensive request and keep the rest.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ LEASE = 7
 EFFECTS = model.EFFECTS.decode()
 _MEGA = 1_000_000
 
-# How to call each command. A word in capitals stands for itself, and `a|b` is one of both. `( … )` is repeated, and `#`
-# is how often. The small words are in `_WORDS`: keys of a type, and other arguments.
+# The syntax of each command. Upper-case words are literals, `a|b` is a choice, `( … )` is repeated, and `#` is the
+# repeat count. Lower-case words are placeholders for the keys and arguments in `_WORDS`.
 _SYNTAX = """
 APPEND string value; BITCOUNT string 0 -1 BIT; BITFIELD string ( INCRBY i63 number 1 ); BITFIELD_RO string ( GET u8 0 )
 BITOP AND|XOR new ( string ); BITPOS string 0|1; GETBIT string number; SETBIT string number 1; LCS string string IDX|LEN
@@ -88,7 +88,7 @@ for _line in re.split(r"[;\n]", _SYNTAX.strip()):
     SYNTAX.setdefault(_line.split()[0], []).append(_line.split())
 
 _TABLES = ("hash", "list", "set", "zset", "stream")
-# `%d` becomes a number that counts up. A key that ends with `new` is filled by the same block, so it is in memory.
+# `%d` is replaced by a counter. A key ending in `new` is populated by the same block, so it is still in memory.
 _WORDS: dict[str, list[bytes]] = {
     **{kind: [kind.encode() + size for size in (b"large", b"large", b"small", b"fat", b"new")] for kind in _TABLES},
     "string": [b"mega", b"digits", b"letters", b"k%d"],
@@ -100,14 +100,14 @@ _WORDS: dict[str, list[bytes]] = {
     "score": [b"1", b"%d.5", b"0." + b"1" * 100_000],
     "pattern": [b"*", b"*%d*", b"*m" * 30 + b"x", b"*" + b"?" * 700 + b"x*", b"[a-b]*" * 1000, b"*a" * 40_000],
     "getter": [b"#", b"k*", b"*", b"hashsmall*->0", b"*" + b"g" * 500_000],
-    "digest": [sha256().digest()],  # of no names, so that the next check runs too
+    "digest": [sha256().digest()],  # the digest of an empty listing, so that the next check runs too
     "id": [b"1-1", b"%d-1"],
 }
 _WORDS["any"] = [key for kind in (*_TABLES, "string") for key in _WORDS[kind]] + [b"k%d"] * 8
 
 
 class Input(NamedTuple):
-    """`requests` are sent together. `is_narrow`: by a key that is not an admin. `events`: keyspace events are on."""
+    """A batch of requests. `is_restricted` sends it without admin access, and `events` enables keyspace events."""
 
     requests: list[Any]
     is_narrow: bool
@@ -131,7 +131,7 @@ class _Choices:
 
 
 def make(name: str, genes: Sequence[int], scale: float) -> Input:
-    """Return the input for a command or a kind of request. `scale` is the share of the usual sizes."""
+    """Generate the input for a command or request type, with sizes multiplied by `scale`."""
     choose = _Choices(genes, scale)
     is_narrow, events, copies = choose.of(False, True), choose.of(False, False, True), choose.of(1, 1, _MEGA)
     request = _commands(name, choose) if name in SYNTAX else {**NATIVE, EFFECTS: _effects}[name](choose)
@@ -179,7 +179,7 @@ def _effects(choose: _Choices) -> RunCommands:
     count = choose.of(1, 32, 70, effects.RECORDS_MAX - 1, effects.RECORDS_MAX - 1)
     count = min(count, effects.PACKED_BYTES_MAX // (2 * len(key) + len(value or b"") + 16))
     reads, writes = choose.of((True, False), (False, True), (True, True))
-    cycle = choose.of(int(200 * choose.scale), _MEGA)  # the keys come again after this many
+    cycle = choose.of(int(200 * choose.scale), _MEGA)  # keys repeat with this period
     blocks: list[Block] = []
     room = int(model.REQUEST_BYTES_MAX * choose.scale) - 1000
     for start in range(0, count * choose.of(1, model.BLOCKS_MAX, model.BLOCKS_MAX), count):
@@ -258,7 +258,7 @@ def _append(choose: _Choices) -> Callable[[], model.Append]:
 
 def _txn(choose: _Choices) -> Txn:
     count, depth = choose.of(1, 16, 300, 500, 1000, 300_000), choose.of(0, 0, 7)
-    if count > 1000:  # refused, but it must be decoded first
+    if count > 1000:  # rejected, but only after decoding
         return Txn(success=(choose.of(Txn(), Range(b"a")),) * int(count * choose.scale))
     parts = [choose.of(_range, _put, _delete, _add, _append)(choose) for _ in range(2)]
     start, end = _span(choose)
@@ -314,11 +314,11 @@ NATIVE: dict[str, Callable[[_Choices], Any]] = {
 }
 
 
-# --- the records at the start -----------------------------------------------------------------------------------------
+# --- initial records --------------------------------------------------------------------------------------------------
 
 
 def first_entries(scale: float) -> Iterator[list[Any]]:
-    """Yield the requests of the entries that fill the store."""
+    """Yield the requests that populate the store, one list per log entry."""
 
     def puts(prefix: bytes, count: int, value: bytes = b"1", lease: int = 0) -> Iterator[list[Any]]:
         step = max(1, min(1000, _MEGA // len(value)))

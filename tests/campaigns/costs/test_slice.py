@@ -1,4 +1,4 @@
-"""A short run of the search, with smaller requests. The time has much slack, because the machine may be busy."""
+"""A short run of the search, with smaller requests and generous time limits in case the machine is busy."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.imports import ROOT
 
 def test_every_command_and_every_kind_of_request_has_inputs() -> None:
     assert set(inputs.SYNTAX) == {name.decode() for name in (*COMMANDS, LISTED)}
-    kinds = {*get_args(model.Mutation), *get_args(model.Read)} - {model.Report}  # it has no input, and reads no records
+    kinds = {*get_args(model.Mutation), *get_args(model.Read)} - {model.Report}  # takes no input and reads no records
     assert set(inputs.NATIVE) == {kind.__name__ for kind in kinds}
 
 

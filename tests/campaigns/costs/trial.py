@@ -1,7 +1,7 @@
-"""Measures one input, in a process of its own, on a copy of a real store.
+"""Measures one input in a child process, against a copy of a real store.
 
-The input takes the way that it takes in a node: it is decoded and checked, and then runs in slices. If it changes
-nothing, it also runs as a read.
+The input follows the same path as in a node: it is decoded, validated and run in slices. A read-only input also runs
+through the read path.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ from kvstore.state.storage.storage import RocksStorage
 from kvstore.state.txn import encode_error
 from tests.campaigns.costs import inputs
 
-# A trial that has taken this much CPU time is ended. It is far above every limit.
+# A trial is killed after this much CPU time, which is far above every limit.
 _GIVE_UP_S = 20
 _NOW_MS = 1_000_000
 
 
 class Cost(NamedTuple):
-    """`hold_ms` is the longest CPU time without a pause. `answer` is the beginning of the first result."""
+    """`blocking_ms` is the longest CPU time without yielding. `response` is the start of the first result."""
 
     hold_ms: float
     total_ms: float
@@ -49,7 +49,7 @@ class Cost(NamedTuple):
 
 
 def in_child(job: Callable[[], Any]) -> Any:
-    """Return the result of a job that runs in a new process, or None if the process has died."""
+    """Run a job in a forked process and return its result, or None if it crashed."""
     reading, writing = os.pipe()
     child = os.fork()
     if not child:
@@ -67,7 +67,7 @@ def in_child(job: Callable[[], Any]) -> Any:
 
 
 def fill(path: Path, scale: float) -> bool:
-    """Make the store that all trials begin with. Clients without a key may use everything but the leased records."""
+    """Create the store that every trial starts from. Anonymous clients can access all but some leased records."""
     machine = open_machine(RocksStorage, str(path))
     prefixes = (b"redis/", b"small/", b"fat/", b"hot/", b"gone/", b"leased/1", *[b"%d" % n for n in range(10)])
     narrow = [model.SetAccess(name, True, prefixes, prefixes) for name in (model.ANYBODY, "narrow")]
@@ -79,15 +79,15 @@ def fill(path: Path, scale: float) -> bool:
 
 
 def measure(store: Path, name: str, genes: list[int], scale: float) -> Cost:
-    """Return what an input costs. `scale` also makes the limit on work smaller."""
+    """Return the cost of an input. `scale` also applies to the work limit."""
     with tempfile.TemporaryDirectory(dir=store.parent) as directory:
         path = shutil.copytree(store, f"{directory}/state", copy_function=_link_or_copy)
         found = in_child(lambda: _measure(path, inputs.make(name, genes, scale), scale))
-    return Cost(*found) if found else Cost(1000 * _GIVE_UP_S, 1000 * _GIVE_UP_S, 0, "the process has died")
+    return Cost(*found) if found else Cost(1000 * _GIVE_UP_S, 1000 * _GIVE_UP_S, 0, "the process crashed")
 
 
 def _link_or_copy(source: str, target: str) -> None:
-    (os.link if source.endswith(".sst") else shutil.copy)(source, target)  # RocksDB never changes such a file
+    (os.link if source.endswith(".sst") else shutil.copy)(source, target)  # SST files are immutable
 
 
 def _applying(machine: Machine, requests: list[Any], actor: int, now_ms: int = _NOW_MS) -> Callable[[], list[bytes]]:
@@ -97,7 +97,7 @@ def _applying(machine: Machine, requests: list[Any], actor: int, now_ms: int = _
 
 
 def _uploaded(machine: Machine, requests: list[Any], actor: int) -> list[Any]:
-    """Return the requests. If they have a block that is too large, upload it as a gateway does, and run that."""
+    """Upload an oversized block as a gateway would, and return the request that runs it, or else `requests`."""
     request = requests[0]
     if not isinstance(request, model.RunCommands) or len(request.blocks) != 1:
         return requests
@@ -105,7 +105,7 @@ def _uploaded(machine: Machine, requests: list[Any], actor: int) -> list[Any]:
     if len(block.commands) <= model.COMMANDS_MAX and len(codec.encode_request(request)) <= model.REQUEST_BYTES_MAX:
         return requests
     last: tuple[bytes, ...] = (registry.UPLOADED, b"a", b"")
-    with suppress(RequestRefused):  # then the node finds no upload
+    with suppress(RequestRefused):  # the request then fails, because the upload is missing
         for last in uploads.build_commands(block, b"a"):
             if last[0] == registry.UPLOAD:
                 _applying(machine, [model.RunCommands(inputs.ROOT, (model.Block(0, 2, (last,)),))], actor)()
@@ -128,7 +128,7 @@ def _measure(path: str, given: inputs.Input, scale: float) -> Cost:
     if isinstance(request, model.Mutation):
         applying = _applying(machine, given.requests, actor, _NOW_MS + 2000)
         jobs.append((codec.decode_mutation, limits.check_mutation, applying))
-    gc.freeze()  # a node does not have the objects of the search
+    gc.freeze()  # exclude the search's own objects, which a node would not have
     before_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     hold_s = total_s = 0.0
     response = b""

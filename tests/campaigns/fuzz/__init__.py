@@ -1,4 +1,4 @@
-"""Fuzzes both services with requests made from their own OpenAPI documents.
+"""Fuzzes both services with requests generated from their OpenAPI documents.
 
-`python -m tests.campaigns.fuzz` runs it for minutes, and `make test` for a short time.
+`python -m tests.campaigns.fuzz` runs the full campaign, and `make test` runs a short version.
 """

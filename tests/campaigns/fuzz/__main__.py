@@ -1,8 +1,6 @@
-"""`python -m tests.campaigns.fuzz`: fuzzes both services with requests made from their OpenAPI documents.
+"""Fuzz both services with requests generated from their OpenAPI documents, like `make verify NAME=fuzz SIZE=10`.
 
-The same as `make verify NAME=fuzz SIZE=10`.
-
-Exit codes: 0: no failure; 1: some failures, with a curl line for each in the report; 2: wrong usage.
+Exits with 0 on success, 1 on failures and 2 on a usage error. The reports contain a curl command for each failure.
 """
 
 from __future__ import annotations
@@ -25,15 +23,18 @@ from tests.support.environment import working_directory
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.campaigns.fuzz", description=__doc__)
     parser.add_argument(
-        "--minutes", type=float, default=10.0, help="total duration for all users (default: 10; 0: one round)"
+        "--minutes",
+        type=float,
+        default=10.0,
+        help="total duration across all callers, or 0 for one round (default: 10)",
     )
-    parser.add_argument("--seed", type=int, default=1, help="decides which requests are made (default: 1)")
+    parser.add_argument("--seed", type=int, default=1, help="random seed (default: 1)")
     parser.add_argument(
-        "--examples", type=int, default=50, help="requests for each operation, phase and round (default: 50)"
+        "--examples", type=int, default=50, help="requests per operation, phase and round (default: 50)"
     )
     parser.add_argument("--service", choices=SERVICES, help="fuzz only this service")
-    parser.add_argument("--who", choices=WHO, help="only as this kind of caller")
-    parser.add_argument("--out", type=Path, default=Path("build/fuzz"), help="directory of the reports")
+    parser.add_argument("--who", choices=WHO, help="fuzz only as this caller")
+    parser.add_argument("--out", type=Path, default=Path("build/fuzz"), help="directory for the reports")
     arguments = parser.parse_args()
     arguments.out = arguments.out.resolve()
     with contextlib.chdir(working_directory()):
@@ -47,7 +48,7 @@ async def run(arguments: argparse.Namespace) -> int:
     shutil.rmtree(out, ignore_errors=True)
     out.mkdir(parents=True)
     seconds = int(arguments.minutes * 60 / max(1, len(set(callers) - set(SCOPES))))  # a scope gets one round
-    logging.basicConfig(filename=out / "aiohttp.log")  # requests that are not valid HTTP are logged each time
+    logging.basicConfig(filename=out / "aiohttp.log")  # aiohttp logs every malformed HTTP request
     effort = Effort(arguments.seed, arguments.examples, ALL_PHASES, seconds, time_limit_s=600.0)
 
     def done(outcome: Outcome) -> None:
@@ -60,7 +61,7 @@ async def run(arguments: argparse.Namespace) -> int:
             answered = await shop.answered(service)
             print(f"{service}: {answered.total()} requests", flush=True)
             never_asked, never_good = await endpoints_by_luck(shop, service)
-            for what, endpoints in (("asked", never_asked), ("answered with success", never_good)):
+            for what, endpoints in (("requested", never_asked), ("succeeded", never_good)):
                 if endpoints:
                     print(f"  never {what}: {', '.join(endpoints)}")
         report = await shop.audited()
@@ -68,7 +69,7 @@ async def run(arguments: argparse.Namespace) -> int:
     shutil.rmtree(out / "store")
     failed = [] if report.is_clean else ["the audit"]
     failed += [f"{one.service} as {one.who}" for one in outcomes if not one.is_good]
-    print(f"failures: {', '.join(failed)}; the reports are in {out}" if failed else "no failure")
+    print(f"failures: {', '.join(failed)}; the reports are in {out}" if failed else "no failures")
     return 1 if failed else 0
 
 

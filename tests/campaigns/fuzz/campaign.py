@@ -22,7 +22,7 @@ ALL_PHASES: Final = (
     | {"nobody": "coverage,fuzzing"}
     | dict.fromkeys(SCOPES, "examples,coverage,fuzzing")
 )
-# It makes very many objects, and needs much less time if Python seldom looks for garbage.
+# schemathesis allocates heavily, and runs much faster with infrequent garbage collection.
 _SCHEMATHESIS: Final = """
 import gc, sys
 gc.set_threshold(200_000, 50, 100)
@@ -33,9 +33,13 @@ sys.exit(schemathesis())
 
 @dataclass(frozen=True, slots=True)
 class Effort:
-    """The size of a run: `examples` for each operation. With `seconds`, the run goes on with other examples until the
-    time is over. `phases` are those of schemathesis, for each caller. With `covered`, the phase `coverage` tries the
-    limits of only this operation, such as `POST /v1/orders`."""
+    """The size of a run.
+
+    - `examples`: the number of examples per operation.
+    - `phases`: the schemathesis phases for each caller.
+    - `seconds`: if set, keep generating examples for this long.
+    - `coverage_operation`: if set, restrict the `coverage` phase to this operation, such as `POST /v1/orders`.
+    """
 
     seed: int
     examples: int
@@ -58,8 +62,7 @@ class Outcome:
 
 
 async def fuzz(shop: FuzzedShop, service: str, who: str, effort: Effort) -> Outcome:
-    """Fuzz one service as one kind of caller. `report` is the output of schemathesis: for each failure a curl line with
-    the request, and the response."""
+    """Fuzz one service as one caller. The report contains a curl command and the response for each failure."""
     config = shop.path / f"{service}-{who}.toml"
     others = f'[[operations]]\nexclude-name = "{effort.covered}"\nphases.coverage.enabled = false\n'
     settings = (_HERE / "schemathesis.toml").read_text() + _dictionaries(shop.known[service])
@@ -74,7 +77,7 @@ async def fuzz(shop: FuzzedShop, service: str, who: str, effort: Effort) -> Outc
     ]  # fmt: skip
     for name, value in shop.headers(who, service).items():
         command += ["--header", f"{name}: {value}"]
-    if who in SCOPES:  # all other operations refuse the key before they read the request: `test_api_keys.py` tries each
+    if who in SCOPES:  # other operations reject the key before parsing the request (see `test_api_keys.py`)
         for methods in (await shop.document(service))["paths"].values():
             for operation in methods.values():
                 if {"apiKey": [who]} in operation["security"]:
@@ -101,11 +104,11 @@ async def fuzz(shop: FuzzedShop, service: str, who: str, effort: Effort) -> Outc
 
 
 def _dictionaries(known: dict[str, list[int | str]]) -> str:
-    """Return configuration that often uses existing values for the parameters of the path."""
+    """Return configuration that biases path parameters towards existing values."""
     lines: list[str] = []
     for name, values in known.items():
         lines += [f"[dictionaries.{name}]", f"values = {json.dumps(values)}"]
-    # A random If-Match ends nearly every command with 412, before its rules run.
+    # A random If-Match would fail nearly every command with 412 before its rules run.
     lines += ["[dictionaries.any_version]", 'values = ["*"]', "[parameters]"]
     lines.append(f'"header.If-Match" = {{ dictionary = "any_version", probability = {_KNOWN_SHARE} }}')
     lines += [f'"path.{name}" = {{ dictionary = "{name}", probability = {_KNOWN_SHARE} }}' for name in known]
@@ -119,7 +122,7 @@ async def fuzz_all(
     effort: Effort,
     done: Callable[[Outcome], None],
 ) -> list[Outcome]:
-    """Fuzz the services at the same time, each as one kind of caller after the other."""
+    """Fuzz the services concurrently, running the callers in sequence for each."""
 
     async def as_each(service: str) -> list[Outcome]:
         outcomes: list[Outcome] = []
@@ -136,7 +139,7 @@ async def fuzz_all(
 
 
 async def endpoints_by_luck(shop: FuzzedShop, service: str) -> tuple[list[str], list[str]]:
-    """Return the documented endpoints that were never asked, and those that never answered with success."""
+    """Return the documented endpoints that were never requested, and those that never succeeded."""
     document, answered = await shop.document(service), await shop.answered(service)
     asked = {(method, path) for method, path, _ in answered}
     did = {(method, path) for method, path, status in answered if status < 400}

@@ -1,4 +1,4 @@
-"""Checks that schemathesis does not have. It loads this module because of SCHEMATHESIS_HOOKS."""
+"""Custom schemathesis checks, loaded through SCHEMATHESIS_HOOKS."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from yarl import URL
 
 from services.shared.api.etags import IF_MATCH_PATTERN
 
-# Error codes that say that the request does not have the documented form.
+# Error codes meaning that a request does not match its schema.
 _OF_FORM = frozenset(
     {
         "malformed_json",
@@ -28,19 +28,19 @@ _OF_FORM = frozenset(
 )
 
 
-# Rules that no schema can express: parameters that exclude each other, a product that is in two lines, which phone
-# numbers exist in a country, which addresses are internal, and which types of events a service has.
+# Rules that no schema can express: mutually exclusive parameters, duplicate products, national phone and postal code
+# formats, internal URLs, and a service's event types.
 _NOT_OF_SCHEMAS = frozenset(
     {"not_combinable", "duplicate", "invalid_phone", "invalid_postal_code", "url_refused", "unknown_type"}
 )
-# The same for the cursors that a list has given out, the pictures and categories that exist, and lengths in bytes.
+# Likewise for pagination cursors, references to pictures and categories, and lengths in bytes.
 _NOT_OF_SCHEMAS |= {"invalid_cursor", "not_found", "too_many_bytes"}
-# The same for rows of the price tables, and fields of a coupon or a manufacturer, that contradict each other.
+# Likewise for conflicts between price table rows, or between the fields of a coupon or manufacturer.
 _NOT_OF_SCHEMAS |= {
     "needs_home", "needs_home_tax", "taxed_export", "rate_twice", "percent_or_amount", "needs_currency",
     "ends_too_early", "invalid_moment", "days_reversed", "pickup_abroad", "needs_responsible_person",
 }  # fmt: skip
-# Only staff have to send If-Match here. The document says so in words, because no schema knows who asks.
+# Only staff must send If-Match here. A schema cannot depend on the caller, so the document says so in prose.
 _NEEDS_MATCH_FROM_STAFF = "POST /v1/orders/{id}/cancel"
 _IF_MATCH = re.compile(IF_MATCH_PATTERN)
 
@@ -60,7 +60,7 @@ def what_the_document_allows_is_not_malformed(
         return None
     if problem["code"] == "precondition_required" and case.operation.label == _NEEDS_MATCH_FROM_STAFF:
         return None
-    assert problem["code"] not in _OF_FORM, f"allowed by the document, but refused: {problem['detail']}"
+    assert problem["code"] not in _OF_FORM, f"a schema-valid request was rejected: {problem['detail']}"
     return None
 
 
@@ -68,7 +68,7 @@ def what_the_document_allows_is_not_malformed(
 def problems_tell_what_they_are(
     ctx: schemathesis.CheckContext, response: schemathesis.Response, case: schemathesis.Case[Any]
 ) -> bool | None:
-    # a repeated response, with the words of that time
+    # A replayed response contains the original request's details.
     if response.status_code < 400 or "idempotent-replayed" in response.headers:
         return None
     problem = json.loads(response.content)
@@ -84,8 +84,10 @@ def problems_tell_what_they_are(
 def filter_failure(
     context: schemathesis.HookContext, failure: Failure, case: schemathesis.Case[Any], response: schemathesis.Response
 ) -> bool:
-    """Drop a complaint that an invalid query parameter was accepted if it was valid as sent. In a URL, an empty list
-    disappears, and a number becomes a string."""
+    """Discard an "invalid query parameter accepted" failure if the parameter was valid as sent.
+
+    URL encoding drops empty lists and turns numbers into strings.
+    """
     named = re.search(r"Invalid component: parameter `(\w+)` in query - ", failure.message)
     if not isinstance(failure, AcceptedNegativeData) or named is None:
         return True
@@ -99,8 +101,7 @@ def filter_failure(
 
 
 def _has_whole_floats(value: Any) -> bool:
-    """Return whether there is a number like 1.0. For JSON Schema it is an integer, but not for us, nor for anybody who
-    counts money. No schema can express that."""
+    """Return whether the value contains a float such as 1.0, which is an integer to JSON Schema but not to the API."""
     if isinstance(value, dict):
         return any(_has_whole_floats(one) for one in value.values())
     if isinstance(value, list):

@@ -1,5 +1,4 @@
-"""The system that is fuzzed: both services as in production, with the sandbox provider and a worker, on one embedded
-store with some of everything in it."""
+"""The system under test: both services, the sandbox provider and a worker, on an embedded store with sample data."""
 
 from __future__ import annotations
 
@@ -49,7 +48,7 @@ from tests.support.stores import embedded_store
 SERVICES: Final = ("users", "orders")
 SCOPES: Final = tuple(scope.value for scope in Scope)  # each stands for an API key with only this scope
 WHO: Final = ("nobody", *SCOPES, *(role.value for role in Role))
-# The values of the document's examples, so that some requests made from these find something.
+# These match the OpenAPI examples, so that requests generated from them hit existing records.
 _EMAIL: Final = "ada@example.com"
 _PASSWORD: Final = "correct horse battery staple"
 _SKUS: Final = ("mug-blue", "0", "A")
@@ -58,8 +57,7 @@ _COUNTED: Final = re.compile(r'http_request_seconds_count\{method="(.+)",path="(
 
 
 class FuzzedShop:
-    """`async with FuzzedShop(path, for_s=60) as shop` gives `shop.url("orders")` and `shop.headers("staff")`. `known`:
-    for each service, parameter values of paths that exist."""
+    """An async context manager that runs the shop. `known` holds each service's existing path parameter values."""
 
     def __init__(self, path: Path, for_s: float) -> None:
         self.path = path
@@ -77,7 +75,7 @@ class FuzzedShop:
             stack.enter_context(patch.object(access_tokens, "RECENT_SIGN_IN_S", int(self._for_s)))
             store = await stack.enter_async_context(embedded_store(self.path / "store"))
             await stack.enter_async_context(with_programs(store))
-            # The provider must know the address before the service starts. So this socket keeps the port.
+            # Reserve the port now, because the provider needs the webhook URL before the service starts.
             listener = stack.enter_context(get_unused_port_socket("127.0.0.1"))
             webhooks = f"http://127.0.0.1:{listener.getsockname()[1]}/v1/webhooks/sandbox"
             psp = TestServer(await stack.enter_async_context(sandbox(psp_options(self.path, webhook_url=webhooks))))
@@ -127,15 +125,15 @@ class FuzzedShop:
             return document
 
     async def answered(self, service: str) -> Counter[tuple[str, str, int]]:
-        """How often each endpoint answered with each status: (method, path, status)."""
+        """Return the number of responses for each (method, path, status)."""
         found = _COUNTED.findall(self._apps[service][METRICS].text().decode())
         return Counter({(method, path, int(status)): int(count) for method, path, status, count in found})
 
     async def audited(self) -> Report:
-        """Return the auditor's report about the store and the provider's books."""
+        """Audit the store against the provider's records."""
         return await audit(self._store, self._provider)
 
-    # --- the data before fuzzing begins -------------------------------------------------------------------------------
+    # --- setup --------------------------------------------------------------------------------------------------------
 
     async def _serve(self, stack: AsyncExitStack, name: str, app: web.Application, listener: socket.socket) -> None:
         runner = ServiceRunner(app)
@@ -146,12 +144,14 @@ class FuzzedShop:
         self._urls[name], self._apps[name] = f"http://{host}:{bound}", app
 
     async def _open_accounts(self, store: kvstore.Client) -> None:
-        """Open an account for each role. Their tokens name no session, so fuzzing cannot end them, and they
-        last until the end. Requests of staff need the record of a session, so there is one without a name."""
+        """Create an account and tokens for each role.
+
+        The tokens carry no session id, so the fuzzer cannot revoke them. Staff requests require a session record, so
+        one is stored under the empty id.
+        """
         key = await SigningKeys(store).current()
         for role in Role:
-            # Staff have the password of the examples. So requests that ask for the password again also
-            # succeed, even erasure.
+            # Staff use the example password, so that requests that re-authenticate succeed too, including erasure.
             password = _PASSWORD if role is Role.STAFF else f"the {role}'s own"
             user = await create_staff(store, f"{role}@example.com", password, "Ada", 36, role, replace=False)
             self._tokens[role.value, "users"] = key.sign(user.id, role, audience=Audience.USERS)
@@ -162,8 +162,7 @@ class FuzzedShop:
         await create_staff(store, _EMAIL, _PASSWORD, "Ada", 36, Role.CUSTOMER, replace=False)
 
     async def _fill(self) -> None:
-        """Create products in stock, a picture, carts, and orders of the customer, some in each state that
-        fuzzing would seldom reach."""
+        """Create API keys, stocked products, a picture, carts, and orders in states that fuzzing rarely reaches."""
         async with aiohttp.ClientSession(self.url("orders")) as session:
             for scope in SCOPES:
                 key = await self._post(session, "admin", "/v1/api-keys", name=scope, scopes=[scope])
@@ -192,8 +191,7 @@ class FuzzedShop:
         }
 
     async def _order(self, session: aiohttp.ClientSession, state: int) -> int:
-        """Bring an order into a state: placed (0), paid (1), shipped, delivered, return
-        requested, return approved (5)."""
+        """Create an order in `state`: 0 placed, 1 paid, 2 shipped, 3 delivered, 4 return requested or 5 approved."""
         lines = [{"sku": "mug-blue", "quantity": 5}]
         placed = await self._post(session, "customer", "/v1/orders", lines=lines, ship_to=_ADDRESS)
         order = f"/v1/orders/{placed['id']}"
@@ -204,7 +202,7 @@ class FuzzedShop:
                 async with session.get(order, headers=self.headers("customer")) as response:
                     return bool((await response.json())["payment_status"] == "paid")
 
-            await until(is_paid, PATIENCE_S, f"{order} is paid", poll_s=0.01)
+            await until(is_paid, PATIENCE_S, f"{order} to be paid", poll_s=0.01)
         if state >= 2:
             await self._post(session, "staff", f"{order}/shipments", lines=lines, carrier="Post", tracking="1")
         if state >= 3:

@@ -1,4 +1,4 @@
-"""The fuzzer's filter drops only complaints about parameters that were valid as sent."""
+"""Tests of the fuzzer's failure filter."""
 
 from __future__ import annotations
 

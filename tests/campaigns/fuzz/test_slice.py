@@ -1,4 +1,4 @@
-"""A short version of `make verify NAME=fuzz`: each service, with a fixed seed."""
+"""A short run of `make verify NAME=fuzz` with a fixed seed."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ pytestmark = pytest.mark.slow
 
 _PHASES = {"admin": "examples,coverage,fuzzing"}  # an admin reaches every operation
 _CALLERS = tuple(_PHASES)
-_FOR_S = 3600  # longer than any test may take, so a slow machine meets no other limit
-# The limits of all operations take thousands of requests. `make verify` tries them.
+_FOR_S = 3600  # longer than the per-test time limit, so that it never expires first
+# Boundary values for every operation take thousands of requests, so that is left to `make verify`.
 _COVERED = "POST /v1/orders"
 _EFFORT = Effort(seed=1, examples=1, phases=_PHASES, time_limit_s=_FOR_S, covered=_COVERED)
 
@@ -29,4 +29,4 @@ async def test_no_response_breaks_the_document(tmp_path: Path) -> None:
             assert not never_asked
         report = await shop.audited()
         assert report.is_clean, report.violations
-        assert report.checked["orders"] > 12  # the prepared orders, and some that fuzzing has placed
+        assert report.checked["orders"] > 12  # the 12 sample orders, plus some placed by the fuzzer

@@ -1,10 +1,9 @@
-"""Four hardships of an ordinary machine, while one program takes orders: `make verify NAME=hardships`.
+"""Four common operational failures, injected while a client takes orders: `make verify NAME=hardships`.
 
-- The nodes may open 256 files each, and 1,000 idle connections arrive at every node.
-- The disk of all nodes is full for a minute.
-- All nodes come back at other addresses.
+- Each node is limited to 256 file descriptors and receives 1,000 idle connections.
+- Every node's disk is full for a minute.
+- All nodes restart at new addresses.
 - The cluster is restored from a backup.
 
-Nobody touches the program: it must recover by itself. `program.py` is that program, and
-`hardships.py` causes the hardships.
+The client (`program.py`) must recover without intervention. `hardships.py` injects the failures.
 """

@@ -1,4 +1,4 @@
-"""`python -m tests.campaigns.hardships`, which `make verify NAME=hardships` runs."""
+"""The entry point of `make verify NAME=hardships`."""
 
 import sys
 

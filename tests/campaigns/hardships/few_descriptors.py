@@ -1,4 +1,4 @@
-"""The `kvstore` command in a shell after `ulimit -n 256`."""
+"""Runs the `kvstore` command as if under `ulimit -n 256`."""
 
 from __future__ import annotations
 

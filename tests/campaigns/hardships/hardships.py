@@ -1,7 +1,7 @@
-"""The four hardships. Measures for each how long the program took no orders.
+"""Injects the four failures, and measures how long each stops the client from taking orders.
 
-A hardship begins, lasts, and ends. The program has recovered when `ORDERS_AFTER` more orders have been acknowledged
-than at the end of the hardship. All processes share the clock of the measured times.
+The client has recovered once `RECOVERY_ORDERS` orders have been acknowledged after the failure ends. All processes use
+the same monotonic clock.
 """
 
 from __future__ import annotations
@@ -28,46 +28,48 @@ from tests.support.rig.cluster import Cluster, run_command, until
 from tests.support.rig.process import Process, python
 
 STOCKED = 1_000_000_000
-# Enough to see that the program goes on, and that the first order was not the last.
+# Enough to show sustained progress rather than a single success.
 ORDERS_AFTER = 20
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
-    hold: Annotated[float, option("how many seconds the connections stay, and the disk is full")] = 60.0
+    hold: Annotated[float, option("seconds to hold the idle connections, and to keep the disks full")] = 60.0
     connections: Annotated[int, option("the number of idle connections to each node")] = 1000
 
 
 class Hardships(Campaign[Options]):
-    title = "Four hardships of an ordinary machine"
+    title = "Four common operational failures"
 
     async def play(self) -> None:
         hold_s, count = self.options.hold, self.options.connections
         async with Setting(self.path) as shop:
             for what, trouble in (
                 (f"ulimit -n 256, and {count:,} idle connections", partial(shop.idle_connections, count, hold_s)),
-                (f"a disk that is full for {hold_s:g} s", partial(shop.full_disk, hold_s)),
-                ("all nodes come back at other addresses", shop.new_addresses),
+                (f"disks full for {hold_s:g} s", partial(shop.full_disk, hold_s)),
+                ("all nodes restart at new addresses", shop.new_addresses),
                 ("all nodes are lost, and restored from a backup", shop.restore),
             ):
-                with checking(f"not healed: {what}"):
+                with checking(f"no recovery: {what}"):
                     struck = time.monotonic()
                     await trouble()
                     ended = time.monotonic()
                     await shop.program.takes_more(ORDERS_AFTER)
                 times = [at for _, at in shop.program.orders()]
                 self.say(
-                    f"{what}: healed {min(at for at in times if at > ended) - ended:.2f} s after the trouble ended "
-                    f"(longest time without an order: {longest_gap(times, struck, times[-1]):.1f} s)"
+                    f"{what}: recovered {min(at for at in times if at > ended) - ended:.2f} s after the fault ended "
+                    f"(longest gap between orders: {longest_gap(times, struck, times[-1]):.1f} s)"
                 )
-            with checking("the books are right"):
-                self.say(f"{await shop.audit():,} orders in the store, each once; no acknowledged one is missing")
+            with checking("orders and stock are consistent"):
+                self.say(
+                    f"{await shop.audit():,} orders in the store, with no duplicates and no acknowledged order lost"
+                )
 
 
 class Program(Process):
-    """The program that takes orders. Its log has a line for each."""
+    """The client process, which logs one line per acknowledged order."""
 
     def orders(self) -> list[tuple[int, float]]:
-        """Return the numbers of the acknowledged orders with their times. Fails if the program has ended."""
+        """Return the number and time of each acknowledged order. Fail if the process has exited."""
         self.check()
         return [(int(number), float(at)) for number, at in re.findall(r"(?m)^(\d+) ([\d.]+)\n", self.log())]
 
@@ -82,7 +84,7 @@ class Program(Process):
 
 
 class Setting:
-    """A cluster of three nodes, and the program that takes its orders."""
+    """A three-node cluster and the client that writes orders to it."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -114,7 +116,7 @@ class Setting:
         nodes = self.cluster.nodes.values()
         write_names(self._names, {f"{node.name}.test": node.client_address.split(":")[0] for node in nodes})
 
-    # --- the hardships ------------------------------------------------------------------------------------------------
+    # --- faults -------------------------------------------------------------------------------------------------------
 
     async def idle_connections(self, count: int, hold_s: float) -> None:
         """Open `count` connections to each node, send nothing, and close them after `hold_s`."""
@@ -131,7 +133,7 @@ class Setting:
             await asyncio.sleep(hold_s)
 
     async def full_disk(self, hold_s: float) -> None:
-        """For `hold_s`, no file of any node can grow."""
+        """Prevent all nodes' files from growing for `hold_s`."""
         for name in self.cluster.nodes:
             self.cluster.fill_disk(name)
         await asyncio.sleep(hold_s)
@@ -139,7 +141,7 @@ class Setting:
             self.cluster.free_disk(name)
 
     async def new_addresses(self) -> None:
-        """Stop all nodes, and start them at other addresses, with --peers for the new ones."""
+        """Kill all nodes, and restart them at new addresses with an updated --peers."""
         cluster = self.cluster
         for name in cluster.nodes:
             cluster.kill(name)
@@ -151,7 +153,7 @@ class Setting:
             cluster.start(name)
 
     async def restore(self) -> None:
-        """Take a backup. Some orders later, lose all nodes with their directories, and restore them."""
+        """Take a backup, wait for more orders, then destroy all nodes and restore them."""
         cluster, file = self.cluster, str(self._path / "shop.backup")
         self.backup_began_at = time.monotonic()
         await self._command("backup", file)
@@ -173,14 +175,12 @@ class Setting:
         code, _, error = await run_command(*arguments, environment=environment)
         assert code == 0, error
 
-    # --- the books ----------------------------------------------------------------------------------------------------
+    # --- verification -------------------------------------------------------------------------------------------------
 
     async def audit(self) -> int:
-        """Check that each acknowledged order is there, and that the stock went down by one for each order.
-        Return the number of orders.
+        """Check that no acknowledged order is lost and that the stock matches. Return the number of orders.
 
-        A restore takes the store back to its backup. So orders acknowledged between the backup and the
-        restore are not expected.
+        Orders acknowledged between the backup and the loss of the nodes are exempt, because the restore discards them.
         """
         acknowledged = {
             number for number, at in self.program.orders() if at < self.backup_began_at or at > self.lost_at
@@ -191,5 +191,5 @@ class Setting:
             stock = await kv.get(STOCK)
         assert not acknowledged - held, f"{len(acknowledged - held)} acknowledged orders are lost"
         assert stock is not None
-        assert int(stock.value) == STOCKED - len(held), "an order was taken twice, or its cup was not"
+        assert int(stock.value) == STOCKED - len(held), "the stock does not match the number of orders"
         return len(held)

@@ -1,8 +1,6 @@
-"""Takes one order after the other, like a small shop:
-`python -m tests.campaigns.hardships.program ENDPOINTS NAMES_FILE`.
+"""A client that takes orders in a loop: `python -m tests.campaigns.hardships.program ENDPOINTS NAMES_FILE`.
 
-Prints a line for each order that the store has acknowledged: the order's number, and the time on the system's monotonic
-clock in seconds. Errors on the way go to standard error.
+For each acknowledged order, it prints the order number and the monotonic time in seconds. Errors go to standard error.
 """
 
 from __future__ import annotations
@@ -18,12 +16,12 @@ from tests.campaigns.hardships.names import look_up_names_in
 
 STOCK = b"stock/cup"
 ORDERS = b"order/"
-# Pause between two attempts at one order. It is needed because an error may come at once ("no leader is known").
+# Avoids a busy loop when requests fail immediately, as they may while there is no leader.
 PAUSE_S = 0.05
 
 
 def take(kv: kvstore.SyncClient, number: int) -> None:
-    """Take one cup from stock and write the order, or neither. Calling it again for the same order is safe."""
+    """Atomically decrement the stock and write the order. This is idempotent for each order number."""
     order = ORDERS + b"%09d" % number
     kv.txn(
         compare=[Compare(order, Target.CREATE_REVISION, Relation.EQUAL, 0)],
@@ -39,7 +37,7 @@ def main(endpoints: str, names: str) -> None:
                 try:
                     take(kv, number)
                 except (kvstore.Unavailable, kvstore.OutcomeUnknown) as error:
-                    # If the order was taken after all, the next attempt finds it and changes nothing.
+                    # If the order was committed after all, the retry changes nothing.
                     print(f"order {number}: {error}", file=sys.stderr, flush=True)
                     time.sleep(PAUSE_S)
                 else:

@@ -1,4 +1,4 @@
-"""Runs the four hardships for a short time. With `make verify NAME=hardships`, each lasts for a minute."""
+"""A short run of `make verify NAME=hardships`."""
 
 from __future__ import annotations
 
@@ -15,4 +15,4 @@ async def test_a_program_goes_on_by_itself(tmp_path: Path) -> None:
     campaign = Hardships(Options(connections=300, hold=1.0), tmp_path)
     await campaign.run()
     assert not campaign.violations
-    assert campaign.markdown().count(": healed ") == 4
+    assert campaign.markdown().count(": recovered ") == 4

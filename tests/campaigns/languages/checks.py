@@ -1,7 +1,7 @@
-"""A German and a Chinese customer buy on a phone, each in a `make shop` with the overlay of docs/shop/start.md.
+"""A German and a Chinese customer each buy on a phone, from a `make shop` with the overlay in docs/shop/start.md.
 
-Each word that they see must come from their catalogue, from Unicode's locale data, or from what people have typed.
-Screenshots stay in pytest's folder with `-o tmp_path_retention_policy=all`.
+Every word they see must come from their message catalogue, Unicode's locale data or user input. To keep the
+screenshots, pass `-o tmp_path_retention_policy=all` to pytest.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Sale(NamedTuple):
     currency: str
     zone: str
     zone_names: str
-    own_text: str  # all that the owner types: names, bank details, legal texts
+    own_text: str  # used for everything the owner types: names, bank details and legal texts
     welcome: str
     order_button: str
     address: dict[str, str]
@@ -65,13 +65,13 @@ SALES = (
 
 
 def words_of(*texts: str) -> set[str]:
-    """Return the words in Latin letters, without placeholders, addresses and ids."""
+    """Return the Latin-script words, ignoring placeholders, URLs, email addresses and ids."""
     plain = re.sub(r"%\(\w+\)s|http\S+|\S+@\S+|[A-Za-z-]*\d[\dA-Za-z-]*|\.txt", " ", " ".join(texts))
     return set(re.findall(r"[a-zäöüß]+", plain.lower()))
 
 
 class Customer(Person):
-    """Uses buttons by their English names, and collects the words that are foreign to the sale's language."""
+    """Presses buttons by their English names, and collects untranslated words."""
 
     def __init__(self, page: Page, sale: Sale, screenshots: Path) -> None:
         super().__init__(page)
@@ -98,7 +98,7 @@ class Customer(Person):
         assert self.page.evaluate("document.documentElement.scrollWidth") <= NARROW["width"], self.page.url
 
     def read(self, html: str, where: str) -> None:
-        """Read also what is folded away, and what only a screen reader says."""
+        """Record untranslated words, including those in collapsed sections and screen reader labels."""
         soup = BeautifulSoup(html, "html.parser")
         names = ("alt", "title", "aria-label", "placeholder")
         labels = [str(tag.get(name, "")) for tag in soup.find_all() for name in names]
@@ -106,7 +106,7 @@ class Customer(Person):
 
 
 def fill(page: Page, values: dict[str, str]) -> None:
-    """Fill in those of these fields that the page shows."""
+    """Fill in whichever of these fields are visible."""
     for name, value in values.items():
         for field in page.locator(f"select[name={name}]:visible").all():
             field.select_option(value)

@@ -1,4 +1,5 @@
-"""An owner runs the shop on one Debian server, with the commands of docs/shop/start.md: `make verify NAME=one-machine`.
+"""Runs the shop on one Debian server, using the commands in docs/shop/start.md: `make verify NAME=one-machine`.
 
-It needs root, and the sources of Debian's and Python's packages. DEBIAN_ROOT names where the empty system is cached.
+Requires root and access to the Debian and Python package repositories. DEBIAN_ROOT sets where the base system is
+cached.
 """

@@ -1,4 +1,4 @@
-"""The life of a server, step by step. A broken promise ends the campaign with an AssertionError."""
+"""Follows a server's life cycle, and raises AssertionError if it does not behave as documented."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ PAGES_PROCESSES=2
 ORDERS_PROCESSES=2
 SHOP_TRUSTED_PROXIES='198.51.100.0/24 2001:db8::/32'
 """
-# The command of `make shop`, without the minutes for a second virtual environment.
+# Equivalent to `make shop`, but avoids spending minutes on a second virtual environment.
 _MAKE_SHOP = f"env PYTHONPATH=$PWD /opt/kvstore/.venv/bin/python -m services.admin.own_shop --email {OWNER}"
 _NOTICE = "Shipping is paused because the shop was restored"
 _CUSTOMER = {"email": "bob@example.com", "password": "marble-orchard-31"}
@@ -97,7 +97,7 @@ def move_in_and_be_killed(machine: Machine) -> None:
         assert "deploy/server.sh" in machine.run(f"timeout 120 {_MAKE_SHOP}", fails=True)
     assert "Warning: the backups are on the same disk as the shop" in machine.run(command)
     Visitors(machine, re.findall(r"with the password (\S+)", said)[0]).buy()
-    say("installed the shop of `make shop` with its data, though the installation was killed three times")
+    say("migrated a `make shop` shop and its data, despite three power cuts during installation")
 
 
 def make_mistakes(machine: Machine, visitors: Visitors) -> None:
@@ -112,14 +112,14 @@ def make_mistakes(machine: Machine, visitors: Visitors) -> None:
     machine.run("sudo rm my-shop/overlay/stile.css")
     assert machine.run(processes) == before
     assert visitors.sees_style("#123456")
-    say("mistakes in the settings and the overlay are named, and the shop runs on")
+    say("invalid settings and overlay files are reported, and the shop keeps running")
 
 
 def check_isolation(machine: Machine, visitors: Visitors) -> None:
     rows = [row.split() for name in ("tcp", "tcp6") for row in Path("/proc/net", name).read_text().splitlines()]
     listeners = {(row[1].startswith("0100007F"), int(row[1][-4:], 16)) for row in rows if row[3] == "0A"}
     assert {port for is_local, port in listeners if not is_local} == {80, 443}
-    assert (True, 2019) not in listeners, "Caddy's admin API"
+    assert (True, 2019) not in listeners, "Caddy's admin API is listening"
     for name in _SERVICES:
         for path in ("/srv/shop/settings.env", "/etc/kvstore/users.env"):
             assert "denied" in machine.run(f"sudo -u shop-{name} cat {path}", fails=True)
@@ -142,7 +142,7 @@ def check_isolation(machine: Machine, visitors: Visitors) -> None:
     assert '"status":502' in log
     keys = machine.run("sudo sh -c 'cat my-shop/data/secrets/* my-shop/data/access/*'").split()
     assert not [one for one in ("hush", *keys) if one.rpartition(":")[2] in log]
-    say("only the proxy is public, and the journal has no secret")
+    say("only the proxy is public, and the journal contains no secrets")
 
 
 def attack_root(machine: Machine, visitors: Visitors) -> None:
@@ -150,7 +150,7 @@ def attack_root(machine: Machine, visitors: Visitors) -> None:
     machine.run("sudo ln -s ../../data/secrets my-shop/overlay/static/fonts~")
     assert "fonts~" in machine.run(INSTALL, fails=True)
     machine.run("sudo rm my-shop/overlay/static/fonts~")
-    # These modules stay, so the upgrade and the restores would run them too.
+    # These modules are left in place, to check that upgrades and restores do not run them as root either.
     for name in ("sitecustomize", "own"):
         machine.run(f"sudo tee my-shop/{name}.py", "import os\nos.getuid() or open('/escaped', 'w')\n")
     machine.run("sudo tee my-shop/overlay/static/logo.txt", "our logo")
@@ -163,7 +163,7 @@ def attack_root(machine: Machine, visitors: Visitors) -> None:
     assert machine.run("stat -c %U /tmp/products.csv") == "shop-admin\n"
     machine.run("sudo deploy/server.sh run import --dry-run /tmp/products.csv")
     assert not (machine.root / "escaped").exists()
-    say("root follows no planted link, and runs none of the owner's modules")
+    say("root neither follows planted symlinks nor runs the owner's modules")
 
 
 def kill_each(machine: Machine, visitors: Visitors) -> None:
@@ -172,13 +172,13 @@ def kill_each(machine: Machine, visitors: Visitors) -> None:
         started_s = time.monotonic()
         machine.run(f"sudo systemctl kill --signal=KILL --kill-whom=main {unit}")
         visitors.buy_when_open()
-        say(f"kill -9 of {unit}: sold after {(took_s := time.monotonic() - started_s):.1f} s")
+        say(f"kill -9 of {unit}: selling again after {(took_s := time.monotonic() - started_s):.1f} s")
         assert took_s <= 10
         block_until(lambda unit=unit: "=1" in machine.run(f"systemctl show -p NRestarts {unit}"))
     machine.cut_power()
     machine.boot()
     visitors.buy_when_open()
-    say("sold after a reboot")
+    say("selling again after a reboot")
 
 
 def upgrade(machine: Machine, visitors: Visitors) -> None:
@@ -202,17 +202,17 @@ def upgrade(machine: Machine, visitors: Visitors) -> None:
     visitors.call("POST", f"{ORDERS}/v1/restore/confirm", noticed, token)
     assert _NOTICE not in visitors.back_office()
     assert not (machine.root / "escaped").exists()
-    say("upgraded, and went back to the backup from before the upgrade")
+    say("upgraded, then restored the pre-upgrade backup")
 
 
 def sell_until_destroyed(machine: Machine, visitors: Visitors) -> dict[int, float]:
-    """Return for each order how many seconds before the end it was placed."""
+    """Place orders, then cut the power. Return each order's age in seconds at that moment."""
     visitors.call("POST", f"{USERS}/v1/users", _CUSTOMER | {"name": "Bob", "age": 52})
     token = visitors.call("POST", f"{USERS}/v1/sessions", _CUSTOMER)["account_token"]
     visitors.call("POST", f"{USERS}/v1/users/me/erasure", {"password": _CUSTOMER["password"]}, token)
     sold = {}
     for _ in range(50):
-        time.sleep(0.2)  # the pace of the customers
+        time.sleep(0.2)  # think time
         sold[visitors.buy()] = time.monotonic()
     end_s = time.monotonic()
     machine.cut_power()
@@ -229,7 +229,7 @@ def restore(machine: Machine, visitors: Visitors, wrong_keys: str, keys: str, so
     machine.run(RESTORE)
     token = visitors.sign_in()["access_token"]
     lost = [age_s for one, age_s in sold.items() if visitors.status("GET", f"{ORDERS}/v1/orders/{one}", token) != 200]
-    say(f"restored on an empty machine: {len(lost)} of {len(sold)} orders are lost, of {max(lost, default=0):.1f} s")
+    say(f"restored on a fresh machine: lost {len(lost)} of {len(sold)} orders (the last {max(lost, default=0):.1f} s)")
     assert max(lost, default=0) <= 5
     assert _NOTICE in visitors.back_office()
     assert '"erased"' in machine.run("sudo cat my-shop/data/erased-accounts")
@@ -237,7 +237,7 @@ def restore(machine: Machine, visitors: Visitors, wrong_keys: str, keys: str, so
     visitors.buy()
     machine.run(AUDIT)
     assert not (machine.root / "escaped").exists()
-    say("the back office shows the notice, the shop sells, and the auditor finds nothing")
+    say("the back office shows the restore notice, the shop takes orders, and the audit is clean")
 
 
 def main(work: Path) -> None:

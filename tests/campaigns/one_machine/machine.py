@@ -1,4 +1,4 @@
-"""A fresh Debian 12 with its own systemd, in the network namespace of the campaign."""
+"""A fresh Debian 12 system with its own systemd, running in the campaign's network namespace."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from pathlib import Path
 from tests.support.imports import ROOT
 from tests.support.patience import PATIENCE_S, block_until
 
-HOST = "lamps.localhost"  # for such a name, Caddy uses its local CA
+HOST = "lamps.localhost"  # Caddy uses its local CA for .localhost names
 _NEW_NETWORK_AND_MOUNTS = 0x40000000 | 0x20000
-_COMMAND_S = 1200  # an installation on a busy machine
+_COMMAND_S = 1200  # allows for an installation on a busy machine
 
 
 def shell(command: str, *arguments: str | Path) -> None:
@@ -38,7 +38,7 @@ def empty_system() -> Path:
 
 
 def copy_package_sources(root: Path) -> None:
-    """Configure apt and pip below `root` to get packages from where this machine gets them."""
+    """Configure apt and pip under `root` to use this machine's package sources."""
     for directory in ("etc/ssl", "etc/apt/apt.conf.d"):
         (root / directory).mkdir(parents=True, exist_ok=True)
     shutil.copy("/etc/ssl/certs/ca-certificates.crt", root / "etc/ssl/outside.crt")
@@ -55,9 +55,9 @@ def copy_checkout(target: Path) -> None:
 
 @contextmanager
 def own_network(work: Path) -> Iterator[None]:
-    """Move this process to a network from which connections can only go out, and in which `HOST` is loopback."""
+    """Move this process into an outbound-only network in which `HOST` resolves to loopback."""
     outside = os.open("/proc/self/ns/net", os.O_RDONLY)
-    assert ctypes.CDLL(None).unshare(_NEW_NETWORK_AND_MOUNTS) == 0, "cannot make namespaces"
+    assert ctypes.CDLL(None).unshare(_NEW_NETWORK_AND_MOUNTS) == 0, "cannot create namespaces"
     (work / "hosts").write_text(f"127.0.0.1 localhost lamps {HOST} api.stripe.com\n")  # nothing may reach Stripe
     shell('mount --make-rprivate /; mount --bind "$1" /etc/hosts', work / "hosts")
     router = [
@@ -79,7 +79,7 @@ def own_network(work: Path) -> Iterator[None]:
 
 
 class Machine:
-    """Has a copy of this checkout in the home of the user `owner`, and `disks` as /mnt."""
+    """A container with a copy of this checkout in /home/owner, and `disks` mounted at /mnt."""
 
     def __init__(self, system: Path, root: Path, disks: Path) -> None:
         self.root, self._disks = root, disks
@@ -87,7 +87,7 @@ class Machine:
         own_group = Path("/proc/self/cgroup").read_text().partition("0::")[2].strip()
         self._group = Path(f"/sys/fs/cgroup{own_group}/one-machine-{os.getpid()}")
         shell('cp -a "$1" "$2"; cp /etc/hosts "$2/etc"; echo lamps > "$2/etc/hostname"', system, root)
-        (root / "etc/resolv.conf").write_text("nameserver 10.0.2.3\n")  # of slirp4netns
+        (root / "etc/resolv.conf").write_text("nameserver 10.0.2.3\n")  # slirp4netns's resolver
         (root / "etc/sudoers.d/owner").write_text("owner ALL=(ALL) NOPASSWD: ALL\n")
         copy_package_sources(root)
         copy_checkout(self.checkout)
@@ -105,7 +105,7 @@ class Machine:
         block_until(Path(f"/proc/{self._init}/root/run/dbus/system_bus_socket").exists)
 
     def cut_power(self) -> None:
-        """Kill all processes at once. Unlike in a real power failure, the page cache survives."""
+        """Kill every process. Unlike in a real power failure, the page cache survives."""
         if self._process.poll() is None:
             os.kill(self._init, signal.SIGKILL)
             self._process.wait(PATIENCE_S)
@@ -118,7 +118,7 @@ class Machine:
         return subprocess.Popen(words, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, text=True)
 
     def run(self, command: str, typed: str = "", *, fails: bool = False) -> str:
-        """Return what a command prints."""
+        """Run a command and return its output. `fails` says whether a non-zero exit code is expected."""
         process = self.start(command)
         said = process.communicate(typed, _COMMAND_S)[0]
         assert bool(process.returncode) == fails, f"{command}\n{said}"

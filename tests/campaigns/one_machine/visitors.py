@@ -1,4 +1,4 @@
-"""The requests of customers, strangers and the owner, all through the proxy."""
+"""Requests from customers, attackers and the owner, all sent through the proxy."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ _ADDRESS = {"name": "Ada", "line1": "Gartenweg 12", "postal_code": "10115", "cit
 
 
 class Visitors:
-    """`machine` is the present server, whose local CA they trust."""
+    """Clients of the shop. They trust the local CA of `machine`, the current server."""
 
     def __init__(self, machine: Machine, password: str) -> None:
-        """Set up the owner's second factor, and a product."""
+        """Enrol the owner's second factor and create a product."""
         self.machine, self._account = machine, {"email": OWNER, "password": password}
         token = self.call("POST", f"{USERS}/v1/sessions", self._account)["account_token"]
         path = f"{USERS}/v1/users/me/second-factor"
@@ -46,7 +46,7 @@ class Visitors:
 
     @contextmanager
     def send(self, method: str, path: str, body: Any = None, token: str = "", **headers: str) -> Iterator[HTTPResponse]:
-        """Send the path as it is, with a forged address of the client."""
+        """Send a request with a forged client address, without normalising the path."""
         authority = self.machine.root / "var/lib/caddy/.local/share/caddy/pki/authorities/local/root.crt"
         headers |= {"Content-Type": "application/json", "Idempotency-Key": secrets.token_hex(16)}
         headers |= {"X-Forwarded-For": "198.51.100.7"} | ({"Authorization": f"Bearer {token}"} if token else {})
@@ -70,7 +70,7 @@ class Visitors:
         return json.loads(text) if "json" in response.headers.get("Content-Type", "") else text
 
     def _code(self) -> str:
-        block_until(lambda: self._app.now() != self._last_code)  # a code works once
+        block_until(lambda: self._app.now() != self._last_code)  # codes are single-use
         self._last_code = self._app.now()
         return self._last_code
 
@@ -78,7 +78,7 @@ class Visitors:
         return self.call("POST", f"{USERS}/v1/sessions", self._account | {"code": self._code()})
 
     def buy(self) -> int:
-        """Buy with the help of every process, up to the bank account that the worker gives. Return the order's id."""
+        """Place an order that exercises every process, including the worker. Return the order's id."""
         self.call("GET", f"{USERS}/readyz")
         assert "A cup" in self.call("GET", "/")
         body = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": _ADDRESS, "payment": {"provider": "bank_transfer"}}

@@ -1,1 +1,1 @@
-"""Tests the adapter of Stripe against a Stripe that others wrote, and against Stripe's OpenAPI file."""
+"""Tests the Stripe adapter against a third-party Stripe emulator and Stripe's OpenAPI specification."""

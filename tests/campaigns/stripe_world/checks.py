@@ -1,6 +1,6 @@
-"""The tests of `make verify NAME=stripe`. STRIPE_WORLD is the virtual environment that has the other Stripe.
+"""The tests for `make verify NAME=stripe`. STRIPE_WORLD is the emulator's virtual environment.
 
-The name of this file does not begin with `test_`, so `make test` does not run it.
+The file name has no `test_` prefix, so `make test` does not collect it.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tests.support.rig.process import Process
 
 WORLD = Path(os.environ["STRIPE_WORLD"])
 NOT_APPLYING = {
-    "declined_card_is_reported",  # a card is declined on Stripe's page, and the shop does not hear of it
+    "declined_card_is_reported",  # declines happen on Stripe's page, and the shop is not notified
     "payment_voided_in_advance_has_no_effect",
 }
 
@@ -44,7 +44,7 @@ def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
 
 @pytest.fixture
 async def fake(port: int, openapi: OpenApi, request: pytest.FixtureRequest) -> AsyncIterator[FakeStripe]:
-    """Our fake in front of a new account at the other Stripe. At the end, all that has passed it must be valid."""
+    """Yield our fake Stripe, by default proxying a new emulator account. Validate all its traffic on teardown."""
     is_alone = getattr(request, "param", "") == "fake alone"
     async with fake_stripe("" if is_alone else f"http://127.0.0.1:{port}/worlds/w{time.time_ns()}") as fake:
         yield fake
@@ -54,7 +54,7 @@ async def fake(port: int, openapi: OpenApi, request: pytest.FixtureRequest) -> A
         openapi.check_event(event)
 
 
-@pytest.mark.parametrize("fake", ["other Stripe", "fake alone"], indirect=True)
+@pytest.mark.parametrize("fake", ["emulator", "fake alone"], indirect=True)
 @pytest.mark.parametrize("check", CHECKS)
 async def test_the_adapter_keeps_the_contract(fake: FakeStripe, check: Check) -> None:
     reason = await check(StripeRig(fake))

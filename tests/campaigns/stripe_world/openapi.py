@@ -1,4 +1,4 @@
-"""Checks requests, answers and events by Stripe's OpenAPI file."""
+"""Validates requests, responses and events against Stripe's OpenAPI specification."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from tests.support.fakes.fake_stripe import Exchange, Json
 
 
 def _with_null(schema: Json) -> Json:
-    """JSON Schema does not know OpenAPI's `nullable`."""
+    """Translate OpenAPI's `nullable`, which JSON Schema does not support."""
     return {"anyOf": [{"type": "null"}, schema]} if schema.get("nullable") is True else schema
 
 
 class OpenApi:
-    """Each method raises `jsonschema.ValidationError`."""
+    """The `check_*` methods raise `jsonschema.ValidationError` on a mismatch."""
 
     def __init__(self, path: Path) -> None:
         self._file = json.loads(path.read_bytes(), object_hook=_with_null)
-        # The other Stripe sends null here, and that is its only deviation. The adapter does not read this field.
+        # The emulator's only deviation is sending null here. The adapter does not read this field.
         charge = self._file["components"]["schemas"]["charge"]["properties"]
         charge["radar_options"] = _with_null(charge["radar_options"] | {"nullable": True})
         self.version: str = self._file["info"]["version"]

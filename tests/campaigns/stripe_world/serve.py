@@ -1,4 +1,4 @@
-"""Serves the Stripe of the package seahaven-stripe-world on a port of the loopback address. It needs Python 3.14."""
+"""Serves the seahaven-stripe-world emulator on a loopback port. Requires Python 3.14."""
 
 import sys
 

@@ -1,1 +1,1 @@
-"""A generated TypeScript client buys from a page of another origin: `make verify NAME=typed-client`."""
+"""A generated TypeScript client completes a cross-origin purchase: `make verify NAME=typed-client`."""

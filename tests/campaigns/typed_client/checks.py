@@ -1,4 +1,4 @@
-"""Generates the client from real processes, checks the types of `sale.ts`, and runs it in Chromium."""
+"""Generates the client from the running services, type-checks `sale.ts`, and runs it in Chromium."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.support.shop.shop import PASSWORD
 HERE = Path(__file__).parent
 BUILD = HERE.parents[2] / "build" / "typed-client"  # `make verify` installs the packages here
 PAGE = '<script type="importmap">{"imports": {"openapi-fetch": "/node_modules/openapi-fetch/dist/index.mjs"}}</script>'
-BUY = "async given => (await import('/sale.js')).buy(...given)"
+BUY = "async args => (await import('/sale.js')).buy(...args)"
 READ = "url => fetch(url).then(() => 'read', () => 'blocked')"
 
 
@@ -66,7 +66,7 @@ async def test_only_a_page_of_the_named_origin_completes_the_sale(tmp_path: Path
                 assert await page.evaluate(READ, f"{orders.url}/v1/products") == "blocked"
 
                 await page.goto(f"{named}/index.html")
-                assert await page.evaluate(BUY, given) == {  # the email is free, so the other page has changed nothing
+                assert await page.evaluate(BUY, given) == {  # the blocked attempt did not register the email
                     "paid": 2500, "note": "Ring twice", "channel": "app", "hasLocation": True, "again": "cart_ordered",
                 }  # fmt: skip
                 reads = [await frame.evaluate(READ, f"{orders.url}/v1/products") for frame in page.frames]

@@ -1,7 +1,7 @@
 """Runs campaigns, and appends each result to .verify/history.jsonl.
 
 `make verify NAME=sim SIZE=50 SEED=7 OPTIONS='--nodes 5'` passes these as arguments.
-Exit code: 0: all passed; 1: one failed; 77: none failed, but one could not run; 130: interrupted.
+Exits with 0 if all passed, 1 if any failed, 77 if none failed but some could not run, and 130 if interrupted.
 """
 
 from __future__ import annotations
@@ -35,16 +35,16 @@ def main(arguments: list[str]) -> int:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("names", nargs="*", metavar="NAME", help="campaigns or groups (default: all)")
-    parser.add_argument("--size", type=float, help="in the unit of the campaign")
+    parser.add_argument("--size", type=float, help="size of the run, in the campaign's unit")
     parser.add_argument("--seed", type=int, help="replay this seed (default: a random one)")
-    parser.add_argument("--options", default="", help="further options for the campaign's command")
+    parser.add_argument("--options", default="", help="extra options for the campaign's command")
     report = parser.add_mutually_exclusive_group()
-    report.add_argument("--results", action="store_true", help="run nothing; print the latest results and all failures")
-    report.add_argument("--write-page", action="store_true", help=f"run nothing; write them to {page.PAGE}")
+    report.add_argument("--results", action="store_true", help="print the latest results and all failures, then exit")
+    report.add_argument("--write-page", action="store_true", help=f"write the results to {page.PAGE}, then exit")
     given = parser.parse_args(arguments)
     if given.results or given.write_page:
         if given.names:
-            parser.error("the results always cover all campaigns: leave out the names")
+            parser.error("--results and --write-page cover all campaigns and take no names")
         text = page.render(ROOT, select(GROUPS))
         if given.write_page:
             (ROOT / page.PAGE).write_text(text, encoding="utf-8")
@@ -55,14 +55,14 @@ def main(arguments: list[str]) -> int:
     except KeyError as error:
         parser.error(f"{error} is neither a group ({', '.join(GROUPS)}) nor a campaign ({', '.join(CAMPAIGNS)})")
     if (given.size is not None or given.options) and len(campaigns) != 1:
-        parser.error("a size or options need the name of a single campaign")
+        parser.error("--size and --options require a single campaign")
     if given.size is not None and not campaigns[0].size:
-        parser.error(f"{campaigns[0].name} has only one size")
+        parser.error(f"{campaigns[0].name} does not take a size")
     if given.size is not None and not 0 < given.size < math.inf:
-        parser.error("the size must be a number above 0")
+        parser.error("--size must be a positive number")
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # as under nohup
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # respect nohup
         signal.signal(signal.SIGHUP, signal.default_int_handler)
     return verify(ROOT, campaigns, Choices(given.size, given.seed, given.options))
 

@@ -10,10 +10,10 @@ class Campaign(NamedTuple):
     """A long test, or another project's test suite."""
 
     name: str
-    command: str  # for `sh` in the root of the checkout, with the `python` of .venv; may contain {size} and {seed}
+    command: str  # run by `sh` in the repository root, with .venv on PATH; may contain {size} and {seed}
     minutes: int  # approximate duration on two cores
-    size: int = 0  # of a full run; 0 if the campaign has only one size
-    unit: str = ""  # of the size
+    size: int = 0  # the size of a full run, or 0 if it is not adjustable
+    unit: str = ""  # the unit of `size`
     needs: tuple[str, ...] = ()  # programs that must be installed
     install: str = ""  # a command that downloads its other dependencies
     skip_reason: str = ""  # why the command may exit with `NOT_RUN`

@@ -1,6 +1,6 @@
-"""The history of `make verify`: lines of JSON that are appended, and never changed or removed.
+"""The append-only history of `make verify`, in JSON Lines format.
 
-A run is recorded as unfinished when it begins, and again when it ends, so even a run that was killed leaves a trace.
+A run is recorded as unfinished when it starts and updated when it ends, so even a killed run leaves a trace.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Final, Literal
 
 import msgspec
 
-# Git ignores this folder. It is outside of build/, so that `make clean` keeps it.
+# Ignored by git, but outside build/ so that it survives `make clean`.
 FOLDER: Final = Path(".verify")
 HISTORY: Final = FOLDER / "history.jsonl"
 
@@ -25,16 +25,16 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
 
     campaign: str
     commit: str
-    is_modified: bool  # the checkout differed from the commit, when the run began or when it ended
-    date: datetime  # when it began
+    is_modified: bool  # the working tree differed from the commit at the start or end of the run
+    date: datetime  # start time
     seed: int | None  # None if the campaign takes no seed
-    size: float | None  # in the campaign's unit; None if it has only one size
+    size: float | None  # in the campaign's unit; None if the campaign takes no size
     options: str  # appended to the campaign's command
-    is_full: bool  # it had at least the default size, and no options, which may leave something out
+    is_full: bool  # at least the default size, and no options, since those may skip checks
     duration_s: int = 0
     result: Result = "unfinished"
     reason: str = ""  # why it failed or was not run
-    log: str  # the path of its output, which is deleted if it passes
+    log: str  # path of the log, which is deleted if the run passes
 
     @property
     def replay(self) -> str:
@@ -44,10 +44,10 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def append(root: Path, run: Run) -> None:
-    """Add a run. It takes a single write in append mode, so several processes can share the file."""
+    """Append a run in a single write, so that several processes can share the file."""
     with (root / HISTORY).open("a+b") as file:
         file.seek(0)
-        is_torn = file.read()[-1:] not in (b"", b"\n")  # by a full disk or a power cut
+        is_torn = file.read()[-1:] not in (b"", b"\n")  # after a full disk or a power cut
         file.write(b"\n" * is_torn + msgspec.json.encode(run) + b"\n")
 
 
@@ -63,6 +63,6 @@ def read(root: Path) -> list[Run]:
 
 
 def git(root: Path, *arguments: str) -> str:
-    """Return what git prints, without the final newline. Raises `CalledProcessError`."""
+    """Run git and return its output without the trailing newline. Raises `CalledProcessError`."""
     command = ["git", "--no-optional-locks", *arguments]
     return subprocess.run(command, cwd=root, check=True, stdout=subprocess.PIPE, text=True).stdout.rstrip("\n")

@@ -1,8 +1,8 @@
-"""Runs a shell command, and leaves none of its processes behind: `python keeper.py GRACE_S COMMAND`. Only for Linux.
+"""Runs a shell command and leaves none of its processes behind: `python keeper.py GRACE_S COMMAND`. Linux only.
 
-If the standard input is closed, the command gets a Ctrl-C, and `GRACE_S` seconds to clean up. The kernel also closes it
-if the caller is killed. Processes whose parent has ended become children of this one, also those with a session of
-their own. In the end it kills them all. The exit code is that of the command.
+When standard input closes, which also happens if the caller is killed, the command receives SIGINT and has `GRACE_S`
+seconds to clean up. As a subreaper, this process adopts orphans even from other sessions, and kills them all before
+exiting with the command's exit code.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _LOOK_EVERY_S = 0.02
 
 def main(grace_s: float, command: str) -> int:
     if ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0):
-        raise OSError(ctypes.get_errno(), "this process cannot adopt orphans")
+        raise OSError(ctypes.get_errno(), "cannot become a subreaper")
     shell = os.posix_spawnp(
         "sh", ["sh", "-c", command], os.environ, file_actions=[(os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0)],
         setsid=True, setsigdef=(signal.SIGINT, signal.SIGPIPE, signal.SIGXFSZ),
@@ -46,7 +46,7 @@ def main(grace_s: float, command: str) -> int:
 
 def _kill_children() -> None:
     for folder in Path("/proc").glob("[0-9]*"):
-        with suppress(FileNotFoundError, ProcessLookupError):  # it has just ended
+        with suppress(FileNotFoundError, ProcessLookupError):  # the process has just exited
             if int((folder / "stat").read_bytes().rpartition(b")")[2].split()[1]) == os.getpid():
                 os.kill(int(folder.name), signal.SIGKILL)
 

@@ -42,13 +42,13 @@ A release runs the Redis campaigns only if the gateway's code has changed. Their
 
 ## Latest results
 
-A result applies to the commit beside it. The last column counts the failed runs since {since}.
+Each result applies to the commit shown. The last column counts the failed runs since {since}.
 
 {_table((*_COLUMNS, "failed runs"), latest)}
 
 ## Failures since {since}
 
-These are all failed runs, each with the next run that passed. Unfinished runs are included, because they may have been
+Every failed run is listed, with the next run that passed. Unfinished runs are included, because they may have been
 stopped after a failure. If a run had options, they are in the history.
 
 {_table((*_COLUMNS, "replay on that commit"), rows) if rows else "There were none."}

@@ -1,4 +1,4 @@
-"""Runs campaigns one after the other, each with a log and a time limit, and appends their results to the history."""
+"""Runs campaigns in sequence, each with a log and a time limit, and appends their results to the history."""
 
 from __future__ import annotations
 
@@ -25,25 +25,24 @@ from tests.campaigns.verify.history import FOLDER, Result, Run, git
 INTERRUPTED: Final = 130
 # Over twice the longest campaign, so that a busy machine does not cause a failure. A larger size gets more time.
 _LIMIT_S: Final = 60 * 60.0
-# After an interruption, a campaign has this long to end its processes and remove their files.
+# How long an interrupted campaign gets to stop its processes and remove their files.
 _GRACE_S: Final = 20.0
-# Two runs hardly ever share a seed, and a range of seeds that begins here still fits into 32 bits.
+# Large enough that runs rarely share a seed, and small enough that a range of seeds still fits in 32 bits.
 _SEED_MAX: Final = 10**9
 _PROGRESS_EVERY_S: Final = 60.0
 _LINES_SHOWN: Final = 20
 
 
 class Choices(NamedTuple):
-    """What the caller has asked for."""
+    """Command-line overrides of a campaign's defaults."""
 
-    size: float | None = None  # None: that of a full run
-    seed: int | None = None  # None: a random one for each campaign
+    size: float | None = None  # defaults to the size of a full run
+    seed: int | None = None  # defaults to a random seed per campaign
     options: str = ""  # appended to the command
 
 
 def verify(root: Path, campaigns: Sequence[Campaign], choices: Choices) -> int:
-    """Run the campaigns, and return the exit code: `INTERRUPTED`, 1 if one failed, `NOT_RUN` if one could not run,
-    or 0."""
+    """Run the campaigns. Return `INTERRUPTED`, 1 if any failed, `NOT_RUN` if any could not run, or else 0."""
     (root / FOLDER / "logs").mkdir(parents=True, exist_ok=True)
     names: dict[Result, list[str]] = {}
     for place, campaign in enumerate(campaigns):
@@ -106,7 +105,7 @@ def _run(root: Path, campaign: Campaign, choices: Choices, title: str, *, shows_
 
 
 def _checkout(root: Path) -> tuple[str, bool]:
-    """Return the current commit, and whether the files differ from it, apart from the pages that campaigns write."""
+    """Return the current commit and whether the working tree is dirty, ignoring pages that campaigns generate."""
     generated = ":!docs/verified.md", ":!docs/develop/mutants.md"
     changes = git(root, "status", "--porcelain", "--untracked-files=normal", "--", ".", *generated)
     return git(root, "rev-parse", "--short=8", "HEAD"), bool(changes)
@@ -128,11 +127,11 @@ def _attempt(
         return "passed", ""
     if exit_code == NOT_RUN and campaign.skip_reason:
         return "not run", campaign.skip_reason
-    return "failed", "over the time limit" if exit_code is None else f"exit code {exit_code}"
+    return "failed", "timed out" if exit_code is None else f"exit code {exit_code}"
 
 
 def _execute(root: Path, command: str, log: Path, limit_s: float, shows_output: bool) -> int | None:
-    """Run a shell command, and show its output or its progress. Return its exit code, or None at the time limit."""
+    """Run a shell command, showing its output or its progress. Return its exit code, or None on timeout."""
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "PYTHONUNBUFFERED": "1"}
     keeper = [sys.executable, "-I", "-S", Path(__file__).with_name("keeper.py"), str(_GRACE_S), command]
     began_s = shown_s = time.monotonic()
