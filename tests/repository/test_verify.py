@@ -12,7 +12,7 @@ import kvstore
 from tests.campaigns.verify import NOT_RUN, history, page, runner
 from tests.campaigns.verify.campaigns import CAMPAIGNS, Campaign
 from tests.campaigns.verify.history import git
-from tests.campaigns.verify.runner import Choices, verify
+from tests.campaigns.verify.runner import Overrides, verify
 from tests.support.imports import ROOT
 
 FLAKY = Campaign("flaky", "echo seed {seed}, size {size}; test -e .verify/fixed", 1, 10, "things")
@@ -37,9 +37,9 @@ def rows(root: Path) -> list[list[str]]:
 
 
 def test_a_failure_and_the_pass_after_it_are_both_on_the_page(root: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert verify(root, [FLAKY], Choices()) == 1
+    assert verify(root, [FLAKY], Overrides()) == 1
     (root / ".verify/fixed").touch()
-    assert verify(root, [FLAKY], Choices()) == 0
+    assert verify(root, [FLAKY], Overrides()) == 0
     assert git(root, "status", "--porcelain") == ""
 
     failure, success = history.read(root)
@@ -57,10 +57,10 @@ def test_a_failure_and_the_pass_after_it_are_both_on_the_page(root: Path, capsys
 
 def test_a_partial_or_skipped_run_does_not_replace_a_failure(root: Path) -> None:
     (root / "uncommitted").touch()
-    verify(root, [FLAKY], Choices(seed=7))
+    verify(root, [FLAKY], Overrides(seed=7))
     (root / ".verify/fixed").touch()
-    assert verify(root, [FLAKY], Choices(size=1)) == verify(root, [FLAKY], Choices(options="# fewer faults")) == 0
-    assert verify(root, [FLAKY._replace(needs=("no-such-program",))], Choices()) == NOT_RUN
+    assert verify(root, [FLAKY], Overrides(size=1)) == verify(root, [FLAKY], Overrides(options="# fewer faults")) == 0
+    assert verify(root, [FLAKY._replace(needs=("no-such-program",))], Overrides()) == NOT_RUN
     result, tested, _, _, seed, _, failed_runs = rows(root)[0]
     assert (result, seed, failed_runs) == ("**failed**: exit code 1", "7", "**1** of 3")
     assert tested.endswith(" with changes")
@@ -71,14 +71,14 @@ def test_a_run_that_is_killed_stays_on_the_page(root: Path, monkeypatch: pytest.
     with monkeypatch.context() as patch:
         patch.setattr(runner, "_execute", lambda *_: sys.exit())
         with pytest.raises(SystemExit):
-            verify(root, [FLAKY], Choices())
+            verify(root, [FLAKY], Overrides())
     (root / ".verify/fixed").touch()
-    verify(root, [FLAKY], Choices())
+    verify(root, [FLAKY], Overrides())
     assert [row[0] for row in rows(root)] == ["passed", "unfinished", "passed"]
 
 
 def test_failures_are_listed_until_the_next_release(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    verify(root, [FLAKY], Choices())
+    verify(root, [FLAKY], Overrides())
     monkeypatch.setenv("GIT_COMMITTER_DATE", "2090-01-01T00:00:00Z")
     commit(root)
     git(root, "tag", "--no-sign", f"v{kvstore.__version__}")

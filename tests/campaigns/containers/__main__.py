@@ -23,32 +23,32 @@ _INCREMENT: Final = (
 )
 
 
-def say(text: str) -> None:
+def log(text: str) -> None:
     print(time.strftime("%T"), text, flush=True)
 
 
-def open_shop(terminal: Terminal, create_admin: str, visitors: Visitors, in_users: str, mail: str) -> None:
+def open_shop(terminal: Terminal, create_admin: str, visitors: Visitors, users_exec: str, mail_dir: str) -> None:
     """Create the admin, pay for an order and check an email. `users_exec` runs a command in the user service."""
     terminal.run(f"{create_admin.strip()} --password-stdin <<< {PASSWORD}")
     visitors.pay_for_first_order(*blocks_of("The first order"))
     visitors.check_internal_paths_are_hidden()
     visitors.register()
     visitors.request_password_reset()
-    terminal.run(f"eventually {in_users} grep -r {visitors.url}/ {mail}")
-    say(f"paid for an order at {visitors.url}; emails link to that address")
+    terminal.run(f"eventually {users_exec} grep -r {visitors.url}/ {mail_dir}")
+    log(f"paid for an order at {visitors.url}; emails link to that address")
 
 
 def run_compose(terminal: Terminal) -> None:
     start, create_admin, add_redis_key, upgrade = blocks_of("Containers")
 
-    def started(but: str = "") -> set[str]:
+    def start_times(exclude: str = "") -> set[str]:
         lines = terminal.run("docker inspect --format '{{.Name}} {{.State.StartedAt}}' $(dc ps --quiet)").splitlines()
-        return {line for line in lines if not line.startswith(f"/shop-{but}-")}
+        return {line for line in lines if not line.startswith(f"/shop-{exclude}-")}
 
     output = terminal.run(start)
     assert not re.search(r"Pulling|pull access denied", output), output
     assert set(terminal.run("docker inspect --format '{{.RestartCount}}' $(dc ps --all --quiet)").split()) == {"0"}
-    say("Compose started without pulling an image or crashing")
+    log("Compose started without pulling an image or crashing")
     visitors = Visitors("localhost", 8443)
     open_shop(terminal, create_admin, visitors, "dc exec users", "/data/mail")
 
@@ -61,28 +61,28 @@ def run_compose(terminal: Terminal) -> None:
     changes += [("worker", "dc up --detach --no-deps --scale worker=2 worker"), ("users", upgrade)]
     with visitors.buying():
         for name, command in changes:
-            everything, others = started(), started(but=name)
+            everything, others = start_times(), start_times(exclude=name)
             terminal.run(command)
-            assert started() != everything, command
-            assert started(but=name) == others, command
+            assert start_times() != everything, command
+            assert start_times(exclude=name) == others, command
     terminal.run("dc exec backup kvstore backup --check /data/store; dc down --volumes")
-    say(f"Compose: {len(visitors.orders)} orders during restarts, none lost, {len(visitors.failures)} retries")
+    log(f"Compose: {len(visitors.orders)} orders during restarts, none lost, {len(visitors.failures)} retries")
 
 
 def run_kubernetes(terminal: Terminal) -> None:
-    def pods(but: str = "") -> dict[str, int]:
+    def restart_counts(exclude: str = "") -> dict[str, int]:
         """Return each pod's restart count, keyed by UID."""
-        items = json.loads(terminal.run(f"k get pods --selector 'app!={but}' --output json"))["items"]
+        items = json.loads(terminal.run(f"k get pods --selector 'app!={exclude}' --output json"))["items"]
         return {pod["metadata"]["uid"]: pod["status"]["containerStatuses"][0]["restartCount"] for pod in items}
 
     def roll_out(kind: str, name: str, command: str, replicas: int) -> None:
-        others = pods(but=name)
+        others = restart_counts(exclude=name)
         terminal.run(f"""{command}
             k rollout status {kind}/{name} --timeout 10m
             is_settled() {{ test "$(k get pods --selector app={name} --output name | wc -l)" = {replicas}; }}
             eventually is_settled
             k wait --for condition=Ready pods --selector app={name} --timeout 5m""")
-        assert pods(but=name) == others, command
+        assert restart_counts(exclude=name) == others, command
 
     terminal.run(*blocks_of("Start the store"))
     terminal.run("openssl req -x509 -newkey rsa:2048 -nodes -keyout proxy.key -out proxy.pem -subj /CN=$DOMAIN")
@@ -90,13 +90,13 @@ def run_kubernetes(terminal: Terminal) -> None:
     terminal.run(start)
     add_redis, switch = blocks_of("Redis gateways")
     (secret,) = re.findall(r"jobs:(.*?)@", terminal.run(add_redis))
-    assert set(pods().values()) == {0}
-    templates = json.loads(terminal.run("k get pods --output json"))["items"]
-    assert all(pod["spec"]["securityContext"]["runAsNonRoot"] for pod in templates)
-    requests = [pod["spec"]["containers"][0]["resources"]["requests"]["cpu"] for pod in templates]
-    cpus = sum(int(one[:-1]) if one.endswith("m") else 1000 * int(one) for one in requests) / 1000
+    assert set(restart_counts().values()) == {0}
+    pods = json.loads(terminal.run("k get pods --output json"))["items"]
+    assert all(pod["spec"]["securityContext"]["runAsNonRoot"] for pod in pods)
+    requests = [pod["spec"]["containers"][0]["resources"]["requests"]["cpu"] for pod in pods]
+    cpus = sum(int(request[:-1]) if request.endswith("m") else 1000 * int(request) for request in requests) / 1000
     assert f"{cpus} CPUs" in PAGE.read_text()
-    say(f"Kubernetes started {len(templates)} pods requesting {cpus} CPUs; none crashed")
+    log(f"Kubernetes started {len(pods)} pods requesting {cpus} CPUs; none crashed")
 
     visitors = Visitors("shop.example", 443)
     terminal.run("in_users() { for pod in $(k get pods -l app=users -o name); do k exec $pod -- $@ && return; done; }")
@@ -111,16 +111,16 @@ def run_kubernetes(terminal: Terminal) -> None:
             roll_out("deployment", name, f"k scale deployment/{name} --replicas 3", 3)
             roll_out("deployment", name, f"k scale deployment/{name} --replicas 2", 2)
             roll_out("deployment", name, f"k rollout restart deployment/{name}", 2)
-            say(f"scaled and restarted {name} without affecting other pods")
+            log(f"scaled and restarted {name} without affecting other pods")
         roll_out("statefulset", "kvstore", *blocks_of("Replace a lost disk"), 3)
         assert "3 of 3" in terminal.run("kvstore health")
         leader = terminal.run("kvstore status --output json | jq -r '.[0].status.leader'")
         roll_out("statefulset", "kvstore", f"k delete pod {leader}", 3)
         roll_out("statefulset", "kvstore", "k rollout restart statefulset/kvstore", 3)
-        say("the store survived a lost disk, a deleted leader and a rolling restart")
+        log("the store survived a lost disk, a deleted leader and a rolling restart")
     assert not visitors.failures, "\n".join(visitors.failures)
     terminal.run("k exec backup-0 -- kvstore backup --check /data/store")
-    say(f"Kubernetes: {len(visitors.orders)} orders, none lost, no failed requests")
+    log(f"Kubernetes: {len(visitors.orders)} orders, none lost, no failed requests")
 
 
 def main() -> None:
@@ -135,7 +135,7 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    if os.geteuid() or not all(Path(f"/sys/fs/cgroup/{one}/tasks").exists() for one in CONTROLLERS):
+    if os.geteuid() or not all(Path(f"/sys/fs/cgroup/{controller}/tasks").exists() for controller in CONTROLLERS):
         print("This campaign runs Docker and Kubernetes in namespaces, and needs root and cgroup v1.")
         sys.exit(NOT_RUN)
     signal.signal(signal.SIGTERM, signal.default_int_handler)

@@ -23,7 +23,7 @@ CACHE: Final = ROOT / "build/containers"
 RUN: Final = CACHE / "run"
 CONTROLLERS: Final = ("cpu", "cpuacct", "cpuset", "memory", "devices", "freezer", "blkio", "pids", "systemd")
 _HERE: Final = Path(__file__).parent
-_COMMAND_S: Final = 1200  # allows for building the image on a busy machine
+_COMMAND_TIMEOUT_S: Final = 1200  # allows for building the image on a busy machine
 _NODES: Final = "12345"  # at two cores each, five nodes cover the pods' CPU requests
 _PACKAGES: Final = (
     "docker.io,docker-cli,docker-buildx,docker-compose,containerd,runc,containernetworking-plugins,etcd-server,"
@@ -64,7 +64,7 @@ class Terminal:
         assert self._process.stdin
         assert self._process.stdout
         print(f"{{ {commands}\n}} < /dev/null; printf '\\n\\0\\n'", file=self._process.stdin, flush=True)
-        watchdog = threading.Timer(_COMMAND_S, os.killpg, (self._process.pid, signal.SIGKILL))
+        watchdog = threading.Timer(_COMMAND_TIMEOUT_S, os.killpg, (self._process.pid, signal.SIGKILL))
         watchdog.start()
         output = ""
         try:
@@ -95,7 +95,7 @@ def _terminal(*prefix: str | Path, path: str, run: Path) -> Iterator[Terminal]:
                 os.killpg(process.pid, signal.SIGKILL)
 
 
-def _join(groups: list[Path]) -> list[str]:
+def _cgroup_prefix(groups: list[Path]) -> list[str]:
     """Return a prefix that runs a command in these cgroups."""
     return ["sh", "-ec", "".join(f"echo $$ > '{group}/cgroup.procs'; " for group in groups) + 'exec "$@"', "sh"]
 
@@ -110,9 +110,12 @@ def _remove_cgroup(group: Path) -> None:
 def _host(name: str) -> Iterator[tuple[int, Terminal]]:
     """Start a host with its own network, mounts, processes and cgroups. Yield its init PID and a root shell."""
     (RUN / name).mkdir()
-    own = dict(re.findall(r"(\w+):(/.*)", Path("/proc/self/cgroup").read_text()))
+    parents = dict(re.findall(r"(\w+):(/.*)", Path("/proc/self/cgroup").read_text()))
     # Nest the groups under this process's own, so that its limits still apply.
-    groups = [Path(f"/sys/fs/cgroup/{one}{own[one]}/kvstore-{os.getpid()}-{name}") for one in CONTROLLERS]
+    groups = [
+        Path(f"/sys/fs/cgroup/{controller}{parents[controller]}/kvstore-{os.getpid()}-{name}")
+        for controller in CONTROLLERS
+    ]
     with ExitStack() as stack:
         for group in groups:
             group.mkdir()
@@ -120,18 +123,27 @@ def _host(name: str) -> Iterator[tuple[int, Terminal]]:
             for file in (*group.glob("cpuset.cpus"), *group.glob("cpuset.mems")):  # initially empty
                 file.write_text((group.parent / file.name).read_text())
         namespaces = ["--net", "--mount", "--pid", "--uts", "--ipc", "--cgroup", "--fork", "--kill-child"]
-        command = [*_join(groups), "unshare", *namespaces, "bash", _HERE / "host.sh", CACHE, name, *CONTROLLERS]
+        command = [
+            *_cgroup_prefix(groups),
+            "unshare",
+            *namespaces,
+            "bash",
+            _HERE / "host.sh",
+            CACHE,
+            name,
+            *CONTROLLERS,
+        ]
         process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
         stack.callback(process.kill)
         assert process.stdout
         assert process.stdout.readline() == b"ready\n", f"host {name} did not start"
         pid = int(subprocess.check_output(["pgrep", "--parent", str(process.pid)]))
-        enter = [*_join(groups), "nsenter", "--all", f"--target={pid}"]
+        enter = [*_cgroup_prefix(groups), "nsenter", "--all", f"--target={pid}"]
         yield pid, stack.enter_context(_terminal(*enter, path="/usr/sbin:/usr/bin", run=Path("/cache/run")))
 
 
 @contextmanager
-def _network_of(pid: int) -> Iterator[None]:
+def _enter_network(pid: int) -> Iterator[None]:
     """Move this thread, and any threads and processes that it starts, into a host's network namespace."""
     setns = ctypes.CDLL(None).setns
     with open("/proc/thread-self/ns/net") as outside, open(f"/proc/{pid}/ns/net") as inside:
@@ -147,7 +159,7 @@ def docker() -> Iterator[Terminal]:
     """Start Docker, enter its host's outbound-only network, and yield a shell on that host."""
     with _host("docker") as (pid, terminal):
         router = ["slirp4netns", "--configure", "--disable-host-loopback", "--exit-fd=0", str(pid), "tap0"]
-        with subprocess.Popen(router, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL), _network_of(pid):
+        with subprocess.Popen(router, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL), _enter_network(pid):
             terminal.run(f"eventually grep tap0 /proc/net/route\n{(_HERE / 'docker.sh').read_text()}")
             yield terminal
 
@@ -162,7 +174,7 @@ def kubernetes() -> Iterator[Terminal]:
     with ExitStack() as stack:
         control_pid, control = stack.enter_context(_host("control"))
         control.run(f"{functions}start_control_plane {' '.join(_NODES)}")
-        stack.enter_context(_network_of(control_pid))
+        stack.enter_context(_enter_network(control_pid))
         nodes, commands = [], []
         for n in _NODES:
             pid, node = stack.enter_context(_host(f"node{n}"))

@@ -28,7 +28,7 @@ from tests.support.patience import PATIENCE_S
 OWNER: Final = "you@example.com"
 PASSWORD: Final = "copper-lantern-23"
 _ADDRESS: Final = {"name": "Ada", "line1": "Gartenweg 12", "postal_code": "10115", "city": "Berlin", "country": "DE"}
-_TOKEN_S: Final = 300  # half of a token's lifetime
+_TOKEN_REFRESH_S: Final = 300  # half of a token's lifetime
 
 
 class Visitors:
@@ -41,7 +41,7 @@ class Visitors:
         self._domain, self._port = domain, port
         self._account = {"email": "bob@example.com", "password": "marble-orchard-31"}
         self._session: dict[str, str] = {}
-        self._session_ends_s = 0.0
+        self._refresh_at_s = 0.0
         self._tls = ssl.create_default_context()
         self._tls.check_hostname, self._tls.verify_mode = False, ssl.CERT_NONE
 
@@ -116,9 +116,9 @@ class Visitors:
         self.call("users", "POST", "/v1/password-resets", {"email": self._account["email"]})
 
     def _token(self, kind: str) -> str:
-        if time.monotonic() > self._session_ends_s:
+        if time.monotonic() > self._refresh_at_s:
             self._session = json.loads(self.call("users", "POST", "/v1/sessions", self._account))
-            self._session_ends_s = time.monotonic() + _TOKEN_S
+            self._refresh_at_s = time.monotonic() + _TOKEN_REFRESH_S
         return self._session[f"{kind}_token"]
 
     def _buy(self) -> None:

@@ -19,14 +19,14 @@ from kvstore.protocol import model
 from tests.campaigns.costs import inputs, trial
 from tests.campaigns.costs.trial import Cost
 
-HOLD_MS_MAX = 100
+BLOCKING_MS_MAX = 100
 # Applies to a whole log entry, which may do 1.5 times the work allowed for one request.
 TOTAL_MS_MAX = 4000
 MEMORY_MIB_MAX = 400
-_WORST = 10
+_TOP_COUNT = 10
 
 
-class Found(NamedTuple):
+class Candidate(NamedTuple):
     name: str
     genes: list[int]
     cost: Cost
@@ -41,60 +41,60 @@ def main() -> int:
     parser.add_argument("--slack", type=float, default=1, help="multiplier for the time limits, for busy machines")
     options = parser.parse_args()
     names = options.names or [*inputs.SYNTAX, inputs.EFFECTS, *inputs.NATIVE, *["Txn", "Range"] * 5]
-    limits = (HOLD_MS_MAX * options.slack, TOTAL_MS_MAX * options.slack * options.scale, MEMORY_MIB_MAX)
-    chance, until = Random(options.seed), time.monotonic() + 60 * options.minutes
-    worst: dict[str, Found] = {}
+    limits = (BLOCKING_MS_MAX * options.slack, TOTAL_MS_MAX * options.slack * options.scale, MEMORY_MIB_MAX)
+    rng, deadline = Random(options.seed), time.monotonic() + 60 * options.minutes
+    worst: dict[str, Candidate] = {}
 
-    def share(cost: Cost) -> float:
+    def limit_ratio(cost: Cost) -> float:
         return max(value / limit for value, limit in zip(cost[:3], limits, strict=True))
 
     def attempt(name: str, genes: list[int]) -> None:
         cost = trial.measure(store, name, genes, options.scale)
         for _ in range(2):
-            if share(cost) > 1 and (name not in worst or share(cost) > share(worst[name].cost)):
-                again = trial.measure(store, name, genes, options.scale)
-                cost = Cost(*map(min, cost[:3], again[:3]), cost.answer)
-        if name not in worst or share(cost) > share(worst[name].cost):
-            worst[name] = Found(name, genes, cost)
-            if share(cost) > 1:
-                print("limit exceeded:", _line(worst[name], options.scale), flush=True)
+            if limit_ratio(cost) > 1 and (name not in worst or limit_ratio(cost) > limit_ratio(worst[name].cost)):
+                rerun = trial.measure(store, name, genes, options.scale)
+                cost = Cost(*map(min, cost[:3], rerun[:3]), cost.response)
+        if name not in worst or limit_ratio(cost) > limit_ratio(worst[name].cost):
+            worst[name] = Candidate(name, genes, cost)
+            if limit_ratio(cost) > 1:
+                print("limit exceeded:", _describe(worst[name], options.scale), flush=True)
 
-    def ranked() -> list[Found]:
-        return sorted(worst.values(), key=lambda found: -share(found.cost))
+    def ranked() -> list[Candidate]:
+        return sorted(worst.values(), key=lambda candidate: -limit_ratio(candidate.cost))
 
     with tempfile.TemporaryDirectory(prefix="kvstore-costs-") as directory:
         store = Path(directory, "state")
-        assert trial.in_child(lambda: trial.fill(store, options.scale)), "could not populate the store"
-        for tried in count():
-            if tried >= len(names) and time.monotonic() >= until:
+        assert trial.run_in_child(lambda: trial.populate(store, options.scale)), "could not populate the store"
+        for attempts in count():
+            if attempts >= len(names) and time.monotonic() >= deadline:
                 break
-            if tried < len(names) or tried % 2:
-                name = names[tried] if tried < len(names) else chance.choice(names)
-                attempt(name, [chance.getrandbits(16) for _ in range(inputs.GENES)])
+            if attempts < len(names) or attempts % 2:
+                name = names[attempts] if attempts < len(names) else rng.choice(names)
+                attempt(name, [rng.getrandbits(16) for _ in range(inputs.GENES)])
             else:
-                name, genes, _ = chance.choice(ranked()[: 4 * _WORST])
-                attempt(name, [chance.getrandbits(16) if chance.random() < 0.2 else gene for gene in genes])
-    print(f"The worst of {tried} inputs. Limits: {limits[0]:g} ms blocking, {limits[1]:g} ms total, {limits[2]} MiB")
-    for found in ranked()[:_WORST]:
-        print(_line(found, options.scale))
-    return int(share(ranked()[0].cost) > 1)
+                name, genes, _ = rng.choice(ranked()[: 4 * _TOP_COUNT])
+                attempt(name, [rng.getrandbits(16) if rng.random() < 0.2 else gene for gene in genes])
+    print(f"The worst of {attempts} inputs. Limits: {limits[0]:g} ms blocking, {limits[1]:g} ms total, {limits[2]} MiB")
+    for candidate in ranked()[:_TOP_COUNT]:
+        print(_describe(candidate, options.scale))
+    return int(limit_ratio(ranked()[0].cost) > 1)
 
 
-def _line(found: Found, scale: float) -> str:
-    given, cost = inputs.make(found.name, found.genes, scale), found.cost
-    request = given.requests[0]
-    what = repr(request)[:150]
-    if found.name in inputs.SYNTAX:
+def _describe(candidate: Candidate, scale: float) -> str:
+    case, cost = inputs.generate(candidate.name, candidate.genes, scale), candidate.cost
+    request = case.requests[0]
+    summary = repr(request)[:150]
+    if candidate.name in inputs.SYNTAX:
         assert isinstance(request, model.RunCommands)
         commands = [command for block in request.blocks for command in block.commands]
         words = [
             word[:12].decode(errors="replace") + (f"…({len(word)})" if len(word) > 12 else "")
             for word in commands[-1][:9]
         ]
-        what = f"{len(commands)} x {' '.join(words)} ({len(commands[-1])} words, {len(request.blocks)} blocks)"
-    how = ", restricted key" * given.is_narrow + ", events" * given.events
-    figures = f"{cost.hold_ms:6.0f} ms blocking {cost.total_ms:6.0f} ms total {cost.memory_mib:5.0f} MiB"
-    return f"{figures}  {len(given.requests)} x {what}{how} -> {cost.answer}"
+        summary = f"{len(commands)} x {' '.join(words)} ({len(commands[-1])} words, {len(request.blocks)} blocks)"
+    flags = ", restricted key" * case.is_restricted + ", events" * case.events
+    figures = f"{cost.blocking_ms:6.0f} ms blocking {cost.total_ms:6.0f} ms total {cost.memory_mib:5.0f} MiB"
+    return f"{figures}  {len(case.requests)} x {summary}{flags} -> {cost.response}"
 
 
 if __name__ == "__main__":

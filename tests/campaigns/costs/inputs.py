@@ -87,10 +87,12 @@ SYNTAX: dict[str, list[list[str]]] = {}
 for _line in re.split(r"[;\n]", _SYNTAX.strip()):
     SYNTAX.setdefault(_line.split()[0], []).append(_line.split())
 
-_TABLES = ("hash", "list", "set", "zset", "stream")
+_COLLECTIONS = ("hash", "list", "set", "zset", "stream")
 # `%d` is replaced by a counter. A key ending in `new` is populated by the same block, so it is still in memory.
 _WORDS: dict[str, list[bytes]] = {
-    **{kind: [kind.encode() + size for size in (b"large", b"large", b"small", b"fat", b"new")] for kind in _TABLES},
+    **{
+        kind: [kind.encode() + size for size in (b"large", b"large", b"small", b"fat", b"new")] for kind in _COLLECTIONS
+    },
     "string": [b"mega", b"digits", b"letters", b"k%d"],
     "hll": [b"dense", b"sparse"],
     "new": [b"n", b"n%d", b"n%d", b"%d" + b"n" * 3700],
@@ -103,90 +105,94 @@ _WORDS: dict[str, list[bytes]] = {
     "digest": [sha256().digest()],  # the digest of an empty listing, so that the next check runs too
     "id": [b"1-1", b"%d-1"],
 }
-_WORDS["any"] = [key for kind in (*_TABLES, "string") for key in _WORDS[kind]] + [b"k%d"] * 8
+_WORDS["any"] = [key for kind in (*_COLLECTIONS, "string") for key in _WORDS[kind]] + [b"k%d"] * 8
 
 
 class Input(NamedTuple):
     """A batch of requests. `is_restricted` sends it without admin access, and `events` enables keyspace events."""
 
     requests: list[Any]
-    is_narrow: bool
+    is_restricted: bool
     events: bool
 
 
-class _Choices:
+class _Genome:
     def __init__(self, genes: Sequence[int], scale: float) -> None:
         self._genes = iter([*genes] * 10)
         self.scale = scale
         self._count = 0
 
-    def of(self, *options: T) -> T:
+    def pick(self, *options: T) -> T:
         return options[next(self._genes) % len(options)]
 
-    def filled(self, word: bytes) -> bytes:
+    def numbered(self, word: bytes) -> bytes:
         if b"%d" not in word[:12]:
             return word
         self._count += 1
         return word.replace(b"%d", b"%d" % self._count, 1)
 
 
-def make(name: str, genes: Sequence[int], scale: float) -> Input:
+def generate(name: str, genes: Sequence[int], scale: float) -> Input:
     """Generate the input for a command or request type, with sizes multiplied by `scale`."""
-    choose = _Choices(genes, scale)
-    is_narrow, events, copies = choose.of(False, True), choose.of(False, False, True), choose.of(1, 1, _MEGA)
-    request = _commands(name, choose) if name in SYNTAX else {**NATIVE, EFFECTS: _effects}[name](choose)
-    room = int(ENTRY_BYTES_MAX * scale) // (len(codec.encode_request(request)) + 32)
-    return Input([request] * max(1, min(copies, room, ENTRY_OPERATIONS_MAX)), is_narrow, events)
+    genome = _Genome(genes, scale)
+    is_restricted, events, copies = genome.pick(False, True), genome.pick(False, False, True), genome.pick(1, 1, _MEGA)
+    request = _commands(name, genome) if name in SYNTAX else {**NATIVE, EFFECTS: _effects}[name](genome)
+    capacity = int(ENTRY_BYTES_MAX * scale) // (len(codec.encode_request(request)) + 32)
+    return Input([request] * max(1, min(copies, capacity, ENTRY_OPERATIONS_MAX)), is_restricted, events)
 
 
 # --- Redis ------------------------------------------------------------------------------------------------------------
 
 
-def _commands(name: str, choose: _Choices) -> RunCommands:
+def _commands(name: str, genome: _Genome) -> RunCommands:
     words = []
-    for token in choose.of(*SYNTAX[name]):
-        token = choose.of(*token.split("|")) if "|" in token else token
-        words.append(choose.of(*_WORDS[token]) if token in _WORDS else token.encode())
-    repeats, has_blocks = choose.of(1, 2, 30, 500, _MEGA, _MEGA), choose.of(False, False, True)
+    for token in genome.pick(*SYNTAX[name]):
+        token = genome.pick(*token.split("|")) if "|" in token else token
+        words.append(genome.pick(*_WORDS[token]) if token in _WORDS else token.encode())
+    repeats, separate_blocks = genome.pick(1, 2, 30, 500, _MEGA, _MEGA), genome.pick(False, False, True)
     commands_max, bytes_max = model.COMMANDS_MAX, model.REQUEST_BYTES_MAX
-    if not has_blocks:  # a single block may be uploaded
+    if not separate_blocks:  # a single block may be uploaded
         uploaded = [(model.BLOCK_COMMANDS_MAX, size_bytes) for size_bytes in (4 * _MEGA, model.BLOCK_BYTES_MAX)]
-        commands_max, bytes_max = choose.of(*[(commands_max, bytes_max)] * 2, *uploaded)
-    most = choose.of(1, int(commands_max * choose.scale) - 5, int(commands_max * choose.scale) - 5)
-    size = choose.of(100, 1000, int(60_000 * choose.scale))
-    first = [_fill(kind, f"{kind}new".encode(), 0, size) for kind in _TABLES if f"{kind}new".encode() in words]
-    room = int(bytes_max * choose.scale) - sum(map(_size, first)) - 1000
+        commands_max, bytes_max = genome.pick(*[(commands_max, bytes_max)] * 2, *uploaded)
+    command_count = genome.pick(1, int(commands_max * genome.scale) - 5, int(commands_max * genome.scale) - 5)
+    size = genome.pick(100, 1000, int(60_000 * genome.scale))
+    setup = [
+        _add_members(kind, f"{kind}new".encode(), 0, size) for kind in _COLLECTIONS if f"{kind}new".encode() in words
+    ]
+    bytes_left = int(bytes_max * genome.scale) - sum(map(_size, setup)) - 1000
     groups = re.findall(rb"\(\0(.*?)\0\)", b"\0".join(words), re.DOTALL)
-    repeats = max(1, min(repeats, room // max(1, sum(len(g) + 2 + g.count(0) + 4 * g.count(b"%d") for g in groups))))
-    words_left = model.BLOCK_ARGUMENTS_MAX - sum(map(len, first)) - len(words)
+    repeats = max(
+        1, min(repeats, bytes_left // max(1, sum(len(g) + 2 + g.count(0) + 4 * g.count(b"%d") for g in groups)))
+    )
+    words_left = model.BLOCK_ARGUMENTS_MAX - sum(map(len, setup)) - len(words)
     repeats = min(repeats, words_left // max(1, sum(g.count(0) + 1 for g in groups)))
     commands: list[Command] = []
-    while len(commands) < most and (
-        not commands or (room > _size(commands[-1]) + 10 and words_left > len(commands[-1]))
+    while len(commands) < command_count and (
+        not commands or (bytes_left > _size(commands[-1]) + 10 and words_left > len(commands[-1]))
     ):
-        commands.append(tuple(_expanded(words, repeats, choose)))
+        commands.append(tuple(_expand(words, repeats, genome)))
         words_left -= len(commands[-1])
-        room -= _size(commands[-1]) + 6 * has_blocks
-    if has_blocks:
-        return RunCommands(ROOT, tuple(Block(0, 2, (one,)) for one in [*first, *commands][: model.BLOCKS_MAX]))
-    return RunCommands(ROOT, (Block(0, 2, (*first, *commands)),))
+        bytes_left -= _size(commands[-1]) + 6 * separate_blocks
+    if separate_blocks:
+        return RunCommands(ROOT, tuple(Block(0, 2, (command,)) for command in [*setup, *commands][: model.BLOCKS_MAX]))
+    return RunCommands(ROOT, (Block(0, 2, (*setup, *commands)),))
 
 
-def _effects(choose: _Choices) -> RunCommands:
+def _effects(genome: _Genome) -> RunCommands:
     """Return blocks that check or write many records, or large ones. Their first condition may fail."""
-    key = ROOT + choose.of(b"0/k%d", b"0/n%d", b"0/%d" + b"n" * 3700, b"fat/%d", b"fat/%d")
-    value, first = choose.of(None, b"", b"v" * 600), choose.of({}, {ROOT: 1})
-    count = choose.of(1, 32, 70, effects.RECORDS_MAX - 1, effects.RECORDS_MAX - 1)
+    key = ROOT + genome.pick(b"0/k%d", b"0/n%d", b"0/%d" + b"n" * 3700, b"fat/%d", b"fat/%d")
+    value, first_condition = genome.pick(None, b"", b"v" * 600), genome.pick({}, {ROOT: 1})
+    count = genome.pick(1, 32, 70, effects.RECORDS_MAX - 1, effects.RECORDS_MAX - 1)
     count = min(count, effects.PACKED_BYTES_MAX // (2 * len(key) + len(value or b"") + 16))
-    reads, writes = choose.of((True, False), (False, True), (True, True))
-    cycle = choose.of(int(200 * choose.scale), _MEGA)  # keys repeat with this period
+    reads, writes = genome.pick((True, False), (False, True), (True, True))
+    cycle = genome.pick(int(200 * genome.scale), _MEGA)  # keys repeat with this period
     blocks: list[Block] = []
-    room = int(model.REQUEST_BYTES_MAX * choose.scale) - 1000
-    for start in range(0, count * choose.of(1, model.BLOCKS_MAX, model.BLOCKS_MAX), count):
+    bytes_left = int(model.REQUEST_BYTES_MAX * genome.scale) - 1000
+    for start in range(0, count * genome.pick(1, model.BLOCKS_MAX, model.BLOCKS_MAX), count):
         keys = [key % (number % cycle) for number in range(start, start + count)]
-        read, written = first | dict.fromkeys(keys * reads, 0), dict.fromkeys(keys * writes, value)
+        read, written = first_condition | dict.fromkeys(keys * reads, 0), dict.fromkeys(keys * writes, value)
         packed = msgpack.encode(effects.Effects(read, written, 0, model.INT64_MAX))
-        if (room := room - len(packed) - 32) < 0 and blocks:
+        if (bytes_left := bytes_left - len(packed) - 32) < 0 and blocks:
             break
         blocks.append(Block(0, 2, ((model.EFFECTS, packed),)))
     return RunCommands(ROOT, tuple(blocks))
@@ -196,16 +202,16 @@ def _size(command: Command) -> int:
     return 3 + sum(map(len, command)) + 2 * len(command)
 
 
-def _expanded(words: list[bytes], repeats: int, choose: _Choices) -> Iterator[bytes]:
+def _expand(words: list[bytes], repeats: int, genome: _Genome) -> Iterator[bytes]:
     rest = iter(words)
     for word in rest:
         if word == b"(":
-            yield from map(choose.filled, list(iter(rest.__next__, b")")) * repeats)
+            yield from map(genome.numbered, list(iter(rest.__next__, b")")) * repeats)
         else:
-            yield b"%d" % repeats if word == b"#" and words[0][:4] != b"SORT" else choose.filled(word)
+            yield b"%d" % repeats if word == b"#" and words[0][:4] != b"SORT" else genome.numbered(word)
 
 
-def _fill(kind: str, key: bytes, start: int, stop: int, padding: bytes = b"") -> Command:
+def _add_members(kind: str, key: bytes, start: int, stop: int, padding: bytes = b"") -> Command:
     """Return a command that adds members to a key. For a stream, they are the fields of one entry."""
     verb = {"hash": b"HSET", "list": b"RPUSH", "set": b"SADD", "zset": b"ZADD", "stream": b"XADD"}[kind]
     words = [verb, key, b"*"] if kind == "stream" else [verb, key]
@@ -219,93 +225,105 @@ def _fill(kind: str, key: bytes, start: int, stop: int, padding: bytes = b"") ->
 # --- native requests --------------------------------------------------------------------------------------------------
 
 
-def _span(choose: _Choices) -> tuple[bytes, bytes]:
-    prefix = choose.of(b"small/", b"small/1", b"fat/", b"fat/1", b"gone/", b"hot/", b"leased/", b"")
+def _span(genome: _Genome) -> tuple[bytes, bytes]:
+    prefix = genome.pick(b"small/", b"small/1", b"fat/", b"fat/1", b"gone/", b"hot/", b"leased/", b"")
     return prefix, model.prefix_end(prefix)
 
 
-def _key(choose: _Choices) -> bytes:
-    return choose.of(b"small/%d", b"fat/%d", b"hot/%d", b"leased/%d", b"%d", b"%d" + b"k" * 4000)
+def _key(genome: _Genome) -> bytes:
+    return genome.pick(b"small/%d", b"fat/%d", b"hot/%d", b"leased/%d", b"%d", b"%d" + b"k" * 4000)
 
 
-def _range(choose: _Choices) -> Callable[[], Range]:
-    (start, end), key, is_one = _span(choose), _key(choose), choose.of(False, False, True)
-    options = (choose.of(0, 1, 20_000), choose.of(0, 0, 1, 2, 3), choose.of(False, True), choose.of(False, False, True))
-    order = (choose.of(False, True), choose.of(SortBy.KEY, *SortBy))
-    return lambda: Range(*((choose.filled(key), None) if is_one else (start, end)), *options, *order)
+def _range(genome: _Genome) -> Callable[[], Range]:
+    (start, end), key, single_key = _span(genome), _key(genome), genome.pick(False, False, True)
+    options = (
+        genome.pick(0, 1, 20_000),
+        genome.pick(0, 0, 1, 2, 3),
+        genome.pick(False, True),
+        genome.pick(False, False, True),
+    )
+    order = (genome.pick(False, True), genome.pick(SortBy.KEY, *SortBy))
+    return lambda: Range(*((genome.numbered(key), None) if single_key else (start, end)), *options, *order)
 
 
-def _put(choose: _Choices) -> Callable[[], Put]:
-    key, value, lease = _key(choose), choose.of(b"", b"v" * 1000), choose.of(0, LEASE, -60_000)
-    prev = choose.of(False, True)
-    return lambda: Put(choose.filled(key), value, lease, prev)
+def _put(genome: _Genome) -> Callable[[], Put]:
+    key, value, lease = _key(genome), genome.pick(b"", b"v" * 1000), genome.pick(0, LEASE, -60_000)
+    prev = genome.pick(False, True)
+    return lambda: Put(genome.numbered(key), value, lease, prev)
 
 
-def _delete(choose: _Choices) -> Callable[[], Delete]:
-    span, key, is_one, prev = _span(choose), _key(choose), choose.of(False, True), choose.of(False, False, True)
-    return lambda: Delete(*((choose.filled(key), None) if is_one else span), prev)
+def _delete(genome: _Genome) -> Callable[[], Delete]:
+    span, key, single_key, prev = _span(genome), _key(genome), genome.pick(False, True), genome.pick(False, False, True)
+    return lambda: Delete(*((genome.numbered(key), None) if single_key else span), prev)
 
 
-def _add(choose: _Choices) -> Callable[[], model.Add]:
-    key = _key(choose)
-    return lambda: model.Add(choose.filled(key), 1)
+def _add(genome: _Genome) -> Callable[[], model.Add]:
+    key = _key(genome)
+    return lambda: model.Add(genome.numbered(key), 1)
 
 
-def _append(choose: _Choices) -> Callable[[], model.Append]:
-    key, value, lease = _key(choose), choose.of(b"", b"v" * 1000), choose.of(0, LEASE, -60_000)
-    return lambda: model.Append(choose.filled(key)[: KEY_BYTES_MAX - model.APPEND_SUFFIX_BYTES], value, lease)
+def _append(genome: _Genome) -> Callable[[], model.Append]:
+    key, value, lease = _key(genome), genome.pick(b"", b"v" * 1000), genome.pick(0, LEASE, -60_000)
+    return lambda: model.Append(genome.numbered(key)[: KEY_BYTES_MAX - model.APPEND_SUFFIX_BYTES], value, lease)
 
 
-def _txn(choose: _Choices) -> Txn:
-    count, depth = choose.of(1, 16, 300, 500, 1000, 300_000), choose.of(0, 0, 7)
+def _txn(genome: _Genome) -> Txn:
+    count, depth = genome.pick(1, 16, 300, 500, 1000, 300_000), genome.pick(0, 0, 7)
     if count > 1000:  # rejected, but only after decoding
-        return Txn(success=(choose.of(Txn(), Range(b"a")),) * int(count * choose.scale))
-    parts = [choose.of(_range, _put, _delete, _add, _append)(choose) for _ in range(2)]
-    start, end = _span(choose)
-    compare = Compare(start, choose.of(Target.NUMBER, Target.COUNT, Target.VERSION), Relation.NOT_EQUAL, -1, end)
-    txn = Txn((compare,) * choose.of(0, 0, 16), tuple(parts[at * 2 // count]() for at in range(count)))
-    if choose.of(False, False, False, True):  # each deleted range is compared with each key of the other branch
+        return Txn(success=(genome.pick(Txn(), Range(b"a")),) * int(count * genome.scale))
+    factories = [genome.pick(_range, _put, _delete, _add, _append)(genome) for _ in range(2)]
+    start, end = _span(genome)
+    compare = Compare(start, genome.pick(Target.NUMBER, Target.COUNT, Target.VERSION), Relation.NOT_EQUAL, -1, end)
+    txn = Txn((compare,) * genome.pick(0, 0, 16), tuple(factories[index * 2 // count]() for index in range(count)))
+    if genome.pick(False, False, False, True):  # each deleted range is compared with each key of the other branch
         txn = Txn(success=(Delete(b"", b""),) * (count // 2), failure=txn.success[: count // 2])
     for _ in range(depth):
         txn = Txn(success=(txn,))
     return txn
 
 
-def _access(choose: _Choices) -> model.SetAccess:
-    prefixes = tuple(b"%d" % number * 100 for number in range(choose.of(1, 32)))
+def _access(genome: _Genome) -> model.SetAccess:
+    prefixes = tuple(b"%d" % number * 100 for number in range(genome.pick(1, 32)))
     return model.SetAccess("narrow", False, prefixes, prefixes)
 
 
-NATIVE: dict[str, Callable[[_Choices], Any]] = {
-    "Put": lambda choose: _put(choose)(),
-    "Delete": lambda choose: _delete(choose)(),
-    "Range": lambda choose: _range(choose)(),
-    "Add": lambda choose: _add(choose)(),
-    "Append": lambda choose: _append(choose)(),
+NATIVE: dict[str, Callable[[_Genome], Any]] = {
+    "Put": lambda genome: _put(genome)(),
+    "Delete": lambda genome: _delete(genome)(),
+    "Range": lambda genome: _range(genome)(),
+    "Add": lambda genome: _add(genome)(),
+    "Append": lambda genome: _append(genome)(),
     "Txn": _txn,
-    "RunCommands": lambda choose: RunCommands(
+    "RunCommands": lambda genome: RunCommands(
         ROOT,
-        (Block(0, 2, (), (model.WatchedKey(0, choose.of(b"mega", b"no"), choose.of(0, -1)),) * choose.of(0, 2, 9000)),)
-        * choose.of(1, 4000, int(250_000 * choose.scale) // 9000 + 1),
+        (
+            Block(
+                0,
+                2,
+                (),
+                (model.WatchedKey(0, genome.pick(b"mega", b"no"), genome.pick(0, -1)),) * genome.pick(0, 2, 9000),
+            ),
+        )
+        * genome.pick(1, 4000, int(250_000 * genome.scale) // 9000 + 1),
     ),
-    "Digest": lambda choose: model.Digest(*_span(choose), choose.of(1, 2, 3), model.DIGEST_RECORDS_MAX),
-    "CountSizes": lambda choose: model.CountSizes(*_span(choose), 0),
-    "NoteBackup": lambda choose: model.NoteBackup(0, 0, True, choose.of("", "x" * model.BACKUP_PROBLEM_LENGTH_MAX)),
-    "Export": lambda choose: model.Export(limit=model.EXPORT_RECORDS_MAX),
-    "ReadChanges": lambda choose: model.ReadChanges(choose.of(1, 2, 3), choose.of(0, 10_000)),
-    "Compact": lambda choose: model.Compact(choose.of(1, 100)),
-    "GrantLease": lambda choose: model.GrantLease(1000),
-    "KeepLease": lambda choose: model.KeepLease(LEASE),
-    "RevokeLease": lambda choose: model.RevokeLease(LEASE),
-    "DescribeLease": lambda choose: model.DescribeLease(LEASE, keys=True),
-    "RaiseVersion": lambda choose: model.RaiseVersion(versions.VERSION),
+    "Digest": lambda genome: model.Digest(*_span(genome), genome.pick(1, 2, 3), model.DIGEST_RECORDS_MAX),
+    "CountSizes": lambda genome: model.CountSizes(*_span(genome), 0),
+    "NoteBackup": lambda genome: model.NoteBackup(0, 0, True, genome.pick("", "x" * model.BACKUP_PROBLEM_LENGTH_MAX)),
+    "Export": lambda genome: model.Export(limit=model.EXPORT_RECORDS_MAX),
+    "ReadChanges": lambda genome: model.ReadChanges(genome.pick(1, 2, 3), genome.pick(0, 10_000)),
+    "Compact": lambda genome: model.Compact(genome.pick(1, 100)),
+    "GrantLease": lambda genome: model.GrantLease(1000),
+    "KeepLease": lambda genome: model.KeepLease(LEASE),
+    "RevokeLease": lambda genome: model.RevokeLease(LEASE),
+    "DescribeLease": lambda genome: model.DescribeLease(LEASE, keys=True),
+    "RaiseVersion": lambda genome: model.RaiseVersion(versions.VERSION),
     "SetAccess": _access,
-    "RemoveAccess": lambda choose: model.RemoveAccess("narrow"),
-    "AddSecret": lambda choose: model.AddSecret("narrow", bytes(32), 1000),
-    "EndSecret": lambda choose: model.EndSecret("narrow", 1),
-    "RevokeCertificates": lambda choose: model.RevokeCertificates("narrow", choose.of(0, 1)),
+    "RemoveAccess": lambda genome: model.RemoveAccess("narrow"),
+    "AddSecret": lambda genome: model.AddSecret("narrow", bytes(32), 1000),
+    "EndSecret": lambda genome: model.EndSecret("narrow", 1),
+    "RevokeCertificates": lambda genome: model.RevokeCertificates("narrow", genome.pick(0, 1)),
     **{
-        kind.__name__: lambda choose, kind=kind: kind()
+        kind.__name__: lambda genome, kind=kind: kind()
         for kind in (
             *(model.OpenSession, model.KeepSession, model.CloseSession, model.ExpireSessions),
             *(model.ExpireLeases, model.ListLeases, model.ListAccess, model.ListRevoked, model.SkipRevisions),
@@ -317,7 +335,7 @@ NATIVE: dict[str, Callable[[_Choices], Any]] = {
 # --- initial records --------------------------------------------------------------------------------------------------
 
 
-def first_entries(scale: float) -> Iterator[list[Any]]:
+def initial_entries(scale: float) -> Iterator[list[Any]]:
     """Yield the requests that populate the store, one list per log entry."""
 
     def puts(prefix: bytes, count: int, value: bytes = b"1", lease: int = 0) -> Iterator[list[Any]]:
@@ -342,19 +360,19 @@ def first_entries(scale: float) -> Iterator[list[Any]]:
     for _ in range(3):
         yield from puts(b"gone/", scaled(20_000))
         yield [Delete(b"gone/", b"gone0")]
-    chance = Random(1)
-    yield run((b"SET", b"mega", chance.randbytes(_MEGA)), (b"SET", b"digits", b"0." + b"1" * 400_000))
-    yield run((b"SET", b"letters", chance.randbytes(11_000)), _fill("set", b"sparse", 0, 90))
+    rng = Random(1)
+    yield run((b"SET", b"mega", rng.randbytes(_MEGA)), (b"SET", b"digits", b"0." + b"1" * 400_000))
+    yield run((b"SET", b"letters", rng.randbytes(11_000)), _add_members("set", b"sparse", 0, 90))
     yield run((b"DEL", b"sparse"), (b"PFADD", b"sparse", *[b"%d" % n for n in range(90)]))
     yield run((b"PFADD", b"dense", *[b"%d" % n for n in range(9000)]))
     for start in range(0, scaled(30_000), 1000):
         yield run(*[(b"SET", b"k%d" % n, b"%d" % n, b"PX", b"999999999") for n in range(start, start + 1000)])
-    for kind in _TABLES[:-1]:
-        yield run(_fill(kind, kind.encode() + b"small", 0, 60))
+    for kind in _COLLECTIONS[:-1]:
+        yield run(_add_members(kind, kind.encode() + b"small", 0, 60))
         for start in range(0, scaled(60_000), 3000):
-            yield run(_fill(kind, kind.encode() + b"large", start, start + 3000))
+            yield run(_add_members(kind, kind.encode() + b"large", start, start + 3000))
         for start in range(scaled(12)):
-            yield run(_fill(kind, kind.encode() + b"fat", start, start + 1, b"m" * 900_000))
+            yield run(_add_members(kind, kind.encode() + b"fat", start, start + 1, b"m" * 900_000))
     for key, count, fields in ((b"streamsmall", 10, 1), (b"streamlarge", scaled(30_000), 1), (b"streamfat", 9, 25_000)):
         for start in range(0, count, 1000):
             ids = range(start + 1, min(count, start + 1000) + 1)

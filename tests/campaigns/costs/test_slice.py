@@ -15,16 +15,16 @@ from tests.campaigns.costs import inputs
 from tests.support.imports import ROOT
 
 
-def test_every_command_and_every_kind_of_request_has_inputs() -> None:
+def test_every_command_and_request_type_has_inputs() -> None:
     assert set(inputs.SYNTAX) == {name.decode() for name in (*COMMANDS, LISTED)}
     kinds = {*get_args(model.Mutation), *get_args(model.Read)} - {model.Report}  # takes no input and reads no records
     assert set(inputs.NATIVE) == {kind.__name__ for kind in kinds}
 
 
 @pytest.mark.slow
-def test_some_hostile_inputs_stay_within_the_limits() -> None:
+def test_sample_of_hostile_inputs_stays_within_limits() -> None:
     names = ["SINTERCARD", "ZINTER", "PFADD", "SORT", "KEYS", "LCS", "GEOSEARCH", "XREAD", "Txn", "Range"]
     command = [sys.executable, "-m", "tests.campaigns.costs", *names, "--minutes=0", "--scale=0.05", "--slack=10"]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "The worst of 10 inputs" in done.stdout
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert "The worst of 10 inputs" in result.stdout

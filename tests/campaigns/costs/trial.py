@@ -35,45 +35,45 @@ from kvstore.state.txn import encode_error
 from tests.campaigns.costs import inputs
 
 # A trial is killed after this much CPU time, which is far above every limit.
-_GIVE_UP_S = 20
+_CPU_LIMIT_S = 20
 _NOW_MS = 1_000_000
 
 
 class Cost(NamedTuple):
     """`blocking_ms` is the longest CPU time without yielding. `response` is the start of the first result."""
 
-    hold_ms: float
+    blocking_ms: float
     total_ms: float
     memory_mib: float
-    answer: str
+    response: str
 
 
-def in_child(job: Callable[[], Any]) -> Any:
+def run_in_child(job: Callable[[], Any]) -> Any:
     """Run a job in a forked process and return its result, or None if it crashed."""
-    reading, writing = os.pipe()
+    read_fd, write_fd = os.pipe()
     child = os.fork()
     if not child:
         try:
-            os.write(writing, msgspec.msgpack.encode(job()))
+            os.write(write_fd, msgspec.msgpack.encode(job()))
         except BaseException:
             traceback.print_exc()
         finally:
             os._exit(0)
-    os.close(writing)
-    with os.fdopen(reading, "rb") as pipe:
+    os.close(write_fd)
+    with os.fdopen(read_fd, "rb") as pipe:
         data = pipe.read()
     os.waitpid(child, 0)
     return msgspec.msgpack.decode(data) if data else None
 
 
-def fill(path: Path, scale: float) -> bool:
+def populate(path: Path, scale: float) -> bool:
     """Create the store that every trial starts from. Anonymous clients can access all but some leased records."""
     machine = open_machine(RocksStorage, str(path))
     prefixes = (b"redis/", b"small/", b"fat/", b"hot/", b"gone/", b"leased/1", *[b"%d" % n for n in range(10)])
-    narrow = [model.SetAccess(name, True, prefixes, prefixes) for name in (model.ANYBODY, "narrow")]
-    for requests in inputs.first_entries(scale):
-        _applying(machine, requests, NOBODY)()
-    _applying(machine, narrow, NODE)()
+    grants = [model.SetAccess(name, True, prefixes, prefixes) for name in (model.ANYBODY, "narrow")]
+    for requests in inputs.initial_entries(scale):
+        _prepare_apply(machine, requests, NOBODY)()
+    _prepare_apply(machine, grants, NODE)()
     machine.close()
     return True
 
@@ -82,21 +82,23 @@ def measure(store: Path, name: str, genes: list[int], scale: float) -> Cost:
     """Return the cost of an input. `scale` also applies to the work limit."""
     with tempfile.TemporaryDirectory(dir=store.parent) as directory:
         path = shutil.copytree(store, f"{directory}/state", copy_function=_link_or_copy)
-        found = in_child(lambda: _measure(path, inputs.make(name, genes, scale), scale))
-    return Cost(*found) if found else Cost(1000 * _GIVE_UP_S, 1000 * _GIVE_UP_S, 0, "the process crashed")
+        result = run_in_child(lambda: _measure(path, inputs.generate(name, genes, scale), scale))
+    return Cost(*result) if result else Cost(1000 * _CPU_LIMIT_S, 1000 * _CPU_LIMIT_S, 0, "the process crashed")
 
 
 def _link_or_copy(source: str, target: str) -> None:
     (os.link if source.endswith(".sst") else shutil.copy)(source, target)  # SST files are immutable
 
 
-def _applying(machine: Machine, requests: list[Any], actor: int, now_ms: int = _NOW_MS) -> Callable[[], list[bytes]]:
-    items = [codec.RawActorItem(0, 0, 0, msgspec.Raw(codec.encode_request(one)), actor) for one in requests]
+def _prepare_apply(
+    machine: Machine, requests: list[Any], actor: int, now_ms: int = _NOW_MS
+) -> Callable[[], list[bytes]]:
+    items = [codec.RawActorItem(0, 0, 0, msgspec.Raw(codec.encode_request(request)), actor) for request in requests]
     payload = codec.encode_batch(now_ms, items, versions.VERSION, codec.ClockStamp(now_ms, now_ms, 0))
     return partial(machine.apply, machine.applied_index + 1, 1, DATA, payload)
 
 
-def _uploaded(machine: Machine, requests: list[Any], actor: int) -> list[Any]:
+def _upload_if_oversized(machine: Machine, requests: list[Any], actor: int) -> list[Any]:
     """Upload an oversized block as a gateway would, and return the request that runs it, or else `requests`."""
     request = requests[0]
     if not isinstance(request, model.RunCommands) or len(request.blocks) != 1:
@@ -108,48 +110,48 @@ def _uploaded(machine: Machine, requests: list[Any], actor: int) -> list[Any]:
     with suppress(RequestRefused):  # the request then fails, because the upload is missing
         for last in uploads.build_commands(block, b"a"):
             if last[0] == registry.UPLOAD:
-                _applying(machine, [model.RunCommands(inputs.ROOT, (model.Block(0, 2, (last,)),))], actor)()
+                _prepare_apply(machine, [model.RunCommands(inputs.ROOT, (model.Block(0, 2, (last,)),))], actor)()
     return [model.RunCommands(inputs.ROOT, (model.Block(0, 2, (last,)),))]
 
 
-def _measure(path: str, given: inputs.Input, scale: float) -> Cost:
-    resource.setrlimit(resource.RLIMIT_CPU, (_GIVE_UP_S, _GIVE_UP_S))
+def _measure(path: str, case: inputs.Input, scale: float) -> Cost:
+    resource.setrlimit(resource.RLIMIT_CPU, (_CPU_LIMIT_S, _CPU_LIMIT_S))
     work.WORK_US_MAX = int(work.WORK_US_MAX * scale)
-    machine, actor = open_machine(RocksStorage, path), NOBODY if given.is_narrow else NODE
-    if given.events:
+    machine, actor = open_machine(RocksStorage, path), NOBODY if case.is_restricted else NODE
+    if case.events:
         events = model.Block(0, 2, ((b"_SET_EVENTS", b"AKEn"),))
-        _applying(machine, [model.RunCommands(inputs.ROOT, (events,))], NODE)()
-    given = given._replace(requests=_uploaded(machine, given.requests, actor))
-    request = given.requests[0]
+        _prepare_apply(machine, [model.RunCommands(inputs.ROOT, (events,))], NODE)()
+    case = case._replace(requests=_upload_if_oversized(machine, case.requests, actor))
+    request = case.requests[0]
     encoded = codec.encode_request(request)
     jobs = []
     if isinstance(request, model.Read) and (not isinstance(request, model.Txn) or limits.is_read_only(request)):
         jobs.append((codec.decode_read, limits.check_read, partial(_read, machine, request, actor)))
     if isinstance(request, model.Mutation):
-        applying = _applying(machine, given.requests, actor, _NOW_MS + 2000)
-        jobs.append((codec.decode_mutation, limits.check_mutation, applying))
+        apply = _prepare_apply(machine, case.requests, actor, _NOW_MS + 2000)
+        jobs.append((codec.decode_mutation, limits.check_mutation, apply))
     gc.freeze()  # exclude the search's own objects, which a node would not have
     before_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    hold_s = total_s = 0.0
+    blocking_s = total_s = 0.0
     response = b""
     for decode, check, job in jobs:
-        began = time.thread_time()
+        start = time.thread_time()
         try:
             check(decode(encoded), len(encoded)) if len(encoded) <= codec.FRAME_BYTES_MAX else check(request, 1 << 30)
-        except Refused as refusal:
-            response, job = encode_error(refusal), None
-        times = [time.thread_time() - began]
+        except Refused as error:
+            response, job = encode_error(error), None
+        times = [time.thread_time() - start]
         slices = work.Slices()
         while job is not None and (len(times) == 1 or slices.is_paused):
-            began = time.thread_time()
+            start = time.thread_time()
             results = slices.resume() if slices.is_paused else slices.start(job)
-            times.append(time.thread_time() - began)
+            times.append(time.thread_time() - start)
             if results:
                 response = results[0]
                 assert max(map(len, results)) < codec.FRAME_BYTES_MAX - 32, "a response does not fit into a frame"
-        hold_s, total_s = max(hold_s, *times), max(total_s, sum(times))
+        blocking_s, total_s = max(blocking_s, *times), max(total_s, sum(times))
     memory_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before_kib
-    return Cost(1000 * hold_s, 1000 * total_s, memory_kib / 1024, repr(response[4:44])[2:-1])
+    return Cost(1000 * blocking_s, 1000 * total_s, memory_kib / 1024, repr(response[4:44])[2:-1])
 
 
 def _read(machine: Machine, request: Any, actor: int) -> list[bytes]:

@@ -15,8 +15,8 @@ from pathlib import Path
 import uvloop
 
 from services.admin.audit.command import print_report
-from tests.campaigns.fuzz.campaign import ALL_PHASES, Effort, Outcome, endpoints_by_luck, fuzz_all
-from tests.campaigns.fuzz.shops import SCOPES, SERVICES, WHO, FuzzedShop
+from tests.campaigns.fuzz.campaign import ALL_PHASES, Budget, Outcome, coverage_gaps, fuzz_all
+from tests.campaigns.fuzz.shops import CALLERS, SCOPES, SERVICES, FuzzedShop
 from tests.support.environment import working_directory
 
 
@@ -33,7 +33,7 @@ def main() -> int:
         "--examples", type=int, default=50, help="requests per operation, phase and round (default: 50)"
     )
     parser.add_argument("--service", choices=SERVICES, help="fuzz only this service")
-    parser.add_argument("--who", choices=WHO, help="fuzz only as this caller")
+    parser.add_argument("--who", choices=CALLERS, help="fuzz only as this caller")
     parser.add_argument("--out", type=Path, default=Path("build/fuzz"), help="directory for the reports")
     arguments = parser.parse_args()
     arguments.out = arguments.out.resolve()
@@ -43,32 +43,32 @@ def main() -> int:
 
 async def run(arguments: argparse.Namespace) -> int:
     services = (arguments.service,) if arguments.service else SERVICES
-    callers = (arguments.who,) if arguments.who else WHO
+    callers = (arguments.who,) if arguments.who else CALLERS
     out: Path = arguments.out
     shutil.rmtree(out, ignore_errors=True)
     out.mkdir(parents=True)
     seconds = int(arguments.minutes * 60 / max(1, len(set(callers) - set(SCOPES))))  # a scope gets one round
     logging.basicConfig(filename=out / "aiohttp.log")  # aiohttp logs every malformed HTTP request
-    effort = Effort(arguments.seed, arguments.examples, ALL_PHASES, seconds, time_limit_s=600.0)
+    budget = Budget(arguments.seed, arguments.examples, ALL_PHASES, seconds, time_limit_s=600.0)
 
-    def done(outcome: Outcome) -> None:
+    def report_outcome(outcome: Outcome) -> None:
         (out / f"{outcome.service}-{outcome.who}.txt").write_text(outcome.report)
-        print(f"{outcome.service} as {outcome.who}: {'no failure' if outcome.is_good else outcome.report}", flush=True)
+        print(f"{outcome.service} as {outcome.who}: {'no failure' if outcome.passed else outcome.report}", flush=True)
 
-    async with FuzzedShop(out, for_s=arguments.minutes * 60 + 3600) as shop:
-        outcomes = await fuzz_all(shop, services, callers, effort, done)
+    async with FuzzedShop(out, token_ttl_s=arguments.minutes * 60 + 3600) as shop:
+        outcomes = await fuzz_all(shop, services, callers, budget, report_outcome)
         for service in services:
-            answered = await shop.answered(service)
-            print(f"{service}: {answered.total()} requests", flush=True)
-            never_asked, never_good = await endpoints_by_luck(shop, service)
-            for what, endpoints in (("requested", never_asked), ("succeeded", never_good)):
+            counts = await shop.response_counts(service)
+            print(f"{service}: {counts.total()} requests", flush=True)
+            never_requested, never_succeeded = await coverage_gaps(shop, service)
+            for label, endpoints in (("requested", never_requested), ("succeeded", never_succeeded)):
                 if endpoints:
-                    print(f"  never {what}: {', '.join(endpoints)}")
-        report = await shop.audited()
+                    print(f"  never {label}: {', '.join(endpoints)}")
+        report = await shop.run_audit()
         print_report(report)
     shutil.rmtree(out / "store")
     failed = [] if report.is_clean else ["the audit"]
-    failed += [f"{one.service} as {one.who}" for one in outcomes if not one.is_good]
+    failed += [f"{outcome.service} as {outcome.who}" for outcome in outcomes if not outcome.passed]
     print(f"failures: {', '.join(failed)}; the reports are in {out}" if failed else "no failures")
     return 1 if failed else 0
 

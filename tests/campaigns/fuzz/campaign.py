@@ -11,14 +11,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from tests.campaigns.fuzz.shops import SCOPES, WHO, FuzzedShop
+from tests.campaigns.fuzz.shops import CALLERS, SCOPES, FuzzedShop
 from tests.support.environment import working_directory
 
 _HERE: Final = Path(__file__).parent
-_KNOWN_SHARE: Final = 0.7
+_KNOWN_PROBABILITY: Final = 0.7
 _ALL_PHASES: Final = "examples,coverage,fuzzing,stateful"
 ALL_PHASES: Final = (
-    dict.fromkeys(WHO, _ALL_PHASES)
+    dict.fromkeys(CALLERS, _ALL_PHASES)
     | {"nobody": "coverage,fuzzing"}
     | dict.fromkeys(SCOPES, "examples,coverage,fuzzing")
 )
@@ -32,7 +32,7 @@ sys.exit(schemathesis())
 
 
 @dataclass(frozen=True, slots=True)
-class Effort:
+class Budget:
     """The size of a run.
 
     - `examples`: the number of examples per operation.
@@ -46,44 +46,44 @@ class Effort:
     phases: dict[str, str]
     seconds: int = 0
     time_limit_s: float = 300.0
-    covered: str = ""
+    coverage_operation: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
     service: str
-    who: str
+    caller: str
     code: int
     report: str
 
     @property
-    def is_good(self) -> bool:
+    def passed(self) -> bool:
         return self.code == 0
 
 
-async def fuzz(shop: FuzzedShop, service: str, who: str, effort: Effort) -> Outcome:
+async def fuzz(shop: FuzzedShop, service: str, caller: str, budget: Budget) -> Outcome:
     """Fuzz one service as one caller. The report contains a curl command and the response for each failure."""
-    config = shop.path / f"{service}-{who}.toml"
-    others = f'[[operations]]\nexclude-name = "{effort.covered}"\nphases.coverage.enabled = false\n'
+    config = shop.path / f"{service}-{caller}.toml"
+    skip_coverage = f'[[operations]]\nexclude-name = "{budget.coverage_operation}"\nphases.coverage.enabled = false\n'
     settings = (_HERE / "schemathesis.toml").read_text() + _dictionaries(shop.known[service])
-    config.write_text(settings + (others if effort.covered else ""))
+    config.write_text(settings + (skip_coverage if budget.coverage_operation else ""))
     command = [
         sys.executable, "-c", _SCHEMATHESIS,
         "--config-file", str(config), "--no-color",
         "run", f"{shop.url(service)}/openapi.json",
-        "--phases", effort.phases[who], "--max-examples", str(effort.examples), "--seed", str(effort.seed),
+        "--phases", budget.phases[caller], "--max-examples", str(budget.examples), "--seed", str(budget.seed),
         "--continue-on-failure", "--warnings", "off", "--request-timeout", "20",
         "--suppress-health-check", "all",
     ]  # fmt: skip
-    for name, value in shop.headers(who, service).items():
+    for name, value in shop.headers(caller, service).items():
         command += ["--header", f"{name}: {value}"]
-    if who in SCOPES:  # other operations reject the key before parsing the request (see `test_api_keys.py`)
+    if caller in SCOPES:  # other operations reject the key before parsing the request (see `test_api_keys.py`)
         for methods in (await shop.document(service))["paths"].values():
             for operation in methods.values():
-                if {"apiKey": [who]} in operation["security"]:
+                if {"apiKey": [caller]} in operation["security"]:
                     command += ["--include-operation-id", operation["operationId"]]
-    elif effort.seconds:
-        command += ["--max-time", str(effort.seconds)]
+    elif budget.seconds:
+        command += ["--max-time", str(budget.seconds)]
     process = await asyncio.create_subprocess_exec(
         *command,
         cwd=working_directory(),
@@ -93,14 +93,14 @@ async def fuzz(shop: FuzzedShop, service: str, who: str, effort: Effort) -> Outc
         stderr=asyncio.subprocess.STDOUT,
     )
     try:
-        async with asyncio.timeout(effort.seconds + effort.time_limit_s):
+        async with asyncio.timeout(budget.seconds + budget.time_limit_s):
             report, _ = await process.communicate()
     finally:
         if process.returncode is None:
             process.kill()
             await process.wait()
     assert process.returncode is not None
-    return Outcome(service, who, process.returncode, report.decode(errors="replace"))
+    return Outcome(service, caller, process.returncode, report.decode(errors="replace"))
 
 
 def _dictionaries(known: dict[str, list[int | str]]) -> str:
@@ -110,8 +110,8 @@ def _dictionaries(known: dict[str, list[int | str]]) -> str:
         lines += [f"[dictionaries.{name}]", f"values = {json.dumps(values)}"]
     # A random If-Match would fail nearly every command with 412 before its rules run.
     lines += ["[dictionaries.any_version]", 'values = ["*"]', "[parameters]"]
-    lines.append(f'"header.If-Match" = {{ dictionary = "any_version", probability = {_KNOWN_SHARE} }}')
-    lines += [f'"path.{name}" = {{ dictionary = "{name}", probability = {_KNOWN_SHARE} }}' for name in known]
+    lines.append(f'"header.If-Match" = {{ dictionary = "any_version", probability = {_KNOWN_PROBABILITY} }}')
+    lines += [f'"path.{name}" = {{ dictionary = "{name}", probability = {_KNOWN_PROBABILITY} }}' for name in known]
     return "\n".join(["", *lines, ""])
 
 
@@ -119,31 +119,31 @@ async def fuzz_all(
     shop: FuzzedShop,
     services: tuple[str, ...],
     callers: tuple[str, ...],
-    effort: Effort,
-    done: Callable[[Outcome], None],
+    budget: Budget,
+    on_outcome: Callable[[Outcome], None],
 ) -> list[Outcome]:
     """Fuzz the services concurrently, running the callers in sequence for each."""
 
-    async def as_each(service: str) -> list[Outcome]:
+    async def fuzz_service(service: str) -> list[Outcome]:
         outcomes: list[Outcome] = []
-        for who in callers:
-            if who in SCOPES and service != "orders":
+        for caller in callers:
+            if caller in SCOPES and service != "orders":
                 continue
-            outcomes.append(await fuzz(shop, service, who, effort))
-            done(outcomes[-1])
+            outcomes.append(await fuzz(shop, service, caller, budget))
+            on_outcome(outcomes[-1])
         return outcomes
 
     async with asyncio.TaskGroup() as group:
-        running = [group.create_task(as_each(service)) for service in services]
-    return [outcome for task in running for outcome in task.result()]
+        tasks = [group.create_task(fuzz_service(service)) for service in services]
+    return [outcome for task in tasks for outcome in task.result()]
 
 
-async def endpoints_by_luck(shop: FuzzedShop, service: str) -> tuple[list[str], list[str]]:
+async def coverage_gaps(shop: FuzzedShop, service: str) -> tuple[list[str], list[str]]:
     """Return the documented endpoints that were never requested, and those that never succeeded."""
-    document, answered = await shop.document(service), await shop.answered(service)
-    asked = {(method, path) for method, path, _ in answered}
-    did = {(method, path) for method, path, status in answered if status < 400}
-    there_is = [(method.upper(), path) for path, methods in document["paths"].items() for method in methods]
-    return [" ".join(one) for one in there_is if one not in asked], [
-        " ".join(one) for one in there_is if one not in did
+    document, counts = await shop.document(service), await shop.response_counts(service)
+    requested = {(method, path) for method, path, _ in counts}
+    succeeded = {(method, path) for method, path, status in counts if status < 400}
+    documented = [(method.upper(), path) for path, methods in document["paths"].items() for method in methods]
+    return [" ".join(endpoint) for endpoint in documented if endpoint not in requested], [
+        " ".join(endpoint) for endpoint in documented if endpoint not in succeeded
     ]

@@ -14,7 +14,7 @@ from yarl import URL
 from services.shared.api.etags import IF_MATCH_PATTERN
 
 # Error codes meaning that a request does not match its schema.
-_OF_FORM = frozenset(
+_SCHEMA_ERRORS = frozenset(
     {
         "malformed_json",
         "malformed_request",
@@ -30,23 +30,23 @@ _OF_FORM = frozenset(
 
 # Rules that no schema can express: mutually exclusive parameters, duplicate products, national phone and postal code
 # formats, internal URLs, and a service's event types.
-_NOT_OF_SCHEMAS = frozenset(
+_SEMANTIC_ERRORS = frozenset(
     {"not_combinable", "duplicate", "invalid_phone", "invalid_postal_code", "url_refused", "unknown_type"}
 )
 # Likewise for pagination cursors, references to pictures and categories, and lengths in bytes.
-_NOT_OF_SCHEMAS |= {"invalid_cursor", "not_found", "too_many_bytes"}
+_SEMANTIC_ERRORS |= {"invalid_cursor", "not_found", "too_many_bytes"}
 # Likewise for conflicts between price table rows, or between the fields of a coupon or manufacturer.
-_NOT_OF_SCHEMAS |= {
+_SEMANTIC_ERRORS |= {
     "needs_home", "needs_home_tax", "taxed_export", "rate_twice", "percent_or_amount", "needs_currency",
     "ends_too_early", "invalid_moment", "days_reversed", "pickup_abroad", "needs_responsible_person",
 }  # fmt: skip
 # Only staff must send If-Match here. A schema cannot depend on the caller, so the document says so in prose.
-_NEEDS_MATCH_FROM_STAFF = "POST /v1/orders/{id}/cancel"
+_CANCEL_OPERATION = "POST /v1/orders/{id}/cancel"
 _IF_MATCH = re.compile(IF_MATCH_PATTERN)
 
 
 @schemathesis.check
-def what_the_document_allows_is_not_malformed(
+def valid_request_is_not_rejected_as_malformed(
     ctx: schemathesis.CheckContext, response: schemathesis.Response, case: schemathesis.Case[Any]
 ) -> bool | None:
     if case.meta is None or not case.meta.generation.mode.is_positive or _has_whole_floats(case.body):
@@ -56,16 +56,16 @@ def what_the_document_allows_is_not_malformed(
     if "problem+json" not in response.headers.get("content-type", [""])[0]:
         return None
     problem = json.loads(response.content)
-    if any(error["code"] in _NOT_OF_SCHEMAS for error in problem["errors"]):
+    if any(error["code"] in _SEMANTIC_ERRORS for error in problem["errors"]):
         return None
-    if problem["code"] == "precondition_required" and case.operation.label == _NEEDS_MATCH_FROM_STAFF:
+    if problem["code"] == "precondition_required" and case.operation.label == _CANCEL_OPERATION:
         return None
-    assert problem["code"] not in _OF_FORM, f"a schema-valid request was rejected: {problem['detail']}"
+    assert problem["code"] not in _SCHEMA_ERRORS, f"a schema-valid request was rejected: {problem['detail']}"
     return None
 
 
 @schemathesis.check
-def problems_tell_what_they_are(
+def problem_details_match_response(
     ctx: schemathesis.CheckContext, response: schemathesis.Response, case: schemathesis.Case[Any]
 ) -> bool | None:
     # A replayed response contains the original request's details.
@@ -88,22 +88,22 @@ def filter_failure(
 
     URL encoding drops empty lists and turns numbers into strings.
     """
-    named = re.search(r"Invalid component: parameter `(\w+)` in query - ", failure.message)
-    if not isinstance(failure, AcceptedNegativeData) or named is None:
+    match = re.search(r"Invalid component: parameter `(\w+)` in query - ", failure.message)
+    if not isinstance(failure, AcceptedNegativeData) or match is None:
         return True
-    parameter: Any = next((one for one in case.operation.query if one.name == named[1]), None)
-    sent = URL(str(response.request.url)).query.getall(named[1], [])
-    if not sent:
+    parameter: Any = next((candidate for candidate in case.operation.query if candidate.name == match[1]), None)
+    values = URL(str(response.request.url)).query.getall(match[1], [])
+    if not values:
         return parameter is not None and bool(parameter.is_required)
-    if parameter is None or len(sent) > 1:
+    if parameter is None or len(values) > 1:
         return True
-    return not jsonschema_rs.is_valid(parameter.validation_schema, sent[0], validate_formats=True)
+    return not jsonschema_rs.is_valid(parameter.validation_schema, values[0], validate_formats=True)
 
 
 def _has_whole_floats(value: Any) -> bool:
     """Return whether the value contains a float such as 1.0, which is an integer to JSON Schema but not to the API."""
     if isinstance(value, dict):
-        return any(_has_whole_floats(one) for one in value.values())
+        return any(_has_whole_floats(item) for item in value.values())
     if isinstance(value, list):
-        return any(_has_whole_floats(one) for one in value)
+        return any(_has_whole_floats(item) for item in value)
     return isinstance(value, float) and value.is_integer()

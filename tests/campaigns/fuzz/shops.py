@@ -47,21 +47,21 @@ from tests.support.stores import embedded_store
 
 SERVICES: Final = ("users", "orders")
 SCOPES: Final = tuple(scope.value for scope in Scope)  # each stands for an API key with only this scope
-WHO: Final = ("nobody", *SCOPES, *(role.value for role in Role))
+CALLERS: Final = ("nobody", *SCOPES, *(role.value for role in Role))
 # These match the OpenAPI examples, so that requests generated from them hit existing records.
 _EMAIL: Final = "ada@example.com"
 _PASSWORD: Final = "correct horse battery staple"
 _SKUS: Final = ("mug-blue", "0", "A")
 _ADDRESS: Final = {"name": "Ada", "line1": "1 Street", "postal_code": "12345", "city": "Town", "country": "DE"}
-_COUNTED: Final = re.compile(r'http_request_seconds_count\{method="(.+)",path="(.+)",status="(\d+)"\} (\d+)')
+_REQUEST_COUNT: Final = re.compile(r'http_request_seconds_count\{method="(.+)",path="(.+)",status="(\d+)"\} (\d+)')
 
 
 class FuzzedShop:
     """An async context manager that runs the shop. `known` holds each service's existing path parameter values."""
 
-    def __init__(self, path: Path, for_s: float) -> None:
+    def __init__(self, path: Path, token_ttl_s: float) -> None:
         self.path = path
-        self._for_s = for_s
+        self._token_ttl_s = token_ttl_s
         self._urls: dict[str, str] = {}
         self._apps: dict[str, web.Application] = {}
         self._tokens: dict[tuple[str, str], str] = {}
@@ -71,8 +71,8 @@ class FuzzedShop:
 
     async def __aenter__(self) -> FuzzedShop:
         async with AsyncExitStack() as stack:
-            stack.enter_context(patch.object(access_tokens, "TOKEN_TTL_S", int(self._for_s)))
-            stack.enter_context(patch.object(access_tokens, "RECENT_SIGN_IN_S", int(self._for_s)))
+            stack.enter_context(patch.object(access_tokens, "TOKEN_TTL_S", int(self._token_ttl_s)))
+            stack.enter_context(patch.object(access_tokens, "RECENT_SIGN_IN_S", int(self._token_ttl_s)))
             store = await stack.enter_async_context(embedded_store(self.path / "store"))
             await stack.enter_async_context(with_programs(store))
             # Reserve the port now, because the provider needs the webhook URL before the service starts.
@@ -97,14 +97,14 @@ class FuzzedShop:
             session = await stack.enter_async_context(aiohttp.ClientSession())
             self._store = store
             self._provider = SandboxProvider(session, str(psp.make_url("")), API_KEY, [WEBHOOK_SECRET], timeout_s=10.0)
-            workers_store = as_program(store, "worker")
-            jobs = OrderJobs(workers_store, open_provider(session))
-            working = asyncio.create_task(
-                Worker(workers_store, queue_of(Service.ORDERS), jobs.handlers, on_dead_letter=jobs.on_dead_letter).run()
+            worker_store = as_program(store, "worker")
+            jobs = OrderJobs(worker_store, open_provider(session))
+            worker_task = asyncio.create_task(
+                Worker(worker_store, queue_of(Service.ORDERS), jobs.handlers, on_dead_letter=jobs.on_dead_letter).run()
             )
-            stack.push_async_callback(_stop, working)
-            await self._open_accounts(store)
-            await self._fill()
+            stack.push_async_callback(_stop, worker_task)
+            await self._create_accounts(store)
+            await self._populate()
             self._stack = stack.pop_all()
         return self
 
@@ -116,20 +116,20 @@ class FuzzedShop:
     def url(self, service: str) -> str:
         return self._urls[service]
 
-    def headers(self, who: str, service: str = "orders") -> dict[str, str]:
-        return {"Authorization": f"Bearer {self._tokens[who, service]}"} if (who, service) in self._tokens else {}
+    def headers(self, caller: str, service: str = "orders") -> dict[str, str]:
+        return {"Authorization": f"Bearer {self._tokens[caller, service]}"} if (caller, service) in self._tokens else {}
 
     async def document(self, service: str) -> dict[str, dict[str, dict[str, Any]]]:
         async with aiohttp.ClientSession() as session, session.get(f"{self.url(service)}/openapi.json") as response:
             document: dict[str, dict[str, dict[str, Any]]] = await response.json()
             return document
 
-    async def answered(self, service: str) -> Counter[tuple[str, str, int]]:
+    async def response_counts(self, service: str) -> Counter[tuple[str, str, int]]:
         """Return the number of responses for each (method, path, status)."""
-        found = _COUNTED.findall(self._apps[service][METRICS].text().decode())
-        return Counter({(method, path, int(status)): int(count) for method, path, status, count in found})
+        samples = _REQUEST_COUNT.findall(self._apps[service][METRICS].text().decode())
+        return Counter({(method, path, int(status)): int(count) for method, path, status, count in samples})
 
-    async def audited(self) -> Report:
+    async def run_audit(self) -> Report:
         """Audit the store against the provider's records."""
         return await audit(self._store, self._provider)
 
@@ -140,10 +140,10 @@ class FuzzedShop:
         await runner.setup()
         stack.push_async_callback(runner.cleanup)
         await web.SockSite(runner, listener).start()
-        host, bound = runner.addresses[0][:2]
-        self._urls[name], self._apps[name] = f"http://{host}:{bound}", app
+        host, port = runner.addresses[0][:2]
+        self._urls[name], self._apps[name] = f"http://{host}:{port}", app
 
-    async def _open_accounts(self, store: kvstore.Client) -> None:
+    async def _create_accounts(self, store: kvstore.Client) -> None:
         """Create an account and tokens for each role.
 
         The tokens carry no session id, so the fuzzer cannot revoke them. Staff requests require a session record, so
@@ -156,12 +156,12 @@ class FuzzedShop:
             user = await create_staff(store, f"{role}@example.com", password, "Ada", 36, role, replace=False)
             self._tokens[role.value, "users"] = key.sign(user.id, role, audience=Audience.USERS)
             self._tokens[role.value, "orders"] = key.sign(user.id, role)
-            unnamed = Session("", user.id, now_ms(), now_ms(), now_ms(), "", "", "", "", "")
-            await store.put(session_key(user.id, ""), encode(unnamed))
+            session = Session("", user.id, now_ms(), now_ms(), now_ms(), "", "", "", "", "")
+            await store.put(session_key(user.id, ""), encode(session))
             self.known["users"]["id"].append(user.id)
         await create_staff(store, _EMAIL, _PASSWORD, "Ada", 36, Role.CUSTOMER, replace=False)
 
-    async def _fill(self) -> None:
+    async def _populate(self) -> None:
         """Create API keys, stocked products, a picture, carts, and orders in states that fuzzing rarely reaches."""
         async with aiohttp.ClientSession(self.url("orders")) as session:
             for scope in SCOPES:
@@ -177,20 +177,20 @@ class FuzzedShop:
             path, image = f"/v1/catalogue/products/{products[0]['product_id']}/pictures", image_for("A blue mug")
             async with session.post(path, data=image, headers=self.headers("staff")) as response:
                 assert response.status == 200, await response.text()
-                hashes = [one["hash"] for one in (await response.json())["pictures"]]
+                hashes = [picture["hash"] for picture in (await response.json())["pictures"]]
             category = await self._post(session, "staff", "/v1/categories", name="Tea & Coffee")
-            orders = [await self._order(session, state) for state in range(_LAST_STATE + 1) for _ in range(2)]
+            orders = [await self._create_order(session, state) for state in range(_LAST_STATE + 1) for _ in range(2)]
             carts = [(await self._post(session, "customer", "/v1/carts"))["id"] for _ in range(2)]
         self.known["orders"] = {
-            "id": [*orders, *carts, *(one["product_id"] for one in products), category["id"]],
+            "id": [*orders, *carts, *(product["product_id"] for product in products), category["id"]],
             "sku": [*_SKUS],
-            "handle": [one["handle"] for one in products],
+            "handle": [product["handle"] for product in products],
             "hash": hashes,
             "attempt": [1],
             "number": [1],
         }
 
-    async def _order(self, session: aiohttp.ClientSession, state: int) -> int:
+    async def _create_order(self, session: aiohttp.ClientSession, state: int) -> int:
         """Create an order in `state`: 0 placed, 1 paid, 2 shipped, 3 delivered, 4 return requested or 5 approved."""
         lines = [{"sku": "mug-blue", "quantity": 5}]
         placed = await self._post(session, "customer", "/v1/orders", lines=lines, ship_to=_ADDRESS)
@@ -213,8 +213,8 @@ class FuzzedShop:
             await self._post(session, "staff", f"{order}/returns/1/approve", note="as it says")
         return int(placed["id"])
 
-    async def _post(self, session: aiohttp.ClientSession, who: str, path: str, **body: Any) -> Any:
-        headers = {**self.headers(who), "Idempotency-Key": f"first-{next(self._keys)}", "If-Match": "*"}
+    async def _post(self, session: aiohttp.ClientSession, caller: str, path: str, **body: Any) -> Any:
+        headers = {**self.headers(caller), "Idempotency-Key": f"first-{next(self._keys)}", "If-Match": "*"}
         async with session.post(path, json=body or None, headers=headers) as response:
             assert response.status in (200, 201), f"{path}: {await response.text()}"
             return await response.json()
@@ -223,6 +223,6 @@ class FuzzedShop:
 _LAST_STATE: Final = 5
 
 
-async def _stop(working: asyncio.Task[None]) -> None:
-    working.cancel()
-    await asyncio.wait([working])
+async def _stop(task: asyncio.Task[None]) -> None:
+    task.cancel()
+    await asyncio.wait([task])

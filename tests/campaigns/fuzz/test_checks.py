@@ -22,7 +22,7 @@ DOCUMENT = {
 @pytest.mark.parametrize(
     ("query", "is_kept"), [("", False), ("q=-1.3", False), ("q=", True), ("q=12345", True), ("q=a&q=b", True)]
 )
-def test_a_parameter_is_judged_as_it_was_sent(query: str, is_kept: bool) -> None:
+def test_failure_is_discarded_only_if_parameter_was_valid_as_sent(query: str, is_kept: bool) -> None:
     case = schemathesis.openapi.from_dict(DOCUMENT)["/"]["GET"].Case()
     message = "Invalid component: parameter `q` in query - violates `anyOf`"
     failure = AcceptedNegativeData(operation="GET /", message=message, status_code=200, expected_statuses=["400"])

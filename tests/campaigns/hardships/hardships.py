@@ -27,9 +27,9 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, run_command, until
 from tests.support.rig.process import Process, python
 
-STOCKED = 1_000_000_000
+INITIAL_STOCK = 1_000_000_000
 # Enough to show sustained progress rather than a single success.
-ORDERS_AFTER = 20
+RECOVERY_ORDERS = 20
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
@@ -42,22 +42,22 @@ class Hardships(Campaign[Options]):
 
     async def play(self) -> None:
         hold_s, count = self.options.hold, self.options.connections
-        async with Setting(self.path) as shop:
-            for what, trouble in (
+        async with Testbed(self.path) as shop:
+            for description, inject in (
                 (f"ulimit -n 256, and {count:,} idle connections", partial(shop.idle_connections, count, hold_s)),
                 (f"disks full for {hold_s:g} s", partial(shop.full_disk, hold_s)),
                 ("all nodes restart at new addresses", shop.new_addresses),
                 ("all nodes are lost, and restored from a backup", shop.restore),
             ):
-                with checking(f"no recovery: {what}"):
-                    struck = time.monotonic()
-                    await trouble()
+                with checking(f"no recovery: {description}"):
+                    started = time.monotonic()
+                    await inject()
                     ended = time.monotonic()
-                    await shop.program.takes_more(ORDERS_AFTER)
+                    await shop.program.wait_for_orders(RECOVERY_ORDERS)
                 times = [at for _, at in shop.program.orders()]
                 self.say(
-                    f"{what}: recovered {min(at for at in times if at > ended) - ended:.2f} s after the fault ended "
-                    f"(longest gap between orders: {longest_gap(times, struck, times[-1]):.1f} s)"
+                    f"{description}: recovered {min(at for at in times if at > ended) - ended:.2f} s after the fault ended "
+                    f"(longest gap between orders: {longest_gap(times, started, times[-1]):.1f} s)"
                 )
             with checking("orders and stock are consistent"):
                 self.say(
@@ -73,17 +73,17 @@ class Program(Process):
         self.check()
         return [(int(number), float(at)) for number, at in re.findall(r"(?m)^(\d+) ([\d.]+)\n", self.log())]
 
-    async def takes_more(self, count: int) -> None:
+    async def wait_for_orders(self, count: int) -> None:
         """Wait until `count` more orders are acknowledged."""
         before = len(self.orders())
 
-        async def taken() -> bool:
+        async def is_reached() -> bool:
             return len(self.orders()) >= before + count
 
-        await until(taken, PATIENCE_S, f"{count} more orders")
+        await until(is_reached, PATIENCE_S, f"{count} more orders")
 
 
-class Setting:
+class Testbed:
     """A three-node cluster and the client that writes orders to it."""
 
     def __init__(self, path: Path) -> None:
@@ -91,28 +91,28 @@ class Setting:
         self._names = path / "names"
         self.cluster = Cluster(path, main="tests.campaigns.hardships.few_descriptors")
         self.program: Program
-        self.backup_began_at = self.lost_at = float("inf")
+        self.backup_started_at = self.lost_at = float("inf")
 
-    async def __aenter__(self) -> Setting:
-        async with AsyncExitStack() as unless_started:
-            await unless_started.enter_async_context(self.cluster)
+    async def __aenter__(self) -> Testbed:
+        async with AsyncExitStack() as cleanup:
+            await cleanup.enter_async_context(self.cluster)
             async with self.cluster.client() as kv:
-                await kv.put(STOCK, b"%d" % STOCKED)
-            self._say_where()
+                await kv.put(STOCK, b"%d" % INITIAL_STOCK)
+            self._publish_addresses()
             nodes = self.cluster.nodes.values()
             endpoints = ",".join(f"{node.name}.test:{node.client_address.split(':')[1]}" for node in nodes)
             command = python("tests.campaigns.hardships.program", endpoints, str(self._names))
             self.program = Program(self._path / "program.log", command).start()
-            unless_started.callback(self.program.kill)
-            await self.program.takes_more(ORDERS_AFTER)
-            unless_started.pop_all()
+            cleanup.callback(self.program.kill)
+            await self.program.wait_for_orders(RECOVERY_ORDERS)
+            cleanup.pop_all()
         return self
 
     async def __aexit__(self, *error: object) -> None:
         self.program.kill()
         await self.cluster.__aexit__(*error)  # type: ignore[arg-type]
 
-    def _say_where(self) -> None:
+    def _publish_addresses(self) -> None:
         nodes = self.cluster.nodes.values()
         write_names(self._names, {f"{node.name}.test": node.client_address.split(":")[0] for node in nodes})
 
@@ -123,11 +123,11 @@ class Setting:
         _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         needed = count * len(self.cluster.nodes) + 256
         resource.setrlimit(resource.RLIMIT_NOFILE, (min(needed, hard), hard))
-        with ExitStack() as opened:
+        with ExitStack() as stack:
             for node in self.cluster.nodes.values():
                 host, port = node.client_address.split(":")
                 for _ in range(count):
-                    idle = opened.enter_context(socket.socket())
+                    idle = stack.enter_context(socket.socket())
                     idle.setblocking(False)
                     idle.connect_ex((host, int(port)))
             await asyncio.sleep(hold_s)
@@ -148,16 +148,16 @@ class Setting:
         for node in cluster.nodes.values():
             node.peer_address = node.peer_address.replace("127.0.0.1:", "127.0.0.2:")
             node.client_address = node.client_address.replace("127.0.0.1:", "127.0.0.2:")
-        self._say_where()
+        self._publish_addresses()
         for name in cluster.nodes:
             cluster.start(name)
 
     async def restore(self) -> None:
         """Take a backup, wait for more orders, then destroy all nodes and restore them."""
         cluster, file = self.cluster, str(self._path / "shop.backup")
-        self.backup_began_at = time.monotonic()
+        self.backup_started_at = time.monotonic()
         await self._command("backup", file)
-        await self.program.takes_more(ORDERS_AFTER)
+        await self.program.wait_for_orders(RECOVERY_ORDERS)
         for name, node in cluster.nodes.items():
             cluster.kill(name)
             shutil.rmtree(node.data_dir)
@@ -183,13 +183,13 @@ class Setting:
         Orders acknowledged between the backup and the loss of the nodes are exempt, because the restore discards them.
         """
         acknowledged = {
-            number for number, at in self.program.orders() if at < self.backup_began_at or at > self.lost_at
+            number for number, at in self.program.orders() if at < self.backup_started_at or at > self.lost_at
         }
         self.program.kill()
         async with self.cluster.client() as kv:
-            held = {int(record.key.removeprefix(ORDERS)) async for record in kv.scan(prefix=ORDERS)}
+            stored = {int(record.key.removeprefix(ORDERS)) async for record in kv.scan(prefix=ORDERS)}
             stock = await kv.get(STOCK)
-        assert not acknowledged - held, f"{len(acknowledged - held)} acknowledged orders are lost"
+        assert not acknowledged - stored, f"{len(acknowledged - stored)} acknowledged orders are lost"
         assert stock is not None
-        assert int(stock.value) == STOCKED - len(held), "the stock does not match the number of orders"
-        return len(held)
+        assert int(stock.value) == INITIAL_STOCK - len(stored), "the stock does not match the number of orders"
+        return len(stored)

@@ -14,14 +14,14 @@ from typing import Any
 
 def write_names(path: Path, addresses: Mapping[str, str]) -> None:
     """Replace the file atomically."""
-    new = path.with_suffix(".new")
-    new.write_text("".join(f"{name} {address}\n" for name, address in addresses.items()))
-    new.replace(path)
+    temporary = path.with_suffix(".new")
+    temporary.write_text("".join(f"{name} {address}\n" for name, address in addresses.items()))
+    temporary.replace(path)
 
 
-def look_up_names_in(path: Path) -> None:
+def install_resolver(path: Path) -> None:
     """Make this process resolve `.test` names from the file, rereading it on every lookup."""
-    system = socket.getaddrinfo
+    real_getaddrinfo = socket.getaddrinfo
 
     def getaddrinfo(host: Any, *arguments: Any, **options: Any) -> Any:
         if isinstance(host, str) and host.endswith(".test"):
@@ -29,6 +29,6 @@ def look_up_names_in(path: Path) -> None:
             if host not in addresses:
                 raise socket.gaierror(socket.EAI_NONAME, f"{host} is not listed in {path.name}")
             host = addresses[host]
-        return system(host, *arguments, **options)
+        return real_getaddrinfo(host, *arguments, **options)
 
     socket.getaddrinfo = getaddrinfo

@@ -12,15 +12,15 @@ from pathlib import Path
 
 import kvstore
 from kvstore import Add, Compare, Put, Relation, Target
-from tests.campaigns.hardships.names import look_up_names_in
+from tests.campaigns.hardships.names import install_resolver
 
 STOCK = b"stock/cup"
 ORDERS = b"order/"
 # Avoids a busy loop when requests fail immediately, as they may while there is no leader.
-PAUSE_S = 0.05
+RETRY_DELAY_S = 0.05
 
 
-def take(kv: kvstore.SyncClient, number: int) -> None:
+def take_order(kv: kvstore.SyncClient, number: int) -> None:
     """Atomically decrement the stock and write the order. This is idempotent for each order number."""
     order = ORDERS + b"%09d" % number
     kv.txn(
@@ -29,17 +29,17 @@ def take(kv: kvstore.SyncClient, number: int) -> None:
     )
 
 
-def main(endpoints: str, names: str) -> None:
-    look_up_names_in(Path(names))
+def main(endpoints: str, names_file: str) -> None:
+    install_resolver(Path(names_file))
     with kvstore.connect_sync(endpoints) as kv:
         for number in itertools.count():
             while True:
                 try:
-                    take(kv, number)
+                    take_order(kv, number)
                 except (kvstore.Unavailable, kvstore.OutcomeUnknown) as error:
                     # If the order was committed after all, the retry changes nothing.
                     print(f"order {number}: {error}", file=sys.stderr, flush=True)
-                    time.sleep(PAUSE_S)
+                    time.sleep(RETRY_DELAY_S)
                 else:
                     break
             print(number, time.monotonic(), flush=True)

@@ -11,7 +11,7 @@ from tests.campaigns.hardships.hardships import Hardships, Options
 pytestmark = pytest.mark.slow
 
 
-async def test_a_program_goes_on_by_itself(tmp_path: Path) -> None:
+async def test_client_recovers_from_each_failure(tmp_path: Path) -> None:
     campaign = Hardships(Options(connections=300, hold=1.0), tmp_path)
     await campaign.run()
     assert not campaign.violations

@@ -33,7 +33,7 @@ from tests.support.rig.cluster import ROOT, free_base_port, free_ports
 
 BUYER = "buyer@example.com"
 # Abbreviations, and the links to the other languages.
-EVERYWHERE = "PDF XML DHL English Deutsch"
+ALWAYS_ALLOWED = "PDF XML DHL English Deutsch"
 
 
 class Sale(NamedTuple):
@@ -42,7 +42,7 @@ class Sale(NamedTuple):
     currency: str
     zone: str
     zone_names: str
-    own_text: str  # used for everything the owner types: names, bank details and legal texts
+    owner_text: str  # used for everything the owner types: names, bank details and legal texts
     welcome: str
     order_button: str
     address: dict[str, str]
@@ -64,7 +64,7 @@ SALES = (
 )  # fmt: skip
 
 
-def words_of(*texts: str) -> set[str]:
+def extract_words(*texts: str) -> set[str]:
     """Return the Latin-script words, ignoring placeholders, URLs, email addresses and ids."""
     plain = re.sub(r"%\(\w+\)s|http\S+|\S+@\S+|[A-Za-z-]*\d[\dA-Za-z-]*|\.txt", " ", " ".join(texts))
     return set(re.findall(r"[a-zäöüß]+", plain.lower()))
@@ -75,34 +75,36 @@ class Customer(Person):
 
     def __init__(self, page: Page, sale: Sale, screenshots: Path) -> None:
         super().__init__(page)
-        self.texts = read_translations(CATALOGUES / f"{sale.language}.po")
-        typed = (sale.own_text, sale.welcome, *sale.address.values())
-        self._known = words_of(*self.texts.values()) - words_of(*self.texts)
-        self._known |= words_of(EVERYWHERE, sale.same_as_english, sale.currency, sale.zone_names, *typed)
-        self._known |= words_of(*Locale(sale.language).territories.values())
+        self.translations = read_translations(CATALOGUES / f"{sale.language}.po")
+        user_input = (sale.owner_text, sale.welcome, *sale.address.values())
+        self._allowed = extract_words(*self.translations.values()) - extract_words(*self.translations)
+        self._allowed |= extract_words(
+            ALWAYS_ALLOWED, sale.same_as_english, sale.currency, sale.zone_names, *user_input
+        )
+        self._allowed |= extract_words(*Locale(sale.language).territories.values())
         self._screenshots, self._count = screenshots, 0
-        self.foreign: dict[str, str] = {}  # where each word was seen
+        self.untranslated: dict[str, str] = {}  # where each word was seen
 
     def press(self, name: str | re.Pattern[str]) -> None:
-        super().press(self.texts[name] if isinstance(name, str) else name)
-        self.look()
+        super().press(self.translations[name] if isinstance(name, str) else name)
+        self.check_page()
 
-    def open(self, address: str) -> None:
-        self.page.goto(address)
-        self.look()
+    def open(self, url: str) -> None:
+        self.page.goto(url)
+        self.check_page()
 
-    def look(self) -> None:
-        self.read(self.page.content(), self.page.url)
+    def check_page(self) -> None:
+        self.scan(self.page.content(), self.page.url)
         self._count += 1
         self.page.screenshot(path=self._screenshots / f"{self._count:02}.png", full_page=True)
         assert self.page.evaluate("document.documentElement.scrollWidth") <= NARROW["width"], self.page.url
 
-    def read(self, html: str, where: str) -> None:
+    def scan(self, html: str, source: str) -> None:
         """Record untranslated words, including those in collapsed sections and screen reader labels."""
         soup = BeautifulSoup(html, "html.parser")
-        names = ("alt", "title", "aria-label", "placeholder")
-        labels = [str(tag.get(name, "")) for tag in soup.find_all() for name in names]
-        self.foreign |= dict.fromkeys(words_of(soup.get_text(" "), *labels) - self._known, where)
+        attributes = ("alt", "title", "aria-label", "placeholder")
+        labels = [str(tag.get(name, "")) for tag in soup.find_all() for name in attributes]
+        self.untranslated |= dict.fromkeys(extract_words(soup.get_text(" "), *labels) - self._allowed, source)
 
 
 def fill(page: Page, values: dict[str, str]) -> None:
@@ -117,10 +119,10 @@ def fill(page: Page, values: dict[str, str]) -> None:
 def set_up(owner: GuideReader, sale: Sale, products: Path) -> None:
     page = owner.page
     owner.press("Setup")
-    owner.type({"Shop name": sale.own_text})
+    owner.type({"Shop name": sale.owner_text})
     owner.press("Save")
     owner.press("Import a file")
-    products.write_text(f"Handle,Title,Variant SKU,Variant Price\n1,{sale.own_text},1,39.00\n", encoding="utf-8")
+    products.write_text(f"Handle,Title,Variant SKU,Variant Price\n1,{sale.owner_text},1,39.00\n", encoding="utf-8")
     page.get_by_label("CSV file").set_input_files(products)
     page.get_by_label("Price currency").select_option(sale.currency)
     owner.press("Import")
@@ -131,31 +133,31 @@ def set_up(owner: GuideReader, sale: Sale, products: Path) -> None:
     owner.save("Add tax rate", {"Rate in percent": "19"})
     owner.press("Invoices")
     owner.expand("Seller details")
-    fill(page, {**sale.address, "name": sale.own_text, "tax_number": "123"})
+    fill(page, {**sale.address, "name": sale.owner_text, "tax_number": "123"})
     owner.press("Save")
     for name in ("terms", "returns", "imprint"):
         page.goto(f"/staff/setup/{name}/{sale.language}")
-        owner.type({"Text": sale.own_text})
+        owner.type({"Text": sale.owner_text})
         owner.press("Publish")
 
 
-def order(customer: Customer, sale: Sale) -> None:
+def place_order(customer: Customer, sale: Sale) -> None:
     page = customer.page
-    for address in ("/terms", "/privacy", "/nothing", "/sign-in", "/?q=0", "/"):
-        customer.open(address)
+    for path in ("/terms", "/privacy", "/nothing", "/sign-in", "/?q=0", "/"):
+        customer.open(path)
     expect(page.get_by_role("heading", name=sale.welcome)).to_be_visible()
-    customer.press(re.compile(sale.own_text))
+    customer.press(re.compile(sale.owner_text))
     expect(page.locator("button.primary")).to_have_css("background-color", "rgb(138, 43, 82)")
     customer.press("Add to cart")
     customer.press("Go to checkout")
     fill(page, {**sale.address, "email": "1"})
     customer.press(re.compile(sale.order_button))
-    customer.wait_for_text("main", customer.texts["Enter a valid email address."])
+    customer.wait_for_text("main", customer.translations["Enter a valid email address."])
     fill(page, {"email": BUYER})
     customer.press(re.compile(sale.order_button))
 
 
-def text_of(email: EmailMessage, subtype: str = "plain") -> str:
+def email_body(email: EmailMessage, subtype: str = "plain") -> str:
     body = email.get_body((subtype,))
     assert body is not None
     return str(body.get_content())
@@ -166,7 +168,7 @@ def git_status() -> bytes:
 
 
 @pytest.mark.parametrize("sale", SALES, ids=lambda sale: sale.language)
-def test_a_customer_sees_no_english_word(sale: Sale, tmp_path: Path) -> None:
+def test_customer_sees_no_untranslated_words(sale: Sale, tmp_path: Path) -> None:
     def emails(count: int) -> list[EmailMessage]:
         block_until(lambda: sum(to == [BUYER] for to, _ in mailbox.mails) >= count)
         return [email for to, email in mailbox.mails if to == [BUYER]]
@@ -177,8 +179,8 @@ def test_a_customer_sees_no_english_word(sale: Sale, tmp_path: Path) -> None:
     port, mailbox, (email_port,) = free_base_port(), EmailServer(), free_ports(1)
     url, status, first_day = f"http://127.0.0.1:{port}", git_status(), today()
     files = {
-        "settings.env": f"SHOP_URL={url} SHOP_TIME_ZONE={sale.zone} BANK_TRANSFER_INSTRUCTIONS={sale.own_text}"
-        f" MAIL_URL='smtp://127.0.0.1:{email_port}?from={sale.own_text} <shop@example.com>'"
+        "settings.env": f"SHOP_URL={url} SHOP_TIME_ZONE={sale.zone} BANK_TRANSFER_INSTRUCTIONS={sale.owner_text}"
+        f" MAIL_URL='smtp://127.0.0.1:{email_port}?from={sale.owner_text} <shop@example.com>'"
         " PAYMENT_PROVIDERS='bank_transfer cash_on_delivery store_credit'",
         "overlay/style.css": docs_example("start.md", "css"),
         f"overlay/{HOME}": docs_example("start.md", "jinja"),
@@ -189,24 +191,24 @@ def test_a_customer_sees_no_english_word(sale: Sale, tmp_path: Path) -> None:
     with ExitStack() as stack:
         (server := Controller(mailbox, "127.0.0.1", email_port, ready_timeout=PATIENCE_S)).start()
         stack.callback(server.stop)
-        said = stack.enter_context(own_shop(tmp_path, port, free_base_port()))
+        output = stack.enter_context(own_shop(tmp_path, port, free_base_port()))
         playwright = stack.enter_context(sync_playwright())
         browser = stack.enter_context(playwright.chromium.launch(executable_path=find_chromium(), args=CHROMIUM_ARGS))
         owner = GuideReader(open_page(browser, url, java_script_enabled=False), {})
-        sign_in(owner, re.findall(r"with the password (\S+)", said)[0])
+        sign_in(owner, re.findall(r"with the password (\S+)", output)[0])
         set_up(owner, sale, tmp_path / "products.csv")
 
         phone = browser.new_page(base_url=url, viewport=NARROW, locale=f"{sale.language}-{sale.country}")
         phone.set_default_timeout(PATIENCE_S * 1000)
-        order(customer := Customer(phone, sale, tmp_path), sale)
-        received = text_of(emails(1)[0])
-        deadline = re.search(rf"\d\d:\d\d \({sale.zone_names}\)", received)
-        assert deadline is not None, received
+        place_order(customer := Customer(phone, sale, tmp_path), sale)
+        confirmation = email_body(emails(1)[0])
+        deadline = re.search(rf"\d\d:\d\d \({sale.zone_names}\)", confirmation)
+        assert deadline is not None, confirmation
         customer.wait_for_text("#waits", deadline[0])
-        customer.open(re.findall(r"http\S+", received)[0])
+        customer.open(re.findall(r"http\S+", confirmation)[0])
         ship(owner)
         customer.wait_for_text("#waits", "DHL")
-        customer.look()
+        customer.check_page()
         customer.press(re.compile("000001"))
         expect(phone.locator("#document")).to_contain_text(re.compile(f"{first_day}|{today()}"))
 
@@ -216,14 +218,16 @@ def test_a_customer_sees_no_english_word(sale: Sale, tmp_path: Path) -> None:
         customer.open("/products/1")
         customer.press("Add to cart")
         customer.press("Go to checkout")
-        customer.wait_for_text("main", customer.texts["Cash on delivery"])
-        for address in ("/account", "/account/addresses", "/account/data", "/recovery"):
-            customer.open(address)
+        customer.wait_for_text("main", customer.translations["Cash on delivery"])
+        for path in ("/account", "/account/addresses", "/account/data", "/recovery"):
+            customer.open(path)
         fill(phone, {"email": BUYER})
         customer.press("Send link")
         for email in emails(4):
-            attached = " ".join(str(one.get_filename()) for one in email.iter_attachments())
-            customer.read(f"{email['Subject']} {attached} {text_of(email)} {text_of(email, 'html')}", email["Subject"])
+            filenames = " ".join(str(attachment.get_filename()) for attachment in email.iter_attachments())
+            customer.scan(
+                f"{email['Subject']} {filenames} {email_body(email)} {email_body(email, 'html')}", email["Subject"]
+            )
         assert len(list(emails(1)[0].iter_attachments())) == 3
-    assert customer.foreign == {}
+    assert customer.untranslated == {}
     assert git_status() == status

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from services.pages.serving.proxy_files import PERIOD_S
-from tests.campaigns.one_machine.machine import HOST, Machine, empty_system, own_network, shell
+from tests.campaigns.one_machine.machine import HOST, Machine, base_system, private_network, shell
 from tests.campaigns.one_machine.visitors import BANK, ORDERS, OWNER, USERS, Visitors
 from tests.campaigns.verify import NOT_RUN
 from tests.support.imports import ROOT
@@ -40,17 +40,17 @@ SHOP_TRUSTED_PROXIES='198.51.100.0/24 2001:db8::/32'
 """
 # Equivalent to `make shop`, but avoids spending minutes on a second virtual environment.
 _MAKE_SHOP = f"env PYTHONPATH=$PWD /opt/kvstore/.venv/bin/python -m services.admin.own_shop --email {OWNER}"
-_NOTICE = "Shipping is paused because the shop was restored"
+_RESTORE_NOTICE = "Shipping is paused because the shop was restored"
 _CUSTOMER = {"email": "bob@example.com", "password": "marble-orchard-31"}
 
 
-def say(text: str) -> None:
+def log(text: str) -> None:
     print(time.strftime("%T"), text, flush=True)
 
 
 @contextmanager
-def new_machine(system: Path, work: Path) -> Iterator[Machine]:
-    machine = Machine(system, work / "root", work / "disks")
+def new_machine(system: Path, work_dir: Path) -> Iterator[Machine]:
+    machine = Machine(system, work_dir / "root", work_dir / "disks")
     machine.boot()
     try:
         yield machine
@@ -63,46 +63,46 @@ def new_machine(system: Path, work: Path) -> Iterator[Machine]:
 
 
 def install_new_shop(machine: Machine) -> Visitors:
-    said = machine.run(INSTALL, f"{OWNER}\n{HOST}\n{_BACKUPS}\n")
-    assert f"https://{HOST}/staff" in said, said
-    assert "Warning" not in said, said
+    output = machine.run(INSTALL, f"{OWNER}\n{HOST}\n{_BACKUPS}\n")
+    assert f"https://{HOST}/staff" in output, output
+    assert "Warning" not in output, output
     machine.run("sudo tee -a my-shop/settings.env", _SETTINGS)
     machine.run("sudo tee my-shop/overlay/style.css", "h1 { color: #123456 }")
     assert "password" not in machine.run(INSTALL)
-    visitors = Visitors(machine, re.findall(r"with the password (\S+)", said)[0])
-    say("installed a new shop with one command, and applied its settings with a second one")
+    visitors = Visitors(machine, re.findall(r"with the password (\S+)", output)[0])
+    log("installed a new shop with one command, and applied its settings with a second one")
     return visitors
 
 
-def move_in_and_be_killed(machine: Machine) -> None:
+def migrate_with_power_cuts(machine: Machine) -> None:
     assert "--host must be" in machine.run(f"{INSTALL} --email {OWNER} --host https://{HOST}", fails=True)
     with machine.start(f"echo $$; exec {_MAKE_SHOP}") as shop:
         assert shop.stdout is not None
-        pid, said = shop.stdout.readline(), ""
-        while "Your shop is running" not in said:
-            said += (line := shop.stdout.readline())
-            assert line, said
-        refusal = machine.run(INSTALL, fails=True)
+        pid, output = shop.stdout.readline(), ""
+        while "Your shop is running" not in output:
+            output += (line := shop.stdout.readline())
+            assert line, output
+        error = machine.run(INSTALL, fails=True)
         machine.run(f"kill {pid}")
         shop.communicate()
-    assert "stop it" in refusal
+    assert "stop it" in error
     machine.run("tee -a my-shop/settings.env", _SETTINGS)
     command = f"{INSTALL} --host {HOST} --backups ''"
-    for sign in ("srv/shop*", "srv/shop", "etc/systemd/system/multi-user.target.wants/kvstore-*"):
+    for marker in ("srv/shop*", "srv/shop", "etc/systemd/system/multi-user.target.wants/kvstore-*"):
         with machine.start(command) as process:
-            block_until(lambda sign=sign: any(machine.root.glob(sign)) or process.poll() is not None)
+            block_until(lambda marker=marker: any(machine.root.glob(marker)) or process.poll() is not None)
             assert process.poll() is None, process.communicate()[0]
             machine.cut_power()
         machine.boot()
         assert "deploy/server.sh" in machine.run(f"timeout 120 {_MAKE_SHOP}", fails=True)
     assert "Warning: the backups are on the same disk as the shop" in machine.run(command)
-    Visitors(machine, re.findall(r"with the password (\S+)", said)[0]).buy()
-    say("migrated a `make shop` shop and its data, despite three power cuts during installation")
+    Visitors(machine, re.findall(r"with the password (\S+)", output)[0]).buy()
+    log("migrated a `make shop` shop and its data, despite three power cuts during installation")
 
 
-def make_mistakes(machine: Machine, visitors: Visitors) -> None:
-    processes = "systemctl show -p MainPID " + " ".join(_UNITS)
-    before = machine.run(processes)
+def check_invalid_configuration(machine: Machine, visitors: Visitors) -> None:
+    show_pids = "systemctl show -p MainPID " + " ".join(_UNITS)
+    before = machine.run(show_pids)
     for name in ("MAIL_URL", "STRIPE_API_KEY", "CORS_ORIGINS", "PAGES_PROCESSES", "SHOP_RATE_LIMIT"):
         machine.run("sudo tee -a my-shop/settings.env", f"{name}=wrong\n")
         assert name in machine.run(INSTALL, fails=True)
@@ -110,9 +110,9 @@ def make_mistakes(machine: Machine, visitors: Visitors) -> None:
     machine.run("sudo touch my-shop/overlay/stile.css")
     assert "stile.css" in machine.run(INSTALL, fails=True)
     machine.run("sudo rm my-shop/overlay/stile.css")
-    assert machine.run(processes) == before
-    assert visitors.sees_style("#123456")
-    say("invalid settings and overlay files are reported, and the shop keeps running")
+    assert machine.run(show_pids) == before
+    assert visitors.stylesheet_contains("#123456")
+    log("invalid settings and overlay files are reported, and the shop keeps running")
 
 
 def check_isolation(machine: Machine, visitors: Visitors) -> None:
@@ -123,29 +123,29 @@ def check_isolation(machine: Machine, visitors: Visitors) -> None:
     for name in _SERVICES:
         for path in ("/srv/shop/settings.env", "/etc/kvstore/users.env"):
             assert "denied" in machine.run(f"sudo -u shop-{name} cat {path}", fails=True)
-    sheet = re.findall(r"/style-\w+\.css", visitors.call("GET", "/"))[0]
+    stylesheet = re.findall(r"/style-\w+\.css", visitors.call("GET", "/"))[0]
 
     def is_served_by_caddy() -> bool:
-        with visitors.send("GET", sheet) as response:
+        with visitors.send("GET", stylesheet) as response:
             return response.status == 200 and "X-Request-Id" not in response.headers
 
     block_until(is_served_by_caddy)
     key = "/var/lib/caddy/.local/share/caddy/pki/authorities/local/root.key"
     for period in (now := int(time.time()) // PERIOD_S, now + 1):
-        folder = f"/run/shop/files/{period}/pictures/key"
-        machine.run(f"sudo -u shop-pages sh -c 'mkdir -p {folder} && ln -s {key} {folder}/small'")
+        directory = f"/run/shop/files/{period}/pictures/key"
+        machine.run(f"sudo -u shop-pages sh -c 'mkdir -p {directory} && ln -s {key} {directory}/small'")
     assert visitors.status("GET", "/pictures/key/small") >= 400
     machine.run("sudo systemctl stop kvstore-shop-pages")
     assert visitors.status("GET", "/?token=hush", "hush", Referer="/?token=hush") == 502
     machine.run("sudo systemctl start kvstore-shop-pages")
-    log = machine.run("sudo journalctl --all")
-    assert '"status":502' in log
+    journal = machine.run("sudo journalctl --all")
+    assert '"status":502' in journal
     keys = machine.run("sudo sh -c 'cat my-shop/data/secrets/* my-shop/data/access/*'").split()
-    assert not [one for one in ("hush", *keys) if one.rpartition(":")[2] in log]
-    say("only the proxy is public, and the journal contains no secrets")
+    assert not [secret for secret in ("hush", *keys) if secret.rpartition(":")[2] in journal]
+    log("only the proxy is public, and the journal contains no secrets")
 
 
-def attack_root(machine: Machine, visitors: Visitors) -> None:
+def check_privilege_escalation(machine: Machine, visitors: Visitors) -> None:
     machine.run("sudo mkdir -p my-shop/overlay/static")
     machine.run("sudo ln -s ../../data/secrets my-shop/overlay/static/fonts~")
     assert "fonts~" in machine.run(INSTALL, fails=True)
@@ -163,22 +163,22 @@ def attack_root(machine: Machine, visitors: Visitors) -> None:
     assert machine.run("stat -c %U /tmp/products.csv") == "shop-admin\n"
     machine.run("sudo deploy/server.sh run import --dry-run /tmp/products.csv")
     assert not (machine.root / "escaped").exists()
-    say("root neither follows planted symlinks nor runs the owner's modules")
+    log("root neither follows planted symlinks nor runs the owner's modules")
 
 
-def kill_each(machine: Machine, visitors: Visitors) -> None:
+def kill_each_unit(machine: Machine, visitors: Visitors) -> None:
     visitors.buy_when_open()
     for unit in _UNITS:
         started_s = time.monotonic()
         machine.run(f"sudo systemctl kill --signal=KILL --kill-whom=main {unit}")
         visitors.buy_when_open()
-        say(f"kill -9 of {unit}: selling again after {(took_s := time.monotonic() - started_s):.1f} s")
-        assert took_s <= 10
+        log(f"kill -9 of {unit}: selling again after {(elapsed_s := time.monotonic() - started_s):.1f} s")
+        assert elapsed_s <= 10
         block_until(lambda unit=unit: "=1" in machine.run(f"systemctl show -p NRestarts {unit}"))
     machine.cut_power()
     machine.boot()
     visitors.buy_when_open()
-    say("selling again after a reboot")
+    log("selling again after a reboot")
 
 
 def upgrade(machine: Machine, visitors: Visitors) -> None:
@@ -190,19 +190,19 @@ def upgrade(machine: Machine, visitors: Visitors) -> None:
     visitors.buy_when_open()
     before = visitors.buy()
     machine.run("sed -i 's/<body/<body data-upgraded/' services/pages/templates/base.html")
-    moment = re.findall(r"all changes up to (\S+Z)", machine.run(UPGRADE))[0]
+    restore_point = re.findall(r"all changes up to (\S+Z)", machine.run(UPGRADE))[0]
     assert "data-upgraded" in visitors.call("GET", "/")
     after = visitors.buy()
     machine.run(f"{RESTORE.replace(_KEYS, 'README.md')}", fails=True)
     visitors.buy_when_open()
-    machine.run(f"{RESTORE.replace(_KEYS, 'my-shop/backup-keys')} --at {moment}")
+    machine.run(f"{RESTORE.replace(_KEYS, 'my-shop/backup-keys')} --at {restore_point}")
     token = visitors.sign_in()["access_token"]
-    assert [visitors.status("GET", f"{ORDERS}/v1/orders/{one}", token) for one in (before, after)] == [200, 404]
-    noticed = {"noticed_at": visitors.call("GET", f"{ORDERS}/v1/restore", token=token)["noticed_at"]}
-    visitors.call("POST", f"{ORDERS}/v1/restore/confirm", noticed, token)
-    assert _NOTICE not in visitors.back_office()
+    assert [visitors.status("GET", f"{ORDERS}/v1/orders/{order}", token) for order in (before, after)] == [200, 404]
+    confirmation = {"noticed_at": visitors.call("GET", f"{ORDERS}/v1/restore", token=token)["noticed_at"]}
+    visitors.call("POST", f"{ORDERS}/v1/restore/confirm", confirmation, token)
+    assert _RESTORE_NOTICE not in visitors.back_office()
     assert not (machine.root / "escaped").exists()
-    say("upgraded, then restored the pre-upgrade backup")
+    log("upgraded, then restored the pre-upgrade backup")
 
 
 def sell_until_destroyed(machine: Machine, visitors: Visitors) -> dict[int, float]:
@@ -210,16 +210,16 @@ def sell_until_destroyed(machine: Machine, visitors: Visitors) -> dict[int, floa
     visitors.call("POST", f"{USERS}/v1/users", _CUSTOMER | {"name": "Bob", "age": 52})
     token = visitors.call("POST", f"{USERS}/v1/sessions", _CUSTOMER)["account_token"]
     visitors.call("POST", f"{USERS}/v1/users/me/erasure", {"password": _CUSTOMER["password"]}, token)
-    sold = {}
+    placed_at = {}
     for _ in range(50):
         time.sleep(0.2)  # think time
-        sold[visitors.buy()] = time.monotonic()
+        placed_at[visitors.buy()] = time.monotonic()
     end_s = time.monotonic()
     machine.cut_power()
-    return {order: end_s - at_s for order, at_s in sold.items()}
+    return {order: end_s - at_s for order, at_s in placed_at.items()}
 
 
-def restore(machine: Machine, visitors: Visitors, wrong_keys: str, keys: str, sold: dict[int, float]) -> None:
+def restore(machine: Machine, visitors: Visitors, wrong_keys: str, keys: str, order_ages: dict[int, float]) -> None:
     visitors.machine, file = machine, machine.root / _KEYS[1:]
     file.parent.mkdir(parents=True, exist_ok=True)
     file.write_text(wrong_keys)
@@ -228,41 +228,49 @@ def restore(machine: Machine, visitors: Visitors, wrong_keys: str, keys: str, so
     file.write_text(keys)
     machine.run(RESTORE)
     token = visitors.sign_in()["access_token"]
-    lost = [age_s for one, age_s in sold.items() if visitors.status("GET", f"{ORDERS}/v1/orders/{one}", token) != 200]
-    say(f"restored on a fresh machine: lost {len(lost)} of {len(sold)} orders (the last {max(lost, default=0):.1f} s)")
+    lost = [
+        age_s
+        for order, age_s in order_ages.items()
+        if visitors.status("GET", f"{ORDERS}/v1/orders/{order}", token) != 200
+    ]
+    log(
+        f"restored on a fresh machine: lost {len(lost)} of {len(order_ages)} orders (the last {max(lost, default=0):.1f} s)"
+    )
     assert max(lost, default=0) <= 5
-    assert _NOTICE in visitors.back_office()
+    assert _RESTORE_NOTICE in visitors.back_office()
     assert '"erased"' in machine.run("sudo cat my-shop/data/erased-accounts")
-    assert visitors.sees_style("#123456")
+    assert visitors.stylesheet_contains("#123456")
     visitors.buy()
     machine.run(AUDIT)
     assert not (machine.root / "escaped").exists()
-    say("the back office shows the restore notice, the shop takes orders, and the audit is clean")
+    log("the back office shows the restore notice, the shop takes orders, and the audit is clean")
 
 
-def main(work: Path) -> None:
-    system = empty_system()
-    with own_network(work):
-        shell('mkdir "$1"; mount -t tmpfs tmpfs "$1"; mkdir -p "$1/$2"', work / "disks", _BACKUPS.removeprefix("/mnt"))
+def main(work_dir: Path) -> None:
+    system = base_system()
+    with private_network(work_dir):
+        shell(
+            'mkdir "$1"; mount -t tmpfs tmpfs "$1"; mkdir -p "$1/$2"', work_dir / "disks", _BACKUPS.removeprefix("/mnt")
+        )
         try:
-            with new_machine(system, work) as machine:
-                move_in_and_be_killed(machine)
+            with new_machine(system, work_dir) as machine:
+                migrate_with_power_cuts(machine)
                 wrong_keys = machine.run("sudo cat my-shop/backup-keys")
-            with new_machine(system, work) as machine:
+            with new_machine(system, work_dir) as machine:
                 visitors = install_new_shop(machine)
                 keys = machine.run("sudo cat my-shop/backup-keys")
                 visitors.check_in_browser()
                 visitors.check_proxy()
-                make_mistakes(machine, visitors)
+                check_invalid_configuration(machine, visitors)
                 check_isolation(machine, visitors)
-                attack_root(machine, visitors)
-                kill_each(machine, visitors)
+                check_privilege_escalation(machine, visitors)
+                kill_each_unit(machine, visitors)
                 upgrade(machine, visitors)
-                sold = sell_until_destroyed(machine, visitors)
-            with new_machine(system, work) as machine:
-                restore(machine, visitors, wrong_keys, keys, sold)
+                order_ages = sell_until_destroyed(machine, visitors)
+            with new_machine(system, work_dir) as machine:
+                restore(machine, visitors, wrong_keys, keys, order_ages)
         finally:
-            shell('umount "$1"', work / "disks")
+            shell('umount "$1"', work_dir / "disks")
 
 
 if __name__ == "__main__":
@@ -270,5 +278,5 @@ if __name__ == "__main__":
         print("This campaign boots a Debian system, and needs root.")
         sys.exit(NOT_RUN)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with tempfile.TemporaryDirectory(prefix="kvstore-one-machine-") as folder:
-        main(Path(folder))
+    with tempfile.TemporaryDirectory(prefix="kvstore-one-machine-") as directory:
+        main(Path(directory))

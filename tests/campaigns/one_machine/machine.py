@@ -18,14 +18,14 @@ from tests.support.patience import PATIENCE_S, block_until
 
 HOST = "lamps.localhost"  # Caddy uses its local CA for .localhost names
 _NEW_NETWORK_AND_MOUNTS = 0x40000000 | 0x20000
-_COMMAND_S = 1200  # allows for an installation on a busy machine
+_COMMAND_TIMEOUT_S = 1200  # allows for an installation on a busy machine
 
 
 def shell(command: str, *arguments: str | Path) -> None:
     subprocess.run(["sh", "-ec", command, "sh", *arguments], check=True)
 
 
-def empty_system() -> Path:
+def base_system() -> Path:
     root = Path(os.environ.get("DEBIAN_ROOT") or ROOT / "build/debian-root")
     if not root.exists():
         packages = "systemd,systemd-sysv,dbus,ca-certificates,sudo,git"
@@ -42,8 +42,8 @@ def copy_package_sources(root: Path) -> None:
     for directory in ("etc/ssl", "etc/apt/apt.conf.d"):
         (root / directory).mkdir(parents=True, exist_ok=True)
     shutil.copy("/etc/ssl/certs/ca-certificates.crt", root / "etc/ssl/outside.crt")
-    of_pip = subprocess.check_output([sys.executable, "-m", "pip", "config", "list"], text=True)
-    options = dict(re.findall(r"\.(index-url|proxy)='(.*)'", of_pip)) | {"cert": "/etc/ssl/outside.crt"}
+    pip_config = subprocess.check_output([sys.executable, "-m", "pip", "config", "list"], text=True)
+    options = dict(re.findall(r"\.(index-url|proxy)='(.*)'", pip_config)) | {"cert": "/etc/ssl/outside.crt"}
     (root / "etc/pip.conf").write_text("\n".join(["[global]", *map("=".join, options.items())]))
     shell('apt-config dump Acquire::http > "$1/etc/apt/apt.conf.d/outside"', root)
 
@@ -54,12 +54,12 @@ def copy_checkout(target: Path) -> None:
 
 
 @contextmanager
-def own_network(work: Path) -> Iterator[None]:
+def private_network(work_dir: Path) -> Iterator[None]:
     """Move this process into an outbound-only network in which `HOST` resolves to loopback."""
     outside = os.open("/proc/self/ns/net", os.O_RDONLY)
     assert ctypes.CDLL(None).unshare(_NEW_NETWORK_AND_MOUNTS) == 0, "cannot create namespaces"
-    (work / "hosts").write_text(f"127.0.0.1 localhost lamps {HOST} api.stripe.com\n")  # nothing may reach Stripe
-    shell('mount --make-rprivate /; mount --bind "$1" /etc/hosts', work / "hosts")
+    (work_dir / "hosts").write_text(f"127.0.0.1 localhost lamps {HOST} api.stripe.com\n")  # nothing may reach Stripe
+    shell('mount --make-rprivate /; mount --bind "$1" /etc/hosts', work_dir / "hosts")
     router = [
         "slirp4netns",
         "--configure",
@@ -84,8 +84,8 @@ class Machine:
     def __init__(self, system: Path, root: Path, disks: Path) -> None:
         self.root, self._disks = root, disks
         self.checkout = root / "home/owner/kvstore"
-        own_group = Path("/proc/self/cgroup").read_text().partition("0::")[2].strip()
-        self._group = Path(f"/sys/fs/cgroup{own_group}/one-machine-{os.getpid()}")
+        parent_group = Path("/proc/self/cgroup").read_text().partition("0::")[2].strip()
+        self._group = Path(f"/sys/fs/cgroup{parent_group}/one-machine-{os.getpid()}")
         shell('cp -a "$1" "$2"; cp /etc/hosts "$2/etc"; echo lamps > "$2/etc/hostname"', system, root)
         (root / "etc/resolv.conf").write_text("nameserver 10.0.2.3\n")  # slirp4netns's resolver
         (root / "etc/sudoers.d/owner").write_text("owner ALL=(ALL) NOPASSWD: ALL\n")
@@ -99,9 +99,9 @@ class Machine:
         command += ["--resolv-conf=off", f"--directory={self.root}", f"--bind={self._disks}:/mnt"]
         enter = ["sh", "-c", 'echo 0 > "$0/cgroup.procs" && exec "$@"', str(self._group)]
         self._process = subprocess.Popen([*enter, *command], stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
-        first = self._group / "payload/init.scope/cgroup.procs"
-        block_until(lambda: first.exists() and first.read_text())
-        self._init = int(first.read_text().split()[0])
+        init_procs = self._group / "payload/init.scope/cgroup.procs"
+        block_until(lambda: init_procs.exists() and init_procs.read_text())
+        self._init = int(init_procs.read_text().split()[0])
         block_until(Path(f"/proc/{self._init}/root/run/dbus/system_bus_socket").exists)
 
     def cut_power(self) -> None:
@@ -113,14 +113,14 @@ class Machine:
 
     def start(self, command: str) -> subprocess.Popen[str]:
         """Start a command as the owner, in the checkout."""
-        words = ["nsenter", "--all", f"--target={self._init}", "su", "-", "owner", "-c", f"cd kvstore && {command}"]
+        argv = ["nsenter", "--all", f"--target={self._init}", "su", "-", "owner", "-c", f"cd kvstore && {command}"]
         pipe = subprocess.PIPE
-        return subprocess.Popen(words, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, text=True)
+        return subprocess.Popen(argv, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, text=True)
 
-    def run(self, command: str, typed: str = "", *, fails: bool = False) -> str:
+    def run(self, command: str, stdin: str = "", *, fails: bool = False) -> str:
         """Run a command and return its output. `fails` says whether a non-zero exit code is expected."""
         process = self.start(command)
-        said = process.communicate(typed, _COMMAND_S)[0]
-        assert bool(process.returncode) == fails, f"{command}\n{said}"
-        assert not fails or "Traceback" not in said, said
-        return said
+        output = process.communicate(stdin, _COMMAND_TIMEOUT_S)[0]
+        assert bool(process.returncode) == fails, f"{command}\n{output}"
+        assert not fails or "Traceback" not in output, output
+        return output

@@ -38,7 +38,7 @@ class Visitors:
         token = self.call("POST", f"{USERS}/v1/sessions", self._account)["account_token"]
         path = f"{USERS}/v1/users/me/second-factor"
         factor = self.call("POST", path, {"password": password}, token)
-        self._app, self._last_code = pyotp.TOTP(factor["secret"]), ""
+        self._totp, self._last_code = pyotp.TOTP(factor["secret"]), ""
         self.call("POST", f"{path}/confirmation", {"code": self._code()}, token)
         token = self.sign_in()["access_token"]
         self.call("PUT", f"{ORDERS}/v1/products/cup", {"name": "A cup", "price": 1250, "currency": "EUR"}, token)
@@ -47,10 +47,10 @@ class Visitors:
     @contextmanager
     def send(self, method: str, path: str, body: Any = None, token: str = "", **headers: str) -> Iterator[HTTPResponse]:
         """Send a request with a forged client address, without normalising the path."""
-        authority = self.machine.root / "var/lib/caddy/.local/share/caddy/pki/authorities/local/root.crt"
+        ca_file = self.machine.root / "var/lib/caddy/.local/share/caddy/pki/authorities/local/root.crt"
         headers |= {"Content-Type": "application/json", "Idempotency-Key": secrets.token_hex(16)}
         headers |= {"X-Forwarded-For": "198.51.100.7"} | ({"Authorization": f"Bearer {token}"} if token else {})
-        context = ssl.create_default_context(cafile=authority)
+        context = ssl.create_default_context(cafile=ca_file)
         with closing(HTTPSConnection(HOST, context=context, timeout=30)) as connection:
             connection.request(method, path, None if body is None else json.dumps(body), headers)
             yield connection.getresponse()
@@ -70,8 +70,8 @@ class Visitors:
         return json.loads(text) if "json" in response.headers.get("Content-Type", "") else text
 
     def _code(self) -> str:
-        block_until(lambda: self._app.now() != self._last_code)  # codes are single-use
-        self._last_code = self._app.now()
+        block_until(lambda: self._totp.now() != self._last_code)  # codes are single-use
+        self._last_code = self._totp.now()
         return self._last_code
 
     def sign_in(self) -> Any:
@@ -83,25 +83,27 @@ class Visitors:
         assert "A cup" in self.call("GET", "/")
         body = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": _ADDRESS, "payment": {"provider": "bank_transfer"}}
         body["contact"] = {"email": f"{secrets.token_hex(6)}@example.com", "language": "en"}
-        made = self.call("POST", f"{ORDERS}/v1/guest-orders", body)
-        payment = self.call("GET", f"{ORDERS}/v1/orders/{made['order']['id']}/payments/1?wait=15", token=made["token"])
+        placed = self.call("POST", f"{ORDERS}/v1/guest-orders", body)
+        payment = self.call(
+            "GET", f"{ORDERS}/v1/orders/{placed['order']['id']}/payments/1?wait=15", token=placed["token"]
+        )
         assert payment["instructions"] == BANK, payment
-        return int(made["order"]["id"])
+        return int(placed["order"]["id"])
 
     def buy_when_open(self) -> None:
-        until_s = time.monotonic() + PATIENCE_S
+        deadline_s = time.monotonic() + PATIENCE_S
         while True:
             try:
                 self.buy()
                 return
             except OSError:
-                if time.monotonic() > until_s:
+                if time.monotonic() > deadline_s:
                     raise
                 time.sleep(0.1)
 
-    def sees_style(self, text: str) -> bool:
-        sheets = re.findall(r'rel="stylesheet" href="(.*?)"', self.call("GET", "/"))
-        return any(text in self.call("GET", path) for path in sheets)
+    def stylesheet_contains(self, text: str) -> bool:
+        stylesheets = re.findall(r'rel="stylesheet" href="(.*?)"', self.call("GET", "/"))
+        return any(text in self.call("GET", path) for path in stylesheets)
 
     def check_proxy(self) -> None:
         session = self.sign_in()
@@ -110,12 +112,17 @@ class Visitors:
         assert "127.0.0.1" in sessions, sessions
         assert "198.51.100" not in sessions
         for api, path in ((ORDERS, INBOX_PATH), (USERS, REQUESTS_PATH), (USERS, ERASED_CONTACTS_PATH)):
-            tricks = [path, f"/{path}?x", f"{path}/", f"/v1/..{path}", f"/v1/%2e%2e{path}", f"/..{api[4:]}{path}"]
-            tricks += [path.replace("-", "%2d"), path.replace("-", "%252d"), path.replace("/", "%2f"), f"{path}#/../x"]
-            tricks += [f"{path}%3f/../x", f"{path}%2f..%2fx", f"//x{path}", f"{path};x"]
+            variants = [path, f"/{path}?x", f"{path}/", f"/v1/..{path}", f"/v1/%2e%2e{path}", f"/..{api[4:]}{path}"]
+            variants += [
+                path.replace("-", "%2d"),
+                path.replace("-", "%252d"),
+                path.replace("/", "%2f"),
+                f"{path}#/../x",
+            ]
+            variants += [f"{path}%3f/../x", f"{path}%2f..%2fx", f"//x{path}", f"{path};x"]
             for prefix in (api, f"/{api}", api.upper(), f"/x/..{api}", api.replace("a", "%61")):
-                for trick in tricks:
-                    assert (status := self.status("POST", prefix + trick)) in (404, 405), (prefix + trick, status)
+                for variant in variants:
+                    assert (status := self.status("POST", prefix + variant)) in (404, 405), (prefix + variant, status)
         for prefix in ("", USERS, ORDERS):
             assert self.status("GET", f"{prefix}/metrics") == 404
         assert self.status("GET", f"{ORDERS}/v1/products", Cookie="cart=" + "x" * 20_000) == 200
@@ -148,9 +155,9 @@ class Visitors:
             page.goto(f"{USERS}/")
             path = "/.well-known/jwks.json"
             page.locator(f".opblock-get [data-path='{path}']").click()
-            with page.expect_response(re.compile(path)) as tried:
+            with page.expect_response(re.compile(path)) as response:
                 page.locator("button.execute").click()
-            assert (tried.value.url, tried.value.status) == (f"https://{HOST}{USERS}{path}", 200)
+            assert (response.value.url, response.value.status) == (f"https://{HOST}{USERS}{path}", 200)
 
     def back_office(self) -> str:
         with _browser() as owner:

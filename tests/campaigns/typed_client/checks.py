@@ -42,13 +42,13 @@ async def build_storefront(shop: Shop) -> None:
     (BUILD / "index.html").write_text(f'{PAGE}<iframe sandbox="allow-scripts" srcdoc="Its origin is null"></iframe>')
 
 
-async def test_only_a_page_of_the_named_origin_completes_the_sale(tmp_path: Path) -> None:
+async def test_only_allowed_origin_can_complete_a_sale(tmp_path: Path) -> None:
     files = web.Application()
     files.router.add_static("/", BUILD)
     async with TestServer(files) as site, Cluster(tmp_path, 1) as cluster, cluster.client() as store:
-        named, other = (f"http://{host}:{site.port}" for host in ("localhost", "127.0.0.1"))
+        allowed, other = (f"http://{host}:{site.port}" for host in ("localhost", "127.0.0.1"))
         sandbox = SandboxProcess(tmp_path)
-        shop = Shop({Service.ORDERS: cluster}, sandbox_variables(sandbox.url) | {"CORS_ORIGINS": named})
+        shop = Shop({Service.ORDERS: cluster}, sandbox_variables(sandbox.url) | {"CORS_ORIGINS": allowed})
         shop.add("sandbox", sandbox)
         shop.add("worker", WorkerProcess(cluster.endpoints, tmp_path))
         users = shop.add("users", ServiceProcess("users", cluster.endpoints, tmp_path))
@@ -59,14 +59,14 @@ async def test_only_a_page_of_the_named_origin_completes_the_sale(tmp_path: Path
             await Catalogue(store).save(cup, None, None, stock={"cup": 5}, reason="received")
             await build_storefront(shop)
             async with await playwright.chromium.launch(executable_path=find_chromium(), args=CHROMIUM_ARGS) as browser:
-                page, given = await browser.new_page(), [users.url, orders.url, "ada@example.com", PASSWORD]
+                page, args = await browser.new_page(), [users.url, orders.url, "ada@example.com", PASSWORD]
                 await page.goto(f"{other}/index.html")
                 with pytest.raises(Error, match="Failed to fetch"):
-                    await page.evaluate(BUY, given)
+                    await page.evaluate(BUY, args)
                 assert await page.evaluate(READ, f"{orders.url}/v1/products") == "blocked"
 
-                await page.goto(f"{named}/index.html")
-                assert await page.evaluate(BUY, given) == {  # the blocked attempt did not register the email
+                await page.goto(f"{allowed}/index.html")
+                assert await page.evaluate(BUY, args) == {  # the blocked attempt did not register the email
                     "paid": 2500, "note": "Ring twice", "channel": "app", "hasLocation": True, "again": "cart_ordered",
                 }  # fmt: skip
                 reads = [await frame.evaluate(READ, f"{orders.url}/v1/products") for frame in page.frames]

@@ -13,7 +13,7 @@ import sys
 
 from tests.campaigns.verify import page
 from tests.campaigns.verify.campaigns import CAMPAIGNS, GROUPS, select
-from tests.campaigns.verify.runner import Choices, verify
+from tests.campaigns.verify.runner import Overrides, verify
 from tests.support.imports import ROOT
 
 
@@ -41,30 +41,30 @@ def main(arguments: list[str]) -> int:
     report = parser.add_mutually_exclusive_group()
     report.add_argument("--results", action="store_true", help="print the latest results and all failures, then exit")
     report.add_argument("--write-page", action="store_true", help=f"write the results to {page.PAGE}, then exit")
-    given = parser.parse_args(arguments)
-    if given.results or given.write_page:
-        if given.names:
+    args = parser.parse_args(arguments)
+    if args.results or args.write_page:
+        if args.names:
             parser.error("--results and --write-page cover all campaigns and take no names")
         text = page.render(ROOT, select(GROUPS))
-        if given.write_page:
+        if args.write_page:
             (ROOT / page.PAGE).write_text(text, encoding="utf-8")
-        print(f"Wrote {page.PAGE}" if given.write_page else text)
+        print(f"Wrote {page.PAGE}" if args.write_page else text)
         return 0
     try:
-        campaigns = select(given.names or GROUPS)
+        campaigns = select(args.names or GROUPS)
     except KeyError as error:
         parser.error(f"{error} is neither a group ({', '.join(GROUPS)}) nor a campaign ({', '.join(CAMPAIGNS)})")
-    if (given.size is not None or given.options) and len(campaigns) != 1:
+    if (args.size is not None or args.options) and len(campaigns) != 1:
         parser.error("--size and --options require a single campaign")
-    if given.size is not None and not campaigns[0].size:
+    if args.size is not None and not campaigns[0].size:
         parser.error(f"{campaigns[0].name} does not take a size")
-    if given.size is not None and not 0 < given.size < math.inf:
+    if args.size is not None and not 0 < args.size < math.inf:
         parser.error("--size must be a positive number")
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # respect nohup
         signal.signal(signal.SIGHUP, signal.default_int_handler)
-    return verify(ROOT, campaigns, Choices(given.size, given.seed, given.options))
+    return verify(ROOT, campaigns, Overrides(args.size, args.seed, args.options))
 
 
 if __name__ == "__main__":

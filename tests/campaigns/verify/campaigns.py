@@ -31,7 +31,7 @@ def _call(module: str, function: str, argument: str = "") -> str:
 _PACKAGES, _BULLMQ = _call("packages", "python_with_libraries"), _call("packages", "node_with_bullmq")
 
 
-def _under_load(name: str, minutes: int, install: str, *needs: str) -> Campaign:
+def _load_test(name: str, minutes: int, install: str, *needs: str) -> Campaign:
     command = f"{_LIBRARIES} --kill-every 10 {name} --jobs {{size}}"
     return Campaign(name, command, minutes, 20_000, "jobs", needs, install)
 
@@ -123,8 +123,8 @@ GROUPS: Final = {
             "redis-libraries", f"{_LIBRARIES} --kill-every 10 light", 4, needs=("npm",),
             install=f"{_PACKAGES} && {_BULLMQ}",
         ),
-        _under_load("sidekiq-load", 3, "", "sidekiq"),
-        _under_load("bullmq-load", 5, _BULLMQ, "npm"),
+        _load_test("sidekiq-load", 3, "", "sidekiq"),
+        _load_test("bullmq-load", 5, _BULLMQ, "npm"),
         Campaign(
             "fakeredis", f"{_RUN}.redis_suites.upstream.fakeredis_suite", 5,
             install=_call("upstream.fakeredis_suite", "fetch", "0"),
@@ -133,12 +133,12 @@ GROUPS: Final = {
             "bullmq-speed", f"{_LIBRARIES} bullmq-speed --jobs {{size}}", 6, 20_000, "jobs", ("npm", "redis-server"),
             _BULLMQ,
         ),
-        _under_load("celery-load", 10, _PACKAGES),
+        _load_test("celery-load", 10, _PACKAGES),
         Campaign(
             "redis-suite", f"{_RUN}.redis_suites.upstream.tcl", 15, needs=("tclsh",),
             install=_call("upstream.tcl", "fetch"),
         ),
-        _under_load("rq-load", 18, _PACKAGES),
+        _load_test("rq-load", 18, _PACKAGES),
     ),
 }  # fmt: skip
 CAMPAIGNS: Final = {campaign.name: campaign for group in GROUPS.values() for campaign in group}

@@ -14,8 +14,8 @@ from typing import Final, Literal
 import msgspec
 
 # Ignored by git, but outside build/ so that it survives `make clean`.
-FOLDER: Final = Path(".verify")
-HISTORY: Final = FOLDER / "history.jsonl"
+STATE_DIR: Final = Path(".verify")
+HISTORY: Final = STATE_DIR / "history.jsonl"
 
 Result = Literal["passed", "failed", "unfinished", "not run"]
 

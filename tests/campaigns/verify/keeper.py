@@ -18,37 +18,37 @@ from contextlib import suppress
 from pathlib import Path
 
 _PR_SET_CHILD_SUBREAPER = 36
-_LOOK_EVERY_S = 0.02
+_POLL_INTERVAL_S = 0.02
 
 
 def main(grace_s: float, command: str) -> int:
     if ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0):
         raise OSError(ctypes.get_errno(), "cannot become a subreaper")
-    shell = os.posix_spawnp(
+    shell_pid = os.posix_spawnp(
         "sh", ["sh", "-c", command], os.environ, file_actions=[(os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0)],
         setsid=True, setsigdef=(signal.SIGINT, signal.SIGPIPE, signal.SIGXFSZ),
     )  # fmt: skip
     code, kill_at, watched = 1, math.inf, [sys.stdin]
     while True:
         try:
-            ended, status = os.waitpid(-1, os.WNOHANG)
+            exited_pid, status = os.waitpid(-1, os.WNOHANG)
         except ChildProcessError:
             return code
-        if ended == shell:
+        if exited_pid == shell_pid:
             code = os.waitstatus_to_exitcode(status)
             kill_at = 0.0 if watched else kill_at
-        elif not ended and time.monotonic() > kill_at:
+        elif not exited_pid and time.monotonic() > kill_at:
             _kill_children()
-        elif not ended and select.select(watched, [], [], _LOOK_EVERY_S)[0]:
+        elif not exited_pid and select.select(watched, [], [], _POLL_INTERVAL_S)[0]:
             kill_at, watched = time.monotonic() + grace_s, []
-            os.killpg(shell, signal.SIGINT)
+            os.killpg(shell_pid, signal.SIGINT)
 
 
 def _kill_children() -> None:
-    for folder in Path("/proc").glob("[0-9]*"):
+    for directory in Path("/proc").glob("[0-9]*"):
         with suppress(FileNotFoundError, ProcessLookupError):  # the process has just exited
-            if int((folder / "stat").read_bytes().rpartition(b")")[2].split()[1]) == os.getpid():
-                os.kill(int(folder.name), signal.SIGKILL)
+            if int((directory / "stat").read_bytes().rpartition(b")")[2].split()[1]) == os.getpid():
+                os.kill(int(directory.name), signal.SIGKILL)
 
 
 if __name__ == "__main__":

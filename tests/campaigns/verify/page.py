@@ -26,12 +26,12 @@ def render(root: Path, campaigns: Sequence[Campaign]) -> str:
     for name in units:
         run = max((run for run in reversed(runs) if run.campaign == name), key=_significance, default=None)
         cells = [f"`{name}`", "not run", *[""] * 5] if run is None else _cells(run, units[name])
-        failed, total = (sum(run.campaign == name for run in some) for some in (failures, recent))
+        failed, total = (sum(run.campaign == name for run in group) for group in (failures, recent))
         latest.append([*cells, f"**{failed}** of {total}" if failed else f"0 of {total}"])
-    rows, troubled = [], set()
+    rows, failing = [], set()
     for run in recent:
-        if run.result != "passed" or run.campaign in troubled:
-            (troubled.discard if run.result == "passed" else troubled.add)(run.campaign)
+        if run.result != "passed" or run.campaign in failing:
+            (failing.discard if run.result == "passed" else failing.add)(run.campaign)
             rows.append([*_cells(run, units.get(run.campaign, "")), f"`{run.replay}`"])
     return f"""# Campaign results
 

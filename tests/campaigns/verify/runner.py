@@ -20,20 +20,20 @@ from msgspec.structs import replace
 
 from tests.campaigns.verify import NOT_RUN, history
 from tests.campaigns.verify.campaigns import Campaign
-from tests.campaigns.verify.history import FOLDER, Result, Run, git
+from tests.campaigns.verify.history import STATE_DIR, Result, Run, git
 
 INTERRUPTED: Final = 130
 # Over twice the longest campaign, so that a busy machine does not cause a failure. A larger size gets more time.
-_LIMIT_S: Final = 60 * 60.0
+_TIME_LIMIT_S: Final = 60 * 60.0
 # How long an interrupted campaign gets to stop its processes and remove their files.
 _GRACE_S: Final = 20.0
 # Large enough that runs rarely share a seed, and small enough that a range of seeds still fits in 32 bits.
 _SEED_MAX: Final = 10**9
-_PROGRESS_EVERY_S: Final = 60.0
-_LINES_SHOWN: Final = 20
+_PROGRESS_INTERVAL_S: Final = 60.0
+_TAIL_LINES: Final = 20
 
 
-class Choices(NamedTuple):
+class Overrides(NamedTuple):
     """Command-line overrides of a campaign's defaults."""
 
     size: float | None = None  # defaults to the size of a full run
@@ -41,42 +41,45 @@ class Choices(NamedTuple):
     options: str = ""  # appended to the command
 
 
-def verify(root: Path, campaigns: Sequence[Campaign], choices: Choices) -> int:
+def verify(root: Path, campaigns: Sequence[Campaign], overrides: Overrides) -> int:
     """Run the campaigns. Return `INTERRUPTED`, 1 if any failed, `NOT_RUN` if any could not run, or else 0."""
-    (root / FOLDER / "logs").mkdir(parents=True, exist_ok=True)
+    (root / STATE_DIR / "logs").mkdir(parents=True, exist_ok=True)
     names: dict[Result, list[str]] = {}
-    for place, campaign in enumerate(campaigns):
-        title = f"[{place + 1}/{len(campaigns)}] {campaign.name}:"
+    for index, campaign in enumerate(campaigns):
+        title = f"[{index + 1}/{len(campaigns)}] {campaign.name}:"
         # Two runs of one campaign would share its files in build/.
-        with (root / FOLDER / f"{campaign.name}.lock").open("w") as lock:
+        with (root / STATE_DIR / f"{campaign.name}.lock").open("w") as lock:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 print(title, "not run: another `make verify` is running it", flush=True)
                 result: Result = "not run"
             else:
-                result = _run(root, campaign, choices, title, shows_output=len(campaigns) == 1).result
+                result = _run(root, campaign, overrides, title, show_output=len(campaigns) == 1).result
         names.setdefault(result, []).append(campaign.name)
         if result == "unfinished":
             if len(campaigns) > 1:
-                print("To continue: make verify NAME=" + shlex.quote(" ".join(one.name for one in campaigns[place:])))
+                print(
+                    "To continue: make verify NAME="
+                    + shlex.quote(" ".join(pending.name for pending in campaigns[index:]))
+                )
             break
-    print("; ".join(f"{result}: {', '.join(some)}" for result, some in names.items()))
+    print("; ".join(f"{result}: {', '.join(group)}" for result, group in names.items()))
     return INTERRUPTED if "unfinished" in names else 1 if "failed" in names else NOT_RUN if "not run" in names else 0
 
 
-def _run(root: Path, campaign: Campaign, choices: Choices, title: str, *, shows_output: bool) -> Run:
+def _run(root: Path, campaign: Campaign, overrides: Overrides, title: str, *, show_output: bool) -> Run:
     """Run one campaign, and record and print its result."""
-    seed = random.SystemRandom().randint(1, _SEED_MAX) if choices.seed is None else choices.seed
+    seed = random.SystemRandom().randint(1, _SEED_MAX) if overrides.seed is None else overrides.seed
     seed = seed if "{seed}" in campaign.command else None
-    size = (choices.size or campaign.size) if campaign.size else None
-    share = size / campaign.size if size else 1.0
-    command = f"{campaign.command.format(size=f'{size or 0:.15g}', seed=seed)} {choices.options}"
-    (commit, is_modified), date, began_s = _checkout(root), datetime.now(UTC), time.monotonic()
+    size = (overrides.size or campaign.size) if campaign.size else None
+    scale = size / campaign.size if size else 1.0
+    command = f"{campaign.command.format(size=f'{size or 0:.15g}', seed=seed)} {overrides.options}"
+    (commit, is_modified), date, start_s = _checkout_state(root), datetime.now(UTC), time.monotonic()
     run = Run(
         campaign=campaign.name, commit=commit, is_modified=is_modified, date=date, seed=seed, size=size,
-        options=choices.options, is_full=share >= 1.0 and not choices.options,
-        log=f"{FOLDER}/logs/{campaign.name}-{date:%Y%m%d-%H%M%S-%f}.log",
+        options=overrides.options, is_full=scale >= 1.0 and not overrides.options,
+        log=f"{STATE_DIR}/logs/{campaign.name}-{date:%Y%m%d-%H%M%S-%f}.log",
     )  # fmt: skip
     history.append(root, run)
     plan = f"a full run takes about {campaign.minutes} min; the log is {run.log}"
@@ -85,16 +88,16 @@ def _run(root: Path, campaign: Campaign, choices: Choices, title: str, *, shows_
     log = root / run.log
     log.touch()
     try:
-        result, reason = _attempt(root, campaign, command, log, _LIMIT_S * max(1.0, share), shows_output)
+        result, reason = _install_and_run(root, campaign, command, log, _TIME_LIMIT_S * max(1.0, scale), show_output)
     except KeyboardInterrupt:
         result, reason = "unfinished", "interrupted"
-    is_modified = is_modified or _checkout(root) != (commit, False)
-    duration_s = round(time.monotonic() - began_s)
+    is_modified = is_modified or _checkout_state(root) != (commit, False)
+    duration_s = round(time.monotonic() - start_s)
     run = replace(run, is_modified=is_modified, duration_s=duration_s, result=result, reason=reason)
     history.append(root, run)
 
-    if result == "failed" and not shows_output:
-        print(*_last_lines(log, _LINES_SHOWN), sep="\n")
+    if result == "failed" and not show_output:
+        print(*_last_lines(log, _TAIL_LINES), sep="\n")
     print(title, f"{result}: {reason}" if reason else f"{result} after {run.duration_s} s", flush=True)
     if result == "failed":
         options = f" OPTIONS={shlex.quote(run.options)}" if run.options else ""
@@ -104,25 +107,25 @@ def _run(root: Path, campaign: Campaign, choices: Choices, title: str, *, shows_
     return run
 
 
-def _checkout(root: Path) -> tuple[str, bool]:
+def _checkout_state(root: Path) -> tuple[str, bool]:
     """Return the current commit and whether the working tree is dirty, ignoring pages that campaigns generate."""
     generated = ":!docs/verified.md", ":!docs/develop/mutants.md"
     changes = git(root, "status", "--porcelain", "--untracked-files=normal", "--", ".", *generated)
     return git(root, "rev-parse", "--short=8", "HEAD"), bool(changes)
 
 
-def _attempt(
-    root: Path, campaign: Campaign, command: str, log: Path, limit_s: float, shows_output: bool
+def _install_and_run(
+    root: Path, campaign: Campaign, command: str, log: Path, limit_s: float, show_output: bool
 ) -> tuple[Result, str]:
     """Install what the campaign needs and run its command. Return the result, and the reason if it did not pass."""
     if missing := [program for program in campaign.needs if not shutil.which(program)]:
         return "not run", f"{' and '.join(missing)} must be installed"
     if campaign.install:
-        with (root / FOLDER / "install.lock").open("w") as lock:
+        with (root / STATE_DIR / "install.lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            if _execute(root, campaign.install, log, _LIMIT_S, shows_output) != 0:
+            if _execute(root, campaign.install, log, _TIME_LIMIT_S, show_output) != 0:
                 return "not run", "its packages could not be installed"
-    exit_code = _execute(root, command, log, limit_s, shows_output)
+    exit_code = _execute(root, command, log, limit_s, show_output)
     if exit_code == 0:
         return "passed", ""
     if exit_code == NOT_RUN and campaign.skip_reason:
@@ -130,13 +133,13 @@ def _attempt(
     return "failed", "timed out" if exit_code is None else f"exit code {exit_code}"
 
 
-def _execute(root: Path, command: str, log: Path, limit_s: float, shows_output: bool) -> int | None:
+def _execute(root: Path, command: str, log: Path, limit_s: float, show_output: bool) -> int | None:
     """Run a shell command, showing its output or its progress. Return its exit code, or None on timeout."""
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "PYTHONUNBUFFERED": "1"}
     keeper = [sys.executable, "-I", "-S", Path(__file__).with_name("keeper.py"), str(_GRACE_S), command]
-    began_s = shown_s = time.monotonic()
-    with log.open("a") as output, log.open(errors="replace") as written:
-        written.seek(0, os.SEEK_END)
+    start_s = reported_s = time.monotonic()
+    with log.open("a") as output, log.open(errors="replace") as reader:
+        reader.seek(0, os.SEEK_END)
         print(f"$ {command}", file=output, flush=True)
         process = subprocess.Popen(
             keeper, cwd=root, env=environment, stdin=subprocess.PIPE, stdout=output, stderr=output,
@@ -144,14 +147,14 @@ def _execute(root: Path, command: str, log: Path, limit_s: float, shows_output: 
         )  # fmt: skip
         assert process.stdin is not None
         try:
-            while process.returncode is None and time.monotonic() - began_s < limit_s:
+            while process.returncode is None and time.monotonic() - start_s < limit_s:
                 with suppress(subprocess.TimeoutExpired):
                     process.wait(0.2)
-                if shows_output:
-                    print(written.read(), end="", flush=True)
-                elif time.monotonic() - shown_s > _PROGRESS_EVERY_S:
-                    shown_s = time.monotonic()
-                    print(f"    {(shown_s - began_s) / 60:2.0f} min:", *_last_lines(log, 1), flush=True)
+                if show_output:
+                    print(reader.read(), end="", flush=True)
+                elif time.monotonic() - reported_s > _PROGRESS_INTERVAL_S:
+                    reported_s = time.monotonic()
+                    print(f"    {(reported_s - start_s) / 60:2.0f} min:", *_last_lines(log, 1), flush=True)
             return process.returncode
         finally:
             process.stdin.close()
