@@ -11,12 +11,12 @@ from kvstore import Client, Unavailable
 from tests.support.checkers.history import Entry, History
 from tests.support.checkers.locks import (
     Acquire,
+    Evict,
     FencedWrite,
     Held,
     Observation,
     ReadLock,
     Release,
-    Revoke,
     Waiter,
     Write,
     check_lock,
@@ -153,9 +153,9 @@ def test_two_clients_that_hold_a_lock_at_once() -> None:
     # The first to ask gets it last.
     bad("lock_held_twice", timed(ok(0, 5, Acquire("l", 10.0), Held(key(5), 5, 9.9))), acquired(2, 8))
     # It is allowed if somebody ended the lease.
-    check_lock([FIRST, timed(ok(2, 3, Revoke("l", key(5)))), acquired(5, 8)])
-    check_lock([FIRST, doubtful(2, Revoke("l", key(5))), acquired(5, 8)])
-    bad("lock_held_twice", FIRST, timed(failed(2, 3, Revoke("l", key(5)))), acquired(5, 8))
+    check_lock([FIRST, timed(ok(2, 3, Evict("l", key(5)))), acquired(5, 8)])
+    check_lock([FIRST, doubtful(2, Evict("l", key(5))), acquired(5, 8)])
+    bad("lock_held_twice", FIRST, timed(failed(2, 3, Evict("l", key(5)))), acquired(5, 8))
 
 
 def test_a_holder_that_is_missing_in_the_queue() -> None:

@@ -46,11 +46,11 @@ ALL_KINDS = {
     *("Get", "LocalGet", "Put", "Delete", "Swap", "Add"),
     "Steps",
     *("Transfer", "ReadAccounts"),
-    *("Issue", "Look"),
+    *("Issue", "ReadCounter"),
     *("PutJob", "Take", "ReadQueue"),
-    *("Grant", "Attach", "Keep", "Revoke", "FinalRead"),
+    *("Grant", "Attach", "KeepAlive", "Read", "Revoke", "FinalRead"),
     "Change",
-    *("Acquire", "Fenced", "Release", "Die", "End"),
+    *("Acquire", "FencedWrite", "ReadLock", "Release", "Abandon", "Evict"),
     "TakeBackup",
 }
 # Each kind happens in more than four of five runs. The machine decides how the workers take turns, so no

@@ -113,7 +113,7 @@ class Release(Struct, frozen=True, gc=False):
         return f"{self.lock}: release token {self.token}"
 
 
-class Revoke(Struct, frozen=True, gc=False):
+class Evict(Struct, frozen=True, gc=False):
     """Revoke the lease of a holder or waiter without notifying it."""
 
     lock: str
@@ -260,7 +260,7 @@ def _guaranteed_until(entries: Sequence[Entry], holders: Sequence[Entry]) -> dic
                 if valid_for_s:
                     until_s[token] = max(until_s[token], entry.called_at_s + valid_for_s)
                 ends_s[token] = min(ends_s.get(token, entry.called_at_s), entry.called_at_s)
-            case Revoke(key=key) if not entry.is_failed and key in token_by_key:
+            case Evict(key=key) if not entry.is_failed and key in token_by_key:
                 ends_s[token_by_key[key]] = min(ends_s.get(token_by_key[key], entry.called_at_s), entry.called_at_s)
     return {token: min(until, ends_s.get(token, until)) for token, until in until_s.items()}
 

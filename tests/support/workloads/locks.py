@@ -21,12 +21,12 @@ from tests.support.checkers.history import History
 from tests.support.checkers.locks import (
     Abandon,
     Acquire,
+    Evict,
     FencedWrite,
     Held,
     Observation,
     ReadLock,
     Release,
-    Revoke,
     Waiter,
     Write,
     check_lock,
@@ -216,7 +216,7 @@ class LockWorkload:
 
     async def _revoke(self, kv: Client, worker: int, name: str) -> None:
         key = self._holder_keys.pop(name)
-        entry = self.history.begin(worker, Revoke(name, key))
+        entry = self.history.begin(worker, Evict(name, key))
         if await try_call(entry, kv.revoke_lease(int(key[-16:], 16), timeout=self._timeout_s)) is not None:
             entry.ok()
 
