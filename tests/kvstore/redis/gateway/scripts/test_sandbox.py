@@ -54,7 +54,7 @@ async def reply_with_time(query: Query) -> bytes:
 
 
 async def test_sandbox_caches_sources_and_is_killed_on_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.redis.gateway.scripts.sandbox._TEXT_BYTES_MAX", 300)
+    monkeypatch.setattr("kvstore.redis.gateway.scripts.sandbox._SOURCES_BYTES_MAX", 300)
     sandboxes = Sandboxes()
     async with sandboxes.acquire("shop", asyncio.get_running_loop().time() + PATIENCE_S) as sandbox:
         for numbers in ([1, 2, 1], [2, 3], [3, 1], [1]):  # the third script overflows the cache and clears it
