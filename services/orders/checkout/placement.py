@@ -515,7 +515,7 @@ def _check_for_sale(products: Sequence[StoredItem], requested: RequestedLines) -
         raise _line_problem("product_unavailable", "{} is no longer for sale", archived, requested)
     changed = {line.sku for line in requested.lines if line.name and line.name != names[line.sku]}
     if changed:
-        raise _line_problem("product_changed", "{} has been renamed: ask the customer to review it", changed, requested)
+        raise _line_problem("product_changed", "{} has been renamed: please review it", changed, requested)
 
 
 def _total_changed(order: Order, field: str) -> Problem:

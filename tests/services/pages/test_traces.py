@@ -155,7 +155,9 @@ def test_client_cannot_force_sampling(record: StartRecording) -> None:
         record(OTEL_TRACES_SAMPLER="parentbased_traceidratio", OTEL_TRACES_SAMPLER_ARG="0.1", TRACES_SECRET=secret)
         assert tracing._recorder is not None
         tracing._recorder.close(PATIENCE_S)  # only the decisions matter
-        spans = {n: tracing._recorder.begin("", "SERVER", f"00-{n:032x}-{1:016x}-{flags}", {}) for n in range(1, 501)}
+        spans = {
+            n: tracing._recorder.start_span("", "SERVER", f"00-{n:032x}-{1:016x}-{flags}", {}) for n in range(1, 501)
+        }
         return {number for number, span in spans.items() if span.traceparent.endswith("-01")}
 
     baseline = sampled("a" * 16, "01")

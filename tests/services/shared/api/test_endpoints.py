@@ -244,20 +244,20 @@ async def test_pagination_returns_each_record_once(store: kvstore.Client) -> Non
 def test_rate_limit_allows_a_burst_and_refills_gradually() -> None:
     now = 0.0
     limit = Limit("test", 6, 60.0, lambda: now)
-    assert [limit.receive_hook("a").remaining for _ in range(6)] == [5, 4, 3, 2, 1, 0]
+    assert [limit.take("a").remaining for _ in range(6)] == [5, 4, 3, 2, 1, 0]
     with pytest.raises(Problem) as caught:
-        limit.receive_hook("a")
+        limit.take("a")
     assert caught.value.code == "rate_limited"
     assert caught.value.headers is not None
     assert caught.value.headers["Retry-After"] == "10"
-    assert limit.receive_hook("b").remaining == 5
+    assert limit.take("b").remaining == 5
     now = 9.9
     with pytest.raises(Problem):
-        limit.receive_hook("a")
+        limit.take("a")
     now = 10.0
-    assert limit.receive_hook("a").remaining == 0
+    assert limit.take("a").remaining == 0
     now = 1000.0
-    assert limit.receive_hook("a").remaining == 5
+    assert limit.take("a").remaining == 5
 
 
 async def test_rate_limit_applies_per_user_or_address_and_sets_headers(store: kvstore.Client) -> None:

@@ -159,7 +159,7 @@ async def test_jobs_wait_for_space_instead_of_being_dead_lettered(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, reserve: bool
 ) -> None:
     """If quota errors counted as failed attempts, every job would be dead-lettered after two hours."""
-    monkeypatch.setattr("kvstore.client.queue.dispatch.PAUSE_S", 0.01)
+    monkeypatch.setattr("kvstore.client.queue.dispatch.RETRY_DELAY_S", 0.01)
     monkeypatch.setattr(jobs.queue_of(Service.ORDERS), "attempts_max", 1)
     started, is_full = asyncio.Event(), asyncio.Event()
 
