@@ -80,7 +80,7 @@ class Drill(Campaign[Options]):
             await self._check_erasure(shop, buyers, backups[Service.USERS], leaver)
             (self.path / "metrics").write_bytes(await shop.metrics())
             (self.path / "commands").write_bytes(shop.command_lines())
-            shop.say(ON_THE_WIRE)
+            shop.send_plaintext(ON_THE_WIRE)
         if wires is not None:
             self._check_wires(wires)
         self._check_files(backups)
@@ -177,7 +177,9 @@ class Drill(Campaign[Options]):
         users_url = await shop.restore(backup, erased.account.user_id)
         for customer, is_there in ((buyers.all[0], True), (erased, False)):
             if await buyers.can_sign_in(users_url, customer) != is_there:
-                self.found("after a restore", f"the account of {customer.name} is {'not ' * is_there}there")
+                self.found(
+                    "after a restore", f"the account of {customer.name} {'is missing' if is_there else 'is back'}"
+                )
         self.say("a restored backup has the accounts, but not the one that was erased since")
 
     def _check_wires(self, wires: Wires) -> None:

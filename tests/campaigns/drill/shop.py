@@ -471,7 +471,7 @@ class Deployment:
         running = [program.pid for program in self.programs.values() if program.running]
         return b"\n".join(Path(f"/proc/{pid}/cmdline").read_bytes() for pid in running)
 
-    def say(self, text: str) -> None:
+    def send_plaintext(self, text: str) -> None:
         """Send a text unencrypted to a machine."""
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
             sender.sendto(text.encode(), (self.proxy.address, 9))  # 9: everybody ignores what comes to this port

@@ -52,8 +52,8 @@ async def run(arguments: argparse.Namespace) -> int:
     budget = Budget(arguments.seed, arguments.examples, ALL_PHASES, seconds, time_limit_s=600.0)
 
     def report_outcome(outcome: Outcome) -> None:
-        (out / f"{outcome.service}-{outcome.who}.txt").write_text(outcome.report)
-        print(f"{outcome.service} as {outcome.who}: {'no failure' if outcome.passed else outcome.report}", flush=True)
+        (out / f"{outcome.service}-{outcome.caller}.txt").write_text(outcome.report)
+        print(f"{outcome.service} as {outcome.caller}: {'passed' if outcome.passed else outcome.report}", flush=True)
 
     async with FuzzedShop(out, token_ttl_s=arguments.minutes * 60 + 3600) as shop:
         outcomes = await fuzz_all(shop, services, callers, budget, report_outcome)
@@ -68,7 +68,7 @@ async def run(arguments: argparse.Namespace) -> int:
         print_report(report)
     shutil.rmtree(out / "store")
     failed = [] if report.is_clean else ["the audit"]
-    failed += [f"{outcome.service} as {outcome.who}" for outcome in outcomes if not outcome.passed]
+    failed += [f"{outcome.service} as {outcome.caller}" for outcome in outcomes if not outcome.passed]
     print(f"failures: {', '.join(failed)}; the reports are in {out}" if failed else "no failures")
     return 1 if failed else 0
 

@@ -55,8 +55,9 @@ class Hardships(Campaign[Options]):
                     ended = time.monotonic()
                     await shop.program.wait_for_orders(RECOVERY_ORDERS)
                 times = [at for _, at in shop.program.orders()]
+                recovery_s = min(at for at in times if at > ended) - ended
                 self.say(
-                    f"{description}: recovered {min(at for at in times if at > ended) - ended:.2f} s after the fault ended "
+                    f"{description}: recovered {recovery_s:.2f} s after the fault ended "
                     f"(longest gap between orders: {longest_gap(times, started, times[-1]):.1f} s)"
                 )
             with checking("orders and stock are consistent"):

@@ -233,9 +233,7 @@ def restore(machine: Machine, visitors: Visitors, wrong_keys: str, keys: str, or
         for order, age_s in order_ages.items()
         if visitors.status("GET", f"{ORDERS}/v1/orders/{order}", token) != 200
     ]
-    log(
-        f"restored on a fresh machine: lost {len(lost)} of {len(order_ages)} orders (the last {max(lost, default=0):.1f} s)"
-    )
+    log(f"restored: lost {len(lost)} of {len(order_ages)} orders (the last {max(lost, default=0):.1f} s)")
     assert max(lost, default=0) <= 5
     assert _RESTORE_NOTICE in visitors.back_office()
     assert '"erased"' in machine.run("sudo cat my-shop/data/erased-accounts")

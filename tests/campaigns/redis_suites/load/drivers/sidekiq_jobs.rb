@@ -6,15 +6,15 @@ ENV["REDIS_URL"] = "redis://127.0.0.1:#{ENV.fetch("PORT")}"
 Redis.silence_deprecations = true # Debian's Sidekiq is older than its redis-rb
 JOURNAL = File.open(ENV.fetch("JOURNAL"), "a")
 
-def note(event, about = "")
-  JOURNAL.syswrite("#{event} #{about.to_s.tr("\n", " ")}\n")
+def record(event, detail = "")
+  JOURNAL.syswrite("#{event} #{detail.to_s.tr("\n", " ")}\n")
 end
 
 class Job
   include Sidekiq::Worker
 
   def perform(number)
-    note("ran", number)
+    record("ran", number)
   end
 end
 
@@ -27,7 +27,7 @@ def produce
       while (line = lines.pop)
         number, delay_s = line.split.map(&:to_i)
         delay_s.zero? ? Job.perform_async(number) : Job.perform_in(delay_s, number)
-        note("added", number)
+        record("added", number)
       end
     end
   end
@@ -36,8 +36,8 @@ end
 
 Sidekiq.configure_server do |config|
   config.logger.level = Logger::WARN
-  config.error_handlers << ->(error, _context) { note("error", error.inspect) }
-  config.on(:startup) { note("ready") }
+  config.error_handlers << ->(error, _context) { record("error", error.inspect) }
+  config.on(:startup) { record("ready") }
 end
 
 produce if ENV.fetch("ROLE") == "producer"
