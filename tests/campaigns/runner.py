@@ -1,10 +1,9 @@
-"""The runner of the campaigns on real processes: `tests/campaigns/chaos`, `tests/campaigns/chaos_shop`,
-`tests/campaigns/hardships`, `tests/campaigns/drill`.
+"""The base class for campaigns that run real processes: `chaos`, `chaos_shop`, `hardships` and `drill`.
 
-A campaign is a package with such a class. Its `__main__.py` calls `sys.exit(Storm.parse(Options).main())`.
+To write one, subclass `Campaign` and call `sys.exit(Storm.parse(Options).main())` from the package's `__main__.py`:
 
     class Options(msgspec.Struct, frozen=True):
-        kills: Annotated[int, option("how often a node is killed")] = 3
+        kills: Annotated[int, option("number of node kills")] = 3
 
     class Storm(Campaign[Options]):
         title = "A storm"
@@ -12,12 +11,12 @@ A campaign is a package with such a class. Its `__main__.py` calls `sys.exit(Sto
         async def play(self) -> None:
             async with Cluster(self.path) as cluster:
                 ...
-                self.say("no more kills")
+                self.log("no more kills")
                 with checking("replicas are equal"):
                     await cluster.converged()
 
-The runner adds the command line, the directory, the progress on the terminal, the report and the exit code. Ctrl-C and
-SIGTERM cancel `play`. So start each process in an `async with` that kills it.
+The base class provides the command line, a working directory, progress output, the report and the exit code. Ctrl-C and
+SIGTERM cancel `play`, so start each process in an `async with` that kills it.
 """
 
 from __future__ import annotations
@@ -54,7 +53,7 @@ OptionsT = TypeVar("OptionsT", bound=msgspec.Struct)
 
 
 class Violation(Exception):
-    """Raised when something happened that must not. `rule` names the broken rule."""
+    """Raised when an invariant is violated. `rule` names the invariant."""
 
     def __init__(self, rule: str, message: str) -> None:
         super().__init__(f"{rule}: {message}")
@@ -63,7 +62,7 @@ class Violation(Exception):
 
 
 class Promise(msgspec.Struct, frozen=True):
-    """A result that a campaign must reach."""
+    """A pass criterion of a campaign, with the measured value and whether it was met."""
 
     text: str
     measured: str
@@ -71,17 +70,17 @@ class Promise(msgspec.Struct, frozen=True):
 
 
 def option(text: str) -> msgspec.Meta:
-    """Return the annotation that puts a field of the options on the command line. `text` is its help."""
+    """Return an annotation that exposes an options field on the command line, with `text` as its help."""
     return msgspec.Meta(description=text)
 
 
 class Campaign(ABC, Generic[OptionsT]):
-    """A test calls `run` once, and reads `violations`. A command calls `main`."""
+    """Tests call `run` once and inspect `violations`. Command-line entry points call `main`."""
 
     title: ClassVar[str]
 
     def __init__(self, options: OptionsT, out: Path) -> None:
-        """`out` is the directory of the report."""
+        """Create a campaign that writes its report to the directory `out`."""
         self.options = options
         self.out = out.resolve()
         self.path = self.out / "files"
@@ -89,23 +88,23 @@ class Campaign(ABC, Generic[OptionsT]):
         self.command = ""
         self.violations: list[Violation] = []
         self.began = time.monotonic()
-        """The moment from which `now` counts. `play` may set it again when its processes are ready."""
+        """The origin of `now`. `play` may reset it once its processes are ready."""
         self._started = datetime.now(UTC).strftime("%Y-%m-%d %H:%M UTC")
         self._said: list[str] = []
         self._console = Console(highlight=False, markup=False, emoji=False, soft_wrap=True)
 
-    # --- what each campaign defines -----------------------------------------------------------------------------------
+    # --- hooks for subclasses -----------------------------------------------------------------------------------------
 
     @abstractmethod
     async def play(self) -> None:
-        """Start the processes, cause the events, and check. Any exception is a violation, and ends the campaign."""
+        """Start the processes, inject faults and verify. Any exception ends the campaign with a violation."""
 
     def status(self) -> str:
-        """Return the text of the status line. Another thread calls this, so it must change nothing."""
+        """Return the status line. This is called from another thread, so it must not modify state."""
         return ""
 
     def promises(self) -> list[Promise]:
-        """Return the results, also if `play` ended early. If one is not kept, the campaign fails."""
+        """Return the pass criteria, even if `play` ended early. The campaign fails unless all are met."""
         return []
 
     def statistics(self) -> object:
@@ -113,27 +112,27 @@ class Campaign(ABC, Generic[OptionsT]):
         return None
 
     def details(self) -> list[str]:
-        """Return the lines at the end of `report.md`."""
+        """Return the lines to append to `report.md`."""
         return ["## What happened", "", "```", *self._said, "```"]
 
-    # --- what each campaign uses --------------------------------------------------------------------------------------
+    # --- helpers for subclasses ---------------------------------------------------------------------------------------
 
     def now(self) -> float:
-        """Return the seconds since the campaign began."""
+        """Return the seconds elapsed since the campaign started."""
         return time.monotonic() - self.began
 
     def say(self, text: str) -> None:
-        """Print a line of progress, with the time."""
+        """Print a timestamped progress line, and keep it for the report."""
         self._said.append(f"{clock(self.now()):>6}  {text}")
         self._console.print(self._said[-1])
 
     def found(self, rule: str, message: str) -> None:
-        """Record a violation after which the campaign can go on."""
+        """Record a violation without stopping the campaign."""
         self.violations.append(Violation(rule, message))
 
     @contextmanager
     def collecting(self, rule: str) -> Iterator[None]:
-        """Record an exception of the block as a violation (see `checking`), and go on after the block."""
+        """Suppress any exception in the block and record it as a violation (see `checking`)."""
         try:
             with checking(rule):
                 yield
@@ -144,7 +143,7 @@ class Campaign(ABC, Generic[OptionsT]):
 
     @classmethod
     def parse(cls, options: type[OptionsT], arguments: Sequence[str] | None = None) -> Self:
-        """Return the campaign that the command line asks for. If that is wrong, say why and exit with 2."""
+        """Build a campaign from the command line. Exit with code 2 on a usage error."""
         package = cls.__module__.rpartition(".")[0]
         parser = argparse.ArgumentParser(
             f"python -m {package}", description=cls.title, formatter_class=argparse.ArgumentDefaultsHelpFormatter
@@ -154,7 +153,7 @@ class Campaign(ABC, Generic[OptionsT]):
                 flag = f"--{field.name.replace('_', '-')}"
                 parser.add_argument(flag, type=type(field.default), default=field.default, help=meta.description)
         out = Path("build", package.removeprefix("tests.campaigns.").replace("_", "-"))
-        parser.add_argument("--out", type=Path, default=out, help="the directory of the report")
+        parser.add_argument("--out", type=Path, default=out, help="directory for the report")
         arguments = sys.argv[1:] if arguments is None else arguments
         given = vars(parser.parse_args(arguments))
         try:
@@ -165,10 +164,10 @@ class Campaign(ABC, Generic[OptionsT]):
         return campaign
 
     async def run(self) -> None:
-        """Play in an empty directory. Violations are not raised, but collected in `violations`."""
+        """Run `play` with `path` emptied, collecting violations in `violations` instead of raising them."""
         shutil.rmtree(self.path, ignore_errors=True)
         self.path.mkdir(parents=True)
-        with chdir(working_directory()), self.collecting("the campaign cannot go on"):
+        with chdir(working_directory()), self.collecting("the campaign was aborted"):
             await self.play()
 
     @property
@@ -176,10 +175,12 @@ class Campaign(ABC, Generic[OptionsT]):
         return not self.violations and all(promise.kept for promise in self.promises())
 
     def main(self) -> int:
-        """Run, and write the report. Return the exit code: 0 if all is well, 1 if not, 130 after Ctrl-C or SIGTERM.
-        Unless all is well, the files of the processes stay."""
+        """Run the campaign and write its report. Return 0 on success, 1 on failure, or 130 if interrupted.
+
+        The processes' data and logs are deleted only on success.
+        """
         console = self._console
-        for name in ("report.md", "report.json"):  # nobody must take an old report for that of this run
+        for name in ("report.md", "report.json"):  # a stale report could be mistaken for this run's
             (self.out / name).unlink(missing_ok=True)
         try:
             with Live(console=console, get_renderable=self._status_line, transient=True):
@@ -194,7 +195,7 @@ class Campaign(ABC, Generic[OptionsT]):
         self.write_report()
         console.print(f"{self._verdict()} Report: {self.out / 'report.md'}")
         if not self.is_good:
-            console.print(f"The directories and logs of the processes stay in {self.path}")
+            console.print(f"Process data and logs are kept in {self.path}")
             return 1
         shutil.rmtree(self.path)
         return 0
@@ -212,7 +213,7 @@ class Campaign(ABC, Generic[OptionsT]):
 
     def _verdict(self) -> str:
         missed = sum(not promise.kept for promise in self.promises())
-        return "All is well." if self.is_good else f"FAILED: {len(self.violations)} violations, {missed} not kept."
+        return "PASSED." if self.is_good else f"FAILED: {len(self.violations)} violations, {missed} broken promises."
 
     def markdown(self) -> str:
         """Return the text of `report.md`."""
@@ -225,7 +226,7 @@ class Campaign(ABC, Generic[OptionsT]):
         return "\n".join([*lines, *self.details(), ""])
 
     def write_report(self) -> None:
-        """Write `report.md` for people, and `report.json` with all measurements."""
+        """Write a readable `report.md`, and `report.json` with all measurements."""
         report = {
             "command": self.command, "options": self.options, "started": self._started, "machine": _machine(),
             "violations": list(map(str, self.violations)), "promises": self.promises(), "statistics": self.statistics(),
@@ -236,7 +237,7 @@ class Campaign(ABC, Generic[OptionsT]):
 
 @contextmanager
 def checking(rule: str) -> Iterator[None]:
-    """Raise an exception of the block as a `Violation` of this rule, unless it names a rule of its own."""
+    """Convert any exception in the block to a `Violation` of `rule`, unless it already names a rule."""
     try:
         yield
     except Violation:
@@ -249,8 +250,10 @@ def checking(rule: str) -> Iterator[None]:
 
 
 async def together(*work: Awaitable[object], beside: Iterable[Awaitable[object]] = ()) -> None:
-    """Await all `work` at the same time, while the endless tasks of `beside` run. Raises the first error of any of
-    them. All have ended when this returns or raises."""
+    """Await all of `work` concurrently while the non-terminating `background` tasks run.
+
+    The first exception from any task is propagated. No task outlives this call.
+    """
     watching = [asyncio.ensure_future(one) for one in beside]
     working = [asyncio.ensure_future(one) for one in work]
     ends: list[asyncio.Future[Any]] = [*watching, asyncio.gather(*working)]
@@ -264,8 +267,8 @@ async def together(*work: Awaitable[object], beside: Iterable[Awaitable[object]]
 
 
 def rounds(chance: Random, times: dict[T, int]) -> Iterator[T]:
-    """Yield events without end. Each round has each event as often as `times` says, in a new order."""
-    assert any(times.values()), "a round needs an event"
+    """Yield events forever, in shuffled rounds that contain each event `counts[event]` times."""
+    assert any(times.values()), "at least one event must have a positive count"
     while True:
         events = [event for event, count in times.items() for _ in range(count)]
         chance.shuffle(events)
@@ -273,14 +276,14 @@ def rounds(chance: Random, times: dict[T, int]) -> Iterator[T]:
 
 
 def table(title: str, heads: str, rows: Iterable[Iterable[object]], text: str = "") -> list[str]:
-    """Return the lines of a section in Markdown. `heads` is like "code | times". `text` comes before the table."""
+    """Return the lines of a Markdown section containing `text` and a table. `header` looks like "code | times"."""
     body = [f"| {' | '.join(map(str, row))} |" for row in rows]
     line = "|---" * (heads.count("|") + 1) + "|"
     return [f"## {title}", "", *([text, ""] if text else []), f"| {heads} |", line, *body, ""]
 
 
 def clock(seconds: float) -> str:
-    """Return minutes and seconds."""
+    """Format a duration as M:SS."""
     return f"{int(seconds) // 60}:{int(seconds) % 60:02d}"
 
 

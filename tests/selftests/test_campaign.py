@@ -50,7 +50,7 @@ class FakeCampaign(Campaign[Options]):
 @pytest.mark.parametrize(
     ("end", "code", "text"),
     [
-        ("well", 0, "All is well."),
+        ("well", 0, "PASSED."),
         ("found", 1, "VIOLATION a rule: it is broken"),
         ("missed", 1, "NOT KEPT: enough: 3"),
         ("crash", 1, "KeyError: 'a bug'"),

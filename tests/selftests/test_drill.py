@@ -58,7 +58,7 @@ def test_trace_is_found_in_every_encoding(tmp_path: Path, prefix: bytes) -> None
 
 def test_search_fails_if_control_string_is_missing(tmp_path: Path) -> None:
     (tmp_path / "empty").touch()
-    with pytest.raises(AssertionError, match="nothing else can be found"):
+    with pytest.raises(AssertionError, match="the search proves nothing"):
         Traces().search([tmp_path], "known")
 
 

@@ -1,4 +1,4 @@
-"""`python -m tests.campaigns.drill`, which `make verify NAME=deploy-drill` runs."""
+"""The entry point of `make verify NAME=deploy-drill`."""
 
 import sys
 

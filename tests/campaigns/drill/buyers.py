@@ -1,7 +1,6 @@
-"""Customers who buy all the time, and how long they had to wait.
+"""Customers who order continuously, and their wait times.
 
-Each has a name, an email, a phone number and so on that nobody else has. So they are easy to find where they must not
-be.
+Each customer has random personal data, so that leaks are easy to search for.
 """
 
 from __future__ import annotations
@@ -30,29 +29,29 @@ from tests.support.rig.cluster import until
 
 SKU: Final = "drill-cup"
 _CUP: Final = {"name": "A cup", "price": 1250, "currency": "EUR"}
-# The load is small. It only has to show whether the shop takes orders.
+# A light load is enough to show whether the shop takes orders.
 BUYERS: Final = 6
 _PAUSE_S: Final = 0.4
-# Before a request is retried. Longer pauses would add to the times that are measured.
+# Kept short, because retry delays inflate the measured wait times.
 _AGAIN_S: Final = (0.05, 0.15)
 
 
 class Order(NamedTuple):
-    """An order that the shop has acknowledged: when a buyer first asked for it, and when the response came."""
+    """When an order was first requested, and when it was acknowledged."""
 
     asked_s: float
     told_s: float
 
 
 class Waited(NamedTuple):
-    """The longest times within a period: without any order, and of one buyer for one order."""
+    """The longest gap between any two orders, and the highest latency of a single order."""
 
     all_s: float
     one_s: float
 
 
 def waited(orders: Iterable[Order], begin_s: float, end_s: float) -> Waited:
-    """Return how long buyers waited. Also counts the times that had begun before the period, or ended after it."""
+    """Return the longest waits in a period. A wait that only overlaps the period counts in full."""
     orders = list(orders)
     told = sorted(order.told_s for order in orders)
     pauses = [later - earlier for earlier, later in pairwise(told) if later > begin_s and earlier < end_s]
@@ -61,17 +60,17 @@ def waited(orders: Iterable[Order], begin_s: float, end_s: float) -> Waited:
 
 
 class Customer:
-    """A person with an account. `number` gives the network address."""
+    """A customer with an account. `number` determines their IP address."""
 
     def __init__(self, number: int, users: ServiceClient, orders: ServiceClient, traces: Traces) -> None:
         self._users = users
         self._traces = traces
-        address = f"198.18.0.{number + 1}"  # as `Account` chooses it
+        address = f"198.18.0.{number + 1}"  # matches the address that `Account` uses
         self._from = {"X-Forwarded-For": address}
         self.name = f"Buyer {secrets.token_hex(4)}"
         self.email = f"{secrets.token_hex(5)}@buyers.example"
         self.password = secrets.token_urlsafe(12)
-        # Ofcom keeps the numbers 020 7946 0000 to 0999 free for such purposes.
+        # Ofcom reserves 020 7946 0000 to 0999 for fictional use.
         phone = f"+44 20 7946 {secrets.randbelow(1000):04}"
         self.home = {
             "name": self.name, "line1": f"{number} {secrets.token_hex(4)} Street",
@@ -100,7 +99,6 @@ class Customer:
         return {"email": self.email, "password": self.password}
 
     async def erase(self) -> None:
-        """Erase the account."""
         await self._send("/v1/users/me/erasure", {"password": self.password}, await self.account.account_token())
 
     async def _send(self, path: str, body: Any, token: str = "") -> Any:
@@ -116,7 +114,7 @@ class Customer:
 
 
 class Buyers:
-    """All customers, and the staff account. `async with Buyers.open(…) as buyers`"""
+    """All customers and the staff account. Use as `async with Buyers.open(…) as buyers`."""
 
     def __init__(self, session: aiohttp.ClientSession, users_url: str, orders_url: str, traces: Traces) -> None:
         self.tally = Tally()
@@ -134,8 +132,7 @@ class Buyers:
     @classmethod
     @asynccontextmanager
     async def open(cls, tls: ssl.SSLContext, users_url: str, orders_url: str, traces: Traces) -> AsyncIterator[Buyers]:
-        # Each request has a connection of its own. So the proxy spreads them over all machines, as those of thousands
-        # of customers.
+        # Open a connection per request, so that the proxy spreads the load as it would with many customers.
         async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=tls, force_close=True)) as session:
             buyers = cls(session, users_url, orders_url, traces)
             try:
@@ -147,27 +144,27 @@ class Buyers:
         return Customer(number, self._users, self._orders, self._traces)
 
     async def stock(self, staff_email: str, staff_password: str) -> None:
-        """Let staff offer the product."""
+        """Create and stock the product as a staff member."""
         token = await self._enrol({"email": staff_email, "password": staff_password})
         await self._orders.send("PUT", "/v1/products/{}", SKU, token=token, body=_CUP)
         delivery = {"delta": 1_000_000, "reason": "enough for all"}
         await self._orders.send("POST", "/v1/products/{}/stock", SKU, token=token, key=uuid.uuid4().hex, body=delivery)
 
     async def begin(self, staff_email: str, staff_password: str) -> None:
-        """Let staff open the shop, and the buyers come."""
+        """Stock the product, register the buyers and start placing orders."""
         await self.stock(staff_email, staff_password)
         await asyncio.gather(*(buyer.arrive() for buyer in self.all))
         self._shopping = [asyncio.create_task(self._shop(buyer)) for buyer in self.all]
         await self.more(BUYERS)
 
     async def _enrol(self, credentials: dict[str, str]) -> str:
-        """Give staff a second factor, and return an access token. Raises AssertionError if the password is enough."""
+        """Enrol a second factor and return an access token. Fail if the password alone grants staff access."""
         send, path = self._users.send, "/v1/users/me/second-factor"
         session = (await send("POST", "/v1/sessions", body=credentials)).body
         with suppress(Refused):
             token = session["access_token"]
             await self._orders.send("PUT", "/v1/products/{}", SKU, token=token, body=_CUP, allowed=("forbidden",))
-            raise AssertionError("staff need no second factor")
+            raise AssertionError("staff access was granted without a second factor")
         token = session["account_token"]
         factor = (await send("POST", path, token=token, body={"password": credentials["password"]})).body
         self._traces.add("second factor", factor["secret"], *factor["recovery_codes"])
@@ -176,12 +173,12 @@ class Buyers:
         return str(session["access_token"])
 
     async def sign_in_again(self) -> None:
-        """Give all buyers new tokens. They do not renew them in the next minute."""
+        """Give all buyers fresh tokens, which they will not need to refresh for the next minute."""
         for buyer in self.all:
             await buyer.account.sign_in()
 
     async def sign_in_and_out(self) -> None:
-        """Begin a session and end it. Wait until the order service refuses its token. Raises AssertionError."""
+        """Sign in and out, then wait until the order service rejects the session's token."""
         session = (await self._users.send("POST", "/v1/sessions", body=self.all[0].credentials)).body
 
         async def is_refused() -> bool:
@@ -191,9 +188,9 @@ class Buyers:
                 return True
             return False
 
-        assert not await is_refused(), "the order service refuses a new token"
+        assert not await is_refused(), "the order service rejected a new token"
         await self._users.send("DELETE", "/v1/sessions/current", token=session["account_token"])
-        await until(is_refused, PATIENCE_S, "the order service learns of an ended session", poll_s=0.1)
+        await until(is_refused, PATIENCE_S, "the order service to reject the revoked token", poll_s=0.1)
 
     async def _shop(self, buyer: Customer) -> None:
         while True:
@@ -206,7 +203,7 @@ class Buyers:
             await asyncio.sleep(_PAUSE_S)
 
     async def more(self, count: int) -> None:
-        """Wait until `count` more orders are acknowledged. Raises the error of a buyer who could not go on."""
+        """Wait until `count` more orders are acknowledged, re-raising any buyer's exception."""
         before = len(self.orders)
 
         async def came() -> bool:
@@ -218,7 +215,7 @@ class Buyers:
         await until(came, PATIENCE_S, f"{count} more orders")
 
     async def can_sign_in(self, users_url: str, customer: Customer) -> bool:
-        """Return whether another user service knows this customer."""
+        """Return whether the customer can sign in to the user service at `users_url`."""
         users = ServiceClient(self._session, [users_url], self.tally, Random(2), PATIENCE_S, _AGAIN_S)
         try:
             await users.send("POST", "/v1/sessions", body=customer.credentials, allowed=("wrong_credentials",))
@@ -227,7 +224,7 @@ class Buyers:
         return True
 
     async def end(self) -> int:
-        """Let the buyers go, and read all orders again. Returns how many there are."""
+        """Stop the buyers, read back all orders, and return their number."""
         await self._leave()
         return await self.ledger.read_back([buyer.account for buyer in self.all])
 

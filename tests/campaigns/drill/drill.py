@@ -1,4 +1,4 @@
-"""The order of events in the drill, and its checks."""
+"""The drill's scenario and checks."""
 
 from __future__ import annotations
 
@@ -27,23 +27,22 @@ from tests.campaigns.runner import Campaign, option
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 
-# If the store has no leader, a service asks it for 5 s, and then responds 503. So whoever waits for longer than twice
-# that was refused although there was a leader again.
+# Without a leader, a service retries for 5 s and then responds with 503. A wait of more than twice that means that a
+# request was rejected after a new leader was elected.
 FAILOVER_S: Final = 10.0
-# A text that the drill sends unencrypted, to see that it would be found.
+# Sent in plaintext, to prove that the packet capture would reveal a leak.
 ON_THE_WIRE: Final = "everybody may read this"
-# Customers who exist before the drill.
 _SEEDED: Final = 20
-# The orders that are placed while the requests to the user service are counted.
+# The number of orders to place while counting requests to the user service.
 _COUNTED: Final = 30
 
 
 class Options(msgspec.Struct, frozen=True):
-    part: Annotated[str, option("all, or move: only the move from one machine to three")] = "all"
+    part: Annotated[str, option("'all', or 'move' for only the move from one machine to three")] = "all"
 
 
 class Drill(Campaign[Options]):
-    title = "A team runs the shop, and customers buy meanwhile"
+    title = "Operating the shop while customers buy"
 
     def __init__(self, options: Options, out: Path) -> None:
         super().__init__(options, out)
@@ -55,21 +54,21 @@ class Drill(Campaign[Options]):
         if has_namespaces():
             await Move(self.path / "move", self.say).play()
         else:
-            self.say("no shop is moved to three machines: without namespaces, they would share 127.0.0.1")
+            self.say("skipping the move to three machines: without namespaces, they would share 127.0.0.1")
 
     async def _run_shop(self) -> None:
         wires: Wires | None = None
         try:
             wires = Wires(self.path / "wires.pcap")
         except PermissionError:
-            self.say("only root can see what is on the wires of this system, so the drill does not look there")
+            self.say("skipping the packet capture, which requires root on this system")
         async with (
             Deployment.open(self.path, self._traces) as shop,
             Buyers.open(shop.tls, shop.users_url, shop.orders_url, self._traces) as buyers,
         ):
             await self._seed(shop)
             await buyers.begin(STAFF, shop.secrets["STAFF_PASSWORD"])
-            self.say(f"the shop is open, and {BUYERS} buyers have come")
+            self.say(f"the shop is open, with {BUYERS} active buyers")
             leaver = buyers.customer(BUYERS)
             await leaver.arrive()
             await leaver.pay((await leaver.order())["id"])
@@ -86,7 +85,7 @@ class Drill(Campaign[Options]):
         self._check_files(backups)
 
     async def _seed(self, shop: Deployment) -> None:
-        """Load test data, and remember the people in it."""
+        """Load test data, and register its personal data for the leak search."""
         seed, users = ("seed", f"--users={_SEEDED}", "--products=20", "--json"), shop.url_of("users", at=Service.USERS)
         await shop.command(*seed, key="orders", main="demo", KVSTORE_USERS_URL=users)
         for number in range(1, _SEEDED + 1):
@@ -99,7 +98,7 @@ class Drill(Campaign[Options]):
     # --- events -------------------------------------------------------------------------------------------------------
 
     async def _events(self, shop: Deployment, buyers: Buyers) -> None:
-        """Cause one event after the other, and check how long buyers had to wait. A new event needs only a row."""
+        """Run each operation in turn, and check how long buyers had to wait."""
         newer = await asyncio.to_thread(install_newer, self.path / "newer")
 
         async def both_work() -> None:
@@ -108,12 +107,12 @@ class Drill(Campaign[Options]):
 
         events: tuple[tuple[str, Callable[[], Awaitable[object]]], ...] = (
             ("all certificates are renewed", lambda: self._renew(shop)),
-            ("an access key gets a new secret", shop.rotate_key),
-            ("users is upgraded, while orders runs on", lambda: shop.upgrade(Service.USERS, newer, both_work)),
-            ("orders is upgraded, while users runs on", lambda: shop.upgrade(Service.ORDERS, newer, both_work)),
-            ("users and its cluster are stopped, and started again", lambda: self._sell_alone(shop, buyers)),
-            ("the leader is killed, and started again", shop.kill_leader),
-            ("the machine of the leader loses its power, and is replaced", shop.replace_machine),
+            ("an access key is rotated", shop.rotate_key),
+            ("only the user service is upgraded", lambda: shop.upgrade(Service.USERS, newer, both_work)),
+            ("only the order service is upgraded", lambda: shop.upgrade(Service.ORDERS, newer, both_work)),
+            ("the user service and its cluster are stopped and restarted", lambda: self._sell_alone(shop, buyers)),
+            ("the leader is killed and restarted", shop.kill_leader),
+            ("the leader's machine loses power and is replaced", shop.replace_machine),
         )
         for what, work in events:
             began_s = monotonic()
@@ -122,11 +121,11 @@ class Drill(Campaign[Options]):
             await buyers.more(BUYERS)
             longest = waited(buyers.orders, began_s, ended_s)
             self.say(
-                f"{what}: {ended_s - began_s:.1f} s. Longest time without an order {longest.all_s:.1f} s, and for one "
-                f"buyer {longest.one_s:.1f} s"
+                f"{what}: {ended_s - began_s:.1f} s (longest gap between orders {longest.all_s:.1f} s, slowest order "
+                f"{longest.one_s:.1f} s)"
             )
             if max(longest) > FAILOVER_S:
-                self.found(f"buyers had to wait for longer than {FAILOVER_S:g} s", what)
+                self.found(f"buyers waited longer than {FAILOVER_S:g} s", what)
 
     @staticmethod
     async def _renew(shop: Deployment) -> None:
@@ -139,17 +138,17 @@ class Drill(Campaign[Options]):
         began_s, before = monotonic(), await shop.requests_to_users()
         await buyers.more(_COUNTED)
         requests = await shop.requests_to_users() - before
-        for path in PROBES:  # of the proxy, and of the drill itself
+        for path in PROBES:  # health checks from the proxy and the drill
             del requests[path]
         fetches_max = len(shop.shops) * (1 + int((monotonic() - began_s) / FETCH_EVERY_S))
         if requests.pop(JWKS_PATH, 0) > fetches_max or requests:
             self.found("placing orders makes requests to the user service", str(dict(requests) or JWKS_PATH))
-        await shop.stop_users()  # it polls its cluster
+        await shop.stop_users()  # otherwise its polling would be counted
         before = await shop.requests_to_u1()
         await buyers.more(_COUNTED)
         to_cluster = await shop.requests_to_u1() - before
         if to_cluster:
-            self.found("placing orders makes requests to the cluster of users", str(dict(to_cluster)))
+            self.found("placing orders makes requests to the user cluster", str(dict(to_cluster)))
         self.say(f"{2 * _COUNTED} orders: {requests.total()} requests to users, {to_cluster.total()} to its cluster")
         await shop.programs["node on u1"].terminate()
         await buyers.more(_COUNTED)
@@ -159,49 +158,49 @@ class Drill(Campaign[Options]):
     # --- checks -------------------------------------------------------------------------------------------------------
 
     async def _check_orders(self, shop: Deployment, buyers: Buyers) -> None:
-        """Check that no order is lost, and that the auditor finds nothing."""
+        """Check that no order is lost and that the audit is clean."""
         orders = await buyers.end()
         for story in buyers.tally.error_messages:
-            self.found("buyers met an error", story)
-        self.say(f"{orders} orders read again: {buyers.tally.error_count} are lost, twice there or different")
+            self.found("a buyer got an error", story)
+        self.say(f"read back {orders} orders: {buyers.tally.error_count} lost, duplicated or changed")
 
         async def is_quiet() -> bool:
             return not await under_way(shop.stores)
 
-        await until(is_quiet, PATIENCE_S, "all payments are done")
+        await until(is_quiet, PATIENCE_S, "all payments to finish")
         report = await shop.audit()
-        self.say(f"the auditor's {report['checks']} checks have found nothing")
+        self.say(f"all {report['checks']} audit checks passed")
 
     async def _check_erasure(self, shop: Deployment, buyers: Buyers, backup: Path, erased: Customer) -> None:
-        """Check that an old backup gives back everybody but the customer who has left."""
+        """Check that restoring an old backup recovers accounts, but not one that has since been erased."""
         users_url = await shop.restore(backup, erased.account.user_id)
         for customer, is_there in ((buyers.all[0], True), (erased, False)):
             if await buyers.can_sign_in(users_url, customer) != is_there:
                 self.found(
                     "after a restore", f"the account of {customer.name} {'is missing' if is_there else 'is back'}"
                 )
-        self.say("a restored backup has the accounts, but not the one that was erased since")
+        self.say("the restore recovered the accounts, except the erased one")
 
     def _check_wires(self, wires: Wires) -> None:
-        """Check that each connection between machines uses TLS, and that nothing personal and no secret can be read."""
+        """Check that all connections between machines use TLS and leak no personal data or secrets."""
         if dropped := wires.close():
-            self.found("the search on the wires is not complete", f"{dropped} frames were not recorded")
+            self.found("the packet capture is incomplete", f"{dropped} frames were dropped")
         streams = self.path / "wires"
         streams.mkdir()
         for name, stream in streams_of(frames_of(self.path / "wires.pcap")).items():
             (streams / name).write_bytes(stream)
             if name.startswith("tcp") and stream and not is_tls(stream):
                 self.found("a connection without TLS", name)
-        self._search("on the wires", [streams], ON_THE_WIRE)
+        self._search("in network traffic", [streams], ON_THE_WIRE)
 
     def _check_files(self, backups: dict[Service, Path]) -> None:
-        """Check that nothing personal and no secret can be read on the disks."""
+        """Check that no file contains readable personal data or secrets."""
         unpacked = {service: backup.with_name("unpacked") for service, backup in backups.items()}
         for service, backup in backups.items():
             with backup.open("rb") as packed:
                 unpacked[service].write_bytes(b"".join(map(msgspec.msgpack.encode, read_backup(packed))))
         for place, paths, known in (
-            ("on the disks of the nodes", list(self.path.glob("*/data")), SKU),
+            ("on the nodes' disks", list(self.path.glob("*/data")), SKU),
             *((f"in a backup of {one}", [backups[one], unpacked[one]], f"{one}/keys") for one in Service),
             ("in logs", list(self.path.glob("*/*.log")), SKU),
             ("in metrics and command lines", [self.path / "metrics", self.path / "commands"], "/v1/orders"),
@@ -212,7 +211,7 @@ class Drill(Campaign[Options]):
         found = self._traces.search(paths, known)
         for trace in found:
             self.found(place, f"a readable {trace.what} in {trace.file}")
-        result = f"{len(found)} TRACES of persons and secrets" if found else "nothing personal and no secret"
+        result = f"{len(found)} LEAKS" if found else "no leaks"
         self.say(f"{place}: {result} in {_megabytes(paths):.1f} MB")
 
 

@@ -1,10 +1,9 @@
-"""Machines with addresses of their own, on this one.
+"""Simulated machines, each with its own IP address.
 
-Each machine is a network namespace, and a bridge connects them. `run_apart` puts the whole drill into namespaces of its
-own. So it changes nothing outside, and the system removes everything when the drill ends. Where users may make
-namespaces, it does not even need root.
+Each machine is a network namespace attached to a bridge. `run_isolated` runs the whole drill in private namespaces, so
+the host is unaffected and the kernel cleans up afterwards. Root is not required if user namespaces are enabled.
 
-Where namespaces are not to be had, the machines are addresses from 127.0.0.2 on.
+Without namespaces, the machines fall back to loopback addresses starting at 127.0.0.2.
 """
 
 from __future__ import annotations
@@ -26,9 +25,9 @@ _APART: Final = "KVSTORE_DRILL"
 _NAMESPACES: Final = "namespaces"
 _UNSHARE: Final = ("unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child")
 _NETWORK: Final = "10.77.0"
-# The address of this process in the network: that of customers, and of the team's own computer.
+# This process's address, which stands for both the customers and the operator's workstation.
 _OWN: Final = f"{_NETWORK}.254/24"
-# /run is empty for the drill, because `ip netns` would leave files there.
+# Mount a private /run, because `ip netns` leaves files there.
 _BUILD: Final = f"""
 set -e
 mount -t tmpfs tmpfs /run
@@ -41,7 +40,7 @@ _TRY: Final = f"{_BUILD}ip netns add try\nip netns exec try true"
 
 
 def is_apart() -> bool:
-    """Return whether `run_apart` has started this process. Then connect it to the machines."""
+    """Set up the network and return True if `run_isolated` started this process. Otherwise return False."""
     if _APART not in os.environ:
         return False
     if has_namespaces():
@@ -50,9 +49,9 @@ def is_apart() -> bool:
 
 
 def run_apart(arguments: list[str]) -> int:
-    """Run `python -m tests.campaigns.drill` apart from everything else, and return its exit code.
+    """Run the drill in an isolated child process, and return its exit code.
 
-    That is 130 after Ctrl-C or SIGTERM. All programs of the drill are gone then.
+    On Ctrl-C or SIGTERM, kill all of its processes and return 130.
     """
     unshare = [*_UNSHARE, *(["--map-root-user"] if os.geteuid() else [])]
     if not _works([*unshare, "sh", "-c", _TRY]):
@@ -84,10 +83,10 @@ def _works(command: list[str]) -> bool:
 
 
 class Machine:
-    """A machine: its address, its directory, and the beginning of each command that runs there."""
+    """A machine's address, its directory, and the command prefix that runs a program on it."""
 
     def __init__(self, name: str, number: int, path: Path, *, reaches: Machine | None = None) -> None:
-        """Create the machine. No two may have the same name or number. With `reaches`, it can only reach that one."""
+        """Create a machine with a unique name and number. If `reaches` is given, no other machine is reachable."""
         self.name = name
         self.path = path / name
         self.certs = self.path / "certs"
@@ -111,7 +110,7 @@ class Machine:
 
     @contextmanager
     def cut_off_from(self, *others: Machine) -> Iterator[None]:
-        """Drop all packets to these machines for a while. Customers still reach this one. Needs namespaces."""
+        """Drop packets to `others` during the block. Customers can still connect. Requires namespaces."""
 
         def route(verb: str) -> None:
             for other in others:
@@ -122,15 +121,15 @@ class Machine:
         route("delete")
 
     def vanish(self) -> None:
-        """Cut the machine off, as if it had lost its power: nobody gets a response any more, not even a refusal."""
+        """Take the link down as in a power failure, so that connections time out instead of being refused."""
         if self.inside:
             subprocess.run(["ip", "link", "set", self.name, "down"], check=True)
 
 
 class Program(Process):
-    """A program on a machine. It keeps its log there."""
+    """A program that runs on a machine and logs to its directory."""
 
-    has_own_session = False  # without namespaces, `run_apart` ends the programs through their process group
+    has_own_session = False  # without namespaces, `run_isolated` kills the programs by process group
 
     def __init__(self, machine: Machine, name: str, module: str, *arguments: str, **environment: str) -> None:
         environment = {"KVSTORE_CLUSTER_FILE": str(machine.path / f"{name}-cluster-id"), **environment}

@@ -1,4 +1,4 @@
-"""A shop moves from one machine to three with the commands of docs/operate/deploy.md. Then its machines fail."""
+"""Moves a shop from one machine to three using the commands in docs/operate/deploy.md, then injects failures."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ _OWN_FILE: Final = "a file of the overlay"
 
 
 class Move:
-    """`play` raises AssertionError if a promise of the page is broken."""
+    """`play` raises AssertionError if the deployment does not behave as documented."""
 
     _session: aiohttp.ClientSession
 
@@ -47,12 +47,12 @@ class Move:
         self._balancer = Machine("balancer", 39, path)
         self._office = path / "office"
         self._office.mkdir()
-        self._export = ""  # the line that sets KVSTORE_URL in the office
+        self._export = ""  # the command that sets KVSTORE_URL on the workstation
         (self._check,) = re.findall(r"let the load balancer request `(.*?)`", PAGE.read_text())
 
     async def play(self) -> None:
         hosts = ",".join(server.address for server in self._servers)
-        # Orders follow the check of the pages, as those of a browser do.
+        # Route orders by the storefront's health check, because browsers order through the storefront.
         routes = (f"{USERS}/{USERS}={hosts}", f"{ORDERS}/{PAGES}={hosts}")
         address = self._balancer.address
         balancer = Program(
@@ -90,7 +90,7 @@ class Move:
         async def is_open() -> bool:
             return shop.has_logged("Your shop is running")
 
-        await until(is_open, PATIENCE_S, "the shop runs on one machine")
+        await until(is_open, PATIENCE_S, "the shop to start on one machine")
         variables = {path.name: path.read_text().strip() for path in folder.glob("data/secrets/[A-Z]*")}
         variables |= read_settings(folder / "settings.env")
         variables |= {"SHOP_URL": "https://shop.example", "SHOP_OVERLAY": "/opt/shop/overlay"}
@@ -139,30 +139,30 @@ class Move:
             async def lists_erasure(path: Path = server.path / "var/lib/shop/users/erased-accounts") -> bool:
                 return path.exists() and str(leaver.account.user_id) in path.read_text()
 
-            await until(lists_erasure, PATIENCE_S, f"{server.name} lists the erased account")
+            await until(lists_erasure, PATIENCE_S, f"{server.name} to list the erased account")
         await customer.account.sign_in()
         for key in (self._servers[0].path / "srv/shop-old/data/access").glob("[a-z]*"):
             url = f"kvstore://10.0.0.1:7421?ca=ca/ca.pem&secret_file={key}"
             said = await self._in_office(f"KVSTORE_URL='{url}' kvstore get ready || true")
             assert "unauthenticated" in said, f"the old secret of {key.name} is still valid: {said}"
-        self._say("a shop has moved from one machine to three, with its orders, accounts, erasures and overlay")
+        self._say("moved the shop from one machine to three, with its orders, accounts, erasures and overlay")
 
     async def _check_order(self, server: Server, customer: Customer, order: Any) -> None:
-        """Check that a machine shows the address of an order, for which it needs the old master key."""
+        """Check that a machine returns an order's address, which requires the original master key."""
         url = f"http://{server.address}:{ORDERS}/v1/orders/{order['id']}/contact"
         headers = {"Authorization": f"Bearer {await customer.account.token()}"}
         async with self._session.get(url, headers=headers) as response:
-            assert customer.home["line1"] in (body := await response.text()), f"{server.name} says {body}"
+            assert customer.home["line1"] in (body := await response.text()), f"{server.name} returned {body}"
 
     async def _make_sick(self, customers: list[Customer]) -> None:
-        """Check that the load balancer's check fails on a machine that cannot sell, and only there."""
+        """Check that the health check fails on a machine that cannot take orders, and nowhere else."""
         first, sick, third = self._servers
         orders = sick.units["kvstore-shop-orders"]
 
         async def is_avoided(what: str) -> None:
             began_s = monotonic()
             await self._check_becomes(503, sick, PAGES)
-            self._say(f"{what}: the check of the pages fails after {monotonic() - began_s:.1f} s")
+            self._say(f"{what}: the storefront is unhealthy after {monotonic() - began_s:.1f} s")
             assert [await self._status(server, PAGES) for server in (first, third)] == [200, 200], what
             await _buy(customers.pop())
 
@@ -175,7 +175,7 @@ class Move:
         orders.signal(SIGCONT)
         await self._is_in(sick)
         with sick.cut_off_from(first, third):
-            await is_avoided("a machine is cut off from the others")
+            await is_avoided("a machine is partitioned from the others")
         await self._is_in(sick)
 
     async def _lose_first(self, customer: Customer, order: Any) -> None:
@@ -183,26 +183,26 @@ class Move:
         await self._in_office("kvstore transfer-leader n1 --timeout 60")
         first.vanish()
         first.kill_all()
-        # An outage would show in the checks only after the time that they tolerate.
+        # Keep polling beyond the grace period, during which the health checks hide an outage.
         until_s = monotonic() + 2 * OUTAGE_GRACE_S
 
         async def stays_in() -> bool:
             statuses = {(one.name, port): await self._status(one, port) for one in left for port in PORTS}
-            assert set(statuses.values()) == {200}, f"an election has taken a machine out: {statuses}"
+            assert set(statuses.values()) == {200}, f"a health check failed during the election: {statuses}"
             return monotonic() > until_s
 
-        await until(stays_in, PATIENCE_S, "the election is over", poll_s=0.2)
+        await until(stays_in, PATIENCE_S, "the grace period to pass", poll_s=0.2)
         await _buy(customer)
         for server in left:
             await self._check_order(server, customer, order)
-        self._say("the first machine is lost while it leads: the other two pass every check, and sell")
+        self._say("lost the leader's machine: the other two stayed healthy and take orders")
 
     async def _check_books(self) -> None:
         await self._in_office("python -m services audit")
         await self._servers[-1].run("systemctl stop kvstore-backup")
         backups = f"$SERVERS/{self._servers[-1].name}/var/lib/kvstore-backup/store"
         await self._in_office(f"kvstore backup --check {backups} --identity age.key")
-        self._say("the auditor finds nothing in the moved shop, and its new backup is whole")
+        self._say("the moved shop passes the audit, and its new backup is intact")
 
     async def _status(self, server: Server, port: int) -> int | None:
         """Return the status of the load balancer's check, or None if the service is not listening."""
@@ -213,7 +213,7 @@ class Move:
             return None
 
     async def _is_in(self, server: Server) -> None:
-        """Wait until the load balancer would use a machine for all three names."""
+        """Wait until all three of a machine's services pass their health checks."""
         for port in PORTS:
             await self._check_becomes(200, server, port)
 
@@ -221,11 +221,11 @@ class Move:
         async def has_status() -> bool:
             return await self._status(server, port) == status
 
-        await until(has_status, PATIENCE_S, f"the check of {server.name}:{port} returns {status}", poll_s=0.1)
+        await until(has_status, PATIENCE_S, f"{server.name}:{port} to return {status}", poll_s=0.1)
 
 
 async def _buy(customer: Customer) -> Any:
-    """Order, and wait until a worker has supplied the bank account. Return the order."""
+    """Place an order, wait until a worker has supplied the bank details, and return the order."""
     order, account = await customer.order(), customer.account
     await account.command(
         "/v1/orders/{}/payments", order["id"], key=uuid.uuid4().hex, body={"provider": "bank_transfer"}
@@ -236,5 +236,5 @@ async def _buy(customer: Customer) -> Any:
             (await account.request("GET", "/v1/orders/{}/payments/1", order["id"])).body["instructions"] == _BANK
         )
 
-    await until(can_pay, PATIENCE_S, "the customer sees the bank account", poll_s=0.1)
+    await until(can_pay, PATIENCE_S, "the bank details", poll_s=0.1)
     return order

@@ -1,11 +1,11 @@
-"""The one address of the shop and of the store, as a load balancer has it.
+"""A round-robin TCP load balancer for the shop and the store.
 
     python -m tests.campaigns.drill.proxy ADDRESS PORT/HEALTH=HOST,HOST …
 
-Passes each connection on to the same port of one of the hosts, in turn. The proxy sees only encrypted bytes, because
-TLS ends at the hosts. It asks the port HEALTH of each host every second whether it is ready, as docs/operate/deploy.md
-says. If a host is not, the others get its new connections. If a host does not even answer, its open connections end, so
-that clients try again. With HEALTH_SCHEME=http, it asks without TLS. Without /HEALTH, all hosts count as ready.
+Each connection is forwarded to the same port on a ready host, where TLS terminates. The proxy polls each host's HEALTH
+port every second, as docs/operate/deploy.md recommends. If a host does not respond at all, its open connections are
+aborted so that clients retry. HEALTH_SCHEME=http disables TLS for health checks. Without /HEALTH, every host counts as
+ready.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from contextlib import suppress
 import aiohttp
 import uvloop
 
-# A machine on the same network responds within milliseconds, unless it is gone.
+# A live machine on the same network responds within milliseconds.
 _WITHIN: aiohttp.ClientTimeout = aiohttp.ClientTimeout(2.0)
 _EVERY_S = 1.0
 
@@ -50,7 +50,7 @@ class Route:
         self.hosts = hosts
 
     async def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.hosts.append(self.hosts.pop(0))  # the next connection begins with another host
+        self.hosts.append(self.hosts.pop(0))  # round robin
         for host in [host for host in self.hosts if host.is_ready]:
             with suppress(OSError):
                 async with asyncio.timeout(_EVERY_S):

@@ -1,7 +1,7 @@
-"""Machines that run the commands of docs/operate/deploy.md, and the units of deploy/systemd.
+"""Machines that run the commands in docs/operate/deploy.md and the units in deploy/systemd.
 
-A server's files are below its directory, so paths and addresses are rewritten. `systemctl`, `journalctl`, `ssh` and
-`scp` are stand-ins. All programs run as one user, so the owners of files and the hardening of the units are not tested.
+Paths are rewritten into each server's directory, and addresses into the drill's network. `systemctl`, `journalctl`,
+`ssh` and `scp` are faked. Everything runs as one user, so file ownership and unit hardening are not tested.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from tests.support.rig.process import Process
 
 PAGE: Final = ROOT / "docs/operate/deploy.md"
 _UNITS: Final = ROOT / "deploy/systemd"
-# The page's 10.0.0.1 is 10.77.0.31, and so on.
+# The documented 10.0.0.1 becomes 10.77.0.31, and so on.
 _DOCUMENTED, _ACTUAL, _FIRST = "10.0.0.", "10.77.0.3", 30
 _SYSTEM_PATH: Final = r"/(?=(etc|opt|srv|var)/)"
 # $ROOT is the directory of the machine on which a command runs, and $SERVERS contains all of them.
@@ -38,13 +38,13 @@ export -f chgrp
 
 
 def blocks_of(title: str) -> list[str]:
-    """Return the blocks of commands in a section of the page."""
+    """Return the code blocks in a section of deploy.md."""
     section = re.split(r"(?m)^##+ ", PAGE.read_text().partition(f"# {title}\n")[2])[0]
     return re.findall(r"(?ms)^```\n(.*?)^```$", section)
 
 
 async def shell(commands: str, root: Path) -> str:
-    """Run commands in the directory of a machine, and return their output. Raises AssertionError if one fails."""
+    """Run commands in a machine's directory and return their output. Raises AssertionError if one fails."""
     script = re.sub(rf"(?<=\s){_SYSTEM_PATH}|(?<=cd )/(?= )", "$ROOT/", commands).replace(_DOCUMENTED, _ACTUAL)
     working_directory()  # this sets PYTHONPATH
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
@@ -63,7 +63,7 @@ class _Unit(Process):
 
 
 class Server(Machine):
-    """The page's machine 10.0.0.`number`, after `install.sh`. `units` has the processes that were started."""
+    """The documented machine 10.0.0.`number`, after `install.sh`. `units` maps unit names to their processes."""
 
     def __init__(self, number: int, path: Path) -> None:
         super().__init__(f"m{number}", _FIRST + number, path)
@@ -78,7 +78,7 @@ class Server(Machine):
         }
 
     async def run(self, commands: str) -> None:
-        """Run a block of the page. Raises AssertionError."""
+        """Run a code block from deploy.md. Raises AssertionError if it fails."""
         for is_systemd, lines in groupby(commands.splitlines(), lambda line: line.startswith(("systemctl", "journal"))):
             if not is_systemd:
                 await shell("\n".join(lines), self.path)
@@ -100,7 +100,7 @@ class Server(Machine):
 
     def _unit(self, name: str) -> Process:
         left = list(self.path.glob("etc/systemd/system/*/*"))
-        assert not left, f"{name} would start with the settings for one machine: {left}"
+        assert not left, f"{name} would start with leftover single-machine drop-ins: {left}"
         unit = dict(re.findall(r"(?m)^(\w+)=(.*)", (_UNITS / f"{name}.service").read_text().replace("\\\n", "")))
         state = self.path / "var/lib" / unit["StateDirectory"]
         state.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -116,7 +116,7 @@ class Server(Machine):
         return re.sub(rf"(?<![\w/]){_SYSTEM_PATH}", f"{self.path}/", text).replace(_DOCUMENTED, _ACTUAL)
 
     def set(self, file: str, lines: str) -> None:
-        """Replace or add lines in a file of /etc/kvstore, as with an editor."""
+        """Replace or add variables in a file under /etc/kvstore."""
         path, names = self.path / "etc/kvstore" / file, tuple(re.findall(r"(?m)^\w+=", lines))
         kept = [line for line in path.read_text().splitlines() if not line.startswith(names)]
         path.write_text("\n".join([*kept, lines]))

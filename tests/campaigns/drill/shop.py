@@ -1,12 +1,12 @@
-"""The programs on the machines, and the everyday work of a team, with the commands of docs/operate/deploy.md.
+"""The drill's deployment, and the operational procedures from docs/operate/deploy.md.
 
-The cluster of orders is on n1, n2 and n3. That of users is the one node u1, with a CA of its own. n1 and n2 also have
-both services, and one proxy leads to them. The worker and the payment provider for tests share a machine, because the
-provider has no TLS. From there, only the proxy can be reached. So the provider reaches the shop as customers do, and
-the worker reaches only n1 of its cluster, which is seldom the leader.
+The order cluster runs on n1, n2 and n3. The user cluster is the single node u1, with its own CA. n1 and n2 also run
+both services, behind one proxy. The worker shares a machine with the sandbox payment provider, which does not support
+TLS. That machine can reach only the proxy, so the provider connects to the shop as customers do, and the worker reaches
+only n1, which is usually not the leader.
 
-Each program has only its own secrets, and an access key of its own. That of the worker is proved by a certificate, and
-the others by secrets.
+Each program receives only its own secrets and access key. The worker authenticates with a certificate, and the others
+with secrets.
 """
 
 from __future__ import annotations
@@ -37,12 +37,11 @@ from tests.support.rig.cluster import CLI_MODULE, run_command, until
 from tests.support.rig.shop import SANDBOX, SANDBOX_AUDIT_OPTION, sandbox_variables
 
 PEERS, CLIENTS, HTTP = 7411, 7421, 7441
-USERS_CLIENTS: Final = 7422  # the proxy leads to both clusters, so they need different ports
-# For customers, and for operators.
+USERS_CLIENTS: Final = 7422  # both clusters are behind the proxy, so their ports must differ
 USERS, ORDERS, USERS_METRICS, ORDERS_METRICS = 8001, 8002, 8005, 8006
 STAFF: Final = "drill-staff@shop.example"
 ADMIN: Final = "ops"
-# The access keys that are proved by a secret.
+# The access keys that authenticate with a secret.
 _SECRET: Final = {Service.USERS: ("users", "audit", "backup"), Service.ORDERS: ("orders", "audit", "backup")}
 _OF_PROVIDER: Final = ("SANDBOX_PSP_API_KEY", "SANDBOX_PSP_WEBHOOK_SECRETS")
 _SECRETS_OF: Final = {
@@ -54,27 +53,27 @@ _SECRETS_OF: Final = {
     "proxy": (),
 }
 _PORTS: Final = {Service.USERS: USERS, Service.ORDERS: ORDERS}
-# As in kvstore-node.service: systemd starts a node again after this time.
+# systemd's restart delay in kvstore-node.service.
 _RESTART_S: Final = 5.0
-_WITHIN: Final = aiohttp.ClientTimeout(5.0)  # then the next attempt
+_WITHIN: Final = aiohttp.ClientTimeout(5.0)  # per attempt
 
 
 class Deployment:
-    """`async with Deployment.open(path, traces) as shop`. `stores` has the client of an admin for each cluster."""
+    """Use as `async with Deployment.open(path, traces) as shop`. `stores` holds an admin client per cluster."""
 
     def __init__(self, path: Path, traces: Traces) -> None:
         self.path = path
         self.office = path / "office"
-        """The directory on the team's own computer, with the key of the CA."""
+        """The operator's directory, which contains the CA's private key."""
         self.offices = {Service.ORDERS: self.office, Service.USERS: self.office / "of-users"}
-        """The CA and the access keys of each cluster. The CA of orders also makes the certificate of the shop."""
+        """Each cluster's CA and access keys. The order cluster's CA also issues the shop's certificate."""
         for office in self.offices.values():
             (office / "keys").mkdir(mode=0o700, parents=True)
         self.nodes = {f"n{number}": Machine(f"n{number}", number, path) for number in (1, 2, 3)}
-        """The machine of each node of the cluster of orders."""
+        """The order cluster's machines, by node name."""
         self.u1 = Machine("u1", 5, path)
         self.shops = [self.nodes["n1"], self.nodes["n2"]]
-        """The machines with the services."""
+        """The machines that run the services."""
         self.spare = Machine("spare", 4, path)
         self.proxy = Machine("proxy", 10, path)
         self.back = Machine("back", 11, path, reaches=self.proxy)
@@ -98,7 +97,7 @@ class Deployment:
     @classmethod
     @asynccontextmanager
     async def open(cls, path: Path, traces: Traces) -> AsyncIterator[Deployment]:
-        """Start everything. At the end, all programs are killed."""
+        """Start the deployment, and kill all its programs on exit."""
         shop = cls(path, traces)
         async with AsyncExitStack() as stack:
             stack.callback(shop.kill_all)
@@ -122,20 +121,20 @@ class Deployment:
 
     @property
     def tls(self) -> ssl.SSLContext:
-        """The CA, which is all that customers know."""
+        """The customers' TLS context, which trusts only the shop's CA."""
         return ssl.create_default_context(cafile=self.ca)
 
     def url_of(self, name: str, *machines: Machine, at: Service = Service.ORDERS) -> str:
-        """Return the URL of the cluster of a service, with an access key. `machines` replace those of its nodes."""
+        """Return the URL of `cluster` for the access key `name`. `machines` overrides the endpoints."""
         proof = f"certificate={self.office}/worker.pem" if name == "worker" else f"secret_file={self._key(name, at)}"
-        if name in ("worker", "audit"):  # a node's certificate does not have the address of the proxy
+        if name in ("worker", "audit"):  # node certificates do not include the proxy's address
             machines, proof = (self.proxy,), f"{proof}&server_name=kvstore"
         nodes, port = ([self.u1], USERS_CLIENTS) if at is Service.USERS else (list(self.nodes.values()), CLIENTS)
         addresses = ",".join(f"{machine.address}:{port}" for machine in machines or nodes)
         return f"kvstore://{addresses}?ca={self.offices[at]}/ca.pem&{proof}"
 
     def _key(self, name: str, at: Service = Service.ORDERS) -> Path:
-        """Return the file with the secret of an access key."""
+        """Return the path of an access key's secret file."""
         return self.offices[at] / "keys" / name
 
     def _write_key(self, name: str, secret: str, at: Service = Service.ORDERS) -> None:
@@ -148,14 +147,14 @@ class Deployment:
         self, *arguments: str, key: str = ADMIN, at: Service = Service.ORDERS, main: str = CLI_MODULE,
         inside: Sequence[str] = (), **environment: str,
     ) -> str:  # fmt: skip
-        """Run a command with an access key of one cluster, and return its output. Raises AssertionError if it fails."""
+        """Run a command against `cluster` as `key` and return its output. Raises AssertionError if it fails."""
         environment |= {**self.secrets, "KVSTORE_URL": self.url_of(key, at=at)}
         code, out, error = await run_command(*arguments, environment=environment, main=main, wrapper=inside)
         assert code == 0, f"{' '.join(arguments)}: {error or out}"
         return out
 
     def start(self, machine: Machine, name: str, module: str, *arguments: str, **environment: str) -> Program:
-        """Start a program on a machine, for the first time."""
+        """Create and start a program on a machine."""
         own = {secret: self.secrets[secret] for secret in _SECRETS_OF[name]}
         if name in ("orders", "worker"):
             own |= sandbox_variables("http://127.0.0.1:8003")
@@ -174,7 +173,7 @@ class Deployment:
         await self.certify()
 
     async def certify(self) -> None:
-        """Make or renew the certificates of the nodes and of the shop, and copy them to their machines."""
+        """Issue or renew all certificates, and copy them to their machines."""
         await asyncio.gather(
             self.command("certs", "client", "worker", "--certs", str(self.office)),
             self._certify("server", "shop", self.proxy.address, *self.shops),
@@ -193,7 +192,7 @@ class Deployment:
                 shutil.copy(self.offices[at] / file, machine.certs)
 
     async def shows_new_certificates(self) -> None:
-        """Wait until each port shows the certificate that is in its file now."""
+        """Wait until every port serves the certificate that is currently on disk."""
         of_nodes, of_shops = (PEERS, CLIENTS, HTTP), (USERS, ORDERS, USERS_METRICS, ORDERS_METRICS)
         ports = [(machine, port, name) for name, machine in self.nodes.items() for port in of_nodes]
         ports += [(self.u1, port, "u1") for port in (PEERS, USERS_CLIENTS, HTTP)]
@@ -204,7 +203,7 @@ class Deployment:
             return found.split() == (machine.certs / f"{name}.pem").read_text().split()
 
         for place in ports:
-            await until(lambda place=place: shown(*place), PATIENCE_S, f"{place} has a new certificate")
+            await until(lambda place=place: shown(*place), PATIENCE_S, f"a new certificate on {place}")
 
     # --- the store ----------------------------------------------------------------------------------------------------
 
@@ -227,7 +226,7 @@ class Deployment:
         )  # fmt: skip
 
     async def kill_leader(self) -> str:
-        """Kill the leader. Start it again after the time that systemd waits, and wait until it follows."""
+        """Kill the leader, restart it after systemd's delay, and return its name once it is ready."""
         leader = (await self.stores[Service.ORDERS].status()).leader
         machine = self.nodes[leader]
         node = self.programs[f"node on {machine.name}"]
@@ -238,11 +237,10 @@ class Deployment:
         return leader
 
     async def serves(self, machine: Machine) -> None:
-        """Wait until the node of a machine can take requests."""
         await self.answers(f"https://{machine.address}:{HTTP}/readyz")
 
     async def replace_machine(self) -> None:
-        """Lose the machine of n2, which leads, and give its name and its part of the shop to the spare machine."""
+        """Make n2 the leader, destroy its machine, and move its node and services to the spare."""
         lost = self.nodes["n2"]
         await self.command("transfer-leader", "n2")
         lost.vanish()
@@ -252,8 +250,8 @@ class Deployment:
         async def another_leads() -> bool:
             return (await self.stores[Service.ORDERS].status()).leader not in ("", "n2")
 
-        # Until then, a node would pass the removal on to the lost leader, and its outcome would be unknown.
-        await until(another_leads, PATIENCE_S, "another node leads")
+        # Otherwise the removal would be forwarded to the lost leader, and its outcome would be unknown.
+        await until(another_leads, PATIENCE_S, "a new leader")
         await self.command("member", "remove", "n2", "--timeout", str(PATIENCE_S))
         await self.command("certs", "revoke", "n2", "--certs", str(self.office))
         made = msgspec.json.decode(await self.command("access", "add", "join", "--admin", "--output", "json"))
@@ -263,7 +261,7 @@ class Deployment:
         await self._certify("node", "n2", self.spare.address, self.spare)
         await self._certify("server", "shop", self.proxy.address, *self.shops)
         node = self._start_node(self.spare, "n2", "join", KVSTORE_URL=others)
-        await until(lambda: _says(node, "joined"), PATIENCE_S, "the new node has joined")
+        await until(lambda: _says(node, "joined"), PATIENCE_S, "the new node to join")
         await self.command("access", "remove", "join")
         await self._refuses_node_of(lost)
         await self.serves(self.spare)
@@ -271,14 +269,14 @@ class Deployment:
         await self._are_ready(self.spare)
 
     async def _refuses_node_of(self, lost: Machine) -> None:
-        """Check that the certificate on a lost machine is of no use, although a member has its name again."""
+        """Check that the lost machine's certificate is rejected, even though a new member reuses its name."""
         context = self.tls
         context.load_cert_chain(lost.certs / "n2.pem", lost.certs / "n2.key")
         for port, code in ((PEERS, b"certificate_revoked"), (CLIENTS, b"certificate_wrong_purpose")):
             reader, writer = await asyncio.open_connection(self.nodes["n1"].address, port, ssl=context)
             response = await asyncio.wait_for(reader.read(4096), PATIENCE_S)
             writer.transport.abort()
-            assert code in response, f"port {port} says to the lost machine: {response!r}"
+            assert code in response, f"unexpected response to a revoked certificate on port {port}: {response!r}"
 
     # --- the shop -----------------------------------------------------------------------------------------------------
 
@@ -336,7 +334,7 @@ class Deployment:
             await self.answers(f"https://{machine.address}:{port}/readyz")
 
     async def rotate_key(self) -> None:
-        """Give the order service a new secret, and end the old secret. Nothing is restarted."""
+        """Rotate the order service's secret without restarting anything, and check that the old one is rejected."""
         old = Path(shutil.copy(self._key("orders"), self._key("old")))
         made = msgspec.json.decode(await self.command("access", "rotate", "orders", "--output", "json"))
         self._write_key("orders", made["secret"])
@@ -347,12 +345,12 @@ class Deployment:
                 await thief.get(b"orders/order/")
         except kvstore.KvError as error:
             code = error.code
-        assert code == "unauthenticated", f"the old secret is still good, or the error is wrong: {code!r}"
+        assert code == "unauthenticated", f"expected the old secret to fail with 'unauthenticated', got {code!r}"
 
-    # --- one service alone --------------------------------------------------------------------------------------------
+    # --- single-service operations ------------------------------------------------------------------------------------
 
     def _programs_of(self, service: Service) -> list[tuple[Program, str]]:
-        """Return the programs of a service, each with its URL. The worker has none."""
+        """Return a service's programs with their URLs. The worker's URL is empty."""
         found = [
             (self.programs[f"{service} on {machine.name}"], f"https://{machine.address}:{_PORTS[service]}")
             for machine in self.shops
@@ -360,14 +358,16 @@ class Deployment:
         return [*found, (self.programs["worker on back"], "")] if service is Service.ORDERS else found
 
     async def upgrade(self, service: Service, version: Path, meanwhile: Callable[[], Awaitable[object]]) -> None:
-        """Restart the programs of one service from a newer version, one after the other. `meanwhile` is called while
-        each is down, and when it is back. Raises AssertionError if anything else has changed."""
+        """Perform a rolling upgrade of one service, and assert that nothing else is affected.
+
+        `check` is called while each program is down, and again after it restarts.
+        """
         own = [program for program, _ in self._programs_of(service)]
         others = [program for program in self.programs.values() if program.running and program not in own]
         await self.command("access", service, at=service, main="services")
         self.versions[service] = version
         for program, url in self._programs_of(service):
-            assert await program.terminate() == 0, f"{program.log_path} has not ended well"
+            assert await program.terminate() == 0, f"unclean exit, see {program.log_path}"
             await meanwhile()
             program.directory = version
             program.start()
@@ -375,9 +375,9 @@ class Deployment:
                 await self.answers(f"{url}/readyz")
             await meanwhile()
         await self.command("access", service, "--drop-old", at=service, main="services")
-        assert all(program.running for program in own), f"a program of {service} has ended"
+        assert all(program.running for program in own), f"a process of the {service} service has exited"
         ended = [str(program.log_path) for program in others if not program.running]
-        assert not ended, f"these have not run on: {ended}"
+        assert not ended, f"unrelated processes exited during the upgrade: {ended}"
         for each in Service:
             for url in (url for _, url in self._programs_of(each) if url):
                 title = msgspec.json.decode(await self._got(f"{url}/openapi.json"))["info"]["title"]
@@ -388,7 +388,7 @@ class Deployment:
         await asyncio.gather(*(program.terminate() for program, _ in self._programs_of(Service.USERS)))
 
     async def start_users(self) -> None:
-        """Start the node and the processes of the user service again, and wait until customers reach them."""
+        """Restart the user service and its node, and wait until it is reachable through the proxy."""
         self.programs["node on u1"].start()
         for program, _ in self._programs_of(Service.USERS):
             program.start()
@@ -397,12 +397,12 @@ class Deployment:
         await self.answers(f"{self.users_url}/readyz")
 
     async def requests_to_users(self) -> Counter[str]:
-        """Return how many requests the processes of the user service have answered, by path."""
+        """Return the user service's request counts by path."""
         urls = [f"https://{machine.address}:{USERS_METRICS}" for machine in self.shops]
         return await self._counted(urls, "http_request_seconds_count", "path")
 
     async def requests_to_u1(self) -> Counter[str]:
-        """Return how many requests the cluster of the user service has answered, by kind."""
+        """Return the user cluster's request counts by kind."""
         return await self._counted([f"https://{self.u1.address}:{HTTP}"], "kvstore_requests_total", "kind")
 
     async def _counted(self, urls: list[str], metric: str, label: str) -> Counter[str]:
@@ -410,12 +410,12 @@ class Deployment:
         for url in urls:
             text = (await self._got(f"{url}/metrics")).decode()
             samples = [one for family in text_string_to_metric_families(text) for one in family.samples]
-            assert any(one.name == metric for one in samples), f"{url} does not count its requests"
+            assert any(one.name == metric for one in samples), f"{url} does not export the request counter"
             for sample in (one for one in samples if one.name == metric):
                 counts[sample.labels[label]] += int(sample.value)
         return counts
 
-    # --- a backup -----------------------------------------------------------------------------------------------------
+    # --- backup and restore -------------------------------------------------------------------------------------------
 
     async def back_up(self, service: Service) -> Path:
         path = self.offices[service] / "last.backup"
@@ -423,17 +423,17 @@ class Deployment:
         return path
 
     async def restore(self, backup: Path, erased: int) -> str:
-        """Restore a backup of users into another cluster, with a user service that tells nobody. Returns its URL.
+        """Restore a user backup into a new cluster, start a standalone user service on it, and return its URL.
 
-        The service gets the list of erased accounts from a machine of the shop, as docs/shop/users.md says. Waits until
-        the service has erased the user `erased` again, whom the backup still has.
+        The list of erased accounts is copied from a live machine, as docs/shop/users.md describes. The backup still
+        contains the user `erased_id`, so wait until the service has repeated that erasure.
         """
         listed = self.shops[0].path / "erased"
 
         async def is_listed() -> bool:
             return listed.exists() and str(erased) in listed.read_text()
 
-        await until(is_listed, PATIENCE_S, "the list has the erased account")
+        await until(is_listed, PATIENCE_S, "the erased account to be listed")
         machine = Machine("restored", 20, self.path)
         await self._certify("node", "r1", machine.address, machine, at=Service.USERS)
         await self._certify("server", "shop", machine.address, machine)
@@ -442,17 +442,17 @@ class Deployment:
         self._start_node(machine, "r1", "serve", port=USERS_CLIENTS)
         shutil.copy(listed, machine.path)
         users = self._start_users(machine, self.url_of("users", machine, at=Service.USERS), "")
-        await until(lambda: _says(users, "repeated erasures"), PATIENCE_S, "the user is erased again")
+        await until(lambda: _says(users, "repeated erasures"), PATIENCE_S, "the erasure to be repeated")
         return f"https://{machine.address}:{USERS}"
 
-    # --- looking ------------------------------------------------------------------------------------------------------
+    # --- inspection ---------------------------------------------------------------------------------------------------
 
     async def answers(self, url: str) -> None:
         """Wait until a URL responds with 200."""
         await until(lambda: self._got(url), PATIENCE_S, url, poll_s=0.1)
 
     async def _got(self, url: str) -> bytes:
-        """Return the body of a response, or nothing if it is not 200."""
+        """Return the response body, or empty bytes on an error or any status but 200."""
         tls = self.tls
         tls.load_verify_locations(self.offices[Service.USERS] / "ca.pem")
         with suppress(aiohttp.ClientError, OSError):
@@ -467,18 +467,16 @@ class Deployment:
         return b"".join([await self._got(f"https://{machine.address}:{port}/metrics") for machine, port in ports])
 
     def command_lines(self) -> bytes:
-        """Return what every user of a machine can read about its programs."""
+        """Return the programs' command lines, which any local user can read."""
         running = [program.pid for program in self.programs.values() if program.running]
         return b"\n".join(Path(f"/proc/{pid}/cmdline").read_bytes() for pid in running)
 
     def send_plaintext(self, text: str) -> None:
-        """Send a text unencrypted to a machine."""
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sender:
-            sender.sendto(text.encode(), (self.proxy.address, 9))  # 9: everybody ignores what comes to this port
+            sender.sendto(text.encode(), (self.proxy.address, 9))  # the discard port
 
     async def audit(self) -> Any:
-        """Return the report of the auditor, who also looks into the provider's books. Raises AssertionError if there is
-        a violation."""
+        """Audit the shop and the provider's records, and return the report. Raises AssertionError on a violation."""
         arguments = ("audit", SANDBOX_AUDIT_OPTION, "--json")
         users = self.url_of("audit", at=Service.USERS)
         return msgspec.json.decode(
@@ -489,7 +487,7 @@ class Deployment:
 
 
 def peer_of(name: str, machine: Machine, port: int = CLIENTS) -> str:
-    """Return a node as --peers wants it."""
+    """Format a node for --peers."""
     return f"{name}={machine.address}:{PEERS}/{machine.address}:{port}"
 
 

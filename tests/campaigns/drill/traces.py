@@ -1,4 +1,4 @@
-"""Looks for personal data and secrets in files: as they are, and as they stand in URLs and in base64."""
+"""Searches files for personal data and secrets, in plain, URL-encoded and base64 form."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
-# A shorter text could be in a file by chance.
+# A shorter string could match by coincidence.
 _CHARS_MIN: Final = 8
 
 
@@ -20,7 +20,7 @@ class Trace(NamedTuple):
 
 
 def forms_of(text: str) -> set[str]:
-    """Return how a text may stand in a file. In base64, that depends on its distance from the beginning."""
+    """Return the encodings of a string to search for, including base64 at each of the three alignments."""
     data = text.encode()
     forms = {text, quote(text, safe="")}
     for before in range(3):
@@ -30,7 +30,7 @@ def forms_of(text: str) -> set[str]:
 
 
 class Traces:
-    """The texts to look for. Each has a name, because a report must not repeat a secret."""
+    """The strings to search for. Each has a label, so that reports do not reveal the secret itself."""
 
     def __init__(self) -> None:
         self._texts: set[str] = set()
@@ -44,9 +44,9 @@ class Traces:
             self._names.update({form.lower(): what for form in forms})
 
     def search(self, paths: Iterable[Path], known: str) -> list[Trace]:
-        """Return what is in these files and directories.
+        """Return the matches in these files and directories.
 
-        `known` is a text that must be there. Otherwise the search would prove nothing, and this raises AssertionError.
+        Raises AssertionError unless `canary` is found, because the search would then prove nothing.
         """
         found = subprocess.run(
             ["grep", "--recursive", "--text", "--only-matching", "--ignore-case", "--fixed-strings", "--null",
@@ -55,7 +55,7 @@ class Traces:
             stdout=subprocess.PIPE,
             env={**os.environ, "LC_ALL": "C"},
         )  # fmt: skip
-        assert found.returncode < 2, "grep has failed"
+        assert found.returncode < 2, "grep failed"
         traces, is_known = set(), False
         for line in found.stdout.splitlines():
             name, _, text = line.partition(b"\0")
@@ -63,5 +63,5 @@ class Traces:
             is_known |= lower == known.lower()
             if lower in self._names:
                 traces.add(Trace(self._names[lower], Path(os.fsdecode(name))))
-        assert is_known, f"{known!r} is not in these files, so nothing else can be found there either"
+        assert is_known, f"the canary {known!r} was not found, so the search proves nothing"
         return sorted(traces)

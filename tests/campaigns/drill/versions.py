@@ -1,4 +1,4 @@
-"""A newer version of the shop, in a directory of its own, as deploy/systemd/install.sh makes one."""
+"""Installs a newer version of the shop in a separate directory, as deploy/systemd/install.sh does."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from typing import Final
 
 from tests.support.rig.cluster import ROOT
 
-# The newer version says this in the title of each OpenAPI document. So a running service shows which one it is.
+# Appended to the newer version's OpenAPI titles, to identify which version a service is running.
 MARK: Final = "the next version"
 
 
 def install_newer(path: Path) -> Path:
-    """Copy the program into a new directory, change the titles, and return the directory."""
+    """Copy the source to `path`, mark its OpenAPI titles, and return `path`."""
     for package in ("kvstore", "services"):
         shutil.copytree(ROOT / package, path / package)
     for service, title in (("users", "User service"), ("orders", "Order service")):

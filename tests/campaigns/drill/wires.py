@@ -1,6 +1,6 @@
-"""A copy of everything that travels between the machines, in a file that tcpdump and Wireshark can read as well.
+"""Captures the traffic between machines in a pcap file, which tcpdump and Wireshark can read.
 
-Connections of a program to its own machine (127.0.0.1) are not on a wire, and not in the file.
+Traffic that stays within one machine is not captured.
 """
 
 from __future__ import annotations
@@ -16,29 +16,29 @@ from typing import Final
 
 from tests.campaigns.drill.machines import BRIDGE
 
-_EVERY_PROTOCOL: Final = 3  # ETH_P_ALL, which the module socket does not have
+_EVERY_PROTOCOL: Final = 3  # missing from the socket module before Python 3.12
 _STATISTICS: Final = (263, 6)  # SOL_PACKET, PACKET_STATISTICS
 _IPV4: Final = b"\x08\x00"
-# Where a frame has the addresses of IPv4.
+# Offsets of the IPv4 addresses in an Ethernet frame.
 _SENDER, _RECEIVER = slice(26, 30), slice(30, 34)
 _PROTOCOLS: Final = {socket.IPPROTO_TCP: "tcp", socket.IPPROTO_UDP: "udp"}
 _HEADER: Final = struct.pack("<IHHiIII", 0xA1B2C3D4, 2, 4, 0, 0, 1 << 18, 1)
 _RECORD: Final = struct.Struct("<IIII")
 _FRAME_BYTES_MAX: Final = 1 << 18
-# The system keeps this much while the drill is busy with something else: seconds of the traffic of a small shop.
+# Buffers several seconds of traffic while the drill is busy.
 _BUFFER_BYTES: Final = 64 << 20
-# Frames that are read before the event loop does something else.
+# The number of frames to read before yielding to the event loop.
 _AT_ONCE_MAX: Final = 100
 
 
 class Wires:
-    """Writes all frames to a file, until it is closed. Raises PermissionError if this process may not see them."""
+    """Writes all frames to a file until closed. Raises PermissionError without access to raw sockets."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self._socket = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(_EVERY_PROTOCOL))
         self._socket.setblocking(False)
-        for option in (socket.SO_RCVBUF, 33):  # 33: SO_RCVBUFFORCE, which not everybody may use
+        for option in (socket.SO_RCVBUF, 33):  # 33 is SO_RCVBUFFORCE, which requires privileges
             try:
                 self._socket.setsockopt(socket.SOL_SOCKET, option, _BUFFER_BYTES)
             except PermissionError:
@@ -54,15 +54,15 @@ class Wires:
                 frame, (interface, _, kind, *_) = self._socket.recvfrom(_FRAME_BYTES_MAX)
             except BlockingIOError:
                 return
-            # The bridge passes a frame from one machine to another, so it is seen several times. It is kept where it
-            # leaves the bridge: for a machine, or for this process.
+            # A bridged frame is seen on several interfaces. Record it only where it leaves the bridge, towards a
+            # machine or this process.
             is_kept = (kind == socket.PACKET_OUTGOING) == (interface != BRIDGE)
             if is_kept and frame[_SENDER] != frame[_RECEIVER]:
                 seconds, rest = divmod(time.time_ns(), 1_000_000_000)
                 self._file.write(_RECORD.pack(seconds, rest // 1000, len(frame), len(frame)) + frame)
 
     def close(self) -> int:
-        """End the copy. Returns how many frames the system had to drop."""
+        """Stop capturing, and return the number of frames that the kernel dropped."""
         self._read()
         self._loop.remove_reader(self._socket)
         _, dropped = struct.unpack("II", self._socket.getsockopt(*_STATISTICS, 8))
@@ -72,7 +72,7 @@ class Wires:
 
 
 def frames_of(path: Path) -> Iterator[bytes]:
-    """Yield the frames of such a file."""
+    """Yield the frames of a pcap file."""
     with path.open("rb") as file:
         file.seek(len(_HEADER))
         while record := file.read(_RECORD.size):
@@ -80,8 +80,10 @@ def frames_of(path: Path) -> Iterator[bytes]:
 
 
 def streams_of(frames: Iterable[bytes]) -> dict[str, bytes]:
-    """Put together what each connection has carried in each direction, because a text may begin in one frame and end in
-    the next. The names are like `tcp 10.77.0.1:7421 10.77.0.2:51234`, with the sender first."""
+    """Reassemble each direction of each connection, because a string may span frames.
+
+    Keys look like `tcp 10.77.0.1:7421 10.77.0.2:51234`, with the sender first.
+    """
     streams: defaultdict[str, bytearray] = defaultdict(bytearray)
     for frame in frames:
         protocol = _PROTOCOLS.get(frame[23]) if frame[12:14] == _IPV4 else None
@@ -97,5 +99,5 @@ def streams_of(frames: Iterable[bytes]) -> dict[str, bytes]:
 
 
 def is_tls(stream: bytes) -> bool:
-    """Return whether a stream begins with a record of TLS."""
+    """Return whether a stream starts with a TLS record."""
     return 20 <= stream[0] <= 23 and stream[1:2] == b"\x03"
