@@ -87,10 +87,10 @@ class Campaign(ABC, Generic[OptionsT]):
         """The directory for the data and logs of all processes."""
         self.command = ""
         self.violations: list[Violation] = []
-        self.began = time.monotonic()
+        self.started_at = time.monotonic()
         """The origin of `now`. `play` may reset it once its processes are ready."""
-        self._started = datetime.now(UTC).strftime("%Y-%m-%d %H:%M UTC")
-        self._said: list[str] = []
+        self._start_date = datetime.now(UTC).strftime("%Y-%m-%d %H:%M UTC")
+        self._log_lines: list[str] = []
         self._console = Console(highlight=False, markup=False, emoji=False, soft_wrap=True)
 
     # --- hooks for subclasses -----------------------------------------------------------------------------------------
@@ -113,20 +113,20 @@ class Campaign(ABC, Generic[OptionsT]):
 
     def details(self) -> list[str]:
         """Return the lines to append to `report.md`."""
-        return ["## What happened", "", "```", *self._said, "```"]
+        return ["## What happened", "", "```", *self._log_lines, "```"]
 
     # --- helpers for subclasses ---------------------------------------------------------------------------------------
 
     def now(self) -> float:
         """Return the seconds elapsed since the campaign started."""
-        return time.monotonic() - self.began
+        return time.monotonic() - self.started_at
 
-    def say(self, text: str) -> None:
+    def log(self, text: str) -> None:
         """Print a timestamped progress line, and keep it for the report."""
-        self._said.append(f"{clock(self.now()):>6}  {text}")
-        self._console.print(self._said[-1])
+        self._log_lines.append(f"{format_duration(self.now()):>6}  {text}")
+        self._console.print(self._log_lines[-1])
 
-    def found(self, rule: str, message: str) -> None:
+    def add_violation(self, rule: str, message: str) -> None:
         """Record a violation without stopping the campaign."""
         self.violations.append(Violation(rule, message))
 
@@ -155,9 +155,9 @@ class Campaign(ABC, Generic[OptionsT]):
         out = Path("build", package.removeprefix("tests.campaigns.").replace("_", "-"))
         parser.add_argument("--out", type=Path, default=out, help="directory for the report")
         arguments = sys.argv[1:] if arguments is None else arguments
-        given = vars(parser.parse_args(arguments))
+        values = vars(parser.parse_args(arguments))
         try:
-            campaign = cls(msgspec.convert(given, options), given["out"])
+            campaign = cls(msgspec.convert(values, options), values["out"])
         except msgspec.ValidationError as error:
             parser.error(str(error))
         campaign.command = f"{parser.prog} {shlex.join(arguments)}".strip()
@@ -171,7 +171,7 @@ class Campaign(ABC, Generic[OptionsT]):
             await self.play()
 
     @property
-    def is_good(self) -> bool:
+    def passed(self) -> bool:
         return not self.violations and all(promise.kept for promise in self.promises())
 
     def main(self) -> int:
@@ -194,41 +194,45 @@ class Campaign(ABC, Generic[OptionsT]):
             console.print(f"VIOLATION {violation}", style="bold red")
         self.write_report()
         console.print(f"{self._verdict()} Report: {self.out / 'report.md'}")
-        if not self.is_good:
+        if not self.passed:
             console.print(f"Process data and logs are kept in {self.path}")
             return 1
         shutil.rmtree(self.path)
         return 0
 
     async def _run_until_signal(self) -> None:
-        running = asyncio.create_task(self.run())
-        for number in (signal.SIGINT, signal.SIGTERM):
-            asyncio.get_running_loop().add_signal_handler(number, running.cancel)
-        await running
+        task = asyncio.create_task(self.run())
+        for signum in (signal.SIGINT, signal.SIGTERM):
+            asyncio.get_running_loop().add_signal_handler(signum, task.cancel)
+        await task
 
     def _status_line(self) -> Text:
-        return Text(f"{clock(self.now()):>6}  {self.status()}", style="bold", no_wrap=True, overflow="ellipsis")
+        return Text(
+            f"{format_duration(self.now()):>6}  {self.status()}", style="bold", no_wrap=True, overflow="ellipsis"
+        )
 
     # --- the report ---------------------------------------------------------------------------------------------------
 
     def _verdict(self) -> str:
         missed = sum(not promise.kept for promise in self.promises())
-        return "PASSED." if self.is_good else f"FAILED: {len(self.violations)} violations, {missed} broken promises."
+        return "PASSED." if self.passed else f"FAILED: {len(self.violations)} violations, {missed} broken promises."
 
     def markdown(self) -> str:
         """Return the text of `report.md`."""
-        lines = [f"# {self.title}", "", f"**{self._verdict()}** {self._started}; {_machine()}.", ""]
+        lines = [f"# {self.title}", "", f"**{self._verdict()}** {self._start_date}; {_describe_machine()}.", ""]
         lines += [f"    {self.command}", ""]
         for violation in self.violations:
             lines += ["```", str(violation), "```", ""]
-        if rows := [(one.text, one.measured, "yes" if one.kept else "**no**") for one in self.promises()]:
+        if rows := [
+            (promise.text, promise.measured, "yes" if promise.kept else "**no**") for promise in self.promises()
+        ]:
             lines += table("Promises", "promise | measured | kept", rows)
         return "\n".join([*lines, *self.details(), ""])
 
     def write_report(self) -> None:
         """Write a readable `report.md`, and `report.json` with all measurements."""
         report = {
-            "command": self.command, "options": self.options, "started": self._started, "machine": _machine(),
+            "command": self.command, "options": self.options, "started": self._start_date, "machine": _describe_machine(),
             "violations": list(map(str, self.violations)), "promises": self.promises(), "statistics": self.statistics(),
         }  # fmt: skip
         (self.out / "report.json").write_bytes(msgspec.json.format(msgspec.json.encode(report), indent=1))
@@ -245,47 +249,47 @@ def checking(rule: str) -> Iterator[None]:
     except Inconsistent as error:
         raise Violation(f"history: {error.rule}", error.message) from error
     except Exception as error:
-        is_explained = isinstance(error, AssertionError) and error.args
-        raise Violation(rule, str(error) if is_explained else "".join(traceback.format_exception(error))) from error
+        has_message = isinstance(error, AssertionError) and error.args
+        raise Violation(rule, str(error) if has_message else "".join(traceback.format_exception(error))) from error
 
 
-async def together(*work: Awaitable[object], beside: Iterable[Awaitable[object]] = ()) -> None:
+async def together(*work: Awaitable[object], background: Iterable[Awaitable[object]] = ()) -> None:
     """Await all of `work` concurrently while the non-terminating `background` tasks run.
 
     The first exception from any task is propagated. No task outlives this call.
     """
-    watching = [asyncio.ensure_future(one) for one in beside]
-    working = [asyncio.ensure_future(one) for one in work]
-    ends: list[asyncio.Future[Any]] = [*watching, asyncio.gather(*working)]
+    background_tasks = [asyncio.ensure_future(job) for job in background]
+    tasks = [asyncio.ensure_future(job) for job in work]
+    futures: list[asyncio.Future[Any]] = [*background_tasks, asyncio.gather(*tasks)]
     try:
-        await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-        next(end for end in ends if end.done()).result()
+        await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
+        next(future for future in futures if future.done()).result()
     finally:
-        for task in (*watching, *working):
+        for task in (*background_tasks, *tasks):
             task.cancel()
-        await asyncio.gather(*ends, *working, return_exceptions=True)
+        await asyncio.gather(*futures, *tasks, return_exceptions=True)
 
 
-def rounds(chance: Random, times: dict[T, int]) -> Iterator[T]:
+def shuffled_rounds(rng: Random, counts: dict[T, int]) -> Iterator[T]:
     """Yield events forever, in shuffled rounds that contain each event `counts[event]` times."""
-    assert any(times.values()), "at least one event must have a positive count"
+    assert any(counts.values()), "at least one event must have a positive count"
     while True:
-        events = [event for event, count in times.items() for _ in range(count)]
-        chance.shuffle(events)
+        events = [event for event, count in counts.items() for _ in range(count)]
+        rng.shuffle(events)
         yield from events
 
 
-def table(title: str, heads: str, rows: Iterable[Iterable[object]], text: str = "") -> list[str]:
+def table(title: str, header: str, rows: Iterable[Iterable[object]], text: str = "") -> list[str]:
     """Return the lines of a Markdown section containing `text` and a table. `header` looks like "code | times"."""
     body = [f"| {' | '.join(map(str, row))} |" for row in rows]
-    line = "|---" * (heads.count("|") + 1) + "|"
-    return [f"## {title}", "", *([text, ""] if text else []), f"| {heads} |", line, *body, ""]
+    separator = "|---" * (header.count("|") + 1) + "|"
+    return [f"## {title}", "", *([text, ""] if text else []), f"| {header} |", separator, *body, ""]
 
 
-def clock(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Format a duration as M:SS."""
     return f"{int(seconds) // 60}:{int(seconds) % 60:02d}"
 
 
-def _machine() -> str:
+def _describe_machine() -> str:
     return f"{os.cpu_count()} cores, {platform.system()} {platform.release()}, Python {platform.python_version()}"

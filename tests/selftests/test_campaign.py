@@ -26,15 +26,15 @@ class FakeCampaign(Campaign[Options]):
 
     async def play(self) -> None:
         if self.options.end == "found":
-            self.found("a rule", "it is broken")
-        await together(self._work(), beside=[self._watch()])
+            self.add_violation("a rule", "it is broken")
+        await together(self._work(), background=[self._watch()])
 
     async def _work(self) -> None:
         try:
             if self.options.end in ("crash", "signal"):
                 await asyncio.Event().wait()
         finally:
-            self.say("cleaned up")
+            self.log("cleaned up")
 
     async def _watch(self) -> None:
         if self.options.end == "crash":

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.campaigns.drill.buyers import Order, Waited, waited
+from tests.campaigns.drill.buyers import Order, Waits, longest_waits
 from tests.campaigns.drill.traces import Trace, Traces
-from tests.campaigns.drill.wires import is_tls, streams_of
+from tests.campaigns.drill.wires import is_tls, reassemble_streams
 
 pytestmark = pytest.mark.slow
 
@@ -35,7 +35,7 @@ def test_stream_is_reassembled_from_frames() -> None:
         frame(HOST_A, HOST_B, b"ret"),
         frame(HOST_A, HOST_B, b"hello", socket.IPPROTO_UDP),
     ]
-    streams = streams_of(frames)
+    streams = reassemble_streams(frames)
     assert streams == {
         f"tcp {HOST_A}:1 {HOST_B}:2": b"\x16\x03 a secret",
         f"tcp {HOST_B}:1 {HOST_A}:2": b"GET /",
@@ -64,6 +64,6 @@ def test_search_fails_if_control_string_is_missing(tmp_path: Path) -> None:
 
 def test_wait_that_overlaps_period_counts_in_full() -> None:
     orders = [Order(0.0, 1.0), Order(1.0, 2.0), Order(1.5, 9.0), Order(9.0, 9.5), Order(9.5, 19.5)]
-    assert waited(orders, 3.0, 4.0) == Waited(7.0, 7.5)
-    assert waited(orders, 9.1, 9.2) == Waited(0.5, 0.5)
-    assert waited(orders, 9.1, 30.0) == Waited(10.0, 10.0)
+    assert longest_waits(orders, 3.0, 4.0) == Waits(7.0, 7.5)
+    assert longest_waits(orders, 9.1, 9.2) == Waits(0.5, 0.5)
+    assert longest_waits(orders, 9.1, 30.0) == Waits(10.0, 10.0)

@@ -39,7 +39,17 @@ from tests.campaigns.chaos.load import Load
 from tests.campaigns.chaos.meter import Meter, Span, longest_gap, slowest
 from tests.campaigns.chaos.report import PLOT, Statistics, details_of, statistics_of
 from tests.campaigns.chaos.schedule import ROUND, Planned, chosen, only_leader_kills, schedule
-from tests.campaigns.runner import Campaign, Promise, Violation, checking, clock, option, rounds, table, together
+from tests.campaigns.runner import (
+    Campaign,
+    Promise,
+    Violation,
+    checking,
+    format_duration,
+    option,
+    shuffled_rounds,
+    table,
+    together,
+)
 from tests.cluster.programs import hanging_disk
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import CLI_MODULE, until
@@ -135,7 +145,7 @@ class Chaos(Campaign[Options]):
             self.path, lambda: cluster.endpoints, command, environment, options.seed, options.pace, self.happened
         )
         async with cluster:
-            self.began = time.monotonic()
+            self.started_at = time.monotonic()
             load = Load(
                 lambda: cluster.endpoints, self.meter, self.now,
                 seed=options.seed, workers=options.workers, pause_s=options.pause_s,
@@ -145,9 +155,9 @@ class Chaos(Campaign[Options]):
                 await load.start()
                 with checking("a fault could not be completed"):
                     watches = (self._watch(cluster), self._watch_alarms(cluster), _failure_of(load))
-                    await together(self._faults(cluster, load), beside=watches)
+                    await together(self._faults(cluster, load), background=watches)
                 self.lasted_s = self.now()
-                await together(self._end(cluster, load), beside=[self._watch_alarms(cluster)])
+                await together(self._end(cluster, load), background=[self._watch_alarms(cluster)])
             except Violation as violation:
                 raise Violation(violation.rule, violation.message + self._during()) from violation
             finally:
@@ -167,7 +177,11 @@ class Chaos(Campaign[Options]):
 
     def _events_of(self, feature: Feature) -> Iterator[str]:
         times = {event: 1 for event in feature.events if event in self._events}
-        return rounds(Random(f"{self.options.seed}/{times}"), times) if times and self._plan is None else iter(times)
+        return (
+            shuffled_rounds(Random(f"{self.options.seed}/{times}"), times)
+            if times and self._plan is None
+            else iter(times)
+        )
 
     @property
     def _kinds(self) -> list[type[Fault]]:
@@ -242,7 +256,7 @@ class Chaos(Campaign[Options]):
         self._fault = None
         self.happened[fault.kind] += 1
         held_s = ended_at - fault.struck_at
-        self.say(f"#{planned.number:<4}{fault.kind} ({fault.note})  held {held_s:.1f} s, no write for {gap_s:.2f} s")
+        self.log(f"#{planned.number:<4}{fault.kind} ({fault.note})  held {held_s:.1f} s, no write for {gap_s:.2f} s")
         if cluster.disk_bytes() > DISK_BYTES_MAX:
             raise Violation("bounded disk", f"the nodes' directories hold more than {DISK_BYTES_MAX} bytes")
         await asyncio.sleep(planned.calm_s)
@@ -286,7 +300,7 @@ class Chaos(Campaign[Options]):
     # --- the end ------------------------------------------------------------------------------------------------------
 
     async def _end(self, cluster: ProxiedCluster, load: Load) -> None:
-        self.say("no more faults; reading everything, and comparing the replicas")
+        self.log("no more faults; reading everything, and comparing the replicas")
         with checking("the last histories"):
             async with asyncio.timeout(FINISH_S):
                 await load.stop()
@@ -302,7 +316,7 @@ class Chaos(Campaign[Options]):
         per_second = len(acknowledged) - bisect_left(acknowledged, self.now() - 1)
         gap_s, kind = max(((span.unavailable_s, span.kind) for span in self.spans), default=(0.0, "none yet"))
         return (
-            f"of {clock(60 * self.options.minutes)}  {per_second:5} ops/s  {len(self.spans)} faults, "
+            f"of {format_duration(60 * self.options.minutes)}  {per_second:5} ops/s  {len(self.spans)} faults, "
             f"{self.leader_kills} leader kills  worst gap {gap_s:.2f} s ({kind}){self._during()}"
         )
 

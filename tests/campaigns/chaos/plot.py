@@ -20,7 +20,7 @@ from matplotlib.patches import Patch
 
 from tests.campaigns.chaos.meter import LATENCY_WINDOW_S, WINDOW_S, Span
 from tests.campaigns.chaos.report import Statistics
-from tests.campaigns.runner import clock
+from tests.campaigns.runner import format_duration
 
 STRIP_S = 240.0
 # Colours that most colour-blind people can tell apart (Okabe and Ito).
@@ -69,7 +69,7 @@ def draw(report: Statistics, subject: str, path: Path) -> None:
             axis.spines[["top", "right"]].set_visible(False)
             axis.xaxis.set_major_locator(matplotlib.ticker.MultipleLocator(_tick_s(length_s)))
         above.tick_params(labelbottom=False)
-        below.xaxis.set_major_formatter(lambda value, _: clock(value))
+        below.xaxis.set_major_formatter(lambda value, _: format_duration(value))
         _faults(above, below, report.spans, begin, begin + length_s, top)
     axes[-1, 0].set_xlabel("minutes since the campaign began")
     figure.suptitle(f"kvstore under faults: {subject}, {len(report.spans)} faults", fontsize=14, fontweight="bold")

@@ -6,7 +6,7 @@ import msgspec
 
 from bench.common.results import percentile
 from tests.campaigns.chaos.meter import Kind, Latency, Meter, Span, Throughput, by_kind, latency, throughput
-from tests.campaigns.runner import clock, table
+from tests.campaigns.runner import format_duration, table
 
 PLOT = "chaos.svg"
 
@@ -57,7 +57,7 @@ def details_of(found: Statistics) -> list[str]:
         for k in found.kinds
     ]
     faults = [
-        (s.number, clock(s.struck_at), s.kind, s.note, f"{s.ended_at - s.struck_at:.1f} s",
+        (s.number, format_duration(s.struck_at), s.kind, s.note, f"{s.ended_at - s.struck_at:.1f} s",
          f"after {s.whole_at - s.ended_at:.1f} s", f"{s.unavailable_s:.2f} s")
         for s in found.spans
     ]  # fmt: skip

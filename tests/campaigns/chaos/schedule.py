@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from tests.campaigns.chaos import faults
 from tests.campaigns.chaos.faults import Fault
-from tests.campaigns.runner import rounds
+from tests.campaigns.runner import shuffled_rounds
 
 
 class Entry(NamedTuple):
@@ -108,6 +108,6 @@ def only_leader_kills(seed: int, after: int) -> Iterator[Planned]:
 
 
 def _planned(chance: Random, times: dict[Entry, int], after: int) -> Iterator[Planned]:
-    for number, entry in enumerate(rounds(chance, times), start=after + 1):
+    for number, entry in enumerate(shuffled_rounds(chance, times), start=after + 1):
         holds_s, calm_s = chance.uniform(*entry.holds_s), chance.uniform(*CALM_S)
         yield Planned(number, entry.fault, holds_s, calm_s, chance.getrandbits(32))

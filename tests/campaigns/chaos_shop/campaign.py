@@ -58,7 +58,7 @@ from tests.campaigns.chaos_shop.restore import restore_orders
 from tests.campaigns.chaos_shop.shop import open_shop
 from tests.campaigns.chaos_shop.stripe_server import RATES as STRIPE_RATES
 from tests.campaigns.chaos_shop.stripe_server import FailingStripe
-from tests.campaigns.runner import Campaign, Promise, Violation, checking, clock, option, table, together
+from tests.campaigns.runner import Campaign, Promise, Violation, checking, format_duration, option, table, together
 from tests.support.fakes.fake_stripe import API_KEY, WEBHOOK_SECRET
 from tests.support.fakes.mail_server import SMTP_OK, EmailServer
 from tests.support.rig.cluster import run_command, until
@@ -191,15 +191,15 @@ class ShopChaos(Campaign[Options]):
                     leavers = Leavers(session, shop.url("users"), shoppers.orders_urls, simulation.tally, options.seed)
                     late_money = LateMoney(store, provider, stripe, simulation.ledger, options.seed)
                     world = World(shop, store, simulation, leavers, provider, stripe, late_money, messages)
-                    self.began = time.monotonic()
-                    await together(self._shopping(world), beside=[leavers.watch(store), late_money.run()])
+                    self.started_at = time.monotonic()
+                    await together(self._shopping(world), background=[leavers.watch(store), late_money.run()])
                     messages.rcpt_reply = lambda: SMTP_OK
-                    await together(self._end(world), beside=[leavers.watch(store)])
+                    await together(self._end(world), background=[leavers.watch(store)])
                     await self._check_emails(store, messages)
             self.figures.lasted_s = self.now()
             self._check_processes(shop)
             if stripe.errors:
-                self.found("Stripe met errors", "\n".join(stripe.errors[:_STORIES_MAX]))
+                self.add_violation("Stripe met errors", "\n".join(stripe.errors[:_STORIES_MAX]))
 
     def _shoppers(self, shop: Shop) -> ShoppersOptions:
         options = self.options
@@ -224,7 +224,7 @@ class ShopChaos(Campaign[Options]):
         """Shop until the shop has closed and the last customer has gone. Raises Violation."""
         options = self.options
         shop, simulation, leavers, provider = world.shop, world.simulation, world.leavers, world.provider
-        self.say(f"{options.shoppers} shoppers come; kills begin")
+        self.log(f"{options.shoppers} shoppers come; kills begin")
         lasts_s = 60 * options.minutes
         lanes = (
             lane(options.seed, SERVICE_ROUND, options.service_pause_s),
@@ -241,7 +241,7 @@ class ShopChaos(Campaign[Options]):
             simulation.close()
 
         await together(
-            simulation.run(math.inf), leavers.run(simulation), close_after_faults(), beside=[provider.watch()]
+            simulation.run(math.inf), leavers.run(simulation), close_after_faults(), background=[provider.watch()]
         )
         await provider.look()
         self.figures.failures = provider.counts
@@ -283,7 +283,7 @@ class ShopChaos(Campaign[Options]):
             await shop.start(*names)
             if "psp" in names:
                 await provider.begins_again(kill.chance.getrandbits(32))
-        self.say(f"killed {what} ({', '.join(names)}), back after {self.now() - struck_at:.1f} s")
+        self.log(f"killed {what} ({', '.join(names)}), back after {self.now() - struck_at:.1f} s")
 
     async def _outages(self, shop: Shop, done: Callable[[], Counter[str]], lasts_s: float) -> None:
         """Carry out the outages. `done` counts what the services have done so far. Raises Violation."""
@@ -299,7 +299,7 @@ class ShopChaos(Campaign[Options]):
             await asyncio.sleep(down_s / 2)
             return {what: done()[what] - before[what] for what in GOES_ON[outage.service]}
 
-        self.say(f"{outage.name} is down")
+        self.log(f"{outage.name} is down")
         shop.kill(*outage.victims)
         before = await half()
         shop.kill(*outage.survivors)
@@ -307,12 +307,12 @@ class ShopChaos(Campaign[Options]):
         survived = Survived(outage.name, down_s / 2, before, await half())
         self.figures.outages.append(survived)
         await shop.start(*outage.victims)
-        self.say(f"{outage.name} is back. Meanwhile: {survived}")
+        self.log(f"{outage.name} is back. Meanwhile: {survived}")
 
     async def _email_outage(self, mails: EmailServer, lasts_s: float) -> None:
         """Take the mail server down. The shop may be down too, so wait for an email to meet the outage."""
         await asyncio.sleep(lasts_s / 2 - self.now())
-        self.say("the mail server is down")
+        self.log("the mail server is down")
         mails.is_down = True
         await asyncio.sleep(_EMAILS_DOWN * lasts_s)
 
@@ -322,7 +322,7 @@ class ShopChaos(Campaign[Options]):
         with suppress(AssertionError):  # then the report says that this kind never happened
             await until(was_met, lasts_s / 2, "an email meets the server that is down", poll_s=0.25)
         mails.is_down = False
-        self.say(f"the mail server is back. It has turned {mails.aborted_deliveries} emails away")
+        self.log(f"the mail server is back. It has turned {mails.aborted_deliveries} emails away")
 
     async def _arrivals(self, leavers: Leavers) -> None:
         """Wait until each erasure and each ended session has arrived at the order service."""
@@ -336,14 +336,14 @@ class ShopChaos(Campaign[Options]):
         figures.ends_arrived, figures.ends_missing = dict(leavers.arrived), len(leavers.waiting)
         figures.longest_arrival_s = leavers.longest_s
         if leavers.waiting:
-            self.found("orders was not told", str([end.marks for end in leavers.waiting][:_STORIES_MAX]))
+            self.add_violation("orders was not told", str([end.marks for end in leavers.waiting][:_STORIES_MAX]))
 
     # --- the end ------------------------------------------------------------------------------------------------------
 
     async def _end(self, world: World) -> None:
         """Check everything after the last fault. Raises Violation, `RetryTimeout` and `Broken`."""
         shop, store, simulation, leavers, provider, stripe, late_money, messages = world
-        self.say("no more faults; waiting until all work is done")
+        self.log("no more faults; waiting until all work is done")
         healed_at = self.now()
         stripe.rates = {}
         await self._heal(provider)
@@ -351,20 +351,20 @@ class ShopChaos(Campaign[Options]):
             stores = {Service.USERS: accounts_store, Service.ORDERS: store}
             await self._quiet(stores, world)
             self.figures.quiet_after_s = self.now() - healed_at
-            self.say(f"quiet after {self.figures.quiet_after_s:.0f} s; {self.options.orders_after} more orders")
+            self.log(f"quiet after {self.figures.quiet_after_s:.0f} s; {self.options.orders_after} more orders")
             self.figures.confirmed_after = await self._more_orders(simulation)
-            self.say("an hour passes: the shop looks for money whose webhooks were lost")
+            self.log("an hour passes: the shop looks for money whose webhooks were lost")
             with checking("the reconciliation does not end"):
                 await pass_an_hour(store, QUIET_WITHIN_S)
             await self._quiet(stores, world)
             await late_money.refund_second_payments()
             await self._quiet(stores, world)
-            self.say("reading back everything that was acknowledged")
+            self.log("reading back everything that was acknowledged")
             read_back = await simulation.read_back()
             self.figures.shoppers = build_report(simulation, self.now(), read_back)
             of_restore: dict[str, int] = {}
             if self.options.has_outages:
-                self.say("the cluster of orders is lost, and an older backup is restored")
+                self.log("the cluster of orders is lost, and an older backup is restored")
                 of_restore = await restore_orders(shop, simulation, provider, self.path / "orders.backup")
                 await self._quiet(stores, world)
             all_books: list[Books] = [
@@ -373,7 +373,7 @@ class ShopChaos(Campaign[Options]):
                 CreditBooks(View(accounts_store, 0, Findings())),
             ]
             if twice := await books.paid_twice(all_books, late_money.refunded_at_desk):
-                self.found("paid twice", f"orders {twice[:_STORIES_MAX]}")
+                self.add_violation("paid twice", f"orders {twice[:_STORIES_MAX]}")
             self.figures.sums = await books.sums(store, all_books)
             self.figures.kinds = await count_kinds(store, simulation.tally.outcomes) | {
                 "an order is put on hold": len(late_money.holds),
@@ -386,9 +386,9 @@ class ShopChaos(Campaign[Options]):
             self.figures.parked = await _parked(stores)
         unlisted = sorted(set(self.figures.parked) - set(DEAD_LETTER_REASONS))
         if unlisted:
-            self.found("parked for a reason that is not listed", ", ".join(unlisted))
+            self.add_violation("parked for a reason that is not listed", ", ".join(unlisted))
         await self._arrivals(leavers)
-        self.say("the auditor")
+        self.log("the auditor")
         self.figures.audit = await self._audit(shop, stripe)
         with checking("replicas differ"):
             await together(*(cluster.converged() for cluster in shop.clusters.values()))
@@ -403,9 +403,9 @@ class ShopChaos(Campaign[Options]):
 
         with suppress(AssertionError):  # the violation below names them
             await until(none_is_lost, QUIET_WITHIN_S, "all emails arrive", poll_s=1.0)
-        self.say(f"{wanted - len(lost)} of {wanted} emails about orders have arrived")
+        self.log(f"{wanted - len(lost)} of {wanted} emails about orders have arrived")
         if lost:
-            self.found("emails are lost", f"{len(lost)}, such as {lost[:_STORIES_MAX]}")
+            self.add_violation("emails are lost", f"{len(lost)}, such as {lost[:_STORIES_MAX]}")
 
     async def _heal(self, provider: ProviderControl) -> None:
         try:
@@ -443,7 +443,9 @@ class ShopChaos(Campaign[Options]):
         )
         missing = confirmed.count(False)
         if missing:
-            self.found("orders are not confirmed", f"{missing} of {len(confirmed)}, placed after the last fault")
+            self.add_violation(
+                "orders are not confirmed", f"{missing} of {len(confirmed)}, placed after the last fault"
+            )
         return confirmed.count(True)
 
     async def _one_more(self, simulation: Simulation, number: int) -> bool:
@@ -484,9 +486,9 @@ class ShopChaos(Campaign[Options]):
         found = msgspec.json.decode(out)
         if code:
             stories = [str(story) for story in found["violations"][:_STORIES_MAX]]
-            self.found("the auditor finds", f"{found['counts']}\n" + "\n".join(stories))
+            self.add_violation("the auditor finds", f"{found['counts']}\n" + "\n".join(stories))
         if on_their_way := found["checked"]["events on their way"]:
-            self.found("orders was not told", f"the auditor counts {on_their_way} events on their way")
+            self.add_violation("orders was not told", f"the auditor counts {on_their_way} events on their way")
         return found
 
     def _check_processes(self, shop: Shop) -> None:
@@ -494,19 +496,19 @@ class ShopChaos(Campaign[Options]):
         tally = self.simulation.tally if self.simulation is not None else None
         if tally is not None and tally.error_count:
             text = f"{tally.error_count}, the first:\n" + "\n".join(tally.error_messages[:_STORIES_MAX])
-            self.found("shoppers met errors", text)
+            self.add_violation("shoppers met errors", text)
         if fallen := shop.unexpected_exits():
-            self.found("a process ended by itself", ", ".join(fallen))
+            self.add_violation("a process ended by itself", ", ".join(fallen))
         if outcries := shop.logged_exceptions():
             text = f"{len(outcries)}, the first:\n" + "\n".join(outcries[:_STORIES_MAX])
-            self.found("exceptions in the services' logs", text)
+            self.add_violation("exceptions in the services' logs", text)
 
     # --- the output ---------------------------------------------------------------------------------------------------
 
     def status(self) -> str:
         simulation = self.simulation
         orders, errors = (len(simulation.ledger.orders), simulation.tally.error_count) if simulation else (0, 0)
-        return f"of {clock(60 * self.options.minutes)}  {orders} orders  {self.processes_killed} kills  {errors} errors"
+        return f"of {format_duration(60 * self.options.minutes)}  {orders} orders  {self.processes_killed} kills  {errors} errors"
 
     def promises(self) -> list[Promise]:
         minutes, figures = self.options.minutes, self.figures

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from random import Random
 from typing import NamedTuple
 
-from tests.campaigns.runner import rounds
+from tests.campaigns.runner import shuffled_rounds
 
 
 class Scene(NamedTuple):
@@ -62,6 +62,6 @@ class Kill(NamedTuple):
 def lane(seed: int, times: dict[Target, int], pause_s: float) -> Iterator[Kill]:
     """Yield kills without end. The pauses between them are about `pause_s`."""
     chance = Random(f"{seed} {' '.join(target.name for target in times)}")
-    for target in rounds(chance, times):
+    for target in shuffled_rounds(chance, times):
         down_s, calm_s = chance.uniform(*target.down_s), chance.uniform(0.5, 1.5) * pause_s
         yield Kill(target, calm_s, down_s, Random(chance.getrandbits(32)))

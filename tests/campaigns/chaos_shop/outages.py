@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from services.shared.store.owners import Service
 from tests.campaigns.chaos_shop.shop import PROCESSES
-from tests.campaigns.runner import rounds
+from tests.campaigns.runner import shuffled_rounds
 from tests.support.rig.shop import (
     node_names,
 )
@@ -70,6 +70,6 @@ def schedule(seed: int, lasts_s: float) -> Iterator[tuple[Outage, float, float]]
     """Yield each outage of a campaign, with the second at which it begins and the seconds that it lasts."""
     count = len(OUTAGES) * max(1, int(lasts_s // ROUND_S))
     down_s = DOWN_S * min(1.0, lasts_s / ROUND_S)
-    outages = rounds(Random(f"{seed} outages"), dict.fromkeys(OUTAGES, 1))
+    outages = shuffled_rounds(Random(f"{seed} outages"), dict.fromkeys(OUTAGES, 1))
     for number in range(count):
         yield next(outages), (number + 0.25) * lasts_s / count, down_s

@@ -13,7 +13,7 @@ from typing import Final
 
 from tests.campaigns.containers.hosts import CONTROLLERS, Terminal, docker, kubernetes, prepare
 from tests.campaigns.containers.visitors import PASSWORD, Visitors
-from tests.campaigns.drill.servers import PAGE, blocks_of
+from tests.campaigns.drill.servers import DEPLOY_GUIDE, code_blocks
 from tests.campaigns.verify import NOT_RUN
 
 _SERVICES: Final = ("users", "orders", "worker", "pages")
@@ -30,7 +30,7 @@ def log(text: str) -> None:
 def open_shop(terminal: Terminal, create_admin: str, visitors: Visitors, users_exec: str, mail_dir: str) -> None:
     """Create the admin, pay for an order and check an email. `users_exec` runs a command in the user service."""
     terminal.run(f"{create_admin.strip()} --password-stdin <<< {PASSWORD}")
-    visitors.pay_for_first_order(*blocks_of("The first order"))
+    visitors.pay_for_first_order(*code_blocks("The first order"))
     visitors.check_internal_paths_are_hidden()
     visitors.register()
     visitors.request_password_reset()
@@ -39,7 +39,7 @@ def open_shop(terminal: Terminal, create_admin: str, visitors: Visitors, users_e
 
 
 def run_compose(terminal: Terminal) -> None:
-    start, create_admin, add_redis_key, upgrade = blocks_of("Containers")
+    start, create_admin, add_redis_key, upgrade = code_blocks("Containers")
 
     def start_times(exclude: str = "") -> set[str]:
         lines = terminal.run("docker inspect --format '{{.Name}} {{.State.StartedAt}}' $(dc ps --quiet)").splitlines()
@@ -84,18 +84,18 @@ def run_kubernetes(terminal: Terminal) -> None:
             k wait --for condition=Ready pods --selector app={name} --timeout 5m""")
         assert restart_counts(exclude=name) == others, command
 
-    terminal.run(*blocks_of("Start the store"))
+    terminal.run(*code_blocks("Start the store"))
     terminal.run("openssl req -x509 -newkey rsa:2048 -nodes -keyout proxy.key -out proxy.pem -subj /CN=$DOMAIN")
-    start, create_admin = blocks_of("Start the shop")
+    start, create_admin = code_blocks("Start the shop")
     terminal.run(start)
-    add_redis, switch = blocks_of("Redis gateways")
+    add_redis, switch = code_blocks("Redis gateways")
     (secret,) = re.findall(r"jobs:(.*?)@", terminal.run(add_redis))
     assert set(restart_counts().values()) == {0}
     pods = json.loads(terminal.run("k get pods --output json"))["items"]
     assert all(pod["spec"]["securityContext"]["runAsNonRoot"] for pod in pods)
     requests = [pod["spec"]["containers"][0]["resources"]["requests"]["cpu"] for pod in pods]
     cpus = sum(int(request[:-1]) if request.endswith("m") else 1000 * int(request) for request in requests) / 1000
-    assert f"{cpus} CPUs" in PAGE.read_text()
+    assert f"{cpus} CPUs" in DEPLOY_GUIDE.read_text()
     log(f"Kubernetes started {len(pods)} pods requesting {cpus} CPUs; none crashed")
 
     visitors = Visitors("shop.example", 443)
@@ -112,7 +112,7 @@ def run_kubernetes(terminal: Terminal) -> None:
             roll_out("deployment", name, f"k scale deployment/{name} --replicas 2", 2)
             roll_out("deployment", name, f"k rollout restart deployment/{name}", 2)
             log(f"scaled and restarted {name} without affecting other pods")
-        roll_out("statefulset", "kvstore", *blocks_of("Replace a lost disk"), 3)
+        roll_out("statefulset", "kvstore", *code_blocks("Replace a lost disk"), 3)
         assert "3 of 3" in terminal.run("kvstore health")
         leader = terminal.run("kvstore status --output json | jq -r '.[0].status.leader'")
         roll_out("statefulset", "kvstore", f"k delete pod {leader}", 3)
@@ -125,7 +125,7 @@ def run_kubernetes(terminal: Terminal) -> None:
 
 def main() -> None:
     prepare()
-    settings, build = blocks_of("Kubernetes")
+    settings, build = code_blocks("Kubernetes")
     with docker() as terminal:
         run_compose(terminal)
         terminal.run(settings + build.replace("docker push", "docker save --output /cache/run/images.tar pause:1"))

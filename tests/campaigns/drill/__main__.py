@@ -3,8 +3,8 @@
 import sys
 
 from tests.campaigns.drill.drill import Drill, Options
-from tests.campaigns.drill.machines import is_apart, run_apart
+from tests.campaigns.drill.machines import run_isolated, set_up_if_isolated
 
 if __name__ == "__main__":
     drill = Drill.parse(Options)
-    sys.exit(drill.main() if is_apart() else run_apart(sys.argv[1:]))
+    sys.exit(drill.main() if set_up_if_isolated() else run_isolated(sys.argv[1:]))

@@ -31,32 +31,34 @@ SKU: Final = "drill-cup"
 _CUP: Final = {"name": "A cup", "price": 1250, "currency": "EUR"}
 # A light load is enough to show whether the shop takes orders.
 BUYERS: Final = 6
-_PAUSE_S: Final = 0.4
+_THINK_TIME_S: Final = 0.4
 # Kept short, because retry delays inflate the measured wait times.
-_AGAIN_S: Final = (0.05, 0.15)
+_RETRY_DELAY_S: Final = (0.05, 0.15)
 
 
 class Order(NamedTuple):
     """When an order was first requested, and when it was acknowledged."""
 
-    asked_s: float
-    told_s: float
+    requested_s: float
+    acked_s: float
 
 
-class Waited(NamedTuple):
+class Waits(NamedTuple):
     """The longest gap between any two orders, and the highest latency of a single order."""
 
-    all_s: float
-    one_s: float
+    gap_s: float
+    latency_s: float
 
 
-def waited(orders: Iterable[Order], begin_s: float, end_s: float) -> Waited:
+def longest_waits(orders: Iterable[Order], start_s: float, end_s: float) -> Waits:
     """Return the longest waits in a period. A wait that only overlaps the period counts in full."""
     orders = list(orders)
-    told = sorted(order.told_s for order in orders)
-    pauses = [later - earlier for earlier, later in pairwise(told) if later > begin_s and earlier < end_s]
-    waits = [order.told_s - order.asked_s for order in orders if order.told_s > begin_s and order.asked_s < end_s]
-    return Waited(max(pauses, default=0.0), max(waits, default=0.0))
+    ack_times = sorted(order.acked_s for order in orders)
+    gaps = [later - earlier for earlier, later in pairwise(ack_times) if later > start_s and earlier < end_s]
+    latencies = [
+        order.acked_s - order.requested_s for order in orders if order.acked_s > start_s and order.requested_s < end_s
+    ]
+    return Waits(max(gaps, default=0.0), max(latencies, default=0.0))
 
 
 class Customer:
@@ -66,13 +68,13 @@ class Customer:
         self._users = users
         self._traces = traces
         address = f"198.18.0.{number + 1}"  # matches the address that `Account` uses
-        self._from = {"X-Forwarded-For": address}
+        self._headers = {"X-Forwarded-For": address}
         self.name = f"Buyer {secrets.token_hex(4)}"
         self.email = f"{secrets.token_hex(5)}@buyers.example"
         self.password = secrets.token_urlsafe(12)
         # Ofcom reserves 020 7946 0000 to 0999 for fictional use.
         phone = f"+44 20 7946 {secrets.randbelow(1000):04}"
-        self.home = {
+        self.postal_address = {
             "name": self.name, "line1": f"{number} {secrets.token_hex(4)} Street",
             "postal_code": "WC2A 2JR", "city": "London", "country": "GB",
             "phone": phone,
@@ -81,16 +83,16 @@ class Customer:
         traces.add("name", self.name)
         traces.add("email", self.email)
         traces.add("password", self.password)
-        traces.add("postal address", self.home["line1"])
+        traces.add("postal address", self.postal_address["line1"])
         traces.add("phone number", phone, phone.replace(" ", ""))
         traces.add("network address", address)
 
-    async def arrive(self) -> None:
+    async def register(self) -> None:
         """Register, sign in, and store a postal address."""
         await self.account.register(self.name, 36)
         await self.account.sign_in()
         token = await self.account.account_token()
-        await self._send("/v1/users/me/addresses", self.home, token)
+        await self._send("/v1/users/me/addresses", self.postal_address, token)
         session = await self._send("/v1/sessions", self.credentials)
         self._traces.add("token", token, session["access_token"], session["account_token"], session["refresh_token"])
 
@@ -102,11 +104,11 @@ class Customer:
         await self._send("/v1/users/me/erasure", {"password": self.password}, await self.account.account_token())
 
     async def _send(self, path: str, body: Any, token: str = "") -> Any:
-        return (await self._users.send("POST", path, token=token, body=body, headers=self._from)).body
+        return (await self._users.send("POST", path, token=token, body=body, headers=self._headers)).body
 
     async def order(self) -> Any:
         """Order a cup, and return the order."""
-        body = {"lines": [{"sku": SKU, "quantity": 1}], "ship_to": self.home}
+        body = {"lines": [{"sku": SKU, "quantity": 1}], "ship_to": self.postal_address}
         return (await self.account.command("/v1/orders", key=uuid.uuid4().hex, body=body)).body
 
     async def pay(self, order_id: int) -> None:
@@ -123,11 +125,11 @@ class Buyers:
         self._session = session
         self._traces = traces
         self._users, self._orders = (
-            ServiceClient(session, [url], self.tally, Random(1), PATIENCE_S, _AGAIN_S)
+            ServiceClient(session, [url], self.tally, Random(1), PATIENCE_S, _RETRY_DELAY_S)
             for url in (users_url, orders_url)
         )
-        self.all = [self.customer(number) for number in range(BUYERS)]
-        self._shopping: list[asyncio.Task[None]] = []
+        self.customers = [self.customer(number) for number in range(BUYERS)]
+        self._tasks: list[asyncio.Task[None]] = []
 
     @classmethod
     @asynccontextmanager
@@ -138,7 +140,7 @@ class Buyers:
             try:
                 yield buyers
             finally:
-                await buyers._leave()
+                await buyers._stop()
 
     def customer(self, number: int) -> Customer:
         return Customer(number, self._users, self._orders, self._traces)
@@ -150,12 +152,12 @@ class Buyers:
         delivery = {"delta": 1_000_000, "reason": "enough for all"}
         await self._orders.send("POST", "/v1/products/{}/stock", SKU, token=token, key=uuid.uuid4().hex, body=delivery)
 
-    async def begin(self, staff_email: str, staff_password: str) -> None:
+    async def start(self, staff_email: str, staff_password: str) -> None:
         """Stock the product, register the buyers and start placing orders."""
         await self.stock(staff_email, staff_password)
-        await asyncio.gather(*(buyer.arrive() for buyer in self.all))
-        self._shopping = [asyncio.create_task(self._shop(buyer)) for buyer in self.all]
-        await self.more(BUYERS)
+        await asyncio.gather(*(buyer.register() for buyer in self.customers))
+        self._tasks = [asyncio.create_task(self._keep_ordering(buyer)) for buyer in self.customers]
+        await self.wait_for_orders(BUYERS)
 
     async def _enrol(self, credentials: dict[str, str]) -> str:
         """Enrol a second factor and return an access token. Fail if the password alone grants staff access."""
@@ -174,61 +176,61 @@ class Buyers:
 
     async def sign_in_again(self) -> None:
         """Give all buyers fresh tokens, which they will not need to refresh for the next minute."""
-        for buyer in self.all:
+        for buyer in self.customers:
             await buyer.account.sign_in()
 
-    async def sign_in_and_out(self) -> None:
+    async def check_sign_out(self) -> None:
         """Sign in and out, then wait until the order service rejects the session's token."""
-        session = (await self._users.send("POST", "/v1/sessions", body=self.all[0].credentials)).body
+        session = (await self._users.send("POST", "/v1/sessions", body=self.customers[0].credentials)).body
 
-        async def is_refused() -> bool:
+        async def is_rejected() -> bool:
             try:
                 await self._orders.send("GET", "/v1/carts", token=session["access_token"], allowed=("invalid_token",))
             except Refused:
                 return True
             return False
 
-        assert not await is_refused(), "the order service rejected a new token"
+        assert not await is_rejected(), "the order service rejected a new token"
         await self._users.send("DELETE", "/v1/sessions/current", token=session["account_token"])
-        await until(is_refused, PATIENCE_S, "the order service to reject the revoked token", poll_s=0.1)
+        await until(is_rejected, PATIENCE_S, "the order service to reject the revoked token", poll_s=0.1)
 
-    async def _shop(self, buyer: Customer) -> None:
+    async def _keep_ordering(self, buyer: Customer) -> None:
         while True:
             placement = self.ledger.record_request(buyer.account, {SKU: 1})
-            asked_s = monotonic()
+            requested_s = monotonic()
             order = await buyer.order()
-            self.orders.append(Order(asked_s, monotonic()))
+            self.orders.append(Order(requested_s, monotonic()))
             self.ledger.record_order(placement, order)
             await buyer.pay(order["id"])
-            await asyncio.sleep(_PAUSE_S)
+            await asyncio.sleep(_THINK_TIME_S)
 
-    async def more(self, count: int) -> None:
+    async def wait_for_orders(self, count: int) -> None:
         """Wait until `count` more orders are acknowledged, re-raising any buyer's exception."""
         before = len(self.orders)
 
-        async def came() -> bool:
-            for task in self._shopping:
+        async def is_reached() -> bool:
+            for task in self._tasks:
                 if task.done():
                     task.result()
             return len(self.orders) >= before + count
 
-        await until(came, PATIENCE_S, f"{count} more orders")
+        await until(is_reached, PATIENCE_S, f"{count} more orders")
 
     async def can_sign_in(self, users_url: str, customer: Customer) -> bool:
         """Return whether the customer can sign in to the user service at `users_url`."""
-        users = ServiceClient(self._session, [users_url], self.tally, Random(2), PATIENCE_S, _AGAIN_S)
+        users = ServiceClient(self._session, [users_url], self.tally, Random(2), PATIENCE_S, _RETRY_DELAY_S)
         try:
             await users.send("POST", "/v1/sessions", body=customer.credentials, allowed=("wrong_credentials",))
         except Refused:
             return False
         return True
 
-    async def end(self) -> int:
+    async def finish(self) -> int:
         """Stop the buyers, read back all orders, and return their number."""
-        await self._leave()
-        return await self.ledger.read_back([buyer.account for buyer in self.all])
+        await self._stop()
+        return await self.ledger.read_back([buyer.account for buyer in self.customers])
 
-    async def _leave(self) -> None:
-        for task in self._shopping:
+    async def _stop(self) -> None:
+        for task in self._tasks:
             task.cancel()
-        await asyncio.gather(*self._shopping, return_exceptions=True)
+        await asyncio.gather(*self._tasks, return_exceptions=True)

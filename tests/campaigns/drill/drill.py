@@ -16,13 +16,13 @@ from services.shared.auth.public_keys import FETCH_EVERY_S, JWKS_PATH
 from services.shared.store.owners import Service
 from services.shared.telemetry.tracing import PROBES
 from tests.campaigns.chaos_shop.campaign import under_way
-from tests.campaigns.drill.buyers import BUYERS, SKU, Buyers, Customer, waited
+from tests.campaigns.drill.buyers import BUYERS, SKU, Buyers, Customer, longest_waits
 from tests.campaigns.drill.machines import has_namespaces
 from tests.campaigns.drill.move import Move
 from tests.campaigns.drill.shop import STAFF, Deployment
 from tests.campaigns.drill.traces import Traces
 from tests.campaigns.drill.versions import install_newer
-from tests.campaigns.drill.wires import Wires, frames_of, is_tls, streams_of
+from tests.campaigns.drill.wires import PacketCapture, is_tls, read_frames, reassemble_streams
 from tests.campaigns.runner import Campaign, option
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
@@ -31,10 +31,10 @@ from tests.support.rig.cluster import until
 # request was rejected after a new leader was elected.
 FAILOVER_S: Final = 10.0
 # Sent in plaintext, to prove that the packet capture would reveal a leak.
-ON_THE_WIRE: Final = "everybody may read this"
-_SEEDED: Final = 20
+CANARY: Final = "everybody may read this"
+_SEED_USERS: Final = 20
 # The number of orders to place while counting requests to the user service.
-_COUNTED: Final = 30
+_SAMPLE_ORDERS: Final = 30
 
 
 class Options(msgspec.Struct, frozen=True):
@@ -52,43 +52,46 @@ class Drill(Campaign[Options]):
         if self.options.part != "move":
             await self._run_shop()
         if has_namespaces():
-            await Move(self.path / "move", self.say).play()
+            await Move(self.path / "move", self.log).play()
         else:
-            self.say("skipping the move to three machines: without namespaces, they would share 127.0.0.1")
+            self.log("skipping the move to three machines: without namespaces, they would share 127.0.0.1")
 
     async def _run_shop(self) -> None:
-        wires: Wires | None = None
+        capture: PacketCapture | None = None
         try:
-            wires = Wires(self.path / "wires.pcap")
+            capture = PacketCapture(self.path / "wires.pcap")
         except PermissionError:
-            self.say("skipping the packet capture, which requires root on this system")
+            self.log("skipping the packet capture, which requires root on this system")
         async with (
             Deployment.open(self.path, self._traces) as shop,
             Buyers.open(shop.tls, shop.users_url, shop.orders_url, self._traces) as buyers,
         ):
             await self._seed(shop)
-            await buyers.begin(STAFF, shop.secrets["STAFF_PASSWORD"])
-            self.say(f"the shop is open, with {BUYERS} active buyers")
-            leaver = buyers.customer(BUYERS)
-            await leaver.arrive()
-            await leaver.pay((await leaver.order())["id"])
+            await buyers.start(STAFF, shop.secrets["STAFF_PASSWORD"])
+            self.log(f"the shop is open, with {BUYERS} active buyers")
+            erased = buyers.customer(BUYERS)
+            await erased.register()
+            await erased.pay((await erased.order())["id"])
             backups = {service: await shop.back_up(service) for service in Service}
-            await leaver.erase()
-            await self._events(shop, buyers)
+            await erased.erase()
+            await self._run_operations(shop, buyers)
             await self._check_orders(shop, buyers)
-            await self._check_erasure(shop, buyers, backups[Service.USERS], leaver)
+            await self._check_erasure(shop, buyers, backups[Service.USERS], erased)
             (self.path / "metrics").write_bytes(await shop.metrics())
             (self.path / "commands").write_bytes(shop.command_lines())
-            shop.send_plaintext(ON_THE_WIRE)
-        if wires is not None:
-            self._check_wires(wires)
+            shop.send_plaintext(CANARY)
+        if capture is not None:
+            self._check_traffic(capture)
         self._check_files(backups)
 
     async def _seed(self, shop: Deployment) -> None:
         """Load test data, and register its personal data for the leak search."""
-        seed, users = ("seed", f"--users={_SEEDED}", "--products=20", "--json"), shop.url_of("users", at=Service.USERS)
+        seed, users = (
+            ("seed", f"--users={_SEED_USERS}", "--products=20", "--json"),
+            shop.store_url("users", cluster=Service.USERS),
+        )
         await shop.command(*seed, key="orders", main="demo", KVSTORE_USERS_URL=users)
-        for number in range(1, _SEEDED + 1):
+        for number in range(1, _SEED_USERS + 1):
             person = generate_user(1, number, shop.secrets["SEED_PASSWORD"])
             self._traces.add("email", person.account.email)
             self._traces.add("name", *(address.name for address in person.addresses))
@@ -97,122 +100,130 @@ class Drill(Campaign[Options]):
 
     # --- events -------------------------------------------------------------------------------------------------------
 
-    async def _events(self, shop: Deployment, buyers: Buyers) -> None:
+    async def _run_operations(self, shop: Deployment, buyers: Buyers) -> None:
         """Run each operation in turn, and check how long buyers had to wait."""
         newer = await asyncio.to_thread(install_newer, self.path / "newer")
 
-        async def both_work() -> None:
-            await buyers.more(BUYERS)
-            await buyers.sign_in_and_out()
+        async def check_services() -> None:
+            await buyers.wait_for_orders(BUYERS)
+            await buyers.check_sign_out()
 
         events: tuple[tuple[str, Callable[[], Awaitable[object]]], ...] = (
             ("all certificates are renewed", lambda: self._renew(shop)),
             ("an access key is rotated", shop.rotate_key),
-            ("only the user service is upgraded", lambda: shop.upgrade(Service.USERS, newer, both_work)),
-            ("only the order service is upgraded", lambda: shop.upgrade(Service.ORDERS, newer, both_work)),
-            ("the user service and its cluster are stopped and restarted", lambda: self._sell_alone(shop, buyers)),
+            ("only the user service is upgraded", lambda: shop.upgrade(Service.USERS, newer, check_services)),
+            ("only the order service is upgraded", lambda: shop.upgrade(Service.ORDERS, newer, check_services)),
+            (
+                "the user service and its cluster are stopped and restarted",
+                lambda: self._sell_without_users(shop, buyers),
+            ),
             ("the leader is killed and restarted", shop.kill_leader),
             ("the leader's machine loses power and is replaced", shop.replace_machine),
         )
-        for what, work in events:
-            began_s = monotonic()
-            await work()
+        for description, operation in events:
+            started_s = monotonic()
+            await operation()
             ended_s = monotonic()
-            await buyers.more(BUYERS)
-            longest = waited(buyers.orders, began_s, ended_s)
-            self.say(
-                f"{what}: {ended_s - began_s:.1f} s (longest gap between orders {longest.all_s:.1f} s, slowest order "
-                f"{longest.one_s:.1f} s)"
+            await buyers.wait_for_orders(BUYERS)
+            longest = longest_waits(buyers.orders, started_s, ended_s)
+            self.log(
+                f"{description}: {ended_s - started_s:.1f} s (longest gap between orders {longest.gap_s:.1f} s, slowest order "
+                f"{longest.latency_s:.1f} s)"
             )
             if max(longest) > FAILOVER_S:
-                self.found(f"buyers waited longer than {FAILOVER_S:g} s", what)
+                self.add_violation(f"buyers waited longer than {FAILOVER_S:g} s", description)
 
     @staticmethod
     async def _renew(shop: Deployment) -> None:
-        await shop.certify()
-        await shop.shows_new_certificates()
+        await shop.issue_certificates()
+        await shop.wait_for_new_certificates()
 
-    async def _sell_alone(self, shop: Deployment, buyers: Buyers) -> None:
+    async def _sell_without_users(self, shop: Deployment, buyers: Buyers) -> None:
         """Check that placing an order makes no request to the user service or its cluster, and needs neither."""
         await buyers.sign_in_again()
-        began_s, before = monotonic(), await shop.requests_to_users()
-        await buyers.more(_COUNTED)
+        started_s, before = monotonic(), await shop.requests_to_users()
+        await buyers.wait_for_orders(_SAMPLE_ORDERS)
         requests = await shop.requests_to_users() - before
         for path in PROBES:  # health checks from the proxy and the drill
             del requests[path]
-        fetches_max = len(shop.shops) * (1 + int((monotonic() - began_s) / FETCH_EVERY_S))
+        fetches_max = len(shop.shops) * (1 + int((monotonic() - started_s) / FETCH_EVERY_S))
         if requests.pop(JWKS_PATH, 0) > fetches_max or requests:
-            self.found("placing orders makes requests to the user service", str(dict(requests) or JWKS_PATH))
+            self.add_violation("placing orders makes requests to the user service", str(dict(requests) or JWKS_PATH))
         await shop.stop_users()  # otherwise its polling would be counted
         before = await shop.requests_to_u1()
-        await buyers.more(_COUNTED)
-        to_cluster = await shop.requests_to_u1() - before
-        if to_cluster:
-            self.found("placing orders makes requests to the user cluster", str(dict(to_cluster)))
-        self.say(f"{2 * _COUNTED} orders: {requests.total()} requests to users, {to_cluster.total()} to its cluster")
+        await buyers.wait_for_orders(_SAMPLE_ORDERS)
+        cluster_requests = await shop.requests_to_u1() - before
+        if cluster_requests:
+            self.add_violation("placing orders makes requests to the user cluster", str(dict(cluster_requests)))
+        self.log(
+            f"{2 * _SAMPLE_ORDERS} orders: {requests.total()} requests to users, {cluster_requests.total()} to its cluster"
+        )
         await shop.programs["node on u1"].terminate()
-        await buyers.more(_COUNTED)
+        await buyers.wait_for_orders(_SAMPLE_ORDERS)
         await shop.start_users()
-        await buyers.sign_in_and_out()
+        await buyers.check_sign_out()
 
     # --- checks -------------------------------------------------------------------------------------------------------
 
     async def _check_orders(self, shop: Deployment, buyers: Buyers) -> None:
         """Check that no order is lost and that the audit is clean."""
-        orders = await buyers.end()
-        for story in buyers.tally.error_messages:
-            self.found("a buyer got an error", story)
-        self.say(f"read back {orders} orders: {buyers.tally.error_count} lost, duplicated or changed")
+        orders = await buyers.finish()
+        for message in buyers.tally.error_messages:
+            self.add_violation("a buyer got an error", message)
+        self.log(f"read back {orders} orders: {buyers.tally.error_count} lost, duplicated or changed")
 
-        async def is_quiet() -> bool:
+        async def is_idle() -> bool:
             return not await under_way(shop.stores)
 
-        await until(is_quiet, PATIENCE_S, "all payments to finish")
+        await until(is_idle, PATIENCE_S, "all payments to finish")
         report = await shop.audit()
-        self.say(f"all {report['checks']} audit checks passed")
+        self.log(f"all {report['checks']} audit checks passed")
 
     async def _check_erasure(self, shop: Deployment, buyers: Buyers, backup: Path, erased: Customer) -> None:
         """Check that restoring an old backup recovers accounts, but not one that has since been erased."""
         users_url = await shop.restore(backup, erased.account.user_id)
-        for customer, is_there in ((buyers.all[0], True), (erased, False)):
-            if await buyers.can_sign_in(users_url, customer) != is_there:
-                self.found(
-                    "after a restore", f"the account of {customer.name} {'is missing' if is_there else 'is back'}"
+        for customer, should_exist in ((buyers.customers[0], True), (erased, False)):
+            if await buyers.can_sign_in(users_url, customer) != should_exist:
+                self.add_violation(
+                    "after a restore", f"the account of {customer.name} {'is missing' if should_exist else 'is back'}"
                 )
-        self.say("the restore recovered the accounts, except the erased one")
+        self.log("the restore recovered the accounts, except the erased one")
 
-    def _check_wires(self, wires: Wires) -> None:
+    def _check_traffic(self, capture: PacketCapture) -> None:
         """Check that all connections between machines use TLS and leak no personal data or secrets."""
-        if dropped := wires.close():
-            self.found("the packet capture is incomplete", f"{dropped} frames were dropped")
+        if dropped := capture.close():
+            self.add_violation("the packet capture is incomplete", f"{dropped} frames were dropped")
         streams = self.path / "wires"
         streams.mkdir()
-        for name, stream in streams_of(frames_of(self.path / "wires.pcap")).items():
+        for name, stream in reassemble_streams(read_frames(self.path / "wires.pcap")).items():
             (streams / name).write_bytes(stream)
             if name.startswith("tcp") and stream and not is_tls(stream):
-                self.found("a connection without TLS", name)
-        self._search("in network traffic", [streams], ON_THE_WIRE)
+                self.add_violation("a connection without TLS", name)
+        self._search("in network traffic", [streams], CANARY)
 
     def _check_files(self, backups: dict[Service, Path]) -> None:
         """Check that no file contains readable personal data or secrets."""
         unpacked = {service: backup.with_name("unpacked") for service, backup in backups.items()}
         for service, backup in backups.items():
-            with backup.open("rb") as packed:
-                unpacked[service].write_bytes(b"".join(map(msgspec.msgpack.encode, read_backup(packed))))
-        for place, paths, known in (
+            with backup.open("rb") as file:
+                unpacked[service].write_bytes(b"".join(map(msgspec.msgpack.encode, read_backup(file))))
+        for location, paths, canary in (
             ("on the nodes' disks", list(self.path.glob("*/data")), SKU),
-            *((f"in a backup of {one}", [backups[one], unpacked[one]], f"{one}/keys") for one in Service),
+            *(
+                (f"in a backup of {service}", [backups[service], unpacked[service]], f"{service}/keys")
+                for service in Service
+            ),
             ("in logs", list(self.path.glob("*/*.log")), SKU),
             ("in metrics and command lines", [self.path / "metrics", self.path / "commands"], "/v1/orders"),
         ):
-            self._search(place, paths, known)
+            self._search(location, paths, canary)
 
-    def _search(self, place: str, paths: list[Path], known: str) -> None:
-        found = self._traces.search(paths, known)
-        for trace in found:
-            self.found(place, f"a readable {trace.what} in {trace.file}")
-        result = f"{len(found)} LEAKS" if found else "no leaks"
-        self.say(f"{place}: {result} in {_megabytes(paths):.1f} MB")
+    def _search(self, location: str, paths: list[Path], canary: str) -> None:
+        leaks = self._traces.search(paths, canary)
+        for leak in leaks:
+            self.add_violation(location, f"a readable {leak.label} in {leak.file}")
+        result = f"{len(leaks)} LEAKS" if leaks else "no leaks"
+        self.log(f"{location}: {result} in {_megabytes(paths):.1f} MB")
 
 
 def _megabytes(paths: list[Path]) -> float:

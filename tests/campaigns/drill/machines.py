@@ -20,45 +20,45 @@ from typing import Final
 from tests.support.rig.process import Process, python
 
 BRIDGE: Final = "bridge0"
-# The environment variable that `run_apart` sets, and one of its values.
-_APART: Final = "KVSTORE_DRILL"
+# The environment variable that `run_isolated` sets, and one of its values.
+_ISOLATION_VARIABLE: Final = "KVSTORE_DRILL"
 _NAMESPACES: Final = "namespaces"
 _UNSHARE: Final = ("unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child")
 _NETWORK: Final = "10.77.0"
 # This process's address, which stands for both the customers and the operator's workstation.
-_OWN: Final = f"{_NETWORK}.254/24"
+_BRIDGE_ADDRESS: Final = f"{_NETWORK}.254/24"
 # Mount a private /run, because `ip netns` leaves files there.
-_BUILD: Final = f"""
+_SETUP_SCRIPT: Final = f"""
 set -e
 mount -t tmpfs tmpfs /run
 ip link set lo up
 ip link add name {BRIDGE} type bridge
-ip address add {_OWN} dev {BRIDGE}
+ip address add {_BRIDGE_ADDRESS} dev {BRIDGE}
 ip link set {BRIDGE} up
 """
-_TRY: Final = f"{_BUILD}ip netns add try\nip netns exec try true"
+_PROBE_SCRIPT: Final = f"{_SETUP_SCRIPT}ip netns add try\nip netns exec try true"
 
 
-def is_apart() -> bool:
+def set_up_if_isolated() -> bool:
     """Set up the network and return True if `run_isolated` started this process. Otherwise return False."""
-    if _APART not in os.environ:
+    if _ISOLATION_VARIABLE not in os.environ:
         return False
     if has_namespaces():
-        subprocess.run(["sh", "-c", _BUILD], check=True)
+        subprocess.run(["sh", "-c", _SETUP_SCRIPT], check=True)
     return True
 
 
-def run_apart(arguments: list[str]) -> int:
+def run_isolated(arguments: list[str]) -> int:
     """Run the drill in an isolated child process, and return its exit code.
 
     On Ctrl-C or SIGTERM, kill all of its processes and return 130.
     """
     unshare = [*_UNSHARE, *(["--map-root-user"] if os.geteuid() else [])]
-    if not _works([*unshare, "sh", "-c", _TRY]):
+    if not _succeeds([*unshare, "sh", "-c", _PROBE_SCRIPT]):
         unshare = []
     process = subprocess.Popen(
         [*unshare, sys.executable, "-m", "tests.campaigns.drill", *arguments],
-        env={**os.environ, _APART: _NAMESPACES if unshare else "addresses"},
+        env={**os.environ, _ISOLATION_VARIABLE: _NAMESPACES if unshare else "addresses"},
         start_new_session=True,  # so that Ctrl-C does not reach some of the programs before the others
     )
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -72,10 +72,10 @@ def run_apart(arguments: list[str]) -> int:
 
 
 def has_namespaces() -> bool:
-    return os.environ[_APART] == _NAMESPACES
+    return os.environ[_ISOLATION_VARIABLE] == _NAMESPACES
 
 
-def _works(command: list[str]) -> bool:
+def _succeeds(command: list[str]) -> bool:
     try:
         return subprocess.run(command, capture_output=True).returncode == 0
     except FileNotFoundError:
@@ -91,12 +91,12 @@ class Machine:
         self.path = path / name
         self.certs = self.path / "certs"
         self.certs.mkdir(parents=True)
-        self.inside: tuple[str, ...] = ()
+        self.wrapper: tuple[str, ...] = ()
         if not has_namespaces():
             self.address = f"127.0.0.{number + 1}"
             return
         self.address = f"{_NETWORK}.{number}"
-        self.inside = ("ip", "netns", "exec", name)
+        self.wrapper = ("ip", "netns", "exec", name)
         for command in (
             f"ip netns add {name}",
             f"ip link add name {name} type veth peer name eth0 netns {name}",
@@ -109,7 +109,7 @@ class Machine:
             subprocess.run(command.split(), check=True)
 
     @contextmanager
-    def cut_off_from(self, *others: Machine) -> Iterator[None]:
+    def partitioned_from(self, *others: Machine) -> Iterator[None]:
         """Drop packets to `others` during the block. Customers can still connect. Requires namespaces."""
 
         def route(verb: str) -> None:
@@ -120,9 +120,9 @@ class Machine:
         yield
         route("delete")
 
-    def vanish(self) -> None:
+    def unplug(self) -> None:
         """Take the link down as in a power failure, so that connections time out instead of being refused."""
-        if self.inside:
+        if self.wrapper:
             subprocess.run(["ip", "link", "set", self.name, "down"], check=True)
 
 
@@ -133,5 +133,5 @@ class Program(Process):
 
     def __init__(self, machine: Machine, name: str, module: str, *arguments: str, **environment: str) -> None:
         environment = {"KVSTORE_CLUSTER_FILE": str(machine.path / f"{name}-cluster-id"), **environment}
-        command = [*machine.inside, *python(module, *arguments)]
+        command = [*machine.wrapper, *python(module, *arguments)]
         super().__init__(machine.path / f"{name}.log", command, environment=environment)

@@ -24,7 +24,7 @@ from services.shared.private_files import replace_file
 from services.shared.serving.app import OUTAGE_GRACE_S
 from tests.campaigns.drill.buyers import Buyers, Customer
 from tests.campaigns.drill.machines import Machine, Program
-from tests.campaigns.drill.servers import PAGE, Server, blocks_of, shell
+from tests.campaigns.drill.servers import DEPLOY_GUIDE, Server, code_blocks, shell
 from tests.campaigns.drill.traces import Traces
 from tests.support.imports import ROOT
 from tests.support.patience import PATIENCE_S
@@ -33,7 +33,7 @@ from tests.support.rig.cluster import until
 PAGES, USERS, ORDERS = PORTS = 8000, 8001, 8002
 _OWNER: Final = "owner@shop.example"
 _BANK: Final = "Lamps Ltd, IBAN DE00"
-_OWN_FILE: Final = "a file of the overlay"
+_OVERLAY_CONTENT: Final = "a file of the overlay"
 
 
 class Move:
@@ -41,14 +41,14 @@ class Move:
 
     _session: aiohttp.ClientSession
 
-    def __init__(self, path: Path, say: Callable[[str], None]) -> None:
-        self._say = say
+    def __init__(self, path: Path, log: Callable[[str], None]) -> None:
+        self._log = log
         self._servers = [Server(number, path) for number in (1, 2, 3)]
         self._balancer = Machine("balancer", 39, path)
-        self._office = path / "office"
-        self._office.mkdir()
+        self._workstation = path / "office"
+        self._workstation.mkdir()
         self._export = ""  # the command that sets KVSTORE_URL on the workstation
-        (self._check,) = re.findall(r"let the load balancer request `(.*?)`", PAGE.read_text())
+        (self._health_path,) = re.findall(r"let the load balancer request `(.*?)`", DEPLOY_GUIDE.read_text())
 
     async def play(self) -> None:
         hosts = ",".join(server.address for server in self._servers)
@@ -66,24 +66,24 @@ class Move:
             urls = f"http://{address}:{USERS}", f"http://{address}:{ORDERS}"
             buyers = await stack.enter_async_context(Buyers.open(ssl.create_default_context(), *urls, Traces()))
             await buyers.stock(_OWNER, await self._open_on_one_machine())
-            customer, leaver, *others = buyers.all
-            await asyncio.gather(*(one.arrive() for one in buyers.all))
+            customer, erased, *others = buyers.customers
+            await asyncio.gather(*(buyer.register() for buyer in buyers.customers))
             order = await _buy(customer)
-            await leaver.erase()
+            await erased.erase()
             await self._move()
-            await self._check_moved(customer, order, leaver)
-            await self._make_sick(others)
-            await self._lose_first(customer, order)
-            await self._check_books()
+            await self._check_moved(customer, order, erased)
+            await self._inject_faults(others)
+            await self._lose_first_server(customer, order)
+            await self._check_audit_and_backup()
 
     async def _open_on_one_machine(self) -> str:
         """Run `make shop`, and write the files that `deploy/server.sh` derives from it. Return the owner's password."""
         first = self._servers[0]
-        folder = first.path / "srv/shop"
-        (folder / "overlay/static").mkdir(parents=True)
-        (folder / "overlay/static/own.css").write_text(_OWN_FILE)
-        (folder / "settings.env").write_text(f"BANK_TRANSFER_INSTRUCTIONS='{_BANK}'\n")
-        shop = Program(first, "shop", "services.admin.own_shop", f"--directory={folder}", f"--email={_OWNER}")
+        directory = first.path / "srv/shop"
+        (directory / "overlay/static").mkdir(parents=True)
+        (directory / "overlay/static/own.css").write_text(_OVERLAY_CONTENT)
+        (directory / "settings.env").write_text(f"BANK_TRANSFER_INSTRUCTIONS='{_BANK}'\n")
+        shop = Program(first, "shop", "services.admin.own_shop", f"--directory={directory}", f"--email={_OWNER}")
         first.units["kvstore-node"] = shop.start()
         first.units["nginx"].start()
 
@@ -91,133 +91,135 @@ class Move:
             return shop.has_logged("Your shop is running")
 
         await until(is_open, PATIENCE_S, "the shop to start on one machine")
-        variables = {path.name: path.read_text().strip() for path in folder.glob("data/secrets/[A-Z]*")}
-        variables |= read_settings(folder / "settings.env")
+        variables = {path.name: path.read_text().strip() for path in directory.glob("data/secrets/[A-Z]*")}
+        variables |= read_settings(directory / "settings.env")
         variables |= {"SHOP_URL": "https://shop.example", "SHOP_OVERLAY": "/opt/shop/overlay"}
-        for name, own in build_environments(variables).items():
-            own["KVSTORE_URL"] = f"kvstore://{(folder / 'data/access' / name).read_text().strip()}@127.0.0.1:7421"
-            lines = [f"{key}={shlex.quote(value)}\n" for key, value in own.items()]
+        for name, environment in build_environments(variables).items():
+            environment["KVSTORE_URL"] = (
+                f"kvstore://{(directory / 'data/access' / name).read_text().strip()}@127.0.0.1:7421"
+            )
+            lines = [f"{key}={shlex.quote(value)}\n" for key, value in environment.items()]
             (first.path / f"etc/kvstore/{name}.env").write_text("".join(lines))
-        shutil.copytree(folder / "overlay", first.path / "opt/shop/overlay")
+        shutil.copytree(directory / "overlay", first.path / "opt/shop/overlay")
         for drop_ins in (ROOT / "deploy/one-machine").glob("*.d"):
             shutil.copytree(drop_ins, first.path / "etc/systemd/system" / drop_ins.name)
         (first.path / "etc/systemd/system/kvstore-backup.service.d/directory.conf").touch()
         (first.path / "var/lib/shop/users").mkdir(parents=True)
         return str(re.findall(r"with the password (\S+)", shop.log())[0])
 
-    async def _in_office(self, commands: str) -> str:
-        return await shell(f"{self._export}\n{commands}", self._office)
+    async def _run_on_workstation(self, commands: str) -> str:
+        return await shell(f"{self._export}\n{commands}", self._workstation)
 
     async def _move(self) -> None:
-        first, *new = self._servers
-        move_node, replace_keys, of_joiner, join, copy, start = blocks_of("From one machine to three")
-        await self._in_office(*blocks_of("2. Certificates"))
+        first, *joiners = self._servers
+        move_node, replace_keys, joiner_settings, join, copy, start = code_blocks("From one machine to three")
+        await self._run_on_workstation(*code_blocks("2. Certificates"))
         await first.run(move_node)
         self._export = replace_keys.splitlines()[0]
-        (secret,) = re.findall(r"join:(.*?)@", await self._in_office(replace_keys))
-        for number, server in enumerate(new, 2):
-            lines = of_joiner.replace("n2", f"n{number}").replace("10.0.0.2", f"10.0.0.{number}")
-            server.set("node.env", lines.replace("SECRET", secret))
+        (secret,) = re.findall(r"join:(.*?)@", await self._run_on_workstation(replace_keys))
+        for number, server in enumerate(joiners, 2):
+            lines = joiner_settings.replace("n2", f"n{number}").replace("10.0.0.2", f"10.0.0.{number}")
+            server.set_variables("node.env", lines.replace("SECRET", secret))
             await server.run(join)
-        assert "3 of 3" in await self._in_office(copy)
-        await self._is_in(first)
-        for server in new:
+        assert "3 of 3" in await self._run_on_workstation(copy)
+        await self._wait_until_healthy(first)
+        for server in joiners:
             await server.run(start)
             server.units["nginx"].start()
-            await self._is_in(server)
-        replace_file(self._office / "age.key", f"{pyrage.x25519.Identity.generate()}\n".encode())
-        write_key = await self._in_office("kvstore backup --print-write-key age.key")
-        new[-1].set("backup.env", f"KVSTORE_WRITE_KEYS={write_key}")
-        await new[-1].run(*blocks_of("Back up"))
+            await self._wait_until_healthy(server)
+        replace_file(self._workstation / "age.key", f"{pyrage.x25519.Identity.generate()}\n".encode())
+        write_key = await self._run_on_workstation("kvstore backup --print-write-key age.key")
+        joiners[-1].set_variables("backup.env", f"KVSTORE_WRITE_KEYS={write_key}")
+        await joiners[-1].run(*code_blocks("Back up"))
 
-    async def _check_moved(self, customer: Customer, order: Any, leaver: Customer) -> None:
+    async def _check_moved(self, customer: Customer, order: Any, erased: Customer) -> None:
         for server in self._servers:
             await self._check_order(server, customer, order)
             async with self._session.get(f"http://{server.address}:{PAGES}/static/own.css") as response:
-                assert await response.text() == _OWN_FILE, f"{server.name} lacks the overlay"
+                assert await response.text() == _OVERLAY_CONTENT, f"{server.name} lacks the overlay"
 
             async def lists_erasure(path: Path = server.path / "var/lib/shop/users/erased-accounts") -> bool:
-                return path.exists() and str(leaver.account.user_id) in path.read_text()
+                return path.exists() and str(erased.account.user_id) in path.read_text()
 
             await until(lists_erasure, PATIENCE_S, f"{server.name} to list the erased account")
         await customer.account.sign_in()
         for key in (self._servers[0].path / "srv/shop-old/data/access").glob("[a-z]*"):
             url = f"kvstore://10.0.0.1:7421?ca=ca/ca.pem&secret_file={key}"
-            said = await self._in_office(f"KVSTORE_URL='{url}' kvstore get ready || true")
-            assert "unauthenticated" in said, f"the old secret of {key.name} is still valid: {said}"
-        self._say("moved the shop from one machine to three, with its orders, accounts, erasures and overlay")
+            output = await self._run_on_workstation(f"KVSTORE_URL='{url}' kvstore get ready || true")
+            assert "unauthenticated" in output, f"the old secret of {key.name} is still valid: {output}"
+        self._log("moved the shop from one machine to three, with its orders, accounts, erasures and overlay")
 
     async def _check_order(self, server: Server, customer: Customer, order: Any) -> None:
         """Check that a machine returns an order's address, which requires the original master key."""
         url = f"http://{server.address}:{ORDERS}/v1/orders/{order['id']}/contact"
         headers = {"Authorization": f"Bearer {await customer.account.token()}"}
         async with self._session.get(url, headers=headers) as response:
-            assert customer.home["line1"] in (body := await response.text()), f"{server.name} returned {body}"
+            assert customer.postal_address["line1"] in (body := await response.text()), f"{server.name} returned {body}"
 
-    async def _make_sick(self, customers: list[Customer]) -> None:
+    async def _inject_faults(self, customers: list[Customer]) -> None:
         """Check that the health check fails on a machine that cannot take orders, and nowhere else."""
-        first, sick, third = self._servers
-        orders = sick.units["kvstore-shop-orders"]
+        first, faulty, third = self._servers
+        orders = faulty.units["kvstore-shop-orders"]
 
-        async def is_avoided(what: str) -> None:
-            began_s = monotonic()
-            await self._check_becomes(503, sick, PAGES)
-            self._say(f"{what}: the storefront is unhealthy after {monotonic() - began_s:.1f} s")
-            assert [await self._status(server, PAGES) for server in (first, third)] == [200, 200], what
+        async def check_avoided(fault: str) -> None:
+            start_s = monotonic()
+            await self._wait_for_status(503, faulty, PAGES)
+            self._log(f"{fault}: the storefront is unhealthy after {monotonic() - start_s:.1f} s")
+            assert [await self._status(server, PAGES) for server in (first, third)] == [200, 200], fault
             await _buy(customers.pop())
 
         orders.kill()
-        await is_avoided("an order service is dead")
+        await check_avoided("an order service is dead")
         orders.start()
-        await self._is_in(sick)
+        await self._wait_until_healthy(faulty)
         orders.signal(SIGSTOP)
-        await is_avoided("an order service hangs")
+        await check_avoided("an order service hangs")
         orders.signal(SIGCONT)
-        await self._is_in(sick)
-        with sick.cut_off_from(first, third):
-            await is_avoided("a machine is partitioned from the others")
-        await self._is_in(sick)
+        await self._wait_until_healthy(faulty)
+        with faulty.partitioned_from(first, third):
+            await check_avoided("a machine is partitioned from the others")
+        await self._wait_until_healthy(faulty)
 
-    async def _lose_first(self, customer: Customer, order: Any) -> None:
-        first, *left = self._servers
-        await self._in_office("kvstore transfer-leader n1 --timeout 60")
-        first.vanish()
+    async def _lose_first_server(self, customer: Customer, order: Any) -> None:
+        first, *survivors = self._servers
+        await self._run_on_workstation("kvstore transfer-leader n1 --timeout 60")
+        first.unplug()
         first.kill_all()
         # Keep polling beyond the grace period, during which the health checks hide an outage.
-        until_s = monotonic() + 2 * OUTAGE_GRACE_S
+        deadline_s = monotonic() + 2 * OUTAGE_GRACE_S
 
-        async def stays_in() -> bool:
-            statuses = {(one.name, port): await self._status(one, port) for one in left for port in PORTS}
+        async def stays_healthy() -> bool:
+            statuses = {(server.name, port): await self._status(server, port) for server in survivors for port in PORTS}
             assert set(statuses.values()) == {200}, f"a health check failed during the election: {statuses}"
-            return monotonic() > until_s
+            return monotonic() > deadline_s
 
-        await until(stays_in, PATIENCE_S, "the grace period to pass", poll_s=0.2)
+        await until(stays_healthy, PATIENCE_S, "the grace period to pass", poll_s=0.2)
         await _buy(customer)
-        for server in left:
+        for server in survivors:
             await self._check_order(server, customer, order)
-        self._say("lost the leader's machine: the other two stayed healthy and take orders")
+        self._log("lost the leader's machine: the other two stayed healthy and take orders")
 
-    async def _check_books(self) -> None:
-        await self._in_office("python -m services audit")
+    async def _check_audit_and_backup(self) -> None:
+        await self._run_on_workstation("python -m services audit")
         await self._servers[-1].run("systemctl stop kvstore-backup")
         backups = f"$SERVERS/{self._servers[-1].name}/var/lib/kvstore-backup/store"
-        await self._in_office(f"kvstore backup --check {backups} --identity age.key")
-        self._say("the moved shop passes the audit, and its new backup is intact")
+        await self._run_on_workstation(f"kvstore backup --check {backups} --identity age.key")
+        self._log("the moved shop passes the audit, and its new backup is intact")
 
     async def _status(self, server: Server, port: int) -> int | None:
         """Return the status of the load balancer's check, or None if the service is not listening."""
         try:
-            async with self._session.get(f"http://{server.address}:{port}{self._check}") as response:
+            async with self._session.get(f"http://{server.address}:{port}{self._health_path}") as response:
                 return response.status
         except aiohttp.ClientConnectionError:
             return None
 
-    async def _is_in(self, server: Server) -> None:
+    async def _wait_until_healthy(self, server: Server) -> None:
         """Wait until all three of a machine's services pass their health checks."""
         for port in PORTS:
-            await self._check_becomes(200, server, port)
+            await self._wait_for_status(200, server, port)
 
-    async def _check_becomes(self, status: int, server: Server, port: int) -> None:
+    async def _wait_for_status(self, status: int, server: Server, port: int) -> None:
         async def has_status() -> bool:
             return await self._status(server, port) == status
 

@@ -19,28 +19,28 @@ import aiohttp
 import uvloop
 
 # A live machine on the same network responds within milliseconds.
-_WITHIN: aiohttp.ClientTimeout = aiohttp.ClientTimeout(2.0)
-_EVERY_S = 1.0
+_HEALTH_TIMEOUT: aiohttp.ClientTimeout = aiohttp.ClientTimeout(2.0)
+_INTERVAL_S = 1.0
 
 
 class Host:
-    def __init__(self, address: str, port: int, health: str) -> None:
+    def __init__(self, address: str, port: int, health_port: str) -> None:
         self.address = address
         self.port = port
-        self._url = f"{os.environ.get('HEALTH_SCHEME', 'https')}://{address}:{health}/readyz?exclude=writes"
-        self.is_ready = not health
+        self._url = f"{os.environ.get('HEALTH_SCHEME', 'https')}://{address}:{health_port}/readyz?exclude=writes"
+        self.is_ready = not health_port
         self.connections: set[asyncio.StreamWriter] = set()
 
     async def watch(self, session: aiohttp.ClientSession) -> None:
         while True:
             try:
-                async with session.get(self._url, ssl=False, timeout=_WITHIN) as response:
+                async with session.get(self._url, ssl=False, timeout=_HEALTH_TIMEOUT) as response:
                     self.is_ready = response.status == 200
             except (aiohttp.ClientError, OSError):
                 self.is_ready = False
                 for writer in self.connections:
                     writer.transport.abort()
-            await asyncio.sleep(_EVERY_S)
+            await asyncio.sleep(_INTERVAL_S)
 
 
 class Route:
@@ -53,12 +53,12 @@ class Route:
         self.hosts.append(self.hosts.pop(0))  # round robin
         for host in [host for host in self.hosts if host.is_ready]:
             with suppress(OSError):
-                async with asyncio.timeout(_EVERY_S):
-                    there = await asyncio.open_connection(host.address, host.port)
-                both = {writer, there[1]}
-                host.connections |= both
-                await asyncio.gather(_copy(reader, there[1]), _copy(there[0], writer))
-                host.connections -= both
+                async with asyncio.timeout(_INTERVAL_S):
+                    upstream = await asyncio.open_connection(host.address, host.port)
+                writers = {writer, upstream[1]}
+                host.connections |= writers
+                await asyncio.gather(_copy(reader, upstream[1]), _copy(upstream[0], writer))
+                host.connections -= writers
                 return
         writer.close()
 
@@ -75,11 +75,11 @@ async def main(address: str, *routes: str) -> None:
     async with aiohttp.ClientSession() as session, asyncio.TaskGroup() as group:
         for route in routes:
             ports, _, hosts = route.partition("=")
-            port, _, health = ports.partition("/")
-            there = [Host(host, int(port), health) for host in hosts.split(",")]
-            server = await asyncio.start_server(Route(there).accept, address, int(port))
+            port, _, health_port = ports.partition("/")
+            backends = [Host(host, int(port), health_port) for host in hosts.split(",")]
+            server = await asyncio.start_server(Route(backends).accept, address, int(port))
             group.create_task(server.serve_forever())
-            for host in there if health else ():
+            for host in backends if health_port else ():
                 group.create_task(host.watch(session))
 
 

@@ -23,13 +23,13 @@ from tests.support.imports import ROOT
 from tests.support.patience import PATIENCE_S, until
 from tests.support.rig.process import Process
 
-PAGE: Final = ROOT / "docs/operate/deploy.md"
+DEPLOY_GUIDE: Final = ROOT / "docs/operate/deploy.md"
 _UNITS: Final = ROOT / "deploy/systemd"
 # The documented 10.0.0.1 becomes 10.77.0.31, and so on.
-_DOCUMENTED, _ACTUAL, _FIRST = "10.0.0.", "10.77.0.3", 30
+_DOC_PREFIX, _REAL_PREFIX, _HOST_OFFSET = "10.0.0.", "10.77.0.3", 30
 _SYSTEM_PATH: Final = r"/(?=(etc|opt|srv|var)/)"
 # $ROOT is the directory of the machine on which a command runs, and $SERVERS contains all of them.
-_STAND_INS: Final = """
+_FAKE_COMMANDS: Final = """
 chgrp() { :; }
 ssh() { ROOT=$SERVERS/m${1: -1} bash -euc "$2"; }
 scp() { to=${*: -1}; host=${to%%:*}; cp "${@:1:$#-1}" "$SERVERS/m${host: -1}${to#*:}"; }
@@ -37,19 +37,19 @@ export -f chgrp
 """
 
 
-def blocks_of(title: str) -> list[str]:
+def code_blocks(title: str) -> list[str]:
     """Return the code blocks in a section of deploy.md."""
-    section = re.split(r"(?m)^##+ ", PAGE.read_text().partition(f"# {title}\n")[2])[0]
+    section = re.split(r"(?m)^##+ ", DEPLOY_GUIDE.read_text().partition(f"# {title}\n")[2])[0]
     return re.findall(r"(?ms)^```\n(.*?)^```$", section)
 
 
 async def shell(commands: str, root: Path) -> str:
     """Run commands in a machine's directory and return their output. Raises AssertionError if one fails."""
-    script = re.sub(rf"(?<=\s){_SYSTEM_PATH}|(?<=cd )/(?= )", "$ROOT/", commands).replace(_DOCUMENTED, _ACTUAL)
+    script = re.sub(rf"(?<=\s){_SYSTEM_PATH}|(?<=cd )/(?= )", "$ROOT/", commands).replace(_DOC_PREFIX, _REAL_PREFIX)
     working_directory()  # this sets PYTHONPATH
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     process = await asyncio.create_subprocess_exec(
-        "bash", "-euo", "pipefail", "-c", _STAND_INS + script, cwd=root,
+        "bash", "-euo", "pipefail", "-c", _FAKE_COMMANDS + script, cwd=root,
         env={**os.environ, "PATH": path, "ROOT": str(root), "SERVERS": str(root.parent)},
         stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT,
     )  # fmt: skip
@@ -66,7 +66,7 @@ class Server(Machine):
     """The documented machine 10.0.0.`number`, after `install.sh`. `units` maps unit names to their processes."""
 
     def __init__(self, number: int, path: Path) -> None:
-        super().__init__(f"m{number}", _FIRST + number, path)
+        super().__init__(f"m{number}", _HOST_OFFSET + number, path)
         for directory in ("etc/kvstore/certs", "etc/systemd/system", "opt", "srv", "var/lib"):
             (self.path / directory).mkdir(parents=True)
         shutil.copytree(_UNITS, self.path / "opt/kvstore/deploy/systemd")
@@ -87,39 +87,39 @@ class Server(Machine):
                 await self._systemd(line)
 
     async def _systemd(self, line: str) -> None:
-        if follows := re.fullmatch(r'journalctl .* (\S+) +# until it says "(.*)"', line):
-            await until(lambda: self.units[follows[1]].has_logged(follows[2]), PATIENCE_S)
+        if match := re.fullmatch(r'journalctl .* (\S+) +# until it says "(.*)"', line):
+            await until(lambda: self.units[match[1]].has_logged(match[2]), PATIENCE_S)
             return
         verb, *names = (word.strip("'") for word in line.replace(" --now", "").split()[1:])
         assert verb in ("start", "enable", "stop", "disable", "daemon-reload"), line
         for name in names:
             if verb in ("stop", "disable"):
-                await asyncio.gather(*(self.units[one].terminate() for one in fnmatch.filter(self.units, name)))
+                await asyncio.gather(*(self.units[unit].terminate() for unit in fnmatch.filter(self.units, name)))
             elif not name.endswith(".timer"):
                 self.units[name] = self._unit(name).start()
 
     def _unit(self, name: str) -> Process:
-        left = list(self.path.glob("etc/systemd/system/*/*"))
-        assert not left, f"{name} would start with leftover single-machine drop-ins: {left}"
+        drop_ins = list(self.path.glob("etc/systemd/system/*/*"))
+        assert not drop_ins, f"{name} would start with leftover single-machine drop-ins: {drop_ins}"
         unit = dict(re.findall(r"(?m)^(\w+)=(.*)", (_UNITS / f"{name}.service").read_text().replace("\\\n", "")))
         state = self.path / "var/lib" / unit["StateDirectory"]
         state.mkdir(mode=0o700, parents=True, exist_ok=True)
-        settings = read_settings(Path(self._own(unit["EnvironmentFile"])))
+        settings = read_settings(Path(self._rewrite(unit["EnvironmentFile"])))
         command = re.sub(r"/opt/[\w-]+/\.venv/bin", "$PROGRAMS", unit["ExecStart"]).replace("$$", "$")
-        environment = {key: self._own(value) for key, value in settings.items()}
+        environment = {key: self._rewrite(value) for key, value in settings.items()}
         return _Unit(
-            self.path / f"{name}.log", [*self.inside, "sh", "-c", f"exec {self._own(command)}"], directory=state,
+            self.path / f"{name}.log", [*self.wrapper, "sh", "-c", f"exec {self._rewrite(command)}"], directory=state,
             environment={**environment, "PROGRAMS": str(Path(sys.executable).parent), "KVSTORE_CLUSTER_FILE": None},
         )  # fmt: skip
 
-    def _own(self, text: str) -> str:
-        return re.sub(rf"(?<![\w/]){_SYSTEM_PATH}", f"{self.path}/", text).replace(_DOCUMENTED, _ACTUAL)
+    def _rewrite(self, text: str) -> str:
+        return re.sub(rf"(?<![\w/]){_SYSTEM_PATH}", f"{self.path}/", text).replace(_DOC_PREFIX, _REAL_PREFIX)
 
-    def set(self, file: str, lines: str) -> None:
+    def set_variables(self, file: str, lines: str) -> None:
         """Replace or add variables in a file under /etc/kvstore."""
         path, names = self.path / "etc/kvstore" / file, tuple(re.findall(r"(?m)^\w+=", lines))
-        kept = [line for line in path.read_text().splitlines() if not line.startswith(names)]
-        path.write_text("\n".join([*kept, lines]))
+        unchanged = [line for line in path.read_text().splitlines() if not line.startswith(names)]
+        path.write_text("\n".join([*unchanged, lines]))
 
     def kill_all(self) -> None:
         for unit in self.units.values():

@@ -30,7 +30,7 @@ import kvstore
 from services.shared.store.owners import Service
 from tests.campaigns.drill.machines import Machine, Program
 from tests.campaigns.drill.traces import Traces
-from tests.campaigns.drill.versions import MARK
+from tests.campaigns.drill.versions import VERSION_MARKER
 from tests.support.environment import working_directory
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import CLI_MODULE, run_command, until
@@ -42,20 +42,20 @@ USERS, ORDERS, USERS_METRICS, ORDERS_METRICS = 8001, 8002, 8005, 8006
 STAFF: Final = "drill-staff@shop.example"
 ADMIN: Final = "ops"
 # The access keys that authenticate with a secret.
-_SECRET: Final = {Service.USERS: ("users", "audit", "backup"), Service.ORDERS: ("orders", "audit", "backup")}
-_OF_PROVIDER: Final = ("SANDBOX_PSP_API_KEY", "SANDBOX_PSP_WEBHOOK_SECRETS")
-_SECRETS_OF: Final = {
+_ACCESS_KEYS: Final = {Service.USERS: ("users", "audit", "backup"), Service.ORDERS: ("orders", "audit", "backup")}
+_PROVIDER_SECRETS: Final = ("SANDBOX_PSP_API_KEY", "SANDBOX_PSP_WEBHOOK_SECRETS")
+_PROGRAM_SECRETS: Final = {
     "node": ("KVSTORE_CLUSTER_TOKEN",),
     "users": ("USERS_MASTER_KEY", "USERS_EVENTS_SECRET"),
-    "orders": ("ORDERS_MASTER_KEY", "USERS_EVENTS_SECRET", *_OF_PROVIDER),
-    "worker": ("ORDERS_MASTER_KEY", *_OF_PROVIDER),
-    "sandbox-psp": _OF_PROVIDER,
+    "orders": ("ORDERS_MASTER_KEY", "USERS_EVENTS_SECRET", *_PROVIDER_SECRETS),
+    "worker": ("ORDERS_MASTER_KEY", *_PROVIDER_SECRETS),
+    "sandbox-psp": _PROVIDER_SECRETS,
     "proxy": (),
 }
 _PORTS: Final = {Service.USERS: USERS, Service.ORDERS: ORDERS}
 # systemd's restart delay in kvstore-node.service.
 _RESTART_S: Final = 5.0
-_WITHIN: Final = aiohttp.ClientTimeout(5.0)  # per attempt
+_HTTP_TIMEOUT: Final = aiohttp.ClientTimeout(5.0)  # per attempt
 
 
 class Deployment:
@@ -63,12 +63,12 @@ class Deployment:
 
     def __init__(self, path: Path, traces: Traces) -> None:
         self.path = path
-        self.office = path / "office"
+        self.workstation = path / "office"
         """The operator's directory, which contains the CA's private key."""
-        self.offices = {Service.ORDERS: self.office, Service.USERS: self.office / "of-users"}
+        self.credential_dirs = {Service.ORDERS: self.workstation, Service.USERS: self.workstation / "of-users"}
         """Each cluster's CA and access keys. The order cluster's CA also issues the shop's certificate."""
-        for office in self.offices.values():
-            (office / "keys").mkdir(mode=0o700, parents=True)
+        for directory in self.credential_dirs.values():
+            (directory / "keys").mkdir(mode=0o700, parents=True)
         self.nodes = {f"n{number}": Machine(f"n{number}", number, path) for number in (1, 2, 3)}
         """The order cluster's machines, by node name."""
         self.u1 = Machine("u1", 5, path)
@@ -76,7 +76,7 @@ class Deployment:
         """The machines that run the services."""
         self.spare = Machine("spare", 4, path)
         self.proxy = Machine("proxy", 10, path)
-        self.back = Machine("back", 11, path, reaches=self.proxy)
+        self.worker_host = Machine("back", 11, path, reaches=self.proxy)
         self.programs: dict[str, Program] = {}
         self.versions = dict.fromkeys(Service, working_directory())
         """The directory from which each service starts."""
@@ -101,10 +101,10 @@ class Deployment:
         shop = cls(path, traces)
         async with AsyncExitStack() as stack:
             stack.callback(shop.kill_all)
-            await shop._make_certificates()
+            await shop._bootstrap_certificates()
             await shop._start_store()
             for service in Service:
-                client = kvstore.connect(shop.url_of(ADMIN, at=service), timeout_s=PATIENCE_S)
+                client = kvstore.connect(shop.store_url(ADMIN, cluster=service), timeout_s=PATIENCE_S)
                 shop.stores[service] = await stack.enter_async_context(client)
             await shop._start_services()
             yield shop
@@ -117,48 +117,52 @@ class Deployment:
 
     @property
     def ca(self) -> str:
-        return str(self.office / "ca.pem")
+        return str(self.workstation / "ca.pem")
 
     @property
     def tls(self) -> ssl.SSLContext:
         """The customers' TLS context, which trusts only the shop's CA."""
         return ssl.create_default_context(cafile=self.ca)
 
-    def url_of(self, name: str, *machines: Machine, at: Service = Service.ORDERS) -> str:
+    def store_url(self, name: str, *machines: Machine, cluster: Service = Service.ORDERS) -> str:
         """Return the URL of `cluster` for the access key `name`. `machines` overrides the endpoints."""
-        proof = f"certificate={self.office}/worker.pem" if name == "worker" else f"secret_file={self._key(name, at)}"
+        credentials = (
+            f"certificate={self.workstation}/worker.pem"
+            if name == "worker"
+            else f"secret_file={self._key_file(name, cluster)}"
+        )
         if name in ("worker", "audit"):  # node certificates do not include the proxy's address
-            machines, proof = (self.proxy,), f"{proof}&server_name=kvstore"
-        nodes, port = ([self.u1], USERS_CLIENTS) if at is Service.USERS else (list(self.nodes.values()), CLIENTS)
+            machines, credentials = (self.proxy,), f"{credentials}&server_name=kvstore"
+        nodes, port = ([self.u1], USERS_CLIENTS) if cluster is Service.USERS else (list(self.nodes.values()), CLIENTS)
         addresses = ",".join(f"{machine.address}:{port}" for machine in machines or nodes)
-        return f"kvstore://{addresses}?ca={self.offices[at]}/ca.pem&{proof}"
+        return f"kvstore://{addresses}?ca={self.credential_dirs[cluster]}/ca.pem&{credentials}"
 
-    def _key(self, name: str, at: Service = Service.ORDERS) -> Path:
+    def _key_file(self, name: str, cluster: Service = Service.ORDERS) -> Path:
         """Return the path of an access key's secret file."""
-        return self.offices[at] / "keys" / name
+        return self.credential_dirs[cluster] / "keys" / name
 
-    def _write_key(self, name: str, secret: str, at: Service = Service.ORDERS) -> None:
-        path = self._key(name, at)
+    def _write_key(self, name: str, secret: str, cluster: Service = Service.ORDERS) -> None:
+        path = self._key_file(name, cluster)
         path.touch(0o600)
         path.write_text(f"{name}:{secret}\n")
         self._traces.add("access key", secret)
 
     async def command(
-        self, *arguments: str, key: str = ADMIN, at: Service = Service.ORDERS, main: str = CLI_MODULE,
-        inside: Sequence[str] = (), **environment: str,
+        self, *arguments: str, key: str = ADMIN, cluster: Service = Service.ORDERS, main: str = CLI_MODULE,
+        wrapper: Sequence[str] = (), **environment: str,
     ) -> str:  # fmt: skip
         """Run a command against `cluster` as `key` and return its output. Raises AssertionError if it fails."""
-        environment |= {**self.secrets, "KVSTORE_URL": self.url_of(key, at=at)}
-        code, out, error = await run_command(*arguments, environment=environment, main=main, wrapper=inside)
+        environment |= {**self.secrets, "KVSTORE_URL": self.store_url(key, cluster=cluster)}
+        code, out, error = await run_command(*arguments, environment=environment, main=main, wrapper=wrapper)
         assert code == 0, f"{' '.join(arguments)}: {error or out}"
         return out
 
     def start(self, machine: Machine, name: str, module: str, *arguments: str, **environment: str) -> Program:
         """Create and start a program on a machine."""
-        own = {secret: self.secrets[secret] for secret in _SECRETS_OF[name]}
+        variables = {secret: self.secrets[secret] for secret in _PROGRAM_SECRETS[name]}
         if name in ("orders", "worker"):
-            own |= sandbox_variables("http://127.0.0.1:8003")
-        program = Program(machine, name, module, *arguments, **own, **environment)
+            variables |= sandbox_variables("http://127.0.0.1:8003")
+        program = Program(machine, name, module, *arguments, **variables, **environment)
         if name in _PORTS:
             program.directory = self.versions[Service(name)]
         self.programs[f"{name} on {machine.name}"] = program
@@ -166,60 +170,64 @@ class Deployment:
 
     # --- certificates -------------------------------------------------------------------------------------------------
 
-    async def _make_certificates(self) -> None:
-        for service, office in self.offices.items():
+    async def _bootstrap_certificates(self) -> None:
+        for service, directory in self.credential_dirs.items():
             self._write_key(ADMIN, secrets.token_urlsafe(32), service)
-            await self.command("certs", "init", "--certs", str(office))
-        await self.certify()
+            await self.command("certs", "init", "--certs", str(directory))
+        await self.issue_certificates()
 
-    async def certify(self) -> None:
+    async def issue_certificates(self) -> None:
         """Issue or renew all certificates, and copy them to their machines."""
         await asyncio.gather(
-            self.command("certs", "client", "worker", "--certs", str(self.office)),
-            self._certify("server", "shop", self.proxy.address, *self.shops),
-            self._certify("node", "u1", self.u1.address, self.u1, at=Service.USERS),
-            *(self._certify("node", name, machine.address, machine) for name, machine in self.nodes.items()),
+            self.command("certs", "client", "worker", "--certs", str(self.workstation)),
+            self._issue_certificate("server", "shop", self.proxy.address, *self.shops),
+            self._issue_certificate("node", "u1", self.u1.address, self.u1, cluster=Service.USERS),
+            *(self._issue_certificate("node", name, machine.address, machine) for name, machine in self.nodes.items()),
         )
 
-    async def _certify(
-        self, kind: str, name: str, address: str, *machines: Machine, at: Service = Service.ORDERS
+    async def _issue_certificate(
+        self, kind: str, name: str, address: str, *machines: Machine, cluster: Service = Service.ORDERS
     ) -> None:
         addresses = {address, *(machine.address for machine in machines)}
         options = [f"--address={address}" for address in addresses]
-        await self.command("certs", kind, name, "--certs", str(self.offices[at]), *options)
+        await self.command("certs", kind, name, "--certs", str(self.credential_dirs[cluster]), *options)
         for machine in machines:
             for file in (f"{name}.pem", f"{name}.key", *(["ca.pem"] if kind == "node" else [])):
-                shutil.copy(self.offices[at] / file, machine.certs)
+                shutil.copy(self.credential_dirs[cluster] / file, machine.certs)
 
-    async def shows_new_certificates(self) -> None:
+    async def wait_for_new_certificates(self) -> None:
         """Wait until every port serves the certificate that is currently on disk."""
-        of_nodes, of_shops = (PEERS, CLIENTS, HTTP), (USERS, ORDERS, USERS_METRICS, ORDERS_METRICS)
-        ports = [(machine, port, name) for name, machine in self.nodes.items() for port in of_nodes]
+        node_ports, shop_ports = (PEERS, CLIENTS, HTTP), (USERS, ORDERS, USERS_METRICS, ORDERS_METRICS)
+        ports = [(machine, port, name) for name, machine in self.nodes.items() for port in node_ports]
         ports += [(self.u1, port, "u1") for port in (PEERS, USERS_CLIENTS, HTTP)]
-        ports += [(machine, port, "shop") for machine in self.shops for port in of_shops]
+        ports += [(machine, port, "shop") for machine in self.shops for port in shop_ports]
 
-        async def shown(machine: Machine, port: int, name: str) -> bool:
-            found = await asyncio.to_thread(ssl.get_server_certificate, (machine.address, port), timeout=PATIENCE_S)
-            return found.split() == (machine.certs / f"{name}.pem").read_text().split()
+        async def is_current(machine: Machine, port: int, name: str) -> bool:
+            served = await asyncio.to_thread(ssl.get_server_certificate, (machine.address, port), timeout=PATIENCE_S)
+            return served.split() == (machine.certs / f"{name}.pem").read_text().split()
 
-        for place in ports:
-            await until(lambda place=place: shown(*place), PATIENCE_S, f"a new certificate on {place}")
+        for endpoint in ports:
+            await until(lambda endpoint=endpoint: is_current(*endpoint), PATIENCE_S, f"a new certificate on {endpoint}")
 
     # --- the store ----------------------------------------------------------------------------------------------------
 
     async def _start_store(self) -> None:
-        peers = ",".join(peer_of(name, machine) for name, machine in self.nodes.items())
+        peers = ",".join(format_peer(name, machine) for name, machine in self.nodes.items())
         for name, machine in self.nodes.items():
-            self._start_node(machine, name, "serve", "--peers", peers, "--admin-key", str(self._key(ADMIN)))
-        admin = ("--admin-key", str(self._key(ADMIN, Service.USERS)))
-        alone = ("--peers", peer_of("u1", self.u1, USERS_CLIENTS))
-        self._start_node(self.u1, "u1", "serve", *alone, *admin, port=USERS_CLIENTS)
-        await asyncio.gather(*(self.command("health", "--timeout", str(PATIENCE_S), at=service) for service in Service))
+            self._start_node(machine, name, "serve", "--peers", peers, "--admin-key", str(self._key_file(ADMIN)))
+        admin = ("--admin-key", str(self._key_file(ADMIN, Service.USERS)))
+        single_peer = ("--peers", format_peer("u1", self.u1, USERS_CLIENTS))
+        self._start_node(self.u1, "u1", "serve", *single_peer, *admin, port=USERS_CLIENTS)
+        await asyncio.gather(
+            *(self.command("health", "--timeout", str(PATIENCE_S), cluster=service) for service in Service)
+        )
 
-    def _start_node(self, machine: Machine, name: str, *how: str, port: int = CLIENTS, **environment: str) -> Program:
+    def _start_node(
+        self, machine: Machine, name: str, *arguments: str, port: int = CLIENTS, **environment: str
+    ) -> Program:
         """Start a node with the options of kvstore-node.service."""
         return self.start(
-            machine, "node", CLI_MODULE, *how, "--name", name, "--data-dir", str(machine.path / "data"),
+            machine, "node", CLI_MODULE, *arguments, "--name", name, "--data-dir", str(machine.path / "data"),
             "--certs", str(machine.certs), "--listen", f"{machine.address}:{PEERS}",
             "--client-listen", f"{machine.address}:{port}", "--http-listen", f"{machine.address}:{HTTP}",
             **environment,
@@ -233,42 +241,42 @@ class Deployment:
         node.kill()
         await asyncio.sleep(_RESTART_S)
         node.start()
-        await self.serves(machine)
+        await self.wait_for_node(machine)
         return leader
 
-    async def serves(self, machine: Machine) -> None:
-        await self.answers(f"https://{machine.address}:{HTTP}/readyz")
+    async def wait_for_node(self, machine: Machine) -> None:
+        await self.wait_for_url(f"https://{machine.address}:{HTTP}/readyz")
 
     async def replace_machine(self) -> None:
         """Make n2 the leader, destroy its machine, and move its node and services to the spare."""
         lost = self.nodes["n2"]
         await self.command("transfer-leader", "n2")
-        lost.vanish()
+        lost.unplug()
         for name in ("node", "users", "orders"):
             self.programs[f"{name} on {lost.name}"].kill()
 
-        async def another_leads() -> bool:
+        async def has_new_leader() -> bool:
             return (await self.stores[Service.ORDERS].status()).leader not in ("", "n2")
 
         # Otherwise the removal would be forwarded to the lost leader, and its outcome would be unknown.
-        await until(another_leads, PATIENCE_S, "a new leader")
+        await until(has_new_leader, PATIENCE_S, "a new leader")
         await self.command("member", "remove", "n2", "--timeout", str(PATIENCE_S))
-        await self.command("certs", "revoke", "n2", "--certs", str(self.office))
-        made = msgspec.json.decode(await self.command("access", "add", "join", "--admin", "--output", "json"))
-        self._write_key("join", made["secret"])
-        others = self.url_of("join", self.nodes["n1"], self.nodes["n3"])
+        await self.command("certs", "revoke", "n2", "--certs", str(self.workstation))
+        created = msgspec.json.decode(await self.command("access", "add", "join", "--admin", "--output", "json"))
+        self._write_key("join", created["secret"])
+        join_url = self.store_url("join", self.nodes["n1"], self.nodes["n3"])
         self.nodes["n2"], self.shops = self.spare, [self.shops[0], self.spare]
-        await self._certify("node", "n2", self.spare.address, self.spare)
-        await self._certify("server", "shop", self.proxy.address, *self.shops)
-        node = self._start_node(self.spare, "n2", "join", KVSTORE_URL=others)
-        await until(lambda: _says(node, "joined"), PATIENCE_S, "the new node to join")
+        await self._issue_certificate("node", "n2", self.spare.address, self.spare)
+        await self._issue_certificate("server", "shop", self.proxy.address, *self.shops)
+        node = self._start_node(self.spare, "n2", "join", KVSTORE_URL=join_url)
+        await until(lambda: _has_logged(node, "joined"), PATIENCE_S, "the new node to join")
         await self.command("access", "remove", "join")
-        await self._refuses_node_of(lost)
-        await self.serves(self.spare)
+        await self._check_certificate_revoked(lost)
+        await self.wait_for_node(self.spare)
         self._start_shop(self.spare)
-        await self._are_ready(self.spare)
+        await self._wait_for_services(self.spare)
 
-    async def _refuses_node_of(self, lost: Machine) -> None:
+    async def _check_certificate_revoked(self, lost: Machine) -> None:
         """Check that the lost machine's certificate is rejected, even though a new member reuses its name."""
         context = self.tls
         context.load_cert_chain(lost.certs / "n2.pem", lost.certs / "n2.key")
@@ -281,43 +289,45 @@ class Deployment:
     # --- the shop -----------------------------------------------------------------------------------------------------
 
     async def _start_services(self) -> None:
-        for service, names in _SECRET.items():
-            keys = str(self._key(ADMIN, service).parent)
-            await self.command("access", *names, "--secrets", keys, at=service, main="services")
+        for service, names in _ACCESS_KEYS.items():
+            keys = str(self._key_file(ADMIN, service).parent)
+            await self.command("access", *names, "--secrets", keys, cluster=service, main="services")
             for name in names:
-                self._traces.add("access key", self._key(name, service).read_text().strip().partition(":")[2])
+                self._traces.add("access key", self._key_file(name, service).read_text().strip().partition(":")[2])
         await self.command("access", "worker", main="services")
         hosts = ",".join(machine.address for machine in (*self.shops, self.spare))
         routes = [f"{USERS}/{USERS}={hosts}", f"{ORDERS}/{ORDERS}={hosts}"]
         routes += [f"{CLIENTS}/{HTTP}={self.nodes['n1'].address}", f"{USERS_CLIENTS}/{HTTP}={self.u1.address}"]
         self.start(self.proxy, "proxy", "tests.campaigns.drill.proxy", self.proxy.address, *routes)
         self.start(
-            self.back, "sandbox-psp", *SANDBOX, "--data-dir", str(self.back.path / "psp"),
+            self.worker_host, "sandbox-psp", *SANDBOX, "--data-dir", str(self.worker_host.path / "psp"),
             "--webhook-url", f"{self.orders_url}/v1/webhooks/sandbox", SSL_CERT_FILE=self.ca,
         )  # fmt: skip
-        self.start(self.back, "worker", "services", "worker", KVSTORE_URL=self.url_of("worker"))
+        self.start(self.worker_host, "worker", "services", "worker", KVSTORE_URL=self.store_url("worker"))
         for machine in self.shops:
             self._start_shop(machine)
         for machine in self.shops:
-            await self._are_ready(machine)
+            await self._wait_for_services(machine)
         admin = ("create-staff", "--email", STAFF, "--role", "admin")
-        await self.command(*admin, key="users", at=Service.USERS, main="services")
+        await self.command(*admin, key="users", cluster=Service.USERS, main="services")
 
     def _start_shop(self, machine: Machine) -> None:
-        self._start_users(machine, self.url_of("users", at=Service.USERS), self.orders_url)
+        self._start_users(machine, self.store_url("users", cluster=Service.USERS), self.orders_url)
         self._start_service(
-            machine, "orders", ORDERS, ORDERS_METRICS, self.url_of("orders"), f"--users-url={self.users_url}"
+            machine, "orders", ORDERS, ORDERS_METRICS, self.store_url("orders"), f"--users-url={self.users_url}"
         )
 
     def _start_users(self, machine: Machine, url: str, orders_url: str) -> Program:
         files = ("--email-directory", str(machine.path / "mail"), "--erased-list", str(machine.path / "erased"))
         return self._start_service(machine, "users", USERS, USERS_METRICS, url, f"--orders-url={orders_url}", *files)
 
-    def _start_service(self, machine: Machine, name: str, port: int, metrics: int, url: str, *more: str) -> Program:
+    def _start_service(
+        self, machine: Machine, name: str, port: int, metrics_port: int, url: str, *options: str
+    ) -> Program:
         return self.start(
             machine, name, f"services.{name}", "--host", machine.address, "--port", str(port),
             "--certificate", str(machine.certs / "shop.pem"), "--trusted-proxy", self.proxy.address,
-            "--metrics-host", machine.address, "--metrics-port", str(metrics), *more, KVSTORE_URL=url,
+            "--metrics-host", machine.address, "--metrics-port", str(metrics_port), *options, KVSTORE_URL=url,
             SSL_CERT_FILE=self.ca,
         )  # fmt: skip
 
@@ -329,88 +339,90 @@ class Deployment:
     def orders_url(self) -> str:
         return f"https://{self.proxy.address}:{ORDERS}"
 
-    async def _are_ready(self, machine: Machine) -> None:
+    async def _wait_for_services(self, machine: Machine) -> None:
         for port in (USERS, ORDERS):
-            await self.answers(f"https://{machine.address}:{port}/readyz")
+            await self.wait_for_url(f"https://{machine.address}:{port}/readyz")
 
     async def rotate_key(self) -> None:
         """Rotate the order service's secret without restarting anything, and check that the old one is rejected."""
-        old = Path(shutil.copy(self._key("orders"), self._key("old")))
-        made = msgspec.json.decode(await self.command("access", "rotate", "orders", "--output", "json"))
-        self._write_key("orders", made["secret"])
+        old = Path(shutil.copy(self._key_file("orders"), self._key_file("old")))
+        rotated = msgspec.json.decode(await self.command("access", "rotate", "orders", "--output", "json"))
+        self._write_key("orders", rotated["secret"])
         await self.command("access", "rotate", "orders", "--finish")
         code = ""
         try:
-            async with kvstore.connect(self.url_of(old.name)) as thief:
-                await thief.get(b"orders/order/")
+            async with kvstore.connect(self.store_url(old.name)) as client:
+                await client.get(b"orders/order/")
         except kvstore.KvError as error:
             code = error.code
         assert code == "unauthenticated", f"expected the old secret to fail with 'unauthenticated', got {code!r}"
 
     # --- single-service operations ------------------------------------------------------------------------------------
 
-    def _programs_of(self, service: Service) -> list[tuple[Program, str]]:
+    def _service_programs(self, service: Service) -> list[tuple[Program, str]]:
         """Return a service's programs with their URLs. The worker's URL is empty."""
-        found = [
+        programs = [
             (self.programs[f"{service} on {machine.name}"], f"https://{machine.address}:{_PORTS[service]}")
             for machine in self.shops
         ]
-        return [*found, (self.programs["worker on back"], "")] if service is Service.ORDERS else found
+        return [*programs, (self.programs["worker on back"], "")] if service is Service.ORDERS else programs
 
-    async def upgrade(self, service: Service, version: Path, meanwhile: Callable[[], Awaitable[object]]) -> None:
+    async def upgrade(self, service: Service, version: Path, check: Callable[[], Awaitable[object]]) -> None:
         """Perform a rolling upgrade of one service, and assert that nothing else is affected.
 
         `check` is called while each program is down, and again after it restarts.
         """
-        own = [program for program, _ in self._programs_of(service)]
-        others = [program for program in self.programs.values() if program.running and program not in own]
-        await self.command("access", service, at=service, main="services")
+        upgraded = [program for program, _ in self._service_programs(service)]
+        others = [program for program in self.programs.values() if program.running and program not in upgraded]
+        await self.command("access", service, cluster=service, main="services")
         self.versions[service] = version
-        for program, url in self._programs_of(service):
+        for program, url in self._service_programs(service):
             assert await program.terminate() == 0, f"unclean exit, see {program.log_path}"
-            await meanwhile()
+            await check()
             program.directory = version
             program.start()
             if url:
-                await self.answers(f"{url}/readyz")
-            await meanwhile()
-        await self.command("access", service, "--drop-old", at=service, main="services")
-        assert all(program.running for program in own), f"a process of the {service} service has exited"
-        ended = [str(program.log_path) for program in others if not program.running]
-        assert not ended, f"unrelated processes exited during the upgrade: {ended}"
-        for each in Service:
-            for url in (url for _, url in self._programs_of(each) if url):
-                title = msgspec.json.decode(await self._got(f"{url}/openapi.json"))["info"]["title"]
-                assert (MARK in title) == (self.versions[each] == version), f"{url} has the wrong version: {title}"
+                await self.wait_for_url(f"{url}/readyz")
+            await check()
+        await self.command("access", service, "--drop-old", cluster=service, main="services")
+        assert all(program.running for program in upgraded), f"a process of the {service} service has exited"
+        exited = [str(program.log_path) for program in others if not program.running]
+        assert not exited, f"unrelated processes exited during the upgrade: {exited}"
+        for deployed in Service:
+            for url in (url for _, url in self._service_programs(deployed) if url):
+                title = msgspec.json.decode(await self._fetch(f"{url}/openapi.json"))["info"]["title"]
+                assert (VERSION_MARKER in title) == (self.versions[deployed] == version), (
+                    f"{url} has the wrong version: {title}"
+                )
 
     async def stop_users(self) -> None:
         """Stop all processes of the user service."""
-        await asyncio.gather(*(program.terminate() for program, _ in self._programs_of(Service.USERS)))
+        await asyncio.gather(*(program.terminate() for program, _ in self._service_programs(Service.USERS)))
 
     async def start_users(self) -> None:
         """Restart the user service and its node, and wait until it is reachable through the proxy."""
         self.programs["node on u1"].start()
-        for program, _ in self._programs_of(Service.USERS):
+        for program, _ in self._service_programs(Service.USERS):
             program.start()
-        for _, url in self._programs_of(Service.USERS):
-            await self.answers(f"{url}/readyz")
-        await self.answers(f"{self.users_url}/readyz")
+        for _, url in self._service_programs(Service.USERS):
+            await self.wait_for_url(f"{url}/readyz")
+        await self.wait_for_url(f"{self.users_url}/readyz")
 
     async def requests_to_users(self) -> Counter[str]:
         """Return the user service's request counts by path."""
         urls = [f"https://{machine.address}:{USERS_METRICS}" for machine in self.shops]
-        return await self._counted(urls, "http_request_seconds_count", "path")
+        return await self._sum_metric(urls, "http_request_seconds_count", "path")
 
     async def requests_to_u1(self) -> Counter[str]:
         """Return the user cluster's request counts by kind."""
-        return await self._counted([f"https://{self.u1.address}:{HTTP}"], "kvstore_requests_total", "kind")
+        return await self._sum_metric([f"https://{self.u1.address}:{HTTP}"], "kvstore_requests_total", "kind")
 
-    async def _counted(self, urls: list[str], metric: str, label: str) -> Counter[str]:
+    async def _sum_metric(self, urls: list[str], metric: str, label: str) -> Counter[str]:
         counts: Counter[str] = Counter()
         for url in urls:
-            text = (await self._got(f"{url}/metrics")).decode()
-            samples = [one for family in text_string_to_metric_families(text) for one in family.samples]
-            assert any(one.name == metric for one in samples), f"{url} does not export the request counter"
+            text = (await self._fetch(f"{url}/metrics")).decode()
+            samples = [sample for family in text_string_to_metric_families(text) for sample in family.samples]
+            assert any(sample.name == metric for sample in samples), f"{url} does not export the request counter"
             for sample in (one for one in samples if one.name == metric):
                 counts[sample.labels[label]] += int(sample.value)
         return counts
@@ -418,45 +430,45 @@ class Deployment:
     # --- backup and restore -------------------------------------------------------------------------------------------
 
     async def back_up(self, service: Service) -> Path:
-        path = self.offices[service] / "last.backup"
-        await self.command("backup", str(path), key="backup", at=service)
+        path = self.credential_dirs[service] / "last.backup"
+        await self.command("backup", str(path), key="backup", cluster=service)
         return path
 
-    async def restore(self, backup: Path, erased: int) -> str:
+    async def restore(self, backup: Path, erased_id: int) -> str:
         """Restore a user backup into a new cluster, start a standalone user service on it, and return its URL.
 
         The list of erased accounts is copied from a live machine, as docs/shop/users.md describes. The backup still
         contains the user `erased_id`, so wait until the service has repeated that erasure.
         """
-        listed = self.shops[0].path / "erased"
+        erased_list = self.shops[0].path / "erased"
 
         async def is_listed() -> bool:
-            return listed.exists() and str(erased) in listed.read_text()
+            return erased_list.exists() and str(erased_id) in erased_list.read_text()
 
         await until(is_listed, PATIENCE_S, "the erased account to be listed")
         machine = Machine("restored", 20, self.path)
-        await self._certify("node", "r1", machine.address, machine, at=Service.USERS)
-        await self._certify("server", "shop", machine.address, machine)
-        where = ("--data-dir", str(machine.path / "data"), "--peers", peer_of("r1", machine, USERS_CLIENTS))
-        await self.command("restore", str(backup), "--name", "r1", *where, "--cluster-token", secrets.token_hex(16))
+        await self._issue_certificate("node", "r1", machine.address, machine, cluster=Service.USERS)
+        await self._issue_certificate("server", "shop", machine.address, machine)
+        options = ("--data-dir", str(machine.path / "data"), "--peers", format_peer("r1", machine, USERS_CLIENTS))
+        await self.command("restore", str(backup), "--name", "r1", *options, "--cluster-token", secrets.token_hex(16))
         self._start_node(machine, "r1", "serve", port=USERS_CLIENTS)
-        shutil.copy(listed, machine.path)
-        users = self._start_users(machine, self.url_of("users", machine, at=Service.USERS), "")
-        await until(lambda: _says(users, "repeated erasures"), PATIENCE_S, "the erasure to be repeated")
+        shutil.copy(erased_list, machine.path)
+        users = self._start_users(machine, self.store_url("users", machine, cluster=Service.USERS), "")
+        await until(lambda: _has_logged(users, "repeated erasures"), PATIENCE_S, "the erasure to be repeated")
         return f"https://{machine.address}:{USERS}"
 
     # --- inspection ---------------------------------------------------------------------------------------------------
 
-    async def answers(self, url: str) -> None:
+    async def wait_for_url(self, url: str) -> None:
         """Wait until a URL responds with 200."""
-        await until(lambda: self._got(url), PATIENCE_S, url, poll_s=0.1)
+        await until(lambda: self._fetch(url), PATIENCE_S, url, poll_s=0.1)
 
-    async def _got(self, url: str) -> bytes:
+    async def _fetch(self, url: str) -> bytes:
         """Return the response body, or empty bytes on an error or any status but 200."""
         tls = self.tls
-        tls.load_verify_locations(self.offices[Service.USERS] / "ca.pem")
+        tls.load_verify_locations(self.credential_dirs[Service.USERS] / "ca.pem")
         with suppress(aiohttp.ClientError, OSError):
-            async with aiohttp.ClientSession(timeout=_WITHIN) as session, session.get(url, ssl=tls) as response:
+            async with aiohttp.ClientSession(timeout=_HTTP_TIMEOUT) as session, session.get(url, ssl=tls) as response:
                 return await response.read() if response.status == 200 else b""
         return b""
 
@@ -464,7 +476,7 @@ class Deployment:
         """Return the metrics of all nodes and services."""
         ports = [(machine, HTTP) for machine in (*self.nodes.values(), self.u1)]
         ports += [(machine, port) for machine in self.shops for port in (USERS_METRICS, ORDERS_METRICS)]
-        return b"".join([await self._got(f"https://{machine.address}:{port}/metrics") for machine, port in ports])
+        return b"".join([await self._fetch(f"https://{machine.address}:{port}/metrics") for machine, port in ports])
 
     def command_lines(self) -> bytes:
         """Return the programs' command lines, which any local user can read."""
@@ -478,18 +490,18 @@ class Deployment:
     async def audit(self) -> Any:
         """Audit the shop and the provider's records, and return the report. Raises AssertionError on a violation."""
         arguments = ("audit", SANDBOX_AUDIT_OPTION, "--json")
-        users = self.url_of("audit", at=Service.USERS)
+        users = self.store_url("audit", cluster=Service.USERS)
         return msgspec.json.decode(
             await self.command(
-                *arguments, key="audit", main="services", inside=self.back.inside, KVSTORE_USERS_URL=users
+                *arguments, key="audit", main="services", wrapper=self.worker_host.wrapper, KVSTORE_USERS_URL=users
             )
         )
 
 
-def peer_of(name: str, machine: Machine, port: int = CLIENTS) -> str:
+def format_peer(name: str, machine: Machine, port: int = CLIENTS) -> str:
     """Format a node for --peers."""
     return f"{name}={machine.address}:{PEERS}/{machine.address}:{port}"
 
 
-async def _says(program: Program, text: str) -> bool:
+async def _has_logged(program: Program, text: str) -> bool:
     return program.has_logged(text)

@@ -15,17 +15,17 @@ _CHARS_MIN: Final = 8
 
 
 class Trace(NamedTuple):
-    what: str
+    label: str
     file: Path
 
 
-def forms_of(text: str) -> set[str]:
+def encodings(text: str) -> set[str]:
     """Return the encodings of a string to search for, including base64 at each of the three alignments."""
     data = text.encode()
     forms = {text, quote(text, safe="")}
-    for before in range(3):
-        encoded = b64encode(bytes(before) + data).decode()
-        forms.add(encoded[(8 * before + 5) // 6 : 8 * (before + len(data)) // 6])
+    for offset in range(3):
+        encoded = b64encode(bytes(offset) + data).decode()
+        forms.add(encoded[(8 * offset + 5) // 6 : 8 * (offset + len(data)) // 6])
     return forms
 
 
@@ -33,35 +33,35 @@ class Traces:
     """The strings to search for. Each has a label, so that reports do not reveal the secret itself."""
 
     def __init__(self) -> None:
-        self._texts: set[str] = set()
-        self._names: dict[str, str] = {}
+        self._patterns: set[str] = set()
+        self._labels: dict[str, str] = {}
 
-    def add(self, what: str, *texts: str) -> None:
+    def add(self, label: str, *texts: str) -> None:
         for text in texts:
-            assert len(text) >= _CHARS_MIN, f"this {what} is too short"
-            forms = forms_of(text)
-            self._texts |= forms
-            self._names.update({form.lower(): what for form in forms})
+            assert len(text) >= _CHARS_MIN, f"this {label} is too short"
+            forms = encodings(text)
+            self._patterns |= forms
+            self._labels.update({form.lower(): label for form in forms})
 
-    def search(self, paths: Iterable[Path], known: str) -> list[Trace]:
+    def search(self, paths: Iterable[Path], canary: str) -> list[Trace]:
         """Return the matches in these files and directories.
 
         Raises AssertionError unless `canary` is found, because the search would then prove nothing.
         """
-        found = subprocess.run(
+        result = subprocess.run(
             ["grep", "--recursive", "--text", "--only-matching", "--ignore-case", "--fixed-strings", "--null",
              "--with-filename", "--file=-", *map(str, paths)],
-            input="\n".join({known, *self._texts}).encode(),
+            input="\n".join({canary, *self._patterns}).encode(),
             stdout=subprocess.PIPE,
             env={**os.environ, "LC_ALL": "C"},
         )  # fmt: skip
-        assert found.returncode < 2, "grep failed"
-        traces, is_known = set(), False
-        for line in found.stdout.splitlines():
+        assert result.returncode < 2, "grep failed"
+        traces, found_canary = set(), False
+        for line in result.stdout.splitlines():
             name, _, text = line.partition(b"\0")
             lower = text.decode(errors="replace").lower()
-            is_known |= lower == known.lower()
-            if lower in self._names:
-                traces.add(Trace(self._names[lower], Path(os.fsdecode(name))))
-        assert is_known, f"the canary {known!r} was not found, so the search proves nothing"
+            found_canary |= lower == canary.lower()
+            if lower in self._labels:
+                traces.add(Trace(self._labels[lower], Path(os.fsdecode(name))))
+        assert found_canary, f"the canary {canary!r} was not found, so the search proves nothing"
         return sorted(traces)

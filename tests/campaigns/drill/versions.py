@@ -9,7 +9,7 @@ from typing import Final
 from tests.support.rig.cluster import ROOT
 
 # Appended to the newer version's OpenAPI titles, to identify which version a service is running.
-MARK: Final = "the next version"
+VERSION_MARKER: Final = "the next version"
 
 
 def install_newer(path: Path) -> Path:
@@ -18,5 +18,5 @@ def install_newer(path: Path) -> Path:
         shutil.copytree(ROOT / package, path / package)
     for service, title in (("users", "User service"), ("orders", "Order service")):
         app = path / "services" / service / "app.py"
-        app.write_text(app.read_text().replace(f'"{title}"', f'"{title}, {MARK}"'))
+        app.write_text(app.read_text().replace(f'"{title}"', f'"{title}, {VERSION_MARKER}"'))
     return path

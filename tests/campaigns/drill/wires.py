@@ -16,7 +16,7 @@ from typing import Final
 
 from tests.campaigns.drill.machines import BRIDGE
 
-_EVERY_PROTOCOL: Final = 3  # missing from the socket module before Python 3.12
+_ETH_P_ALL: Final = 3  # missing from the socket module before Python 3.12
 _STATISTICS: Final = (263, 6)  # SOL_PACKET, PACKET_STATISTICS
 _IPV4: Final = b"\x08\x00"
 # Offsets of the IPv4 addresses in an Ethernet frame.
@@ -28,15 +28,15 @@ _FRAME_BYTES_MAX: Final = 1 << 18
 # Buffers several seconds of traffic while the drill is busy.
 _BUFFER_BYTES: Final = 64 << 20
 # The number of frames to read before yielding to the event loop.
-_AT_ONCE_MAX: Final = 100
+_BATCH_MAX: Final = 100
 
 
-class Wires:
+class PacketCapture:
     """Writes all frames to a file until closed. Raises PermissionError without access to raw sockets."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._socket = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(_EVERY_PROTOCOL))
+        self._socket = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(_ETH_P_ALL))
         self._socket.setblocking(False)
         for option in (socket.SO_RCVBUF, 33):  # 33 is SO_RCVBUFFORCE, which requires privileges
             try:
@@ -49,17 +49,17 @@ class Wires:
         self._loop.add_reader(self._socket, self._read)
 
     def _read(self) -> None:
-        for _ in range(_AT_ONCE_MAX):
+        for _ in range(_BATCH_MAX):
             try:
                 frame, (interface, _, kind, *_) = self._socket.recvfrom(_FRAME_BYTES_MAX)
             except BlockingIOError:
                 return
             # A bridged frame is seen on several interfaces. Record it only where it leaves the bridge, towards a
             # machine or this process.
-            is_kept = (kind == socket.PACKET_OUTGOING) == (interface != BRIDGE)
-            if is_kept and frame[_SENDER] != frame[_RECEIVER]:
-                seconds, rest = divmod(time.time_ns(), 1_000_000_000)
-                self._file.write(_RECORD.pack(seconds, rest // 1000, len(frame), len(frame)) + frame)
+            leaves_bridge = (kind == socket.PACKET_OUTGOING) == (interface != BRIDGE)
+            if leaves_bridge and frame[_SENDER] != frame[_RECEIVER]:
+                seconds, nanoseconds = divmod(time.time_ns(), 1_000_000_000)
+                self._file.write(_RECORD.pack(seconds, nanoseconds // 1000, len(frame), len(frame)) + frame)
 
     def close(self) -> int:
         """Stop capturing, and return the number of frames that the kernel dropped."""
@@ -71,7 +71,7 @@ class Wires:
         return int(dropped)
 
 
-def frames_of(path: Path) -> Iterator[bytes]:
+def read_frames(path: Path) -> Iterator[bytes]:
     """Yield the frames of a pcap file."""
     with path.open("rb") as file:
         file.seek(len(_HEADER))
@@ -79,7 +79,7 @@ def frames_of(path: Path) -> Iterator[bytes]:
             yield file.read(_RECORD.unpack(record)[2])
 
 
-def streams_of(frames: Iterable[bytes]) -> dict[str, bytes]:
+def reassemble_streams(frames: Iterable[bytes]) -> dict[str, bytes]:
     """Reassemble each direction of each connection, because a string may span frames.
 
     Keys look like `tcp 10.77.0.1:7421 10.77.0.2:51234`, with the sender first.
@@ -90,11 +90,13 @@ def streams_of(frames: Iterable[bytes]) -> dict[str, bytes]:
         if protocol is None:
             continue
         packet = frame[14 : 14 + int.from_bytes(frame[16:18], "big")]
-        content = packet[4 * (packet[0] & 15) :]
-        ports = struct.unpack_from(">HH", content)
-        ends = [f"{socket.inet_ntoa(frame[at])}:{port}" for at, port in zip((_SENDER, _RECEIVER), ports, strict=True)]
-        header = 4 * (content[12] >> 4) if protocol == "tcp" else 8
-        streams[" ".join([protocol, *ends])] += content[header:]
+        segment = packet[4 * (packet[0] & 15) :]
+        ports = struct.unpack_from(">HH", segment)
+        endpoints = [
+            f"{socket.inet_ntoa(frame[field])}:{port}" for field, port in zip((_SENDER, _RECEIVER), ports, strict=True)
+        ]
+        header_size = 4 * (segment[12] >> 4) if protocol == "tcp" else 8
+        streams[" ".join([protocol, *endpoints])] += segment[header_size:]
     return {name: bytes(stream) for name, stream in streams.items()}
 
 

@@ -56,12 +56,12 @@ class Hardships(Campaign[Options]):
                     await shop.program.wait_for_orders(RECOVERY_ORDERS)
                 times = [at for _, at in shop.program.orders()]
                 recovery_s = min(at for at in times if at > ended) - ended
-                self.say(
+                self.log(
                     f"{description}: recovered {recovery_s:.2f} s after the fault ended "
                     f"(longest gap between orders: {longest_gap(times, started, times[-1]):.1f} s)"
                 )
             with checking("orders and stock are consistent"):
-                self.say(
+                self.log(
                     f"{await shop.audit():,} orders in the store, with no duplicates and no acknowledged order lost"
                 )
 
@@ -89,7 +89,7 @@ class Testbed:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._names = path / "names"
+        self._hosts_file = path / "names"
         self.cluster = Cluster(path, main="tests.campaigns.hardships.few_descriptors")
         self.program: Program
         self.backup_started_at = self.lost_at = float("inf")
@@ -102,7 +102,7 @@ class Testbed:
             self._publish_addresses()
             nodes = self.cluster.nodes.values()
             endpoints = ",".join(f"{node.name}.test:{node.client_address.split(':')[1]}" for node in nodes)
-            command = python("tests.campaigns.hardships.program", endpoints, str(self._names))
+            command = python("tests.campaigns.hardships.program", endpoints, str(self._hosts_file))
             self.program = Program(self._path / "program.log", command).start()
             cleanup.callback(self.program.kill)
             await self.program.wait_for_orders(RECOVERY_ORDERS)
@@ -115,7 +115,7 @@ class Testbed:
 
     def _publish_addresses(self) -> None:
         nodes = self.cluster.nodes.values()
-        write_names(self._names, {f"{node.name}.test": node.client_address.split(":")[0] for node in nodes})
+        write_names(self._hosts_file, {f"{node.name}.test": node.client_address.split(":")[0] for node in nodes})
 
     # --- faults -------------------------------------------------------------------------------------------------------
 

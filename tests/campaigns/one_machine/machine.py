@@ -101,19 +101,19 @@ class Machine:
         self._process = subprocess.Popen([*enter, *command], stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
         init_procs = self._group / "payload/init.scope/cgroup.procs"
         block_until(lambda: init_procs.exists() and init_procs.read_text())
-        self._init = int(init_procs.read_text().split()[0])
-        block_until(Path(f"/proc/{self._init}/root/run/dbus/system_bus_socket").exists)
+        self._init_pid = int(init_procs.read_text().split()[0])
+        block_until(Path(f"/proc/{self._init_pid}/root/run/dbus/system_bus_socket").exists)
 
     def cut_power(self) -> None:
         """Kill every process. Unlike in a real power failure, the page cache survives."""
         if self._process.poll() is None:
-            os.kill(self._init, signal.SIGKILL)
+            os.kill(self._init_pid, signal.SIGKILL)
             self._process.wait(PATIENCE_S)
             shell('find "$1" -depth -type d -delete', self._group)
 
     def start(self, command: str) -> subprocess.Popen[str]:
         """Start a command as the owner, in the checkout."""
-        argv = ["nsenter", "--all", f"--target={self._init}", "su", "-", "owner", "-c", f"cd kvstore && {command}"]
+        argv = ["nsenter", "--all", f"--target={self._init_pid}", "su", "-", "owner", "-c", f"cd kvstore && {command}"]
         pipe = subprocess.PIPE
         return subprocess.Popen(argv, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, text=True)
 

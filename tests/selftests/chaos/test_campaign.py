@@ -52,7 +52,7 @@ def test_ten_minutes_fail_if_a_kind_has_never_happened_or_too_much_is_lost(tmp_p
     campaign = Chaos(Options(minutes=10), tmp_path)
     campaign.spans, campaign.digest, campaign.losses_s = kills(*[0.2] * 15), "equal", [0.3]
     campaign.happened.update([*KINDS, SCRUBS])
-    assert campaign.is_good
+    assert campaign.passed
     campaign.happened["compact"], campaign.losses_s = 0, [0.3, 2.1]
     assert [promise.measured for promise in campaign.promises() if not promise.kept] == ["missing: compact", "2.10 s"]
     assert "| compact | 0 |" in campaign.markdown()

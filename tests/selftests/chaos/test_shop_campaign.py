@@ -57,7 +57,7 @@ def finished(**changes: Any) -> ShopChaos:
 
 def test_a_good_campaign() -> None:
     campaign = finished()
-    assert campaign.is_good
+    assert campaign.passed
     assert all(promise.kept for promise in campaign.promises())
     assert "All is well" in campaign.markdown()
 
@@ -80,7 +80,7 @@ def test_a_good_campaign() -> None:
 )
 def test_a_missed_target_is_in_the_summary(changes: dict[str, Any], missed: str) -> None:
     campaign = finished(**changes)
-    assert not campaign.is_good
+    assert not campaign.passed
     (text,) = [target.text for target in campaign.promises() if not target.kept]
     assert missed in text
     assert "**no**" in campaign.markdown()
@@ -89,14 +89,14 @@ def test_a_missed_target_is_in_the_summary(changes: dict[str, Any], missed: str)
 @pytest.mark.parametrize("rule", ["parked for a reason that is not listed", "jobs are still due", "paid twice"])
 def test_a_violation_is_in_the_summary(rule: str) -> None:
     campaign = finished()
-    campaign.found(rule, "so it is")
-    assert not campaign.is_good
+    campaign.add_violation(rule, "so it is")
+    assert not campaign.passed
     assert [promise.kept for promise in campaign.promises()].count(False) == 1
 
 
 def test_a_check_that_was_not_made_does_not_count_as_kept() -> None:
     campaign = finished(shoppers=None, audit=None)
-    assert not campaign.is_good
+    assert not campaign.passed
     assert {"not read back", "not asked"} <= {promise.measured for promise in campaign.promises()}
 
 

@@ -58,7 +58,7 @@ class _Run:
         self.processes: list[Process] = []
         self._path = path
         self._log = log
-        self._ends = stack
+        self._stack = stack
 
     def start(self, role: str, command: Command, ports: Sequence[int]) -> list[Process]:
         """Start a process for each port."""
@@ -77,7 +77,7 @@ class _Run:
             process = Process(
                 log_path, list(map(str, command)), environment={name: str(value) for name, value in variables.items()}
             )
-            self._ends.callback(_kill, process.start())
+            self._stack.callback(_kill, process.start())
             started.append(process)
         self.processes += started
         return started

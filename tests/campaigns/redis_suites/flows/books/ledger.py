@@ -34,12 +34,12 @@ class Client:
         self.longest: tuple[float, str] = (0.0, "")
         """The duration in seconds and the command name of the slowest call."""
         self.errors: Counter[str] = Counter()
-        self._names = 0
+        self._name_count = 0
 
     def new_name(self) -> str:
         """Return a name that is unique across a workload's clients."""
-        self._names += 1
-        return f"{self.name}:{self._names}"
+        self._name_count += 1
+        return f"{self.name}:{self._name_count}"
 
     def call(self, command: Callable[..., _T], *args: Any, block_s: float = 0.0, **options: Any) -> _T:
         """Call a method of `redis`. Raises `Refused`, `Unknown` or `WatchError`.
