@@ -253,7 +253,7 @@ def checking(rule: str) -> Iterator[None]:
         raise Violation(rule, str(error) if has_message else "".join(traceback.format_exception(error))) from error
 
 
-async def together(*work: Awaitable[object], background: Iterable[Awaitable[object]] = ()) -> None:
+async def run_concurrently(*work: Awaitable[object], background: Iterable[Awaitable[object]] = ()) -> None:
     """Await all of `work` concurrently while the non-terminating `background` tasks run.
 
     The first exception from any task is propagated. No task outlives this call.

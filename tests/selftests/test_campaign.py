@@ -12,7 +12,7 @@ from typing import Annotated, Literal
 import msgspec
 import pytest
 
-from tests.campaigns.runner import Campaign, Promise, option, together
+from tests.campaigns.runner import Campaign, Promise, option, run_concurrently
 
 pytestmark = pytest.mark.slow
 
@@ -27,7 +27,7 @@ class FakeCampaign(Campaign[Options]):
     async def play(self) -> None:
         if self.options.end == "found":
             self.add_violation("a rule", "it is broken")
-        await together(self._work(), background=[self._watch()])
+        await run_concurrently(self._work(), background=[self._watch()])
 
     async def _work(self) -> None:
         try:

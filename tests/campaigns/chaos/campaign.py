@@ -46,9 +46,9 @@ from tests.campaigns.runner import (
     checking,
     format_duration,
     option,
+    run_concurrently,
     shuffled_rounds,
     table,
-    together,
 )
 from tests.cluster.programs import hanging_disk
 from tests.support.patience import PATIENCE_S
@@ -155,9 +155,9 @@ class Chaos(Campaign[Options]):
                 await load.start()
                 with checking("a fault could not be completed"):
                     watches = (self._watch(cluster), self._watch_alarms(cluster), _failure_of(load))
-                    await together(self._faults(cluster, load), background=watches)
+                    await run_concurrently(self._faults(cluster, load), background=watches)
                 self.lasted_s = self.now()
-                await together(self._end(cluster, load), background=[self._watch_alarms(cluster)])
+                await run_concurrently(self._end(cluster, load), background=[self._watch_alarms(cluster)])
             except Violation as violation:
                 raise Violation(violation.rule, violation.message + self._during()) from violation
             finally:

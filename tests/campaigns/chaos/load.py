@@ -30,7 +30,7 @@ from tests.campaigns.chaos.backups import EVERY_S as BACKUP_EVERY_S
 from tests.campaigns.chaos.backups import Backups
 from tests.campaigns.chaos.features.base import Feature
 from tests.campaigns.chaos.meter import Meter
-from tests.campaigns.runner import checking, together
+from tests.campaigns.runner import checking, run_concurrently
 from tests.cluster.histories import Ledger, everything, write
 from tests.support.checkers.history import History
 from tests.support.patience import PATIENCE_S
@@ -219,7 +219,7 @@ class Load:
         `Inconsistent` or AssertionError."""
         async with kvstore.connect(self._endpoints(), timeout_s=TIMEOUT_S) as kv:
             await asyncio.gather(*self._judging)
-            await together(self._judge(self._epoch, kv), *(feature.finish() for feature in self.features))
+            await run_concurrently(self._judge(self._epoch, kv), *(feature.finish() for feature in self.features))
             await self._ledger.finish(kv)
             self._ledger.check()
             self.judged[self._ledger.name] += 1

@@ -58,7 +58,16 @@ from tests.campaigns.chaos_shop.restore import restore_orders
 from tests.campaigns.chaos_shop.shop import open_shop
 from tests.campaigns.chaos_shop.stripe_server import RATES as STRIPE_RATES
 from tests.campaigns.chaos_shop.stripe_server import FailingStripe
-from tests.campaigns.runner import Campaign, Promise, Violation, checking, format_duration, option, table, together
+from tests.campaigns.runner import (
+    Campaign,
+    Promise,
+    Violation,
+    checking,
+    format_duration,
+    option,
+    run_concurrently,
+    table,
+)
 from tests.support.fakes.fake_stripe import API_KEY, WEBHOOK_SECRET
 from tests.support.fakes.mail_server import SMTP_OK, EmailServer
 from tests.support.rig.cluster import run_command, until
@@ -192,9 +201,9 @@ class ShopChaos(Campaign[Options]):
                     late_money = LateMoney(store, provider, stripe, simulation.ledger, options.seed)
                     world = World(shop, store, simulation, leavers, provider, stripe, late_money, messages)
                     self.started_at = time.monotonic()
-                    await together(self._shopping(world), background=[leavers.watch(store), late_money.run()])
+                    await run_concurrently(self._shopping(world), background=[leavers.watch(store), late_money.run()])
                     messages.rcpt_reply = lambda: SMTP_OK
-                    await together(self._end(world), background=[leavers.watch(store)])
+                    await run_concurrently(self._end(world), background=[leavers.watch(store)])
                     await self._check_emails(store, messages)
             self.figures.lasted_s = self.now()
             self._check_processes(shop)
@@ -237,10 +246,10 @@ class ShopChaos(Campaign[Options]):
 
         async def close_after_faults() -> None:
             """On a busy machine, the last outage may come late. It needs shoppers all the same."""
-            await together(*faults)
+            await run_concurrently(*faults)
             simulation.close()
 
-        await together(
+        await run_concurrently(
             simulation.run(math.inf), leavers.run(simulation), close_after_faults(), background=[provider.watch()]
         )
         await provider.look()
@@ -391,7 +400,7 @@ class ShopChaos(Campaign[Options]):
         self.log("the auditor")
         self.figures.audit = await self._audit(shop, stripe)
         with checking("replicas differ"):
-            await together(*(cluster.converged() for cluster in shop.clusters.values()))
+            await run_concurrently(*(cluster.converged() for cluster in shop.clusters.values()))
 
     async def _check_emails(self, store: kvstore.Client, mails: EmailServer) -> None:
         wanted, lost = 0, list[str]()

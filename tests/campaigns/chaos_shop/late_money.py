@@ -32,7 +32,7 @@ from services.shared.store.owners import Service
 from services.shared.work import jobs
 from tests.campaigns.chaos_shop.provider import ProviderControl
 from tests.campaigns.chaos_shop.stripe_server import FailingStripe
-from tests.campaigns.runner import together
+from tests.campaigns.runner import run_concurrently
 from tests.support.rig.cluster import until
 
 REFUNDS: Final = b"orders/refund/"
@@ -87,7 +87,7 @@ class LateMoney:
                     if is_done and self._is_chosen(record.key, _FAILS_LATER[at]):
                         group.create_task(self._fail(one, at))
 
-            await together(payments(), refunds(), holds())
+            await run_concurrently(payments(), refunds(), holds())
 
     async def _changes(self, prefix: bytes) -> AsyncIterator[kvstore.Record]:
         """Yield changed records. While the store is unavailable, some are missed, and their money stays where it is."""

@@ -29,7 +29,7 @@ from demo.shoppers.tally import Tally
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import erased_key
 from services.shared.store.sessions import signed_out_key
-from tests.campaigns.runner import together
+from tests.campaigns.runner import run_concurrently
 
 LEAVERS: Final = 4  # at a time. Each hashes four passwords, which takes CPU time from the shop
 _PAUSE_S: Final = 3.0  # at most, between two visits
@@ -75,7 +75,7 @@ class Leavers:
                 await asyncio.sleep(self._chance.uniform(0.0, _PAUSE_S))
 
         # The others never wait for the order service.
-        await together(*(one_after_the_other(buys=number == 0) for number in range(LEAVERS)))
+        await run_concurrently(*(one_after_the_other(buys=number == 0) for number in range(LEAVERS)))
 
     async def _visit(self, sku: str) -> None:
         number = next(self._numbers)

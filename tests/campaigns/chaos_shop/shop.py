@@ -9,7 +9,7 @@ from pathlib import Path
 from demo import sandbox
 from services.shared.emails.writing import SHOP_URL
 from services.shared.store.owners import Service
-from tests.campaigns.runner import together
+from tests.campaigns.runner import run_concurrently
 from tests.support.rig.cluster import CLI_MODULE, Cluster, Main, free_ports
 from tests.support.rig.shop import SandboxProcess, ServiceProcess, Shop, WorkerProcess
 
@@ -40,7 +40,7 @@ async def open_shop(
     if shares_cluster:
         clusters[Service.USERS] = clusters[Service.ORDERS]
     async with AsyncExitStack() as stack:
-        await together(*map(stack.enter_async_context, set(clusters.values())))
+        await run_concurrently(*map(stack.enter_async_context, set(clusters.values())))
         users_port, orders_port, other_port, psp_port = free_ports(4)
         failures = [f"--failure={kind}={rate}" for kind, rate in rates.items()]
         psp = SandboxProcess(path, f"--seed={seed}", *failures, orders_port=orders_port, port=psp_port)

@@ -14,7 +14,7 @@ from kvstore import Client, Put
 from kvstore.client.coordination.lock import LOCK_TTL_S
 from services.shared.store.owners import Service
 from tests.campaigns.chaos_shop.shop import open_shop
-from tests.campaigns.runner import together
+from tests.campaigns.runner import run_concurrently
 from tests.cluster.programs import hanging_disk
 from tests.support import patience
 from tests.support.patience import PATIENCE_S
@@ -72,7 +72,7 @@ async def test_the_shop_keeps_selling_while_the_disk_of_the_leader_hangs(tmp_pat
             shoppers=8, accounts=4, hot_products=4, patience_s=5.0,
         )  # fmt: skip
         async with Simulation.open(options, await create_staff_account(cluster.endpoints)) as simulation:
-            await together(simulation.run(math.inf), hang_the_leader(cluster, simulation, where))
+            await run_concurrently(simulation.run(math.inf), hang_the_leader(cluster, simulation, where))
             await simulation.read_back()
         assert not simulation.tally.error_messages
         code, output = await command(
