@@ -1,32 +1,29 @@
-"""A chaos campaign: real processes under faults for some minutes, started with `make chaos MINUTES=20`.
-`python -m tests.campaigns.chaos --help` lists the options.
+"""Chaos testing of the store: `make chaos MINUTES=20`, or `python -m tests.campaigns.chaos --help` for options.
 
-Three nodes run as processes on loopback. All connections between them, and those of clients, go through a proxy that
-can hold, lose, delay or slow the data. Clients run workloads whose responses can be checked. One client, the prober,
-writes all the time: the unavailability is its longest wait. Faults follow one after the other. The seed chooses them.
-Meanwhile backups, restores, compactions, changes of rights, a queue and a gateway go on, with events of their own.
+Three nodes run as real processes. All peer and client traffic goes through a proxy that can hold, drop, delay or
+throttle it. Faults are injected one at a time, in a seeded order, while clients run workloads whose histories are
+checked. One client, the prober, writes continuously to measure unavailability. Backups, restores, compactions,
+permission changes, a job queue and a Redis gateway run throughout.
 
-| file | content |
+| file | contents |
 |---|---|
-| `proxy.py` | the TCP proxy, with a rule for each ordered pair of parties |
-| `network.py` | runs the proxy as a process, and gives it commands |
-| `cluster.py` | the nodes: `tests/support/rig/cluster.py`, behind the proxy |
-| `faults.py` | the faults, a class for each kind |
+| `proxy.py` | the TCP proxy |
+| `network.py` | runs and controls the proxy in a subprocess |
+| `cluster.py` | a test cluster behind the proxy |
+| `faults.py` | one class for each kind of fault |
 | `schedule.py` | the order of the faults |
-| `load.py` | the workers, their epochs, and the prober |
-| `backups.py` | single backups into files |
-| `features/` | the features that run beside the workers, with their events and checks |
-| `without.py` | the `kvstore` command without one protection, for `--without` |
-| `meter.py` | the measurements, and the calculations with them |
-| `campaign.py` | runs everything, and decides what a violation is |
-| `report.py` `plot.py` | the tables and the plot of the report |
+| `load.py` | the workers and the prober |
+| `backups.py` | one-off backups to files |
+| `features/` | the features that run alongside the workers, with their events and checks |
+| `without.py` | the `kvstore` command with one protection disabled, for `--without` |
+| `meter.py` | measurements and statistics |
+| `campaign.py` | the main loop, and what counts as a violation |
+| `report.py`, `plot.py` | the report's tables and plot |
 
-`tests/campaigns/runner.py` runs it, and writes `build/chaos/report.md`. `make test` runs short parts of a campaign:
-tests/cluster/faults has `test_partitions.py` and `test_under_load.py`. `tests/selftests/chaos/test_campaign.py` shows
-that a campaign can fail.
+The report is written to `build/chaos/report.md`. `test_partitions.py` and `test_under_load.py` in tests/cluster/faults
+run short campaigns, and tests/selftests/chaos proves that a campaign can fail.
 
-A campaign kills only processes that it started, listens only on loopback, and needs no privileges. Some faults would
-need root or other machines: clocks that jump, packets that are reordered or corrupted below TCP, and power loss (see
-tests/support/fakes/power_loss.py). The simulation (tests/campaigns/simulation) has them. A disk that hangs is imitated
-inside the node's process (tests/cluster/programs/hanging_disk.py).
+A campaign kills only its own processes, listens only on loopback, and needs no privileges. Faults that would need root
+or several machines are left to tests/campaigns/simulation: clock jumps, reordered or corrupted packets, and power loss.
+A hung disk is simulated inside the node's process (tests/cluster/programs/hanging_disk.py).
 """

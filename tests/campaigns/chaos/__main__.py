@@ -1,4 +1,4 @@
-"""`python -m tests.campaigns.chaos`, which `make chaos` runs."""
+"""The entry point of `make chaos`."""
 
 import itertools
 import sys

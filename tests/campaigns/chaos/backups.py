@@ -1,11 +1,10 @@
-"""Takes backups of a cluster under load as an operator does: with `kvstore backup`, in a process of its own.
+"""Backs up a cluster under load with `kvstore backup`, as an operator would.
 
-Each complete backup is restored at once into an empty directory with `kvstore restore`, which reads all of it. Its
-digest must equal that of a replica at the backup's revision, if a replica still has that revision. A failed backup must
-not leave a file that looks like a backup. The last backup, when everything is calm, must succeed. Then every replica
-must agree with it, and so must the restored store when it is opened and read.
+Each successful backup is restored into an empty directory, which verifies the whole file. Its digest must match that of
+a replica, if the replica can still provide one for that revision. A failed backup must not leave a file that looks
+valid. The final backup runs without faults: it must succeed, and match every replica and the restored store.
 
-All of this runs in other processes, so that the prober's loop does not wait while everything is hashed.
+The commands run in subprocesses, so that hashing does not block the prober's event loop.
 """
 
 from __future__ import annotations
@@ -25,17 +24,16 @@ from kvstore.protocol.model import RESTORED_AHEAD, key_after
 from tests.support.checkers.verdict import Inconsistent
 from tests.support.rig.cluster import run_command
 
-# Often enough that in twenty minutes each kind of fault happens during a backup, but seldom enough to leave
-# the machine to the load.
+# Frequent enough that each kind of fault overlaps a backup within 20 minutes, without starving the workloads of CPU.
 EVERY_S = 15.0
 TIMEOUT_S = 10.0
 
 
 class Backups:
-    """Call `take` any number of times, one after the other, and then `take_last`. Both raise `Inconsistent`."""
+    """Call `take` repeatedly (not concurrently), then `take_final`. Both raise `Inconsistent` if a check fails."""
 
     def __init__(self, path: Path, endpoints: Callable[[], str]) -> None:
-        """`path`: a directory for the files and the restored stores. `endpoints`: returns the present ones."""
+        """Keep backups and restored stores under `path`. `endpoints` returns the cluster's current endpoints."""
         self._path = path
         self._endpoints = endpoints
         self._number = 0
@@ -45,7 +43,7 @@ class Backups:
         """The number of backups that could be compared with a replica."""
 
     async def take(self, kv: Client) -> bool:
-        """Take a backup. Return whether it succeeded, which nobody promises under faults."""
+        """Take a backup and return whether it succeeded. It is allowed to fail during a fault."""
         file, made = await self._backup()
         if made is None:
             return False
@@ -60,28 +58,28 @@ class Backups:
         return True
 
     async def take_last(self, kv: Client) -> None:
-        """Take the last backup. All nodes run, and nothing is broken."""
+        """Take the final backup, which must succeed because no fault is active."""
         file, made = await self._backup()
         if made is None:
-            raise Inconsistent("backup_fails", "nothing is broken, but no backup can be taken")
+            raise Inconsistent("backup_fails", "the backup failed although the cluster is healthy")
         addresses = [member.client_address for member in (await kv.status()).members]
         for address in addresses:
             digest = await _digest(kv, made["revision"], address)
             if digest is None:
-                raise Inconsistent("backup_differs", f"{address} does not report its digest at {made['revision']}")
+                raise Inconsistent("backup_differs", f"{address} returned no digest for revision {made['revision']}")
             _hold(digest, made, address)
         restored = await self._restored(file, made)
         async with kvstore.open_embedded(str(restored)) as opened:
             digest = await _digest(opened, made["revision"] + RESTORED_AHEAD, "")
             if digest is None:
-                raise Inconsistent("backup_differs", f"the store restored from {file} does not report its digest")
-            _hold(digest, made, "the store restored from it")
+                raise Inconsistent("backup_differs", f"the store restored from {file} returned no digest")
+            _hold(digest, made, "the restored store")
         shutil.rmtree(restored)
         self.taken += 1
         self.compared += 1
 
     async def _backup(self) -> tuple[Path, Any]:
-        """Run the command. Return its report, or None if it failed."""
+        """Run `kvstore backup`. Return the file's path and the JSON summary, which is None on failure."""
         self._path.mkdir(exist_ok=True)
         self._number += 1
         file = self._path / f"{self._number}.backup"
@@ -89,19 +87,19 @@ class Backups:
         try:
             code, out, err = await run_command(*arguments, environment={"KVSTORE_ENDPOINTS": self._endpoints()})
         except TimeoutError:
-            code, out, err = -1, "", "killed because it took too long"
+            code, out, err = -1, "", "timed out"
         if code == 0:
             return file, json.loads(out)
         self.failed += 1
         if "Traceback" in err:
-            raise Inconsistent("backup_fails", f"the command must not fail in this way: {err[-2000:]}")
+            raise Inconsistent("backup_fails", f"kvstore backup crashed: {err[-2000:]}")
         for left in sorted(self._path.glob(f"{file.name}*")):
             _refuse(left)
             left.unlink()
         return file, None
 
     async def _restored(self, file: Path, made: Any) -> Path:
-        """Restore the backup, which reads all of it. Return the directory."""
+        """Restore the backup, which verifies the whole file, and return the data directory."""
         directory = self._path / "restored"
         code, out, err = await run_command("restore", str(file), "--data-dir", str(directory), "-o", "json")
         if code:
@@ -115,7 +113,7 @@ class Backups:
 
 
 def _refuse(file: Path) -> None:
-    """Check the file of a failed backup: it must not be accepted."""
+    """Raise `Inconsistent` unless a file left by a failed backup is an invalid `.part` file."""
     try:
         with file.open("rb") as opened:
             for _ in read_backup(opened):
@@ -123,12 +121,14 @@ def _refuse(file: Path) -> None:
     except Refused:
         if file.suffix == ".part":
             return
-    raise Inconsistent("backup_of_a_failure", f"a backup failed, and left {file}")
+    raise Inconsistent("backup_of_a_failure", f"a failed backup left {file} behind")
 
 
 def _hold(digest: bytes, made: Any, where: str) -> None:
     if digest.hex() != made["digest"]:
-        raise Inconsistent("backup_differs", f"{made}, but {where} has digest {digest.hex()} at that revision")
+        raise Inconsistent(
+            "backup_differs", f"the backup is {made}, but {where} has digest {digest.hex()} at that revision"
+        )
 
 
 async def _members(kv: Client) -> Sequence[Any]:
@@ -139,7 +139,7 @@ async def _members(kv: Client) -> Sequence[Any]:
 
 
 async def _digest(kv: Client, revision: int, address: str) -> bytes | None:
-    """Return the digest of all records of one node at a revision, or None if the node does not report it."""
+    """Return the digest of one node's records at a revision, or None if the request fails."""
     hashed, start = PagedHash(), b""
     try:
         while revision:

@@ -1,17 +1,17 @@
-"""One campaign: a cluster under load, one fault after the other, and the results.
+"""Injects faults into a cluster under load, and evaluates the results.
 
-The next fault comes when the cluster is whole again, so each is measured by itself. Its unavailability is the prober's
-longest time without an acknowledged write, from the first effect of the fault until all nodes are together again.
+Each fault is measured in isolation, because the next one waits until the cluster is healthy. A fault's unavailability
+is the prober's longest gap between acknowledged writes, from injection until all nodes have recovered.
 
-These are violations:
-- a node's process ends by itself;
-- no write is acknowledged within `WRITES_AGAIN_S` after the end of a fault, or the cluster is not
-  whole within `WHOLE_S`;
-- no alarm names a node whose disk hangs, or a damaged node does not repair itself;
-- a node reports that the replicas differ, or reports damage that no fault has caused;
-- a worker gets an error that clients must never get, or a check of a feature fails (`features/`);
-- at the end, the replicas differ, a history is contradictory, a promise about leader kills, sick disks or the loss of
-  writes is broken, or a kind of fault or event has never happened.
+The campaign fails if:
+- a node exits unexpectedly;
+- after a fault, writes do not resume within `RESUME_TIMEOUT_S` or the cluster is not healthy within
+  `RECOVERY_TIMEOUT_S`;
+- a hung disk raises no alarm, or a damaged node does not repair itself;
+- a node reports diverged replicas, or damage that was not injected;
+- a worker gets an unexpected error, or one of the checks in `features/` fails;
+- at the end, the replicas differ, a history is inconsistent, a target for unavailability or data loss is missed, or
+  some kind of fault or event never occurred.
 """
 
 from __future__ import annotations
@@ -54,24 +54,24 @@ from tests.cluster.programs import hanging_disk
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import CLI_MODULE, until
 
-# Writes go on as soon as a majority is connected. But a client may first wait for a deaf connection (2 s), a node may
-# have to start (1 s), and the machine may be busy.
+# Writes resume as soon as a majority is connected. The margin covers a client waiting on a half-open connection (2 s),
+# a node starting (1 s), and a busy machine.
 WRITES_AGAIN_S = 15.0
 WHOLE_S = 40.0
-# Thirty in 20 minutes. If a campaign has fewer, it goes on for up to this share of its time.
+# 30 kills in 20 minutes. A campaign that falls short is extended by up to `OVERTIME_MAX` of its duration.
 LEADER_KILLS_PER_MINUTE = 1.5
 LONGER_MAX = 0.25
-# A campaign of this length must have had each kind of fault and event. It has time for more than one round.
+# A campaign this long has time for more than one round, so it must cover every kind of fault and event.
 ALL_KINDS_MINUTES = 10
-LOSS_MAX_S = 2.0  # docs/operate/backups.md promises it
+LOSS_MAX_S = 2.0  # the recovery point objective in docs/operate/backups.md
 CONVERGE_S = 60.0
-# Calls with an unknown outcome end after 20 s. Then a few hundred thousand small records are read.
+# Allows 20 s for in-flight calls to time out, plus the time to read a few hundred thousand small records.
 FINISH_S = 180.0
-# With small limits, the logs and stores take a few megabytes. A store that grows without end is also a fault.
+# Catches unbounded growth. With small limits, the data directories need only a few megabytes.
 DISK_BYTES_MAX = 4 * 1024**3
 _LOOK_S = 0.05
 _ALARMS_LOOK_S = 0.5
-# With small limits, logs are cut, stores flushed and snapshots sent all the time.
+# Small limits make nodes compact their logs, flush and send snapshots constantly.
 MAINS = {"small": "tests.cluster.programs.small_limits", "product": CLI_MODULE}
 EVENTS = [event for feature in (Rights, Restores, Jobs, Gateway) for event in feature.events]
 SCRUBS = "a scrub compares the replicas"
@@ -79,55 +79,58 @@ KINDS = [*(entry.fault.kind for entry in ROUND), *EVENTS]
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
-    minutes: Annotated[float, option("minutes with faults")] = 20.0
-    seed: Annotated[int, option("decides the order of the faults and events")] = 1
+    minutes: Annotated[float, option("how long to inject faults")] = 20.0
+    seed: Annotated[int, option("determines the order of faults and events")] = 1
     nodes: Annotated[Literal[3, 5], option("3 or 5")] = 3
     limits: Annotated[
-        Literal["small", "product"], option("small: nodes cut logs and flush all the time; product: the usual limits")
+        Literal["small", "product"], option("small: nodes compact and flush constantly; product: the defaults")
     ] = "small"
-    only: Annotated[str, option("only faults and events whose names contain one of these texts: 'put back,key'")] = ""
+    only: Annotated[str, option("select faults and events by comma-separated substrings, such as 'put back,key'")] = ""
     without: Annotated[
         Literal["", "proof", "waiting", "removals", "owners"],
-        option("take out a protection, which the campaign must notice: proof, waiting, removals or owners"),
+        option("disable a protection, so that the campaign must fail: proof, waiting, removals or owners"),
     ] = ""
-    plan: Annotated[int, option("print this many faults of the schedule, and run nothing")] = 0
+    plan: Annotated[int, option("print this many scheduled faults and exit")] = 0
     workers: int = 2
-    """The number of workers in each workload that comes in epochs. 0: none of these, and no single backups."""
+    """Workers per epoch workload. 0 disables those workloads and the one-off backups."""
     pause_s: float = 0.02
-    """A worker's pause between two steps."""
+    """A worker's mean delay between steps."""
     pace: float = 1.0
-    """Multiplies the pauses between the events of features, and the time of long jobs."""
+    """Scales the delays between feature events, and the duration of long jobs."""
     main: str = ""
-    """The program of a node, in place of the one that `limits` chooses."""
+    """The module that nodes run. Overrides `limits`."""
 
     def __post_init__(self) -> None:
         for text in self.only.split(","):
             if not chosen(KINDS, text):
-                raise ValueError(f"no kind of fault or event has {text!r} in its name. There are: {'; '.join(KINDS)}")
+                raise ValueError(f"no fault or event matches {text!r}. Choose from: {'; '.join(KINDS)}")
 
 
 class Chaos(Campaign[Options]):
     title = "The store under faults"
 
     def __init__(self, options: Options, out: Path, plan: Sequence[Planned] | None = None) -> None:
-        """`plan`: run these faults, however long they take, and promise nothing about them. Each event that
-        `only` chooses then happens once; without `only`, none does. None: the seed chooses."""
+        """Create a campaign that follows the seeded schedule, or `plan` if one is given.
+
+        A plan runs to completion, without targets for unavailability. Only events that `options.only` names occur, once
+        each.
+        """
         super().__init__(options, out)
         self._plan = plan
         self._events = chosen(EVENTS, options.only) if plan is None or options.only else []
         self.happened: Counter[str] = Counter()
-        """How often each kind of fault and event has happened, and how much the features have checked."""
+        """How often each fault and event occurred, and how many items the features checked."""
         self.losses_s: list[float] = []
-        """For each kill of all nodes and the backup: the seconds of acknowledged writes that the backup lacked."""
+        """Seconds of acknowledged writes missing from the backup after each `KillAllAndBackup`."""
         self.meter = Meter()
         self.spans: list[Span] = []
         self.judged: dict[str, int] = {}
-        """Workload -> the number of its histories that were checked and are valid."""
+        """The number of histories that passed their checks, by workload."""
         self.digest = ""
         self.lasted_s = 0.0
         self.longest_lag_s = 0.0
         self.longest_calm_s = 0.0
-        """The longest time without an acknowledged write while there was no fault."""
+        """The longest gap between acknowledged writes while no fault was active."""
         self._fault: Fault | None = None
 
     async def play(self) -> None:
@@ -168,7 +171,7 @@ class Chaos(Campaign[Options]):
                 await load.close()
 
     def _features(self, site: Site) -> dict[Feature, Iterator[str]]:
-        """Return the features that the chosen faults and events need, each with its chosen events."""
+        """Return the features that the selected faults and events need, each with its sequence of events."""
         rights = Rights(site)
         features = [one for one in (Jobs(site), Gateway(site)) if set(one.events) & set(self._events)]
         if set(self._events) & {*Rights.events, *Restores.events} or any(issubclass(f, Disaster) for f in self._kinds):
@@ -191,7 +194,7 @@ class Chaos(Campaign[Options]):
 
     @property
     def _missing(self) -> list[str]:
-        """The chosen kinds of fault and event that have not happened."""
+        """The selected faults and events that have not occurred yet."""
         return [kind for kind in (*(fault.kind for fault in self._kinds), *self._events) if not self.happened[kind]]
 
     # --- faults -------------------------------------------------------------------------------------------------------
@@ -207,13 +210,13 @@ class Chaos(Campaign[Options]):
         if self._plan is not None:
             for planned in self._plan:
                 await self._one(cluster, load, planned)
-            await until(all_have_happened, PATIENCE_S, "each chosen event has happened")
+            await until(all_have_happened, PATIENCE_S, "every selected event has occurred")
             return
         options = self.options
         lasts_s = 60 * options.minutes
         kills_min = 0 if options.only else int(LEADER_KILLS_PER_MINUTE * options.minutes)
         faults = schedule(options.seed, options.only)
-        # A slow machine gets up to twice the time for the kinds that are missing.
+        # Run for up to twice as long if a slow machine has not yet covered every kind.
         while self.now() < lasts_s * (2 if options.minutes >= ALL_KINDS_MINUTES and self._missing else 1):
             planned = next(faults, None)
             await (self._one(cluster, load, planned) if planned else asyncio.sleep(_LOOK_S))
@@ -239,11 +242,11 @@ class Chaos(Campaign[Options]):
                 )
                 await asyncio.sleep(planned.holds_s)
                 if isinstance(fault, KillLeader):
-                    # The other two must elect a leader without the third, so it starts only after that.
+                    # Restart the node only once the others have elected a leader without it.
                     await self._writes_since(fault.struck_at, fault.kind)
                 await fault.end()
         except TimeoutError:
-            raise Violation("a fault could not be completed", f"it hung for {fault.within_s:g} s") from None
+            raise Violation("a fault could not be completed", f"timed out after {fault.within_s:g} s") from None
         ended_at = self.now()
         await self._writes_since(ended_at, fault.kind)
         await self._whole(cluster, "after the fault")
@@ -256,52 +259,52 @@ class Chaos(Campaign[Options]):
         self._fault = None
         self.happened[fault.kind] += 1
         held_s = ended_at - fault.struck_at
-        self.log(f"#{planned.number:<4}{fault.kind} ({fault.note})  held {held_s:.1f} s, no write for {gap_s:.2f} s")
+        self.log(f"#{planned.number:<4}{fault.kind} ({fault.note})  lasted {held_s:.1f} s, write gap {gap_s:.2f} s")
         if cluster.disk_bytes() > DISK_BYTES_MAX:
-            raise Violation("bounded disk", f"the nodes' directories hold more than {DISK_BYTES_MAX} bytes")
+            raise Violation("disk usage is bounded", f"the data directories exceed {DISK_BYTES_MAX} bytes")
         await asyncio.sleep(planned.calm_s)
 
     async def _writes_since(self, moment: float, what: str) -> None:
-        """Wait until a write that began after `moment` is acknowledged."""
+        """Wait until a write that started after `since` is acknowledged."""
         began = self.meter.probe_began_at
         while not began or began[-1] < moment:
             if self.now() - moment > WRITES_AGAIN_S:
-                raise Violation("writes go on", f"no write was acknowledged for {WRITES_AGAIN_S:g} s ({what})")
+                raise Violation("writes resume", f"no write was acknowledged for {WRITES_AGAIN_S:g} s ({what})")
             await asyncio.sleep(_LOOK_S / 5)
 
     async def _whole(self, cluster: ProxiedCluster, when: str) -> str:
         try:
             return await cluster.whole(WHOLE_S)
         except AssertionError as error:
-            raise Violation("the cluster comes together", f"{error} ({when})") from None
+            raise Violation("the cluster recovers", f"{error} ({when})") from None
 
     async def _watch(self, cluster: ProxiedCluster) -> None:
-        """Check that processes end only if a fault ends them."""
+        """Raise `Violation` when a node exits unexpectedly."""
         while True:
             for name, node in list(cluster.nodes.items()):
                 code = node.process.poll() if node.process is not None else None
                 if code is not None and not (self._fault is not None and name in self._fault.may_end):
                     raise Violation(
-                        "no node ends by itself", f"{name} ended with {code}; its log:\n{node.log()[-3000:]}"
+                        "no node exits unexpectedly", f"{name} exited with {code}; its log:\n{node.log()[-3000:]}"
                     )
             await asyncio.sleep(_LOOK_S)
 
     async def _watch_alarms(self, cluster: ProxiedCluster) -> None:
-        """Check that no scrub finds different replicas, and that only the node that a fault has damaged says so."""
+        """Raise `Violation` on an alarm about diverged replicas, or about damage that was not injected."""
         while True:
             before = self._fault
             alarms = await cluster.alarms()
             expected = {alarm for fault in (before, self._fault) if fault for alarm in fault.expected_alarms}
             for alarm in alarms - expected:
                 if alarm.startswith(("replicas_differ", "state_damaged")):
-                    raise Violation("damage does not spread", f"a node has the alarm {alarm}")
+                    raise Violation("damage does not spread", f"unexpected alarm {alarm}")
             await asyncio.sleep(_ALARMS_LOOK_S)
 
-    # --- the end ------------------------------------------------------------------------------------------------------
+    # --- final checks -------------------------------------------------------------------------------------------------
 
     async def _end(self, cluster: ProxiedCluster, load: Load) -> None:
-        self.log("no more faults; reading everything, and comparing the replicas")
-        with checking("the last histories"):
+        self.log("faults finished; checking histories and comparing replicas")
+        with checking("the final histories are consistent"):
             async with asyncio.timeout(FINISH_S):
                 await load.stop()
                 await load.finish()
@@ -309,7 +312,7 @@ class Chaos(Campaign[Options]):
         with checking("replicas are equal"):
             self.digest = await cluster.converged(CONVERGE_S)
 
-    # --- the output ---------------------------------------------------------------------------------------------------
+    # --- reporting ----------------------------------------------------------------------------------------------------
 
     def status(self) -> str:
         acknowledged = self.meter.acknowledged_at
@@ -321,18 +324,21 @@ class Chaos(Campaign[Options]):
         )
 
     def promises(self) -> list[Promise]:
-        same = f"digest `{self.digest[:16]}…` on all" if self.digest else "not compared"
+        same = f"digest `{self.digest[:16]}…` on all nodes" if self.digest else "not compared"
         found = promises(self.spans, self.options) if self._plan is None else []
         if self._plan is None and self.options.minutes >= ALL_KINDS_MINUTES:
             missing = "; ".join(self._missing)
-            found.append(Promise("each kind of fault and event happens", f"missing: {missing or 'none'}", not missing))
+            found.append(Promise("every kind of fault and event occurs", f"missing: {missing or 'none'}", not missing))
             found.append(Promise(SCRUBS, f"{self.happened[SCRUBS]} times", self.happened[SCRUBS] > 0))
         if self._plan is None and self.losses_s:
-            text, lost_s = f"with all nodes, at most {LOSS_MAX_S:g} s of writes are lost", max(self.losses_s)
+            text, lost_s = f"losing all nodes loses at most {LOSS_MAX_S:g} s of writes", max(self.losses_s)
             found.append(Promise(text, f"{lost_s:.2f} s", lost_s <= LOSS_MAX_S))
         return [
             *found,
-            *(Promise(f"histories of `{name}` hold", f"{n} judged", True) for name, n in sorted(self.judged.items())),
+            *(
+                Promise(f"`{name}` histories are consistent", f"{n} checked", True)
+                for name, n in sorted(self.judged.items())
+            ),
             Promise("replicas equal at the end", same, bool(self.digest)),
         ]
 
@@ -341,19 +347,19 @@ class Chaos(Campaign[Options]):
 
     def details(self) -> list[str]:
         counts = {**dict.fromkeys(self._missing, 0), **self.happened}
-        return [*table("Faults and events", "what | times", sorted(counts.items())), *details_of(self.statistics())]
+        return [*table("Faults and events", "kind | count", sorted(counts.items())), *details_of(self.statistics())]
 
     def write_report(self) -> None:
-        from tests.campaigns.chaos.plot import draw  # matplotlib is slow to import, and the short tests draw nothing
+        from tests.campaigns.chaos.plot import draw  # matplotlib is slow to import, and short tests do not plot
 
         super().write_report()
         draw(self.statistics(), f"{self.options.nodes} nodes, seed {self.options.seed}", self.out / PLOT)
 
 
 async def _failure_of(load: Load) -> None:
-    """Wait until a worker fails, and raise that as a Violation."""
+    """Wait until a worker fails, and raise its error as a `Violation`."""
     with checking("a client got an unexpected error"):
-        await asyncio.shield(load.failure)  # the load still needs its future after the faults
+        await asyncio.shield(load.failure)  # the future must survive this task's cancellation
 
 
 LEADER_KILL_P95_S, LEADER_KILL_MAX_S = 1.5, 3.0
@@ -370,10 +376,10 @@ def promises(spans: Sequence[Span], options: Options) -> list[Promise]:
         found.append(Promise(f"at least {least} leader kills", str(len(times)), len(times) >= least))
     if len(times) >= KILLS_FOR_P95:
         p95_s = percentile(times, 0.95)
-        text = f"p95 of unavailability after a leader kill under {LEADER_KILL_P95_S:g} s"
+        text = f"p95 unavailability after a leader kill is under {LEADER_KILL_P95_S:g} s"
         found.append(Promise(text, f"{p95_s:.2f} s", p95_s < LEADER_KILL_P95_S))
     if times:
-        text = f"no unavailability after a leader kill over {LEADER_KILL_MAX_S:g} s"
+        text = f"unavailability after a leader kill is never over {LEADER_KILL_MAX_S:g} s"
         found.append(Promise(text, f"longest {times[-1]:.2f} s", times[-1] <= LEADER_KILL_MAX_S))
     sick = {entry.fault.kind for entry in ROUND if issubclass(entry.fault, SickDisk)}
     if gaps := [span.unavailable_s for span in spans if span.kind in sick]:

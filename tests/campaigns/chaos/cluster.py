@@ -1,10 +1,7 @@
-"""A cluster of real processes that are connected with each other, and with clients, only through the proxy.
+"""A cluster of real processes whose peer and client traffic all goes through the proxy.
 
-Each node listens on its own ports, but advertises two listeners of the proxy. The harness's own requests (`status`,
-`leader`, `converged`) go directly to a node. So they see what it says even if nobody else can reach it.
-
-`fill_disk` makes a disk full: it limits the size of the files that the process writes (RLIMIT_FSIZE, which needs no
-privileges). So every write to the log, the store or the log file fails as it would on a full disk.
+Each node listens on its own ports but advertises the proxy's. The harness's own requests (`status`, `leader`,
+`converged`) bypass the proxy, so they reach a node even while it is partitioned.
 """
 
 from __future__ import annotations
@@ -28,7 +25,7 @@ from tests.support.rig.cluster import CLI_MODULE, Cluster, Main, NodeProcess, fr
 
 
 class ProxiedCluster(Cluster):
-    """See the module's docstring. `endpoints` and `client` go through the proxy."""
+    """A `Cluster` whose `endpoints`, `peers` and `client` go through the proxy."""
 
     def __init__(
         self,
@@ -78,8 +75,7 @@ class ProxiedCluster(Cluster):
         return [*super().serve_arguments(name), *self._where(name)]
 
     def _where(self, name: str) -> list[str]:
-        """Return where a node listens, and the options with the addresses that it advertises. If an option is given
-        twice, the last one counts."""
+        """Return a node's listen and advertise options, which override any earlier on the command line."""
         node = self.nodes[name]
         peer, client = self._listener_addresses(name)
         return [
@@ -104,7 +100,7 @@ class ProxiedCluster(Cluster):
     # --- joining and leaving ------------------------------------------------------------------------------------------
 
     async def join_through(self, name: str) -> NodeProcess:
-        """Start a node with `kvstore join`: a new one, or one that returns with an empty directory."""
+        """Start a new or wiped node with `kvstore join`."""
         through = self.endpoints
         if name not in self.nodes:
             peer_port, client_port = free_ports(2)
@@ -120,20 +116,20 @@ class ProxiedCluster(Cluster):
         return node
 
     def wipe(self, name: str) -> None:
-        """Delete the directory of a dead node."""
+        """Delete a stopped node's data directory."""
         node = self.nodes[name]
-        assert not node.running, f"{name} still runs"
+        assert not node.running, f"{name} is still running"
         shutil.rmtree(node.data_dir)
 
     def forget(self, name: str) -> None:
-        """Forget a node that has left. Its listeners stay, but lead nowhere."""
+        """Forget a node that has left the cluster. Its proxy listeners stay open."""
         node = self.nodes[name]
-        assert not node.running, f"{name} still runs"
+        assert not node.running, f"{name} is still running"
         node.reap()
         del self.nodes[name]
 
     def fresh_name(self) -> str:
-        """Return a name that no node has had."""
+        """Return a node name that has never been used."""
         return f"m{next(self._fresh)}"
 
     async def is_voter(self, name: str) -> bool:
@@ -144,16 +140,16 @@ class ProxiedCluster(Cluster):
                 return any(member.name == name and member.voter for member in status.members)
         return False
 
-    # --- waiting without blocking the loop ----------------------------------------------------------------------------
+    # --- waiting ------------------------------------------------------------------------------------------------------
 
     async def ended(self, name: str, within_s: float = PATIENCE_S) -> int:
-        """Wait for a node's process to end. Return its exit code."""
+        """Wait for a node's process to exit, and return its exit code."""
         node = self.nodes[name]
 
         async def gone() -> bool:
             return not node.running
 
-        await until(gone, within_s, f"{name} to end")
+        await until(gone, within_s, f"{name} exits")
         code = node.reap()
         assert code is not None
         return code
@@ -164,8 +160,7 @@ class ProxiedCluster(Cluster):
         return await self.ended(name, within_s)
 
     async def whole(self, within_s: float = PATIENCE_S) -> str:
-        """Wait until every node runs and follows one leader, which reaches all of them and has all as voters.
-        Return the leader's name."""
+        """Wait until every node is a voter, follows the same leader and has caught up. Return the leader's name."""
         found = ""
 
         async def is_whole() -> bool:
@@ -181,17 +176,16 @@ class ProxiedCluster(Cluster):
             if {member.name for member in leader.members if member.voter} != set(self.nodes):
                 return False
             found = leader.name
-            # Also wait for nodes whose logs are far behind. They will be needed soon, because the next fault
-            # may take another node.
+            # Wait for lagging nodes too, because the next fault may leave the quorum depending on them.
             return all(leader.commit_index - look.applied_index < _CAUGHT_UP_ENTRIES for look in looks)
 
-        await until(is_whole, within_s, "all nodes to follow one leader, and to have caught up", poll_s=0.05)
+        await until(is_whole, within_s, "all nodes follow one leader and have caught up", poll_s=0.05)
         return found
 
     # --- disks --------------------------------------------------------------------------------------------------------
 
     async def copy_disks(self) -> None:
-        """Copy the directories of all nodes at one moment, as snapshots of virtual machines do."""
+        """Copy all data directories at the same instant, like a snapshot of virtual machines."""
         for name in self.nodes:
             self.pause(name)
         for name, node in self.nodes.items():
@@ -201,7 +195,7 @@ class ProxiedCluster(Cluster):
             self.resume(name)
 
     def put_disks_back(self) -> None:
-        """Kill all nodes, and start them on the last copies of their directories."""
+        """Kill all nodes, and restart them from the copies that `copy_disks` made."""
         self.kill_all()
         for name, node in self.nodes.items():
             self.wipe(name)
@@ -209,12 +203,12 @@ class ProxiedCluster(Cluster):
             self.start(name)
 
     def compared_scrubs(self) -> int:
-        """Return how many scrubs at least two of the present nodes have completed at the same entry."""
+        """Count the scrubs that at least two current nodes completed at the same log index."""
         scrubs = Counter(index for node in self.nodes.values() for index in set(_SCRUBBED.findall(node.log())))
         return sum(nodes > 1 for nodes in scrubs.values())
 
     def disk_bytes(self) -> int:
-        """Return the present size of the nodes' directories."""
+        """Return the total size of the data directories."""
         size_bytes = 0
         for node in self.nodes.values():
             for where, _, files in os.walk(node.data_dir):
@@ -224,8 +218,8 @@ class ProxiedCluster(Cluster):
         return size_bytes
 
 
-# An entry holds all requests that arrived while the last one was on its way. This many are much
-# less than a second's work.
+# Each entry batches the requests that arrived while the previous one was in flight, so this is well under a second of
+# lag.
 _CAUGHT_UP_ENTRIES = 200
 _SCRUBBED = re.compile(r'"index": (\d+),.*"scrub has hashed all records"')
 

@@ -1,10 +1,9 @@
-"""The faults of a campaign. Each is a class: `begin` causes the fault, and `end` undoes it. `struck_at` is the
-moment of its first effect.
+"""The faults that a campaign injects, one class for each kind.
 
-`kind` names the fault, and `note` says which nodes it hit. These depend on who leads and on the fault's own `chance`.
-The schedule decides how long a fault holds.
+`inject` starts a fault and `heal` ends it; the schedule sets the time in between. `note` names the affected nodes,
+which depend on the current leader and the fault's `rng`.
 
-To add a fault, write its class and put it into `schedule.ROUND`.
+To add a fault, subclass `Fault` and list it in `schedule.ROUND`.
 """
 
 from __future__ import annotations
@@ -28,19 +27,19 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import run_command, until
 from tests.support.rig.damage import TableDamage, clear_alarm, flip_flushed_entry
 
-# A learner of a store of a few megabytes catches up within a second or two, or later on a busy machine.
+# With a few megabytes of data, a learner catches up in a second or two. The rest is margin for a busy machine.
 JOIN_S = 30.0
 COMMAND_TIMEOUT_S = 20
-# Instead of a day, so that scrubs overlap all kinds of fault. Shorter intervals would keep the nodes busy with hashing.
+# Short enough that scrubs overlap every kind of fault (the default is a day), without keeping the nodes busy hashing.
 SCRUB_S = 15.0
-# The leader reports a follower after 5 s without progress. It may have to be elected first.
+# The leader reports a stalled follower after 5 s, and an election may be needed first.
 STALL_ALARM_S = 15.0
 
 
 class Fault(ABC):
     kind: ClassVar[str]
     within_s: ClassVar[float] = 120.0
-    """If the fault takes longer, something hangs. Joining and rolling restarts need a small part of this."""
+    """A fault that takes longer than this has hung. Even joins and rolling restarts need far less."""
 
     def __init__(
         self, cluster: ProxiedCluster, load: Load, leader: str, chance: Random, now: Callable[[], float]
@@ -54,10 +53,9 @@ class Fault(ABC):
         self.note = ""
         self.struck_at = 0.0
         self.may_end: set[str] = set()
-        """Nodes whose processes may end by themselves during this fault. If another process
-        ends, that is a violation."""
+        """Nodes that are allowed to exit during this fault."""
         self.expected_alarms: set[str] = set()
-        """Alarms that are a violation at any other time."""
+        """Alarms that are allowed only during this fault."""
 
     @property
     def nodes(self) -> list[str]:
@@ -71,7 +69,7 @@ class Fault(ABC):
         return [name for name in self.nodes if name != than]
 
     def strike(self, note: str) -> None:
-        """Record the moment. Call it directly before the first effect."""
+        """Record the fault's start time and note. Call this immediately before the fault takes effect."""
         self.note = note
         self.struck_at = self.now()
 
@@ -86,7 +84,7 @@ class Fault(ABC):
 
 
 class _Kill(Fault):
-    """SIGKILL; the process is started again at the end."""
+    """Kills nodes with SIGKILL, and later restarts them."""
 
     def victims(self) -> list[str]:
         raise NotImplementedError
@@ -133,7 +131,7 @@ class KillAll(_Kill):
 
 
 class _Pause(Fault):
-    """SIGSTOP, and SIGCONT at the end."""
+    """Pauses nodes with SIGSTOP, and later resumes them."""
 
     def victims(self) -> list[str]:
         raise NotImplementedError
@@ -171,7 +169,7 @@ class PauseAll(_Pause):
 
 
 class RollingRestart(Fault):
-    """SIGTERM to one node after the other, the leader last. Each is started again, and catches up before the next."""
+    """Restarts each node gracefully, the leader last, and waits for it to catch up."""
 
     kind = "rolling restart"
 
@@ -186,7 +184,7 @@ class RollingRestart(Fault):
             self.may_end = set()
 
     async def end(self) -> None:
-        """Nothing to do: all nodes run again."""
+        """Do nothing, because all nodes are already running."""
 
 
 class HandOver(Fault):
@@ -199,7 +197,7 @@ class HandOver(Fault):
             await kv.transfer_leader(target)
 
     async def end(self) -> None:
-        """Nothing to do: a leadership transfer stays."""
+        """Do nothing, because the transfer is permanent."""
 
 
 # --- network ----------------------------------------------------------------------------------------------------------
@@ -211,7 +209,7 @@ class _NetworkFault(Fault):
 
 
 class _Isolate(_NetworkFault):
-    """Cut one node off from the others, in both directions. Clients still reach all nodes."""
+    """Partitions one node from its peers in both directions. Clients can still reach every node."""
 
     rule: ClassVar[Rule]
 
@@ -272,15 +270,15 @@ class FollowerOneWay(_NetworkFault):
     async def begin(self) -> None:
         victim, others = self.chance.choice(self.followers), self.others
         if self.chance.random() < 0.5:
-            self.strike(f"{victim} is not heard")
+            self.strike(f"{victim} outbound")
             await self.network.cut_one_way(HOLD, [victim], others(victim))
         else:
-            self.strike(f"{victim} hears nothing")
+            self.strike(f"{victim} inbound")
             await self.network.cut_one_way(HOLD, others(victim), [victim])
 
 
 class HalfOpen(_NetworkFault):
-    """The leader's connections stay open, but carry nothing any more. New connections work."""
+    """The leader's peer connections stay open but deliver nothing. New connections work."""
 
     kind = "half-open connections of the leader"
 
@@ -305,7 +303,7 @@ class Delay(_NetworkFault):
 
     async def begin(self) -> None:
         delay_s = self.chance.uniform(0.01, 0.06)
-        self.strike(f"{1000 * delay_s:.0f} ms ± half")
+        self.strike(f"{1000 * delay_s:.0f} ms ± 50%")
         await self.network.cut(Rule(delay_s=delay_s, jitter_s=delay_s / 2), self.nodes, self.nodes)
 
 
@@ -319,7 +317,7 @@ class SlowLeader(_NetworkFault):
 
 
 class _Repeated(_NetworkFault):
-    """Something that is repeated while the fault holds."""
+    """A fault that calls `step` repeatedly until it is healed."""
 
     async def begin(self) -> None:
         self._over = asyncio.Event()
@@ -359,7 +357,7 @@ class ResetClients(_Repeated):
 
 
 class LeaderOutOfClientsReach(_NetworkFault):
-    """The other nodes reach the leader, so it goes on leading, but no client can reach it."""
+    """Clients cannot reach the leader, but its peers can, so it remains leader."""
 
     kind = "no client reaches the leader"
 
@@ -372,7 +370,7 @@ class LeaderOutOfClientsReach(_NetworkFault):
 
 
 class _FullDisk(Fault):
-    """No file of the node can grow. At the end there is space again, and the node comes back by itself."""
+    """The node's files cannot grow. Once space is freed, the node must recover on its own."""
 
     def victim(self) -> str:
         raise NotImplementedError
@@ -401,14 +399,14 @@ class FollowerDiskFull(_FullDisk):
 
 
 class SickDisk(Fault):
-    """The disk of one node hangs or is damaged. The campaign promises that writes resume soon on the other nodes."""
+    """One node's disk hangs or is damaged. Writes must resume promptly on the other nodes."""
 
     def victim(self) -> str:
         return self.leader
 
 
 class _HungDisk(SickDisk):
-    """No sync of the node returns until the fault ends. An alarm must name the node meanwhile, and end afterwards."""
+    """Every sync on the node blocks. An alarm must report the node, and clear once the disk recovers."""
 
     where: ClassVar[str] = ON_THE_LOOP
     """A sudden hang blocks the event loop. After slow syncs it blocks a thread, and heartbeats continue."""
@@ -429,8 +427,10 @@ class _HungDisk(SickDisk):
         async def is_as_expected() -> bool:
             return await self.cluster.is_reported_as_stalled(self.name) == is_on
 
-        with checking("an alarm names a node while its disk hangs"):
-            await until(is_as_expected, STALL_ALARM_S, f"{'an' if is_on else 'no'} alarm names {self.name}", 0.1)
+        with checking("a hung disk raises an alarm"):
+            await until(
+                is_as_expected, STALL_ALARM_S, f"{'an' if is_on else 'no'} alarm is active for {self.name}", 0.1
+            )
 
 
 class LeaderDiskHangs(_HungDisk):
@@ -458,9 +458,9 @@ class FollowerDiskSlowsAndHangs(_HungDisk):
 
 
 class _BitFlip(SickDisk):
-    """A bit flips in a table file. The node must find that, raise an alarm and repair itself."""
+    """Flips a bit in a table file. The node must detect it, raise an alarm and repair itself."""
 
-    within_s = 240.0  # it may wait for several scrubs, and then for the repair
+    within_s = 240.0  # allows for several scrubs and the repair
 
     async def begin(self) -> None:
         self.name = self.victim()
@@ -472,7 +472,7 @@ class _BitFlip(SickDisk):
     async def end(self) -> None:
         with checking("a damaged node repairs itself"):
             await self.damage.wait_for_repair()
-        self.note += f", found after flip {self.damage.flips}"
+        self.note += f", detected after flip {self.damage.flips}"
 
 
 class LeaderBitFlip(_BitFlip):
@@ -487,7 +487,7 @@ class FollowerBitFlip(_BitFlip):
 
 
 class BitFlipAndRestart(_BitFlip):
-    """The node has nothing cached after the restart, and may be unable to open its state."""
+    """The restart empties the node's caches, and the node may be unable to open its state."""
 
     kind = "a bit flips on a disk, and its node restarts"
 
@@ -501,7 +501,7 @@ class BitFlipAndRestart(_BitFlip):
 
 
 class LogBitFlip(SickDisk):
-    """The node must start and rewrite its log. It is killed again during or just after that."""
+    """Flips a bit in the log. The node must start and rewrite it, and is killed again during or just after that."""
 
     kind = "a bit flips in a flushed log entry"
 
@@ -511,7 +511,7 @@ class LogBitFlip(SickDisk):
         self.strike(self.name)
         self.cluster.kill(self.name)
         self.index = await asyncio.to_thread(flip_flushed_entry, self.cluster.nodes[self.name].data_dir)
-        self.note += f", entry {self.index}" if self.index else ", which has no such entry"
+        self.note += f", entry {self.index}" if self.index else ", no suitable entry"
         self.cluster.start(self.name)
 
     async def end(self) -> None:
@@ -530,7 +530,7 @@ class LogBitFlip(SickDisk):
             await clear_alarm(self.cluster, self.name, kept)
 
 
-# --- members ----------------------------------------------------------------------------------------------------------
+# --- membership -------------------------------------------------------------------------------------------------------
 
 
 class _Membership(Fault):
@@ -541,11 +541,11 @@ class _Membership(Fault):
         assert code == 0, f"kvstore {' '.join(arguments)}: {err}"
 
     async def end(self) -> None:
-        """Nothing to do: the new membership stays."""
+        """Do nothing, because the membership change is permanent."""
 
 
 class JoinAndLeave(_Membership):
-    """A new node joins. Then one of the old ones leaves, perhaps the leader."""
+    """A new node joins, and then an existing one leaves, possibly the leader."""
 
     kind = "a node joins, another leaves"
 
@@ -556,14 +556,13 @@ class JoinAndLeave(_Membership):
         await self.cluster.whole(JOIN_S)
         self.may_end = {leaves}
         await self.command("leave", leaves)
-        assert await self.cluster.ended(leaves) == 0, f"{leaves} did not end cleanly after it left"
+        assert await self.cluster.ended(leaves) == 0, f"{leaves} did not exit cleanly after leaving"
         self.cluster.forget(leaves)
         self.may_end = set()
 
 
 class Replace(_Membership):
-    """A node dies and its directory is lost. `member remove` removes it, and then a new one joins under the
-    old name or a new one."""
+    """A node dies and loses its data. It is removed, and a replacement joins under the same name or a new one."""
 
     kind = "a dead node is replaced"
 
@@ -586,9 +585,9 @@ class Replace(_Membership):
 
 
 class Disaster(Fault):
-    """A fault that the backup is for. It ends with a restore of the newest state."""
+    """A fault that backups protect against. It ends by restoring the latest state."""
 
-    within_s = 600.0  # it may wait for the checks of a whole era, and for several restores
+    within_s = 600.0  # allows for checking a whole era, and for several restores
 
     @property
     def restores(self) -> Restores:
@@ -596,14 +595,14 @@ class Disaster(Fault):
 
 
 class KillAllAndBackup(Disaster):
-    """Measures how many seconds of acknowledged writes the backup lacks."""
+    """Kills all nodes and the backup follower, and measures how many seconds of writes the backup lost."""
 
     kind = "kill all at once, also the backup"
 
     async def begin(self) -> None:
         await self.restores.steering.acquire()
         await self.restores.caught_up()
-        await asyncio.sleep(self.chance.uniform(2.5, 4.0))  # longer than the loss that is allowed
+        await asyncio.sleep(self.chance.uniform(2.5, 4.0))  # longer than the recovery point objective
         self.strike("all")
         self._lost_at = time.time()
         self.restores.follower.kill()
@@ -618,9 +617,9 @@ class KillAllAndBackup(Disaster):
 
 
 class _PutBack(Disaster):
-    """All nodes return to an earlier copy of their directories. Then writes go on past the old revision.
+    """Rolls all data directories back to an earlier copy, then writes until the old revision is passed.
 
-    A paused `kvstore watch` sleeps through all that. When it wakes up, it must end with an error.
+    A `kvstore watch` is paused throughout, and must exit with an error when it resumes.
     """
 
     def stop_the_backup(self) -> None:
@@ -653,7 +652,7 @@ class _PutBack(Disaster):
         await restores.check_who_is_told(watcher)
 
 
-# Without a load, a few leases may still expire before the nodes are killed.
+# A few leases may still expire between stopping the load and killing the nodes.
 _LAST_REVISIONS = 100
 
 
@@ -672,4 +671,4 @@ class PutBackFollowed(_PutBack):
     kind = "disks put back while the backup runs"
 
     def stop_the_backup(self) -> None:
-        """Nothing to do: it sees the lower revision."""
+        """Leave the follower running, so that it sees the revision go backwards."""

@@ -1,5 +1,4 @@
-"""The `kvstore` command with a fault that a campaign must find: it forgets its responses, so a repeated
-request takes effect again."""
+"""The `kvstore` command with a bug that a campaign must detect: retried requests are applied again."""
 
 from __future__ import annotations
 

@@ -1,15 +1,13 @@
-"""The clients of a campaign: workers that run workloads, and the prober that measures unavailability.
+"""The campaign's clients: workers that run workloads, and the prober that measures unavailability.
 
-One workload, the ledger, lasts for the whole campaign: at the end, every acknowledged write must be there. The others
-(tests/support/workloads) come in epochs of half a minute. Each epoch has its own keys, and its histories are checked
-when it is over. So a violation is found soon, and memory stays bounded. A worker changes to the next epoch between two
-steps. An epoch is over when the last worker has left it.
+The ledger workload runs throughout, and checks at the end that no acknowledged write was lost. The others
+(tests/support/workloads) run in 30-second epochs, each with its own keys. An epoch's histories are checked once its
+last worker has moved on, which finds violations early and bounds memory.
 
-Workers pause a little between two steps, so that the machine is busy, but not overloaded. On an overloaded machine, all
-figures would measure its scheduler.
+Workers sleep briefly between steps, because on an overloaded machine the results would only measure the scheduler.
 
-The features (`features/`) run beside them. Before the disks are put back, the load stops and checks everything. After
-that it starts again with a new ledger and a new epoch, because history was lost on purpose.
+A disk rollback loses history on purpose, so the load stops and runs all checks before it, then restarts with a new
+ledger and epoch.
 """
 
 from __future__ import annotations
@@ -36,15 +34,15 @@ from tests.support.checkers.history import History
 from tests.support.patience import PATIENCE_S
 from tests.support.workloads import all_workloads
 
-# Longer than any outage here, so that nearly every request is repeated until it is answered. A session lives 60 s.
+# Longer than any injected outage, so that nearly every request eventually gets a response. Sessions last 60 s.
 TIMEOUT_S = 20.0
-# The prober's calls end only after this. Then it tries again, like a user who reloads a page.
+# The prober gives up after this long and tries again, like a user reloading a page.
 PROBE_TIMEOUT_S = 2.0
 PROBE_EVERY_S = 0.01
 PROBE_KEY = b"probe"
 # Long enough for several faults, short enough to be checked within a fraction of a second.
 EPOCH_S = 30.0
-# Workers of each kind of workload in an epoch, and workers of the ledger.
+# Workers per epoch workload.
 WORKERS = 2
 LEDGER_WORKERS = 4
 CLIENTS = 4
@@ -53,8 +51,10 @@ FEATURE_STEP_S = 0.1
 
 
 class LedgerWorkload:
-    """Keys that one worker writes, and counters that many workers change (tests/cluster/histories.py). No acknowledged
-    write may be lost, none may take effect twice, and no transaction in part."""
+    """Writes per-worker keys and shared counters (see tests/cluster/histories.py).
+
+    Checks that no acknowledged write is lost or applied twice, and that transactions are atomic.
+    """
 
     name = "ledger"
     _PREFIXES = (b"put/", b"sums/", b"receipt/", b"receipts/")
@@ -62,10 +62,10 @@ class LedgerWorkload:
     def __init__(self) -> None:
         self._ledger = Ledger()
         self._numbers: Counter[int] = Counter()
-        self._wrong = ["the store was not read at the end"]
+        self._wrong = ["the final read did not run"]
 
     async def set_up(self, kv: Client) -> None:
-        """Delete the records of an earlier ledger, in parts that fit into a request."""
+        """Delete any previous ledger's records, in batches that fit in a request."""
         for prefix in self._PREFIXES:
             while records := (await kv.range(prefix=prefix, limit=1000, keys_only=True)).records:
                 await kv.txn(success=[Delete(record.key) for record in records])
@@ -80,11 +80,11 @@ class LedgerWorkload:
         self._wrong = self._ledger.judge({k: v for k, v in found.items() if k.startswith(self._PREFIXES)}, floor)
 
     def check(self) -> None:
-        assert not self._wrong, f"{len(self._wrong)} contradictions:\n" + "\n".join(self._wrong[:20])
+        assert not self._wrong, f"{len(self._wrong)} inconsistencies:\n" + "\n".join(self._wrong[:20])
 
 
 class Metered:
-    """A client whose calls are timed. Everything else goes to the client itself."""
+    """A client wrapper that records the latency and outcome of each call."""
 
     def __init__(self, kv: Client, meter: Meter, now: Callable[[], float]) -> None:
         self._kv = kv
@@ -116,7 +116,7 @@ class Metered:
 
 
 class _Epoch:
-    """The workloads of one epoch (half a minute)."""
+    """The workloads of one epoch."""
 
     def __init__(self, number: int, now: Callable[[], float], chance: Random, steps: int) -> None:
         self._history = History(now)
@@ -133,8 +133,7 @@ class _Epoch:
         self.look()
 
     def forget(self) -> None:
-        """Break the references between entries and histories. Otherwise the garbage collector would stop the prober
-        for a long time one day."""
+        """Break the reference cycles between entries and histories, to avoid a long GC pause in the prober."""
         for history in (self._history, *(workload.history for workload in self.workloads)):
             history.entries.clear()
 
@@ -144,8 +143,11 @@ class _Epoch:
 
 
 class Load:
-    """Call `start`, let it run, then `stop` and `finish`. After that, `start` may begin another era. `failure` is
-    set as soon as a worker gets an unexpected error, or a history is contradictory."""
+    """Runs the workers, the prober and the features.
+
+    Call `start`, `stop` and `finish` once per era. `failure` is set as soon as a worker gets an unexpected error or a
+    history is inconsistent.
+    """
 
     def __init__(
         self,
@@ -160,8 +162,11 @@ class Load:
         backups: Path | None = None,
         features: Mapping[Feature, Iterator[str]],
     ) -> None:
-        """`endpoints`: returns the present ones, because members come and go. `backups`: a directory for backups,
-        or None for no backups. `features`: each with its events, in their order."""
+        """Create the load.
+
+        `endpoints` is a callable because membership changes. `backups` is the directory for one-off backups, or None to
+        disable them. `features` maps each feature to its sequence of events.
+        """
         self._endpoints = endpoints
         self._meter = meter
         self._now = now
@@ -178,13 +183,12 @@ class Load:
         self._over = asyncio.Event()
         self.failure: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.judged: Counter[str] = Counter()
-        """Workload -> the number of its histories that were checked and are valid."""
+        """The number of histories that passed their checks, by workload."""
         self.longest_lag_s = 0.0
-        """The longest time for which this process was kept from running. Measured gaps cannot
-        be more exact than this."""
+        """This process's longest event loop stall, which limits the precision of measured gaps."""
 
     async def start(self) -> None:
-        """Start `workers` workers for each workload, those of the ledger, and the prober with its own client."""
+        """Start the features, the workers and the prober."""
         self._over.clear()
         self._ledger, self._epoch = LedgerWorkload(), self._new_epoch()
         for feature in self.features:
@@ -207,16 +211,15 @@ class Load:
         self._run(self._probe(self._connect(PROBE_TIMEOUT_S)))
         self._run(self._watch_lag())
         gc.collect()
-        gc.freeze()  # modules and other lasting objects: the collector need not look at them again
+        gc.freeze()  # keep long-lived objects out of later collections
 
     async def stop(self) -> None:
-        """Wait until every worker has ended its step."""
+        """Stop the workers, and wait for their current steps to finish."""
         self._over.set()
         await asyncio.gather(*self._tasks)
 
     async def finish(self) -> None:
-        """Do the last reads with a new client, and check the last histories. Raises
-        `Inconsistent` or AssertionError."""
+        """Do the final reads and check the remaining histories. Raises `Inconsistent` or `AssertionError`."""
         async with kvstore.connect(self._endpoints(), timeout_s=TIMEOUT_S) as kv:
             await asyncio.gather(*self._judging)
             await run_concurrently(self._judge(self._epoch, kv), *(feature.finish() for feature in self.features))
@@ -242,7 +245,7 @@ class Load:
         if self.failure.done() and not self.failure.cancelled():
             self.failure.exception()
 
-    # --- inside -------------------------------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------------------------------
 
     def _connect(self, timeout_s: float) -> Client:
         self._clients.append(kvstore.connect(self._endpoints(), timeout_s=timeout_s))
@@ -262,7 +265,7 @@ class Load:
     def _new_epoch(self) -> _Epoch:
         number = next(self._epochs)
         kinds = len(all_workloads(History(self._now), Random(0), 1, backups=False))
-        # A step takes about 5 ms here. This only decides how many products the sale has.
+        # A step takes about 5 ms. The estimate only sets the number of products in the sale workload.
         steps = int(kinds * self._workers * self._epoch_s / (self._pause_s + 0.005))
         return _Epoch(number, self._now, Random(f"{self._seed}/epoch/{number}"), steps)
 
@@ -324,7 +327,7 @@ class Load:
                 return
             with checking(event):
                 is_done = await getattr(feature, event.replace(" ", "_"))() is not False
-            feature.site.happened[event if is_done else f"{event}: tried in vain"] += 1
+            feature.site.happened[event if is_done else f"{event}: no effect"] += 1
 
     async def _back_up(self, backups: Backups, kv: Client) -> None:
         while not await self._over_within(BACKUP_EVERY_S):

@@ -1,8 +1,7 @@
-"""The measurements of a campaign, and functions that calculate with them. Times are seconds since the campaign began.
+"""Measurements and statistics. Times are in seconds since the start of the campaign.
 
-The prober measures unavailability. It is a client that writes the same key again and again. The unavailability in a
-span is the longest time between two consecutive acknowledged writes that overlaps the span. It includes everything for
-which a user would wait: the election, and the time until the client finds the new leader.
+Unavailability is the longest gap between consecutive acknowledged writes by the prober. It covers everything a user
+would wait for, including the election and the client's search for the new leader.
 """
 
 from __future__ import annotations
@@ -18,12 +17,12 @@ import msgspec
 from bench.common.results import percentile
 
 WINDOW_S = 0.1
-# Percentiles of latency need some hundred operations, so these windows are longer.
+# Latency percentiles need a few hundred samples, hence the longer window.
 LATENCY_WINDOW_S = 1.0
 
 
 class Meter:
-    """Records the acknowledged operations, and those of the prober."""
+    """Records the timing of the workers' and the prober's acknowledged operations."""
 
     def __init__(self) -> None:
         self.acknowledged_at = array("d")
@@ -31,8 +30,7 @@ class Meter:
         self.probe_began_at = array("d")
         self.probe_acknowledged_at = array("d")
         self.unknown = self.unavailable = self.refused = 0
-        """Calls without an acknowledgement: with an unknown outcome, surely without effect, or refused by the
-        store (mostly lost races)."""
+        """Counts of calls whose outcome is unknown, that had no effect, or that were rejected (mostly conflicts)."""
 
     def operation(self, began_at: float, ended_at: float) -> None:
         self.acknowledged_at.append(ended_at)
@@ -44,8 +42,10 @@ class Meter:
 
 
 class Span(msgspec.Struct, frozen=True):
-    """A fault as it happened. `struck_at`: its first effect. `ended_at`: its end. `whole_at`: all nodes are together
-    again. `slowest_s`: the longest operation acknowledged in that time."""
+    """The timeline of one fault: injected at `struck_at`, healed at `ended_at`, and fully recovered at `whole_at`.
+
+    `slowest_s` is the highest latency of any operation acknowledged in that period.
+    """
 
     number: int
     kind: str
@@ -58,7 +58,7 @@ class Span(msgspec.Struct, frozen=True):
 
 
 class Kind(msgspec.Struct, frozen=True):
-    """Unavailability in seconds after all faults of one kind."""
+    """Unavailability statistics for one kind of fault."""
 
     name: str
     count: int
@@ -69,22 +69,24 @@ class Kind(msgspec.Struct, frozen=True):
 
 
 class Throughput(msgspec.Struct, frozen=True):
-    """Operations per second in windows of `WINDOW_S`, from 0 on."""
+    """Operations per second in consecutive windows of `WINDOW_S`."""
 
     per_second: list[float]
 
 
 class Latency(msgspec.Struct, frozen=True):
-    """Latency in windows of `LATENCY_WINDOW_S`, by the time of the response; None for windows without operations."""
+    """Latency in windows of `LATENCY_WINDOW_S`, grouped by response time. Empty windows are None."""
 
     p50_ms: list[float | None]
     p99_ms: list[float | None]
 
 
 def longest_gap(acknowledged_at: Sequence[float], begin: float, end: float) -> float:
-    """Return the longest time between two consecutive acknowledgements that overlaps `[begin, end]`. `acknowledged_at`
-    is in ascending order. If there is no acknowledgement before `begin` or after `end`, the time counts from `begin` or
-    up to `end`. Costs O(log n + the number inside)."""
+    """Return the longest gap between consecutive acknowledgements that overlaps `[start, end]`.
+
+    `acknowledged_at` must be sorted. If it has nothing before `start` or after `end`, the gap is measured from that
+    bound.
+    """
     if not acknowledged_at:
         return end - begin
     first = max(0, bisect_right(acknowledged_at, begin) - 1)
@@ -98,7 +100,7 @@ def longest_gap(acknowledged_at: Sequence[float], begin: float, end: float) -> f
 
 
 def by_kind(spans: Iterable[Span]) -> list[Kind]:
-    """Return the figures for each kind, by name."""
+    """Return a summary for each kind of fault, sorted by name."""
     found: dict[str, list[Span]] = {}
     for span in spans:
         found.setdefault(span.kind, []).append(span)
@@ -111,8 +113,7 @@ def by_kind(spans: Iterable[Span]) -> list[Kind]:
 
 
 def slowest(acknowledged_at: Sequence[float], latency_s: Sequence[float], begin: float, end: float) -> float:
-    """Return the longest operation that was acknowledged in `[begin, end]`, or 0. `acknowledged_at`
-    is in ascending order."""
+    """Return the highest latency acknowledged in `[start, end]`, or 0. `acknowledged_at` must be sorted."""
     return max(latency_s[bisect_left(acknowledged_at, begin) : bisect_right(acknowledged_at, end)], default=0.0)
 
 

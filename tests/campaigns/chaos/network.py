@@ -1,13 +1,12 @@
-"""Runs the proxy as a process of its own, and gives it commands.
+"""Runs and controls the proxy in a subprocess.
 
     async with Network() as network:
         await network.open(Listener("n1", 20001, 20002, for_peers=True))
         await network.cut(HOLD, ["n1"], ["n2", "n3"])
         await network.heal()
 
-It is a separate process, because the bytes that it passes on must not wait for clients, checkers and plots. It reads
-one command per line (JSON) from its standard input, and answers each with its counts when the command is carried out.
-It ends when its input ends, so it never outlives the campaign.
+A separate process keeps clients, checkers and plotting from delaying the traffic. It reads one JSON command per line
+from stdin, executes it, and replies with its counters. It exits at EOF, so it never outlives the campaign.
 """
 
 from __future__ import annotations
@@ -31,9 +30,9 @@ from tests.campaigns.chaos.proxy import PASS, Counts, Listener, Proxy, Rule
 from tests.support.patience import PATIENCE_S
 
 _ROOT = Path(__file__).parents[3]
-# Time to start an interpreter on a busy machine. A command takes a millisecond.
+# Allows for interpreter startup on a busy machine. A command takes about a millisecond.
 _RESPONSE_TIMEOUT_S = 20.0
-# A rule for each of the few dozen pairs needs a thousandth of this.
+# About 1,000 times the size of a command that covers all few dozen pairs.
 _LINE_BYTES_MAX = 1024 * 1024
 
 
@@ -68,7 +67,7 @@ _decoder = msgspec.json.Decoder(_Command)
 
 
 class Network:
-    """See the module's docstring."""
+    """An async context manager that owns the proxy process."""
 
     def __init__(self, seed: int = 0) -> None:
         self._seed = seed
@@ -109,13 +108,13 @@ class Network:
         await self._tell(_Open(listener))
 
     async def cut(self, rule: Rule, sources: Iterable[str], targets: Iterable[str]) -> None:
-        """Set the rule for the data between `sources` and `targets`, in both directions."""
+        """Apply a rule to traffic between `sources` and `targets`, in both directions."""
         sources, targets = tuple(sources), tuple(targets)
         pairs = _pairs(sources, targets)
         await self._tell(_Rules(pairs + [(target, source) for source, target in pairs], rule))
 
     async def cut_one_way(self, rule: Rule, sources: Iterable[str], targets: Iterable[str]) -> None:
-        """Set the rule for the data from `sources` to `targets`, but not for the other direction."""
+        """Apply a rule to traffic from `sources` to `targets` only."""
         await self._tell(_Rules(_pairs(sources, targets), rule))
 
     async def mend(self, sources: Iterable[str], targets: Iterable[str]) -> None:
@@ -126,11 +125,11 @@ class Network:
         await self._tell(_Heal())
 
     async def reset(self, ones: Iterable[str], others: Iterable[str]) -> None:
-        """Close the present connections between them."""
+        """Reset the existing connections between `sources` and `targets`."""
         await self._tell(_Reset(_pairs(ones, others)))
 
     async def deafen(self, ones: Iterable[str], others: Iterable[str]) -> None:
-        """Let the present connections between them stay open, but carry nothing any more."""
+        """Keep the existing connections between `sources` and `targets` open, but discard their traffic."""
         await self._tell(_Deafen(_pairs(ones, others)))
 
     async def look(self) -> Counts:
@@ -144,7 +143,7 @@ class Network:
         async with self._turn, asyncio.timeout(_RESPONSE_TIMEOUT_S):
             process.stdin.write(_encoder.encode(command) + b"\n")
             line = await process.stdout.readline()
-        assert line, f"the proxy's process has ended: {process.returncode}"
+        assert line, f"the proxy exited with {process.returncode}"
         return msgspec.json.decode(line, type=Counts)
 
 
@@ -180,7 +179,7 @@ async def _serve(seed: int) -> None:
 
 
 def _fail(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> NoReturn:
-    """End the proxy after an exception. With a bug it would cause faults that nobody planned."""
+    """Exit on an unhandled exception, because a buggy proxy would inject unplanned faults."""
     loop.default_exception_handler(context)
     logging.shutdown()
     os._exit(1)

@@ -1,8 +1,7 @@
-"""Draws a campaign: throughput and latency over time, with the faults.
+"""Plots a campaign's throughput and latency over time.
 
-Each strip shows a few minutes, so that an outage of a second is visible. It has the throughput at the top
-and the latency below it. Faults are vertical bands with their numbers in the report's table. The colour
-shows the group of the fault.
+The timeline is split into strips of a few minutes, so that a one-second outage is visible. Faults appear as vertical
+bands, coloured by category and numbered as in the report.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from tests.campaigns.chaos.report import Statistics
 from tests.campaigns.runner import format_duration
 
 STRIP_S = 240.0
-# Colours that most colour-blind people can tell apart (Okabe and Ito).
+# The Okabe-Ito palette, which is safe for most colour-blind readers.
 _SORTS = {
     "leader killed": "#D55E00",
     "killed or paused": "#E69F00",
@@ -35,7 +34,6 @@ _THROUGHPUT, _P50, _P99 = "#404040", "#0072B2", "#B03A2E"
 
 
 def sort_of(kind: str) -> str:
-    """Return the group of a kind of fault, for its colour."""
     if kind == "kill the leader":
         return "leader killed"
     if kind.startswith(("kill", "pause")):
@@ -48,14 +46,13 @@ def sort_of(kind: str) -> str:
 
 
 def draw(report: Statistics, subject: str, path: Path) -> None:
-    """Draw the plot into a file. The suffix of the path decides its format."""
+    """Save the plot to `path`, in the format that its suffix implies."""
     strips = max(1, math.ceil(report.lasted_s / STRIP_S))
     length_s = max(report.lasted_s, 1.0) / strips
     figure = Figure(figsize=(18, 1.2 + 3.6 * strips), layout="constrained")
     heights = [height for _ in range(strips) for height in (1.4, 1.0)]
     axes: Any = figure.subplots(2 * strips, 1, squeeze=False, gridspec_kw={"height_ratios": heights})
-    # After an outage, all waiting requests are answered at once. Leave these peaks out of the scale, or
-    # the rest would be flat.
+    # Queued requests complete in a burst after an outage. Exclude those peaks, or they would flatten the rest.
     steady = sorted(report.throughput.per_second)
     top = 1.6 * max(steady[int(0.98 * (len(steady) - 1))] if steady else 0.0, 10.0)
     for number in range(strips):
@@ -71,7 +68,7 @@ def draw(report: Statistics, subject: str, path: Path) -> None:
         above.tick_params(labelbottom=False)
         below.xaxis.set_major_formatter(lambda value, _: format_duration(value))
         _faults(above, below, report.spans, begin, begin + length_s, top)
-    axes[-1, 0].set_xlabel("minutes since the campaign began")
+    axes[-1, 0].set_xlabel("minutes since the start of the campaign")
     figure.suptitle(f"kvstore under faults: {subject}, {len(report.spans)} faults", fontsize=14, fontweight="bold")
     lines = [
         Patch(color=_THROUGHPUT, label="acknowledged operations per second (100 ms windows)"),
@@ -116,7 +113,7 @@ def _faults(above: Any, below: Any, spans: list[Span], begin: float, end: float,
         for axis in (above, below):
             axis.axvspan(left, right, color=colour, alpha=0.30, linewidth=0)
         if left >= begin:
-            # If two numbers would touch, one is drawn above the other.
+            # Stagger labels that would overlap.
             height = 1 - height if left - numbered < 0.012 * (end - begin) else 0
             numbered = left
             y = top * (1.0 + 0.07 * height)

@@ -1,29 +1,25 @@
-"""A TCP proxy between nodes, and between clients and nodes. It treats the data as a bad network does.
+"""A fault-injecting TCP proxy for peer and client traffic.
 
-A `Listener` is a port in front of one node's port. On a listener for peers, the first frame of the handshake names the
-sender (see `kvstore/raft/wire/connection.py`). The proxy reads nothing else of the data. All clients together are one
-party, `CLIENTS`. There is a rule for each ordered pair of parties. It applies to all data from the first to the second,
-whichever of them opened the connection:
+A `Listener` forwards one port to a node. On a peer port, the proxy identifies the sender from the first handshake frame
+(see `kvstore/raft/wire/connection.py`) and parses nothing else. All clients count as one party, `CLIENTS`. A rule
+applies to all traffic from one party to another, regardless of which opened the connection:
 
-| mode | bytes on their way | a new connection meanwhile | when the rule is removed |
+| mode | data in flight | new connections | when the rule is removed |
 |---|---|---|---|
-| `PASS` | they arrive; later with `delay_s` ± `jitter_s`, slower with `bytes_per_s` | is made | they arrive |
-| `HOLD` | they wait, as when TCP sends them again and again | gets no response, and is not refused | they arrive |
-| `DROP` | they vanish, and the connection stays | gets no response, and is not refused | the connection is reset |
-| `REJECT` | the connection is reset | is closed at once | |
+| `PASS` | delivered, subject to `delay_s` ± `jitter_s` and `bytes_per_s` | succeed | data is delivered |
+| `HOLD` | buffered, as if TCP were retransmitting it | hang | data is delivered |
+| `DROP` | discarded, while the connection stays open | hang | the connection is reset |
+| `REJECT` | the connection is reset | are closed immediately | |
 
-To cut one direction only, set a rule for one of the two ordered pairs. Then no new connection is possible either,
-because a TCP handshake needs both directions. `deafen` makes half-open connections: the present ones stay open, but
-carry nothing any more, while new ones work. `reset` closes the present ones.
+Blocking one direction also blocks new connections, because a TCP handshake needs both. `blackhole` makes existing
+connections half-open, and `reset` closes them. Neither affects new connections.
 
-Rules
-- The order of the data within a direction never changes, whatever the delays.
-- The memory for data that waits is bounded: `WAITING_BYTES_MAX` for each direction. Beyond that,
-  the source is not read.
-- The end of a connection follows after its data, and does not pass a cut.
+Invariants:
+- Data is never reordered within one direction, whatever the delays.
+- The proxy stops reading from a source once `BUFFER_BYTES_MAX` are buffered in that direction.
+- A close is forwarded after the data that precedes it, and does not cross a partition.
 
-The proxy knows no durations, faults or roles of nodes. `tests/campaigns/chaos/network.py` runs it as a process
-and gives it the rules.
+`network.py` runs the proxy in a subprocess and sets its rules.
 """
 
 from __future__ import annotations
@@ -36,14 +32,14 @@ from typing import cast
 
 import msgspec
 
-# The common name of all clients.
+# The party name shared by all clients.
 CLIENTS = "clients"
-# As much as the kernel's own buffers on loopback. With more, the proxy would be a network with endless memory.
+# Comparable to the kernel's loopback buffers. A larger buffer would hide backpressure.
 WAITING_BYTES_MAX = 1024 * 1024
-# A handshake has at most 4 KiB (kvstore/raft/wire/connection.py), and a header.
+# A handshake is at most 4 KiB plus a header (kvstore/raft/wire/connection.py).
 _HANDSHAKE_BYTES_MAX = 4 * 1024 + 5
 _HEADER_BYTES, _PREFIX_BYTES = 5, 8
-# Nodes give up a handshake after 5 s, so a connection that is silent for longer is useless.
+# Well above the 5 s after which a node abandons a handshake.
 _HANDSHAKE_TIMEOUT_S = 30.0
 
 
@@ -55,13 +51,13 @@ class Mode(StrEnum):
 
 
 class Rule(msgspec.Struct, frozen=True, kw_only=True):
-    """The treatment of the data from one party to another."""
+    """How traffic from one party to another is treated."""
 
     mode: Mode = Mode.PASS
     delay_s: float = 0.0
     jitter_s: float = 0.0
     bytes_per_s: float = 0.0
-    """0: no limit."""
+    """0 means unlimited."""
 
 
 PASS = Rule()
@@ -71,8 +67,7 @@ REJECT = Rule(mode=Mode.REJECT)
 
 
 class Listener(msgspec.Struct, frozen=True):
-    """`127.0.0.1:port` leads to `127.0.0.1:target_port`, on which the party `target` listens for
-    other nodes or for clients."""
+    """Forwards loopback `port` to `target_port`, which is the peer or client port of the node `target`."""
 
     target: str
     port: int
@@ -81,7 +76,7 @@ class Listener(msgspec.Struct, frozen=True):
 
 
 class Counts(msgspec.Struct):
-    """Counts of the traffic through the proxy so far."""
+    """Cumulative traffic counters."""
 
     connections: int = 0
     open_connections: int = 0
@@ -102,7 +97,7 @@ def dialler_of(first_frame: bytes) -> str:
 
 
 class Proxy:
-    """See the module's docstring. Use it on one event loop only."""
+    """The proxy's listeners, rules and connections. It must be used from a single event loop."""
 
     def __init__(self, chance: random.Random | None = None) -> None:
         self.chance = chance or random.Random()  # only for jitter
@@ -116,7 +111,7 @@ class Proxy:
 
     async def open(self, listener: Listener) -> None:
         loop = asyncio.get_running_loop()
-        assert listener.port not in self._servers, f"there is a listener at port {listener.port}"
+        assert listener.port not in self._servers, f"port {listener.port} already has a listener"
         self._servers[listener.port] = await loop.create_server(
             lambda: _Wire(self, listener).near, "127.0.0.1", listener.port
         )
@@ -131,7 +126,7 @@ class Proxy:
         await asyncio.gather(*self._dialling, return_exceptions=True)
         for wire in list(self._wires):
             wire.abort()
-        while self._wires:  # their ends follow in the next turns of the loop
+        while self._wires:  # `connection_lost` runs in a later loop iteration
             await asyncio.sleep(0)
 
     # --- rules --------------------------------------------------------------------------------------------------------
@@ -140,7 +135,7 @@ class Proxy:
         return self._rules.get((source, target), PASS)
 
     def set_rule(self, source: str, target: str, rule: Rule) -> None:
-        """Set the rule for data from `source` to `target`, from now on."""
+        """Set the rule for traffic from `source` to `target`, including existing connections."""
         before = self.rule(source, target)
         if rule == PASS:
             self._rules.pop((source, target), None)
@@ -150,7 +145,7 @@ class Proxy:
             wire.rule_changed(source, before)
 
     def heal(self) -> None:
-        """Remove all rules, and reset the deaf connections."""
+        """Remove all rules, and reset the blackholed connections."""
         for source, target in list(self._rules):
             self.set_rule(source, target, PASS)
         for wire in list(self._wires):
@@ -158,14 +153,14 @@ class Proxy:
                 wire.abort()
 
     def reset(self, one: str, other: str) -> int:
-        """Close the present connections between two parties. Return their number."""
+        """Reset the existing connections between two parties, and return how many there were."""
         found = self._between(one, other)
         for wire in found:
             wire.abort()
         return len(found)
 
     def deafen(self, one: str, other: str) -> int:
-        """Let the present connections between two parties carry nothing from now on. Return their number."""
+        """Discard all further traffic on the existing connections between two parties, and return their count."""
         found = self._between(one, other)
         for wire in found:
             wire.deafen()
@@ -174,7 +169,7 @@ class Proxy:
     def _between(self, one: str, other: str) -> list[_Wire]:
         return [wire for wire in self._wires if {wire.dialler, wire.listener.target} == {one, other}]
 
-    # --- called by the wires ------------------------------------------------------------------------------------------
+    # --- called by tunnels --------------------------------------------------------------------------------------------
 
     def added(self, wire: _Wire) -> None:
         self._wires[wire] = None
@@ -199,8 +194,7 @@ class Proxy:
 
 
 class _Wire:
-    """One connection through a listener. `near` is the end of the party that opened it, `far` that of the listener's
-    target."""
+    """One proxied connection. `near` faces the party that dialled, and `far` faces the listener's target."""
 
     def __init__(self, proxy: Proxy, listener: Listener) -> None:
         self.proxy = proxy
@@ -209,7 +203,7 @@ class _Wire:
         self.near, self.far = _End(self), _End(self)
         self.near.other, self.far.other = self.far, self.near
         self.is_deaf = False
-        """Nothing passes any more in either direction, but the connection stays open."""
+        """Whether traffic is discarded in both directions while the connection stays open."""
         self._first = b""
         self._timer: asyncio.TimerHandle | None = None
 
@@ -226,7 +220,7 @@ class _Wire:
             self.near.release()
 
     def handshake(self, data: bytes) -> bytes | None:
-        """Collect the first data of a party until its handshake names it."""
+        """Buffer data until the handshake identifies the dialler, then return it all. Return None until then."""
         self._first += data
         if len(self._first) < _HEADER_BYTES:
             return None
@@ -270,7 +264,7 @@ class _Wire:
             self.proxy.counts.refused_connections += 1
             self.abort()
         elif before.mode in (Mode.DROP, Mode.HOLD) and mode is Mode.PASS and (self.is_deaf or end.has_dropped):
-            self.abort()  # data is missing in the stream, or the connection was never made: close it
+            self.abort()  # the stream has a gap, or the target was never connected
         else:
             if before.bytes_per_s and not self.rule(end).bytes_per_s:
                 end.make_due()
@@ -297,7 +291,7 @@ class _Wire:
 
 
 class _End(asyncio.Protocol):
-    """One end of a wire. It reads the data of its party, and passes it to the other end."""
+    """One end of a tunnel, which reads from its party and forwards to the other end."""
 
     other: _End
 
@@ -305,7 +299,7 @@ class _End(asyncio.Protocol):
         self.wire = wire
         self.has_dropped = False
         self.is_gone = False
-        """The party has closed the connection."""
+        """Whether the connection to the party has been lost."""
         self._transport: asyncio.Transport | None = None
         self._is_aborted = False
         self._waiting: deque[tuple[float, bytes]] = deque()  # (due time, data)
@@ -317,7 +311,7 @@ class _End(asyncio.Protocol):
 
     @property
     def is_closed(self) -> bool:
-        """True if there is no connection with the party: it has ended or, for the far end, can never begin."""
+        """Whether the connection to the party has closed, or will never be established."""
         return self.is_gone or (self._transport is None and self._is_aborted) or self._never_connects
 
     @property
@@ -326,7 +320,7 @@ class _End(asyncio.Protocol):
 
     @property
     def way(self) -> asyncio.Transport | None:
-        """The transport for data to the party, if the connection exists now."""
+        """The transport to the party, or None if it is not writable."""
         transport = self._transport
         return None if transport is None or self.is_gone or transport.is_closing() else transport
 
@@ -370,7 +364,7 @@ class _End(asyncio.Protocol):
         self.release()
 
     def eof_received(self) -> bool:
-        return False  # close: no party sends after the other one has ended
+        return False  # close the transport, because no party uses half-close
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.is_gone = True
@@ -386,10 +380,10 @@ class _End(asyncio.Protocol):
         self.other._other_is_full = False
         self.other._pace()
 
-    # --- waiting data -------------------------------------------------------------------------------------------------
+    # --- buffered data ------------------------------------------------------------------------------------------------
 
     def release(self) -> None:
-        """Pass on the data that is due, unless a rule holds it."""
+        """Forward the buffered data that is due, unless a rule holds it."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -398,7 +392,7 @@ class _End(asyncio.Protocol):
             self.has_dropped = True
             self.drop_waiting()
         if self.other.is_gone:
-            self.drop_waiting()  # the party has closed, but the sender has not heard that through the cut
+            self.drop_waiting()  # the receiver has closed, but the partition hides that from the sender
         other = self.other.way
         if mode is Mode.PASS and other is not None and self._waiting:
             loop = asyncio.get_running_loop()
@@ -417,7 +411,7 @@ class _End(asyncio.Protocol):
         self._pace()
 
     def make_due(self) -> None:
-        """Make all waiting data due now. Otherwise a slow link's backlog would delay it for seconds after it heals."""
+        """Make all buffered data due now, so that a throttled link's backlog does not outlast the fault."""
         self._waiting, self._last_due = deque((0.0, data) for _, data in self._waiting), 0.0
 
     def drop_waiting(self) -> None:
@@ -438,7 +432,7 @@ class _End(asyncio.Protocol):
             self.wire.ended()
 
     def _pass_on_end(self) -> None:
-        """Pass on the end of the stream after its data. It does not pass a cut."""
+        """Close the other end, unless a partition is in the way."""
         wire = self.wire
         if wire.is_deaf or (wire.dialler and wire.rule(self).mode is not Mode.PASS):
             return
@@ -451,7 +445,7 @@ class _End(asyncio.Protocol):
             self._transport.close()
 
     def _pace(self) -> None:
-        """Read only as much as can be passed on."""
+        """Pause reading while the buffer or the receiver is full, and resume it otherwise."""
         if self._transport is None or self.is_gone or self._is_aborted or self._transport.is_closing():
             return
         full = self._waiting_bytes >= WAITING_BYTES_MAX or (self._other_is_full and not self.wire.is_deaf)

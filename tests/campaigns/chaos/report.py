@@ -1,4 +1,4 @@
-"""The measurements of a campaign, and their part of the report."""
+"""The statistics section of the campaign's report."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ PLOT = "chaos.svg"
 
 
 class Statistics(msgspec.Struct, frozen=True, kw_only=True):
-    """Times are seconds since the campaign began, unless their names say otherwise."""
+    """The measurements that are written to `report.json`."""
 
     lasted_s: float
     kinds: list[Kind]
@@ -66,19 +66,19 @@ def details_of(found: Statistics) -> list[str]:
             "Unavailability by kind of fault",
             "fault | count | median | p95 | longest | slowest operation of any client",
             [*kinds, ("(no fault)", "", "", "", f"{found.longest_calm_s:.2f}", "")],
-            "Seconds. Unavailability is the longest time between two consecutive acknowledged writes of one client "
-            "that writes all the time, from the fault's first effect until all nodes are together again. If a fault "
-            "stops a majority, or keeps the clients from the leader, it is at least as long as the fault. The clients' "
-            f"own process was stopped for at most {found.longest_lag_s:.2f} s; no gap is measured more exactly.",
+            "All values are in seconds. Unavailability is the longest gap between the acknowledged writes of a "
+            "client that writes continuously, from injection until all nodes have recovered. If a fault stops a "
+            "majority or keeps clients from the leader, the gap is at least as long as the fault. The client process "
+            f"itself stalled for up to {found.longest_lag_s:.2f} s, which limits the precision of these figures.",
         ),
         "## Load",
         "",
-        f"{found.acknowledged} operations acknowledged in {found.lasted_s / 60:.1f} minutes ({found.per_second:.0f} a "
-        f"second, latency p50 {found.p50_ms:.1f} ms, p99 {found.p99_ms:.0f} ms, faults included); {found.unknown} "
-        f"ended with an unknown outcome, {found.unavailable} without effect, {found.refused} were refused. "
-        "The workers pause between their operations, so this does not measure what the store can do.",
+        f"{found.acknowledged} operations were acknowledged in {found.lasted_s / 60:.1f} minutes "
+        f"({found.per_second:.0f} per second, latency p50 {found.p50_ms:.1f} ms, p99 {found.p99_ms:.0f} ms, including "
+        f"faults). Another {found.unknown} had an unknown outcome, {found.unavailable} had no effect, and "
+        f"{found.refused} were rejected. Workers sleep between operations, so this is not the store's peak throughput.",
         "",
         f"![Throughput and latency over time, with the faults]({PLOT})",
         "",
-        *table("Faults, one by one", "# | at | fault | whom | held | whole again | unavailable", faults),
+        *table("Individual faults", "# | time | fault | target | duration | recovered | unavailable", faults),
     ]

@@ -1,8 +1,7 @@
-"""The order of the faults. It follows from the seed.
+"""The seeded schedule of faults.
 
-A campaign consists of rounds. Each round has every kind of fault, in a new order. It has enough leader kills for well
-over 30 in 20 minutes. The seed does not decide who leads when a fault strikes, nor how long the cluster needs to be
-whole again before the next fault.
+A campaign consists of rounds, each of which contains every kind of fault in shuffled order. Leader kills are weighted
+to give well over 30 in 20 minutes. The seed does not determine which node leads, or how long recovery takes.
 """
 
 from __future__ import annotations
@@ -17,14 +16,14 @@ from tests.campaigns.runner import shuffled_rounds
 
 
 class Entry(NamedTuple):
-    """A kind of fault in a round: how often it comes, and how long it holds."""
+    """A kind of fault, with its count per round and the range of its duration."""
 
     fault: type[Fault]
     times: int
     holds_s: tuple[float, float]
 
 
-# Long faults last longer than 4 s, after which a node gives up a silent peer. Short ones are shorter than an election.
+# Durations range from less than an election to more than the 4 s after which a node disconnects a silent peer.
 ROUND = (
     Entry(faults.KillLeader, 8, (0.3, 1.5)),
     Entry(faults.KillFollower, 1, (0.3, 4.0)),
@@ -66,13 +65,12 @@ ROUND = (
     Entry(faults.PutBackUnseen, 1, (1.0, 4.0)),
     Entry(faults.PutBackFollowed, 1, (1.0, 4.0)),
 )
-# Pause after each fault, once the cluster is whole: long enough to see that it works.
+# The delay after each recovery, long enough to observe normal operation.
 CALM_S = (0.4, 1.2)
 
 
 class Planned(NamedTuple):
-    """A fault with its place in the schedule. `chance_seed` is for its own choices, so that they do not change
-    those of the next one."""
+    """A scheduled fault. It has its own `seed`, so that its random choices do not affect later faults."""
 
     number: int
     fault: type[Fault]
@@ -85,25 +83,25 @@ class Planned(NamedTuple):
 
 
 def plan(*faults: tuple[type[Fault], float]) -> list[Planned]:
-    """Return a plan of these faults, each with its duration in seconds."""
+    """Build a fixed plan from pairs of a fault and its duration in seconds."""
     return [
         Planned(number, fault, holds_s, CALM_S[0], number) for number, (fault, holds_s) in enumerate(faults, start=1)
     ]
 
 
 def chosen(names: Iterable[str], only: str) -> list[str]:
-    """Return the names that contain one of the texts in `only`, which commas separate. An empty text chooses all."""
+    """Return the names that contain any comma-separated substring in `only`. An empty string matches all."""
     return [name for name in names if any(text in name for text in only.split(","))]
 
 
 def schedule(seed: int, only: str = "") -> Iterator[Planned]:
-    """Yield the faults that `only` chooses without end, or nothing if it chooses none."""
+    """Yield the faults that match `only` indefinitely, or nothing if none matches."""
     times = {entry: entry.times for entry in ROUND if chosen([entry.fault.kind], only)}
     return _planned(Random(seed), times, 0) if times else iter(())
 
 
 def only_leader_kills(seed: int, after: int) -> Iterator[Planned]:
-    """Yield leader kills, for a campaign that has had too few when its time is up."""
+    """Yield extra leader kills, numbered from `after + 1`, for a campaign that is short of them."""
     return _planned(Random(seed), {entry: 1 for entry in ROUND if entry.fault is faults.KillLeader}, after)
 
 

@@ -1,7 +1,6 @@
-"""The `kvstore` command with small limits, and without the protection that the variable `WITHOUT` names.
+"""The `kvstore` command with small limits, and with the protection named by `$WITHOUT` disabled.
 
-`python -m tests.campaigns.chaos --without NAME` runs all nodes and commands in this way, and must then find a
-violation.
+`python -m tests.campaigns.chaos --without NAME` runs its nodes and features this way, and must report a violation.
 """
 
 from __future__ import annotations
@@ -25,13 +24,13 @@ def _no_proof(patches: Patches) -> None:
 
 
 PROTECTIONS: dict[str, Callable[[Patches], None]] = {
-    # The follower of backups, and a watch, continue from a revision alone.
+    # Watches and the backup follower resume from a revision without verifying its history.
     "proof": _no_proof,
     # A compaction does not wait for the follower.
     "waiting": lambda patches: patches.replace(
         BackupFollowers, "should_delay_compaction", lambda followers, revision: False
     ),
-    # A restore ignores what was taken away after its moment.
+    # A restore ignores permissions that were revoked after the restore point.
     "removals": lambda patches: patches.rewrite(
         RestoredAccess,
         "observe",

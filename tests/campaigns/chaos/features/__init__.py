@@ -1,1 +1,1 @@
-"""The features that run beside the workloads, all at once and during the faults. Begin with `base.py`."""
+"""Features that run concurrently with the workloads and faults. Start reading at `base.py`."""

@@ -1,4 +1,4 @@
-"""A feature has processes and a load of its own, and events that the seed puts in order."""
+"""The base class of features, each of which has its own processes, load and seeded sequence of events."""
 
 from __future__ import annotations
 
@@ -16,8 +16,11 @@ from tests.support.rig.cluster import Main, NodeProcess
 
 @dataclass
 class Site:
-    """All features share this. `main` is the `kvstore` command. `pace` multiplies the pauses between events
-    and the time of long jobs. `happened` counts the events by name."""
+    """State shared by all features.
+
+    `main` is the module of the `kvstore` command. `pace` scales the delays between events and the duration of long
+    jobs. `counts` counts events by name.
+    """
 
     path: Path
     endpoints: Callable[[], str]
@@ -29,7 +32,7 @@ class Site:
 
 
 class Program(NodeProcess):
-    """A process beside the nodes."""
+    """A helper process, such as a queue worker or the backup follower."""
 
     def __init__(self, name: str, site: Site) -> None:
         super().__init__(name, site.path, 0, 0)
@@ -37,27 +40,30 @@ class Program(NodeProcess):
         self.may_end = False
 
     def launch(self, *arguments: str, main: Main = "", key: str = "") -> None:
-        """Start it as a client of the present members. `key` is `NAME:SECRET@`, or empty."""
+        """Start the process as a client of the current members. `key` is `NAME:SECRET@` or empty."""
         site = self._site
         url = f"kvstore://{key}{site.endpoints()}"
         self.run(main or site.main, list(arguments), {**site.environment, "KVSTORE_URL": url})
 
     def check(self) -> None:
         if self.process is not None and not self.running and not self.may_end:
-            raise Violation("no process ends by itself", f"{self.name} ended; its log:\n{self.log()[-3000:]}")
+            raise Violation("no process exits unexpectedly", f"{self.name} exited; its log:\n{self.log()[-3000:]}")
 
 
 class Feature:
-    """The load calls `start`, then `step` and the events at the same time, and then `finish`. If the disks are put
-    back, all this begins again: each such part of a campaign is an **era**."""
+    """A part of the product that is exercised during the faults.
+
+    `Load` calls `start`, runs `step` and the events concurrently, and then calls `finish`. One such cycle is an
+    **era**, and each disk rollback starts a new one.
+    """
 
     events: ClassVar[tuple[str, ...]]
-    """The event "add a key" is the method `add_a_key`. It returns False if a fault has kept it from happening."""
+    """Event names. "add a key" calls the method `add_a_key`, which returns False if the event had no effect."""
     pause_s: ClassVar[float]
-    """The average pause between two events."""
+    """The mean delay between events."""
 
     kv: Client
-    """The client of this era. It repeats each request until there is a response."""
+    """The current era's client, whose timeout is long enough to outlast any fault."""
 
     def __init__(self, site: Site) -> None:
         self.site = site
@@ -65,18 +71,18 @@ class Feature:
         self.programs: list[Program] = []
 
     def program(self, name: str) -> Program:
-        """Return a program that must not end by itself, and that is killed at the end of the campaign."""
+        """Create a program that must not exit on its own. `close` kills it."""
         self.programs.append(Program(name, self.site))
         return self.programs[-1]
 
     async def start(self) -> None:
-        """Start the processes, and read or write the first state."""
+        """Start the processes and set up the initial state."""
 
     async def step(self) -> None:
-        """Do a little work. This is called about ten times a second."""
+        """Do a small amount of work. Called about ten times per second."""
 
     async def finish(self) -> None:
-        """Check the era. No fault is in effect. Raises `Violation` or `Inconsistent`."""
+        """Check the era while no fault is active. Raises `Violation` or `Inconsistent`."""
 
     async def close(self) -> None:
         for program in self.programs:

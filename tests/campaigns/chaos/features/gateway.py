@@ -1,5 +1,4 @@
-"""A Redis gateway as a process. Its clients run the raffles of `tests/support/workloads`, and leave keys that
-expire."""
+"""A Redis gateway process, whose clients run the raffle workload and create expiring keys."""
 
 from __future__ import annotations
 
@@ -47,7 +46,7 @@ class Gateway(Feature):
         self.site.happened["Redis operations checked"] += len(self._raffles.history.entries)
         await self.close()
 
-    # --- for the workload, this object is the gateways, the gateway and the connection --------------------------------
+    # --- stand-ins for the workload's gateway pool, gateway and connection --------------------------------------------
 
     def for_client(self, kv: object) -> Self:
         return self
@@ -57,7 +56,7 @@ class Gateway(Feature):
         yield self
 
     async def run(self, *commands: tuple[bytes, ...]) -> list[Any]:
-        """Send the commands on a new connection, and return their replies. If it breaks, their outcome is unknown."""
+        """Send commands on a new connection. If it breaks, each missing reply is an "outcome unknown" error."""
         async with asyncio.timeout(PATIENCE_S):
             while True:
                 try:

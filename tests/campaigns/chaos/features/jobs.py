@@ -1,7 +1,8 @@
-"""Short and long jobs go through a queue, while its workers are killed, paused and stopped. `worker.py` has the jobs.
+"""Runs the jobs in `worker.py` through a queue while its workers are killed, paused and stopped.
 
-A worker is **healthy** during a job while it still has the lease that it had at the beginning. Then it must end the
-job, also after SIGTERM, and no other worker may begin it. At the end of an era, each job has had its effect once.
+A worker is **healthy** as long as it holds the lease under which it started a job. A healthy worker must finish the
+job, even after SIGTERM, and no other worker may start it. By the end of an era, every job must have taken effect
+exactly once.
 """
 
 from __future__ import annotations
@@ -25,13 +26,13 @@ from tests.support.rig.cluster import until
 _PUT = "jobs put"
 _BEGUN = f"_queue/{NAME}/begun/".encode()
 _BATCH = 5
-# One of a hundred jobs is long: more than twice the lease, and more than the 5 s after which 1.0.0 gave a job away.
+# One job in 100 is long: over twice the lease, and over the 5 s after which version 1.0.0 reassigned a job.
 _LONG_EVERY, _LONG_S = 100, 7.0
 _POLL_S = 0.1
 
 
 class Run(NamedTuple):
-    """One run of a long job. Its worker was surely healthy until `healthy`. Times are seconds since 1970."""
+    """One execution of a long job. Times are Unix timestamps, and `healthy_until` is a lower bound."""
 
     number: int
     worker: str
@@ -42,7 +43,7 @@ class Run(NamedTuple):
 
 
 def runs_of(worker: str, log: str, gone: float, is_killed: bool) -> list[Run]:
-    """Return the runs in the log of one process, which ended or was killed at the time `gone`."""
+    """Return the runs in the log of a worker that exited or was killed at `exited_at`."""
     notes = [(what, int(n), float(at)) for what, n, at in re.findall(r"note (\w+) (\d+) (\S+)\n", log)]
     runs = []
     for place, (what, number, began) in enumerate(notes):
@@ -51,7 +52,7 @@ def runs_of(worker: str, log: str, gone: float, is_killed: bool) -> list[Run]:
             renewed = max((at for kind, n, at in notes if (kind, n) == ("renewed", lease)), default=-math.inf)
             ends = ((kind, at) for kind, n, at in notes[place:] if n == number and kind in ("ended", "cancelled"))
             how, ended = next(ends, ("killed" if is_killed else "cancelled", gone))
-            # The rest of the lease is a margin: a careful worker gives up before its lease has surely expired.
+            # Count only half the lease, because a worker may give up before its lease actually expires.
             runs.append(Run(number, worker, began, ended, renewed + LEASE_S / 2, how == "cancelled"))
     return runs
 
@@ -59,27 +60,27 @@ def runs_of(worker: str, log: str, gone: float, is_killed: bool) -> list[Run]:
 def check_runs(runs: list[Run]) -> None:
     for first, second in itertools.permutations(runs, 2):
         if first.number == second.number and first.began <= second.began < min(first.ended, first.healthy):
-            raise Violation("no job runs twice at once on healthy workers", f"{first} and {second}")
+            raise Violation("no job runs concurrently on two healthy workers", f"{first} and {second}")
     for run in runs:
         if run.is_cancelled and run.ended < run.healthy:
-            raise Violation("a healthy worker ends what it has begun", str(run))
+            raise Violation("a healthy worker finishes the jobs it starts", str(run))
 
 
 async def check_effects(kv: Client, jobs: int) -> None:
-    """Compare all effects in the store with the first `jobs` jobs. Raises `Violation`."""
+    """Raise `Violation` unless each of the first `job_count` jobs took effect exactly once and the queue is empty."""
     times = Counter({record.parts[1]: int(record.text) async for record in kv.scan(prefix=("effects",))})
     times.subtract(range(jobs))
     if wrong := [(number, more + 1) for number, more in times.items() if more]:
-        raise Violation("each job has its effect once", f"{len(wrong)} (job, effects) such as {wrong[:10]}")
+        raise Violation("each job takes effect once", f"{len(wrong)} did not; (job, count): {wrong[:10]}")
     owed = Counter({record.parts: -int(record.text) async for record in kv.scan(prefix=("accounts",))})
     for payment in map(Payment, range(jobs)):
         owed[payment.account] += payment.cents
     if any(owed.values()):
-        raise Violation("each account has the sum of its jobs", f"these lack cents: {+owed}, {-owed}")
+        raise Violation("each balance is the sum of its jobs", f"cents missing: {+owed}, in excess: {-owed}")
     if any(counts := await kv.queue(NAME, Payment).counts()):
-        raise Violation("no job and no dead letter is left", str(counts))
+        raise Violation("no jobs or dead letters remain", str(counts))
     if marks := [record.key async for record in kv.scan(prefix=_BEGUN) if b"/" in record.key.removeprefix(_BEGUN)]:
-        raise Violation("no mark of a begun job is left", str(marks[:10]))
+        raise Violation("no markers of started jobs remain", str(marks[:10]))
 
 
 class Jobs(Feature):
@@ -87,7 +88,7 @@ class Jobs(Feature):
     pause_s = 10.0
 
     async def start(self) -> None:
-        record = await self.kv.get(_PUT)  # disks that were put back have earlier jobs again
+        record = await self.kv.get(_PUT)  # a disk rollback also rolls back this count
         self._put = self._first = int(record.text) if record else 0
         self._runs: list[Run] = []
         self._workers = [self._start() for _ in STYLES]
@@ -111,7 +112,7 @@ class Jobs(Feature):
         self._put = end
 
     def _replace_one(self) -> Program:
-        """Start a new worker, and return one that it replaces."""
+        """Start a new worker, and return the randomly chosen one that it replaces."""
         self._workers.append(self._start())
         return self._workers.pop(self.chance.randrange(len(self._workers) - 1))
 
@@ -119,7 +120,7 @@ class Jobs(Feature):
         self._kill(self._replace_one())
 
     async def pause_a_worker(self) -> None:
-        """Its lease expires and others do its jobs. Then it goes on with the handlers that it had begun."""
+        """Pause a worker until its lease expires, so that it resumes jobs that others have taken over."""
         worker = self.chance.choice(self._workers)
         worker.signal(signal.SIGSTOP)
         await asyncio.sleep(LEASE_S * self.chance.uniform(1.5, 3))
@@ -133,7 +134,7 @@ class Jobs(Feature):
 
         worker.may_end = True
         worker.signal(signal.SIGTERM)
-        await until(has_ended, PATIENCE_S, f"{worker.name} ends after SIGTERM")
+        await until(has_ended, PATIENCE_S, f"{worker.name} exits after SIGTERM")
         self._kill(worker)
 
     async def finish(self) -> None:

@@ -1,4 +1,4 @@
-"""Evidence of the states that the cluster really had. It comes from a watch, and uses no code of backups."""
+"""Records the cluster's state at each revision through a watch, independently of the backup code."""
 
 from __future__ import annotations
 
@@ -10,13 +10,15 @@ async def newest_revision(kv: Client) -> int:
 
 
 def fingerprint(record: Record) -> int:
-    """Return a hash of all fields. That of a state is the sum over its records, so a change costs O(1)."""
+    """Hash all fields of a record. A state's fingerprint is the sum over its records, so updating it is O(1)."""
     return hash(repr(record))
 
 
 class Observer:
-    """`states` has the fingerprint of each revision, up to `revision`. If a compaction overtakes the watch, the
-    observer reads everything again, and the revisions in between are missing."""
+    """Maps each revision up to `revision` to its fingerprint, in `states`.
+
+    If a compaction overtakes the watch, the observer rescans the store and skips the revisions in between.
+    """
 
     def __init__(self) -> None:
         self.states: dict[int, int] = {}

@@ -1,8 +1,8 @@
-"""An encrypted `kvstore backup --follow`, compactions beside it, and restores from its directory.
+"""Runs an encrypted `kvstore backup --follow` alongside compactions, and restores from its directory.
 
-Each restore is made by the command, and started as a node. Its records must be those that the observer saw at that
-revision. `rights.py` checks its access keys and leases. The directory must have one chain for each era: no compaction
-may leave a gap, and no chain may continue across disks that were put back.
+Each restored directory is started as a node, whose records must match what the observer saw at that revision.
+`rights.py` checks its access keys and leases. The backup must contain exactly one chain per era: a compaction must not
+leave a gap, and a chain must not continue across a disk rollback.
 """
 
 from __future__ import annotations
@@ -32,16 +32,16 @@ from tests.campaigns.runner import Violation, checking
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import free_ports, run_command, until
 
-# The follower ignores a change of up to 1 s in the lag of log time, and 1 % of its absence (docs/operate/backups.md).
+# The follower tolerates drift in log time of up to 1 s, plus 1% of its downtime (docs/operate/backups.md).
 _TIME_SLACK_S = 1.2
-# Longer than an election, and longer than the interval of the follower's polls by far.
+# Longer than an election, and much longer than the follower's poll interval.
 _AWAY_MAX_S = 3.0
-_UNAVAILABLE = 3  # an exit code
+_UNAVAILABLE = 3
 _POLL_S = 0.05
 
 
 class Stamp(NamedTuple):
-    """A revision that was committed, or saved, between two times. They are seconds since 1970."""
+    """A revision that was committed or backed up between two Unix timestamps."""
 
     era: int
     revision: int
@@ -55,13 +55,13 @@ class Restores(Feature):
     pause_s = 1.5
 
     def __init__(self, site: Site, rights: Rights, losses_s: list[float]) -> None:
-        """`restore_after_a_loss` appends to `losses_s`."""
-        import pyrage  # a client alone works without it
+        """Create the feature. `measure_data_loss` appends its results to `losses_s`."""
+        import pyrage  # optional dependency
 
         super().__init__(site)
         self.follower = self.program("backup")
         self.steering = asyncio.Lock()
-        """Held while somebody stops the follower, or needs it to be alive."""
+        """Held by any task that stops the follower or needs it running."""
         self._losses_s = losses_s
         self._rights = rights
         self._directory, self._identity = str(site.path / "followed"), site.path / "age.key"
@@ -95,7 +95,7 @@ class Restores(Feature):
         self._check_chains(await self.caught_up())
         code, _, err = await self._command("backup", "--check", self._directory, "--identity", str(self._identity))
         if code and not (self._era and "backup_incomplete" in err):
-            raise Violation("the check of the backup passes", err)
+            raise Violation("the backup passes --check", err)
         await self._stop_observing()
 
     async def close(self) -> None:
@@ -114,7 +114,7 @@ class Restores(Feature):
     # --- the follower -------------------------------------------------------------------------------------------------
 
     def follow(self) -> None:
-        """Start the follower, or let it continue if it is paused."""
+        """Start the follower, or resume it if it is paused."""
         if self.follower.process is not None:
             self.follower.signal(signal.SIGCONT)
             return
@@ -125,7 +125,7 @@ class Restores(Feature):
         return DirectoryReader(self._directory, None, ()).spans if Path(self._directory, "MANIFEST").exists() else []
 
     async def caught_up(self) -> list[Span]:
-        """Wait until follower and observer have all that happened before this call. Return the chains."""
+        """Wait until the follower and the observer have seen every earlier write. Return the backup's chains."""
         began, revision = time.time(), await newest_revision(self.kv)
 
         async def has_all() -> bool:
@@ -133,7 +133,7 @@ class Restores(Feature):
             return any(s.last_ms > 1000 * began and s.last_revision >= revision for s in self._spans()[-1:])
 
         with checking("the backup catches up"):
-            await until(has_all, PATIENCE_S, f"the follower has revision {revision}", _POLL_S)
+            await until(has_all, PATIENCE_S, f"the follower reaches revision {revision}", _POLL_S)
         spans = self._spans()
         self._saved.append(Stamp(self._era, spans[-1].last_revision, began, time.time()))
         await self._observed(revision)
@@ -145,12 +145,12 @@ class Restores(Feature):
                 self._observing.result()
             return self._observers[-1].revision >= revision
 
-        await until(has_all, PATIENCE_S, f"the observer has revision {revision}")
+        await until(has_all, PATIENCE_S, f"the observer reaches revision {revision}")
 
     def _check_chains(self, spans: list[Span]) -> None:
         if len(spans) != self._era + 1:
-            rule = "the backup has no gap" if len(spans) > self._era + 1 else "each history has a chain of its own"
-            raise Violation(rule, f"the disks were put back {self._era} times; the chains: {list(map(str, spans))}")
+            rule = "the backup has no gap" if len(spans) > self._era + 1 else "each rollback starts a new chain"
+            raise Violation(rule, f"chains after {self._era} disk rollbacks: {list(map(str, spans))}")
 
     async def kill_the_backup(self) -> None:
         await self._interrupt(self.follower.kill)
@@ -173,21 +173,21 @@ class Restores(Feature):
         return not code
 
     async def write_a_large_transaction(self) -> None:
-        """Its changes need more than one page of the follower."""
+        """Write a transaction that the follower cannot fetch in a single page."""
         await self.kv.txn(success=[Put(b"many/%d" % number, self.chance.randbytes(1000)) for number in range(1000)])
         await self.kv.delete_prefix(b"many/")
 
-    # --- disks that are put back --------------------------------------------------------------------------------------
+    # --- disk rollbacks -----------------------------------------------------------------------------------------------
 
     async def paused_watcher(self) -> Program:
-        """Return a `kvstore watch` that has seen a change, and is paused."""
+        """Start a `kvstore watch`, and pause it once it has printed an event."""
         watcher = self.program(f"watcher-{self._era}")
         watcher.launch("watch", "stamp/", "--prefix", "--timeout", f"{PATIENCE_S:g}")
 
         async def has_seen() -> bool:
             return "  put" in watcher.log()
 
-        await until(has_seen, PATIENCE_S, "the watcher shows a change")
+        await until(has_seen, PATIENCE_S, "the watcher prints an event")
         watcher.signal(signal.SIGSTOP)
         return watcher
 
@@ -201,13 +201,13 @@ class Restores(Feature):
 
         async def has_ended() -> bool:
             shown = max(map(int, re.findall(r"(\d+)  put", watcher.log())))
-            assert shown <= woken, f"{watcher.name} shows revision {shown}"
+            assert shown <= woken, f"{watcher.name} printed revision {shown}"
             return not watcher.running
 
         watcher.may_end = True
         watcher.signal(signal.SIGCONT)
-        with checking("no watch continues in another history"):
-            await until(has_ended, PATIENCE_S, f"{watcher.name} ends", _POLL_S)
+        with checking("no watch continues across a rollback"):
+            await until(has_ended, PATIENCE_S, f"{watcher.name} exits", _POLL_S)
             assert "revision_compacted" in watcher.log(), watcher.log()[-2000:]
 
     # --- restores -----------------------------------------------------------------------------------------------------
@@ -220,7 +220,7 @@ class Restores(Feature):
         era, span = await self._some_chain()
         revision = self.chance.randint(span.first_revision, span.last_revision)
         restored = await self._restore(era, "--revision", str(revision), *(["--chain", str(era + 1)] * bool(self._era)))
-        assert restored in (None, revision), f"--revision {revision} has restored revision {restored}"
+        assert restored in (None, revision), f"--revision {revision} restored revision {restored}"
         return restored is not None
 
     async def restore_to_a_time(self) -> bool:
@@ -233,26 +233,31 @@ class Restores(Feature):
         lacks = [stamp for stamp in written if stamp.ended < at - _TIME_SLACK_S and stamp.revision > revision]
         early = [stamp for stamp in written if stamp.began > at + _TIME_SLACK_S and stamp.revision <= revision]
         if lacks or early:
-            raise Violation("a restore has its time", f"at {at}, {revision} lacks {lacks[:1]} and has {early[-1:]}")
+            raise Violation(
+                "a restore matches the requested time",
+                f"at {at}, revision {revision} lacks {lacks[:1]} and contains {early[-1:]}",
+            )
         return True
 
     async def restore_the_newest_state(self) -> bool:
         spans = await self.caught_up()
         revision = await self._restore(self._era)
-        assert revision is None or revision >= spans[-1].last_revision, f"{revision} is not the newest of {spans[-1]}"
+        assert revision is None or revision >= spans[-1].last_revision, f"restored {revision}, expected {spans[-1]}"
         self._check_chains(spans)
         return revision is not None
 
     async def restore_after_a_loss(self, lost_at: float) -> None:
-        """Record how many seconds of acknowledged writes the backup lacks. Its follower was killed at `lost_at`."""
+        """Restore after the follower was killed at `lost_at`, and record how many seconds of writes are missing."""
         revision = self._spans()[-1].last_revision
-        assert await self._restore(self._era) in (None, revision), f"the newest state is not revision {revision}"
+        assert await self._restore(self._era) in (None, revision), f"the restore is not at revision {revision}"
         lacks = [stamp.ended for stamp in self._written if stamp.era == self._era and stamp.revision > revision]
         self._losses_s.append(lost_at - min([lost_at, *lacks]))
 
     async def _restore(self, era: int, *moment: str) -> int | None:
-        """Restore a moment of this era, and check the store. Return its revision, or None if the time is
-        unclear or the observer has missed the revision. Raises `Violation`."""
+        """Restore to the point that the `target` options select, check the result, and return its revision.
+
+        Returns None if the time is ambiguous or the observer skipped the revision. Raises `Violation` if a check fails.
+        """
         saved = max(stamp.began for stamp in self._saved)
         node = Program(f"restored-{next(self._numbers)}", self.site)
         peer, client = (f"127.0.0.1:{port}" for port in free_ports(2))
@@ -275,12 +280,13 @@ class Restores(Feature):
         await self._observed(await newest_revision(self.kv))
         seen = self._observers[era].states.get(revision)
         if seen not in (None, state):
-            raise Violation("a restore is a state that the cluster had", f"{node.name} {moment}: {json.loads(out)}")
+            raise Violation("a restore matches the observed state", f"{node.name} {moment}: {json.loads(out)}")
 
         def after(stamps: list[Stamp]) -> float:
             return min((one.ended for one in stamps if one.era == era and one.revision > revision), default=math.inf)
 
-        # The newest state has the rights of the follower's last poll, which may be later than its last revision.
+        # Restoring the latest state uses the permissions from the follower's last poll, which may be later than its
+        # last revision.
         known = Known(passed=after(self._written if moment else self._saved), polled=after(self._saved), saved=saved)
         async with self._rights.changing:
             check_grants(grants, self._rights.changes, era, revision, known)

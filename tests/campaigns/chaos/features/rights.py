@@ -1,7 +1,7 @@
-"""Changes access keys, revokes certificates, and says which rights a restored store must have and must not have.
+"""Changes access keys and revokes certificates, and checks the permissions in restored stores.
 
-All rights together are a set of **grants**, such as `("key-7", "read", b"a/")`. No name, prefix or secret is used
-twice, so a grant that was taken away never returns, unless the disks are put back.
+Permissions are modelled as a set of **grants**, such as `("key-7", "read", b"a/")`. Names, prefixes and secrets are
+never reused, so a revoked grant can only return through a disk rollback.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from tests.campaigns.runner import Violation, checking
 from tests.support.patience import PATIENCE_S
 
 SECRET = "the-secret-of-each-lasting-key-of-a-campaign"
-_CERTIFICATES = [f"laptop-{number}" for number in range(200)]  # more than a campaign of 20 minutes revokes
+_CERTIFICATES = [f"laptop-{number}" for number in range(200)]  # more than a 20-minute campaign revokes
 _HELD = b"held/"
 _DAY_S = 24 * 3600  # longer than a campaign
 
@@ -30,8 +30,10 @@ Grants = frozenset[tuple[str, str, bytes]]
 
 
 class Change(NamedTuple):
-    """The `grants` after a change of the key or certificate `name`, and those that it has `taken`. The times are
-    seconds since 1970. The store had `revision` at some moment after the change."""
+    """A change to the key or certificate `name`, with the resulting `grants` and those it `revoked`.
+
+    Times are Unix timestamps. `revision` was read after the change.
+    """
 
     name: str
     era: int
@@ -43,8 +45,12 @@ class Change(NamedTuple):
 
 
 class Known(NamedTuple):
-    """Times for one restore. Its moment had `passed`, and the follower had `polled` after it. Before the restore, it
-    had `saved` all earlier changes."""
+    """Unix timestamps that bound which permission changes a restore can reflect.
+
+    - `passed_at`: the cluster had moved past the restore point.
+    - `polled_at`: the follower had polled after the restore point.
+    - `saved_at`: every earlier change was in the backup when the restore started.
+    """
 
     passed: float
     polled: float
@@ -62,21 +68,21 @@ async def grants_of(kv: Client) -> Grants:
 
 
 def check_grants(found: Grants, changes: list[Change], era: int, revision: int, known: Known) -> None:
-    """Raise `Violation` unless a restore of this era and revision may have the grants `found`."""
+    """Raise `Violation` unless the `restored` grants are valid for this era and revision."""
     changes = [change for change in changes if change.era >= era]
     if back := found & frozenset().union(*(change.taken for change in changes if change.ended < known.saved)):
-        raise Violation("a restore has no right that was taken away later", str(sorted(back)))
+        raise Violation("a restore contains no permission that was revoked later", str(sorted(back)))
     seen = frozenset().union(
         *(change.grants for change in changes if change.era == era and change.began < known.passed)
     )
     if later := [grant for grant in found - seen if grant[1] != "secret"]:
-        raise Violation("a restore has no right that was given later", str(sorted(later)))
+        raise Violation("a restore contains no permission that was granted later", str(sorted(later)))
     last = max((at for at, change in enumerate(changes) if change.era == era and change.revision < revision), default=0)
-    # If a key has changed between the moment and the next poll, the follower may never have seen it as it was.
+    # If a key changed between the restore point and the next poll, the follower may have missed its earlier state.
     unseen = {change.name for change in changes[last:] if change.began < known.polled}
     lasting = frozenset.intersection(*(change.grants for change in changes[last:]))
     if lost := [grant for grant in lasting - found if grant[0] not in unseen]:
-        raise Violation("a restore has each right that was never taken away", str(sorted(lost)))
+        raise Violation("a restore contains every permission that was never revoked", str(sorted(lost)))
 
 
 class Rights(Feature):
@@ -129,7 +135,7 @@ class Rights(Feature):
 
     async def change_a_secret(self) -> None:
         key = await self._some_key()
-        if len(key.secrets) == 1:  # disks that were put back may have a key between these two changes
+        if len(key.secrets) == 1:  # a disk rollback can leave a key halfway through a rotation
             await self._change(self.kv.access_rotate, key.name, overlap_s=_DAY_S)
         await self._change(self.kv.access_end_secret, key.name, key.secrets[0].number)
 
@@ -146,14 +152,16 @@ class Rights(Feature):
 
 
 async def check_leases(address: str) -> int:
-    """Check that a narrow key can renew and revoke its leases in a restored store, and that no other key can. Return
-    how many it has. Raises `Violation`."""
+    """Check that only its owner can renew each restored lease, and that the owner can revoke it.
+
+    Returns the number of leases. Raises `Violation`.
+    """
     async with _connect("holder", address) as holder, _connect("stranger", address) as stranger:
         records = (await holder.range(prefix=_HELD)).records
         for record in records:
             with suppress(Refused):
                 await stranger.keep_lease(record.lease)
-                raise Violation("a restored lease belongs to its key", f"another key has renewed that of {record}")
+                raise Violation("a restored lease belongs to its key", f"another key renewed the lease of {record}")
             with checking("a restored lease belongs to its key"):
                 await holder.keep_lease(record.lease)
                 await holder.revoke_lease(record.lease)

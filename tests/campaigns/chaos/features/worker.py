@@ -1,8 +1,8 @@
-"""The jobs of the campaign, and a worker's process: `python -m tests.campaigns.chaos.features.worker STYLE`.
+"""The campaign's queue worker: `python -m tests.campaigns.chaos.features.worker STYLE`.
 
-No effect is idempotent. A job adds 1 to a counter of its own, and its amount to an account that it has read before.
+Jobs are deliberately not idempotent. Each increments its own counter, and credits an account with a read-modify-write.
 
-The process prints a line when a long job begins or ends, and when its lease is renewed: `note WHAT NUMBER TIME`.
+The worker prints `note EVENT NUMBER TIME` when a long job starts or ends, and when it renews its lease.
 """
 
 from __future__ import annotations
@@ -21,16 +21,17 @@ import kvstore
 from kvstore.protocol.model import LeaseResult
 
 STYLES: Final = ("asyncio", "blocking")
-ACCOUNTS: Final = 251  # few enough that jobs have conflicts
+ACCOUNTS: Final = 251  # few enough that jobs conflict
 NAME: Final = "payments"
-SETTINGS: Final[dict[str, Any]] = {"pause_min_s": 0.05, "pause_max_s": 1.0, "attempts_max": 1000}  # no job is guilty
-LEASE_S: Final = 3.0  # it outlasts an election, but not a long fault
-STOP_S: Final = 100.0  # enough for a long job that is repeated after conflicts, during faults
+# Allow enough attempts that injected faults never dead-letter a job.
+SETTINGS: Final[dict[str, Any]] = {"pause_min_s": 0.05, "pause_max_s": 1.0, "attempts_max": 1000}
+LEASE_S: Final = 3.0  # outlasts an election, but not a long fault
+STOP_S: Final = 100.0  # enough for a long job to be retried after conflicts during a fault
 
 
 @dataclass(frozen=True)
 class Payment:
-    """The job with this number. Of each hundred, one is delayed, and one fails at its first attempt."""
+    """A job. In every 100, one is delayed and one fails on its first attempt."""
 
     number: int
     lasts_s: float = 0.0
@@ -70,7 +71,7 @@ def pay(
     txn.put(payment.account, str((int(account.text) if account else 0) + payment.cents))
     txn.add(("effects", payment.number), 1)
     if payment.number % 100 == 2 and not job.attempt:
-        raise kvstore.Again("first_attempt")  # after the writes: they must not count
+        raise kvstore.Again("first_attempt")  # the writes above must be discarded
 
 
 async def pay_with_asyncio(txn: kvstore.Transaction, job: kvstore.TypedJob[Payment]) -> None:
