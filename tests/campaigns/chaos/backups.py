@@ -25,7 +25,7 @@ from tests.support.checkers.verdict import Inconsistent
 from tests.support.rig.cluster import run_command
 
 # Frequent enough that each kind of fault overlaps a backup within 20 minutes, without starving the workloads of CPU.
-EVERY_S = 15.0
+INTERVAL_S = 15.0
 TIMEOUT_S = 10.0
 
 
@@ -44,36 +44,36 @@ class Backups:
 
     async def take(self, kv: Client) -> bool:
         """Take a backup and return whether it succeeded. It is allowed to fail during a fault."""
-        file, made = await self._backup()
-        if made is None:
+        file, summary = await self._backup()
+        if summary is None:
             return False
-        shutil.rmtree(await self._restored(file, made))
+        shutil.rmtree(await self._restore(file, summary))
         address = next((member.client_address for member in await _members(kv)), "")
-        digest = await _digest(kv, made["revision"], address)
+        digest = await _digest(kv, summary["revision"], address)
         if digest is not None:
             self.compared += 1
-            _hold(digest, made, address)
+            _check_digest(digest, summary, address)
         file.unlink()
         self.taken += 1
         return True
 
-    async def take_last(self, kv: Client) -> None:
+    async def take_final(self, kv: Client) -> None:
         """Take the final backup, which must succeed because no fault is active."""
-        file, made = await self._backup()
-        if made is None:
+        file, summary = await self._backup()
+        if summary is None:
             raise Inconsistent("backup_fails", "the backup failed although the cluster is healthy")
         addresses = [member.client_address for member in (await kv.status()).members]
         for address in addresses:
-            digest = await _digest(kv, made["revision"], address)
+            digest = await _digest(kv, summary["revision"], address)
             if digest is None:
-                raise Inconsistent("backup_differs", f"{address} returned no digest for revision {made['revision']}")
-            _hold(digest, made, address)
-        restored = await self._restored(file, made)
-        async with kvstore.open_embedded(str(restored)) as opened:
-            digest = await _digest(opened, made["revision"] + RESTORED_AHEAD, "")
+                raise Inconsistent("backup_differs", f"{address} returned no digest for revision {summary['revision']}")
+            _check_digest(digest, summary, address)
+        restored = await self._restore(file, summary)
+        async with kvstore.open_embedded(str(restored)) as store:
+            digest = await _digest(store, summary["revision"] + RESTORED_AHEAD, "")
             if digest is None:
                 raise Inconsistent("backup_differs", f"the store restored from {file} returned no digest")
-            _hold(digest, made, "the restored store")
+            _check_digest(digest, summary, "the restored store")
         shutil.rmtree(restored)
         self.taken += 1
         self.compared += 1
@@ -93,12 +93,12 @@ class Backups:
         self.failed += 1
         if "Traceback" in err:
             raise Inconsistent("backup_fails", f"kvstore backup crashed: {err[-2000:]}")
-        for left in sorted(self._path.glob(f"{file.name}*")):
-            _refuse(left)
-            left.unlink()
+        for leftover in sorted(self._path.glob(f"{file.name}*")):
+            _check_leftover(leftover)
+            leftover.unlink()
         return file, None
 
-    async def _restored(self, file: Path, made: Any) -> Path:
+    async def _restore(self, file: Path, summary: Any) -> Path:
         """Restore the backup, which verifies the whole file, and return the data directory."""
         directory = self._path / "restored"
         code, out, err = await run_command("restore", str(file), "--data-dir", str(directory), "-o", "json")
@@ -106,17 +106,21 @@ class Backups:
             raise Inconsistent(
                 "backup_damaged", f"{file} was reported as complete, but cannot be restored: {err[-2000:]}"
             )
-        told = json.loads(out)
-        if (told["digest"], told["revision"], told["records"]) != (made["digest"], made["revision"], made["records"]):
-            raise Inconsistent("backup_damaged", f"{file} was reported as {made}, but restored as {told}")
+        restored = json.loads(out)
+        if (restored["digest"], restored["revision"], restored["records"]) != (
+            summary["digest"],
+            summary["revision"],
+            summary["records"],
+        ):
+            raise Inconsistent("backup_damaged", f"{file} was reported as {summary}, but restored as {restored}")
         return directory
 
 
-def _refuse(file: Path) -> None:
+def _check_leftover(file: Path) -> None:
     """Raise `Inconsistent` unless a file left by a failed backup is an invalid `.part` file."""
     try:
-        with file.open("rb") as opened:
-            for _ in read_backup(opened):
+        with file.open("rb") as stream:
+            for _ in read_backup(stream):
                 pass
     except Refused:
         if file.suffix == ".part":
@@ -124,10 +128,10 @@ def _refuse(file: Path) -> None:
     raise Inconsistent("backup_of_a_failure", f"a failed backup left {file} behind")
 
 
-def _hold(digest: bytes, made: Any, where: str) -> None:
-    if digest.hex() != made["digest"]:
+def _check_digest(digest: bytes, summary: Any, source: str) -> None:
+    if digest.hex() != summary["digest"]:
         raise Inconsistent(
-            "backup_differs", f"the backup is {made}, but {where} has digest {digest.hex()} at that revision"
+            "backup_differs", f"the backup is {summary}, but {source} has digest {digest.hex()} at that revision"
         )
 
 
@@ -140,14 +144,14 @@ async def _members(kv: Client) -> Sequence[Any]:
 
 async def _digest(kv: Client, revision: int, address: str) -> bytes | None:
     """Return the digest of one node's records at a revision, or None if the request fails."""
-    hashed, start = PagedHash(), b""
+    hasher, start = PagedHash(), b""
     try:
         while revision:
             page = await kv.digest(start, revision=revision, address=address, timeout=TIMEOUT_S)
-            hashed.add_page(page.digest, page.count)
+            hasher.add_page(page.digest, page.count)
             if not page.last:
                 break
             start = key_after(page.last)
     except KvError:
         return None
-    return hashed.digest()
+    return hasher.digest()

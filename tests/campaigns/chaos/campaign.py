@@ -29,16 +29,16 @@ import msgspec
 
 from bench.common.results import percentile
 from tests.campaigns.chaos.cluster import ProxiedCluster
-from tests.campaigns.chaos.faults import SCRUB_S, Disaster, Fault, KillLeader, SickDisk
-from tests.campaigns.chaos.features.base import Feature, Site
+from tests.campaigns.chaos.faults import SCRUB_INTERVAL_S, Disaster, DiskFault, Fault, KillLeader
+from tests.campaigns.chaos.features.base import Feature, FeatureContext
 from tests.campaigns.chaos.features.gateway import Gateway
 from tests.campaigns.chaos.features.jobs import Jobs
 from tests.campaigns.chaos.features.restores import Restores
 from tests.campaigns.chaos.features.rights import Rights
 from tests.campaigns.chaos.load import Load
-from tests.campaigns.chaos.meter import Meter, Span, longest_gap, slowest
-from tests.campaigns.chaos.report import PLOT, Statistics, details_of, statistics_of
-from tests.campaigns.chaos.schedule import ROUND, Planned, chosen, only_leader_kills, schedule
+from tests.campaigns.chaos.meter import FaultSpan, Meter, longest_gap, max_latency
+from tests.campaigns.chaos.report import PLOT, Statistics, compute_statistics, render_details
+from tests.campaigns.chaos.schedule import ROUND, PlannedFault, filter_names, only_leader_kills, schedule
 from tests.campaigns.runner import (
     Campaign,
     Promise,
@@ -56,23 +56,23 @@ from tests.support.rig.cluster import CLI_MODULE, until
 
 # Writes resume as soon as a majority is connected. The margin covers a client waiting on a half-open connection (2 s),
 # a node starting (1 s), and a busy machine.
-WRITES_AGAIN_S = 15.0
-WHOLE_S = 40.0
+RESUME_TIMEOUT_S = 15.0
+RECOVERY_TIMEOUT_S = 40.0
 # 30 kills in 20 minutes. A campaign that falls short is extended by up to `OVERTIME_MAX` of its duration.
 LEADER_KILLS_PER_MINUTE = 1.5
-LONGER_MAX = 0.25
+OVERTIME_MAX = 0.25
 # A campaign this long has time for more than one round, so it must cover every kind of fault and event.
-ALL_KINDS_MINUTES = 10
+FULL_COVERAGE_MINUTES = 10
 LOSS_MAX_S = 2.0  # the recovery point objective in docs/operate/backups.md
-CONVERGE_S = 60.0
+CONVERGE_TIMEOUT_S = 60.0
 # Allows 20 s for in-flight calls to time out, plus the time to read a few hundred thousand small records.
-FINISH_S = 180.0
+FINISH_TIMEOUT_S = 180.0
 # Catches unbounded growth. With small limits, the data directories need only a few megabytes.
 DISK_BYTES_MAX = 4 * 1024**3
-_LOOK_S = 0.05
-_ALARMS_LOOK_S = 0.5
+_POLL_S = 0.05
+_ALARM_POLL_S = 0.5
 # Small limits make nodes compact their logs, flush and send snapshots constantly.
-MAINS = {"small": "tests.cluster.programs.small_limits", "product": CLI_MODULE}
+NODE_MODULES = {"small": "tests.cluster.programs.small_limits", "product": CLI_MODULE}
 EVENTS = [event for feature in (Rights, Restores, Jobs, Gateway) for event in feature.events]
 SCRUBS = "a scrub compares the replicas"
 KINDS = [*(entry.fault.kind for entry in ROUND), *EVENTS]
@@ -101,15 +101,15 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     """The module that nodes run. Overrides `limits`."""
 
     def __post_init__(self) -> None:
-        for text in self.only.split(","):
-            if not chosen(KINDS, text):
-                raise ValueError(f"no fault or event matches {text!r}. Choose from: {'; '.join(KINDS)}")
+        for pattern in self.only.split(","):
+            if not filter_names(KINDS, pattern):
+                raise ValueError(f"no fault or event matches {pattern!r}. Choose from: {'; '.join(KINDS)}")
 
 
 class Chaos(Campaign[Options]):
     title = "The store under faults"
 
-    def __init__(self, options: Options, out: Path, plan: Sequence[Planned] | None = None) -> None:
+    def __init__(self, options: Options, out: Path, plan: Sequence[PlannedFault] | None = None) -> None:
         """Create a campaign that follows the seeded schedule, or `plan` if one is given.
 
         A plan runs to completion, without targets for unavailability. Only events that `options.only` names occur, once
@@ -117,14 +117,14 @@ class Chaos(Campaign[Options]):
         """
         super().__init__(options, out)
         self._plan = plan
-        self._events = chosen(EVENTS, options.only) if plan is None or options.only else []
-        self.happened: Counter[str] = Counter()
+        self._events = filter_names(EVENTS, options.only) if plan is None or options.only else []
+        self.counts: Counter[str] = Counter()
         """How often each fault and event occurred, and how many items the features checked."""
         self.losses_s: list[float] = []
         """Seconds of acknowledged writes missing from the backup after each `KillAllAndBackup`."""
         self.meter = Meter()
-        self.spans: list[Span] = []
-        self.judged: dict[str, int] = {}
+        self.spans: list[FaultSpan] = []
+        self.checked_histories: dict[str, int] = {}
         """The number of histories that passed their checks, by workload."""
         self.digest = ""
         self.lasted_s = 0.0
@@ -135,182 +135,184 @@ class Chaos(Campaign[Options]):
 
     async def play(self) -> None:
         options = self.options
-        main = options.main or MAINS[options.limits]
+        main = options.main or NODE_MODULES[options.limits]
         command, environment = CLI_MODULE, {}
         if options.without:
             main = command = "tests.campaigns.chaos.without"
             environment = {"WITHOUT": options.without}
         cluster = ProxiedCluster(
             self.path, options.nodes, seed=options.seed, main=hanging_disk.MAIN,
-            arguments=("--scrub-interval", f"{SCRUB_S:g}"), environment={**environment, "KVSTORE_TEST_MAIN": main},
+            arguments=("--scrub-interval", f"{SCRUB_INTERVAL_S:g}"), environment={**environment, "KVSTORE_TEST_MAIN": main},
         )  # fmt: skip
-        site = Site(
-            self.path, lambda: cluster.endpoints, command, environment, options.seed, options.pace, self.happened
+        context = FeatureContext(
+            self.path, lambda: cluster.endpoints, command, environment, options.seed, options.pace, self.counts
         )
         async with cluster:
             self.started_at = time.monotonic()
             load = Load(
                 lambda: cluster.endpoints, self.meter, self.now,
                 seed=options.seed, workers=options.workers, pause_s=options.pause_s,
-                backups=self.path / "backups" if options.workers else None, features=self._features(site),
+                backups=self.path / "backups" if options.workers else None, features=self._build_features(context),
             )  # fmt: skip
             try:
                 await load.start()
                 with checking("a fault could not be completed"):
-                    watches = (self._watch(cluster), self._watch_alarms(cluster), _failure_of(load))
-                    await run_concurrently(self._faults(cluster, load), background=watches)
+                    monitors = (self._watch(cluster), self._watch_alarms(cluster), _watch_load(load))
+                    await run_concurrently(self._run_faults(cluster, load), background=monitors)
                 self.lasted_s = self.now()
                 await run_concurrently(self._end(cluster, load), background=[self._watch_alarms(cluster)])
             except Violation as violation:
-                raise Violation(violation.rule, violation.message + self._during()) from violation
+                raise Violation(violation.rule, violation.message + self._active_fault_suffix()) from violation
             finally:
                 self.lasted_s = self.lasted_s or self.now()
                 self.longest_lag_s = load.longest_lag_s
-                self.judged = dict(load.judged)
-                self.happened[SCRUBS] = cluster.compared_scrubs()
+                self.checked_histories = dict(load.checked_histories)
+                self.counts[SCRUBS] = cluster.count_compared_scrubs()
                 await load.close()
 
-    def _features(self, site: Site) -> dict[Feature, Iterator[str]]:
+    def _build_features(self, context: FeatureContext) -> dict[Feature, Iterator[str]]:
         """Return the features that the selected faults and events need, each with its sequence of events."""
-        rights = Rights(site)
-        features = [one for one in (Jobs(site), Gateway(site)) if set(one.events) & set(self._events)]
-        if set(self._events) & {*Rights.events, *Restores.events} or any(issubclass(f, Disaster) for f in self._kinds):
-            features[:0] = rights, Restores(site, rights, self.losses_s)
-        return {feature: self._events_of(feature) for feature in features}
+        rights = Rights(context)
+        features = [feature for feature in (Jobs(context), Gateway(context)) if set(feature.events) & set(self._events)]
+        if set(self._events) & {*Rights.events, *Restores.events} or any(
+            issubclass(f, Disaster) for f in self._fault_types
+        ):
+            features[:0] = rights, Restores(context, rights, self.losses_s)
+        return {feature: self._schedule_events(feature) for feature in features}
 
-    def _events_of(self, feature: Feature) -> Iterator[str]:
-        times = {event: 1 for event in feature.events if event in self._events}
+    def _schedule_events(self, feature: Feature) -> Iterator[str]:
+        per_round = {event: 1 for event in feature.events if event in self._events}
         return (
-            shuffled_rounds(Random(f"{self.options.seed}/{times}"), times)
-            if times and self._plan is None
-            else iter(times)
+            shuffled_rounds(Random(f"{self.options.seed}/{per_round}"), per_round)
+            if per_round and self._plan is None
+            else iter(per_round)
         )
 
     @property
-    def _kinds(self) -> list[type[Fault]]:
+    def _fault_types(self) -> list[type[Fault]]:
         if self._plan is not None:
             return [planned.fault for planned in self._plan]
-        return [entry.fault for entry in ROUND if chosen([entry.fault.kind], self.options.only)]
+        return [entry.fault for entry in ROUND if filter_names([entry.fault.kind], self.options.only)]
 
     @property
-    def _missing(self) -> list[str]:
+    def _missing_kinds(self) -> list[str]:
         """The selected faults and events that have not occurred yet."""
-        return [kind for kind in (*(fault.kind for fault in self._kinds), *self._events) if not self.happened[kind]]
+        return [kind for kind in (*(fault.kind for fault in self._fault_types), *self._events) if not self.counts[kind]]
 
     # --- faults -------------------------------------------------------------------------------------------------------
 
-    def _during(self) -> str:
+    def _active_fault_suffix(self) -> str:
         fault = self._fault
         return f" (during: {fault.kind}, {fault.note})" if fault else ""
 
-    async def _faults(self, cluster: ProxiedCluster, load: Load) -> None:
-        async def all_have_happened() -> bool:
-            return not self._missing
+    async def _run_faults(self, cluster: ProxiedCluster, load: Load) -> None:
+        async def all_occurred() -> bool:
+            return not self._missing_kinds
 
         if self._plan is not None:
             for planned in self._plan:
-                await self._one(cluster, load, planned)
-            await until(all_have_happened, PATIENCE_S, "every selected event has occurred")
+                await self._run_fault(cluster, load, planned)
+            await until(all_occurred, PATIENCE_S, "every selected event has occurred")
             return
         options = self.options
-        lasts_s = 60 * options.minutes
+        duration_s = 60 * options.minutes
         kills_min = 0 if options.only else int(LEADER_KILLS_PER_MINUTE * options.minutes)
         faults = schedule(options.seed, options.only)
         # Run for up to twice as long if a slow machine has not yet covered every kind.
-        while self.now() < lasts_s * (2 if options.minutes >= ALL_KINDS_MINUTES and self._missing else 1):
+        while self.now() < duration_s * (2 if options.minutes >= FULL_COVERAGE_MINUTES and self._missing_kinds else 1):
             planned = next(faults, None)
-            await (self._one(cluster, load, planned) if planned else asyncio.sleep(_LOOK_S))
-        ends_s = self.now() + lasts_s * LONGER_MAX
-        more = only_leader_kills(options.seed, len(self.spans))
-        while self.leader_kills < kills_min and self.now() < ends_s:
-            await self._one(cluster, load, next(more))
+            await (self._run_fault(cluster, load, planned) if planned else asyncio.sleep(_POLL_S))
+        deadline = self.now() + duration_s * OVERTIME_MAX
+        extra_kills = only_leader_kills(options.seed, len(self.spans))
+        while self.leader_kills < kills_min and self.now() < deadline:
+            await self._run_fault(cluster, load, next(extra_kills))
 
     @property
     def leader_kills(self) -> int:
         return sum(span.kind == KillLeader.kind for span in self.spans)
 
-    async def _one(self, cluster: ProxiedCluster, load: Load, planned: Planned) -> None:
-        leader = await self._whole(cluster, "before a fault")
-        await self._writes_since(self.now(), "before a fault")
-        calm_from = self.spans[-1].whole_at if self.spans else 0.0
-        fault = self._fault = planned.fault(cluster, load, leader, Random(planned.chance_seed), self.now)
+    async def _run_fault(self, cluster: ProxiedCluster, load: Load, planned: PlannedFault) -> None:
+        leader = await self._wait_until_healthy(cluster, "before a fault")
+        await self._wait_for_write(self.now(), "before a fault")
+        healthy_since = self.spans[-1].whole_at if self.spans else 0.0
+        fault = self._fault = planned.fault(cluster, load, leader, Random(planned.seed), self.now)
         try:
-            async with asyncio.timeout(fault.within_s):
-                await fault.begin()
+            async with asyncio.timeout(fault.timeout_s):
+                await fault.inject()
                 self.longest_calm_s = max(
-                    self.longest_calm_s, longest_gap(self.meter.probe_acknowledged_at, calm_from, fault.struck_at)
+                    self.longest_calm_s, longest_gap(self.meter.probe_acknowledged_at, healthy_since, fault.struck_at)
                 )
-                await asyncio.sleep(planned.holds_s)
+                await asyncio.sleep(planned.duration_s)
                 if isinstance(fault, KillLeader):
                     # Restart the node only once the others have elected a leader without it.
-                    await self._writes_since(fault.struck_at, fault.kind)
-                await fault.end()
+                    await self._wait_for_write(fault.struck_at, fault.kind)
+                await fault.heal()
         except TimeoutError:
-            raise Violation("a fault could not be completed", f"timed out after {fault.within_s:g} s") from None
+            raise Violation("a fault could not be completed", f"timed out after {fault.timeout_s:g} s") from None
         ended_at = self.now()
-        await self._writes_since(ended_at, fault.kind)
-        await self._whole(cluster, "after the fault")
+        await self._wait_for_write(ended_at, fault.kind)
+        await self._wait_until_healthy(cluster, "after the fault")
         whole_at = self.now()
         gap_s = longest_gap(self.meter.probe_acknowledged_at, fault.struck_at, whole_at)
-        slowest_s = slowest(self.meter.acknowledged_at, self.meter.latency_s, fault.struck_at, whole_at)
+        slowest_s = max_latency(self.meter.acknowledged_at, self.meter.latency_s, fault.struck_at, whole_at)
         self.spans.append(
-            Span(planned.number, fault.kind, fault.note, fault.struck_at, ended_at, whole_at, gap_s, slowest_s)
+            FaultSpan(planned.number, fault.kind, fault.note, fault.struck_at, ended_at, whole_at, gap_s, slowest_s)
         )
         self._fault = None
-        self.happened[fault.kind] += 1
-        held_s = ended_at - fault.struck_at
-        self.log(f"#{planned.number:<4}{fault.kind} ({fault.note})  lasted {held_s:.1f} s, write gap {gap_s:.2f} s")
+        self.counts[fault.kind] += 1
+        duration_s = ended_at - fault.struck_at
+        self.log(f"#{planned.number:<4}{fault.kind} ({fault.note})  lasted {duration_s:.1f} s, write gap {gap_s:.2f} s")
         if cluster.disk_bytes() > DISK_BYTES_MAX:
             raise Violation("disk usage is bounded", f"the data directories exceed {DISK_BYTES_MAX} bytes")
-        await asyncio.sleep(planned.calm_s)
+        await asyncio.sleep(planned.cooldown_s)
 
-    async def _writes_since(self, moment: float, what: str) -> None:
+    async def _wait_for_write(self, since: float, context: str) -> None:
         """Wait until a write that started after `since` is acknowledged."""
-        began = self.meter.probe_began_at
-        while not began or began[-1] < moment:
-            if self.now() - moment > WRITES_AGAIN_S:
-                raise Violation("writes resume", f"no write was acknowledged for {WRITES_AGAIN_S:g} s ({what})")
-            await asyncio.sleep(_LOOK_S / 5)
+        start_times = self.meter.probe_started_at
+        while not start_times or start_times[-1] < since:
+            if self.now() - since > RESUME_TIMEOUT_S:
+                raise Violation("writes resume", f"no write was acknowledged for {RESUME_TIMEOUT_S:g} s ({context})")
+            await asyncio.sleep(_POLL_S / 5)
 
-    async def _whole(self, cluster: ProxiedCluster, when: str) -> str:
+    async def _wait_until_healthy(self, cluster: ProxiedCluster, context: str) -> str:
         try:
-            return await cluster.whole(WHOLE_S)
+            return await cluster.wait_until_healthy(RECOVERY_TIMEOUT_S)
         except AssertionError as error:
-            raise Violation("the cluster recovers", f"{error} ({when})") from None
+            raise Violation("the cluster recovers", f"{error} ({context})") from None
 
     async def _watch(self, cluster: ProxiedCluster) -> None:
         """Raise `Violation` when a node exits unexpectedly."""
         while True:
             for name, node in list(cluster.nodes.items()):
                 code = node.process.poll() if node.process is not None else None
-                if code is not None and not (self._fault is not None and name in self._fault.may_end):
+                if code is not None and not (self._fault is not None and name in self._fault.may_exit):
                     raise Violation(
                         "no node exits unexpectedly", f"{name} exited with {code}; its log:\n{node.log()[-3000:]}"
                     )
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
 
     async def _watch_alarms(self, cluster: ProxiedCluster) -> None:
         """Raise `Violation` on an alarm about diverged replicas, or about damage that was not injected."""
         while True:
-            before = self._fault
+            previous_fault = self._fault
             alarms = await cluster.alarms()
-            expected = {alarm for fault in (before, self._fault) if fault for alarm in fault.expected_alarms}
+            expected = {alarm for fault in (previous_fault, self._fault) if fault for alarm in fault.expected_alarms}
             for alarm in alarms - expected:
                 if alarm.startswith(("replicas_differ", "state_damaged")):
                     raise Violation("damage does not spread", f"unexpected alarm {alarm}")
-            await asyncio.sleep(_ALARMS_LOOK_S)
+            await asyncio.sleep(_ALARM_POLL_S)
 
     # --- final checks -------------------------------------------------------------------------------------------------
 
     async def _end(self, cluster: ProxiedCluster, load: Load) -> None:
         self.log("faults finished; checking histories and comparing replicas")
         with checking("the final histories are consistent"):
-            async with asyncio.timeout(FINISH_S):
+            async with asyncio.timeout(FINISH_TIMEOUT_S):
                 await load.stop()
                 await load.finish()
-        await self._whole(cluster, "at the end")
+        await self._wait_until_healthy(cluster, "at the end")
         with checking("replicas are equal"):
-            self.digest = await cluster.converged(CONVERGE_S)
+            self.digest = await cluster.converged(CONVERGE_TIMEOUT_S)
 
     # --- reporting ----------------------------------------------------------------------------------------------------
 
@@ -320,34 +322,36 @@ class Chaos(Campaign[Options]):
         gap_s, kind = max(((span.unavailable_s, span.kind) for span in self.spans), default=(0.0, "none yet"))
         return (
             f"of {format_duration(60 * self.options.minutes)}  {per_second:5} ops/s  {len(self.spans)} faults, "
-            f"{self.leader_kills} leader kills  worst gap {gap_s:.2f} s ({kind}){self._during()}"
+            f"{self.leader_kills} leader kills  worst gap {gap_s:.2f} s ({kind}){self._active_fault_suffix()}"
         )
 
     def promises(self) -> list[Promise]:
-        same = f"digest `{self.digest[:16]}…` on all nodes" if self.digest else "not compared"
-        found = promises(self.spans, self.options) if self._plan is None else []
-        if self._plan is None and self.options.minutes >= ALL_KINDS_MINUTES:
-            missing = "; ".join(self._missing)
-            found.append(Promise("every kind of fault and event occurs", f"missing: {missing or 'none'}", not missing))
-            found.append(Promise(SCRUBS, f"{self.happened[SCRUBS]} times", self.happened[SCRUBS] > 0))
+        comparison = f"digest `{self.digest[:16]}…` on all nodes" if self.digest else "not compared"
+        results = promises(self.spans, self.options) if self._plan is None else []
+        if self._plan is None and self.options.minutes >= FULL_COVERAGE_MINUTES:
+            missing = "; ".join(self._missing_kinds)
+            results.append(
+                Promise("every kind of fault and event occurs", f"missing: {missing or 'none'}", not missing)
+            )
+            results.append(Promise(SCRUBS, f"{self.counts[SCRUBS]} times", self.counts[SCRUBS] > 0))
         if self._plan is None and self.losses_s:
             text, lost_s = f"losing all nodes loses at most {LOSS_MAX_S:g} s of writes", max(self.losses_s)
-            found.append(Promise(text, f"{lost_s:.2f} s", lost_s <= LOSS_MAX_S))
+            results.append(Promise(text, f"{lost_s:.2f} s", lost_s <= LOSS_MAX_S))
         return [
-            *found,
+            *results,
             *(
                 Promise(f"`{name}` histories are consistent", f"{n} checked", True)
-                for name, n in sorted(self.judged.items())
+                for name, n in sorted(self.checked_histories.items())
             ),
-            Promise("replicas equal at the end", same, bool(self.digest)),
+            Promise("replicas equal at the end", comparison, bool(self.digest)),
         ]
 
     def statistics(self) -> Statistics:
-        return statistics_of(self.meter, self.spans, self.lasted_s, self.longest_calm_s, self.longest_lag_s)
+        return compute_statistics(self.meter, self.spans, self.lasted_s, self.longest_calm_s, self.longest_lag_s)
 
     def details(self) -> list[str]:
-        counts = {**dict.fromkeys(self._missing, 0), **self.happened}
-        return [*table("Faults and events", "kind | count", sorted(counts.items())), *details_of(self.statistics())]
+        counts = {**dict.fromkeys(self._missing_kinds, 0), **self.counts}
+        return [*table("Faults and events", "kind | count", sorted(counts.items())), *render_details(self.statistics())]
 
     def write_report(self) -> None:
         from tests.campaigns.chaos.plot import draw  # matplotlib is slow to import, and short tests do not plot
@@ -356,7 +360,7 @@ class Chaos(Campaign[Options]):
         draw(self.statistics(), f"{self.options.nodes} nodes, seed {self.options.seed}", self.out / PLOT)
 
 
-async def _failure_of(load: Load) -> None:
+async def _watch_load(load: Load) -> None:
     """Wait until a worker fails, and raise its error as a `Violation`."""
     with checking("a client got an unexpected error"):
         await asyncio.shield(load.failure)  # the future must survive this task's cancellation
@@ -365,24 +369,24 @@ async def _failure_of(load: Load) -> None:
 LEADER_KILL_P95_S, LEADER_KILL_MAX_S = 1.5, 3.0
 # With fewer kills, the p95 would simply be the maximum.
 KILLS_FOR_P95 = 20
-SICK_DISK_MAX_S = 5.0
+DISK_FAULT_MAX_S = 5.0
 
 
-def promises(spans: Sequence[Span], options: Options) -> list[Promise]:
-    times = sorted(span.unavailable_s for span in spans if span.kind == KillLeader.kind)
-    least = int(LEADER_KILLS_PER_MINUTE * options.minutes)
-    found = []
+def promises(spans: Sequence[FaultSpan], options: Options) -> list[Promise]:
+    kill_gaps = sorted(span.unavailable_s for span in spans if span.kind == KillLeader.kind)
+    kills_min = int(LEADER_KILLS_PER_MINUTE * options.minutes)
+    results = []
     if not options.only:
-        found.append(Promise(f"at least {least} leader kills", str(len(times)), len(times) >= least))
-    if len(times) >= KILLS_FOR_P95:
-        p95_s = percentile(times, 0.95)
+        results.append(Promise(f"at least {kills_min} leader kills", str(len(kill_gaps)), len(kill_gaps) >= kills_min))
+    if len(kill_gaps) >= KILLS_FOR_P95:
+        p95_s = percentile(kill_gaps, 0.95)
         text = f"p95 unavailability after a leader kill is under {LEADER_KILL_P95_S:g} s"
-        found.append(Promise(text, f"{p95_s:.2f} s", p95_s < LEADER_KILL_P95_S))
-    if times:
+        results.append(Promise(text, f"{p95_s:.2f} s", p95_s < LEADER_KILL_P95_S))
+    if kill_gaps:
         text = f"unavailability after a leader kill is never over {LEADER_KILL_MAX_S:g} s"
-        found.append(Promise(text, f"longest {times[-1]:.2f} s", times[-1] <= LEADER_KILL_MAX_S))
-    sick = {entry.fault.kind for entry in ROUND if issubclass(entry.fault, SickDisk)}
-    if gaps := [span.unavailable_s for span in spans if span.kind in sick]:
-        text = f"writes resume within {SICK_DISK_MAX_S:g} s when a disk hangs or is damaged"
-        found.append(Promise(text, f"longest {max(gaps):.2f} s of {len(gaps)}", max(gaps) <= SICK_DISK_MAX_S))
-    return found
+        results.append(Promise(text, f"longest {kill_gaps[-1]:.2f} s", kill_gaps[-1] <= LEADER_KILL_MAX_S))
+    disk_kinds = {entry.fault.kind for entry in ROUND if issubclass(entry.fault, DiskFault)}
+    if gaps := [span.unavailable_s for span in spans if span.kind in disk_kinds]:
+        text = f"writes resume within {DISK_FAULT_MAX_S:g} s when a disk hangs or is damaged"
+        results.append(Promise(text, f"longest {max(gaps):.2f} s of {len(gaps)}", max(gaps) <= DISK_FAULT_MAX_S))
+    return results

@@ -40,9 +40,9 @@ class ProxiedCluster(Cluster):
         super().__init__(path, nodes, main=main, arguments=arguments, environment=environment)
         self.network = Network(seed)
         self._listeners: dict[str, tuple[int, int]] = {}
-        self._fresh = itertools.count(1)
+        self._name_counter = itertools.count(1)
         for name in self.nodes:
-            self._plan_listeners(name)
+            self._allocate_ports(name)
 
     async def __aenter__(self) -> ProxiedCluster:
         await self.network.__aenter__()
@@ -72,9 +72,9 @@ class ProxiedCluster(Cluster):
         return ",".join(f"{name}={'/'.join(self._listener_addresses(name))}" for name in self._initial)
 
     def serve_arguments(self, name: str) -> list[str]:
-        return [*super().serve_arguments(name), *self._where(name)]
+        return [*super().serve_arguments(name), *self._address_options(name)]
 
-    def _where(self, name: str) -> list[str]:
+    def _address_options(self, name: str) -> list[str]:
         """Return a node's listen and advertise options, which override any earlier on the command line."""
         node = self.nodes[name]
         peer, client = self._listener_addresses(name)
@@ -87,7 +87,7 @@ class ProxiedCluster(Cluster):
         peer, client = self._listeners[name]
         return f"127.0.0.1:{peer}", f"127.0.0.1:{client}"
 
-    def _plan_listeners(self, name: str) -> None:
+    def _allocate_ports(self, name: str) -> None:
         peer, client = free_ports(2)
         self._listeners[name] = (peer, client)
 
@@ -99,18 +99,18 @@ class ProxiedCluster(Cluster):
 
     # --- joining and leaving ------------------------------------------------------------------------------------------
 
-    async def join_through(self, name: str) -> NodeProcess:
+    async def join_via_proxy(self, name: str) -> NodeProcess:
         """Start a new or wiped node with `kvstore join`."""
-        through = self.endpoints
+        endpoints = self.endpoints
         if name not in self.nodes:
             peer_port, client_port = free_ports(2)
             self.nodes[name] = NodeProcess(name, self.path, peer_port, client_port)
-            self._plan_listeners(name)
+            self._allocate_ports(name)
             await self._open_listeners(name)
         node = self.nodes[name]
         arguments = [
-            "join", "--name", name, "--data-dir", str(node.data_dir), "--endpoints", through, "--timeout", "10",
-            *self._where(name), *self.arguments,
+            "join", "--name", name, "--data-dir", str(node.data_dir), "--endpoints", endpoints, "--timeout", "10",
+            *self._address_options(name), *self.arguments,
         ]  # fmt: skip
         node.run(self._main, arguments, self._environment)
         return node
@@ -130,7 +130,7 @@ class ProxiedCluster(Cluster):
 
     def fresh_name(self) -> str:
         """Return a node name that has never been used."""
-        return f"m{next(self._fresh)}"
+        return f"m{next(self._name_counter)}"
 
     async def is_voter(self, name: str) -> bool:
         """Return whether the leader of a majority says that this node is a voter."""
@@ -142,14 +142,14 @@ class ProxiedCluster(Cluster):
 
     # --- waiting ------------------------------------------------------------------------------------------------------
 
-    async def ended(self, name: str, within_s: float = PATIENCE_S) -> int:
+    async def wait_for_exit(self, name: str, within_s: float = PATIENCE_S) -> int:
         """Wait for a node's process to exit, and return its exit code."""
         node = self.nodes[name]
 
-        async def gone() -> bool:
+        async def has_exited() -> bool:
             return not node.running
 
-        await until(gone, within_s, f"{name} exits")
+        await until(has_exited, within_s, f"{name} exits")
         code = node.reap()
         assert code is not None
         return code
@@ -157,30 +157,30 @@ class ProxiedCluster(Cluster):
     async def terminate(self, name: str, within_s: float = PATIENCE_S) -> int:
         """Send SIGTERM and wait. Return the exit code."""
         self.nodes[name].signal(signal.SIGTERM)
-        return await self.ended(name, within_s)
+        return await self.wait_for_exit(name, within_s)
 
-    async def whole(self, within_s: float = PATIENCE_S) -> str:
+    async def wait_until_healthy(self, within_s: float = PATIENCE_S) -> str:
         """Wait until every node is a voter, follows the same leader and has caught up. Return the leader's name."""
-        found = ""
+        leader_name = ""
 
-        async def is_whole() -> bool:
-            nonlocal found
+        async def is_healthy() -> bool:
+            nonlocal leader_name
             responses = await asyncio.gather(*(self.status(name) for name in self.nodes))
-            looks = [response for response in responses if response is not None]
-            leaders = [look for look in looks if look.role == "leader"]
-            if len(looks) < len(self.nodes) or len(leaders) != 1:
+            statuses = [response for response in responses if response is not None]
+            leaders = [status for status in statuses if status.role == "leader"]
+            if len(statuses) < len(self.nodes) or len(leaders) != 1:
                 return False
             (leader,) = leaders
-            if {(look.leader, look.term) for look in looks} != {(leader.name, leader.term)}:
+            if {(status.leader, status.term) for status in statuses} != {(leader.name, leader.term)}:
                 return False
             if {member.name for member in leader.members if member.voter} != set(self.nodes):
                 return False
-            found = leader.name
+            leader_name = leader.name
             # Wait for lagging nodes too, because the next fault may leave the quorum depending on them.
-            return all(leader.commit_index - look.applied_index < _CAUGHT_UP_ENTRIES for look in looks)
+            return all(leader.commit_index - status.applied_index < _CAUGHT_UP_ENTRIES for status in statuses)
 
-        await until(is_whole, within_s, "all nodes follow one leader and have caught up", poll_s=0.05)
-        return found
+        await until(is_healthy, within_s, "all nodes follow one leader and have caught up", poll_s=0.05)
+        return leader_name
 
     # --- disks --------------------------------------------------------------------------------------------------------
 
@@ -194,7 +194,7 @@ class ProxiedCluster(Cluster):
         for name in self.nodes:
             self.resume(name)
 
-    def put_disks_back(self) -> None:
+    def roll_back_disks(self) -> None:
         """Kill all nodes, and restart them from the copies that `copy_disks` made."""
         self.kill_all()
         for name, node in self.nodes.items():
@@ -202,26 +202,26 @@ class ProxiedCluster(Cluster):
             (self.path / f"{name}.copy").rename(node.data_dir)
             self.start(name)
 
-    def compared_scrubs(self) -> int:
+    def count_compared_scrubs(self) -> int:
         """Count the scrubs that at least two current nodes completed at the same log index."""
-        scrubs = Counter(index for node in self.nodes.values() for index in set(_SCRUBBED.findall(node.log())))
+        scrubs = Counter(index for node in self.nodes.values() for index in set(_SCRUB_LOG_LINE.findall(node.log())))
         return sum(nodes > 1 for nodes in scrubs.values())
 
     def disk_bytes(self) -> int:
         """Return the total size of the data directories."""
         size_bytes = 0
         for node in self.nodes.values():
-            for where, _, files in os.walk(node.data_dir):
+            for directory, _, files in os.walk(node.data_dir):
                 for file in files:
                     with contextlib.suppress(FileNotFoundError):  # the node has just deleted it
-                        size_bytes += (Path(where) / file).lstat().st_size
+                        size_bytes += (Path(directory) / file).lstat().st_size
         return size_bytes
 
 
 # Each entry batches the requests that arrived while the previous one was in flight, so this is well under a second of
 # lag.
 _CAUGHT_UP_ENTRIES = 200
-_SCRUBBED = re.compile(r'"index": (\d+),.*"scrub has hashed all records"')
+_SCRUB_LOG_LINE = re.compile(r'"index": (\d+),.*"scrub has hashed all records"')
 
 
 def port_of(address: str) -> int:

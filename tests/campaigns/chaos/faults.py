@@ -17,7 +17,7 @@ from random import Random
 from typing import ClassVar
 
 from tests.campaigns.chaos.cluster import ProxiedCluster
-from tests.campaigns.chaos.features.observer import newest_revision
+from tests.campaigns.chaos.features.observer import latest_revision
 from tests.campaigns.chaos.features.restores import Restores
 from tests.campaigns.chaos.load import Load
 from tests.campaigns.chaos.proxy import CLIENTS, DROP, HOLD, Rule
@@ -28,31 +28,29 @@ from tests.support.rig.cluster import run_command, until
 from tests.support.rig.damage import TableDamage, clear_alarm, flip_flushed_entry
 
 # With a few megabytes of data, a learner catches up in a second or two. The rest is margin for a busy machine.
-JOIN_S = 30.0
+JOIN_TIMEOUT_S = 30.0
 COMMAND_TIMEOUT_S = 20
 # Short enough that scrubs overlap every kind of fault (the default is a day), without keeping the nodes busy hashing.
-SCRUB_S = 15.0
+SCRUB_INTERVAL_S = 15.0
 # The leader reports a stalled follower after 5 s, and an election may be needed first.
-STALL_ALARM_S = 15.0
+STALL_ALARM_TIMEOUT_S = 15.0
 
 
 class Fault(ABC):
     kind: ClassVar[str]
-    within_s: ClassVar[float] = 120.0
+    timeout_s: ClassVar[float] = 120.0
     """A fault that takes longer than this has hung. Even joins and rolling restarts need far less."""
 
-    def __init__(
-        self, cluster: ProxiedCluster, load: Load, leader: str, chance: Random, now: Callable[[], float]
-    ) -> None:
+    def __init__(self, cluster: ProxiedCluster, load: Load, leader: str, rng: Random, now: Callable[[], float]) -> None:
         self.cluster = cluster
         self.load = load
         self.network = cluster.network
         self.leader = leader
-        self.chance = chance
+        self.rng = rng
         self.now = now
         self.note = ""
         self.struck_at = 0.0
-        self.may_end: set[str] = set()
+        self.may_exit: set[str] = set()
         """Nodes that are allowed to exit during this fault."""
         self.expected_alarms: set[str] = set()
         """Alarms that are allowed only during this fault."""
@@ -65,19 +63,19 @@ class Fault(ABC):
     def followers(self) -> list[str]:
         return [name for name in self.nodes if name != self.leader]
 
-    def others(self, than: str) -> list[str]:
-        return [name for name in self.nodes if name != than]
+    def others(self, excluded: str) -> list[str]:
+        return [name for name in self.nodes if name != excluded]
 
-    def strike(self, note: str) -> None:
+    def record_start(self, note: str) -> None:
         """Record the fault's start time and note. Call this immediately before the fault takes effect."""
         self.note = note
         self.struck_at = self.now()
 
     @abstractmethod
-    async def begin(self) -> None: ...
+    async def inject(self) -> None: ...
 
     @abstractmethod
-    async def end(self) -> None: ...
+    async def heal(self) -> None: ...
 
 
 # --- processes --------------------------------------------------------------------------------------------------------
@@ -89,15 +87,15 @@ class _Kill(Fault):
     def victims(self) -> list[str]:
         raise NotImplementedError
 
-    async def begin(self) -> None:
+    async def inject(self) -> None:
         self.killed = self.victims()
-        self.strike(" ".join(self.killed))
+        self.record_start(" ".join(self.killed))
         for name in self.killed:
             self.cluster.nodes[name].signal(signal.SIGKILL)
         for name in self.killed:
             self.cluster.nodes[name].reap()
 
-    async def end(self) -> None:
+    async def heal(self) -> None:
         for name in self.killed:
             self.cluster.start(name)
 
@@ -113,14 +111,14 @@ class KillFollower(_Kill):
     kind = "kill a follower"
 
     def victims(self) -> list[str]:
-        return [self.chance.choice(self.followers)]
+        return [self.rng.choice(self.followers)]
 
 
 class KillMajority(_Kill):
     kind = "kill the leader and a follower"
 
     def victims(self) -> list[str]:
-        return [self.leader, self.chance.choice(self.followers)]
+        return [self.leader, self.rng.choice(self.followers)]
 
 
 class KillAll(_Kill):
@@ -136,13 +134,13 @@ class _Pause(Fault):
     def victims(self) -> list[str]:
         raise NotImplementedError
 
-    async def begin(self) -> None:
+    async def inject(self) -> None:
         self.paused = self.victims()
-        self.strike(" ".join(self.paused))
+        self.record_start(" ".join(self.paused))
         for name in self.paused:
             self.cluster.pause(name)
 
-    async def end(self) -> None:
+    async def heal(self) -> None:
         for name in self.paused:
             self.cluster.resume(name)
 
@@ -158,7 +156,7 @@ class PauseFollower(_Pause):
     kind = "pause a follower"
 
     def victims(self) -> list[str]:
-        return [self.chance.choice(self.followers)]
+        return [self.rng.choice(self.followers)]
 
 
 class PauseAll(_Pause):
@@ -173,30 +171,30 @@ class RollingRestart(Fault):
 
     kind = "rolling restart"
 
-    async def begin(self) -> None:
+    async def inject(self) -> None:
         order = [*self.followers, self.leader]
-        self.strike(" ".join(order))
+        self.record_start(" ".join(order))
         for name in order:
-            self.may_end = {name}
+            self.may_exit = {name}
             await self.cluster.terminate(name)
             self.cluster.start(name)
-            await self.cluster.whole()
-            self.may_end = set()
+            await self.cluster.wait_until_healthy()
+            self.may_exit = set()
 
-    async def end(self) -> None:
+    async def heal(self) -> None:
         """Do nothing, because all nodes are already running."""
 
 
-class HandOver(Fault):
+class TransferLeadership(Fault):
     kind = "transfer leadership"
 
-    async def begin(self) -> None:
-        target = self.chance.choice(self.followers)
-        self.strike(f"{self.leader} to {target}")
+    async def inject(self) -> None:
+        target = self.rng.choice(self.followers)
+        self.record_start(f"{self.leader} to {target}")
         async with self.cluster.client(COMMAND_TIMEOUT_S) as kv:
             await kv.transfer_leader(target)
 
-    async def end(self) -> None:
+    async def heal(self) -> None:
         """Do nothing, because the transfer is permanent."""
 
 
@@ -204,7 +202,7 @@ class HandOver(Fault):
 
 
 class _NetworkFault(Fault):
-    async def end(self) -> None:
+    async def heal(self) -> None:
         await self.network.heal()
 
 
@@ -216,9 +214,9 @@ class _Isolate(_NetworkFault):
     def victim(self) -> str:
         return self.leader
 
-    async def begin(self) -> None:
+    async def inject(self) -> None:
         victim = self.victim()
-        self.strike(victim)
+        self.record_start(victim)
         await self.network.cut(self.rule, [victim], self.others(victim))
 
 
@@ -237,43 +235,43 @@ class IsolateFollower(_Isolate):
     rule = HOLD
 
     def victim(self) -> str:
-        return self.chance.choice(self.followers)
+        return self.rng.choice(self.followers)
 
 
 class IsolateAll(_NetworkFault):
     kind = "no node reaches another"
 
-    async def begin(self) -> None:
-        self.strike("all")
-        await self.network.cut(self.chance.choice((HOLD, DROP)), self.nodes, self.nodes)
+    async def inject(self) -> None:
+        self.record_start("all")
+        await self.network.cut(self.rng.choice((HOLD, DROP)), self.nodes, self.nodes)
 
 
-class LeaderUnheard(_NetworkFault):
+class BlockLeaderOutbound(_NetworkFault):
     kind = "one-way: the leader is not heard"
 
-    async def begin(self) -> None:
-        self.strike(self.leader)
+    async def inject(self) -> None:
+        self.record_start(self.leader)
         await self.network.cut_one_way(HOLD, [self.leader], self.followers)
 
 
-class LeaderHearsNothing(_NetworkFault):
+class BlockLeaderInbound(_NetworkFault):
     kind = "one-way: the leader hears nothing"
 
-    async def begin(self) -> None:
-        self.strike(self.leader)
+    async def inject(self) -> None:
+        self.record_start(self.leader)
         await self.network.cut_one_way(HOLD, self.followers, [self.leader])
 
 
 class FollowerOneWay(_NetworkFault):
     kind = "one-way: a follower is not heard, or hears nothing"
 
-    async def begin(self) -> None:
-        victim, others = self.chance.choice(self.followers), self.others
-        if self.chance.random() < 0.5:
-            self.strike(f"{victim} outbound")
+    async def inject(self) -> None:
+        victim, others = self.rng.choice(self.followers), self.others
+        if self.rng.random() < 0.5:
+            self.record_start(f"{victim} outbound")
             await self.network.cut_one_way(HOLD, [victim], others(victim))
         else:
-            self.strike(f"{victim} inbound")
+            self.record_start(f"{victim} inbound")
             await self.network.cut_one_way(HOLD, others(victim), [victim])
 
 
@@ -282,87 +280,87 @@ class HalfOpen(_NetworkFault):
 
     kind = "half-open connections of the leader"
 
-    async def begin(self) -> None:
-        self.strike(self.leader)
-        await self.network.deafen([self.leader], self.followers)
+    async def inject(self) -> None:
+        self.record_start(self.leader)
+        await self.network.blackhole([self.leader], self.followers)
 
 
-class PartBridge(_NetworkFault):
+class PartialPartition(_NetworkFault):
     """The leader and one follower cannot reach each other. The other follower reaches both."""
 
     kind = "leader and a follower parted, the third sees both"
 
-    async def begin(self) -> None:
-        victim = self.chance.choice(self.followers)
-        self.strike(f"{self.leader} | {victim}")
+    async def inject(self) -> None:
+        victim = self.rng.choice(self.followers)
+        self.record_start(f"{self.leader} | {victim}")
         await self.network.cut(HOLD, [self.leader], [victim])
 
 
 class Delay(_NetworkFault):
     kind = "delay on all links"
 
-    async def begin(self) -> None:
-        delay_s = self.chance.uniform(0.01, 0.06)
-        self.strike(f"{1000 * delay_s:.0f} ms ± 50%")
+    async def inject(self) -> None:
+        delay_s = self.rng.uniform(0.01, 0.06)
+        self.record_start(f"{1000 * delay_s:.0f} ms ± 50%")
         await self.network.cut(Rule(delay_s=delay_s, jitter_s=delay_s / 2), self.nodes, self.nodes)
 
 
 class SlowLeader(_NetworkFault):
     kind = "slow links from the leader"
 
-    async def begin(self) -> None:
-        bytes_per_s = self.chance.uniform(50_000, 300_000)
-        self.strike(f"{bytes_per_s / 1000:.0f} kB/s")
+    async def inject(self) -> None:
+        bytes_per_s = self.rng.uniform(50_000, 300_000)
+        self.record_start(f"{bytes_per_s / 1000:.0f} kB/s")
         await self.network.cut_one_way(Rule(bytes_per_s=bytes_per_s, delay_s=0.005), [self.leader], self.followers)
 
 
 class _Repeated(_NetworkFault):
     """A fault that calls `step` repeatedly until it is healed."""
 
-    async def begin(self) -> None:
-        self._over = asyncio.Event()
-        self.strike(self.leader)
-        self._task = asyncio.create_task(self._go_on())
+    async def inject(self) -> None:
+        self._stopping = asyncio.Event()
+        self.record_start(self.leader)
+        self._task = asyncio.create_task(self._repeat())
 
-    async def _go_on(self) -> None:
-        while not self._over.is_set():
-            await self.again()
+    async def _repeat(self) -> None:
+        while not self._stopping.is_set():
+            await self.step()
 
-    async def again(self) -> None:
+    async def step(self) -> None:
         raise NotImplementedError
 
-    async def end(self) -> None:
-        self._over.set()
+    async def heal(self) -> None:
+        self._stopping.set()
         await self._task
-        await super().end()
+        await super().heal()
 
 
 class Flapping(_Repeated):
     kind = "flapping link between leader and a follower"
 
-    async def again(self) -> None:
+    async def step(self) -> None:
         victim = self.followers[0]
-        await self.network.cut(self.chance.choice((HOLD, DROP)), [self.leader], [victim])
-        await asyncio.sleep(self.chance.uniform(0.05, 0.6))
-        await self.network.mend([self.leader], [victim])
-        await asyncio.sleep(self.chance.uniform(0.05, 0.4))
+        await self.network.cut(self.rng.choice((HOLD, DROP)), [self.leader], [victim])
+        await asyncio.sleep(self.rng.uniform(0.05, 0.6))
+        await self.network.heal_link([self.leader], [victim])
+        await asyncio.sleep(self.rng.uniform(0.05, 0.4))
 
 
 class ResetClients(_Repeated):
     kind = "connections of clients reset, again and again"
 
-    async def again(self) -> None:
+    async def step(self) -> None:
         await self.network.reset([CLIENTS], self.nodes)
-        await asyncio.sleep(self.chance.uniform(0.05, 0.4))
+        await asyncio.sleep(self.rng.uniform(0.05, 0.4))
 
 
-class LeaderOutOfClientsReach(_NetworkFault):
+class IsolateLeaderFromClients(_NetworkFault):
     """Clients cannot reach the leader, but its peers can, so it remains leader."""
 
     kind = "no client reaches the leader"
 
-    async def begin(self) -> None:
-        self.strike(self.leader)
+    async def inject(self) -> None:
+        self.record_start(self.leader)
         await self.network.cut(HOLD, [CLIENTS], [self.leader])
 
 
@@ -375,13 +373,13 @@ class _FullDisk(Fault):
     def victim(self) -> str:
         raise NotImplementedError
 
-    async def begin(self) -> None:
-        self.full = self.victim()
-        self.strike(self.full)
-        self.cluster.fill_disk(self.full)
+    async def inject(self) -> None:
+        self.name = self.victim()
+        self.record_start(self.name)
+        self.cluster.fill_disk(self.name)
 
-    async def end(self) -> None:
-        self.cluster.free_disk(self.full)
+    async def heal(self) -> None:
+        self.cluster.free_disk(self.name)
 
 
 class LeaderDiskFull(_FullDisk):
@@ -395,41 +393,44 @@ class FollowerDiskFull(_FullDisk):
     kind = "a follower's disk is full"
 
     def victim(self) -> str:
-        return self.chance.choice(self.followers)
+        return self.rng.choice(self.followers)
 
 
-class SickDisk(Fault):
+class DiskFault(Fault):
     """One node's disk hangs or is damaged. Writes must resume promptly on the other nodes."""
 
     def victim(self) -> str:
         return self.leader
 
 
-class _HungDisk(SickDisk):
+class _HungDisk(DiskFault):
     """Every sync on the node blocks. An alarm must report the node, and clear once the disk recovers."""
 
     where: ClassVar[str] = ON_THE_LOOP
     """A sudden hang blocks the event loop. After slow syncs it blocks a thread, and heartbeats continue."""
 
-    async def begin(self) -> None:
+    async def inject(self) -> None:
         self.name = self.victim()
         self.disk = Disk(self.cluster.nodes[self.name].data_dir)
-        await self._until_alarm(is_on=False)
-        self.strike(self.name)
+        await self._wait_for_alarm(active=False)
+        self.record_start(self.name)
         self.note += f", {await self.disk.hang(self.where)}"
 
-    async def end(self) -> None:
-        await self._until_alarm(is_on=True)
+    async def heal(self) -> None:
+        await self._wait_for_alarm(active=True)
         self.disk.recover()
-        await self._until_alarm(is_on=False)
+        await self._wait_for_alarm(active=False)
 
-    async def _until_alarm(self, *, is_on: bool) -> None:
+    async def _wait_for_alarm(self, *, active: bool) -> None:
         async def is_as_expected() -> bool:
-            return await self.cluster.is_reported_as_stalled(self.name) == is_on
+            return await self.cluster.is_reported_as_stalled(self.name) == active
 
         with checking("a hung disk raises an alarm"):
             await until(
-                is_as_expected, STALL_ALARM_S, f"{'an' if is_on else 'no'} alarm is active for {self.name}", 0.1
+                is_as_expected,
+                STALL_ALARM_TIMEOUT_S,
+                f"{'an' if active else 'no'} alarm is active for {self.name}",
+                0.1,
             )
 
 
@@ -446,7 +447,7 @@ class FollowerDiskHangs(_HungDisk):
     kind = "a follower's disk hangs"
 
     def victim(self) -> str:
-        return self.chance.choice(self.followers)
+        return self.rng.choice(self.followers)
 
 
 class FollowerDiskSlowsAndHangs(_HungDisk):
@@ -454,22 +455,22 @@ class FollowerDiskSlowsAndHangs(_HungDisk):
     where = IN_A_THREAD
 
     def victim(self) -> str:
-        return self.chance.choice(self.followers)
+        return self.rng.choice(self.followers)
 
 
-class _BitFlip(SickDisk):
+class _BitFlip(DiskFault):
     """Flips a bit in a table file. The node must detect it, raise an alarm and repair itself."""
 
-    within_s = 240.0  # allows for several scrubs and the repair
+    timeout_s = 240.0  # allows for several scrubs and the repair
 
-    async def begin(self) -> None:
+    async def inject(self) -> None:
         self.name = self.victim()
-        self.damage = TableDamage(self.cluster, self.name, self.chance, SCRUB_S)
+        self.damage = TableDamage(self.cluster, self.name, self.rng, SCRUB_INTERVAL_S)
         self.expected_alarms = {f"state_damaged:{self.name}"}
-        self.strike(self.name)
+        self.record_start(self.name)
         await self.damage.flip()
 
-    async def end(self) -> None:
+    async def heal(self) -> None:
         with checking("a damaged node repairs itself"):
             await self.damage.wait_for_repair()
         self.note += f", detected after flip {self.damage.flips}"
@@ -483,7 +484,7 @@ class FollowerBitFlip(_BitFlip):
     kind = "a bit flips on a follower's disk"
 
     def victim(self) -> str:
-        return self.chance.choice(self.followers)
+        return self.rng.choice(self.followers)
 
 
 class BitFlipAndRestart(_BitFlip):
@@ -492,42 +493,42 @@ class BitFlipAndRestart(_BitFlip):
     kind = "a bit flips on a disk, and its node restarts"
 
     def victim(self) -> str:
-        return self.chance.choice(self.nodes)
+        return self.rng.choice(self.nodes)
 
-    async def begin(self) -> None:
-        await super().begin()
+    async def inject(self) -> None:
+        await super().inject()
         self.cluster.kill(self.name)
         self.cluster.start(self.name)
 
 
-class LogBitFlip(SickDisk):
+class LogBitFlip(DiskFault):
     """Flips a bit in the log. The node must start and rewrite it, and is killed again during or just after that."""
 
     kind = "a bit flips in a flushed log entry"
 
-    async def begin(self) -> None:
-        self.name = self.chance.choice(self.nodes)
+    async def inject(self) -> None:
+        self.name = self.rng.choice(self.nodes)
         self.expected_alarms = {f"state_damaged:{self.name}"}
-        self.strike(self.name)
+        self.record_start(self.name)
         self.cluster.kill(self.name)
         self.index = await asyncio.to_thread(flip_flushed_entry, self.cluster.nodes[self.name].data_dir)
         self.note += f", entry {self.index}" if self.index else ", no suitable entry"
         self.cluster.start(self.name)
 
-    async def end(self) -> None:
+    async def heal(self) -> None:
         if not self.index:
             return
-        kept = self.cluster.nodes[self.name].data_dir / "state/damaged-files"
+        quarantine = self.cluster.nodes[self.name].data_dir / "state/damaged-files"
 
         async def is_rewriting() -> bool:
-            return kept.exists()
+            return quarantine.exists()
 
         with checking("a damaged node repairs itself"):
             await until(is_rewriting, PATIENCE_S, f"{self.name} rewrites its log", 0.002)
             self.cluster.kill(self.name)
             self.cluster.start(self.name)
-            await self.cluster.whole()
-            await clear_alarm(self.cluster, self.name, kept)
+            await self.cluster.wait_until_healthy()
+            await clear_alarm(self.cluster, self.name, quarantine)
 
 
 # --- membership -------------------------------------------------------------------------------------------------------
@@ -540,7 +541,7 @@ class _Membership(Fault):
         )
         assert code == 0, f"kvstore {' '.join(arguments)}: {err}"
 
-    async def end(self) -> None:
+    async def heal(self) -> None:
         """Do nothing, because the membership change is permanent."""
 
 
@@ -549,16 +550,16 @@ class JoinAndLeave(_Membership):
 
     kind = "a node joins, another leaves"
 
-    async def begin(self) -> None:
-        joins, leaves = self.cluster.fresh_name(), self.chance.choice(self.nodes)
-        self.strike(f"{joins} joins, {leaves} leaves")
-        await self.cluster.join_through(joins)
-        await self.cluster.whole(JOIN_S)
-        self.may_end = {leaves}
-        await self.command("leave", leaves)
-        assert await self.cluster.ended(leaves) == 0, f"{leaves} did not exit cleanly after leaving"
-        self.cluster.forget(leaves)
-        self.may_end = set()
+    async def inject(self) -> None:
+        new_node, old_node = self.cluster.fresh_name(), self.rng.choice(self.nodes)
+        self.record_start(f"{new_node} joins, {old_node} leaves")
+        await self.cluster.join_via_proxy(new_node)
+        await self.cluster.wait_until_healthy(JOIN_TIMEOUT_S)
+        self.may_exit = {old_node}
+        await self.command("leave", old_node)
+        assert await self.cluster.wait_for_exit(old_node) == 0, f"{old_node} did not exit cleanly after leaving"
+        self.cluster.forget(old_node)
+        self.may_exit = set()
 
 
 class Replace(_Membership):
@@ -566,19 +567,19 @@ class Replace(_Membership):
 
     kind = "a dead node is replaced"
 
-    async def begin(self) -> None:
-        dies = self.chance.choice(self.nodes)
-        keeps_name = self.chance.random() < 0.5
-        joins = dies if keeps_name else self.cluster.fresh_name()
-        self.strike(f"{dies} dies, {joins} joins")
-        self.cluster.kill(dies)
-        await self.command("member", "remove", dies)
+    async def inject(self) -> None:
+        old_node = self.rng.choice(self.nodes)
+        keeps_name = self.rng.random() < 0.5
+        new_node = old_node if keeps_name else self.cluster.fresh_name()
+        self.record_start(f"{old_node} dies, {new_node} joins")
+        self.cluster.kill(old_node)
+        await self.command("member", "remove", old_node)
         if keeps_name:
-            self.cluster.wipe(dies)
+            self.cluster.wipe(old_node)
         else:
-            self.cluster.forget(dies)
-        await self.cluster.join_through(joins)
-        await self.cluster.whole(JOIN_S)
+            self.cluster.forget(old_node)
+        await self.cluster.join_via_proxy(new_node)
+        await self.cluster.wait_until_healthy(JOIN_TIMEOUT_S)
 
 
 # --- disasters --------------------------------------------------------------------------------------------------------
@@ -587,7 +588,7 @@ class Replace(_Membership):
 class Disaster(Fault):
     """A fault that backups protect against. It ends by restoring the latest state."""
 
-    within_s = 600.0  # allows for checking a whole era, and for several restores
+    timeout_s = 600.0  # allows for checking a whole era, and for several restores
 
     @property
     def restores(self) -> Restores:
@@ -599,76 +600,76 @@ class KillAllAndBackup(Disaster):
 
     kind = "kill all at once, also the backup"
 
-    async def begin(self) -> None:
-        await self.restores.steering.acquire()
-        await self.restores.caught_up()
-        await asyncio.sleep(self.chance.uniform(2.5, 4.0))  # longer than the recovery point objective
-        self.strike("all")
+    async def inject(self) -> None:
+        await self.restores.follower_lock.acquire()
+        await self.restores.wait_until_caught_up()
+        await asyncio.sleep(self.rng.uniform(2.5, 4.0))  # longer than the recovery point objective
+        self.record_start("all")
         self._lost_at = time.time()
         self.restores.follower.kill()
         self.cluster.kill_all()
 
-    async def end(self) -> None:
+    async def heal(self) -> None:
         for name in self.nodes:
             self.cluster.start(name)
-        await self.restores.restore_after_a_loss(self._lost_at)
-        self.restores.follow()
-        self.restores.steering.release()
+        await self.restores.measure_data_loss(self._lost_at)
+        self.restores.resume_follower()
+        self.restores.follower_lock.release()
 
 
-class _PutBack(Disaster):
+class _Rollback(Disaster):
     """Rolls all data directories back to an earlier copy, then writes until the old revision is passed.
 
     A `kvstore watch` is paused throughout, and must exit with an error when it resumes.
     """
 
-    def stop_the_backup(self) -> None:
+    def stop_backup(self) -> None:
         raise NotImplementedError
 
-    async def begin(self) -> None:
-        await self.restores.caught_up()
-        self.strike("all")
+    async def inject(self) -> None:
+        await self.restores.wait_until_caught_up()
+        self.record_start("all")
         await self.cluster.copy_disks()
 
-    async def end(self) -> None:
+    async def heal(self) -> None:
         restores = self.restores
-        watcher = await restores.paused_watcher()
+        watcher = await restores.start_paused_watcher()
         await self.load.stop()
         await self.load.finish()
-        async with restores.steering:
-            self.stop_the_backup()
+        async with restores.follower_lock:
+            self.stop_backup()
             async with self.cluster.client() as kv:
-                old = await newest_revision(kv) + _LAST_REVISIONS
-            self.cluster.put_disks_back()
-            await self.cluster.whole()
+                old_revision = await latest_revision(kv) + _REVISION_MARGIN
+            self.cluster.roll_back_disks()
+            await self.cluster.wait_until_healthy()
             await self.load.start()
 
-            async def is_past() -> bool:
-                return await newest_revision(restores.kv) > old
+            async def has_passed_old_revision() -> bool:
+                return await latest_revision(restores.kv) > old_revision
 
-            await until(is_past, PATIENCE_S, f"the cluster is past revision {old}")
-            restores.follow()
+            await until(has_passed_old_revision, PATIENCE_S, f"the cluster is past revision {old_revision}")
+            restores.resume_follower()
         await restores.restore_the_newest_state()
-        await restores.check_who_is_told(watcher)
+        await restores.check_rollback_is_reported(watcher)
 
 
 # A few leases may still expire between stopping the load and killing the nodes.
-_LAST_REVISIONS = 100
+_REVISION_MARGIN = 100
 
 
-class PutBackUnseen(_PutBack):
+class RollbackWithBackupStopped(_Rollback):
     kind = "disks put back while the backup is stopped"
 
-    def stop_the_backup(self) -> None:
+    def stop_backup(self) -> None:
         follower = self.restores.follower
-        if self.chance.random() < 0.5:
+        if self.rng.random() < 0.5:
             follower.kill()
         else:
             follower.signal(signal.SIGSTOP)
 
 
-class PutBackFollowed(_PutBack):
+class RollbackWithBackupRunning(_Rollback):
     kind = "disks put back while the backup runs"
 
-    def stop_the_backup(self) -> None:
+    def stop_backup(self) -> None:
         """Leave the follower running, so that it sees the revision go backwards."""

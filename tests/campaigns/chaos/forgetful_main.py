@@ -9,7 +9,7 @@ from kvstore.state.sessions import Session, Sessions
 _admit = Sessions.admit
 
 
-def _admit_anew(self: Sessions, item: BatchItem, owner: int, has_share: bool) -> Session | bytes:
+def _admit_without_deduplication(self: Sessions, item: BatchItem, owner: int, has_share: bool) -> Session | bytes:
     session = self.by_id.get(item.session)
     if session is not None:
         session.responses.pop(item.seq, None)
@@ -17,5 +17,5 @@ def _admit_anew(self: Sessions, item: BatchItem, owner: int, has_share: bool) ->
 
 
 if __name__ == "__main__":
-    Sessions.admit = _admit_anew  # type: ignore[method-assign]
+    Sessions.admit = _admit_without_deduplication  # type: ignore[method-assign]
     command.main()

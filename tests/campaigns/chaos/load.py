@@ -24,7 +24,7 @@ from typing import Any, cast
 
 import kvstore
 from kvstore import Client, Delete, OutcomeUnknown, Refused, Unavailable
-from tests.campaigns.chaos.backups import EVERY_S as BACKUP_EVERY_S
+from tests.campaigns.chaos.backups import INTERVAL_S as BACKUP_INTERVAL_S
 from tests.campaigns.chaos.backups import Backups
 from tests.campaigns.chaos.features.base import Feature
 from tests.campaigns.chaos.meter import Meter
@@ -38,7 +38,7 @@ from tests.support.workloads import all_workloads
 TIMEOUT_S = 20.0
 # The prober gives up after this long and tries again, like a user reloading a page.
 PROBE_TIMEOUT_S = 2.0
-PROBE_EVERY_S = 0.01
+PROBE_INTERVAL_S = 0.01
 PROBE_KEY = b"probe"
 # Long enough for several faults, short enough to be checked within a fraction of a second.
 EPOCH_S = 30.0
@@ -46,7 +46,7 @@ EPOCH_S = 30.0
 WORKERS = 2
 LEDGER_WORKERS = 4
 CLIENTS = 4
-LAG_LOOK_S = 0.01
+LAG_POLL_S = 0.01
 FEATURE_STEP_S = 0.1
 
 
@@ -62,7 +62,7 @@ class LedgerWorkload:
     def __init__(self) -> None:
         self._ledger = Ledger()
         self._numbers: Counter[int] = Counter()
-        self._wrong = ["the final read did not run"]
+        self._errors = ["the final read did not run"]
 
     async def set_up(self, kv: Client) -> None:
         """Delete any previous ledger's records, in batches that fit in a request."""
@@ -70,20 +70,20 @@ class LedgerWorkload:
             while records := (await kv.range(prefix=prefix, limit=1000, keys_only=True)).records:
                 await kv.txn(success=[Delete(record.key) for record in records])
 
-    async def step(self, kv: Client, worker: int, chance: Random) -> None:
+    async def step(self, kv: Client, worker: int, rng: Random) -> None:
         self._numbers[worker] += 1
-        await write(kv, self._ledger, b"w%d" % worker, self._numbers[worker], chance)
+        await write(kv, self._ledger, b"w%d" % worker, self._numbers[worker], rng)
 
     async def finish(self, kv: Client) -> None:
         floor = self._ledger.floor()
-        found = await everything(kv)
-        self._wrong = self._ledger.judge({k: v for k, v in found.items() if k.startswith(self._PREFIXES)}, floor)
+        records = await everything(kv)
+        self._errors = self._ledger.judge({k: v for k, v in records.items() if k.startswith(self._PREFIXES)}, floor)
 
     def check(self) -> None:
-        assert not self._wrong, f"{len(self._wrong)} inconsistencies:\n" + "\n".join(self._wrong[:20])
+        assert not self._errors, f"{len(self._errors)} inconsistencies:\n" + "\n".join(self._errors[:20])
 
 
-class Metered:
+class MeteredClient:
     """A client wrapper that records the latency and outcome of each call."""
 
     def __init__(self, kv: Client, meter: Meter, now: Callable[[], float]) -> None:
@@ -97,7 +97,7 @@ class Metered:
 
     def _timed(self, method: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
         async def call(*args: Any, **kwargs: Any) -> Any:
-            began_at = self._now()
+            started_at = self._now()
             try:
                 result = await method(*args, **kwargs)
             except OutcomeUnknown:
@@ -109,7 +109,7 @@ class Metered:
             except Refused:
                 self._meter.refused += 1
                 raise
-            self._meter.operation(began_at, self._now())
+            self._meter.record_operation(started_at, self._now())
             return result
 
         return call
@@ -118,27 +118,27 @@ class Metered:
 class _Epoch:
     """The workloads of one epoch."""
 
-    def __init__(self, number: int, now: Callable[[], float], chance: Random, steps: int) -> None:
+    def __init__(self, number: int, now: Callable[[], float], rng: Random, steps: int) -> None:
         self._history = History(now)
         prefix = b"epoch/%d/" % number
-        self.workloads = all_workloads(self._history, chance, steps, timeout_s=TIMEOUT_S, prefix=prefix, backups=False)
+        self.workloads = all_workloads(self._history, rng, steps, timeout_s=TIMEOUT_S, prefix=prefix, backups=False)
         if not steps:
             self.workloads = []
-        self.inside = 0
+        self.active_workers = 0
         self.is_over = False
         self.idle = asyncio.Event()
 
     def leave(self) -> None:
-        self.inside -= 1
-        self.look()
+        self.active_workers -= 1
+        self.notify_if_idle()
 
-    def forget(self) -> None:
+    def clear_histories(self) -> None:
         """Break the reference cycles between entries and histories, to avoid a long GC pause in the prober."""
         for history in (self._history, *(workload.history for workload in self.workloads)):
             history.entries.clear()
 
-    def look(self) -> None:
-        if self.is_over and not self.inside:
+    def notify_if_idle(self) -> None:
+        if self.is_over and not self.active_workers:
             self.idle.set()
 
 
@@ -179,62 +179,62 @@ class Load:
         self._backups = Backups(backups, endpoints) if backups is not None else None
         self._clients: list[Client] = []
         self._tasks: list[asyncio.Task[None]] = []
-        self._judging: set[asyncio.Task[None]] = set()
-        self._over = asyncio.Event()
+        self._check_tasks: set[asyncio.Task[None]] = set()
+        self._stopping = asyncio.Event()
         self.failure: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.judged: Counter[str] = Counter()
+        self.checked_histories: Counter[str] = Counter()
         """The number of histories that passed their checks, by workload."""
         self.longest_lag_s = 0.0
         """This process's longest event loop stall, which limits the precision of measured gaps."""
 
     async def start(self) -> None:
         """Start the features, the workers and the prober."""
-        self._over.clear()
+        self._stopping.clear()
         self._ledger, self._epoch = LedgerWorkload(), self._new_epoch()
         for feature in self.features:
             feature.kv = self._connect(PATIENCE_S)
             await feature.start()
-            self._run(self._step(feature))
+            self._spawn(self._run_feature(feature))
         for feature in self.features:
-            self._run(self._cause_events(feature))
+            self._spawn(self._trigger_events(feature))
         clients = [self._connect(TIMEOUT_S) for _ in range(CLIENTS)]
-        metered = [cast(Client, Metered(kv, self._meter, self._now)) for kv in clients]
+        metered = [cast(Client, MeteredClient(kv, self._meter, self._now)) for kv in clients]
         for workload in (self._ledger, *self._epoch.workloads):
             await workload.set_up(clients[0])
         for worker in range(LEDGER_WORKERS):
-            self._run(self._keep_ledger(metered[worker % CLIENTS], worker))
+            self._spawn(self._run_ledger_worker(metered[worker % CLIENTS], worker))
         for worker in range(self._workers * len(self._epoch.workloads)):
-            self._run(self._work(metered[worker % CLIENTS], worker))
-        self._run(self._turn_epochs(clients[0]))
+            self._spawn(self._run_worker(metered[worker % CLIENTS], worker))
+        self._spawn(self._rotate_epochs(clients[0]))
         if self._backups is not None:
-            self._run(self._back_up(self._backups, clients[0]))
-        self._run(self._probe(self._connect(PROBE_TIMEOUT_S)))
-        self._run(self._watch_lag())
+            self._spawn(self._back_up(self._backups, clients[0]))
+        self._spawn(self._probe(self._connect(PROBE_TIMEOUT_S)))
+        self._spawn(self._watch_lag())
         gc.collect()
         gc.freeze()  # keep long-lived objects out of later collections
 
     async def stop(self) -> None:
         """Stop the workers, and wait for their current steps to finish."""
-        self._over.set()
+        self._stopping.set()
         await asyncio.gather(*self._tasks)
 
     async def finish(self) -> None:
         """Do the final reads and check the remaining histories. Raises `Inconsistent` or `AssertionError`."""
         async with kvstore.connect(self._endpoints(), timeout_s=TIMEOUT_S) as kv:
-            await asyncio.gather(*self._judging)
-            await run_concurrently(self._judge(self._epoch, kv), *(feature.finish() for feature in self.features))
+            await asyncio.gather(*self._check_tasks)
+            await run_concurrently(self._check_epoch(self._epoch, kv), *(feature.finish() for feature in self.features))
             await self._ledger.finish(kv)
             self._ledger.check()
-            self.judged[self._ledger.name] += 1
+            self.checked_histories[self._ledger.name] += 1
             if self._backups is not None:
-                await self._backups.take_last(kv)
-                self.judged["backups"] = self._backups.taken
+                await self._backups.take_final(kv)
+                self.checked_histories["backups"] = self._backups.taken
         while self._clients:
             await self._clients.pop().close()
 
     async def close(self) -> None:
-        self._over.set()
-        tasks = [*self._tasks, *self._judging]
+        self._stopping.set()
+        tasks = [*self._tasks, *self._check_tasks]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -251,12 +251,12 @@ class Load:
         self._clients.append(kvstore.connect(self._endpoints(), timeout_s=timeout_s))
         return self._clients[-1]
 
-    def _run(self, work: Coroutine[Any, Any, None]) -> None:
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(work)
         self._tasks.append(task)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and not self.failure.done():
             error = task.exception()
             if error is not None:
@@ -269,85 +269,85 @@ class Load:
         steps = int(kinds * self._workers * self._epoch_s / (self._pause_s + 0.005))
         return _Epoch(number, self._now, Random(f"{self._seed}/epoch/{number}"), steps)
 
-    async def _turn_epochs(self, kv: Client) -> None:
-        while not await self._over_within(self._epoch_s):
-            fresh = self._new_epoch()
-            for workload in fresh.workloads:
+    async def _rotate_epochs(self, kv: Client) -> None:
+        while not await self._wait_for_stop(self._epoch_s):
+            next_epoch = self._new_epoch()
+            for workload in next_epoch.workloads:
                 await workload.set_up(kv)
-            gone, self._epoch = self._epoch, fresh
-            judging = asyncio.create_task(self._judge(gone, kv))
-            self._judging.add(judging)
-            judging.add_done_callback(self._judging.discard)
-            judging.add_done_callback(self._ended)
+            previous_epoch, self._epoch = self._epoch, next_epoch
+            task = asyncio.create_task(self._check_epoch(previous_epoch, kv))
+            self._check_tasks.add(task)
+            task.add_done_callback(self._check_tasks.discard)
+            task.add_done_callback(self._on_task_done)
 
-    async def _judge(self, epoch: _Epoch, kv: Client) -> None:
+    async def _check_epoch(self, epoch: _Epoch, kv: Client) -> None:
         epoch.is_over = True
-        epoch.look()
+        epoch.notify_if_idle()
         await epoch.idle.wait()
         for workload in epoch.workloads:
             await workload.finish(kv)
             await asyncio.to_thread(workload.check)
-            self.judged[workload.name] += 1
-        epoch.forget()
+            self.checked_histories[workload.name] += 1
+        epoch.clear_histories()
 
-    async def _over_within(self, seconds: float) -> bool:
+    async def _wait_for_stop(self, seconds: float) -> bool:
         try:
-            await asyncio.wait_for(self._over.wait(), seconds)
+            await asyncio.wait_for(self._stopping.wait(), seconds)
         except TimeoutError:
             return False
         return True
 
-    async def _work(self, kv: Client, worker: int) -> None:
-        chance = Random(f"{self._seed}/worker/{worker}")
-        while not self._over.is_set():
+    async def _run_worker(self, kv: Client, worker: int) -> None:
+        rng = Random(f"{self._seed}/worker/{worker}")
+        while not self._stopping.is_set():
             epoch = self._epoch
-            epoch.inside += 1
+            epoch.active_workers += 1
             try:
-                await epoch.workloads[worker % len(epoch.workloads)].step(kv, worker, chance)
+                await epoch.workloads[worker % len(epoch.workloads)].step(kv, worker, rng)
             finally:
                 epoch.leave()
-            await asyncio.sleep(chance.uniform(0.5, 1.5) * self._pause_s)
+            await asyncio.sleep(rng.uniform(0.5, 1.5) * self._pause_s)
 
-    async def _keep_ledger(self, kv: Client, worker: int) -> None:
-        chance = Random(f"{self._seed}/ledger/{worker}")
-        while not self._over.is_set():
-            await self._ledger.step(kv, worker, chance)
-            await asyncio.sleep(chance.uniform(0.5, 1.5) * self._pause_s)
+    async def _run_ledger_worker(self, kv: Client, worker: int) -> None:
+        rng = Random(f"{self._seed}/ledger/{worker}")
+        while not self._stopping.is_set():
+            await self._ledger.step(kv, worker, rng)
+            await asyncio.sleep(rng.uniform(0.5, 1.5) * self._pause_s)
 
-    async def _step(self, feature: Feature) -> None:
-        while not await self._over_within(FEATURE_STEP_S):
+    async def _run_feature(self, feature: Feature) -> None:
+        while not await self._wait_for_stop(FEATURE_STEP_S):
             for program in feature.programs:
                 program.check()
             await feature.step()
 
-    async def _cause_events(self, feature: Feature) -> None:
-        while not await self._over_within(feature.chance.uniform(0, 2) * feature.pause_s * feature.site.pace):
+    async def _trigger_events(self, feature: Feature) -> None:
+        while not await self._wait_for_stop(feature.rng.uniform(0, 2) * feature.pause_s * feature.context.pace):
             event = next(self.features[feature], None)
             if event is None:
                 return
             with checking(event):
-                is_done = await getattr(feature, event.replace(" ", "_"))() is not False
-            feature.site.happened[event if is_done else f"{event}: no effect"] += 1
+                took_effect = await getattr(feature, event.replace(" ", "_"))() is not False
+            feature.context.counts[event if took_effect else f"{event}: no effect"] += 1
 
     async def _back_up(self, backups: Backups, kv: Client) -> None:
-        while not await self._over_within(BACKUP_EVERY_S):
+        while not await self._wait_for_stop(BACKUP_INTERVAL_S):
             await backups.take(kv)
 
     async def _probe(self, kv: Client) -> None:
         number = 0
-        while not self._over.is_set():
+        while not self._stopping.is_set():
             number += 1
-            began_at = self._now()
+            started_at = self._now()
             try:
                 await kv.put(PROBE_KEY, b"%d" % number)
             except (OutcomeUnknown, Unavailable):
                 continue
             ended_at = self._now()
-            self._meter.probe(began_at, ended_at)
-            await asyncio.sleep(max(0.0, began_at + PROBE_EVERY_S - ended_at))
+            self._meter.record_probe(started_at, ended_at)
+            await asyncio.sleep(max(0.0, started_at + PROBE_INTERVAL_S - ended_at))
 
     async def _watch_lag(self) -> None:
-        while not self._over.is_set():
+        while not self._stopping.is_set():
             before = self._now()
-            await asyncio.sleep(LAG_LOOK_S)
-            self.longest_lag_s = max(self.longest_lag_s, self._now() - before - LAG_LOOK_S)
+            await asyncio.sleep(LAG_POLL_S)
+            self.longest_lag_s = max(self.longest_lag_s, self._now() - before - LAG_POLL_S)

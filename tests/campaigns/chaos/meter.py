@@ -27,21 +27,21 @@ class Meter:
     def __init__(self) -> None:
         self.acknowledged_at = array("d")
         self.latency_s = array("d")
-        self.probe_began_at = array("d")
+        self.probe_started_at = array("d")
         self.probe_acknowledged_at = array("d")
         self.unknown = self.unavailable = self.refused = 0
         """Counts of calls whose outcome is unknown, that had no effect, or that were rejected (mostly conflicts)."""
 
-    def operation(self, began_at: float, ended_at: float) -> None:
+    def record_operation(self, started_at: float, ended_at: float) -> None:
         self.acknowledged_at.append(ended_at)
-        self.latency_s.append(ended_at - began_at)
+        self.latency_s.append(ended_at - started_at)
 
-    def probe(self, began_at: float, ended_at: float) -> None:
-        self.probe_began_at.append(began_at)
+    def record_probe(self, started_at: float, ended_at: float) -> None:
+        self.probe_started_at.append(started_at)
         self.probe_acknowledged_at.append(ended_at)
 
 
-class Span(msgspec.Struct, frozen=True):
+class FaultSpan(msgspec.Struct, frozen=True):
     """The timeline of one fault: injected at `struck_at`, healed at `ended_at`, and fully recovered at `whole_at`.
 
     `slowest_s` is the highest latency of any operation acknowledged in that period.
@@ -57,7 +57,7 @@ class Span(msgspec.Struct, frozen=True):
     slowest_s: float
 
 
-class Kind(msgspec.Struct, frozen=True):
+class KindSummary(msgspec.Struct, frozen=True):
     """Unavailability statistics for one kind of fault."""
 
     name: str
@@ -81,57 +81,57 @@ class Latency(msgspec.Struct, frozen=True):
     p99_ms: list[float | None]
 
 
-def longest_gap(acknowledged_at: Sequence[float], begin: float, end: float) -> float:
+def longest_gap(acknowledged_at: Sequence[float], start: float, end: float) -> float:
     """Return the longest gap between consecutive acknowledgements that overlaps `[start, end]`.
 
     `acknowledged_at` must be sorted. If it has nothing before `start` or after `end`, the gap is measured from that
     bound.
     """
     if not acknowledged_at:
-        return end - begin
-    first = max(0, bisect_right(acknowledged_at, begin) - 1)
+        return end - start
+    first = max(0, bisect_right(acknowledged_at, start) - 1)
     last = min(len(acknowledged_at) - 1, bisect_left(acknowledged_at, end))
-    moments = list(acknowledged_at[first : last + 1])
-    if moments[0] > begin:
-        moments.insert(0, begin)
-    if moments[-1] < end:
-        moments.append(end)
-    return max((later - earlier for earlier, later in pairwise(moments)), default=0.0)
+    timestamps = list(acknowledged_at[first : last + 1])
+    if timestamps[0] > start:
+        timestamps.insert(0, start)
+    if timestamps[-1] < end:
+        timestamps.append(end)
+    return max((later - earlier for earlier, later in pairwise(timestamps)), default=0.0)
 
 
-def by_kind(spans: Iterable[Span]) -> list[Kind]:
+def summarise_by_kind(spans: Iterable[FaultSpan]) -> list[KindSummary]:
     """Return a summary for each kind of fault, sorted by name."""
-    found: dict[str, list[Span]] = {}
+    by_name: dict[str, list[FaultSpan]] = {}
     for span in spans:
-        found.setdefault(span.kind, []).append(span)
+        by_name.setdefault(span.kind, []).append(span)
     kinds = []
-    for name in sorted(found):
-        times = sorted(span.unavailable_s for span in found[name])
-        slowest_s = max(span.slowest_s for span in found[name])
-        kinds.append(Kind(name, len(times), percentile(times, 0.5), percentile(times, 0.95), times[-1], slowest_s))
+    for name in sorted(by_name):
+        gaps = sorted(span.unavailable_s for span in by_name[name])
+        slowest_s = max(span.slowest_s for span in by_name[name])
+        kinds.append(KindSummary(name, len(gaps), percentile(gaps, 0.5), percentile(gaps, 0.95), gaps[-1], slowest_s))
     return kinds
 
 
-def slowest(acknowledged_at: Sequence[float], latency_s: Sequence[float], begin: float, end: float) -> float:
+def max_latency(acknowledged_at: Sequence[float], latency_s: Sequence[float], start: float, end: float) -> float:
     """Return the highest latency acknowledged in `[start, end]`, or 0. `acknowledged_at` must be sorted."""
-    return max(latency_s[bisect_left(acknowledged_at, begin) : bisect_right(acknowledged_at, end)], default=0.0)
+    return max(latency_s[bisect_left(acknowledged_at, start) : bisect_right(acknowledged_at, end)], default=0.0)
 
 
-def throughput(acknowledged_at: Iterable[float], lasts_s: float) -> Throughput:
-    counts = [0] * math.ceil(lasts_s / WINDOW_S)
-    for moment in acknowledged_at:
-        at = int(moment / WINDOW_S)
-        if 0 <= at < len(counts):
-            counts[at] += 1
+def throughput(acknowledged_at: Iterable[float], duration_s: float) -> Throughput:
+    counts = [0] * math.ceil(duration_s / WINDOW_S)
+    for timestamp in acknowledged_at:
+        index = int(timestamp / WINDOW_S)
+        if 0 <= index < len(counts):
+            counts[index] += 1
     return Throughput([count / WINDOW_S for count in counts])
 
 
-def latency(acknowledged_at: Sequence[float], latency_s: Sequence[float], lasts_s: float) -> Latency:
-    windows: list[list[float]] = [[] for _ in range(math.ceil(lasts_s / LATENCY_WINDOW_S))]
-    for moment, took_s in zip(acknowledged_at, latency_s, strict=True):
-        at = int(moment / LATENCY_WINDOW_S)
-        if 0 <= at < len(windows):
-            windows[at].append(took_s)
+def latency(acknowledged_at: Sequence[float], latency_s: Sequence[float], duration_s: float) -> Latency:
+    windows: list[list[float]] = [[] for _ in range(math.ceil(duration_s / LATENCY_WINDOW_S))]
+    for timestamp, elapsed_s in zip(acknowledged_at, latency_s, strict=True):
+        index = int(timestamp / LATENCY_WINDOW_S)
+        if 0 <= index < len(windows):
+            windows[index].append(elapsed_s)
     p50: list[float | None] = []
     p99: list[float | None] = []
     for window in windows:

@@ -53,15 +53,15 @@ class _Reset(msgspec.Struct, tag="reset"):
     pairs: list[tuple[str, str]]
 
 
-class _Deafen(msgspec.Struct, tag="deafen"):
+class _Blackhole(msgspec.Struct, tag="deafen"):
     pairs: list[tuple[str, str]]
 
 
-class _Look(msgspec.Struct, tag="look"):
+class _GetCounts(msgspec.Struct, tag="look"):
     pass
 
 
-_Command = _Open | _Rules | _Heal | _Reset | _Deafen | _Look
+_Command = _Open | _Rules | _Heal | _Reset | _Blackhole | _GetCounts
 _encoder = msgspec.json.Encoder()
 _decoder = msgspec.json.Decoder(_Command)
 
@@ -72,17 +72,17 @@ class Network:
     def __init__(self, seed: int = 0) -> None:
         self._seed = seed
         self._process: asyncio.subprocess.Process | None = None
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     async def __aenter__(self) -> Network:
         self._process = await asyncio.create_subprocess_exec(
             sys.executable, "-m", "tests.campaigns.chaos.network", str(self._seed),
             cwd=_ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True, limit=_LINE_BYTES_MAX,
         )  # fmt: skip
-        async with AsyncExitStack() as unless_started:
-            unless_started.push_async_exit(self)
-            await self.look()
-            unless_started.pop_all()
+        async with AsyncExitStack() as cleanup:
+            cleanup.push_async_exit(self)
+            await self.counts()
+            cleanup.pop_all()
         return self
 
     async def __aexit__(
@@ -105,51 +105,51 @@ class Network:
         return self._process.pid
 
     async def open(self, listener: Listener) -> None:
-        await self._tell(_Open(listener))
+        await self._send(_Open(listener))
 
     async def cut(self, rule: Rule, sources: Iterable[str], targets: Iterable[str]) -> None:
         """Apply a rule to traffic between `sources` and `targets`, in both directions."""
         sources, targets = tuple(sources), tuple(targets)
         pairs = _pairs(sources, targets)
-        await self._tell(_Rules(pairs + [(target, source) for source, target in pairs], rule))
+        await self._send(_Rules(pairs + [(target, source) for source, target in pairs], rule))
 
     async def cut_one_way(self, rule: Rule, sources: Iterable[str], targets: Iterable[str]) -> None:
         """Apply a rule to traffic from `sources` to `targets` only."""
-        await self._tell(_Rules(_pairs(sources, targets), rule))
+        await self._send(_Rules(_pairs(sources, targets), rule))
 
-    async def mend(self, sources: Iterable[str], targets: Iterable[str]) -> None:
+    async def heal_link(self, sources: Iterable[str], targets: Iterable[str]) -> None:
         await self.cut(PASS, sources, targets)
 
     async def heal(self) -> None:
         """Remove all rules."""
-        await self._tell(_Heal())
+        await self._send(_Heal())
 
-    async def reset(self, ones: Iterable[str], others: Iterable[str]) -> None:
+    async def reset(self, sources: Iterable[str], targets: Iterable[str]) -> None:
         """Reset the existing connections between `sources` and `targets`."""
-        await self._tell(_Reset(_pairs(ones, others)))
+        await self._send(_Reset(_pairs(sources, targets)))
 
-    async def deafen(self, ones: Iterable[str], others: Iterable[str]) -> None:
+    async def blackhole(self, sources: Iterable[str], targets: Iterable[str]) -> None:
         """Keep the existing connections between `sources` and `targets` open, but discard their traffic."""
-        await self._tell(_Deafen(_pairs(ones, others)))
+        await self._send(_Blackhole(_pairs(sources, targets)))
 
-    async def look(self) -> Counts:
-        return await self._tell(_Look())
+    async def counts(self) -> Counts:
+        return await self._send(_GetCounts())
 
-    async def _tell(self, command: _Command) -> Counts:
+    async def _send(self, command: _Command) -> Counts:
         process = self._process
         assert process is not None, "not started"
         assert process.stdin is not None
         assert process.stdout is not None
-        async with self._turn, asyncio.timeout(_RESPONSE_TIMEOUT_S):
+        async with self._lock, asyncio.timeout(_RESPONSE_TIMEOUT_S):
             process.stdin.write(_encoder.encode(command) + b"\n")
             line = await process.stdout.readline()
         assert line, f"the proxy exited with {process.returncode}"
         return msgspec.json.decode(line, type=Counts)
 
 
-def _pairs(ones: Iterable[str], others: Iterable[str]) -> list[tuple[str, str]]:
-    others = tuple(others)
-    return [(one, other) for one in ones for other in others if one != other]
+def _pairs(sources: Iterable[str], targets: Iterable[str]) -> list[tuple[str, str]]:
+    targets = tuple(targets)
+    return [(source, target) for source in sources for target in targets if source != target]
 
 
 async def _serve(seed: int) -> None:
@@ -171,9 +171,9 @@ async def _serve(seed: int) -> None:
             case _Reset():
                 for pair in command.pairs:
                     proxy.reset(*pair)
-            case _Deafen():
+            case _Blackhole():
                 for pair in command.pairs:
-                    proxy.deafen(*pair)
+                    proxy.blackhole(*pair)
         print(_encoder.encode(proxy.counts).decode(), flush=True)
     await proxy.close()
 

@@ -17,13 +17,13 @@ matplotlib.use("Agg")
 from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 
-from tests.campaigns.chaos.meter import LATENCY_WINDOW_S, WINDOW_S, Span
+from tests.campaigns.chaos.meter import LATENCY_WINDOW_S, WINDOW_S, FaultSpan
 from tests.campaigns.chaos.report import Statistics
 from tests.campaigns.runner import format_duration
 
 STRIP_S = 240.0
 # The Okabe-Ito palette, which is safe for most colour-blind readers.
-_SORTS = {
+_CATEGORY_COLOURS = {
     "leader killed": "#D55E00",
     "killed or paused": "#E69F00",
     "network": "#56B4E9",
@@ -33,7 +33,7 @@ _SORTS = {
 _THROUGHPUT, _P50, _P99 = "#404040", "#0072B2", "#B03A2E"
 
 
-def sort_of(kind: str) -> str:
+def fault_category(kind: str) -> str:
     if kind == "kill the leader":
         return "leader killed"
     if kind.startswith(("kill", "pause")):
@@ -53,21 +53,21 @@ def draw(report: Statistics, subject: str, path: Path) -> None:
     heights = [height for _ in range(strips) for height in (1.4, 1.0)]
     axes: Any = figure.subplots(2 * strips, 1, squeeze=False, gridspec_kw={"height_ratios": heights})
     # Queued requests complete in a burst after an outage. Exclude those peaks, or they would flatten the rest.
-    steady = sorted(report.throughput.per_second)
-    top = 1.6 * max(steady[int(0.98 * (len(steady) - 1))] if steady else 0.0, 10.0)
+    rates = sorted(report.throughput.per_second)
+    top = 1.6 * max(rates[int(0.98 * (len(rates) - 1))] if rates else 0.0, 10.0)
     for number in range(strips):
-        begin = number * length_s
+        start = number * length_s
         above, below = axes[2 * number, 0], axes[2 * number + 1, 0]
-        _throughput(above, report, begin, length_s, top)
-        _latency(below, report, begin, length_s)
+        _draw_throughput(above, report, start, length_s, top)
+        _draw_latency(below, report, start, length_s)
         for axis in (above, below):
-            axis.set_xlim(begin, begin + length_s)
+            axis.set_xlim(start, start + length_s)
             axis.margins(x=0)
             axis.spines[["top", "right"]].set_visible(False)
             axis.xaxis.set_major_locator(matplotlib.ticker.MultipleLocator(_tick_s(length_s)))
         above.tick_params(labelbottom=False)
         below.xaxis.set_major_formatter(lambda value, _: format_duration(value))
-        _faults(above, below, report.spans, begin, begin + length_s, top)
+        _draw_faults(above, below, report.spans, start, start + length_s, top)
     axes[-1, 0].set_xlabel("minutes since the start of the campaign")
     figure.suptitle(f"kvstore under faults: {subject}, {len(report.spans)} faults", fontsize=14, fontweight="bold")
     lines = [
@@ -75,26 +75,26 @@ def draw(report: Statistics, subject: str, path: Path) -> None:
         Patch(color=_P50, label="latency p50 (1 s windows)"),
         Patch(color=_P99, label="latency p99"),
     ]
-    bands = [Patch(color=colour, alpha=0.45, label=sort) for sort, colour in _SORTS.items()]
+    bands = [Patch(color=colour, alpha=0.45, label=category) for category, colour in _CATEGORY_COLOURS.items()]
     figure.legend(handles=[*lines, *bands], loc="outside lower center", ncols=4, frameon=False, fontsize=10)
     figure.savefig(path)
 
 
-def _throughput(axis: Any, report: Statistics, begin: float, length_s: float, top: float) -> None:
-    values = report.throughput.per_second[int(begin / WINDOW_S) : math.ceil((begin + length_s) / WINDOW_S)]
-    moments = [begin + (at + 0.5) * WINDOW_S for at in range(len(values))]
-    axis.fill_between(moments, values, step="mid", color=_THROUGHPUT, alpha=0.25, linewidth=0)
-    axis.step(moments, values, where="mid", color=_THROUGHPUT, linewidth=0.6)
+def _draw_throughput(axis: Any, report: Statistics, start: float, length_s: float, top: float) -> None:
+    values = report.throughput.per_second[int(start / WINDOW_S) : math.ceil((start + length_s) / WINDOW_S)]
+    timestamps = [start + (i + 0.5) * WINDOW_S for i in range(len(values))]
+    axis.fill_between(timestamps, values, step="mid", color=_THROUGHPUT, alpha=0.25, linewidth=0)
+    axis.step(timestamps, values, where="mid", color=_THROUGHPUT, linewidth=0.6)
     axis.set_ylim(0, top)
     axis.set_ylabel("ops/s")
 
 
-def _latency(axis: Any, report: Statistics, begin: float, length_s: float) -> None:
-    window = slice(int(begin / LATENCY_WINDOW_S), math.ceil((begin + length_s) / LATENCY_WINDOW_S))
+def _draw_latency(axis: Any, report: Statistics, start: float, length_s: float) -> None:
+    window = slice(int(start / LATENCY_WINDOW_S), math.ceil((start + length_s) / LATENCY_WINDOW_S))
     for series, colour in ((report.latency.p50_ms, _P50), (report.latency.p99_ms, _P99)):
         values = [math.nan if value is None else value for value in series[window]]
-        moments = [begin + (at + 0.5) * LATENCY_WINDOW_S for at in range(len(values))]
-        axis.plot(moments, values, color=colour, linewidth=1.2)
+        timestamps = [start + (i + 0.5) * LATENCY_WINDOW_S for i in range(len(values))]
+        axis.plot(timestamps, values, color=colour, linewidth=1.2)
     axis.set_yscale("log")
     axis.set_ylim(0.5, 20_000)
     axis.set_yticks([1, 10, 100, 1000, 10_000], ["1 ms", "10 ms", "100 ms", "1 s", "10 s"])
@@ -102,21 +102,21 @@ def _latency(axis: Any, report: Statistics, begin: float, length_s: float) -> No
     axis.grid(axis="y", color="#dddddd", linewidth=0.6)
 
 
-def _faults(above: Any, below: Any, spans: list[Span], begin: float, end: float, top: float) -> None:
-    numbered, height = -math.inf, 0
+def _draw_faults(above: Any, below: Any, spans: list[FaultSpan], start: float, end: float, top: float) -> None:
+    last_label_x, row = -math.inf, 0
     for span in spans:
-        if span.struck_at >= end or span.ended_at < begin:
+        if span.struck_at >= end or span.ended_at < start:
             continue
-        colour = _SORTS[sort_of(span.kind)]
+        colour = _CATEGORY_COLOURS[fault_category(span.kind)]
         # Wide enough to be visible.
         left, right = span.struck_at, max(span.ended_at, span.struck_at + 0.3)
         for axis in (above, below):
             axis.axvspan(left, right, color=colour, alpha=0.30, linewidth=0)
-        if left >= begin:
+        if left >= start:
             # Stagger labels that would overlap.
-            height = 1 - height if left - numbered < 0.012 * (end - begin) else 0
-            numbered = left
-            y = top * (1.0 + 0.07 * height)
+            row = 1 - row if left - last_label_x < 0.012 * (end - start) else 0
+            last_label_x = left
+            y = top * (1.0 + 0.07 * row)
             above.text(left, y, str(span.number), fontsize=7, color="#222222", ha="left", va="bottom", clip_on=False)
 
 

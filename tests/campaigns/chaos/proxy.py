@@ -35,7 +35,7 @@ import msgspec
 # The party name shared by all clients.
 CLIENTS = "clients"
 # Comparable to the kernel's loopback buffers. A larger buffer would hide backpressure.
-WAITING_BYTES_MAX = 1024 * 1024
+BUFFER_BYTES_MAX = 1024 * 1024
 # A handshake is at most 4 KiB plus a header (kvstore/raft/wire/connection.py).
 _HANDSHAKE_BYTES_MAX = 4 * 1024 + 5
 _HEADER_BYTES, _PREFIX_BYTES = 5, 8
@@ -85,7 +85,7 @@ class Counts(msgspec.Struct):
     refused_connections: int = 0
 
 
-def dialler_of(first_frame: bytes) -> str:
+def parse_dialler(first_frame: bytes) -> str:
     """Return the sender's name from a peer's handshake. Raises ValueError for other data."""
     try:
         (_, name, *_), *_ = msgspec.msgpack.decode(first_frame[_HEADER_BYTES + _PREFIX_BYTES :])
@@ -99,13 +99,13 @@ def dialler_of(first_frame: bytes) -> str:
 class Proxy:
     """The proxy's listeners, rules and connections. It must be used from a single event loop."""
 
-    def __init__(self, chance: random.Random | None = None) -> None:
-        self.chance = chance or random.Random()  # only for jitter
+    def __init__(self, rng: random.Random | None = None) -> None:
+        self.rng = rng or random.Random()  # only for jitter
         self.counts = Counts()
         self._servers: dict[int, asyncio.Server] = {}
         self._rules: dict[tuple[str, str], Rule] = {}
-        self._wires: dict[_Wire, None] = {}
-        self._dialling: set[asyncio.Task[None]] = set()
+        self._tunnels: dict[_Tunnel, None] = {}
+        self._dial_tasks: set[asyncio.Task[None]] = set()
 
     # --- listeners ----------------------------------------------------------------------------------------------------
 
@@ -113,7 +113,7 @@ class Proxy:
         loop = asyncio.get_running_loop()
         assert listener.port not in self._servers, f"port {listener.port} already has a listener"
         self._servers[listener.port] = await loop.create_server(
-            lambda: _Wire(self, listener).near, "127.0.0.1", listener.port
+            lambda: _Tunnel(self, listener).near, "127.0.0.1", listener.port
         )
 
     async def close(self) -> None:
@@ -121,12 +121,12 @@ class Proxy:
         for server in self._servers.values():
             server.close()
         self._servers.clear()
-        for task in self._dialling:
+        for task in self._dial_tasks:
             task.cancel()
-        await asyncio.gather(*self._dialling, return_exceptions=True)
-        for wire in list(self._wires):
-            wire.abort()
-        while self._wires:  # `connection_lost` runs in a later loop iteration
+        await asyncio.gather(*self._dial_tasks, return_exceptions=True)
+        for tunnel in list(self._tunnels):
+            tunnel.abort()
+        while self._tunnels:  # `connection_lost` runs in a later loop iteration
             await asyncio.sleep(0)
 
     # --- rules --------------------------------------------------------------------------------------------------------
@@ -136,64 +136,64 @@ class Proxy:
 
     def set_rule(self, source: str, target: str, rule: Rule) -> None:
         """Set the rule for traffic from `source` to `target`, including existing connections."""
-        before = self.rule(source, target)
+        old_rule = self.rule(source, target)
         if rule == PASS:
             self._rules.pop((source, target), None)
         else:
             self._rules[source, target] = rule
-        for wire in self._between(source, target):
-            wire.rule_changed(source, before)
+        for tunnel in self._between(source, target):
+            tunnel.rule_changed(source, old_rule)
 
     def heal(self) -> None:
         """Remove all rules, and reset the blackholed connections."""
         for source, target in list(self._rules):
             self.set_rule(source, target, PASS)
-        for wire in list(self._wires):
-            if wire.is_deaf:
-                wire.abort()
+        for tunnel in list(self._tunnels):
+            if tunnel.is_blackholed:
+                tunnel.abort()
 
-    def reset(self, one: str, other: str) -> int:
+    def reset(self, first: str, second: str) -> int:
         """Reset the existing connections between two parties, and return how many there were."""
-        found = self._between(one, other)
-        for wire in found:
-            wire.abort()
-        return len(found)
+        tunnels = self._between(first, second)
+        for tunnel in tunnels:
+            tunnel.abort()
+        return len(tunnels)
 
-    def deafen(self, one: str, other: str) -> int:
+    def blackhole(self, first: str, second: str) -> int:
         """Discard all further traffic on the existing connections between two parties, and return their count."""
-        found = self._between(one, other)
-        for wire in found:
-            wire.deafen()
-        return len(found)
+        tunnels = self._between(first, second)
+        for tunnel in tunnels:
+            tunnel.blackhole()
+        return len(tunnels)
 
-    def _between(self, one: str, other: str) -> list[_Wire]:
-        return [wire for wire in self._wires if {wire.dialler, wire.listener.target} == {one, other}]
+    def _between(self, first: str, second: str) -> list[_Tunnel]:
+        return [tunnel for tunnel in self._tunnels if {tunnel.dialler, tunnel.listener.target} == {first, second}]
 
     # --- called by tunnels --------------------------------------------------------------------------------------------
 
-    def added(self, wire: _Wire) -> None:
-        self._wires[wire] = None
+    def register(self, tunnel: _Tunnel) -> None:
+        self._tunnels[tunnel] = None
         self.counts.connections += 1
         self.counts.open_connections += 1
 
-    def removed(self, wire: _Wire) -> None:
-        if self._wires.pop(wire, wire) is None:
+    def unregister(self, tunnel: _Tunnel) -> None:
+        if self._tunnels.pop(tunnel, tunnel) is None:
             self.counts.open_connections -= 1
 
-    def dial(self, wire: _Wire) -> None:
-        task = asyncio.get_running_loop().create_task(self._dial(wire))
-        self._dialling.add(task)
-        task.add_done_callback(self._dialling.discard)
+    def dial(self, tunnel: _Tunnel) -> None:
+        task = asyncio.get_running_loop().create_task(self._dial(tunnel))
+        self._dial_tasks.add(task)
+        task.add_done_callback(self._dial_tasks.discard)
 
-    async def _dial(self, wire: _Wire) -> None:
+    async def _dial(self, tunnel: _Tunnel) -> None:
         loop = asyncio.get_running_loop()
         try:
-            await loop.create_connection(lambda: wire.far, "127.0.0.1", wire.listener.target_port)
+            await loop.create_connection(lambda: tunnel.far, "127.0.0.1", tunnel.listener.target_port)
         except OSError:
-            wire.abort()  # the closest that a proxy can come to "connection refused"
+            tunnel.abort()  # the closest that a proxy can come to "connection refused"
 
 
-class _Wire:
+class _Tunnel:
     """One proxied connection. `near` faces the party that dialled, and `far` faces the listener's target."""
 
     def __init__(self, proxy: Proxy, listener: Listener) -> None:
@@ -202,54 +202,54 @@ class _Wire:
         self.dialler = "" if listener.for_peers else CLIENTS
         self.near, self.far = _End(self), _End(self)
         self.near.other, self.far.other = self.far, self.near
-        self.is_deaf = False
+        self.is_blackholed = False
         """Whether traffic is discarded in both directions while the connection stays open."""
-        self._first = b""
+        self._handshake = b""
         self._timer: asyncio.TimerHandle | None = None
 
-    def opened(self, end: _End) -> None:
+    def on_connected(self, end: _End) -> None:
         if end is self.near:
-            self.proxy.added(self)
+            self.proxy.register(self)
             if self.dialler:
-                self._known()
+                self._connect_to_target()
             else:
                 self._timer = asyncio.get_running_loop().call_later(_HANDSHAKE_TIMEOUT_S, self.abort)
-        elif self.near.is_gone and not self.is_deaf:
+        elif self.near.is_disconnected and not self.is_blackholed:
             self.abort()
         else:
-            self.near.release()
+            self.near.flush()
 
-    def handshake(self, data: bytes) -> bytes | None:
+    def feed_handshake(self, data: bytes) -> bytes | None:
         """Buffer data until the handshake identifies the dialler, then return it all. Return None until then."""
-        self._first += data
-        if len(self._first) < _HEADER_BYTES:
+        self._handshake += data
+        if len(self._handshake) < _HEADER_BYTES:
             return None
-        size = int.from_bytes(self._first[:4], "big") + _HEADER_BYTES
+        size = int.from_bytes(self._handshake[:4], "big") + _HEADER_BYTES
         if size > _HANDSHAKE_BYTES_MAX:
             self.abort()
             return None
-        if len(self._first) < size:
+        if len(self._handshake) < size:
             return None
         try:
-            self.dialler = dialler_of(self._first[:size])
+            self.dialler = parse_dialler(self._handshake[:size])
         except ValueError:
             self.abort()
             return None
-        first, self._first = self._first, b""
-        self._known()
-        return first
+        buffered, self._handshake = self._handshake, b""
+        self._connect_to_target()
+        return buffered
 
-    def _known(self) -> None:
+    def _connect_to_target(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        there = self.proxy.rule(self.dialler, self.listener.target).mode
-        back = self.proxy.rule(self.listener.target, self.dialler).mode
-        if Mode.REJECT in (there, back):
+        outbound = self.proxy.rule(self.dialler, self.listener.target).mode
+        inbound = self.proxy.rule(self.listener.target, self.dialler).mode
+        if Mode.REJECT in (outbound, inbound):
             self.proxy.counts.refused_connections += 1
             self.abort()
-        elif there is not Mode.PASS or back is not Mode.PASS:
-            self.deafen()  # a TCP handshake would not have got through, so do not connect to the target
+        elif outbound is not Mode.PASS or inbound is not Mode.PASS:
+            self.blackhole()  # a TCP handshake would not have got through, so do not connect to the target
         else:
             self.proxy.dial(self)
 
@@ -257,37 +257,37 @@ class _Wire:
         ends = (self.dialler, self.listener.target)
         return self.proxy.rule(*(ends if source is self.near else reversed(ends)))
 
-    def rule_changed(self, source: str, before: Rule) -> None:
+    def rule_changed(self, source: str, old_rule: Rule) -> None:
         end = self.near if source == self.dialler else self.far
         mode = self.rule(end).mode
         if mode is Mode.REJECT:
             self.proxy.counts.refused_connections += 1
             self.abort()
-        elif before.mode in (Mode.DROP, Mode.HOLD) and mode is Mode.PASS and (self.is_deaf or end.has_dropped):
+        elif old_rule.mode in (Mode.DROP, Mode.HOLD) and mode is Mode.PASS and (self.is_blackholed or end.has_dropped):
             self.abort()  # the stream has a gap, or the target was never connected
         else:
-            if before.bytes_per_s and not self.rule(end).bytes_per_s:
-                end.make_due()
-            end.release()
+            if old_rule.bytes_per_s and not self.rule(end).bytes_per_s:
+                end.clear_delays()
+            end.flush()
 
-    def deafen(self) -> None:
-        self.is_deaf = True
-        self.near.drop_waiting()
-        self.far.drop_waiting()
+    def blackhole(self) -> None:
+        self.is_blackholed = True
+        self.near.drop_buffer()
+        self.far.drop_buffer()
 
     def abort(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        self.is_deaf = True
+        self.is_blackholed = True
         self.near.abort()
         self.far.abort()
 
-    def ended(self) -> None:
+    def on_disconnected(self) -> None:
         if self.near.is_closed and self.far.is_closed:
             if self._timer is not None:
                 self._timer.cancel()
-            self.proxy.removed(self)
+            self.proxy.unregister(self)
 
 
 class _End(asyncio.Protocol):
@@ -295,15 +295,15 @@ class _End(asyncio.Protocol):
 
     other: _End
 
-    def __init__(self, wire: _Wire) -> None:
-        self.wire = wire
+    def __init__(self, tunnel: _Tunnel) -> None:
+        self.tunnel = tunnel
         self.has_dropped = False
-        self.is_gone = False
+        self.is_disconnected = False
         """Whether the connection to the party has been lost."""
         self._transport: asyncio.Transport | None = None
         self._is_aborted = False
-        self._waiting: deque[tuple[float, bytes]] = deque()  # (due time, data)
-        self._waiting_bytes = 0
+        self._buffer: deque[tuple[float, bytes]] = deque()  # (due time, data)
+        self._buffered_bytes = 0
         self._last_due = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self._is_paused = False
@@ -312,17 +312,22 @@ class _End(asyncio.Protocol):
     @property
     def is_closed(self) -> bool:
         """Whether the connection to the party has closed, or will never be established."""
-        return self.is_gone or (self._transport is None and self._is_aborted) or self._never_connects
+        return self.is_disconnected or (self._transport is None and self._is_aborted) or self._never_connects
 
     @property
     def _never_connects(self) -> bool:
-        return self._transport is None and self is self.wire.far and self.wire.near.is_gone and self.wire.is_deaf
+        return (
+            self._transport is None
+            and self is self.tunnel.far
+            and self.tunnel.near.is_disconnected
+            and self.tunnel.is_blackholed
+        )
 
     @property
-    def way(self) -> asyncio.Transport | None:
+    def writable_transport(self) -> asyncio.Transport | None:
         """The transport to the party, or None if it is not writable."""
         transport = self._transport
-        return None if transport is None or self.is_gone or transport.is_closing() else transport
+        return None if transport is None or self.is_disconnected or transport.is_closing() else transport
 
     # --- called by asyncio --------------------------------------------------------------------------------------------
 
@@ -331,27 +336,27 @@ class _End(asyncio.Protocol):
         if self._is_aborted:
             self._transport.abort()
             return
-        self._transport.set_write_buffer_limits(high=WAITING_BYTES_MAX)
-        self.wire.opened(self)
+        self._transport.set_write_buffer_limits(high=BUFFER_BYTES_MAX)
+        self.tunnel.on_connected(self)
 
     def data_received(self, data: bytes) -> None:
-        wire = self.wire
-        if not wire.dialler:
-            first = wire.handshake(data)
-            if first is None:
+        tunnel = self.tunnel
+        if not tunnel.dialler:
+            buffered = tunnel.feed_handshake(data)
+            if buffered is None:
                 return
-            data = first
-        counts = wire.proxy.counts
-        if wire.is_deaf or self.other.is_gone:
+            data = buffered
+        counts = tunnel.proxy.counts
+        if tunnel.is_blackholed or self.other.is_disconnected:
             counts.dropped_bytes += len(data)
             return
-        rule = wire.rule(self)
+        rule = tunnel.rule(self)
         if rule.mode is Mode.DROP:
             self.has_dropped = True
             counts.dropped_bytes += len(data)
             return
-        other = self.other.way
-        if rule is PASS and not self._waiting and other is not None:
+        other = self.other.writable_transport
+        if rule is PASS and not self._buffer and other is not None:
             counts.passed_bytes += len(data)
             other.write(data)
             return
@@ -359,96 +364,96 @@ class _End(asyncio.Protocol):
         self._last_due = max(now + self._delay_s(rule), self._last_due)
         if rule.bytes_per_s:
             self._last_due += len(data) / rule.bytes_per_s
-        self._waiting.append((self._last_due, data))
-        self._waiting_bytes += len(data)
-        self.release()
+        self._buffer.append((self._last_due, data))
+        self._buffered_bytes += len(data)
+        self.flush()
 
     def eof_received(self) -> bool:
         return False  # close the transport, because no party uses half-close
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self.is_gone = True
-        if not self._waiting:
-            self._pass_on_end()
-        self.wire.ended()
+        self.is_disconnected = True
+        if not self._buffer:
+            self._forward_close()
+        self.tunnel.on_disconnected()
 
     def pause_writing(self) -> None:
         self.other._other_is_full = True
-        self.other._pace()
+        self.other._apply_backpressure()
 
     def resume_writing(self) -> None:
         self.other._other_is_full = False
-        self.other._pace()
+        self.other._apply_backpressure()
 
     # --- buffered data ------------------------------------------------------------------------------------------------
 
-    def release(self) -> None:
+    def flush(self) -> None:
         """Forward the buffered data that is due, unless a rule holds it."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        mode = self.wire.rule(self).mode
-        if mode is Mode.DROP and self._waiting:
+        mode = self.tunnel.rule(self).mode
+        if mode is Mode.DROP and self._buffer:
             self.has_dropped = True
-            self.drop_waiting()
-        if self.other.is_gone:
-            self.drop_waiting()  # the receiver has closed, but the partition hides that from the sender
-        other = self.other.way
-        if mode is Mode.PASS and other is not None and self._waiting:
+            self.drop_buffer()
+        if self.other.is_disconnected:
+            self.drop_buffer()  # the receiver has closed, but the partition hides that from the sender
+        other = self.other.writable_transport
+        if mode is Mode.PASS and other is not None and self._buffer:
             loop = asyncio.get_running_loop()
             now = loop.time()
             ready: list[bytes] = []
-            while self._waiting and self._waiting[0][0] <= now:
-                ready.append(self._waiting.popleft()[1])
+            while self._buffer and self._buffer[0][0] <= now:
+                ready.append(self._buffer.popleft()[1])
             data = b"".join(ready)
-            self._waiting_bytes -= len(data)
-            self.wire.proxy.counts.passed_bytes += len(data)
+            self._buffered_bytes -= len(data)
+            self.tunnel.proxy.counts.passed_bytes += len(data)
             other.write(data)
-            if self._waiting:
-                self._timer = loop.call_at(self._waiting[0][0], self.release)
-        if mode is Mode.PASS and self.is_gone and not self._waiting:
-            self._pass_on_end()
-        self._pace()
+            if self._buffer:
+                self._timer = loop.call_at(self._buffer[0][0], self.flush)
+        if mode is Mode.PASS and self.is_disconnected and not self._buffer:
+            self._forward_close()
+        self._apply_backpressure()
 
-    def make_due(self) -> None:
+    def clear_delays(self) -> None:
         """Make all buffered data due now, so that a throttled link's backlog does not outlast the fault."""
-        self._waiting, self._last_due = deque((0.0, data) for _, data in self._waiting), 0.0
+        self._buffer, self._last_due = deque((0.0, data) for _, data in self._buffer), 0.0
 
-    def drop_waiting(self) -> None:
+    def drop_buffer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        self.wire.proxy.counts.dropped_bytes += self._waiting_bytes
-        self._waiting.clear()
-        self._waiting_bytes = 0
-        self._pace()
+        self.tunnel.proxy.counts.dropped_bytes += self._buffered_bytes
+        self._buffer.clear()
+        self._buffered_bytes = 0
+        self._apply_backpressure()
 
     def abort(self) -> None:
         self._is_aborted = True
-        self.drop_waiting()
+        self.drop_buffer()
         if self._transport is not None:
             self._transport.abort()
         else:
-            self.wire.ended()
+            self.tunnel.on_disconnected()
 
-    def _pass_on_end(self) -> None:
+    def _forward_close(self) -> None:
         """Close the other end, unless a partition is in the way."""
-        wire = self.wire
-        if wire.is_deaf or (wire.dialler and wire.rule(self).mode is not Mode.PASS):
+        tunnel = self.tunnel
+        if tunnel.is_blackholed or (tunnel.dialler and tunnel.rule(self).mode is not Mode.PASS):
             return
         self.other.close()
 
     def close(self) -> None:
         if self._transport is None:
             self.abort()
-        elif not self.is_gone:
+        elif not self.is_disconnected:
             self._transport.close()
 
-    def _pace(self) -> None:
+    def _apply_backpressure(self) -> None:
         """Pause reading while the buffer or the receiver is full, and resume it otherwise."""
-        if self._transport is None or self.is_gone or self._is_aborted or self._transport.is_closing():
+        if self._transport is None or self.is_disconnected or self._is_aborted or self._transport.is_closing():
             return
-        full = self._waiting_bytes >= WAITING_BYTES_MAX or (self._other_is_full and not self.wire.is_deaf)
+        full = self._buffered_bytes >= BUFFER_BYTES_MAX or (self._other_is_full and not self.tunnel.is_blackholed)
         if full != self._is_paused:
             self._is_paused = full
             if full:
@@ -459,4 +464,4 @@ class _End(asyncio.Protocol):
     def _delay_s(self, rule: Rule) -> float:
         if not rule.jitter_s:
             return rule.delay_s
-        return max(0.0, rule.delay_s + self.wire.proxy.chance.uniform(-rule.jitter_s, rule.jitter_s))
+        return max(0.0, rule.delay_s + self.tunnel.proxy.rng.uniform(-rule.jitter_s, rule.jitter_s))

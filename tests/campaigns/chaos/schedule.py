@@ -19,8 +19,8 @@ class Entry(NamedTuple):
     """A kind of fault, with its count per round and the range of its duration."""
 
     fault: type[Fault]
-    times: int
-    holds_s: tuple[float, float]
+    per_round: int
+    duration_s: tuple[float, float]
 
 
 # Durations range from less than an election to more than the 4 s after which a node disconnects a silent peer.
@@ -33,21 +33,21 @@ ROUND = (
     Entry(faults.PauseFollower, 1, (0.5, 6.0)),
     Entry(faults.PauseAll, 1, (0.5, 3.0)),
     Entry(faults.RollingRestart, 1, (0.0, 0.0)),
-    Entry(faults.HandOver, 1, (0.5, 1.0)),
+    Entry(faults.TransferLeadership, 1, (0.5, 1.0)),
     Entry(faults.IsolateLeader, 1, (1.5, 7.0)),
     Entry(faults.IsolateLeaderLossy, 1, (1.5, 7.0)),
     Entry(faults.IsolateFollower, 1, (1.5, 7.0)),
     Entry(faults.IsolateAll, 1, (0.5, 5.0)),
-    Entry(faults.LeaderUnheard, 1, (1.5, 6.0)),
-    Entry(faults.LeaderHearsNothing, 1, (1.5, 6.0)),
+    Entry(faults.BlockLeaderOutbound, 1, (1.5, 6.0)),
+    Entry(faults.BlockLeaderInbound, 1, (1.5, 6.0)),
     Entry(faults.FollowerOneWay, 1, (1.5, 6.0)),
     Entry(faults.HalfOpen, 1, (3.0, 5.0)),
-    Entry(faults.PartBridge, 1, (1.5, 6.0)),
+    Entry(faults.PartialPartition, 1, (1.5, 6.0)),
     Entry(faults.Delay, 1, (2.0, 5.0)),
     Entry(faults.SlowLeader, 1, (2.0, 5.0)),
     Entry(faults.Flapping, 1, (3.0, 6.0)),
     Entry(faults.ResetClients, 1, (1.0, 3.0)),
-    Entry(faults.LeaderOutOfClientsReach, 1, (0.5, 3.0)),
+    Entry(faults.IsolateLeaderFromClients, 1, (0.5, 3.0)),
     Entry(faults.LeaderDiskFull, 1, (1.0, 3.0)),
     Entry(faults.FollowerDiskFull, 1, (1.0, 3.0)),
     # Longer than the 5 s within which writes must resume. After 10 s, a node treats its disk as failed.
@@ -62,50 +62,51 @@ ROUND = (
     Entry(faults.JoinAndLeave, 1, (0.0, 0.0)),
     Entry(faults.Replace, 1, (0.0, 0.0)),
     Entry(faults.KillAllAndBackup, 1, (0.0, 1.0)),
-    Entry(faults.PutBackUnseen, 1, (1.0, 4.0)),
-    Entry(faults.PutBackFollowed, 1, (1.0, 4.0)),
+    Entry(faults.RollbackWithBackupStopped, 1, (1.0, 4.0)),
+    Entry(faults.RollbackWithBackupRunning, 1, (1.0, 4.0)),
 )
 # The delay after each recovery, long enough to observe normal operation.
-CALM_S = (0.4, 1.2)
+COOLDOWN_S = (0.4, 1.2)
 
 
-class Planned(NamedTuple):
+class PlannedFault(NamedTuple):
     """A scheduled fault. It has its own `seed`, so that its random choices do not affect later faults."""
 
     number: int
     fault: type[Fault]
-    holds_s: float
-    calm_s: float
-    chance_seed: int
+    duration_s: float
+    cooldown_s: float
+    seed: int
 
     def __str__(self) -> str:
-        return f"#{self.number} {self.fault.kind}, for {self.holds_s:.1f} s"
+        return f"#{self.number} {self.fault.kind}, for {self.duration_s:.1f} s"
 
 
-def plan(*faults: tuple[type[Fault], float]) -> list[Planned]:
+def plan(*faults: tuple[type[Fault], float]) -> list[PlannedFault]:
     """Build a fixed plan from pairs of a fault and its duration in seconds."""
     return [
-        Planned(number, fault, holds_s, CALM_S[0], number) for number, (fault, holds_s) in enumerate(faults, start=1)
+        PlannedFault(number, fault, duration_s, COOLDOWN_S[0], number)
+        for number, (fault, duration_s) in enumerate(faults, start=1)
     ]
 
 
-def chosen(names: Iterable[str], only: str) -> list[str]:
+def filter_names(names: Iterable[str], only: str) -> list[str]:
     """Return the names that contain any comma-separated substring in `only`. An empty string matches all."""
-    return [name for name in names if any(text in name for text in only.split(","))]
+    return [name for name in names if any(pattern in name for pattern in only.split(","))]
 
 
-def schedule(seed: int, only: str = "") -> Iterator[Planned]:
+def schedule(seed: int, only: str = "") -> Iterator[PlannedFault]:
     """Yield the faults that match `only` indefinitely, or nothing if none matches."""
-    times = {entry: entry.times for entry in ROUND if chosen([entry.fault.kind], only)}
-    return _planned(Random(seed), times, 0) if times else iter(())
+    per_round = {entry: entry.per_round for entry in ROUND if filter_names([entry.fault.kind], only)}
+    return _generate(Random(seed), per_round, 0) if per_round else iter(())
 
 
-def only_leader_kills(seed: int, after: int) -> Iterator[Planned]:
+def only_leader_kills(seed: int, after: int) -> Iterator[PlannedFault]:
     """Yield extra leader kills, numbered from `after + 1`, for a campaign that is short of them."""
-    return _planned(Random(seed), {entry: 1 for entry in ROUND if entry.fault is faults.KillLeader}, after)
+    return _generate(Random(seed), {entry: 1 for entry in ROUND if entry.fault is faults.KillLeader}, after)
 
 
-def _planned(chance: Random, times: dict[Entry, int], after: int) -> Iterator[Planned]:
-    for number, entry in enumerate(shuffled_rounds(chance, times), start=after + 1):
-        holds_s, calm_s = chance.uniform(*entry.holds_s), chance.uniform(*CALM_S)
-        yield Planned(number, entry.fault, holds_s, calm_s, chance.getrandbits(32))
+def _generate(rng: Random, per_round: dict[Entry, int], after: int) -> Iterator[PlannedFault]:
+    for number, entry in enumerate(shuffled_rounds(rng, per_round), start=after + 1):
+        duration_s, cooldown_s = rng.uniform(*entry.duration_s), rng.uniform(*COOLDOWN_S)
+        yield PlannedFault(number, entry.fault, duration_s, cooldown_s, rng.getrandbits(32))

@@ -15,17 +15,17 @@ from kvstore.state import machine
 from tests.campaigns.simulation.faults.mutants import Patches
 from tests.cluster.programs import small_limits
 
-_SEE = "previous, self._newest ="
+_OBSERVE_ANCHOR = "previous, self._newest ="
 
 
-def _no_proof(patches: Patches) -> None:
+def _disable_rollback_detection(patches: Patches) -> None:
     patches.replace(machine.Machine, "has_lost", lambda *_: False)
     patches.replace(machine, "is_change_lost", lambda *_: False)
 
 
 PROTECTIONS: dict[str, Callable[[Patches], None]] = {
     # Watches and the backup follower resume from a revision without verifying its history.
-    "proof": _no_proof,
+    "proof": _disable_rollback_detection,
     # A compaction does not wait for the follower.
     "waiting": lambda patches: patches.replace(
         BackupFollowers, "should_delay_compaction", lambda followers, revision: False
@@ -34,7 +34,7 @@ PROTECTIONS: dict[str, Callable[[Patches], None]] = {
     "removals": lambda patches: patches.rewrite(
         RestoredAccess,
         "observe",
-        (_SEE, f"if self._newest and not predates_restore(None):\n        return\n    {_SEE}"),
+        (_OBSERVE_ANCHOR, f"if self._newest and not predates_restore(None):\n        return\n    {_OBSERVE_ANCHOR}"),
     ),
     # Restored leases belong to no access key.
     "owners": lambda patches: patches.rewrite(

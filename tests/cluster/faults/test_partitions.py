@@ -11,7 +11,7 @@ import kvstore
 from kvstore.protocol import codec
 from tests.campaigns.chaos.campaign import Chaos, Options
 from tests.campaigns.chaos.cluster import ProxiedCluster
-from tests.campaigns.chaos.faults import FollowerOneWay, HalfOpen, LeaderHearsNothing, LeaderUnheard
+from tests.campaigns.chaos.faults import BlockLeaderInbound, BlockLeaderOutbound, FollowerOneWay, HalfOpen
 from tests.campaigns.chaos.proxy import HOLD
 from tests.campaigns.chaos.schedule import plan
 from tests.cluster.frames import read_of, value_in, write_of
@@ -85,7 +85,7 @@ async def test_a_node_that_returns_from_a_partition_does_not_disturb_the_leader(
 
 @pytest.mark.slow
 async def test_one_way_cuts_and_half_open_connections_lose_nothing(tmp_path: Path) -> None:
-    faults = plan((LeaderUnheard, 1.5), (LeaderHearsNothing, 2.5), (FollowerOneWay, 1.5), (HalfOpen, 2.5))
+    faults = plan((BlockLeaderOutbound, 1.5), (BlockLeaderInbound, 2.5), (FollowerOneWay, 1.5), (HalfOpen, 2.5))
     campaign = Chaos(Options(), tmp_path, plan=faults)
     await campaign.run()
     assert not campaign.violations

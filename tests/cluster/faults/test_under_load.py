@@ -18,7 +18,12 @@ from tests.campaigns.chaos.schedule import plan
 
 _PAUSES = ((faults.PauseLeader, 1.5), (faults.PauseFollower, 1.0), (faults.PauseAll, 1.0))
 _CLIENTS = ((faults.ResetClients, 1.5), (faults.Delay, 1.0))
-_RESTARTS = ((faults.KillAll, 0.2), (faults.KillMajority, 0.5), (faults.RollingRestart, 0.0), (faults.HandOver, 0.0))
+_RESTARTS = (
+    (faults.KillAll, 0.2),
+    (faults.KillMajority, 0.5),
+    (faults.RollingRestart, 0.0),
+    (faults.TransferLeadership, 0.0),
+)
 _MEMBERS = ((faults.JoinAndLeave, 0.0), (faults.Replace, 0.0), (faults.KillLeader, 0.3))
 
 
@@ -31,7 +36,7 @@ async def test_processes_and_members_change_under_load_and_nothing_is_lost(
     await campaign.run()
     assert not campaign.violations
     assert [span.kind for span in campaign.spans] == [fault.kind for fault, _ in slice_]
-    assert campaign.judged.keys() >= {"ledger", "register", "append", "bank", "sale", "counters"}
+    assert campaign.checked_histories.keys() >= {"ledger", "register", "append", "bank", "sale", "counters"}
 
 
 @pytest.mark.slow
@@ -43,4 +48,4 @@ async def test_jobs_and_a_restore_are_exact_after_kills_of_worker_backup_and_lea
     )
     await campaign.run()
     assert not campaign.violations
-    assert all(campaign.happened[what] for what in (*only.split(","), "jobs done once"))
+    assert all(campaign.counts[what] for what in (*only.split(","), "jobs done once"))

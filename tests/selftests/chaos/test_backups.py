@@ -31,7 +31,7 @@ async def test_a_failed_backup_leaves_no_file(tmp_path: Path, monkeypatch: pytes
     async with kvstore.connect("127.0.0.1:1") as kv:
         assert not await taken.take(kv)
         with pytest.raises(Inconsistent, match="backup_fails"):
-            await taken.take_last(kv)
+            await taken.take_final(kv)
     assert (taken.taken, taken.failed) == (0, 2)
     assert not list((tmp_path / "backups").iterdir())
 
@@ -41,17 +41,17 @@ def test_a_failed_backup_that_looks_complete_is_a_violation(tmp_path: Path, name
     left = tmp_path / name
     left.write_bytes(whole()[: len(whole()) - cut])
     with pytest.raises(Inconsistent, match="backup_of_a_failure"):
-        backups._refuse(left)
+        backups._check_leftover(left)
 
 
 def test_an_incomplete_part_of_a_failed_backup_is_allowed(tmp_path: Path) -> None:
     left = tmp_path / "1.backup.part"
     left.write_bytes(whole()[:-1])
-    backups._refuse(left)
+    backups._check_leftover(left)
 
 
 def test_a_backup_with_another_digest_is_a_violation() -> None:
     made = {"digest": b"one".hex(), "revision": 6}
-    backups._hold(b"one", made, "n1")
+    backups._check_digest(b"one", made, "n1")
     with pytest.raises(Inconsistent, match="backup_differs"):
-        backups._hold(b"two", made, "n1")
+        backups._check_digest(b"two", made, "n1")

@@ -8,16 +8,16 @@ import pytest
 
 from tests.campaigns.chaos.campaign import KINDS, SCRUBS, Chaos, Options, promises
 from tests.campaigns.chaos.faults import Fault, KillLeader, LeaderBitFlip, LeaderDiskHangs, ResetClients
-from tests.campaigns.chaos.meter import Span
+from tests.campaigns.chaos.meter import FaultSpan
 from tests.campaigns.chaos.schedule import ROUND, plan
 from tests.support.patience import until
 
 pytestmark = pytest.mark.slow
 
 
-def kills(*unavailable_s: float) -> list[Span]:
+def kills(*unavailable_s: float) -> list[FaultSpan]:
     return [
-        Span(number, KillLeader.kind, "n1", 10.0 * number, 10.0 * number + 2, 10.0 * number + 4, gap_s, gap_s)
+        FaultSpan(number, KillLeader.kind, "n1", 10.0 * number, 10.0 * number + 2, 10.0 * number + 4, gap_s, gap_s)
         for number, gap_s in enumerate(unavailable_s)
     ]
 
@@ -44,16 +44,16 @@ def test_slow_or_few_recoveries_break_the_promises(unavailable_s: list[float], b
 @pytest.mark.parametrize("fault", [LeaderDiskHangs, LeaderBitFlip])
 @pytest.mark.parametrize(("gap_s", "kept"), [(4.9, True), (5.1, False)])
 def test_writes_must_resume_soon_beside_a_sick_disk(fault: type[Fault], gap_s: float, kept: bool) -> None:
-    span = Span(1, fault.kind, "n1", 0.0, 10.0, 11.0, gap_s, gap_s)
+    span = FaultSpan(1, fault.kind, "n1", 0.0, 10.0, 11.0, gap_s, gap_s)
     assert [promise.kept for promise in promises([span], Options(only="disk"))] == [kept]
 
 
 def test_ten_minutes_fail_if_a_kind_has_never_happened_or_too_much_is_lost(tmp_path: Path) -> None:
     campaign = Chaos(Options(minutes=10), tmp_path)
     campaign.spans, campaign.digest, campaign.losses_s = kills(*[0.2] * 15), "equal", [0.3]
-    campaign.happened.update([*KINDS, SCRUBS])
+    campaign.counts.update([*KINDS, SCRUBS])
     assert campaign.passed
-    campaign.happened["compact"], campaign.losses_s = 0, [0.3, 2.1]
+    campaign.counts["compact"], campaign.losses_s = 0, [0.3, 2.1]
     assert [promise.measured for promise in campaign.promises() if not promise.kept] == ["missing: compact", "2.10 s"]
     assert "| compact | 0 |" in campaign.markdown()
 
@@ -80,23 +80,23 @@ class _Murder(KillLeader):
 
     kind = "murder"
 
-    async def begin(self) -> None:
-        self.strike(self.leader)
+    async def inject(self) -> None:
+        self.record_start(self.leader)
         process = self.cluster.nodes[self.leader].process
         assert process is not None
         process.kill()
 
-    async def end(self) -> None: ...
+    async def heal(self) -> None: ...
 
 
 class _UnannouncedBitFlip(LeaderBitFlip):
     """Damages a node without telling the campaign, like damage that spreads from another node."""
 
-    async def begin(self) -> None:
-        await super().begin()
+    async def inject(self) -> None:
+        await super().inject()
         self.expected_alarms.clear()
 
-    async def end(self) -> None:
+    async def heal(self) -> None:
         await self.damage.wait_for_detection()
         await until(lambda: False)  # the campaign must end this
 

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from tests.campaigns.chaos.features.jobs import check_effects, check_runs, runs_of
-from tests.campaigns.chaos.features.rights import Change, Known, check_grants
-from tests.campaigns.chaos.features.worker import NAME, Payment, pay_with_asyncio
+from tests.campaigns.chaos.features.jobs import check_effects, check_runs, parse_runs
+from tests.campaigns.chaos.features.rights import Change, RestoreTimes, check_grants
+from tests.campaigns.chaos.features.worker import QUEUE_NAME, Payment, pay_with_asyncio
 from tests.campaigns.chaos.without import PROTECTIONS
 from tests.campaigns.runner import Violation
 from tests.campaigns.simulation.faults.mutants import Patches
@@ -28,7 +28,7 @@ async def test_an_effect_that_is_missing_or_double_and_a_job_that_is_left(tmp_pa
             await check_effects(kv, 2)
         await do(1)
         await check_effects(kv, 2)
-        await kv.queue(NAME, Payment).put(Payment(0))
+        await kv.queue(QUEUE_NAME, Payment).put(Payment(0))
         with pytest.raises(Violation, match="no job and no dead letter is left"):
             await check_effects(kv, 2)
         await kv.add(Payment(0).account, 1)
@@ -42,12 +42,12 @@ async def test_an_effect_that_is_missing_or_double_and_a_job_that_is_left(tmp_pa
 def test_only_a_worker_that_has_lost_its_lease_may_share_or_drop_a_job() -> None:
     lost = "note renewed 1 0\nnote begun 7 1\nnote renewed 2 6\n"
     healthy = lost.replace("renewed 2", "renewed 1")
-    other = runs_of("other", "note begun 7 5\n", 9, is_killed=True)
-    check_runs(runs_of("first", lost, 7, is_killed=False) + other)
+    other = parse_runs("other", "note begun 7 5\n", 9, is_killed=True)
+    check_runs(parse_runs("first", lost, 7, is_killed=False) + other)
     with pytest.raises(Violation, match="twice at once"):
-        check_runs(runs_of("first", healthy, 7, is_killed=True) + other)
+        check_runs(parse_runs("first", healthy, 7, is_killed=True) + other)
     with pytest.raises(Violation, match="ends what it has begun"):
-        check_runs(runs_of("first", healthy, 7, is_killed=False))
+        check_runs(parse_runs("first", healthy, 7, is_killed=False))
 
 
 @pytest.mark.parametrize(("found", "rule"), [("ab", "taken away later"), ("ac", "given later"), ("", "never taken")])
@@ -56,9 +56,9 @@ def test_a_restore_with_too_many_or_too_few_keys(found: str, rule: str) -> None:
         return frozenset((name, "key", b"") for name in names)
 
     changes = [Change("b", 0, 1, 1, 2, keys("ab"), keys("")), Change("c", 0, 9, 5, 6, keys("ac"), keys("b"))]
-    check_grants(keys("a"), changes, 0, 4, Known(3, 4, 7))
+    check_grants(keys("a"), changes, 0, 4, RestoreTimes(3, 4, 7))
     with pytest.raises(Violation, match=rule):
-        check_grants(keys(found), changes, 0, 4, Known(3, 4, 7))
+        check_grants(keys(found), changes, 0, 4, RestoreTimes(3, 4, 7))
 
 
 @pytest.mark.parametrize("name", PROTECTIONS)

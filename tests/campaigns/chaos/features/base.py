@@ -15,7 +15,7 @@ from tests.support.rig.cluster import Main, NodeProcess
 
 
 @dataclass
-class Site:
+class FeatureContext:
     """State shared by all features.
 
     `main` is the module of the `kvstore` command. `pace` scales the delays between events and the duration of long
@@ -28,25 +28,25 @@ class Site:
     environment: Mapping[str, str]
     seed: int
     pace: float
-    happened: Counter[str]
+    counts: Counter[str]
 
 
 class Program(NodeProcess):
     """A helper process, such as a queue worker or the backup follower."""
 
-    def __init__(self, name: str, site: Site) -> None:
-        super().__init__(name, site.path, 0, 0)
-        self._site = site
-        self.may_end = False
+    def __init__(self, name: str, context: FeatureContext) -> None:
+        super().__init__(name, context.path, 0, 0)
+        self._context = context
+        self.may_exit = False
 
     def launch(self, *arguments: str, main: Main = "", key: str = "") -> None:
         """Start the process as a client of the current members. `key` is `NAME:SECRET@` or empty."""
-        site = self._site
-        url = f"kvstore://{key}{site.endpoints()}"
-        self.run(main or site.main, list(arguments), {**site.environment, "KVSTORE_URL": url})
+        context = self._context
+        url = f"kvstore://{key}{context.endpoints()}"
+        self.run(main or context.main, list(arguments), {**context.environment, "KVSTORE_URL": url})
 
     def check(self) -> None:
-        if self.process is not None and not self.running and not self.may_end:
+        if self.process is not None and not self.running and not self.may_exit:
             raise Violation("no process exits unexpectedly", f"{self.name} exited; its log:\n{self.log()[-3000:]}")
 
 
@@ -65,14 +65,14 @@ class Feature:
     kv: Client
     """The current era's client, whose timeout is long enough to outlast any fault."""
 
-    def __init__(self, site: Site) -> None:
-        self.site = site
-        self.chance = Random(f"{site.seed}/{type(self).__name__}")
+    def __init__(self, context: FeatureContext) -> None:
+        self.context = context
+        self.rng = Random(f"{context.seed}/{type(self).__name__}")
         self.programs: list[Program] = []
 
-    def program(self, name: str) -> Program:
+    def create_program(self, name: str) -> Program:
         """Create a program that must not exit on its own. `close` kills it."""
-        self.programs.append(Program(name, self.site))
+        self.programs.append(Program(name, self.context))
         return self.programs[-1]
 
     async def start(self) -> None:

@@ -25,7 +25,7 @@ class Gateway(Feature):
 
     async def start(self) -> None:
         (self._port,) = free_ports(1)
-        self._process = self.program("gateway")
+        self._process = self.create_program("gateway")
         await self.kill_the_gateway()
         prefix = b"raffle/%d/" % len(self.programs)
         self._raffles = RaffleWorkload(History(time.monotonic), cast(Gateways, self), prefix=prefix)
@@ -36,14 +36,14 @@ class Gateway(Feature):
         self._process.launch("redis", "--listen", f"127.0.0.1:{self._port}")
 
     async def step(self) -> None:
-        await gather_all(self._raffles.step(self.kv, worker, self.chance) for worker in range(2))
-        key = b"list/%d" % self.chance.randrange(100)
+        await gather_all(self._raffles.step(self.kv, worker, self.rng) for worker in range(2))
+        key = b"list/%d" % self.rng.randrange(100)
         find_failure(await self.run((b"RPUSH", key, b"x"), (b"PEXPIRE", key, b"2000")))
 
     async def finish(self) -> None:
         await self._raffles.finish(self.kv)
         self._raffles.check()
-        self.site.happened["Redis operations checked"] += len(self._raffles.history.entries)
+        self.context.counts["Redis operations checked"] += len(self._raffles.history.entries)
         await self.close()
 
     # --- stand-ins for the workload's gateway pool, gateway and connection --------------------------------------------

@@ -18,14 +18,14 @@ from typing import NamedTuple
 
 from kvstore import Client, Put
 from tests.campaigns.chaos.features.base import Feature, Program
-from tests.campaigns.chaos.features.worker import LEASE_S, NAME, STYLES, Payment
+from tests.campaigns.chaos.features.worker import LEASE_S, QUEUE_NAME, STYLES, Payment
 from tests.campaigns.runner import Violation, checking
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 
-_PUT = "jobs put"
-_BEGUN = f"_queue/{NAME}/begun/".encode()
-_BATCH = 5
+_JOB_COUNT_KEY = "jobs put"
+_STARTED_PREFIX = f"_queue/{QUEUE_NAME}/begun/".encode()
+_BATCH_SIZE = 5
 # One job in 100 is long: over twice the lease, and over the 5 s after which version 1.0.0 reassigned a job.
 _LONG_EVERY, _LONG_S = 100, 7.0
 _POLL_S = 0.1
@@ -36,51 +36,57 @@ class Run(NamedTuple):
 
     number: int
     worker: str
-    began: float
-    ended: float
-    healthy: float
+    started_at: float
+    ended_at: float
+    healthy_until: float
     is_cancelled: bool
 
 
-def runs_of(worker: str, log: str, gone: float, is_killed: bool) -> list[Run]:
+def parse_runs(worker: str, log: str, exited_at: float, is_killed: bool) -> list[Run]:
     """Return the runs in the log of a worker that exited or was killed at `exited_at`."""
-    notes = [(what, int(n), float(at)) for what, n, at in re.findall(r"note (\w+) (\d+) (\S+)\n", log)]
+    events = [(kind, int(n), float(at)) for kind, n, at in re.findall(r"note (\w+) (\d+) (\S+)\n", log)]
     runs = []
-    for place, (what, number, began) in enumerate(notes):
-        if what == "begun":
-            lease = next((n for kind, n, _ in reversed(notes[:place]) if kind == "renewed"), None)
-            renewed = max((at for kind, n, at in notes if (kind, n) == ("renewed", lease)), default=-math.inf)
-            ends = ((kind, at) for kind, n, at in notes[place:] if n == number and kind in ("ended", "cancelled"))
-            how, ended = next(ends, ("killed" if is_killed else "cancelled", gone))
+    for index, (event, number, started_at) in enumerate(events):
+        if event == "begun":
+            lease = next((n for kind, n, _ in reversed(events[:index]) if kind == "renewed"), None)
+            renewed_at = max((at for kind, n, at in events if (kind, n) == ("renewed", lease)), default=-math.inf)
+            ends = ((kind, at) for kind, n, at in events[index:] if n == number and kind in ("ended", "cancelled"))
+            outcome, ended_at = next(ends, ("killed" if is_killed else "cancelled", exited_at))
             # Count only half the lease, because a worker may give up before its lease actually expires.
-            runs.append(Run(number, worker, began, ended, renewed + LEASE_S / 2, how == "cancelled"))
+            runs.append(Run(number, worker, started_at, ended_at, renewed_at + LEASE_S / 2, outcome == "cancelled"))
     return runs
 
 
 def check_runs(runs: list[Run]) -> None:
     for first, second in itertools.permutations(runs, 2):
-        if first.number == second.number and first.began <= second.began < min(first.ended, first.healthy):
+        if first.number == second.number and first.started_at <= second.started_at < min(
+            first.ended_at, first.healthy_until
+        ):
             raise Violation("no job runs concurrently on two healthy workers", f"{first} and {second}")
     for run in runs:
-        if run.is_cancelled and run.ended < run.healthy:
+        if run.is_cancelled and run.ended_at < run.healthy_until:
             raise Violation("a healthy worker finishes the jobs it starts", str(run))
 
 
-async def check_effects(kv: Client, jobs: int) -> None:
+async def check_effects(kv: Client, job_count: int) -> None:
     """Raise `Violation` unless each of the first `job_count` jobs took effect exactly once and the queue is empty."""
-    times = Counter({record.parts[1]: int(record.text) async for record in kv.scan(prefix=("effects",))})
-    times.subtract(range(jobs))
-    if wrong := [(number, more + 1) for number, more in times.items() if more]:
+    effects = Counter({record.parts[1]: int(record.text) async for record in kv.scan(prefix=("effects",))})
+    effects.subtract(range(job_count))
+    if wrong := [(number, excess + 1) for number, excess in effects.items() if excess]:
         raise Violation("each job takes effect once", f"{len(wrong)} did not; (job, count): {wrong[:10]}")
     owed = Counter({record.parts: -int(record.text) async for record in kv.scan(prefix=("accounts",))})
-    for payment in map(Payment, range(jobs)):
+    for payment in map(Payment, range(job_count)):
         owed[payment.account] += payment.cents
     if any(owed.values()):
         raise Violation("each balance is the sum of its jobs", f"cents missing: {+owed}, in excess: {-owed}")
-    if any(counts := await kv.queue(NAME, Payment).counts()):
+    if any(counts := await kv.queue(QUEUE_NAME, Payment).counts()):
         raise Violation("no jobs or dead letters remain", str(counts))
-    if marks := [record.key async for record in kv.scan(prefix=_BEGUN) if b"/" in record.key.removeprefix(_BEGUN)]:
-        raise Violation("no markers of started jobs remain", str(marks[:10]))
+    if markers := [
+        record.key
+        async for record in kv.scan(prefix=_STARTED_PREFIX)
+        if b"/" in record.key.removeprefix(_STARTED_PREFIX)
+    ]:
+        raise Violation("no markers of started jobs remain", str(markers[:10]))
 
 
 class Jobs(Feature):
@@ -88,63 +94,67 @@ class Jobs(Feature):
     pause_s = 10.0
 
     async def start(self) -> None:
-        record = await self.kv.get(_PUT)  # a disk rollback also rolls back this count
-        self._put = self._first = int(record.text) if record else 0
+        record = await self.kv.get(_JOB_COUNT_KEY)  # a disk rollback also rolls back this count
+        self._job_count = self._initial_count = int(record.text) if record else 0
         self._runs: list[Run] = []
-        self._workers = [self._start() for _ in STYLES]
+        self._workers = [self._start_worker() for _ in STYLES]
 
-    def _start(self) -> Program:
-        worker = self.program(f"worker-{len(self.programs)}")
+    def _start_worker(self) -> Program:
+        worker = self.create_program(f"worker-{len(self.programs)}")
         style = STYLES[len(self.programs) % len(STYLES)]
         worker.launch(style, "--with-parent", main="tests.campaigns.chaos.features.worker")
         return worker
 
     def _kill(self, worker: Program) -> None:
-        gone, is_killed = time.time(), worker.running
+        exited_at, is_killed = time.time(), worker.running
         worker.kill()
-        self._runs += runs_of(worker.name, worker.log(), gone, is_killed)
+        self._runs += parse_runs(worker.name, worker.log(), exited_at, is_killed)
 
     async def step(self) -> None:
-        queue, end = self.kv.queue(NAME, Payment), self._put + _BATCH
-        payments = [Payment(n, 0 if n % _LONG_EVERY else _LONG_S * self.site.pace) for n in range(self._put, end)]
+        queue, end = self.kv.queue(QUEUE_NAME, Payment), self._job_count + _BATCH_SIZE
+        payments = [
+            Payment(n, 0 if n % _LONG_EVERY else _LONG_S * self.context.pace) for n in range(self._job_count, end)
+        ]
         jobs = [queue.put_op(payment, delay_s=payment.delay_s) for payment in payments]
-        await self.kv.txn(success=[Put(_PUT, str(end)), *jobs])
-        self._put = end
+        await self.kv.txn(success=[Put(_JOB_COUNT_KEY, str(end)), *jobs])
+        self._job_count = end
 
-    def _replace_one(self) -> Program:
+    def _replace_worker(self) -> Program:
         """Start a new worker, and return the randomly chosen one that it replaces."""
-        self._workers.append(self._start())
-        return self._workers.pop(self.chance.randrange(len(self._workers) - 1))
+        self._workers.append(self._start_worker())
+        return self._workers.pop(self.rng.randrange(len(self._workers) - 1))
 
     async def kill_a_worker(self) -> None:
-        self._kill(self._replace_one())
+        self._kill(self._replace_worker())
 
     async def pause_a_worker(self) -> None:
         """Pause a worker until its lease expires, so that it resumes jobs that others have taken over."""
-        worker = self.chance.choice(self._workers)
+        worker = self.rng.choice(self._workers)
         worker.signal(signal.SIGSTOP)
-        await asyncio.sleep(LEASE_S * self.chance.uniform(1.5, 3))
+        await asyncio.sleep(LEASE_S * self.rng.uniform(1.5, 3))
         worker.signal(signal.SIGCONT)
 
     async def stop_a_worker(self) -> None:
-        worker = self._replace_one()
+        worker = self._replace_worker()
 
-        async def has_ended() -> bool:
+        async def has_exited() -> bool:
             return not worker.running
 
-        worker.may_end = True
+        worker.may_exit = True
         worker.signal(signal.SIGTERM)
-        await until(has_ended, PATIENCE_S, f"{worker.name} exits after SIGTERM")
+        await until(has_exited, PATIENCE_S, f"{worker.name} exits after SIGTERM")
         self._kill(worker)
 
     async def finish(self) -> None:
         async def is_empty() -> bool:
-            return (await self.kv.queue(NAME, Payment).counts())[:2] == (0, 0)
+            return (await self.kv.queue(QUEUE_NAME, Payment).counts())[:2] == (0, 0)
 
         with checking("no job is stuck"):
             await until(is_empty, PATIENCE_S, "the queue is empty", _POLL_S)
         for worker in self._workers:
             self._kill(worker)
         check_runs(self._runs)
-        await check_effects(self.kv, self._put)
-        self.site.happened.update({"jobs done once": self._put - self._first, "runs of long jobs": len(self._runs)})
+        await check_effects(self.kv, self._job_count)
+        self.context.counts.update(
+            {"jobs done once": self._job_count - self._initial_count, "runs of long jobs": len(self._runs)}
+        )

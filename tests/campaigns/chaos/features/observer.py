@@ -5,7 +5,7 @@ from __future__ import annotations
 from kvstore import Client, Record, Refused
 
 
-async def newest_revision(kv: Client) -> int:
+async def latest_revision(kv: Client) -> int:
     return (await kv.range(b"any key")).revision
 
 
@@ -28,12 +28,12 @@ class Observer:
         while True:
             try:
                 await self._follow(kv)
-            except Refused as refusal:
-                if refusal.code != "revision_compacted":
+            except Refused as error:
+                if error.code != "revision_compacted":
                     raise
 
     async def _follow(self, kv: Client) -> None:
-        first = await newest_revision(kv)
+        first = await latest_revision(kv)
         records = {record.key: fingerprint(record) async for record in kv.scan(prefix=b"", revision=first)}
         self.revision = first
         state = self.states[first] = sum(records.values())

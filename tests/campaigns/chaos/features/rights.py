@@ -16,14 +16,14 @@ from typing import NamedTuple
 import kvstore
 from kvstore import Client, Refused
 from kvstore.protocol.model import ANYBODY, AccessKey
-from tests.campaigns.chaos.features.base import Feature, Site
-from tests.campaigns.chaos.features.observer import newest_revision
+from tests.campaigns.chaos.features.base import Feature, FeatureContext
+from tests.campaigns.chaos.features.observer import latest_revision
 from tests.campaigns.runner import Violation, checking
 from tests.support.patience import PATIENCE_S
 
 SECRET = "the-secret-of-each-lasting-key-of-a-campaign"
 _CERTIFICATES = [f"laptop-{number}" for number in range(200)]  # more than a 20-minute campaign revokes
-_HELD = b"held/"
+_LEASED_PREFIX = b"held/"
 _DAY_S = 24 * 3600  # longer than a campaign
 
 Grants = frozenset[tuple[str, str, bytes]]
@@ -38,13 +38,13 @@ class Change(NamedTuple):
     name: str
     era: int
     revision: int
-    began: float
-    ended: float
+    started_at: float
+    ended_at: float
     grants: Grants
-    taken: Grants
+    revoked: Grants
 
 
-class Known(NamedTuple):
+class RestoreTimes(NamedTuple):
     """Unix timestamps that bound which permission changes a restore can reflect.
 
     - `passed_at`: the cluster had moved past the restore point.
@@ -52,36 +52,38 @@ class Known(NamedTuple):
     - `saved_at`: every earlier change was in the backup when the restore started.
     """
 
-    passed: float
-    polled: float
-    saved: float
+    passed_at: float
+    polled_at: float
+    saved_at: float
 
 
-async def grants_of(kv: Client) -> Grants:
+async def read_grants(kv: Client) -> Grants:
     revoked = await kv.certificates_revoked()
     grants = {(name, "certificate", b"") for name in _CERTIFICATES if name not in revoked}
     for key in await kv.access_list():
         grants.add((key.name, "admin" if key.admin else "key", b""))
-        grants.update((key.name, right, prefix) for right in ("read", "write") for prefix in getattr(key, right))
+        grants.update((key.name, access, prefix) for access in ("read", "write") for prefix in getattr(key, access))
         grants.update((key.name, "secret", secret.sha256) for secret in key.secrets)
     return frozenset(grants)
 
 
-def check_grants(found: Grants, changes: list[Change], era: int, revision: int, known: Known) -> None:
+def check_grants(restored: Grants, changes: list[Change], era: int, revision: int, times: RestoreTimes) -> None:
     """Raise `Violation` unless the `restored` grants are valid for this era and revision."""
     changes = [change for change in changes if change.era >= era]
-    if back := found & frozenset().union(*(change.taken for change in changes if change.ended < known.saved)):
-        raise Violation("a restore contains no permission that was revoked later", str(sorted(back)))
-    seen = frozenset().union(
-        *(change.grants for change in changes if change.era == era and change.began < known.passed)
+    if revived := restored & frozenset().union(
+        *(change.revoked for change in changes if change.ended_at < times.saved_at)
+    ):
+        raise Violation("a restore contains no permission that was revoked later", str(sorted(revived)))
+    granted = frozenset().union(
+        *(change.grants for change in changes if change.era == era and change.started_at < times.passed_at)
     )
-    if later := [grant for grant in found - seen if grant[1] != "secret"]:
+    if later := [grant for grant in restored - granted if grant[1] != "secret"]:
         raise Violation("a restore contains no permission that was granted later", str(sorted(later)))
-    last = max((at for at, change in enumerate(changes) if change.era == era and change.revision < revision), default=0)
+    last = max((i for i, change in enumerate(changes) if change.era == era and change.revision < revision), default=0)
     # If a key changed between the restore point and the next poll, the follower may have missed its earlier state.
-    unseen = {change.name for change in changes[last:] if change.began < known.polled}
-    lasting = frozenset.intersection(*(change.grants for change in changes[last:]))
-    if lost := [grant for grant in lasting - found if grant[0] not in unseen]:
+    unseen = {change.name for change in changes[last:] if change.started_at < times.polled_at}
+    never_revoked = frozenset.intersection(*(change.grants for change in changes[last:]))
+    if lost := [grant for grant in never_revoked - restored if grant[0] not in unseen]:
         raise Violation("a restore contains every permission that was never revoked", str(sorted(lost)))
 
 
@@ -90,10 +92,10 @@ class Rights(Feature):
               "grant a lease")  # fmt: skip
     pause_s = 1.0
 
-    def __init__(self, site: Site) -> None:
-        super().__init__(site)
+    def __init__(self, context: FeatureContext) -> None:
+        super().__init__(context)
         self.changes: list[Change] = []
-        self.changing = asyncio.Lock()
+        self.lock = asyncio.Lock()
         self._numbers = itertools.count(1)
         self._era = -1
 
@@ -103,52 +105,52 @@ class Rights(Feature):
             await self.kv.access_add(ANYBODY, admin=True)
             await self.kv.access_add("backup", read=[b""], secret=SECRET)
             for name in ("holder", "stranger"):
-                await self.kv.access_add(name, read=[_HELD], write=[_HELD], secret=SECRET)
+                await self.kv.access_add(name, read=[_LEASED_PREFIX], write=[_LEASED_PREFIX], secret=SECRET)
             await self.grant_a_lease()
         for _ in range(3):
             await self.add_a_key()
 
-    async def _change(self, call: Callable[..., Awaitable[object]], name: str, *more: object, **named: object) -> None:
-        async with self.changing:
-            before, began = await grants_of(self.kv), time.time()
-            await call(name, *more, **named)
-            grants, revision = await grants_of(self.kv), await newest_revision(self.kv)
-            self.changes.append(Change(name, self._era, revision, began, time.time(), grants, before - grants))
+    async def _change(self, call: Callable[..., Awaitable[object]], name: str, *args: object, **kwargs: object) -> None:
+        async with self.lock:
+            before, started_at = await read_grants(self.kv), time.time()
+            await call(name, *args, **kwargs)
+            grants, revision = await read_grants(self.kv), await latest_revision(self.kv)
+            self.changes.append(Change(name, self._era, revision, started_at, time.time(), grants, before - grants))
 
-    async def _some_key(self) -> AccessKey:
+    async def _random_key(self) -> AccessKey:
         while not (keys := [key for key in await self.kv.access_list() if key.name.startswith("key-")]):
             await self.add_a_key()
-        return self.chance.choice(keys)
+        return self.rng.choice(keys)
 
     async def add_a_key(self) -> None:
         prefixes = [b"%d/" % next(self._numbers) for _ in range(4)]
         await self._change(self.kv.access_add, f"key-{next(self._numbers)}", read=prefixes, write=prefixes)
 
     async def narrow_a_key(self) -> bool:
-        key = await self._some_key()
+        key = await self._random_key()
         await self._change(self.kv.access_change, key.name, read=key.read[1:], write=key.write[2:])
         return bool(key.read)
 
     async def widen_a_key(self) -> None:
-        key = await self._some_key()
+        key = await self._random_key()
         await self._change(self.kv.access_change, key.name, read=[*key.read, b"%d/" % next(self._numbers)])
 
     async def change_a_secret(self) -> None:
-        key = await self._some_key()
+        key = await self._random_key()
         if len(key.secrets) == 1:  # a disk rollback can leave a key halfway through a rotation
             await self._change(self.kv.access_rotate, key.name, overlap_s=_DAY_S)
         await self._change(self.kv.access_end_secret, key.name, key.secrets[0].number)
 
     async def remove_a_key(self) -> None:
-        await self._change(self.kv.access_remove, (await self._some_key()).name)
+        await self._change(self.kv.access_remove, (await self._random_key()).name)
 
     async def revoke_a_certificate(self) -> None:
-        await self._change(self.kv.certificates_revoke, self.chance.choice(_CERTIFICATES), int(time.time()))
+        await self._change(self.kv.certificates_revoke, self.rng.choice(_CERTIFICATES), int(time.time()))
 
     async def grant_a_lease(self) -> None:
-        async with _connect("holder", self.site.endpoints()) as holder:
+        async with _connect("holder", self.context.endpoints()) as holder:
             lease = (await holder.grant_lease(_DAY_S)).lease
-            await holder.put(_HELD + b"%d" % (next(self._numbers) % 3), b"", lease=lease)
+            await holder.put(_LEASED_PREFIX + b"%d" % (next(self._numbers) % 3), b"", lease=lease)
 
 
 async def check_leases(address: str) -> int:
@@ -156,11 +158,11 @@ async def check_leases(address: str) -> int:
 
     Returns the number of leases. Raises `Violation`.
     """
-    async with _connect("holder", address) as holder, _connect("stranger", address) as stranger:
-        records = (await holder.range(prefix=_HELD)).records
+    async with _connect("holder", address) as holder, _connect("stranger", address) as other:
+        records = (await holder.range(prefix=_LEASED_PREFIX)).records
         for record in records:
             with suppress(Refused):
-                await stranger.keep_lease(record.lease)
+                await other.keep_lease(record.lease)
                 raise Violation("a restored lease belongs to its key", f"another key renewed the lease of {record}")
             with checking("a restored lease belongs to its key"):
                 await holder.keep_lease(record.lease)

@@ -22,7 +22,7 @@ from kvstore.protocol.model import LeaseResult
 
 STYLES: Final = ("asyncio", "blocking")
 ACCOUNTS: Final = 251  # few enough that jobs conflict
-NAME: Final = "payments"
+QUEUE_NAME: Final = "payments"
 # Allow enough attempts that injected faults never dead-letter a job.
 SETTINGS: Final[dict[str, Any]] = {"pause_min_s": 0.05, "pause_max_s": 1.0, "attempts_max": 1000}
 LEASE_S: Final = 3.0  # outlasts an election, but not a long fault
@@ -49,19 +49,19 @@ class Payment:
         return 0.5 if self.number % 100 == 1 else 0.0
 
 
-def note(what: str, number: int, at: float = 0.0) -> None:
-    os.write(1, f"note {what} {number} {at or time.time()}\n".encode())
+def log_event(event: str, number: int, timestamp: float = 0.0) -> None:
+    os.write(1, f"note {event} {number} {timestamp or time.time()}\n".encode())
 
 
 @contextmanager
-def running(job: kvstore.TypedJob[Payment]) -> Iterator[None]:
-    note("begun", job.value.number)
+def logged_run(job: kvstore.TypedJob[Payment]) -> Iterator[None]:
+    log_event("begun", job.value.number)
     try:
         yield
     except BaseException:
-        note("cancelled", job.value.number)
+        log_event("cancelled", job.value.number)
         raise
-    note("ended", job.value.number)
+    log_event("ended", job.value.number)
 
 
 def pay(
@@ -76,24 +76,24 @@ def pay(
 
 async def pay_with_asyncio(txn: kvstore.Transaction, job: kvstore.TypedJob[Payment]) -> None:
     if job.value.lasts_s:
-        with running(job):
+        with logged_run(job):
             await asyncio.sleep(job.value.lasts_s)
     pay(txn, job, await txn.get(job.value.account))
 
 
 def pay_blocking(txn: kvstore.SyncTransaction, job: kvstore.TypedJob[Payment]) -> None:
     if job.value.lasts_s:
-        with running(job):
+        with logged_run(job):
             time.sleep(job.value.lasts_s)
     pay(txn, job, txn.get(job.value.account))
 
 
 async def work_with_asyncio() -> None:
     async with kvstore.connect() as kv:
-        await kv.queue(NAME, Payment, **SETTINGS).work(pay_with_asyncio, lease_s=LEASE_S, stop_s=STOP_S)
+        await kv.queue(QUEUE_NAME, Payment, **SETTINGS).work(pay_with_asyncio, lease_s=LEASE_S, stop_s=STOP_S)
 
 
-def end_with_the_parent() -> None:
+def exit_with_parent() -> None:
     os.read(0, 1)
     os._exit(0)
 
@@ -101,19 +101,19 @@ def end_with_the_parent() -> None:
 def main(style: str) -> None:
     keep_lease = kvstore.Client.keep_lease
 
-    async def keep_and_note(kv: kvstore.Client, lease: int, **options: Any) -> LeaseResult:
-        sent = time.time()
-        kept = await keep_lease(kv, lease, **options)
-        note("renewed", lease, sent)
-        return kept
+    async def renew_and_log(kv: kvstore.Client, lease: int, **options: Any) -> LeaseResult:
+        sent_at = time.time()
+        result = await keep_lease(kv, lease, **options)
+        log_event("renewed", lease, sent_at)
+        return result
 
-    kvstore.Client.keep_lease = keep_and_note  # type: ignore[assignment, method-assign]
-    threading.Thread(target=end_with_the_parent, daemon=True).start()
+    kvstore.Client.keep_lease = renew_and_log  # type: ignore[assignment, method-assign]
+    threading.Thread(target=exit_with_parent, daemon=True).start()
     if style == "asyncio":
         asyncio.run(work_with_asyncio())
     else:
         with kvstore.connect_sync() as kv:
-            kv.queue(NAME, Payment, **SETTINGS).work(pay_blocking, lease_s=LEASE_S, stop_s=STOP_S)
+            kv.queue(QUEUE_NAME, Payment, **SETTINGS).work(pay_blocking, lease_s=LEASE_S, stop_s=STOP_S)
 
 
 if __name__ == "__main__":
