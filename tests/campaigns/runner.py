@@ -232,9 +232,14 @@ class Campaign(ABC, Generic[OptionsT]):
     def write_report(self) -> None:
         """Write a readable `report.md`, and `report.json` with all measurements."""
         report = {
-            "command": self.command, "options": self.options, "started": self._start_date, "machine": _describe_machine(),
-            "violations": list(map(str, self.violations)), "promises": self.promises(), "statistics": self.statistics(),
-        }  # fmt: skip
+            "command": self.command,
+            "options": self.options,
+            "started": self._start_date,
+            "machine": _describe_machine(),
+            "violations": list(map(str, self.violations)),
+            "promises": self.promises(),
+            "statistics": self.statistics(),
+        }
         (self.out / "report.json").write_bytes(msgspec.json.format(msgspec.json.encode(report), indent=1))
         (self.out / "report.md").write_text(self.markdown())
 

@@ -127,7 +127,8 @@ class Drill(Campaign[Options]):
             await buyers.wait_for_orders(BUYERS)
             longest = longest_waits(buyers.orders, started_s, ended_s)
             self.log(
-                f"{description}: {ended_s - started_s:.1f} s (longest gap between orders {longest.gap_s:.1f} s, slowest order "
+                f"{description}: {ended_s - started_s:.1f} s "
+                f"(longest gap between orders {longest.gap_s:.1f} s, slowest order "
                 f"{longest.latency_s:.1f} s)"
             )
             if max(longest) > FAILOVER_S:
@@ -156,7 +157,8 @@ class Drill(Campaign[Options]):
         if cluster_requests:
             self.add_violation("placing orders makes requests to the user cluster", str(dict(cluster_requests)))
         self.log(
-            f"{2 * _SAMPLE_ORDERS} orders: {requests.total()} requests to users, {cluster_requests.total()} to its cluster"
+            f"{2 * _SAMPLE_ORDERS} orders: {requests.total()} requests to the user service, "
+            f"{cluster_requests.total()} to its cluster"
         )
         await shop.programs["node on u1"].terminate()
         await buyers.wait_for_orders(_SAMPLE_ORDERS)

@@ -59,7 +59,7 @@ def test_a_good_campaign() -> None:
     campaign = finished()
     assert campaign.passed
     assert all(promise.kept for promise in campaign.promises())
-    assert "All is well" in campaign.markdown()
+    assert "PASSED" in campaign.markdown()
 
 
 @pytest.mark.parametrize(
