@@ -1,28 +1,27 @@
-"""The whole shop under faults for some minutes: `make verify NAME=chaos-shop`, or
-`python -m tests.campaigns.chaos_shop --help`.
+"""Chaos testing of the whole shop: `make verify NAME=chaos-shop`, or `python -m tests.campaigns.chaos_shop --help`.
 
-Each service has a cluster of three nodes. There are two order services, one user service, two workers, a mail server,
-a fake of Stripe and the sandbox provider. The last three fail by chance. Simulated shoppers try to buy
-more than there is, and others erase their accounts. Meanwhile processes of all kinds are killed (SIGKILL) and started
-again. The seed chooses them. Each service and each cluster is also down as a whole. Then the faults end. The campaign
-waits until all work is done, places more orders, and reads everything back that was acknowledged. Then an older backup
-of the orders is restored. The auditor checks both stores and each provider's books.
+Each service has a three-node cluster. Two order services, a user service and two workers run against a mail server, a
+fake Stripe and the sandbox provider, all three of which fail at random. Simulated shoppers compete for scarce stock,
+while other users erase their accounts. Processes are killed with SIGKILL and restarted in a seeded order, and each
+service and cluster also suffers a full outage.
 
-| file | content |
+After the last fault, the campaign waits for all jobs, places more orders, and reads back everything that was
+acknowledged. It then restores an older backup of the orders, and audits both stores against each provider's books.
+
+| file | contents |
 |---|---|
-| `shop.py` | the processes, and functions to kill them |
-| `kills.py` | the order of the kills |
-| `outages.py` | when a whole service or cluster is down, and what must go on meanwhile |
-| `leavers.py` | shoppers who end sessions and erase accounts, and the check that orders learns of each |
-| `provider.py` | controls the provider's failures, and counts them |
-| `stripe_server.py`, `stripe_adapter.py` | a Stripe that fails and forgets keys, and the shop's adapter for it |
-| `late_money.py` | money that arrives late, refunds that fail later, disputes, and warnings of fraud |
-| `restore.py` | the restore of an older backup, and the admin's work after it |
-| `books.py`, `mails.py` | the checks of all providers' books together, and of the emails |
-| `kinds.py` | counts each kind of sale and of trouble |
-| `campaign.py` | runs everything, and decides what a violation is |
+| `shop.py` | starts the shop's processes |
+| `kills.py` | the schedule of kills |
+| `outages.py` | outages of a whole service or cluster, and what must keep working |
+| `leavers.py` | users who sign out and erase their accounts, which the order service must learn about |
+| `provider.py` | controls and counts the sandbox provider's failures |
+| `stripe_server.py`, `stripe_adapter.py` | an unreliable fake Stripe, and the shop's adapter for it |
+| `late_money.py` | late payments, refunds that fail later, disputes and fraud warnings |
+| `restore.py` | restores an older backup, and performs the admin's recovery steps |
+| `books.py`, `mails.py` | checks of the providers' books and of the emails |
+| `kinds.py` | counts the scenarios that the campaign covered |
+| `campaign.py` | the main loop, and what counts as a violation |
 
-`tests/campaigns/runner.py` runs it, and writes `build/chaos-shop/report.md`.
-`tests/cluster/faults/test_shop_under_kills.py` runs a short campaign. Faults of networks and disks are in
-`tests/campaigns/chaos`.
+The report is written to `build/chaos-shop/report.md`. `tests/cluster/faults/test_shop_under_kills.py` runs a short
+campaign. For network and disk faults, see `tests/campaigns/chaos`.
 """

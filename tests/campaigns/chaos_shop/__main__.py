@@ -1,4 +1,4 @@
-"""`python -m tests.campaigns.chaos_shop`, which `make verify NAME=chaos-shop` runs."""
+"""The entry point of `make verify NAME=chaos-shop`."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""Two checks over the books of all providers together. The auditor compares each charge and each refund."""
+"""Checks that span the books of all providers. The auditor compares individual charges and refunds."""
 
 from __future__ import annotations
 
@@ -15,8 +15,7 @@ from services.shared.store.ids import now_ms
 
 
 async def paid_twice(all_books: Sequence[Books], excused: Container[str] = ()) -> list[str]:
-    """Return the orders that were charged more than once, at one provider or at several. The charges with the ids
-    `excused` do not count. Raises `ProviderUnknown`."""
+    """Return the orders that were charged more than once, across all providers. Raises `ProviderUnknown`."""
     taken: Counter[str] = Counter()
     for books in all_books:
         async for entry in _charges(books):
@@ -25,10 +24,12 @@ async def paid_twice(all_books: Sequence[Books], excused: Container[str] = ()) -
 
 
 async def sums(store: kvstore.Client, all_books: Sequence[Books]) -> dict[str, tuple[int, int]]:
-    """Return for each provider the cents that the shop has kept and does not owe: by the export for the accountant,
-    and by its own books. No money may move meanwhile. Raises `ProviderUnknown`."""
+    """Return each provider's net revenue in cents, as (accounting export, provider's books).
+
+    No payments or refunds may be in flight. Raises `ProviderUnknown`.
+    """
     rows = list(csv.DictReader((await export(store, 0, now_ms())).decode().splitlines()))
-    owed: Counter[str] = Counter()  # the export takes a grant off before it is paid
+    owed: Counter[str] = Counter()  # the export deducts a grant before it is paid out
     async for record in store.scan(prefix=b"orders/order/"):
         order = decode_order(record.value)
         if order.outstanding and (payment := await store.get(part_key("payment", order.id, order.live_payment))):

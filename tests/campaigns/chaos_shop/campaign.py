@@ -1,17 +1,17 @@
-"""One campaign: shoppers, kills, outages, and a provider that fails. Then the faults end, and all must be in order.
+"""Runs shoppers through kills, outages and provider failures, then checks that the shop is consistent.
 
-These are violations (`Violation`):
-- a process ends by itself or does not come back, or a service logs an unexpected exception;
-- the shoppers count an error: a wrong response, or something acknowledged that is not true any more;
-- an erasure or an ended session does not arrive at the order service;
-- jobs are still due long after the last fault, or were parked for a reason that is not listed;
+The campaign reports a `Violation` if:
+- a process exits unexpectedly or fails to restart, or a service logs an unexpected exception;
+- a shopper gets a wrong response, or finds that an acknowledged change was lost;
+- an erasure or sign-out never reaches the order service;
+- jobs are still due long after the last fault, or were dead-lettered for an unknown reason;
 - an order cannot be placed, paid and confirmed after the last fault;
 - after a restore, the shop ships before an admin confirms, misses a lost payment, or shows an erased guest;
-- by the providers' books an order was paid twice, or their sums differ from the export for the accountant;
-- an email is lost, the auditor finds something, or replicas differ.
+- the providers' books show an order paid twice, or disagree with the accounting export;
+- an email is lost, the audit fails, or replicas differ.
 
-Targets (`Promise`) make sure that enough happened: orders, kills, failures, and each kind of `kinds.py`. In each
-outage, the other service must have gone on.
+It must also reach targets for the number of orders, kills and failures, and cover every scenario in `kinds.py`. During
+each outage, the other service must keep working.
 """
 
 from __future__ import annotations
@@ -78,44 +78,44 @@ from tests.support.rig.shop import (
     sandbox_variables,
 )
 
-# After many failures a job pauses for five minutes, and further jobs follow.
+# A job that keeps failing backs off for five minutes, and may then enqueue further jobs.
 QUIET_WITHIN_S = 420.0
 CONFIRMED_WITHIN_S = 60.0
 AUDIT_WITHIN_S = 300.0
 HEAL_WITHIN_S = 20.0
-# A killed user service holds its jobs for 5 s, a delivery pauses for 5 s, and a process learns of a mark in 10 s.
+# Covers a killed user service's job claims (5 s), delivery backoff (5 s), and a process noticing a revocation (10 s).
 ARRIVED_WITHIN_S = 60.0
-# The least that a campaign of ten minutes must see. For other durations it is in proportion.
+# The minimum rates that a campaign must reach.
 ORDERS_PER_MINUTE = 200
 KILLS_PER_MINUTE = 5
 FAILURES_PER_MINUTE = 2
 ENDS_PER_MINUTE = 10
-# Faults go on for up to this multiple of their time while orders are missing. A busy machine was 19 % short of them.
+# A campaign that is short of orders runs up to this many times as long. A busy machine once fell 19% short.
 _OVERTIME = 1.5
-_EMAILS_REFUSED = 0.1  # the share of emails that the server refuses for now
-_EMAILS_DOWN = 0.05  # the share of the campaign's time in which the mail server is down
+_EMAILS_REFUSED = 0.1  # the fraction of emails that get a temporary SMTP error
+_EMAILS_DOWN = 0.05  # as a fraction of the campaign's duration
 _STORIES_MAX = 20
-# The default budget is that of a small shop. It would hold back most emails about unpaid orders, which look lost then.
+# The default budget suits a small shop. It would suppress most emails about unpaid orders, making them look lost.
 _BUDGET = msgspec.to_builtins(Budget(emails_per_hour=100_000))
 
 Stores = dict[Service, kvstore.Client]
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
-    minutes: Annotated[float, option("minutes with faults")] = 10.0
-    seed: Annotated[int, option("decides what shoppers do, and which processes are killed")] = 1
-    shoppers: Annotated[int, option("how many shop at the same time")] = 200
+    minutes: Annotated[float, option("how long to inject faults")] = 10.0
+    seed: Annotated[int, option("determines what shoppers do and which processes are killed")] = 1
+    shoppers: Annotated[int, option("the number of concurrent shoppers")] = 200
     has_outages: bool = True
     accounts: int = 50
     hot_products: int = 20
     stock: int = 20
     restock_s: float = 0.5
-    """The pause between two deliveries of a product. There are fewer goods than the shoppers want."""
+    """The interval between restocks, chosen so that demand exceeds supply."""
     think_s: float = 6.0
-    """A shopper's pause after each look at a product. It leaves two cores enough time for kills and restarts."""
+    """A shopper's think time after viewing a product. On two cores, this leaves enough CPU for restarts."""
     patience_s: float = 20.0
     service_pause_s: float = 6.0
-    """The mean pause between two kills of services. `store_pause_s` is that for store nodes."""
+    """The mean delay between service kills. `store_pause_s` is the same for store nodes."""
     store_pause_s: float = 12.0
     pay_within_minutes: float = 0.75
     orders_after: int = 50
@@ -123,7 +123,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Statistics(msgspec.Struct, kw_only=True):
-    """The results of a campaign. Times are seconds since it began."""
+    """The measurements that are written to `report.json`."""
 
     kills: dict[str, int] = {}
     outages: list[Survived] = []
@@ -143,7 +143,7 @@ class Statistics(msgspec.Struct, kw_only=True):
 
 
 class World(NamedTuple):
-    """The shop, and all that is around it. `store` is that of orders."""
+    """The shop and everything it interacts with. `store` is the order service's store."""
 
     shop: Shop
     store: kvstore.Client
@@ -208,7 +208,7 @@ class ShopChaos(Campaign[Options]):
             self.figures.lasted_s = self.now()
             self._check_processes(shop)
             if stripe.errors:
-                self.add_violation("Stripe met errors", "\n".join(stripe.errors[:_STORIES_MAX]))
+                self.add_violation("the fake Stripe recorded errors", "\n".join(stripe.errors[:_STORIES_MAX]))
 
     def _shoppers(self, shop: Shop) -> ShoppersOptions:
         options = self.options
@@ -230,10 +230,10 @@ class ShopChaos(Campaign[Options]):
     # --- faults -------------------------------------------------------------------------------------------------------
 
     async def _shopping(self, world: World) -> None:
-        """Shop until the shop has closed and the last customer has gone. Raises Violation."""
+        """Run the shoppers and the faults until the last shopper has finished. Raises `Violation`."""
         options = self.options
         shop, simulation, leavers, provider = world.shop, world.simulation, world.leavers, world.provider
-        self.log(f"{options.shoppers} shoppers come; kills begin")
+        self.log(f"starting {options.shoppers} shoppers and the kills")
         lasts_s = 60 * options.minutes
         lanes = (
             lane(options.seed, SERVICE_ROUND, options.service_pause_s),
@@ -245,7 +245,7 @@ class ShopChaos(Campaign[Options]):
             faults.append(self._outages(shop, lambda: _sales(simulation) + leavers.counts, lasts_s))
 
         async def close_after_faults() -> None:
-            """On a busy machine, the last outage may come late. It needs shoppers all the same."""
+            """Keep the shoppers running until the last outage, which may be late on a busy machine."""
             await run_concurrently(*faults)
             simulation.close()
 
@@ -259,8 +259,10 @@ class ShopChaos(Campaign[Options]):
     async def _kills(
         self, shop: Shop, provider: ProviderControl, kills: Iterator[Kill], turn: asyncio.Lock, lasts_s: float
     ) -> None:
-        """Carry out the kills of one lane until the time is up. On a busy machine restarts are slow, so go on until
-        there were enough kills and orders. At the end all processes run again. Raises Violation."""
+        """Run one lane's kills, and leave all its processes running. Raises `Violation`.
+
+        Restarts are slow on a busy machine, so this runs past `duration_s` if there are too few kills or orders.
+        """
 
         def left_s() -> float:
             assert self.simulation is not None
@@ -276,9 +278,9 @@ class ShopChaos(Campaign[Options]):
 
     async def _kill(self, shop: Shop, provider: ProviderControl, kill: Kill) -> None:
         if fallen := shop.unexpected_exits():
-            raise Violation("a process ended by itself", ", ".join(fallen))
+            raise Violation("a process exited unexpectedly", ", ".join(fallen))
         what, killed = kill.target.name, self.figures.kills
-        with checking(f"a killed process did not come back ({what})"):
+        with checking(f"a killed process did not restart ({what})"):
             service = kill.chance.choice(list(Service))
             leader = await shop.leader(service)
             followers = [name for name in node_names(service) if name != leader]
@@ -292,14 +294,14 @@ class ShopChaos(Campaign[Options]):
             await shop.start(*names)
             if "psp" in names:
                 await provider.begins_again(kill.chance.getrandbits(32))
-        self.log(f"killed {what} ({', '.join(names)}), back after {self.now() - struck_at:.1f} s")
+        self.log(f"killed {what} ({', '.join(names)}), restarted after {self.now() - struck_at:.1f} s")
 
     async def _outages(self, shop: Shop, done: Callable[[], Counter[str]], lasts_s: float) -> None:
-        """Carry out the outages. `done` counts what the services have done so far. Raises Violation."""
+        """Run the scheduled outages. `count_work` returns the operations completed so far. Raises `Violation`."""
         for outage, at_s, down_s in schedule(self.options.seed, lasts_s):
             await asyncio.sleep(at_s - self.now())
             async with self._lanes[0], self._lanes[1]:
-                with checking(f"a killed process did not come back (outage of {outage.name})"):
+                with checking(f"a killed process did not restart (outage of {outage.name})"):
                     await self._outage(shop, outage, down_s, done)
 
     async def _outage(self, shop: Shop, outage: Outage, down_s: float, done: Callable[[], Counter[str]]) -> None:
@@ -316,10 +318,10 @@ class ShopChaos(Campaign[Options]):
         survived = Survived(outage.name, down_s / 2, before, await half())
         self.figures.outages.append(survived)
         await shop.start(*outage.victims)
-        self.log(f"{outage.name} is back. Meanwhile: {survived}")
+        self.log(f"{outage.name} is back up. Completed during the outage: {survived}")
 
     async def _email_outage(self, mails: EmailServer, lasts_s: float) -> None:
-        """Take the mail server down. The shop may be down too, so wait for an email to meet the outage."""
+        """Take the mail server down until at least one delivery has failed, since the shop may be down too."""
         await asyncio.sleep(lasts_s / 2 - self.now())
         self.log("the mail server is down")
         mails.is_down = True
@@ -328,31 +330,33 @@ class ShopChaos(Campaign[Options]):
         async def was_met() -> bool:
             return mails.aborted_deliveries > 0
 
-        with suppress(AssertionError):  # then the report says that this kind never happened
-            await until(was_met, lasts_s / 2, "an email meets the server that is down", poll_s=0.25)
+        with suppress(AssertionError):  # the report lists this scenario as not covered
+            await until(was_met, lasts_s / 2, "a delivery fails during the mail outage", poll_s=0.25)
         mails.is_down = False
-        self.log(f"the mail server is back. It has turned {mails.aborted_deliveries} emails away")
+        self.log(f"the mail server is back up after {mails.aborted_deliveries} failed deliveries")
 
     async def _arrivals(self, leavers: Leavers) -> None:
-        """Wait until each erasure and each ended session has arrived at the order service."""
+        """Wait until every erasure and sign-out has reached the order service."""
 
         async def all_have_arrived() -> bool:
             return not leavers.waiting
 
-        with suppress(AssertionError):  # the violation below names them
-            await until(all_have_arrived, ARRIVED_WITHIN_S, "all ends arrive")
+        with suppress(AssertionError):  # reported in detail below
+            await until(all_have_arrived, ARRIVED_WITHIN_S, "all revocations reach the order service")
         figures = self.figures
         figures.ends_arrived, figures.ends_missing = dict(leavers.arrived), len(leavers.waiting)
         figures.longest_arrival_s = leavers.longest_s
         if leavers.waiting:
-            self.add_violation("orders was not told", str([end.marks for end in leavers.waiting][:_STORIES_MAX]))
+            self.add_violation(
+                "the order service was not notified", str([end.marks for end in leavers.waiting][:_STORIES_MAX])
+            )
 
-    # --- the end ------------------------------------------------------------------------------------------------------
+    # --- final checks -------------------------------------------------------------------------------------------------
 
     async def _end(self, world: World) -> None:
-        """Check everything after the last fault. Raises Violation, `RetryTimeout` and `Broken`."""
+        """Check everything after the last fault. Raises `Violation`, `RetryTimeout` or `UnexpectedResponse`."""
         shop, store, simulation, leavers, provider, stripe, late_money, messages = world
-        self.log("no more faults; waiting until all work is done")
+        self.log("faults finished; waiting for pending jobs")
         healed_at = self.now()
         stripe.rates = {}
         await self._heal(provider)
@@ -360,10 +364,10 @@ class ShopChaos(Campaign[Options]):
             stores = {Service.USERS: accounts_store, Service.ORDERS: store}
             await self._quiet(stores, world)
             self.figures.quiet_after_s = self.now() - healed_at
-            self.log(f"quiet after {self.figures.quiet_after_s:.0f} s; {self.options.orders_after} more orders")
+            self.log(f"idle after {self.figures.quiet_after_s:.0f} s; placing {self.options.orders_after} more orders")
             self.figures.confirmed_after = await self._more_orders(simulation)
-            self.log("an hour passes: the shop looks for money whose webhooks were lost")
-            with checking("the reconciliation does not end"):
+            self.log("running reconciliation early, to find payments whose webhooks were lost")
+            with checking("reconciliation did not finish"):
                 await pass_an_hour(store, QUIET_WITHIN_S)
             await self._quiet(stores, world)
             await late_money.refund_second_payments()
@@ -373,7 +377,7 @@ class ShopChaos(Campaign[Options]):
             self.figures.shoppers = build_report(simulation, self.now(), read_back)
             of_restore: dict[str, int] = {}
             if self.options.has_outages:
-                self.log("the cluster of orders is lost, and an older backup is restored")
+                self.log("wiping the orders cluster and restoring an older backup")
                 of_restore = await restore_orders(shop, simulation, provider, self.path / "orders.backup")
                 await self._quiet(stores, world)
             all_books: list[Books] = [
@@ -387,17 +391,17 @@ class ShopChaos(Campaign[Options]):
             self.figures.kinds = await count_kinds(store, simulation.tally.outcomes) | {
                 "an order is put on hold": len(late_money.holds),
                 **of_restore,
-                "late money pays an order twice": len(late_money.refunded_at_desk),
+                "a late payment pays an order twice": len(late_money.refunded_at_desk),
                 **{failure: stripe.counts[failure] for failure in STRIPE_RATES},
                 "an email arrives": len(messages.mails),
-                "an email meets a server that is down": messages.aborted_deliveries,
+                "an email is sent while the mail server is down": messages.aborted_deliveries,
             }
             self.figures.parked = await _parked(stores)
         unlisted = sorted(set(self.figures.parked) - set(DEAD_LETTER_REASONS))
         if unlisted:
-            self.add_violation("parked for a reason that is not listed", ", ".join(unlisted))
+            self.add_violation("unknown dead-letter reason", ", ".join(unlisted))
         await self._arrivals(leavers)
-        self.log("the auditor")
+        self.log("running the auditor")
         self.figures.audit = await self._audit(shop, stripe)
         with checking("replicas differ"):
             await run_concurrently(*(cluster.converged() for cluster in shop.clusters.values()))
@@ -410,11 +414,11 @@ class ShopChaos(Campaign[Options]):
             wanted, lost = await lost_emails(store, mails)
             return not lost
 
-        with suppress(AssertionError):  # the violation below names them
+        with suppress(AssertionError):  # reported in detail below
             await until(none_is_lost, QUIET_WITHIN_S, "all emails arrive", poll_s=1.0)
-        self.log(f"{wanted - len(lost)} of {wanted} emails about orders have arrived")
+        self.log(f"{wanted - len(lost)} of {wanted} order emails arrived")
         if lost:
-            self.add_violation("emails are lost", f"{len(lost)}, such as {lost[:_STORIES_MAX]}")
+            self.add_violation("emails were lost", f"{len(lost)}, such as {lost[:_STORIES_MAX]}")
 
     async def _heal(self, provider: ProviderControl) -> None:
         try:
@@ -425,11 +429,13 @@ class ShopChaos(Campaign[Options]):
                         return
                     await asyncio.sleep(0.2)
         except TimeoutError:
-            raise Violation("the provider does not come back", f"within {HEAL_WITHIN_S:g} s") from None
+            raise Violation("the provider did not recover", f"waited {HEAL_WITHIN_S:g} s") from None
 
     async def _quiet(self, stores: Stores, world: World) -> None:
-        """Wait until no job is due or will be retried, no worker is busy, and every webhook is delivered. Jobs that
-        are planned for later may stay, such as the expiry of an order. Raises Violation."""
+        """Wait until no job is due, running or awaiting a retry, and all webhooks are delivered.
+
+        Jobs scheduled for later, such as order expiry, may remain. Raises `Violation` on timeout.
+        """
 
         async def is_quiet() -> bool:
             has_webhooks = await world.provider.look() != 0 or bool(world.stripe.deliveries)
@@ -442,7 +448,7 @@ class ShopChaos(Campaign[Options]):
             raise Violation("jobs are still due", f"{error}: {left}") from None
 
     async def _more_orders(self, simulation: Simulation) -> int:
-        """Place orders from all accounts in turn, and pay each with a good card. Return how many were confirmed."""
+        """Place and pay orders from each account in turn, and return how many were confirmed."""
         staff, skus = simulation.staff_account, simulation.skus
         for sku in skus:
             body = {"delta": self.options.orders_after, "reason": "enough for all"}
@@ -479,7 +485,7 @@ class ShopChaos(Campaign[Options]):
         return True
 
     async def _audit(self, shop: Shop, stripe: FailingStripe) -> Any:
-        """Return the auditor's report. Raises Violation if it could not do its work."""
+        """Return the auditor's report. Raises `Violation` if the auditor crashes or times out."""
         try:
             code, out, err = await run_command(
                 "audit", "--declined-cards=1000", "--json", "--endpoints", shop.clusters[Service.ORDERS].endpoints,
@@ -489,30 +495,32 @@ class ShopChaos(Campaign[Options]):
                 environment={**_finding(stripe), **sandbox_variables(shop.url("psp"))},
             )  # fmt: skip
         except TimeoutError:
-            raise Violation("the auditor takes too long", f"within {AUDIT_WITHIN_S:g} s") from None
+            raise Violation("the auditor timed out", f"waited {AUDIT_WITHIN_S:g} s") from None
         if code not in (0, 1):
-            raise Violation("the auditor could not do its work", err[-2000:])
+            raise Violation("the auditor failed to run", err[-2000:])
         found = msgspec.json.decode(out)
         if code:
             stories = [str(story) for story in found["violations"][:_STORIES_MAX]]
-            self.add_violation("the auditor finds", f"{found['counts']}\n" + "\n".join(stories))
+            self.add_violation("the auditor found violations", f"{found['counts']}\n" + "\n".join(stories))
         if on_their_way := found["checked"]["events on their way"]:
-            self.add_violation("orders was not told", f"the auditor counts {on_their_way} events on their way")
+            self.add_violation(
+                "the order service was not notified", f"the auditor found {on_their_way} undelivered events"
+            )
         return found
 
     def _check_processes(self, shop: Shop) -> None:
-        """Record the violations that the shoppers' errors and the processes show, however the campaign ended."""
+        """Record shopper errors, unexpected exits and logged exceptions, even if the campaign ended early."""
         tally = self.simulation.tally if self.simulation is not None else None
         if tally is not None and tally.error_count:
-            text = f"{tally.error_count}, the first:\n" + "\n".join(tally.error_messages[:_STORIES_MAX])
-            self.add_violation("shoppers met errors", text)
+            text = f"{tally.error_count} in total, starting with:\n" + "\n".join(tally.error_messages[:_STORIES_MAX])
+            self.add_violation("shoppers encountered errors", text)
         if fallen := shop.unexpected_exits():
-            self.add_violation("a process ended by itself", ", ".join(fallen))
+            self.add_violation("a process exited unexpectedly", ", ".join(fallen))
         if outcries := shop.logged_exceptions():
-            text = f"{len(outcries)}, the first:\n" + "\n".join(outcries[:_STORIES_MAX])
+            text = f"{len(outcries)} in total, starting with:\n" + "\n".join(outcries[:_STORIES_MAX])
             self.add_violation("exceptions in the services' logs", text)
 
-    # --- the output ---------------------------------------------------------------------------------------------------
+    # --- reporting ----------------------------------------------------------------------------------------------------
 
     def status(self) -> str:
         simulation = self.simulation
@@ -529,7 +537,7 @@ class ShopChaos(Campaign[Options]):
         after_min = self.options.orders_after
         broken = {violation.rule for violation in self.violations}
         parked = ", ".join(f"{count} × {code}" for code, count in figures.parked.items()) or "none"
-        visits, is_whole, checked, is_clean = "not read back", False, "not asked", False
+        visits, is_whole, checked, is_clean = "not read back", False, "not audited", False
         if (shoppers := figures.shoppers) is not None:
             visits = f"{shoppers.visits} visits, {shoppers.requests} requests, {shoppers.orders_read_back} orders read"
             is_whole = not shoppers.errors
@@ -540,12 +548,12 @@ class ShopChaos(Campaign[Options]):
         arrived = {what: figures.ends_arrived.get(what, 0) for what in ("erasures", "ended sessions")}
         never = [kind for kind, count in figures.kinds.items() if not count]
         used = f"{len(figures.kinds) - len(never)} of {len(figures.kinds)}" + "".join(
-            f"; never: {one}" for one in never
+            f"; missing: {one}" for one in never
         )
         return [
             *(map(self._promise_of, OUTAGES) if self.options.has_outages else ()),
             Promise(
-                f"each erasure and each ended session arrives, at least {ends_min} of each",
+                f"all erasures and sign-outs reach the order service, at least {ends_min} of each",
                 f"{' and '.join(f'{count} {what}' for what, count in arrived.items())} within "
                 f"{figures.longest_arrival_s:.0f} s, {figures.ends_missing} missing",
                 min(arrived.values()) >= ends_min and not figures.ends_missing,
@@ -553,7 +561,7 @@ class ShopChaos(Campaign[Options]):
             Promise(f"at least {orders_min} orders", str(orders), orders >= orders_min),
             Promise(f"at least {kills_min} kills", str(self.processes_killed), self.processes_killed >= kills_min),
             Promise(
-                f"each failure of the provider at least {failures_min} times",
+                f"each provider failure occurs at least {failures_min} times",
                 f"{rarest_count} × {rarest}, the rarest of {len(figures.failures)}",
                 rarest_count >= failures_min and bool(rarest),
             ),
@@ -563,17 +571,17 @@ class ShopChaos(Campaign[Options]):
                 figures.confirmed_after >= after_min,
             ),
             Promise("shoppers had no errors, and nothing acknowledged is lost", visits, is_whole),
-            Promise("dead letters have known reasons", parked, "parked for a reason that is not listed" not in broken),
-            Promise("quiet after the last fault", f"{figures.quiet_after_s:.0f} s", "jobs are still due" not in broken),
-            Promise("the auditor finds nothing", checked, is_clean),
-            Promise("no order is paid twice", "by the providers' books", "paid twice" not in broken),
+            Promise("dead letters have known reasons", parked, "unknown dead-letter reason" not in broken),
+            Promise("idle after the last fault", f"{figures.quiet_after_s:.0f} s", "jobs are still due" not in broken),
+            Promise("the audit is clean", checked, is_clean),
+            Promise("no order is paid twice", "according to the providers' books", "paid twice" not in broken),
             Promise(
-                "the sums of the export equal each provider's books",
+                "the export's totals match each provider's books",
                 ", ".join(f"{name} {ours} and {theirs} cents" for name, (ours, theirs) in figures.sums.items()),
                 bool(figures.sums) and all(ours == theirs for ours, theirs in figures.sums.values()),
             ),
             Promise(
-                f"each kind happens, in a campaign of {ALL_FROM_MINUTES:g} minutes or more",
+                f"every scenario occurs, if the campaign lasts at least {ALL_FROM_MINUTES:g} minutes",
                 used,
                 bool(figures.kinds) and not (never and minutes >= ALL_FROM_MINUTES),
             ),
@@ -582,7 +590,7 @@ class ShopChaos(Campaign[Options]):
     def _promise_of(self, outage: Outage) -> Promise:
         times = [one for one in self.figures.outages if one.name == outage.name]
         return Promise(
-            f"{'sales' if outage.service is Service.USERS else 'sign-ins'} go on while {outage.name} is down",
+            f"{'sales' if outage.service is Service.USERS else 'sign-ins'} continue while {outage.name} is down",
             "; ".join(map(str, times)) or "no outage",
             bool(times) and all(one.went_on for one in times),
         )
@@ -593,11 +601,11 @@ class ShopChaos(Campaign[Options]):
     def details(self) -> list[str]:
         figures = self.figures
         lines = table("Kills (SIGKILL), by process", "killed | processes", sorted(figures.kills.items()))
-        lines += table("Kinds of sales and of trouble", "kind | times", figures.kinds.items())
-        lines += table("Failures of the provider", "failure | at least this often", figures.failures.items())
+        lines += table("Scenarios", "scenario | count", figures.kinds.items())
+        lines += table("Provider failures", "failure | count (lower bound)", figures.failures.items())
         if (shoppers := figures.shoppers) is not None:
-            lines += table("Visits", "outcome | times", shoppers.outcomes.items())
-            lines += table("Answers without success", "code | times", shoppers.problems.items())
+            lines += table("Visits", "outcome | count", shoppers.outcomes.items())
+            lines += table("Error responses", "code | count", shoppers.problems.items())
             rows = [
                 (f"`{one.endpoint}`", one.requests, f"{one.p50_ms:.1f}", f"{one.p99_ms:.0f}", f"{one.longest_ms:.0f}")
                 for one in shoppers.endpoints
@@ -607,7 +615,7 @@ class ShopChaos(Campaign[Options]):
 
 
 async def _verify_emails(shop: Shop, accounts: Sequence[Account]) -> None:
-    """Mark the emails of these accounts as verified, so that they may pay cash on delivery."""
+    """Mark these accounts' email addresses as verified, which cash on delivery requires."""
 
     async def verify(txn: kvstore.Transaction) -> None:
         for account in accounts:
@@ -617,16 +625,16 @@ async def _verify_emails(shop: Shop, accounts: Sequence[Account]) -> None:
     async with shop.clusters[Service.USERS].client() as store:
         await store.run_transaction(verify)
     for account in accounts:
-        await account.sign_in()  # only a new token says it
+        await account.sign_in()  # only a new token carries the verified flag
 
 
 def _finding(stripe: FailingStripe) -> dict[str, str]:
-    """Return the variables with which a process finds this Stripe."""
+    """Return the environment variables that point a process at the fake Stripe."""
     return stripe_adapter.environment(stripe.url, API_KEY, WEBHOOK_SECRET)
 
 
 def _sales(simulation: Simulation) -> Counter[str]:
-    """Count what the order service has acknowledged to the shoppers and the staff."""
+    """Count the orders, payments and shipments that the order service has acknowledged."""
     notes = simulation.ledger.orders.values()
     return Counter(
         {
@@ -638,7 +646,7 @@ def _sales(simulation: Simulation) -> Counter[str]:
 
 
 async def under_way(stores: Stores) -> list[str]:
-    """Return the work that is left for the workers now: jobs that are due, will be retried, or are being done."""
+    """Describe each job that is due, running or awaiting a retry."""
     now = now_ms()
     found = []
     for service, store in stores.items():

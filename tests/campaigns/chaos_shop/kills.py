@@ -1,9 +1,9 @@
-"""The order of the kills. It follows from the seed, except for the store's leader at that moment.
+"""The seeded schedule of kills.
 
-There are two independent lanes, one for the nodes of both clusters and one for services. So a service may start just
-when its cluster has no leader. In each lane, the next kill comes after a pause when the last one is over.
+Kills run in two independent lanes, one for store nodes and one for services, so a service may start while its cluster
+has no leader. Within a lane, kills do not overlap.
 
-To add a kind of kill, put a `Target` into a round.
+To add a kind of kill, add a `Target` to one of the rounds.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from tests.campaigns.runner import shuffled_rounds
 
 
 class Scene(NamedTuple):
-    """The nodes of one cluster at the moment of a kill, and the kill's own chance."""
+    """One cluster's roles at the time of a kill, and the kill's random generator."""
 
     leader: str
     followers: list[str]
@@ -24,17 +24,16 @@ class Scene(NamedTuple):
 
 
 class Target(NamedTuple):
-    """`victims` returns the names of the processes to kill, as `Shop` uses them. `down_s` has the shortest and the
-    longest time until they start again."""
+    """What to kill. `victims` returns process names as `Shop` knows them, and `down_s` is the range of downtime."""
 
     name: str
     victims: Callable[[Scene], list[str]]
-    # A worker's claims end 10 s after its death. If it comes back sooner, it meets its own claims. If it comes back
-    # later, another worker has taken them over.
+    # A worker's claims expire 10 s after it dies. If it restarts sooner, it finds them still in place; otherwise
+    # another worker has taken them over.
     down_s: tuple[float, float] = (0.0, 4.0)
 
 
-# How often each target comes in a round.
+# How often each target occurs per round.
 STORE_ROUND = {
     Target("the leader", lambda now: [now.leader]): 4,
     Target("a follower", lambda now: [now.chance.choice(now.followers)]): 2,
@@ -51,7 +50,7 @@ SERVICE_ROUND = {
 
 
 class Kill(NamedTuple):
-    """`chance` chooses the process if there are several."""
+    """A scheduled kill. `rng` picks the victim if the target has several candidates."""
 
     target: Target
     pause_s: float
@@ -60,7 +59,7 @@ class Kill(NamedTuple):
 
 
 def lane(seed: int, times: dict[Target, int], pause_s: float) -> Iterator[Kill]:
-    """Yield kills without end. The pauses between them are about `pause_s`."""
+    """Yield kills indefinitely, with a mean delay of `pause_s` between them."""
     chance = Random(f"{seed} {' '.join(target.name for target in times)}")
     for target in shuffled_rounds(chance, times):
         down_s, calm_s = chance.uniform(*target.down_s), chance.uniform(0.5, 1.5) * pause_s

@@ -1,6 +1,6 @@
-"""Counts what a campaign has used. A campaign that never met a kind of sale or of trouble proves nothing about it.
+"""Counts the scenarios that a campaign covered, since it proves nothing about the others.
 
-Most kinds are counted in the store at the end. So they count only if the shop has really recorded them.
+Most are counted from the store at the end, so they only count if the shop actually recorded them.
 """
 
 from __future__ import annotations
@@ -20,26 +20,25 @@ from services.orders.records.invoices import SUMMARIES, decode_summary
 from services.orders.records.orders import PAYMENTS, decode_grant, decode_order, decode_payment, decode_refund
 from tests.campaigns.chaos_shop.late_money import REFUNDS
 
-# A shorter campaign counts the kinds too, but may miss some by chance.
+# Shorter campaigns are allowed to miss some scenarios.
 ALL_FROM_MINUTES: Final = 5.0
 _GIVEN: Final = (RefundState.SUCCEEDED, RefundState.SETTLED_OUTSIDE)
 _OUTCOMES: Final = {
-    "a coupon is refused: its limit in all": f"(used up: {COUPON_SCARCE})",
-    "a coupon is refused: its limit for a customer": f"(used up: {COUPON_TWICE})",
-    "staff change the tables of tax and shipping": "(tables changed)",
+    "a coupon reaches its total limit": f"(used up: {COUPON_SCARCE})",
+    "a coupon reaches its per-customer limit": f"(used up: {COUPON_TWICE})",
+    "staff change the tax and shipping tables": "(tables changed)",
     "the total changes between quote and order": "total_changed",
     "a transfer arrives after its order was cancelled": "transferred_too_late",
     "staff accept a late transfer": "(late transfers accepted)",
     "staff release a hold": "(holds released)",
 }
 
-# As the payments store them.
+# Provider names as stored in payment records.
 _PROVIDERS = ("sandbox", "sandbox_page", "sandbox_qr", "bank_transfer", "cash_on_delivery", "store_credit", "stripe")
 
 
 async def count_kinds(store: kvstore.Client, outcomes: Mapping[str, int]) -> dict[str, int]:
-    """Return how often each kind has happened, also if it never has. `store` is that of orders, and `outcomes` are
-    those of the shoppers."""
+    """Count each scenario, including those that never occurred, from the orders store and the shoppers' outcomes."""
     orders = [decode_order(record.value) async for record in store.scan(prefix=ORDERS)]
     payments = [decode_payment(record.value) async for record in store.scan(prefix=PAYMENTS)]
     refunds = [decode_refund(record.value) async for record in store.scan(prefix=REFUNDS)]
@@ -49,7 +48,7 @@ async def count_kinds(store: kvstore.Client, outcomes: Mapping[str, int]) -> dic
     sold, taken = [one for one in orders if one.captured], [one for one in payments if one.captured]
     given = [one for one in refunds if one.state in _GIVEN]
     given_at = Counter(provider_of[one.order_id, one.attempt] for one in given if not one.to_credit)
-    # A refund has the provider's id only after it has succeeded.
+    # A refund only gets a provider id once it has succeeded.
     failed_later = Counter(
         provider_of[one.order_id, one.attempt] == "stripe"
         for one in refunds
@@ -63,22 +62,22 @@ async def count_kinds(store: kvstore.Client, outcomes: Mapping[str, int]) -> dic
         "a sale with shipping costs": sum(bool(one.quote.shipping) for one in sold),
         **{f"a sale at {mode} prices": sum(one.quote.prices is mode for one in sold) for mode in PriceMode},
         "a sale with a coupon": sum(bool(one.quote.coupon) for one in sold),
-        "a coupon is given back": sum(
+        "a coupon is released": sum(
             bool(one.quote.coupon) and one.state in (OrderState.EXPIRED, OrderState.CANCELLED) for one in orders
         ),
         **{kind: outcomes.get(outcome, 0) for kind, outcome in _OUTCOMES.items()},
         "money arrives after its order has expired": sum(one.state is OrderState.EXPIRED for one in sold),
-        "a refund of lines": sum(bool(one.lines) for one in grants),
+        "a refund of items": sum(bool(one.lines) for one in grants),
         "a refund of shipping": sum(bool(one.shipping) for one in grants),
-        "a refund as goodwill": sum(one.is_goodwill for one in grants),
+        "a goodwill refund": sum(one.is_goodwill for one in grants),
         "a refund to store credit": sum(one.to_credit for one in given),
-        "a failed refund is paid again": sum(
+        "a failed refund is retried": sum(
             count > 1 for count in Counter((one.order_id, one.grant) for one in refunds if one.grant).values()
         ),
-        "a refund at Stripe": given_at["stripe"],
+        "a Stripe refund": given_at["stripe"],
         "a refund of a transfer or of cash": given_at["bank_transfer"] + given_at["cash_on_delivery"],
-        "a refund succeeds and fails later, at the sandbox": failed_later[False],
-        "a refund succeeds and fails later, at Stripe": failed_later[True],
+        "a sandbox refund succeeds and later fails": failed_later[False],
+        "a Stripe refund succeeds and later fails": failed_later[True],
         "a dispute is opened": sum(bool(one.disputes.taken or one.disputes.won) for one in orders),
         "a dispute is won": sum(bool(one.disputes.won) for one in orders),
         "a dispute is lost": sum(bool(one.disputes.lost) for one in orders),

@@ -1,8 +1,7 @@
-"""Money that moves after the shop has a result: a customer pays on a page that was closed, a refund fails later, or the
-customer's bank warns of fraud or disputes the payment.
+"""Payment events that follow an apparently final result: late payments, failed refunds, fraud warnings and disputes.
 
-The webhook about it may be lost. Then the shop finds the money only an hour later. No campaign waits for that:
-`pass_an_hour` makes the shop's own jobs due, and adds none.
+If the webhook for such an event is lost, the shop only notices an hour later. Instead of waiting,
+`fast_forward_reconciliation` makes the shop's existing jobs due.
 """
 
 from __future__ import annotations
@@ -36,17 +35,20 @@ from tests.campaigns.runner import run_concurrently
 from tests.support.rig.cluster import until
 
 REFUNDS: Final = b"orders/refund/"
-_PAID_LATE: Final = 0.7  # the share of the closed pages
-_FAILS_LATER: Final = {"sandbox": 0.15, "stripe": 0.6}  # the share of the refunds. Stripe has fewer of them
-_SUSPECT: Final = 0.15  # the share of the paid cards at the sandbox that get a dispute or a warning
-_DECIDED_AFTER_S: Final = 10.0  # at most. So staff and customers act on orders with an open dispute
-_AFTER_S: Final = 3.0  # at most this long after the result, so that the order may still be changing
+_PAID_LATE: Final = 0.7  # of voided hosted-page and QR payments
+_FAILS_LATER: Final = {"sandbox": 0.15, "stripe": 0.6}  # higher for Stripe, which sees fewer refunds
+_SUSPECT: Final = 0.15  # of captured sandbox card payments; includes fraud warnings
+_DECIDED_AFTER_S: Final = 10.0  # long enough for staff and customers to act on a disputed order
+_AFTER_S: Final = 3.0  # short enough that the order may still be changing
 _WATCH_AGAIN_S: Final = 0.5
 _QUEUE: Final = jobs.queue_of(Service.ORDERS)
 
 
 class LateMoney:
-    """`store` is that of orders. The ledger is told of each change before it happens, and allows only these."""
+    """Watches the orders store and injects late events.
+
+    Late payments and failed refunds are recorded in the ledger first, so that it accepts only those.
+    """
 
     def __init__(
         self, store: kvstore.Client, sandbox: ProviderControl, stripe: FailingStripe, ledger: Ledger, seed: int
@@ -55,12 +57,12 @@ class LateMoney:
         self._chance = Random(f"{seed} late money")
         self._seen: set[bytes] = set()
         self.holds: set[tuple[bytes, str]] = set()
-        """The holds that were seen, as the order's key in the index and the reason."""
+        """The holds observed so far, as (index key, reason)."""
         self.refunded_at_desk: set[str] = set()
-        """The charges that paid an order a second time, and that staff have refunded at the provider."""
+        """Duplicate charges that staff refunded directly at the provider."""
 
     async def run(self) -> None:
-        """Move money until cancelled."""
+        """Inject events until cancelled."""
         async with asyncio.TaskGroup() as group:
 
             async def payments() -> None:
@@ -90,7 +92,7 @@ class LateMoney:
             await run_concurrently(payments(), refunds(), holds())
 
     async def _changes(self, prefix: bytes) -> AsyncIterator[kvstore.Record]:
-        """Yield changed records. While the store is unavailable, some are missed, and their money stays where it is."""
+        """Yield changed records. Missing some while the store is unavailable is harmless."""
         while True:
             with suppress(kvstore.KvError):
                 async with self._store.watch(prefix=prefix, deletes=False) as changes:
@@ -110,7 +112,7 @@ class LateMoney:
         await self._sandbox.try_to(f"/control/charges/{payment.charge}/pay-late")
 
     async def _suspect(self, payment: Payment) -> None:
-        """Let the bank warn of fraud, or dispute all or a part of the payment. The shop may win or lose."""
+        """Send a fraud warning, or open a full or partial dispute that is won, lost or left open."""
         path, fate = f"/control/charges/{payment.charge}", self._chance.choice(("warned", "open", "won", "lost"))
         await asyncio.sleep(self._chance.uniform(0.0, _AFTER_S))
         if fate == "warned":
@@ -130,8 +132,7 @@ class LateMoney:
             await self._sandbox.try_to(f"/control/refunds/{refund.provider_id}/fail")
 
     async def refund_second_payments(self) -> None:
-        """Do what the shop asks of staff if late money has paid an order twice: refund it at the provider. If the shop
-        does not ask, the money stays, and the auditor finds it."""
+        """Refund the duplicate payments that the shop has flagged, as staff would. The auditor reports any others."""
         for order_id, attempt in sorted(self._ledger.paid_late):
             found = await OrderStore(self._store).read(order_id)
             assert found is not None
@@ -142,15 +143,17 @@ class LateMoney:
 
 
 async def pass_an_hour(store: kvstore.Client, within_s: float) -> None:
-    """Make the jobs due with which the shop finds what lost webhooks would have told. Return when each round of the
-    reconciliation has gone through all its orders. Raises AssertionError after `within_s`."""
+    """Run the jobs that compensate for lost webhooks now, and wait for a full reconciliation of all orders.
+
+    Raises `AssertionError` after `timeout_s`.
+    """
     for record, job in await _planned(store, lambda job: job.kind in (PAYMENT_JOB, CHANGES_JOB)):
         if job.kind == PAYMENT_JOB:
             payment = await store.get(part_key("payment", *map(int, job.subject.split("-"))))
             if payment is None or decode_payment(payment.value).state in LIVE:
                 continue
         await _make_due(store, record, job)
-    starts: dict[str, set[int]] = {state: set() for state in ROUNDS}  # a round has ended when the next one is planned
+    starts: dict[str, set[int]] = {state: set() for state in ROUNDS}  # a round is over once the next is scheduled
 
     async def have_ended() -> bool:
         for record, job in await _planned(store, lambda job: job.kind == RECONCILE_JOB):
@@ -160,7 +163,7 @@ async def pass_an_hour(store: kvstore.Client, within_s: float) -> None:
                 await _make_due(store, record, job)
         return all(len(times) >= 2 for times in starts.values())
 
-    await until(have_ended, within_s, "the reconciliation goes through all orders", poll_s=0.02)
+    await until(have_ended, within_s, "reconciliation covers all orders", poll_s=0.02)
 
 
 async def _planned(

@@ -1,8 +1,8 @@
-"""Shoppers who come and leave again: they register, sign in twice, end one session, and erase their account.
+"""Users who register, sign in twice, sign out of one session, and erase their account.
 
-The order service must learn of each end, however long it is unavailable. An end has arrived when the store of orders
-has its mark, and each process of orders refuses the token. That is checked all the time, because marks and tokens
-expire.
+Each revocation must reach the order service, however long that service is down. It has propagated once the orders store
+contains its markers and every order service process rejects the token. This is checked continuously, because markers
+and tokens expire.
 """
 
 from __future__ import annotations
@@ -31,17 +31,17 @@ from services.shared.store.personal_data import erased_key
 from services.shared.store.sessions import signed_out_key
 from tests.campaigns.runner import run_concurrently
 
-LEAVERS: Final = 4  # at a time. Each hashes four passwords, which takes CPU time from the shop
-_PAUSE_S: Final = 3.0  # at most, between two visits
-_USERS_PATIENCE_S: Final = 180.0  # longer than an outage, so that each end gets a response
+LEAVERS: Final = 4  # kept low, because each visit hashes four passwords
+_PAUSE_S: Final = 3.0  # between visits
+_USERS_PATIENCE_S: Final = 180.0  # longer than an outage, so that every request gets a response
 _ORDERS_PATIENCE_S: Final = 2.0
 _POLL_S: Final = 0.25
-# The responses to a repeated request, if the first one has had its effect and the response was lost.
+# The errors that a retry gets if the first attempt succeeded but its response was lost.
 _DONE_BEFORE: Final = ("invalid_token", "not_found")
 
 
 class End(NamedTuple):
-    """An ended session or an erasure: the token that it has ended, and the marks that it must leave at orders."""
+    """A sign-out or erasure, with the token it revoked and the keys it must create in the orders store."""
 
     what: str
     token: str
@@ -50,12 +50,11 @@ class End(NamedTuple):
 
 
 class Leavers:
-    """`counts` has what the user service has acknowledged. `waiting` has the ends that have not arrived."""
+    """Runs these users. `counts` tallies their acknowledged requests, and `pending` holds unpropagated revocations."""
 
     def __init__(
         self, session: aiohttp.ClientSession, users_url: str, orders_urls: Sequence[str], tally: Tally, seed: int
     ) -> None:
-        """Wrong responses are errors of `tally`."""
         self.counts: Counter[str] = Counter()
         self.waiting: deque[End] = deque()
         self.arrived: Counter[str] = Counter()
@@ -66,24 +65,24 @@ class Leavers:
         self._numbers = count()
 
     async def run(self, simulation: Simulation) -> None:
-        """Let people come while the shop is open. Raises `RetryTimeout` if the user service does not come back."""
+        """Run visits while the shop is open. Raises `RetryTimeout` if the user service does not recover."""
 
         async def one_after_the_other(*, buys: bool) -> None:
             while simulation.is_open:
-                with suppress(UnexpectedResponse):  # the tally has it
+                with suppress(UnexpectedResponse):  # already recorded in the tally
                     await self._visit(self._chance.choice(simulation.skus) if buys else "")
                 await asyncio.sleep(self._chance.uniform(0.0, _PAUSE_S))
 
-        # The others never wait for the order service.
+        # Only one of them buys, so that the others never block on the order service.
         await run_concurrently(*(one_after_the_other(buys=number == 0) for number in range(LEAVERS)))
 
     async def _visit(self, sku: str) -> None:
         number = next(self._numbers)
-        address = {"X-Forwarded-For": f"198.19.{number // 250 % 250}.{number % 250 + 1}"}  # as that of an `Account`
+        address = {"X-Forwarded-For": f"198.19.{number // 250 % 250}.{number % 250 + 1}"}  # a distinct IP per user
         credentials = {"email": f"leaver{number}@example.com", "password": secrets.token_urlsafe(18)}
 
         async def ask(what: str, method: str, path: str, **more: Any) -> Any:
-            """Return the response of the user service, or None if it says that this was done before."""
+            """Return the user service's response body, or None if an earlier attempt already succeeded."""
             response = None
             with suppress(Refused):
                 response = (await self._users.send(method, path, headers=address, **more)).body
@@ -105,7 +104,7 @@ class Leavers:
         self._expect("erasures", second["access_token"], erased_key(Service.ORDERS, second["user_id"]))
 
     async def _buy(self, sku: str, token: str, address: dict[str, str]) -> None:
-        """Order and pay, so that the erasure meets an order that is under way."""
+        """Place and pay an order, so that the erasure happens while an order is open."""
         allowed = ("insufficient_stock", "order_state")
         more: dict[str, Any] = {"token": token, "headers": address, "allowed": allowed}
         send = self._chance.choice(self._orders).send
@@ -120,11 +119,11 @@ class Leavers:
         self.waiting.append(End(what, token, (session, *marks), time.monotonic()))
 
     async def watch(self, store: kvstore.Client) -> None:
-        """Take the ends that have arrived out of `waiting`, until cancelled. `store` is that of orders."""
+        """Remove revocations from `pending` as they reach the orders store, until cancelled."""
         while True:
             with suppress(
                 kvstore.Unavailable, RetryTimeout, UnexpectedResponse
-            ):  # orders is unavailable, or the tally has the error
+            ):  # the order service is down, or the error is already in the tally
                 for end in list(self.waiting):
                     if await self._has_arrived(store, end):
                         self.waiting.remove(end)
@@ -137,7 +136,7 @@ class Leavers:
             if await store.get(mark) is None:
                 return False
         for orders in self._orders:
-            with suppress(Refused):  # an expired token has another code
+            with suppress(Refused):  # an expired token would get a different code
                 await orders.send("GET", "/v1/carts", token=end.token, allowed=("invalid_token",))
                 return False
         return True

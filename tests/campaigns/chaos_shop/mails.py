@@ -1,4 +1,4 @@
-"""Checks that no email about an order was lost."""
+"""Checks that no order email was lost."""
 
 from __future__ import annotations
 
@@ -18,8 +18,7 @@ from tests.support.fakes.mail_server import EmailServer
 
 
 async def lost_emails(store: kvstore.Client, server: EmailServer) -> tuple[int, list[str]]:
-    """Return how many emails the orders call for, and the names of those that the server has not got. Two
-    copies of an email count as one."""
+    """Return the number of expected emails, and a description of each missing one. Duplicates count once."""
     wanted: Counter[tuple[str, OrderEmail]] = Counter()
     orders = OrderStore(store)
     async for record in store.scan(prefix=ORDERS):
@@ -49,6 +48,6 @@ async def lost_emails(store: kvstore.Client, server: EmailServer) -> tuple[int, 
 
 @cache
 def _subjects(kind: OrderEmail) -> set[str]:
-    """Return the subjects that an email can have, in each language, with {} for the number of the order."""
+    """Return an email's subject in each language, with {} in place of the order number."""
     values = EXAMPLES[kind] | {"number": "{}"}
     return {Templates().write("", kind, "", language, values).subject for language in ("en", "zh")}

@@ -1,7 +1,7 @@
-"""Outages: a whole service, or its whole cluster, is down for a minute. The other service must go on.
+"""Outages in which a whole service or its cluster is down for a minute, while the other service must keep working.
 
-In the middle of each outage, all processes of the other service are killed and started again. So it also has to start
-alone. Its work is counted before and after that. Meanwhile, nothing else is killed.
+Halfway through, the other service is killed and restarted, to prove that it can also start on its own. Its work is
+counted in both halves. Nothing else is killed during an outage.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from tests.support.rig.shop import (
     node_names,
 )
 
-# All four outages come once in this time, for a minute each. A shorter campaign has them all, in proportion.
+# Each of the four outages occurs once per round. Shorter campaigns scale the outages down.
 ROUND_S: Final = 600.0
 DOWN_S: Final = 60.0
-# The work that must go on while a service is unavailable, and the least of each kind in a minute.
+# The operations that must continue while each service is down, and the minimum rate of each.
 GOES_ON: Final = {
     Service.USERS: ("orders placed", "orders paid", "shipments"),
     Service.ORDERS: ("registrations", "sign-ins", "sessions ended", "erasures"),
@@ -31,7 +31,7 @@ PER_MINUTE: Final = 10
 
 
 class Outage(NamedTuple):
-    """`service` cannot work while the processes `victims` are down."""
+    """An outage of `service`, caused by killing the processes in `victims`."""
 
     name: str
     service: Service
@@ -44,13 +44,13 @@ class Outage(NamedTuple):
 
 
 OUTAGES: Final = (
-    *(Outage(f"the service {service}", service, PROCESSES[service]) for service in Service),
-    *(Outage(f"the cluster of {service}", service, node_names(service)) for service in Service),
+    *(Outage(f"the {service} service", service, PROCESSES[service]) for service in Service),
+    *(Outage(f"the {service} cluster", service, node_names(service)) for service in Service),
 )
 
 
 class Survived(Struct):
-    """The work of the other service in an outage: before its restart, and after it. Each half lasted `half_s`."""
+    """The operations that the other service completed before and after its restart, in `half_s` each."""
 
     name: str
     half_s: float
@@ -67,7 +67,7 @@ class Survived(Struct):
 
 
 def schedule(seed: int, lasts_s: float) -> Iterator[tuple[Outage, float, float]]:
-    """Yield each outage of a campaign, with the second at which it begins and the seconds that it lasts."""
+    """Yield each outage with its start time and duration, in seconds."""
     count = len(OUTAGES) * max(1, int(lasts_s // ROUND_S))
     down_s = DOWN_S * min(1.0, lasts_s / ROUND_S)
     outages = shuffled_rounds(Random(f"{seed} outages"), dict.fromkeys(OUTAGES, 1))

@@ -1,7 +1,7 @@
-"""Controls the sandbox provider: sets its failures, counts them, and looks at pending webhooks.
+"""Controls the sandbox provider's failures, and reads its counters.
 
-The provider counts since its last start, but it is killed now and then. So its counts are read all the time, and once
-more directly before a kill. Events in between are lost, so the sums here are lower bounds.
+The counters reset whenever the provider is killed, so they are polled regularly and again just before each kill. Events
+after the last poll are lost, which makes the totals lower bounds.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from demo.sandbox.failures import REQUEST_FAILURES, WEBHOOK_FAILURES, Failure
 
 _POLL_EVERY_S = 0.5
 _TIMEOUT = aiohttp.ClientTimeout(3.0)
-# One request in six gets no plain response, and one webhook in eight is delivered wrongly or late.
+# About one request in six fails, and one webhook in eight is delivered incorrectly or late.
 RATES: dict[str, float] = {
     **{str(kind): 0.02 for kind in REQUEST_FAILURES},
     **{str(kind): 0.03 for kind in WEBHOOK_FAILURES},
@@ -35,19 +35,18 @@ class ProviderControl:
 
     @property
     def counts(self) -> dict[str, int]:
-        """How often each failure happened, over all restarts. Also has failures that never happened."""
+        """The count of each failure across all restarts, including zeros."""
         total = self._before + Counter(self._latest)
         return {str(kind): total[kind] for kind in Failure}
 
     async def watch(self) -> None:
-        """Read the counts again and again until cancelled."""
+        """Poll the counters until cancelled."""
         while True:
             await self.look()
             await asyncio.sleep(_POLL_EVERY_S)
 
     async def look(self) -> int | None:
-        """Read the counts once. Return the number of pending webhooks, or None if the provider does not
-        answer, as it may be down."""
+        """Read the counters. Return the number of pending webhooks, or None if the provider is unreachable."""
         try:
             found = await self._ask("GET", "/control/counts")
         except (aiohttp.ClientError, TimeoutError, OSError):
@@ -56,19 +55,21 @@ class ProviderControl:
         return int(found["webhooks"]["waiting"])
 
     async def ends(self) -> None:
-        """Called before the provider is killed."""
+        """Save the counters, which the kill will reset."""
         await self.look()
         self._before += Counter(self._latest)
         self._latest = {}
 
     async def begins_again(self, seed: int) -> None:
-        """Set a new seed after a restart. With the old one, a repeated request would meet the same failure after every
-        restart. If the provider is gone again, its next start will set the seed."""
+        """Set a new seed after a restart, so that a retried request does not hit the same failure every time.
+
+        Errors are ignored, because the next restart reseeds again.
+        """
         with suppress(aiohttp.ClientError, TimeoutError, OSError):
             await self._ask("PUT", "/control/failures", {"seed": seed, "rates": RATES})
 
     async def heal(self) -> None:
-        """Turn the random failures off, and complete what is pending. Raises `aiohttp.ClientError`."""
+        """Disable random failures and settle everything pending. Raises `aiohttp.ClientError`."""
         await self._ask("PUT", "/control/failures", {"rates": {}, "settle_ms": 0, "late_ms": 0})
         await self._ask("POST", "/control/settle")
 
@@ -77,12 +78,15 @@ class ProviderControl:
         return open_sandbox(self._session, self.url)
 
     async def try_to(self, path: str, body: Any = None) -> None:
-        """Ask for a change that may not happen: the provider may be down, or the charge may not allow it."""
+        """Post a request and ignore errors, since the provider may be down or the charge in the wrong state."""
         with suppress(aiohttp.ClientError, TimeoutError, OSError):
             await self._ask("POST", path, body)
 
     async def refund_at_desk(self, charge_id: str) -> bool:
-        """Refund a whole charge without the shop. Return whether it had money. Raises `aiohttp.ClientError`."""
+        """Refund a charge in full, bypassing the shop. Return whether anything had been captured.
+
+        Raises `aiohttp.ClientError`.
+        """
         charge = await self._ask("GET", f"/v1/charges/{charge_id}")
         if charge["captured"]:
             body = {"amount": charge["captured"], "currency": charge["currency"]}

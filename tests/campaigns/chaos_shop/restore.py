@@ -1,10 +1,10 @@
-"""The cluster of orders is lost, and an older backup takes its place while the services run.
+"""Replaces the orders cluster with an older backup while the services are running.
 
-After the backup, a parcel leaves, a guest erases the contact, and new orders are paid. The shop forgets all three. It
-must then ship nothing, list exactly these payments, and hide the contact again. An admin records the parcel, refunds
-the payments at the provider, and confirms.
+After the backup, a parcel is shipped, a guest erases their contact details, and new orders are paid. The restore loses
+all three. The shop must then hold all shipments, list exactly the lost payments, and erase the contact details again.
+An admin records the parcel, refunds the payments at the provider, and confirms the restore.
 
-This comes after the shoppers have read their orders back, because a restore takes back what was acknowledged.
+This runs after the shoppers have read back their orders, because a restore discards acknowledged writes.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ from tests.support.rig.shop import (
 )
 
 _LOST_ORDERS: Final = 3
-_WITHIN_S: Final = 120.0  # the workers first have to learn that their leases are gone
+_WITHIN_S: Final = 120.0  # the workers must first notice that their leases are gone
 _ORDER: Final = "/v1/orders/{}"
 
 
 async def restore_orders(shop: Shop, simulation: Simulation, provider: ProviderControl, file: Path) -> dict[str, int]:
-    """Go through a restore, and return how often each of its events has happened. Raises Violation."""
+    """Run the restore, and return its scenario counts. Raises `Violation`."""
     admin, customer, sku = simulation.staff_account, simulation.accounts[0], simulation.skus[0]
     guest = Guest(customer, Random(file.name))
     await _do(admin, "/v1/products/{}/stock", sku, body={"delta": _LOST_ORDERS + 2, "reason": "for the restore"})
@@ -52,12 +52,12 @@ async def restore_orders(shop: Shop, simulation: Simulation, provider: ProviderC
         shutil.rmtree(node.data_dir)
         await _run("restore", str(file), "--name", name, "--data-dir", str(node.data_dir), "--peers", cluster.peers)
         cluster.initialised.add(name)
-    with checking("the restored cluster does not start"):
+    with checking("the restored cluster did not start"):
         await shop.start(*node_names(Service.ORDERS))
 
     with suppress(Refused):
         await _do(admin, _ORDER + "/shipments", waiting, body={}, allowed=("order_held",))
-        raise Violation("an order is shipped before the restore is confirmed", str(waiting))
+        raise Violation("an order was shipped before the restore was confirmed", str(waiting))
 
     async def is_listed() -> bool:
         return bool((await _get(admin, "/v1/restore"))["are_payments_listed"])
@@ -65,12 +65,12 @@ async def restore_orders(shop: Shop, simulation: Simulation, provider: ProviderC
     async def is_erased() -> bool:
         return (await _get(admin, _ORDER + "/details", gone))["contact"] is None
 
-    with checking("the shop does not catch up after a restore"):
+    with checking("the shop did not catch up after the restore"):
         await until(is_listed, _WITHIN_S, "the unknown payments are listed", poll_s=0.5)
         await until(is_erased, _WITHIN_S, "the guest is erased again", poll_s=0.5)
     unknown = (await _get(admin, "/v1/unknown-payments"))["data"]
     if {one["order_id"] for one in unknown} != lost:
-        raise Violation("the unknown payments are not those of the lost orders", f"{unknown}, and not {lost}")
+        raise Violation("the unknown payments do not match the lost orders", f"got {unknown}, expected {lost}")
     for one in unknown:
         await provider.refund_at_desk(one["charge"])
     await _do(admin, _ORDER + "/shipments", gone, body={"has_left": True})
@@ -78,12 +78,12 @@ async def restore_orders(shop: Shop, simulation: Simulation, provider: ProviderC
     await _do(admin, _ORDER + "/shipments", waiting, body={})
     return {
         "an older backup is restored, and an admin confirms it": 1,
-        "a payment that the restore has lost is listed, and refunded": len(unknown),
+        "a payment lost in the restore is listed and refunded": len(unknown),
     }
 
 
 async def _paid(buyer: Account, sku: str) -> int:
-    """Place an order, and return its id when it is paid."""
+    """Place an order, wait until it is paid, and return its id."""
     body = {"lines": [{"sku": sku, "quantity": 1}], "ship_to": ADDRESS, "payment": {"token": "tok_ok"}}
     if isinstance(buyer, Guest):
         order = buyer.adopt_order(await _do(buyer, "/v1/guest-orders", body=body | {"contact": {"email": buyer.email}}))
@@ -94,7 +94,7 @@ async def _paid(buyer: Account, sku: str) -> int:
         return bool((await _get(buyer, _ORDER, order["id"]))["payment_status"] == "paid")
 
     with checking("orders are not confirmed"):
-        await until(is_paid, _WITHIN_S, "an order before the restore is paid", poll_s=0.1)
+        await until(is_paid, _WITHIN_S, "the order is paid", poll_s=0.1)
     return int(order["id"])
 
 
@@ -109,4 +109,4 @@ async def _get(who: Account, template: str, *parts: object) -> Any:
 async def _run(*arguments: str) -> None:
     code, _, error = await run_command(*arguments)
     if code:
-        raise Violation(f"kvstore {arguments[0]} has failed", error)
+        raise Violation(f"kvstore {arguments[0]} failed", error)

@@ -1,4 +1,4 @@
-"""The shop of the campaign: a cluster for each service, the user service, two order services and two workers."""
+"""The shop under test: one cluster per service, the user service, two order services and two workers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.campaigns.runner import run_concurrently
 from tests.support.rig.cluster import CLI_MODULE, Cluster, Main, free_ports
 from tests.support.rig.shop import SandboxProcess, ServiceProcess, Shop, WorkerProcess
 
-# The names of the processes of each service.
+# Process names by service.
 PROCESSES = {Service.USERS: ("users",), Service.ORDERS: ("orders 1", "orders 2", "worker 1", "worker 2")}
 PROVIDERS = (*sandbox.PROVIDERS, "bank_transfer", "cash_on_delivery", "store_credit")
 
@@ -31,9 +31,12 @@ async def open_shop(
     more_providers: Sequence[str] = (),
     environment: Mapping[str, str] | None = None,
 ) -> AsyncIterator[Shop]:
-    """Start all processes. `rates`: the provider's failures from its first start on, also after every restart.
-    `environment`: further variables for the services."""
-    paths = {service: path / service for service in Service}  # each service remembers its cluster there
+    """Start all processes.
+
+    `rates` are the sandbox provider's failure rates, which persist across restarts. `environment` adds variables for
+    the services.
+    """
+    paths = {service: path / service for service in Service}  # each service keeps its cluster file here
     for directory in paths.values():
         directory.mkdir()
     clusters = {service: Cluster(paths[service], main=node_main) for service in Service}
@@ -44,7 +47,7 @@ async def open_shop(
         users_port, orders_port, other_port, psp_port = free_ports(4)
         failures = [f"--failure={kind}={rate}" for kind, rate in rates.items()]
         psp = SandboxProcess(path, f"--seed={seed}", *failures, orders_port=orders_port, port=psp_port)
-        # All simulated customers share a few accounts, which would use up their allowance.
+        # The shoppers share a few accounts, and would exhaust their daily allowance.
         unlimited = "--customer-kib-per-day=0"
         users = ServiceProcess(
             "users", clusters[Service.USERS].endpoints, paths[Service.USERS], "--trusted-proxy=127.0.0.1",
@@ -54,7 +57,7 @@ async def open_shop(
         providers = [f"--provider={name}" for name in (*PROVIDERS, *more_providers)]
         of_orders = (clusters[Service.ORDERS].endpoints, paths[Service.ORDERS])
         options = [*providers, f"--pay-within-minutes={pay_within_minutes}", f"--users-url={users.url}", unlimited]
-        options.append("--declined-cards=1000")  # an account has the open payments of many customers
+        options.append("--declined-cards=1000")  # each account carries the open payments of many shoppers
         variables = {
             "BANK_TRANSFER_INSTRUCTIONS": "IBAN DE00 1234",
             "STORE_CREDIT_URL": users.url,

@@ -1,4 +1,4 @@
-"""The shop's own adapter of Stripe, set up for the Stripe of `stripe_server.py`. Each process of the shop loads it."""
+"""The shop's real Stripe adapter, configured for the fake in `stripe_server.py`."""
 
 from __future__ import annotations
 
@@ -18,6 +18,6 @@ def environment(url: str, api_key: str, webhook_secret: str) -> dict[str, str]:
 
 
 def open_stripe(session: aiohttp.ClientSession) -> StripeProvider:
-    """Return the adapter. This Stripe may forget a key at any time, and the adapter declares that."""
+    """Return the adapter, declaring that the fake may forget an idempotency key at any time."""
     url, api_key, secret = os.environ["FAKE_STRIPE"].split()
     return StripeProvider(session, api_key, [secret], url=url, method=replace(STRIPE, keys_kept_ms=0))

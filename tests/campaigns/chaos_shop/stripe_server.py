@@ -1,7 +1,7 @@
-"""Our fake of Stripe, with a page on which the shoppers pay, webhooks that it really sends, and failures by chance.
+"""A fake Stripe with a payment page, real webhook deliveries and random failures.
 
-It runs in the process of the campaign, so it is never killed. When it loses a response, it also forgets the idempotency
-key. So a shop that sends the request again without asking first refunds twice.
+It runs inside the campaign's process, so it is never killed. When it drops a response it also forgets the idempotency
+key, so a shop that retries without checking first would refund twice.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ FAILS: Final = "Stripe responds 500"
 FORGETS_KEY: Final = "Stripe loses a response, and forgets its key"
 FORGETS_REFUND: Final = "Stripe loses the response to a refund, and forgets its key"
 FASTER: Final = "a customer pays while the shop closes Stripe's page"
-LATE: Final = "a webhook of Stripe is late"
-LOST: Final = "a webhook of Stripe is lost"
-DOUBLED: Final = "a webhook of Stripe comes twice"
-# The chance of each, where it can happen. Refunds and closed pages are few, so their failures have a larger one.
+LATE: Final = "a Stripe webhook is late"
+LOST: Final = "a Stripe webhook is lost"
+DOUBLED: Final = "a Stripe webhook is delivered twice"
+# The probability of each failure per opportunity. Refunds and expired sessions are rare, so their rates are higher.
 RATES: Final = {
     TOO_MANY: 0.02,
     FAILS: 0.02,
@@ -40,13 +40,15 @@ RATES: Final = {
     DOUBLED: 0.1,
 }
 _LATE_S: Final = 10.0
-_AGAIN_S: Final = 1.0  # the pause after a webhook that the shop did not take
+_AGAIN_S: Final = 1.0
 _TIMEOUT: Final = aiohttp.ClientTimeout(10.0)
 
 
 class FailingStripe(FakeStripe):
-    """`counts` has the failures so far. `errors` are requests that the real Stripe would never get from a right shop,
-    and valid webhooks that the shop has refused."""
+    """A `FakeStripe` that injects failures and tallies them in `counts`.
+
+    `errors` lists requests that a correct shop would never send, and valid webhooks that the shop rejected.
+    """
 
     def __init__(self, session: aiohttp.ClientSession, seed: int) -> None:
         super().__init__(session, "")
@@ -74,13 +76,13 @@ class FailingStripe(FakeStripe):
                 await asyncio.gather(*self.deliveries, return_exceptions=True)
 
     def _happens(self, failure: str) -> bool:
-        """Each failure takes its first occasion, so that no campaign misses it by chance."""
+        """Decide whether to inject a failure. The first opportunity is always taken, so that no campaign misses it."""
         happens = failure in self.rates and (not self.counts[failure] or self._chance.random() < self.rates[failure])
         self.counts[failure] += happens
         return happens
 
     async def _page(self, request: web.Request) -> web.Response:
-        """Take the form of the sandbox's page. After a declined card, Stripe's page stays open."""
+        """Accept the same form as the sandbox's payment page. As on Stripe, a decline leaves the session open."""
         form, session = await request.post(), self.sessions[request.match_info["session"]]
         if session["status"] != "open":
             return web.Response(status=410)
@@ -107,7 +109,7 @@ class FailingStripe(FakeStripe):
         failure = FORGETS_REFUND if request.path == "/v1/refunds" else FORGETS_KEY
         if request.method == "POST" and response.status == 200 and self._happens(failure):
             del self.keys[request.headers["Idempotency-Key"]]
-            return web.Response(status=504)  # as from a proxy
+            return web.Response(status=504)  # as a proxy would respond
         return response
 
     def _create_session(self, asked: Json) -> Json:
@@ -116,7 +118,7 @@ class FailingStripe(FakeStripe):
         return session
 
     def _write(self, path: str, asked: Json) -> Json:
-        """Stripe also sends events about the changes that the shop makes itself."""
+        """Apply a write and emit its events, which Stripe also sends for the shop's own requests."""
         changed = super()._write(path, asked)
         if changed["object"] == "refund":
             self._emit(
@@ -139,7 +141,7 @@ class FailingStripe(FakeStripe):
             task.add_done_callback(self.deliveries.discard)
 
     async def _deliver(self, event: Json, after_s: float) -> None:
-        """Send a webhook until a process of the shop takes it."""
+        """Deliver a webhook, retrying while the shop is unreachable or overloaded."""
         await asyncio.sleep(self._chance.uniform(0.5, 1.0) * after_s)
         while True:
             url, (headers, body) = f"{self._chance.choice(self.shop_urls)}/v1/webhooks/stripe", signed_webhook(event)

@@ -66,7 +66,7 @@ def main() -> int:
     parser.add_argument("--file", choices=FILES, help="damage only this kind of file")
     parser.add_argument("--fault", choices=FAULTS, help="inject only this fault")
     parser.add_argument("--jobs", type=int, default=6, help="how many cases run concurrently")
-    parser.add_argument("--patience", type=float, default=40, help="seconds until a wait counts as a failure")
+    parser.add_argument("--patience", type=float, default=40, help="timeout for each wait, in seconds")
     parser.add_argument("--keep", action="store_true", help="also keep the files and logs of cases that pass")
     options = parser.parse_args()
     candidates = map(Case.from_seed, options.seeds or count(options.seed))

@@ -1,4 +1,4 @@
-"""What a seed means: which file is damaged, how, when, and on how many nodes."""
+"""Maps a seed to a case: which file is damaged, how, when, and on how many nodes."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ def read_files(directory: Path) -> dict[Path, bytes]:
 
 
 class ForkedNode(NodeProcess):
-    """A node or another `kvstore` command, which remembers the files that it found at its latest start."""
+    """A node or other `kvstore` command that records its data directory's contents each time it starts."""
 
     def start(self) -> Self:
         self.files_at_start, self._output_from = read_files(self.data_dir), len(self.log())
@@ -42,7 +42,7 @@ class ForkedNode(NodeProcess):
 
 
 class ForkedCluster(Cluster):
-    """A cluster on a loopback address of its own, so that no other test takes its ports between two cases."""
+    """A cluster with its own loopback address, so that no other test takes its ports between cases."""
 
     nodes: dict[str, ForkedNode]
 

@@ -44,7 +44,7 @@ async def build(path: Path, size: int, host: str, *, killed: bool) -> Template:
                 records = {key: value for key, value in (records | written).items() if key != deleted}
                 history[result.revision] = records
         await cluster.converged()
-        # After a kill, damage in the last batch cannot be told from a torn write, so no checked record is in it.
+        # After a kill, damage in the last batch looks like a torn write, so keep the checked records out of it.
         await client.put(b"last batch", b"")
         await client.close()
         await cluster.converged()

@@ -1,4 +1,4 @@
-"""A few cases of the campaign: one for each fault."""
+"""Runs one campaign case for each fault."""
 
 from __future__ import annotations
 

@@ -1,11 +1,11 @@
 """Runs one case: damages the nodes, watches them, and acts as an operator who follows the printed advice.
 
-A failure starts with the name of its check:
+Each failure message starts with the name of its check:
 
 - `wrong value`: a node serves something other than what was written at the revision that it reports.
 - `lost file`: a start that never served changed a file, or a node that cannot read all records lost an intact table.
 - `outage`: one damaged node affects the others, read errors need an operator, or a possible repair does not happen.
-- `advice`: the advice is missing or untrue, or its commands fail.
+- `advice`: the advice is missing or wrong, or its commands fail.
 - `lost write`: an acknowledged write is missing. Only a restore may lose any, and only if no node is intact.
 """
 
@@ -60,7 +60,7 @@ class Trial:
             async with supervised(cluster):
                 await self._inject()
                 await self._exercise()
-                if case.while_running and self._outcome != "file not read":  # most files are read only at a start
+                if case.while_running and self._outcome != "file not read":  # most files are only read at startup
                     for name in set(self._victims) - set(self._in_state("exited")):
                         await self._nodes[name].shut_down(killed=case.killed)
                         cluster.start(name)
@@ -104,7 +104,7 @@ class Trial:
                 self._cluster.start(name)
 
     async def _exercise(self) -> None:
-        """Read and write, and wait until each damaged node has either noticed or passed a scrub."""
+        """Read and write, then wait until each damaged node has detected the damage or passed a scrub."""
         scrubs = {name: self._count_scrubs(name) for name in self._victims}
 
         async def is_scrubbed() -> bool:
@@ -156,11 +156,11 @@ class Trial:
 
     async def _check_service(self) -> None:
         """Check that the cluster accepts a write and returns everything that it has acknowledged."""
-        assert await self._write(self._patience_s), "outage: the cluster accepts no write"
+        assert await self._write(self._patience_s), "outage: the cluster does not accept writes"
         async with self._cluster.client(self._patience_s) as client:
             records, added = [_values(await client.range(prefix=prefix)) for prefix in (b"record ", b"new ")]
-        assert records == self._history[max(self._history)], "lost write: one from before the damage"
-        assert self._acknowledged <= added.keys(), "lost write: one from after the damage"
+        assert records == self._history[max(self._history)], "lost write: acknowledged before the damage"
+        assert self._acknowledged <= added.keys(), "lost write: acknowledged after the damage"
 
     # --- the operator -------------------------------------------------------------------------------------------------
 
@@ -193,7 +193,7 @@ class Trial:
         if status is None or status.storage_error:
             since_serving = node.output().rpartition("raft started")[2].rpartition("state is repaired")[2]
             return "waiting" if "waiting for a snapshot" in since_serving else "busy"
-        if quarantined and is_readable:  # deleting these ends the alarm, unless damage remains
+        if quarantined and is_readable:  # deleting these clears the alarm, unless damage remains
             self._outcome = "repaired itself"
             for directory in quarantined:
                 shutil.rmtree(directory, ignore_errors=True)
@@ -218,7 +218,9 @@ class Trial:
         assert node.exit_code in (None, _REFUSED_TO_START), f"advice: {name} exited with {node.exit_code}"
         advice = re.findall(r"(?m)^.*waiting for a snapshot.*|^error \[[\s\S]*", node.output())[-1]
         if len(self._nodes) > 1:
-            assert not re.search("no other copy|(has|holds) the only copy", advice), f"advice: untrue: {advice}"
+            assert not re.search("no other copy|(has|holds) the only copy", advice), (
+                f"advice: other copies exist: {advice}"
+            )
         if "backup" in advice:
             assert "mv " in advice, f"advice: it does not say how to keep the directory: {advice}"
         return advice
@@ -278,7 +280,7 @@ class Trial:
                 status = await self._cluster.status(name)
                 return status is not None and any(member.name == name and member.voter for member in status.members)
 
-            await until(is_voter, self._patience_s, f"advice: {name} joins again", _POLL_S)
+            await until(is_voter, self._patience_s, f"advice: {name} rejoins", _POLL_S)
 
     async def _command(self, *arguments: str | Path) -> None:
         code, output = await self._cluster.command(*arguments)

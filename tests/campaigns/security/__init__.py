@@ -1,6 +1,5 @@
-"""The attacks of docs/operate/security.md.
+"""The attacks listed in docs/operate/security.md.
 
-`python -m tests.campaigns.security` tries them against three running nodes and the services, and says what stopped
-each. An attack is one or several ordinary tests: `attacks.py` lists them. So `make test` also runs them, on a small
-store.
+`python -m tests.campaigns.security` runs them against three live nodes and the services, and reports what stopped each.
+An attack consists of ordinary tests, listed in `attacks.py`, so the test suite also runs them against a smaller store.
 """

@@ -1,12 +1,11 @@
-"""`python -m tests.campaigns.security`: attacks three running nodes and the services, as docs/operate/security.md lists
-it.
+"""Run the attacks in docs/operate/security.md against three live nodes and the services.
 
     python -m tests.campaigns.security                        all attacks
     python -m tests.campaigns.security eavesdrop late-mail    only these
-    python -m tests.campaigns.security urls --seed 123        malformed input from this seed on
+    python -m tests.campaigns.security urls --seed 123        fuzz, starting from this seed
 
-Prints a line for each attack: what the attacker wanted, and what stopped them.
-Exit codes: 0: none succeeded; 1: some did; 2: wrong usage.
+Prints the attacker's goal and the defence for each attack.
+Exits with 0 if every attack was stopped, 1 if any succeeded, and 2 on a usage error.
 """
 
 from __future__ import annotations
@@ -24,12 +23,12 @@ from tests.campaigns.security.effort import EFFORT, Effort
 from tests.support.imports import ROOT
 
 NODES: Final = 3
-# Attacks that go on for as long as there is time.
+# These tests share the time given by --minutes.
 ENDLESS: Final = "campaigns/security/test_ports.py"
 
 
 class Reporter:
-    """A plugin of pytest. It sorts the tests by attack, and prints a line when the last one of an attack has ended."""
+    """A pytest plugin that groups tests by attack, and prints a verdict after each attack's last test."""
 
     def __init__(self, tried: Iterable[Attack], effort: Effort) -> None:
         self._tried = list(tried)
@@ -89,12 +88,12 @@ def main(arguments: list[str]) -> int:
     parser.add_argument(
         "attacks", nargs="*", metavar="ATTACK", help="a name from docs/operate/security.md (default: all)"
     )
-    parser.add_argument("--minutes", type=float, default=0.0, help="for malformed input, in all (default: a few cases)")
-    parser.add_argument("--seed", type=int, default=1, help="of the first case of malformed input (default: 1)")
-    parser.add_argument("--nodes", type=int, default=NODES, help="how many nodes run (default: 3)")
+    parser.add_argument("--minutes", type=float, default=0.0, help="total fuzzing time (default: a few cases)")
+    parser.add_argument("--seed", type=int, default=1, help="seed of the first fuzz case (default: 1)")
+    parser.add_argument("--nodes", type=int, default=NODES, help="cluster size (default: 3)")
     options = parser.parse_args(arguments)
     if unknown := sorted(set(options.attacks) - known.keys()):
-        parser.error(f"docs/operate/security.md has no attack {', '.join(unknown)}")
+        parser.error(f"unknown attacks: {', '.join(unknown)} (see docs/operate/security.md)")
     tried = [known[name] for name in options.attacks or known]
     tests = [test for attack in tried for test in attack.tests]
     endless = sum(test.startswith(ENDLESS) for test in tests)
@@ -111,7 +110,7 @@ def main(arguments: list[str]) -> int:
     if reporter.succeeded:
         print(f"{len(set(reporter.succeeded))} of {len(tried)} attacks succeeded")
     elif code == 0:
-        print(f"{len(tried)} attacks, and none succeeded")
+        print(f"{len(tried)} attacks, none succeeded")
     return int(code)
 
 

@@ -1,7 +1,6 @@
-"""The attacks, and the tests that try them. docs/operate/security.md says what each attacker wants, and what stops
-them.
+"""Maps each attack in docs/operate/security.md to the tests that attempt it.
 
-To add an attack, write a test. Then add its name here, and a row to a table of the page.
+To add an attack, write a test, list it here, and add a row with the goal and the defence to that page.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from tests.support.imports import ROOT
 PAGE: Final = ROOT / "docs/operate/security.md"
 _ROW: Final = re.compile(r"^\| (.+?) \| (.+?) \| `([\w-]+)` \|$", re.MULTILINE)
 
-# Below `tests/`, as pytest takes them. No test belongs to two attacks.
+# pytest node ids, relative to `tests/`. Each test belongs to only one attack.
 TESTS: Final[dict[str, tuple[str, ...]]] = {
     # on the network
     "eavesdrop": (
@@ -405,7 +404,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
 
 
 class Attack(Struct, frozen=True):
-    """`wanted` and `defence` are the words of the page, without links."""
+    """An attack. `goal` and `defence` are quoted from the page, with links removed."""
 
     name: str
     wanted: str
@@ -414,6 +413,6 @@ class Attack(Struct, frozen=True):
 
 
 def attacks() -> dict[str, Attack]:
-    """Return all attacks, in the order of the page. Raises KeyError if the page has one without a test."""
+    """Return all attacks in page order. Raises `KeyError` if one is missing from `TESTS`."""
     rows = _ROW.findall(re.sub(r"\[([^]]+)\]\([^)]+\)", r"\1", PAGE.read_text(encoding="utf-8")))
     return {name: Attack(name, wanted, response, TESTS[name]) for wanted, response, name in rows}

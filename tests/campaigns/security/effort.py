@@ -1,4 +1,4 @@
-"""How much `python -m tests.campaigns.security` does. Without it, the same tests do little."""
+"""Settings with which the security campaign scales up tests that otherwise run briefly."""
 
 from __future__ import annotations
 
@@ -12,9 +12,11 @@ from msgspec import Struct
 
 
 class Effort(Struct, frozen=True, kw_only=True):
-    """- `nodes`: how many nodes run, if the attacks are tried against running nodes. Otherwise 0.
-    - `seed`: the first case of malformed input has this seed, the next one a seed that is larger by 1.
-    - `seconds`: how long a test goes on to make malformed input. With 0, it makes only a few cases.
+    """How thoroughly to run the attacks.
+
+    - `nodes`: the size of the live cluster, or 0 outside the campaign.
+    - `seed`: the seed of the first fuzz case. Later cases count up from it.
+    - `seconds`: how long each fuzz test runs. With 0, it runs only its minimum number of cases.
     """
 
     nodes: int = 0
@@ -22,7 +24,7 @@ class Effort(Struct, frozen=True, kw_only=True):
     seconds: float = 0.0
 
     def cases(self, few: int) -> Iterator[tuple[int, Random]]:
-        """Yield the seed of each case, and its source of random numbers."""
+        """Yield a seed and a random generator for at least `minimum` cases, and for more until the time is up."""
         ends_s = time.monotonic() + self.seconds
         seed = self.seed
         while seed < self.seed + few or time.monotonic() < ends_s:

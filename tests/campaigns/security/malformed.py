@@ -1,4 +1,4 @@
-"""Makes malformed input: random values of a type, and bytes with a few damages. All follows from the given `Random`."""
+"""Deterministic generators of malformed input: random values of a type, and mutated bytes."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any, Final, cast
 
 from msgspec import inspect
 
-# At these numbers, fields and sizes end.
+# Boundary values of integer fields and sizes.
 NUMBERS: Final = (0, 1, 2, -1, 127, 128, 2**16 - 1, 2**31 - 1, 2**32 - 1, 2**53, 2**63 - 1, 2**63, 2**64 - 1, -(2**63))
 TEXTS: Final = ("", "n1", "n2", "a b", "ß", "\0", "x" * 300)
 KEYS: Final = (b"", b"a", b"a/1", b"b", b"\0", b"\xff", b"k" * 4097)
@@ -15,7 +15,7 @@ _DEEP: Final = 4
 
 
 def value_of(kind: inspect.Type, chance: Random, depth: int = 0) -> Any:
-    """Return a random value of a type, as `msgspec.inspect.type_info` describes it. It may break every limit."""
+    """Return a random value for a `msgspec.inspect.type_info` type, ignoring its constraints."""
     match kind:
         case inspect.StructType():
             return kind.cls(*(value_of(field.type, chance, depth) for field in kind.fields))
@@ -38,11 +38,11 @@ def value_of(kind: inspect.Type, chance: Random, depth: int = 0) -> Any:
             return chance.choice(list(kind.cls))
         case inspect.NoneType():
             return None
-    raise NotImplementedError(f"say here how to make a {type(cast(object, kind)).__name__}")
+    raise NotImplementedError(f"no generator for {type(cast(object, kind)).__name__}")
 
 
 def damaged(data: bytes, chance: Random) -> bytes:
-    """Return the bytes with one to three damages. Each changes, adds, removes or repeats some of them."""
+    """Apply one to three random mutations, each of which replaces, inserts, repeats or deletes bytes."""
     changed = bytearray(data)
     for _ in range(chance.randint(1, 3)):
         at = chance.randrange(len(changed) + 1)

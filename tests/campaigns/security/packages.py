@@ -1,9 +1,9 @@
-"""`python -m tests.campaigns.security.packages`: are there known vulnerabilities in the packages of constraints.txt?
+"""Check the packages in constraints.txt for known vulnerabilities.
 
-pip-audit asks the database of PyPI. The responses are kept in build/security/packages.json. Without a network, they are
-used again, and the output says how old they are.
+pip-audit queries PyPI's database, and the results are cached in build/security/packages.json. When offline, the cached
+results are used and their age is reported.
 
-Exit codes: 0: nothing is known; 1: something is; 77: nothing is known, but answers are missing or older than a week.
+Exits with 1 if a vulnerability is known, otherwise with 77 if any result is missing or over a week old, or else with 0.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from tests.campaigns.verify import NOT_RUN
 from tests.support.imports import ROOT
 
 KEPT: Final = ROOT / "build" / "security" / "packages.json"
-# New vulnerabilities are published every day. After a week, somebody should look again.
+# New vulnerabilities are published daily, so results go stale after a week.
 OLD_S: Final = 7 * 86400.0
 
 
 class Answer(Struct, frozen=True):
-    """The known vulnerabilities of one version of a package, and when somebody asked (seconds since 1970)."""
+    """The known vulnerabilities of one package version, as of the Unix timestamp `asked_s`."""
 
     asked_s: float
     vulnerabilities: tuple[str, ...]
@@ -39,7 +39,7 @@ Answers = dict[str, Answer]
 
 
 def pinned(constraints: str) -> list[str]:
-    """Return the lines `name==version` of a constraints file, with the names as PyPI writes them."""
+    """Return the `name==version` lines of a constraints file, with normalised names."""
     return [_normal(*line.split("==")) for line in constraints.split() if "==" in line]
 
 
@@ -48,7 +48,7 @@ def _normal(name: str, version: str) -> str:
 
 
 def responses_in(report: bytes, now_s: float) -> Answers:
-    """Return the responses in a JSON report of pip-audit. Packages that it could not look up are not in them."""
+    """Parse pip-audit's JSON report, omitting the packages that it skipped."""
     packages: list[dict[str, Any]] = msgspec.json.decode(report)["dependencies"] if report.strip() else []
     return {
         _normal(one["name"], one["version"]): Answer(now_s, tuple(found["id"] for found in one["vulns"]))
@@ -58,25 +58,25 @@ def responses_in(report: bytes, now_s: float) -> Answers:
 
 
 def ask(constraints: Path) -> Answers:
-    """Ask the database. Returns nothing if it cannot be reached."""
+    """Query the vulnerability database. The result is empty if it is unreachable."""
     command = [sys.executable, "-m", "pip_audit", "--requirement", str(constraints), "--no-deps", "--disable-pip"]
     ran = subprocess.run([*command, "--format", "json", "--progress-spinner", "off"], capture_output=True)
     if not ran.stdout.strip():
-        print(f"pip-audit has failed: {ran.stderr.decode().strip().rpartition(chr(10))[2]}", file=sys.stderr)
+        print(f"pip-audit failed: {ran.stderr.decode().strip().rpartition(chr(10))[2]}", file=sys.stderr)
     return responses_in(ran.stdout, time.time())
 
 
 def judge(pins: Iterable[str], answers: Answers, now_s: float) -> tuple[list[str], bool, bool]:
-    """Return lines for people, whether a vulnerability is known, and whether all responses are there and new."""
+    """Return the lines to print, whether any package is vulnerable, and whether the results are complete and fresh."""
     pins = list(pins)
     known = {pin: answers[pin] for pin in pins if pin in answers}
     lines = [f"{pin}: {', '.join(one.vulnerabilities)}" for pin, one in known.items() if one.vulnerabilities]
     is_known = bool(lines)
     if missing := len(pins) - len(known):
-        lines.append(f"{missing} of {len(pins)} packages were NOT looked up: the database cannot be reached from here")
+        lines.append(f"{missing} of {len(pins)} packages were NOT checked: the database is unreachable")
     age_s = max((now_s - one.asked_s for one in known.values()), default=0.0)
     if known:
-        lines.append(f"{len(known)} packages were looked up. The oldest response is from {age_s / 86400:.0f} days ago")
+        lines.append(f"{len(known)} packages were checked. The oldest result is {age_s / 86400:.0f} days old")
     return lines, is_known, not missing and age_s < OLD_S
 
 

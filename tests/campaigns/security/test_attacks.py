@@ -1,4 +1,4 @@
-"""The list of attacks fits the page, and a successful attack is reported."""
+"""Tests for the list of attacks and the campaign's reporter."""
 
 from __future__ import annotations
 
@@ -22,11 +22,10 @@ def test_the_tests_of_all_attacks_exist() -> None:
     for test in named:
         file, _, function = test.partition("::")
         text = (ROOT / "tests" / file).read_text(encoding="utf-8")
-        assert not function or re.search(rf"^(async )?def {function}\(", text, re.MULTILINE), f"there is no {test}"
+        assert not function or re.search(rf"^(async )?def {function}\(", text, re.MULTILINE), f"{test} does not exist"
 
 
 def test_an_attack_that_succeeds_is_reported() -> None:
-    """It is an attack with a test that fails."""
     lines: list[str] = []
     config = SimpleNamespace(get_terminal_writer=lambda: SimpleNamespace(line=lines.append))
     good = Attack("good", "read a letter", "It is sealed", ("a.py::test_seal",))

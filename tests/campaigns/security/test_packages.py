@@ -1,4 +1,4 @@
-"""The look-up of known vulnerabilities never says that all is well if nobody has looked."""
+"""The vulnerability check must never report unchecked packages as safe."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ def test_vulnerabilities_and_missing_answers_are_reported() -> None:
     lines, is_known, is_complete = judge(PINS, responses_in(REPORT, 0.0), 3 * DAY_S)
     assert lines == [
         "mypy-extensions==1.0: PYSEC-1",
-        "1 of 3 packages were NOT looked up: the database cannot be reached from here",
-        "2 packages were looked up. The oldest response is from 3 days ago",
+        "1 of 3 packages were NOT checked: the database is unreachable",
+        "2 packages were checked. The oldest result is 3 days old",
     ]
     assert (is_known, is_complete) == (True, False)
 
 
 def test_without_any_answer_nothing_is_called_safe() -> None:
     lines, is_known, is_complete = judge(PINS, responses_in(b"", 0.0), 0.0)
-    assert lines == ["3 of 3 packages were NOT looked up: the database cannot be reached from here"]
+    assert lines == ["3 of 3 packages were NOT checked: the database is unreachable"]
     assert (is_known, is_complete) == (False, False)
 
 

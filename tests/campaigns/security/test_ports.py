@@ -1,7 +1,6 @@
-"""Malformed input at every listener: requests, messages of nodes, TLS, certificates, URLs. It harms nobody but its
-sender.
+"""Fuzzes client requests, peer messages, TLS, certificates and URLs. Malformed input may affect only its sender.
 
-If a case fails, the last lines name its seed. `python -m tests.campaigns.security requests --seed 123` tries it again.
+A failing case prints its seed last. Replay it with `python -m tests.campaigns.security requests --seed 123`.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ from tests.support.fakes.pki import Pki
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import HELLO_FRAME, Cluster
 
-# The most CPU time of one case. Usual ones take some milliseconds.
+# A typical case takes a few milliseconds.
 CASE_S: Final = 2.0
 
 
@@ -49,7 +48,7 @@ class Cases(Protocol):
 
 @pytest.fixture
 def cases(request: pytest.FixtureRequest) -> Cases:
-    """`for chance in cases(100)` makes 100 cases, or more if there is time. Each may cost only little."""
+    """Provide `cases(n)`, which yields a random generator for at least `n` cases and limits the CPU time of each."""
 
     def made(few: int) -> Iterator[Random]:
         count = 0
@@ -58,7 +57,7 @@ def cases(request: pytest.FixtureRequest) -> Cases:
             print(f"case --seed {seed}")  # pytest shows it if the case fails
             began_s = time.process_time()
             yield chance
-            assert time.process_time() - began_s < CASE_S, f"the case with the seed {seed} costs too much"
+            assert time.process_time() - began_s < CASE_S, f"seed {seed} used too much CPU time"
         request.node.user_properties.append(("tried", f"{count:,} cases"))
 
     return made
@@ -72,7 +71,7 @@ LAST_ID: Final = 1_000_000
 
 
 def frame_of(number: int, chance: Random) -> codec.ClientFrame:
-    """Return a request that may break every rule. Only requests that change the members of the cluster are left out."""
+    """Return a random and possibly invalid request. Membership changes are excluded."""
     match chance.randrange(7):
         case 0:
             level, revision = chance.choice((0, 0, 1, 9)), chance.choice((0, 0, 1, 2**63))
@@ -85,14 +84,14 @@ def frame_of(number: int, chance: Random) -> codec.ClientFrame:
             return codec.Intent(number, Raw(codec.encode_request(value_of(INTENTS, chance))))
     session, seq = chance.choice((0, 0, 1, -1, 2**63)), chance.randrange(1, 9)
     request = value_of(WRITES, chance)
-    if isinstance(request, model.RevokeCertificates):  # the attacker is an admin, who may shut a node out
+    if isinstance(request, model.RevokeCertificates):  # the fuzzer is an admin, and could lock out a node
         request = msgspec.structs.replace(request, name=request.name.upper())
     write = codec.Write(number, session, seq, 1, Raw(codec.encode_request(request)))
     return codec.Relayed(write, chance.choice(("", "", "nowhere"))) if chance.random() < 0.3 else write
 
 
 def stream_of(chance: Random) -> bytes:
-    """Return frames, some of them damaged, and then a request to which the node has to respond."""
+    """Return random frames, some of them mutated, followed by a status request."""
     frames = [HELLO_FRAME]
     for number in range(2, 30):
         body = codec.encode_frame(frame_of(number, chance))[4:]
@@ -103,16 +102,16 @@ def stream_of(chance: Random) -> bytes:
 
 
 async def test_requests(tls_cluster: Cluster, cases: Cases) -> None:
-    """Each is answered, or its connection is closed. No request stops a node or makes the replicas different."""
+    """The node must either respond or close the connection."""
     async with tls_cluster.client() as kv:
-        # The requests also make access keys, and from the first one on, every client needs a key.
+        # The fuzzer may create an access key, after which every client needs one.
         await kv.access_add("shop", admin=True, certificate=True)
         for number, chance in enumerate(cases(15)):
             name = chance.choice(list(tls_cluster.nodes))
             async with asyncio.timeout(PATIENCE_S):
                 response = await tls_cluster.exchange(name, stream_of(chance), LAST_ID, 2 * PATIENCE_S)
             assert response is None or isinstance(response, codec.StatusAnswer | codec.Failure)
-            # In one transaction: a request from before may still be on its way, and delete all records.
+            # Use one transaction, because a fuzzed request may still be in flight and delete every record.
             written = model.Put(b"honest", b"%d" % number), model.Range(b"honest")
             (found,) = (await kv.txn(success=written)).ranges
             assert [record.value for record in found.records] == [b"%d" % number]
@@ -128,7 +127,7 @@ def peer_frame(kind: int, body: bytes) -> bytes:
 
 
 def test_messages_of_nodes(cases: Cases) -> None:
-    """A stranger says that it is n2, and goes on with messages. They are understood or refused."""
+    """The attacker claims to be n2."""
     hello = msgspec.msgpack.encode(Hello(Identity("c", "n2", "id-n2"), "n1", Purpose.MESSAGES))
     for chance in cases(150):
         world = test_transport.World()
@@ -149,7 +148,6 @@ def test_messages_of_nodes(cases: Cases) -> None:
 
 
 def test_tls_handshakes(pki: Pki, cases: Cases) -> None:
-    """Somebody changes bytes on their way. Nobody ever gets a byte that the other side has not sent."""
     for chance in cases(20):
         world = test_tls.World(pki.tls("n1"))
         passed, spoilt = 0, chance.randrange(8)
@@ -171,11 +169,10 @@ def test_tls_handshakes(pki: Pki, cases: Cases) -> None:
         assert honest.stream is not None
 
 
-# --- files and texts --------------------------------------------------------------------------------------------------
+# --- certificates and URLs --------------------------------------------------------------------------------------------
 
 
 def test_certificates(pki: Pki, tmp_path: Path, cases: Cases) -> None:
-    """A damaged file works, or the error names it."""
     names = ("ca.pem", "n1.pem", "n1.key")
     files = CertificateFiles(*(str(tmp_path / name) for name in names))
     for chance in cases(25):
@@ -189,7 +186,7 @@ def test_certificates(pki: Pki, tmp_path: Path, cases: Cases) -> None:
 
 
 def damaged_pem(pem: bytes, chance: Random) -> bytes:
-    """Damage the text, or the bytes that it stands for."""
+    """Mutate either the PEM text or the DER bytes that it encodes."""
     if chance.random() < 0.3:
         return damaged(pem, chance)
     first, *lines, last = pem.splitlines(keepends=True)
@@ -197,7 +194,6 @@ def damaged_pem(pem: bytes, chance: Random) -> bytes:
 
 
 def test_urls(cases: Cases) -> None:
-    """A URL is understood or refused, and no error repeats the secret in it."""
     hosts = ("10.0.0.1:7421", "[::1]:2", "h", "h:0", "h:99999", "", ",", "[" * 5000, "a b:1", "ß:1", "%00:1")
     parameters = ("ca=ca.pem", "ca=", "key", "certificate=a&key=b", "server_name=n1", "x=1", "&&", "ca=a&ca=b", "=")
     for chance in cases(2000):
@@ -214,7 +210,7 @@ def test_urls(cases: Cases) -> None:
 
 
 def refusal_of(use: Callable[[], object], kind: type[Exception]) -> str:
-    """Return the message of the error, or "" if there is none. Other errors pass."""
+    """Return the message of the `error_type` that `function` raises, or "" if it succeeds."""
     try:
         use()
     except kind as error:

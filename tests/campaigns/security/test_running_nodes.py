@@ -1,5 +1,4 @@
-"""Somebody on the network attacks running nodes. `python -m tests.campaigns.security` runs three of them, and other
-tests one."""
+"""Network attacks on live nodes: three in the security campaign, and one otherwise."""
 
 from __future__ import annotations
 
@@ -28,7 +27,7 @@ ADD = codec.encode_frame(codec.Write(3, 0, 0, 0, Raw(codec.encode_request(model.
 
 @asynccontextmanager
 async def copying(address: str, there: bytearray, back: bytearray) -> AsyncIterator[str]:
-    """Pass all bytes on between clients and a node, and copy them. Yields the address for clients."""
+    """Proxy connections to a node and record the traffic in both directions. Yield the proxy's address."""
 
     async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, into: bytearray) -> None:
         with suppress(ConnectionError):
@@ -47,7 +46,7 @@ async def copying(address: str, there: bytearray, back: bytearray) -> AsyncItera
 
 
 async def response_of(address: str, context: ssl.SSLContext | None, sent: bytes) -> bytes:
-    """Send these bytes, and return everything that comes back until the connection ends."""
+    """Send `payload`, and return everything received until the connection closes."""
     got = b""
     async with asyncio.timeout(PATIENCE_S):
         with suppress(ssl.SSLError, ConnectionError):
@@ -60,7 +59,6 @@ async def response_of(address: str, context: ssl.SSLContext | None, sent: bytes)
 
 
 async def test_a_copy_of_all_bytes_is_of_no_use(tls_cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It cannot be read. If it is sent again, nothing happens."""
     leader = await tls_cluster.leader()
     node = tls_cluster.nodes[leader]
     there, back = bytearray(), bytearray()
@@ -80,7 +78,7 @@ async def test_a_copy_of_all_bytes_is_of_no_use(tls_cluster: Cluster, monkeypatc
 
 
 async def test_strangers_learn_nothing(tls_cluster: Cluster, pki: Pki) -> None:
-    """They have no certificate, or that of another CA. At the port for nodes, that of a client does not help."""
+    """Both ports reject missing and foreign certificates, and the peer port also rejects client certificates."""
     nobody, foreign, client = (client_context(pki.files(name)) for name in ("", "n1-stranger", "shop"))
     async with tls_cluster.client() as kv:
         await kv.put(b"address", SECRET)
@@ -92,12 +90,12 @@ async def test_strangers_learn_nothing(tls_cluster: Cluster, pki: Pki) -> None:
                 assert SECRET not in await response_of(node.client_address, context, HELLO_FRAME + READ + ADD)
             for context in (None, nobody, foreign, client):
                 response = await response_of(node.peer_address, context, greeting)
-                assert PREFIX not in response, "the node has greeted the stranger"
+                assert PREFIX not in response, "the node accepted the attacker's handshake"
         assert (await kv.add(b"count", 0)).value == before.value
 
 
 def greeting_of_n2(cluster: Cluster, to: str, purpose: Purpose) -> bytes:
-    """Return the handshake of somebody who claims to have replaced n2 a moment ago."""
+    """Return a handshake that claims to come from a recent replacement of n2."""
     identity = Identity(cluster.cluster_id, "n2", "another", member_at=(1 << 61, 1 << 61))
     return peer_frame(2, PREFIX + msgspec.msgpack.encode(Hello(identity, to, purpose)))
 
@@ -107,7 +105,7 @@ async def test_the_certificate_of_a_node_does_not_make_a_member(tls_cluster: Clu
         status = await tls_cluster.status("n1")
         return status is not None and all(member.node_id for member in status.members)
 
-    await until(all_were_heard, PATIENCE_S, "the leader has heard all members")
+    await until(all_were_heard, PATIENCE_S, "the ids of all members are known")
     async with tls_cluster.client() as kv:
         await kv.put(b"after", b"the keys")
     await tls_cluster.converged()
@@ -115,14 +113,13 @@ async def test_the_certificate_of_a_node_does_not_make_a_member(tls_cluster: Clu
         greeting = greeting_of_n2(tls_cluster, "n1", purpose)
         response = await response_of(tls_cluster.nodes["n1"].peer_address, client_context(pki.files("n2")), greeting)
         assert b"member_unknown" in response
-        assert PREFIX not in response, "the node has greeted the stranger"
+        assert PREFIX not in response, "the node accepted the attacker's handshake"
 
 
 async def test_silent_tls_connections_keep_no_node_out(tls_cluster: Cluster, pki: Pki) -> None:
-    """They finish the TLS handshake, and then say nothing. The node still reads the handshake of the next one."""
     address, context = tls_cluster.nodes["n1"].peer_address, client_context(pki.files("n2"))
     async with AsyncExitStack() as stack:
-        for _ in range(2):  # many at a time, so that the first have not timed out before the last are there
+        for _ in range(2):  # connect in batches, so that the first do not time out before the last are open
             opening = (asyncio.open_connection(*address.split(":"), ssl=context) for _ in range(40))
             for _, writer in await asyncio.gather(*opening):
                 stack.callback(writer.transport.abort)  # `close` waits for the node, and would outlive the test
@@ -130,7 +127,6 @@ async def test_silent_tls_connections_keep_no_node_out(tls_cluster: Cluster, pki
 
 
 async def test_a_flood_of_connections_keeps_nobody_out(tls_cluster: Cluster) -> None:
-    """Some hundred say nothing, or nonsense, at every port. A client and the other nodes go on."""
     ports = [port for node in tls_cluster.nodes.values() for port in (node.client_address, node.peer_address)]
     async with tls_cluster.client() as kv, AsyncExitStack() as stack:
         for number in range(150):
