@@ -112,12 +112,12 @@ def tls_cluster(
 ) -> Iterator[Cluster]:
     """A running cluster that needs TLS. It has one node, or as many as `python -m tests.campaigns.security` wants to
     attack."""
-    from tests.campaigns.security.effort import effort_of
+    from tests.campaigns.security.effort import get_effort
     from tests.support.rig.cluster import Cluster
 
     cluster = Cluster(
         tmp_path_factory.mktemp("cluster"),
-        effort_of(request.config).nodes or 1,
+        get_effort(request.config).nodes or 1,
         arguments=("--certs", str(pki.path)),
         certificates=pki.files("shop"),
     )

@@ -10,7 +10,7 @@ import pytest
 from argon2 import PasswordHasher
 
 import kvstore
-from tests.campaigns.security.effort import effort_of
+from tests.campaigns.security.effort import get_effort
 from tests.support.rig.cluster import Cluster
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.programs import with_programs
@@ -21,7 +21,7 @@ from tests.support.stores import embedded_store
 @pytest.fixture
 def attacked(request: pytest.FixtureRequest) -> Cluster | None:
     """The running nodes, if `python -m tests.campaigns.security` attacks them."""
-    return request.getfixturevalue("tls_cluster") if effort_of(request.config).nodes else None
+    return request.getfixturevalue("tls_cluster") if get_effort(request.config).nodes else None
 
 
 @pytest.fixture(autouse=True)

@@ -14,16 +14,18 @@ from services.orders.records.orders import decode_order, decode_payment, part_ke
 from services.shared.store.ids import now_ms
 
 
-async def paid_twice(all_books: Sequence[Books], excused: Container[str] = ()) -> list[str]:
+async def find_double_charges(all_books: Sequence[Books], ignored_charges: Container[str] = ()) -> list[str]:
     """Return the orders that were charged more than once, across all providers. Raises `ProviderUnknown`."""
-    taken: Counter[str] = Counter()
+    captures: Counter[str] = Counter()
     for books in all_books:
         async for entry in _charges(books):
-            taken[entry.key.partition(":")[0]] += entry.charge.captured > 0 and entry.charge.id not in excused
-    return [order for order, times in taken.items() if times > 1]
+            captures[entry.key.partition(":")[0]] += (
+                entry.charge.captured > 0 and entry.charge.id not in ignored_charges
+            )
+    return [order for order, count in captures.items() if count > 1]
 
 
-async def sums(store: kvstore.Client, all_books: Sequence[Books]) -> dict[str, tuple[int, int]]:
+async def net_totals(store: kvstore.Client, all_books: Sequence[Books]) -> dict[str, tuple[int, int]]:
     """Return each provider's net revenue in cents, as (accounting export, provider's books).
 
     No payments or refunds may be in flight. Raises `ProviderUnknown`.
@@ -34,16 +36,16 @@ async def sums(store: kvstore.Client, all_books: Sequence[Books]) -> dict[str, t
         order = decode_order(record.value)
         if order.outstanding and (payment := await store.get(part_key("payment", order.id, order.live_payment))):
             owed[decode_payment(payment.value).provider] += order.outstanding
-    found = {}
+    totals = {}
     for books in all_books:
         exported = sum(Decimal(row["gross"]) for row in rows if row["provider"] in books.method.names_on_books)
-        taken = sum([one.charge.captured - one.charge.charged_back async for one in _charges(books)])
-        given = sum([one.amount async for one in _refunds(books) if one.status == "succeeded"])
-        found[books.method.name] = (
+        captured = sum([entry.charge.captured - entry.charge.charged_back async for entry in _charges(books)])
+        refunded = sum([refund.amount async for refund in _refunds(books) if refund.status == "succeeded"])
+        totals[books.method.name] = (
             int(100 * exported),
-            taken - given - sum(owed[name] for name in books.method.names_on_books),
+            captured - refunded - sum(owed[name] for name in books.method.names_on_books),
         )
-    return found
+    return totals
 
 
 async def _charges(books: Books) -> AsyncIterator[ChargeEntry]:

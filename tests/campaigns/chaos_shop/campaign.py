@@ -47,12 +47,12 @@ from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.users.authentication.credentials import read_user, write_user
 from tests.campaigns.chaos_shop import books, stripe_adapter
-from tests.campaigns.chaos_shop.kills import SERVICE_ROUND, STORE_ROUND, Kill, Scene, lane
-from tests.campaigns.chaos_shop.kinds import ALL_FROM_MINUTES, count_kinds
-from tests.campaigns.chaos_shop.late_money import LateMoney, pass_an_hour
+from tests.campaigns.chaos_shop.kills import SERVICE_ROUND, STORE_ROUND, Kill, KillContext, kill_schedule
+from tests.campaigns.chaos_shop.kinds import FULL_COVERAGE_MINUTES, count_scenarios
+from tests.campaigns.chaos_shop.late_money import LateEvents, fast_forward_reconciliation
 from tests.campaigns.chaos_shop.leavers import Leavers
 from tests.campaigns.chaos_shop.mails import lost_emails
-from tests.campaigns.chaos_shop.outages import GOES_ON, OUTAGES, Outage, Survived, schedule
+from tests.campaigns.chaos_shop.outages import OUTAGES, REQUIRED_WORK, Outage, OutageResult, schedule
 from tests.campaigns.chaos_shop.provider import RATES, ProviderControl
 from tests.campaigns.chaos_shop.restore import restore_orders
 from tests.campaigns.chaos_shop.shop import open_shop
@@ -79,22 +79,22 @@ from tests.support.rig.shop import (
 )
 
 # A job that keeps failing backs off for five minutes, and may then enqueue further jobs.
-QUIET_WITHIN_S = 420.0
-CONFIRMED_WITHIN_S = 60.0
-AUDIT_WITHIN_S = 300.0
-HEAL_WITHIN_S = 20.0
+IDLE_TIMEOUT_S = 420.0
+CONFIRM_TIMEOUT_S = 60.0
+AUDIT_TIMEOUT_S = 300.0
+HEAL_TIMEOUT_S = 20.0
 # Covers a killed user service's job claims (5 s), delivery backoff (5 s), and a process noticing a revocation (10 s).
-ARRIVED_WITHIN_S = 60.0
+PROPAGATION_TIMEOUT_S = 60.0
 # The minimum rates that a campaign must reach.
 ORDERS_PER_MINUTE = 200
 KILLS_PER_MINUTE = 5
 FAILURES_PER_MINUTE = 2
-ENDS_PER_MINUTE = 10
+REVOCATIONS_PER_MINUTE = 10
 # A campaign that is short of orders runs up to this many times as long. A busy machine once fell 19% short.
-_OVERTIME = 1.5
-_EMAILS_REFUSED = 0.1  # the fraction of emails that get a temporary SMTP error
-_EMAILS_DOWN = 0.05  # as a fraction of the campaign's duration
-_STORIES_MAX = 20
+_OVERTIME_FACTOR = 1.5
+_EMAIL_FAILURE_RATE = 0.1  # the fraction of emails that get a temporary SMTP error
+_MAIL_SERVER_DOWNTIME = 0.05  # as a fraction of the campaign's duration
+_EXAMPLES_MAX = 20
 # The default budget suits a small shop. It would suppress most emails about unpaid orders, making them look lost.
 _BUDGET = msgspec.to_builtins(Budget(emails_per_hour=100_000))
 
@@ -126,7 +126,7 @@ class Statistics(msgspec.Struct, kw_only=True):
     """The measurements that are written to `report.json`."""
 
     kills: dict[str, int] = {}
-    outages: list[Survived] = []
+    outages: list[OutageResult] = []
     ends_arrived: dict[str, int] = {}
     ends_missing: int = 0
     longest_arrival_s: float = 0.0
@@ -151,7 +151,7 @@ class World(NamedTuple):
     leavers: Leavers
     provider: ProviderControl
     stripe: FailingStripe
-    late_money: LateMoney
+    late_events: LateEvents
     mails: EmailServer
 
 
@@ -160,37 +160,40 @@ class ShopChaos(Campaign[Options]):
 
     def __init__(self, options: Options, out: Path) -> None:
         super().__init__(options, out)
-        self.figures = Statistics()
+        self.stats = Statistics()
         self.simulation: Simulation | None = None
         self._kills_min = int(KILLS_PER_MINUTE * options.minutes)
         self._orders_min = int(ORDERS_PER_MINUTE * options.minutes)
-        self._lanes = (asyncio.Lock(), asyncio.Lock())  # an outage holds both
+        self._lane_locks = (asyncio.Lock(), asyncio.Lock())  # an outage holds both
 
     @property
     def processes_killed(self) -> int:
-        return sum(self.figures.kills.values())
+        return sum(self.stats.kills.values())
 
     async def play(self) -> None:
         options = self.options
         async with (
             aiohttp.ClientSession() as session,
-            EmailServer.open() as messages,
+            EmailServer.open() as mail_server,
             FailingStripe.open(session, options.seed) as stripe,
             open_shop(
                 self.path,
                 pay_within_minutes=options.pay_within_minutes,
                 seed=options.seed,
                 rates=RATES,
-                email_url=messages.url,
-                more_providers=[stripe_adapter.NAME],
-                environment=_finding(stripe),
+                email_url=mail_server.url,
+                extra_providers=[stripe_adapter.NAME],
+                environment=_stripe_environment(stripe),
             ) as shop,
             shop.clusters[Service.ORDERS].client() as store,
         ):
             provider = ProviderControl(session, shop.url("psp"))
-            chance = random.Random(options.seed)
-            messages.rcpt_reply = lambda: "451 try again later" if chance.random() < _EMAILS_REFUSED else SMTP_OK
-            shoppers, staff = self._shoppers(shop), await create_staff_account(shop.clusters[Service.USERS].endpoints)
+            rng = random.Random(options.seed)
+            mail_server.rcpt_reply = lambda: "451 try again later" if rng.random() < _EMAIL_FAILURE_RATE else SMTP_OK
+            shoppers, staff = (
+                self._shopper_options(shop),
+                await create_staff_account(shop.clusters[Service.USERS].endpoints),
+            )
             stripe.shop_urls = shoppers.orders_urls
             with self.collecting("wrong responses from the services"):
                 async with Simulation.open(shoppers, staff) as simulation:
@@ -198,19 +201,21 @@ class ShopChaos(Campaign[Options]):
                     await simulation.staff_account.request("PUT", "/v1/shop/unpaid-budget", body=_BUDGET)
                     await _verify_emails(shop, simulation.accounts)
                     leavers = Leavers(session, shop.url("users"), shoppers.orders_urls, simulation.tally, options.seed)
-                    late_money = LateMoney(store, provider, stripe, simulation.ledger, options.seed)
-                    world = World(shop, store, simulation, leavers, provider, stripe, late_money, messages)
+                    late_events = LateEvents(store, provider, stripe, simulation.ledger, options.seed)
+                    world = World(shop, store, simulation, leavers, provider, stripe, late_events, mail_server)
                     self.started_at = time.monotonic()
-                    await run_concurrently(self._shopping(world), background=[leavers.watch(store), late_money.run()])
-                    messages.rcpt_reply = lambda: SMTP_OK
+                    await run_concurrently(
+                        self._run_faults(world), background=[leavers.watch(store), late_events.run()]
+                    )
+                    mail_server.rcpt_reply = lambda: SMTP_OK
                     await run_concurrently(self._end(world), background=[leavers.watch(store)])
-                    await self._check_emails(store, messages)
-            self.figures.lasted_s = self.now()
+                    await self._check_emails(store, mail_server)
+            self.stats.lasted_s = self.now()
             self._check_processes(shop)
             if stripe.errors:
-                self.add_violation("the fake Stripe recorded errors", "\n".join(stripe.errors[:_STORIES_MAX]))
+                self.add_violation("the fake Stripe recorded errors", "\n".join(stripe.errors[:_EXAMPLES_MAX]))
 
-    def _shoppers(self, shop: Shop) -> ShoppersOptions:
+    def _shopper_options(self, shop: Shop) -> ShoppersOptions:
         options = self.options
         return ShoppersOptions(
             users_urls=[shop.url("users")],
@@ -229,20 +234,23 @@ class ShopChaos(Campaign[Options]):
 
     # --- faults -------------------------------------------------------------------------------------------------------
 
-    async def _shopping(self, world: World) -> None:
+    async def _run_faults(self, world: World) -> None:
         """Run the shoppers and the faults until the last shopper has finished. Raises `Violation`."""
         options = self.options
         shop, simulation, leavers, provider = world.shop, world.simulation, world.leavers, world.provider
         self.log(f"starting {options.shoppers} shoppers and the kills")
-        lasts_s = 60 * options.minutes
+        duration_s = 60 * options.minutes
         lanes = (
-            lane(options.seed, SERVICE_ROUND, options.service_pause_s),
-            lane(options.seed, STORE_ROUND, options.store_pause_s),
+            kill_schedule(options.seed, SERVICE_ROUND, options.service_pause_s),
+            kill_schedule(options.seed, STORE_ROUND, options.store_pause_s),
         )
-        faults = [self._kills(shop, provider, *one, lasts_s) for one in zip(lanes, self._lanes, strict=True)]
-        faults.append(self._email_outage(world.mails, lasts_s))
+        faults = [
+            self._run_kills(shop, provider, *lane_and_lock, duration_s)
+            for lane_and_lock in zip(lanes, self._lane_locks, strict=True)
+        ]
+        faults.append(self._email_outage(world.mails, duration_s))
         if options.has_outages:
-            faults.append(self._outages(shop, lambda: _sales(simulation) + leavers.counts, lasts_s))
+            faults.append(self._run_outages(shop, lambda: _count_sales(simulation) + leavers.counts, duration_s))
 
         async def close_after_faults() -> None:
             """Keep the shoppers running until the last outage, which may be late on a busy machine."""
@@ -252,209 +260,214 @@ class ShopChaos(Campaign[Options]):
         await run_concurrently(
             simulation.run(math.inf), leavers.run(simulation), close_after_faults(), background=[provider.watch()]
         )
-        await provider.look()
-        self.figures.failures = provider.counts
-        self.figures.faults_lasted_s = self.now()
+        await provider.poll()
+        self.stats.failures = provider.counts
+        self.stats.faults_lasted_s = self.now()
 
-    async def _kills(
-        self, shop: Shop, provider: ProviderControl, kills: Iterator[Kill], turn: asyncio.Lock, lasts_s: float
+    async def _run_kills(
+        self, shop: Shop, provider: ProviderControl, kills: Iterator[Kill], lock: asyncio.Lock, duration_s: float
     ) -> None:
         """Run one lane's kills, and leave all its processes running. Raises `Violation`.
 
         Restarts are slow on a busy machine, so this runs past `duration_s` if there are too few kills or orders.
         """
 
-        def left_s() -> float:
+        def remaining_s() -> float:
             assert self.simulation is not None
-            ends_s = lasts_s if len(self.simulation.ledger.orders) >= self._orders_min else _OVERTIME * lasts_s
-            return ends_s - self.now() if self.processes_killed >= self._kills_min else math.inf
+            deadline = (
+                duration_s if len(self.simulation.ledger.orders) >= self._orders_min else _OVERTIME_FACTOR * duration_s
+            )
+            return deadline - self.now() if self.processes_killed >= self._kills_min else math.inf
 
         for kill in kills:
-            await asyncio.sleep(max(0.0, min(kill.pause_s, left_s())))
-            async with turn:
-                if left_s() <= 0:
+            await asyncio.sleep(max(0.0, min(kill.pause_s, remaining_s())))
+            async with lock:
+                if remaining_s() <= 0:
                     return
                 await self._kill(shop, provider, kill)
 
     async def _kill(self, shop: Shop, provider: ProviderControl, kill: Kill) -> None:
-        if fallen := shop.unexpected_exits():
-            raise Violation("a process exited unexpectedly", ", ".join(fallen))
-        what, killed = kill.target.name, self.figures.kills
-        with checking(f"a killed process did not restart ({what})"):
-            service = kill.chance.choice(list(Service))
+        if exited := shop.unexpected_exits():
+            raise Violation("a process exited unexpectedly", ", ".join(exited))
+        target, kill_counts = kill.target.name, self.stats.kills
+        with checking(f"a killed process did not restart ({target})"):
+            service = kill.rng.choice(list(Service))
             leader = await shop.leader(service)
             followers = [name for name in node_names(service) if name != leader]
-            names = kill.target.victims(Scene(leader, followers, kill.chance))
+            names = kill.target.victims(KillContext(leader, followers, kill.rng))
             if "psp" in names:
-                await provider.ends()
-            struck_at = self.now()
+                await provider.before_kill()
+            killed_at = self.now()
             shop.kill(*names)
-            killed[what] = killed.get(what, 0) + len(names)
+            kill_counts[target] = kill_counts.get(target, 0) + len(names)
             await asyncio.sleep(kill.down_s)
             await shop.start(*names)
             if "psp" in names:
-                await provider.begins_again(kill.chance.getrandbits(32))
-        self.log(f"killed {what} ({', '.join(names)}), restarted after {self.now() - struck_at:.1f} s")
+                await provider.reseed(kill.rng.getrandbits(32))
+        self.log(f"killed {target} ({', '.join(names)}), restarted after {self.now() - killed_at:.1f} s")
 
-    async def _outages(self, shop: Shop, done: Callable[[], Counter[str]], lasts_s: float) -> None:
+    async def _run_outages(self, shop: Shop, count_work: Callable[[], Counter[str]], duration_s: float) -> None:
         """Run the scheduled outages. `count_work` returns the operations completed so far. Raises `Violation`."""
-        for outage, at_s, down_s in schedule(self.options.seed, lasts_s):
-            await asyncio.sleep(at_s - self.now())
-            async with self._lanes[0], self._lanes[1]:
+        for outage, start_s, down_s in schedule(self.options.seed, duration_s):
+            await asyncio.sleep(start_s - self.now())
+            async with self._lane_locks[0], self._lane_locks[1]:
                 with checking(f"a killed process did not restart (outage of {outage.name})"):
-                    await self._outage(shop, outage, down_s, done)
+                    await self._run_outage(shop, outage, down_s, count_work)
 
-    async def _outage(self, shop: Shop, outage: Outage, down_s: float, done: Callable[[], Counter[str]]) -> None:
-        async def half() -> dict[str, int]:
-            before = done()
+    async def _run_outage(
+        self, shop: Shop, outage: Outage, down_s: float, count_work: Callable[[], Counter[str]]
+    ) -> None:
+        async def measure_half() -> dict[str, int]:
+            before = count_work()
             await asyncio.sleep(down_s / 2)
-            return {what: done()[what] - before[what] for what in GOES_ON[outage.service]}
+            return {kind: count_work()[kind] - before[kind] for kind in REQUIRED_WORK[outage.service]}
 
         self.log(f"{outage.name} is down")
         shop.kill(*outage.victims)
-        before = await half()
+        before = await measure_half()
         shop.kill(*outage.survivors)
         await shop.start(*outage.survivors)
-        survived = Survived(outage.name, down_s / 2, before, await half())
-        self.figures.outages.append(survived)
+        result = OutageResult(outage.name, down_s / 2, before, await measure_half())
+        self.stats.outages.append(result)
         await shop.start(*outage.victims)
-        self.log(f"{outage.name} is back up. Completed during the outage: {survived}")
+        self.log(f"{outage.name} is back up. Completed during the outage: {result}")
 
-    async def _email_outage(self, mails: EmailServer, lasts_s: float) -> None:
+    async def _email_outage(self, mail_server: EmailServer, duration_s: float) -> None:
         """Take the mail server down until at least one delivery has failed, since the shop may be down too."""
-        await asyncio.sleep(lasts_s / 2 - self.now())
+        await asyncio.sleep(duration_s / 2 - self.now())
         self.log("the mail server is down")
-        mails.is_down = True
-        await asyncio.sleep(_EMAILS_DOWN * lasts_s)
+        mail_server.is_down = True
+        await asyncio.sleep(_MAIL_SERVER_DOWNTIME * duration_s)
 
-        async def was_met() -> bool:
-            return mails.aborted_deliveries > 0
+        async def has_failed_delivery() -> bool:
+            return mail_server.aborted_deliveries > 0
 
         with suppress(AssertionError):  # the report lists this scenario as not covered
-            await until(was_met, lasts_s / 2, "a delivery fails during the mail outage", poll_s=0.25)
-        mails.is_down = False
-        self.log(f"the mail server is back up after {mails.aborted_deliveries} failed deliveries")
+            await until(has_failed_delivery, duration_s / 2, "a delivery fails during the mail outage", poll_s=0.25)
+        mail_server.is_down = False
+        self.log(f"the mail server is back up after {mail_server.aborted_deliveries} failed deliveries")
 
-    async def _arrivals(self, leavers: Leavers) -> None:
+    async def _check_revocations(self, leavers: Leavers) -> None:
         """Wait until every erasure and sign-out has reached the order service."""
 
-        async def all_have_arrived() -> bool:
-            return not leavers.waiting
+        async def all_propagated() -> bool:
+            return not leavers.pending
 
         with suppress(AssertionError):  # reported in detail below
-            await until(all_have_arrived, ARRIVED_WITHIN_S, "all revocations reach the order service")
-        figures = self.figures
-        figures.ends_arrived, figures.ends_missing = dict(leavers.arrived), len(leavers.waiting)
-        figures.longest_arrival_s = leavers.longest_s
-        if leavers.waiting:
+            await until(all_propagated, PROPAGATION_TIMEOUT_S, "all revocations reach the order service")
+        stats = self.stats
+        stats.ends_arrived, stats.ends_missing = dict(leavers.propagated), len(leavers.pending)
+        stats.longest_arrival_s = leavers.longest_s
+        if leavers.pending:
             self.add_violation(
-                "the order service was not notified", str([end.marks for end in leavers.waiting][:_STORIES_MAX])
+                "the order service was not notified",
+                str([revocation.markers for revocation in leavers.pending][:_EXAMPLES_MAX]),
             )
 
     # --- final checks -------------------------------------------------------------------------------------------------
 
     async def _end(self, world: World) -> None:
         """Check everything after the last fault. Raises `Violation`, `RetryTimeout` or `UnexpectedResponse`."""
-        shop, store, simulation, leavers, provider, stripe, late_money, messages = world
+        shop, store, simulation, leavers, provider, stripe, late_events, mail_server = world
         self.log("faults finished; waiting for pending jobs")
         healed_at = self.now()
         stripe.rates = {}
         await self._heal(provider)
         async with shop.clusters[Service.USERS].client() as accounts_store:
             stores = {Service.USERS: accounts_store, Service.ORDERS: store}
-            await self._quiet(stores, world)
-            self.figures.quiet_after_s = self.now() - healed_at
-            self.log(f"idle after {self.figures.quiet_after_s:.0f} s; placing {self.options.orders_after} more orders")
-            self.figures.confirmed_after = await self._more_orders(simulation)
+            await self._wait_until_idle(stores, world)
+            self.stats.quiet_after_s = self.now() - healed_at
+            self.log(f"idle after {self.stats.quiet_after_s:.0f} s; placing {self.options.orders_after} more orders")
+            self.stats.confirmed_after = await self._place_final_orders(simulation)
             self.log("running reconciliation early, to find payments whose webhooks were lost")
             with checking("reconciliation did not finish"):
-                await pass_an_hour(store, QUIET_WITHIN_S)
-            await self._quiet(stores, world)
-            await late_money.refund_second_payments()
-            await self._quiet(stores, world)
+                await fast_forward_reconciliation(store, IDLE_TIMEOUT_S)
+            await self._wait_until_idle(stores, world)
+            await late_events.refund_duplicate_payments()
+            await self._wait_until_idle(stores, world)
             self.log("reading back everything that was acknowledged")
             read_back = await simulation.read_back()
-            self.figures.shoppers = build_report(simulation, self.now(), read_back)
-            of_restore: dict[str, int] = {}
+            self.stats.shoppers = build_report(simulation, self.now(), read_back)
+            restore_counts: dict[str, int] = {}
             if self.options.has_outages:
                 self.log("wiping the orders cluster and restoring an older backup")
-                of_restore = await restore_orders(shop, simulation, provider, self.path / "orders.backup")
-                await self._quiet(stores, world)
+                restore_counts = await restore_orders(shop, simulation, provider, self.path / "orders.backup")
+                await self._wait_until_idle(stores, world)
             all_books: list[Books] = [
                 provider.books,
                 stripe.provider(),
                 CreditBooks(View(accounts_store, 0, Findings())),
             ]
-            if twice := await books.paid_twice(all_books, late_money.refunded_at_desk):
-                self.add_violation("paid twice", f"orders {twice[:_STORIES_MAX]}")
-            self.figures.sums = await books.sums(store, all_books)
-            self.figures.kinds = await count_kinds(store, simulation.tally.outcomes) | {
-                "an order is put on hold": len(late_money.holds),
-                **of_restore,
-                "a late payment pays an order twice": len(late_money.refunded_at_desk),
+            if double_charged := await books.find_double_charges(all_books, late_events.refunded_directly):
+                self.add_violation("paid twice", f"orders {double_charged[:_EXAMPLES_MAX]}")
+            self.stats.sums = await books.net_totals(store, all_books)
+            self.stats.kinds = await count_scenarios(store, simulation.tally.outcomes) | {
+                "an order is put on hold": len(late_events.holds),
+                **restore_counts,
+                "a late payment pays an order twice": len(late_events.refunded_directly),
                 **{failure: stripe.counts[failure] for failure in STRIPE_RATES},
-                "an email arrives": len(messages.mails),
-                "an email is sent while the mail server is down": messages.aborted_deliveries,
+                "an email arrives": len(mail_server.mails),
+                "an email is sent while the mail server is down": mail_server.aborted_deliveries,
             }
-            self.figures.parked = await _parked(stores)
-        unlisted = sorted(set(self.figures.parked) - set(DEAD_LETTER_REASONS))
-        if unlisted:
-            self.add_violation("unknown dead-letter reason", ", ".join(unlisted))
-        await self._arrivals(leavers)
+            self.stats.parked = await _count_dead_letters(stores)
+        unknown_reasons = sorted(set(self.stats.parked) - set(DEAD_LETTER_REASONS))
+        if unknown_reasons:
+            self.add_violation("unknown dead-letter reason", ", ".join(unknown_reasons))
+        await self._check_revocations(leavers)
         self.log("running the auditor")
-        self.figures.audit = await self._audit(shop, stripe)
+        self.stats.audit = await self._audit(shop, stripe)
         with checking("replicas differ"):
             await run_concurrently(*(cluster.converged() for cluster in shop.clusters.values()))
 
-    async def _check_emails(self, store: kvstore.Client, mails: EmailServer) -> None:
-        wanted, lost = 0, list[str]()
+    async def _check_emails(self, store: kvstore.Client, mail_server: EmailServer) -> None:
+        expected, lost = 0, list[str]()
 
-        async def none_is_lost() -> bool:
-            nonlocal wanted, lost
-            wanted, lost = await lost_emails(store, mails)
+        async def all_delivered() -> bool:
+            nonlocal expected, lost
+            expected, lost = await lost_emails(store, mail_server)
             return not lost
 
         with suppress(AssertionError):  # reported in detail below
-            await until(none_is_lost, QUIET_WITHIN_S, "all emails arrive", poll_s=1.0)
-        self.log(f"{wanted - len(lost)} of {wanted} order emails arrived")
+            await until(all_delivered, IDLE_TIMEOUT_S, "all emails arrive", poll_s=1.0)
+        self.log(f"{expected - len(lost)} of {expected} order emails arrived")
         if lost:
-            self.add_violation("emails were lost", f"{len(lost)}, such as {lost[:_STORIES_MAX]}")
+            self.add_violation("emails were lost", f"{len(lost)}, such as {lost[:_EXAMPLES_MAX]}")
 
     async def _heal(self, provider: ProviderControl) -> None:
         try:
-            async with asyncio.timeout(HEAL_WITHIN_S):
+            async with asyncio.timeout(HEAL_TIMEOUT_S):
                 while True:
                     with suppress(aiohttp.ClientError, OSError):
                         await provider.heal()
                         return
                     await asyncio.sleep(0.2)
         except TimeoutError:
-            raise Violation("the provider did not recover", f"waited {HEAL_WITHIN_S:g} s") from None
+            raise Violation("the provider did not recover", f"waited {HEAL_TIMEOUT_S:g} s") from None
 
-    async def _quiet(self, stores: Stores, world: World) -> None:
+    async def _wait_until_idle(self, stores: Stores, world: World) -> None:
         """Wait until no job is due, running or awaiting a retry, and all webhooks are delivered.
 
         Jobs scheduled for later, such as order expiry, may remain. Raises `Violation` on timeout.
         """
 
-        async def is_quiet() -> bool:
-            has_webhooks = await world.provider.look() != 0 or bool(world.stripe.deliveries)
-            return not has_webhooks and not await under_way(stores) and await world.provider.look() == 0
+        async def is_idle() -> bool:
+            has_webhooks = await world.provider.poll() != 0 or bool(world.stripe.deliveries)
+            return not has_webhooks and not await pending_jobs(stores) and await world.provider.poll() == 0
 
         try:
-            await until(is_quiet, QUIET_WITHIN_S, "no job is due, and no webhook is pending", poll_s=0.25)
+            await until(is_idle, IDLE_TIMEOUT_S, "no job is due, and no webhook is pending", poll_s=0.25)
         except AssertionError as error:
-            left = (await under_way(stores))[:_STORIES_MAX]
-            raise Violation("jobs are still due", f"{error}: {left}") from None
+            remaining = (await pending_jobs(stores))[:_EXAMPLES_MAX]
+            raise Violation("jobs are still due", f"{error}: {remaining}") from None
 
-    async def _more_orders(self, simulation: Simulation) -> int:
+    async def _place_final_orders(self, simulation: Simulation) -> int:
         """Place and pay orders from each account in turn, and return how many were confirmed."""
         staff, skus = simulation.staff_account, simulation.skus
         for sku in skus:
             body = {"delta": self.options.orders_after, "reason": "enough for all"}
             await staff.command("/v1/products/{}/stock", sku, key=uuid.uuid4().hex, body=body)
         confirmed = await asyncio.gather(
-            *(self._one_more(simulation, number) for number in range(self.options.orders_after))
+            *(self._place_final_order(simulation, number) for number in range(self.options.orders_after))
         )
         missing = confirmed.count(False)
         if missing:
@@ -463,23 +476,23 @@ class ShopChaos(Campaign[Options]):
             )
         return confirmed.count(True)
 
-    async def _one_more(self, simulation: Simulation, number: int) -> bool:
+    async def _place_final_order(self, simulation: Simulation, number: int) -> bool:
         account = simulation.accounts[number % len(simulation.accounts)]
         lines = {simulation.skus[number % len(simulation.skus)]: 1}
         placement = simulation.ledger.record_request(account, lines)
         body = {"lines": [{"sku": sku, "quantity": quantity} for sku, quantity in lines.items()]}
         order = (await account.command("/v1/orders", key=uuid.uuid4().hex, body=body)).body
-        note = simulation.ledger.record_order(placement, order)
-        await account.command("/v1/orders/{}/payments", note.id, key=uuid.uuid4().hex, body={"token": "tok_ok"})
+        tracked = simulation.ledger.record_order(placement, order)
+        await account.command("/v1/orders/{}/payments", tracked.id, key=uuid.uuid4().hex, body={"token": "tok_ok"})
 
         async def is_confirmed() -> bool:
-            known = note.snapshot()
-            found = (await account.request("GET", "/v1/orders/{}", note.id)).body
-            simulation.ledger.check_order(note, known, found)
-            return bool(found["state"] == "confirmed" and found["payment_status"] == "paid")
+            snapshot = tracked.snapshot()
+            current = (await account.request("GET", "/v1/orders/{}", tracked.id)).body
+            simulation.ledger.check_order(tracked, snapshot, current)
+            return bool(current["state"] == "confirmed" and current["payment_status"] == "paid")
 
         try:
-            await until(is_confirmed, CONFIRMED_WITHIN_S, "the order is confirmed", poll_s=0.1)
+            await until(is_confirmed, CONFIRM_TIMEOUT_S, "the order is confirmed", poll_s=0.1)
         except (AssertionError, Refused):
             return False
         return True
@@ -491,33 +504,33 @@ class ShopChaos(Campaign[Options]):
                 "audit", "--declined-cards=1000", "--json", "--endpoints", shop.clusters[Service.ORDERS].endpoints,
                 "--users-endpoints", shop.clusters[Service.USERS].endpoints, SANDBOX_AUDIT_OPTION,
                 "--provider", stripe_adapter.NAME,
-                main="services", within_s=AUDIT_WITHIN_S,
-                environment={**_finding(stripe), **sandbox_variables(shop.url("psp"))},
+                main="services", within_s=AUDIT_TIMEOUT_S,
+                environment={**_stripe_environment(stripe), **sandbox_variables(shop.url("psp"))},
             )  # fmt: skip
         except TimeoutError:
-            raise Violation("the auditor timed out", f"waited {AUDIT_WITHIN_S:g} s") from None
+            raise Violation("the auditor timed out", f"waited {AUDIT_TIMEOUT_S:g} s") from None
         if code not in (0, 1):
             raise Violation("the auditor failed to run", err[-2000:])
-        found = msgspec.json.decode(out)
+        report = msgspec.json.decode(out)
         if code:
-            stories = [str(story) for story in found["violations"][:_STORIES_MAX]]
-            self.add_violation("the auditor found violations", f"{found['counts']}\n" + "\n".join(stories))
-        if on_their_way := found["checked"]["events on their way"]:
+            examples = [str(violation) for violation in report["violations"][:_EXAMPLES_MAX]]
+            self.add_violation("the auditor found violations", f"{report['counts']}\n" + "\n".join(examples))
+        if undelivered := report["checked"]["events on their way"]:
             self.add_violation(
-                "the order service was not notified", f"the auditor found {on_their_way} undelivered events"
+                "the order service was not notified", f"the auditor found {undelivered} undelivered events"
             )
-        return found
+        return report
 
     def _check_processes(self, shop: Shop) -> None:
         """Record shopper errors, unexpected exits and logged exceptions, even if the campaign ended early."""
         tally = self.simulation.tally if self.simulation is not None else None
         if tally is not None and tally.error_count:
-            text = f"{tally.error_count} in total, starting with:\n" + "\n".join(tally.error_messages[:_STORIES_MAX])
+            text = f"{tally.error_count} in total, starting with:\n" + "\n".join(tally.error_messages[:_EXAMPLES_MAX])
             self.add_violation("shoppers encountered errors", text)
-        if fallen := shop.unexpected_exits():
-            self.add_violation("a process exited unexpectedly", ", ".join(fallen))
-        if outcries := shop.logged_exceptions():
-            text = f"{len(outcries)} in total, starting with:\n" + "\n".join(outcries[:_STORIES_MAX])
+        if exited := shop.unexpected_exits():
+            self.add_violation("a process exited unexpectedly", ", ".join(exited))
+        if exceptions := shop.logged_exceptions():
+            text = f"{len(exceptions)} in total, starting with:\n" + "\n".join(exceptions[:_EXAMPLES_MAX])
             self.add_violation("exceptions in the services' logs", text)
 
     # --- reporting ----------------------------------------------------------------------------------------------------
@@ -528,87 +541,91 @@ class ShopChaos(Campaign[Options]):
         return f"of {format_duration(60 * self.options.minutes)}  {orders} orders  {self.processes_killed} kills  {errors} errors"
 
     def promises(self) -> list[Promise]:
-        minutes, figures = self.options.minutes, self.figures
-        orders = figures.shoppers.orders_placed if figures.shoppers is not None else 0
-        rarest = min(figures.failures, key=lambda kind: figures.failures[kind], default="")
-        rarest_count = figures.failures.get(rarest, 0)
+        minutes, stats = self.options.minutes, self.stats
+        orders = stats.shoppers.orders_placed if stats.shoppers is not None else 0
+        rarest = min(stats.failures, key=lambda kind: stats.failures[kind], default="")
+        rarest_count = stats.failures.get(rarest, 0)
         orders_min, kills_min = self._orders_min, self._kills_min
         failures_min = int(FAILURES_PER_MINUTE * minutes)
-        after_min = self.options.orders_after
-        broken = {violation.rule for violation in self.violations}
-        parked = ", ".join(f"{count} × {code}" for code, count in figures.parked.items()) or "none"
-        visits, is_whole, checked, is_clean = "not read back", False, "not audited", False
-        if (shoppers := figures.shoppers) is not None:
+        final_orders_min = self.options.orders_after
+        violated_rules = {violation.rule for violation in self.violations}
+        dead_letters = ", ".join(f"{count} × {code}" for code, count in stats.parked.items()) or "none"
+        visits, is_error_free, checked, is_clean = "not read back", False, "not audited", False
+        if (shoppers := stats.shoppers) is not None:
             visits = f"{shoppers.visits} visits, {shoppers.requests} requests, {shoppers.orders_read_back} orders read"
-            is_whole = not shoppers.errors
-        if (audit := figures.audit) is not None:
-            checked = f"{audit['checks']} checks of " + ", ".join(f"{n} {what}" for what, n in audit["checked"].items())
+            is_error_free = not shoppers.errors
+        if (audit := stats.audit) is not None:
+            checked = f"{audit['checks']} checks of " + ", ".join(f"{n} {kind}" for kind, n in audit["checked"].items())
             is_clean = bool(audit["is_clean"])
-        ends_min = max(1, int(ENDS_PER_MINUTE * minutes))
-        arrived = {what: figures.ends_arrived.get(what, 0) for what in ("erasures", "ended sessions")}
-        never = [kind for kind, count in figures.kinds.items() if not count]
-        used = f"{len(figures.kinds) - len(never)} of {len(figures.kinds)}" + "".join(
-            f"; missing: {one}" for one in never
+        revocations_min = max(1, int(REVOCATIONS_PER_MINUTE * minutes))
+        propagated = {kind: stats.ends_arrived.get(kind, 0) for kind in ("erasures", "ended sessions")}
+        uncovered = [kind for kind, count in stats.kinds.items() if not count]
+        coverage = f"{len(stats.kinds) - len(uncovered)} of {len(stats.kinds)}" + "".join(
+            f"; missing: {kind}" for kind in uncovered
         )
         return [
-            *(map(self._promise_of, OUTAGES) if self.options.has_outages else ()),
+            *(map(self._outage_promise, OUTAGES) if self.options.has_outages else ()),
             Promise(
-                f"all erasures and sign-outs reach the order service, at least {ends_min} of each",
-                f"{' and '.join(f'{count} {what}' for what, count in arrived.items())} within "
-                f"{figures.longest_arrival_s:.0f} s, {figures.ends_missing} missing",
-                min(arrived.values()) >= ends_min and not figures.ends_missing,
+                f"all erasures and sign-outs reach the order service, at least {revocations_min} of each",
+                f"{' and '.join(f'{count} {kind}' for kind, count in propagated.items())} within "
+                f"{stats.longest_arrival_s:.0f} s, {stats.ends_missing} missing",
+                min(propagated.values()) >= revocations_min and not stats.ends_missing,
             ),
             Promise(f"at least {orders_min} orders", str(orders), orders >= orders_min),
             Promise(f"at least {kills_min} kills", str(self.processes_killed), self.processes_killed >= kills_min),
             Promise(
                 f"each provider failure occurs at least {failures_min} times",
-                f"{rarest_count} × {rarest}, the rarest of {len(figures.failures)}",
+                f"{rarest_count} × {rarest}, the rarest of {len(stats.failures)}",
                 rarest_count >= failures_min and bool(rarest),
             ),
             Promise(
-                f"{after_min} orders confirmed after the last fault",
-                str(figures.confirmed_after),
-                figures.confirmed_after >= after_min,
+                f"{final_orders_min} orders confirmed after the last fault",
+                str(stats.confirmed_after),
+                stats.confirmed_after >= final_orders_min,
             ),
-            Promise("shoppers had no errors, and nothing acknowledged is lost", visits, is_whole),
-            Promise("dead letters have known reasons", parked, "unknown dead-letter reason" not in broken),
-            Promise("idle after the last fault", f"{figures.quiet_after_s:.0f} s", "jobs are still due" not in broken),
+            Promise("shoppers had no errors, and nothing acknowledged is lost", visits, is_error_free),
+            Promise(
+                "dead letters have known reasons", dead_letters, "unknown dead-letter reason" not in violated_rules
+            ),
+            Promise(
+                "idle after the last fault", f"{stats.quiet_after_s:.0f} s", "jobs are still due" not in violated_rules
+            ),
             Promise("the audit is clean", checked, is_clean),
-            Promise("no order is paid twice", "according to the providers' books", "paid twice" not in broken),
+            Promise("no order is paid twice", "according to the providers' books", "paid twice" not in violated_rules),
             Promise(
                 "the export's totals match each provider's books",
-                ", ".join(f"{name} {ours} and {theirs} cents" for name, (ours, theirs) in figures.sums.items()),
-                bool(figures.sums) and all(ours == theirs for ours, theirs in figures.sums.values()),
+                ", ".join(f"{name} {ours} and {theirs} cents" for name, (ours, theirs) in stats.sums.items()),
+                bool(stats.sums) and all(ours == theirs for ours, theirs in stats.sums.values()),
             ),
             Promise(
-                f"every scenario occurs, if the campaign lasts at least {ALL_FROM_MINUTES:g} minutes",
-                used,
-                bool(figures.kinds) and not (never and minutes >= ALL_FROM_MINUTES),
+                f"every scenario occurs, if the campaign lasts at least {FULL_COVERAGE_MINUTES:g} minutes",
+                coverage,
+                bool(stats.kinds) and not (uncovered and minutes >= FULL_COVERAGE_MINUTES),
             ),
         ]
 
-    def _promise_of(self, outage: Outage) -> Promise:
-        times = [one for one in self.figures.outages if one.name == outage.name]
+    def _outage_promise(self, outage: Outage) -> Promise:
+        results = [result for result in self.stats.outages if result.name == outage.name]
         return Promise(
             f"{'sales' if outage.service is Service.USERS else 'sign-ins'} continue while {outage.name} is down",
-            "; ".join(map(str, times)) or "no outage",
-            bool(times) and all(one.went_on for one in times),
+            "; ".join(map(str, results)) or "no outage",
+            bool(results) and all(result.kept_working for result in results),
         )
 
     def statistics(self) -> Statistics:
-        return self.figures
+        return self.stats
 
     def details(self) -> list[str]:
-        figures = self.figures
-        lines = table("Kills (SIGKILL), by process", "killed | processes", sorted(figures.kills.items()))
-        lines += table("Scenarios", "scenario | count", figures.kinds.items())
-        lines += table("Provider failures", "failure | count (lower bound)", figures.failures.items())
-        if (shoppers := figures.shoppers) is not None:
+        stats = self.stats
+        lines = table("Kills (SIGKILL), by process", "killed | processes", sorted(stats.kills.items()))
+        lines += table("Scenarios", "scenario | count", stats.kinds.items())
+        lines += table("Provider failures", "failure | count (lower bound)", stats.failures.items())
+        if (shoppers := stats.shoppers) is not None:
             lines += table("Visits", "outcome | count", shoppers.outcomes.items())
             lines += table("Error responses", "code | count", shoppers.problems.items())
             rows = [
-                (f"`{one.endpoint}`", one.requests, f"{one.p50_ms:.1f}", f"{one.p99_ms:.0f}", f"{one.longest_ms:.0f}")
-                for one in shoppers.endpoints
+                (f"`{row.endpoint}`", row.requests, f"{row.p50_ms:.1f}", f"{row.p99_ms:.0f}", f"{row.longest_ms:.0f}")
+                for row in shoppers.endpoints
             ]
             lines += table("Latencies, faults included", "endpoint | requests | p50 ms | p99 ms | longest ms", rows)
         return lines + super().details()
@@ -628,37 +645,37 @@ async def _verify_emails(shop: Shop, accounts: Sequence[Account]) -> None:
         await account.sign_in()  # only a new token carries the verified flag
 
 
-def _finding(stripe: FailingStripe) -> dict[str, str]:
+def _stripe_environment(stripe: FailingStripe) -> dict[str, str]:
     """Return the environment variables that point a process at the fake Stripe."""
     return stripe_adapter.environment(stripe.url, API_KEY, WEBHOOK_SECRET)
 
 
-def _sales(simulation: Simulation) -> Counter[str]:
+def _count_sales(simulation: Simulation) -> Counter[str]:
     """Count the orders, payments and shipments that the order service has acknowledged."""
-    notes = simulation.ledger.orders.values()
+    orders = simulation.ledger.orders.values()
     return Counter(
         {
-            "orders placed": len(notes),
-            "orders paid": sum(note.captured > 0 for note in notes),
-            "shipments": sum(kind == "shipment" for note in notes for kind, _ in note.states),
+            "orders placed": len(orders),
+            "orders paid": sum(order.captured > 0 for order in orders),
+            "shipments": sum(kind == "shipment" for order in orders for kind, _ in order.states),
         }
     )
 
 
-async def under_way(stores: Stores) -> list[str]:
+async def pending_jobs(stores: Stores) -> list[str]:
     """Describe each job that is due, running or awaiting a retry."""
     now = now_ms()
-    found = []
+    pending = []
     for service, store in stores.items():
         async for record in store.scan(prefix=jobs.queue_of(service).jobs_prefix):
             job = jobs.queue_of(service).read(record)
             assert job is not None, f"{record.key!r} is not a job"
             if job.due_ms <= now or job.attempt:
-                found.append(f"{job.kind} {job.subject}, attempt {job.attempt} [{job.code}]")
-    return found
+                pending.append(f"{job.kind} {job.subject}, attempt {job.attempt} [{job.code}]")
+    return pending
 
 
-async def _parked(stores: Stores) -> dict[str, int]:
+async def _count_dead_letters(stores: Stores) -> dict[str, int]:
     counts: Counter[str] = Counter()
     for service, store in stores.items():
         async for record in store.scan(prefix=jobs.queue_of(service).parked_prefix):

@@ -15,19 +15,19 @@ from typing import NamedTuple
 from tests.campaigns.runner import shuffled_rounds
 
 
-class Scene(NamedTuple):
+class KillContext(NamedTuple):
     """One cluster's roles at the time of a kill, and the kill's random generator."""
 
     leader: str
     followers: list[str]
-    chance: Random
+    rng: Random
 
 
 class Target(NamedTuple):
     """What to kill. `victims` returns process names as `Shop` knows them, and `down_s` is the range of downtime."""
 
     name: str
-    victims: Callable[[Scene], list[str]]
+    victims: Callable[[KillContext], list[str]]
     # A worker's claims expire 10 s after it dies. If it restarts sooner, it finds them still in place; otherwise
     # another worker has taken them over.
     down_s: tuple[float, float] = (0.0, 4.0)
@@ -35,15 +35,15 @@ class Target(NamedTuple):
 
 # How often each target occurs per round.
 STORE_ROUND = {
-    Target("the leader", lambda now: [now.leader]): 4,
-    Target("a follower", lambda now: [now.chance.choice(now.followers)]): 2,
-    Target("two nodes", lambda now: [now.leader, now.chance.choice(now.followers)]): 1,
+    Target("the leader", lambda context: [context.leader]): 4,
+    Target("a follower", lambda context: [context.rng.choice(context.followers)]): 2,
+    Target("two nodes", lambda context: [context.leader, context.rng.choice(context.followers)]): 1,
 }
 SERVICE_ROUND = {
-    Target("an order service", lambda now: [now.chance.choice(("orders 1", "orders 2"))]): 4,
+    Target("an order service", lambda context: [context.rng.choice(("orders 1", "orders 2"))]): 4,
     Target("both order services", lambda _: ["orders 1", "orders 2"]): 1,
     Target("the user service", lambda _: ["users"]): 2,
-    Target("a worker", lambda now: [now.chance.choice(("worker 1", "worker 2"))]): 4,
+    Target("a worker", lambda context: [context.rng.choice(("worker 1", "worker 2"))]): 4,
     Target("both workers", lambda _: ["worker 1", "worker 2"]): 1,
     Target("the provider", lambda _: ["psp"]): 3,
 }
@@ -55,12 +55,12 @@ class Kill(NamedTuple):
     target: Target
     pause_s: float
     down_s: float
-    chance: Random
+    rng: Random
 
 
-def lane(seed: int, times: dict[Target, int], pause_s: float) -> Iterator[Kill]:
+def kill_schedule(seed: int, per_round: dict[Target, int], pause_s: float) -> Iterator[Kill]:
     """Yield kills indefinitely, with a mean delay of `pause_s` between them."""
-    chance = Random(f"{seed} {' '.join(target.name for target in times)}")
-    for target in shuffled_rounds(chance, times):
-        down_s, calm_s = chance.uniform(*target.down_s), chance.uniform(0.5, 1.5) * pause_s
-        yield Kill(target, calm_s, down_s, Random(chance.getrandbits(32)))
+    rng = Random(f"{seed} {' '.join(target.name for target in per_round)}")
+    for target in shuffled_rounds(rng, per_round):
+        down_s, delay_s = rng.uniform(*target.down_s), rng.uniform(0.5, 1.5) * pause_s
+        yield Kill(target, delay_s, down_s, Random(rng.getrandbits(32)))

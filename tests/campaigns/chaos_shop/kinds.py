@@ -21,8 +21,8 @@ from services.orders.records.orders import PAYMENTS, decode_grant, decode_order,
 from tests.campaigns.chaos_shop.late_money import REFUNDS
 
 # Shorter campaigns are allowed to miss some scenarios.
-ALL_FROM_MINUTES: Final = 5.0
-_GIVEN: Final = (RefundState.SUCCEEDED, RefundState.SETTLED_OUTSIDE)
+FULL_COVERAGE_MINUTES: Final = 5.0
+_PAID_OUT_STATES: Final = (RefundState.SUCCEEDED, RefundState.SETTLED_OUTSIDE)
 _OUTCOMES: Final = {
     "a coupon reaches its total limit": f"(used up: {COUPON_SCARCE})",
     "a coupon reaches its per-customer limit": f"(used up: {COUPON_TWICE})",
@@ -37,50 +37,56 @@ _OUTCOMES: Final = {
 _PROVIDERS = ("sandbox", "sandbox_page", "sandbox_qr", "bank_transfer", "cash_on_delivery", "store_credit", "stripe")
 
 
-async def count_kinds(store: kvstore.Client, outcomes: Mapping[str, int]) -> dict[str, int]:
+async def count_scenarios(store: kvstore.Client, outcomes: Mapping[str, int]) -> dict[str, int]:
     """Count each scenario, including those that never occurred, from the orders store and the shoppers' outcomes."""
     orders = [decode_order(record.value) async for record in store.scan(prefix=ORDERS)]
     payments = [decode_payment(record.value) async for record in store.scan(prefix=PAYMENTS)]
     refunds = [decode_refund(record.value) async for record in store.scan(prefix=REFUNDS)]
     grants = [decode_grant(record.value) async for record in store.scan(prefix=b"orders/grant/")]
     documents = Counter([decode_summary(record.value).kind async for record in store.scan(prefix=SUMMARIES)])
-    provider_of = {(one.order_id, one.attempt): one.provider for one in payments}
-    sold, taken = [one for one in orders if one.captured], [one for one in payments if one.captured]
-    given = [one for one in refunds if one.state in _GIVEN]
-    given_at = Counter(provider_of[one.order_id, one.attempt] for one in given if not one.to_credit)
+    providers = {(payment.order_id, payment.attempt): payment.provider for payment in payments}
+    sales, captured = [one for one in orders if one.captured], [one for one in payments if one.captured]
+    paid_out = [refund for refund in refunds if refund.state in _PAID_OUT_STATES]
+    refunds_by_provider = Counter(
+        providers[refund.order_id, refund.attempt] for refund in paid_out if not refund.to_credit
+    )
     # A refund only gets a provider id once it has succeeded.
     failed_later = Counter(
-        provider_of[one.order_id, one.attempt] == "stripe"
-        for one in refunds
-        if one.provider_id and one.state is not RefundState.SUCCEEDED
+        providers[refund.order_id, refund.attempt] == "stripe"
+        for refund in refunds
+        if refund.provider_id and refund.state is not RefundState.SUCCEEDED
     )
     return {
-        **{f"paid with {name}": sum(one.provider == name for one in taken) for name in _PROVIDERS},
-        "Stripe captures later": sum(one.provider == "stripe" and one.capture is CaptureMode.MANUAL for one in taken),
-        "a sale to a guest": sum(is_guest(one.user_id) for one in sold),
-        "a sale with tax": sum(any(line.tax for line in one.lines) for one in sold),
-        "a sale with shipping costs": sum(bool(one.quote.shipping) for one in sold),
-        **{f"a sale at {mode} prices": sum(one.quote.prices is mode for one in sold) for mode in PriceMode},
-        "a sale with a coupon": sum(bool(one.quote.coupon) for one in sold),
+        **{f"paid with {name}": sum(payment.provider == name for payment in captured) for name in _PROVIDERS},
+        "Stripe captures later": sum(
+            payment.provider == "stripe" and payment.capture is CaptureMode.MANUAL for payment in captured
+        ),
+        "a sale to a guest": sum(is_guest(order.user_id) for order in sales),
+        "a sale with tax": sum(any(line.tax for line in order.lines) for order in sales),
+        "a sale with shipping costs": sum(bool(order.quote.shipping) for order in sales),
+        **{f"a sale at {mode} prices": sum(order.quote.prices is mode for order in sales) for mode in PriceMode},
+        "a sale with a coupon": sum(bool(order.quote.coupon) for order in sales),
         "a coupon is released": sum(
-            bool(one.quote.coupon) and one.state in (OrderState.EXPIRED, OrderState.CANCELLED) for one in orders
+            bool(order.quote.coupon) and order.state in (OrderState.EXPIRED, OrderState.CANCELLED) for order in orders
         ),
         **{kind: outcomes.get(outcome, 0) for kind, outcome in _OUTCOMES.items()},
-        "money arrives after its order has expired": sum(one.state is OrderState.EXPIRED for one in sold),
-        "a refund of items": sum(bool(one.lines) for one in grants),
-        "a refund of shipping": sum(bool(one.shipping) for one in grants),
-        "a goodwill refund": sum(one.is_goodwill for one in grants),
-        "a refund to store credit": sum(one.to_credit for one in given),
+        "money arrives after its order has expired": sum(order.state is OrderState.EXPIRED for order in sales),
+        "a refund of items": sum(bool(grant.lines) for grant in grants),
+        "a refund of shipping": sum(bool(grant.shipping) for grant in grants),
+        "a goodwill refund": sum(grant.is_goodwill for grant in grants),
+        "a refund to store credit": sum(refund.to_credit for refund in paid_out),
         "a failed refund is retried": sum(
-            count > 1 for count in Counter((one.order_id, one.grant) for one in refunds if one.grant).values()
+            count > 1
+            for count in Counter((refund.order_id, refund.grant) for refund in refunds if refund.grant).values()
         ),
-        "a Stripe refund": given_at["stripe"],
-        "a refund of a transfer or of cash": given_at["bank_transfer"] + given_at["cash_on_delivery"],
+        "a Stripe refund": refunds_by_provider["stripe"],
+        "a refund of a transfer or of cash": refunds_by_provider["bank_transfer"]
+        + refunds_by_provider["cash_on_delivery"],
         "a sandbox refund succeeds and later fails": failed_later[False],
         "a Stripe refund succeeds and later fails": failed_later[True],
-        "a dispute is opened": sum(bool(one.disputes.taken or one.disputes.won) for one in orders),
-        "a dispute is won": sum(bool(one.disputes.won) for one in orders),
-        "a dispute is lost": sum(bool(one.disputes.lost) for one in orders),
+        "a dispute is opened": sum(bool(order.disputes.taken or order.disputes.won) for order in orders),
+        "a dispute is won": sum(bool(order.disputes.won) for order in orders),
+        "a dispute is lost": sum(bool(order.disputes.lost) for order in orders),
         "an invoice": documents[DocumentKind.INVOICE],
         "a credit note": documents[DocumentKind.CREDIT_NOTE],
         "a correction of a credit note": documents[DocumentKind.CORRECTION],

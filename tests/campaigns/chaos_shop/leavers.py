@@ -31,22 +31,22 @@ from services.shared.store.personal_data import erased_key
 from services.shared.store.sessions import signed_out_key
 from tests.campaigns.runner import run_concurrently
 
-LEAVERS: Final = 4  # kept low, because each visit hashes four passwords
-_PAUSE_S: Final = 3.0  # between visits
-_USERS_PATIENCE_S: Final = 180.0  # longer than an outage, so that every request gets a response
-_ORDERS_PATIENCE_S: Final = 2.0
+CONCURRENCY: Final = 4  # kept low, because each visit hashes four passwords
+_DELAY_MAX_S: Final = 3.0  # between visits
+_USERS_TIMEOUT_S: Final = 180.0  # longer than an outage, so that every request gets a response
+_ORDERS_TIMEOUT_S: Final = 2.0
 _POLL_S: Final = 0.25
 # The errors that a retry gets if the first attempt succeeded but its response was lost.
-_DONE_BEFORE: Final = ("invalid_token", "not_found")
+_ALREADY_DONE_CODES: Final = ("invalid_token", "not_found")
 
 
-class End(NamedTuple):
+class Revocation(NamedTuple):
     """A sign-out or erasure, with the token it revoked and the keys it must create in the orders store."""
 
-    what: str
+    kind: str
     token: str
-    marks: tuple[bytes, ...]
-    ended_s: float
+    markers: tuple[bytes, ...]
+    revoked_at: float
 
 
 class Leavers:
@@ -56,67 +56,73 @@ class Leavers:
         self, session: aiohttp.ClientSession, users_url: str, orders_urls: Sequence[str], tally: Tally, seed: int
     ) -> None:
         self.counts: Counter[str] = Counter()
-        self.waiting: deque[End] = deque()
-        self.arrived: Counter[str] = Counter()
+        self.pending: deque[Revocation] = deque()
+        self.propagated: Counter[str] = Counter()
         self.longest_s = 0.0
-        self._chance = Random(f"{seed} leavers")
-        self._users = ServiceClient(session, [users_url], tally, self._chance, _USERS_PATIENCE_S)
-        self._orders = [ServiceClient(session, [url], tally, self._chance, _ORDERS_PATIENCE_S) for url in orders_urls]
+        self._rng = Random(f"{seed} leavers")
+        self._users = ServiceClient(session, [users_url], tally, self._rng, _USERS_TIMEOUT_S)
+        self._orders = [ServiceClient(session, [url], tally, self._rng, _ORDERS_TIMEOUT_S) for url in orders_urls]
         self._numbers = count()
 
     async def run(self, simulation: Simulation) -> None:
         """Run visits while the shop is open. Raises `RetryTimeout` if the user service does not recover."""
 
-        async def one_after_the_other(*, buys: bool) -> None:
+        async def visit_repeatedly(*, buys: bool) -> None:
             while simulation.is_open:
                 with suppress(UnexpectedResponse):  # already recorded in the tally
-                    await self._visit(self._chance.choice(simulation.skus) if buys else "")
-                await asyncio.sleep(self._chance.uniform(0.0, _PAUSE_S))
+                    await self._visit(self._rng.choice(simulation.skus) if buys else "")
+                await asyncio.sleep(self._rng.uniform(0.0, _DELAY_MAX_S))
 
         # Only one of them buys, so that the others never block on the order service.
-        await run_concurrently(*(one_after_the_other(buys=number == 0) for number in range(LEAVERS)))
+        await run_concurrently(*(visit_repeatedly(buys=number == 0) for number in range(CONCURRENCY)))
 
     async def _visit(self, sku: str) -> None:
         number = next(self._numbers)
-        address = {"X-Forwarded-For": f"198.19.{number // 250 % 250}.{number % 250 + 1}"}  # a distinct IP per user
+        headers = {"X-Forwarded-For": f"198.19.{number // 250 % 250}.{number % 250 + 1}"}  # a distinct IP per user
         credentials = {"email": f"leaver{number}@example.com", "password": secrets.token_urlsafe(18)}
 
-        async def ask(what: str, method: str, path: str, **more: Any) -> Any:
+        async def request(kind: str, method: str, path: str, **options: Any) -> Any:
             """Return the user service's response body, or None if an earlier attempt already succeeded."""
             response = None
             with suppress(Refused):
-                response = (await self._users.send(method, path, headers=address, **more)).body
-            self.counts[what] += 1
+                response = (await self._users.send(method, path, headers=headers, **options)).body
+            self.counts[kind] += 1
             return response
 
-        person = {**credentials, "name": f"Leaver {number}", "age": 30}
-        await ask("registrations", "POST", "/v1/users", body=person, allowed=("email_taken",))
-        first, second = [await ask("sign-ins", "POST", "/v1/sessions", body=credentials) for _ in range(2)]
+        profile = {**credentials, "name": f"Leaver {number}", "age": 30}
+        await request("registrations", "POST", "/v1/users", body=profile, allowed=("email_taken",))
+        first, second = [await request("sign-ins", "POST", "/v1/sessions", body=credentials) for _ in range(2)]
         if sku:
-            await self._buy(sku, first["access_token"], address)
-        await ask(
-            "sessions ended", "DELETE", "/v1/sessions/current", token=first["account_token"], allowed=_DONE_BEFORE
+            await self._buy(sku, first["access_token"], headers)
+        await request(
+            "sessions ended",
+            "DELETE",
+            "/v1/sessions/current",
+            token=first["account_token"],
+            allowed=_ALREADY_DONE_CODES,
         )
         self._expect("ended sessions", first["access_token"])
-        proof = {"password": credentials["password"]}
+        confirmation = {"password": credentials["password"]}
         erasure = "/v1/users/me/erasure"
-        await ask("erasures", "POST", erasure, body=proof, token=second["account_token"], allowed=_DONE_BEFORE)
+        await request(
+            "erasures", "POST", erasure, body=confirmation, token=second["account_token"], allowed=_ALREADY_DONE_CODES
+        )
         self._expect("erasures", second["access_token"], erased_key(Service.ORDERS, second["user_id"]))
 
-    async def _buy(self, sku: str, token: str, address: dict[str, str]) -> None:
+    async def _buy(self, sku: str, token: str, headers: dict[str, str]) -> None:
         """Place and pay an order, so that the erasure happens while an order is open."""
         allowed = ("insufficient_stock", "order_state")
-        more: dict[str, Any] = {"token": token, "headers": address, "allowed": allowed}
-        send = self._chance.choice(self._orders).send
+        options: dict[str, Any] = {"token": token, "headers": headers, "allowed": allowed}
+        send = self._rng.choice(self._orders).send
         with suppress(Refused, RetryTimeout):
             body = {"lines": [{"sku": sku, "quantity": 1}], "ship_to": ADDRESS}
-            order = (await send("POST", "/v1/orders", body=body, key=uuid.uuid4().hex, **more)).body
+            order = (await send("POST", "/v1/orders", body=body, key=uuid.uuid4().hex, **options)).body
             card = {"token": "tok_ok"}
-            await send("POST", "/v1/orders/{}/payments", order["id"], body=card, key=uuid.uuid4().hex, **more)
+            await send("POST", "/v1/orders/{}/payments", order["id"], body=card, key=uuid.uuid4().hex, **options)
 
-    def _expect(self, what: str, token: str, *marks: bytes) -> None:
+    def _expect(self, kind: str, token: str, *markers: bytes) -> None:
         session = signed_out_key(Service.ORDERS, jwt.decode(token, options={"verify_signature": False})["sid"])
-        self.waiting.append(End(what, token, (session, *marks), time.monotonic()))
+        self.pending.append(Revocation(kind, token, (session, *markers), time.monotonic()))
 
     async def watch(self, store: kvstore.Client) -> None:
         """Remove revocations from `pending` as they reach the orders store, until cancelled."""
@@ -124,19 +130,19 @@ class Leavers:
             with suppress(
                 kvstore.Unavailable, RetryTimeout, UnexpectedResponse
             ):  # the order service is down, or the error is already in the tally
-                for end in list(self.waiting):
-                    if await self._has_arrived(store, end):
-                        self.waiting.remove(end)
-                        self.arrived[end.what] += 1
-                        self.longest_s = max(self.longest_s, time.monotonic() - end.ended_s)
+                for revocation in list(self.pending):
+                    if await self._has_propagated(store, revocation):
+                        self.pending.remove(revocation)
+                        self.propagated[revocation.kind] += 1
+                        self.longest_s = max(self.longest_s, time.monotonic() - revocation.revoked_at)
             await asyncio.sleep(_POLL_S)
 
-    async def _has_arrived(self, store: kvstore.Client, end: End) -> bool:
-        for mark in end.marks:
-            if await store.get(mark) is None:
+    async def _has_propagated(self, store: kvstore.Client, revocation: Revocation) -> bool:
+        for marker in revocation.markers:
+            if await store.get(marker) is None:
                 return False
         for orders in self._orders:
             with suppress(Refused):  # an expired token would get a different code
-                await orders.send("GET", "/v1/carts", token=end.token, allowed=("invalid_token",))
+                await orders.send("GET", "/v1/carts", token=revocation.token, allowed=("invalid_token",))
                 return False
         return True

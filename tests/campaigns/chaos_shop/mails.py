@@ -19,31 +19,33 @@ from tests.support.fakes.mail_server import EmailServer
 
 async def lost_emails(store: kvstore.Client, server: EmailServer) -> tuple[int, list[str]]:
     """Return the number of expected emails, and a description of each missing one. Duplicates count once."""
-    wanted: Counter[tuple[str, OrderEmail]] = Counter()
+    expected: Counter[tuple[str, OrderEmail]] = Counter()
     orders = OrderStore(store)
     async for record in store.scan(prefix=ORDERS):
         order = decode_order(record.value)
-        found = await orders.read(order.id) if order.is_mailed else None
-        if found is None or not found.has_address:
+        stored = await orders.read(order.id) if order.is_mailed else None
+        if stored is None or not stored.has_address:
             continue
-        refunds = [one for one in found.refunds.values() if one.origin is RefundOrigin.SHOP]
-        wanted[order.number, OrderEmail.RECEIVED] = int(not order.with_payment)
-        wanted[order.number, OrderEmail.PAID] = int(bool(order.captured and order.shipments))
-        wanted[order.number, OrderEmail.SHIPPED] = order.shipments
-        wanted[order.number, OrderEmail.REFUNDED] = sum(one.state is RefundState.SUCCEEDED for one in refunds)
+        refunds = [refund for refund in stored.refunds.values() if refund.origin is RefundOrigin.SHOP]
+        expected[order.number, OrderEmail.RECEIVED] = int(not order.with_payment)
+        expected[order.number, OrderEmail.PAID] = int(bool(order.captured and order.shipments))
+        expected[order.number, OrderEmail.SHIPPED] = order.shipments
+        expected[order.number, OrderEmail.REFUNDED] = sum(refund.state is RefundState.SUCCEEDED for refund in refunds)
         # If staff have since retried, paid or withdrawn the grant, a delayed email is outdated and is not sent.
-        latest = {one.grant: one for _, one in sorted(found.refunds.items())}
-        unanswered = [one for one in refunds if one is latest[one.grant] and not found.grants[one.grant].note]
-        wanted[order.number, OrderEmail.REFUND_FAILED] = sum(
-            bool(one.provider_id) and one.state is RefundState.FAILED for one in unanswered
+        latest = {refund.grant: refund for _, refund in sorted(stored.refunds.items())}
+        unanswered = [
+            refund for refund in refunds if refund is latest[refund.grant] and not stored.grants[refund.grant].note
+        ]
+        expected[order.number, OrderEmail.REFUND_FAILED] = sum(
+            bool(refund.provider_id) and refund.state is RefundState.FAILED for refund in unanswered
         )
-    got = Counter({str(message["Message-ID"]): str(message["Subject"]) for _, message in server.mails}.values())
+    received = Counter({str(message["Message-ID"]): str(message["Subject"]) for _, message in server.mails}.values())
     lost = [
         f"{kind} {number}"
-        for (number, kind), count in wanted.items()
-        for _ in range(count - sum(got[subject.format(number)] for subject in _subjects(kind)))
+        for (number, kind), count in expected.items()
+        for _ in range(count - sum(received[subject.format(number)] for subject in _subjects(kind)))
     ]
-    return wanted.total(), lost
+    return expected.total(), lost
 
 
 @cache

@@ -23,11 +23,11 @@ from tests.support.rig.shop import (
 ROUND_S: Final = 600.0
 DOWN_S: Final = 60.0
 # The operations that must continue while each service is down, and the minimum rate of each.
-GOES_ON: Final = {
+REQUIRED_WORK: Final = {
     Service.USERS: ("orders placed", "orders paid", "shipments"),
     Service.ORDERS: ("registrations", "sign-ins", "sessions ended", "erasures"),
 }
-PER_MINUTE: Final = 10
+PER_MINUTE_MIN: Final = 10
 
 
 class Outage(NamedTuple):
@@ -49,7 +49,7 @@ OUTAGES: Final = (
 )
 
 
-class Survived(Struct):
+class OutageResult(Struct):
     """The operations that the other service completed before and after its restart, in `half_s` each."""
 
     name: str
@@ -58,18 +58,18 @@ class Survived(Struct):
     after: dict[str, int]
 
     @property
-    def went_on(self) -> bool:
-        return min(*self.before.values(), *self.after.values()) >= max(1, int(PER_MINUTE * self.half_s / 60))
+    def kept_working(self) -> bool:
+        return min(*self.before.values(), *self.after.values()) >= max(1, int(PER_MINUTE_MIN * self.half_s / 60))
 
     def __str__(self) -> str:
-        counts = ", ".join(f"{count} + {self.after[what]} {what}" for what, count in self.before.items())
+        counts = ", ".join(f"{count} + {self.after[kind]} {kind}" for kind, count in self.before.items())
         return f"{counts} in {2 * self.half_s:.0f} s"
 
 
-def schedule(seed: int, lasts_s: float) -> Iterator[tuple[Outage, float, float]]:
+def schedule(seed: int, duration_s: float) -> Iterator[tuple[Outage, float, float]]:
     """Yield each outage with its start time and duration, in seconds."""
-    count = len(OUTAGES) * max(1, int(lasts_s // ROUND_S))
-    down_s = DOWN_S * min(1.0, lasts_s / ROUND_S)
+    count = len(OUTAGES) * max(1, int(duration_s // ROUND_S))
+    down_s = DOWN_S * min(1.0, duration_s / ROUND_S)
     outages = shuffled_rounds(Random(f"{seed} outages"), dict.fromkeys(OUTAGES, 1))
     for number in range(count):
-        yield next(outages), (number + 0.25) * lasts_s / count, down_s
+        yield next(outages), (number + 0.25) * duration_s / count, down_s

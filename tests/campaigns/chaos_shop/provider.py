@@ -16,7 +16,7 @@ import aiohttp
 from demo.sandbox.adapter import SandboxProvider, open_sandbox, sandbox_secrets
 from demo.sandbox.failures import REQUEST_FAILURES, WEBHOOK_FAILURES, Failure
 
-_POLL_EVERY_S = 0.5
+_POLL_S = 0.5
 _TIMEOUT = aiohttp.ClientTimeout(3.0)
 # About one request in six fails, and one webhook in eight is delivered incorrectly or late.
 RATES: dict[str, float] = {
@@ -30,70 +30,70 @@ class ProviderControl:
     def __init__(self, session: aiohttp.ClientSession, url: str) -> None:
         self._session = session
         self.url = url
-        self._before: Counter[str] = Counter()
+        self._before_restart: Counter[str] = Counter()
         self._latest: dict[str, int] = {}
 
     @property
     def counts(self) -> dict[str, int]:
         """The count of each failure across all restarts, including zeros."""
-        total = self._before + Counter(self._latest)
+        total = self._before_restart + Counter(self._latest)
         return {str(kind): total[kind] for kind in Failure}
 
     async def watch(self) -> None:
         """Poll the counters until cancelled."""
         while True:
-            await self.look()
-            await asyncio.sleep(_POLL_EVERY_S)
+            await self.poll()
+            await asyncio.sleep(_POLL_S)
 
-    async def look(self) -> int | None:
+    async def poll(self) -> int | None:
         """Read the counters. Return the number of pending webhooks, or None if the provider is unreachable."""
         try:
-            found = await self._ask("GET", "/control/counts")
+            counters = await self._request("GET", "/control/counts")
         except (aiohttp.ClientError, TimeoutError, OSError):
             return None
-        self._latest = found["failures"]
-        return int(found["webhooks"]["waiting"])
+        self._latest = counters["failures"]
+        return int(counters["webhooks"]["waiting"])
 
-    async def ends(self) -> None:
+    async def before_kill(self) -> None:
         """Save the counters, which the kill will reset."""
-        await self.look()
-        self._before += Counter(self._latest)
+        await self.poll()
+        self._before_restart += Counter(self._latest)
         self._latest = {}
 
-    async def begins_again(self, seed: int) -> None:
+    async def reseed(self, seed: int) -> None:
         """Set a new seed after a restart, so that a retried request does not hit the same failure every time.
 
         Errors are ignored, because the next restart reseeds again.
         """
         with suppress(aiohttp.ClientError, TimeoutError, OSError):
-            await self._ask("PUT", "/control/failures", {"seed": seed, "rates": RATES})
+            await self._request("PUT", "/control/failures", {"seed": seed, "rates": RATES})
 
     async def heal(self) -> None:
         """Disable random failures and settle everything pending. Raises `aiohttp.ClientError`."""
-        await self._ask("PUT", "/control/failures", {"rates": {}, "settle_ms": 0, "late_ms": 0})
-        await self._ask("POST", "/control/settle")
+        await self._request("PUT", "/control/failures", {"rates": {}, "settle_ms": 0, "late_ms": 0})
+        await self._request("POST", "/control/settle")
 
     @property
     def books(self) -> SandboxProvider:
         return open_sandbox(self._session, self.url)
 
-    async def try_to(self, path: str, body: Any = None) -> None:
+    async def try_post(self, path: str, body: Any = None) -> None:
         """Post a request and ignore errors, since the provider may be down or the charge in the wrong state."""
         with suppress(aiohttp.ClientError, TimeoutError, OSError):
-            await self._ask("POST", path, body)
+            await self._request("POST", path, body)
 
-    async def refund_at_desk(self, charge_id: str) -> bool:
+    async def refund_directly(self, charge_id: str) -> bool:
         """Refund a charge in full, bypassing the shop. Return whether anything had been captured.
 
         Raises `aiohttp.ClientError`.
         """
-        charge = await self._ask("GET", f"/v1/charges/{charge_id}")
+        charge = await self._request("GET", f"/v1/charges/{charge_id}")
         if charge["captured"]:
             body = {"amount": charge["captured"], "currency": charge["currency"]}
-            await self._ask("POST", f"/v1/charges/{charge_id}/refunds", body, key=f"desk-{charge_id}")
+            await self._request("POST", f"/v1/charges/{charge_id}/refunds", body, key=f"desk-{charge_id}")
         return bool(charge["captured"])
 
-    async def _ask(self, method: str, path: str, body: Any = None, key: str = "") -> Any:
+    async def _request(self, method: str, path: str, body: Any = None, key: str = "") -> Any:
         headers = {"Authorization": f"Bearer {sandbox_secrets().api_key()}"} | ({"Idempotency-Key": key} if key else {})
         async with self._session.request(
             method, self.url + path, json=body, headers=headers, timeout=_TIMEOUT

@@ -29,84 +29,88 @@ from tests.support.rig.shop import (
 )
 
 _LOST_ORDERS: Final = 3
-_WITHIN_S: Final = 120.0  # the workers must first notice that their leases are gone
-_ORDER: Final = "/v1/orders/{}"
+_TIMEOUT_S: Final = 120.0  # the workers must first notice that their leases are gone
+_ORDER_PATH: Final = "/v1/orders/{}"
 
 
 async def restore_orders(shop: Shop, simulation: Simulation, provider: ProviderControl, file: Path) -> dict[str, int]:
     """Run the restore, and return its scenario counts. Raises `Violation`."""
     admin, customer, sku = simulation.staff_account, simulation.accounts[0], simulation.skus[0]
     guest = Guest(customer, Random(file.name))
-    await _do(admin, "/v1/products/{}/stock", sku, body={"delta": _LOST_ORDERS + 2, "reason": "for the restore"})
-    gone, waiting = await _paid(guest, sku), await _paid(customer, sku)
+    await _command(admin, "/v1/products/{}/stock", sku, body={"delta": _LOST_ORDERS + 2, "reason": "for the restore"})
+    shipped_id, unshipped_id = await _place_paid_order(guest, sku), await _place_paid_order(customer, sku)
     cluster = shop.clusters[Service.ORDERS]
-    await _run("backup", str(file), "--endpoints", cluster.endpoints)
+    await _run_kvstore("backup", str(file), "--endpoints", cluster.endpoints)
 
-    await _do(admin, _ORDER + "/shipments", gone, body={})
-    await _do(admin, _ORDER + "/shipments/1/deliver", gone)
-    await _do(guest, _ORDER + "/erase-contact", gone)
-    lost = {await _paid(customer, sku) for _ in range(_LOST_ORDERS)}
+    await _command(admin, _ORDER_PATH + "/shipments", shipped_id, body={})
+    await _command(admin, _ORDER_PATH + "/shipments/1/deliver", shipped_id)
+    await _command(guest, _ORDER_PATH + "/erase-contact", shipped_id)
+    lost_ids = {await _place_paid_order(customer, sku) for _ in range(_LOST_ORDERS)}
 
     shop.kill(*node_names(Service.ORDERS))
     for name, node in cluster.nodes.items():
         shutil.rmtree(node.data_dir)
-        await _run("restore", str(file), "--name", name, "--data-dir", str(node.data_dir), "--peers", cluster.peers)
+        await _run_kvstore(
+            "restore", str(file), "--name", name, "--data-dir", str(node.data_dir), "--peers", cluster.peers
+        )
         cluster.initialised.add(name)
     with checking("the restored cluster did not start"):
         await shop.start(*node_names(Service.ORDERS))
 
     with suppress(Refused):
-        await _do(admin, _ORDER + "/shipments", waiting, body={}, allowed=("order_held",))
-        raise Violation("an order was shipped before the restore was confirmed", str(waiting))
+        await _command(admin, _ORDER_PATH + "/shipments", unshipped_id, body={}, allowed=("order_held",))
+        raise Violation("an order was shipped before the restore was confirmed", str(unshipped_id))
 
     async def is_listed() -> bool:
         return bool((await _get(admin, "/v1/restore"))["are_payments_listed"])
 
     async def is_erased() -> bool:
-        return (await _get(admin, _ORDER + "/details", gone))["contact"] is None
+        return (await _get(admin, _ORDER_PATH + "/details", shipped_id))["contact"] is None
 
     with checking("the shop did not catch up after the restore"):
-        await until(is_listed, _WITHIN_S, "the unknown payments are listed", poll_s=0.5)
-        await until(is_erased, _WITHIN_S, "the guest is erased again", poll_s=0.5)
+        await until(is_listed, _TIMEOUT_S, "the unknown payments are listed", poll_s=0.5)
+        await until(is_erased, _TIMEOUT_S, "the guest is erased again", poll_s=0.5)
     unknown = (await _get(admin, "/v1/unknown-payments"))["data"]
-    if {one["order_id"] for one in unknown} != lost:
-        raise Violation("the unknown payments do not match the lost orders", f"got {unknown}, expected {lost}")
-    for one in unknown:
-        await provider.refund_at_desk(one["charge"])
-    await _do(admin, _ORDER + "/shipments", gone, body={"has_left": True})
-    await _do(admin, "/v1/restore/confirm", body={"noticed_at": (await _get(admin, "/v1/restore"))["noticed_at"]})
-    await _do(admin, _ORDER + "/shipments", waiting, body={})
+    if {payment["order_id"] for payment in unknown} != lost_ids:
+        raise Violation("the unknown payments do not match the lost orders", f"got {unknown}, expected {lost_ids}")
+    for payment in unknown:
+        await provider.refund_directly(payment["charge"])
+    await _command(admin, _ORDER_PATH + "/shipments", shipped_id, body={"has_left": True})
+    await _command(admin, "/v1/restore/confirm", body={"noticed_at": (await _get(admin, "/v1/restore"))["noticed_at"]})
+    await _command(admin, _ORDER_PATH + "/shipments", unshipped_id, body={})
     return {
         "an older backup is restored, and an admin confirms it": 1,
         "a payment lost in the restore is listed and refunded": len(unknown),
     }
 
 
-async def _paid(buyer: Account, sku: str) -> int:
+async def _place_paid_order(buyer: Account, sku: str) -> int:
     """Place an order, wait until it is paid, and return its id."""
     body = {"lines": [{"sku": sku, "quantity": 1}], "ship_to": ADDRESS, "payment": {"token": "tok_ok"}}
     if isinstance(buyer, Guest):
-        order = buyer.adopt_order(await _do(buyer, "/v1/guest-orders", body=body | {"contact": {"email": buyer.email}}))
+        order = buyer.adopt_order(
+            await _command(buyer, "/v1/guest-orders", body=body | {"contact": {"email": buyer.email}})
+        )
     else:
-        order = await _do(buyer, "/v1/orders", body=body)
+        order = await _command(buyer, "/v1/orders", body=body)
 
     async def is_paid() -> bool:
-        return bool((await _get(buyer, _ORDER, order["id"]))["payment_status"] == "paid")
+        return bool((await _get(buyer, _ORDER_PATH, order["id"]))["payment_status"] == "paid")
 
     with checking("orders are not confirmed"):
-        await until(is_paid, _WITHIN_S, "the order is paid", poll_s=0.1)
+        await until(is_paid, _TIMEOUT_S, "the order is paid", poll_s=0.1)
     return int(order["id"])
 
 
-async def _do(who: Account, template: str, *parts: object, **more: Any) -> Any:
-    return (await who.command(template, *parts, key=uuid.uuid4().hex, **more)).body
+async def _command(account: Account, template: str, *parts: object, **options: Any) -> Any:
+    return (await account.command(template, *parts, key=uuid.uuid4().hex, **options)).body
 
 
-async def _get(who: Account, template: str, *parts: object) -> Any:
-    return (await who.request("GET", template, *parts)).body
+async def _get(account: Account, template: str, *parts: object) -> Any:
+    return (await account.request("GET", template, *parts)).body
 
 
-async def _run(*arguments: str) -> None:
+async def _run_kvstore(*arguments: str) -> None:
     code, _, error = await run_command(*arguments)
     if code:
         raise Violation(f"kvstore {arguments[0]} failed", error)

@@ -28,7 +28,7 @@ async def open_shop(
     shares_cluster: bool = False,
     node_main: Main = CLI_MODULE,
     email_url: str = "",
-    more_providers: Sequence[str] = (),
+    extra_providers: Sequence[str] = (),
     environment: Mapping[str, str] | None = None,
 ) -> AsyncIterator[Shop]:
     """Start all processes.
@@ -54,8 +54,8 @@ async def open_shop(
             f"--orders-url=http://127.0.0.1:{orders_port}", f"--erased-list={path / 'erased'}", unlimited,
             "--store-credit", f"--credit-per-day={10**12}", port=users_port,
         )  # fmt: skip
-        providers = [f"--provider={name}" for name in (*PROVIDERS, *more_providers)]
-        of_orders = (clusters[Service.ORDERS].endpoints, paths[Service.ORDERS])
+        providers = [f"--provider={name}" for name in (*PROVIDERS, *extra_providers)]
+        orders_args = (clusters[Service.ORDERS].endpoints, paths[Service.ORDERS])
         options = [*providers, f"--pay-within-minutes={pay_within_minutes}", f"--users-url={users.url}", unlimited]
         options.append("--declined-cards=1000")  # each account carries the open payments of many shoppers
         variables = {
@@ -67,6 +67,6 @@ async def open_shop(
         shop.add("psp", psp)
         shop.add("users", users)
         for number, port in ((1, orders_port), (2, other_port)):
-            shop.add(f"orders {number}", ServiceProcess("orders", *of_orders, *options, port=port))
-            shop.add(f"worker {number}", WorkerProcess(*of_orders, *providers, name=f"worker-{number}"))
+            shop.add(f"orders {number}", ServiceProcess("orders", *orders_args, *options, port=port))
+            shop.add(f"worker {number}", WorkerProcess(*orders_args, *providers, name=f"worker-{number}"))
         yield await stack.enter_async_context(shop)

@@ -20,27 +20,27 @@ from aiohttp.test_utils import TestServer
 from services.orders.providers.provider import LIST_MAX
 from tests.support.fakes.fake_stripe import FakeStripe, Json, error_body, signed_webhook
 
-TOO_MANY: Final = "Stripe responds 429"
-FAILS: Final = "Stripe responds 500"
-FORGETS_KEY: Final = "Stripe loses a response, and forgets its key"
-FORGETS_REFUND: Final = "Stripe loses the response to a refund, and forgets its key"
-FASTER: Final = "a customer pays while the shop closes Stripe's page"
-LATE: Final = "a Stripe webhook is late"
-LOST: Final = "a Stripe webhook is lost"
-DOUBLED: Final = "a Stripe webhook is delivered twice"
+RATE_LIMITED: Final = "Stripe responds 429"
+SERVER_ERROR: Final = "Stripe responds 500"
+RESPONSE_LOST: Final = "Stripe loses a response, and forgets its key"
+REFUND_RESPONSE_LOST: Final = "Stripe loses the response to a refund, and forgets its key"
+PAID_WHILE_EXPIRING: Final = "a customer pays while the shop closes Stripe's page"
+WEBHOOK_LATE: Final = "a Stripe webhook is late"
+WEBHOOK_LOST: Final = "a Stripe webhook is lost"
+WEBHOOK_DUPLICATED: Final = "a Stripe webhook is delivered twice"
 # The probability of each failure per opportunity. Refunds and expired sessions are rare, so their rates are higher.
 RATES: Final = {
-    TOO_MANY: 0.02,
-    FAILS: 0.02,
-    FORGETS_KEY: 0.1,
-    FORGETS_REFUND: 0.3,
-    FASTER: 0.4,
-    LATE: 0.1,
-    LOST: 0.15,
-    DOUBLED: 0.1,
+    RATE_LIMITED: 0.02,
+    SERVER_ERROR: 0.02,
+    RESPONSE_LOST: 0.1,
+    REFUND_RESPONSE_LOST: 0.3,
+    PAID_WHILE_EXPIRING: 0.4,
+    WEBHOOK_LATE: 0.1,
+    WEBHOOK_LOST: 0.15,
+    WEBHOOK_DUPLICATED: 0.1,
 }
-_LATE_S: Final = 10.0
-_AGAIN_S: Final = 1.0
+_WEBHOOK_DELAY_S: Final = 10.0
+_WEBHOOK_RETRY_S: Final = 1.0
 _TIMEOUT: Final = aiohttp.ClientTimeout(10.0)
 
 
@@ -58,14 +58,14 @@ class FailingStripe(FakeStripe):
         self.errors: list[str] = []
         self.shop_urls: Sequence[str] = ()
         self.deliveries: set[asyncio.Task[None]] = set()
-        self._chance = Random(f"{seed} stripe")
+        self._rng = Random(f"{seed} stripe")
 
     @classmethod
     @asynccontextmanager
     async def open(cls, session: aiohttp.ClientSession, seed: int) -> AsyncIterator[FailingStripe]:
         self, app = cls(session, seed), web.Application()
-        app.router.add_post("/pay/{session}", self._page)
-        app.router.add_route("*", "/v1/{path:.*}", self._request)
+        app.router.add_post("/pay/{session}", self._handle_payment_page)
+        app.router.add_route("*", "/v1/{path:.*}", self._handle_api_request)
         async with TestServer(app) as server:
             self.url = str(server.make_url("")).rstrip("/")
             try:
@@ -75,13 +75,13 @@ class FailingStripe(FakeStripe):
                     task.cancel()
                 await asyncio.gather(*self.deliveries, return_exceptions=True)
 
-    def _happens(self, failure: str) -> bool:
+    def _should_inject(self, failure: str) -> bool:
         """Decide whether to inject a failure. The first opportunity is always taken, so that no campaign misses it."""
-        happens = failure in self.rates and (not self.counts[failure] or self._chance.random() < self.rates[failure])
-        self.counts[failure] += happens
-        return happens
+        inject = failure in self.rates and (not self.counts[failure] or self._rng.random() < self.rates[failure])
+        self.counts[failure] += inject
+        return inject
 
-    async def _page(self, request: web.Request) -> web.Response:
+    async def _handle_payment_page(self, request: web.Request) -> web.Response:
         """Accept the same form as the sandbox's payment page. As on Stripe, a decline leaves the session open."""
         form, session = await request.post(), self.sessions[request.match_info["session"]]
         if session["status"] != "open":
@@ -90,39 +90,39 @@ class FailingStripe(FakeStripe):
             await self.pay(session["url"])
         return web.Response()
 
-    async def _request(self, request: web.Request) -> web.Response:
+    async def _handle_api_request(self, request: web.Request) -> web.Response:
         await request.read()
-        for failure, status in ((TOO_MANY, 429), (FAILS, 500)):
-            if self._happens(failure):
+        for failure, status in ((RATE_LIMITED, 429), (SERVER_ERROR, 500)):
+            if self._should_inject(failure):
                 return web.json_response(error_body(failure, "api_error"), status=status)
         if request.path.endswith("/expire"):
             session = self.sessions[request.path.split("/")[-2]]
-            if session["status"] == "open" and self._happens(FASTER):
+            if session["status"] == "open" and self._should_inject(PAID_WHILE_EXPIRING):
                 await self.pay(session["url"])
         try:
             response = await self.handle(request)
-        except (AssertionError, LookupError, ValueError) as wrong:
-            self.errors.append(f"{request.method} {request.path_qs}: {wrong!r}")
+        except (AssertionError, LookupError, ValueError) as error:
+            self.errors.append(f"{request.method} {request.path_qs}: {error!r}")
             raise
         self.exchanges.clear()
         self.headers.clear()
-        failure = FORGETS_REFUND if request.path == "/v1/refunds" else FORGETS_KEY
-        if request.method == "POST" and response.status == 200 and self._happens(failure):
+        failure = REFUND_RESPONSE_LOST if request.path == "/v1/refunds" else RESPONSE_LOST
+        if request.method == "POST" and response.status == 200 and self._should_inject(failure):
             del self.keys[request.headers["Idempotency-Key"]]
             return web.Response(status=504)  # as a proxy would respond
         return response
 
-    def _create_session(self, asked: Json) -> Json:
-        session = super()._create_session(asked)
+    def _create_session(self, params: Json) -> Json:
+        session = super()._create_session(params)
         session["url"] = f"{self.url}/pay/{session['id']}"
         return session
 
-    def _write(self, path: str, asked: Json) -> Json:
+    def _write(self, path: str, params: Json) -> Json:
         """Apply a write and emit its events, which Stripe also sends for the shop's own requests."""
-        changed = super()._write(path, asked)
+        changed = super()._write(path, params)
         if changed["object"] == "refund":
             self._emit(
-                "charge.refunded", self.ledger.objects["payment_intents"][asked["payment_intent"]]["latest_charge"]
+                "charge.refunded", self.ledger.objects["payment_intents"][params["payment_intent"]]["latest_charge"]
             )
             self._emit("refund.updated", changed)
         elif path.endswith("/capture"):
@@ -133,18 +133,20 @@ class FailingStripe(FakeStripe):
 
     def _emit(self, kind: str, subject: Json) -> None:
         super()._emit(kind, subject)
-        if self._happens(LOST):
+        if self._should_inject(WEBHOOK_LOST):
             return
-        for _ in range(1 + self._happens(DOUBLED)):
-            task = asyncio.create_task(self._deliver(self.events[-1], _LATE_S if self._happens(LATE) else 0.0))
+        for _ in range(1 + self._should_inject(WEBHOOK_DUPLICATED)):
+            task = asyncio.create_task(
+                self._deliver(self.events[-1], _WEBHOOK_DELAY_S if self._should_inject(WEBHOOK_LATE) else 0.0)
+            )
             self.deliveries.add(task)
             task.add_done_callback(self.deliveries.discard)
 
-    async def _deliver(self, event: Json, after_s: float) -> None:
+    async def _deliver(self, event: Json, delay_s: float) -> None:
         """Deliver a webhook, retrying while the shop is unreachable or overloaded."""
-        await asyncio.sleep(self._chance.uniform(0.5, 1.0) * after_s)
+        await asyncio.sleep(self._rng.uniform(0.5, 1.0) * delay_s)
         while True:
-            url, (headers, body) = f"{self._chance.choice(self.shop_urls)}/v1/webhooks/stripe", signed_webhook(event)
+            url, (headers, body) = f"{self._rng.choice(self.shop_urls)}/v1/webhooks/stripe", signed_webhook(event)
             headers["Content-Type"] = "application/json"
             with suppress(aiohttp.ClientError, TimeoutError, OSError):
                 async with self.session.post(url, data=body, headers=headers, timeout=_TIMEOUT) as response:
@@ -152,4 +154,4 @@ class FailingStripe(FakeStripe):
                         if not response.ok:
                             self.errors.append(f"the webhook {event['type']}: {await response.text()}")
                         return
-            await asyncio.sleep(_AGAIN_S)
+            await asyncio.sleep(_WEBHOOK_RETRY_S)

@@ -47,7 +47,7 @@ async def run(cases: list[Case], options: argparse.Namespace, path: Path) -> Cou
                 outcome = "FAILED"
                 details = [
                     f"{type(error).__name__}: {error}".strip(),
-                    *(f"{file.relative_to(directory)}: {how}" for file, how in trial.damaged.items()),
+                    *(f"{file.relative_to(directory)}: {description}" for file, description in trial.damaged.items()),
                     f"files and logs: {directory}; replay: {_PROGRAM} {case.seed}",
                 ]
             outcomes[outcome] += 1

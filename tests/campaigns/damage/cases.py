@@ -46,8 +46,8 @@ class Case(NamedTuple):
     def from_seed(cls, seed: int) -> Case:
         """Return the case for a seed. Consecutive seeds cycle through all `COMBINATIONS`."""
         file, fault, scope = COMBINATIONS[seed % len(COMBINATIONS)]
-        chance = Random(f"case {seed}")
-        return cls(seed, file, fault, *scope, while_running=chance.random() < 0.4, killed=chance.random() < 0.5)
+        rng = Random(f"case {seed}")
+        return cls(seed, file, fault, *scope, while_running=rng.random() < 0.4, killed=rng.random() < 0.5)
 
     def __str__(self) -> str:
         stop = "a kill" if self.killed else "a clean stop"
@@ -55,11 +55,11 @@ class Case(NamedTuple):
         return f"seed {self.seed}: {self.fault} of {self.file} on {self.victims} of {self.nodes}, {when}"
 
 
-def damage(case: Case, directory: Path, chance: Random) -> tuple[Path, str]:
+def damage(case: Case, directory: Path, rng: Random) -> tuple[Path, str]:
     """Damage one file of a data directory in place. Return its path and a description."""
     paths = sorted(directory.glob(FILES[case.file]))
     # Unlike `choice`, a fraction selects nearly the same place when a replay has slightly different files.
-    path, fraction = paths[int(chance.random() * len(paths))], chance.random()
+    path, fraction = paths[int(rng.random() * len(paths))], rng.random()
     if case.fault == "deletion":
         path.unlink()
         return path, "deleted"
@@ -68,12 +68,12 @@ def damage(case: Case, directory: Path, chance: Random) -> tuple[Path, str]:
     header = headers[int(fraction * len(headers))]
     offset = int(fraction * len(content.rstrip(b"\0")))
     if case.fault == "truncation":
-        size = chance.choice((0, header.start, offset, len(content) - 1))
+        size = rng.choice((0, header.start, offset, len(content) - 1))
         os.truncate(path, size)
         return path, f"truncated from {len(content)} to {size} bytes"
     if case.fault == "header-flip":
-        offset = min(chance.choice(header), len(content) - 1)
-    bit = chance.randrange(8)
+        offset = min(rng.choice(header), len(content) - 1)
+    bit = rng.randrange(8)
     with path.open("r+b") as file:
         os.pwrite(file.fileno(), bytes([content[offset] ^ 1 << bit]), offset)
     return path, f"bit {bit} flipped at offset {offset} of {len(content)}"

@@ -23,7 +23,7 @@ class ForkedNode(NodeProcess):
     """A node or other `kvstore` command that records its data directory's contents each time it starts."""
 
     def start(self) -> Self:
-        self.files_at_start, self._output_from = read_files(self.data_dir), len(self.log())
+        self.files_at_start, self._output_offset = read_files(self.data_dir), len(self.log())
         self.environment["KVSTORE_CLUSTER_FILE"] = "none"
         return super().start()
 
@@ -38,7 +38,7 @@ class ForkedNode(NodeProcess):
 
     def output(self) -> str:
         """Return the output since the latest start."""
-        return self.log()[self._output_from :]
+        return self.log()[self._output_offset :]
 
 
 class ForkedCluster(Cluster):

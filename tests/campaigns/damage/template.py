@@ -28,7 +28,7 @@ async def build(path: Path, size: int, host: str, *, killed: bool) -> Template:
 
     If they are `killed`, the last round of writes is only in the log. The backup lacks that round.
     """
-    chance, records, history = Random(0), {}, {0: {}}
+    rng, records, history = Random(0), {}, {0: {}}
     cluster = ForkedCluster(path, size, host, "--scrub-interval", "0")
     async with cluster, cluster.client() as client:
         for round_number in range(_ROUNDS):
@@ -37,8 +37,8 @@ async def build(path: Path, size: int, host: str, *, killed: bool) -> Template:
                 await client.backup(path / "backup", overwrite=True)
                 backup_revision = max(history)
             for _ in range(_TRANSACTIONS):
-                deleted, *keys = chance.sample(_KEYS, 12)
-                written = {key: chance.randbytes(250) for key in keys}
+                deleted, *keys = rng.sample(_KEYS, 12)
+                written = {key: rng.randbytes(250) for key in keys}
                 puts = [kvstore.Put(key, value) for key, value in written.items()]
                 result = await client.txn(success=[kvstore.Delete(deleted), *puts])
                 records = {key: value for key, value in (records | written).items() if key != deleted}

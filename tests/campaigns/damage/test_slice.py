@@ -22,6 +22,6 @@ def test_each_fault_is_handled_without_further_harm() -> None:
     for seed, description in CASES.items():
         assert description in str(Case.from_seed(seed)), "the combinations have changed: choose new seeds"
     command = python("tests.campaigns.damage", *map(str, CASES), f"--patience={PATIENCE_S}")
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert f"{len(CASES)} cases in" in done.stdout
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert f"{len(CASES)} cases in" in result.stdout

@@ -33,9 +33,9 @@ from tests.support.rig.cluster import until
 from tests.support.rig.supervisor import FINAL_EXIT_CODES, supervised
 
 _POLL_S = 0.2
-_WRITE_S = 2.5  # for a write that may fail; long enough for an election
+_WRITE_TIMEOUT_S = 2.5  # for a write that may fail; long enough for an election
 _READ_ERRORS_S = 3.0
-_REFUSED_TO_START = 5
+_EXIT_STARTUP_ERROR = 5
 
 
 class Trial:
@@ -43,9 +43,9 @@ class Trial:
         shutil.copytree(template.path, path)
         self._case, self._template, self._patience_s = case, template, patience_s
         self._cluster = ForkedCluster(path, case.nodes, host, "--scrub-interval", "1")
-        self._nodes, self._chance = self._cluster.nodes, Random(case.seed)
-        self._victims = sorted(self._chance.sample(list(self._nodes), case.victims))
-        if self._chance.random() < 0.5:
+        self._nodes, self._rng = self._cluster.nodes, Random(case.seed)
+        self._victims = sorted(self._rng.sample(list(self._nodes), case.victims))
+        if self._rng.random() < 0.5:
             self._cluster.initialised.update(self._nodes)  # they start without --peers
         self._history = template.history
         self._acknowledged: set[bytes] = set()
@@ -86,15 +86,15 @@ class Trial:
         if case.fault == "read-errors":
             with cluster.read_errors.failing(f"n[{''.join(name[1] for name in self._victims)}]/{FILES[case.file]}"):
                 self._start_all()
-                is_brief, ends_at = self._chance.random() < 0.5, time.monotonic() + _READ_ERRORS_S
-                while time.monotonic() < ends_at and not (is_brief and cluster.read_errors.was_hit()):
+                is_brief, deadline = self._rng.random() < 0.5, time.monotonic() + _READ_ERRORS_S
+                while time.monotonic() < deadline and not (is_brief and cluster.read_errors.was_hit()):
                     await asyncio.gather(asyncio.sleep(_POLL_S), self._write(0.5), *map(self._read, self._victims))
             self._outcome = "survived read errors" if cluster.read_errors.was_hit() else "file not read"
             return
         for name in self._victims:
             node = self._nodes[name]
             node.signal(signal.SIGSTOP)  # so that it does not delete the chosen file meanwhile
-            self.damaged.update([damage(case, node.data_dir, self._chance)])
+            self.damaged.update([damage(case, node.data_dir, self._rng)])
             node.signal(signal.SIGCONT)
         self._start_all()
 
@@ -116,7 +116,7 @@ class Trial:
             await self._check_service()
         await self._settle()
         if self._has_quorum():
-            await self._write(_WRITE_S)
+            await self._write(_WRITE_TIMEOUT_S)
             await until(is_scrubbed, self._patience_s, "outage: a scrub finishes", 3 * _POLL_S)
 
     def _count_scrubs(self, name: str) -> int:
@@ -130,7 +130,7 @@ class Trial:
     async def _write(self, timeout_s: float) -> bool:
         """Add a key, and overwrite a record with its own value. Return whether that was acknowledged."""
         key = b"new %d" % time.monotonic_ns()
-        record = self._chance.choice(list(self._history[max(self._history)].items()))
+        record = self._rng.choice(list(self._history[max(self._history)].items()))
         with suppress(kvstore.Unavailable, kvstore.OutcomeUnknown):
             async with self._cluster.client(timeout_s) as client:
                 await client.txn(success=[kvstore.Put(key, b""), kvstore.Put(*record)])
@@ -215,7 +215,7 @@ class Trial:
 
     def _advice(self, name: str) -> str:
         node = self._nodes[name]
-        assert node.exit_code in (None, _REFUSED_TO_START), f"advice: {name} exited with {node.exit_code}"
+        assert node.exit_code in (None, _EXIT_STARTUP_ERROR), f"advice: {name} exited with {node.exit_code}"
         advice = re.findall(r"(?m)^.*waiting for a snapshot.*|^error \[[\s\S]*", node.output())[-1]
         if len(self._nodes) > 1:
             assert not re.search("no other copy|(has|holds) the only copy", advice), (
@@ -251,8 +251,8 @@ class Trial:
             require("backup")
             survivor, node = "n1", self._nodes["n1"]
             node.data_dir.rename(node.data_dir.with_suffix(".damaged"))
-            where = ("--data-dir", node.data_dir, "--peers", f"n1={node.peer_address}/{node.client_address}")
-            await self._command("restore", cluster.path / "backup", "--name", survivor, *where)
+            options = ("--data-dir", node.data_dir, "--peers", f"n1={node.peer_address}/{node.client_address}")
+            await self._command("restore", cluster.path / "backup", "--name", survivor, *options)
             self._history, self._acknowledged = {0: self._history[self._template.backup_revision]}, set()
             self._outcome = "restore"
         cluster.start(survivor)

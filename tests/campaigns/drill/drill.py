@@ -15,7 +15,7 @@ from kvstore.backup.format import read_backup
 from services.shared.auth.public_keys import FETCH_EVERY_S, JWKS_PATH
 from services.shared.store.owners import Service
 from services.shared.telemetry.tracing import PROBES
-from tests.campaigns.chaos_shop.campaign import under_way
+from tests.campaigns.chaos_shop.campaign import pending_jobs
 from tests.campaigns.drill.buyers import BUYERS, SKU, Buyers, Customer, longest_waits
 from tests.campaigns.drill.machines import has_namespaces
 from tests.campaigns.drill.move import Move
@@ -175,7 +175,7 @@ class Drill(Campaign[Options]):
         self.log(f"read back {orders} orders: {buyers.tally.error_count} lost, duplicated or changed")
 
         async def is_idle() -> bool:
-            return not await under_way(shop.stores)
+            return not await pending_jobs(shop.stores)
 
         await until(is_idle, PATIENCE_S, "all payments to finish")
         report = await shop.audit()

@@ -18,23 +18,23 @@ from typing import Final
 
 import pytest
 
-from tests.campaigns.security.attacks import Attack, attacks
+from tests.campaigns.security.attacks import Attack, load_attacks
 from tests.campaigns.security.effort import EFFORT, Effort
 from tests.support.imports import ROOT
 
 NODES: Final = 3
 # These tests share the time given by --minutes.
-ENDLESS: Final = "campaigns/security/test_ports.py"
+FUZZ_TESTS: Final = "campaigns/security/test_ports.py"
 
 
 class Reporter:
     """A pytest plugin that groups tests by attack, and prints a verdict after each attack's last test."""
 
-    def __init__(self, tried: Iterable[Attack], effort: Effort) -> None:
-        self._tried = list(tried)
+    def __init__(self, selected: Iterable[Attack], effort: Effort) -> None:
+        self._attacks = list(selected)
         self._effort = effort
-        self._left: Counter[str] = Counter()
-        self._of: dict[str, Attack] = {}
+        self._remaining: Counter[str] = Counter()
+        self._attack_by_test: dict[str, Attack] = {}
         self._notes: defaultdict[str, list[str]] = defaultdict(list)
         self._skipped: set[str] = set()
         self.succeeded: list[str] = []
@@ -45,41 +45,43 @@ class Reporter:
 
     @pytest.hookimpl(trylast=True)
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
-        self._lines = config.get_terminal_writer()
-        places = {f"tests/{test}": place for place, one in enumerate(self._tried) for test in one.tests}
+        self._terminal = config.get_terminal_writer()
+        positions = {
+            f"tests/{test}": position for position, attack in enumerate(self._attacks) for test in attack.tests
+        }
 
-        def place_of(item: pytest.Item) -> int:
+        def position_of(item: pytest.Item) -> int:
             test = item.nodeid.partition("[")[0]
-            return places[test] if test in places else places[test.partition("::")[0]]
+            return positions[test] if test in positions else positions[test.partition("::")[0]]
 
-        items.sort(key=place_of)
-        self._of = {item.nodeid: self._tried[place_of(item)] for item in items}
-        self._left = Counter(attack.name for attack in self._of.values())
+        items.sort(key=position_of)
+        self._attack_by_test = {item.nodeid: self._attacks[position_of(item)] for item in items}
+        self._remaining = Counter(attack.name for attack in self._attack_by_test.values())
 
     def pytest_report_teststatus(self) -> tuple[str, str, str]:
         return "", "", ""  # no dots
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        attack = self._of[report.nodeid]
+        attack = self._attack_by_test[report.nodeid]
         if report.failed:
             self.succeeded.append(attack.name)
-            self._lines.line(f"\n{report.longreprtext}\n{report.capstdout[-500:]}")
+            self._terminal.line(f"\n{report.longreprtext}\n{report.capstdout[-500:]}")
         if report.skipped:
             self._skipped.add(attack.name)
         if report.when != "teardown":
             return
         self._notes[attack.name] += [str(value) for name, value in report.user_properties if name == "tried"]
-        self._left[attack.name] -= 1
-        if not self._left[attack.name]:
+        self._remaining[attack.name] -= 1
+        if not self._remaining[attack.name]:
             notes = "".join(f" ({note})" for note in self._notes[attack.name])
             verdict = "not tried" if attack.name in self._skipped else "stopped"
             if attack.name in self.succeeded:
                 verdict = "SUCCEEDED"
-            self._lines.line(f"{verdict:<9}  {attack.name:<15}  {attack.wanted} → {attack.defence}{notes}")
+            self._terminal.line(f"{verdict:<9}  {attack.name:<15}  {attack.goal} → {attack.defence}{notes}")
 
 
 def main(arguments: list[str]) -> int:
-    known = attacks()
+    known = load_attacks()
     parser = argparse.ArgumentParser(
         prog="python -m tests.campaigns.security",
         description=__doc__,
@@ -94,23 +96,23 @@ def main(arguments: list[str]) -> int:
     options = parser.parse_args(arguments)
     if unknown := sorted(set(options.attacks) - known.keys()):
         parser.error(f"unknown attacks: {', '.join(unknown)} (see docs/operate/security.md)")
-    tried = [known[name] for name in options.attacks or known]
-    tests = [test for attack in tried for test in attack.tests]
-    endless = sum(test.startswith(ENDLESS) for test in tests)
-    seconds = 60 * options.minutes / max(1, endless)
-    reporter = Reporter(tried, Effort(nodes=options.nodes, seed=options.seed, seconds=seconds))
+    selected_attacks = [known[name] for name in options.attacks or known]
+    tests = [test for attack in selected_attacks for test in attack.tests]
+    fuzz_test_count = sum(test.startswith(FUZZ_TESTS) for test in tests)
+    seconds = 60 * options.minutes / max(1, fuzz_test_count)
+    reporter = Reporter(selected_attacks, Effort(nodes=options.nodes, seed=options.seed, seconds=seconds))
     quiet = ["-qq", "--no-header", "--no-summary", "--tb=short", "-p", "no:cacheprovider", "-p", "no:xdist"]
     quiet += ["-o", "console_output_style=classic"]
     timeout_s = 600 + int(seconds)
-    selected = ["-m", "", *(f"{ROOT}/tests/{test}" for test in tests)]  # includes the slow tests
+    test_arguments = ["-m", "", *(f"{ROOT}/tests/{test}" for test in tests)]  # includes the slow tests
     code = pytest.main(
-        [*quiet, f"--rootdir={ROOT}", f"--time-limit={timeout_s}", *selected],
+        [*quiet, f"--rootdir={ROOT}", f"--time-limit={timeout_s}", *test_arguments],
         plugins=[reporter],
     )
     if reporter.succeeded:
-        print(f"{len(set(reporter.succeeded))} of {len(tried)} attacks succeeded")
+        print(f"{len(set(reporter.succeeded))} of {len(selected_attacks)} attacks succeeded")
     elif code == 0:
-        print(f"{len(tried)} attacks, none succeeded")
+        print(f"{len(selected_attacks)} attacks, none succeeded")
     return int(code)
 
 

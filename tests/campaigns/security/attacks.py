@@ -19,12 +19,12 @@ _ROW: Final = re.compile(r"^\| (.+?) \| (.+?) \| `([\w-]+)` \|$", re.MULTILINE)
 TESTS: Final[dict[str, tuple[str, ...]]] = {
     # on the network
     "eavesdrop": (
-        "campaigns/security/test_running_nodes.py::test_a_copy_of_all_bytes_is_of_no_use",
+        "campaigns/security/test_running_nodes.py::test_captured_traffic_cannot_be_read_or_replayed",
         "kvstore/system/tls/test_tls.py::test_data_arrives_intact_and_is_encrypted_on_the_wire",
     ),
     "tamper": ("kvstore/system/tls/test_tls.py::test_tampered_data_closes_the_connection",),
     "stranger": (
-        "campaigns/security/test_running_nodes.py::test_strangers_learn_nothing",
+        "campaigns/security/test_running_nodes.py::test_unauthenticated_clients_cannot_read_or_write",
         "kvstore/server/listeners/test_certificate.py::test_tls_failures_raise_specific_error_codes",
     ),
     "false-node": ("kvstore/raft/wire/test_transport_certificates.py::test_node_cannot_impersonate_another",),
@@ -35,12 +35,12 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "false-sender": ("kvstore/server/listeners/test_relay.py::test_peer_port_cannot_be_used_to_bypass_access_keys",),
     "flood": (
-        "campaigns/security/test_running_nodes.py::test_a_flood_of_connections_keeps_nobody_out",
+        "campaigns/security/test_running_nodes.py::test_connection_flood_does_not_lock_out_clients_or_peers",
         "kvstore/system/tls/test_tls.py::test_stalled_handshakes_are_limited_in_number_and_duration",
         "kvstore/server/listeners/test_native.py::test_connections_without_hello_are_evicted_at_limit",
         "kvstore/raft/wire/test_transport.py::test_unauthenticated_connections_are_bounded",
         "kvstore/raft/wire/test_transport.py::test_silent_connections_are_evicted_for_member",
-        "campaigns/security/test_running_nodes.py::test_silent_tls_connections_keep_no_node_out",
+        "campaigns/security/test_running_nodes.py::test_idle_tls_connections_do_not_lock_out_peers",
         "kvstore/raft/test_parts.py::test_number_of_unknown_peers_is_bounded",
     ),
     "used-up-pools": (
@@ -114,7 +114,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     # a node that is not a voter
     "no-member": (
-        "campaigns/security/test_running_nodes.py::test_the_certificate_of_a_node_does_not_make_a_member",
+        "campaigns/security/test_running_nodes.py::test_node_certificate_alone_does_not_grant_membership",
         "kvstore/raft/membership/test_admission.py::test_node_that_was_never_admitted_cannot_connect",
         "kvstore/raft/membership/test_admission.py::test_handshake_cannot_be_replayed_to_another_node",
     ),
@@ -394,10 +394,10 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "kvstore/state/access/test_access.py::test_session_belongs_to_key_that_opened_it",
     ),
     # malformed input
-    "requests": ("campaigns/security/test_ports.py::test_requests",),
-    "messages": ("campaigns/security/test_ports.py::test_messages_of_nodes",),
-    "handshakes": ("campaigns/security/test_ports.py::test_tls_handshakes",),
-    "certificates": ("campaigns/security/test_ports.py::test_certificates",),
+    "requests": ("campaigns/security/test_ports.py::test_malformed_requests_do_not_crash_or_diverge_nodes",),
+    "messages": ("campaigns/security/test_ports.py::test_malformed_peer_messages_are_decoded_or_rejected",),
+    "handshakes": ("campaigns/security/test_ports.py::test_tampered_tls_handshake_never_delivers_forged_data",),
+    "certificates": ("campaigns/security/test_ports.py::test_damaged_certificate_loads_or_is_named_in_the_error",),
     "urls": ("campaigns/security/test_ports.py::test_urls",),
     "hostile-input": ("services/pages/test_hostile_input.py",),
 }
@@ -407,12 +407,12 @@ class Attack(Struct, frozen=True):
     """An attack. `goal` and `defence` are quoted from the page, with links removed."""
 
     name: str
-    wanted: str
+    goal: str
     defence: str
     tests: tuple[str, ...]
 
 
-def attacks() -> dict[str, Attack]:
+def load_attacks() -> dict[str, Attack]:
     """Return all attacks in page order. Raises `KeyError` if one is missing from `TESTS`."""
     rows = _ROW.findall(re.sub(r"\[([^]]+)\]\([^)]+\)", r"\1", PAGE.read_text(encoding="utf-8")))
-    return {name: Attack(name, wanted, response, TESTS[name]) for wanted, response, name in rows}
+    return {name: Attack(name, goal, defence, TESTS[name]) for goal, defence, name in rows}

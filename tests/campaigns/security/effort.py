@@ -23,11 +23,11 @@ class Effort(Struct, frozen=True, kw_only=True):
     seed: int = 1
     seconds: float = 0.0
 
-    def cases(self, few: int) -> Iterator[tuple[int, Random]]:
+    def cases(self, minimum: int) -> Iterator[tuple[int, Random]]:
         """Yield a seed and a random generator for at least `minimum` cases, and for more until the time is up."""
-        ends_s = time.monotonic() + self.seconds
+        deadline = time.monotonic() + self.seconds
         seed = self.seed
-        while seed < self.seed + few or time.monotonic() < ends_s:
+        while seed < self.seed + minimum or time.monotonic() < deadline:
             yield seed, Random(seed)
             seed += 1
 
@@ -35,5 +35,5 @@ class Effort(Struct, frozen=True, kw_only=True):
 EFFORT: Final = pytest.StashKey[Effort]()
 
 
-def effort_of(config: pytest.Config) -> Effort:
+def get_effort(config: pytest.Config) -> Effort:
     return config.stash.get(EFFORT, Effort())

@@ -23,61 +23,63 @@ from msgspec import Struct
 from tests.campaigns.verify import NOT_RUN
 from tests.support.imports import ROOT
 
-KEPT: Final = ROOT / "build" / "security" / "packages.json"
+CACHE_PATH: Final = ROOT / "build" / "security" / "packages.json"
 # New vulnerabilities are published daily, so results go stale after a week.
-OLD_S: Final = 7 * 86400.0
+AGE_MAX_S: Final = 7 * 86400.0
 
 
-class Answer(Struct, frozen=True):
+class AuditResult(Struct, frozen=True):
     """The known vulnerabilities of one package version, as of the Unix timestamp `asked_s`."""
 
     asked_s: float
     vulnerabilities: tuple[str, ...]
 
 
-Answers = dict[str, Answer]
+AuditResults = dict[str, AuditResult]
 
 
-def pinned(constraints: str) -> list[str]:
+def parse_pins(constraints: str) -> list[str]:
     """Return the `name==version` lines of a constraints file, with normalised names."""
-    return [_normal(*line.split("==")) for line in constraints.split() if "==" in line]
+    return [_normalise_pin(*line.split("==")) for line in constraints.split() if "==" in line]
 
 
-def _normal(name: str, version: str) -> str:
+def _normalise_pin(name: str, version: str) -> str:
     return f"{re.sub('[-_.]+', '-', name).lower()}=={version}"
 
 
-def responses_in(report: bytes, now_s: float) -> Answers:
+def parse_report(report: bytes, now_s: float) -> AuditResults:
     """Parse pip-audit's JSON report, omitting the packages that it skipped."""
     packages: list[dict[str, Any]] = msgspec.json.decode(report)["dependencies"] if report.strip() else []
     return {
-        _normal(one["name"], one["version"]): Answer(now_s, tuple(found["id"] for found in one["vulns"]))
-        for one in packages
-        if "skip_reason" not in one
+        _normalise_pin(package["name"], package["version"]): AuditResult(
+            now_s, tuple(vuln["id"] for vuln in package["vulns"])
+        )
+        for package in packages
+        if "skip_reason" not in package
     }
 
 
-def ask(constraints: Path) -> Answers:
+def run_pip_audit(constraints: Path) -> AuditResults:
     """Query the vulnerability database. The result is empty if it is unreachable."""
     command = [sys.executable, "-m", "pip_audit", "--requirement", str(constraints), "--no-deps", "--disable-pip"]
-    ran = subprocess.run([*command, "--format", "json", "--progress-spinner", "off"], capture_output=True)
-    if not ran.stdout.strip():
-        print(f"pip-audit failed: {ran.stderr.decode().strip().rpartition(chr(10))[2]}", file=sys.stderr)
-    return responses_in(ran.stdout, time.time())
+    process = subprocess.run([*command, "--format", "json", "--progress-spinner", "off"], capture_output=True)
+    if not process.stdout.strip():
+        print(f"pip-audit failed: {process.stderr.decode().strip().rpartition(chr(10))[2]}", file=sys.stderr)
+    return parse_report(process.stdout, time.time())
 
 
-def judge(pins: Iterable[str], answers: Answers, now_s: float) -> tuple[list[str], bool, bool]:
+def summarise(pins: Iterable[str], results: AuditResults, now_s: float) -> tuple[list[str], bool, bool]:
     """Return the lines to print, whether any package is vulnerable, and whether the results are complete and fresh."""
     pins = list(pins)
-    known = {pin: answers[pin] for pin in pins if pin in answers}
-    lines = [f"{pin}: {', '.join(one.vulnerabilities)}" for pin, one in known.items() if one.vulnerabilities]
-    is_known = bool(lines)
-    if missing := len(pins) - len(known):
+    audited = {pin: results[pin] for pin in pins if pin in results}
+    lines = [f"{pin}: {', '.join(result.vulnerabilities)}" for pin, result in audited.items() if result.vulnerabilities]
+    is_vulnerable = bool(lines)
+    if missing := len(pins) - len(audited):
         lines.append(f"{missing} of {len(pins)} packages were NOT checked: the database is unreachable")
-    age_s = max((now_s - one.asked_s for one in known.values()), default=0.0)
-    if known:
-        lines.append(f"{len(known)} packages were checked. The oldest result is {age_s / 86400:.0f} days old")
-    return lines, is_known, not missing and age_s < OLD_S
+    age_s = max((now_s - result.asked_s for result in audited.values()), default=0.0)
+    if audited:
+        lines.append(f"{len(audited)} packages were checked. The oldest result is {age_s / 86400:.0f} days old")
+    return lines, is_vulnerable, not missing and age_s < AGE_MAX_S
 
 
 def main(arguments: list[str]) -> int:
@@ -88,14 +90,14 @@ def main(arguments: list[str]) -> int:
     )
     parser.add_argument("--constraints", type=Path, default=ROOT / "constraints.txt", metavar="FILE")
     options = parser.parse_args(arguments)
-    pins = pinned(options.constraints.read_text())
-    kept = msgspec.json.decode(KEPT.read_bytes(), type=Answers) if KEPT.exists() else {}
-    responses = kept | ask(options.constraints)
-    KEPT.parent.mkdir(parents=True, exist_ok=True)
-    KEPT.write_bytes(msgspec.json.encode(responses))
-    lines, is_known, is_complete = judge(pins, responses, time.time())
+    pins = parse_pins(options.constraints.read_text())
+    cached = msgspec.json.decode(CACHE_PATH.read_bytes(), type=AuditResults) if CACHE_PATH.exists() else {}
+    results = cached | run_pip_audit(options.constraints)
+    CACHE_PATH.parent.mkdir(parents=True, exist_ok=True)
+    CACHE_PATH.write_bytes(msgspec.json.encode(results))
+    lines, is_vulnerable, is_complete = summarise(pins, results, time.time())
     print("\n".join(lines))
-    return 1 if is_known else 0 if is_complete else NOT_RUN
+    return 1 if is_vulnerable else 0 if is_complete else NOT_RUN
 
 
 if __name__ == "__main__":

@@ -7,25 +7,25 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from tests.campaigns.security.__main__ import Reporter
-from tests.campaigns.security.attacks import TESTS, Attack, attacks
+from tests.campaigns.security.attacks import TESTS, Attack, load_attacks
 from tests.campaigns.security.effort import Effort
 from tests.support.imports import ROOT
 
 
-def test_the_page_has_each_attack_once() -> None:
-    assert sorted(attacks()) == sorted(TESTS)
+def test_documented_attacks_match_the_list() -> None:
+    assert sorted(load_attacks()) == sorted(TESTS)
 
 
-def test_the_tests_of_all_attacks_exist() -> None:
-    named = [test for tests in TESTS.values() for test in tests]
-    assert len(named) == len(set(named))
-    for test in named:
+def test_every_listed_test_exists_and_is_listed_once() -> None:
+    node_ids = [test for tests in TESTS.values() for test in tests]
+    assert len(node_ids) == len(set(node_ids))
+    for test in node_ids:
         file, _, function = test.partition("::")
         text = (ROOT / "tests" / file).read_text(encoding="utf-8")
         assert not function or re.search(rf"^(async )?def {function}\(", text, re.MULTILINE), f"{test} does not exist"
 
 
-def test_an_attack_that_succeeds_is_reported() -> None:
+def test_failing_test_is_reported_as_a_successful_attack() -> None:
     lines: list[str] = []
     config = SimpleNamespace(get_terminal_writer=lambda: SimpleNamespace(line=lines.append))
     good = Attack("good", "read a letter", "It is sealed", ("a.py::test_seal",))

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.campaigns.chaos_shop.campaign import Options, ShopChaos
-from tests.campaigns.chaos_shop.kills import SERVICE_ROUND, STORE_ROUND, Scene, Target, lane
+from tests.campaigns.chaos_shop.kills import SERVICE_ROUND, STORE_ROUND, KillContext, Target, kill_schedule
 from tests.campaigns.chaos_shop.outages import OUTAGES, schedule
 
 
@@ -23,20 +23,20 @@ async def test_the_shop_is_in_order_after_kills_and_failures(tmp_path: Path) -> 
     campaign = ShopChaos(options, tmp_path)
     await campaign.run()
     assert not campaign.violations
-    figures = campaign.figures
-    assert figures.shoppers is not None
-    assert figures.shoppers.orders_read_back >= 20
-    assert figures.confirmed_after == 6
-    assert set(figures.ends_arrived) == {"erasures", "ended sessions"}
+    stats = campaign.stats
+    assert stats.shoppers is not None
+    assert stats.shoppers.orders_read_back >= 20
+    assert stats.confirmed_after == 6
+    assert set(stats.ends_arrived) == {"erasures", "ended sessions"}
     assert campaign.processes_killed >= 3
-    assert figures.audit["is_clean"] is True
-    assert figures.audit["checked"]["orders"] >= figures.shoppers.orders_placed
+    assert stats.audit["is_clean"] is True
+    assert stats.audit["checked"]["orders"] >= stats.shoppers.orders_placed
 
 
 def test_the_seed_decides_the_kills_and_a_round_has_every_target() -> None:
     length = sum(SERVICE_ROUND.values())
     one, same, other = (
-        [next(kills) for _ in range(length)] for kills in (lane(s, SERVICE_ROUND, 5.0) for s in (1, 1, 2))
+        [next(kills) for _ in range(length)] for kills in (kill_schedule(s, SERVICE_ROUND, 5.0) for s in (1, 1, 2))
     )
     assert [kill[:3] for kill in one] == [kill[:3] for kill in same]
     assert [kill[:3] for kill in one] != [kill[:3] for kill in other]
@@ -53,8 +53,8 @@ def test_a_campaign_has_every_outage(minutes: int, down_s: float, rounds: int) -
 
 @pytest.mark.parametrize("target", [*STORE_ROUND, *SERVICE_ROUND], ids=lambda target: target.name)
 def test_every_target_stands_for_processes(target: Target) -> None:
-    kill = next(lane(1, {target: 1}, 1.0))
-    names = target.victims(Scene("n2", ["n1", "n3"], kill.chance))
+    kill = next(kill_schedule(1, {target: 1}, 1.0))
+    names = target.victims(KillContext("n2", ["n1", "n3"], kill.rng))
     known = {"n1", "n2", "n3", "users", "orders 1", "orders 2", "worker 1", "worker 2", "psp"}
     assert names
     assert set(names) <= known

@@ -16,9 +16,9 @@ from services.orders.providers.provider import Authorise, Capture, Operation, Su
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work import jobs
-from tests.campaigns.chaos_shop.books import paid_twice
-from tests.campaigns.chaos_shop.campaign import Options, ShopChaos, Statistics, under_way
-from tests.campaigns.chaos_shop.outages import OUTAGES, Survived
+from tests.campaigns.chaos_shop.books import find_double_charges
+from tests.campaigns.chaos_shop.campaign import Options, ShopChaos, Statistics, pending_jobs
+from tests.campaigns.chaos_shop.outages import OUTAGES, OutageResult
 from tests.campaigns.chaos_shop.provider import RATES, ProviderControl
 from tests.support.shop.psp import Psp
 from tests.support.stores import embedded_store
@@ -34,12 +34,12 @@ def shoppers(**changes: Any) -> ShoppersReport:
     return ShoppersReport(**{**fields, **changes})
 
 
-def survived(erasures: int) -> list[Survived]:
+def survived(erasures: int) -> list[OutageResult]:
     """Return all outages. In the last one, there were this many erasures after the restart."""
     enough = {"sign-ins": 50, "erasures": 5}
     *others, last = OUTAGES
-    outages = [Survived(outage.name, 30.0, enough, enough) for outage in others]
-    return [*outages, Survived(last.name, 30.0, enough, enough | {"erasures": erasures})]
+    outages = [OutageResult(outage.name, 30.0, enough, enough) for outage in others]
+    return [*outages, OutageResult(last.name, 30.0, enough, enough | {"erasures": erasures})]
 
 
 def finished(**changes: Any) -> ShopChaos:
@@ -51,7 +51,7 @@ def finished(**changes: Any) -> ShopChaos:
         "shoppers": shoppers(), "audit": {"is_clean": True, "checks": 30, "checked": {"orders": 2000}},
         "kinds": {"an invoice": 1}, "sums": {"stripe": (100, 100)},
     }  # fmt: skip
-    campaign.figures = Statistics(**{**fields, **changes})
+    campaign.stats = Statistics(**{**fields, **changes})
     return campaign
 
 
@@ -113,13 +113,13 @@ async def _is_under_way(store: kvstore.Client) -> None:
     stores = dict.fromkeys(Service, store)
     later_ms = now_ms() + 3_600_000
     await store.txn(success=[jobs.put(Service.ORDERS, "expire", "1", due_ms=later_ms)])
-    assert await under_way(stores) == []  # that job is not due yet
+    assert await pending_jobs(stores) == []  # that job is not due yet
     await store.txn(success=[jobs.put(Service.USERS, "mail", "1-1")])
-    assert await under_way(stores) == ["mail 1-1, attempt 0 []"]
+    assert await pending_jobs(stores) == ["mail 1-1, attempt 0 []"]
     (record,) = (await store.range(prefix=jobs.queue_of(Service.USERS).jobs_prefix)).records
     failed = unstable.Job("mail", "1-1", later_ms, 1, attempt=1, code="mailer_away")
     await store.txn(success=[kvstore.Delete(record.key), jobs.queue_of(Service.USERS).write(failed)])
-    assert await under_way(stores) == ["mail 1-1, attempt 1 [mailer_away]"]
+    assert await pending_jobs(stores) == ["mail 1-1, attempt 1 [mailer_away]"]
 
 
 async def test_orders_that_were_paid_twice_are_found_in_the_providers_books(tmp_path: Path) -> None:
@@ -131,7 +131,7 @@ async def test_orders_that_were_paid_twice_are_found_in_the_providers_books(tmp_
             if captured:
                 key = request_key(order, attempt, Operation.CAPTURE)
                 await psp.provider.capture(Capture(key=key, amount=1000, currency="EUR", charge=done.charge.id))
-        assert await paid_twice([control.books]) == ["3"]
+        assert await find_double_charges([control.books]) == ["3"]
 
 
 def an_authorisation(order: int, attempt: int, token: str = "tok_ok") -> Authorise:
