@@ -1,4 +1,4 @@
-"""Tests that a campaign notices wrong backups."""
+"""Tests that a campaign detects bad backups."""
 
 from __future__ import annotations
 

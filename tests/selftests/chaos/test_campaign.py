@@ -1,4 +1,4 @@
-"""Tests that a chaos campaign can fail, once for each kind of violation. The last tests use real processes."""
+"""Tests that a chaos campaign can fail. The async tests use real processes."""
 
 from __future__ import annotations
 
@@ -72,13 +72,13 @@ async def test_executing_a_repeated_request_again_is_a_violation(tmp_path: Path)
     campaign = Chaos(options, tmp_path, plan=plan((ResetClients, 3.0)))
     await campaign.run()
     (violation,) = campaign.violations
-    assert violation.rule.startswith(("history: ", "the last histories", "a client met")), violation
+    assert violation.rule.startswith(("history: ", "the final histories", "a client got")), violation
 
 
 class _Murder(KillLeader):
-    """Kills a node without telling the campaign, like a bug that ends a process."""
+    """Kills a node without the campaign's knowledge, to simulate a crash."""
 
-    kind = "murder"
+    kind = "unannounced kill"
 
     async def inject(self) -> None:
         self.record_start(self.leader)
@@ -90,7 +90,7 @@ class _Murder(KillLeader):
 
 
 class _UnannouncedBitFlip(LeaderBitFlip):
-    """Damages a node without telling the campaign, like damage that spreads from another node."""
+    """Damages a node without the campaign's knowledge, to simulate damage spreading from another node."""
 
     async def inject(self) -> None:
         await super().inject()
@@ -98,7 +98,7 @@ class _UnannouncedBitFlip(LeaderBitFlip):
 
     async def heal(self) -> None:
         await self.damage.wait_for_detection()
-        await until(lambda: False)  # the campaign must end this
+        await until(lambda: False)  # the campaign must cancel this
 
 
 async def test_damage_that_no_fault_has_caused_is_a_violation(tmp_path: Path) -> None:
@@ -112,4 +112,4 @@ async def test_a_process_that_ends_by_itself_is_a_violation(tmp_path: Path) -> N
     campaign = Chaos(Options(), tmp_path, plan=plan((_Murder, 5.0)))
     await campaign.run()
     (violation,) = campaign.violations
-    assert violation.rule == "no node ends by itself"
+    assert violation.rule == "no node exits unexpectedly"

@@ -1,4 +1,4 @@
-"""The checks of the features of `make chaos` can fail. `--without` shows that for restores."""
+"""Tests that the feature checks of `make chaos` can fail. For restores, `--without` proves this."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ async def test_an_effect_that_is_missing_or_double_and_a_job_that_is_left(tmp_pa
 
     async with embedded_store(tmp_path / "store") as kv:
         await do(0)
-        with pytest.raises(Violation, match=r"its effect once.*\(1, 0\)"):
+        with pytest.raises(Violation, match=r"takes effect once.*\(1, 0\)"):
             await check_effects(kv, 2)
         await do(1)
         await check_effects(kv, 2)
         await kv.queue(QUEUE_NAME, Payment).put(Payment(0))
-        with pytest.raises(Violation, match="no job and no dead letter is left"):
+        with pytest.raises(Violation, match="no jobs or dead letters remain"):
             await check_effects(kv, 2)
         await kv.add(Payment(0).account, 1)
-        with pytest.raises(Violation, match="each account has the sum"):
+        with pytest.raises(Violation, match="each balance is the sum"):
             await check_effects(kv, 2)
         await do(1)
-        with pytest.raises(Violation, match=r"its effect once.*\(1, 2\)"):
+        with pytest.raises(Violation, match=r"takes effect once.*\(1, 2\)"):
             await check_effects(kv, 2)
 
 
@@ -44,13 +44,13 @@ def test_only_a_worker_that_has_lost_its_lease_may_share_or_drop_a_job() -> None
     healthy = lost.replace("renewed 2", "renewed 1")
     other = parse_runs("other", "note begun 7 5\n", 9, is_killed=True)
     check_runs(parse_runs("first", lost, 7, is_killed=False) + other)
-    with pytest.raises(Violation, match="twice at once"):
+    with pytest.raises(Violation, match="runs concurrently"):
         check_runs(parse_runs("first", healthy, 7, is_killed=True) + other)
-    with pytest.raises(Violation, match="ends what it has begun"):
+    with pytest.raises(Violation, match="finishes the jobs it starts"):
         check_runs(parse_runs("first", healthy, 7, is_killed=False))
 
 
-@pytest.mark.parametrize(("found", "rule"), [("ab", "taken away later"), ("ac", "given later"), ("", "never taken")])
+@pytest.mark.parametrize(("found", "rule"), [("ab", "revoked later"), ("ac", "granted later"), ("", "never revoked")])
 def test_a_restore_with_too_many_or_too_few_keys(found: str, rule: str) -> None:
     def keys(names: str) -> frozenset[tuple[str, str, bytes]]:
         return frozenset((name, "key", b"") for name in names)
@@ -64,5 +64,5 @@ def test_a_restore_with_too_many_or_too_few_keys(found: str, rule: str) -> None:
 @pytest.mark.parametrize("name", PROTECTIONS)
 def test_each_protection_can_still_be_taken_out(name: str) -> None:
     patches = Patches()
-    PROTECTIONS[name](patches)  # raises Outdated
+    PROTECTIONS[name](patches)  # raises Outdated if the patched code has changed
     patches.undo()

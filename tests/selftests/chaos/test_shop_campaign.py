@@ -1,4 +1,4 @@
-"""Tests that a campaign of the shop can fail: each of its own checks finds what it looks for."""
+"""Tests that the checks of the shop's chaos campaign can fail."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def shoppers(**changes: Any) -> ShoppersReport:
 
 
 def survived(erasures: int) -> list[OutageResult]:
-    """Return all outages. In the last one, there were this many erasures after the restart."""
+    """Return a result for every outage. The last one has `erasures` erasures after the restart."""
     enough = {"sign-ins": 50, "erasures": 5}
     *others, last = OUTAGES
     outages = [OutageResult(outage.name, 30.0, enough, enough) for outage in others]
@@ -43,7 +43,7 @@ def survived(erasures: int) -> list[OutageResult]:
 
 
 def finished(**changes: Any) -> ShopChaos:
-    """Return a good campaign, with these changes of its figures."""
+    """Return a passing campaign, with `changes` applied to its statistics."""
     campaign = ShopChaos(Options(), Path())
     fields: dict[str, Any] = {
         "kills": {"a worker": 50}, "failures": dict.fromkeys(map(str, Failure), 20), "confirmed_after": 50,
@@ -67,14 +67,14 @@ def test_a_good_campaign() -> None:
     [
         ({"kills": {"a worker": 49}}, "at least 50 kills"),
         ({"shoppers": shoppers(orders_placed=1999)}, "at least 2000 orders"),
-        ({"failures": {**dict.fromkeys(map(str, Failure), 20), "acts_late": 19}}, "each failure"),
-        ({"failures": {}}, "each failure"),
-        ({"outages": survived(4)}, "sign-ins go on while the cluster of orders is down"),
-        ({"outages": survived(5)[1:]}, "sales go on while the service users is down"),
-        ({"ends_missing": 1}, "each erasure and each ended session arrives"),
-        ({"ends_arrived": {"ended sessions": 100}}, "each erasure and each ended session arrives"),
-        ({"kinds": {"an invoice": 1, "a credit note": 0}}, "each kind happens"),
-        ({"sums": {"sandbox": (5, 5), "stripe": (100, 99)}}, "the sums of the export"),
+        ({"failures": {**dict.fromkeys(map(str, Failure), 20), "acts_late": 19}}, "each provider failure"),
+        ({"failures": {}}, "each provider failure"),
+        ({"outages": survived(4)}, "sign-ins continue while the orders cluster is down"),
+        ({"outages": survived(5)[1:]}, "sales continue while the users service is down"),
+        ({"ends_missing": 1}, "all erasures and sign-outs reach"),
+        ({"ends_arrived": {"ended sessions": 100}}, "all erasures and sign-outs reach"),
+        ({"kinds": {"an invoice": 1, "a credit note": 0}}, "every scenario occurs"),
+        ({"sums": {"sandbox": (5, 5), "stripe": (100, 99)}}, "the export's totals"),
         ({"confirmed_after": 49}, "50 orders confirmed"),
     ],
 )
@@ -86,10 +86,10 @@ def test_a_missed_target_is_in_the_summary(changes: dict[str, Any], missed: str)
     assert "**no**" in campaign.markdown()
 
 
-@pytest.mark.parametrize("rule", ["parked for a reason that is not listed", "jobs are still due", "paid twice"])
+@pytest.mark.parametrize("rule", ["unknown dead-letter reason", "jobs are still due", "paid twice"])
 def test_a_violation_is_in_the_summary(rule: str) -> None:
     campaign = finished()
-    campaign.add_violation(rule, "so it is")
+    campaign.add_violation(rule, "details")
     assert not campaign.passed
     assert [promise.kept for promise in campaign.promises()].count(False) == 1
 
@@ -97,7 +97,7 @@ def test_a_violation_is_in_the_summary(rule: str) -> None:
 def test_a_check_that_was_not_made_does_not_count_as_kept() -> None:
     campaign = finished(shoppers=None, audit=None)
     assert not campaign.passed
-    assert {"not read back", "not asked"} <= {promise.measured for promise in campaign.promises()}
+    assert {"not read back", "not audited"} <= {promise.measured for promise in campaign.promises()}
 
 
 def test_every_failure_of_the_provider_has_a_chance() -> None:

@@ -1,4 +1,4 @@
-"""Tests the checker of access keys: a wrong history for each rule."""
+"""Tests for the access key checker, with an invalid history for each rule."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def use(called: int, returned: int, number: int, *, allowed: bool) -> Entry:
     "entry",
     [
         use(11, 12, 1, allowed=True),
-        use(25, 40, 1, allowed=True),  # it began before the removal was acknowledged
+        use(25, 40, 1, allowed=True),  # started before the removal was acknowledged
         use(5, 6, 1, allowed=False),
         use(15, 21, 1, allowed=False),
         use(31, 32, 1, allowed=False),

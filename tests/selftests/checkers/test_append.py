@@ -1,4 +1,4 @@
-"""Tests the checker of list-append transactions: a history for each kind of violation, and valid ones."""
+"""Tests for the list-append checker, with valid histories and one for each anomaly."""
 
 from __future__ import annotations
 
@@ -14,8 +14,7 @@ pytestmark = pytest.mark.slow
 
 
 def txn(text: str) -> tuple[Steps, Lists]:
-    """Read a transaction from text: `a+1 b?12 c?` appends 1 to a, reads b as [1 2] and c as
-    empty. Elements are digits."""
+    """Parse a transaction. `a+1 b?12 c?` appends 1 to a, reads b as [1, 2], and reads c as empty."""
     steps: list[Append | Read] = []
     lists: list[tuple[int, ...] | None] = []
     for word in text.split():
@@ -123,12 +122,12 @@ def test_a_stale_read_violates_real_time() -> None:
     message = bad("cycle", did(1, 2, "a+1"), did(3, 4, "a?"), did(5, 6, "a?1"))
     assert message.startswith("G-single-realtime:")
     assert "returned before the next one was called" in message
-    # If they were concurrent, the same answers are valid.
+    # The same results are valid if the transactions overlap.
     check_append([did(1, 4, "a+1"), did(2, 5, "a?"), did(6, 7, "a?1")])
 
 
 def test_real_time_over_keys_and_workers() -> None:
-    """Each key is valid by itself. Only together do they contradict real time."""
+    """Each key's history is valid in isolation."""
     message = bad("cycle", did(1, 2, "a+1"), did(3, 4, "b+2"), did(0, 9, "b?2 a?"), did(10, 11, "a?1 b?2"))
     assert "-realtime" in message
     assert message.splitlines()[0].startswith("G-single-realtime")

@@ -1,4 +1,4 @@
-"""Tests the checker of backups: a wrong backup for each rule."""
+"""Tests for the backup checker, with an invalid backup for each rule."""
 
 from __future__ import annotations
 

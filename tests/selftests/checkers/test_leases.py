@@ -1,4 +1,4 @@
-"""Tests the checker of leases: a wrong history for each rule."""
+"""Tests for the lease checker, with an invalid history for each rule."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from tests.support.checkers.verdict import Inconsistent
 
 pytestmark = pytest.mark.slow
 
-# Here the number of an event is also its time in seconds.
-GRANT = Grant("l1", 10.3)  # surely lives for 10 s
+# In these tests, an event's number is also its time in seconds.
+GRANT = Grant("l1", 10.3)  # guaranteed to last 10 s
 
 
 def at(called: int, operation: Any, result: Any = None) -> Entry:

@@ -1,4 +1,4 @@
-"""Tests the search for an order: valid histories have one, and no kind of wrong history has one."""
+"""Tests for the linearizability checker."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def bad(*entries: Entry) -> str:
 GET = Get(K)
 
 
-# --- plain histories --------------------------------------------------------------------------------------------------
+# --- basic histories --------------------------------------------------------------------------------------------------
 
 
 def test_reads_see_the_last_write() -> None:
@@ -194,7 +194,7 @@ def test_a_swap_on_the_revision_of_an_unknown_write() -> None:
     bad(*lines, ok(4, 5, Swap(K, b"c", None, 4), SwapResult(True, None, 8)))
 
 
-# --- numbers ----------------------------------------------------------------------------------------------------------
+# --- counters ---------------------------------------------------------------------------------------------------------
 
 
 def test_additions_count_up() -> None:
@@ -224,11 +224,11 @@ def test_an_addition_that_was_refused_without_a_reason() -> None:
     bad(ok(1, 2, Add(K, 5, None, 4), Sum(5)))
 
 
-# --- the limit, and the message ---------------------------------------------------------------------------------------
+# --- step limit and error message -------------------------------------------------------------------------------------
 
 
 def test_a_search_that_is_given_up_decides_nothing() -> None:
-    # Sums of different powers of two: every subset of the unknown additions leads to another state.
+    # With distinct powers of two, every subset of the unknown additions gives a different state.
     maybe = [unknown(number + 1, Add(K, 2**number)) for number in range(24)]
     with pytest.raises(CheckBudgetExceeded, match="inconclusive"):
         check(RegisterModel(), [*maybe, ok(100, 101, GET, Seen(b"-1"))], steps_max=20_000)
@@ -244,7 +244,7 @@ def test_the_message_has_the_shortest_contradictory_part() -> None:
             ok(next(events), next(events), GET, Seen(value)),
         ]
     entries.append(ok(next(events), next(events), GET, Seen(b"v38")))
-    # Later operations cannot help, and are not in the message.
+    # Later operations are irrelevant, and must not appear in the message.
     entries.append(ok(next(events), next(events), put(b"later"), DONE))
     message = bad(*entries)
     assert "first 81 of 82 operations are not linearizable" in message
@@ -266,7 +266,7 @@ def test_the_message_has_the_longest_valid_order() -> None:
 
 
 def test_many_unknown_writes_cost_little() -> None:
-    """Sixty writes of unknown outcome on one key, half of them read later, from ten workers."""
+    """One key gets 60 writes with unknown outcomes, half of which are read later."""
     entries: list[Entry] = []
     event = itertools.count(1)
     for burst in range(6):

@@ -1,4 +1,4 @@
-"""Tests the checker of locks: a wrong history for each rule."""
+"""Tests for the lock checker, with an invalid history for each rule."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.support.workloads import locks as workload
 pytestmark = pytest.mark.slow
 
 
-# Here the number of an event is also its time in seconds.
+# In these tests, an event's number is also its time in seconds.
 def timed(entry: Entry) -> Entry:
     entry.called_at_s, entry.returned_at_s = float(entry.called), float(entry.returned)
     return entry
@@ -95,11 +95,10 @@ def test_a_valid_history() -> None:
             looked(14, 9, W2, 8),
         ]
     )
-    # A lock that was not released goes to the next client when its lease ends, or a little earlier,
-    # because clocks differ.
+    # An unreleased lock passes to the next client when its lease expires, or slightly earlier because of clock drift.
     check_lock([FIRST, acquired(10, 8)])
     check_lock([FIRST, looked(20, 7, None)])
-    # A write of unknown outcome may have taken effect.
+    # A write with an unknown outcome may or may not have taken effect.
     check_lock([FIRST, doubtful(2, FencedWrite("l", key(5), 5, 1)), looked(4, 7, W1, 5)])
     check_lock([FIRST, doubtful(2, FencedWrite("l", key(5), 5, 1)), looked(4, 7, None, 5)])
 
@@ -150,9 +149,9 @@ def test_two_clients_that_hold_a_lock_at_once() -> None:
     bad("lock_held_twice", FIRST, acquired(5, 8))
     bad("lock_held_twice", FIRST, wrote(8, 5, 1, 6, None, 5), acquired(14, 8))
     bad("lock_held_twice", FIRST, released(8, 5), acquired(4, 8))
-    # The first to ask gets it last.
+    # The client that called first acquires the lock last.
     bad("lock_held_twice", timed(ok(0, 5, Acquire("l", 10.0), Held(key(5), 5, 9.9))), acquired(2, 8))
-    # It is allowed if somebody ended the lease.
+    # The overlap is valid if the first lease was revoked.
     check_lock([FIRST, timed(ok(2, 3, Evict("l", key(5)))), acquired(5, 8)])
     check_lock([FIRST, doubtful(2, Evict("l", key(5))), acquired(5, 8)])
     bad("lock_held_twice", FIRST, timed(failed(2, 3, Evict("l", key(5)))), acquired(5, 8))

@@ -1,5 +1,4 @@
-"""Tests the checkers of the bank, the sale, receipts, the queue, revisions and local reads: a wrong
-history for each rule."""
+"""Tests for the bank, receipt, sale, queue, revision and local-read checkers, with an invalid history for each rule."""
 
 from __future__ import annotations
 
@@ -141,7 +140,7 @@ def sold_out(called: int, returned: int, receipt: str) -> Entry:
 
 def test_a_good_sale() -> None:
     check_sale([issue(1, 2, "a", 1), issue(3, 4, "b", 0), sold_out(5, 6, "d"), look(7, 0, "ab")], 2)
-    # The order of unknown outcome may have taken the last unit.
+    # The order with an unknown outcome may have taken the last unit.
     check_sale([issue(1, 2, "a", 1), unknown(3, Issue("c", "b")), sold_out(5, 6, "d"), look(7, 0, "ab")], 2)
 
 
@@ -154,7 +153,7 @@ def test_an_oversold_product() -> None:
 
 def test_refused_although_there_was_stock() -> None:
     bad("refused_too_early", check_sale, [issue(1, 2, "a", 1), sold_out(3, 4, "b")], 2)
-    # Orders that were called after the refusal was answered cannot have come before it.
+    # An order placed after the rejection returned cannot explain it.
     bad("refused_too_early", check_sale, [issue(1, 2, "a", 1), sold_out(3, 4, "b"), unknown(5, Issue("c", "d"))], 2)
 
 
@@ -205,7 +204,7 @@ def test_a_good_queue() -> None:
 
 
 def test_a_queue_with_unknown_outcomes() -> None:
-    """The second job may have been put late, and the first one taken early."""
+    """The second job may have been enqueued late, and the first one taken early."""
     maybe = [job(1, 2, "a"), unknown(3, PutJob("q", "b")), unknown(5, Take("q", "y"))]
     check_queue([*maybe, take(6, 7, "z", "b"), queue(8, "", a="y", b="z")])
     check_queue([*maybe, take(6, 7, "z", None), queue(8, "b", a="y")])

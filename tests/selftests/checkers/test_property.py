@@ -1,8 +1,7 @@
-"""Compares the checkers with the simplest ones: they try every order of a small history.
+"""Compares the checkers with a brute-force search over every order of a small history.
 
-Each history comes from a run that really happened in some order, with random calls, returns and outcomes
-around it. Often one response is changed afterwards. So both verdicts are common, and a history that really
-happened must always be valid.
+Each history comes from a real serial execution, with random call times, return times and outcomes. One response is
+often corrupted afterwards, so both verdicts are common. An uncorrupted history must always be valid.
 """
 
 from __future__ import annotations
@@ -45,10 +44,7 @@ Orders = Generator[list[Entry], bool, None]
 
 
 class Happened:
-    """Operations that took effect one after the other, although their calls and returns overlap.
-
-    It is a real store in its simplest form: the `value` and `revision` of one register.
-    """
+    """A minimal single-register store that applies operations serially, but records overlapping calls."""
 
     def __init__(self, chance: Random) -> None:
         self.chance = chance
@@ -58,8 +54,7 @@ class Happened:
         self.entries: list[Entry] = []
 
     def run(self, operations: Sequence[Any], apply: Callable[[Any], Any], unknown_share: float) -> list[Entry]:
-        """Let operation n take effect at time n. It is called up to `reach` before that, and answered
-        up to `reach` after it."""
+        """Apply operation n at time n, and return a history in which its call and return are spread around that."""
         moments: list[tuple[float, str, int]] = []
         responses: list[Any] = []
         for number, operation in enumerate(operations):
@@ -148,7 +143,7 @@ def draw_register(chance: Random, size: int) -> list[Entry]:
 
 
 def spoil(chance: Random, entries: list[Entry]) -> None:
-    """Change one response, or move two operations so that they do not overlap any more."""
+    """Corrupt one response, or mark a successful write as failed."""
     known = [entry for entry in entries if entry.is_ok]
     if not known:
         return
@@ -165,7 +160,7 @@ def spoil(chance: Random, entries: list[Entry]) -> None:
 
 
 def without_revisions(entries: list[Entry]) -> None:
-    """Remove the revisions, because the simple checkers look only at values."""
+    """Remove the revisions, because the brute-force search compares only values."""
     for entry in entries:
         result = entry.result
         if isinstance(result, Seen):
@@ -183,8 +178,10 @@ def has_swap_by_revision(entries: list[Entry]) -> bool:
 
 
 def every_order(entries: list[Entry]) -> Orders:
-    """Yield every order of all known operations and some unknown ones that respects real time. The caller sends True to
-    get the orders that begin with the one just yielded."""
+    """Yield, depth first, every sequence of successful and unknown operations that respects real-time order.
+
+    Send True to extend the sequence just yielded, or False to prune it.
+    """
     known = [entry for entry in entries if entry.is_ok]
     usable = [entry for entry in entries if not entry.is_failed]
 
@@ -217,7 +214,7 @@ def some_order(entries: list[Entry], explains: Callable[[list[Entry]], bool]) ->
 
 
 def explains_register(order: list[Entry]) -> bool:
-    """Return whether a simple register gives the same answers if it executes the operations in this order."""
+    """Return whether executing the operations in this order reproduces their results."""
     store = Happened(Random(0))
     for entry in order:
         before = store.value
@@ -252,7 +249,7 @@ def compare_register(chance: Random) -> bool:
     assert found.complete is expected, "\n".join(map(str, entries))
     if not expected:
         core = shorten(RegisterModel(), possible, found.steps)
-        assert not some_order(core, explains_register), "the shortened part must also be contradictory"
+        assert not some_order(core, explains_register), "the shortened history must also be invalid"
     return expected
 
 
@@ -269,7 +266,6 @@ def test_many_random_registers_agree_with_trying_every_order(chance: Random) -> 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_a_history_that_really_happened_is_always_valid(seed: int) -> None:
-    """Long histories with revisions. A third of the outcomes are unknown."""
     chance = Random(seed)
     for _ in range(20):
         entries = draw_register(chance, 80)
@@ -311,7 +307,7 @@ def test_many_unknown_outcomes_take_few_steps(numbers: bool, unknown_share: floa
 
 
 class Listed:
-    """A store of lists that executes transactions one after the other."""
+    """A store of lists that executes transactions serially."""
 
     def __init__(self) -> None:
         self.lists: dict[str, tuple[int, ...]] = {}

@@ -1,4 +1,4 @@
-"""Tests the checkers of Redis keys: a wrong history for each rule, and faults of the product that they find."""
+"""Tests for the Redis checkers, with an invalid history for each rule and mutants that they must detect."""
 
 from __future__ import annotations
 
@@ -34,7 +34,6 @@ ROOT = b"redis/"
 
 
 def broken(judge: Callable[[], object]) -> str:
-    """Return the rule that a history breaks."""
     with pytest.raises(Inconsistent) as caught:
         judge()
     return caught.value.rule
@@ -94,7 +93,7 @@ def judge_locks(*entries: Entry) -> None:
 
 
 def take(at: int, token: bytes, value: bool = True) -> Entry:
-    """Take the lock for 10 s. Here the number of an event is also its time in seconds."""
+    """Acquire the lock for 10 s. In these tests, an event's number is also its time in seconds."""
     return ok(at, at + 1, Acquire("l", token, 10.0, at), TimedReply(value, at + 1))
 
 
@@ -232,11 +231,11 @@ async def test_on_the_embedded_store_nothing_is_wrong(tmp_path: Path) -> None:
     ][: length(short=1, long=None)],
 )
 async def test_a_fault_is_found(tmp_path: Path, name: str) -> None:
-    """A fault shows only if somebody meets it in time. So the run is repeated if nobody did."""
+    """Detection depends on timing, so several seeds are tried."""
     with MUTANTS[name].applied():
         for seed in range(RUNS_MAX):
             try:
                 await run_workloads(tmp_path, seed)
-            except (Inconsistent, UnexpectedReply):  # a script that meets damaged records fails at once
+            except (Inconsistent, UnexpectedReply):  # a script that reads damaged records fails immediately
                 return
-    pytest.fail(f"{RUNS_MAX} runs did not show it")
+    pytest.fail(f"the mutant survived {RUNS_MAX} runs")

@@ -1,4 +1,4 @@
-"""Tests the checker of watches: a wrong history for each rule."""
+"""Tests for the watch checker, with an invalid history for each rule."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def bad(rule: str, *segments: Segment) -> None:
 def test_a_valid_history() -> None:
     check_watches(CHANGES, [seen(FIRST, SECOND, THIRD, FOURTH)])
     check_watches(CHANGES, [seen(SECOND, first=2, to=4), seen(FIRST, SECOND, THIRD, FOURTH), seen(first=6)])
-    # A change of unknown outcome may have happened or not.
+    # A change with an unknown outcome need not have happened.
     check_watches(CHANGES, [seen(FIRST, SECOND, (gone(5, b"a", b"2"),))])
 
 
@@ -96,11 +96,11 @@ def test_two_watchers_that_saw_different_things() -> None:
     check_watches(CHANGES, [seen(FIRST, SECOND, to=3), other])
 
 
-# --- violations that the workload finds itself ------------------------------------------------------------------------
+# --- violations that the workload detects -----------------------------------------------------------------------------
 
 
 class FakeWatches:
-    """A client whose watches are refused with an error, or are accepted and never receive anything."""
+    """A client whose watches either fail with `error` or never deliver an event."""
 
     next_revision = 1
 

@@ -1,7 +1,7 @@
-"""Tests that the workloads find the bugs of a store, and find none in a correct one.
+"""Tests that the workloads detect bugs in a store, and report none for a correct one.
 
-They run on the embedded store, and on a fake cluster whose store has one bug that strikes now and then. Each response
-of that store looks right by itself: revisions increase, and reads name the newest one.
+They run against the embedded store, and against fake stores with one intermittent bug each. Every response from a buggy
+store looks plausible in isolation: revisions increase, and reads report the latest one.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ pytestmark = pytest.mark.slow
 
 WORKERS = 8
 STEPS = 400
-# A worker waits this long for a response that was lost.
+# How long a worker waits before treating a response as lost.
 TIMEOUT_S = 0.05
 # The fake store has no leases and no watches.
 ON_A_FAKE = ("register", "append", "bank", "sale", "counters", "queue")
@@ -41,7 +41,7 @@ def workloads_named(*names: str, size: int = STEPS, timeout_s: float = 5.0) -> t
     return history, [workload for workload in made if not names or workload.name in names]
 
 
-# The kinds of operations that must all happen in some run. In one run the rare ones happen about twice, or not at all.
+# Each of these operations must occur in some run. The rare ones average about two per run.
 ALL_KINDS = {
     *("Get", "LocalGet", "Put", "Delete", "Swap", "Add"),
     "Steps",
@@ -53,8 +53,7 @@ ALL_KINDS = {
     *("Acquire", "FencedWrite", "ReadLock", "Release", "Abandon", "Evict"),
     "TakeBackup",
 }
-# Each kind happens in more than four of five runs. The machine decides how the workers take turns, so no
-# seed makes this certain.
+# Each operation occurs in over 80% of runs. No seed can guarantee it, because scheduling depends on the machine.
 MAX_ROUNDS = 12
 
 
@@ -79,7 +78,7 @@ async def test_on_the_embedded_store_nothing_is_wrong(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
 async def test_with_lost_answers_nothing_is_wrong(seed: int) -> None:
-    """A tenth of the requests get no response. Half of them take effect."""
+    """One request in ten gets no response, and half of those take effect."""
     chance = Random(seed)
 
     def lossy(node: FakeNode, connection: object, frame: Write | Read) -> None:
@@ -100,7 +99,7 @@ async def test_with_lost_answers_nothing_is_wrong(seed: int) -> None:
 
 
 class _Ready:
-    """A workload that has been set up already, and finishes on a cluster that answers again."""
+    """Wraps a workload that is already set up, and stops dropping responses before it finishes."""
 
     def __init__(self, workload: Workload, cluster: FakeCluster) -> None:
         self.name, self.history = workload.name, workload.history
@@ -118,7 +117,7 @@ class _Ready:
 
 
 class BuggyStore(FakeStore):
-    """A store with a bug that strikes with a small probability."""
+    """A store with a bug that triggers with a small probability."""
 
     def __init__(self, seed: int) -> None:
         super().__init__()
@@ -126,14 +125,14 @@ class BuggyStore(FakeStore):
         self.strikes = 0
 
     def strikes_now(self, share: float = 0.05) -> bool:
-        # Not at the very beginning, so that there is something to lose.
+        # Wait until there is some data to lose.
         struck = self.revision > 20 and self.chance.random() < share
         self.strikes += struck
         return struck
 
 
 class LosesWrites(BuggyStore):
-    """Acknowledges a write, but does not do it."""
+    """Acknowledges a write without applying it."""
 
     def apply(self, session: int, seq: int, acked_below: int, request: Mutation) -> Result:
         before = self.records
@@ -144,7 +143,7 @@ class LosesWrites(BuggyStore):
 
 
 class RepeatsWrites(BuggyStore):
-    """Does an acknowledged write a second time at once, like a retry without sessions."""
+    """Applies a write twice in a row, like a retry without deduplication."""
 
     def apply(self, session: int, seq: int, acked_below: int, request: Mutation) -> Result:
         result = super().apply(session, seq, acked_below, request)
@@ -154,7 +153,7 @@ class RepeatsWrites(BuggyStore):
 
 
 class RepeatsLate(BuggyStore):
-    """Does an acknowledged write again after some later ones."""
+    """Applies an acknowledged write again after some later ones."""
 
     late: Mutation | None = None
 
@@ -170,7 +169,7 @@ class RepeatsLate(BuggyStore):
 
 
 class ReadsStale(BuggyStore):
-    """Answers a read of the newest state with the state of some revisions ago."""
+    """Serves a read of the latest state from several revisions ago."""
 
     def read(self, request: Range | Txn) -> Result:
         if (isinstance(request, Range) and request.revision) or not self.strikes_now(0.1):
@@ -188,7 +187,7 @@ class ReadsStale(BuggyStore):
 
 
 class TearsTransactions(BuggyStore):
-    """Leaves out one write of a transaction, but acknowledges all."""
+    """Drops one write from a transaction, but acknowledges them all."""
 
     def apply(self, session: int, seq: int, acked_below: int, request: Mutation) -> Result:
         before = self.records
@@ -206,7 +205,7 @@ class TearsTransactions(BuggyStore):
 
 
 class ForgetsCompares(BuggyStore):
-    """Ignores the compares of a transaction."""
+    """Ignores a transaction's conditions."""
 
     def _txn(self, txn: Txn, after: dict[bytes, model.Record], written: set[bytes], next_: int) -> TxnResult:
         if txn.compare and self.strikes_now(0.3):
@@ -226,7 +225,7 @@ class ForgetsBounds(BuggyStore):
 
 
 class RefusesTooMuch(BuggyStore):
-    """Refuses an addition although the sum is within its bounds."""
+    """Rejects an addition although the sum is within bounds."""
 
     def _add(self, add: Add, after: dict[bytes, model.Record], written: set[bytes], next_: int) -> model.AddResult:
         if add.min is not None and self.strikes_now(0.3):
@@ -235,7 +234,7 @@ class RefusesTooMuch(BuggyStore):
 
 
 class DoesWhatItRefused(BuggyStore):
-    """Refuses a transaction, but executes it all the same."""
+    """Rejects a write, but applies it anyway."""
 
     def _run_atomically(self, request: model.Operation) -> Result:
         result = super()._run_atomically(request)
@@ -262,7 +261,7 @@ CAUGHT = [
     ("bug", "name"), [pytest.param(bug, name, id=f"{bug.__name__}-{name}") for bug, names in CAUGHT for name in names]
 )
 async def test_a_bug_is_caught(bug: type[BuggyStore], name: str) -> None:
-    """A bug shows only if somebody reads the wrong data in time. So the run is repeated if nobody did."""
+    """A bug is only detected if the wrong data is read in time, so several seeds are tried."""
     for seed in range(RUNS_MAX):
         store = bug(seed=3 + seed)
         async with FakeCluster(store=store) as cluster, kvstore.connect(cluster.endpoints) as kv:
@@ -273,7 +272,7 @@ async def test_a_bug_is_caught(bug: type[BuggyStore], name: str) -> None:
             workload.check()
             continue
         return
-    pytest.fail(f"{RUNS_MAX} runs did not show it")
+    pytest.fail(f"the bug went undetected in {RUNS_MAX} runs")
 
 
 async def test_the_outcome_that_each_error_means() -> None:
